@@ -92,7 +92,7 @@ describe("what starts when", { concurrency: 3 }, () => {
     const first = await run({ name: "first", spec }, "running");
     const second = await run({ name: "second", spec }, "submitted");
     await page.go(`jobs/${second.id}`);
-    await page.getByText("as many jobs run as a limit allows").waitFor();
+    await page.getByText("limit reached").waitFor();
     await page.locator(".facts", { hasText: "licence: 1 of 1 job" }).waitFor();
     await page.getByRole("button", { name: "Change the priority" }).click();
     await page.getByRole("dialog").getByLabel("Priority").fill("7");

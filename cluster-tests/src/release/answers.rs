@@ -23,6 +23,14 @@ const VOLATILE: [&str; 11] = [
     "version",
 ];
 
+/// Sentences for users that were reworded after a release: the released text, and the current one.
+const REWORDED: &[(&str, &str)] = &[
+    ("as many jobs run as a limit allows", "limit reached"),
+    ("it is held until somebody starts it", "it is held until a user starts it"),
+    ("it is not to start before its time", "waiting for its start time"),
+    ("jobs that it depends on have not ended", "waiting for its dependencies"),
+];
+
 /// Runs the commands that list or show something, for each job, worker, pipeline and provider. `events` is left out,
 /// because each start of a node adds events.
 ///
@@ -160,6 +168,7 @@ fn differences(path: &str, released: &Value, now: &Value) -> Vec<String> {
             };
             rows.iter().enumerate().flat_map(compare).collect()
         }
+        (Value::String(old), Value::String(new)) if REWORDED.contains(&(old.as_str(), new.as_str())) => Vec::new(),
         _ if released == now => Vec::new(),
         // A command may print an explanation where it printed nothing before.
         _ if released == "" && path.ends_with(".stderr") => Vec::new(),

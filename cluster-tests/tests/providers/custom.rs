@@ -203,7 +203,7 @@ async fn each_executable_that_fails_is_named_in_one_line_and_other_jobs_go_on() 
         ("missing", "missing fails: refused: missing create: cannot run "),
         ("rubbish", "rubbish fails: refused: rubbish create: invalid response: "),
         ("fails", "fails fails: quota: fails create: no machine is left"),
-        ("hangs", "a worker is being made for it by hangs since "),
+        ("hangs", "a worker is being provisioned by hangs since "),
     ] {
         offer(&cluster, name, &[]).await;
         let job = cluster.submit(&["--pool", name], &["true"]).await;

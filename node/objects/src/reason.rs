@@ -1,46 +1,84 @@
 //! Describes to users why a job waits, and why a job or an attempt ended.
 
-use hodei_proto::v1::Reason;
+use std::collections::BTreeSet;
+
+use hodei_proto::v1::{GetSchedulingDecisionResponse, Reason};
 
 /// Describes a blocker, given its name in the API. An unknown name is returned unchanged.
 #[must_use]
 pub fn blocker_text(blocker: &str) -> &str {
     match blocker {
         "backoff" => "its next attempt is not due yet",
-        "recovery" => "the cluster was restored, and a job that started before may still run",
+        "recovery" => "the cluster was restored, and an earlier attempt may still be running",
         "no_worker" => "there is no worker",
         "none_suits" => "no worker meets its constraints",
         "too_small" => "the workers that meet its constraints are too small",
-        "draining" => "the workers that it would fit on are being drained",
-        "none_takes_jobs" => "the workers that it would fit on take no jobs now",
-        "set_aside" => "the workers that it would fit on are set aside for a while",
-        "lacking" => "the workers that it would fit on lack something, such as disk space",
-        "ends_soon" => "the workers that it would fit on end before its timeout would pass",
-        "no_room" => "other jobs hold what it needs",
-        "preempting" => "jobs of lower priority are being stopped to make room for it",
-        "heartbeat" => "the worker that it fits on has to send a heartbeat first",
-        "awaits_better" => "the best worker has half a second to answer; otherwise the job goes to the next best",
-        "avoids" => "it has just failed or was declined on the worker that has room, and another may still answer",
-        "making" => "a worker is being made for it",
-        "not_made" => "no worker can be made for it now",
-        "held" => "it is held until somebody starts it",
-        "needs" => "jobs that it depends on have not ended",
-        "tasks_run" => "as many of its tasks run as may run at once",
-        "entries" => "some of its entries have not come yet",
-        "limit" => "as many jobs run as a limit allows",
-        "share" => "other queues or users have a smaller share of the workers, and go first",
+        "draining" => "the suitable workers are being drained",
+        "none_takes_jobs" => "the suitable workers are not accepting jobs",
+        "set_aside" => "the suitable workers are set aside for a while",
+        "lacking" => "the suitable workers are short of a resource, such as disk space",
+        "ends_soon" => "the suitable workers shut down before its timeout would expire",
+        "no_room" => "waiting for resources",
+        "preempting" => "preempting jobs of lower priority",
+        "heartbeat" => "waiting for a heartbeat from a suitable worker",
+        "awaits_better" => "waiting up to half a second for the best worker to respond",
+        "avoids" => "it just failed or was declined on the free worker; waiting for another to respond",
+        "making" => "a worker is being provisioned",
+        "not_made" => "no worker can be provisioned now",
+        "held" => "it is held until a user starts it",
+        "needs" => "waiting for its dependencies",
+        "tasks_run" => "waiting for tasks of the array to end",
+        "entries" => "waiting for the rest of the array's entries",
+        "limit" => "limit reached",
+        "share" => "other queues or users go first (fair share)",
         "secret_source" => "the source of one of its secrets is down",
         "cluster_full" => "the nodes are short of memory, so jobs start only as others end",
-        "start_at" => "it is not to start before its time",
-        "barred" => {
-            "the workers that meet its constraints are for another team or owner, or do not isolate jobs, or their pool is on request, \
-             or they exceed a limit of this exclusive job"
-        }
+        "start_at" => "waiting for its start time",
+        "barred" => "the suitable workers are restricted to other jobs",
         "checking" => "a worker could not start it, and the others are checking whether they can",
-        "declined" => "the workers that it would fit on lack its working directory, account or program",
+        "declined" => "the suitable workers lack its working directory, account or program",
         "too_few_workers" => "it needs more machines than there are workers that could run it",
-        "behind" => "jobs that need the same are before it, and take all the room",
+        "behind" => "earlier jobs with the same requirements take the free capacity",
         "" => "nothing is in its way",
+        other => other,
+    }
+}
+
+/// If a job is `barred` from the suitable workers, describes the restrictions that apply to them. Returns `None` for
+/// other blockers, or if the workers are hidden from the caller.
+#[must_use]
+pub fn restriction_text(explanation: &GetSchedulingDecisionResponse) -> Option<String> {
+    if explanation.blocker != "barred" {
+        return None;
+    }
+
+    let describe = |verdict: &str| match verdict {
+        "other_team" => Some("belong to another team"),
+        "other_owner" => Some("are dedicated to another user"),
+        "not_isolating" => Some("run without --isolate, which private rights require"),
+        "on_request" => Some("run only jobs that request their pool (--pool)"),
+        "over_limit" => Some("are larger than this exclusive job's limits allow"),
+        _ => None,
+    };
+    let restrictions: BTreeSet<_> = explanation.workers.iter().filter_map(|worker| describe(&worker.verdict)).collect();
+    let list = Vec::from_iter(restrictions).join(", or ");
+    (!list.is_empty()).then(|| format!("the suitable workers {list}"))
+}
+
+/// Names an array's concurrency limit, if it has one and tasks are waiting for it.
+pub(crate) fn array_limit_text(max_parallel: u32, unstarted_tasks: u32) -> Option<String> {
+    (max_parallel > 0 && unstarted_tasks > 0).then(|| format!("array limit reached (--max-parallel {max_parallel})"))
+}
+
+/// Rewords the stored message about a lost worker for display. The core cannot change these strings, because nodes of
+/// all releases must compute the same state.
+pub(crate) fn worker_lost_text(stored: &str) -> &str {
+    match stored {
+        "its lease ran out" => "the worker stopped responding (lease expired)",
+        "its agent died, and the next one ended what was left of it" => {
+            "the agent died, and killed the job's remaining processes when it restarted"
+        }
+        "given up by its worker" => "the worker abandoned the attempt",
         other => other,
     }
 }
@@ -59,7 +97,7 @@ pub fn reason_text(reason: &Reason) -> String {
         "cancelled" if was_cut_off(reason) => format!("{}; killed after its grace period", with_message("cancelled")),
         "cancelled" => with_message("cancelled"),
         "skipped" => with_message("skipped"),
-        "taken_back" => with_message(&with_exit_status("taken back", reason)),
+        "taken_back" => with_message(&with_exit_status("evicted", reason)),
         "timeout" if reason.deadline == "start" => "not started in time".to_owned(),
         "timeout" => "timed out".to_owned(),
         "could_not_start" => with_message("could not start"),
@@ -90,5 +128,30 @@ fn with_exit_status(what: &str, reason: &Reason) -> String {
         (Some(code), _) => format!("{what} (exit code {code})"),
         (None, Some(signal)) => format!("{what} (signal {signal})"),
         (None, None) => what.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hodei_proto::v1::WorkerVerdict;
+
+    use super::*;
+
+    #[test]
+    fn names_only_the_restrictions_that_apply() {
+        let text = |blocker: &str, verdicts: &[&str]| {
+            let workers = verdicts
+                .iter()
+                .map(|&verdict| WorkerVerdict { verdict: verdict.into(), ..Default::default() })
+                .collect();
+            restriction_text(&GetSchedulingDecisionResponse { blocker: blocker.into(), workers, ..Default::default() })
+        };
+
+        assert_eq!(
+            text("barred", &["other_team", "constraint", "other_team"]).unwrap(),
+            "the suitable workers belong to another team"
+        );
+        assert_eq!(text("barred", &[]), None);
+        assert_eq!(text("no_room", &["other_team", "no_room"]), None);
     }
 }

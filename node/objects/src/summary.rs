@@ -15,7 +15,7 @@ use crate::{
     convert::{explanation, limits, to_proto},
     internal::constraint_text,
     json,
-    reason::{blocker_text, reason_text},
+    reason::{array_limit_text, blocker_text, reason_text},
 };
 
 /// The inputs of a summary besides the job. Unknown fields keep their defaults.
@@ -38,6 +38,7 @@ pub fn summarize(job: &v1::Job, Context { wait, host, now_ms, live }: Context) -
         fits_nothing: wait.as_ref().is_some_and(|wait| wait.fits_nothing),
         reason: match wait {
             Some(wait) if job.redacted => blocker_text(&wait.blocker).to_owned(),
+            Some(wait) if wait.blocker == "tasks_run" => array_limit(job).unwrap_or(wait.reason),
             Some(wait) => wait.reason,
             None => end_text(job),
         },
@@ -61,6 +62,11 @@ pub fn state_word(state: &str, is_held: bool, is_skipped: bool) -> &str {
         _ if is_held => "Held",
         state => state,
     }
+}
+
+fn array_limit(job: &v1::Job) -> Option<String> {
+    let max_parallel = job.spec.as_ref()?.array.as_ref()?.max_parallel;
+    array_limit_text(max_parallel, job.array.as_ref()?.open)
 }
 
 fn end_text(job: &v1::Job) -> String {
@@ -137,11 +143,11 @@ pub fn misfit_warning(misfit: &Misfit) -> String {
 
 fn misfit_text(misfit: &Misfit) -> String {
     match misfit {
-        Misfit::TooSmall(shortages) if shortages.is_empty() => "none has all that it requests".to_owned(),
+        Misfit::TooSmall(shortages) if shortages.is_empty() => "none has all the requested resources".to_owned(),
         Misfit::TooSmall(shortages) => shortages.iter().map(shortage_text).collect::<Vec<_>>().join("; "),
         Misfit::TooFewWorkers { needed, there } => format!("it needs {needed} machines, and only {there} could run it"),
-        Misfit::EndTooSoon => "its timeout is longer than their lifetime".to_owned(),
-        Misfit::Barred => "those that suit it are kept for other jobs".to_owned(),
+        Misfit::EndTooSoon => "its timeout is longer than the workers' lifetime".to_owned(),
+        Misfit::Barred => "the suitable workers are restricted; `job explain` shows how".to_owned(),
         Misfit::NoneSuits(Some(constraint)) => {
             format!("it needs {}", constraint_text(&to_proto::constraint(constraint)))
         }

@@ -119,7 +119,7 @@ function said(checked, text) {
   const fits = told.workers.filter((worker) => worker.verdict === "fits");
   return [
     el("p.strong", status("COMPLETED", "The job file is valid")),
-    el("p", told.blocker ? `It would wait: ${told.blocker_text}.` : "It would start now."),
+    el("p", told.blocker ? `It would stay pending: ${told.blocker_text}.` : "It would start now."),
     told.note && el("p", told.note),
     fits.length > 0 && el("p", `It fits on ${fits.length} of ${told.workers.length} workers.`),
     !fits.length && el("ul.verdicts", told.workers.slice(0, 8).map((worker) => el("li", { key: bare(worker.worker_id) }, el("strong", worker.hostname), " ", verdict(worker)))),

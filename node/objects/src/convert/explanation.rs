@@ -14,6 +14,7 @@ use hodei_state::{
 };
 
 use super::{providers, to_proto};
+use crate::reason::array_limit_text;
 
 const MAX_WORKERS: usize = 1_000;
 
@@ -103,6 +104,10 @@ fn note(state: &State, job: Option<JobId>, explanation: &Explanation) -> Option<
         Some(Blocker::SecretSource) => {
             explanation.outage.as_ref().map(|outage| format!("secret {}: {}", outage.secret, outage.error))
         }
+        Some(Blocker::TasksRun) => {
+            let array = job.and_then(|job| state.array(job)).filter(|array| !array.starts_no_more());
+            array.and_then(|array| array_limit_text(array.max_parallel, array.tasks.open()))
+        }
         Some(Blocker::NoneSuits) => outdated_agent_note(&explanation.workers),
         Some(Blocker::TooSmall) => large_inputs_note(&explanation.workers, job.map_or(0, |job| state.input_bytes(job))),
         _ => None,
@@ -152,7 +157,9 @@ fn decline_note(state: &State, job: JobId) -> Option<String> {
         Reason::WorkerLost { message } if last.was_declined() => {
             Some(format!("attempt {} was {message}", last.id.attempt))
         }
-        Reason::SecretUnavailable { message } => Some(format!("attempt {} was given back: {message}", last.id.attempt)),
+        Reason::SecretUnavailable { message } => {
+            Some(format!("attempt {} could not start: {message}", last.id.attempt))
+        }
         _ => None,
     }
 }
@@ -337,9 +344,7 @@ fn pool(name: &str, standing: &PoolVerdict, chosen: Option<&str>) -> v1::PoolVer
         S::Barred(Bar::OtherTeam) => unsuitable("its workers run only the jobs of their team"),
         S::Barred(Bar::OnRequest) => unsuitable(&format!("it serves only jobs that name it: --pool {name}")),
         S::Barred(Bar::OverLimit) => unsuitable("the job is exclusive, and its limits allow no worker of this size"),
-        S::Barred(_) => {
-            unsuitable("the rights are private, and its workers are no containers or machines of their own")
-        }
+        S::Barred(_) => unsuitable("private rights require each worker to be a separate container or machine"),
         S::Declines => unsuitable("its machines lack the job's working directory, account or program"),
         S::TooSmall(lacks) => {
             let lacks: Vec<_> =

@@ -95,7 +95,7 @@ pub fn failure(state: &State, schedule: &str, run: Run) -> String {
         let is_kept = state.run_end(schedule, run) == Some(RunEnd::Failed);
         return format!(
             "the run of {due}: {}",
-            if is_kept { "a job was cancelled or skipped" } else { "its jobs are removed" }
+            if is_kept { "a job was cancelled or skipped" } else { "its jobs were deleted" }
         );
     };
 

@@ -11,6 +11,8 @@ use hodei_state::{
     spec::{Action, Constraint, Execution, JobSpec, OutputPolicy, Resources, Retry},
 };
 
+use crate::reason::worker_lost_text;
+
 /// An upgrade that is not finalized.
 #[must_use]
 pub fn pending_upgrade(pending: Pending) -> v1::PendingUpgrade {
@@ -204,7 +206,9 @@ pub fn reason(reason: &Reason) -> v1::Reason {
         },
         Reason::Signaled { signal } => v1::Reason { signal: Some(*signal), ..kind("signaled") },
         Reason::OutOfMemory => kind(OUT_OF_MEMORY),
-        Reason::WorkerLost { message } => v1::Reason { message: message.clone(), ..kind("worker_lost") },
+        Reason::WorkerLost { message } => {
+            v1::Reason { message: worker_lost_text(message).to_owned(), ..kind("worker_lost") }
+        }
         Reason::SecretUnavailable { message } => v1::Reason { message: message.clone(), ..kind("secret_unavailable") },
         Reason::NotProvisioned { message } => v1::Reason { message: message.clone(), ..kind("not_provisioned") },
         Reason::Cancelled { by, reason, exit_code, signal } => v1::Reason {
@@ -225,19 +229,19 @@ pub fn reason(reason: &Reason) -> v1::Reason {
         Reason::TakenBack { why: eviction, exit_code, signal } => {
             let message = match eviction {
                 TakenBack::Drained => "its worker is drained".to_owned(),
-                TakenBack::Lacking => "its worker lacked something, such as disk space".to_owned(),
-                TakenBack::NoRoom => "its worker had no room in time".to_owned(),
+                TakenBack::Lacking => "its worker was short of a resource, such as disk space".to_owned(),
+                TakenBack::NoRoom => "its worker had no free capacity in time".to_owned(),
                 TakenBack::RoundEnded => hodei_proto::ROUND_ENDED.to_owned(),
-                TakenBack::Preempted { for_job } => format!("it made room for job {for_job}"),
+                TakenBack::Preempted { for_job } => format!("preempted by job {for_job}"),
             };
             let cause = eviction_name(*eviction).into();
             v1::Reason { cause, message, exit_code: *exit_code, signal: *signal, ..kind("taken_back") }
         }
         Reason::Skipped { failed: Some(job) } => {
-            v1::Reason { message: format!("job {job}, which it needs, has not succeeded"), ..skipped(true) }
+            v1::Reason { message: format!("its dependency {job} did not succeed"), ..skipped(true) }
         }
         Reason::Skipped { failed: None } => {
-            v1::Reason { message: "its condition does not hold".to_owned(), ..skipped(false) }
+            v1::Reason { message: "its condition is false".to_owned(), ..skipped(false) }
         }
         Reason::OutputsMissing { code, message } => {
             v1::Reason { exit_code: Some(*code), message: message.clone(), ..kind("outputs_missing") }

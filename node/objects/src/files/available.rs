@@ -54,7 +54,7 @@ pub fn check_taken_over(state: &State, jobs: impl IntoIterator<Item = JobId>) ->
         |job: &JobId| state.feature_level() < LOST_OUTPUTS_LEVEL && state.lost_outputs(*job).next().is_some();
     match jobs.into_iter().find(has_lost) {
         Some(job) => Err(error::failed_precondition(format!(
-            "no node has the outputs of job {job} any more, so a retry cannot take them over; submit the work again"
+            "no node has the outputs of job {job} any more, so a retry cannot reuse them; submit the work again"
         ))),
         None => Ok(()),
     }
@@ -88,5 +88,5 @@ pub fn describe_gone(names: &[String]) -> Option<String> {
     const MAX_NAMED: usize = 20;
     let more = if names.len() > MAX_NAMED { format!(" and {} more", names.len() - MAX_NAMED) } else { String::new() };
     let named = names[..names.len().min(MAX_NAMED)].join(", ");
-    (!names.is_empty()).then(|| format!("no node has those of {named}{more} any more"))
+    (!names.is_empty()).then(|| format!("no node has the files of {named}{more} any more"))
 }

@@ -11,7 +11,7 @@ use super::{
     worker::SetAside,
 };
 use crate::{
-    reason::blocker_text,
+    reason::{blocker_text, restriction_text},
     text::{text, time},
 };
 
@@ -205,7 +205,7 @@ impl From<&v1::GetSchedulingDecisionResponse> for Explanation {
             ended_at: time(response.ended_at_ms),
             ahead: response.ahead,
             blocker: text(&response.blocker),
-            blocker_text: blocker_text(&response.blocker).to_owned(),
+            blocker_text: restriction_text(response).unwrap_or_else(|| blocker_text(&response.blocker).to_owned()),
             open: Some(response.open).filter(|open| *open > 0),
             note: text(&response.note),
             progress: text(&response.progress),

@@ -67,7 +67,7 @@ pub use version::Version;
 const MAX_JOBS: usize = 100_000;
 /// The maximum number of dependencies in a file. With matrices, a few lines could expand to a hundred million.
 const MAX_TOTAL_DEPENDENCIES: usize = 1_000_000;
-const TOO_MANY_DEPENDENCIES: &str = "expected at most 1,000,000 dependencies in all";
+const TOO_MANY_DEPENDENCIES: &str = "expected at most 1,000,000 dependencies in total";
 /// The size limit of a new file, in bytes.
 const MAX_FILE_BYTES: usize = 1 << 20;
 /// The memory limit for specs until the whole file is validated. Further specs are dropped, and rebuilt after

@@ -244,7 +244,7 @@ pub fn fill_values(spec: &mut v1::JobSpec, value: &dyn Fn(&str, &str) -> Option<
 }
 
 pub(super) fn missing(job: &str, key: &str) -> String {
-    format!("expected the value {key} of {job}, which did not write it")
+    format!("job {job} did not write the value {key}")
 }
 
 #[cfg(test)]

@@ -73,7 +73,10 @@ impl JsonSchema for Job {
             properties.extend(pipeline_keys.into_iter().flatten());
         }
 
-        job.insert("description".into(), "A job of a pipeline. Texts may have `${params.NAME}` and the like.".into());
+        job.insert(
+            "description".into(),
+            "A job of a pipeline. Strings may have references like `${params.NAME}`.".into(),
+        );
         job
     }
 }

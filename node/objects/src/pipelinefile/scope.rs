@@ -69,7 +69,7 @@ impl<'a> Scope<'a> {
         self.params.budget.spend(Cost::references(text))?;
         let value = |inner: &str| match self.value(inner)? {
             Replacement::Deferred(inner) => Err(format!(
-                "expected no value of another job here, but ${{{inner}}}: only command.shell, env, working_directory and \
+                "expected no value of another job here, but found ${{{inner}}}: only command.shell, env, working_directory and \
                  if can have one; write $${{ for a plain ${{"
             )),
             text @ Replacement::Text(_) => Ok(text),

@@ -313,7 +313,7 @@ fn values_of_earlier_jobs_are_filled_in_later() {
     };
     check(plan.jobs[1].spec.clone());
     let missing = fill_values(&mut plan.jobs[1].spec.clone(), &|_, _| None).unwrap_err();
-    assert_eq!(missing, "expected the value v of build, which did not write it");
+    assert_eq!(missing, "job build did not write the value v");
 
     let done = |values: &[(&str, &str)]| [("build".to_owned(), map(values))].into();
     let rest = plan.clone().rest(&done(&[("v", "1.4")]));
@@ -321,7 +321,7 @@ fn values_of_earlier_jobs_are_filled_in_later() {
     assert_eq!(rest.jobs[0].spec.env["C"], "${build.secret}");
     let mut rest = plan.rest(&done(&[]));
     let missing = fill_values(&mut rest.jobs[0].spec, &|_, _| None).unwrap_err();
-    assert_eq!(missing, "expected the value v of build, which did not write it", "as in the first run");
+    assert_eq!(missing, "job build did not write the value v", "as in the first run");
 }
 
 #[test]
@@ -396,7 +396,7 @@ fn there_are_limits() {
     let mut after = many.clone();
     after["depends_on"] = "a".into();
     (jobs["b"], jobs["c"]) = (after, json!({ "run": "x", "depends_on": "b" }));
-    assert_eq!(limits(&jobs), "jobs: expected at most 1,000,000 dependencies in all");
+    assert_eq!(limits(&jobs), "jobs: expected at most 1,000,000 dependencies in total");
     assert_eq!(limits(&json!({})), "jobs: expected at least one job");
 
     let long = "a".repeat(900_000);

@@ -122,6 +122,10 @@ fn because(answer: &GetSchedulingDecisionResponse) -> String {
 
 /// What a job waits for, in words; if a worker is being made for it, also who makes the worker and how far that is.
 pub fn waits_for(answer: &GetSchedulingDecisionResponse) -> String {
+    if let Some(restriction) = hodei_objects::reason::restriction_text(answer) {
+        return restriction;
+    }
+
     let why = blocker_text(&answer.blocker);
     if let Some(limit) = &answer.limit {
         let name = shown_name(&limit.name, &limit.user_name);

@@ -36,6 +36,7 @@ fn how(attempt: &Attempt) -> String {
         // This is the normal case and needs no mention: the worker has reported the result.
         "result" | "" => "",
         "declined" => " (declined)",
+        "expiry" if reason.message.ends_with("(lease expired)") => "",
         "expiry" => " (its lease expired)",
         "dead" => " (found dead when the agent restarted, or by its provider)",
         _ => " (in another way)",
