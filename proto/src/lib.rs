@@ -1,5 +1,5 @@
 //! The messages and services between clients, agents and nodes, generated from `proto/hodei/v1/*.proto`. Conversion to
-//! and from the core's types is in `node/objects/src/convert`, so that the core does not depend on this crate.
+//! and from the core's types is in `node/api-types/src/convert`, so that the core does not depend on this crate.
 
 pub mod packed;
 

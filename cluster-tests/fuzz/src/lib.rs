@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use hodei_objects::{
+use hodei_api_types::{
     jobfile::{self, array, encoding},
     log_entries, pipelinefile,
 };

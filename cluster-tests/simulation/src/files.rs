@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, io::Cursor, path::Path, time::Duration};
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
+use hodei_api_types::convert::files;
 use hodei_bundle::{Kind, Reader};
-use hodei_objects::convert::files;
 use hodei_proto::v1::{
     AttemptRef, Bundle, BundleRange, FileSelector, ListBundlesRequest, PlacedBundle, ReadBundlesRequest, UploadRequest,
     file_selector::Of, file_service_client::FileServiceClient, upload_response,

@@ -5,6 +5,7 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 use futures::FutureExt as _;
 use hodei_client::failure::{CommandResult, Failure};
 use hodei_common::token::Token;
+use hodei_object_store::Store;
 use hodei_raft::{
     Dialer, Handle, StartError,
     log_store::LogStore,
@@ -22,7 +23,6 @@ use hodei_server::{
         prepare,
     },
 };
-use hodei_store::Store;
 use tokio::{sync::Notify, time::sleep};
 
 use crate::machine::{Machine, archive::Bucket, disk_delay, network::Port};

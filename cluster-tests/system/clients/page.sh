@@ -5,18 +5,18 @@
 #        cluster-tests/system/clients/page.sh lint       only lints and checks types, which needs no build and no browser
 #
 # HODEI_CHROMIUM: the browser, if it is not /usr/bin/chromium.
-# HODEI_PAGE_FILES=node/page: takes scripts and styles from there, which tries a changed page without a build.
+# HODEI_PAGE_FILES=node/dashboard/page: takes scripts and styles from there, which tries a changed page without a build.
 # HODEI_PAGE_BENCH=1: also checks the times of the log viewer, as `scripts/bench.sh page` does.
 . "$(dirname "$0")/../harness.sh"
 
-readonly tests=node/page-tests
+readonly tests=node/dashboard/page-tests
 
 lint() {
   say "==> types"
   openapi-typescript docs/openapi.json --output "$tests/openapi.d.ts" > "$work/types.log"
   tsc -p "$tests/tsconfig.json"
   say "==> lints"
-  oxlint -c "$tests/.oxlintrc.json" node/page
+  oxlint -c "$tests/.oxlintrc.json" node/dashboard/page
 }
 
 need_npm "$PWD/$tests"

@@ -11,7 +11,7 @@
 need_root "for network namespaces and an isolating worker"
 export CHROMIUM=${HODEI_CHROMIUM:-/usr/bin/chromium}
 need_all jq:jq make:make curl:curl tc:iproute2 script:bsdutils ssh:openssh-client /usr/sbin/sshd:openssh-server "$CHROMIUM:chromium"
-need_npm "$PWD/node/page-tests"
+need_npm "$PWD/node/dashboard/page-tests"
 need_programs
 readonly page=$PWD/docs/interactive.md files=$PWD/cluster-tests/system/jobs/interactive venv=$target/interactive-test
 # Jobs cannot read a Python in root's home.

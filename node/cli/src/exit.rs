@@ -1,8 +1,8 @@
 //! How a command ends: its exit code, and the message of a failure on stderr.
 
 use futures::future::LocalBoxFuture;
+use hodei_api_types::json;
 pub use hodei_client::failure::{CommandResult, Failure, code};
-use hodei_objects::json;
 
 use super::output::{self, Format};
 

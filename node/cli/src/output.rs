@@ -17,16 +17,16 @@ use std::{
 
 use clap::ValueEnum;
 use comfy_table::{Table, presets};
+use hodei_api_types::json;
 use hodei_client::{
     failure::{CommandResult, Failure},
     stdio,
 };
-use hodei_objects::json;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use serde::Serialize;
 use tokio::time::sleep;
 
-pub use hodei_objects::json::{role, shown as party};
+pub use hodei_api_types::json::{role, shown as party};
 
 pub use self::escape::one_line;
 #[cfg(test)]
@@ -54,7 +54,7 @@ pub enum Format {
 pub trait Output {
     /// For people: a table ([`table`]) or a few lines, without a final newline.
     fn table(&self) -> String;
-    /// For programs: an object of [`hodei_objects::json`].
+    /// For programs: an object of [`hodei_api_types::json`].
     fn json(&self) -> impl Serialize;
     /// The bare values, one a line, without a final newline; empty: nothing is printed.
     fn quiet(&self) -> String;

@@ -6,9 +6,9 @@
 
 use std::{fs, path::Path, time::Duration};
 
+use hodei_api_types::clock;
 use hodei_client::pki::person::Person;
 use hodei_common::durable;
-use hodei_objects::clock;
 use hodei_proto::v1::{RenewRequest, RenewResponse};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;

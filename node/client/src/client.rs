@@ -30,8 +30,8 @@ use std::{
     time::Duration,
 };
 
+use hodei_api_types::error;
 use hodei_common::{blocking::spawn_blocking, gap, retry::Rotation};
-use hodei_objects::error;
 use hodei_proto::Rpc;
 use parking_lot::Mutex;
 use rustls::{AlertDescription, ClientConfig};

@@ -8,8 +8,8 @@
 use std::{pin::pin, sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
+use hodei_api_types::error;
 use hodei_common::{base32, durable, request, token::Token, verify::NodeVerifier};
-use hodei_objects::error;
 use hodei_proto::v1::{EnrollRequest, EnrollResponse};
 use hodei_state::{FEATURE_LEVEL, level::FIRST_LEVEL};
 use rand::RngCore as _;

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use hodei_objects::error;
+use hodei_api_types::error;
 use tonic::{Code, Status};
 
 /// The exit codes of Hodei itself. A command that follows a job returns the exit code of the job as a plain number.

@@ -5,7 +5,7 @@ use axum::{
     extract::{Path, State},
     http::StatusCode,
 };
-use hodei_objects::json;
+use hodei_api_types::json;
 use hodei_proto::v1::{
     CreateTokenRequest, ListUsersRequest, RenameUserRequest, SetAccountRequest, SetDefaultTeamRequest,
     SetRightsRequest, SetSecretUsersRequest, TransferWorkRequest, set_secret_users_request::Change,

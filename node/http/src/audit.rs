@@ -1,7 +1,7 @@
 //! The audit logs of all nodes.
 
 use axum::{Json, extract::State};
-use hodei_objects::{error, jobfile::Instant, json};
+use hodei_api_types::{error, jobfile::Instant, json};
 use hodei_proto::v1::ReadAuditRequest;
 use hodei_server::api::Call;
 use hodei_web::error::Failed;

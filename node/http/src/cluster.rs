@@ -1,7 +1,7 @@
 //! The queue and the cluster. These objects are those of the command line.
 
 use axum::{Json, extract::State};
-use hodei_objects::json;
+use hodei_api_types::json;
 use hodei_proto::v1::{GetQueueStatusRequest, StatusRequest, TestAlertsRequest};
 use hodei_server::api::Call;
 use hodei_web::error::Failed;

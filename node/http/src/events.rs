@@ -1,7 +1,7 @@
 //! Events: what happened in the cluster.
 
 use axum::{Json, extract::State, http::HeaderMap, response::Response};
-use hodei_objects::json;
+use hodei_api_types::json;
 use hodei_proto::v1::{EventPosition, ExecutionEventStreamRequest, ExecutionEventStreamResponse, JobSelector};
 use hodei_server::api::{Answers, Call};
 use hodei_web::error::Failed;
@@ -100,7 +100,7 @@ pub async fn list(
 
 /// The parameter is called `kind` here.
 fn kinds(status: tonic::Status) -> Failed {
-    match hodei_objects::error::detail(&status) {
+    match hodei_api_types::error::detail(&status) {
         Some(detail) if detail.field == "kinds" => Failed::invalid("kind", detail.expected),
         _ => status.into(),
     }

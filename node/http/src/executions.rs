@@ -10,13 +10,13 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use futures::stream;
+use hodei_api_types::{
+    error,
+    log_entries::{self, Entry, GAP, STDERR, timed},
+};
 use hodei_logs::{
     filter::{Filter, finds},
     output::Output,
-};
-use hodei_objects::{
-    error,
-    log_entries::{self, Entry, GAP, STDERR, timed},
 };
 use hodei_proto::v1::{self, JobSelector, LogBatch, SubscribeLogsRequest};
 use hodei_server::api::Call;

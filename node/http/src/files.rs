@@ -10,8 +10,8 @@ use axum::{
     Json,
     extract::{Path, State},
 };
+use hodei_api_types::{error, json};
 use hodei_logs::bundles::CLIENT_IDLE_TIMEOUT;
-use hodei_objects::{error, json};
 use hodei_proto::v1::{FileSelector, JobSelector, file_selector::Of};
 use hodei_server::api::{
     Call,

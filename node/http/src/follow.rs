@@ -7,8 +7,8 @@
 
 use std::{collections::VecDeque, time::Duration};
 
+use hodei_api_types::{clock, error, log_entries::timed};
 use hodei_logs::unreached::Unreached;
-use hodei_objects::{clock, error, log_entries::timed};
 use hodei_proto::v1::{
     self, AttemptLogEnd, JobSelector, LogBatch, LogEvent, SubscribeLogsRequest, WatchJobsResponse, log_event::Kind,
 };

@@ -7,7 +7,7 @@ use axum::{
     extract::{FromRequest, FromRequestParts, Query, Request},
     http::{HeaderMap, StatusCode, header, request::Parts},
 };
-use hodei_objects::error;
+use hodei_api_types::error;
 use hodei_state::ids::Caller;
 use hodei_web::error::Failed;
 use serde::de::DeserializeOwned;
@@ -158,7 +158,7 @@ mod tests {
     use serde::Deserialize;
 
     use super::*;
-    use hodei_objects::jobfile::JobFile;
+    use hodei_api_types::jobfile::JobFile;
 
     #[derive(Debug, Deserialize)]
     #[serde(deny_unknown_fields)]

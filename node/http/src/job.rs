@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use hodei_objects::json;
+use hodei_api_types::json;
 use hodei_proto::v1::{self, JobState, command};
 use hodei_web::error::Failed;
 use serde::Serialize;

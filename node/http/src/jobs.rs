@@ -8,7 +8,7 @@ use axum::{
     http::{HeaderMap, StatusCode},
 };
 use base64::{Engine as _, prelude::BASE64_STANDARD};
-use hodei_objects::{
+use hodei_api_types::{
     error,
     jobfile::{self, BadJobFile, JobFile},
     json,

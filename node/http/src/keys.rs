@@ -9,8 +9,8 @@ use axum::{
     http::StatusCode,
     response::{IntoResponse as _, Response},
 };
+use hodei_api_types::{convert::keys, error, jobfile, json};
 use hodei_common::api_key::ApiKey as Secret;
-use hodei_objects::{convert::keys, error, jobfile, json};
 use hodei_proto::v1::{CreateKeyRequest, ListKeysRequest, RevokeKeyRequest};
 use hodei_server::api::Call;
 use hodei_state::{ids::KeyId, key::Scope};

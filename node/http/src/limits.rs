@@ -4,7 +4,7 @@ use axum::{
     Json,
     extract::{Path, State},
 };
-use hodei_objects::{
+use hodei_api_types::{
     jobfile::{Cores, Size},
     json,
 };

@@ -1,6 +1,6 @@
 //! Lines of output as the API shows them.
 
-use hodei_objects::{
+use hodei_api_types::{
     json,
     log_entries::{Entry, GAP, STDERR},
 };
@@ -57,7 +57,7 @@ pub fn shown(at: i64, entry: Entry<'_>) -> LogItem {
 }
 
 /// Finds the pieces of lines that a terminal would no longer show. A progress bar sends a piece twice a second, and each draws over
-/// those before it. `node/page/log/redraws.js` applies the same rule to live lines.
+/// those before it. `node/dashboard/page/log/redraws.js` applies the same rule to live lines.
 #[derive(Debug, Default)]
 pub struct Redraws {
     /// For stdout and stderr: the pieces of the unfinished line that show, and whether it ends with a carriage return.
@@ -90,7 +90,7 @@ impl Redraws {
 
 #[cfg(test)]
 mod tests {
-    use hodei_objects::log_entries::STDOUT;
+    use hodei_api_types::log_entries::STDOUT;
 
     use super::*;
 

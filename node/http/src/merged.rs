@@ -3,7 +3,7 @@
 use std::{collections::VecDeque, time::Duration};
 
 use axum::{Json, extract::State};
-use hodei_objects::log_entries::{GAP, timed};
+use hodei_api_types::log_entries::{GAP, timed};
 use hodei_proto::v1::{JobSelector, MergeLogsRequest, log_event::Kind};
 use hodei_server::api::Call;
 use hodei_web::error::Failed;

@@ -8,7 +8,7 @@ use axum::{
     http::header,
     response::{IntoResponse, Response},
 };
-use hodei_objects::json;
+use hodei_api_types::json;
 use hodei_proto::v1::{
     GetAggregatedMetricsRequest, GetTimeSeriesMetricsRequest, MetricAggregation, MetricQuery, StreamMetricsRequest,
     StreamMetricsResponse,

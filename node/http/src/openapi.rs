@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-use hodei_objects::jobfile;
+use hodei_api_types::jobfile;
 use hodei_web::error::Error;
 use serde_json::{Value, json};
 use utoipa::OpenApi;

@@ -7,7 +7,7 @@ use axum::{
     extract::{Path, State},
     http::{HeaderMap, StatusCode},
 };
-use hodei_objects::{error, json};
+use hodei_api_types::{error, json};
 use hodei_proto::v1::{
     self, CancelPipelineRequest, GetPipelineRequest, RetryPipelineRequest, RunPipelineRequest, RunPipelineResponse,
 };

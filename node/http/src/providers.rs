@@ -7,7 +7,7 @@ use axum::{
     Json,
     extract::{Path, State},
 };
-use hodei_objects::{
+use hodei_api_types::{
     json,
     pool::{self, NewPool},
 };

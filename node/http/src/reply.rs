@@ -1,7 +1,7 @@
 //! What the routes of all nouns share in their answers.
 
 use axum::Json;
-use hodei_objects::json;
+use hodei_api_types::json;
 use hodei_web::error::Failed;
 use serde::Serialize;
 use serde_json::Value;

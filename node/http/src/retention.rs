@@ -5,7 +5,7 @@ use axum::{
     extract::{Path, State},
     http::StatusCode,
 };
-use hodei_objects::json;
+use hodei_api_types::json;
 use hodei_proto::v1::{RemoveJobRequest, RemovePipelineRequest, SetRetentionRequest};
 use hodei_server::api::Call;
 use hodei_web::error::Failed;

@@ -1,7 +1,7 @@
 //! The scheduler's settings.
 
 use axum::{Json, extract::State};
-use hodei_objects::json;
+use hodei_api_types::json;
 use hodei_proto::v1::{ConfigureSchedulerRequest, GetSchedulerConfigRequest};
 use hodei_server::api::Call;
 use hodei_web::error::Failed;

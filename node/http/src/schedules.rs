@@ -6,7 +6,7 @@ use axum::{
     Json,
     extract::{Path, State},
 };
-use hodei_objects::json;
+use hodei_api_types::json;
 use hodei_proto::v1::{
     self, GetScheduleRequest, GetScheduleResponse, ListSchedulesRequest, PauseScheduleRequest, PutScheduleRequest,
     RemoveScheduleRequest, RunScheduleRequest, ScheduledWork, TestScheduleRequest,

@@ -1,7 +1,7 @@
 //! Secrets. No request or response has a value.
 
 use axum::{Json, extract::State};
-use hodei_objects::json;
+use hodei_api_types::json;
 use hodei_proto::v1::{LinkSecretRequest, ListSecretsRequest, SecretLink};
 use hodei_server::api::Call;
 use hodei_web::error::Failed;

@@ -1,7 +1,7 @@
 //! The key that encrypts secrets.
 
 use axum::{Json, extract::State, http::HeaderMap};
-use hodei_objects::json;
+use hodei_api_types::json;
 use hodei_proto::v1::{GetSecretsKeyRequest, RotateSecretsKeyRequest};
 use hodei_server::api::Call;
 use hodei_web::error::Failed;

@@ -7,7 +7,7 @@ use axum::{
     extract::{Path, State},
     http::HeaderMap,
 };
-use hodei_objects::{clock, error, jobfile, json};
+use hodei_api_types::{clock, error, jobfile, json};
 use hodei_proto::v1::{self, Constraint, JobSelector, JobState, ListJobsRequest, StartJobRequest, WatchJobsRequest};
 use hodei_server::api::{Call, jobs::Filter};
 use hodei_web::error::Failed;

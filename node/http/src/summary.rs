@@ -1,6 +1,6 @@
 //! The summary of a job as the API shows it.
 
-use hodei_objects::json::text;
+use hodei_api_types::json::text;
 use hodei_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;

@@ -6,7 +6,7 @@ use axum::{
     Json,
     extract::{Path, State},
 };
-use hodei_objects::{error, json};
+use hodei_api_types::{error, json};
 use hodei_proto::v1::{self, JobSelector, ListTasksRequest};
 use hodei_server::api::Call;
 use hodei_web::error::Failed;

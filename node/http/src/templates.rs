@@ -4,7 +4,7 @@ use axum::{
     Json,
     extract::{Path, State},
 };
-use hodei_objects::json;
+use hodei_api_types::json;
 use hodei_proto::v1::{GetTemplateRequest, ListTemplatesRequest, PutTemplateRequest, RemoveTemplateRequest};
 use hodei_server::api::Call;
 use hodei_web::error::Failed;

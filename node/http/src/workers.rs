@@ -7,8 +7,8 @@ use axum::{
     extract::{Path, State},
     http::StatusCode,
 };
+use hodei_api_types::{jobfile, json};
 use hodei_common::token::Token;
-use hodei_objects::{jobfile, json};
 use hodei_proto::v1::{
     self, DrainWorker, GetAvailableWorkersRequest, UndrainWorker, UpdateWorkerStatusRequest,
     update_worker_status_request::Wish,

@@ -14,7 +14,7 @@ use futures::{
     FutureExt as _,
     future::{BoxFuture, Shared},
 };
-use hodei_objects::{
+use hodei_api_types::{
     convert::{from_proto, to_proto},
     error,
 };

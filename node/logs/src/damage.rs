@@ -7,10 +7,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use hodei_api_types::log_entries;
 use hodei_damage::{
     Case, FOREIGN, Matrix, Of, Verdict, WHOLE, cases, copy_dir, directory, harm_dir, row, scratch, whole,
 };
-use hodei_objects::log_entries;
 use hodei_proto::v1::LogEnd;
 use hodei_state::ids::JobId;
 use hodei_test_support::batches::lines;

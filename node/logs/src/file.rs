@@ -22,8 +22,8 @@ use std::{
 };
 
 use bytes::{Buf as _, Bytes};
+use hodei_api_types::log_entries;
 use hodei_common::blocking::spawn_blocking;
-use hodei_objects::log_entries;
 use hodei_proto::v1::LogBatch;
 use parking_lot::Mutex;
 use rustix::{

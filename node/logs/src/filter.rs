@@ -4,7 +4,7 @@
 use std::{collections::VecDeque, sync::LazyLock};
 
 use bytes::Bytes;
-use hodei_objects::{
+use hodei_api_types::{
     error,
     log_entries::{self, GAP, STDERR},
 };

@@ -8,7 +8,7 @@
 //! its attempt. To find a sequence, a reader only needs the first 24 bytes of each frame.
 
 use bytes::Bytes;
-use hodei_objects::log_entries;
+use hodei_api_types::log_entries;
 use hodei_proto::v1::LogBatch;
 use hodei_state::ids::JobId;
 use prost::Message as _;

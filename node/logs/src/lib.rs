@@ -5,7 +5,7 @@
 //!                                      └─PullLog→ node that serves ─append→ LogFile (cache) ─read→ its subscribers
 //! ```
 //!
-//! - A **log** is one attempt's entries, numbered by its agent across both streams ([`hodei_objects::log_entries`]).
+//! - A **log** is one attempt's entries, numbered by its agent across both streams ([`hodei_api_types::log_entries`]).
 //! - A **copy** is a node's file with a log ([`mod@file`]). The gateway on that node appends to it; the file is synced
 //!   and kept. The replicated state says which nodes hold copies. The last holder is where the agent
 //!   delivers now. A long log has an [`index`], so that it opens at once. Small logs share [`segments`] instead of

@@ -15,7 +15,7 @@ use futures::{
     StreamExt as _,
     stream::{self, BoxStream, FuturesUnordered, SelectAll},
 };
-use hodei_objects::{clock, convert::to_proto, error, log_entries};
+use hodei_api_types::{clock, convert::to_proto, error, log_entries};
 use hodei_proto::v1::{LogBatch, LogEvent, MergedLog, SubscribeLogsRequest, log_event::Kind};
 use hodei_state::{State, array::TaskState, ids::JobId};
 use tokio::{

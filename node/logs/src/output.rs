@@ -1,6 +1,6 @@
 //! Reads the output that an attempt has so far, batch by batch.
 
-use hodei_objects::{error, log_entries};
+use hodei_api_types::{error, log_entries};
 use hodei_proto::v1::{LogBatch, LogEvent, SubscribeLogsRequest, log_event::Kind};
 use hodei_state::ids::JobId;
 use tokio::sync::mpsc;

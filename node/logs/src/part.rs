@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use hodei_objects::log_entries;
+use hodei_api_types::log_entries;
 use hodei_proto::v1::{LogBatch, PullLogRequest, PullLogResponse, pull_log_response::Kind};
 use hodei_state::{State, ids::NodeId};
 use tokio::time::timeout;

@@ -2,8 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use hodei_objects::convert::from_proto;
-use hodei_objects::log_entries;
+use hodei_api_types::convert::from_proto;
+use hodei_api_types::log_entries;
 use hodei_proto::v1::{LogMark, PullLogRequest, PullLogResponse, pull_log_response::Kind};
 use hodei_state::State;
 use tokio::{sync::mpsc, time::Instant};
@@ -140,7 +140,7 @@ impl Puller {
     }
 
     async fn fail(&self, error: &std::io::Error) -> Result<(), StreamClosed> {
-        let _ = self.answers.send(Err(hodei_objects::error::internal(error))).await;
+        let _ = self.answers.send(Err(hodei_api_types::error::internal(error))).await;
         Err(StreamClosed)
     }
 }

@@ -15,7 +15,7 @@ pub(crate) mod holders;
 use std::{io, sync::Arc, time::Duration};
 
 use futures::StreamExt as _;
-use hodei_objects::log_entries;
+use hodei_api_types::log_entries;
 use hodei_proto::v1::{self, pull_log_response::Kind};
 use hodei_state::ids::NodeId;
 use tokio::{

@@ -6,7 +6,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures::future::OptionFuture;
-use hodei_objects::{convert::to_proto, error, log_entries};
+use hodei_api_types::{convert::to_proto, error, log_entries};
 use hodei_proto::v1::{AttemptLogEnd, LogBatch, LogEvent, LogNotice, SubscribeLogsRequest, log_event::Kind};
 use hodei_state::{
     State,

@@ -5,7 +5,7 @@
 
 use std::io;
 
-use hodei_objects::log_entries::{self, GAP, STDERR};
+use hodei_api_types::log_entries::{self, GAP, STDERR};
 
 use super::file::LogFile;
 

@@ -1,7 +1,7 @@
 //! The running totals of a log. At its end they are compared with the figures that the agent reports.
 
+use hodei_api_types::log_entries::{self, GAP, STDERR};
 use hodei_common::checksum;
-use hodei_objects::log_entries::{self, GAP, STDERR};
 use hodei_proto::v1::{LogBatch, LogEnd};
 
 /// The totals of all entries so far.

@@ -15,11 +15,11 @@ use std::{
 };
 
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture};
-use hodei_common::background::Background;
-use hodei_objects::{
+use hodei_api_types::{
     convert::{from_proto, to_proto},
     log_entries,
 };
+use hodei_common::background::Background;
 use hodei_proto::v1::{self, LogBatch, log_event::Kind};
 use hodei_state::{
     State,

@@ -1,7 +1,7 @@
 //! Output that a reader lacks because the nodes that hold it do not answer. Such a reader must not take what it has for all
 //! there is.
 
-use hodei_objects::error;
+use hodei_api_types::error;
 use hodei_proto::v1::AttemptLogEnd;
 use tonic::Status;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use hodei_objects::convert::to_proto;
+use hodei_api_types::convert::to_proto;
 use hodei_state::{
     State,
     ids::NodeId,

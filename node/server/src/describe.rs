@@ -5,7 +5,7 @@
 
 use std::io;
 
-use hodei_objects::convert::{pipelines, submissions, to_proto};
+use hodei_api_types::convert::{pipelines, submissions, to_proto};
 use hodei_proto::v1::{AttemptUsage, Job, JobEnd, JobSpec, JobState, Position, Reason, TaskOf};
 use hodei_raft::{Handle, View};
 use hodei_state::{

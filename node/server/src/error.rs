@@ -1,6 +1,6 @@
 //! API errors, and the conversion of Raft's errors to them.
 
-pub use hodei_objects::error::*;
+pub use hodei_api_types::error::*;
 use hodei_raft::{Full, NotDone, ProposeError, ReadError};
 use tonic::{Code, Status};
 

@@ -21,7 +21,7 @@ const DEFAULT_FILTER: &str =
 /// What filters may call all crates of the program.
 const PROGRAM: &str = "hodei_node";
 /// Those that log.
-const CRATES: [&str; 6] = ["hodei_server", "hodei_logs", "hodei_http", "hodei_client", "hodei_objects", "hodei_web"];
+const CRATES: [&str; 6] = ["hodei_server", "hodei_logs", "hodei_http", "hodei_client", "hodei_api_types", "hodei_web"];
 
 /// Starts logging. Later calls do nothing.
 pub fn start() {

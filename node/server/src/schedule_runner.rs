@@ -12,7 +12,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use hodei_objects::cron::Times;
+use hodei_api_types::cron::Times;
 use hodei_raft::{Handle, Topic};
 use hodei_scheduler::schedule_step::{Calendar, Step, step};
 use hodei_state::{

@@ -3,13 +3,13 @@
 use std::{collections::BTreeMap, path::PathBuf, process};
 
 use clap::Subcommand;
+use hodei_api_types::clock;
 use hodei_cli::{
     exit::{CommandFuture, CommandResult, Failure},
     output,
 };
-use hodei_objects::clock;
+use hodei_object_store::{Place, Setting, Store};
 use hodei_server::config::{Config, sources::Settings};
-use hodei_store::{Place, Setting, Store};
 
 /// Test the bucket or directory of the archive and of backups.
 #[derive(Debug, Subcommand)]

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, fs, process::Command};
 
 use clap::CommandFactory as _;
-use hodei_objects::jobfile;
+use hodei_api_types::jobfile;
 
 use super::*;
 

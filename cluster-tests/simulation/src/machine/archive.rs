@@ -10,7 +10,7 @@ use std::{
 };
 
 use futures::future::BoxFuture;
-use hodei_store::{Backend, Place};
+use hodei_object_store::{Backend, Place};
 use object_store::{ObjectStore, memory::InMemory};
 use rand::Rng as _;
 use tokio::{sync::SemaphorePermit, time::sleep};

@@ -4,7 +4,7 @@
 
 const { createRequire } = require("node:module");
 
-const { chromium } = createRequire(`${__dirname}/../../../../node/page-tests/`)("playwright-core");
+const { chromium } = createRequire(`${__dirname}/../../../../node/dashboard/page-tests/`)("playwright-core");
 
 async function main([url, code]) {
   const browser = await chromium.launch({ executablePath: process.env.CHROMIUM, args: ["--no-sandbox"] });

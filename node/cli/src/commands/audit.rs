@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use hodei_api_types::json::{self, AuditLine};
 use hodei_client::stdio;
-use hodei_objects::json::{self, AuditLine};
 use hodei_proto::v1::ReadAuditRequest;
 
 use super::job::past_time;

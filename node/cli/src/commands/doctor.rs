@@ -1,7 +1,7 @@
 //! `doctor`.
 
+use hodei_api_types::json::Finding;
 use hodei_client::pki::person::Person;
-use hodei_objects::json::Finding;
 use hodei_proto::v1::{self, ListFindingsRequest};
 use serde::Serialize;
 

@@ -16,13 +16,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use hodei_api_types::json;
 use hodei_client::{
     enrol::{self, Admitted, Refused},
     files::Files,
     pki::subject::Subject,
 };
 use hodei_common::{durable, file_lock::FileLock, token::Token};
-use hodei_objects::json;
 use hodei_state::ids::Role;
 use serde::Serialize;
 

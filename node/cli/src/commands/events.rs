@@ -3,11 +3,11 @@
 
 use std::str::FromStr;
 
-use hodei_client::resuming::{Next, Resuming};
-use hodei_objects::{
+use hodei_api_types::{
     error,
     json::{self, position},
 };
+use hodei_client::resuming::{Next, Resuming};
 use hodei_proto::v1::{
     EventPosition, ExecutionEvent, ExecutionEventStreamRequest, Identity, JobSelector, JobState, Role,
 };

@@ -1,6 +1,6 @@
 //! `queue`: shows how many jobs wait, and why.
 
-use hodei_objects::{internal, json};
+use hodei_api_types::{internal, json};
 use hodei_proto::v1::{BlockedCount, Capacity, GetQueueStatusRequest, GetQueueStatusResponse, QueueClass};
 use serde::Serialize;
 

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
+use hodei_api_types::json;
 use hodei_client::pki::{node_files::NodeFiles, person::Person};
-use hodei_objects::json;
 use tokio::task::spawn_blocking;
 
 use crate::{

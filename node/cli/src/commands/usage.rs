@@ -1,6 +1,6 @@
 //! `usage`: who has used how much.
 
-use hodei_objects::json::{Usage, UsageRow};
+use hodei_api_types::json::{Usage, UsageRow};
 use hodei_proto::v1::GetUsageRequest;
 
 use crate::{

@@ -2,7 +2,7 @@
 
 use std::{env, fs, sync::LazyLock};
 
-use hodei_objects::{json, summary::duration_text};
+use hodei_api_types::{json, summary::duration_text};
 use jiff::{Timestamp, tz::TimeZone};
 
 /// Whether stdout is a terminal.

@@ -18,7 +18,7 @@ use std::{
 };
 
 use futures::future::BoxFuture;
-use hodei_objects::error::code::UNKNOWN_BUNDLE;
+use hodei_api_types::error::code::UNKNOWN_BUNDLE;
 use hodei_proto::v1::{BundleRange, PlacedBundle, ReadBundlesRequest};
 use prost::bytes::{Buf as _, Bytes};
 use tokio::sync::mpsc;

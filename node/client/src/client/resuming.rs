@@ -6,7 +6,7 @@
 use std::{marker::PhantomData, time::Duration};
 
 use futures::FutureExt as _;
-use hodei_objects::error;
+use hodei_api_types::error;
 use hodei_proto::StreamRpc;
 use tokio::time::{Instant, sleep};
 use tonic::{Status, Streaming};

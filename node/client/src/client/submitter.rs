@@ -15,7 +15,7 @@ use futures::{
     FutureExt as _,
     future::{BoxFuture, Fuse, FusedFuture as _},
 };
-use hodei_objects::error;
+use hodei_api_types::error;
 use hodei_proto::v1::{
     Leader, QueueJobRequest, QueueJobResponse, QueueJobsRequest, QueueJobsResponse,
     job_execution_service_client::JobExecutionServiceClient, queue_jobs_response::Result as Answer,

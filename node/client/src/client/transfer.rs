@@ -3,7 +3,7 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use futures::future::BoxFuture;
-use hodei_objects::error;
+use hodei_api_types::error;
 use hodei_proto::{MAX_MESSAGE, v1::file_service_client::FileServiceClient};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Response, Status, transport::Channel};

@@ -3,8 +3,8 @@
 
 use std::path::{Path, PathBuf};
 
+use hodei_api_types::clock;
 use hodei_common::{certificate::Certificate, durable, pem, request, seal};
-use hodei_objects::clock;
 use hodei_state::ids::ClusterId;
 use rcgen::KeyPair;
 

@@ -15,8 +15,8 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use futures::{StreamExt as _, future, stream};
+use hodei_api_types::error;
 use hodei_bundle::{Hasher, Kind, Reader, TarWriter, choose_if};
-use hodei_objects::error;
 use hodei_server::api::{
     Call,
     files::{Contents, OpenBundle, bundle_error},

@@ -13,9 +13,9 @@ use axum::{
     http::StatusCode,
 };
 use futures::StreamExt as _;
+use hodei_api_types::{convert, error, json};
 use hodei_bundle::{Error, Summary};
 use hodei_logs::bundles::{Bundles, Reservation};
-use hodei_objects::{convert, error, json};
 use hodei_server::api::Call;
 use hodei_web::error::Failed;
 use tokio::{runtime::Handle, sync::mpsc, time::timeout};

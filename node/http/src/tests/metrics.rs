@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use hodei_objects::json as shown;
+use hodei_api_types::json as shown;
 use hodei_server::{
     instruments::{Code, instruments},
     metrics::{

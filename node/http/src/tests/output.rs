@@ -5,8 +5,8 @@ use axum::{
     http::{Request, StatusCode},
 };
 use futures::StreamExt as _;
+use hodei_api_types::convert::from_proto;
 use hodei_logs::tally::Tally;
-use hodei_objects::convert::from_proto;
 use hodei_proto::v1::{self, NodeMessage, WorkerMessage, node_message::Kind as Down, worker_message::Kind as Up};
 use hodei_state::{
     command::{Command, Envelope, PlacePart},

@@ -2,7 +2,7 @@
 //!
 //! The objects begin as messages that name every field, so a new field does not compile here until it has a random value.
 
-use hodei_objects::{json as shown, pool::Pool};
+use hodei_api_types::{json as shown, pool::Pool};
 use hodei_proto::v1;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 

@@ -1,6 +1,6 @@
 //! Small files on their way with a submission, `RunJob`, a result and a wait. The test plays the agent.
 
-use hodei_objects::convert::files;
+use hodei_api_types::convert::files;
 use hodei_proto::v1::{self, SmallBundle, node_message::Kind as Down, worker_message::Kind as Up};
 use hodei_server::api::{Call, deadline, files::WantedFile, jobs::wait::Awaited};
 use hodei_state::{

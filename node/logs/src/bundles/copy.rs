@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures::TryStreamExt as _;
-use hodei_objects::{convert::files, error};
+use hodei_api_types::{convert::files, error};
 use hodei_proto::v1::{CopySmallBundlesRequest, UploadRequest, upload_response::Kind};
 use hodei_state::{files::BundleInfo, ids::NodeId};
 use tokio::sync::{Notify, mpsc, watch};

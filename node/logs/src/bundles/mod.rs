@@ -33,7 +33,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::{FutureExt as _, future::BoxFuture, stream::BoxStream};
-use hodei_objects::error;
+use hodei_api_types::error;
 use hodei_proto::v1;
 use hodei_state::{
     State,

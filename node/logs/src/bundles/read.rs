@@ -12,8 +12,8 @@ use std::{
 
 use bytes::{Buf as _, Bytes};
 use futures::{FutureExt as _, StreamExt as _, TryFutureExt as _, TryStreamExt as _, future::BoxFuture, stream};
+use hodei_api_types::{convert::files, error};
 use hodei_common::blocking::block_on;
-use hodei_objects::{convert::files, error};
 use hodei_proto::v1::{BundleRange, PullBundlesResponse, ReadBundlesRequest, ReadBundlesResponse};
 use hodei_state::{
     State,

@@ -7,8 +7,8 @@ use futures::{
     FutureExt as _, Stream, StreamExt as _, TryStreamExt as _,
     future::{BoxFuture, OptionFuture},
 };
+use hodei_api_types::{convert::files, error};
 use hodei_common::blocking::spawn_blocking;
-use hodei_objects::{convert::files, error};
 use hodei_proto::v1::{CopySmallBundlesRequest, UploadRequest, UploadResponse, upload_response::Kind};
 use hodei_state::files::BundleInfo;
 use tokio::{

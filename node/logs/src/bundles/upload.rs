@@ -10,8 +10,8 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use futures::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
+use hodei_api_types::{convert::files, error};
 use hodei_bundle::{Hasher, Index, Summary};
-use hodei_objects::{convert::files, error};
 use hodei_proto::v1::UploadRequest;
 use hodei_state::{
     command::Command,

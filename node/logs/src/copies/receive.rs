@@ -3,7 +3,7 @@
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use futures::{Stream, StreamExt as _};
-use hodei_objects::{error, log_entries};
+use hodei_api_types::{error, log_entries};
 use hodei_proto::v1::{CopyLogsRequest, CopyLogsResponse, LogBatch};
 use hodei_state::{State, ids::NodeId};
 use tokio::{

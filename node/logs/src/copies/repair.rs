@@ -12,7 +12,7 @@ use std::{
 
 use async_recursion::async_recursion as boxed;
 use futures::StreamExt as _;
-use hodei_objects::log_entries;
+use hodei_api_types::log_entries;
 use hodei_proto::v1::{PullLogRequest, pull_log_response::Kind};
 use hodei_state::{
     State,

@@ -11,7 +11,7 @@ use std::{
 };
 
 use futures::StreamExt as _;
-use hodei_objects::log_entries;
+use hodei_api_types::log_entries;
 use hodei_proto::v1::{CopyLogsRequest, CopyLogsResponse, LogBatch};
 use hodei_state::ids::{Millis, NodeId};
 use parking_lot::Mutex;

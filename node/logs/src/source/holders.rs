@@ -1,6 +1,6 @@
 //! Where the state says that a log lies, and what wakes a source when this changes.
 
-use hodei_objects::convert::to_proto;
+use hodei_api_types::convert::to_proto;
 use hodei_proto::v1;
 use hodei_state::{
     LogLocation, State,

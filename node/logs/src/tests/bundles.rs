@@ -4,8 +4,8 @@ use std::{fs, future::poll_fn, path::PathBuf, pin::pin};
 
 use bytes::Bytes;
 use futures::{TryStreamExt as _, future::join_all};
+use hodei_api_types::error;
 use hodei_bundle::{Index, Selection};
-use hodei_objects::error;
 use hodei_proto::v1::{UploadRequest, UploadResponse, upload_response::Kind};
 use hodei_state::{
     command::NodeHello,
@@ -369,7 +369,7 @@ async fn a_copy_goes_only_when_a_current_state_lacks_it_and_no_commit_can_come()
     cluster.upload(1, kept).await.unwrap();
     // Node 2 gets copies from a node that never commits them.
     let request = |packed: &Packed, data| UploadRequest {
-        bundle: Some(hodei_objects::convert::files::bundle(&packed.info)),
+        bundle: Some(hodei_api_types::convert::files::bundle(&packed.info)),
         data,
         attempt: None,
     };

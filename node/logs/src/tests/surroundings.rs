@@ -1,6 +1,6 @@
 //! What a hub finds around it: the replicated state, and other nodes.
 
-use hodei_objects::error;
+use hodei_api_types::error;
 use hodei_state::outcome::Outcome;
 
 use super::*;

@@ -5,13 +5,13 @@
 use std::sync::Arc;
 
 use async_recursion::async_recursion as boxed;
+use hodei_api_types::clock;
 use hodei_client::pki::{
     PkiError,
     ca::{self, Authority},
     host::Host,
 };
 use hodei_common::{pem, sha256};
-use hodei_objects::clock;
 use hodei_proto::v1::{
     self, AddCaRequest, AddCaResponse, ListCasRequest, ListCasResponse, Position, RemoveCaRequest, RemoveCaResponse,
     RequestCaRequest, RequestCaResponse, UseCaRequest, UseCaResponse,

@@ -13,7 +13,7 @@ mod users;
 
 use std::sync::Arc;
 
-use hodei_objects::clock;
+use hodei_api_types::clock;
 use hodei_proto::v1::{FinalizeUpgradeRequest, FinalizeUpgradeResponse, Position};
 use hodei_raft::Handle;
 use hodei_state::{

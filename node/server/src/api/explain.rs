@@ -8,8 +8,8 @@ mod waits;
 
 use std::{sync::Arc, time::Duration};
 
+use hodei_api_types::convert::{self, explanation, files, from_proto, submissions};
 use hodei_common::blocking::spawn_blocking;
-use hodei_objects::convert::{self, explanation, files, from_proto, submissions};
 use hodei_proto::v1::{
     ExplainForUserRequest, GetQueueStatusRequest, GetQueueStatusResponse, GetSchedulingDecisionRequest,
     GetSchedulingDecisionResponse, JobSelector, peer_service_client::PeerServiceClient,
@@ -83,7 +83,7 @@ impl Explainer {
         call: Call,
     ) -> Result<GetSchedulingDecisionResponse, Status> {
         // The state's form of a spec has no start time.
-        let now_ms = hodei_objects::clock::unix_seconds().saturating_mul(1_000);
+        let now_ms = hodei_api_types::clock::unix_seconds().saturating_mul(1_000);
         let start_at_ms = request.spec.as_ref().map(|spec| spec.start_at_ms).filter(|at| *at > now_ms);
         let answer = self.answer_for_now(request.clone(), call).await?;
         let state = self.handle.view().state;

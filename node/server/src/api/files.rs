@@ -9,8 +9,8 @@ use std::{collections::BTreeSet, fs::File};
 
 use async_recursion::async_recursion as boxed;
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
+use hodei_api_types::convert::{files, from_proto};
 use hodei_logs::bundles::{self, Bundles, CLIENT_IDLE_TIMEOUT, Span, Uploader};
-use hodei_objects::convert::{files, from_proto};
 use hodei_proto::v1::{
     self, BundleRange, JobSelector, ReadBundlesRequest, ReadBundlesResponse, UploadRequest, UploadResponse,
 };

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use hodei_objects::json;
+use hodei_api_types::json;
 use hodei_proto::v1::JobSelector;
 use hodei_state::{
     SelectError, SelectWorkerError, State,

@@ -12,11 +12,11 @@ use std::{future::ready, sync::Arc};
 
 use async_recursion::async_recursion as boxed;
 use futures::FutureExt as _;
-use hodei_common::background::Background;
-use hodei_objects::{
+use hodei_api_types::{
     convert::{self, from_proto, to_proto},
     files::check_retry,
 };
+use hodei_common::background::Background;
 use hodei_proto::v1::{
     self, AddEntriesRequest, AddEntriesResponse, CancelJobRequest, CancelJobResponse, EventPosition, ExecutionEvent,
     ExecutionEventStreamRequest, ExecutionEventStreamResponse, GetJobRequest, GetJobResponse, JobSelector,

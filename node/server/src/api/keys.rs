@@ -1,7 +1,7 @@
 //! `KeyService`: API keys, by which programs without a client certificate act for a person.
 
 use async_recursion::async_recursion as boxed;
-use hodei_objects::convert::{from_proto, keys, to_proto};
+use hodei_api_types::convert::{from_proto, keys, to_proto};
 use hodei_proto::v1::{
     CreateKeyRequest, CreateKeyResponse, ListKeysRequest, ListKeysResponse, RevokeKeyRequest, RevokeKeyResponse,
 };

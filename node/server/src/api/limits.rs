@@ -1,8 +1,8 @@
 //! `LimitService`: limits and usage.
 
 use async_recursion::async_recursion as boxed;
+use hodei_api_types::{clock, convert::limits, usage};
 use hodei_common::blocking::spawn_blocking;
-use hodei_objects::{clock, convert::limits, usage};
 use hodei_proto::v1::{
     GetUsageRequest, GetUsageResponse, ListLimitsRequest, ListLimitsResponse, PutLimitRequest, PutLimitResponse,
     PutResourceLimitRequest, RemoveLimitRequest, RemoveLimitResponse,

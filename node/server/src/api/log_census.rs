@@ -5,12 +5,12 @@
 use std::{sync::Arc, time::Duration};
 
 use futures::future::join_all;
+use hodei_api_types::convert::{from_proto, to_proto};
 use hodei_common::blocking::spawn_blocking;
 use hodei_logs::{
     frame::LogKey,
     hub::{Hub, Open},
 };
-use hodei_objects::convert::{from_proto, to_proto};
 use hodei_proto::v1::{
     self, MeasureLogsRequest, MeasureLogsResponse, UndeliveredLogsRequest, UndeliveredLogsResponse,
     peer_service_client::PeerServiceClient,

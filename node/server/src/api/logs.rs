@@ -6,6 +6,7 @@ use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
+use hodei_api_types::log_entries::{self, GAP};
 use hodei_common::background::Background;
 use hodei_logs::{
     filter::Filter,
@@ -16,7 +17,6 @@ use hodei_logs::{
     source::{self, Feed},
     subscribe, unreached,
 };
-use hodei_objects::log_entries::{self, GAP};
 use hodei_proto::v1::{
     GetLogsRequest, GetLogsResponse, LogEntry, LogEvent, MergeLogsRequest, MergedLog, SubscribeLogsRequest,
 };

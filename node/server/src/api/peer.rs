@@ -3,9 +3,9 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use futures::Stream;
+use hodei_api_types::convert::from_proto;
 use hodei_common::background::Background;
 use hodei_logs::{bulk, bundles::Bundles, copies::receive, hub::Hub, pull};
-use hodei_objects::convert::from_proto;
 use hodei_proto::v1::{
     CopyLogsRequest, CopyLogsResponse, CopySmallBundlesRequest, CopySmallBundlesResponse, ExplainForUserRequest,
     FlushArchiveRequest, FlushArchiveResponse, GetProviderHealthRequest, GetQueueStatusRequest, GetQueueStatusResponse,

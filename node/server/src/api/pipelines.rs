@@ -7,7 +7,7 @@ mod run;
 use std::collections::BTreeMap;
 
 use async_recursion::async_recursion as boxed;
-use hodei_objects::{
+use hodei_api_types::{
     convert::{pipelines, submissions},
     files::check_retry,
 };

@@ -6,8 +6,8 @@
 
 use std::{fmt::Display, mem::take};
 
+use hodei_api_types::convert::files::hex;
 use hodei_common::blocking::spawn_blocking;
-use hodei_objects::convert::files::hex;
 use hodei_proto::v1;
 use hodei_raft::Handle;
 use hodei_state::{

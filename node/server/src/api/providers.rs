@@ -2,7 +2,7 @@
 
 use async_recursion::async_recursion as boxed;
 use futures::{StreamExt as _, stream};
-use hodei_objects::{convert::providers, pool};
+use hodei_api_types::{convert::providers, pool};
 use hodei_proto::v1::{
     self, GetProviderHealthRequest, GetProviderHealthResponse, ListPoolsRequest, ListPoolsResponse,
     ListProvidersRequest, ListProvidersResponse, RegisterProviderRequest, RegisterProviderResponse, RemovePoolRequest,

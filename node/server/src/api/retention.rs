@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use async_recursion::async_recursion as boxed;
-use hodei_objects::convert::from_proto;
+use hodei_api_types::convert::from_proto;
 use hodei_proto::v1::{
     FlushArchiveRequest, RemoveJobRequest, RemoveJobResponse, RemovePipelineRequest, RemovePipelineResponse, Retention,
     SetRetentionRequest,

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use async_recursion::async_recursion as boxed;
+use hodei_api_types::convert::{from_proto, to_proto};
 use hodei_common::background::Background;
-use hodei_objects::convert::{from_proto, to_proto};
 use hodei_proto::v1::{
     ConfigureSchedulerRequest, ConfigureSchedulerResponse, GetAvailableWorkersRequest, GetAvailableWorkersResponse,
     GetQueueStatusRequest, GetQueueStatusResponse, GetSchedulerConfigRequest, GetSchedulerConfigResponse,

@@ -4,7 +4,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use async_recursion::async_recursion as boxed;
-use hodei_objects::{
+use hodei_api_types::{
     convert::{schedules, users::with_team},
     cron::Times,
     jobfile, json,

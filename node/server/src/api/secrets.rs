@@ -6,7 +6,7 @@ mod users;
 use std::sync::Arc;
 
 use async_recursion::async_recursion as boxed;
-use hodei_objects::convert::{
+use hodei_api_types::convert::{
     from_proto::{self, Bad},
     to_proto,
 };
@@ -58,7 +58,7 @@ impl Secrets {
         let value = Zeroizing::new(request.value);
         let secret = from_proto::id(&request.id, "id")?;
         name(&request.name)?;
-        hodei_objects::convert::secrets::check_value(&value)?;
+        hodei_api_types::convert::secrets::check_value(&value)?;
         let state = call.view(&self.handle, false).await?.state;
         let sealed = self.key_ring.seal(&state, &request.name, secret, &value).map_err(error::internal)?;
         Ok(PutSecret { secret, name: request.name, key: sealed.key, sealed: sealed.bytes })
@@ -89,7 +89,7 @@ impl Secrets {
                 .secret_link(secret.id)
                 .map(|link| SecretLink { source: link.source.clone(), reference: link.reference.clone() }),
             put_by: Some(to_proto::named(&view.state, &secret.put_by)),
-            users: hodei_objects::convert::users::of_secret(&view.state, &secret.name),
+            users: hodei_api_types::convert::users::of_secret(&view.state, &secret.name),
         });
         Ok(ListSecretsResponse { secrets: secrets.collect(), position: Some(describe::position(view.position)) })
     }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use async_recursion::async_recursion as boxed;
+use hodei_api_types::convert::{from_proto, to_proto};
 use hodei_common::blocking::spawn_blocking;
-use hodei_objects::convert::{from_proto, to_proto};
 use hodei_proto::v1::{GetSecretsKeyRequest, RotateSecretsKeyRequest, SecretsKeyStatus};
 use hodei_raft::{Handle, View};
 use hodei_state::{

@@ -1,10 +1,10 @@
 //! Commits submissions. The entries of an array follow in further commands, because they can be long.
 
-use hodei_common::blocking::spawn_blocking;
-use hodei_objects::{
+use hodei_api_types::{
     convert::{from_proto::Bad, limits, submissions::check_entries},
     summary::misfit_warning,
 };
+use hodei_common::blocking::spawn_blocking;
 use hodei_proto::v1::{Position, QueueJobResponse};
 use hodei_raft::{Handle, View};
 use hodei_scheduler::{

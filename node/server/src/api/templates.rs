@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use async_recursion::async_recursion as boxed;
-use hodei_objects::{
+use hodei_api_types::{
     convert::{templates, users::with_team},
     pipelinefile,
 };

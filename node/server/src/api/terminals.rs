@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use futures::{Stream, StreamExt as _};
+use hodei_api_types::convert::{from_proto, to_proto};
 use hodei_common::background::Background;
-use hodei_objects::convert::{from_proto, to_proto};
 use hodei_proto::v1::{
     JobSelector, OpenTerminal, TerminalEnd, TerminalInput, TerminalOutput, terminal_input::Kind, terminal_output,
 };
@@ -283,7 +283,7 @@ mod tests {
         validate(&open(65_535)).unwrap();
         let with_command = OpenTerminal { command: vec!["sh".to_owned()], ..open(22) };
         for bad in [open(0), open(65_536), OpenTerminal { attach: true, ..open(22) }, with_command] {
-            assert_eq!(hodei_objects::error::detail(&validate(&bad).unwrap_err()).unwrap().field, "port");
+            assert_eq!(hodei_api_types::error::detail(&validate(&bad).unwrap_err()).unwrap().field, "port");
         }
     }
 }

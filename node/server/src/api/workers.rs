@@ -2,7 +2,7 @@
 
 use async_recursion::async_recursion as boxed;
 use futures::{Stream, StreamExt as _, future::join_all};
-use hodei_objects::convert::from_proto;
+use hodei_api_types::convert::from_proto;
 use hodei_proto::v1::{
     NodeMessage, RegisterRequest, RegisterResponse, TerminalInput, TerminalOutput, UnregisterWorkerRequest,
     UnregisterWorkerResponse, UpdateWorkerStatusRequest, UpdateWorkerStatusResponse, WorkerMessage,

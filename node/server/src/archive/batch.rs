@@ -10,11 +10,12 @@ use futures::{
     StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
 };
+use hodei_api_types::convert::files;
 use hodei_logs::{
     bundles::{Bundles, Span},
     hub::Hub,
 };
-use hodei_objects::convert::files;
+use hodei_object_store::Sum;
 use hodei_proto::v1::{JobState, LogEvent};
 use hodei_raft::Handle;
 use hodei_state::{
@@ -22,7 +23,6 @@ use hodei_state::{
     files::BundleInfo,
     ids::{JobId, Millis},
 };
-use hodei_store::Sum;
 use tokio::sync::{Mutex, Semaphore};
 use tonic::{Code, Status};
 

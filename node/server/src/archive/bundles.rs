@@ -7,8 +7,8 @@ use futures::{
     FutureExt as _,
     future::{BoxFuture, OptionFuture},
 };
+use hodei_api_types::convert::files::hex;
 use hodei_logs::bundles::BundleArchive;
-use hodei_objects::convert::files::hex;
 use hodei_proto::v1::{self, PlacedBundle};
 use hodei_state::{files::Digest, ids::JobId};
 use tonic::Status;

@@ -11,10 +11,10 @@ use std::{
     time::Duration,
 };
 
-use hodei_objects::convert::files;
+use hodei_api_types::convert::files;
+use hodei_object_store::Object;
 use hodei_raft::Handle;
 use hodei_state::{State, ids::JobId};
-use hodei_store::Object;
 use tokio::time::sleep;
 use tonic::Status;
 

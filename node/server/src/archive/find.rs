@@ -8,13 +8,13 @@ use std::{
 };
 
 use bytes::Bytes;
+use hodei_object_store::Object;
 use hodei_proto::v1;
 use hodei_state::{
     State,
     array::task_id,
     ids::{JobId, Millis},
 };
-use hodei_store::Object;
 use tokio::time::timeout;
 use tonic::Status;
 

@@ -37,8 +37,8 @@ use std::{
 };
 
 use bytes::Bytes;
+use hodei_object_store::{Place, Store};
 use hodei_state::ids::ClusterId;
-use hodei_store::{Place, Store};
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tonic::Status;

@@ -13,11 +13,11 @@
 use std::{borrow::Cow, io};
 
 use bytes::Bytes;
-use hodei_logs::tally::Tally;
-use hodei_objects::{
+use hodei_api_types::{
     json,
     log_entries::{self, Entry, GAP, STDERR, STDOUT},
 };
+use hodei_logs::tally::Tally;
 use hodei_proto::v1::{self, LogBatch};
 use prost::Message as _;
 use serde::{Deserialize, Serialize};

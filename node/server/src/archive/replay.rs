@@ -6,12 +6,12 @@ use futures::{
     StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
 };
+use hodei_api_types::log_entries;
 use hodei_common::blocking::spawn_blocking;
 use hodei_logs::{
     filter::{Filter, Last, Sieve},
     tally::Tally,
 };
-use hodei_objects::log_entries;
 use hodei_proto::v1::{AttemptLogEnd, AttemptRef, JobEnd, LogBatch, LogEvent, SubscribeLogsRequest, log_event::Kind};
 use hodei_state::{State, ids::JobId};
 use tokio::time::timeout;

@@ -7,14 +7,14 @@ use std::{
 
 use bytes::Bytes;
 use futures::TryStreamExt as _;
+use hodei_api_types::convert::files::hex;
 use hodei_logs::{bundles::BundleArchive as _, filter::Filter, tally::Tally};
-use hodei_objects::convert::files::hex;
+use hodei_object_store::{Place, Store};
 use hodei_proto::v1::{self, SubscribeLogsRequest, log_event::Kind};
 use hodei_state::{
     array::task_id,
     ids::{ClusterId, JobId, Millis},
 };
-use hodei_store::{Place, Store};
 use hodei_test_support::{batches::lines, fixture::Replica};
 use tempfile::TempDir;
 

@@ -5,7 +5,7 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use hodei_objects::json;
+use hodei_api_types::json;
 use hodei_proto::v1::AuditLine;
 use hodei_state::ids::{Caller, KeyId, NodeId};
 use serde::{Deserialize, Serialize};

@@ -29,7 +29,7 @@ use std::{
     task::{Context, Poll},
 };
 
-use hodei_objects::error;
+use hodei_api_types::error;
 use hodei_raft::Handle;
 use hodei_state::{command::Command, outcome::Outcome};
 use hodei_web::error::ErrorCode;

@@ -1,6 +1,6 @@
 //! Names the object and the action of a command for the audit log.
 
-use hodei_objects::convert::users;
+use hodei_api_types::convert::users;
 use hodei_state::command::{CaChange, RetentionCommand};
 use hodei_state::{State, command::Command, provider::ProviderState};
 

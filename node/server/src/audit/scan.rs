@@ -10,7 +10,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use hodei_objects::jobfile::Instant;
+use hodei_api_types::jobfile::Instant;
 use hodei_proto::v1::{AuditCursor, AuditLine, ScanAuditRequest, ScanAuditResponse, ScannedAuditLine};
 use hodei_state::ids::NodeId;
 use prost::Message as _;

@@ -9,8 +9,8 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use hodei_api_types::json;
 use hodei_common::blocking::spawn_blocking;
-use hodei_objects::json;
 use hodei_raft::Handle;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;

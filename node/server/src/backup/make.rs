@@ -2,12 +2,12 @@
 
 use std::{fs, path::Path, sync::Arc, time::Duration};
 
-use hodei_raft::Copied;
-use hodei_state::ids::Millis;
-use hodei_store::{
+use hodei_object_store::{
     Store,
     sealed::{Recipients, Sealing},
 };
+use hodei_raft::Copied;
+use hodei_state::ids::Millis;
 use tokio::sync::oneshot;
 
 use super::{Backups, about::Manifest, due, names::Name};

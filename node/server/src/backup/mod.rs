@@ -26,12 +26,12 @@ use std::{
 };
 
 use hodei_common::{background::Background, blocking::spawn_blocking, durable};
+use hodei_object_store::Store;
 use hodei_raft::{
     Handle, Leadership,
     os::{Clock as _, SystemClock},
 };
 use hodei_state::ids::{ClusterId, Millis};
-use hodei_store::Store;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{MissedTickBehavior, interval, sleep};

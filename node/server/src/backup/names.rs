@@ -2,8 +2,8 @@
 
 use std::fmt;
 
+use hodei_object_store::Object;
 use hodei_state::ids::Millis;
-use hodei_store::Object;
 use time::{OffsetDateTime, PrimitiveDateTime, format_description::FormatItem, macros::format_description};
 
 /// The object that a living cluster writes.

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use hodei_store::{Credentials, Place, Setting};
+use hodei_object_store::{Credentials, Place, Setting};
 use serde::{Deserialize, Serialize};
 
 use super::{

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use hodei_store::{Credentials, Place, Setting, sealed::Recipients};
+use hodei_object_store::{Credentials, Place, Setting, sealed::Recipients};
 use serde::{Deserialize, Serialize};
 
 use super::{fingerprint, periods::at_least};

@@ -8,9 +8,9 @@ use std::{
     time::Duration,
 };
 
+use hodei_api_types::jobfile::units::size_mb;
 use hodei_client::failure::Failure;
-use hodei_objects::jobfile::units::size_mb;
-use hodei_store::Place;
+use hodei_object_store::Place;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
@@ -363,7 +363,7 @@ mod tests {
     #[test]
     fn what_is_dumped_can_be_loaded() {
         let config =
-            from_file(&"peers = [\"a:1\"]\nhttp = \"off\"\nfinalize_after = \"never\"\nlog_space = \"2G\"\nhttp_names = [\"b\"]\n[audit]\nkeep = \"30d\"\n[archive]\nto = \"s3://b/a\"\nkeep = \"400d\"\n[backup]\nto = \"s3://b/h\"\nrecipients = [\"RECIPIENT\"]\nsettings = {allow_http = true}".replace("RECIPIENT", &hodei_store::sealed::new_key().1), args())
+            from_file(&"peers = [\"a:1\"]\nhttp = \"off\"\nfinalize_after = \"never\"\nlog_space = \"2G\"\nhttp_names = [\"b\"]\n[audit]\nkeep = \"30d\"\n[archive]\nto = \"s3://b/a\"\nkeep = \"400d\"\n[backup]\nto = \"s3://b/h\"\nrecipients = [\"RECIPIENT\"]\nsettings = {allow_http = true}".replace("RECIPIENT", &hodei_object_store::sealed::new_key().1), args())
                 .unwrap();
         assert_eq!(from_file(&config.dump().unwrap(), Settings::default()).unwrap(), config);
     }

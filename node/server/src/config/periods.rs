@@ -2,7 +2,7 @@
 
 use std::{fmt, str::FromStr, time::Duration};
 
-use hodei_objects::jobfile::units;
+use hodei_api_types::jobfile::units;
 
 pub(super) const ONE_DAY: Duration = Duration::from_secs(86_400);
 

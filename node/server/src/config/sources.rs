@@ -6,8 +6,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use hodei_api_types::bad_toml::tell;
 use hodei_client::{bounded, failure::Failure, files::Files};
-use hodei_objects::bad_toml::tell;
 use serde::{Deserialize, Serialize};
 
 use super::{Alerts, archive::ArchiveSettings, backup::BackupSettings};

@@ -9,8 +9,7 @@ use std::{
     time::Duration,
 };
 
-use hodei_common::blocking::spawn_blocking;
-use hodei_objects::{
+use hodei_api_types::{
     convert::{
         files::{add_bundles, digests, pattern_warnings},
         templates::template_and_version,
@@ -20,6 +19,7 @@ use hodei_objects::{
     jobfile::{self, BadJobFile},
     pipelinefile::{self, Run, add_env},
 };
+use hodei_common::blocking::spawn_blocking;
 use hodei_proto::v1::{PipelineSource, Position, QueueJobRequest, ScheduledWork, SubmitJobRequest, TemplateParam};
 use hodei_raft::{Handle, NotDone};
 use hodei_scheduler::pools;
@@ -171,7 +171,7 @@ pub fn job(id: JobId, schedule: &str, source: &Source, env: &Values) -> Result<S
     add_bundles(&mut spec, &source.bundles);
     let job = QueueJobRequest { id: id.to_string(), spec: Some(spec), ..QueueJobRequest::default() };
     let request = SubmitJobRequest { job: Some(job), ..SubmitJobRequest::default() };
-    Ok(hodei_objects::convert::submissions::submission(request, None)?)
+    Ok(hodei_api_types::convert::submissions::submission(request, None)?)
 }
 
 /// What a valid file names and the cluster does not have.

@@ -1,6 +1,6 @@
 //! Looks up stored templates.
 
-use hodei_objects::convert::templates;
+use hodei_api_types::convert::templates;
 use hodei_raft::Handle;
 use hodei_state::{
     State,

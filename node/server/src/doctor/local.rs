@@ -6,9 +6,9 @@ use std::{
     time::{Duration, Instant},
 };
 
+use hodei_api_types::clock;
 use hodei_common::blocking::spawn_blocking;
 use hodei_logs::{hub::Hub, space::Disk};
-use hodei_objects::clock;
 use hodei_proto::v1::Finding;
 use hodei_raft::Handle;
 use hodei_state::ids::{Millis, WallTime};

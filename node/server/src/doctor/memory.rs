@@ -7,8 +7,8 @@
 
 use std::{collections::BTreeMap, fs, path::Path, time::Duration};
 
+use hodei_api_types::clock;
 use hodei_logs::hub::Hub;
-use hodei_objects::clock;
 use hodei_proto::v1::Finding;
 use hodei_raft::{Full, Handle, Storage};
 use hodei_state::ids::{Millis, NodeId};

@@ -30,9 +30,9 @@ use std::{
     time::{Duration, Instant},
 };
 
+use hodei_api_types::clock;
 use hodei_client::pki::host::Host;
 use hodei_logs::hub::Hub;
-use hodei_objects::clock;
 use hodei_proto::v1::{AlertDelivery, Finding};
 use hodei_raft::{Handle, Leadership};
 use hodei_state::ids::Millis;

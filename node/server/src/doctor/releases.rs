@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use hodei_objects::{convert::to_proto, upgrade::waits_for};
+use hodei_api_types::{convert::to_proto, upgrade::waits_for};
 use hodei_proto::v1::Finding;
 use hodei_state::State;
 

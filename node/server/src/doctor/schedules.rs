@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use hodei_api_types::{convert::schedules, jobfile::units::DurationText, log_entries};
 use hodei_logs::{filter::Filter, hub::Hub, output::Output};
-use hodei_objects::{convert::schedules, jobfile::units::DurationText, log_entries};
 use hodei_proto::v1::{Finding, SubscribeLogsRequest};
 use hodei_raft::Handle;
 use hodei_state::{

@@ -5,8 +5,8 @@
 
 use std::{sync::Arc, time::Duration};
 
+use hodei_api_types::convert::to_proto;
 use hodei_logs::file::LogFile;
-use hodei_objects::convert::to_proto;
 use hodei_proto::v1;
 use hodei_state::{
     State,
@@ -206,7 +206,7 @@ impl Attempt {
     #[must_use]
     pub fn figures(&self) -> Option<LogEnd> {
         let report = self.report.as_ref()?;
-        Some(hodei_objects::convert::from_proto::log_end(report.log.as_ref()))
+        Some(hodei_api_types::convert::from_proto::log_end(report.log.as_ref()))
     }
 
     /// The acknowledgement to send now; `None` if it would say nothing new.

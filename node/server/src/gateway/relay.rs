@@ -13,7 +13,7 @@ use futures::{
     future::BoxFuture,
     stream::{self, BoxStream},
 };
-use hodei_objects::convert::from_proto;
+use hodei_api_types::convert::from_proto;
 use hodei_proto::v1::{
     CheckOrder, LeaseExtended, LivenessRequest, LivenessResponse, OpenTerminal, RelayedHeartbeat, WorkerHeartbeat,
     peer_service_client::PeerServiceClient,

@@ -22,6 +22,7 @@ use futures::{
     future::BoxFuture,
     stream::{BoxStream, FuturesUnordered, StreamExt as _},
 };
+use hodei_api_types::convert::{from_proto, to_proto};
 use hodei_common::{background::Background, sha256};
 use hodei_logs::{
     bundles::Bundles,
@@ -29,7 +30,6 @@ use hodei_logs::{
     frame::LogKey,
     hub::{Hub, Open},
 };
-use hodei_objects::convert::{from_proto, to_proto};
 use hodei_proto::v1::{self, NodeMessage, WorkerMessage, node_message, worker_message};
 use hodei_raft::{Handle, JobWatch, Topic, Unhealthy};
 use hodei_state::{

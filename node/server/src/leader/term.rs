@@ -13,7 +13,7 @@ use std::{
 };
 
 use futures::{FutureExt as _, future::BoxFuture};
-use hodei_objects::convert::{from_proto, to_proto};
+use hodei_api_types::convert::{from_proto, to_proto};
 use hodei_proto::{
     packed,
     v1::{

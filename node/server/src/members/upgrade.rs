@@ -74,12 +74,12 @@ impl Finalizer {
                 Err(why) => Some(why),
                 Ok(Step::Rest) => return Ok(self.handle.inspect(hodei_state::State::feature_level)),
                 Ok(Step::Wait(pending)) if !pending.begun => {
-                    let why = hodei_objects::upgrade::waits_for(&pending.off, &pending.old).unwrap_or_default();
+                    let why = hodei_api_types::upgrade::waits_for(&pending.off, &pending.old).unwrap_or_default();
                     return Err(error::failed_precondition(format!(
                         "the upgrade cannot be finalized yet, because {why}: all nodes have to run the new release"
                     )));
                 }
-                Ok(Step::Wait(pending)) => hodei_objects::upgrade::waits_for(&pending.off, &pending.old),
+                Ok(Step::Wait(pending)) => hodei_api_types::upgrade::waits_for(&pending.off, &pending.old),
                 Ok(Step::Say(_) | Step::Raise(_)) => None,
             };
             if timeout_at(by, tokio::time::sleep(FINALIZE_POLL_INTERVAL)).await.is_err() {

@@ -11,8 +11,8 @@ use std::{
     time::Duration,
 };
 
+use hodei_api_types::convert::explanation;
 use hodei_common::blocking::spawn_blocking;
-use hodei_objects::convert::explanation;
 use hodei_raft::{Handle, Leadership};
 use hodei_scheduler::backlog::{Backlog, backlog};
 use hodei_state::{

@@ -6,8 +6,8 @@ use std::{
     sync::{Arc, atomic::AtomicU64},
 };
 
+use hodei_api_types::clock;
 use hodei_common::blocking::spawn_blocking;
-use hodei_objects::clock;
 use hodei_proto::v1::Finding;
 use hodei_raft::Handle;
 use nix::sys::statvfs::statvfs;

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use hodei_api_types::clock;
 use hodei_client::pki::{
     PkiError,
     ca::Authority,
@@ -10,7 +11,6 @@ use hodei_client::pki::{
 };
 use hodei_client::{failure::Failure, net::tls};
 use hodei_common::{base32, certificate::Dates, durable, request};
-use hodei_objects::clock;
 use hodei_state::ids::{Caller, ClusterId, NodeId};
 use rcgen::KeyPair;
 use rustls::{ClientConfig, ServerConfig};

@@ -6,6 +6,7 @@
 
 use std::{path::Path, sync::Arc, time::Duration};
 
+use hodei_api_types::clock;
 use hodei_client::{
     bounded,
     pki::{
@@ -20,7 +21,6 @@ use hodei_client::{
     net::tls::{self, TlsError},
 };
 use hodei_common::{blocking::spawn_blocking, durable};
-use hodei_objects::clock;
 use rcgen::KeyPair;
 use rustls::ServerConfig;
 use tokio::{

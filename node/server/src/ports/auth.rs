@@ -19,9 +19,9 @@ use std::{
 };
 
 use axum::response::IntoResponse as _;
+use hodei_api_types::clock;
 use hodei_client::{net::SERVERS_KEY, pki::subject::Certified};
 use hodei_common::certificate::Dates;
-use hodei_objects::clock;
 use hodei_state::{
     ids::{Caller, ClusterId, KeyId},
     key::Scope,

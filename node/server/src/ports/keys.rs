@@ -7,8 +7,8 @@
 //!
 //! An open stream can outlive its key, so whoever serves one asks [`check`] again from time to time.
 
+use hodei_api_types::clock;
 use hodei_common::api_key::ApiKey;
-use hodei_objects::clock;
 use hodei_raft::{Handle, View};
 use hodei_state::{
     State,

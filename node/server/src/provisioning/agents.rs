@@ -15,8 +15,8 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use hodei_api_types::convert::files::hex;
 use hodei_common::{blocking::spawn_blocking, durable, sha256};
-use hodei_objects::convert::files::hex;
 use hodei_state::provider::Pool;
 use parking_lot::Mutex;
 

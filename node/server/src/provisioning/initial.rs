@@ -18,9 +18,9 @@
 
 use std::{collections::BTreeMap, env, fmt::Display, fs, time::Duration};
 
+use hodei_api_types::{convert::providers::put_provider, pool};
 use hodei_client::{bounded, failure::Failure};
 use hodei_common::{durable, retry::Backoff};
-use hodei_objects::{convert::providers::put_provider, pool};
 use hodei_proto::v1;
 use hodei_providers::{
     Kind, Secret, Settings,
@@ -35,7 +35,7 @@ use hodei_state::{
 use uuid::Uuid;
 
 use super::{Provisioner, RESYNC_INTERVAL};
-use hodei_objects::convert::secrets::check_value;
+use hodei_api_types::convert::secrets::check_value;
 
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), RESYNC_INTERVAL);
 

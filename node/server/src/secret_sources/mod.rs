@@ -22,8 +22,8 @@ use std::{
     time::Duration,
 };
 
+use hodei_api_types::convert::secrets::check_value;
 use hodei_common::retry::Backoff;
-use hodei_objects::convert::secrets::check_value;
 use hodei_proto::v1::{
     self, FetchLinkedSecretRequest, fetch_linked_secret_response::Result as Fetched,
     secret_service_client::SecretServiceClient,

@@ -20,6 +20,7 @@ mod agreement;
 use std::{fs, io, path::Path, time::Duration};
 
 use async_recursion::async_recursion as boxed;
+use hodei_api_types::clock;
 use hodei_client::{
     enrol::{Refused, broken},
     failure::{self, Failure},
@@ -30,7 +31,6 @@ use hodei_common::{
     base32, durable,
     token::{Secret, Token},
 };
-use hodei_objects::clock;
 use hodei_state::ids::{ClusterId, Role, TokenId};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;

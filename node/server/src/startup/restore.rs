@@ -12,13 +12,13 @@ use hodei_client::{
     pki::{book::Book, ca::Authority},
 };
 use hodei_common::{blocking::spawn_blocking, durable, request};
+use hodei_object_store::{Place, Setting, Store, sealed};
 use hodei_raft::{Backup, SalvagedReplica};
 use hodei_state::{
     FEATURE_LEVEL, State,
     command::ReplaceNode,
     ids::{ClusterId, Millis, NodeId},
 };
-use hodei_store::{Place, Setting, Store, sealed};
 use rand::RngCore as _;
 use rcgen::KeyPair;
 use rustls::ClientConfig;
@@ -93,7 +93,7 @@ impl Source {
         place.settings.extend(settings);
         let store = Store::open(&place).map_err(Failure::bad_input)?;
         let (mut listed, unreachable) =
-            (Vec::new(), |error: hodei_store::StoreError| Failure::unreachable(error.to_string()));
+            (Vec::new(), |error: hodei_object_store::StoreError| Failure::unreachable(error.to_string()));
         for directory in store.directories().await.map_err(unreachable)? {
             listed.extend(store.list(&directory).await.map_err(unreachable)?);
         }

@@ -193,7 +193,7 @@ async fn only_the_end_dates_of_people_count() {
 #[test]
 fn certificates_are_renewed_by_age_and_when_dated_ahead() {
     let authority = Authority::create(CLUSTER).unwrap();
-    let now = hodei_objects::clock::unix_seconds();
+    let now = hodei_api_types::clock::unix_seconds();
     let due = |caller, age_days: i64| {
         let (pem, _) = party(&authority, caller);
         let leaf = tls::certificates("test", pem.as_bytes()).unwrap().remove(0);

@@ -6,7 +6,7 @@ use hodei_cli::{
     exit::{CommandResult, Failure},
     output,
 };
-use hodei_store::sealed;
+use hodei_object_store::sealed;
 
 /// Generate a key that decrypts backups, and print its recipient (public key).
 #[derive(Debug, clap::Args)]

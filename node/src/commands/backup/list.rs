@@ -1,10 +1,10 @@
 //! `backup list`.
 
+use hodei_api_types::json;
 use hodei_cli::{
     Global,
     exit::{CommandResult, Failure},
 };
-use hodei_objects::json;
 use hodei_proto::v1::ListBackupsRequest;
 
 /// List the backups of the cluster, newest first.

@@ -7,12 +7,12 @@ mod now;
 pub mod source;
 
 use clap::Subcommand;
+use hodei_api_types::json;
 use hodei_cli::{
     Global,
     exit::{CommandFuture, CommandResult},
     output::{self, Format},
 };
-use hodei_objects::json;
 
 /// Manage backups.
 #[derive(Debug, Subcommand)]

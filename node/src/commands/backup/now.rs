@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use hodei_api_types::json;
 use hodei_cli::{Global, exit::CommandResult};
-use hodei_objects::json;
 use hodei_proto::v1::BackUpRequest;
 
 /// A large backup takes a minute, and slow stores take longer.

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use hodei_cli::exit::Failure;
+use hodei_object_store::Place;
 use hodei_server::startup::restore::Source;
-use hodei_store::Place;
 
 use crate::commands::store::BucketArgs;
 

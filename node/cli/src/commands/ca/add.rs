@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use hodei_api_types::json::{AddedCa, CaRequest};
 use hodei_client::bounded;
-use hodei_objects::json::{AddedCa, CaRequest};
 use hodei_proto::v1::{AddCaRequest, RequestCaRequest};
 
 use crate::{

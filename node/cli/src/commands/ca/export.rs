@@ -1,6 +1,6 @@
 //! `ca export`.
 
-use hodei_objects::json::Ca;
+use hodei_api_types::json::Ca;
 use hodei_proto::v1::{CaState, ListCasRequest};
 
 use crate::{Global, exit::CommandResult, output};

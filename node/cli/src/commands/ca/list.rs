@@ -1,6 +1,6 @@
 //! `ca list`.
 
-use hodei_objects::json::Ca;
+use hodei_api_types::json::Ca;
 use hodei_proto::v1::ListCasRequest;
 
 use crate::{Global, exit::CommandResult, output};

@@ -7,7 +7,7 @@ mod list;
 mod remove;
 
 use clap::Subcommand;
-use hodei_objects::json::Ca;
+use hodei_api_types::json::Ca;
 use hodei_proto::v1;
 
 use crate::{

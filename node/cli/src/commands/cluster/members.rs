@@ -1,6 +1,6 @@
 //! `cluster members`.
 
-use hodei_objects::json::Node;
+use hodei_api_types::json::Node;
 use hodei_proto::v1::MembersRequest;
 
 use super::{nodes_quiet, nodes_table};

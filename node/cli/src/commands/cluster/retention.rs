@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use hodei_objects::json;
+use hodei_api_types::json;
 use hodei_proto::v1::{SetRetentionRequest, StatusRequest};
 
 use crate::{

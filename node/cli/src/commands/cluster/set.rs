@@ -1,6 +1,6 @@
 //! `cluster set`.
 
-use hodei_objects::json;
+use hodei_api_types::json;
 use hodei_proto::v1::SetRightsRequest;
 use hodei_state::access::Rights;
 

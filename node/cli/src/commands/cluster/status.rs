@@ -1,7 +1,7 @@
 //! `cluster status`.
 
-use hodei_objects::json::Cluster;
-use hodei_objects::upgrade::waits_for;
+use hodei_api_types::json::Cluster;
+use hodei_api_types::upgrade::waits_for;
 use hodei_proto::v1::{PendingUpgrade, StatusRequest, StatusResponse};
 use hodei_state::access::Rights;
 use serde::Serialize;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use hodei_objects::json::TestAlert;
+use hodei_api_types::json::TestAlert;
 use hodei_proto::v1::{StatusRequest, TestAlertsRequest};
 
 use crate::{

@@ -1,6 +1,6 @@
 //! `cluster transfer-leader [ID]`.
 
-use hodei_objects::json::Leadership;
+use hodei_api_types::json::Leadership;
 use hodei_proto::v1::TransferLeaderRequest;
 
 use crate::{Global, exit::CommandResult, output};

@@ -7,7 +7,7 @@ use std::{
     path::PathBuf,
 };
 
-use hodei_objects::{clock, json};
+use hodei_api_types::{clock, json};
 use hodei_proto::v1::{GetNodeReportRequest, GetNodeReportResponse, GetQueueStatusRequest, StatusRequest};
 use tar::{Builder, Header};
 

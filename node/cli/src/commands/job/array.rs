@@ -2,8 +2,8 @@
 
 use std::{io::ErrorKind, path::Path};
 
+use hodei_api_types::jobfile::{Ids, encoding};
 use hodei_client::bounded;
-use hodei_objects::jobfile::{Ids, encoding};
 use hodei_proto::v1::{AddEntriesRequest, ArrayStatus, EntriesToCome, JobSpec};
 use hodei_state::array::MAX_TASKS;
 use sha2::{Digest as _, Sha256};
@@ -158,7 +158,7 @@ mod tests {
     fn blank_lines_make_no_task_and_the_others_keep_their_numbers() {
         let read = |bytes: &[u8]| {
             let Lines { entries, ids, blank } = Lines::of(bytes)?;
-            let ids = ids.map(|ids| hodei_objects::jobfile::array::ids_text(&ids.numbers));
+            let ids = ids.map(|ids| hodei_api_types::jobfile::array::ids_text(&ids.numbers));
             Ok::<_, String>(format!("{entries:?} {ids:?} {blank}"))
         };
         assert_eq!(read(b"a\r\n b\r\n \r\n").unwrap(), r#"["a", " b"] None 1"#);

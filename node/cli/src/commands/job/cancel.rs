@@ -1,6 +1,6 @@
 //! `job cancel`.
 
-use hodei_objects::json::CancelledJob;
+use hodei_api_types::json::CancelledJob;
 use hodei_proto::v1::{CancelJobRequest, CancelJobResponse};
 use serde::Serialize;
 

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use hodei_objects::{json, reason::was_cut_off};
+use hodei_api_types::{json, reason::was_cut_off};
 
 use super::{
     files::{Files, first_missing},

@@ -132,7 +132,7 @@ async fn show(mut outputs: Streaming<TerminalOutput>) -> Result<Result<TerminalE
             Ok(Some(Some(Kind::Stderr(bytes)))) => (true, bytes),
             Ok(Some(Some(Kind::End(end)))) => return Ok(Ok(end)),
             Ok(Some(_)) => continue,
-            Err(status) if hodei_objects::error::detail(&status).is_some() => {
+            Err(status) if hodei_api_types::error::detail(&status).is_some() => {
                 return Ok(Err(status.message().to_owned()));
             }
             Ok(None) | Err(_) => return Ok(Err("the connection is lost".to_owned())),

@@ -2,7 +2,7 @@
 
 mod follow;
 
-use hodei_objects::{
+use hodei_api_types::{
     clock, convert::limits::shown_name, internal, jobfile::units::DurationText, json::Explanation, summary::amount_text,
 };
 use hodei_proto::v1::{
@@ -122,7 +122,7 @@ fn because(answer: &GetSchedulingDecisionResponse) -> String {
 
 /// What a job waits for, in words; if a worker is being made for it, also who makes the worker and how far that is.
 pub fn waits_for(answer: &GetSchedulingDecisionResponse) -> String {
-    if let Some(restriction) = hodei_objects::reason::restriction_text(answer) {
+    if let Some(restriction) = hodei_api_types::reason::restriction_text(answer) {
         return restriction;
     }
 
@@ -153,7 +153,7 @@ pub fn blocker_text(blocker: &str) -> &str {
     if blocker == "held" {
         "held: `hodei-node job release` starts it"
     } else {
-        hodei_objects::reason::blocker_text(blocker)
+        hodei_api_types::reason::blocker_text(blocker)
     }
 }
 
@@ -186,7 +186,7 @@ fn guess_text(answer: &GetSchedulingDecisionResponse) -> &'static str {
     if answer.start == "expected" && has_no_timeouts { " (only a guess: jobs in its way have no timeout)" } else { "" }
 }
 
-/// An estimated wait, with at most two units. The dashboard has the same words (`node/page/lib/job-words.js`).
+/// An estimated wait, with at most two units. The dashboard has the same words (`node/dashboard/page/lib/job-words.js`).
 fn wait_text(seconds: i64) -> String {
     if seconds < 60 {
         return "within a minute".to_owned();

@@ -1,8 +1,8 @@
 //! `job files`.
 
+use hodei_api_types::json;
 use hodei_bundle::Pattern;
 use hodei_client::stdio::text_to_reader;
-use hodei_objects::json;
 use hodei_proto::v1::{File, ListFilesRequest};
 use indicatif::HumanBytes;
 

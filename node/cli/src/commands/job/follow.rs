@@ -5,11 +5,11 @@
 
 use std::{io, time::Duration};
 
-use hodei_client::resuming::{Next, Resuming};
-use hodei_objects::{
+use hodei_api_types::{
     error,
     log_entries::{self, GAP, STDERR},
 };
+use hodei_client::resuming::{Next, Resuming};
 use hodei_proto::v1::{Job, LogBatch, LogEvent, SubscribeLogsRequest, log_event::Kind};
 use tonic::{Code, Status};
 

@@ -13,7 +13,7 @@ use std::{
     sync::Once,
 };
 
-use hodei_objects::jobfile::{Command, JobFile, Script, Shell};
+use hodei_api_types::jobfile::{Command, JobFile, Script, Shell};
 use hodei_proto::v1::{StatusRequest, StatusResponse};
 use hodei_slurm::batch::DIRECTORY_VARIABLE;
 use hodei_state::{access::Rights, captured, spec::CAPTURE_LEVEL};

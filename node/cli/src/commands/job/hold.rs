@@ -1,6 +1,6 @@
 //! `job hold`.
 
-use hodei_objects::json::StartedJob;
+use hodei_api_types::json::StartedJob;
 use hodei_proto::v1::HoldJobRequest;
 use serde::Serialize;
 

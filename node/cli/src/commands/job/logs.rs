@@ -1,6 +1,6 @@
 //! `job logs`.
 
-use hodei_objects::{clock, error, jobfile::units};
+use hodei_api_types::{clock, error, jobfile::units};
 use hodei_proto::v1::{Job, MergeLogsRequest};
 
 use super::session::terminal::Window;

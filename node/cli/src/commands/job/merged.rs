@@ -4,11 +4,11 @@
 
 use std::{collections::BTreeMap, io};
 
+use hodei_api_types::log_entries::{self, GAP, STDERR};
 use hodei_client::{
     resuming::{Next, Resuming},
     stdio,
 };
-use hodei_objects::log_entries::{self, GAP, STDERR};
 use hodei_proto::v1::{LogBatch, MergeLogsRequest, MergedLog, log_event::Kind};
 use serde_json::json;
 
@@ -120,7 +120,7 @@ impl MergedLogs {
 
 /// A time of a fixed width, so that lines can be sorted.
 fn time(at: i64) -> Option<String> {
-    let text = hodei_objects::json::time(at)?;
+    let text = hodei_api_types::json::time(at)?;
     let (second, part) = text.trim_end_matches('Z').split_once('.').unwrap_or((text.trim_end_matches('Z'), ""));
     Some(format!("{second}.{part:0<3}Z"))
 }

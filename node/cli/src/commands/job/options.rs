@@ -8,8 +8,7 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use hodei_client::bounded;
-use hodei_objects::{
+use hodei_api_types::{
     convert::{
         files::{add_bundles, upstream_jobs},
         submissions::submission,
@@ -19,6 +18,7 @@ use hodei_objects::{
         Secret, Shell, Size, array::BadIds, encoding, units,
     },
 };
+use hodei_client::bounded;
 use hodei_proto::v1::{Attended, QueueJobRequest, SubmitJobRequest};
 use hodei_state::ids::JobId;
 use uuid::Uuid;

@@ -1,6 +1,6 @@
 //! `job release`.
 
-use hodei_objects::json::StartedJob;
+use hodei_api_types::json::StartedJob;
 use hodei_proto::v1::{StartJobRequest, StartRestoredRequest};
 use uuid::Uuid;
 

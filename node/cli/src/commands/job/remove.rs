@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use hodei_objects::error::code::UNKNOWN_JOB;
+use hodei_api_types::error::code::UNKNOWN_JOB;
 use hodei_proto::v1::RemoveJobRequest;
 use hodei_state::ids::JobId;
 use serde::Serialize;

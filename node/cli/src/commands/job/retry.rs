@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use hodei_objects::{jobfile::Size, json::RetriedJob};
+use hodei_api_types::{jobfile::Size, json::RetriedJob};
 use hodei_proto::v1::RetryJobRequest;
 use serde::Serialize;
 use tokio::sync::{Mutex, RwLock};

@@ -3,8 +3,8 @@
 use std::{future::pending, path::PathBuf, time};
 
 use futures::{FutureExt as _, future::Fuse};
-use hodei_objects::convert::files::pattern_warnings;
-use hodei_objects::{convert::attended, jobfile::JobFile};
+use hodei_api_types::convert::files::pattern_warnings;
+use hodei_api_types::{convert::attended, jobfile::JobFile};
 use hodei_proto::v1::{Attended, GetSchedulingDecisionRequest, Job, JobSpec, JobState, SubmitJobRequest, TerminalSize};
 use tokio::time::{sleep, timeout};
 

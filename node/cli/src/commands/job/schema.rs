@@ -1,6 +1,6 @@
 //! `job schema`.
 
-use hodei_objects::jobfile::schema;
+use hodei_api_types::jobfile::schema;
 
 use crate::{exit::CommandResult, output};
 

@@ -9,8 +9,8 @@ use std::{
 };
 
 use futures::{StreamExt as _, stream};
+use hodei_api_types::json;
 use hodei_client::bounded;
-use hodei_objects::json;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 

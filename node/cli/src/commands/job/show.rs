@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-pub use hodei_objects::reason::reason_text;
-use hodei_objects::{
+pub use hodei_api_types::reason::reason_text;
+use hodei_api_types::{
     clock,
     json::{self, state},
     summary::{Context, duration_text, summarize},
@@ -263,7 +263,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use hodei_objects::jobfile;
+    use hodei_api_types::jobfile;
 
     #[test]
     fn a_command_can_be_copied() {

@@ -5,7 +5,7 @@ mod lines;
 
 use std::path::PathBuf;
 
-use hodei_objects::{
+use hodei_api_types::{
     convert::{
         files::{pattern_warnings, upstream_jobs},
         submissions::features,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use hodei_objects::json::{self, state};
+use hodei_api_types::json::{self, state};
 use hodei_proto::v1::{JobState, ListTasksRequest, Task};
 use serde::Serialize;
 

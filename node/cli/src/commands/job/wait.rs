@@ -2,8 +2,8 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use hodei_api_types::error;
 use hodei_client::resuming::{Next, Resuming};
-use hodei_objects::error;
 use hodei_proto::v1::{Job, WatchJobsRequest};
 use tokio::time::timeout;
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use hodei_api_types::{convert::keys, json::CreatedKey};
 use hodei_common::api_key::ApiKey;
-use hodei_objects::{convert::keys, json::CreatedKey};
 use hodei_proto::v1::CreateKeyRequest;
 use hodei_state::key::Scope;
 use uuid::Uuid;
@@ -47,7 +47,7 @@ impl Args {
             key: key.reveal(),
             name: message.name,
             scope: self.scope.as_str(),
-            expires_at: hodei_objects::json::time(answer.expires_at_ms),
+            expires_at: hodei_api_types::json::time(answer.expires_at_ms),
         };
         if global.output == Format::Table {
             let expires = output::shown_time(created.expires_at.as_ref());

@@ -1,6 +1,6 @@
 //! `key list`.
 
-use hodei_objects::json::ApiKey;
+use hodei_api_types::json::ApiKey;
 use hodei_proto::v1::{self, ListKeysRequest};
 
 use crate::{

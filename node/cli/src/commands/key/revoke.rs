@@ -1,6 +1,6 @@
 //! `key revoke ID`.
 
-use hodei_objects::json::{ApiKey, RevokedKey};
+use hodei_api_types::json::{ApiKey, RevokedKey};
 use hodei_proto::v1::RevokeKeyRequest;
 use hodei_state::ids::KeyId;
 

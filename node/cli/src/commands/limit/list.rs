@@ -1,6 +1,6 @@
 //! `limit list`.
 
-use hodei_objects::json::Limit;
+use hodei_api_types::json::Limit;
 use hodei_proto::v1::{self, ListLimitsRequest};
 use hodei_state::limit::EACH_USER;
 

@@ -1,6 +1,6 @@
 //! `limit put`.
 
-use hodei_objects::{jobfile::units, json::Limit};
+use hodei_api_types::{jobfile::units, json::Limit};
 use hodei_proto::v1::{
     PutLimitRequest, PutResourceLimitRequest, put_limit_request::Most, put_resource_limit_request::Bound,
 };

@@ -1,6 +1,6 @@
 //! `pipeline create NAME`.
 
-use hodei_objects::json::CreatedPipeline;
+use hodei_api_types::json::CreatedPipeline;
 use hodei_proto::v1::CreatePipelineRequest;
 use uuid::Uuid;
 

@@ -1,7 +1,7 @@
 //! `pipeline get`.
 
-use hodei_objects::json::PipelineAndJobs;
-use hodei_objects::summary::state_word;
+use hodei_api_types::json::PipelineAndJobs;
+use hodei_api_types::summary::state_word;
 use hodei_proto::v1::{GetPipelineRequest, GetPipelineResponse};
 use serde::Serialize;
 

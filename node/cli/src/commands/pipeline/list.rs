@@ -1,6 +1,6 @@
 //! `pipeline list`.
 
-use hodei_objects::json::Pipeline;
+use hodei_api_types::json::Pipeline;
 use hodei_proto::v1::{ListPipelinesRequest, PipelineState};
 
 use super::check_flags;

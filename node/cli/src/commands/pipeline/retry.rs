@@ -1,6 +1,6 @@
 //! `pipeline retry`.
 
-use hodei_objects::json::StartedPipeline;
+use hodei_api_types::json::StartedPipeline;
 use hodei_proto::v1::RetryPipelineRequest;
 use uuid::Uuid;
 

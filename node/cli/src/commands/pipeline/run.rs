@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use hodei_objects::{
+use hodei_api_types::{
     json::{self, StartedPipeline},
     pipelinefile::{self, Plan},
 };

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use hodei_objects::json::PipelineAndJobs;
+use hodei_api_types::json::PipelineAndJobs;
 use hodei_proto::v1::GetPipelineResponse;
 use tokio::time::timeout;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use hodei_objects::pool::Pool;
+use hodei_api_types::pool::Pool;
 use hodei_proto::v1::ListPoolsRequest;
 use serde::Serialize;
 

@@ -1,6 +1,6 @@
 //! `pool list`.
 
-use hodei_objects::pool::Pool;
+use hodei_api_types::pool::Pool;
 use hodei_proto::v1::ListPoolsRequest;
 
 use crate::{Global, exit::CommandResult, output};

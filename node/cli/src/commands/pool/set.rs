@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use hodei_objects::jobfile::{Cores, Size};
+use hodei_api_types::jobfile::{Cores, Size};
 use hodei_proto::v1::{Capacity, ListPoolsRequest, Pool, PullPolicy, SetPoolRequest};
 use hodei_providers::docker::NO_NEW_PRIVILEGES;
 

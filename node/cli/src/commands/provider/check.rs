@@ -5,12 +5,12 @@
 
 use std::time::Duration;
 
-use hodei_common::hangup;
-use hodei_objects::{
+use hodei_api_types::{
     jobfile::Constraint,
     json::{Check, CheckStep},
     reason::reason_text,
 };
+use hodei_common::hangup;
 use hodei_proto::v1::{
     self, GetProviderHealthRequest, GetProviderHealthResponse, GetSchedulingDecisionRequest, JobSpec, JobState,
     ListPoolsRequest, QueueJobRequest, RegisterProviderRequest, RemovePoolRequest, SetPoolRequest, Shell,

@@ -1,6 +1,6 @@
 //! `provider get NAME`.
 
-use hodei_objects::json::{MadeWorker, ProviderAndWorkers};
+use hodei_api_types::json::{MadeWorker, ProviderAndWorkers};
 use hodei_proto::v1::GetProviderHealthRequest;
 use serde::Serialize;
 

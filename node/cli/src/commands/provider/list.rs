@@ -1,6 +1,6 @@
 //! `provider list`.
 
-use hodei_objects::json::Provider;
+use hodei_api_types::json::Provider;
 use hodei_proto::v1::ListProvidersRequest;
 
 use crate::{Global, exit::CommandResult, output};

@@ -1,6 +1,6 @@
 //! `schedule get`.
 
-use hodei_objects::{jobfile::units::DurationText, json::Schedule};
+use hodei_api_types::{jobfile::units::DurationText, json::Schedule};
 use hodei_proto::v1::GetScheduleRequest;
 use serde::Serialize;
 

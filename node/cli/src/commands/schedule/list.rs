@@ -1,6 +1,6 @@
 //! `schedule list`.
 
-use hodei_objects::json::Schedule;
+use hodei_api_types::json::Schedule;
 use hodei_proto::v1::ListSchedulesRequest;
 
 use crate::{Global, exit::CommandResult, output};

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use hodei_objects::{
+use hodei_api_types::{
     cron::Times,
     jobfile::{self, units},
     json::Schedule,

@@ -2,7 +2,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use hodei_objects::json::Run;
+use hodei_api_types::json::Run;
 use hodei_proto::v1::RunScheduleRequest;
 
 use crate::{Global, exit::CommandResult, output};

@@ -2,7 +2,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use hodei_objects::{cron::Times, jobfile::Instant, json::DueTime};
+use hodei_api_types::{cron::Times, jobfile::Instant, json::DueTime};
 use hodei_state::ids::WallTime;
 use serde::Serialize;
 

@@ -4,7 +4,7 @@ mod get;
 mod set;
 
 use clap::Subcommand;
-use hodei_objects::json::Scheduler;
+use hodei_api_types::json::Scheduler;
 use serde::Serialize;
 
 use crate::{

@@ -1,6 +1,6 @@
 //! `secret allow NAME USER…` and `secret deny NAME USER…`.
 
-use hodei_objects::json::{SecretUsers, UserRef};
+use hodei_api_types::json::{SecretUsers, UserRef};
 use hodei_proto::v1::{SetSecretUsersRequest, set_secret_users_request::Change};
 
 use crate::{Global, exit::CommandResult, output};

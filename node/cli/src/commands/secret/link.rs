@@ -1,6 +1,6 @@
 //! `secret link NAME SOURCE REFERENCE`.
 
-use hodei_objects::json::PutSecret;
+use hodei_api_types::json::PutSecret;
 use hodei_proto::v1::{LinkSecretRequest, SecretLink};
 use hodei_state::{secret_link, validate};
 use uuid::Uuid;

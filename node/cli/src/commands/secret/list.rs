@@ -1,6 +1,6 @@
 //! `secret list`.
 
-use hodei_objects::json::Secret;
+use hodei_api_types::json::Secret;
 use hodei_proto::v1::ListSecretsRequest;
 
 use crate::{Global, exit::CommandResult, output};

@@ -2,8 +2,8 @@
 
 use std::{fs::File, io::Read, path::PathBuf};
 
-use hodei_objects::convert::secrets::check_value;
-use hodei_objects::json::PutSecret;
+use hodei_api_types::convert::secrets::check_value;
+use hodei_api_types::json::PutSecret;
 use hodei_proto::v1::{PutRestrictedSecretRequest, PutSecretRequest};
 use hodei_state::{secret::MAX_VALUE, validate};
 use uuid::Uuid;

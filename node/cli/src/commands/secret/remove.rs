@@ -1,6 +1,6 @@
 //! `secret remove NAME`.
 
-use hodei_objects::json::RemovedSecret;
+use hodei_api_types::json::RemovedSecret;
 use hodei_proto::v1::RemoveSecretRequest;
 
 use crate::{Global, exit::CommandResult, output};

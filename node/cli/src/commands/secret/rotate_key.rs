@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use hodei_objects::json::SecretsKey;
+use hodei_api_types::json::SecretsKey;
 use hodei_proto::v1::{GetSecretsKeyRequest, RotateSecretsKeyRequest, SecretsKeyStatus};
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;

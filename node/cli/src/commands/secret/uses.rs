@@ -1,6 +1,6 @@
 //! `secret uses [NAME]`.
 
-use hodei_objects::json::SecretUse;
+use hodei_api_types::json::SecretUse;
 use hodei_proto::v1::ListSecretUsesRequest;
 
 use crate::{Global, exit::CommandResult, output};

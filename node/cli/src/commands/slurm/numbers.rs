@@ -3,7 +3,7 @@
 
 use std::env;
 
-use hodei_objects::error::code::UNKNOWN_JOB;
+use hodei_api_types::error::code::UNKNOWN_JOB;
 use hodei_proto::v1::Job;
 use hodei_slurm::{batch::DIRECTORY_VARIABLE, numbers::NUMBERS};
 use uuid::Uuid;

@@ -3,7 +3,7 @@
 //! One task is the job of `job run --here`. Several tasks, or an option that only a step can carry out, make a batch job whose script
 //! is the agent's `srun`.
 
-use hodei_objects::jobfile::{Command, Retry, Shell};
+use hodei_api_types::jobfile::{Command, Retry, Shell};
 use hodei_proto::v1::SubmitJobRequest;
 use hodei_slurm::VERSION;
 

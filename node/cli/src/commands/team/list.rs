@@ -1,6 +1,6 @@
 //! `team list`.
 
-use hodei_objects::json::Team;
+use hodei_api_types::json::Team;
 use hodei_proto::v1::ListTeamsRequest;
 
 use super::members_text;

@@ -8,7 +8,7 @@ mod put;
 mod remove;
 
 use clap::Subcommand;
-use hodei_objects::json::{PutTeam, Team};
+use hodei_api_types::json::{PutTeam, Team};
 use hodei_proto::v1::PutTeamResponse;
 
 use crate::{

@@ -2,8 +2,8 @@
 
 use std::env;
 
+use hodei_api_types::convert::submissions::{CHARGED_TEAM_VARIABLE, JOB_TEAM_VARIABLE};
 use hodei_client::pki::person::Person;
-use hodei_objects::convert::submissions::{CHARGED_TEAM_VARIABLE, JOB_TEAM_VARIABLE};
 use hodei_proto::v1::{ListTeamsRequest, StatusRequest, Team};
 use hodei_state::{ids::Caller, team::CHARGING_LEVEL};
 

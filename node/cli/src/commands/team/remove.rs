@@ -1,6 +1,6 @@
 //! `team remove NAME`.
 
-use hodei_objects::json::Removed;
+use hodei_api_types::json::Removed;
 use hodei_proto::v1::RemoveTeamRequest;
 
 use crate::{Global, exit::CommandResult, output};

@@ -1,6 +1,6 @@
 //! `template get`.
 
-use hodei_objects::json::TemplateFile;
+use hodei_api_types::json::TemplateFile;
 use hodei_proto::v1::GetTemplateRequest;
 use serde::Serialize;
 

@@ -1,6 +1,6 @@
 //! `template list`.
 
-use hodei_objects::json::Template;
+use hodei_api_types::json::Template;
 use hodei_proto::v1::ListTemplatesRequest;
 
 use crate::{Global, exit::CommandResult, output};

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use hodei_objects::{json::PutTemplate, pipelinefile};
+use hodei_api_types::{json::PutTemplate, pipelinefile};
 use hodei_proto::v1::PutTemplateRequest;
 
 use crate::{

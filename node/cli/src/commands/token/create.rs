@@ -3,11 +3,11 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::builder::NonEmptyStringValueParser;
+use hodei_api_types::json::{self, CreatedToken};
 use hodei_common::{
     base32,
     token::{Secret, Token},
 };
-use hodei_objects::json::{self, CreatedToken};
 use hodei_proto::v1::{CreateTokenRequest, MembersRequest, Role as WireRole};
 use hodei_state::ids::Role;
 use serde::Serialize;

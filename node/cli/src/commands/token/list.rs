@@ -1,6 +1,6 @@
 //! `token list`.
 
-use hodei_objects::json::{Party, Token};
+use hodei_api_types::json::{Party, Token};
 use hodei_proto::v1::{self, ListTokensRequest};
 
 use crate::{

@@ -6,14 +6,14 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use hodei_api_types::{
+    error::code::UNKNOWN_BUNDLE,
+    files::{describe_gone, name_of_bundle},
+};
 use hodei_bundle::{Error, Index, Pattern, check_edits, check_kinds, choose_if, unpack_if};
 use hodei_client::{
     download::{BundleReader, Source},
     listing::BundleList,
-};
-use hodei_objects::{
-    error::code::UNKNOWN_BUNDLE,
-    files::{describe_gone, name_of_bundle},
 };
 use hodei_proto::v1::{JobSpec, PlacedBundle};
 use tokio::time::sleep;

@@ -7,9 +7,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use hodei_api_types::{convert::files, pipelinefile::Plan};
 use hodei_bundle::{Error, Selection, pack};
 use hodei_client::stdio::text_to_reader;
-use hodei_objects::{convert::files, pipelinefile::Plan};
 use hodei_proto::v1::{Bundle, JobSpec};
 
 use super::{amount, bar::Bar, blocking, describe};

@@ -11,9 +11,9 @@ use axum::{
     http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header, request::Parts},
     response::{IntoResponse, Response},
 };
+use hodei_api_types::error;
 use hodei_client::{Conn, net::SERVERS_KEY};
 use hodei_common::sha256;
-use hodei_objects::error;
 use hodei_proto::v1::ErrorDetail;
 use hodei_web::LARGEST;
 use hodei_web::{error::Failed, page};

@@ -1,6 +1,6 @@
 //! `user list`.
 
-use hodei_objects::json::User;
+use hodei_api_types::json::User;
 
 use crate::{Global, exit::CommandResult, local_admin::users, output};
 

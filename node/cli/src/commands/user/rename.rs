@@ -1,6 +1,6 @@
 //! `user rename USER NAME`.
 
-use hodei_objects::json::UserRef;
+use hodei_api_types::json::UserRef;
 use hodei_proto::v1::RenameUserRequest;
 
 use crate::{Global, exit::CommandResult, output};

@@ -1,6 +1,6 @@
 //! `user revoke ID`.
 
-use hodei_objects::convert::users::id_digits;
+use hodei_api_types::convert::users::id_digits;
 use hodei_proto::v1::{Identity, RevokeUserRequest};
 
 use crate::{

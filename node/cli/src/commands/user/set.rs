@@ -1,7 +1,7 @@
 //! `user set USER`.
 
 use clap::{ArgGroup, builder::NonEmptyStringValueParser};
-use hodei_objects::json::{UserAccount, UserDefaultTeam, UserRef};
+use hodei_api_types::json::{UserAccount, UserDefaultTeam, UserRef};
 use hodei_proto::v1::{SetAccountRequest, SetDefaultTeamRequest};
 use serde_json::{Map, Value, json};
 

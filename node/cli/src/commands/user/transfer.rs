@@ -1,6 +1,6 @@
 //! `user transfer FROM TO`.
 
-use hodei_objects::json::TransferredWork;
+use hodei_api_types::json::TransferredWork;
 use hodei_proto::v1::TransferWorkRequest;
 
 use crate::{Global, exit::CommandResult, output};

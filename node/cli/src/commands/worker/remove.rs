@@ -1,6 +1,6 @@
 //! `worker remove`.
 
-use hodei_objects::json::RemovedWorker;
+use hodei_api_types::json::RemovedWorker;
 use hodei_proto::v1::UnregisterWorkerRequest;
 use hodei_state::ids::WorkerId;
 

@@ -1,6 +1,6 @@
 //! Prints workers.
 
-use hodei_objects::{internal::is_internal_label, json, summary::size_text};
+use hodei_api_types::{internal::is_internal_label, json, summary::size_text};
 use hodei_proto::{
     GPU_LABEL,
     v1::{Capacity, Worker, WorkerAttempt, WorkerDrain, WorkerSetAside},

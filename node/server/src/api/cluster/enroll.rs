@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use hodei_api_types::convert::to_proto;
 use hodei_client::pki::{lineage::Lineage, subject::Subject};
 use hodei_common::{sha256, token::Token};
-use hodei_objects::convert::to_proto;
 use hodei_proto::v1::{EnrollRequest, EnrollResponse, ReplaceRequest};
 use hodei_state::{
     command::{Command, ReplaceNode, UseToken},

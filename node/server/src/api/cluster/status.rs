@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use async_recursion::async_recursion as boxed;
-use hodei_objects::convert::to_proto;
+use hodei_api_types::convert::to_proto;
 use hodei_proto::v1::{
     MembersRequest, MembersResponse, NodeStatus, RemoveRequest, RemoveResponse, Retention, SetRetentionRequest,
     StatusRequest, StatusResponse, TransferLeaderRequest, TransferLeaderResponse,

@@ -1,7 +1,7 @@
 //! Puts, lists and removes teams.
 
 use async_recursion::async_recursion as boxed;
-use hodei_objects::convert::users;
+use hodei_api_types::convert::users;
 use hodei_proto::v1::{
     ListTeamsRequest, ListTeamsResponse, PutTeamRequest, PutTeamResponse, RemoveTeamRequest, RemoveTeamResponse,
     SetTeamMemberRequest,

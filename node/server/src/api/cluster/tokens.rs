@@ -1,7 +1,7 @@
 //! Enrolment tokens. The client makes the secret and keeps it; the cluster gets only its hash.
 
+use hodei_api_types::convert::to_proto;
 use hodei_common::base32;
-use hodei_objects::convert::to_proto;
 use hodei_proto::v1::{
     CreateTokenRequest, CreateTokenResponse, Identity, ListTokensRequest, ListTokensResponse, RevokeTokenRequest,
     RevokeTokenResponse, Role as WireRole, Token,

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use async_recursion::async_recursion as boxed;
-use hodei_common::blocking::spawn_blocking;
-use hodei_objects::convert::{
+use hodei_api_types::convert::{
     to_proto,
     users::{self, id_digits},
 };
+use hodei_common::blocking::spawn_blocking;
 use hodei_proto::v1::{
     ListUsersRequest, ListUsersResponse, RenameUserRequest, RenameUserResponse, RevokeUserRequest, RevokeUserResponse,
     SetAccountRequest, SetAccountResponse, SetDefaultTeamRequest, SetDefaultTeamResponse, SetRightsRequest,

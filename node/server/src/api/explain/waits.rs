@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use hodei_objects::summary;
+use hodei_api_types::summary;
 use hodei_proto::v1::{WaitsRequest, WaitsResponse, peer_service_client::PeerServiceClient};
 use hodei_raft::{Leadership, View};
 use hodei_scheduler::waits::waits;

@@ -1,8 +1,8 @@
 //! Lets a submission be repeated from a new checkout. Its files have new modification times, and so their upload has another digest.
 
+use hodei_api_types::convert::files::{digests, hex};
 use hodei_bundle::Reader;
 use hodei_common::blocking::spawn_blocking;
-use hodei_objects::convert::files::{digests, hex};
 use hodei_proto::v1::QueueJobRequest;
 use hodei_state::files::{BundleInfo, Digest};
 use tokio::time::timeout_at;

@@ -4,10 +4,10 @@ use std::{io::Cursor, ops::RangeInclusive, path::Path, time::Duration};
 
 use bytes::Bytes;
 use futures::StreamExt as _;
+use hodei_api_types::convert::files::{add_bundles, hex, packed};
 use hodei_bundle::{Kind, Reader};
 use hodei_common::blocking::spawn_blocking;
 use hodei_logs::bundles::{SMALL_BYTES, Span};
-use hodei_objects::convert::files::{add_bundles, hex, packed};
 use hodei_proto::v1::{QueueJobRequest, QueueJobResponse};
 use hodei_state::{
     State,

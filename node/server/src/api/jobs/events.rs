@@ -6,9 +6,9 @@
 
 use std::{collections::VecDeque, time::Duration};
 
+use hodei_api_types::convert::events::{self, KINDS, is_of, kind};
+use hodei_api_types::convert::users::with_names;
 use hodei_common::background::Background;
-use hodei_objects::convert::events::{self, KINDS, is_of, kind};
-use hodei_objects::convert::users::with_names;
 use hodei_proto::v1::{ExecutionEvent, ExecutionEventStreamRequest, ExecutionEventStreamResponse};
 use hodei_raft::{Handle, Topic};
 use hodei_state::{

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use hodei_objects::convert::from_proto;
+use hodei_api_types::convert::from_proto;
 use hodei_proto::v1::{Job, ListJobsRequest, ListJobsResponse};
 use hodei_raft::{Handle, View};
 use hodei_state::{

@@ -1,9 +1,9 @@
-//! Gathers what the [summary](hodei_objects::summary) of a job needs: its wait from the leader, and its usage from its agent.
+//! Gathers what the [summary](hodei_api_types::summary) of a job needs: its wait from the leader, and its usage from its agent.
 
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
-use hodei_objects::{
+use hodei_api_types::{
     clock,
     convert::to_proto,
     summary::{Context, summarize},

@@ -1,6 +1,6 @@
 //! `ListTasks`: the tasks of an array.
 
-use hodei_objects::convert::{from_proto, to_proto};
+use hodei_api_types::convert::{from_proto, to_proto};
 use hodei_proto::v1::{self, ListTasksRequest, ListTasksResponse};
 use hodei_raft::{Handle, View};
 use hodei_state::{

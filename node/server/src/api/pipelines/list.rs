@@ -1,7 +1,7 @@
 //! `ListPipelines`.
 
 use async_recursion::async_recursion as boxed;
-use hodei_objects::convert::pipelines;
+use hodei_api_types::convert::pipelines;
 use hodei_proto::v1::{ListPipelinesRequest, ListPipelinesResponse};
 use hodei_raft::View;
 use hodei_state::{condition::matches, pipeline::Pipeline};

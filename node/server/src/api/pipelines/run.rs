@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use async_recursion::async_recursion as boxed;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use hodei_objects::{
+use hodei_api_types::{
     convert::{
         files::{digests, of_spec},
         from_proto,

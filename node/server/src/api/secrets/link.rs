@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use async_recursion::async_recursion as boxed;
-use hodei_objects::convert::from_proto::{self, Bad};
+use hodei_api_types::convert::from_proto::{self, Bad};
 use hodei_proto::v1::{
     FetchLinkedSecretRequest, FetchLinkedSecretResponse, LinkSecretRequest, LinkSecretResponse, SecretLink,
     SecretValue, fetch_linked_secret_response::Result as Fetched,

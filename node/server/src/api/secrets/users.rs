@@ -1,7 +1,7 @@
 //! Restricts secrets to some users.
 
 use async_recursion::async_recursion as boxed;
-use hodei_objects::convert::users;
+use hodei_api_types::convert::users;
 use hodei_proto::v1::{
     PutRestrictedSecretRequest, PutSecretResponse, SetSecretUsersRequest, SetSecretUsersResponse,
     set_secret_users_request::Change,

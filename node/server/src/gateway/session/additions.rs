@@ -3,7 +3,7 @@
 
 use std::io;
 
-use hodei_objects::{
+use hodei_api_types::{
     convert::{
         submissions::{CHARGED_TEAM_VARIABLE, JOB_TEAM_VARIABLE, SET_FOR_RANKS},
         to_proto,

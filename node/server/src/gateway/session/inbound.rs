@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use hodei_api_types::{convert::from_proto, log_entries};
 use hodei_logs::{frame::FLAG_LATE, hub::Open};
-use hodei_objects::{convert::from_proto, log_entries};
 use hodei_proto::v1::{self, worker_message::Kind};
 use hodei_state::{State, ids::AttemptRef};
 use tokio::time::{Instant, timeout};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use hodei_api_types::convert::{self, to_proto};
 use hodei_logs::hub::Open;
-use hodei_objects::convert::{self, to_proto};
 use hodei_proto::v1::{self, node_message::Kind};
 use hodei_state::{State, files::STORED_BUNDLE_LEVEL, ids::AttemptRef, pipeline::Terms};
 use tokio::time::{Instant, timeout, timeout_at};

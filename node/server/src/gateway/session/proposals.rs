@@ -1,7 +1,7 @@
 //! Commands that the gateway proposes on behalf of the agent.
 
 use futures::FutureExt as _;
-use hodei_objects::convert::{files, from_proto};
+use hodei_api_types::convert::{files, from_proto};
 use hodei_proto::v1;
 use hodei_state::{
     State,

@@ -5,8 +5,8 @@
 use std::{collections::VecDeque, time::Duration};
 
 use futures::{StreamExt as _, future::BoxFuture};
+use hodei_api_types::convert::{files, to_proto};
 use hodei_logs::bundles::{SMALL_BYTES, Span};
-use hodei_objects::convert::{files, to_proto};
 use hodei_proto::v1::{self, SmallBundle, node_message::Kind};
 use hodei_state::{
     State,

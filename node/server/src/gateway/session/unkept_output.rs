@@ -6,8 +6,8 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
+use hodei_api_types::convert::to_proto;
 use hodei_logs::{copies::partner, hub::Open};
-use hodei_objects::convert::to_proto;
 use hodei_proto::v1::{LogWanted, node_message};
 use hodei_state::ids::WorkerId;
 use parking_lot::Mutex;

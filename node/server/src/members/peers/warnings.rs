@@ -10,6 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use hodei_api_types::clock;
 use hodei_common::certificate::Dates;
 use hodei_logs::{
     copies::{
@@ -18,7 +19,6 @@ use hodei_logs::{
     },
     measure::Pressure,
 };
-use hodei_objects::clock;
 use hodei_proto::v1::{self, Finding};
 use hodei_raft::Unhealthy;
 use hodei_state::ids::{JobId, Millis, NodeId, WorkerId};

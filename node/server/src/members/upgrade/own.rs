@@ -1,8 +1,8 @@
 //! The feature level that this node tells the others, and when it agrees to finalize an upgrade.
 
+use hodei_api_types::clock;
 use hodei_client::{failure::Failure, pki::node_files::note_address};
 use hodei_common::durable;
-use hodei_objects::clock;
 use hodei_scheduler::upgrade::Upgraded;
 use hodei_state::{FEATURE_LEVEL, ids::Millis};
 use rand::RngCore as _;

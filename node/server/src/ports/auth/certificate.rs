@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
+use hodei_api_types::clock;
 use hodei_client::pki::subject::Certified;
-use hodei_objects::clock;
 use hodei_state::{
     ids::{Caller, Role},
     key::Scope,

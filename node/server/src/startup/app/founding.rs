@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
+use hodei_api_types::clock;
 use hodei_client::failure::Failure;
 use hodei_common::base32;
-use hodei_objects::clock;
 use hodei_raft::Handle;
 use hodei_state::{
     command::{Command, CreateToken, Envelope, Init},

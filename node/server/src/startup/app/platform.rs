@@ -6,8 +6,8 @@ use std::{io, sync::Arc};
 use futures::future::BoxFuture;
 use hodei_client::failure::Failure;
 use hodei_common::hangup;
+use hodei_object_store::{Place, Store};
 use hodei_raft::{Dialer, Handle, StartError};
-use hodei_store::{Place, Store};
 use tokio::{
     net::TcpListener,
     signal::unix::{SignalKind, signal},

@@ -4,8 +4,8 @@ mod heartbeats;
 use std::{sync::Arc, time::Duration};
 
 use futures::StreamExt as _;
+use hodei_api_types::convert::from_proto;
 use hodei_logs::{filter::Filter, subscribe, tally::Tally};
-use hodei_objects::convert::from_proto;
 use hodei_proto::v1::{
     self, NodeMessage, WorkerMessage, attempt_status::Phase, log_event, node_message::Kind as Down,
     worker_message::Kind as Up,

@@ -1,6 +1,6 @@
 //! `cluster upgrade finalize`.
 
-use hodei_objects::{error, json::FeatureLevel};
+use hodei_api_types::{error, json::FeatureLevel};
 use hodei_proto::v1::{FinalizeUpgradeRequest, cluster_service_client::ClusterServiceClient};
 use tonic::{Code, Status};
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use hodei_api_types::json;
 use hodei_client::resuming::{Next, Resuming};
-use hodei_objects::json;
 use hodei_proto::v1::{GetSchedulingDecisionRequest, GetSchedulingDecisionResponse};
 
 use super::{SchedulingDecision, selector};

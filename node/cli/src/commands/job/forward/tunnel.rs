@@ -3,9 +3,9 @@
 use std::{io, pin::pin};
 
 use futures::{Stream, StreamExt as _};
+use hodei_api_types::error;
 use hodei_client::resuming::RECONNECT_DELAY;
 use hodei_common::gap;
-use hodei_objects::error;
 use hodei_proto::v1::{
     ForwardedPort, OpenTerminal, TerminalInput, TerminalOutput, terminal_input, terminal_output::Kind,
 };

@@ -6,8 +6,8 @@
 use std::collections::VecDeque;
 
 use futures::{FutureExt as _, future::LocalBoxFuture};
+use hodei_api_types::error;
 use hodei_client::resuming::RECONNECT_DELAY;
-use hodei_objects::error;
 use hodei_proto::v1::{
     OpenTerminal, TerminalEnd, TerminalInput, TerminalOutput, terminal_input::Kind, terminal_output,
     terminal_service_client::TerminalServiceClient,

@@ -1,6 +1,6 @@
 //! The attempts of a job, as the rows of a table.
 
-use hodei_objects::json;
+use hodei_api_types::json;
 use hodei_proto::v1::{Attempt, CancelRequest, JobHold};
 
 use super::{reason_text, time};

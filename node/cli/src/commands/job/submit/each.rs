@@ -10,13 +10,13 @@
 use std::{collections::BTreeSet, path::Path};
 
 use futures::{StreamExt as _, future, stream};
-use hodei_client::submitter::{MAX_IN_FLIGHT, Submitter};
-use hodei_objects::{
+use hodei_api_types::{
     convert::submissions::features,
     error::code::CLUSTER_FULL,
     jobfile,
     json::{self, RefusedLine, SubmittedJob, SubmittedLine},
 };
+use hodei_client::submitter::{MAX_IN_FLIGHT, Submitter};
 use hodei_proto::v1::{QueueJobRequest, QueueJobResponse, SubmitJobRequest};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;

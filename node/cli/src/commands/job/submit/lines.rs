@@ -10,8 +10,8 @@ use std::{
     thread,
 };
 
+use hodei_api_types::jobfile::{BadJobFile, encoding};
 use hodei_client::bounded;
-use hodei_objects::jobfile::{BadJobFile, encoding};
 use serde::de::IgnoredAny;
 use tokio::sync::mpsc;
 

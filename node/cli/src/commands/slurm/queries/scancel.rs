@@ -1,7 +1,7 @@
 //! `scancel`.
 
 use futures::{StreamExt as _, stream};
-use hodei_objects::error::code::{REFUSED, UNKNOWN_JOB};
+use hodei_api_types::error::code::{REFUSED, UNKNOWN_JOB};
 use hodei_slurm::scancel::{Receivers, Request};
 use nix::{sys::signal::Signal, unistd::Uid};
 

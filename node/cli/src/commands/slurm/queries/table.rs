@@ -6,8 +6,8 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use hodei_api_types::error::code::{AMBIGUOUS, UNKNOWN_JOB, UNKNOWN_WORKER};
 use hodei_client::pki::person::Person;
-use hodei_objects::error::code::{AMBIGUOUS, UNKNOWN_JOB, UNKNOWN_WORKER};
 use hodei_proto::v1::{
     GetAvailableWorkersRequest, GetJobRequest, Job, JobSelector, JobState, ListJobsRequest, ListTasksRequest,
     ListTeamsRequest, Task, Worker,

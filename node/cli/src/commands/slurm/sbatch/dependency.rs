@@ -1,6 +1,6 @@
 //! Translates `--dependency` to `depends_on` and `if`. Forms that would mean something else in Hodei are refused.
 
-use hodei_objects::jobfile::{JobFile, RunIf};
+use hodei_api_types::jobfile::{JobFile, RunIf};
 use hodei_proto::v1::Job;
 
 use super::options::Settings;

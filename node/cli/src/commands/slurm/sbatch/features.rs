@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use hodei_objects::jobfile::Constraint;
+use hodei_api_types::jobfile::Constraint;
 
 type Labels = BTreeMap<String, String>;
 

@@ -1,6 +1,6 @@
 //! Makes a batch script the command of a job, in the [`Form`] that the workers can run.
 
-use hodei_objects::jobfile::{self, Command, Constraint};
+use hodei_api_types::jobfile::{self, Command, Constraint};
 use hodei_slurm::{
     batch::{AGENT_VERSION, Batch, VARIABLE},
     values,

@@ -29,7 +29,7 @@ use std::{
     path::Path,
 };
 
-use hodei_objects::{error::code::UNKNOWN_JOB, json::SubmittedJob};
+use hodei_api_types::{error::code::UNKNOWN_JOB, json::SubmittedJob};
 use hodei_proto::v1::{Job, JobSelector, JobState, ListTasksRequest};
 use hodei_slurm::{VERSION, batch::REFUSED_FILE};
 use hodei_state::validate::MAX_SPEC;

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use hodei_objects::jobfile::Constraint;
+use hodei_api_types::jobfile::Constraint;
 use hodei_proto::{
     GPU_LABEL,
     v1::{Pool, Worker},

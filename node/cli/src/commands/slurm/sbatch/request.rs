@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use hodei_objects::jobfile::{Array, Cores, Duration, Ids, Instant, JobFile, Size};
+use hodei_api_types::jobfile::{Array, Cores, Duration, Ids, Instant, JobFile, Size};
 use hodei_slurm::{
     batch::{Batch, GRACE_SECONDS, REQUEUE_CODE},
     node::DEFAULT_PARTITION,

@@ -1,6 +1,6 @@
 //! Completes a job with what only the cluster knows.
 
-use hodei_objects::{convert::submissions::submission, jobfile::JobFile};
+use hodei_api_types::{convert::submissions::submission, jobfile::JobFile};
 use hodei_proto::v1::{
     GetSchedulingDecisionRequest, ListPoolsRequest, QueueJobRequest, StatusRequest, SubmitJobRequest,
 };

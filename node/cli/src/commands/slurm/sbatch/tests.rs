@@ -1,4 +1,4 @@
-use hodei_objects::jobfile::RunIf;
+use hodei_api_types::jobfile::RunIf;
 use hodei_proto::v1::{Capacity, JobSpec, Worker};
 use hodei_slurm::batch::{AGENT_VERSION, Batch, VARIABLE};
 use hodei_state::captured;

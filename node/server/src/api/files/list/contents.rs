@@ -13,10 +13,10 @@ use std::{
 use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use futures::{StreamExt as _, stream, stream::BoxStream};
+use hodei_api_types::files::{describe_gone, name_of_bundle};
 use hodei_bundle::{Entry, Index, Kind, Pattern};
 use hodei_common::blocking::{block_on, spawn_blocking};
 use hodei_logs::bundles::{Bundles, Span};
-use hodei_objects::files::{describe_gone, name_of_bundle};
 use hodei_proto::v1::File;
 use hodei_state::files::{BundleInfo, MAX_PATTERN_BYTES};
 use prost::Message as _;

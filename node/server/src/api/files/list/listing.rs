@@ -5,7 +5,7 @@ use std::{
     path::Path,
 };
 
-use hodei_objects::{convert::files as convert, files::folder_of};
+use hodei_api_types::{convert::files as convert, files::folder_of};
 use hodei_proto::v1::PlacedBundle;
 use hodei_state::{
     State,

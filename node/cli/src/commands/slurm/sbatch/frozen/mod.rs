@@ -2,7 +2,7 @@
 //!
 //! The job's command is `launch.sh`, behind the variables that it reads.
 
-use hodei_objects::jobfile::{self, Command, Duration};
+use hodei_api_types::jobfile::{self, Command, Duration};
 use hodei_slurm::batch::{Batch, GRACE_SECONDS, REQUEUE_CODE};
 
 use super::{options::Settings, request::Request, script::Script};

@@ -4,7 +4,7 @@ use axum::{
     http::{HeaderValue, StatusCode, header},
     response::{IntoResponse, Response},
 };
-use hodei_objects::{clock, error, json};
+use hodei_api_types::{clock, error, json};
 use hodei_proto::v1::ErrorDetail;
 use serde::Serialize;
 use tonic::{Code, Status};

@@ -1,5 +1,5 @@
 //! The labels and constraints that begin with `hodei.`. Agents, pools and the core set them, so they are described in
-//! plain words or hidden from users. The dashboard does the same in `node/page/lib/job-words.js`.
+//! plain words or hidden from users. The dashboard does the same in `node/dashboard/page/lib/job-words.js`.
 
 use hodei_proto::{GPU_LABEL, v1};
 use hodei_state::provider::Pool;

@@ -1,4 +1,4 @@
-// Checks the dashboard's files. Needs no browser and no cluster: node --test node/page-tests/sources.test.js
+// Checks the dashboard's files. Needs no browser and no cluster: node --test node/dashboard/page-tests/sources.test.js
 
 import assert from "node:assert/strict";
 import { createHash } from "node:crypto";

@@ -54,7 +54,7 @@ pub fn summarize(job: &v1::Job, Context { wait, host, now_ms, live }: Context) -
     }
 }
 
-/// The label of a job in this [state](json::state). The dashboard uses the same labels (`node/page/lib/status.js`).
+/// The label of a job in this [state](json::state). The dashboard uses the same labels (`node/dashboard/page/lib/status.js`).
 #[must_use]
 pub fn state_word(state: &str, is_held: bool, is_skipped: bool) -> &str {
     match state {
@@ -200,7 +200,7 @@ fn trim_trailing_zeros(mut number: String) -> String {
     number
 }
 
-/// A duration with at most two units, as the dashboard writes it (`node/page/lib/format.js`).
+/// A duration with at most two units, as the dashboard writes it (`node/dashboard/page/lib/format.js`).
 #[must_use]
 pub fn duration_text(ms: u64) -> String {
     let seconds = ms / 1_000;

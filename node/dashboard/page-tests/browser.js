@@ -1,6 +1,6 @@
 // Debian's Chromium for the tests.
 //
-// HODEI_PAGE_FILES: a directory, such as node/page, from which the page's scripts and styles are taken. This tries a changed
+// HODEI_PAGE_FILES: a directory, such as node/dashboard/page, from which the page's scripts and styles are taken. This tries a changed
 // page without a build.
 
 import { join } from "node:path";

@@ -37,7 +37,7 @@ function command({ shell, script } = /** @type {any} */ ({})) {
 
 export const pairs = (map) => Object.entries(map ?? {}).map(([name, value]) => `${name}=${value}`);
 
-/** What a constraint asks for, if Hodei adds it by itself. `node/objects/src/internal.rs` has the same words. @param {any} constraint */
+/** What a constraint asks for, if Hodei adds it by itself. `node/api-types/src/internal.rs` has the same words. @param {any} constraint */
 export function internalNeed({ attribute, operator }) {
   if (attribute === "label.hodei.agent") return "a newer hodei-agent";
   return attribute === "label.hodei.pool" && operator === "not_exists" && "a worker outside of pools";
