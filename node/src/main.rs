@@ -45,17 +45,19 @@ fn main() -> ExitCode {
     let cli = Cli::<Command>::read();
     hodei_client::install_crypto();
     let format = cli.global.output;
+
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
-        Err(error) => return end(&Failure::other(format!("cannot start the runtime: {error}")), format),
+        Err(error) => return report_failure(&Failure::other(format!("cannot start the runtime: {error}")), format),
     };
+
     match runtime.block_on(cli.command.run(&cli.global)) {
         Ok(code) => ExitCode::from(code),
-        Err(failure) => end(&failure, format),
+        Err(failure) => report_failure(&failure, format),
     }
 }
 
-fn end(failure: &Failure, format: Format) -> ExitCode {
+fn report_failure(failure: &Failure, format: Format) -> ExitCode {
     exit::tell(failure, format);
     ExitCode::from(failure.exit)
 }

@@ -31,7 +31,7 @@ const PROVIDER_ID_VARIABLE: &str = "WORKER_ID";
 ///
 /// Example: hodei-agent --server 10.0.0.1,10.0.0.2 --token hodei1.agent.… --label zone=a
 #[derive(Clone, Debug, Parser)]
-#[command(version, verbatim_doc_comment)]
+#[command(version, verbatim_doc_comment, term_width = help_width())]
 pub struct Config {
     /// Node addresses, comma-separated: host or host:port
     #[arg(long, env = "HODEI_SERVER", value_delimiter = ',', value_parser = server, default_value = "127.0.0.1:50051")]
@@ -230,7 +230,12 @@ fn cgroup(text: &str) -> Result<String, String> {
     Err("expected a path from the root of the cgroup hierarchy, such as /a/b".to_owned())
 }
 
-/// Prints a usage error in one or two lines, as the node does, and exits. `--help` and `--version` exit successfully.
+/// The width at which `--help` wraps. In a pipe it is 0, which disables wrapping.
+fn help_width() -> usize {
+    rustix::termios::tcgetwinsize(std::io::stdout()).map_or(0, |size| size.ws_col.into())
+}
+
+/// Prints a short usage error, as the node does, and exits. `--help` and `--version` exit successfully.
 fn exit(error: &clap::Error) -> ! {
     if matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) {
         error.exit();

@@ -1,9 +1,11 @@
-//! The layout of `--help`: long lists of commands and flags stand in groups, and `-h` shows only the common flags.
+//! The layout of `--help`: long lists of commands and flags are grouped, and `-h` shows only the common flags.
 //!
-//! The texts stand beside each command. This module has only the tables that order them, and [`arrange`] applies these to
-//! clap's tree. A test fails for a command or a flag that its table lacks.
+//! Each command defines its own help texts. This module has the tables that order them, and [`arrange`] applies the
+//! tables to clap's command tree. A test fails if a command or a flag is missing from its table.
 
 use clap::{Command, builder::StyledStr};
+
+use crate::output::{terminal_width, wrap};
 
 /// A heading, and the names below it in their order.
 pub type Group = (&'static str, &'static [&'static str]);
@@ -145,7 +147,9 @@ pub fn arrange(mut root: Command) -> Command {
     for layout in FLAG_LAYOUTS {
         root = change(root, layout.path, &|command| group_flags(command, layout));
     }
-    root
+
+    // A width of 0 disables wrapping, so `grep` in a pipe finds whole descriptions.
+    root.term_width(terminal_width().unwrap_or(0))
 }
 
 /// Changes the command at a path, if there is one.
@@ -159,15 +163,20 @@ fn group_commands(command: Command, groups: &[Group]) -> Command {
     let header = command.get_styles().get_header();
     let literal = command.get_styles().get_literal();
     let width = command.get_subcommands().map(|sub| sub.get_name().len()).max().unwrap_or_default();
+
     let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n\n");
     for (heading, names) in groups {
         template += &format!("{header}{heading}:{header:#}\n");
         for sub in names.iter().filter_map(|name| command.find_subcommand(name)) {
             let about = sub.get_about().map(StyledStr::to_string).unwrap_or_default();
+            let indent = width + 4;
+            let about_width = terminal_width().map_or(usize::MAX, |columns| columns.saturating_sub(indent));
+            let about = wrap(&about, about_width).join(&format!("\n{:indent$}", ""));
             template += &format!("  {literal}{:width$}{literal:#}  {about}\n", sub.get_name());
         }
         template.push('\n');
     }
+
     template += &format!("{header}Options:{header:#}\n{{options}}{{after-help}}");
     command.help_template(template)
 }
@@ -181,9 +190,11 @@ fn group_flags(mut command: Command, layout: &FlagLayout) -> Command {
         // This also moves the flag to the end, and clap prints the headings in the order of their first flags.
         command = command.mut_arg(id, |arg| arg.help_heading(heading).display_order(order).hide_short_help(is_rare));
     }
+
     if layout.common.is_empty() {
         return command;
     }
+
     let examples = command.get_after_help().cloned().unwrap_or_default();
     let short = format!("These are the common options; --help shows all.\n\n{examples}");
     command.after_long_help(examples).after_help(short)

@@ -1,12 +1,13 @@
 //! What commands print: every result can be shown as a table, as JSON and as bare ids.
 //!
-//! A table has two forms. In a pipe it keeps the columns and the UTC times that scripts know. On a terminal it is for people
-//! ([`people`]).
+//! A table has two forms. In a pipe it keeps the columns and the UTC times that scripts rely on. On a [`terminal`] it has
+//! local times and friendlier columns, and its [`layout`] fits the terminal's width.
 //!
 //! This module [escapes](escape) the control characters in what it prints. A job's own output does not pass through it.
 
 mod escape;
-mod people;
+mod layout;
+mod terminal;
 
 use std::{
     io::{self, Write},
@@ -16,7 +17,6 @@ use std::{
 };
 
 use clap::ValueEnum;
-use comfy_table::{Table, presets};
 use hodei_api_types::json;
 use hodei_client::{
     failure::{CommandResult, Failure},
@@ -28,12 +28,12 @@ use tokio::time::sleep;
 
 pub use hodei_api_types::json::{role, shown as party};
 
-pub use self::escape::one_line;
 #[cfg(test)]
-pub use self::people::as_on_terminal;
-pub use self::people::{duration_between, is_terminal, local_zone, shown_time, time_text};
+pub use self::terminal::as_on_terminal;
+pub use self::terminal::{duration_between, is_terminal, local_zone, shown_time, terminal_width, time_text};
+pub use self::{escape::one_line, layout::wrap};
 
-/// How often [`reader_gone`] looks whether there is still a reader.
+/// How often [`reader_gone`] checks whether stdout still has a reader.
 const READER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Output format.
@@ -63,7 +63,7 @@ pub trait Output {
 /// Prints a result to stdout.
 ///
 /// # Errors
-/// When stdout cannot be written. A reader that went away (`| head`) is no error.
+/// If stdout cannot be written. A closed pipe (`| head`) is not an error.
 pub fn print(format: Format, output: &impl Output) -> Result<(), Failure> {
     match format {
         Format::Table | Format::Csv => text(&output.table()),
@@ -72,7 +72,7 @@ pub fn print(format: Format, output: &impl Output) -> Result<(), Failure> {
     }
 }
 
-/// As [`print()`], for a result whose three forms are at hand.
+/// Like [`print()`], but takes the three forms of the result as arguments.
 pub fn print_value(format: Format, table: &str, json: impl Serialize, quiet: &str) -> CommandResult {
     match format {
         Format::Table | Format::Csv => text(table)?,
@@ -111,7 +111,7 @@ pub fn line(text: &str) -> Result<(), Failure> {
     line_to_reader(text).map(drop)
 }
 
-/// As [`line()`], for a command that has more lines to print. Returns whether anybody still reads them.
+/// Like [`line()`], but returns whether stdout still has a reader, so that the caller can stop printing.
 pub fn line_to_reader(text: &str) -> Result<bool, Failure> {
     stdio::line_to_reader(&escape::lines(text))
 }
@@ -134,27 +134,28 @@ fn pretty(value: &serde_json::Value) -> Result<(), Failure> {
 pub async fn reader_gone() {
     loop {
         let out = io::stdout();
-        let mut asked = [PollFd::new(out.as_fd(), PollFlags::empty())];
-        let gone = poll(&mut asked, PollTimeout::ZERO).is_ok()
-            && asked[0].revents().is_some_and(|events| events.contains(PollFlags::POLLERR));
+        let mut fds = [PollFd::new(out.as_fd(), PollFlags::empty())];
+        let gone = poll(&mut fds, PollTimeout::ZERO).is_ok()
+            && fds[0].revents().is_some_and(|events| events.contains(PollFlags::POLLERR));
         if gone {
             return;
         }
+
         sleep(READER_POLL_INTERVAL).await;
     }
 }
 
-/// Whether the cursor is behind a line that changes.
+/// Whether a [`status`] line is on the screen.
 static HAS_STATUS: AtomicBool = AtomicBool::new(false);
 
-/// Shows a line on the terminal that other output replaces.
+/// Shows a transient status line on stderr. The next output replaces it.
 pub fn status(text: &str) {
     let mut err = io::stderr().lock();
     let _ = write!(err, "\r\x1b[K{}", one_line(text)).and_then(|()| err.flush());
     HAS_STATUS.store(true, Ordering::Relaxed);
 }
 
-/// Makes room for other output.
+/// Erases the status line, if there is one.
 pub fn clear_status() {
     if HAS_STATUS.swap(false, Ordering::Relaxed) {
         let mut err = io::stderr().lock();
@@ -162,16 +163,18 @@ pub fn clear_status() {
     }
 }
 
-/// Prints a line on stderr, for a message that is no result.
+/// Prints a diagnostic message on stderr.
 pub fn note(text: impl std::fmt::Display) {
     clear_status();
-    // If stderr is gone, too, nobody is left to tell.
+    // A failure to write to stderr cannot be reported anywhere.
     let _ = writeln!(io::stderr().lock(), "{}", escape::lines(&text.to_string()));
 }
 
 /// Prints the warnings of an answer on stderr.
 pub fn warn(warnings: &[String]) {
-    warnings.iter().for_each(|warning| note(format_args!("warning: {warning}")));
+    for warning in warnings {
+        note(format_args!("warning: {warning}"));
+    }
 }
 
 pub fn note_reconnect(why: &str) {
@@ -191,6 +194,7 @@ pub fn csv_record<T: AsRef<str>>(cells: impl IntoIterator<Item = T>) -> String {
         let is_number = cell.parse::<f64>().is_ok_and(f64::is_finite);
         let is_formula = cell.starts_with(['\t', '\r']) || cell.trim_start().starts_with(['=', '+', '-', '@']);
         let text = if is_formula && !is_number { format!("'{cell}") } else { cell.to_owned() };
+
         // Spreadsheets of many locales also split at `;` and at tabs.
         if text.contains([',', ';', '\t', '"', '\r', '\n']) {
             format!("\"{}\"", text.replace('"', "\"\""))
@@ -198,10 +202,11 @@ pub fn csv_record<T: AsRef<str>>(cells: impl IntoIterator<Item = T>) -> String {
             text
         }
     };
+
     cells.into_iter().map(cell).collect::<Vec<_>>().join(",")
 }
 
-/// A table without lines: a header and rows. Marks on a title say when its column is shown:
+/// Renders a table without borders. Marks on a title say when its column is shown:
 ///
 /// | title | shown |
 /// | --- | --- |
@@ -216,21 +221,19 @@ pub fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [
 
 /// Not generic, so that it is compiled once and not for each table.
 fn render_table(header: &[&str], rows: &mut dyn Iterator<Item = Vec<String>>) -> String {
-    let titles: Vec<_> = header.iter().map(|marked| people::title(marked.trim_end_matches('?'))).collect();
-    let mut is_shown: Vec<bool> = header.iter().map(|title| !title.ends_with('?')).collect();
-    let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_header(titles.iter().map(|title| title.unwrap_or_default()));
-    for row in rows {
-        is_shown.iter_mut().zip(&row).for_each(|(is_shown, cell)| *is_shown |= !cell.is_empty());
-        table.add_row(row.iter().map(|cell| one_line(cell)));
-    }
-    for ((column, is_shown), title) in table.column_iter_mut().zip(is_shown).zip(titles) {
-        column.set_padding((0, 2));
-        if !is_shown || title.is_none() {
-            column.set_constraint(comfy_table::ColumnConstraint::Hidden);
+    let rows: Vec<_> = rows.collect();
+
+    let mut columns = Vec::new();
+    for (index, marked) in header.iter().enumerate() {
+        let Some(title) = terminal::title(marked.trim_end_matches('?')) else { continue };
+        let cells: Vec<_> = rows.iter().map(|row| one_line(&row[index])).collect();
+        let is_unused = marked.ends_with('?') && cells.iter().all(|cell| cell.is_empty());
+        if !is_unused {
+            columns.push(layout::Column::new(title, cells));
         }
     }
-    table.lines().map(|line| line.trim_end().to_owned()).collect::<Vec<_>>().join("\n")
+
+    layout::table(&columns, terminal_width())
 }
 
 /// The fields of one object, a line for each that has a value. Values begin at the column `width`. A name may have the marks `+`
@@ -238,7 +241,7 @@ fn render_table(header: &[&str], rows: &mut dyn Iterator<Item = Vec<String>>) ->
 #[must_use]
 pub fn fields<const N: usize>(width: usize, fields: [(&str, String); N]) -> String {
     let shown = fields.into_iter().filter(|(_, value)| !value.is_empty());
-    let lines = shown.filter_map(|(name, value)| Some(field(width, people::title(name)?, &value)));
+    let lines = shown.filter_map(|(name, value)| Some(field(width, terminal::title(name)?, &value)));
     lines.collect::<Vec<_>>().join("\n")
 }
 
@@ -254,7 +257,7 @@ pub fn is_hidden(c: char) -> bool {
     !matches!(c, '\'' | '"' | '\\') && c.escape_debug().len() > 1
 }
 
-/// A text from elsewhere, such as the name of a file, with its hidden characters escaped.
+/// Escapes the hidden characters in an untrusted string, such as a file name.
 #[must_use]
 pub fn printable(text: &str) -> String {
     text.chars().fold(String::with_capacity(text.len()), |mut shown, c| {
@@ -267,7 +270,7 @@ pub fn printable(text: &str) -> String {
     })
 }
 
-/// What stands in place of the content of a `redacted` job, pipeline or schedule.
+/// The placeholder for the content of a `redacted` job, pipeline or schedule.
 #[must_use]
 pub fn private_text(team: Option<&str>) -> String {
     format!("private to its owner{}", team.map(|team| format!(" and team {team}")).unwrap_or_default())
@@ -280,7 +283,7 @@ pub fn short(id: &str) -> String {
     id.get(from..).unwrap_or(id).to_owned()
 }
 
-/// Milliseconds as people write a time: `1h 30m`.
+/// Formats milliseconds as a duration, such as `1h 30m`.
 #[must_use]
 pub fn span_text(ms: u64) -> String {
     humantime::format_duration(Duration::from_millis(ms)).to_string()

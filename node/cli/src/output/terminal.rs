@@ -18,7 +18,7 @@ thread_local! {
     static IS_TERMINAL: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
 }
 
-/// A test does not depend on where it is run.
+/// False outside of [`as_on_terminal`], so that tests do not depend on their real stdout.
 #[cfg(test)]
 #[must_use]
 pub fn is_terminal() -> bool {
@@ -34,15 +34,26 @@ pub fn as_on_terminal(render: impl FnOnce() -> String) -> String {
     text
 }
 
+/// The width of the terminal in columns. `None` if stdout is not a terminal, or its size is unknown.
+#[must_use]
+pub fn terminal_width() -> Option<usize> {
+    if cfg!(test) {
+        return None;
+    }
+
+    let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok()?;
+    (size.ws_col > 0).then_some(size.ws_col.into())
+}
+
 /// A title without its [marks](super::table); `None` if it is not shown here.
 pub(super) fn title(marked: &str) -> Option<&str> {
     let (mark_here, mark_elsewhere) = if is_terminal() { ('+', '-') } else { ('-', '+') };
     let title = marked.strip_prefix(mark_here).unwrap_or(marked);
-    let (piped, for_people) = title.split_once('=').unwrap_or((title, title));
-    (!marked.starts_with(mark_elsewhere)).then_some(if is_terminal() { for_people } else { piped })
+    let (piped, on_terminal) = title.split_once('=').unwrap_or((title, title));
+    (!marked.starts_with(mark_elsewhere)).then_some(if is_terminal() { on_terminal } else { piped })
 }
 
-/// Unix milliseconds for a table: local time on a terminal, or else RFC 3339 in UTC. 0 is absent.
+/// Formats Unix milliseconds: local time on a terminal, or else RFC 3339 in UTC. Returns `None` for 0.
 #[must_use]
 pub fn time_text(ms: i64) -> Option<String> {
     json::time(ms).map(|at| shown_time(Some(&at)))
