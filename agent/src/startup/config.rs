@@ -244,15 +244,18 @@ fn exit(error: &clap::Error) -> ! {
     process::exit(BAD_INPUT.into());
 }
 
-/// Shortens clap's message to the error and the usage line.
+/// Shortens clap's message to the error, a suggested flag, and the usage line.
 fn short_message(error: &clap::Error) -> String {
     let text = error.render().to_string();
     let mut blocks = text.split("\n\n").map(|block| block.split_whitespace().collect::<Vec<_>>().join(" "));
     let message = blocks.next().unwrap_or_default();
-    let message = message
+    let mut message = message
         .strip_prefix("error: ")
         .unwrap_or(&message)
         .replace("invalid digit found in string", "expected a number");
+    if let Some(flag) = error.get(clap::error::ContextKind::SuggestedArg) {
+        message += &format!("\ntip: a similar argument exists: '{flag}'");
+    }
 
     let usage = blocks.find_map(|block| block.strip_prefix("Usage: ").map(str::to_owned));
     match usage {
@@ -266,6 +269,12 @@ mod tests {
     use hodei_released::commands;
 
     use super::*;
+
+    #[test]
+    fn a_mistyped_flag_gets_a_suggestion() {
+        let error = Config::try_parse_from(["hodei-agent", "--sever", "a"]).err().unwrap();
+        assert!(short_message(&error).contains("tip: a similar argument exists: '--server'"));
+    }
 
     #[test]
     fn servers_get_a_port() {
