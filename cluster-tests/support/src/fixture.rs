@@ -87,6 +87,12 @@ pub struct Replica {
     pub is_alone: Arc<AtomicBool>,
 }
 
+impl Default for Replica {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl Replica {
     pub fn new() -> Self {
         let replica = Self { state: Arc::default(), changed: watch::Sender::new(0), is_alone: Arc::default() };
