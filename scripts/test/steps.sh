@@ -66,7 +66,8 @@ run_build-clusters() { cargo build "${without_tools[@]}" --bins --tests; }
 
 run_format() { cargo fmt --all --check; }
 
-features() { cargo tree --locked --prefix none --format '{p} {f}' "$@" | sed 's/ (\*)$//' | sort -u; }
+# Without --target, cargo shows a crate that build scripts also use only once, with the dependencies of either side.
+features() { cargo tree --locked --target "$(rustc --print host-tuple)" --prefix none --format '{p} {f}' "$@" | sed 's/ (\*)$//' | sort -u; }
 
 run_features() {
   local twice
