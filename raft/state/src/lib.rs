@@ -36,7 +36,7 @@
 //! - **Pipeline**: a named group of jobs. **Held job**: a pending job that is not in the queue until a user starts it
 //!   (`model/pipeline.rs`).
 //! - **Array**: a job that stands for many tasks. Each becomes a job of its own when a worker has capacity (`model/array.rs`).
-//!   **Need**: a dependency on a job that has to end first (`model/needs.rs`).
+//!   **Dependency**: an edge to an upstream job that has to end first (`model/needs.rs`).
 //!   **Gang**: an array whose tasks start and end together, on distinct workers (`model/gang.rs`).
 //! - **Limit**: the concurrency limit of a group of jobs (`model/limit.rs`). **Schedule**: a recurring job or pipeline
 //!   (`model/schedule.rs`). **Template**: a pipeline file with a name (`model/template.rs`).

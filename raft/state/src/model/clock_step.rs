@@ -2,7 +2,7 @@
 //!
 //! A leader takes its first stamp from the wall clocks, and then advances it with its monotonic clock. If the wall
 //! clocks were behind at that moment, the stamp would stay behind after they are corrected. So the leader watches them
-//! ([`crate::ClockWatch`]), and proposes a step forward.
+//! (`hodei_scheduler::ClockWatch`), and proposes a step forward.
 //!
 //! A step must not count as elapsed time. Therefore each stored stamp is of one of two kinds:
 //!
