@@ -144,8 +144,10 @@ fn pinning(pin: &Arc<NodeVerifier>) -> Result<Arc<ClientConfig>, Failure> {
 
 /// Verifies one of the nodes, before anything is written to disk or sent.
 async fn reach(addresses: &[String], pin: &Arc<NodeVerifier>, timeout: Duration) -> Result<(), Failure> {
-    let (deadline, tls) = (Instant::now() + timeout, pinning(pin)?);
-    let (mut last, mut remind) = (String::new(), Instant::now() + REMINDER_INTERVAL);
+    let deadline = Instant::now() + timeout;
+    let tls = pinning(pin)?;
+    let mut last = String::new();
+    let mut remind = Instant::now() + REMINDER_INTERVAL;
     loop {
         for address in addresses {
             match connector::connect(address, tls::ANY_NODE, tls.clone()).await {

@@ -53,7 +53,8 @@ mod tests {
 
     /// What came of ways that answer after so many milliseconds, how long that took, and which ways were begun.
     async fn race(answers: &[Option<(u64, Result<(), ()>)>]) -> (Option<Result<usize, usize>>, u128, usize) {
-        let (begin, begun) = (Instant::now(), RefCell::new(0));
+        let begin = Instant::now();
+        let begun = RefCell::new(0);
         let ways = answers.iter().enumerate().map(|(at, answer)| {
             *begun.borrow_mut() += 1;
             async move {
@@ -77,7 +78,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_failure_counts_if_nobody_else_may_still_answer() {
-        let (works, fails) = (Some((10, Ok(()))), Some((10, Err(()))));
+        let works = Some((10, Ok(())));
+        let fails = Some((10, Err(())));
         assert_eq!(race(&[fails, works]).await, (Some(Err(0)), 10, 1), "the caller goes on to the next");
         assert_eq!(race(&[SILENT, fails, works]).await, (Some(Ok(2)), 220, 3), "no second moment is lost");
         assert_eq!(race(&[Some((1_000, Err(()))), fails]).await, (Some(Err(0)), 1_000, 2));

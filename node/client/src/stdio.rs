@@ -73,7 +73,8 @@ mod tests {
         let (to, from) = UnixStream::pair().unwrap();
         [&to, &from].into_iter().for_each(|end| end.set_nonblocking(true).unwrap());
         let writer = thread::spawn(move || write(to, &vec![7; 4 << 20]));
-        let (mut buffer, mut total) = ([0; 512], 0);
+        let mut buffer = [0; 512];
+        let mut total = 0;
         while let len @ 1.. = read(&from, &mut buffer).unwrap() {
             total += len;
         }

@@ -218,7 +218,9 @@ pub async fn create_token(
     Body(NewUserToken { replace }): Body<NewUserToken>,
 ) -> Result<(StatusCode, Json<UserToken>), Failed> {
     let issued = api.cluster.issue_token(call, CreateTokenRequest { user, replace, ..Default::default() }).await?;
-    let (id, token, expires_at) = (issued.id.to_string(), issued.token.reveal(), json::time(issued.expires_at_ms));
+    let id = issued.id.to_string();
+    let token = issued.token.reveal();
+    let expires_at = json::time(issued.expires_at_ms);
     Ok((StatusCode::CREATED, Json(UserToken { id, token, expires_at, warnings: issued.warnings })))
 }
 

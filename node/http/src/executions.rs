@@ -348,11 +348,14 @@ pub async fn numbers(
     if visible && !q.is_empty() {
         return Err(Failed::invalid("visible", "either `q` or `visible`"));
     }
-    let (pattern, kind) = (pattern(q, regex)?, kind(stream.as_deref())?);
+    let pattern = pattern(q, regex)?;
+    let kind = kind(stream.as_deref())?;
     let found = ResolvedExecution::new(&api, call, &id).await?;
     let filter = Filter::new(pattern.as_str(), kind.unwrap_or(0))?;
     let mut log = Log::search(&api, call, &found, (from.unwrap_or(1), 0), filter).await?;
-    let (mut items, mut redraws, begun) = (Vec::new(), Redraws::default(), Instant::now());
+    let mut items = Vec::new();
+    let mut redraws = Redraws::default();
+    let begun = Instant::now();
     loop {
         if !items.is_empty() && begun.elapsed() > SEARCH_SLICE {
             return Ok(Json(Numbers { items, next_from: Some(log.0.position()) }));

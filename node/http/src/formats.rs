@@ -197,7 +197,8 @@ fn can_be_null(schema: &Value) -> bool {
 
 /// The schemas that are in answers, but in no request.
 fn only_in_answers(document: &Value) -> BTreeSet<String> {
-    let (mut asked, mut answered) = (BTreeSet::new(), BTreeSet::new());
+    let mut asked = BTreeSet::new();
+    let mut answered = BTreeSet::new();
     let operations = document["paths"].as_object().into_iter().flat_map(Map::values).filter_map(Value::as_object);
     for operation in operations.flat_map(Map::values) {
         follow(document, &operation["requestBody"], &mut asked);

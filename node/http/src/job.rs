@@ -382,8 +382,8 @@ mod tests {
 
     #[test]
     fn a_command_can_be_pasted_into_a_shell() {
-        let (cmd, args) =
-            ("echo".to_owned(), vec!["a b".to_owned(), String::new(), "it's".to_owned(), "c=d".to_owned()]);
+        let cmd = "echo".to_owned();
+        let args = vec!["a b".to_owned(), String::new(), "it's".to_owned(), "c=d".to_owned()];
         let command = v1::Command { kind: Some(command::Kind::Shell(v1::Shell { cmd, args })) };
         assert_eq!(command_text(&command), r"echo 'a b' '' 'it'\''s' c=d");
     }

@@ -255,7 +255,8 @@ pub async fn submit(api: &Api, call: Call, headers: &HeaderMap, mut new: NewJob)
     let places = FieldPaths::of(&new);
     let named = new.pipeline_id.clone();
     let pipeline = named.as_deref().map(pipeline_id).transpose()?;
-    let (hold, description) = (new.hold.unwrap_or(pipeline.is_some()), new.description.clone().unwrap_or_default());
+    let hold = new.hold.unwrap_or(pipeline.is_some());
+    let description = new.description.clone().unwrap_or_default();
     let mut file = new.file()?;
     let key = idempotency_key(headers)?.or(file.idempotency_key.take()).unwrap_or_default();
     let id = Uuid::now_v7().to_string();

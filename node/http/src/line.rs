@@ -96,7 +96,8 @@ mod tests {
 
     /// The pieces that show. Those with a `!` are of stderr.
     fn shown<'a>(pieces: &[&'a str]) -> Vec<&'a str> {
-        let (mut redraws, mut hidden) = (Redraws::default(), Vec::new());
+        let mut redraws = Redraws::default();
+        let mut hidden = Vec::new();
         for (sequence, piece) in (1..).zip(pieces) {
             let kind = if piece.contains('!') { STDERR } else { STDOUT };
             hidden.extend(redraws.hidden_by(&Entry { sequence, kind, data: piece.as_bytes() }));

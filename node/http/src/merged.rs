@@ -106,7 +106,8 @@ pub async fn lines(
     };
     let by = Instant::now() + SEARCH_TIMEOUT;
     let mut logs = api.logs.merge_logs(call, request).await?;
-    let (mut items, mut complete) = (VecDeque::new(), true);
+    let mut items = VecDeque::new();
+    let mut complete = true;
     'reading: loop {
         let log = match timeout_at(by, logs.recv()).await {
             Ok(Some(log)) => log?,

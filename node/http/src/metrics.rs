@@ -139,7 +139,8 @@ pub async fn series(
     Params(wanted): Params<MetricParameters>,
 ) -> Result<Json<Found<Series>>, Failed> {
     let step_ms = wanted.step.as_deref().map_or(Ok(0), |step| span("step", step))?;
-    let (metric, query) = (wanted.metric.clone(), Some(wanted.query()?));
+    let metric = wanted.metric.clone();
+    let query = Some(wanted.query()?);
     let answer = api.metrics.get_time_series_metrics(call, GetTimeSeriesMetricsRequest { query, step_ms }).await?;
     let items = answer.items.into_iter().map(|series| Series {
         metric: metric.clone(),

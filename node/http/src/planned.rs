@@ -189,7 +189,8 @@ pub async fn retry(
     let pipeline = named(&of)?;
     let key = idempotency_key(&headers)?;
     let id = key.map_or_else(Uuid::now_v7, |key| repeated_id("retry", call.caller, &key)).to_string();
-    let (about, request) = (pipeline.clone(), RetryPipelineRequest { id: id.clone(), pipeline, all, force });
+    let about = pipeline.clone();
+    let request = RetryPipelineRequest { id: id.clone(), pipeline, all, force };
     let answer = api.pipelines.retry_pipeline(call, request).await;
     // Only an unknown outcome is about the new pipeline.
     let about =
@@ -240,7 +241,8 @@ pub async fn jobs(
     Path(id): Path<String>,
     Params(JobsQuery { limit, cursor }): Params<JobsQuery>,
 ) -> Result<Json<Page<PipelineJob>>, Failed> {
-    let (pipeline, limit) = (named(&id)?, u32::try_from(page_size(limit)?).unwrap_or(u32::MAX));
+    let pipeline = named(&id)?;
+    let limit = u32::try_from(page_size(limit)?).unwrap_or(u32::MAX);
     let request = GetPipelineRequest { pipeline, limit, page_token: cursor.unwrap_or_default() };
     let answer = api.pipelines.get_pipeline(call, request).await.map_err(|status| {
         let is_cursor = error::detail(&status).is_some_and(|detail| detail.field == "page_token");

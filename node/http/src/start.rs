@@ -155,7 +155,8 @@ async fn estimate(api: &Api, call: Call, job: &v1::Job) -> Option<String> {
     let name = Some(job.name.clone()).filter(|name| !name.is_empty())?;
     let (page, looks) = SAMPLE;
     let filter = Filter { name: Some(name), page, looks: Some(looks), ..Filter::default() };
-    let (states, user) = (vec![JobState::Succeeded.into()], job.submitted_by.as_ref()?.id.clone());
+    let states = vec![JobState::Succeeded.into()];
+    let user = job.submitted_by.as_ref()?.id.clone();
     let request = ListJobsRequest { states, user, stale: true, ..Default::default() };
     // Without an answer there is no estimate, which is no reason to fail.
     let known = api.jobs.find_jobs(call.again(), request, filter).await.ok()?.jobs;

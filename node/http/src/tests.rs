@@ -137,7 +137,8 @@ impl Node {
             }
             handle.propose(envelope, Instant::now() + Duration::from_secs(20)).await.unwrap();
         }
-        let (key_ring, stop) = (credentials.key_ring.clone(), CancellationToken::new());
+        let key_ring = credentials.key_ring.clone();
+        let stop = CancellationToken::new();
         let work =
             work::start(handle.clone(), peers.clone(), root.path(), key_ring, Arc::default(), None, stop).unwrap();
         let own = Arc::new(Announcer::start(&dir, &identity, "127.0.0.1:1", 0, FinalizeAfter::Never).unwrap());
@@ -148,7 +149,8 @@ impl Node {
             own,
         });
         let finalizer = Finalizer { myself: myself.clone(), handle: handle.clone(), peers: peers.clone(), dir };
-        let (authorities, background) = (Authorities::new(handle.clone(), &credentials), work.peer.background.clone());
+        let authorities = Authorities::new(handle.clone(), &credentials);
+        let background = work.peer.background.clone();
         let backups = Backups::new(
             handle.clone(),
             identity.cluster_id,
@@ -175,7 +177,8 @@ impl Node {
         };
         let metrics = Arc::new(Metrics::new(sources, work.peer.leader.clone()));
         let background = work.peer.background.clone();
-        let (key_ring, engines) = (credentials.key_ring.clone(), root.path().join("providers"));
+        let key_ring = credentials.key_ring.clone();
+        let engines = root.path().join("providers");
         let inspector =
             Inspector::new(handle.clone(), peers.clone(), identity.cluster_id, key_ring, work.sources.clone(), engines);
         let all_metrics = api::metrics::Metrics::new(metrics.clone(), handle.clone(), peers.clone(), background);

@@ -86,7 +86,8 @@ impl BundleReader {
         bundles: &'a [PlacedBundle],
         visit: Visit<'_, E>,
     ) -> Result<Vec<&'a PlacedBundle>, E> {
-        let (is_small, mut gone) = (|placed: &PlacedBundle| size(placed) <= MAX_SMALL_BYTES, Vec::new());
+        let is_small = |placed: &PlacedBundle| size(placed) <= MAX_SMALL_BYTES;
+        let mut gone = Vec::new();
         let is_gone = || self.is_gone.swap(false, Ordering::SeqCst);
         for batch in bundles.chunk_by(|a, b| is_small(a) && is_small(b)).flat_map(|run| run.chunks(MAX_RANGES)) {
             let mut rest = batch;
@@ -271,7 +272,8 @@ mod tests {
     }
 
     fn check(source: &mut dyn Source, at: SeekFrom) {
-        let (offset, mut bytes) = (source.seek(at).unwrap(), [0; 3]);
+        let offset = source.seek(at).unwrap();
+        let mut bytes = [0; 3];
         source.read_exact(&mut bytes).unwrap();
         assert_eq!(bytes, [offset, offset + 1, offset + 2].map(byte));
     }

@@ -41,7 +41,8 @@ pub enum Next<T> {
 impl<'a, R: StreamRpc> Resuming<'a, R> {
     /// `report` gets the first error of each outage.
     pub fn new(client: &'a Client, outlasts_outages: bool, report: fn(&str)) -> Self {
-        let (delay, request) = (RECONNECT_DELAY, PhantomData);
+        let delay = RECONNECT_DELAY;
+        let request = PhantomData;
         Self { outlasts_outages, delay, client, stream: None, report, is_reported: false, resume_until: None, request }
     }
 

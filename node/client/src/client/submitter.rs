@@ -132,7 +132,8 @@ enum StreamEnd {
 
 impl Driver<'_> {
     async fn run(mut self) {
-        let (mut failed, mut refused) = (0, 0);
+        let mut failed = 0;
+        let mut refused = 0;
         while self.has_work().await {
             let end = match self.open().await {
                 Ok(stream) => self.serve(stream).await,

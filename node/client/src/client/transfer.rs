@@ -78,7 +78,10 @@ impl Client {
         let was_answered = self.was_answered.load(Ordering::Relaxed);
         let mut gap_deadline = Instant::now() + if was_answered { self.resume_timeout() } else { self.request_timeout };
         let mut answer_deadline = Instant::now() + self.request_timeout;
-        let (mut tries, mut refusals, mut refusal, mut failed) = (0, 0, None, FailedTries::default());
+        let mut tries = 0;
+        let mut refusals = 0;
+        let mut refusal = None;
+        let mut failed = FailedTries::default();
         loop {
             let (tried, has_advanced) = match self.connected(Instant::now() + self.request_timeout).await {
                 Ok((server, channel)) => {

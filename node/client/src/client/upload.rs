@@ -110,7 +110,8 @@ impl Upload<'_> {
     }
 
     async fn read(&self, offset: u64) -> Result<Bytes, TryError> {
-        let (file, len) = (self.file.clone(), CHUNK_BYTES.min(self.bundle.size - offset));
+        let file = self.file.clone();
+        let len = CHUNK_BYTES.min(self.bundle.size - offset);
         let read = spawn_blocking(move || {
             let mut chunk = vec![0; len as usize];
             file.read_exact_at(&mut chunk, offset).map(|()| Bytes::from(chunk))

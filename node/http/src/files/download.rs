@@ -137,7 +137,8 @@ async fn file(call: Call, contents: Contents, path: &str, request: &HeaderMap) -
     let mut etag = Hasher::new();
     etag.update(&info.digest);
     etag.update(entry.path.as_os_str().as_encoded_bytes());
-    let (etag, size) = (format!("\"{}\"", etag.finish()), entry.size);
+    let etag = format!("\"{}\"", etag.finish());
+    let size = entry.size;
     let wanted = headers::wanted(request, &etag, size);
     let mut headers = attachment(&entry.path.file_name().unwrap_or_default().to_string_lossy());
     headers.insert(header::ETAG, value(etag));
@@ -166,7 +167,8 @@ async fn tar(call: Call, mut contents: Contents, name: &str, is_partial: bool) -
         return Err(missing("only some files, which `partial=true` gives,", contents.unfinished()));
     }
     let body = stream_body(call, move |out| {
-        let (mut tar, mut is_empty) = (TarWriter::new(out), true);
+        let mut tar = TarWriter::new(out);
+        let mut is_empty = true;
         while let Some((OpenBundle { source, filter, .. }, index)) = contents.next_bundle()? {
             let mut reader = Reader::with_index(source, index);
             let index = Arc::clone(reader.index());

@@ -7,7 +7,8 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 /// Jobs write these files. Shown as a page, one could read the dashboard's API key.
 pub fn attachment(name: &str) -> HeaderMap {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~+".contains(&byte);
-    let (mut plain, mut encoded) = (String::new(), String::new());
+    let mut plain = String::new();
+    let mut encoded = String::new();
     for byte in name.bytes() {
         plain.push(if is_plain(byte) { byte.into() } else { '_' });
         let _ = if is_plain(byte) { encoded.write_char(byte.into()) } else { write!(encoded, "%{byte:02X}") };

@@ -57,7 +57,8 @@ async fn names_stand_beside_ids_and_a_user_key_of_an_administrator_has_a_users_r
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_name_that_is_the_end_of_another_id_is_ambiguous() {
     let node = Node::start().await;
-    let (secret, more) = ([0xca; 32], More::default());
+    let secret = [0xca; 32];
+    let more = More::default();
     let token = CreateToken { token: TokenId(0xcafe), role: Role::User, secret, ttl_ms: 3_600_000, uses: 1 };
     let (address, version) = Default::default();
     let used = UseToken {

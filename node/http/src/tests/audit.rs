@@ -17,7 +17,8 @@ async fn the_audit_log_is_filtered_and_paged_and_names_the_silent_nodes() {
     let node = Node::start().await;
     let (_, job) = node.post("/jobs", "", &json!({"command": ":", "name": "build"})).await;
     let id = job["id"].as_str().unwrap();
-    let (job, admin) = (id.trim_start_matches("job_"), format!("admin/{ADMIN}"));
+    let job = id.trim_start_matches("job_");
+    let admin = format!("admin/{ADMIN}");
     let line = |second: u32, who: &str, on: &str| {
         format!(
             "{{\"at\":\"2026-12-21T09:30:0{second}Z\",\"node\":1,\"who\":\"{who}\",\"did\":\"x\",\"on\":\"{on}\",\"result\":\"{second}\"}}\n"

@@ -60,7 +60,8 @@ impl Agent {
             match message.kind.unwrap() {
                 Down::KeepAlive(_) => {
                     self.heartbeats += 1;
-                    let (session_id, sequence) = (ON.session.to_string(), self.heartbeats);
+                    let session_id = ON.session.to_string();
+                    let sequence = self.heartbeats;
                     self.say(Up::Heartbeat(v1::WorkerHeartbeat { session_id, sequence, ..Default::default() })).await;
                 }
                 kind => {
@@ -85,7 +86,9 @@ async fn read(node: &Node, path: &str, last: &str, enough: impl Fn(&str) -> bool
         request = request.header("Last-Event-ID", last);
     }
     let response = node.router.clone().oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
-    let (status, mut body, mut text) = (response.status(), response.into_body().into_data_stream(), String::new());
+    let status = response.status();
+    let mut body = response.into_body().into_data_stream();
+    let mut text = String::new();
     while !enough(&text) {
         let Some(chunk) = timeout(EVENT_TIMEOUT, body.next()).await.expect("events come in time") else { break };
         text.push_str(std::str::from_utf8(&chunk.unwrap()).unwrap());
@@ -175,9 +178,11 @@ async fn output_on_a_node_that_does_not_answer_is_not_called_empty() {
     }
 
     let logs = format!("/api/v1/executions/exec_{}/logs", attempt.job);
-    let (lines, search, numbers) =
-        (format!("{logs}/lines"), format!("{logs}/search?q=a"), format!("{logs}/numbers?q=a"));
-    let (stream, download) = (format!("{logs}/stream?follow=false"), format!("{logs}/download"));
+    let lines = format!("{logs}/lines");
+    let search = format!("{logs}/search?q=a");
+    let numbers = format!("{logs}/numbers?q=a");
+    let stream = format!("{logs}/stream?follow=false");
+    let download = format!("{logs}/download");
     let nothing = json!({});
     let answers = tokio::join!(
         node.get(&lines),

@@ -38,11 +38,13 @@ impl Dice {
     }
 
     fn array(&mut self) -> v1::Array {
-        let (count, has_gaps) = (self.number(4), self.one(&[true, false]));
+        let count = self.number(4);
+        let has_gaps = self.one(&[true, false]);
         let entries = if self.one(&[true, false]) { (0..count).map(|_| self.text()).collect() } else { Vec::new() };
         let ids = if has_gaps { vec![v1::TaskNumbers { first: 3, step: 2, count: count + 1 }] } else { Vec::new() };
         let entries = if has_gaps && !entries.is_empty() { [entries, vec![self.name()]].concat() } else { entries };
-        let (max_parallel, max_fails) = (self.number(9), self.number(9));
+        let max_parallel = self.number(9);
+        let max_fails = self.number(9);
         v1::Array {
             count: if has_gaps { 0 } else { count },
             max_parallel,

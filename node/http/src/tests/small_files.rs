@@ -24,7 +24,8 @@ fn bundle(path: &str, content: &[u8]) -> SmallBundle {
 
 fn result(run: &v1::RunJob, small: SmallBundle) -> Up {
     let reason = Some(v1::Reason { kind: "exited".into(), exit_code: Some(0), ..Default::default() });
-    let (attempt, outputs) = (run.attempt.clone(), small.bundle.clone().unwrap().digest);
+    let attempt = run.attempt.clone();
+    let outputs = small.bundle.clone().unwrap().digest;
     Up::JobResult(v1::JobResult { attempt, reason, outputs, bundle: Some(Box::new(small)), ..Default::default() })
 }
 

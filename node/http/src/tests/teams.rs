@@ -12,7 +12,9 @@ use super::*;
 impl Node {
     /// Enrolls a user, and returns the routes as that user calls them.
     async fn enroll(&self, name: &str, number: u8) -> Router {
-        let (secret, role, id) = ([number; 32], Role::User, u128::from(number));
+        let secret = [number; 32];
+        let role = Role::User;
+        let id = u128::from(number);
         let token = CreateToken { token: TokenId(id), role, secret, ttl_ms: 3_600_000, uses: 1 };
         let (address, version) = Default::default();
         let used = UseToken { secret, role, nonce: [number; 16], key: secret, id, address, version, feature_level: 1 };
@@ -45,8 +47,10 @@ async fn get(router: &Router, path: &str) -> Value {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_read_what_is_redacted_for_others() {
     let node = Node::start().await;
-    let (admin, ana, ci, bob) =
-        (&node.router, node.enroll("ana", 11).await, node.enroll("ci", 12).await, node.enroll("bob", 13).await);
+    let admin = &node.router;
+    let ana = node.enroll("ana", 11).await;
+    let ci = node.enroll("ci", 12).await;
+    let bob = node.enroll("bob", 13).await;
     ask(admin, "PATCH /cluster", json!({ "rights": "private" }), 200).await;
     ask(admin, "PUT /teams/web", json!({ "members": ["ana", "ci"] }), 200).await;
     assert_eq!(get(&bob, "/teams").await["items"][0]["members"][1]["name"], "ci");
@@ -83,7 +87,8 @@ async fn members_read_what_is_redacted_for_others() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_name_means_the_callers_own() {
     let node = Node::start().await;
-    let (ana, bob) = (node.enroll("ana", 11).await, node.enroll("bob", 12).await);
+    let ana = node.enroll("ana", 11).await;
+    let bob = node.enroll("bob", 12).await;
     for (noun, body) in
         [("job", json!({ "name": "build", "command": "true" })), ("pipeline", json!({ "name": "build" }))]
     {
@@ -101,7 +106,9 @@ async fn a_name_means_the_callers_own() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn accounts_are_bound_and_work_is_transferred() {
     let node = Node::start().await;
-    let (admin, _, bob) = (&node.router, node.enroll("ana", 11).await, node.enroll("bob", 12).await);
+    let admin = &node.router;
+    let _ = node.enroll("ana", 11).await;
+    let bob = node.enroll("bob", 12).await;
     for account in [json!("anna"), Value::Null] {
         ask(admin, "PUT /users/ana/account", json!({ "account": account }), 200).await;
         let users = get(admin, "/users").await;
