@@ -25,7 +25,7 @@ use super::{
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct UserQuery {
-    /// `next_cursor` of the page before.
+    /// `next_cursor` of the previous page.
     cursor: Option<String>,
 }
 
@@ -58,7 +58,7 @@ pub struct NewDefaultTeam {
     team: Option<String>,
 }
 
-/// Who gets a user's work.
+/// The recipient of a user's work.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewOwner {
@@ -67,7 +67,7 @@ pub struct NewOwner {
     to: String,
 }
 
-/// How a user gets a further key.
+/// Options for a token that enrolls an additional key.
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewUserToken {
@@ -79,7 +79,7 @@ pub struct NewUserToken {
 #[derive(Serialize, ToSchema)]
 pub struct UserToken {
     id: String,
-    /// For `hodei-node enroll`. It works once, and only this answer has it.
+    /// For `hodei-node enroll`. It works once, and only this response has it.
     token: String,
     expires_at: Option<String>,
     /// With `replace`: the user's schedules and templates, which keep working.
@@ -96,7 +96,7 @@ pub struct ClusterSettings {
     rights: String,
 }
 
-/// A change of whose jobs get a secret.
+/// A change to the users who may use a secret.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SecretUsersChange {
@@ -189,7 +189,7 @@ pub async fn set_default_team(
     Ok(Json(json::UserDefaultTeam { user: json::UserRef::from(&answer.user.unwrap_or_default()), default_team }))
 }
 
-/// Give a user's schedules and templates to another, who may also read and cancel the jobs so far. For administrators.
+/// Transfer a user's schedules and templates. The recipient may also read and cancel the user's existing jobs. For administrators.
 #[utoipa::path(
     post, path = "/users/{id}/transfer", tag = "users", request_body = NewOwner,
     params(("id" = String, Path, description = "A name, an id, or the end of an id")),
@@ -205,7 +205,7 @@ pub async fn transfer(
     Ok(Json(json::TransferredWork::from(&answer)))
 }
 
-/// Create a token with which a user enrolls a further key. For administrators.
+/// Create a token with which a user enrolls an additional key. For administrators.
 #[utoipa::path(
     post, path = "/users/{id}/tokens", tag = "users", request_body = Option<NewUserToken>,
     params(("id" = String, Path, description = "A name, an id, or the end of an id")),
@@ -238,7 +238,7 @@ pub async fn set_rights(
     Ok(Json(json::Rights { rights, warnings: answer.warnings }))
 }
 
-/// Change whose jobs get a secret. For administrators.
+/// Change which users may use a secret. For administrators.
 #[utoipa::path(
     post, path = "/secrets/users", tag = "secrets", request_body = SecretUsersChange,
     responses((status = 200, description = "As `hodei-node secret allow -o json`", body = json::SecretUsers))

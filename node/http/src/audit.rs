@@ -15,7 +15,7 @@ use super::{Api, input::Params};
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct AuditQuery {
-    /// Only lines since this time, as in RFC 3339. Without this, all that are kept.
+    /// Only lines since this time, in RFC 3339. By default, all retained lines.
     #[param(value_type = Option<String>)]
     since: Option<Instant>,
     /// Only lines before this time, as in RFC 3339.
@@ -25,9 +25,9 @@ pub struct AuditQuery {
     on: Option<String>,
     /// Only lines of this user (name or id) or API key (id).
     who: Option<String>,
-    /// The most lines in the page, from 1 to 10,000. Without this, 1,000.
+    /// The maximum number of lines per page, from 1 to 10,000. By default, 1,000.
     limit: Option<u32>,
-    /// `next_cursor` of the page before.
+    /// `next_cursor` of the previous page.
     cursor: Option<String>,
 }
 
@@ -47,13 +47,13 @@ pub struct AuditPage {
 /// A member whose lines are missing.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct SilentNode {
-    /// Its id.
+    /// The node's id.
     node: u64,
-    /// Why they are missing.
+    /// Why its lines are missing.
     reason: String,
 }
 
-/// Who changed what, and who was refused, on all nodes. This needs no quorum.
+/// Read the audit logs of all nodes: changes and refused requests. This needs no quorum.
 #[utoipa::path(get, path = "/audit", tag = "cluster", params(AuditQuery), responses((status = 200, body = AuditPage)))]
 pub async fn list(
     State(api): State<Api>,

@@ -69,7 +69,7 @@ pub async fn request(State(api): State<Api>, call: Call) -> Result<Json<Value>, 
     Ok(Json(json::value(json::CaRequest { csr_pem: answer.csr_pem })))
 }
 
-/// Make the nodes issue and show certificates of this CA.
+/// Activate a CA: the nodes issue and present its certificates.
 #[utoipa::path(
     post, path = "/cas/{number}/use", tag = "cas", params(("number" = u32, Path)),
     responses((status = 200, description = "As in the list", body = json::Ca))

@@ -25,14 +25,14 @@ use super::{
 pub struct EventQuery {
     /// Kinds of events such as `job_ended`, or groups of them such as `worker`, separated by commas.
     kind: Option<String>,
-    /// Only of this job: its id, the end of it, or its name.
+    /// Only events of this job: its id, an id suffix, or its name.
     job: Option<String>,
-    /// Only of this worker: its id, the end of it, or its host name.
+    /// Only events of this worker: its id, an id suffix, or its host name.
     worker: Option<String>,
-    /// The most events on a page: 100 by default, at most 1,000.
+    /// The maximum number of events per page: 100 by default, at most 1,000.
     #[param(minimum = 1, maximum = 1000)]
     limit: Option<u32>,
-    /// `next_cursor` of the page before.
+    /// `next_cursor` of the previous page.
     cursor: Option<String>,
 }
 
@@ -43,9 +43,9 @@ pub struct EventQuery {
 pub struct EventStreamQuery {
     /// Kinds of events such as `job_ended`, or groups of them such as `worker`, separated by commas.
     kind: Option<String>,
-    /// Only of this job: its id, the end of it, or its name.
+    /// Only events of this job: its id, an id suffix, or its name.
     job: Option<String>,
-    /// Only of this worker: its id, the end of it, or its host name.
+    /// Only events of this worker: its id, an id suffix, or its host name.
     worker: Option<String>,
 }
 

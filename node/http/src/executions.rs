@@ -49,11 +49,11 @@ const SEARCH_SLICE: Duration = Duration::from_secs(3);
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct LogStreamQuery {
-    /// Whether to go on with what comes, until the end; true by default.
+    /// Whether to stream new output until the execution ends; true by default.
     follow: Option<bool>,
-    /// Only the last lines of what there is now.
+    /// Start with the last N lines of the existing output.
     tail: Option<u64>,
-    /// Whether lines have times; true by default.
+    /// Whether lines have timestamps; true by default.
     timestamps: Option<bool>,
     /// Send up to 1,000 lines in one event, as a list.
     #[serde(default)]
@@ -67,11 +67,11 @@ pub struct LogStreamQuery {
 pub struct Window {
     /// The number of the first line; 1 by default.
     from: Option<u64>,
-    /// In place of `from`: the `next_cursor` of the previous page.
+    /// Instead of `from`: the `next_cursor` of the previous page.
     cursor: Option<String>,
-    /// In place of `from`: only the last lines of what there is now.
+    /// Instead of `from`: only the last N lines of the existing output.
     tail: Option<u64>,
-    /// The most lines: 100 by default, at most 1,000.
+    /// The maximum number of lines: 100 by default, at most 1,000.
     #[param(minimum = 1, maximum = 1000)]
     limit: Option<u32>,
 }
@@ -81,26 +81,26 @@ pub struct Window {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct Search {
-    /// The text.
+    /// The text to search for.
     q: String,
     /// Whether the text is a regular expression.
     #[serde(default)]
     regex: bool,
     /// The number of the line at which to begin; 1 by default.
     from: Option<u64>,
-    /// In place of `from`: the `next_cursor` of the previous page.
+    /// Instead of `from`: the `next_cursor` of the previous page.
     cursor: Option<String>,
-    /// The most lines: 100 by default, at most 1,000.
+    /// The maximum number of lines: 100 by default, at most 1,000.
     #[param(minimum = 1, maximum = 1000)]
     limit: Option<u32>,
 }
 
-/// Which lines to name.
+/// Which line numbers to list.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct LineNumbersQuery {
-    /// The text; without it, all lines.
+    /// The text to search for. By default, all lines match.
     #[serde(default)]
     q: String,
     /// Whether the text is a regular expression.
@@ -111,18 +111,18 @@ pub struct LineNumbersQuery {
     stream: Option<String>,
     /// The number of the line at which to begin; 1 by default.
     from: Option<u64>,
-    /// In place of `q`: the lines that a reader sees. Gaps count; pieces that a later one of the same answer draws over, as in a
-    /// progress bar, do not.
+    /// Instead of `q`: the lines that a terminal would show, and gaps. A partial line is omitted if a later line of the
+    /// same response overwrites it, as in a progress bar.
     #[serde(default)]
     visible: bool,
 }
 
-/// Numbers of lines.
+/// Line numbers.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Numbers {
     /// The numbers, ascending; at most 100,000.
     items: Vec<u64>,
-    /// For the parameter `from` of the next request; null: these were all.
+    /// For the parameter `from` of the next request; null on the last page.
     next_from: Option<u64>,
 }
 
@@ -178,7 +178,7 @@ pub async fn get(State(api): State<Api>, call: Call, Path(id): Path<String>) -> 
     Ok(Json(attempt.map_or_else(|| Execution::of_job(&job), |attempt| Execution::of_attempt(&job, attempt))))
 }
 
-/// The output that there is, as an event stream.
+/// Read the existing output as an event stream.
 #[utoipa::path(
     get, path = "/executions/{id}/logs", tag = "logs", params(("id" = String, Path)),
     responses((status = 200, content_type = "text/event-stream", body = String), (status = 204, description = "There is nothing after `Last-Event-ID`"))
@@ -193,7 +193,7 @@ pub async fn logs(
     serve(api, call, found, LogStreamQuery { follow: Some(false), ..LogStreamQuery::default() }, &headers).await
 }
 
-/// The output so far, and then as it comes.
+/// Stream the existing output, then follow new output.
 #[utoipa::path(
     get, path = "/executions/{id}/logs/stream", tag = "logs", params(("id" = String, Path), LogStreamQuery),
     responses((status = 200, content_type = "text/event-stream", body = String), (status = 204, description = "There is nothing after `Last-Event-ID`"))
@@ -209,7 +209,7 @@ pub async fn stream(
     serve(api, call, found, wanted, &headers).await
 }
 
-/// The output of a job over all its attempts, and then as it comes.
+/// Stream the output of all attempts of a job, then follow new output.
 #[utoipa::path(
     get, path = "/jobs/{id}/logs/stream", tag = "logs", params(("id" = String, Path), LogStreamQuery),
     responses((status = 200, content_type = "text/event-stream", body = String), (status = 204, description = "There is nothing after `Last-Event-ID`"))
@@ -300,7 +300,7 @@ enum Remainder {
     Nothing,
 }
 
-/// Some lines of an attempt's output.
+/// Read a page of an attempt's output.
 #[utoipa::path(get, path = "/executions/{id}/logs/lines", tag = "logs", params(("id" = String, Path), Window), responses((status = 200, body = Page<Line>)))]
 pub async fn lines(
     State(api): State<Api>,
@@ -320,7 +320,7 @@ pub async fn lines(
     select(log, limit, |_| true).await.map(Json)
 }
 
-/// The lines of an attempt's output with a text.
+/// Search an attempt's output.
 #[utoipa::path(get, path = "/executions/{id}/logs/search", tag = "logs", params(("id" = String, Path), Search), responses((status = 200, body = Page<Line>)))]
 pub async fn search(
     State(api): State<Api>,
@@ -337,7 +337,7 @@ pub async fn search(
     select(log, limit, |line| finds(&pattern, line)).await.map(Json)
 }
 
-/// The numbers of the lines of an attempt's output with a text, or of one stream. This is short also if there are many.
+/// Search an attempt's output by text or stream, and return only the line numbers.
 #[utoipa::path(get, path = "/executions/{id}/logs/numbers", tag = "logs", params(("id" = String, Path), LineNumbersQuery), responses((status = 200, body = Numbers)))]
 pub async fn numbers(
     State(api): State<Api>,
@@ -436,7 +436,7 @@ async fn select(mut log: Log, limit: usize, wanted: impl Fn(&[u8]) -> bool) -> R
     }
 }
 
-/// The output of an attempt as it is there, byte for byte.
+/// Download the existing output of an attempt, byte for byte.
 #[utoipa::path(
     post, path = "/executions/{id}/logs/download", tag = "logs", params(("id" = String, Path), Download),
     responses((status = 200, content_type = "application/octet-stream", body = Vec<u8>))

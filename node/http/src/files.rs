@@ -43,19 +43,19 @@ static TRANSFERS: Semaphore = Semaphore::const_new(64);
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct FileQuery {
-    /// The files that went in; by default, those that came out.
+    /// List the input files instead of the outputs.
     #[serde(default)]
     inputs: bool,
     /// Only files whose path matches, with or without the folder of their task or job.
     #[param(example = "dist/*.deb")]
     pattern: Option<String>,
-    /// The list has what there is, although files are lost. Otherwise that is an error.
+    /// List the remaining files if some are lost. By default, lost files are an error.
     #[serde(default)]
     partial: bool,
-    /// The most files on a page: 100 by default, at most 1,000.
+    /// The maximum number of files per page: 100 by default, at most 1,000.
     #[param(minimum = 1, maximum = 1000)]
     limit: Option<u32>,
-    /// `next_cursor` of the page before.
+    /// `next_cursor` of the previous page.
     cursor: Option<String>,
 }
 
@@ -68,9 +68,9 @@ pub struct FilePage {
     next_cursor: Option<String>,
     /// How many jobs or tasks may still add files, because they have not ended.
     unfinished: u32,
-    /// How many have ended without success, so that their files may be missing or incomplete.
+    /// How many jobs or tasks did not succeed, so that their files may be missing or incomplete.
     unsuccessful: u32,
-    /// How many of these leave a gap: tasks of an array, and jobs that lack a required output.
+    /// How many unsuccessful ones make the list incomplete: tasks of an array, and jobs that lack a required output.
     incomplete: u32,
 }
 

@@ -71,7 +71,7 @@ pub struct Options {
 /// The last event of a log.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Done {
-    /// As the job's.
+    /// The status, with the same values as for a job.
     status: &'static str,
     /// The exit code of the process, if it exited.
     exit_code: Option<i32>,

@@ -20,11 +20,11 @@ const HELD: &str = "HELD";
 pub struct Job {
     /// `job_` and a UUID.
     pub id: String,
-    /// The pipeline that it belongs to.
+    /// The job's pipeline.
     pub pipeline_id: Option<String>,
     /// Its name; several jobs may have the same.
     pub name: Option<String>,
-    /// What it is for.
+    /// The job's description.
     pub description: Option<String>,
     /// `HELD`, `PENDING`, `SCHEDULED`, `RUNNING`, `COMPLETED`, `FAILED`, `CANCELLED` or `TIMEOUT`.
     pub status: &'static str,
@@ -40,7 +40,7 @@ pub struct Job {
     pub completed_at: Option<String>,
     /// Its run over all attempts; null before the first.
     pub execution: Option<Execution>,
-    /// Why it ended as it did, as on the command line.
+    /// Why it ended, as on the command line.
     #[schema(value_type = Option<json::Reason>)]
     pub reason: Value,
     /// Its attempts, the oldest first.
@@ -57,33 +57,33 @@ pub struct Job {
     pub labels: BTreeMap<String, String>,
     /// Who submitted it, as `role/id`.
     pub submitted_by: Option<String>,
-    /// That user's name.
+    /// The submitter's name.
     pub submitted_by_name: Option<String>,
     /// The team whose members may read, cancel and retry it.
     pub team: Option<String>,
-    /// The team for whose limits, share and usage it counts.
+    /// The team that the job is charged to, for limits, fair share and usage.
     pub charged_team: Option<String>,
-    /// Whether its content is private to others: command, variables, labels, entries, values, messages, output and files.
+    /// Whether the caller may not see its command, variables, labels, entries, values, messages, output and files.
     pub redacted: bool,
-    /// The ended job that this one runs again.
+    /// The job of which this one is a retry.
     pub retry_of: Option<String>,
-    /// How many of its tasks are in which state; null: it is no array.
+    /// The number of tasks in each state; null if the job is not an array.
     pub array: Option<json::ArrayStatus>,
-    /// The array of which it is a task; null: it is none.
+    /// The array that this task belongs to; null if the job is not a task.
     pub array_id: Option<String>,
     /// The number of the task.
     pub task: Option<u32>,
     /// How many jobs have to end before it starts.
     pub open_needs: u32,
-    /// What it wrote for later jobs of its pipeline.
+    /// The values that the job wrote for later jobs of its pipeline.
     pub values: BTreeMap<String, String>,
-    /// The files that it has kept, or that its tasks have; null: none.
+    /// Totals of the output files of the job or its tasks; null if there are none.
     pub outputs: Option<json::OutputTotals>,
-    /// It ends if it has not started by then.
+    /// The start deadline: the job ends if it has not started by then.
     pub start_by: Option<String>,
     /// Whether it can run again by itself. Tasks, jobs of pipeline files and jobs that read input cannot.
     pub runs_alone: bool,
-    /// What was submitted. It can be submitted again as `spec`.
+    /// The submitted spec. It can be submitted again as `spec`.
     #[schema(value_type = Option<json::Spec>)]
     pub spec: Value,
 }
@@ -97,11 +97,11 @@ pub struct Execution {
     pub job_id: String,
     /// The job's pipeline.
     pub pipeline_id: Option<String>,
-    /// As the job's.
+    /// The status, with the same values as for a job.
     pub status: &'static str,
     /// The worker of the attempt, or of the newest one.
     pub worker_id: Option<String>,
-    /// What runs, as a shell would read it; null if the job is `redacted`.
+    /// The command in shell syntax; null if the job is `redacted`.
     pub command: Option<String>,
     /// The exit code of the process, if it exited.
     pub exit_code: Option<i32>,
@@ -124,7 +124,7 @@ pub struct Attempt {
     pub id: String,
     /// 1 for the first attempt.
     pub number: u32,
-    /// As the job's.
+    /// The status, with the same values as for a job.
     pub status: &'static str,
     /// Its worker.
     pub worker_id: Option<String>,
@@ -140,13 +140,13 @@ pub struct Attempt {
     pub log_count: Option<u64>,
     /// Lines of output that were lost, once it has ended.
     pub log_lost: Option<u64>,
-    /// Why it ended as it did, as on the command line.
+    /// Why it ended, as on the command line.
     #[schema(value_type = Option<json::Reason>)]
     pub reason: Value,
     /// Why this worker was chosen, as on the command line.
     #[schema(value_type = Option<json::Choice>)]
     pub choice: Value,
-    /// What its processes used, once it has ended.
+    /// The attempt's resource usage, once it has ended.
     pub usage: Option<json::AttemptUsage>,
 }
 

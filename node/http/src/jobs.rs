@@ -39,7 +39,7 @@ use super::{
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct JobQuery {
-    /// In place of all filters: only the job that this text means on the command line. A name means the caller's own newest job.
+    /// Instead of all filters: select one job, as on the command line. A name selects the caller's own newest job.
     /// 404 if there is none.
     job: Option<String>,
     /// Statuses, separated by commas.
@@ -49,9 +49,9 @@ pub struct JobQuery {
     name: Option<String>,
     /// Labels as `KEY=VALUE`, separated by commas; a job must have all of them.
     label: Option<String>,
-    /// The worker of the newest attempt: its id, the end of it, or its host name.
+    /// The worker of the newest attempt: its id, an id suffix, or its host name.
     worker: Option<String>,
-    /// The pipeline: its id, the end of it, or its name.
+    /// The pipeline: its id, an id suffix, or its name.
     pipeline: Option<String>,
     /// The user who submitted the job: a name, an id, or the end of an id.
     user: Option<String>,
@@ -59,26 +59,26 @@ pub struct JobQuery {
     since: Option<String>,
     /// Submitted before this time.
     until: Option<String>,
-    /// The most jobs on a page: 100 by default, at most 1,000.
+    /// The maximum number of jobs per page: 100 by default, at most 1,000.
     #[param(minimum = 1, maximum = 1000)]
     limit: Option<u32>,
-    /// `next_cursor` of the page before.
+    /// `next_cursor` of the previous page.
     cursor: Option<String>,
     /// Whether each job comes with its `summary`.
     summary: Option<bool>,
 }
 
-/// What to show of a job besides the usual.
+/// Optional parts of a job to include.
 #[derive(Debug, Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct JobExtras {
     /// Whether the job comes with its `summary`.
     summary: Option<bool>,
-    /// Whether it comes with a `summary` that has its `live` usage. This asks its agent, and takes up to two seconds.
+    /// Include the `summary` with `live` usage. This asks the job's agent, and takes up to two seconds.
     live: Option<bool>,
 }
 
-/// A job to submit: a command, or a whole job file. What is given beside `spec` replaces what stands in it. Only a job
+/// A job to submit: a command, or a whole job file. The other fields override those in `spec`. Only a job
 /// with a `pipeline_id` needs neither.
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -107,14 +107,14 @@ pub struct NewJob {
     /// A whole job file, which also has `inputs` and `outputs`.
     #[schema(value_type = Option<Object>)]
     spec: Option<JobFile>,
-    /// In place of `spec`: the text of a job file in TOML, YAML or JSON.
+    /// Instead of `spec`: the text of a job file in TOML, YAML or JSON.
     #[schema(example = "command.script.content = \"make test\"")]
     file: Option<String>,
     /// The pipeline to which it belongs.
     pipeline_id: Option<String>,
-    /// What it is for, at most 1,024 bytes.
+    /// A description of at most 1,024 bytes.
     description: Option<String>,
-    /// Whether it waits until somebody starts it. By default, only jobs of pipelines do.
+    /// Whether to hold the job until a user starts it. By default, only jobs of pipelines are held.
     hold: Option<bool>,
 }
 
@@ -122,7 +122,7 @@ pub struct NewJob {
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Cancel {
-    /// The job's story shows this text.
+    /// Shown in the job's history.
     #[serde(default)]
     pub reason: String,
 }
@@ -429,7 +429,7 @@ pub async fn cancel(
     Ok(Json(Job::from(&find(&api, call, id).await.map_err(Failed::though_done)?)))
 }
 
-/// Change the priority of a job that has not ended. One that runs keeps its worker.
+/// Change the priority of a job that has not ended. A running job keeps its worker.
 #[utoipa::path(
     post, path = "/jobs/{id}/priority", tag = "jobs", params(("id" = String, Path)), request_body = NewPriority,
     responses((status = 200, body = Job))
@@ -455,7 +455,7 @@ pub struct RetryChange {
     memory_mb: Option<u64>,
 }
 
-/// Run an ended job again that did not succeed, as a new job.
+/// Retry an unsuccessful job, as a new job.
 #[utoipa::path(
     post, path = "/jobs/{id}/retry", tag = "jobs", responses((status = 201, body = Job)),
     request_body = Option<RetryChange>,

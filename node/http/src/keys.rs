@@ -45,7 +45,7 @@ pub struct NewKey {
 #[derive(Clone, Copy, Debug, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum KeyScope {
-    /// Look at everything that a user may see.
+    /// Read everything that a user may read.
     Read,
     /// Do what a user may do.
     User,
@@ -58,7 +58,7 @@ pub enum KeyScope {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct KeyQuery {
-    /// `next_cursor` of the page before.
+    /// `next_cursor` of the previous page.
     cursor: Option<String>,
 }
 
@@ -67,7 +67,7 @@ pub struct KeyQuery {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct RevokeQuery {
-    /// Whether to revoke the keys that this key has created, and theirs. With either value, the response names them.
+    /// Whether to also revoke the keys created with this key, recursively. With either value, the response lists them.
     descendants: Option<bool>,
 }
 
@@ -100,7 +100,7 @@ pub async fn list(
     Ok(Json(Page { items, next_cursor: Some(answer.next_page_token).filter(|next| !next.is_empty()) }))
 }
 
-/// Make an API key. The answer is the only one with the key itself.
+/// Create an API key. Only this response contains the secret.
 #[utoipa::path(
     post, path = "/keys", tag = "keys", request_body = NewKey,
     responses((status = 201, description = "As `hodei-node key create -o json`", body = json::CreatedKey))
@@ -144,7 +144,7 @@ pub async fn create(
     Ok((StatusCode::CREATED, Json(json::value(created))))
 }
 
-/// Revoke an API key of at most the scope that you use. Its open streams end within seconds.
+/// Revoke an API key whose scope does not exceed the caller's. Its open streams end within seconds.
 #[utoipa::path(
     delete, path = "/keys/{id}", tag = "keys", params(("id" = String, Path), RevokeQuery),
     responses(

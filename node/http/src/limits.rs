@@ -24,25 +24,25 @@ use super::{
     reply::{Page, about},
 };
 
-/// What to set of a limit. What is absent stays as it is.
+/// Changes to a limit. Absent fields are unchanged.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewLimit {
-    /// The most jobs at once; null: any number.
+    /// The maximum number of concurrent jobs; null: unlimited.
     #[serde(default, deserialize_with = "given")]
     #[schema(value_type = Option<u32>, example = 3)]
     running: Option<Option<u32>>,
-    /// How much a queue, a team or a user gets compared to others, from 1 to 1,000.
+    /// The fair-share weight of a queue, a team or a user, from 1 to 1,000.
     weight: Option<u32>,
-    /// The most cores at once of a queue, a team or a user; null: any number.
+    /// The CPU quota of a queue, a team or a user, in cores; null: unlimited.
     #[serde(default, deserialize_with = "given")]
     #[schema(value_type = Option<f64>)]
     cpu_cores: Option<Option<Cores>>,
-    /// The same for memory, in MiB.
+    /// The memory quota in MiB; null: unlimited.
     #[serde(default, deserialize_with = "given")]
     #[schema(value_type = Option<u64>)]
     memory_mb: Option<Option<Size>>,
-    /// The same for GPUs.
+    /// The GPU quota; null: unlimited.
     #[serde(default, deserialize_with = "given")]
     #[schema(value_type = Option<u64>)]
     gpus: Option<Option<u64>>,
@@ -57,7 +57,7 @@ fn given<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Res
     Option::deserialize(deserializer).map(Some)
 }
 
-/// The limits that were set.
+/// List the configured limits.
 #[utoipa::path(
     get, path = "/limits", tag = "limits",
     responses((status = 200, description = "As `hodei-node limit list -o json`", body = Page<json::Limit>))
@@ -90,7 +90,7 @@ pub async fn put(
     Ok(Json(json::value(json::Limit::from(limit))))
 }
 
-/// Remove what was set of a limit.
+/// Remove a limit's settings.
 #[utoipa::path(
     delete, path = "/limits/{name}", tag = "limits", params(("name" = String, Path)),
     responses((status = 200, description = "As `hodei-node limit remove -o json`", body = json::Named))
@@ -106,13 +106,13 @@ pub async fn remove(State(api): State<Api>, call: Call, Path(name): Path<String>
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct UsageQuery {
-    /// The first day, in UTC: a time ago (`30d`), a month (`2026-11`), a day (`2026-11-30`) or a time. Without this, 30 days before the last.
+    /// The first day, in UTC: a time ago (`30d`), a month (`2026-11`), a day (`2026-11-30`) or a time. By default, 30 days before the last.
     #[param(pattern = "^([0-9]|$)")]
     since: Option<String>,
-    /// The last day that is included, in the same forms. Without this, today.
+    /// The last day that is included, in the same forms. By default, today.
     #[param(pattern = "^([0-9]|$)")]
     until: Option<String>,
-    /// `user`, `team`, `queue` or `pool`. Without this, `user`.
+    /// `user`, `team`, `queue` or `pool`. By default, `user`.
     by: Option<String>,
     /// An item for each day, instead of their sum.
     daily: Option<bool>,

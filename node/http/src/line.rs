@@ -18,7 +18,7 @@ pub struct Line {
     pub line: String,
     /// Its number in the attempt's log, from 1, counted over both streams.
     pub sequence: u64,
-    /// Present and true if the line goes on in the next one of its stream.
+    /// Present and true if the line continues in the next entry of the same stream.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub partial: bool,
 }
@@ -28,7 +28,7 @@ pub struct Line {
 pub struct Gap {
     /// The number of the gap in the attempt's log.
     pub sequence: u64,
-    /// How many lines; null: nobody knows.
+    /// The number of lost lines; null if unknown.
     pub lost: Option<u64>,
 }
 

@@ -22,7 +22,7 @@ use super::{
 /// How long a search may take.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Whose output, and which lines of it.
+/// Selects jobs, and lines of their output.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
@@ -46,19 +46,19 @@ pub struct MergedLogQuery {
     regex: bool,
     /// `stdout` or `stderr`; both by default.
     stream: Option<String>,
-    /// The most lines: 100 by default, at most 1,000.
+    /// The maximum number of lines: 100 by default, at most 1,000.
     limit: Option<u32>,
-    /// The last lines and not the first.
+    /// Return the last lines instead of the first.
     #[serde(default)]
     last: bool,
 }
 
-/// A line of output, and whose it is.
+/// A line of output, with its job.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct MergedLine {
     /// The job.
     job_id: String,
-    /// Its name. Of a task, its array's name and its number.
+    /// The job's name. For a task, the array's name and the task's number.
     name: String,
     /// The attempt.
     attempt: u32,
@@ -72,7 +72,7 @@ pub struct MergedLine {
 pub struct MergedLines {
     /// The lines.
     items: Vec<MergedLine>,
-    /// Whether these are all. False: there are more, or ten seconds were not enough to read everything.
+    /// False if there are more lines, or if not all output could be read within ten seconds.
     complete: bool,
 }
 

@@ -26,7 +26,7 @@ use super::{
     sse::{self, Events, Source},
 };
 
-/// What to compute of which samples.
+/// Selects samples and their aggregation.
 #[derive(Debug, Default, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
@@ -36,19 +36,19 @@ pub struct MetricParameters {
     /// Only series with these labels, for example `state=failed,node=1`.
     #[serde(rename = "where")]
     only: Option<String>,
-    /// Labels that stay apart, separated by commas; `node` works, too. Without this, the first label of the metric.
+    /// Labels to group by, separated by commas; `node` works, too. By default, the first label of the metric.
     /// `none`: no label.
     by: Option<String>,
-    /// The begin, as in RFC 3339. Without this, an hour before the end.
+    /// The start, in RFC 3339. By default, an hour before the end.
     since: Option<String>,
-    /// The end, as in RFC 3339. Without this, now.
+    /// The end, as in RFC 3339. By default, now.
     until: Option<String>,
-    /// `sum`, `average`, `minimum`, `maximum` or `percentile`. Without this, counters have their sum, others their
+    /// `sum`, `average`, `minimum`, `maximum` or `percentile`. The default is the sum for counters, and otherwise the
     /// average.
     aggregation: Option<String>,
     /// Above 0, at most 100; with the aggregation `percentile`.
     percentile: Option<f64>,
-    /// The length of a step, such as `30m`. Only for series. Without this, there are 60 steps.
+    /// The length of a step, such as `30m`. Only for series. By default, there are 60 steps.
     step: Option<String>,
 }
 
@@ -57,9 +57,9 @@ pub struct MetricParameters {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct MetricStreamQuery {
-    /// Names of metrics, separated by commas. Without this, all.
+    /// Names of metrics, separated by commas. By default, all.
     metrics: Option<String>,
-    /// The time between two events, such as `1s`, which is the least. Without this, 10 seconds.
+    /// The interval between events: at least `1s`, and 10 seconds by default.
     interval: Option<String>,
 }
 
@@ -68,7 +68,7 @@ pub struct MetricStreamQuery {
 pub struct Series {
     /// The metric.
     metric: String,
-    /// The labels that stay apart.
+    /// The values of the grouping labels.
     labels: BTreeMap<String, String>,
     /// One point for each step, the oldest first.
     points: Vec<Point>,
@@ -77,7 +77,7 @@ pub struct Series {
 /// A value at a time.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Point {
-    /// The begin of the step.
+    /// The start of the step.
     at: Option<String>,
     /// The value; null: there are no samples.
     value: Option<f64>,
@@ -86,7 +86,7 @@ pub struct Point {
 /// The value of a metric for a span of time.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Aggregated {
-    /// The labels that stay apart.
+    /// The values of the grouping labels.
     labels: BTreeMap<String, String>,
     /// The value; null: there are no samples.
     value: Option<f64>,
@@ -101,7 +101,7 @@ pub struct Found<T> {
     silent_nodes: Vec<u64>,
 }
 
-/// What an event of the stream says.
+/// An event of the metrics stream.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Now {
     /// The time of the values.
@@ -166,7 +166,7 @@ pub async fn aggregated(
     Ok(Json(Found { items: items.collect(), silent_nodes: answer.silent_nodes }))
 }
 
-/// The newest values of metrics of all nodes, again and again.
+/// Stream the newest metric values of all nodes at an interval.
 #[utoipa::path(get, path = "/metrics/stream", tag = "metrics", params(MetricStreamQuery), responses((status = 200, content_type = "text/event-stream", body = String)))]
 pub async fn stream(
     State(api): State<Api>,

@@ -40,7 +40,7 @@ pub struct Pipeline {
     pub id: String,
     /// Its name; several pipelines may have the same.
     pub name: String,
-    /// What it is for.
+    /// The pipeline's description.
     pub description: Option<String>,
     /// `CREATED` until one of its jobs is started, then `ACTIVE`; `COMPLETED`, `FAILED` or `CANCELLED`.
     pub status: &'static str,
@@ -50,16 +50,16 @@ pub struct Pipeline {
     pub labels: BTreeMap<String, String>,
     /// The group in which it replaces earlier pipelines.
     pub replace: Option<String>,
-    /// Only in the answer to its start: what its file probably does not mean as it is written.
+    /// Likely mistakes in the pipeline file. Only in the response that starts the pipeline.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
     /// Its owner, as `role/id`.
     pub created_by: Option<String>,
-    /// That user's name.
+    /// The owner's name.
     pub created_by_name: Option<String>,
     /// The team whose members may read, cancel and retry it.
     pub team: Option<String>,
-    /// Whether its content is private to others: description, labels, template, parameters, uploads and limits.
+    /// Whether the caller may not see its description, labels, template, parameters, uploads and limits.
     pub redacted: bool,
     /// When it was created.
     pub created_at: Option<String>,
@@ -81,15 +81,15 @@ pub struct Pipeline {
     pub has_file: bool,
     /// The number of its jobs.
     pub job_count: u32,
-    /// How many of them have ended.
+    /// The number of its jobs that have ended.
     pub jobs_ended: u32,
-    /// How many of them have ended without success.
+    /// The number of its jobs that have ended without success.
     pub jobs_failed: u32,
     /// The limits that it holds as a whole. While it waits, also those of its jobs.
     pub limits: Vec<String>,
     /// Whether it waits for a free slot in these limits.
     pub waits_for_limits: bool,
-    /// The ended pipeline of which this one runs what did not succeed.
+    /// The pipeline of which this one is a retry.
     pub retry_of_pipeline_id: Option<String>,
     /// The execution that was started last.
     pub last_execution: Option<LastExecution>,
@@ -100,7 +100,7 @@ pub struct Pipeline {
 pub struct LastExecution {
     /// `exec_<job>`.
     pub id: String,
-    /// As the job's.
+    /// The status, with the same values as for a job.
     pub status: &'static str,
     /// When the first process started.
     pub started_at: Option<String>,
@@ -115,7 +115,7 @@ pub struct NewPipeline {
     /// Its name, at most 128 bytes.
     #[schema(example = "nightly")]
     name: String,
-    /// What it is for, at most 1,024 bytes.
+    /// A description of at most 1,024 bytes.
     #[serde(default)]
     description: Option<String>,
     /// The team of the pipeline and its jobs.
@@ -133,7 +133,7 @@ pub struct NewPipeline {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct PipelineQuery {
-    /// Only the pipeline that this text means on the command line: a name means the caller's own newest one. 404 if there is none.
+    /// Select one pipeline, as on the command line. A name selects the caller's own newest one. 404 if there is none.
     pipeline: Option<String>,
     /// Only pipelines with this name, in which `*` stands for any characters.
     name: Option<String>,
@@ -147,10 +147,10 @@ pub struct PipelineQuery {
     owner: Option<String>,
     /// Only pipelines of this team.
     team: Option<String>,
-    /// The most pipelines on a page: 100 by default, at most 1,000. With filters, a page may be short or empty although more follow.
+    /// The maximum number of pipelines per page: 100 by default, at most 1,000. With filters, a page may be short or empty although more follow.
     #[param(minimum = 1, maximum = 1000)]
     limit: Option<u32>,
-    /// `next_cursor` of the page before.
+    /// `next_cursor` of the previous page.
     cursor: Option<String>,
 }
 

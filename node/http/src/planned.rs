@@ -37,7 +37,7 @@ pub struct NewRun {
     )]
     #[serde(default)]
     file: String,
-    /// In place of a file, a template: `NAME` or `NAME@VERSION`.
+    /// Instead of a file, a template: `NAME` or `NAME@VERSION`.
     #[serde(default)]
     template: String,
     /// The values of its parameters.
@@ -51,7 +51,7 @@ pub struct NewRun {
     /// Without a team: the team that its jobs are charged to, if the caller is a member. That team cannot read them.
     #[serde(default)]
     charged_team: String,
-    /// Labels, which win over those of the file.
+    /// Labels, which override those of the file.
     #[serde(default)]
     labels: BTreeMap<String, String>,
     /// A group. The earlier pipelines of the same team or owner in it are cancelled, and this one starts when they have ended.
@@ -79,10 +79,10 @@ impl From<NewRun> for RunPipelineRequest {
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct RetryQuery {
-    /// Also the jobs that have succeeded.
+    /// Also rerun the jobs that have succeeded.
     #[serde(default)]
     all: bool,
-    /// Although the retry may overwrite a later run of its group.
+    /// Retry even if that may overwrite a later run of the pipeline's group.
     #[serde(default)]
     force: bool,
 }
@@ -92,7 +92,7 @@ pub struct RetryQuery {
 pub struct Checked {
     /// How many jobs it would have.
     jobs: u32,
-    /// What is probably not meant as it is written.
+    /// Likely mistakes in the file.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     warnings: Vec<String>,
 }
@@ -104,14 +104,14 @@ pub struct PipelineJob {
     id: String,
     /// Its name.
     name: Option<String>,
-    /// As the job's.
+    /// The status, with the same values as for a job.
     status: &'static str,
     /// The names of the jobs that have to end first; empty for pipelines with more than 1,000 jobs.
     depends_on: Vec<String>,
-    /// Why it ended as it did, as on the command line.
+    /// Why it ended, as on the command line.
     #[schema(value_type = Option<json::Reason>)]
     reason: Value,
-    /// How many of its tasks are in which state; null: it is no array.
+    /// The number of tasks in each state; null if the job is not an array.
     array: Option<json::ArrayStatus>,
     /// Whether it has failed, and `allow_failure` excuses that.
     allowed_failure: bool,
@@ -126,10 +126,10 @@ pub struct PipelineJob {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct JobsQuery {
-    /// The most jobs on a page: 100 by default, at most 1,000.
+    /// The maximum number of jobs per page: 100 by default, at most 1,000.
     #[param(minimum = 1, maximum = 1000)]
     limit: Option<u32>,
-    /// `next_cursor` of the page before.
+    /// `next_cursor` of the previous page.
     cursor: Option<String>,
 }
 
@@ -174,7 +174,7 @@ pub async fn check(State(api): State<Api>, call: Call, Body(new): Body<NewRun>) 
     Ok(Json(Checked { jobs, warnings }))
 }
 
-/// Run what did not succeed in an ended pipeline, as a new pipeline.
+/// Retry the unsuccessful jobs of an ended pipeline, as a new pipeline.
 #[utoipa::path(
     post, path = "/pipelines/{id}/retry", tag = "pipelines", responses((status = 201, body = Pipeline)),
     params(("id" = String, Path), RetryQuery, ("Idempotency-Key" = Option<String>, Header, description = "A repeated request with the same key returns the same pipeline"))
@@ -212,7 +212,7 @@ async fn started(
     Ok((StatusCode::CREATED, Json(Pipeline { warnings: answer.warnings, ..pipeline })))
 }
 
-/// Cancel a pipeline with its jobs, but for those that always run.
+/// Cancel a pipeline and its jobs, except those that always run.
 #[utoipa::path(
     post, path = "/pipelines/{id}/cancel", tag = "pipelines", params(("id" = String, Path)), request_body = Option<Cancel>,
     responses((status = 200, body = Pipeline))
@@ -230,7 +230,7 @@ pub async fn cancel(
     Ok(Json(find(&api, call, id).await.map_err(Failed::though_done)?))
 }
 
-/// The jobs of a pipeline, newest first, with what they depend on.
+/// List the jobs of a pipeline with their dependencies, newest first.
 #[utoipa::path(
     get, path = "/pipelines/{id}/jobs", tag = "pipelines", params(("id" = String, Path), JobsQuery),
     responses((status = 200, body = Page<PipelineJob>))

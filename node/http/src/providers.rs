@@ -27,7 +27,7 @@ use super::{
     reply::{Page, about},
 };
 
-/// An engine.
+/// A provider to add.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewProvider {
@@ -42,26 +42,26 @@ pub struct NewProvider {
     node_id: u64,
 }
 
-/// What to change of an engine.
+/// A change to a provider.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ProviderChange {
-    /// Whether it makes workers.
+    /// The provider's new state.
     state: Wish,
 }
 
-/// Whether an engine makes workers.
+/// Whether a provider provisions workers.
 #[derive(Clone, Copy, Debug, Deserialize, ToSchema)]
 pub enum Wish {
-    /// It does.
+    /// Provisions workers.
     Active,
-    /// It makes no new ones.
+    /// Provisions no new workers.
     Maintenance,
-    /// Its workers are released, too.
+    /// Provisions no new workers, and releases the existing ones.
     Disabled,
 }
 
-/// The engines on which the cluster makes workers.
+/// List providers.
 #[utoipa::path(
     get, path = "/providers", tag = "providers",
     responses((status = 200, description = "As `hodei-node provider list -o json`", body = Page<json::Provider>))
@@ -71,7 +71,7 @@ pub async fn list(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>
     Ok(Page::whole(answer.providers.iter().map(json::Provider::from)))
 }
 
-/// One engine with its workers.
+/// Show a provider with its workers.
 #[utoipa::path(
     get, path = "/providers/{name}", tag = "providers", params(("name" = String, Path)),
     responses((status = 200, description = "As `hodei-node provider get -o json`", body = json::ProviderAndWorkers))
@@ -89,7 +89,7 @@ async fn find(api: &Api, call: Call, name: &str) -> Result<Json<Value>, Failed> 
     Ok(Json(ids::with_prefixes(json::value(shown))))
 }
 
-/// Add an engine, or replace its settings.
+/// Add a provider, or replace its settings.
 #[utoipa::path(
     put, path = "/providers/{name}", tag = "providers", params(("name" = String, Path)), request_body = NewProvider,
     responses((status = 200, description = "As `hodei-node provider get -o json`", body = json::ProviderAndWorkers))
@@ -105,7 +105,7 @@ pub async fn put(
     find(&api, call, &name).await.map_err(Failed::though_done)
 }
 
-/// Say whether an engine makes workers.
+/// Set whether a provider provisions workers.
 #[utoipa::path(
     patch, path = "/providers/{name}", tag = "providers", params(("name" = String, Path)), request_body = ProviderChange,
     responses((status = 200, description = "As `hodei-node provider get -o json`", body = json::ProviderAndWorkers))
@@ -126,7 +126,7 @@ pub async fn change(
     find(&api, call, &name).await.map_err(Failed::though_done)
 }
 
-/// Remove an engine that no pool uses.
+/// Remove a provider that no pool uses.
 #[utoipa::path(
     delete, path = "/providers/{name}", tag = "providers", params(("name" = String, Path)),
     responses((status = 200, description = "As `hodei-node provider remove -o json`", body = json::Named))
@@ -137,7 +137,7 @@ pub async fn remove(State(api): State<Api>, call: Call, Path(name): Path<String>
     Ok(Json(json::value(json::Named { name })))
 }
 
-/// What the workers look like that the cluster makes.
+/// List worker pools.
 #[utoipa::path(
     get, path = "/pools", tag = "providers",
     responses((status = 200, description = "As `hodei-node pool list -o json`", body = Page<pool::Pool>))

@@ -11,7 +11,7 @@ use utoipa::ToSchema;
 /// A page of a list.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Page<T> {
-    /// The things themselves.
+    /// The items of this page.
     pub items: Vec<T>,
     /// For the parameter `cursor` of the next request; null: this was the last page.
     pub next_cursor: Option<String>,

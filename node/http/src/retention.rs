@@ -18,13 +18,13 @@ use super::{
     jobs,
 };
 
-/// Settings of retention. What is absent stays as it is.
+/// Retention settings. Absent fields are unchanged.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RetentionSettings {
-    /// The longest time since a job's end, in milliseconds.
+    /// How long to keep a job after its end, in milliseconds.
     age_ms: Option<u64>,
-    /// The most ended jobs. Each task counts.
+    /// The maximum number of ended jobs to keep. Each task counts.
     count: Option<u64>,
 }
 

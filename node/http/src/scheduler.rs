@@ -10,7 +10,7 @@ use utoipa::ToSchema;
 
 use super::{Api, input::Body};
 
-/// Settings of the scheduler. What is absent stays as it is.
+/// Scheduler settings. Absent fields are unchanged.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SchedulerSettings {

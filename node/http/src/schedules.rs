@@ -23,18 +23,18 @@ use super::{
     reply::{Page, about},
 };
 
-/// What starts again and again, and when. It has either a file or a template.
+/// A recurring job or pipeline. It has either a file or a template.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewSchedule {
-    /// The times: minute, hour, day, month and weekday.
+    /// A cron expression: minute, hour, day, month and weekday.
     #[schema(example = "30 2 * * *")]
     cron: String,
-    /// The time zone in which they are read; `UTC` by default.
+    /// The time zone of `cron`; `UTC` by default.
     #[serde(default)]
     #[schema(example = "Europe/Madrid")]
     timezone: String,
-    /// What happens to runs that nobody could start in time: `latest` (the last one is made up for, the default) or `none`.
+    /// Which missed runs are started late: `latest` (the default) or `none`.
     #[serde(default)]
     missed: String,
     /// What happens if the last run has not ended: `skip` (the default), `replace` or `allow`.
@@ -55,9 +55,9 @@ pub struct NewSchedule {
     /// After this time without a success, the schedule is overdue and `doctor` warns.
     #[serde(default)]
     expect_success_within_ms: Option<u64>,
-    /// In place of `file`, `template`, `params` and `bundles`: the same as a schedule shows them.
+    /// Instead of `file`, `template`, `params` and `bundles`: the same fields, nested as GET returns them.
     work: Option<NewWork>,
-    /// Pauses or resumes the schedule. Without it, a pause stays.
+    /// Pauses or resumes the schedule. If absent, a paused schedule stays paused.
     paused: Option<bool>,
     /// The team of the schedule and its runs, fixed at its creation.
     team: Option<String>,
@@ -97,14 +97,14 @@ impl Writable for NewSchedule {
     ];
 }
 
-/// Times to try before anybody uses them.
+/// A cron expression to test.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TriedTimes {
-    /// The times: minute, hour, day, month and weekday.
+    /// A cron expression: minute, hour, day, month and weekday.
     #[schema(example = "30 2 * * *")]
     cron: String,
-    /// The time zone in which they are read; `UTC` by default.
+    /// The time zone of `cron`; `UTC` by default.
     #[serde(default)]
     #[schema(example = "Europe/Madrid")]
     timezone: String,
@@ -140,7 +140,7 @@ pub async fn list(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>
     Ok(Page::whole(answer.schedules.iter().map(schedule_value)))
 }
 
-/// One schedule with what it starts.
+/// Show a schedule with its job or pipeline.
 #[utoipa::path(
     get, path = "/schedules/{name}", tag = "schedules", params(("name" = String, Path)),
     responses((status = 200, description = "As `hodei-node schedule get -o json`", body = json::Schedule))
@@ -202,7 +202,7 @@ pub async fn put(
     shown(&answer, &name)
 }
 
-/// Remove a schedule. What it has started goes on.
+/// Remove a schedule. Its started runs continue.
 #[utoipa::path(
     delete, path = "/schedules/{name}", tag = "schedules", params(("name" = String, Path)),
     responses((status = 200, description = "As `hodei-node schedule remove -o json`", body = json::Named))
@@ -249,7 +249,7 @@ pub async fn pause(State(api): State<Api>, call: Call, Path(name): Path<String>)
     set_paused(&api, call, name, true).await
 }
 
-/// Let a paused schedule go on. What was due in between is not made up for.
+/// Resume a paused schedule. Runs that were due during the pause are skipped.
 #[utoipa::path(
     post, path = "/schedules/{name}/resume", tag = "schedules", params(("name" = String, Path)),
     responses((status = 200, description = "As `hodei-node schedule get -o json`", body = json::Schedule))

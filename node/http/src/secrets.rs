@@ -22,10 +22,10 @@ pub struct NewSecretLink {
     /// The name of an executable in `/etc/hodei/secret-sources` on the nodes.
     #[schema(example = "vault")]
     source: String,
-    /// What the source reads.
+    /// The location of the value in the source.
     #[schema(example = "kv/data/db#password")]
     reference: String,
-    /// Names or ids of the only users whose jobs may use the secret. If there are none, that does not change.
+    /// Restricts the secret to these users (names or ids). If empty, access is unchanged.
     #[serde(default)]
     users: Vec<String>,
     /// Replace a value or a link that works, even if this link is known to fail.
@@ -40,7 +40,7 @@ pub struct LinkedSecret {
     name: String,
     /// Grows by 1 with each link or value.
     version: u64,
-    /// Why the value could not be read on trial. The link is stored nevertheless.
+    /// Why a test read of the value failed. The link is stored anyway.
     warnings: Vec<String>,
 }
 

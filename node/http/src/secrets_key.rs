@@ -12,7 +12,7 @@ use super::{Api, input};
 
 const MAX_IDEMPOTENCY_KEY: usize = 128;
 
-/// The newest secrets key, and how far its rotation is.
+/// Show the newest secrets key and the progress of its rotation.
 #[utoipa::path(get, path = "/secrets-key", tag = "secrets", responses((status = 200, body = json::SecretsKey)))]
 pub async fn get(State(api): State<Api>, call: Call) -> Result<Json<Value>, Failed> {
     let status = api.secrets_keys.get_secrets_key(call, GetSecretsKeyRequest {}).await?;

@@ -43,13 +43,13 @@ pub struct Started {
     worker_id: Option<String>,
     /// The worker's label `type`.
     worker_type: Option<String>,
-    /// What runs, as a shell would read it.
+    /// The command in shell syntax.
     command: Option<String>,
     /// Variables that are added to the job's clean environment.
     environment: BTreeMap<String, String>,
     /// When the process started.
     started_at: Option<String>,
-    /// When it should end, by the last successes of the same name; null: not known.
+    /// The expected end, based on recent successful jobs of the same name; null if unknown.
     estimated_completion: Option<String>,
 }
 
@@ -59,12 +59,12 @@ pub struct Started {
 pub struct NewAssignment {
     /// `exec_<job>`.
     execution_id: String,
-    /// What its worker must be like, beside what the job itself says.
+    /// Requirements in addition to the job's own.
     #[serde(default)]
     worker_requirements: Requirements,
 }
 
-/// What a worker must be like.
+/// Requirements for a worker.
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Requirements {

@@ -21,33 +21,33 @@ pub struct Summary {
     duration_ms: Option<u64>,
     /// The resources that it requested.
     requested: Option<String>,
-    /// What its newest attempt has used, or `live` in words.
+    /// The resource usage of its newest attempt, or `live` as text.
     used: Option<String>,
-    /// What it uses now; null unless `live` was asked for, the job runs, and its agent has answered.
+    /// The current usage; null unless `live` was requested, the job runs, and its agent has answered.
     live: Option<LiveUsage>,
 }
 
-/// What the processes of a running job use now.
+/// The current resource usage of a running job.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct LiveUsage {
     /// Thousandths of a core.
     cpu_millis: u64,
     /// Resident memory in MiB.
     memory_mb: u64,
-    /// The most memory so far.
+    /// Peak memory in MiB.
     peak_memory_mb: u64,
     /// Those of its GPUs that `nvidia-smi` reports.
     gpus: Vec<GpuUsage>,
 }
 
-/// What a GPU does. A value is null if the GPU does not report it.
+/// The usage of a GPU. A value is null if the GPU does not report it.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct GpuUsage {
-    /// The part of the time in which it was busy.
+    /// The percentage of time in which the GPU was busy.
     utilization_percent: Option<u32>,
     /// Its used memory in MiB.
     memory_mb: Option<u32>,
-    /// All its memory in MiB.
+    /// Total memory in MiB.
     total_memory_mb: Option<u32>,
 }
 

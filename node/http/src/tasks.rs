@@ -30,10 +30,10 @@ pub struct TaskQuery {
     /// Statuses, separated by commas.
     #[param(example = "FAILED,TIMEOUT")]
     status: Option<String>,
-    /// The most tasks on a page: 100 by default, at most 1,000.
+    /// The maximum number of tasks per page: 100 by default, at most 1,000.
     #[param(minimum = 1, maximum = 1000)]
     limit: Option<u32>,
-    /// `next_cursor` of the page before.
+    /// `next_cursor` of the previous page.
     cursor: Option<String>,
 }
 
@@ -44,13 +44,13 @@ pub struct Task {
     number: u32,
     /// Its entry; null if the array has none.
     entry: Option<String>,
-    /// As a job's.
+    /// The status, with the same values as for a job.
     status: &'static str,
     /// Its job; null if it was not started yet, or its job was removed.
     job_id: Option<String>,
     /// The exit code of its process, if it exited.
     exit_code: Option<i32>,
-    /// Why it ended as it did, as on the command line.
+    /// Why it ended, as on the command line.
     #[schema(value_type = Option<json::Reason>)]
     reason: Value,
     /// The worker of its newest attempt.

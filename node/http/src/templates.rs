@@ -42,7 +42,7 @@ pub async fn list(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>
     Ok(Page::whole(answer.templates.iter().map(json::Template::from)))
 }
 
-/// A version of a template, with its file and what can be chosen for a run. `name` may be `NAME@VERSION`.
+/// Show a version of a template, with its file and parameters. `name` may be `NAME@VERSION`.
 #[utoipa::path(
     get, path = "/templates/{name}", tag = "templates", params(("name" = String, Path)),
     responses((status = 200, description = "As `hodei-node template get -o json`", body = json::TemplateFile))

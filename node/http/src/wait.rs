@@ -36,19 +36,19 @@ pub struct Wait {
 pub struct AwaitedJob {
     /// Its id.
     job: String,
-    /// For an array: the wait also ends when more than so many tasks have succeeded, failed or been cancelled.
+    /// For an array: the wait also ends when the number of ended tasks exceeds this value.
     ended_tasks: Option<u32>,
-    /// An output that the answer brings along, if it is small.
+    /// An output file to include in the response, if it is small.
     file: Option<AwaitedFile>,
 }
 
-/// An output of some tasks.
+/// An output file of selected tasks.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AwaitedFile {
     /// Its path in the outputs of a task.
     path: String,
-    /// Ranges of task numbers, each with its first and last. A job without tasks has the number 0.
+    /// Inclusive ranges of task numbers. A job without tasks has the number 0.
     tasks: Vec<[u32; 2]>,
 }
 
@@ -75,7 +75,7 @@ pub struct Advance {
     id: String,
     /// The job; null if there is none, or it was removed.
     job: Option<Job>,
-    /// Which tasks have ended; null if the job is no array, or only the archive has it.
+    /// Which tasks have ended; null if the job is not an array, or exists only in the archive.
     tasks: Option<EndedTasks>,
     /// The awaited `file` of tasks that have ended with at most 64 KiB of outputs. Any may be absent: download those.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -83,7 +83,7 @@ pub struct Advance {
     files: Vec<TaskFile>,
 }
 
-/// Ranges of task numbers, each with its first and last. A range also spans the numbers that no task has.
+/// Inclusive ranges of task numbers. A range may include numbers that no task has.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct EndedTasks {
     /// Tasks that succeeded.
@@ -104,7 +104,7 @@ impl From<wait::Advance> for Advance {
     }
 }
 
-/// Wait until one of some jobs has ended, or until more tasks of an array have.
+/// Wait until one of the given jobs ends, or until more tasks of an array end.
 #[utoipa::path(post, path = "/jobs/wait", tag = "jobs", request_body = Wait, responses((status = 200, body = Advances)))]
 pub async fn jobs(State(api): State<Api>, call: Call, Body(wait): Body<Wait>) -> Result<Json<Advances>, Failed> {
     let timeout_ms = wait.timeout_ms.unwrap_or(MAX_WAIT_MS);

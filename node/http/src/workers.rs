@@ -50,19 +50,19 @@ pub struct Worker {
     pub labels: BTreeMap<String, String>,
     /// The name of its machine.
     pub hostname: Option<String>,
-    /// What it has for jobs (`total`), and what of that no job holds (`free`).
+    /// Its total and free capacity.
     pub resources: Option<WorkerResources>,
-    /// Everything that the command line shows of it.
+    /// The worker as the command line shows it.
     #[schema(value_type = Option<json::WorkerAndAttempts>)]
     pub details: Value,
 }
 
-/// What a worker has for jobs.
+/// A worker's capacity.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct WorkerResources {
-    /// All of it.
+    /// The total capacity.
     pub total: Option<json::Capacity>,
-    /// What no job holds.
+    /// The capacity that no job occupies.
     pub free: Option<json::Capacity>,
 }
 
@@ -71,15 +71,15 @@ pub struct WorkerResources {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct WorkerQuery {
-    /// Also those that are gone.
+    /// Include workers that are gone.
     #[serde(default)]
     all: bool,
     /// Only this worker: its id, at least four of its last hex digits, or its host's name.
     worker: Option<String>,
-    /// The most workers on a page: 100 by default, at most 1,000.
+    /// The maximum number of workers per page: 100 by default, at most 1,000.
     #[param(minimum = 1, maximum = 1000)]
     limit: Option<u32>,
-    /// `next_cursor` of the page before.
+    /// `next_cursor` of the previous page.
     cursor: Option<String>,
 }
 
@@ -122,7 +122,7 @@ pub struct Reserved {
     status: &'static str,
     /// How many jobs it will run at once.
     capacity: Option<u32>,
-    /// The token that lets its agent in, once. It is shown only here.
+    /// The agent's single-use enrollment token. It is shown only here.
     token: String,
     /// When the token expires.
     expires_at: Option<String>,
@@ -172,7 +172,7 @@ pub async fn list(
     Ok(Json(Page { items: answer.workers.iter().map(Worker::from).collect(), next_cursor }))
 }
 
-/// Reserve a worker, and get the token with which its agent enrols. An agent that is started with it becomes this worker.
+/// Reserve a worker and get its enrollment token. The agent that uses the token becomes this worker.
 #[utoipa::path(post, path = "/workers/register", tag = "workers", request_body = Option<NewWorker>, responses((status = 201, body = Reserved)))]
 pub async fn register(
     State(api): State<Api>,
@@ -264,7 +264,7 @@ pub async fn get(State(api): State<Api>, call: Call, Path(id): Path<String>) -> 
     find(&api, call, &id).await.map(Json)
 }
 
-/// Give a worker no more jobs.
+/// Drain a worker, so that it gets no new jobs.
 #[utoipa::path(
     post, path = "/workers/{id}/drain", tag = "workers", params(("id" = String, Path)), request_body = Option<Drain>,
     responses((status = 200, body = Worker))
@@ -283,7 +283,7 @@ pub async fn drain(
     update(&api, call, &id, Wish::Drain(DrainWorker { request_id, deadline_ms, requeue })).await
 }
 
-/// Give a worker jobs again.
+/// End a worker's drain, so that it gets jobs again.
 #[utoipa::path(post, path = "/workers/{id}/undrain", tag = "workers", params(("id" = String, Path)), responses((status = 200, body = Worker)))]
 pub async fn undrain(State(api): State<Api>, call: Call, Path(id): Path<String>) -> Result<Json<Worker>, Failed> {
     update(&api, call, &id, Wish::Undrain(UndrainWorker {})).await

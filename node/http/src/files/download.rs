@@ -42,15 +42,15 @@ const CHUNK_SIZE: usize = 256 << 10;
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct DownloadQuery {
-    /// The files that went in; by default, those that came out.
+    /// Download the input files instead of the outputs.
     #[serde(default)]
     inputs: bool,
-    /// One file, as the list names it. The request may have `Range`, `If-Range` and `If-None-Match`. Without it, the answer is a tar.
+    /// One file, as the list names it. The request may have `Range`, `If-Range` and `If-None-Match`. Without it, the response is a tar.
     #[param(example = "dist/app.deb")]
     path: Option<String>,
-    /// In place of `path`: the tar has only the files that match, as in the list.
+    /// Instead of `path`: the tar has only the files that match, as in the list.
     pattern: Option<String>,
-    /// The tar has what there is, although jobs have not ended or files are lost or missing. Otherwise these are errors.
+    /// Return the available files even if jobs have not ended or files are missing. By default, both are errors.
     #[serde(default)]
     partial: bool,
 }
