@@ -14,7 +14,8 @@ const MAX_SETTINGS_BYTES: u64 = 8 << 20;
 /// # Errors
 /// It cannot be read, or has more than `limit` bytes: [`ErrorKind::FileTooLarge`].
 pub fn read(source: impl Read, limit: u64) -> io::Result<Vec<u8>> {
-    // A growing vector would reach twice the limit. Untouched capacity takes no memory, and small input does not need it.
+    // Reserve up front, because a growing vector could reach twice the limit. Untouched capacity uses no memory.
+    // A failed reservation is ignored, because small input fits anyway.
     let mut bytes = Vec::new();
     let _ = bytes.try_reserve_exact(usize::try_from(limit + 1).unwrap_or(usize::MAX));
 

@@ -1,15 +1,15 @@
-//! A client's connection to the cluster, for the command line and for nodes that enrol. One request may try all servers
-//! within one deadline.
+//! A client's connection to the cluster, for the command line and for nodes that enroll. One request may try all
+//! servers within one deadline.
 //!
 //! A request goes to one server. The same message, with the same ids, goes to the next server if the first one cannot
-//! be reached or says that it did nothing (`not_done`), or if its answer is lost. This goes on until the deadline.
-//! Repeating is safe, because every command is idempotent by an id that its client made before the first try.
+//! be reached or reports that it did nothing (`not_done`), or if its response is lost. This repeats until the deadline.
+//! Retries are safe, because every command is idempotent by an id that its client chose before the first try.
 //!
 //! A definite answer ends the request. Without one, the result at the deadline is "unreachable" (exit code 69) if no
 //! try can have had an effect, and "unknown" (75) if one may have had an effect.
 //!
-//! A server that does not accept a connection at once is not waited for ([`race`]), and the one that answered is asked
-//! first the next time ([`crate::known_servers`]).
+//! If a server is slow to accept a connection, the next one is tried in parallel ([`race`]). The server that responded
+//! is tried first the next time ([`crate::known_servers`]).
 
 mod call;
 pub mod download;
@@ -58,9 +58,17 @@ const MIN_TRY_TIMEOUT: Duration = Duration::from_secs(1);
 /// into "unknown".
 const MIN_RETRY_TIME: Duration = Duration::from_millis(500);
 
-/// How long the other servers may take to connect before the one that the client has left is tried again. Otherwise a near node
-/// that cannot serve would win every race against far ones that can.
+/// The head start of the other servers over the one that the client has just abandoned. Without it, a nearby node that
+/// cannot serve would win every connection race against distant nodes that can.
 const RETURN_DELAY: Duration = Duration::from_secs(1);
+
+/// The maximum time by which a server's deadline precedes the client's.
+const MAX_RESPONSE_MARGIN: Duration = Duration::from_millis(250);
+
+/// The timeout to send to the server. It is a little shorter than the client's, so that the response arrives in time.
+fn server_timeout(client_timeout: Duration) -> Duration {
+    client_timeout - (client_timeout / 10).min(MAX_RESPONSE_MARGIN)
+}
 
 /// A connection to one server, with the time that a call on it may take.
 #[derive(Clone)]
@@ -75,8 +83,7 @@ impl Conn {
     pub fn request<T>(&self, message: T) -> tonic::Request<T> {
         let mut request = tonic::Request::new(message);
         if let Some(timeout) = self.timeout {
-            // The node answers a little earlier than this side stops listening.
-            request.set_timeout(timeout - (timeout / 10).min(Duration::from_millis(250)));
+            request.set_timeout(server_timeout(timeout));
         }
         request
     }
@@ -97,24 +104,24 @@ pub struct Client {
     tls: Arc<ClientConfig>,
     request_timeout: Duration,
     traffic: Traffic,
-    /// Whether any node has answered. Until then, silence is more likely a wrong address than a gap.
+    /// Whether any node has responded. Until then, silence more likely means a wrong address than a network outage.
     was_answered: AtomicBool,
-    /// Why the newest try got no answer, if it got none.
+    /// The error of the latest try, if that try got no response.
     trouble: Mutex<Option<String>>,
-    /// Held while a channel is made, so that many requests at once share it.
+    /// Held while connecting, so that concurrent requests share one channel.
     connecting: tokio::sync::Mutex<()>,
 }
 
 struct Route {
     servers: Rotation,
-    /// To the current server, while it works.
+    /// The open channel to the current server.
     channel: Option<Channel>,
-    /// The server whose channel was given up last.
+    /// The server that the client most recently failed over from.
     abandoned: Option<String>,
 }
 
 impl Client {
-    /// A client of these servers (at least one) under this identity.
+    /// Creates a client. `servers` must not be empty.
     #[must_use]
     pub fn to(servers: Vec<String>, tls: Arc<ClientConfig>, request_timeout: Duration) -> Self {
         Self {
@@ -129,26 +136,26 @@ impl Client {
         }
     }
 
-    /// Asks these further servers, too, and keeps what answers say of the cluster's members.
+    /// Makes the client learn the cluster's members from responses, and save them in `known`.
     #[must_use]
     pub fn with_known(self, known: Option<KnownServers>) -> Self {
         Self { known: Mutex::new(known), ..self }
     }
 
-    /// Sets the request timeout to this, unless it is shorter already.
+    /// Caps the request timeout.
     #[must_use]
     pub fn at_most(self, request_timeout: Duration) -> Self {
         Self { request_timeout: self.request_timeout.min(request_timeout), ..self }
     }
 
-    /// The same client with a request timeout of at least this.
+    /// Raises the request timeout to at least the given value.
     #[must_use]
     pub fn at_least(self, request_timeout: Duration) -> Self {
         Self { request_timeout: self.request_timeout.max(request_timeout), ..self }
     }
 
-    /// The same client for streams that cannot be resumed: its connections outlast a gap. Requests fail over as before, because
-    /// each try has its own timeout.
+    /// Configures the client for streams that cannot be resumed: its connections survive a short network outage.
+    /// Requests still fail over, because each try has its own timeout.
     #[must_use]
     pub fn for_sessions(self) -> Self {
         Self { traffic: Traffic::Sessions, ..self }
@@ -159,7 +166,7 @@ impl Client {
         self.request_timeout.max(gap::RESUME_TIMEOUT)
     }
 
-    /// Why the cluster does not answer at present, if it does not.
+    /// The error of the latest try, while the cluster is not responding.
     #[must_use]
     pub fn trouble(&self) -> Option<String> {
         self.trouble.lock().clone()
@@ -169,8 +176,8 @@ impl Client {
         self.route.lock().servers.all().len()
     }
 
-    /// Notes which server has answered, and adds the members that its answer names.
-    /// Returns what is known if it has changed and must be written to disk.
+    /// Records which server has responded, and adds the members that its response names. Returns the known servers if
+    /// they have changed and must be saved.
     fn learn(&self, server: &str, metadata: &MetadataMap) -> Option<KnownServers> {
         let named = metadata.get(SERVERS_KEY).and_then(|named| named.to_str().ok());
         let mut known = self.known.lock();
@@ -179,6 +186,7 @@ impl Client {
         if !known.answered(server) && !is_new {
             return None;
         }
+
         self.route.lock().servers.add(&known.all());
         Some(known.clone())
     }
@@ -191,7 +199,8 @@ impl Client {
         typed(self.call(Kind::Read, self.request_timeout, unary(request)))
     }
 
-    /// As [`Client::read`], for a node's own view. If that is not `sound`, the first sound one of another node counts.
+    /// Like [`Client::read`], for a node's local view. If the first response is not `sound`, asks the other nodes for
+    /// one that is. Falls back to the first response.
     ///
     /// # Errors
     /// As [`Client::read`].
@@ -201,7 +210,11 @@ impl Client {
         sound: fn(&R::Response) -> bool,
     ) -> Result<R::Response, Failure> {
         let first = self.read(request).await?;
-        for _ in (1..self.count()).take_while(|_| !sound(&first)) {
+        if sound(&first) {
+            return Ok(first);
+        }
+
+        for _ in 1..self.count() {
             self.next_server();
             match self.read(request).await {
                 Ok(other) if sound(&other) => return Ok(other),
@@ -254,7 +267,7 @@ impl Client {
         typed(self.call(Kind::Read, self.request_timeout, without_deadline))
     }
 
-    /// Goes on to the next server, for example after a stream from the current one broke.
+    /// Switches to the next server, for example after a stream from the current one broke.
     pub fn next_server(&self) {
         let mut route = self.route.lock();
         if route.channel.take().is_some() {
@@ -263,13 +276,13 @@ impl Client {
         route.servers.advance();
     }
 
-    /// Goes on to the next server, and waits before the caller opens its stream again.
+    /// Switches to the next server, and waits before the caller reopens its stream.
     pub async fn reconnect(&self, delay: Duration) {
         self.next_server();
         sleep(delay).await;
     }
 
-    /// Goes on to the next server after so many failed tries in a row, and pauses after each round.
+    /// Switches to the next server, and pauses after each full round. `tries` counts the consecutive failures.
     async fn fail_over(&self, tries: usize) {
         self.next_server();
         if tries.is_multiple_of(self.count()) {
@@ -277,7 +290,7 @@ impl Client {
         }
     }
 
-    /// Asks this server from now on, over this channel.
+    /// Makes `server` the current server, with an open channel.
     fn stay_with(&self, server: &str, channel: Channel) {
         let mut route = self.route.lock();
         route.servers.add(&[server.to_owned()]);
@@ -285,12 +298,12 @@ impl Client {
         route.channel = Some(channel);
     }
 
-    /// The server that is asked now.
+    /// The current server's address.
     fn server(&self) -> String {
         self.route.lock().servers.current().cloned().unwrap_or_default()
     }
 
-    /// How much of the time that is left one try may take.
+    /// The timeout of one try. With several servers, half of the remaining time is kept for failover.
     fn share(&self, left: Duration) -> Duration {
         if self.count() > 1 { (left / 2).max(MIN_TRY_TIMEOUT).min(left) } else { left }
     }
@@ -301,15 +314,17 @@ impl Client {
 
     async fn retry(&self, kind: Kind, timeout: Duration, mut call: AnyCall<'_>) -> Result<AnyResponse, Failure> {
         let deadline = Instant::now() + timeout;
-        let mut open = FailedTries::default();
+        let mut failures = FailedTries::default();
         let mut tries = 0;
         // How many servers in a row have refused the request although another one may accept it.
         let mut refused = 0;
+
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() || (tries > 0 && left < MIN_RETRY_TIME) {
-                return Err(open.failure(kind));
+                return Err(failures.failure(kind));
             }
+
             match self.attempt(self.share(left), &mut call).await {
                 Ok(answer) => {
                     *self.trouble.lock() = None;
@@ -319,37 +334,39 @@ impl Client {
                 Err(TryError::Definite(failure)) => return Err(failure),
                 Err(TryError::AskAnother(failure)) => {
                     refused += 1;
-                    if refused >= self.count() && !open.may_have_had_effect {
+                    if refused >= self.count() && !failures.may_have_had_effect {
                         return Err(failure);
                     }
-                    open.refusal.clone_from(&failure.message);
-                    open.add(false, None, failure.message);
+                    failures.refusal.clone_from(&failure.message);
+                    failures.add(false, None, failure.message);
                 }
                 Err(TryError::Retryable { sent, code, why }) => {
                     refused = 0;
                     *self.trouble.lock() = Some(why.clone());
-                    open.add(sent, code, why);
+                    failures.add(sent, code, why);
                     if sent && kind == Kind::WriteOnce {
-                        return Err(open.failure(kind));
+                        return Err(failures.failure(kind));
                     }
                 }
             }
+
             tries += 1;
             let _ = timeout_at(deadline, self.fail_over(tries)).await;
         }
     }
 
     /// One try on the current server.
-    async fn attempt(&self, share: Duration, call: &mut AnyCall<'_>) -> Result<AnyResponse, TryError> {
-        let until = Instant::now() + share;
+    async fn attempt(&self, timeout: Duration, call: &mut AnyCall<'_>) -> Result<AnyResponse, TryError> {
+        let until = Instant::now() + timeout;
         let (server, channel) = self.connected(until).await?;
         let timeout = until.saturating_duration_since(Instant::now());
         let conn = Conn { channel, timeout: Some(timeout) };
+
         match timeout_at(until, call.send(conn)).await {
             Ok(Ok(response)) => {
                 show_notes(response.metadata());
                 if let Some(known) = self.learn(&server, response.metadata()) {
-                    // If this cannot be written, the next command hears of it again.
+                    // A failed write is harmless: the next command learns the members again.
                     let _ = timeout_at(until, spawn_blocking(move || known.keep())).await;
                 }
                 Ok(response.into_inner())
@@ -362,11 +379,13 @@ impl Client {
         }
     }
 
-    /// The present channel. If there is none, connects to the present server, or to the next one that is faster.
+    /// Returns the current server and its channel. Without an open channel, connects to the first server that accepts.
     async fn connected(&self, until: Instant) -> Result<(String, Channel), TryError> {
         if let Some(open) = self.open_channel() {
             return Ok(open);
         }
+
+        // Only one request connects at a time. The others then find its channel.
         let Ok(_turn) = timeout_at(until, self.connecting.lock()).await else {
             let why = format!("{}: no connection in time", self.server());
             return Err(TryError::Retryable { sent: false, code: None, why });
@@ -374,6 +393,8 @@ impl Client {
         if let Some(open) = self.open_channel() {
             return Ok(open);
         }
+
+        // Race all servers, starting with the current one. A server that was just abandoned starts late.
         let servers: Vec<_> = self.route.lock().servers.round().cloned().collect();
         let abandoned = &self.route.lock().abandoned.clone().filter(|server| servers.first() != Some(server));
         let now = Instant::now();
@@ -387,6 +408,7 @@ impl Client {
                 Err(error) => Err(unconnected(&server, error)),
             }
         });
+
         let connected = race::first(ways, |tried| matches!(tried, TryError::Definite(_))).await;
         let (server, channel) = connected.expect("a client has at least one server")?;
         self.stay_with(&server, channel.clone());
@@ -399,7 +421,7 @@ impl Client {
     }
 }
 
-/// What it means for a request that there is no connection to a server.
+/// Decides whether a request can be retried after a connection error.
 fn unconnected(server: &str, error: ConnectError) -> TryError {
     match error {
         ConnectError::Identity(AlertDescription::CertificateExpired) => {
@@ -426,10 +448,12 @@ enum TryError {
     Retryable { sent: bool, code: Option<String>, why: String },
 }
 
+/// Decides whether a request can be retried after an error status.
 fn classify(server: &str, status: &Status) -> TryError {
     // `FailedTries::failure` adds these words again.
     let message = status.message().strip_prefix("outcome unknown: ").unwrap_or(status.message());
     let why = || format!("{server}: {message}");
+
     match error::detail(status) {
         Some(detail) if status.code() == Code::Unavailable => {
             TryError::Retryable { sent: !detail.not_done, code: Some(detail.code), why: why() }
@@ -439,7 +463,7 @@ fn classify(server: &str, status: &Status) -> TryError {
         }
         Some(detail) if detail.code == error::code::EXPIRED => TryError::AskAnother(Failure::from_status(status)),
         Some(_) => TryError::Definite(Failure::from_status(status)),
-        // Such an error comes from the transport on either side: connection lost, deadline passed, stream reset.
+        // An error without a detail comes from the transport: connection lost, deadline passed, stream reset.
         None => match status.code() {
             Code::Unimplemented => TryError::AskAnother(Failure::other(format!(
                 "{server} runs an older version that does not support this request"
@@ -456,12 +480,12 @@ fn classify(server: &str, status: &Status) -> TryError {
     }
 }
 
-/// The tries without a definite answer, taken together.
+/// A summary of the tries that got no definite response.
 #[derive(Default)]
 struct FailedTries {
     may_have_had_effect: bool,
     last: String,
-    /// What a server that runs has refused. A server that is down must not hide it.
+    /// The last rejection by a live server. It is kept apart, so that a later connection error does not hide it.
     refusal: String,
     code: Option<String>,
 }
@@ -479,6 +503,7 @@ impl FailedTries {
     fn failure(self, kind: Kind) -> Failure {
         let why = if self.last.is_empty() { "the request timeout is too short".to_owned() } else { self.last };
         let why = if why.contains(&self.refusal) { why } else { format!("{why}; {}", self.refusal) };
+
         if kind != Kind::Read && self.may_have_had_effect {
             Failure::unknown(format!("outcome unknown: {why}"))
         } else {
@@ -491,7 +516,7 @@ impl FailedTries {
     }
 }
 
-/// Prints the notes of an answer on stderr. A command that asks again, or makes several calls with one name, prints each once.
+/// Prints a response's notes on stderr. Each note is printed once per process, even if several responses carry it.
 fn show_notes(metadata: &MetadataMap) {
     static SHOWN: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     for note in metadata.get_all(NOTE_KEY).iter().filter_map(|note| note.to_str().ok()) {

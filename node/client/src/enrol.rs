@@ -1,4 +1,4 @@
-//! Exchanges a token for a certificate, for nodes that join and for people who enrol.
+//! Exchanges a token for a certificate, for nodes that join and for users who enroll.
 //!
 //! The key and a nonce are on disk before the token is sent to anybody, and the same request is sent until it is
 //! answered. The cluster binds the token to this nonce and key. So if an answer was lost, the request can be repeated,
@@ -30,21 +30,21 @@ use crate::{
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 const REMINDER_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The files of an attempt until it is answered, as names below the directory.
+/// The names of the files that let an enrollment resume, relative to its directory.
 #[derive(Clone, Copy, Debug)]
 pub struct EnrolmentFiles {
-    /// The private key. This file stays.
+    /// The private key, which is kept after the enrollment.
     pub key: &'static str,
-    /// The nonce. This file is removed when everything is written.
+    /// The nonce, which is removed once the identity is written.
     pub memo: &'static str,
 }
 
-/// Why the party was not let in.
+/// A failed enrollment.
 #[derive(Debug)]
 pub struct Refused {
     pub failure: Failure,
-    /// Whether the key and the nonce must be kept. The cluster may have let the party in, with this attempt or with an
-    /// earlier one that used the same files.
+    /// Whether the key and the nonce must be kept, because the cluster may have accepted them in this attempt or an
+    /// earlier one.
     pub keep: bool,
 }
 
@@ -55,38 +55,38 @@ impl From<Failure> for Refused {
 }
 
 pub struct Admitted {
-    /// Who it is, by its certificate, which was checked against the key.
+    /// The subject of the new certificate, which was checked against the key.
     pub subject: Subject,
-    /// What the cluster answered. The authorities in it include the one that the token names.
+    /// The cluster's response. Its CAs include the one that the token names.
     pub answer: EnrollResponse,
     pub level: u32,
 }
 
-/// What is kept of an attempt in addition to its key.
+/// The state of an unfinished enrollment on disk, besides its key.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct NonceFile {
-    /// The hash of the token's authority, in base 32.
+    /// The hash of the token's CA, in base 32.
     authority: String,
     /// In base 32.
     nonce: String,
 }
 
-/// What all requests of one attempt have in common.
+/// The key and nonce that all requests of one enrollment share.
 struct Attempt {
     key: KeyPair,
     nonce: [u8; 16],
-    /// Whether an earlier process has begun it: key and nonce are on disk.
+    /// Whether the key and nonce were read from the files of an earlier process.
     resumed: bool,
 }
 
-/// The error for a key or a request that cannot be made.
+/// The error for a failure to create a key or a signing request.
 pub fn broken(error: impl std::fmt::Display) -> Failure {
     Failure::other(format!("cannot create a certificate: {error}"))
 }
 
-/// Enrols with `token` through any of `addresses` within `timeout`. `address` is what a node advertises, and empty for
-/// people.
+/// Enrolls with `token` through any of `addresses` within `timeout`. `address` is a node's advertised address, and is
+/// empty for users.
 ///
 /// # Errors
 /// Bad input (an address of another cluster, a directory that is not writable), not allowed (the token is refused),
@@ -101,14 +101,16 @@ pub fn exchange<'a>(
 ) -> BoxFuture<'a, Result<Admitted, Refused>> {
     Box::pin(async move {
         let attempt = Attempt::begin_or_resume(files, names, token)?;
-        // That nobody can be reached now says nothing about an earlier try, which may have succeeded.
+        // A resumed enrollment may have succeeded earlier, so keep its files even if the cluster is unreachable now.
         let earlier = |failure: Failure| Refused {
             keep: failure.exit == failure::code::UNKNOWN
                 || (attempt.resumed && failure.exit == failure::code::UNREACHABLE),
             failure,
         };
+
         let pin = NodeVerifier::pinned(token.authority);
         reach(addresses, &pin, timeout).await.map_err(earlier)?;
+
         let mut message = EnrollRequest {
             token: token.reveal(),
             nonce: attempt.nonce.to_vec(),
@@ -116,11 +118,11 @@ pub fn exchange<'a>(
             address: address.to_owned(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             worker_id: String::new(),
-            // Begin with the lowest level. The loop below raises it until the cluster accepts it, which is the cluster's
-            // own.
+            // Start with the lowest level. The loop below raises it until it reaches the cluster's level.
             feature_level: FIRST_LEVEL,
         };
         attempt.keep(files, names, token)?;
+
         let client = Client::to(addresses.to_vec(), pinning(&pin)?, timeout);
         let answer = loop {
             match reminding(client.write(&message)).await {
@@ -130,6 +132,7 @@ pub fn exchange<'a>(
                 answer => break answer.map_err(earlier)?,
             }
         };
+
         let subject = check(token, &attempt, &answer).map_err(|why| Refused {
             failure: Failure::other(format!("invalid enrollment response from the cluster: {why}")),
             keep: true,
@@ -142,12 +145,13 @@ fn pinning(pin: &Arc<NodeVerifier>) -> Result<Arc<ClientConfig>, Failure> {
     pin.client_config(None).map(Arc::new).map_err(|error| Failure::other(error.to_string()))
 }
 
-/// Verifies one of the nodes, before anything is written to disk or sent.
+/// Waits until a node proves that it belongs to the token's cluster. Nothing is written or sent before that.
 async fn reach(addresses: &[String], pin: &Arc<NodeVerifier>, timeout: Duration) -> Result<(), Failure> {
     let deadline = Instant::now() + timeout;
     let tls = pinning(pin)?;
     let mut last = String::new();
     let mut remind = Instant::now() + REMINDER_INTERVAL;
+
     loop {
         for address in addresses {
             match connector::connect(address, tls::ANY_NODE, tls.clone()).await {
@@ -160,6 +164,7 @@ async fn reach(addresses: &[String], pin: &Arc<NodeVerifier>, timeout: Duration)
                 Err(error) => last = format!("{address}: {error}"),
             }
         }
+
         if Instant::now() >= deadline {
             return Err(Failure::unreachable(format!("no node of the cluster can be reached: {last}")));
         }
@@ -171,7 +176,7 @@ async fn reach(addresses: &[String], pin: &Arc<NodeVerifier>, timeout: Duration)
     }
 }
 
-/// Says from time to time that the cluster has not answered yet.
+/// Awaits a request, and logs a reminder at intervals until it completes.
 async fn reminding<T>(asked: impl Future<Output = T>) -> T {
     let mut asked = pin!(asked);
     loop {
@@ -183,7 +188,7 @@ async fn reminding<T>(asked: impl Future<Output = T>) -> T {
 }
 
 impl Attempt {
-    /// Continues an attempt whose answer was lost, or makes a new key and nonce.
+    /// Resumes an enrollment whose response was lost, or generates a new key and nonce.
     fn begin_or_resume(files: &Files, names: EnrolmentFiles, token: &Token) -> Result<Self, Failure> {
         let before = files.read_toml::<NonceFile>(names.memo)?;
         let nonce = before
@@ -192,6 +197,7 @@ impl Attempt {
         if let (Some(nonce), Some(pem)) = (nonce, files.read(names.key)?) {
             return Ok(Self { key: KeyPair::from_pem(&pem).map_err(broken)?, nonce, resumed: true });
         }
+
         let mut nonce = [0; 16];
         rand::rng().fill_bytes(&mut nonce);
         Ok(Self { key: KeyPair::generate().map_err(broken)?, nonce, resumed: false })
@@ -208,18 +214,20 @@ impl Attempt {
     }
 }
 
-/// Checks that the answer is for this token and key, and returns the party that the new certificate is for.
+/// Checks that the response matches the token and the key, and returns the new certificate's subject.
 fn check(token: &Token, attempt: &Attempt, answer: &EnrollResponse) -> Result<Subject, String> {
     let certificates = |what, pem: &str| tls::certificates(what, pem.as_bytes()).map_err(|error| error.to_string());
     let authorities = certificates("authorities", &answer.ca_bundle_pem)?;
     if !authorities.iter().any(|authority| hodei_common::sha256(authority) == token.authority) {
         return Err("its CA does not match the token".into());
     }
+
     let chain = certificates("certificate", &answer.certificate_pem)?;
     let certified = Certified::read(&chain[0]).map_err(|error| error.to_string())?;
     if certified.key != request::key_hash(&attempt.key) {
         return Err("the certificate is for a different key".into());
     }
+
     let role = crate::pki::subject::role(certified.subject.caller);
     if role != token.role {
         return Err(format!("the certificate is for role {role}"));

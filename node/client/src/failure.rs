@@ -25,7 +25,7 @@ const LONGEST_WORD: usize = 1_024;
 /// The result of a command: its exit code, or a failure that `main` reports.
 pub type CommandResult = Result<u8, Failure>;
 
-/// Why a command failed: one line for a person, one code for a script.
+/// Why a command failed: a message for users, and a code for scripts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     /// The process's exit code.
@@ -48,7 +48,7 @@ impl Failure {
         Self { code: code.into(), ..self }
     }
 
-    /// Sets the field. An empty text means that there is none.
+    /// Sets the invalid field. An empty string clears it.
     #[must_use]
     pub fn of(self, field: impl Into<String>) -> Self {
         Self { field: Some(field.into()).filter(|field| !field.is_empty()), ..self }
@@ -78,7 +78,7 @@ impl Failure {
         Self::new(code::NOT_ALLOWED, error::code::NOT_ALLOWED, message)
     }
 
-    /// The failure for an error that a node answered.
+    /// Converts a node's error response.
     #[must_use]
     pub fn from_status(status: &Status) -> Self {
         let detail = error::detail(status);
@@ -90,10 +90,12 @@ impl Failure {
             (Code::Unavailable, _) => code::UNREACHABLE,
             _ => code::FAILURE,
         };
+
         let mut message = status.message().to_owned();
         if message.is_empty() {
             message = format!("the node answered {}", status.code());
         }
+
         let Some(detail) = detail else { return Self::new(exit, kind(exit), message) };
         if !detail.candidates.is_empty() {
             message = format!("{message}: {}", detail.candidates.join(", "));
@@ -102,11 +104,12 @@ impl Failure {
     }
 }
 
-/// Cuts words that are too long, such as an argument of a hundred kilobytes, so that people can read the message.
+/// Truncates overlong words, such as an argument of a hundred kilobytes, to keep the message readable.
 fn readable(message: String) -> String {
     if message.len() <= LONGEST_WORD {
         return message;
     }
+
     let words = message.split_inclusive(char::is_whitespace).map(|word| match word.len() {
         0..=LONGEST_WORD => word.to_owned(),
         _ => {
@@ -118,7 +121,7 @@ fn readable(message: String) -> String {
     words.collect()
 }
 
-/// The code of a failure of which only the exit code is known.
+/// The default error code for an exit code.
 fn kind(exit: u8) -> &'static str {
     match exit {
         code::BAD_INPUT => error::code::INVALID_ARGUMENT,

@@ -1,5 +1,5 @@
 //! Small files of one directory. They are written durably and end with a checksum ([`seal`]), so that a damaged file is
-//! refused and never taken as it is. Errors name the directory.
+//! detected and rejected. Errors name the directory.
 
 use std::{
     io,
@@ -54,7 +54,7 @@ impl Files {
     /// Reads one text file; `None` if it does not exist.
     ///
     /// # Errors
-    /// The file cannot be read, or is not as it was written.
+    /// The file is unreadable or corrupt.
     pub fn read(&self, name: &str) -> Result<Option<String>, Failure> {
         self.text(name, seal::read)
     }
@@ -62,7 +62,7 @@ impl Files {
     /// Reads one file with keys or certificates, written by this program or by others; `None` if it does not exist.
     ///
     /// # Errors
-    /// The file cannot be read, or something is missing in it.
+    /// The file is unreadable or incomplete.
     pub fn read_pem(&self, name: &str) -> Result<Option<String>, Failure> {
         self.text(name, pem::read)
     }

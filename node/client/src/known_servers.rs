@@ -1,9 +1,9 @@
-//! Further nodes of the user's default cluster, in `~/.config/hodei/servers.toml`.
+//! Caches the members of the user's default cluster in `~/.config/hodei/servers.toml`.
 //!
 //! Each answer to a user names the addresses of all members ([`SERVERS_KEY`](crate::net::SERVERS_KEY)). A client of the
-//! default cluster keeps them in this file, beside the user's own file, which it never changes. It asks the server that
-//! answered last, then those in the user's file, and then these. So a user who ran `init` on the first node can still use
-//! the cluster while that node is down, and only one command has to find out that it is.
+//! default cluster saves them beside the user's configuration file, which it never changes. It tries the server that
+//! responded last, then the configured servers, then the cached members. So a user who ran `init` on the first node can
+//! still use the cluster while that node is down, and only the first command is delayed.
 //!
 //! If the user gives servers by flag or variable, only those are asked.
 
@@ -15,10 +15,10 @@ use std::{
 use hodei_common::durable;
 use serde::{Deserialize, Serialize};
 
-/// The most servers that are taken from an answer. A cluster has fewer.
+/// The maximum number of servers accepted from a response. Real clusters have fewer.
 const MAX_SERVERS: usize = 16;
 
-/// The members that answers named, and the file that keeps them.
+/// The members learned from responses, and their cache file.
 #[derive(Clone, Debug)]
 pub struct KnownServers {
     path: PathBuf,
@@ -27,18 +27,18 @@ pub struct KnownServers {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct ServersFile {
-    /// The servers in the user's file when the members were heard of. If the file has others now, it is about another
-    /// cluster.
+    /// The servers that were configured when the cache was written. If they have changed, the cache may belong to
+    /// another cluster.
     of: Vec<String>,
     /// The addresses of all members.
     servers: Vec<String>,
-    /// The one that answered last, if it was not the first one that was asked.
+    /// The server that responded last, if it was not the first one tried.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     answered: Option<String>,
 }
 
 impl KnownServers {
-    /// Reads what is kept beside the user's file, if it belongs to the same servers.
+    /// Loads the cache beside `client_file`. A cache for other `configured` servers is ignored.
     #[must_use]
     pub fn beside(client_file: &Path, configured: &[String]) -> Self {
         let path = path(client_file);
@@ -48,7 +48,7 @@ impl KnownServers {
         Self { path, kept: kept.unwrap_or_else(fresh) }
     }
 
-    /// The servers in the user's file, followed by the others; but first the one that answered last.
+    /// All servers in the order to try: the one that responded last, the configured ones, then the other members.
     #[must_use]
     pub fn all(&self) -> Vec<String> {
         let mut all = self.kept.of.clone();
@@ -59,8 +59,7 @@ impl KnownServers {
         all
     }
 
-    /// Notes which server has answered. Returns whether another one would have been asked first the next time: then this
-    /// must be [kept](Self::keep).
+    /// Records which server has responded. Returns whether the order has changed and must be [saved](Self::keep).
     pub fn answered(&mut self, server: &str) -> bool {
         if self.all().first().is_some_and(|first| first == server) {
             return false;
@@ -69,7 +68,7 @@ impl KnownServers {
         true
     }
 
-    /// Takes over the members that an answer names. Returns whether they are new and must be [kept](Self::keep).
+    /// Records the members that a response names. Returns whether they have changed and must be [saved](Self::keep).
     pub fn learn(&mut self, named: &str) -> bool {
         let named: Vec<_> =
             named.split(',').take(MAX_SERVERS).filter_map(|one| super::with_default_port(one).ok()).collect();
@@ -83,17 +82,17 @@ impl KnownServers {
     /// Writes the members to disk. Blocking.
     ///
     /// # Errors
-    /// The file cannot be written. This does no harm, because the next command hears of the members again.
+    /// The file cannot be written. This is harmless, because the next command learns the members again.
     pub fn keep(&self) -> io::Result<()> {
         let text = toml::to_string(&self.kept).map_err(io::Error::other)?;
         durable::write(&self.path, text.as_bytes(), durable::PUBLIC)
     }
 }
 
-/// Removes what is kept beside a user's file.
+/// Deletes the cache beside `client_file`.
 ///
 /// # Errors
-/// The file cannot be removed. If there is none, that is no error.
+/// The file exists and cannot be deleted.
 pub fn forget(client_file: &Path) -> io::Result<()> {
     durable::remove(&path(client_file))
 }

@@ -1,7 +1,7 @@
-//! Connections to a cluster, and the identities of people.
+//! Connections to a cluster, and user identities.
 //!
-//! [`Client`] tries all servers within one deadline; [`listing`] and [`download`] read the files of jobs with it. [`enrol`] gets an
-//! identity for a token, [`pki`] reads, checks and renews identities, and [`net`] makes the connections.
+//! [`Client`] tries all servers within one deadline; [`listing`] and [`download`] read the files of jobs with it.
+//! [`enrol`] gets an identity for a token, [`pki`] reads, checks and renews identities, and [`net`] opens connections.
 
 pub mod bounded;
 mod client;

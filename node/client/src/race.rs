@@ -1,7 +1,7 @@
 //! Connects to the first of several servers that answers.
 //!
-//! A machine that is off does not refuse a connection; it times out. So connection attempts start at staggered times, and the
-//! first that succeeds is used. Only connections race: a request is sent once, on the winner.
+//! A machine that is off does not refuse a connection; it times out. So connection attempts start at staggered times,
+//! and the first that succeeds is used. Only connections race: a request is sent once, on the winner.
 
 use std::{future::Future, time::Duration};
 
@@ -11,9 +11,10 @@ use tokio::time::{Instant, sleep_until};
 /// How long a server may take to accept a connection before the next one is tried, too.
 const STAGGER_DELAY: Duration = Duration::from_millis(200);
 
-/// The first success. `ways` begin one after the other: each a moment after the one before, or when one has failed while
-/// others are still silent. If one fails and no other is under way, that failure is the result, and so is a failure that
-/// `is_final`. `None` if there is no way at all.
+/// Returns the first success among `ways`, or `None` if there are none to try.
+///
+/// Each attempt starts [`STAGGER_DELAY`] after the previous one, or as soon as one fails. A failure ends the race if no
+/// other attempt is running, or if it `is_final`.
 pub async fn first<T, E, Way>(
     ways: impl IntoIterator<Item = Way>,
     is_final: impl Fn(&E) -> bool,
@@ -24,6 +25,7 @@ where
     let mut ways = ways.into_iter().fuse();
     let mut begun: FuturesUnordered<Way> = ways.next().into_iter().collect();
     let mut turn = Some(Instant::now() + STAGGER_DELAY);
+
     loop {
         tokio::select! {
             ended = begun.next() => match ended? {

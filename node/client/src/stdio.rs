@@ -1,5 +1,5 @@
-//! The standard streams. Whoever reads them may go away, and the caller may have left them non-blocking, as Node.js and
-//! ssh do.
+//! Reads and writes stdin, stdout and stderr. A pipe's reader may exit early, and the parent process may have left the
+//! streams non-blocking, as Node.js and ssh do.
 
 use std::{
     io,
@@ -17,12 +17,12 @@ use crate::failure::Failure;
 /// Prints one line to stdout and flushes it.
 ///
 /// # Errors
-/// When stdout cannot be written. A reader that went away (`| head`) is no error.
+/// Stdout cannot be written. A closed pipe (`| head`) is not an error.
 pub fn line(text: &str) -> Result<(), Failure> {
     line_to_reader(text).map(drop)
 }
 
-/// As [`line()`], for a command that has more lines to print. Returns whether anybody still reads them.
+/// Like [`line()`], for a command that has more lines to print. Returns false if the pipe is closed.
 pub fn line_to_reader(text: &str) -> Result<bool, Failure> {
     text_to_reader(&format!("{text}\n"))
 }
@@ -39,12 +39,13 @@ pub fn text_to_reader(text: &str) -> Result<bool, Failure> {
 /// Writes all bytes, without a buffer. Blocking.
 pub fn write(to: impl AsFd, mut bytes: &[u8]) -> io::Result<()> {
     while !bytes.is_empty() {
-        bytes = &bytes[when_ready(to.as_fd(), PollFlags::POLLOUT, || unistd::write(&to, bytes))?..];
+        let written = when_ready(to.as_fd(), PollFlags::POLLOUT, || unistd::write(&to, bytes))?;
+        bytes = &bytes[written..];
     }
     Ok(())
 }
 
-/// Reads some bytes, without a buffer; none at the end. Blocking.
+/// Reads some bytes, without a buffer. Returns 0 at the end of input. Blocking.
 pub fn read(from: impl AsFd, buffer: &mut [u8]) -> io::Result<usize> {
     when_ready(from.as_fd(), PollFlags::POLLIN, || unistd::read(&from, buffer))
 }

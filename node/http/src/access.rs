@@ -218,6 +218,7 @@ pub async fn create_token(
     Body(NewUserToken { replace }): Body<NewUserToken>,
 ) -> Result<(StatusCode, Json<UserToken>), Failed> {
     let issued = api.cluster.issue_token(call, CreateTokenRequest { user, replace, ..Default::default() }).await?;
+
     let id = issued.id.to_string();
     let token = issued.token.reveal();
     let expires_at = json::time(issued.expires_at_ms);
@@ -254,6 +255,7 @@ pub async fn set_secret_users(
         ChangeKind::Only => Change::Only,
         ChangeKind::Everybody => Change::Everybody,
     };
+
     let request = SetSecretUsersRequest { name: name.clone(), change: change.into(), users };
     let answer = api.secrets.set_secret_users(call, request).await?;
     Ok(Json(json::SecretUsers::new(name, answer)))

@@ -1,14 +1,14 @@
 //! The audit logs of all nodes.
 
 use axum::{Json, extract::State};
-use hodei_api_types::{error, jobfile::Instant, json};
+use hodei_api_types::{jobfile::Instant, json};
 use hodei_proto::v1::ReadAuditRequest;
 use hodei_server::api::Call;
 use hodei_web::error::Failed;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::{Api, input::Params};
+use super::{Api, input::Params, reply::is_cursor_error};
 
 /// Which lines to read.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -63,6 +63,7 @@ pub async fn list(
     if query.limit == Some(0) {
         return Err(Failed::invalid("limit", "1 to 10,000"));
     }
+
     let request = ReadAuditRequest {
         since_ms: query.since.map_or(0, |since| since.0),
         // 0 would mean no end.
@@ -73,9 +74,13 @@ pub async fn list(
         page_token: query.cursor.unwrap_or_default(),
     };
     let page = api.audit.read_audit(call, request).await.map_err(|status| {
-        let is_cursor = error::detail(&status).is_some_and(|detail| detail.field == "page_token");
-        if is_cursor { Failed::invalid("cursor", "`next_cursor` of the page before") } else { status.into() }
+        if is_cursor_error(&status) {
+            Failed::invalid("cursor", "`next_cursor` of the page before")
+        } else {
+            status.into()
+        }
     })?;
+
     let silent = page.silent_nodes.into_iter().map(|silent| SilentNode { node: silent.node, reason: silent.reason });
     Ok(Json(AuditPage {
         items: page.lines.iter().map(Into::into).collect(),

@@ -1,4 +1,4 @@
-//! The queue and the cluster. These objects are those of the command line.
+//! The status of the queue and the cluster, in the same JSON as on the command line.
 
 use axum::{Json, extract::State};
 use hodei_api_types::json;

@@ -12,8 +12,7 @@ use utoipa::IntoParams;
 use super::{
     Api, ids,
     input::Params,
-    jobs::{bad_cursor, page_size},
-    reply::Page,
+    reply::{Page, bad_cursor, page_size},
     selected,
     sse::{self, Source},
 };
@@ -59,6 +58,7 @@ impl EventStreamQuery {
             Some(text) => selected::worker(api, call, text).await?.to_string(),
             None => String::new(),
         };
+
         Ok(ExecutionEventStreamRequest {
             job,
             worker,
@@ -90,15 +90,18 @@ pub async fn list(
     let EventQuery { kind, job, worker, limit, cursor } = wanted;
     let limit = page_size(limit)?;
     let before = cursor.map(|cursor| position(&cursor).ok_or_else(bad_cursor)).transpose()?;
+
+    // One extra event shows whether there is a next page.
     let request = EventStreamQuery { kind, job, worker }.request(&api, call).await?;
     let mut events = api.jobs.newest_events(call, request, before, limit + 1).await.map_err(kinds)?;
+
     let more = events.len() > limit;
     events.truncate(limit);
     let next_cursor = events.last().filter(|_| more).map(json::position);
     Ok(Json(Page { items: events.iter().map(shown).collect(), next_cursor }))
 }
 
-/// The parameter is called `kind` here.
+/// Translates an error about the gRPC field `kinds` into one about the parameter `kind`.
 fn kinds(status: tonic::Status) -> Failed {
     match hodei_api_types::error::detail(&status) {
         Some(detail) if detail.field == "kinds" => Failed::invalid("kind", detail.expected),
@@ -121,6 +124,7 @@ pub async fn stream(
         Some(None) => return Err(Failed::invalid("Last-Event-ID", "the id of an event of this stream, such as 71.0")),
         after => after.flatten(),
     };
+
     let request =
         ExecutionEventStreamRequest { after, now: after.is_none(), follow: true, ..wanted.request(&api, call).await? };
     Ok(sse::response(Follow(api.jobs.execution_event_stream(call, request).await.map_err(kinds)?)))

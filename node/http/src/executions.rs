@@ -31,17 +31,17 @@ use super::{
     ids::{self, ExecutionId},
     input::Params,
     job::Execution,
-    jobs::{find, page_size},
+    jobs::find,
     line::{Line, LogItem, Redraws, shown},
-    reply::Page,
+    reply::{Page, page_size},
     sse,
 };
 
-/// The largest regular expression, in bytes of its compiled form.
+/// The maximum size of a compiled regular expression.
 const REGEX: usize = 1 << 20;
-/// The most numbers in one answer.
+/// The maximum count of line numbers in one response.
 const NUMBERS: usize = 100_000;
-/// After so long, a search for numbers answers with those that it has. Clients and proxies give up on a silent request.
+/// After this time, a search returns the line numbers found so far, because clients and proxies drop idle requests.
 const SEARCH_SLICE: Duration = Duration::from_secs(3);
 
 /// How to stream a log.
@@ -153,18 +153,18 @@ impl ResolvedExecution {
         }
     }
 
-    /// Refuses an array, which has no log of its own.
+    /// Rejects an array, which has no log of its own.
     fn has_log(&self) -> Result<(), Failed> {
-        let job = ids::job(&self.job.id);
-        let why = format!("{job} is an array: /api/v1/logs?job={job} has the output of its tasks");
-        if self.job.array.is_some() {
-            Err(Failed::from(error::failed_precondition(why)).of("job", job))
-        } else {
-            Ok(())
+        if self.job.array.is_none() {
+            return Ok(());
         }
+
+        let job = ids::job(&self.job.id);
+        let message = format!("{job} is an array: /api/v1/logs?job={job} has the output of its tasks");
+        Err(Failed::from(error::failed_precondition(message)).of("job", job))
     }
 
-    /// The attempt whose log is shown where there can be only one: of a run, the newest.
+    /// The attempt that the id names, or the newest attempt if the id names the whole job.
     fn one(&self) -> u32 {
         self.id.attempt.unwrap_or(self.job.attempt)
     }
@@ -239,6 +239,7 @@ async fn serve(
         Some(None) => return Err(Failed::invalid("Last-Event-ID", "the id of an event of this stream, such as 1.17")),
         resume => resume.flatten(),
     };
+
     let options = Options {
         follow: wanted.follow.unwrap_or(true),
         tail: wanted.tail.unwrap_or(0),
@@ -251,35 +252,37 @@ async fn serve(
     }
 }
 
-/// The output of one attempt, as far as it is there.
+/// Reads the existing output of one attempt.
 struct Log(Output);
 
 impl Log {
-    /// Reads from the line `from` on, or the last lines with a `tail` above 0.
+    /// Starts at line `from`, or at the last `tail` lines if `tail` is not 0.
     async fn open(api: &Api, call: Call, found: &ResolvedExecution, from: u64, tail: u64) -> Result<Self, Failed> {
-        Self::search(api, call, found, (from, tail), Filter::default()).await
+        Self::search(api, call, found, from, tail, Filter::default()).await
     }
 
-    /// The same, where only what passes the filter is wanted.
+    /// Like [`Self::open`], but may skip lines that do not match `filter`.
     async fn search(
         api: &Api,
         call: Call,
         found: &ResolvedExecution,
-        (from, tail): (u64, u64),
+        from: u64,
+        tail: u64,
         filter: Filter,
     ) -> Result<Self, Failed> {
         found.has_log()?;
         if found.job.attempt == 0 {
             return Ok(Self(Output::none()));
         }
+
         let job = Some(JobSelector { text: found.id.job.to_string() });
         let attempt = found.one();
         let request = SubscribeLogsRequest { job, attempt, from_sequence: from, tail, ..Default::default() };
         Ok(Self(api.logs.read(call, request, filter).await?))
     }
 
-    /// The next lines. After an error, the result that there is goes out with the number of the next line, and the next
-    /// request gets the error.
+    /// Reads the next lines. If the caller already has a partial result, an error becomes [`Remainder::From`]: the
+    /// client then gets that result with a cursor, and sees the error on its next request.
     async fn next(&mut self, has_result: bool) -> Result<Remainder, Failed> {
         match self.0.next().await {
             Ok(Some(batch)) => Ok(Remainder::Lines(batch)),
@@ -290,13 +293,12 @@ impl Log {
     }
 }
 
-/// What there is after some lines.
+/// The result of one read from a log.
 enum Remainder {
-    /// These lines.
     Lines(LogBatch),
-    /// More that cannot be read now, from this number on.
+    /// The log continues at this line, but cannot be read now.
     From(u64),
-    /// Nothing.
+    /// The end of the log.
     Nothing,
 }
 
@@ -309,12 +311,13 @@ pub async fn lines(
     Params(Window { from, cursor, tail, limit }): Params<Window>,
 ) -> Result<Json<Page<Line>>, Failed> {
     let limit = page_size(limit)?;
-    // A client repeats its first request with the cursor.
+    // For later pages, clients repeat their first request and add the cursor, so the cursor overrides `tail`.
     let tail = tail.filter(|_| cursor.is_none());
     let from = first_line(from, cursor)?;
     if from.is_some() && tail.is_some() {
         return Err(Failed::invalid("tail", "either `from` or `tail`"));
     }
+
     let found = ResolvedExecution::new(&api, call, &id).await?;
     let log = Log::open(&api, call, &found, from.unwrap_or(1), tail.unwrap_or(0)).await?;
     select(log, limit, |_| true).await.map(Json)
@@ -331,9 +334,10 @@ pub async fn search(
     let from = first_line(from, cursor)?;
     let pattern = pattern(q, regex)?;
     let limit = page_size(limit)?;
+
     let found = ResolvedExecution::new(&api, call, &id).await?;
     let filter = Filter::new(pattern.as_str(), 0)?;
-    let log = Log::search(&api, call, &found, (from.unwrap_or(1), 0), filter).await?;
+    let log = Log::search(&api, call, &found, from.unwrap_or(1), 0, filter).await?;
     select(log, limit, |line| finds(&pattern, line)).await.map(Json)
 }
 
@@ -349,10 +353,12 @@ pub async fn numbers(
         return Err(Failed::invalid("visible", "either `q` or `visible`"));
     }
     let pattern = pattern(q, regex)?;
-    let kind = kind(stream.as_deref())?;
+    let kind = parse_stream(stream.as_deref())?;
+
     let found = ResolvedExecution::new(&api, call, &id).await?;
     let filter = Filter::new(pattern.as_str(), kind.unwrap_or(0))?;
-    let mut log = Log::search(&api, call, &found, (from.unwrap_or(1), 0), filter).await?;
+    let mut log = Log::search(&api, call, &found, from.unwrap_or(1), 0, filter).await?;
+
     let mut items = Vec::new();
     let mut redraws = Redraws::default();
     let begun = Instant::now();
@@ -360,6 +366,7 @@ pub async fn numbers(
         if !items.is_empty() && begun.elapsed() > SEARCH_SLICE {
             return Ok(Json(Numbers { items, next_from: Some(log.0.position()) }));
         }
+
         let batch = match log.next(!items.is_empty()).await? {
             Remainder::Lines(batch) => batch,
             Remainder::From(next) => return Ok(Json(Numbers { items, next_from: Some(next) })),
@@ -370,18 +377,23 @@ pub async fn numbers(
             if kind.is_some_and(|kind| kind != entry.kind) || !is_wanted {
                 continue;
             }
+
             if items.len() == NUMBERS {
                 return Ok(Json(Numbers { items, next_from: Some(entry.sequence) }));
             }
             items.push(entry.sequence);
             if visible && entry.kind != GAP {
-                let hidden = redraws.hidden_by(&entry);
-                let later = items
-                    .split_off(hidden.first().map_or(items.len(), |first| items.partition_point(|item| item < first)));
-                items.extend(later.into_iter().filter(|item| hidden.binary_search(item).is_err()));
+                remove_hidden(&mut items, &redraws.hidden_by(&entry));
             }
         }
     }
+}
+
+/// Removes the `hidden` line numbers. Both lists are sorted, so only the tail of `numbers` is scanned.
+fn remove_hidden(numbers: &mut Vec<u64>, hidden: &[u64]) {
+    let Some(first_hidden) = hidden.first() else { return };
+    let tail = numbers.split_off(numbers.partition_point(|number| number < first_hidden));
+    numbers.extend(tail.into_iter().filter(|number| hidden.binary_search(number).is_err()));
 }
 
 /// The line at which a page begins. The cursor overrides `from`.
@@ -398,8 +410,8 @@ fn pattern(text: String, is_regex: bool) -> Result<Regex, Failed> {
     })
 }
 
-/// The stream that a request names, if any.
-fn kind(stream: Option<&str>) -> Result<Option<u32>, Failed> {
+/// Parses the parameter `stream` into a kind of log entry.
+pub fn parse_stream(stream: Option<&str>) -> Result<Option<u32>, Failed> {
     match stream {
         None => Ok(None),
         Some("stdout") => Ok(Some(log_entries::STDOUT)),
@@ -413,8 +425,8 @@ fn text<'a>(entry: &Entry<'a>) -> &'a [u8] {
     entry.data.strip_suffix(b"\n").unwrap_or(entry.data)
 }
 
-/// The first lines that `wanted` takes. The cursor is the number of the line after them.
-async fn select(mut log: Log, limit: usize, wanted: impl Fn(&[u8]) -> bool) -> Result<Page<Line>, Failed> {
+/// Collects up to `limit` matching lines. The cursor is the number of the line at which to continue.
+async fn collect_page(mut log: Log, limit: usize, matches: impl Fn(&[u8]) -> bool) -> Result<Page<Line>, Failed> {
     let mut items = Vec::new();
     loop {
         let batch = match log.next(!items.is_empty()).await? {
@@ -422,8 +434,9 @@ async fn select(mut log: Log, limit: usize, wanted: impl Fn(&[u8]) -> bool) -> R
             Remainder::From(next) => return Ok(Page { items, next_cursor: Some(next.to_string()) }),
             Remainder::Nothing => return Ok(Page { items, next_cursor: None }),
         };
+
         for (at, entry) in timed(&batch) {
-            if entry.kind == GAP || !wanted(text(&entry)) {
+            if entry.kind == GAP || !matches(text(&entry)) {
                 continue;
             }
             if items.len() == limit {
@@ -445,12 +458,13 @@ pub async fn download(
     State(api): State<Api>,
     call: Call,
     Path(id): Path<String>,
-    Params(Download { stream: wanted }): Params<Download>,
+    Params(Download { stream: stream_name }): Params<Download>,
 ) -> Result<Response, Failed> {
-    let kind = kind(wanted.as_deref())?;
+    let kind = parse_stream(stream_name.as_deref())?;
     let found = ResolvedExecution::new(&api, call, &id).await?;
     let mut log = Log::open(&api, call, &found, 1, 0).await?;
-    // Only before the first byte, an error has a status. Later it breaks the connection.
+
+    // Read one batch before responding, so that an early error gets an HTTP status. Later ones break the connection.
     let first = log.0.next().await?;
     let bytes = stream::try_unfold((log, first), move |(mut log, first)| async move {
         let batch = match first {
@@ -458,10 +472,12 @@ pub async fn download(
             None => log.0.next().await.map_err(|status| status.message().to_owned())?,
         };
         let Some(batch) = batch else { return Ok(None) };
+
         let is_whole = kind.is_none() && !batch.kinds.contains(&GAP);
         let bytes = if is_whole { batch.data } else { Bytes::from(output(&batch, kind)) };
         Ok::<_, axum::BoxError>(Some((bytes, (log, None))))
     });
+
     let name = format!("attachment; filename=\"{}.log\"", ids::execution(&found.id.job.to_string(), Some(found.one())));
     let headers = [(header::CONTENT_TYPE, "application/octet-stream".to_owned()), (header::CONTENT_DISPOSITION, name)];
     Ok((headers, Body::from_stream(bytes)).into_response())
@@ -469,6 +485,6 @@ pub async fn download(
 
 /// The output in a batch, of one stream or of both.
 fn output(batch: &LogBatch, kind: Option<u32>) -> Vec<u8> {
-    let wanted = |of: u32| of != GAP && kind.is_none_or(|kind| kind == of);
-    log_entries::entries(batch).filter(|entry| wanted(entry.kind)).flat_map(|entry| entry.data).copied().collect()
+    let is_selected = |entry: &Entry<'_>| entry.kind != GAP && kind.is_none_or(|kind| kind == entry.kind);
+    log_entries::entries(batch).filter(is_selected).flat_map(|entry| entry.data).copied().collect()
 }

@@ -1,4 +1,4 @@
-//! The files of jobs and pipelines: lists here, and [`upload`] and [`download`].
+//! Lists the files of jobs and pipelines. [`upload`] and [`download`] transfer them.
 //!
 //! Bundles are packed and read by blocking code, so each transfer has a thread ([`transfer`]).
 
@@ -30,12 +30,12 @@ use utoipa::{IntoParams, ToSchema};
 use super::{
     Api,
     input::Params,
-    jobs::{bad_cursor, job_or_task, page_size},
+    jobs::job_or_task,
     planned,
-    reply::about,
+    reply::{about, bad_cursor, page_size},
 };
 
-/// Bounds the transfers, and so their threads and buffers. Like the pool of threads, it belongs to the process.
+/// Limits concurrent transfers, and thus their threads and buffers. It is process-wide, like the thread pool.
 static TRANSFERS: Semaphore = Semaphore::const_new(64);
 
 /// Which files to list.
@@ -132,11 +132,13 @@ pub async fn of_pipeline(
 async fn list(api: &Api, call: Call, owner: Owner, query: FileQuery) -> Result<Json<FilePage>, Failed> {
     let limit = page_size(query.limit)?;
     let start = query.cursor.map(|cursor| cursor.parse()).transpose().map_err(|_| bad_cursor())?;
+
     let contents = owner.contents(api, call, query.inputs, query.pattern).await?.starting_at(start.unwrap_or_default());
     let (files, contents) = contents.page(limit, call.by).await.map_err(owner.failed())?;
     if !query.partial {
         contents.check_gone().map_err(owner.failed())?;
     }
+
     let next_cursor = contents.position().map(|position| position.to_string());
     Ok(Json(FilePage {
         items: files.iter().map(json::File::from).collect(),

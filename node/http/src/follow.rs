@@ -3,7 +3,7 @@
 //! Each line has the id `ATTEMPT.SEQUENCE`, from which a reader resumes on any node. The last event is `done`, with the
 //! id `ATTEMPT.end`. Events `gap` (lost lines) and `job` (the job has changed) have no id.
 //!
-//! If nodes that hold output do not answer, `done` has no id, and a reader that would get nothing gets an error.
+//! If nodes that hold output are unreachable, `done` has no id. If no output at all can be read, the request fails.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -27,25 +27,23 @@ use super::{
     sse::{Events, Source},
 };
 
-/// The most lines in one event.
 const BATCH: usize = 1_000;
-/// How long the response waits for the first event of output that there must be. By then it is known whether the nodes that
-/// hold it answer.
+/// How long to delay the response for the first event of an existing log. Within this time, it becomes known whether
+/// the log's holders are reachable.
 const FIRST_EVENT_TIMEOUT: Duration = Duration::from_secs(12);
-/// How long after a job's end its last lines may still come, in milliseconds.
+/// How long after a job's end its last lines may still arrive.
 const LATE_OUTPUT_WINDOW_MS: i64 = 60_000;
 
-/// Where a reader goes on: the header `Last-Event-ID`.
+/// The position at which a reader resumes, from the header `Last-Event-ID`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Resume {
-    /// The attempt.
     pub attempt: u32,
     /// The last line that the reader has; `None`: the whole attempt.
     pub sequence: Option<u64>,
 }
 
 impl Resume {
-    /// Reads the id of an event.
+    /// Parses the id of an event.
     #[must_use]
     pub fn parse(id: &str) -> Option<Self> {
         let (attempt, sequence) = id.split_once('.')?;
@@ -55,16 +53,15 @@ impl Resume {
     }
 }
 
-/// What a reader wants.
+/// How to stream a log.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// Go on with what comes.
+    /// Whether to wait for new output.
     pub follow: bool,
-    /// Only the last lines of what there is; 0: all.
+    /// Start with this many lines from the end of the existing output; 0 means all lines.
     pub tail: u64,
-    /// Many lines in one event.
+    /// Whether to send many lines in one event.
     pub batch: bool,
-    /// Whether lines have times.
     pub timestamps: bool,
 }
 
@@ -102,12 +99,12 @@ pub struct Follow {
     /// Whether the log of the attempt has ended.
     is_read: bool,
     unreached: Unreached,
-    /// The event that was waited for before the response.
+    /// The first event, if it was received before the response started.
     first: Option<LogEvent>,
     over: bool,
 }
 
-/// Begins to read. `None`: a reader that resumes has everything already.
+/// Opens the log. Returns `None` if a resuming reader already has all of it.
 ///
 /// # Errors
 /// There is no such attempt; no quorum; nodes that hold the output do not answer.
@@ -121,7 +118,7 @@ pub async fn begin(
 ) -> Result<Option<Follow>, Failed> {
     let ended = job.finished_at_ms > 0;
     let last = execution.attempt.unwrap_or(job.attempt);
-    // What a reader has already is behind it; otherwise it begins with the first attempt, or with the newest for `tail`.
+    // Continue after the reader's last event. A new reader starts at the first attempt, or at the newest for `tail`.
     let (first, from) = match resume {
         Some(Resume { attempt, sequence: Some(sequence) }) => (attempt, sequence.saturating_add(1)),
         Some(Resume { attempt, sequence: None }) if attempt >= last && (ended || execution.attempt.is_some()) => {
@@ -134,23 +131,29 @@ pub async fn begin(
     if execution.attempt.is_some_and(|attempt| attempt != first) {
         return Err(Failed::invalid("Last-Event-ID", "an id of this execution's events"));
     }
+
+    // A job that ended long ago gets no more output, so there is nothing to follow.
     let is_past = ended && job.finished_at_ms.saturating_add(LATE_OUTPUT_WINDOW_MS) < clock::unix_seconds() * 1_000;
     let options = Options {
         tail: if resume.is_some() { 0 } else { options.tail },
         follow: options.follow && !is_past,
         ..options
     };
+
     let watch = v1::WatchJobsRequest { jobs: vec![selector(execution)] };
-    let changes = match options.follow.then(|| api.jobs.watch_jobs(call, watch)) {
-        Some(watching) => match watching.await {
+    let changes = if options.follow {
+        match api.jobs.watch_jobs(call, watch).await {
             // Only the archive has the job.
             Err(status) if ended && status.code() == tonic::Code::NotFound => None,
             changes => Some(changes?),
-        },
-        None => None,
+        }
+    } else {
+        None
     };
+
     let is_empty = job.attempt == 0 && !options.follow;
     let mut answers = if is_empty { none() } else { read(&api, call, execution, options, first, from).await? };
+    // If the output should exist already, wait for its first event, so that unreachable holders give an HTTP error.
     let is_there = ended || !options.follow;
     let event = if is_there && !is_empty {
         tokio::select! {
@@ -160,6 +163,8 @@ pub async fn begin(
     } else {
         None
     };
+
+    // Without `follow`, a subscription covers one attempt, so the later attempts are read one by one.
     let further = if options.follow || execution.attempt.is_some() { 1..1 } else { first.saturating_add(1)..last + 1 };
     Ok(Some(Follow {
         api,
@@ -178,7 +183,7 @@ pub async fn begin(
     }))
 }
 
-/// The first event of a log, if it comes soon. If the log of the newest attempt cannot be read at all, this is an error.
+/// Waits for the first event of a log, up to a timeout. Fails if the newest attempt's log cannot be read at all.
 async fn first_event(answers: &mut Answers<LogEvent>, newest: u32) -> Result<Option<LogEvent>, Failed> {
     let Ok(Some(event)) = timeout(FIRST_EVENT_TIMEOUT, answers.recv()).await else { return Ok(None) };
     let event = event?;
@@ -220,10 +225,10 @@ async fn read(
     Ok(api.logs.subscribe_logs(call, request).await?)
 }
 
-/// What there is to read next.
+/// An item of the log's stream, or of the stream of job changes.
 enum NextRead {
     Log(Option<Result<Box<LogEvent>, Status>>),
-    /// `None`: no more changes come.
+    /// `None` if the stream of changes has ended.
     Job(Option<Box<Job>>),
 }
 
@@ -238,10 +243,11 @@ impl Source for Follow {
                     change = changed(&mut self.changes) => NextRead::Job(change),
                 },
             };
+
             let mut events = Events::default();
             match next {
                 NextRead::Log(Some(Ok(event))) => self.add(*event, &mut events).await,
-                // An error after the last event only repeats what the events have said.
+                // The attempt's end event has already reported this error.
                 NextRead::Log(Some(Err(_))) if self.is_read && !self.options.follow => {
                     self.attempt_read(&mut events).await;
                 }
@@ -254,6 +260,7 @@ impl Source for Follow {
                 NextRead::Job(Some(job)) => events.add("job", None, &job),
                 NextRead::Job(None) => self.changes = None,
             }
+
             if !events.is_empty() {
                 return Some(events);
             }
@@ -276,21 +283,23 @@ impl Follow {
             Some(Kind::AttemptEnd(end)) => {
                 self.attempt = end.attempt.as_ref().map_or(self.attempt, |attempt| attempt.attempt);
                 self.unreached.note(&end);
-                (self.end, self.is_read) = (Some(end), true);
+                self.end = Some(end);
+                self.is_read = true;
                 if self.execution.attempt.is_some() {
                     self.done(events).await;
                 }
             }
-            // Without `follow`, each attempt's stream ends so.
+            // Without `follow`, each attempt's stream ends with `JobEnd`, so only the last one counts.
             Some(Kind::JobEnd(_)) if self.further.is_empty() => self.done(events).await,
             Some(Kind::JobEnd(_) | Kind::Notice(_)) | None => {}
         }
     }
 
-    /// The end of what there is, without `follow`.
+    /// Continues with the next attempt, or ends the event stream if none is left.
     async fn attempt_read(&mut self, events: &mut Events) {
         let Some(next) = self.further.pop_front() else { return self.done(events).await };
-        (self.attempt, self.is_read) = (next, false);
+        self.attempt = next;
+        self.is_read = false;
         match read(&self.api, self.call.again(), self.execution, self.options, next, 1).await {
             Ok(answers) => self.answers = answers,
             Err(_) => self.over = true,
@@ -308,6 +317,7 @@ impl Follow {
                 lines.clear();
             }
         };
+
         for (at, entry) in timed(batch) {
             match shown(if self.options.timestamps { at } else { 0 }, entry) {
                 LogItem::Line(line) if self.options.batch => {
@@ -326,15 +336,17 @@ impl Follow {
         send(&mut lines, events);
     }
 
-    /// The last event. Only the end of what will ever come has an id, so that a reader asks again for what was not
-    /// there yet.
+    /// Adds the event `done`. It has an id only if the log is final and complete. Otherwise a reconnecting reader
+    /// resumes after its last line, and so gets the missing output.
     async fn done(&mut self, events: &mut Events) {
         self.over = true;
         let id = self.execution.job.to_string();
         let Ok(job) = super::jobs::find(&self.api, self.call.again(), id).await else { return };
+
         let attempt = job.attempts.iter().find(|attempt| Some(attempt.number) == self.execution.attempt);
         let now = attempt.map_or_else(|| Execution::of_job(&job), |attempt| Execution::of_attempt(&job, attempt));
         let is_last = now.completed_at.is_some() && (attempt.is_some() || job.attempt.max(1) == self.attempt);
+
         let end = self.end.take().unwrap_or_default();
         let missing_nodes = self.unreached.nodes(self.attempt);
         let done = Done {
@@ -345,6 +357,7 @@ impl Follow {
             complete: end.complete && missing_nodes.is_empty(),
             missing_nodes,
         };
+
         let is_last = is_last && done.missing_nodes.is_empty();
         let id = is_last.then(|| format!("{}.end", self.attempt));
         events.add("done", id.as_deref(), &done);

@@ -1,18 +1,18 @@
-//! Says in the OpenAPI document what `utoipa` does not know, so that clients that are made of it can read every answer: how
-//! ids, times, spans and integers are written, and what is always there.
+//! Adds to the OpenAPI document what generated clients need and `utoipa` cannot derive: the formats of ids,
+//! timestamps, durations and integers, and which fields are always present.
 //!
-//! The name of a field decides, as it does for people: `worker_id` is a worker's id, and `started_at` is a time.
+//! A field's name decides its format: `worker_id` is a worker's id, and `started_at` is a timestamp.
 
 use std::collections::BTreeSet;
 
 use serde_json::{Map, Value, json};
 
-/// Where the document has its schemas.
+/// The prefix of references to schemas.
 pub const SCHEMAS: &str = "#/components/schemas/";
 
-/// A UUID, as a part of ids.
+/// The pattern of a UUID.
 const UUID: &str = "[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}";
-/// Times whose names do not end in `_at`.
+/// Timestamp fields whose names do not end in `_at`.
 const TIMES: &[&str] = &[
     "as_of",
     "at",
@@ -25,7 +25,7 @@ const TIMES: &[&str] = &[
     "timestamp",
     "until",
 ];
-/// Lengths of time, such as `1h30m`.
+/// Fields with a duration, such as `1h30m`.
 const SPANS: &[&str] = &[
     "backfill_timeout",
     "backoff_initial",
@@ -40,20 +40,20 @@ const SPANS: &[&str] = &[
     "timeout",
     "ttl",
 ];
-/// Objects of answers that leave out what does not apply. In all others it is null.
+/// Response schemas that omit fields without a value. All others send null.
 const SPARSE: &[&str] = &["Reason"];
 
-/// How a text is written.
+/// The format of a string field.
 enum Form {
     /// A format that JSON Schema knows.
     Known(&'static str),
-    /// A regular expression for it.
+    /// A regular expression that the string matches.
     Like(String),
-    /// A duration of job files.
+    /// A duration, written as in job files.
     Span,
 }
 
-/// Completes a document.
+/// Adds the formats to all schemas and parameters of the document.
 pub fn add(document: &mut Value) {
     let span = document["components"]["schemas"]["JobFile.Duration"]["pattern"].clone();
     let in_answers = only_in_answers(document);
@@ -63,6 +63,7 @@ pub fn add(document: &mut Value) {
             require(schema);
         }
     }
+
     for (path, operations) in document["paths"].as_object_mut().into_iter().flatten() {
         complete("", operations, &span);
         for operation in operations.as_object_mut().into_iter().flat_map(Map::values_mut) {
@@ -77,7 +78,7 @@ pub fn add(document: &mut Value) {
     }
 }
 
-/// How the text in a field is written; `None`: it is any text. `schema` is the object that has the field.
+/// The format of `field` in the object `schema`; `None` for arbitrary strings.
 fn form(schema: &str, field: &str) -> Option<Form> {
     let id = |prefix: &str, end: &str| Some(Form::Like(format!("^{prefix}{UUID}{end}$")));
     match (schema, field) {
@@ -100,6 +101,7 @@ fn form(schema: &str, field: &str) -> Option<Form> {
     }
 }
 
+/// Sets the format of a string or a list of strings, unless the schema already has one.
 fn write(form: Option<Form>, schema: &mut Value, span: &Value) {
     let schema = if schema.get("items").is_some() { &mut schema["items"] } else { schema };
     let is_text =
@@ -107,6 +109,7 @@ fn write(form: Option<Form>, schema: &mut Value, span: &Value) {
     if !is_text || ["enum", "format", "pattern"].iter().any(|key| schema.get(key).is_some()) {
         return;
     }
+
     match form {
         Some(Form::Known(format)) => schema["format"] = format.into(),
         Some(Form::Like(pattern)) => schema["pattern"] = pattern.into(),
@@ -115,28 +118,31 @@ fn write(form: Option<Form>, schema: &mut Value, span: &Value) {
     }
 }
 
-/// Completes the fields of a schema, and the integers in it.
+/// Sets the string and integer formats in a schema, recursively. `name` is empty outside of named schemas.
 fn complete(name: &str, value: &mut Value, span: &Value) {
     match value {
         Value::Object(fields) => {
             if !name.is_empty() {
-                // For some generators, a field with a default is one that every request has to have.
+                // Some client generators treat a field with a default as required.
                 fields.remove("default");
             }
-            // `u-int64` is no format, and few clients know `uint32`. All numbers that are sent fit into 63 bits.
+
+            // `u-int64` is not a valid format, and few clients know `uint32`. All numbers in the API fit into 63 bits.
             let format = fields.get("format").and_then(Value::as_str).unwrap_or_default();
             if format.starts_with("u-int") || format.starts_with("uint") {
                 fields.insert("format".into(), "int64".into());
             }
+
             if fields.get("type").is_some_and(|kind| kind == "object") {
                 for (field, schema) in fields.get_mut("properties").and_then(Value::as_object_mut).into_iter().flatten()
                 {
                     write(form(name, field), schema, span);
                 }
             }
+
             for (key, value) in fields {
                 match value {
-                    // The names in it are those of fields.
+                    // These keys are field names, and must not be mistaken for keywords such as `default`.
                     Value::Object(fields) if key == "properties" => {
                         fields.values_mut().for_each(|schema| complete(name, schema, span));
                     }
@@ -149,12 +155,12 @@ fn complete(name: &str, value: &mut Value, span: &Value) {
     }
 }
 
-/// Says which ids a path takes.
+/// Adds a description and a pattern to the path parameter `id`.
 fn describe_id(path: &str, parameter: &mut Value) {
     if parameter["in"] != "path" || parameter["name"] != "id" {
         return;
     }
-    let (text, form) = match path.split('/').nth(3) {
+    let (text, prefix) = match path.split('/').nth(3) {
         Some("executions") => ("`exec_<job>`: the run of a job; `exec_<job>_<number>`: one attempt", "(exec_)?"),
         Some("jobs") => ("The job's id", "(job_)?"),
         Some("pipelines") => ("The pipeline's id", "(pipe_)?"),
@@ -162,12 +168,13 @@ fn describe_id(path: &str, parameter: &mut Value) {
         Some("users") => return,
         _ => ("The key's id", ""),
     };
-    let end = if form == "(exec_)?" { "(_[0-9]+)?" } else { "" };
+
+    let end = if prefix == "(exec_)?" { "(_[0-9]+)?" } else { "" };
     parameter["description"] = text.into();
-    parameter["schema"]["pattern"] = format!("^{form}{UUID}{end}$").into();
+    parameter["schema"]["pattern"] = format!("^{prefix}{UUID}{end}$").into();
 }
 
-/// Requires the fields of an answer that can be null. They are always there.
+/// Marks the nullable fields of a response as required, because they are always present.
 fn require(schema: &mut Value) {
     match schema {
         Value::Object(fields) => {
@@ -181,6 +188,7 @@ fn require(schema: &mut Value) {
                 required.sort_by(|a, b| a.as_str().cmp(&b.as_str()));
                 required.dedup();
             }
+
             fields.values_mut().for_each(require);
         }
         Value::Array(values) => values.iter_mut().for_each(require),
@@ -190,12 +198,12 @@ fn require(schema: &mut Value) {
 
 fn can_be_null(schema: &Value) -> bool {
     let is_null = |kind: &Value| kind == "null";
-    let one_of = schema["oneOf"].as_array().into_iter().flatten();
-    schema["type"].as_array().is_some_and(|types| types.iter().any(is_null)) || { one_of }
-        .any(|one| is_null(&one["type"]))
+    let has_null_type = schema["type"].as_array().is_some_and(|types| types.iter().any(is_null));
+    let mut variants = schema["oneOf"].as_array().into_iter().flatten();
+    has_null_type || variants.any(|variant| is_null(&variant["type"]))
 }
 
-/// The schemas that are in answers, but in no request.
+/// The names of the schemas that occur in responses, but in no request.
 fn only_in_answers(document: &Value) -> BTreeSet<String> {
     let mut asked = BTreeSet::new();
     let mut answered = BTreeSet::new();
@@ -207,7 +215,7 @@ fn only_in_answers(document: &Value) -> BTreeSet<String> {
     answered.difference(&asked).cloned().collect()
 }
 
-/// Collects the names of the schemas to which a value refers, also by way of others.
+/// Collects the names of the schemas to which `value` refers, directly or indirectly.
 fn follow(document: &Value, value: &Value, found: &mut BTreeSet<String>) {
     match value {
         Value::Object(fields) => {

@@ -1,4 +1,4 @@
-//! Ids as the API spells them: a prefix that says what the id names, then a UUID. Requests may leave the prefix out.
+//! Ids in the HTTP API: a type prefix such as `job_`, then a UUID. Requests may omit the prefix.
 
 use hodei_state::ids::{JobId, PipelineId, WorkerId};
 use serde_json::Value;
@@ -6,7 +6,6 @@ use serde_json::Value;
 /// A run of a job over all its attempts (`exec_<job>`), or one attempt (`exec_<job>_<number>`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExecutionId {
-    /// The job.
     pub job: JobId,
     /// The number of the attempt; `None`: all attempts.
     pub attempt: Option<u32>,
@@ -67,8 +66,7 @@ pub fn parse_execution(text: &str) -> Option<ExecutionId> {
     }
 }
 
-/// Adds the prefixes to the ids in an object of the command line: those in keys that end in `job_id`, `worker_id`
-/// or `pipeline_id`, and some others.
+/// Adds the prefixes to all ids in the command line's JSON. [`prefix`] decides which fields hold ids.
 #[must_use]
 pub fn with_prefixes(mut value: Value) -> Value {
     add_prefixes(&mut value);
@@ -90,7 +88,7 @@ fn add_prefixes(value: &mut Value) {
     }
 }
 
-/// The prefix of the ids that a field with this name has.
+/// The id prefix for the field `key`; `None` if the field holds no id.
 #[must_use]
 pub fn prefix(key: &str) -> Option<&'static str> {
     match key {

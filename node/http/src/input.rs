@@ -1,5 +1,5 @@
-//! Reads requests: the parameters and the JSON body. Whatever is wrong is named with its field, before
-//! anything is written.
+//! Extractors for query parameters and JSON bodies. They reject invalid input before anything is written, and name
+//! the invalid field.
 
 use std::time::Duration;
 
@@ -16,17 +16,16 @@ use sha2::{Digest as _, Sha256};
 use tokio::time::timeout;
 use uuid::Uuid;
 
-/// The largest body of a request.
 pub const LARGEST: usize = 1 << 20;
-/// The longest time until a body has arrived.
+/// The time limit for receiving a request's body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
-/// The header that makes a repeated request return what the first one made.
+/// A request that repeats this header's value returns the result of the first request.
 const IDEMPOTENCY_KEY: &str = "idempotency-key";
 
 /// The value of the header `Idempotency-Key`.
 ///
 /// # Errors
-/// It is empty or no text.
+/// The value is empty or not printable ASCII.
 pub fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, Failed> {
     let Some(value) = headers.get(IDEMPOTENCY_KEY) else { return Ok(None) };
     let text = value.to_str().ok().filter(|text| !text.is_empty());
@@ -34,8 +33,8 @@ pub fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, Failed> {
         .ok_or_else(|| Failed::invalid("Idempotency-Key", "1 to 128 bytes without control characters"))
 }
 
-/// The id of a request with an idempotency key. `what` is the kind of request. The state refuses the same id for another
-/// job.
+/// Derives a request id from an idempotency key, so that a repeated request gets the same id. The core rejects the
+/// reuse of an id for another job.
 #[must_use]
 pub fn repeated_id(what: &str, caller: Caller, key: &str) -> Uuid {
     let digest = Sha256::digest(format!("{what}\0{caller}\0{key}"));
@@ -44,7 +43,7 @@ pub fn repeated_id(what: &str, caller: Caller, key: &str) -> Uuid {
     uuid::Builder::from_custom_bytes(bytes).into_uuid()
 }
 
-/// The parameters after the `?`. Unknown ones are errors if `T` denies unknown fields.
+/// The query parameters. Unknown ones are errors if `T` denies unknown fields.
 pub struct Params<T>(pub T);
 
 impl<S: Sync, T: DeserializeOwned> FromRequestParts<S> for Params<T> {
@@ -54,6 +53,7 @@ impl<S: Sync, T: DeserializeOwned> FromRequestParts<S> for Params<T> {
         match Query::<T>::try_from_uri(&parts.uri) {
             Ok(Query(params)) => Ok(Self(params)),
             Err(rejection) => {
+                // axum's message ends with `query string: FIELD: PROBLEM`, in which the field is optional.
                 let text = rejection.body_text();
                 let problem = text.rsplit_once("query string: ").map_or(text.as_str(), |(_, problem)| problem);
                 let (field, problem) = match problem.split_once(": ") {
@@ -78,6 +78,7 @@ impl<S: Sync, T: DeserializeOwned> FromRequest<S> for Body<T> {
             .await
             .map_err(|_| error::unavailable("the body did not arrive in time"))?
             .map_err(|_| Failed::invalid("body", "at most 1 MiB").with(StatusCode::PAYLOAD_TOO_LARGE))?;
+
         if bytes.is_empty() {
             return parse(b"{}").map(Self);
         }
@@ -92,9 +93,9 @@ impl<S: Sync, T: DeserializeOwned> FromRequest<S> for Body<T> {
 /// The body of a PUT, which may be the object as GET returns it.
 pub struct Object<T>(pub T);
 
-/// What a PUT takes of an object.
+/// The writable fields of an object.
 pub trait Writable: DeserializeOwned {
-    /// The fields of the object that a PUT ignores. The path says the name.
+    /// The fields that GET returns and PUT ignores. They include the name, which PUT takes from the path.
     const READ_ONLY: &[&str];
 }
 
@@ -113,11 +114,12 @@ fn is_json(headers: &HeaderMap) -> bool {
     kind.split(';').next().is_some_and(|kind| kind.trim().eq_ignore_ascii_case("application/json"))
 }
 
-/// Reads a JSON text that has to be one object.
+/// Parses exactly one JSON object.
 fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failed> {
     if bytes.iter().find(|byte| !byte.is_ascii_whitespace()) != Some(&b'{') {
         return Err(Failed::invalid("body", "a JSON object"));
     }
+
     let mut json = serde_json::Deserializer::from_slice(bytes);
     let value = serde_path_to_error::deserialize(&mut json).map_err(|error| {
         let problem = error.inner().to_string();
@@ -128,11 +130,12 @@ fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failed> {
         let path = error.path().to_string();
         bad(if path == "." { "" } else { &path }, problem.strip_suffix(&at).unwrap_or(&problem), "body")
     })?;
+
     json.end().map_err(|error| Failed::invalid("body", format!("one JSON object: {error}")))?;
     Ok(value)
 }
 
-/// Names the field that a message of serde is about. `whole` stands for the whole input.
+/// Turns serde's message into an error that names the invalid field, or `whole` if no single field is at fault.
 fn bad(path: &str, problem: &str, whole: &str) -> Failed {
     let named = ["unknown field `", "missing field `", "duplicate field `"]
         .iter()
@@ -143,6 +146,7 @@ fn bad(path: &str, problem: &str, whole: &str) -> Failed {
         None if path.is_empty() => whole.to_owned(),
         None => path.to_owned(),
     };
+
     let expected = match problem.split_once("expected ") {
         Some((_, expected)) => expected.to_owned(),
         None if problem.starts_with("missing") => "a value".to_owned(),

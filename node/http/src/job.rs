@@ -12,7 +12,7 @@ use utoipa::ToSchema;
 
 use super::{ids, summary::Summary};
 
-/// The status of a job that waits until somebody starts it.
+/// The status of a job that waits until a user starts it.
 const HELD: &str = "HELD";
 
 /// A job.
@@ -150,7 +150,7 @@ pub struct Attempt {
     pub usage: Option<json::AttemptUsage>,
 }
 
-/// The spelling of a job's state.
+/// The API's name for a job state.
 #[must_use]
 pub fn status(state: JobState) -> &'static str {
     match state {
@@ -176,14 +176,14 @@ pub fn shown_status(job: &v1::Job) -> &'static str {
 pub struct Statuses {
     /// The states; empty: all.
     pub states: Vec<i32>,
-    /// Of the pending jobs only the held ones, or only the others.
+    /// Selects among pending jobs: only held ones (`true`), only queued ones (`false`), or both.
     pub held: Option<bool>,
 }
 
-/// Reads a list of statuses, separated by commas.
+/// Parses a comma-separated list of statuses.
 ///
 /// # Errors
-/// One of them is none.
+/// A status is unknown.
 pub fn states(text: &str) -> Result<Statuses, Failed> {
     let all = (1..=7).filter_map(|number| JobState::try_from(number).ok());
     let held = std::iter::once((HELD, JobState::Pending));
@@ -194,12 +194,14 @@ pub fn states(text: &str) -> Result<Statuses, Failed> {
         found.ok_or_else(|| Failed::invalid("status", names()))
     };
     let states = text.split(',').map(one).collect::<Result<_, _>>()?;
+
+    // `HELD` and `PENDING` are the same state, so selecting only one of them needs an extra filter.
     let has = |wanted: &str| text.split(',').any(|name| name.eq_ignore_ascii_case(wanted));
     let held = (has(HELD) != has("PENDING")).then(|| has(HELD));
     Ok(Statuses { states, held })
 }
 
-/// Reads a time as Unix milliseconds.
+/// Parses a timestamp into Unix milliseconds.
 ///
 /// # Errors
 /// It is not in RFC 3339.
@@ -293,7 +295,7 @@ impl Execution {
         }
     }
 
-    /// What all executions of a job have in common.
+    /// The fields that all executions of a job share.
     fn parts(job: &v1::Job) -> Self {
         Self {
             id: String::new(),
@@ -332,7 +334,7 @@ impl Attempt {
     }
 }
 
-/// An attempt that was lost, or could not be started, has failed; one that was taken back was cancelled.
+/// An attempt that was lost or could not start counts as failed. An evicted attempt counts as cancelled.
 fn attempt_status(attempt: &v1::Attempt) -> &'static str {
     match attempt.reason.as_ref() {
         None if attempt.started_at_ms > 0 => "RUNNING",
@@ -355,7 +357,7 @@ fn duration(started_ms: i64, ended_ms: i64) -> Option<f64> {
     Some(f64::from(ms) / 1_000.0)
 }
 
-/// A command as a shell would read it.
+/// Formats a command in shell syntax.
 fn command_text(command: &v1::Command) -> String {
     match &command.kind {
         Some(command::Kind::Script(script)) => script.content.clone(),

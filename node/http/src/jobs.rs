@@ -30,7 +30,7 @@ use super::{
     Api, ids,
     input::{Body, Params, idempotency_key, repeated_id},
     job::{self, Job, Statuses},
-    reply::{Page, about},
+    reply::{Page, about, bad_cursor, is_cursor_error, page_size},
     selected,
 };
 
@@ -145,6 +145,8 @@ pub async fn list(
 ) -> Result<Json<Page<Job>>, Failed> {
     let page = page_size(wanted.limit)?;
     let summary = wanted.summary.take().unwrap_or(false);
+
+    // The parameter `job` selects a single job, and excludes all filters.
     if let Some(text) = wanted.job.take() {
         if (JobQuery { limit: None, ..wanted }) != JobQuery::default() {
             return Err(Failed::invalid("job", "no filter beside it"));
@@ -156,6 +158,7 @@ pub async fn list(
             next_cursor: None,
         }));
     }
+
     let worker = match &wanted.worker {
         Some(text) => Some(selected::worker(&api, call, text).await?),
         None => None,
@@ -178,6 +181,7 @@ pub async fn list(
         looks: None,
         page,
     };
+
     let request = ListJobsRequest {
         states,
         labels: wanted.label.map(|text| labels(&text)).transpose()?.unwrap_or_default(),
@@ -187,32 +191,16 @@ pub async fn list(
         ..ListJobsRequest::default()
     };
     let answer = api.jobs.find_jobs(call, request, filter).await.map_err(|status| match wanted.cursor {
-        Some(_) if error::detail(&status).is_some_and(|detail| detail.field == "page_token") => bad_cursor(),
+        Some(_) if is_cursor_error(&status) => bad_cursor(),
         _ => status.into(),
     })?;
+
     let next_cursor = (!answer.next_page_token.is_empty()).then_some(answer.next_page_token);
     Ok(Json(Page { items: answer.jobs.iter().map(|job| with_host(&api, job)).collect(), next_cursor }))
 }
 
 fn with_host(api: &Api, job: &v1::Job) -> Job {
     Job { hostname: api.jobs.hostname(&job.worker_id), ..Job::from(job) }
-}
-
-/// The number of things on a page.
-///
-/// # Errors
-/// None or too many were asked for.
-pub fn page_size(limit: Option<u32>) -> Result<usize, Failed> {
-    match limit.unwrap_or(100) {
-        limit @ 1..=1_000 => Ok(limit as usize),
-        _ => Err(Failed::invalid("limit", "1 to 1,000")),
-    }
-}
-
-/// The error for a cursor that is from no answer.
-#[must_use]
-pub fn bad_cursor() -> Failed {
-    Failed::invalid("cursor", "the `next_cursor` of a previous response")
 }
 
 fn pipeline_id(id: &str) -> Result<PipelineId, Failed> {
@@ -245,30 +233,33 @@ pub async fn create(
 /// Submits a job.
 ///
 /// # Errors
-/// Bad input, no such pipeline, a refusal of the state, no quorum.
+/// Invalid input, an unknown pipeline, a refusal by the core, or no quorum.
 pub async fn submit(api: &Api, call: Call, headers: &HeaderMap, mut new: NewJob) -> Result<QueueJobResponse, Failed> {
     let decoded = |(path, content): (String, String)| match BASE64_STANDARD.decode(content) {
         Ok(content) => Ok((path, content)),
         Err(_) => Err(Failed::invalid(format!("files.{path}"), "Base64")),
     };
     let files = std::mem::take(&mut new.files).into_iter().map(decoded).collect::<Result<Vec<_>, _>>()?;
+
     let places = FieldPaths::of(&new);
-    let named = new.pipeline_id.clone();
-    let pipeline = named.as_deref().map(pipeline_id).transpose()?;
+    let pipeline_param = new.pipeline_id.clone();
+    let pipeline = pipeline_param.as_deref().map(pipeline_id).transpose()?;
     let hold = new.hold.unwrap_or(pipeline.is_some());
     let description = new.description.clone().unwrap_or_default();
+
     let mut file = new.file()?;
     let key = idempotency_key(headers)?.or(file.idempotency_key.take()).unwrap_or_default();
     let id = Uuid::now_v7().to_string();
     let job = QueueJobRequest { id: id.clone(), spec: Some(file.into_spec()), idempotency_key: key };
     let text = pipeline.map(|pipeline| pipeline.to_string()).unwrap_or_default();
     let request = SubmitJobRequest { job: Some(job), pipeline: text, description, hold };
+
     let submitted = if files.is_empty() {
         api.pipelines.submit_job(call, request).await
     } else {
         api.pipelines.submit_job_with_files(call, request, files).await
     };
-    match (submitted, named) {
+    match (submitted, pipeline_param) {
         (Ok(answer), _) => Ok(answer),
         (Err(status), Some(pipeline)) if status.code() == Code::NotFound => {
             Err(Failed::from(status).of("pipeline", pipeline))
@@ -277,11 +268,11 @@ pub async fn submit(api: &Api, call: Call, headers: &HeaderMap, mut new: NewJob)
     }
 }
 
-/// Where the fields of a job file stand in a request.
+/// Maps the fields of a job file to their paths in the request, for error messages.
 struct FieldPaths {
     /// `spec` or `file`, if the request has one.
     whole: Option<&'static str>,
-    /// Fields that are given beside `spec`.
+    /// The job file's fields that the request overrides at its top level.
     beside: Vec<&'static str>,
 }
 
@@ -301,12 +292,13 @@ impl FieldPaths {
         Self { whole, beside }
     }
 
-    /// The error about a field of the job file, as one about the request.
+    /// Rewrites an error about a field of the job file, so that it names the field of the request.
     fn translate(&self, status: Status) -> Failed {
         let is_bad = status.code() == Code::InvalidArgument;
         let Some(detail) = error::detail(&status).filter(|detail| is_bad && !detail.field.is_empty()) else {
             return status.into();
         };
+
         let end = detail.field.find(['.', '[']).unwrap_or(detail.field.len());
         let (first, rest) = detail.field.split_at(end);
         match (first, self.whole) {
@@ -321,7 +313,7 @@ impl FieldPaths {
     }
 }
 
-/// The error about a job file that stands in the field `whole`.
+/// The error for an invalid job file in the request field `whole`.
 fn wrong(whole: &str, bad: BadJobFile) -> Failed {
     let (field, problem) = match bad {
         BadJobFile::Field { field, problem } => (format!("{whole}.{field}"), problem),
@@ -340,8 +332,9 @@ impl NewJob {
         Self { command: Some(command), environment, ..Self::default() }
     }
 
-    /// The job file that this amounts to.
+    /// Merges the request's fields into one job file.
     fn file(self) -> Result<JobFile, Failed> {
+        // A job of a pipeline needs no command. It then runs the shell's no-op.
         let does_nothing = self.pipeline_id.is_some() && self.spec.is_none() && self.file.is_none();
         let command = self.command.or_else(|| does_nothing.then(|| ":".to_owned()));
         let mut file = match (self.spec, self.file) {
@@ -350,6 +343,7 @@ impl NewJob {
             (spec, None) => spec.unwrap_or_default(),
         };
         file.check().map_err(|bad| wrong("spec", bad))?;
+
         if let Some(content) = command {
             file.command = Some(jobfile::Command::Script(jobfile::Script { interpreter: None, content }));
         }
@@ -369,7 +363,7 @@ impl NewJob {
 /// The job with this full id.
 ///
 /// # Errors
-/// There is none; no quorum.
+/// The job does not exist, or there is no quorum.
 pub async fn find(api: &Api, call: Call, id: String) -> Result<v1::Job, Failed> {
     find_with(api, call, id, JobExtras::default()).await
 }
@@ -383,15 +377,15 @@ async fn find_with(api: &Api, call: Call, id: String, extras: JobExtras) -> Resu
     answer.job.ok_or_else(|| Failed::not_found("job", &ids::job(&id)))
 }
 
-/// Reads the id of a job from a path.
+/// Parses the job id in a URL path.
 ///
 /// # Errors
-/// There can be no such job.
+/// Not found, if the id is malformed.
 pub fn named(id: &str) -> Result<String, Failed> {
     ids::parse_job(id).map(|id| id.to_string()).ok_or_else(|| Failed::not_found("job", id))
 }
 
-/// As [`named`], or a task as `ID[NUMBER]`, which need not have started.
+/// Like [`named`], but also accepts a task as `ID[NUMBER]`. The task need not have started.
 ///
 /// # Errors
 /// As [`named`].
@@ -468,17 +462,20 @@ pub async fn retry(
     headers: HeaderMap,
     change: Result<Body<RetryChange>, Failed>,
 ) -> Result<(StatusCode, Json<Job>), Failed> {
-    // Earlier releases ignored the body, so only a mistake about memory is refused.
+    // Earlier releases ignored the body. For compatibility, only an invalid memory field is rejected.
     let memory_mb = match change {
         Ok(Body(change)) => change.memory_mb,
         Err(failed) if failed.field().is_some_and(|field| field.starts_with("memory")) => return Err(failed),
         Err(_) => None,
     };
+
     let of = named(&of)?;
     let id =
         idempotency_key(&headers)?.map_or_else(Uuid::now_v7, |key| repeated_id("retry", call.caller, &key)).to_string();
     let request = RetryJobRequest { id: id.clone(), job: Some(JobSelector { text: of.clone() }), memory_mb };
+
     let answer = api.jobs.retry_job(call, request).await;
+    // Only an unknown outcome concerns the new job. Other errors concern the original.
     let answer = answer.map_err(|status| match status.code() {
         Code::DeadlineExceeded => Failed::from(status).of("job", ids::job(&id)),
         _ => Failed::from(status).of("job", ids::job(&of)),

@@ -1,7 +1,7 @@
 //! API keys, by which programs and browsers sign in.
 //!
-//! A key may be narrower than its owner. Whoever shows such a key manages only the owner's keys, also if the owner is an
-//! administrator, and neither creates nor revokes a key that may do more than the one shown.
+//! A key may have a narrower scope than its owner. A caller with such a key manages only the owner's keys, even if the
+//! owner is an administrator, and can neither create nor revoke a key with a wider scope.
 
 use axum::{
     Extension, Json,
@@ -23,8 +23,7 @@ use uuid::Uuid;
 use super::{
     Api,
     input::{Body, Params},
-    jobs::bad_cursor,
-    reply::{Page, about},
+    reply::{Page, about, bad_cursor, is_cursor_error},
 };
 
 /// A key to create.
@@ -92,10 +91,12 @@ pub async fn list(
     Params(KeyQuery { cursor }): Params<KeyQuery>,
 ) -> Result<Json<Page<Value>>, Failed> {
     let request = ListKeysRequest { page_token: cursor.unwrap_or_default() };
-    let answer = api.keys.list_keys(call, request).await.map_err(|status| {
-        let is_cursor = error::detail(&status).is_some_and(|detail| detail.field == "page_token");
-        if is_cursor { bad_cursor() } else { status.into() }
-    })?;
+    let answer = api
+        .keys
+        .list_keys(call, request)
+        .await
+        .map_err(|status| if is_cursor_error(&status) { bad_cursor() } else { status.into() })?;
+
     let items = answer.keys.iter().map(|key| json::value(json::ApiKey::from(key))).collect();
     Ok(Json(Page { items, next_cursor: Some(answer.next_page_token).filter(|next| !next.is_empty()) }))
 }
@@ -120,6 +121,7 @@ pub async fn create(
     if ttl.is_some_and(|ttl| ttl.0 == 0) {
         return Err(Failed::invalid("ttl", "more than zero"));
     }
+
     let secret = Secret::random();
     let request = CreateKeyRequest {
         id: Uuid::now_v7().to_string(),
@@ -134,6 +136,7 @@ pub async fn create(
             Some(detail) if detail.field == "ttl_ms" => Failed::invalid("ttl", detail.expected),
             _ => status.into(),
         })?;
+
     let created = json::CreatedKey {
         id: answer.id,
         key: secret.reveal(),
@@ -161,6 +164,7 @@ pub async fn revoke(
     let key: KeyId = id.parse().map_err(|_| Failed::not_found("key", &id))?;
     let request = RevokeKeyRequest { id: key.to_string(), descendants: descendants.unwrap_or(false) };
     let answer = api.keys.revoke_key(call, request).await.map_err(about("key", &id))?;
+
     if descendants.is_none() {
         return Ok(StatusCode::NO_CONTENT.into_response());
     }

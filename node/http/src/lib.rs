@@ -1,15 +1,15 @@
-//! The HTTP API: turns the answers of the handlers in [`hodei_server::api`] into JSON and event streams.
+//! The HTTP API: turns the responses of the handlers in [`hodei_server::api`] into JSON and event streams.
 //!
 //! ```text
 //! request ─ ports::auth ─ input ─ jobs, executions, … ─ api::Jobs::get_job ─ job::Job ─ JSON
 //!                                                                      └─ Status ─ error::Failed ─ JSON
 //! ```
 //!
-//! - Each resource has a file with its handlers. The [`utoipa::path`] above a handler is its description in the OpenAPI
-//!   document ([`openapi`]).
+//! - Each resource has a file of handlers, grouped by topic. The [`utoipa::path`] above a handler describes it in
+//!   the OpenAPI document ([`openapi`]).
 //! - [`hodei_server::operations`] says who may call which route. A test compares that table with the document.
-//! - [`follow`] and [`events`] are event streams; [`sse`] writes them.
-//! - [`hodei_web::page`] has the files of the page, which uses only this API.
+//! - [`wire`] has what all handlers share: request parsing, ids, pages and event streams.
+//! - [`hodei_web::page`] has the files of the dashboard, which uses only this API.
 
 #![allow(unused_qualifications, reason = "utoipa's macros write them")]
 
@@ -160,7 +160,7 @@ fn all() -> OpenApiRouter<Api> {
         .routes(routes!(keys::revoke))
 }
 
-/// The API and the page.
+/// The routes of the API and the dashboard.
 pub fn router(api: Arc<Services>) -> Router {
     let json = [(header::CONTENT_TYPE, "application/json")];
     let document = get(async move || (json, openapi::text()));

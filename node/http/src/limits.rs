@@ -52,7 +52,7 @@ impl Writable for NewLimit {
     const READ_ONLY: &[&str] = &["name", "now", "user_name", "cpu_cores_now", "memory_mb_now", "gpus_now", "reason"];
 }
 
-/// A field that is there, even if it is null.
+/// Distinguishes a null field (`Some(None)`) from an absent one (`None`).
 fn given<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Option<Option<T>>, D::Error> {
     Option::deserialize(deserializer).map(Some)
 }
@@ -85,6 +85,7 @@ pub async fn put(
         memory_mb: memory_mb.map(|most| Bound { most: most.map(|size| size.0) }),
         gpus: gpus.map(|most| Bound { most }),
     };
+
     let answer = api.limits.put_resource_limit(call, request).await?;
     let limit = answer.limit.as_ref().ok_or_else(|| Failed::not_found("limit", &name))?;
     Ok(Json(json::value(json::Limit::from(limit))))

@@ -34,18 +34,17 @@ pub struct Gap {
 
 /// An entry of a log.
 pub enum LogItem {
-    /// A line.
     Line(Line),
-    /// A gap.
     Gap(Gap),
 }
 
-/// An entry as the API shows it.
+/// Converts a log entry that was read at the time `at`, in Unix milliseconds.
 #[must_use]
 pub fn shown(at: i64, entry: Entry<'_>) -> LogItem {
     if entry.kind == GAP {
         return LogItem::Gap(Gap { sequence: entry.sequence, lost: Some(entry.lost()).filter(|&lost| lost > 0) });
     }
+
     let whole = entry.data.strip_suffix(b"\n");
     LogItem::Line(Line {
         timestamp: json::time(at),
@@ -56,31 +55,40 @@ pub fn shown(at: i64, entry: Entry<'_>) -> LogItem {
     })
 }
 
-/// Finds the pieces of lines that a terminal would no longer show. A progress bar sends a piece twice a second, and each draws over
-/// those before it. `node/dashboard/page/log/redraws.js` applies the same rule to live lines.
+/// Finds the partial lines that a terminal would no longer show. A progress bar sends one twice a second, and each
+/// overwrites the earlier ones. `node/dashboard/page/log/redraws.js` applies the same rule to live lines.
 #[derive(Debug, Default)]
 pub struct Redraws {
-    /// For stdout and stderr: the pieces of the unfinished line that show, and whether it ends with a carriage return.
-    unfinished: [(Vec<u64>, bool); 2],
+    /// For stdout and stderr.
+    unfinished: [UnfinishedLine; 2],
+}
+
+#[derive(Debug, Default)]
+struct UnfinishedLine {
+    /// The sequence numbers of the entries that are still visible.
+    pieces: Vec<u64>,
+    ends_with_return: bool,
 }
 
 impl Redraws {
-    /// Takes the next entry, and returns the numbers of those that it hides. A piece that only ends its line hides itself.
+    /// Records the next entry, and returns the numbers of the entries that it hides. An entry that only terminates an
+    /// unfinished line is itself hidden.
     pub fn hidden_by(&mut self, entry: &Entry<'_>) -> Vec<u64> {
-        let (pieces, has_returned) = &mut self.unfinished[usize::from(entry.kind == STDERR)];
+        let UnfinishedLine { pieces, ends_with_return } = &mut self.unfinished[usize::from(entry.kind == STDERR)];
         let is_text = |byte: &u8| !matches!(byte, b'\r' | b'\n');
+
         let mut hidden = Vec::new();
         if pieces.is_empty() || entry.data.iter().any(is_text) {
-            if !pieces.is_empty()
-                && (*has_returned || entry.data.windows(2).any(|two| two[0] == b'\r' && is_text(&two[1])))
-            {
+            let has_text_after_return = || entry.data.windows(2).any(|pair| pair[0] == b'\r' && is_text(&pair[1]));
+            if !pieces.is_empty() && (*ends_with_return || has_text_after_return()) {
                 hidden.append(pieces);
             }
             pieces.push(entry.sequence);
         } else {
             hidden.push(entry.sequence);
         }
-        *has_returned = entry.data.ends_with(b"\r");
+
+        *ends_with_return = entry.data.ends_with(b"\r");
         if entry.data.ends_with(b"\n") {
             pieces.clear();
         }

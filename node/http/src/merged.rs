@@ -1,4 +1,4 @@
-//! The output of several jobs, and a search in it.
+//! Reads and searches the merged output of several jobs.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -12,14 +12,15 @@ use tokio::time::{Instant, timeout_at};
 use utoipa::{IntoParams, ToSchema};
 
 use super::{
-    Api, ids,
+    Api,
+    executions::parse_stream,
+    ids,
     input::Params,
     job::millis,
-    jobs::page_size,
     line::{Line, LogItem, shown},
+    reply::page_size,
 };
 
-/// How long a search may take.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Selects jobs, and lines of their output.
@@ -85,12 +86,7 @@ pub async fn lines(
 ) -> Result<Json<MergedLines>, Failed> {
     let limit = page_size(wanted.limit)?;
     let named = wanted.job.split(',').filter(|text| !text.is_empty());
-    let stream = match wanted.stream.as_deref() {
-        None => 0,
-        Some("stdout") => 1,
-        Some("stderr") => 2,
-        Some(_) => return Err(Failed::invalid("stream", "stdout or stderr")),
-    };
+    let stream = parse_stream(wanted.stream.as_deref())?.unwrap_or(0);
     let request = MergeLogsRequest {
         jobs: named
             .map(|text| JobSelector { text: ids::parse_job(text).map_or(text.to_owned(), |id| id.to_string()) })
@@ -104,6 +100,7 @@ pub async fn lines(
         without_job_ends: true,
         ..MergeLogsRequest::default()
     };
+
     let by = Instant::now() + SEARCH_TIMEOUT;
     let mut logs = api.logs.merge_logs(call, request).await?;
     let mut items = VecDeque::new();
@@ -117,9 +114,10 @@ pub async fn lines(
                 break;
             }
         };
+
         let batch = match log.event.and_then(|event| event.kind) {
             Some(Kind::Batch(batch)) => batch,
-            // A node that has the rest does not answer.
+            // A node that holds the rest of this log is unreachable.
             Some(Kind::AttemptEnd(end)) if !end.missing_holders.is_empty() && !end.gone => {
                 complete = false;
                 continue;
@@ -130,6 +128,7 @@ pub async fn lines(
             }
             _ => continue,
         };
+
         let attempt = batch.attempt.as_ref().map_or(0, |attempt| attempt.attempt);
         for (at, entry) in timed(&batch).filter(|(_, entry)| entry.kind != GAP) {
             let LogItem::Line(line) = shown(at, entry) else { continue };
@@ -143,5 +142,6 @@ pub async fn lines(
             items.push_back(MergedLine { job_id: ids::job(&log.job_id), name: log.name.clone(), attempt, line });
         }
     }
+
     Ok(Json(MergedLines { items: items.into(), complete }))
 }

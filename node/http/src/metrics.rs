@@ -142,6 +142,7 @@ pub async fn series(
     let metric = wanted.metric.clone();
     let query = Some(wanted.query()?);
     let answer = api.metrics.get_time_series_metrics(call, GetTimeSeriesMetricsRequest { query, step_ms }).await?;
+
     let items = answer.items.into_iter().map(|series| Series {
         metric: metric.clone(),
         labels: series.labels,
@@ -160,6 +161,7 @@ pub async fn aggregated(
     if wanted.step.is_some() {
         return Err(Failed::invalid("step", "no step, because the answer has one value"));
     }
+
     let request = GetAggregatedMetricsRequest { query: Some(wanted.query()?) };
     let answer = api.metrics.get_aggregated_metrics(call, request).await?;
     let items = answer.items.into_iter().map(|item| Aggregated { labels: item.labels, value: item.value });
@@ -188,6 +190,7 @@ impl Source for Values {
         let values =
             values.map(|one| Reading { metric: one.metric, labels: one.labels, node: one.node, value: one.value });
         let now = Now { at: json::time(answer.at_ms), values: values.collect(), silent_nodes: answer.silent_nodes };
+
         let mut events = Events::default();
         events.add("", None, &now);
         Some(events)
@@ -207,16 +210,19 @@ impl MetricParameters {
                 return Err(Failed::invalid("aggregation", "sum, average, minimum, maximum or percentile"));
             }
         };
+
         let pair = |text: String| {
             let (label, value) = text.split_once('=')?;
             Some((label.to_owned(), value.to_owned()))
         };
         let pairs = self.only.as_deref().map(list).unwrap_or_default();
         let only: Option<BTreeMap<_, _>> = pairs.iter().cloned().map(pair).collect();
+        // The map is shorter than the list if a label was repeated.
         let only = only.filter(|only| only.len() == pairs.len());
         if self.percentile == Some(0.0) {
             return Err(Failed::invalid("percentile", "a number above 0, at most 100"));
         }
+
         Ok(MetricQuery {
             metric: self.metric,
             r#where: only
@@ -234,14 +240,14 @@ fn list(text: &str) -> Vec<String> {
     text.split(',').map(str::trim).filter(|part| !part.is_empty()).map(str::to_owned).collect()
 }
 
-/// Reads a time as milliseconds since the Unix epoch.
+/// Parses a timestamp into Unix milliseconds.
 fn time(field: &str, text: &str) -> Result<i64, Failed> {
     let at = OffsetDateTime::parse(text, &Rfc3339);
     let at = at.map_err(|_| Failed::invalid(field, "a time such as 2026-12-20T10:00:00Z"))?;
     Ok(at.unix_timestamp() * 1_000 + i64::from(at.millisecond()))
 }
 
-/// Reads a span of time in milliseconds.
+/// Parses a positive duration into milliseconds.
 fn span(field: &str, text: &str) -> Result<u64, Failed> {
     let span = humantime::parse_duration(text).ok().and_then(|span| u64::try_from(span.as_millis()).ok());
     span.filter(|span| *span > 0).ok_or_else(|| Failed::invalid(field, "a duration such as 30m"))

@@ -16,7 +16,7 @@ use super::{
     metrics::Now,
 };
 
-/// The key with the schema of one event of a stream. OpenAPI 3.1 has no word for that.
+/// The extension key for the schema of one event of a stream, for which OpenAPI 3.1 has no keyword.
 const EVENT: &str = "x-event-schema";
 
 #[derive(OpenApi)]
@@ -33,11 +33,12 @@ pub fn text() -> &'static str {
     &TEXT
 }
 
-/// The document.
+/// Generates the document with `utoipa`, and corrects what `utoipa` cannot express.
 #[must_use]
 pub fn document() -> Value {
     let (_, document) = OpenApiRouter::with_openapi(Document::openapi()).nest(BASE, super::all()).split_for_parts();
     let mut document = serde_json::to_value(document).expect("all keys are strings");
+
     add_job_file(&mut document);
     add_events(&mut document);
     refer_to_items(&mut document);
@@ -45,11 +46,19 @@ pub fn document() -> Value {
     document["components"]["schemas"]["NewProvider"]["properties"]["kind"]["enum"] =
         hodei_providers::KINDS.iter().map(|kind| kind.name).collect();
     formats::add(&mut document);
+
     document["components"]["securitySchemes"] = json!({
         "key": { "type": "http", "scheme": "bearer", "description": "An API key" },
         "certificate": { "type": "mutualTLS", "description": "The certificate of a user or an administrator" },
     });
     document["security"] = json!([{ "key": [] }, { "certificate": [] }]);
+    complete_operations(&mut document);
+    sort(&mut document);
+    document
+}
+
+/// Gives each operation its id, its error response, and default descriptions.
+fn complete_operations(document: &mut Value) {
     let error = json!({
         "description": "Why the request failed",
         "content": { "application/json": { "schema": { "$ref": format!("{SCHEMAS}Error") } } },
@@ -67,41 +76,47 @@ pub fn document() -> Value {
             }
         }
     }
-    sort(&mut document);
-    document
 }
 
-/// Says that a request or a response is bytes. `utoipa` says that it is a list of numbers.
+/// Marks a binary body as such. `utoipa` describes it as a list of numbers.
 fn describe_bytes(message: &mut Value) {
     if let Some(content) = message.pointer_mut("/content/application~1octet-stream") {
         content["schema"] = json!({ "type": "string", "format": "binary" });
     }
 }
 
-/// The name of an operation, such as `get_jobs_id`. Those of the handlers are not unique.
+/// The id of an operation, such as `get_jobs_id`. The names of the handlers are not unique.
 fn operation_id(method: &str, path: &str) -> String {
     let path = path.strip_prefix(BASE).unwrap_or(path);
     let words = path.split(|char: char| !char.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
     std::iter::once(method).chain(words).collect::<Vec<_>>().join("_")
 }
 
-/// Says what `utoipa` cannot: an idempotency key has a length, and a body that may be absent is not null.
+/// Adds what `utoipa` cannot express: the length of an idempotency key, and that an optional body is not nullable.
 fn describe_input(operation: &mut Value) {
     for parameter in operation.get_mut("parameters").and_then(Value::as_array_mut).into_iter().flatten() {
         if parameter["name"] == "Idempotency-Key" {
             parameter["schema"] = json!({ "type": "string", "minLength": 1, "maxLength": 128 });
         }
     }
-    operation.get_mut("requestBody").into_iter().for_each(describe_bytes);
+
+    if let Some(body) = operation.get_mut("requestBody") {
+        describe_bytes(body);
+    }
     let schema = operation.pointer_mut("/requestBody/content/application~1json/schema");
     if let Some(schema) = schema
-        && let Some(body) = schema["oneOf"].as_array().and_then(|all| all.iter().find(|one| one.get("$ref").is_some()))
+        && let Some(body) = referenced_variant(schema)
     {
         *schema = body.clone();
     }
 }
 
-/// Describes the events of the streams. `schema` is that of the whole text, and [`EVENT`] that of one event.
+/// The reference in a schema of the form "null or reference".
+fn referenced_variant(schema: &Value) -> Option<&Value> {
+    schema["oneOf"].as_array()?.iter().find(|variant| variant.get("$ref").is_some())
+}
+
+/// Describes the event streams. The key `schema` describes the whole body, and [`EVENT`] describes one event.
 fn add_events(document: &mut Value) {
     let one = |name: &str| json!({ "$ref": format!("{SCHEMAS}{name}") });
     let lines = json!({ "type": "array", "items": one("Line") });
@@ -118,6 +133,7 @@ fn add_events(document: &mut Value) {
             },
         });
     }
+
     for operation in document["paths"].as_object_mut().into_iter().flat_map(|paths| paths.values_mut()) {
         let event = match operation["get"]["tags"][0].as_str() {
             Some("logs") => "LogEvent",
@@ -131,7 +147,7 @@ fn add_events(document: &mut Value) {
     }
 }
 
-/// Lets a page refer to what it lists. `utoipa` repeats the whole schema there.
+/// Replaces the item schema of each page, which `utoipa` inlines, with a reference.
 fn refer_to_items(document: &mut Value) {
     for (name, schema) in document["components"]["schemas"].as_object_mut().into_iter().flatten() {
         if let Some(item) = name.strip_prefix("Page_") {
@@ -140,14 +156,13 @@ fn refer_to_items(document: &mut Value) {
     }
 }
 
-/// Lets an object that has the fields of another one refer to it. `utoipa` says that the other one may be null, which makes
-/// no sense there.
+/// Replaces each flattened optional object with a plain reference. `utoipa` marks it as nullable, which makes no sense
+/// inside `allOf`.
 fn correct_merged(document: &mut Value) {
     for schema in document["components"]["schemas"].as_object_mut().into_iter().flat_map(|schemas| schemas.values_mut())
     {
         for part in schema.get_mut("allOf").and_then(Value::as_array_mut).into_iter().flatten() {
-            let merged = part["oneOf"].as_array().and_then(|all| all.iter().find(|one| one.get("$ref").is_some()));
-            if let Some(merged) = merged.cloned() {
+            if let Some(merged) = referenced_variant(part).cloned() {
                 *part = merged;
             }
         }
@@ -166,6 +181,7 @@ fn add_job_file(document: &mut Value) {
             schemas[format!("JobFile.{name}")] = definition.clone();
         }
     }
+
     schemas["JobFile"] = schema;
     schemas["NewJob"]["properties"]["spec"] =
         json!({ "anyOf": [{ "$ref": format!("{SCHEMAS}JobFile") }, { "type": "null" }] });

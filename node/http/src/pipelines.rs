@@ -21,8 +21,7 @@ use super::{
     Api, ids,
     input::{Body, Params, idempotency_key},
     job,
-    jobs::{bad_cursor, page_size},
-    reply::{Page, about},
+    reply::{Page, about, bad_cursor, is_cursor_error, page_size},
 };
 
 const STATUSES: [(&str, PipelineState); 5] = [
@@ -214,6 +213,7 @@ pub async fn list(
         let answer = api.pipelines.get_pipeline(call, request).await.map_err(about("pipeline", text))?;
         return Ok(Json(Page { items: answer.pipeline.iter().map(Pipeline::from).collect(), next_cursor: None }));
     }
+
     let state = |text: &str| {
         let found = STATUSES.iter().find(|(name, _)| name.eq_ignore_ascii_case(text)).map(|(_, state)| *state as i32);
         found.ok_or_else(|| Failed::invalid("status", "CREATED, ACTIVE, COMPLETED, FAILED or CANCELLED"))
@@ -231,10 +231,12 @@ pub async fn list(
         owner: owner.unwrap_or_default(),
         team: team.unwrap_or_default(),
     };
-    let answer = api.pipelines.list_pipelines(call, request).await.map_err(|status| {
-        let is_cursor = error::detail(&status).is_some_and(|detail| detail.field == "page_token");
-        if is_cursor { bad_cursor() } else { status.into() }
-    })?;
+
+    let answer = api
+        .pipelines
+        .list_pipelines(call, request)
+        .await
+        .map_err(|status| if is_cursor_error(&status) { bad_cursor() } else { status.into() })?;
     let next_cursor = (!answer.next_page_token.is_empty()).then_some(answer.next_page_token);
     Ok(Json(Page { items: answer.pipelines.iter().map(Pipeline::from).collect(), next_cursor }))
 }
@@ -260,6 +262,7 @@ pub async fn create(
         description: description.unwrap_or_default(),
         idempotency_key: idempotency_key(&headers)?.unwrap_or_default(),
     };
+
     let answer = api.pipelines.create_pipeline(call, request).await;
     let answer = answer.map_err(|status| match error::detail(&status) {
         Some(detail) if detail.field == "idempotency_key" => Failed::invalid("Idempotency-Key", detail.expected),
@@ -278,7 +281,7 @@ pub async fn get(State(api): State<Api>, call: Call, Path(id): Path<String>) -> 
 /// The pipeline with this full id.
 ///
 /// # Errors
-/// There is none; no quorum.
+/// The pipeline does not exist, or there is no quorum.
 pub async fn find(api: &Api, call: Call, id: String) -> Result<Pipeline, Failed> {
     let request = GetPipelineRequest { pipeline: id.clone(), limit: 1, page_token: String::new() };
     let answer = api.pipelines.get_pipeline(call, request).await;

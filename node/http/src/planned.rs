@@ -22,9 +22,9 @@ use super::{
     Api, ids,
     input::{Body, Params, idempotency_key, repeated_id},
     job,
-    jobs::{Cancel, bad_cursor, page_size},
+    jobs::Cancel,
     pipelines::{Pipeline, find},
-    reply::{Page, about},
+    reply::{Page, about, bad_cursor, is_cursor_error, page_size},
 };
 
 /// A pipeline file or a template to run.
@@ -189,13 +189,13 @@ pub async fn retry(
     let pipeline = named(&of)?;
     let key = idempotency_key(&headers)?;
     let id = key.map_or_else(Uuid::now_v7, |key| repeated_id("retry", call.caller, &key)).to_string();
-    let about = pipeline.clone();
-    let request = RetryPipelineRequest { id: id.clone(), pipeline, all, force };
+    let request = RetryPipelineRequest { id: id.clone(), pipeline: pipeline.clone(), all, force };
     let answer = api.pipelines.retry_pipeline(call, request).await;
-    // Only an unknown outcome is about the new pipeline.
-    let about =
-        if answer.as_ref().is_err_and(|status| status.code() == tonic::Code::DeadlineExceeded) { id } else { about };
-    started(&api, call, &about, answer).await
+
+    // Only an unknown outcome concerns the new pipeline. Other errors concern the original.
+    let is_unknown = answer.as_ref().is_err_and(|status| status.code() == tonic::Code::DeadlineExceeded);
+    let id_in_errors = if is_unknown { id } else { pipeline };
+    started(&api, call, &id_in_errors, answer).await
 }
 
 async fn started(
@@ -208,6 +208,7 @@ async fn started(
         Some(detail) if detail.field == "idempotency_key" => Failed::invalid("Idempotency-Key", detail.expected),
         _ => Failed::from(status).of("pipeline", ids::pipeline(id)),
     })?;
+
     let pipeline = find(api, call, answer.id).await.map_err(Failed::though_done)?;
     Ok((StatusCode::CREATED, Json(Pipeline { warnings: answer.warnings, ..pipeline })))
 }
@@ -244,18 +245,18 @@ pub async fn jobs(
     let pipeline = named(&id)?;
     let limit = u32::try_from(page_size(limit)?).unwrap_or(u32::MAX);
     let request = GetPipelineRequest { pipeline, limit, page_token: cursor.unwrap_or_default() };
+
     let answer = api.pipelines.get_pipeline(call, request).await.map_err(|status| {
-        let is_cursor = error::detail(&status).is_some_and(|detail| detail.field == "page_token");
-        if is_cursor { bad_cursor() } else { Failed::from(status).of("pipeline", id) }
+        if is_cursor_error(&status) { bad_cursor() } else { Failed::from(status).of("pipeline", id) }
     })?;
     let next_cursor = (!answer.next_page_token.is_empty()).then_some(answer.next_page_token);
     Ok(Json(Page { items: answer.jobs.iter().map(PipelineJob::from).collect(), next_cursor }))
 }
 
-/// Reads the id of a pipeline from a path.
+/// Parses the pipeline id in a URL path.
 ///
 /// # Errors
-/// There can be no such pipeline.
+/// Not found, if the id is malformed.
 pub fn named(id: &str) -> Result<String, Failed> {
     ids::parse_pipeline(id).map(|id| id.to_string()).ok_or_else(|| Failed::not_found("pipeline", id))
 }

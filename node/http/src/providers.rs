@@ -1,5 +1,4 @@
-//! Providers and worker pools. The objects are those of the
-//! command line.
+//! Providers and worker pools, in the same JSON as on the command line.
 
 use std::collections::BTreeMap;
 
@@ -52,6 +51,7 @@ pub struct ProviderChange {
 
 /// Whether a provider provisions workers.
 #[derive(Clone, Copy, Debug, Deserialize, ToSchema)]
+#[schema(as = Wish)]
 pub enum Wish {
     /// Provisions workers.
     Active,
@@ -84,6 +84,7 @@ async fn find(api: &Api, call: Call, name: &str) -> Result<Json<Value>, Failed> 
     let request = GetProviderHealthRequest { name: name.to_owned() };
     let answer = api.providers.get_provider_health(call, request).await.map_err(about("provider", name))?;
     let provider = answer.provider.as_ref().ok_or_else(|| Failed::not_found("provider", name))?;
+
     let made: Vec<_> = answer.workers.iter().map(json::MadeWorker::from).collect();
     let shown = json::ProviderAndWorkers { provider: provider.into(), made };
     Ok(Json(ids::with_prefixes(json::value(shown))))
@@ -165,6 +166,7 @@ pub async fn put_pool(
     let pool = new.named(name);
     let request = SetPoolRequest { pool: Some(pool.clone()) };
     api.providers.set_pool(call, request).await.map_err(about("pool", &pool.name))?;
+
     let pools = api.providers.list_pools(call, ListPoolsRequest {}).await?.pools;
     let now = pools.iter().find(|known| known.name == pool.name).unwrap_or(&pool);
     Ok(Json(json::value(pool::Pool::from(now))))

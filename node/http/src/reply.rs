@@ -1,7 +1,7 @@
-//! What the routes of all nouns share in their answers.
+//! The parts of responses that all routes share: pages and errors.
 
 use axum::Json;
-use hodei_api_types::json;
+use hodei_api_types::{error, json};
 use hodei_web::error::Failed;
 use serde::Serialize;
 use serde_json::Value;
@@ -24,6 +24,24 @@ impl Page<Value> {
     }
 }
 
+/// Validates the parameter `limit`, and applies its default.
+pub fn page_size(limit: Option<u32>) -> Result<usize, Failed> {
+    match limit.unwrap_or(100) {
+        limit @ 1..=1_000 => Ok(limit as usize),
+        _ => Err(Failed::invalid("limit", "1 to 1,000")),
+    }
+}
+
+/// The error for an invalid parameter `cursor`.
+#[must_use]
+pub fn bad_cursor() -> Failed {
+    Failed::invalid("cursor", "the `next_cursor` of a previous response")
+}
+
+/// Whether a handler has rejected the cursor, which gRPC calls `page_token`.
+pub fn is_cursor_error(status: &Status) -> bool {
+    error::detail(status).is_some_and(|detail| detail.field == "page_token")
+}
 /// Names the object that a handler's error is about.
 pub fn about(noun: &'static str, id: impl Into<String>) -> impl FnOnce(Status) -> Failed {
     move |status| Failed::from(status).of(noun, id)

@@ -124,7 +124,7 @@ fn schedule_value(schedule: &v1::Schedule) -> Value {
     json::value(schedule)
 }
 
-/// Ids here say what they stand for.
+/// Prefixes the run's id with `job_` or `pipe_`.
 fn add_prefix(run: &mut json::Run) {
     let id = run.id.as_deref();
     run.id = if run.result == "pipeline" { id.map(ids::pipeline) } else { id.map(ids::job) };
@@ -176,6 +176,7 @@ pub async fn put(
         team,
     } = new;
     let expect_success_within_ms = expect_success_within_ms.unwrap_or_default();
+
     let beside = ScheduledWork { file, template, params, bundles };
     let work = Some(match work {
         None => beside,
@@ -184,6 +185,7 @@ pub async fn put(
         }
         Some(_) => return Err(Failed::invalid("work", "either work, or file, template, params and bundles")),
     });
+
     let request = PutScheduleRequest {
         team: team.unwrap_or_default(),
         name: name.clone(),
@@ -195,7 +197,11 @@ pub async fn put(
         expect_success_within_ms,
     };
     let mut answer = api.schedules.put_schedule(call, request).await?;
-    if let Some(paused) = paused.filter(|paused| answer.schedule.as_ref().is_some_and(|now| now.paused != *paused)) {
+
+    // Pausing or resuming is a separate command.
+    if let Some(paused) = paused
+        && answer.schedule.as_ref().is_some_and(|schedule| schedule.paused != paused)
+    {
         let paused = api.schedules.pause_schedule(call, PauseScheduleRequest { name: name.clone(), paused }).await;
         answer = paused.map_err(|status| Failed::from(status).though_done())?;
     }
@@ -235,8 +241,11 @@ pub async fn run(
     let at_ms = i64::try_from(due.at_ms.unwrap_or(0)).map_err(|_| Failed::invalid("at_ms", "Unix milliseconds"))?;
     let request = RunScheduleRequest { name: name.clone(), at_ms };
     let answer = api.schedules.run_schedule(call, request).await.map_err(about("schedule", &name))?;
+
     let mut run = answer.run.as_ref().map(json::Run::from);
-    run.iter_mut().for_each(add_prefix);
+    if let Some(run) = &mut run {
+        add_prefix(run);
+    }
     Ok(Json(json::value(run)))
 }
 

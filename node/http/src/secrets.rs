@@ -1,4 +1,4 @@
-//! Secrets. No request or response has a value.
+//! Secrets. No request or response contains a secret's value.
 
 use axum::{Json, extract::State};
 use hodei_api_types::json;

@@ -12,11 +12,12 @@ use super::{Api, ids};
 /// The worker that the parameter `worker` names.
 ///
 /// # Errors
-/// It names none, or several; no quorum.
+/// No worker or several workers match, or there is no quorum.
 pub async fn worker(api: &Api, call: Call, text: &str) -> Result<WorkerId, Failed> {
     if let Some(id) = ids::parse_worker(text) {
         return Ok(id);
     }
+
     let request = GetAvailableWorkersRequest { worker: text.to_owned(), ..Default::default() };
     let answer = api.scheduler.get_available_workers(call, request).await;
     let answer = answer.map_err(|status| refused("worker", status))?;
@@ -26,11 +27,12 @@ pub async fn worker(api: &Api, call: Call, text: &str) -> Result<WorkerId, Faile
 /// The pipeline that the parameter `pipeline` names.
 ///
 /// # Errors
-/// It names none, or several; no quorum.
+/// No pipeline or several pipelines match, or there is no quorum.
 pub async fn pipeline(api: &Api, call: Call, text: &str) -> Result<PipelineId, Failed> {
     if let Some(id) = ids::parse_pipeline(text) {
         return Ok(id);
     }
+
     let request = GetPipelineRequest { pipeline: text.to_owned(), limit: 1, page_token: String::new() };
     let answer = api.pipelines.get_pipeline(call, request).await;
     let answer = answer.map_err(|status| refused("pipeline", status))?;
@@ -40,17 +42,18 @@ pub async fn pipeline(api: &Api, call: Call, text: &str) -> Result<PipelineId, F
 /// The job that the parameter `job` names.
 ///
 /// # Errors
-/// It names none, or several; no quorum.
+/// No job or several jobs match, or there is no quorum.
 pub async fn job(api: &Api, call: Call, text: &str) -> Result<JobId, Failed> {
     if let Some(id) = ids::parse_job(text) {
         return Ok(id);
     }
+
     let request = GetJobRequest { job: Some(JobSelector { text: text.to_owned() }), ..Default::default() };
     let answer = api.jobs.get_job(call, request).await.map_err(|status| refused("job", status))?;
     answer.job.and_then(|found| ids::parse_job(&found.id)).ok_or_else(|| none("job"))
 }
 
-/// The error about the parameter, unless the cluster cannot answer now.
+/// Reports a failed lookup as an invalid parameter. Other errors, such as a missing quorum, pass through.
 fn refused(field: &'static str, status: Status) -> Failed {
     match status.code() {
         Code::NotFound | Code::InvalidArgument | Code::FailedPrecondition => {

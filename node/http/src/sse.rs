@@ -1,5 +1,4 @@
-//! Writes event streams: `text/event-stream`, with a comment every 15 seconds so that no proxy takes the connection for
-//! dead.
+//! Writes server-sent events, with a comment every 15 seconds so that proxies keep the connection open.
 
 use std::{convert::Infallible, task::Poll, time::Duration};
 
@@ -15,12 +14,12 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at};
 /// The time between two comments.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Events as text. Several can be sent together.
+/// A buffer of encoded events, which are sent together.
 #[derive(Debug, Default)]
 pub struct Events(Vec<u8>);
 
 impl Events {
-    /// Adds an event. `name` is empty for plain messages; `id` is absent for events from which nobody resumes.
+    /// Adds an event. `name` is empty for plain messages. A reader can resume only from an event with an `id`.
     pub fn add(&mut self, name: &str, id: Option<&str>, data: &impl Serialize) {
         for (field, value) in [("event", Some(name).filter(|name| !name.is_empty())), ("id", id)] {
             if let Some(value) = value {
@@ -28,7 +27,7 @@ impl Events {
             }
         }
         self.0.extend_from_slice(b"data: ");
-        // JSON has no line breaks outside of strings, and none inside of them.
+        // Compact JSON has no line breaks, so it fits on one `data` line.
         serde_json::to_writer(&mut self.0, data).expect("all keys are strings");
         self.0.extend_from_slice(b"\n\n");
     }
@@ -52,7 +51,8 @@ pub fn response(source: impl Source) -> Response {
     alive.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut events =
         stream::unfold(source, |mut source| async move { Some((Bytes::from(source.next().await?.0), source)) }).boxed();
-    // The first comment makes the head of the response arrive at once.
+
+    // An initial comment flushes the response's headers.
     let mut begun = false;
     let chunks = stream::poll_fn(move |cx| {
         let comment = Some(Bytes::from_static(b":\n\n"));
@@ -65,6 +65,7 @@ pub fn response(source: impl Source) -> Response {
         }
     })
     .map(Ok::<_, Infallible>);
+
     let headers = [
         (header::CONTENT_TYPE, HeaderValue::from_static("text/event-stream")),
         (header::CACHE_CONTROL, HeaderValue::from_static("no-cache")),

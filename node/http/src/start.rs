@@ -1,4 +1,4 @@
-//! Starts jobs: held ones, ended ones once more, and commands that run once. Each answer waits a moment for a worker.
+//! Starts held jobs, reruns ended jobs, and runs one-off commands. Each request waits briefly for the job's placement.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -25,10 +25,12 @@ use super::{
     workers,
 };
 
-/// How long an answer waits for a worker.
+/// How long a request waits for its job to get a worker.
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How many successes of the same name an estimate takes, and among how many of the newest jobs it looks for them.
-const SAMPLE: (usize, usize) = (10, 10_000);
+/// The number of successful jobs on which an estimate is based.
+const ESTIMATE_SAMPLES: usize = 10;
+/// How many of the newest jobs are scanned for an estimate.
+const ESTIMATE_SCAN_LIMIT: usize = 10_000;
 
 /// A job that was started.
 #[derive(Debug, Serialize, ToSchema)]
@@ -131,12 +133,14 @@ pub async fn job(
     let again = StartJobRequest { again: true, ..StartJobRequest::default() };
     let job = start(&api, call, &headers, named(&id)?, again).await?;
     let execution = Execution::of_job(&job);
+
     let worker_type = match &execution.worker_id {
-        // A worker that has just gone has no type any more. That is no reason to fail.
+        // The worker may have just been removed, which must not fail the request.
         Some(worker) => workers::find(&api, call.again(), worker).await.ok().and_then(|worker| worker.kind),
         None => None,
     };
     let estimated_completion = if execution.worker_id.is_some() { estimate(&api, call, &job).await } else { None };
+
     Ok(Json(Started {
         execution_id: execution.id,
         job_id: execution.job_id,
@@ -150,16 +154,18 @@ pub async fn job(
     }))
 }
 
-/// When a job that has a worker should end: after the median time of the last successes of its name and owner.
+/// Estimates a placed job's end from the median duration of recent successful jobs with the same name and owner.
 async fn estimate(api: &Api, call: Call, job: &v1::Job) -> Option<String> {
     let name = Some(job.name.clone()).filter(|name| !name.is_empty())?;
-    let (page, looks) = SAMPLE;
-    let filter = Filter { name: Some(name), page, looks: Some(looks), ..Filter::default() };
+    let filter =
+        Filter { name: Some(name), page: ESTIMATE_SAMPLES, looks: Some(ESTIMATE_SCAN_LIMIT), ..Filter::default() };
     let states = vec![JobState::Succeeded.into()];
     let user = job.submitted_by.as_ref()?.id.clone();
     let request = ListJobsRequest { states, user, stale: true, ..Default::default() };
-    // Without an answer there is no estimate, which is no reason to fail.
+
+    // The estimate is optional, so errors are ignored.
     let known = api.jobs.find_jobs(call.again(), request, filter).await.ok()?.jobs;
+
     let mut took: Vec<_> = known.iter().map(|job| job.finished_at_ms - job.started_at_ms).collect();
     took.sort_unstable();
     let start = if job.started_at_ms > 0 { job.started_at_ms } else { clock::unix_seconds() * 1_000 };
@@ -179,9 +185,11 @@ pub async fn assign(
 ) -> Result<Json<Assignment>, Failed> {
     let execution = ids::parse_execution(&execution_id).filter(|execution| execution.attempt.is_none());
     let execution = execution.ok_or_else(|| Failed::invalid("execution_id", "`exec_` and a job's UUID"))?;
+
     let constraints = worker_requirements.constraints();
     let with = StartJobRequest { constraints, ..StartJobRequest::default() };
     let job = start(&api, call, &headers, execution.job.to_string(), with).await?;
+
     let worker_id = Execution::of_job(&job).worker_id;
     let status = if worker_id.is_some() { "ASSIGNED" } else { "PENDING" };
     Ok(Json(Assignment { worker_id, status }))
@@ -211,7 +219,7 @@ async fn start(
     placed(api, call, &answer.id).await
 }
 
-/// The error about a field of the message, as one about the request.
+/// Rewrites an error about a gRPC field in the terms of the HTTP request.
 fn translate(status: Status) -> Failed {
     match error::detail(&status) {
         Some(detail) if detail.field == "spec" => {
@@ -237,6 +245,7 @@ pub async fn command(
 ) -> Result<Json<OneOff>, Failed> {
     let id = submit(&api, call, &headers, NewJob::of_command(command.clone(), environment)).await?.id;
     let job = placed(&api, call, &id).await?;
+
     let execution = ids::execution(&id, None);
     Ok(Json(OneOff {
         command,
@@ -249,7 +258,7 @@ pub async fn command(
     }))
 }
 
-/// A job that was just submitted or started, as soon as it has a worker, or as it is after [`PLACEMENT_TIMEOUT`].
+/// Waits up to [`PLACEMENT_TIMEOUT`] for a job to leave the queue, and returns the job in either case.
 async fn placed(api: &Api, call: Call, id: &str) -> Result<v1::Job, Failed> {
     let request = WatchJobsRequest { jobs: vec![JobSelector { text: id.to_owned() }] };
     let found = async {
@@ -261,6 +270,7 @@ async fn placed(api: &Api, call: Call, id: &str) -> Result<v1::Job, Failed> {
         }
         None
     };
+
     match timeout(PLACEMENT_TIMEOUT, found).await {
         Ok(Some(job)) => Ok(job),
         _ => find(api, call, id.to_owned()).await.map_err(Failed::though_done),

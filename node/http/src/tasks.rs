@@ -18,8 +18,8 @@ use super::{
     Api, ids,
     input::Params,
     job,
-    jobs::{bad_cursor, named, page_size},
-    reply::Page,
+    jobs::named,
+    reply::{Page, bad_cursor, page_size},
 };
 
 /// Which tasks to list.
@@ -100,10 +100,12 @@ pub async fn list(
     let limit = u32::try_from(page_size(limit)?).unwrap_or(u32::MAX);
     let array = Some(JobSelector { text });
     let request = ListTasksRequest { array, states, limit, page_token: cursor.unwrap_or_default(), brief: false };
+
     let answer = api.jobs.list_tasks(call, request).await.map_err(|status| match error::detail(&status) {
         Some(detail) if detail.field == "page_token" => bad_cursor(),
         _ => Failed::from(status).of("job", id),
     })?;
+
     let next_cursor = (!answer.next_page_token.is_empty()).then_some(answer.next_page_token);
     let with_host = |task: &v1::Task| Task { hostname: api.jobs.hostname(&task.worker_id), ..Task::from(task) };
     Ok(Json(Page { items: answer.tasks.iter().map(with_host).collect(), next_cursor }))

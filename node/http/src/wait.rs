@@ -14,7 +14,7 @@ use super::{Api, ids, input::Body, job::Job};
 
 /// Shorter than the timeouts of clients and proxies.
 const MAX_WAIT_MS: u64 = 5_000;
-/// In all jobs of a request.
+/// The maximum number of task ranges over all jobs of a request.
 const MAX_RANGES: usize = 10_000;
 const MAX_PATH_BYTES: usize = 4_096;
 
@@ -97,6 +97,7 @@ impl From<wait::Advance> for Advance {
         let encoded =
             |file: files::TaskFile| TaskFile { task: file.task, content: BASE64_STANDARD.encode(file.content) };
         let files = files.into_iter().map(encoded).collect();
+
         let pairs = |ranges: Vec<RangeInclusive<u32>>| ranges.iter().map(|it| [*it.start(), *it.end()]).collect();
         let tasks = tasks
             .map(|tasks| EndedTasks { succeeded: pairs(tasks.succeeded), unsuccessful: pairs(tasks.unsuccessful) });
@@ -111,12 +112,13 @@ pub async fn jobs(State(api): State<Api>, call: Call, Body(wait): Body<Wait>) ->
     if timeout_ms > MAX_WAIT_MS {
         return Err(Failed::invalid("timeout_ms", "at most 5,000"));
     }
+
     let all_files = || wait.jobs.iter().filter_map(|job| job.file.as_ref());
-    if all_files().map(|file| file.tasks.len()).sum::<usize>() > MAX_RANGES
-        || all_files().any(|file| file.path.len() > MAX_PATH_BYTES)
-    {
+    let range_count: usize = all_files().map(|file| file.tasks.len()).sum();
+    if range_count > MAX_RANGES || all_files().any(|file| file.path.len() > MAX_PATH_BYTES) {
         return Err(Failed::invalid("jobs", "at most 10,000 ranges of tasks, and paths of at most 4 KiB"));
     }
+
     let wanted = |AwaitedFile { path, tasks }| files::WantedFile {
         path,
         tasks: tasks.into_iter().map(|[first, last]| first..=last).collect(),
@@ -126,6 +128,7 @@ pub async fn jobs(State(api): State<Api>, call: Call, Body(wait): Body<Wait>) ->
         None => Err(Failed::invalid(format!("jobs[{at}].job"), "a job's id")),
     };
     let awaited = wait.jobs.into_iter().enumerate().map(awaited).collect::<Result<_, _>>()?;
+
     let advances = api.jobs.wait(call, awaited, Instant::now() + Duration::from_millis(timeout_ms)).await?;
     Ok(Json(Advances { items: advances.into_iter().map(Advance::from).collect() }))
 }

@@ -1,4 +1,4 @@
-//! Workers.
+//! Workers: list, show, reserve and drain.
 
 use std::collections::BTreeMap;
 
@@ -24,8 +24,7 @@ use uuid::Uuid;
 use super::{
     Api, ids,
     input::{Body, Params},
-    jobs::{bad_cursor, page_size},
-    reply::{Page, about},
+    reply::{Page, about, bad_cursor, page_size},
     selected,
 };
 
@@ -166,6 +165,7 @@ pub async fn list(
         Some(text) => selected::worker(&api, call, &text).await?.to_string(),
         None => String::new(),
     };
+
     let request = GetAvailableWorkersRequest { all, worker, limit, page_token, ..Default::default() };
     let answer = api.scheduler.get_available_workers(call, request).await?;
     let next_cursor = (!answer.next_page_token.is_empty()).then_some(answer.next_page_token);
@@ -185,9 +185,11 @@ pub async fn register(
     if capacity.is_some_and(|capacity| !(1..=10_000).contains(&capacity)) {
         return Err(Failed::invalid("capacity", "1 to 10,000"));
     }
+
     let request =
         v1::CreateTokenRequest { role: v1::Role::Agent.into(), team: team.unwrap_or_default(), ..Default::default() };
     let reserved = api.cluster.issue_token(call, request).await?;
+
     let command = start_command(&reserved.token, kind.as_deref(), capacity);
     let reserved = Reserved {
         id: ids::worker(&reserved.id.to_string()),
@@ -201,7 +203,7 @@ pub async fn register(
     Ok((StatusCode::CREATED, Json(reserved)))
 }
 
-/// Whether a shell and a label take a text as it is.
+/// Whether `text` is a valid label value that needs no shell quoting.
 fn is_plain(text: &str) -> bool {
     (1..=64).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
 }
@@ -233,7 +235,7 @@ impl Worker {
 /// The worker with this id.
 ///
 /// # Errors
-/// There is none; no quorum.
+/// The worker neither exists nor is reserved, or there is no quorum.
 pub async fn find(api: &Api, call: Call, id: &str) -> Result<Worker, Failed> {
     let worker = named(id)?;
     let request = GetAvailableWorkersRequest { worker: worker.clone(), ..Default::default() };

@@ -1,4 +1,4 @@
-//! Erases the types of a gRPC call, so that the retry loop and tonic's client are compiled once and not for each caller.
+//! Erases the types of a gRPC call, so that the retry loop and tonic's client are compiled only once.
 
 use std::any::Any;
 
@@ -57,19 +57,26 @@ pub fn downcast<T: 'static>(response: AnyResponse) -> T {
 }
 
 pub fn unary<'a, R: Rpc>(request: &R) -> AnyCall<'a> {
-    send_encoded(R::PATH, request.encode_to_vec().into(), AnyCodec(decode::<R::Response>), false)
+    send_encoded(R::PATH, request.encode_to_vec().into(), AnyCodec(decode::<R::Response>), CallKind::Unary)
 }
 
-/// Its response is a `Streaming<AnyMessage>`, which has no deadline.
+/// A server-streaming call without a deadline. Its response is a `Streaming<AnyMessage>`.
 pub fn streamed<'a, R: StreamRpc>(request: &R) -> AnyCall<'a> {
-    send_encoded(R::PATH, request.encode_to_vec().into(), AnyCodec(decode::<R::Response>), true)
+    send_encoded(R::PATH, request.encode_to_vec().into(), AnyCodec(decode::<R::Response>), CallKind::Streaming)
 }
 
 fn decode<T: Message + Default + 'static>(bytes: &mut DecodeBuf<'_>) -> Result<AnyMessage, DecodeError> {
     Ok(Box::new(T::decode(bytes)?))
 }
 
-fn send_encoded<'a>(path: &'static str, message: Bytes, codec: AnyCodec, is_stream: bool) -> AnyCall<'a> {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CallKind {
+    Unary,
+    Streaming,
+}
+
+fn send_encoded<'a>(path: &'static str, message: Bytes, codec: AnyCodec, kind: CallKind) -> AnyCall<'a> {
+    let is_stream = kind == CallKind::Streaming;
     AnyCall(Box::new(move |conn: Conn| {
         let request = if is_stream { Request::new(message.clone()) } else { conn.request(message.clone()) };
         let mut grpc = Grpc::new(conn.channel).max_decoding_message_size(MAX_MESSAGE);

@@ -1,12 +1,12 @@
 //! Lets a blocking thread read bundles that are in the cluster, without a copy on disk.
 //!
 //! ```text
-//! thread: BundleReader ── Demand { ranges } ──► runtime: Client::transfer ── ReadBundles, resumed on any node
+//! thread: BundleReader ── ReadRequest ────────► runtime: Client::transfer ── ReadBundles, resumed on any node
 //!                      ◄── chunks ────────────
 //! ```
 //!
-//! The thread ends a demand by dropping its chunks. If the other side fails or is dropped, the thread's next read fails. A bundle
-//! that is gone for good fails only its own reads.
+//! The thread cancels a request by dropping the receiver of its chunks. If the async side fails or is dropped, the
+//! thread's next read fails. A permanently lost bundle fails only its own reads.
 
 use std::{
     collections::VecDeque,
@@ -32,7 +32,7 @@ use super::{
 const MAX_SMALL_BYTES: u64 = 1 << 20;
 const MAX_RANGES: usize = 1_000;
 const READ_AHEAD_CHUNKS: usize = 4;
-/// A seek forwards by at most this reads on, because these bytes are probably on their way.
+/// A forward seek of up to this distance keeps the stream, because the skipped bytes are probably in flight already.
 const MAX_SKIPPED_BYTES: u64 = 4 << 20;
 
 /// The bytes of one bundle.
@@ -43,24 +43,26 @@ impl<T: Read + Seek> Source for T {}
 /// Reads bundles. Blocking.
 pub struct BundleReader {
     demands: mpsc::Sender<Demand>,
-    /// The last demand has failed because a bundle is gone.
+    /// Whether the last request failed because a bundle is lost.
     is_gone: Arc<AtomicBool>,
 }
 
 type Visit<'a, E> = &'a mut dyn FnMut(&PlacedBundle, &mut dyn Source) -> Result<(), E>;
 
 struct Demand {
-    /// What is still to be read. No length is 0, which would mean "to the end".
+    /// The unread ranges. None has the length 0, which would mean "to the end".
     ranges: VecDeque<BundleRange>,
     chunks: mpsc::Sender<Bytes>,
 }
 
 impl BundleReader {
-    /// A reader, and the work behind it. The work ends when the reader is gone, or with the failure that explains why reads fail.
+    /// Returns a reader and the future that downloads for it. The future ends when the reader is dropped, or with the
+    /// error that makes reads fail.
     pub fn new(client: &Client) -> (Self, Reply<'_, ()>) {
         let (demands, mut queue) = mpsc::channel::<Demand>(1);
         let reader = Self { demands, is_gone: Arc::default() };
         let is_gone = Arc::clone(&reader.is_gone);
+
         let work = async move {
             while let Some(mut demand) = queue.recv().await {
                 let chunks = demand.chunks.clone();
@@ -77,10 +79,10 @@ impl BundleReader {
         (reader, Box::pin(work))
     }
 
-    /// Calls `visit` with each bundle, in order. Returns those that are gone.
+    /// Calls `visit` with each bundle, in order. Returns the bundles that are lost.
     ///
     /// # Errors
-    /// The first one of `visit`, or the work has ended.
+    /// `visit` has failed, or the download future has ended.
     pub fn each<'a, E: From<io::Error>>(
         &self,
         bundles: &'a [PlacedBundle],
@@ -89,15 +91,17 @@ impl BundleReader {
         let is_small = |placed: &PlacedBundle| size(placed) <= MAX_SMALL_BYTES;
         let mut gone = Vec::new();
         let is_gone = || self.is_gone.swap(false, Ordering::SeqCst);
+
         for batch in bundles.chunk_by(|a, b| is_small(a) && is_small(b)).flat_map(|run| run.chunks(MAX_RANGES)) {
             let mut rest = batch;
-            // The failure of a batch does not say which of its bundles is gone.
+            // Try the whole batch first. A failure does not say which bundle is lost, so the rest is then read singly.
             if rest.len() > 1
                 && let Err(error) = self.visit_small(&mut rest, visit)
                 && !is_gone()
             {
                 return Err(error);
             }
+
             for placed in rest {
                 let visited = if is_small(placed) {
                     self.visit_small(&mut std::slice::from_ref(placed), visit)
@@ -113,7 +117,7 @@ impl BundleReader {
         Ok(gone)
     }
 
-    /// Reads bundles with one request, and takes each off the list that it has visited.
+    /// Reads small bundles with one request. Each visited bundle is removed from `rest`.
     fn visit_small<E: From<io::Error>>(&self, rest: &mut &[PlacedBundle], visit: Visit<'_, E>) -> Result<(), E> {
         let mut chunks = self.demand(rest.iter().map(|placed| rest_of(placed, 0)).collect())?;
         while let Some((placed, later)) = rest.split_first() {
@@ -146,7 +150,7 @@ fn stopped() -> io::Error {
     io::Error::other("the download has stopped")
 }
 
-/// The bytes of a demand. Reading past them is an error.
+/// The bytes of one request. Reading past their end is an error.
 struct Chunks {
     queue: mpsc::Receiver<Bytes>,
     chunk: Bytes,
@@ -163,12 +167,12 @@ impl Read for Chunks {
     }
 }
 
-/// Streams from where it is read, so the parts that a seek jumps over are not transferred.
+/// Streams a bundle from the read position, so that the parts that a seek skips are not transferred.
 struct LargeBundle<'a> {
     reader: &'a BundleReader,
     placed: &'a PlacedBundle,
     position: u64,
-    /// With the offset of its next byte.
+    /// The offset of the open stream's next byte, and the stream.
     stream: Option<(u64, Chunks)>,
 }
 
@@ -177,11 +181,13 @@ impl Read for LargeBundle<'_> {
         if self.position >= size(self.placed) {
             return Ok(0);
         }
+
         let near = self.stream.take().filter(|(at, _)| (*at..=at + MAX_SKIPPED_BYTES).contains(&self.position));
         let (at, mut chunks) = match near {
             Some(stream) => stream,
             None => (self.position, self.reader.demand([rest_of(self.placed, self.position)].into())?),
         };
+
         io::copy(&mut chunks.by_ref().take(self.position - at), &mut io::sink())?;
         let len = chunks.read(buffer)?;
         self.position += len as u64;
@@ -203,11 +209,12 @@ impl Seek for LargeBundle<'_> {
 }
 
 impl Demand {
-    /// Takes bytes that have arrived off the ranges.
+    /// Removes received bytes from the front of the ranges.
     fn advance(&mut self, mut bytes: u64) {
         while let Some(range) = self.ranges.front_mut() {
             if bytes < range.length {
-                (range.offset, range.length) = (range.offset + bytes, range.length - bytes);
+                range.offset += bytes;
+                range.length -= bytes;
                 return;
             }
             bytes -= range.length;
@@ -221,6 +228,7 @@ impl Transfer for Demand {
         Box::pin(async move {
             let request = ReadBundlesRequest { ranges: self.ranges.iter().cloned().collect(), attempt: None };
             let mut answers = link.start(link.service().read_bundles(request)).await?;
+
             while !self.ranges.is_empty() {
                 let answer = link.step(answers.message()).await?;
                 let data = answer.ok_or_else(|| link.broken("the stream ended early"))?.data;

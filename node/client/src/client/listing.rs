@@ -13,28 +13,28 @@ use crate::failure::Failure;
 /// Bundles, in the order in which to unpack them.
 #[derive(Default)]
 pub struct BundleList {
-    /// Encoded, which takes a third of the memory: an array has a bundle for each task.
+    /// Kept encoded, which takes a third of the memory. That matters because an array has a bundle for each task.
     pages: Vec<Vec<u8>>,
     /// The size of all files in the bundles.
     pub unpacked: u64,
-    /// So many jobs or tasks with outputs have not ended.
+    /// The number of jobs or tasks with outputs that have not ended.
     pub unfinished: u32,
-    /// So many have ended without success.
+    /// The number of jobs or tasks that have ended without success.
     pub unsuccessful: u32,
-    /// So many of these leave a gap.
+    /// The number of unsuccessful jobs or tasks that make the list incomplete.
     pub incomplete: u32,
-    /// One of the unfinished is being cancelled, so its outputs are about to come.
+    /// Whether an unfinished job is being cancelled, so that its outputs will arrive soon.
     pub stopping: bool,
 }
 
 impl BundleList {
-    /// The bundles, some at a time.
+    /// Decodes the bundles page by page.
     pub fn pages(&self) -> impl Iterator<Item = Vec<PlacedBundle>> {
         self.pages.iter().map(|page| ListBundlesResponse::decode(&page[..]).expect("it was encoded here").bundles)
     }
 }
 
-/// Takes the next files of a list, and returns whether it wants more.
+/// Receives a page of files, and returns whether to continue.
 pub type TakeFiles<'a> = &'a mut (dyn FnMut(&[File]) -> Result<bool, Failure> + Send);
 
 impl Client {
@@ -61,16 +61,18 @@ struct BundleListing {
 }
 
 impl Transfer for BundleListing {
-    /// Starts anew, because tasks that have ended meanwhile shift the list.
+    /// Restarts from the beginning, because tasks that have ended meanwhile shift the list.
     fn resume<'a>(&'a mut self, link: &'a mut Link) -> BoxFuture<'a, Result<(), TryError>> {
         Box::pin(async move {
             self.list = BundleList::default();
             let request = ListBundlesRequest { files: Some(self.files.clone()) };
             let mut pages = link.start(link.service().list_bundles(request)).await?;
+
             while let Some(page) = link.step(pages.message()).await? {
                 let bundles = page.bundles.iter().flat_map(|placed| &placed.bundle);
                 self.list.unpacked += bundles.map(|bundle| bundle.unpacked).sum::<u64>();
-                (self.list.unfinished, self.list.unsuccessful) = (page.unfinished, page.unsuccessful);
+                self.list.unfinished = page.unfinished;
+                self.list.unsuccessful = page.unsuccessful;
                 self.list.incomplete = page.incomplete;
                 self.list.stopping = page.stopping;
                 self.list.pages.push(page.encode_to_vec());
@@ -97,6 +99,7 @@ impl Transfer for FileListing<'_> {
                     Ok(None) => return Ok(()),
                     Err(error) => return Err(if has_begun { incomplete(error) } else { error }),
                 };
+
                 has_begun |= !page.files.is_empty();
                 self.unfinished = page.unfinished;
                 if !(self.take)(&page.files).map_err(TryError::Definite)? {

@@ -1,7 +1,7 @@
 //! A stream of responses that continues on another server when it breaks.
 //!
-//! Only the reader knows its position, and which ends and errors are final. So it makes the request each time that the stream
-//! opens, and calls [`Resuming::resume`] to continue.
+//! Only the caller knows its position, and which ends and errors are final. So the caller builds the request each time
+//! the stream opens, and calls [`Resuming::resume`] to continue.
 
 use std::{marker::PhantomData, time::Duration};
 
@@ -27,7 +27,7 @@ pub struct Resuming<'a, R> {
     stream: Option<Streaming<AnyMessage>>,
     report: fn(&str),
     is_reported: bool,
-    /// Until when a stream that has broken waits for the end of a gap.
+    /// The deadline for reopening a stream that a network outage may have broken.
     resume_until: Option<Instant>,
     request: PhantomData<R>,
 }
@@ -46,7 +46,7 @@ impl<'a, R: StreamRpc> Resuming<'a, R> {
         Self { outlasts_outages, delay, client, stream: None, report, is_reported: false, resume_until: None, request }
     }
 
-    /// Opens the stream if it is closed, and waits for what comes next.
+    /// Opens the stream if it is closed, and waits for its next item.
     ///
     /// # Errors
     /// The stream cannot be opened; see [`Client::read`].
@@ -55,6 +55,7 @@ impl<'a, R: StreamRpc> Resuming<'a, R> {
             if let Some(next) = self.receive().await {
                 return Ok(next);
             }
+
             match self.client.call(Kind::Read, self.client.request_timeout, streamed(&request())).await {
                 Ok(stream) => self.stream = Some(downcast(stream)),
                 Err(failure) if failure.exit == code::UNREACHABLE && self.keeps_trying() => {
@@ -70,7 +71,7 @@ impl<'a, R: StreamRpc> Resuming<'a, R> {
         self.outlasts_outages || self.resume_until.is_some_and(|until| Instant::now() < until)
     }
 
-    /// What comes next, if it has arrived already.
+    /// Returns the next item if it has already arrived.
     pub fn ready(&mut self) -> Option<Next<R::Response>> {
         self.receive().now_or_never().flatten()
     }
@@ -86,6 +87,7 @@ impl<'a, R: StreamRpc> Resuming<'a, R> {
                 Next::Broken(status)
             }
         };
+
         self.stream = None;
         Some(last)
     }
@@ -101,7 +103,7 @@ impl<'a, R: StreamRpc> Resuming<'a, R> {
         self.client.reconnect(delay).await;
     }
 
-    /// The outage is over, so the next one is reported.
+    /// Marks the outage as over, so that the next outage is reported.
     pub fn recovered(&mut self) {
         self.is_reported = false;
     }

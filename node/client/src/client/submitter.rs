@@ -2,12 +2,12 @@
 //!
 //! ```text
 //! submit ─ queue ─ Driver ─ QueueJobs on one server ─ answer to each caller
-//!                    │ the stream breaks, or its server cannot do it now: on to the next server
-//!                    └ an answer names another node as leader: on to that node, if it can be reached
+//!                    │ the stream breaks, or its server is unavailable: fail over to the next server
+//!                    └ a response names another node as leader: switch to that node, if it is reachable
 //! ```
 //!
-//! What has no definite answer is sent again, with the same id, to the next server. This goes on until the deadline of the
-//! submission, which is the client's request timeout. The failures are those of [`Client::write`].
+//! A submission without a definite response is resent to the next server with the same id, until the client's request
+//! timeout has passed. The failures are those of [`Client::write`].
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -31,20 +31,17 @@ use tonic::{Streaming, transport::Channel};
 use super::{
     Client, FailedTries, Kind, MIN_TRY_TIMEOUT, TryError,
     call::{downcast, erased},
-    classify,
+    classify, server_timeout,
 };
 use crate::{
     failure::Failure,
     net::connector::{self, Traffic},
 };
 
-/// The most submissions under way. A node takes as many from one stream.
+/// The maximum number of submissions in flight. Nodes have the same limit per stream.
 pub const MAX_IN_FLIGHT: usize = 1_024;
-/// Nothing more is sent while the submissions under way have more bytes than this.
+/// Sending pauses while the submissions in flight exceed this size.
 const MAX_IN_FLIGHT_BYTES: usize = 8 << 20;
-
-/// A server's deadline is earlier than the client's by at most this, so that its response arrives in time.
-const MAX_RESPONSE_MARGIN: Duration = Duration::from_millis(250);
 
 /// Submits jobs. Clones share the stream.
 #[derive(Clone)]
@@ -60,7 +57,7 @@ struct Submission {
 }
 
 impl Submitter {
-    /// A submitter, and the work behind it. The work ends when all clones of the submitter are gone.
+    /// Returns a submitter and the future that drives it. The future ends when all clones of the submitter are dropped.
     pub fn new(client: &Client) -> (Self, BoxFuture<'_, ()>) {
         let (queue, submissions) = mpsc::channel(1);
         let driver = Driver {
@@ -75,7 +72,7 @@ impl Submitter {
         (Self { queue, timeout: client.request_timeout }, driver.run().boxed())
     }
 
-    /// Submits a job, once there is room for it. All tries have the id of the request, so that there is only one job.
+    /// Waits for space in the queue, and submits a job. All tries use the request's id, so only one job is created.
     ///
     /// # Errors
     /// As [`Client::write`].
@@ -92,24 +89,23 @@ impl Submitter {
 struct PendingSubmission {
     submission: Submission,
     bytes: usize,
-    /// The tries that came to nothing.
     tries: FailedTries,
-    /// When the present server should have answered; `None` if it does not have the submission.
+    /// The deadline for the current server's response; `None` if that server does not have the submission.
     due: Option<Instant>,
 }
 
 struct Driver<'a> {
     client: &'a Client,
-    /// `None` when there will be no more.
+    /// `None` once all submitters are dropped.
     submissions: Option<mpsc::Receiver<Submission>>,
-    /// By number. The first one is the oldest, and has the first deadline.
+    /// Keyed by submission number, so the first entry is the oldest and has the earliest deadline.
     under_way: BTreeMap<u64, PendingSubmission>,
     bytes: usize,
-    /// The newest number.
+    /// The number of the newest submission.
     last: u64,
-    /// The leader to which this client went last, or tried to go. It does not go there again: the stream broke.
+    /// The leader that the client last switched to, or failed to reach. Further redirects to this leader are ignored.
     visited: Option<Leader>,
-    /// Whether the present stream has committed anything.
+    /// Whether the current stream has given any definite response.
     is_useful: bool,
 }
 
@@ -126,7 +122,7 @@ enum StreamEnd {
     Done,
     /// Another server leads and can be reached.
     Leader(Leader, Channel),
-    /// The stream broke, or its server cannot do it now.
+    /// The stream broke, or its server is unavailable.
     Failed(TryError),
 }
 
@@ -140,8 +136,10 @@ impl Driver<'_> {
                 Err(why) => StreamEnd::Failed(why),
             };
             if std::mem::take(&mut self.is_useful) {
-                (failed, refused) = (0, 0);
+                failed = 0;
+                refused = 0;
             }
+
             match end {
                 StreamEnd::Done => return,
                 StreamEnd::Leader(leader, channel) => {
@@ -163,12 +161,13 @@ impl Driver<'_> {
                     self.note(sent, code.as_deref(), &why);
                 }
             }
+
             failed += 1;
             self.client.fail_over(failed).await;
         }
     }
 
-    /// Waits for something to submit. False: there will be nothing more.
+    /// Fails expired submissions, then waits until there is one to send. Returns false if no more can arrive.
     async fn has_work(&mut self) -> bool {
         while let Some(oldest) = self.under_way.first_entry() {
             if oldest.get().submission.deadline > Instant::now() {
@@ -178,6 +177,7 @@ impl Driver<'_> {
             self.bytes -= late.bytes;
             let _ = late.submission.answer.send(Err(late.tries.failure(Kind::Write)));
         }
+
         let Some(submissions) = &mut self.submissions else { return false };
         let Some(submission) = submissions.recv().await else { return false };
         self.add(submission);
@@ -193,29 +193,35 @@ impl Driver<'_> {
         self.last
     }
 
-    /// Opens a stream on the present server.
+    /// Opens a stream on the current server.
     async fn open(&self) -> Result<Stream, TryError> {
         let deadline = self.under_way.first_key_value().map(|(_, oldest)| oldest.submission.deadline);
         let left = deadline.map_or(MIN_TRY_TIMEOUT, |deadline| deadline.saturating_duration_since(Instant::now()));
+
         let (requests, sent) = mpsc::channel(MAX_IN_FLIGHT);
         let mut sent = Some(ReceiverStream::new(sent));
         let mut call = erased(move |conn| {
             let sent = sent.take().expect("a try makes one call");
             async move { JobExecutionServiceClient::new(conn.channel).queue_jobs(sent).await }
         });
+
         let answers = downcast(self.client.attempt(self.client.share(left), &mut call).await?);
-        // Only now is it known which server has accepted the connection.
+        // Connecting may have switched servers, so read the address afterwards.
         Ok(Stream { server: self.client.server(), requests, answers })
     }
 
-    /// Sends what is under way and whatever comes, until the stream is of no use any more.
+    /// Resends the pending submissions, then sends new ones and handles responses until the stream fails or is left.
     async fn serve(&mut self, mut stream: Stream) -> StreamEnd {
         let mut unsent: Vec<_> = self.under_way.keys().copied().collect();
         let mut leader = LeaderConnection::default();
         loop {
-            if !unsent.drain(..).all(|number| self.send(&stream, number)) {
-                return stream.is_silent();
+            for number in unsent.drain(..) {
+                if !self.send(&stream, number) {
+                    return stream.is_silent();
+                }
             }
+
+            // With nothing in flight, the driver can switch to the leader or exit.
             let due = self.under_way.first_key_value().and_then(|(_, oldest)| oldest.due);
             if due.is_none() {
                 match leader.found.take() {
@@ -224,9 +230,11 @@ impl Driver<'_> {
                     None => {}
                 }
             }
-            // The answers to what is under way still come from this server, before the next one gets anything.
+
+            // Once the leader is connected, accept no new submissions, so that this stream drains before the switch.
             let has_room =
                 leader.found.is_none() && self.under_way.len() < MAX_IN_FLIGHT && self.bytes < MAX_IN_FLIGHT_BYTES;
+
             tokio::select! {
                 answer = stream.answers.message() => match answer {
                     Ok(Some(mut answer)) => {
@@ -254,24 +262,20 @@ impl Driver<'_> {
         }
     }
 
-    /// False: the server takes nothing any more.
+    /// Sends a pending submission. Returns false if the stream is closed or full.
     fn send(&mut self, stream: &Stream, number: u64) -> bool {
-        let now = Instant::now();
-        let Some(left) = self.under_way.get(&number).map(|one| one.submission.deadline.saturating_duration_since(now))
-        else {
-            return true;
-        };
-        let share = self.client.share(left);
-        // The node answers a little earlier than this side stops listening.
-        let timeout = share - (share / 10).min(MAX_RESPONSE_MARGIN);
-        let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX).max(1);
         let Some(one) = self.under_way.get_mut(&number) else { return true };
-        one.due = Some(now + share);
+
+        let now = Instant::now();
+        let timeout = self.client.share(one.submission.deadline.saturating_duration_since(now));
+        one.due = Some(now + timeout);
+
+        let timeout_ms = u64::try_from(server_timeout(timeout).as_millis()).unwrap_or(u64::MAX).max(1);
         let request = QueueJobsRequest { number, job: Some(one.submission.request.clone()), timeout_ms };
         stream.requests.try_send(request).is_ok()
     }
 
-    /// Passes a definite answer on. Another one ends the use of the stream.
+    /// Delivers a definite response to its caller. Any other response is returned as an error, which ends the stream.
     fn settle(
         &mut self,
         server: &str,
@@ -294,17 +298,19 @@ impl Driver<'_> {
             },
             None => Err(Failure::other(format!("{server} runs a newer version and sent an unknown response"))),
         };
+
         self.is_useful = true;
         *self.client.trouble.lock() = None;
         if let Some(one) = self.under_way.remove(&number) {
             self.bytes -= one.bytes;
-            // Whoever does not wait any more does not need to know.
+            // The caller may have stopped waiting.
             let _ = one.submission.answer.send(answer);
         }
         Ok(())
     }
 
-    /// Notes a try of everything that is under way. `sent` says whether it may have had an effect on what the server had.
+    /// Records a failed try for all pending submissions. `sent` says whether those that the server received may have
+    /// taken effect.
     fn note(&mut self, sent: bool, code: Option<&str>, why: &str) {
         for one in self.under_way.values_mut() {
             let sent = one.due.take().is_some() && sent;
@@ -312,7 +318,7 @@ impl Driver<'_> {
         }
     }
 
-    /// Ends everything that is under way with a definite refusal of the caller.
+    /// Fails all pending submissions. Those that may have taken effect get "outcome unknown".
     fn refuse_all(&mut self, failure: &Failure) {
         self.bytes = 0;
         for (_, one) in std::mem::take(&mut self.under_way) {
@@ -340,7 +346,7 @@ async fn next(submissions: &mut Option<mpsc::Receiver<Submission>>) -> Option<Su
     submissions.as_mut()?.recv().await
 }
 
-/// The way to a leader that an answer has named.
+/// A background connection to the leader that a response has named.
 struct LeaderConnection {
     connecting: Fuse<BoxFuture<'static, Result<(Leader, Channel), Leader>>>,
     found: Option<(Leader, Channel)>,
@@ -353,7 +359,7 @@ impl Default for LeaderConnection {
 }
 
 impl LeaderConnection {
-    /// Connects to the leader, unless this is done already.
+    /// Starts connecting to the leader, unless a connection exists or is being opened.
     fn begin(&mut self, client: &Client, leader: Leader) {
         if self.found.is_some() || !self.connecting.is_terminated() {
             return;

@@ -1,4 +1,4 @@
-//! Repeats a streamed call for as long as it makes progress. A transfer may take hours, so only its pauses have a deadline.
+//! Retries a streaming call as long as it makes progress. A transfer may take hours, so only stalls have a timeout.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -11,13 +11,13 @@ use tonic::{Code, Response, Status, transport::Channel};
 use super::{Client, FailedTries, Kind, TryError, classify, show_notes};
 use crate::failure::Failure;
 
-/// How long a transfer that has begun may stand still, unless the request timeout is longer. Keepalives notice a dead node sooner.
+/// How long a started transfer may stall, unless the request timeout is longer. Keepalives detect a dead node sooner.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 const ROOM_DELAY: Duration = Duration::from_millis(250);
 
 /// The state of a transfer, which outlives its tries.
 pub(super) trait Transfer: Send {
-    /// Continues on this link, to the end.
+    /// Continues the transfer on `link` until it is complete.
     fn resume<'a>(&'a mut self, link: &'a mut Link) -> BoxFuture<'a, Result<(), TryError>>;
 }
 
@@ -26,7 +26,7 @@ pub(super) struct Link {
     pub server: String,
     channel: Channel,
     pub stall_timeout: Duration,
-    /// Set by a try that got further than those before it. That must not be possible for ever.
+    /// Set by a try that got further than all earlier ones. This resets the deadlines, so progress must be finite.
     pub has_advanced: bool,
 }
 
@@ -35,7 +35,7 @@ impl Link {
         FileServiceClient::new(self.channel.clone()).max_decoding_message_size(MAX_MESSAGE)
     }
 
-    /// Waits for the next step of a call.
+    /// Awaits one step of a call, with the stall timeout.
     pub async fn step<T>(&self, step: impl Future<Output = Result<T, Status>>) -> Result<T, TryError> {
         match timeout(self.stall_timeout, step).await {
             Ok(done) => done.map_err(|status| self.refused(&status)),
@@ -43,7 +43,7 @@ impl Link {
         }
     }
 
-    /// As [`Link::step`] for the start of a call, whose answer may have notes for the user.
+    /// Like [`Link::step`] for the start of a call. Prints the response's notes for the user.
     pub async fn start<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, TryError> {
         let response = self.step(call).await?;
         show_notes(response.metadata());
@@ -56,7 +56,7 @@ impl Link {
             (_, TryError::Retryable { code: Some(code), .. }) if code == error::code::NO_SPACE => {
                 TryError::AskAnother(Failure::from_status(status))
             }
-            // The disk here was slow, or this process was suspended.
+            // The client's disk was slow, or this process was suspended, so a retry may succeed.
             (_, TryError::Definite(failure)) if failure.code == error::code::TOO_SLOW => self.broken(&failure.message),
             (Code::Unimplemented, _) => TryError::AskAnother(Failure::other(format!(
                 "{} runs a release without files for jobs: upgrade the cluster",
@@ -72,12 +72,15 @@ impl Link {
 }
 
 impl Client {
-    /// Gives up when every server has been tried since the last progress, and the deadline has passed or all have refused for good.
+    /// Runs a transfer, and fails over between servers. Gives up if all servers reject it, or if each has been tried
+    /// since the last progress and the deadline has passed.
     pub(super) async fn transfer(&self, transfer: &mut dyn Transfer) -> Result<(), Failure> {
         let stall_timeout = self.request_timeout.max(STALL_TIMEOUT);
         let was_answered = self.was_answered.load(Ordering::Relaxed);
+        // The first deadline applies while no node responds, as in a network outage. Otherwise the second applies.
         let mut gap_deadline = Instant::now() + if was_answered { self.resume_timeout() } else { self.request_timeout };
         let mut answer_deadline = Instant::now() + self.request_timeout;
+
         let mut tries = 0;
         let mut refusals = 0;
         let mut refusal = None;
@@ -96,12 +99,16 @@ impl Client {
                     return Ok(());
                 }
                 Err(TryError::Definite(failure)) => return Err(failure),
-                Err(TryError::AskAnother(failure)) => (refusals, refusal) = (refusals + 1, Some(failure)),
+                Err(TryError::AskAnother(failure)) => {
+                    refusals += 1;
+                    refusal = Some(failure);
+                }
                 Err(TryError::Retryable { code, why, .. }) => {
                     refusals = 0;
                     failed.add(false, code, why);
                 }
             }
+
             if has_advanced {
                 tries = 0;
                 gap_deadline = Instant::now() + self.resume_timeout();
@@ -112,15 +119,19 @@ impl Client {
                 self.route.lock().channel = None;
                 continue;
             }
+
             tries += 1;
-            // A node that answers shows that this is no gap.
-            let give_up_at = if refusal.is_some() || failed.code.is_some() { answer_deadline } else { gap_deadline };
-            let may_pass = refusal.as_ref().is_some_and(|it| it.code == error::code::NO_SPACE && it.field.is_none());
-            if refusals >= self.count() && may_pass && Instant::now() < answer_deadline {
-                // The refusals have told the leader to make room.
+            let has_response = refusal.is_some() || failed.code.is_some();
+            let give_up_at = if has_response { answer_deadline } else { gap_deadline };
+            let all_refused = refusals >= self.count();
+            let is_disk_full = refusal
+                .as_ref()
+                .is_some_and(|failure| failure.code == error::code::NO_SPACE && failure.field.is_none());
+            if all_refused && is_disk_full && Instant::now() < answer_deadline {
+                // The rejections make the leader free disk space, so try another round.
                 refusals = 0;
                 sleep(ROOM_DELAY).await;
-            } else if refusals >= self.count() || (tries >= self.count() && Instant::now() >= give_up_at) {
+            } else if all_refused || (tries >= self.count() && Instant::now() >= give_up_at) {
                 self.next_server();
                 return Err(refusal.unwrap_or_else(|| failed.failure(Kind::Read)));
             }

@@ -20,12 +20,12 @@ use crate::failure::Failure;
 const MAX_INLINE_BYTES: u64 = 64 << 10;
 const CHUNK_BYTES: u64 = 256 << 10;
 const READ_AHEAD_CHUNKS: usize = 8;
-/// A node is silent while it hashes what it has, and while it syncs and copies a bundle. It does that at least at this rate.
+/// The lowest assumed rate at which a node hashes, syncs and copies a bundle. The node is silent meanwhile.
 const MIN_NODE_BYTES_PER_SECOND: u64 = 4 << 20;
 
 impl Client {
-    /// Returns when the cluster has stored the bundle that `file` holds. `progress` gets the position in the file; it is not
-    /// called if the cluster has the bundle already, or if the bundle is tiny.
+    /// Uploads the bundle in `file`, and returns once the cluster has stored it. `progress` gets the position in the
+    /// file. It is not called if the cluster already has the bundle, or if the bundle fits into the first request.
     ///
     /// # Errors
     /// A definite refusal, all nodes are full, or the upload makes no progress (exit code 69).
@@ -39,11 +39,11 @@ struct Upload<'a> {
     bundle: Bundle,
     file: Arc<File>,
     progress: &'a (dyn Fn(u64) + Sync),
-    /// By server, because each has its own part of the bundle.
+    /// The progress on each server, because each keeps its own partial upload.
     furthest: BTreeMap<String, Reach>,
 }
 
-/// How far tries have come. Both numbers count as progress: a node tells what it has kept only in the next try.
+/// The highest offsets stored and sent. Both count as progress, because a node reports the first only on the next try.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct Reach {
     kept: u64,
@@ -65,15 +65,20 @@ impl Transfer for Upload<'_> {
 
 impl Upload<'_> {
     async fn store(&self, link: &Link, reach: &mut Reach) -> Result<(), TryError> {
+        // The first request describes the bundle. It also carries a small bundle's data, and then is the only request.
         let is_inline = self.bundle.size <= MAX_INLINE_BYTES;
         let data = if is_inline { self.read(0).await? } else { Bytes::new() };
         let (requests, queue) = mpsc::channel(READ_AHEAD_CHUNKS);
         let first = UploadRequest { bundle: Some(self.bundle.clone()), attempt: None, data };
         requests.try_send(first).expect("the queue is new");
         let requests = (!is_inline).then_some(requests);
+
+        // The node responds with the offset at which to continue, unless it has the whole bundle.
         let mut answers = link.start(link.service().upload(ReceiverStream::new(queue))).await?;
         let Kind::Offset(offset) = self.in_time(link, answer(link, &mut answers)).await? else { return Ok(()) };
         reach.kept = reach.kept.max(offset);
+
+        // Send the rest while waiting for the confirmation, because the node may end the call early.
         let stored = async {
             while let Kind::Offset(_) = answer(link, &mut answers).await? {}
             Ok(())
@@ -88,7 +93,7 @@ impl Upload<'_> {
         self.in_time(link, stored).await
     }
 
-    /// Also returns `Ok` if the call has ended: its answers say why.
+    /// Sends the file from the offset `from`. Returns `Ok` even if the call ends early: the responses carry the error.
     async fn send(
         &self,
         link: &Link,
@@ -103,6 +108,7 @@ impl Upload<'_> {
             if !link.step(async { Ok(requests.send(request).await.is_ok()) }).await? {
                 break;
             }
+
             reach.sent = reach.sent.max(end);
             (self.progress)(end);
         }
@@ -120,7 +126,7 @@ impl Upload<'_> {
         read.map_err(|error| TryError::Definite(Failure::other(format!("cannot read the packed files: {error}"))))
     }
 
-    /// Waits for an answer for which the node may have to go through the whole bundle.
+    /// Awaits a response, with a timeout that lets the node process the whole bundle.
     async fn in_time<T>(&self, link: &Link, answer: impl Future<Output = Result<T, TryError>>) -> Result<T, TryError> {
         let within = 2 * link.stall_timeout + Duration::from_secs(self.bundle.size / MIN_NODE_BYTES_PER_SECOND);
         timeout(within, answer).await.unwrap_or_else(|_| Err(link.broken("no answer in time")))

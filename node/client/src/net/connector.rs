@@ -1,4 +1,4 @@
-//! Makes gRPC channels over TLS. A channel has an address, which only says where to connect, and a name, which the
+//! Opens gRPC channels over TLS. A channel has an address, which only says where to connect, and a name, which the
 //! certificate of the peer has to prove.
 
 use std::{
@@ -25,15 +25,15 @@ use super::liveness::Watched;
 
 /// Time limit for the TCP connection.
 pub const REACH_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time limit for that and the TLS handshake together.
+/// Time limit for the TCP connection and the TLS handshake together.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a client's connection carries. This decides when a silent node counts as dead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Traffic {
-    /// What another node can continue. A few seconds of silence end the connection.
+    /// Calls that can resume on another node. A few seconds of silence close the connection.
     Resumable,
-    /// What would be lost with the connection, such as a shell. The connection outlasts a [gap](hodei_common::gap).
+    /// Sessions that would be lost with the connection, such as a shell. They survive a [gap](hodei_common::gap).
     Sessions,
 }
 
@@ -117,7 +117,7 @@ pub fn connect<'a>(
     })
 }
 
-/// As [`connect`], for a client whose link may be slow or have gaps.
+/// Like [`connect`], for a client whose link may be slow or have short outages.
 pub fn connect_client(
     address: &str,
     config: Arc<ClientConfig>,

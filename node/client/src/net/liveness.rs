@@ -1,8 +1,8 @@
-//! Tells a dead node from a slow link.
+//! Distinguishes a dead node from a slow link.
 //!
-//! On a slow link, a ping and its answer wait for seconds behind data, so a short timeout for pings would end a connection that
-//! works. [`Watched`] ends a connection only if a ping is unanswered, nothing at all arrives, and what was written has had time
-//! to leave.
+//! On a slow link, a ping and its reply queue behind data for seconds, so a short ping timeout would close a working
+//! connection. [`Watched`] closes a connection only if a ping is unanswered, nothing at all arrives, and all written
+//! data has had time to be transmitted.
 
 use std::{
     io::{self, IoSlice},
@@ -17,9 +17,9 @@ use tokio::{
 };
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The time for one byte on the slowest supported link, which has 1 Mbit/s, with its overhead.
+/// The time to send one byte on the slowest supported link (1 Mbit/s), including overhead.
 const BYTE_TIME: Duration = Duration::from_micros(10);
-/// Flow control lets no more be on its way than such a link sends in this time.
+/// The time that the slowest link needs for the most data that flow control allows in flight.
 const MAX_BACKLOG: Duration = Duration::from_secs(12);
 
 /// From RFC 9113.
@@ -34,7 +34,7 @@ pub struct Watched<S> {
     sent: Frames,
     received: Frames,
     awaits_pong: bool,
-    /// HTTP/2 can then neither send a ping nor read.
+    /// While a write is blocked, HTTP/2 can neither send a ping nor read.
     is_write_blocked: bool,
     /// When the last bytes arrived, or the wait for them began.
     silent_since: Instant,
@@ -71,6 +71,7 @@ impl<S> Watched<S> {
         if !self.is_waiting() {
             return Poll::Pending;
         }
+
         let deadline = self.silent_since.max(self.drained_at) + RESPONSE_TIMEOUT;
         if self.timer.deadline() != deadline {
             self.timer.as_mut().reset(deadline);
@@ -78,15 +79,16 @@ impl<S> Watched<S> {
         self.timer.as_mut().poll(cx).map(|()| Err(io::Error::new(io::ErrorKind::TimedOut, "the node does not answer")))
     }
 
-    /// Takes the result of a write or a flush.
+    /// Updates the timeout after a write, flush or shutdown, and fails one that has been blocked for too long.
     fn after_output<T>(&mut self, cx: &mut Context<'_>, result: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         self.start_silence_unless_waiting();
         self.is_write_blocked = result.is_pending();
         if result.is_pending() {
             return self.poll_timeout(cx);
         }
+
         if self.awaits_pong && self.poll_timeout::<()>(cx).is_ready() {
-            // The read decides, because an answer may have arrived.
+            // The pong may have arrived unread, so wake the task and let `poll_read` decide.
             cx.waker().wake_by_ref();
         }
         result
@@ -97,6 +99,7 @@ impl<S> Watched<S> {
             self.start_silence_unless_waiting();
             self.awaits_pong = true;
         }
+
         let now = Instant::now();
         let sending = BYTE_TIME * u32::try_from(bytes.len()).unwrap_or(u32::MAX);
         self.drained_at = (self.drained_at.max(now) + sending).min(now + MAX_BACKLOG);
@@ -152,23 +155,24 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
     }
 }
 
-/// Follows the frames of one direction.
+/// Tracks the HTTP/2 frame boundaries in one direction.
 #[derive(Default)]
 struct Frames {
-    /// The bytes before the next header.
+    /// The number of bytes to skip before the next header.
     skipped: usize,
     header: [u8; HEADER_LEN],
     filled: usize,
 }
 
 impl Frames {
-    /// Takes the next bytes. Returns whether they complete the header of a PING frame with these flags.
+    /// Consumes the next bytes. Returns whether they complete the header of a PING frame with these flags.
     fn has_ping(&mut self, mut bytes: &[u8], wanted_flags: u8) -> bool {
         let mut is_found = false;
         loop {
             let skipped = self.skipped.min(bytes.len());
             self.skipped -= skipped;
             let Some((byte, rest)) = bytes[skipped..].split_first() else { return is_found };
+
             bytes = rest;
             self.header[self.filled] = *byte;
             self.filled = (self.filled + 1) % HEADER_LEN;

@@ -15,7 +15,7 @@ pub fn is_local(ip: IpAddr) -> bool {
     TcpListener::bind((ip, 0)).is_ok()
 }
 
-/// The IP addresses of `host:port` texts. Hosts that are not known now are left out.
+/// Resolves `host:port` strings. Hosts that do not resolve in time are omitted.
 pub async fn addresses_of(hosts: &[String]) -> Vec<IpAddr> {
     let found = join_all(hosts.iter().map(|host| timeout(LOOKUP_TIMEOUT, lookup_host(host)))).await;
     found.into_iter().filter_map(|found| found.ok()?.ok()).flatten().map(|address| address.ip()).collect()

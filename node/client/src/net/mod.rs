@@ -9,13 +9,13 @@ use crate::failure::Failure;
 
 /// Metadata entry in answers to users and administrators: host:port of every member, separated by commas.
 pub const SERVERS_KEY: &str = "hodei-servers";
-/// Metadata entry in answers to users and administrators: a sentence to show, such as whose job a name means. It may repeat.
+/// Repeatable metadata entry in responses: a note to show to the user, such as whose job a name has selected.
 pub const NOTE_KEY: &str = "hodei-note";
 
-/// `host` or `host:port`; the default port is 50051. IPv6 literals stand in brackets.
+/// Validates `host` or `host:port`, and adds the default port 50051. IPv6 literals need brackets.
 ///
 /// # Errors
-/// Bad input: the text is neither.
+/// Bad input: the address is malformed.
 pub fn with_default_port(server: &str) -> Result<String, Failure> {
     let bad = || Failure::bad_input(format!("server {server:?}: expected HOST:PORT, for example 10.0.0.1:50051"));
     let server = server.trim();
@@ -28,6 +28,7 @@ pub fn with_default_port(server: &str) -> Result<String, Failure> {
         Some(_) => return Err(bad()),
         None => false,
     };
+
     let full = if has_port { server.to_owned() } else { format!("{server}:50051") };
     let authority: http::uri::Authority = full.parse().map_err(|_| bad())?;
     if authority.host().is_empty() || authority.as_str().contains('@') { Err(bad()) } else { Ok(full) }

@@ -8,27 +8,27 @@ pub use hodei_common::{
 use rustls::{ClientConfig, RootCertStore};
 use rustls_pki_types::CertificateDer;
 
-/// The name under which to dial a node if it has to be this node and no other.
+/// The TLS server name that only the node with this id can prove.
 #[must_use]
 pub fn node_name(id: u64) -> String {
     format!("{id}.{ANY_NODE}")
 }
 
-/// Why PEM files do not make a TLS configuration.
+/// Why a TLS configuration cannot be built from PEM files.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// One of them is damaged, or holds something else.
+    /// A file is damaged, or has the wrong kind of content.
     #[error(transparent)]
     Pem(#[from] PemError),
-    /// rustls does not take it, for example because key and certificate do not belong together.
+    /// rustls rejects the configuration, for example because key and certificate do not match.
     #[error(transparent)]
     Rustls(#[from] rustls::Error),
-    /// The authorities do not make a verifier.
+    /// No verifier can be built from the CAs.
     #[error(transparent)]
     Verifier(#[from] rustls::client::VerifierBuilderError),
 }
 
-/// The configuration of a client that trusts exactly these authorities. `own` is the client's certificate chain and
+/// The configuration of a client that trusts exactly these CAs. `own` is the client's certificate chain and
 /// key, both PEM, if it has any.
 pub fn client_config(ca: &[u8], own: Option<(&[u8], &[u8])>) -> Result<ClientConfig, TlsError> {
     let own = own.map(|(chain, key)| Ok::<_, PemError>((certificates("cert.pem", chain)?, private_key(key)?)));
@@ -36,10 +36,10 @@ pub fn client_config(ca: &[u8], own: Option<(&[u8], &[u8])>) -> Result<ClientCon
     Ok(verifier.client_config(own.transpose()?)?)
 }
 
-/// The authorities as trust anchors.
+/// Converts CA certificates into trust anchors.
 ///
 /// # Errors
-/// One of them is not a certificate.
+/// A certificate is invalid.
 pub fn roots(authorities: Vec<CertificateDer<'static>>) -> Result<RootCertStore, rustls::Error> {
     let mut roots = RootCertStore::empty();
     for authority in authorities {

@@ -1,6 +1,7 @@
 //! Sends one file, or many as a tar.
 //!
-//! An error has a status only before the first byte. Later it breaks the connection, so that no part looks complete.
+//! An error gets an HTTP status only before the first byte. Later it breaks the connection, so that a partial download
+//! never looks complete.
 
 use std::{
     io::{self, BufWriter, ErrorKind, Write},
@@ -55,7 +56,7 @@ pub struct DownloadQuery {
     partial: bool,
 }
 
-/// A route for GET, and the same for POST.
+/// Defines a GET route and an identical POST route.
 macro_rules! download_routes {
     ($get:ident, $post:ident, $path:literal, $owner:path, $summary:literal) => {
         download_routes!(get $get, $path, $owner, $summary);
@@ -108,9 +109,11 @@ async fn download(
     if query.path.is_some() && query.pattern.is_some() {
         return Err(Failed::invalid("pattern", "either `path` or `pattern`"));
     }
+
     let contents = owner.contents(api, call, query.inputs, query.pattern).await?;
     let count = contents.unsuccessful();
     let note = (count > 0).then(|| [("hodei-note", format!("{count} jobs or tasks did not succeed"))]);
+
     let response = match query.path {
         Some(path) => file(call, contents, &path, request).await,
         None => {
@@ -126,6 +129,7 @@ async fn file(call: Call, contents: Contents, path: &str, request: &HeaderMap) -
     let found = contents.find(PathBuf::from(path), call.by).await?;
     let (OpenBundle { info, source, .. }, index, entry) =
         found.ok_or_else(|| missing(&format!("no file {path:?}"), unfinished))?;
+
     let refusal = match &entry.kind {
         Kind::File => None,
         Kind::Directory => Some(format!("{path:?} is a folder: download it with `pattern`")),
@@ -134,15 +138,18 @@ async fn file(call: Call, contents: Contents, path: &str, request: &HeaderMap) -
     if let Some(refusal) = refusal {
         return Err(error::failed_precondition(refusal));
     }
+
     let mut etag = Hasher::new();
     etag.update(&info.digest);
     etag.update(entry.path.as_os_str().as_encoded_bytes());
     let etag = format!("\"{}\"", etag.finish());
+
     let size = entry.size;
     let wanted = headers::wanted(request, &etag, size);
     let mut headers = attachment(&entry.path.file_name().unwrap_or_default().to_string_lossy());
     headers.insert(header::ETAG, value(etag));
     headers.insert(header::ACCEPT_RANGES, HeaderValue::from_static("bytes"));
+
     let (status, range) = match wanted {
         Wanted::Whole => (StatusCode::OK, 0..size),
         Wanted::Part(range) => {
@@ -156,6 +163,7 @@ async fn file(call: Call, contents: Contents, path: &str, request: &HeaderMap) -
             return Ok(([(header::CONTENT_RANGE, format!("bytes */{size}"))], failed).into_response());
         }
     };
+
     headers.insert(header::CONTENT_LENGTH, (range.end - range.start).into());
     let body =
         stream_body(call, move |out| Reader::with_index(source, index).copy(&entry, range, out).map_err(bundle_error));
@@ -166,6 +174,7 @@ async fn tar(call: Call, mut contents: Contents, name: &str, is_partial: bool) -
     if contents.unfinished() > 0 && !is_partial {
         return Err(missing("only some files, which `partial=true` gives,", contents.unfinished()));
     }
+
     let body = stream_body(call, move |out| {
         let mut tar = TarWriter::new(out);
         let mut is_empty = true;
@@ -176,6 +185,8 @@ async fn tar(call: Call, mut contents: Contents, name: &str, is_partial: bool) -
             is_empty &= entries.is_empty();
             tar.append_entries(&mut reader, &filter.folder, entries).map_err(bundle_error)?;
         }
+
+        // Fail before the tar's end marker, so that an incomplete tar does not look complete.
         if is_empty || !is_partial {
             contents.check_gone()?;
         }
@@ -186,6 +197,7 @@ async fn tar(call: Call, mut contents: Contents, name: &str, is_partial: bool) -
             let why = format!("{} jobs or tasks did not succeed; `partial=true` gives the rest", contents.incomplete());
             return Err(error::failed_precondition(why));
         }
+
         tar.finish().map(drop).map_err(bundle_error)
     });
     Ok((attachment(name), body.await?).into_response())
@@ -199,7 +211,7 @@ fn missing(what: &str, unfinished: u32) -> Status {
     }
 }
 
-/// The bytes that `write` makes on a thread. Waits for the first of them, so that an early error has a status.
+/// Runs `write` on a thread and streams its output. Waits for the first chunk, so that an early error gets a status.
 /// The thread ends when the body is dropped, as it is for HEAD.
 async fn stream_body(
     call: Call,
@@ -214,6 +226,7 @@ async fn stream_body(
         written
     })
     .await?;
+
     let outcome = async { writing.await.map_err(error::internal)? };
     let Some(first) = chunks.recv().await else { return outcome.await.map(|()| Body::empty()) };
     let rest = stream::poll_fn(move |context| chunks.poll_recv(context));
@@ -221,14 +234,14 @@ async fn stream_body(
     Ok(Body::from_stream(stream::iter([first]).chain(rest).map(Ok).chain(failure)))
 }
 
-/// The body of the response, for a blocking thread.
+/// Lets a blocking thread write the response's body.
 struct Chunks(mpsc::Sender<Bytes>);
 
 impl Write for Chunks {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let len = bytes.len().min(CHUNK_SIZE);
         let sending = self.0.send_timeout(Bytes::copy_from_slice(&bytes[..len]), CLIENT_IDLE_TIMEOUT);
-        // A client that leaves is no fault of the node, so this is not an internal error.
+        // A disconnected client is not the node's fault, so this is not an internal error.
         let gone = |_| io::Error::new(ErrorKind::BrokenPipe, error::too_slow("the download is not being read"));
         Handle::current().block_on(sending).map(|()| len).map_err(gone)
     }

@@ -4,7 +4,8 @@ use std::{fmt::Write as _, ops::Range};
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 
-/// Jobs write these files. Shown as a page, one could read the dashboard's API key.
+/// Headers that make a browser save a file. Jobs write these files, and one that is rendered as HTML could read the
+/// dashboard's API key.
 pub fn attachment(name: &str) -> HeaderMap {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~+".contains(&byte);
     let mut plain = String::new();
@@ -13,6 +14,7 @@ pub fn attachment(name: &str) -> HeaderMap {
         plain.push(if is_plain(byte) { byte.into() } else { '_' });
         let _ = if is_plain(byte) { encoded.write_char(byte.into()) } else { write!(encoded, "%{byte:02X}") };
     }
+
     HeaderMap::from_iter([
         (header::CONTENT_TYPE, HeaderValue::from_static("application/octet-stream")),
         (header::CONTENT_DISPOSITION, value(format!("attachment; filename=\"{plain}\"; filename*=UTF-8''{encoded}"))),
@@ -26,24 +28,25 @@ pub fn value(ascii: String) -> HeaderValue {
     ascii.try_into().expect("the text is printable ASCII")
 }
 
-/// What a request wants of a file.
+/// The part of a file that a request asks for.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Wanted {
     Whole,
     Part(Range<u64>),
-    /// The client has the file.
+    /// The client's cached copy is current.
     Nothing,
-    /// The range lies behind the file's end.
+    /// The range starts after the file's end.
     Unsatisfiable,
 }
 
-/// Several ranges, and a malformed one, mean the whole file.
+/// Evaluates the conditional and range headers. Multiple or malformed ranges select the whole file.
 pub fn wanted(headers: &HeaderMap, etag: &str, size: u64) -> Wanted {
     let text = |name: HeaderName| headers.get(name).map(|value| value.to_str().unwrap_or_default());
     let mut known = text(header::IF_NONE_MATCH).unwrap_or_default().split(',').map(str::trim);
     if known.any(|known| known == "*" || known.trim_start_matches("W/") == etag) {
         return Wanted::Nothing;
     }
+
     let range = text(header::RANGE).filter(|_| text(header::IF_RANGE).is_none_or(|known| known == etag));
     match range.and_then(|range| parse_range(range, size)) {
         Some(range) if range.is_empty() => Wanted::Unsatisfiable,
@@ -57,7 +60,8 @@ fn parse_range(text: &str, size: u64) -> Option<Range<u64>> {
         ("", suffix) => Some(size.saturating_sub(suffix.parse().ok()?)..size),
         (first, "") => Some(first.parse().ok()?..size),
         (first, last) => {
-            let (first, last): (u64, u64) = (first.parse().ok()?, last.parse().ok()?);
+            let first: u64 = first.parse().ok()?;
+            let last: u64 = last.parse().ok()?;
             (first <= last).then(|| first..last.saturating_add(1).min(size))
         }
     }

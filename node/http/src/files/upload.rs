@@ -1,4 +1,4 @@
-//! Makes a bundle of a plain tar while that arrives, and stores it.
+//! Packs an uncompressed tar into a bundle while it is being uploaded, and stores the bundle.
 
 use std::{
     cell::{Cell, RefCell},
@@ -43,16 +43,18 @@ pub async fn bundle(
     api.files.check_level(call).await?;
     let bundles = api.files.bundles.clone();
     let reservation = bundles.reserve(0).await?;
+
     let (sender, chunks) = mpsc::channel(8);
     let packing = transfer(call, move || pack(&bundles, reservation, Arriving { chunks, rest: Bytes::new() })).await?;
     receive(body, sender).await?;
     let (summary, file) = packing.await.map_err(error::internal)??;
+
     let stored = api.files.put_packed(call, summary, file).await?;
     Ok((StatusCode::CREATED, Json(json::Bundle::from(&convert::files::bundle(&stored)))))
 }
 
-/// Passes the body on until it ends, or until the thread has refused it. If this fails or is dropped, the thread sees a
-/// truncated tar and ends.
+/// Forwards the body to the packing thread until the body ends or the thread rejects it. If this future fails or is
+/// dropped, the thread sees a truncated tar and exits.
 async fn receive(body: Body, sender: mpsc::Sender<Bytes>) -> Result<(), Status> {
     let mut body = body.into_data_stream();
     loop {
@@ -63,6 +65,7 @@ async fn receive(body: Body, sender: mpsc::Sender<Bytes>) -> Result<(), Status> 
         let Some(chunk) = next.map_err(|_| error::unavailable("the upload of the tar has stalled"))? else {
             return Ok(());
         };
+
         let chunk = chunk.map_err(|why| error::invalid("body", format!("a complete tar: {why}")))?;
         if sender.send(chunk).await.is_err() {
             return Ok(());
@@ -92,7 +95,7 @@ fn refusal(why: Error) -> Failed {
     }
 }
 
-/// The body of the request, for a blocking thread.
+/// Lets a blocking thread read the request's body.
 struct Arriving {
     chunks: mpsc::Receiver<Bytes>,
     rest: Bytes,
