@@ -91,7 +91,7 @@ impl Conn {
 
 /// The kind of a request, which decides what a try without a definite answer means.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum RequestKind {
     Read,
     Write,
     WriteOnce,
@@ -107,7 +107,7 @@ pub struct Client {
     /// Whether any node has responded. Until then, silence more likely means a wrong address than a network outage.
     was_answered: AtomicBool,
     /// The error of the latest try, if that try got no response.
-    trouble: Mutex<Option<String>>,
+    last_error: Mutex<Option<String>>,
     /// Held while connecting, so that concurrent requests share one channel.
     connecting: tokio::sync::Mutex<()>,
 }
@@ -131,7 +131,7 @@ impl Client {
             request_timeout,
             traffic: Traffic::Resumable,
             was_answered: AtomicBool::new(false),
-            trouble: Mutex::new(None),
+            last_error: Mutex::new(None),
             connecting: tokio::sync::Mutex::new(()),
         }
     }
@@ -169,20 +169,20 @@ impl Client {
     /// The error of the latest try, while the cluster is not responding.
     #[must_use]
     pub fn trouble(&self) -> Option<String> {
-        self.trouble.lock().clone()
+        self.last_error.lock().clone()
     }
 
-    fn count(&self) -> usize {
+    fn server_count(&self) -> usize {
         self.route.lock().servers.all().len()
     }
 
     /// Records which server has responded, and adds the members that its response names. Returns the known servers if
     /// they have changed and must be saved.
     fn learn(&self, server: &str, metadata: &MetadataMap) -> Option<KnownServers> {
-        let named = metadata.get(SERVERS_KEY).and_then(|named| named.to_str().ok());
+        let members = metadata.get(SERVERS_KEY).and_then(|members| members.to_str().ok());
         let mut known = self.known.lock();
         let known = known.as_mut()?;
-        let is_new = named.is_some_and(|named| known.learn(named));
+        let is_new = members.is_some_and(|members| known.learn(members));
         if !known.answered(server) && !is_new {
             return None;
         }
@@ -196,28 +196,28 @@ impl Client {
     /// # Errors
     /// A definite refusal, or no answer within the request timeout (exit code 69).
     pub fn read<R: Rpc>(&self, request: &R) -> Reply<'_, R::Response> {
-        typed(self.call(Kind::Read, self.request_timeout, unary(request)))
+        typed(self.call(RequestKind::Read, self.request_timeout, unary(request)))
     }
 
-    /// Like [`Client::read`], for a node's local view. If the first response is not `sound`, asks the other nodes for
-    /// one that is. Falls back to the first response.
+    /// Like [`Client::read`], for a node's local view. If the first response fails `is_healthy`, asks the other nodes for
+    /// one that passes. Falls back to the first response.
     ///
     /// # Errors
     /// As [`Client::read`].
     pub async fn read_sound<R: Rpc>(
         &self,
         request: &R,
-        sound: fn(&R::Response) -> bool,
+        is_healthy: fn(&R::Response) -> bool,
     ) -> Result<R::Response, Failure> {
         let first = self.read(request).await?;
-        if sound(&first) {
+        if is_healthy(&first) {
             return Ok(first);
         }
 
-        for _ in 1..self.count() {
+        for _ in 1..self.server_count() {
             self.next_server();
             match self.read(request).await {
-                Ok(other) if sound(&other) => return Ok(other),
+                Ok(other) if is_healthy(&other) => return Ok(other),
                 Ok(_) => {}
                 Err(_) => break,
             }
@@ -230,7 +230,7 @@ impl Client {
     /// # Errors
     /// A definite refusal, not done within the request timeout (exit code 69), or outcome unknown (exit code 75).
     pub fn write<R: Rpc>(&self, request: &R) -> Reply<'_, R::Response> {
-        typed(self.call(Kind::Write, self.request_timeout, unary(request)))
+        typed(self.call(RequestKind::Write, self.request_timeout, unary(request)))
     }
 
     /// As [`Client::write`], but `call` makes each try with a generated client, and can change the error of that try.
@@ -242,7 +242,7 @@ impl Client {
         T: Send + 'static,
         Fut: Future<Output = Result<Response<T>, Status>> + Send + 'a,
     {
-        typed(self.call(Kind::Write, self.request_timeout, erased(call)))
+        typed(self.call(RequestKind::Write, self.request_timeout, erased(call)))
     }
 
     /// Sends a request for a change that is not idempotent. It is repeated only if the last try certainly had no
@@ -251,7 +251,7 @@ impl Client {
     /// # Errors
     /// As [`Client::write`].
     pub fn write_once<R: Rpc>(&self, request: &R) -> Reply<'_, R::Response> {
-        typed(self.call(Kind::WriteOnce, self.request_timeout, unary(request)))
+        typed(self.call(RequestKind::WriteOnce, self.request_timeout, unary(request)))
     }
 
     /// Opens a stream on the first server that answers within the request timeout. The stream itself has no deadline.
@@ -264,7 +264,7 @@ impl Client {
         Fut: Future<Output = Result<Response<T>, Status>> + Send + 'a,
     {
         let without_deadline = erased(move |conn| call(Conn { timeout: None, ..conn }));
-        typed(self.call(Kind::Read, self.request_timeout, without_deadline))
+        typed(self.call(RequestKind::Read, self.request_timeout, without_deadline))
     }
 
     /// Switches to the next server, for example after a stream from the current one broke.
@@ -285,13 +285,13 @@ impl Client {
     /// Switches to the next server, and pauses after each full round. `tries` counts the consecutive failures.
     async fn fail_over(&self, tries: usize) {
         self.next_server();
-        if tries.is_multiple_of(self.count()) {
+        if tries.is_multiple_of(self.server_count()) {
             sleep(RETRY_DELAY).await;
         }
     }
 
     /// Makes `server` the current server, with an open channel.
-    fn stay_with(&self, server: &str, channel: Channel) {
+    fn switch_to(&self, server: &str, channel: Channel) {
         let mut route = self.route.lock();
         route.servers.add(&[server.to_owned()]);
         route.servers.move_to(server);
@@ -304,15 +304,15 @@ impl Client {
     }
 
     /// The timeout of one try. With several servers, half of the remaining time is kept for failover.
-    fn share(&self, left: Duration) -> Duration {
-        if self.count() > 1 { (left / 2).max(MIN_TRY_TIMEOUT).min(left) } else { left }
+    fn try_timeout(&self, remaining: Duration) -> Duration {
+        if self.server_count() > 1 { (remaining / 2).max(MIN_TRY_TIMEOUT).min(remaining) } else { remaining }
     }
 
-    fn call<'a>(&'a self, kind: Kind, timeout: Duration, call: AnyCall<'a>) -> Reply<'a, AnyResponse> {
+    fn call<'a>(&'a self, kind: RequestKind, timeout: Duration, call: AnyCall<'a>) -> Reply<'a, AnyResponse> {
         Box::pin(self.retry(kind, timeout, call))
     }
 
-    async fn retry(&self, kind: Kind, timeout: Duration, mut call: AnyCall<'_>) -> Result<AnyResponse, Failure> {
+    async fn retry(&self, kind: RequestKind, timeout: Duration, mut call: AnyCall<'_>) -> Result<AnyResponse, Failure> {
         let deadline = Instant::now() + timeout;
         let mut failures = FailedTries::default();
         let mut tries = 0;
@@ -320,31 +320,31 @@ impl Client {
         let mut refused = 0;
 
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() || (tries > 0 && left < MIN_RETRY_TIME) {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() || (tries > 0 && remaining < MIN_RETRY_TIME) {
                 return Err(failures.failure(kind));
             }
 
-            match self.attempt(self.share(left), &mut call).await {
+            match self.try_once(self.try_timeout(remaining), &mut call).await {
                 Ok(answer) => {
-                    *self.trouble.lock() = None;
+                    *self.last_error.lock() = None;
                     self.was_answered.store(true, Ordering::Relaxed);
                     return Ok(answer);
                 }
                 Err(TryError::Definite(failure)) => return Err(failure),
                 Err(TryError::AskAnother(failure)) => {
                     refused += 1;
-                    if refused >= self.count() && !failures.may_have_had_effect {
+                    if refused >= self.server_count() && !failures.may_have_had_effect {
                         return Err(failure);
                     }
                     failures.refusal.clone_from(&failure.message);
                     failures.add(false, None, failure.message);
                 }
-                Err(TryError::Retryable { sent, code, why }) => {
+                Err(TryError::Retryable { sent, code, reason }) => {
                     refused = 0;
-                    *self.trouble.lock() = Some(why.clone());
-                    failures.add(sent, code, why);
-                    if sent && kind == Kind::WriteOnce {
+                    *self.last_error.lock() = Some(reason.clone());
+                    failures.add(sent, code, reason);
+                    if sent && kind == RequestKind::WriteOnce {
                         return Err(failures.failure(kind));
                     }
                 }
@@ -356,18 +356,18 @@ impl Client {
     }
 
     /// One try on the current server.
-    async fn attempt(&self, timeout: Duration, call: &mut AnyCall<'_>) -> Result<AnyResponse, TryError> {
-        let until = Instant::now() + timeout;
-        let (server, channel) = self.connected(until).await?;
-        let timeout = until.saturating_duration_since(Instant::now());
+    async fn try_once(&self, timeout: Duration, call: &mut AnyCall<'_>) -> Result<AnyResponse, TryError> {
+        let deadline = Instant::now() + timeout;
+        let (server, channel) = self.connected(deadline).await?;
+        let timeout = deadline.saturating_duration_since(Instant::now());
         let conn = Conn { channel, timeout: Some(timeout) };
 
-        match timeout_at(until, call.send(conn)).await {
+        match timeout_at(deadline, call.send(conn)).await {
             Ok(Ok(response)) => {
                 show_notes(response.metadata());
                 if let Some(known) = self.learn(&server, response.metadata()) {
                     // A failed write is harmless: the next command learns the members again.
-                    let _ = timeout_at(until, spawn_blocking(move || known.keep())).await;
+                    let _ = timeout_at(deadline, spawn_blocking(move || known.keep())).await;
                 }
                 Ok(response.into_inner())
             }
@@ -375,20 +375,22 @@ impl Client {
                 show_notes(status.metadata());
                 Err(classify(&server, &status))
             }
-            Err(_) => Err(TryError::Retryable { sent: true, code: None, why: format!("{server}: no answer in time") }),
+            Err(_) => {
+                Err(TryError::Retryable { sent: true, code: None, reason: format!("{server}: no answer in time") })
+            }
         }
     }
 
     /// Returns the current server and its channel. Without an open channel, connects to the first server that accepts.
-    async fn connected(&self, until: Instant) -> Result<(String, Channel), TryError> {
+    async fn connected(&self, deadline: Instant) -> Result<(String, Channel), TryError> {
         if let Some(open) = self.open_channel() {
             return Ok(open);
         }
 
         // Only one request connects at a time. The others then find its channel.
-        let Ok(_turn) = timeout_at(until, self.connecting.lock()).await else {
-            let why = format!("{}: no connection in time", self.server());
-            return Err(TryError::Retryable { sent: false, code: None, why });
+        let Ok(_guard) = timeout_at(deadline, self.connecting.lock()).await else {
+            let reason = format!("{}: no connection in time", self.server());
+            return Err(TryError::Retryable { sent: false, code: None, reason });
         };
         if let Some(open) = self.open_channel() {
             return Ok(open);
@@ -398,20 +400,20 @@ impl Client {
         let servers: Vec<_> = self.route.lock().servers.round().cloned().collect();
         let abandoned = &self.route.lock().abandoned.clone().filter(|server| servers.first() != Some(server));
         let now = Instant::now();
-        let return_at = now + RETURN_DELAY.min(until.saturating_duration_since(now) / 2);
-        let ways = servers.into_iter().map(|server| async move {
+        let return_at = now + RETURN_DELAY.min(deadline.saturating_duration_since(now) / 2);
+        let attempts = servers.into_iter().map(|server| async move {
             if abandoned.as_ref() == Some(&server) {
                 sleep_until(return_at).await;
             }
             match connector::connect_client(&server, self.tls.clone(), self.traffic).await {
                 Ok(channel) => Ok((server, channel)),
-                Err(error) => Err(unconnected(&server, error)),
+                Err(error) => Err(classify_connect_error(&server, error)),
             }
         });
 
-        let connected = race::first(ways, |tried| matches!(tried, TryError::Definite(_))).await;
+        let connected = race::first(attempts, |tried| matches!(tried, TryError::Definite(_))).await;
         let (server, channel) = connected.expect("a client has at least one server")?;
-        self.stay_with(&server, channel.clone());
+        self.switch_to(&server, channel.clone());
         Ok((server, channel))
     }
 
@@ -422,7 +424,7 @@ impl Client {
 }
 
 /// Decides whether a request can be retried after a connection error.
-fn unconnected(server: &str, error: ConnectError) -> TryError {
+fn classify_connect_error(server: &str, error: ConnectError) -> TryError {
     match error {
         ConnectError::Identity(AlertDescription::CertificateExpired) => {
             TryError::AskAnother(Failure::not_allowed(format!("{server}: {error}")).coded(error::code::EXPIRED))
@@ -434,7 +436,7 @@ fn unconnected(server: &str, error: ConnectError) -> TryError {
             );
             TryError::AskAnother(Failure::not_allowed(message))
         }
-        error => TryError::Retryable { sent: false, code: None, why: format!("{server}: {error}") },
+        error => TryError::Retryable { sent: false, code: None, reason: format!("{server}: {error}") },
     }
 }
 
@@ -445,21 +447,21 @@ enum TryError {
     /// release.
     AskAnother(Failure),
     /// Another try may help. `sent` says whether this one may have had an effect.
-    Retryable { sent: bool, code: Option<String>, why: String },
+    Retryable { sent: bool, code: Option<String>, reason: String },
 }
 
 /// Decides whether a request can be retried after an error status.
 fn classify(server: &str, status: &Status) -> TryError {
     // `FailedTries::failure` adds these words again.
     let message = status.message().strip_prefix("outcome unknown: ").unwrap_or(status.message());
-    let why = || format!("{server}: {message}");
+    let reason = || format!("{server}: {message}");
 
     match error::detail(status) {
         Some(detail) if status.code() == Code::Unavailable => {
-            TryError::Retryable { sent: !detail.not_done, code: Some(detail.code), why: why() }
+            TryError::Retryable { sent: !detail.not_done, code: Some(detail.code), reason: reason() }
         }
         Some(detail) if detail.code == error::code::OUTCOME_UNKNOWN => {
-            TryError::Retryable { sent: true, code: Some(detail.code), why: why() }
+            TryError::Retryable { sent: true, code: Some(detail.code), reason: reason() }
         }
         Some(detail) if detail.code == error::code::EXPIRED => TryError::AskAnother(Failure::from_status(status)),
         Some(_) => TryError::Definite(Failure::from_status(status)),
@@ -472,7 +474,7 @@ fn classify(server: &str, status: &Status) -> TryError {
                 TryError::Retryable {
                     sent: true,
                     code: None,
-                    why: format!("{server}: {}", connector::root_cause(status)),
+                    reason: format!("{server}: {}", connector::root_cause(status)),
                 }
             }
             _ => TryError::Definite(Failure::from_status(status)),
@@ -491,23 +493,23 @@ struct FailedTries {
 }
 
 impl FailedTries {
-    fn add(&mut self, sent: bool, code: Option<String>, why: String) {
+    fn add(&mut self, sent: bool, code: Option<String>, reason: String) {
         // If a try may have had an effect, the message must be about that one.
         if sent || !self.may_have_had_effect {
-            self.last = why;
+            self.last = reason;
             self.code = code;
         }
         self.may_have_had_effect |= sent;
     }
 
-    fn failure(self, kind: Kind) -> Failure {
-        let why = if self.last.is_empty() { "the request timeout is too short".to_owned() } else { self.last };
-        let why = if why.contains(&self.refusal) { why } else { format!("{why}; {}", self.refusal) };
+    fn failure(self, kind: RequestKind) -> Failure {
+        let reason = if self.last.is_empty() { "the request timeout is too short".to_owned() } else { self.last };
+        let reason = if reason.contains(&self.refusal) { reason } else { format!("{reason}; {}", self.refusal) };
 
-        if kind != Kind::Read && self.may_have_had_effect {
-            Failure::unknown(format!("outcome unknown: {why}"))
+        if kind != RequestKind::Read && self.may_have_had_effect {
+            Failure::unknown(format!("outcome unknown: {reason}"))
         } else {
-            let failure = Failure::unreachable(format!("no answer within the request timeout: {why}"));
+            let failure = Failure::unreachable(format!("no answer within the request timeout: {reason}"));
             match self.code {
                 Some(code) => failure.coded(code),
                 None => failure,
@@ -533,7 +535,7 @@ mod tests {
     #[test]
     fn a_server_that_is_down_hides_no_refusal() {
         let tries = FailedTries { last: "n3: down".into(), refusal: "n2: another CA".into(), ..FailedTries::default() };
-        assert!(tries.failure(Kind::Read).message.ends_with("n3: down; n2: another CA"));
+        assert!(tries.failure(RequestKind::Read).message.ends_with("n3: down; n2: another CA"));
     }
 
     fn sent(status: &Status) -> Option<bool> {
@@ -561,8 +563,8 @@ mod tests {
             open.add(sent, None, "n1: gone".into());
             open
         };
-        assert_eq!(open(true).failure(Kind::Read).exit, 69);
-        assert_eq!(open(true).failure(Kind::Write).exit, 75);
-        assert_eq!(open(false).failure(Kind::Write).exit, 69);
+        assert_eq!(open(true).failure(RequestKind::Read).exit, 69);
+        assert_eq!(open(true).failure(RequestKind::Write).exit, 75);
+        assert_eq!(open(false).failure(RequestKind::Write).exit, 69);
     }
 }

@@ -102,14 +102,14 @@ pub fn exchange<'a>(
     Box::pin(async move {
         let attempt = Attempt::begin_or_resume(files, names, token)?;
         // A resumed enrollment may have succeeded earlier, so keep its files even if the cluster is unreachable now.
-        let earlier = |failure: Failure| Refused {
+        let enrollment_error = |failure: Failure| Refused {
             keep: failure.exit == failure::code::UNKNOWN
                 || (attempt.resumed && failure.exit == failure::code::UNREACHABLE),
             failure,
         };
 
         let pin = NodeVerifier::pinned(token.authority);
-        reach(addresses, &pin, timeout).await.map_err(earlier)?;
+        wait_for_node(addresses, &pin, timeout).await.map_err(enrollment_error)?;
 
         let mut message = EnrollRequest {
             token: token.reveal(),
@@ -121,36 +121,36 @@ pub fn exchange<'a>(
             // Start with the lowest level. The loop below raises it until it reaches the cluster's level.
             feature_level: FIRST_LEVEL,
         };
-        attempt.keep(files, names, token)?;
+        attempt.save(files, names, token)?;
 
-        let client = Client::to(addresses.to_vec(), pinning(&pin)?, timeout);
+        let client = Client::to(addresses.to_vec(), pinned_tls_config(&pin)?, timeout);
         let answer = loop {
-            match reminding(client.write(&message)).await {
+            match with_reminders(client.write(&message)).await {
                 Err(failure) if failure.code == error::code::FEATURE_LEVEL && message.feature_level < FEATURE_LEVEL => {
                     message.feature_level += 1;
                 }
-                answer => break answer.map_err(earlier)?,
+                answer => break answer.map_err(enrollment_error)?,
             }
         };
 
-        let subject = check(token, &attempt, &answer).map_err(|why| Refused {
-            failure: Failure::other(format!("invalid enrollment response from the cluster: {why}")),
+        let subject = check(token, &attempt, &answer).map_err(|reason| Refused {
+            failure: Failure::other(format!("invalid enrollment response from the cluster: {reason}")),
             keep: true,
         })?;
         Ok(Admitted { subject, answer, level: message.feature_level })
     })
 }
 
-fn pinning(pin: &Arc<NodeVerifier>) -> Result<Arc<ClientConfig>, Failure> {
+fn pinned_tls_config(pin: &Arc<NodeVerifier>) -> Result<Arc<ClientConfig>, Failure> {
     pin.client_config(None).map(Arc::new).map_err(|error| Failure::other(error.to_string()))
 }
 
 /// Waits until a node proves that it belongs to the token's cluster. Nothing is written or sent before that.
-async fn reach(addresses: &[String], pin: &Arc<NodeVerifier>, timeout: Duration) -> Result<(), Failure> {
+async fn wait_for_node(addresses: &[String], pin: &Arc<NodeVerifier>, timeout: Duration) -> Result<(), Failure> {
     let deadline = Instant::now() + timeout;
-    let tls = pinning(pin)?;
-    let mut last = String::new();
-    let mut remind = Instant::now() + REMINDER_INTERVAL;
+    let tls = pinned_tls_config(pin)?;
+    let mut last_error = String::new();
+    let mut remind_at = Instant::now() + REMINDER_INTERVAL;
 
     loop {
         for address in addresses {
@@ -161,26 +161,26 @@ async fn reach(addresses: &[String], pin: &Arc<NodeVerifier>, timeout: Duration)
                         "{address} belongs to another cluster than the token: its CA is not the one that the token names"
                     )));
                 }
-                Err(error) => last = format!("{address}: {error}"),
+                Err(error) => last_error = format!("{address}: {error}"),
             }
         }
 
         if Instant::now() >= deadline {
-            return Err(Failure::unreachable(format!("no node of the cluster can be reached: {last}")));
+            return Err(Failure::unreachable(format!("no node of the cluster can be reached: {last_error}")));
         }
-        if Instant::now() >= remind {
-            remind += REMINDER_INTERVAL;
-            tracing::info!("waiting: no node of the cluster can be reached yet: {last}");
+        if Instant::now() >= remind_at {
+            remind_at += REMINDER_INTERVAL;
+            tracing::info!("waiting: no node of the cluster can be reached yet: {last_error}");
         }
         sleep(RETRY_DELAY).await;
     }
 }
 
 /// Awaits a request, and logs a reminder at intervals until it completes.
-async fn reminding<T>(asked: impl Future<Output = T>) -> T {
-    let mut asked = pin!(asked);
+async fn with_reminders<T>(request: impl Future<Output = T>) -> T {
+    let mut request = pin!(request);
     loop {
-        match time::timeout(REMINDER_INTERVAL, &mut asked).await {
+        match time::timeout(REMINDER_INTERVAL, &mut request).await {
             Ok(answer) => return answer,
             Err(_) => tracing::info!("waiting: enrollment needs a quorum, and the cluster has none yet"),
         }
@@ -190,10 +190,10 @@ async fn reminding<T>(asked: impl Future<Output = T>) -> T {
 impl Attempt {
     /// Resumes an enrollment whose response was lost, or generates a new key and nonce.
     fn begin_or_resume(files: &Files, names: EnrolmentFiles, token: &Token) -> Result<Self, Failure> {
-        let before = files.read_toml::<NonceFile>(names.memo)?;
-        let nonce = before
-            .filter(|before| before.authority == base32::encode(&token.authority))
-            .and_then(|before| base32::decode(&before.nonce));
+        let saved = files.read_toml::<NonceFile>(names.memo)?;
+        let nonce = saved
+            .filter(|saved| saved.authority == base32::encode(&token.authority))
+            .and_then(|saved| base32::decode(&saved.nonce));
         if let (Some(nonce), Some(pem)) = (nonce, files.read(names.key)?) {
             return Ok(Self { key: KeyPair::from_pem(&pem).map_err(broken)?, nonce, resumed: true });
         }
@@ -204,7 +204,7 @@ impl Attempt {
     }
 
     /// Writes the key before the nonce, so that a nonce on disk always has its key.
-    fn keep(&self, files: &Files, names: EnrolmentFiles, token: &Token) -> Result<(), Failure> {
+    fn save(&self, files: &Files, names: EnrolmentFiles, token: &Token) -> Result<(), Failure> {
         if self.resumed {
             return Ok(());
         }

@@ -20,7 +20,7 @@ pub mod code {
 }
 
 /// The longest word in a message, in bytes. Paths and names of jobs are usually shorter.
-const LONGEST_WORD: usize = 1_024;
+const MAX_WORD_BYTES: usize = 1_024;
 
 /// The result of a command: its exit code, or a failure that `main` reports.
 pub type CommandResult = Result<u8, Failure>;
@@ -40,7 +40,7 @@ pub struct Failure {
 
 impl Failure {
     pub fn new(exit: u8, code: impl Into<String>, message: impl Into<String>) -> Self {
-        Self { exit, message: readable(message.into()), code: code.into(), field: None }
+        Self { exit, message: truncate_long_words(message.into()), code: code.into(), field: None }
     }
 
     #[must_use]
@@ -96,7 +96,7 @@ impl Failure {
             message = format!("the node answered {}", status.code());
         }
 
-        let Some(detail) = detail else { return Self::new(exit, kind(exit), message) };
+        let Some(detail) = detail else { return Self::new(exit, default_code(exit), message) };
         if !detail.candidates.is_empty() {
             message = format!("{message}: {}", detail.candidates.join(", "));
         }
@@ -105,16 +105,16 @@ impl Failure {
 }
 
 /// Truncates overlong words, such as an argument of a hundred kilobytes, to keep the message readable.
-fn readable(message: String) -> String {
-    if message.len() <= LONGEST_WORD {
+fn truncate_long_words(message: String) -> String {
+    if message.len() <= MAX_WORD_BYTES {
         return message;
     }
 
     let words = message.split_inclusive(char::is_whitespace).map(|word| match word.len() {
-        0..=LONGEST_WORD => word.to_owned(),
+        0..=MAX_WORD_BYTES => word.to_owned(),
         _ => {
             let space = word.chars().next_back().filter(|last| last.is_whitespace());
-            let kept = &word[..word.floor_char_boundary(LONGEST_WORD)];
+            let kept = &word[..word.floor_char_boundary(MAX_WORD_BYTES)];
             format!("{kept}…{}", space.map(String::from).unwrap_or_default())
         }
     });
@@ -122,7 +122,7 @@ fn readable(message: String) -> String {
 }
 
 /// The default error code for an exit code.
-fn kind(exit: u8) -> &'static str {
+fn default_code(exit: u8) -> &'static str {
     match exit {
         code::BAD_INPUT => error::code::INVALID_ARGUMENT,
         code::UNREACHABLE => "unreachable",

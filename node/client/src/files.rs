@@ -14,15 +14,15 @@ use crate::failure::Failure;
 #[derive(Clone, Debug)]
 pub struct Files {
     /// What the directory is called in errors, for example `data directory`.
-    what: &'static str,
+    description: &'static str,
     path: PathBuf,
 }
 
 impl Files {
-    /// The files below `path`, which errors call `what`.
+    /// The files below `path`, which errors call `description`.
     #[must_use]
-    pub fn new(what: &'static str, path: &Path) -> Self {
-        Self { what, path: path.to_owned() }
+    pub fn new(description: &'static str, path: &Path) -> Self {
+        Self { description, path: path.to_owned() }
     }
 
     #[must_use]
@@ -38,7 +38,7 @@ impl Files {
     /// The error for a directory that cannot be written.
     #[must_use]
     pub fn not_writable(&self, error: &io::Error) -> Failure {
-        Failure::bad_input(format!("the {} {} is not writable: {error}", self.what, self.path.display()))
+        Failure::bad_input(format!("the {} {} is not writable: {error}", self.description, self.path.display()))
     }
 
     /// Writes one file durably and with its checksum. Creates the file's directory if it is missing.
@@ -47,8 +47,8 @@ impl Files {
     /// Bad input: not writable.
     pub fn write(&self, name: &str, bytes: &[u8], mode: u32) -> Result<(), Failure> {
         let path = self.join(name);
-        let made = path.parent().map_or(Ok(Vec::new()), durable::make_directory);
-        made.and_then(|_| seal::write(&path, bytes, mode)).map_err(|error| self.not_writable(&error))
+        let created = path.parent().map_or(Ok(Vec::new()), durable::make_directory);
+        created.and_then(|_| seal::write(&path, bytes, mode)).map_err(|error| self.not_writable(&error))
     }
 
     /// Reads one text file; `None` if it does not exist.

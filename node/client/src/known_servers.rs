@@ -22,7 +22,7 @@ const MAX_SERVERS: usize = 16;
 #[derive(Clone, Debug)]
 pub struct KnownServers {
     path: PathBuf,
-    kept: ServersFile,
+    cache: ServersFile,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,18 +42,18 @@ impl KnownServers {
     #[must_use]
     pub fn beside(client_file: &Path, configured: &[String]) -> Self {
         let path = path(client_file);
-        let kept = fs::read_to_string(&path).ok().and_then(|text| toml::from_str::<ServersFile>(&text).ok());
-        let kept = kept.filter(|kept| kept.of == configured);
+        let cache = fs::read_to_string(&path).ok().and_then(|text| toml::from_str::<ServersFile>(&text).ok());
+        let cache = cache.filter(|cache| cache.of == configured);
         let fresh = || ServersFile { of: configured.to_vec(), ..ServersFile::default() };
-        Self { path, kept: kept.unwrap_or_else(fresh) }
+        Self { path, cache: cache.unwrap_or_else(fresh) }
     }
 
     /// All servers in the order to try: the one that responded last, the configured ones, then the other members.
     #[must_use]
     pub fn all(&self) -> Vec<String> {
-        let mut all = self.kept.of.clone();
-        all.extend(self.kept.servers.iter().filter(|server| !self.kept.of.contains(server)).cloned());
-        if let Some(at) = all.iter().position(|server| self.kept.answered.as_ref() == Some(server)) {
+        let mut all = self.cache.of.clone();
+        all.extend(self.cache.servers.iter().filter(|server| !self.cache.of.contains(server)).cloned());
+        if let Some(at) = all.iter().position(|server| self.cache.answered.as_ref() == Some(server)) {
             all[..=at].rotate_right(1);
         }
         all
@@ -64,18 +64,18 @@ impl KnownServers {
         if self.all().first().is_some_and(|first| first == server) {
             return false;
         }
-        self.kept.answered = Some(server.to_owned());
+        self.cache.answered = Some(server.to_owned());
         true
     }
 
     /// Records the members that a response names. Returns whether they have changed and must be [saved](Self::keep).
-    pub fn learn(&mut self, named: &str) -> bool {
-        let named: Vec<_> =
-            named.split(',').take(MAX_SERVERS).filter_map(|one| super::with_default_port(one).ok()).collect();
-        if named.is_empty() || named == self.kept.servers {
+    pub fn learn(&mut self, members: &str) -> bool {
+        let members: Vec<_> =
+            members.split(',').take(MAX_SERVERS).filter_map(|member| super::with_default_port(member).ok()).collect();
+        if members.is_empty() || members == self.cache.servers {
             return false;
         }
-        self.kept.servers = named;
+        self.cache.servers = members;
         true
     }
 
@@ -84,7 +84,7 @@ impl KnownServers {
     /// # Errors
     /// The file cannot be written. This is harmless, because the next command learns the members again.
     pub fn keep(&self) -> io::Result<()> {
-        let text = toml::to_string(&self.kept).map_err(io::Error::other)?;
+        let text = toml::to_string(&self.cache).map_err(io::Error::other)?;
         durable::write(&self.path, text.as_bytes(), durable::PUBLIC)
     }
 }

@@ -11,33 +11,33 @@ use tokio::time::{Instant, sleep_until};
 /// How long a server may take to accept a connection before the next one is tried, too.
 const STAGGER_DELAY: Duration = Duration::from_millis(200);
 
-/// Returns the first success among `ways`, or `None` if there are none to try.
+/// Returns the first success among `attempts`, or `None` if there are none to try.
 ///
 /// Each attempt starts [`STAGGER_DELAY`] after the previous one, or as soon as one fails. A failure ends the race if no
 /// other attempt is running, or if it `is_final`.
-pub async fn first<T, E, Way>(
-    ways: impl IntoIterator<Item = Way>,
+pub async fn first<T, E, Attempt>(
+    attempts: impl IntoIterator<Item = Attempt>,
     is_final: impl Fn(&E) -> bool,
 ) -> Option<Result<T, E>>
 where
-    Way: Future<Output = Result<T, E>>,
+    Attempt: Future<Output = Result<T, E>>,
 {
-    let mut ways = ways.into_iter().fuse();
-    let mut begun: FuturesUnordered<Way> = ways.next().into_iter().collect();
-    let mut turn = Some(Instant::now() + STAGGER_DELAY);
+    let mut attempts = attempts.into_iter().fuse();
+    let mut running: FuturesUnordered<Attempt> = attempts.next().into_iter().collect();
+    let mut next_start = Some(Instant::now() + STAGGER_DELAY);
 
     loop {
         tokio::select! {
-            ended = begun.next() => match ended? {
-                Err(failure) if !begun.is_empty() && !is_final(&failure) => {
-                    turn = turn.map(|_| Instant::now());
+            ended = running.next() => match ended? {
+                Err(failure) if !running.is_empty() && !is_final(&failure) => {
+                    next_start = next_start.map(|_| Instant::now());
                 }
                 result => return Some(result),
             },
-            () = sleep_until(turn.unwrap_or_else(Instant::now)), if turn.is_some() => {
-                let next = ways.next();
-                turn = next.is_some().then(|| Instant::now() + STAGGER_DELAY);
-                begun.extend(next);
+            () = sleep_until(next_start.unwrap_or_else(Instant::now)), if next_start.is_some() => {
+                let next = attempts.next();
+                next_start = next.is_some().then(|| Instant::now() + STAGGER_DELAY);
+                running.extend(next);
             }
         }
     }
@@ -56,17 +56,17 @@ mod tests {
     /// What came of ways that answer after so many milliseconds, how long that took, and which ways were begun.
     async fn race(answers: &[Option<(u64, Result<(), ()>)>]) -> (Option<Result<usize, usize>>, u128, usize) {
         let begin = Instant::now();
-        let begun = RefCell::new(0);
-        let ways = answers.iter().enumerate().map(|(at, answer)| {
-            *begun.borrow_mut() += 1;
+        let running = RefCell::new(0);
+        let attempts = answers.iter().enumerate().map(|(at, answer)| {
+            *running.borrow_mut() += 1;
             async move {
                 let Some((after, result)) = answer else { return pending().await };
                 sleep(Duration::from_millis(*after)).await;
                 result.map(|()| at).map_err(|()| at)
             }
         });
-        let first = first(ways, |failed| *failed == 9).await;
-        (first, begin.elapsed().as_millis(), begun.into_inner())
+        let first = first(attempts, |failed| *failed == 9).await;
+        (first, begin.elapsed().as_millis(), running.into_inner())
     }
 
     #[tokio::test(start_paused = true)]

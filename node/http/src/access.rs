@@ -129,12 +129,12 @@ enum ChangeKind {
 pub async fn users(
     State(api): State<Api>,
     call: Call,
-    Params(wanted): Params<UserQuery>,
+    Params(query): Params<UserQuery>,
 ) -> Result<Json<Page<json::User>>, Failed> {
-    let answer =
-        api.cluster.list_users(call, ListUsersRequest { page_token: wanted.cursor.unwrap_or_default() }).await?;
-    let items = answer.users.iter().map(json::User::from).collect();
-    Ok(Json(Page { items, next_cursor: json::text(&answer.next_page_token) }))
+    let response =
+        api.cluster.list_users(call, ListUsersRequest { page_token: query.cursor.unwrap_or_default() }).await?;
+    let items = response.users.iter().map(json::User::from).collect();
+    Ok(Json(Page { items, next_cursor: json::text(&response.next_page_token) }))
 }
 
 /// Give a user or an administrator a name. For administrators.
@@ -149,8 +149,8 @@ pub async fn rename(
     Path(user): Path<String>,
     Body(NewUserName { name }): Body<NewUserName>,
 ) -> Result<Json<json::UserRef>, Failed> {
-    let answer = api.cluster.rename_user(call, RenameUserRequest { user, name }).await?;
-    Ok(Json(json::UserRef::from(&answer.user.unwrap_or_default())))
+    let response = api.cluster.rename_user(call, RenameUserRequest { user, name }).await?;
+    Ok(Json(json::UserRef::from(&response.user.unwrap_or_default())))
 }
 
 /// Bind a user to a Unix account, or to none. For administrators.
@@ -167,8 +167,8 @@ pub async fn set_account(
 ) -> Result<Json<json::UserAccount>, Failed> {
     let request = SetAccountRequest { user, account: account.unwrap_or_default() };
     let account = json::text(&request.account);
-    let answer = api.cluster.set_account(call, request).await?;
-    Ok(Json(json::UserAccount { user: json::UserRef::from(&answer.user.unwrap_or_default()), account }))
+    let response = api.cluster.set_account(call, request).await?;
+    Ok(Json(json::UserAccount { user: json::UserRef::from(&response.user.unwrap_or_default()), account }))
 }
 
 /// Set or remove the team that a user's jobs are charged to by default. For administrators.
@@ -185,8 +185,8 @@ pub async fn set_default_team(
 ) -> Result<Json<json::UserDefaultTeam>, Failed> {
     let request = SetDefaultTeamRequest { user, team: team.unwrap_or_default() };
     let default_team = json::text(&request.team);
-    let answer = api.cluster.set_default_team(call, request).await?;
-    Ok(Json(json::UserDefaultTeam { user: json::UserRef::from(&answer.user.unwrap_or_default()), default_team }))
+    let response = api.cluster.set_default_team(call, request).await?;
+    Ok(Json(json::UserDefaultTeam { user: json::UserRef::from(&response.user.unwrap_or_default()), default_team }))
 }
 
 /// Transfer a user's schedules and templates. The recipient may also read and cancel the user's existing jobs. For administrators.
@@ -201,8 +201,8 @@ pub async fn transfer(
     Path(from): Path<String>,
     Body(NewOwner { to }): Body<NewOwner>,
 ) -> Result<Json<json::TransferredWork>, Failed> {
-    let answer = api.cluster.transfer_work(call, TransferWorkRequest { from, to }).await?;
-    Ok(Json(json::TransferredWork::from(&answer)))
+    let response = api.cluster.transfer_work(call, TransferWorkRequest { from, to }).await?;
+    Ok(Json(json::TransferredWork::from(&response)))
 }
 
 /// Create a token with which a user enrolls an additional key. For administrators.
@@ -235,8 +235,8 @@ pub async fn set_rights(
     call: Call,
     Body(ClusterSettings { rights }): Body<ClusterSettings>,
 ) -> Result<Json<json::Rights>, Failed> {
-    let answer = api.cluster.set_rights(call, SetRightsRequest { rights: rights.clone() }).await?;
-    Ok(Json(json::Rights { rights, warnings: answer.warnings }))
+    let response = api.cluster.set_rights(call, SetRightsRequest { rights: rights.clone() }).await?;
+    Ok(Json(json::Rights { rights, warnings: response.warnings }))
 }
 
 /// Change which users may use a secret. For administrators.
@@ -257,6 +257,6 @@ pub async fn set_secret_users(
     };
 
     let request = SetSecretUsersRequest { name: name.clone(), change: change.into(), users };
-    let answer = api.secrets.set_secret_users(call, request).await?;
-    Ok(Json(json::SecretUsers::new(name, answer)))
+    let response = api.secrets.set_secret_users(call, request).await?;
+    Ok(Json(json::SecretUsers::new(name, response)))
 }

@@ -29,7 +29,7 @@ pub struct NewCa {
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct Removal {
+pub struct RemoveQuery {
     /// Remove the CA even if agents of earlier releases may need it to start.
     #[serde(default)]
     force: bool,
@@ -41,8 +41,8 @@ pub struct Removal {
     responses((status = 200, description = "As `hodei-node ca list -o json`", body = Page<json::Ca>))
 )]
 pub async fn list(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>>, Failed> {
-    let answer = api.cas.list_cas(call, ListCasRequest {}).await?;
-    Ok(Page::whole(answer.cas.into_iter().map(json::Ca::from)))
+    let response = api.cas.list_cas(call, ListCasRequest {}).await?;
+    Ok(Page::whole(response.cas.into_iter().map(json::Ca::from)))
 }
 
 /// Add a CA that is not in use yet. A repeated request returns the same CA.
@@ -55,8 +55,8 @@ pub async fn add(
     call: Call,
     Body(NewCa { signed_pem }): Body<NewCa>,
 ) -> Result<Json<Value>, Failed> {
-    let answer = api.cas.add_ca(call, AddCaRequest { signed_pem }).await?;
-    Ok(Json(json::value(json::AddedCa::from(answer))))
+    let response = api.cas.add_ca(call, AddCaRequest { signed_pem }).await?;
+    Ok(Json(json::value(json::AddedCa::from(response))))
 }
 
 /// Get a signing request for an intermediate CA. Its key stays in the cluster.
@@ -65,8 +65,8 @@ pub async fn add(
     responses((status = 200, description = "As `hodei-node ca add --request -o json`", body = json::CaRequest))
 )]
 pub async fn request(State(api): State<Api>, call: Call) -> Result<Json<Value>, Failed> {
-    let answer = api.cas.request_ca(call, RequestCaRequest {}).await?;
-    Ok(Json(json::value(json::CaRequest { csr_pem: answer.csr_pem })))
+    let response = api.cas.request_ca(call, RequestCaRequest {}).await?;
+    Ok(Json(json::value(json::CaRequest { csr_pem: response.csr_pem })))
 }
 
 /// Activate a CA: the nodes issue and present its certificates.
@@ -75,24 +75,24 @@ pub async fn request(State(api): State<Api>, call: Call) -> Result<Json<Value>, 
     responses((status = 200, description = "As in the list", body = json::Ca))
 )]
 pub async fn activate(State(api): State<Api>, call: Call, Path(id): Path<String>) -> Result<Json<Value>, Failed> {
-    let answer = api.cas.use_ca(call, UseCaRequest { number: number(&id)? }).await.map_err(about("ca", &id))?;
-    Ok(Json(json::value(answer.ca.map(json::Ca::from))))
+    let response = api.cas.use_ca(call, UseCaRequest { number: number(&id)? }).await.map_err(about("ca", &id))?;
+    Ok(Json(json::value(response.ca.map(json::Ca::from))))
 }
 
 /// Remove a CA whose key was stolen.
 #[utoipa::path(
-    delete, path = "/cas/{number}", tag = "cas", params(("number" = u32, Path), Removal),
+    delete, path = "/cas/{number}", tag = "cas", params(("number" = u32, Path), RemoveQuery),
     responses((status = 200, description = "As in the list", body = json::Ca))
 )]
 pub async fn remove(
     State(api): State<Api>,
     call: Call,
     Path(id): Path<String>,
-    Params(Removal { force }): Params<Removal>,
+    Params(RemoveQuery { force }): Params<RemoveQuery>,
 ) -> Result<Json<Value>, Failed> {
-    let answer =
+    let response =
         api.cas.remove_ca(call, RemoveCaRequest { number: number(&id)?, force }).await.map_err(about("ca", &id))?;
-    Ok(Json(json::value(answer.ca.map(json::Ca::from))))
+    Ok(Json(json::value(response.ca.map(json::Ca::from))))
 }
 
 fn number(id: &str) -> Result<u32, Failed> {

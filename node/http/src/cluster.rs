@@ -12,15 +12,15 @@ use super::{Api, ids};
 /// How many jobs wait, and why.
 #[utoipa::path(get, path = "/queue", tag = "cluster", responses((status = 200, description = "As `hodei-node queue -o json`", body = json::Queue)))]
 pub async fn queue(State(api): State<Api>, call: Call) -> Result<Json<Value>, Failed> {
-    let answer = api.scheduler.get_queue_status(call, GetQueueStatusRequest { stale: false }).await?;
-    Ok(Json(ids::with_prefixes(json::value(json::Queue::from(&answer)))))
+    let response = api.scheduler.get_queue_status(call, GetQueueStatusRequest { stale: false }).await?;
+    Ok(Json(ids::with_prefixes(json::value(json::Queue::from(&response)))))
 }
 
 /// The cluster as the answering node sees it. This needs no quorum.
 #[utoipa::path(get, path = "/cluster", tag = "cluster", responses((status = 200, description = "As `hodei-node cluster status -o json`", body = json::Cluster)))]
 pub async fn status(State(api): State<Api>, call: Call) -> Result<Json<Value>, Failed> {
-    let answer = api.cluster.status(call, StatusRequest {}).await?;
-    Ok(Json(json::value(json::Cluster::from(&answer))))
+    let response = api.cluster.status(call, StatusRequest {}).await?;
+    Ok(Json(json::value(json::Cluster::from(&response))))
 }
 
 /// Let every node run its alert command for a test alert. This takes up to 35 s, and needs no quorum.
@@ -29,6 +29,6 @@ pub async fn status(State(api): State<Api>, call: Call) -> Result<Json<Value>, F
     responses((status = 200, description = "As `hodei-node cluster test-alert -o json`", body = json::TestAlert))
 )]
 pub async fn test_alert(State(api): State<Api>, call: Call) -> Result<Json<Value>, Failed> {
-    let answer = api.cluster.test_alerts(call, TestAlertsRequest {}).await?;
-    Ok(Json(json::value(json::TestAlert::from(&answer))))
+    let response = api.cluster.test_alerts(call, TestAlertsRequest {}).await?;
+    Ok(Json(json::value(json::TestAlert::from(&response))))
 }

@@ -12,8 +12,8 @@ use utoipa::IntoParams;
 use super::{
     Api, ids,
     input::Params,
+    lookup,
     reply::{Page, bad_cursor, page_size},
-    selected,
     sse::{self, Source},
 };
 
@@ -51,11 +51,11 @@ pub struct EventStreamQuery {
 impl EventStreamQuery {
     async fn request(self, api: &Api, call: Call) -> Result<ExecutionEventStreamRequest, Failed> {
         let job = match &self.job {
-            Some(text) => Some(JobSelector { text: selected::job(api, call, text).await?.to_string() }),
+            Some(text) => Some(JobSelector { text: lookup::job(api, call, text).await?.to_string() }),
             None => None,
         };
         let worker = match &self.worker {
-            Some(text) => selected::worker(api, call, text).await?.to_string(),
+            Some(text) => lookup::worker(api, call, text).await?.to_string(),
             None => String::new(),
         };
 
@@ -68,12 +68,12 @@ impl EventStreamQuery {
     }
 }
 
-fn position(text: &str) -> Option<EventPosition> {
+fn parse_position(text: &str) -> Option<EventPosition> {
     let (index, offset) = text.split_once('.')?;
     Some(EventPosition { index: index.parse().ok()?, offset: offset.parse().ok()? })
 }
 
-fn shown(event: &hodei_proto::v1::ExecutionEvent) -> Value {
+fn event_json(event: &hodei_proto::v1::ExecutionEvent) -> Value {
     ids::with_prefixes(json::value(json::Event::from(event)))
 }
 
@@ -85,24 +85,24 @@ fn shown(event: &hodei_proto::v1::ExecutionEvent) -> Value {
 pub async fn list(
     State(api): State<Api>,
     call: Call,
-    Params(wanted): Params<EventQuery>,
+    Params(query): Params<EventQuery>,
 ) -> Result<Json<Page<Value>>, Failed> {
-    let EventQuery { kind, job, worker, limit, cursor } = wanted;
+    let EventQuery { kind, job, worker, limit, cursor } = query;
     let limit = page_size(limit)?;
-    let before = cursor.map(|cursor| position(&cursor).ok_or_else(bad_cursor)).transpose()?;
+    let before = cursor.map(|cursor| parse_position(&cursor).ok_or_else(bad_cursor)).transpose()?;
 
     // One extra event shows whether there is a next page.
     let request = EventStreamQuery { kind, job, worker }.request(&api, call).await?;
-    let mut events = api.jobs.newest_events(call, request, before, limit + 1).await.map_err(kinds)?;
+    let mut events = api.jobs.newest_events(call, request, before, limit + 1).await.map_err(translate_error)?;
 
-    let more = events.len() > limit;
+    let has_more = events.len() > limit;
     events.truncate(limit);
-    let next_cursor = events.last().filter(|_| more).map(json::position);
-    Ok(Json(Page { items: events.iter().map(shown).collect(), next_cursor }))
+    let next_cursor = events.last().filter(|_| has_more).map(json::position);
+    Ok(Json(Page { items: events.iter().map(event_json).collect(), next_cursor }))
 }
 
 /// Translates an error about the gRPC field `kinds` into one about the parameter `kind`.
-fn kinds(status: tonic::Status) -> Failed {
+fn translate_error(status: tonic::Status) -> Failed {
     match hodei_api_types::error::detail(&status) {
         Some(detail) if detail.field == "kinds" => Failed::invalid("kind", detail.expected),
         _ => status.into(),
@@ -117,29 +117,29 @@ fn kinds(status: tonic::Status) -> Failed {
 pub async fn stream(
     State(api): State<Api>,
     call: Call,
-    Params(wanted): Params<EventStreamQuery>,
+    Params(query): Params<EventStreamQuery>,
     headers: HeaderMap,
 ) -> Result<Response, Failed> {
-    let after = match headers.get("last-event-id").map(|id| id.to_str().ok().and_then(position)) {
+    let after = match headers.get("last-event-id").map(|id| id.to_str().ok().and_then(parse_position)) {
         Some(None) => return Err(Failed::invalid("Last-Event-ID", "the id of an event of this stream, such as 71.0")),
         after => after.flatten(),
     };
 
     let request =
-        ExecutionEventStreamRequest { after, now: after.is_none(), follow: true, ..wanted.request(&api, call).await? };
-    Ok(sse::response(Follow(api.jobs.execution_event_stream(call, request).await.map_err(kinds)?)))
+        ExecutionEventStreamRequest { after, now: after.is_none(), follow: true, ..query.request(&api, call).await? };
+    Ok(sse::response(EventStream(api.jobs.execution_event_stream(call, request).await.map_err(translate_error)?)))
 }
 
-struct Follow(Answers<ExecutionEventStreamResponse>);
+struct EventStream(Answers<ExecutionEventStreamResponse>);
 
-impl Source for Follow {
+impl Source for EventStream {
     async fn next(&mut self) -> Option<sse::Events> {
         loop {
             // After an error, the reader resumes on another node.
-            let answer = self.0.recv().await?.ok()?;
+            let response = self.0.recv().await?.ok()?;
             let mut events = sse::Events::default();
-            for event in &answer.events {
-                events.add("", Some(&json::position(event)), &shown(event));
+            for event in &response.events {
+                events.add("", Some(&json::position(event)), &event_json(event));
             }
             if !events.is_empty() {
                 return Some(events);

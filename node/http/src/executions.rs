@@ -27,20 +27,20 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::{
     Api,
-    follow::{self, Options, Resume},
+    follow::{self, ResumePosition, StreamOptions},
     ids::{self, ExecutionId},
     input::Params,
     job::Execution,
     jobs::find,
-    line::{Line, LogItem, Redraws, shown},
+    line::{Line, LogItem, Redraws, log_item},
     reply::{Page, page_size},
     sse,
 };
 
 /// The maximum size of a compiled regular expression.
-const REGEX: usize = 1 << 20;
+const MAX_REGEX_BYTES: usize = 1 << 20;
 /// The maximum count of line numbers in one response.
-const NUMBERS: usize = 100_000;
+const MAX_LINE_NUMBERS: usize = 100_000;
 /// After this time, a search returns the line numbers found so far, because clients and proxies drop idle requests.
 const SEARCH_SLICE: Duration = Duration::from_secs(3);
 
@@ -64,7 +64,7 @@ pub struct LogStreamQuery {
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct Window {
+pub struct LinesQuery {
     /// The number of the first line; 1 by default.
     from: Option<u64>,
     /// Instead of `from`: the `next_cursor` of the previous page.
@@ -80,7 +80,7 @@ pub struct Window {
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct Search {
+pub struct SearchQuery {
     /// The text to search for.
     q: String,
     /// Whether the text is a regular expression.
@@ -130,7 +130,7 @@ pub struct Numbers {
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct Download {
+pub struct DownloadQuery {
     /// `stdout` or `stderr`; both by default, in the order in which they were read.
     #[param(example = "stdout")]
     stream: Option<String>,
@@ -154,7 +154,7 @@ impl ResolvedExecution {
     }
 
     /// Rejects an array, which has no log of its own.
-    fn has_log(&self) -> Result<(), Failed> {
+    fn require_log(&self) -> Result<(), Failed> {
         if self.job.array.is_none() {
             return Ok(());
         }
@@ -165,7 +165,7 @@ impl ResolvedExecution {
     }
 
     /// The attempt that the id names, or the newest attempt if the id names the whole job.
-    fn one(&self) -> u32 {
+    fn attempt_number(&self) -> u32 {
         self.id.attempt.unwrap_or(self.job.attempt)
     }
 }
@@ -189,8 +189,9 @@ pub async fn logs(
     Path(id): Path<String>,
     headers: HeaderMap,
 ) -> Result<Response, Failed> {
-    let found = ResolvedExecution::new(&api, call, &id).await?;
-    serve(api, call, found, LogStreamQuery { follow: Some(false), ..LogStreamQuery::default() }, &headers).await
+    let execution = ResolvedExecution::new(&api, call, &id).await?;
+    stream_log(api, call, execution, LogStreamQuery { follow: Some(false), ..LogStreamQuery::default() }, &headers)
+        .await
 }
 
 /// Stream the existing output, then follow new output.
@@ -202,11 +203,11 @@ pub async fn stream(
     State(api): State<Api>,
     call: Call,
     Path(id): Path<String>,
-    Params(wanted): Params<LogStreamQuery>,
+    Params(query): Params<LogStreamQuery>,
     headers: HeaderMap,
 ) -> Result<Response, Failed> {
-    let found = ResolvedExecution::new(&api, call, &id).await?;
-    serve(api, call, found, wanted, &headers).await
+    let execution = ResolvedExecution::new(&api, call, &id).await?;
+    stream_log(api, call, execution, query, &headers).await
 }
 
 /// Stream the output of all attempts of a job, then follow new output.
@@ -218,97 +219,97 @@ pub async fn of_job(
     State(api): State<Api>,
     call: Call,
     Path(id): Path<String>,
-    Params(wanted): Params<LogStreamQuery>,
+    Params(query): Params<LogStreamQuery>,
     headers: HeaderMap,
 ) -> Result<Response, Failed> {
     let job = ids::parse_job(&id).ok_or_else(|| Failed::not_found("job", &id))?;
-    let found =
+    let execution =
         ResolvedExecution { id: ExecutionId { job, attempt: None }, job: find(&api, call, job.to_string()).await? };
-    serve(api, call, found, wanted, &headers).await
+    stream_log(api, call, execution, query, &headers).await
 }
 
-async fn serve(
+async fn stream_log(
     api: Api,
     call: Call,
-    found: ResolvedExecution,
-    wanted: LogStreamQuery,
+    execution: ResolvedExecution,
+    query: LogStreamQuery,
     headers: &HeaderMap,
 ) -> Result<Response, Failed> {
-    found.has_log()?;
-    let resume = match headers.get("last-event-id").map(|id| id.to_str().ok().and_then(Resume::parse)) {
+    execution.require_log()?;
+    let resume = match headers.get("last-event-id").map(|id| id.to_str().ok().and_then(ResumePosition::parse)) {
         Some(None) => return Err(Failed::invalid("Last-Event-ID", "the id of an event of this stream, such as 1.17")),
         resume => resume.flatten(),
     };
 
-    let options = Options {
-        follow: wanted.follow.unwrap_or(true),
-        tail: wanted.tail.unwrap_or(0),
-        batch: wanted.batch,
-        timestamps: wanted.timestamps.unwrap_or(true),
+    let options = StreamOptions {
+        follow: query.follow.unwrap_or(true),
+        tail: query.tail.unwrap_or(0),
+        batch: query.batch,
+        timestamps: query.timestamps.unwrap_or(true),
     };
-    match follow::begin(api, call, found.id, &found.job, options, resume).await? {
+    match follow::open(api, call, execution.id, &execution.job, options, resume).await? {
         Some(follow) => Ok(sse::response(follow)),
         None => Ok(StatusCode::NO_CONTENT.into_response()),
     }
 }
 
 /// Reads the existing output of one attempt.
-struct Log(Output);
+struct LogReader(Output);
 
-impl Log {
+impl LogReader {
     /// Starts at line `from`, or at the last `tail` lines if `tail` is not 0.
-    async fn open(api: &Api, call: Call, found: &ResolvedExecution, from: u64, tail: u64) -> Result<Self, Failed> {
-        Self::search(api, call, found, from, tail, Filter::default()).await
+    async fn open(api: &Api, call: Call, execution: &ResolvedExecution, from: u64, tail: u64) -> Result<Self, Failed> {
+        Self::search(api, call, execution, from, tail, Filter::default()).await
     }
 
     /// Like [`Self::open`], but may skip lines that do not match `filter`.
     async fn search(
         api: &Api,
         call: Call,
-        found: &ResolvedExecution,
+        execution: &ResolvedExecution,
         from: u64,
         tail: u64,
         filter: Filter,
     ) -> Result<Self, Failed> {
-        found.has_log()?;
-        if found.job.attempt == 0 {
+        execution.require_log()?;
+        if execution.job.attempt == 0 {
             return Ok(Self(Output::none()));
         }
 
-        let job = Some(JobSelector { text: found.id.job.to_string() });
-        let attempt = found.one();
+        let job = Some(JobSelector { text: execution.id.job.to_string() });
+        let attempt = execution.attempt_number();
         let request = SubscribeLogsRequest { job, attempt, from_sequence: from, tail, ..Default::default() };
         Ok(Self(api.logs.read(call, request, filter).await?))
     }
 
-    /// Reads the next lines. If the caller already has a partial result, an error becomes [`Remainder::From`]: the
+    /// Reads the next lines. If the caller already has a partial result, an error becomes [`LogRead::InterruptedAt`]: the
     /// client then gets that result with a cursor, and sees the error on its next request.
-    async fn next(&mut self, has_result: bool) -> Result<Remainder, Failed> {
+    async fn next(&mut self, has_result: bool) -> Result<LogRead, Failed> {
         match self.0.next().await {
-            Ok(Some(batch)) => Ok(Remainder::Lines(batch)),
-            Ok(None) => Ok(Remainder::Nothing),
-            Err(_) if has_result => Ok(Remainder::From(self.0.position())),
+            Ok(Some(batch)) => Ok(LogRead::Lines(batch)),
+            Ok(None) => Ok(LogRead::End),
+            Err(_) if has_result => Ok(LogRead::InterruptedAt(self.0.position())),
             Err(status) => Err(status.into()),
         }
     }
 }
 
 /// The result of one read from a log.
-enum Remainder {
+enum LogRead {
     Lines(LogBatch),
     /// The log continues at this line, but cannot be read now.
-    From(u64),
+    InterruptedAt(u64),
     /// The end of the log.
-    Nothing,
+    End,
 }
 
 /// Read a page of an attempt's output.
-#[utoipa::path(get, path = "/executions/{id}/logs/lines", tag = "logs", params(("id" = String, Path), Window), responses((status = 200, body = Page<Line>)))]
+#[utoipa::path(get, path = "/executions/{id}/logs/lines", tag = "logs", params(("id" = String, Path), LinesQuery), responses((status = 200, body = Page<Line>)))]
 pub async fn lines(
     State(api): State<Api>,
     call: Call,
     Path(id): Path<String>,
-    Params(Window { from, cursor, tail, limit }): Params<Window>,
+    Params(LinesQuery { from, cursor, tail, limit }): Params<LinesQuery>,
 ) -> Result<Json<Page<Line>>, Failed> {
     let limit = page_size(limit)?;
     // For later pages, clients repeat their first request and add the cursor, so the cursor overrides `tail`.
@@ -318,27 +319,27 @@ pub async fn lines(
         return Err(Failed::invalid("tail", "either `from` or `tail`"));
     }
 
-    let found = ResolvedExecution::new(&api, call, &id).await?;
-    let log = Log::open(&api, call, &found, from.unwrap_or(1), tail.unwrap_or(0)).await?;
-    select(log, limit, |_| true).await.map(Json)
+    let execution = ResolvedExecution::new(&api, call, &id).await?;
+    let log = LogReader::open(&api, call, &execution, from.unwrap_or(1), tail.unwrap_or(0)).await?;
+    collect_page(log, limit, |_| true).await.map(Json)
 }
 
 /// Search an attempt's output.
-#[utoipa::path(get, path = "/executions/{id}/logs/search", tag = "logs", params(("id" = String, Path), Search), responses((status = 200, body = Page<Line>)))]
+#[utoipa::path(get, path = "/executions/{id}/logs/search", tag = "logs", params(("id" = String, Path), SearchQuery), responses((status = 200, body = Page<Line>)))]
 pub async fn search(
     State(api): State<Api>,
     call: Call,
     Path(id): Path<String>,
-    Params(Search { q, regex, from, cursor, limit }): Params<Search>,
+    Params(SearchQuery { q, regex, from, cursor, limit }): Params<SearchQuery>,
 ) -> Result<Json<Page<Line>>, Failed> {
     let from = first_line(from, cursor)?;
     let pattern = pattern(q, regex)?;
     let limit = page_size(limit)?;
 
-    let found = ResolvedExecution::new(&api, call, &id).await?;
+    let execution = ResolvedExecution::new(&api, call, &id).await?;
     let filter = Filter::new(pattern.as_str(), 0)?;
-    let log = Log::search(&api, call, &found, from.unwrap_or(1), 0, filter).await?;
-    select(log, limit, |line| finds(&pattern, line)).await.map(Json)
+    let log = LogReader::search(&api, call, &execution, from.unwrap_or(1), 0, filter).await?;
+    collect_page(log, limit, |line| finds(&pattern, line)).await.map(Json)
 }
 
 /// Search an attempt's output by text or stream, and return only the line numbers.
@@ -355,22 +356,22 @@ pub async fn numbers(
     let pattern = pattern(q, regex)?;
     let kind = parse_stream(stream.as_deref())?;
 
-    let found = ResolvedExecution::new(&api, call, &id).await?;
+    let execution = ResolvedExecution::new(&api, call, &id).await?;
     let filter = Filter::new(pattern.as_str(), kind.unwrap_or(0))?;
-    let mut log = Log::search(&api, call, &found, from.unwrap_or(1), 0, filter).await?;
+    let mut log = LogReader::search(&api, call, &execution, from.unwrap_or(1), 0, filter).await?;
 
     let mut items = Vec::new();
     let mut redraws = Redraws::default();
-    let begun = Instant::now();
+    let started_at = Instant::now();
     loop {
-        if !items.is_empty() && begun.elapsed() > SEARCH_SLICE {
+        if !items.is_empty() && started_at.elapsed() > SEARCH_SLICE {
             return Ok(Json(Numbers { items, next_from: Some(log.0.position()) }));
         }
 
         let batch = match log.next(!items.is_empty()).await? {
-            Remainder::Lines(batch) => batch,
-            Remainder::From(next) => return Ok(Json(Numbers { items, next_from: Some(next) })),
-            Remainder::Nothing => return Ok(Json(Numbers { items, next_from: None })),
+            LogRead::Lines(batch) => batch,
+            LogRead::InterruptedAt(next) => return Ok(Json(Numbers { items, next_from: Some(next) })),
+            LogRead::End => return Ok(Json(Numbers { items, next_from: None })),
         };
         for entry in log_entries::entries(&batch) {
             let is_wanted = visible || (entry.kind != GAP && finds(&pattern, text(&entry)));
@@ -378,7 +379,7 @@ pub async fn numbers(
                 continue;
             }
 
-            if items.len() == NUMBERS {
+            if items.len() == MAX_LINE_NUMBERS {
                 return Ok(Json(Numbers { items, next_from: Some(entry.sequence) }));
             }
             items.push(entry.sequence);
@@ -404,9 +405,9 @@ fn first_line(from: Option<u64>, cursor: Option<String>) -> Result<Option<u64>, 
 
 fn pattern(text: String, is_regex: bool) -> Result<Regex, Failed> {
     let pattern = if is_regex { text } else { regex::escape(&text) };
-    RegexBuilder::new(&pattern).size_limit(REGEX).build().map_err(|error| {
-        let why = error.to_string();
-        Failed::invalid("q", format!("a regular expression: {}", why.lines().last().unwrap_or_default()))
+    RegexBuilder::new(&pattern).size_limit(MAX_REGEX_BYTES).build().map_err(|error| {
+        let message = error.to_string();
+        Failed::invalid("q", format!("a regular expression: {}", message.lines().last().unwrap_or_default()))
     })
 }
 
@@ -426,13 +427,13 @@ fn text<'a>(entry: &Entry<'a>) -> &'a [u8] {
 }
 
 /// Collects up to `limit` matching lines. The cursor is the number of the line at which to continue.
-async fn collect_page(mut log: Log, limit: usize, matches: impl Fn(&[u8]) -> bool) -> Result<Page<Line>, Failed> {
+async fn collect_page(mut log: LogReader, limit: usize, matches: impl Fn(&[u8]) -> bool) -> Result<Page<Line>, Failed> {
     let mut items = Vec::new();
     loop {
         let batch = match log.next(!items.is_empty()).await? {
-            Remainder::Lines(batch) => batch,
-            Remainder::From(next) => return Ok(Page { items, next_cursor: Some(next.to_string()) }),
-            Remainder::Nothing => return Ok(Page { items, next_cursor: None }),
+            LogRead::Lines(batch) => batch,
+            LogRead::InterruptedAt(next) => return Ok(Page { items, next_cursor: Some(next.to_string()) }),
+            LogRead::End => return Ok(Page { items, next_cursor: None }),
         };
 
         for (at, entry) in timed(&batch) {
@@ -442,7 +443,7 @@ async fn collect_page(mut log: Log, limit: usize, matches: impl Fn(&[u8]) -> boo
             if items.len() == limit {
                 return Ok(Page { items, next_cursor: Some(entry.sequence.to_string()) });
             }
-            if let LogItem::Line(line) = shown(at, entry) {
+            if let LogItem::Line(line) = log_item(at, entry) {
                 items.push(line);
             }
         }
@@ -451,18 +452,18 @@ async fn collect_page(mut log: Log, limit: usize, matches: impl Fn(&[u8]) -> boo
 
 /// Download the existing output of an attempt, byte for byte.
 #[utoipa::path(
-    post, path = "/executions/{id}/logs/download", tag = "logs", params(("id" = String, Path), Download),
+    post, path = "/executions/{id}/logs/download", tag = "logs", params(("id" = String, Path), DownloadQuery),
     responses((status = 200, content_type = "application/octet-stream", body = Vec<u8>))
 )]
 pub async fn download(
     State(api): State<Api>,
     call: Call,
     Path(id): Path<String>,
-    Params(Download { stream: stream_name }): Params<Download>,
+    Params(DownloadQuery { stream: stream_name }): Params<DownloadQuery>,
 ) -> Result<Response, Failed> {
     let kind = parse_stream(stream_name.as_deref())?;
-    let found = ResolvedExecution::new(&api, call, &id).await?;
-    let mut log = Log::open(&api, call, &found, 1, 0).await?;
+    let execution = ResolvedExecution::new(&api, call, &id).await?;
+    let mut log = LogReader::open(&api, call, &execution, 1, 0).await?;
 
     // Read one batch before responding, so that an early error gets an HTTP status. Later ones break the connection.
     let first = log.0.next().await?;
@@ -478,7 +479,10 @@ pub async fn download(
         Ok::<_, axum::BoxError>(Some((bytes, (log, None))))
     });
 
-    let name = format!("attachment; filename=\"{}.log\"", ids::execution(&found.id.job.to_string(), Some(found.one())));
+    let name = format!(
+        "attachment; filename=\"{}.log\"",
+        ids::execution(&execution.id.job.to_string(), Some(execution.attempt_number()))
+    );
     let headers = [(header::CONTENT_TYPE, "application/octet-stream".to_owned()), (header::CONTENT_DISPOSITION, name)];
     Ok((headers, Body::from_stream(bytes)).into_response())
 }

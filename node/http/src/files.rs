@@ -31,8 +31,8 @@ use super::{
     Api,
     input::Params,
     jobs::job_or_task,
-    planned,
     reply::{about, bad_cursor, page_size},
+    runs,
 };
 
 /// Limits concurrent transfers, and thus their threads and buffers. It is process-wide, like the thread pool.
@@ -87,7 +87,7 @@ impl Owner {
     }
 
     fn pipeline(id: String) -> Result<Self, Failed> {
-        Ok(Self { noun: "pipeline", of: Of::Pipeline(planned::named(&id)?), id })
+        Ok(Self { noun: "pipeline", of: Of::Pipeline(runs::parse_path_id(&id)?), id })
     }
 
     async fn contents(&self, api: &Api, call: Call, inputs: bool, pattern: Option<String>) -> Result<Contents, Failed> {

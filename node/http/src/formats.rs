@@ -13,7 +13,7 @@ pub const SCHEMAS: &str = "#/components/schemas/";
 /// The pattern of a UUID.
 const UUID: &str = "[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}";
 /// Timestamp fields whose names do not end in `_at`.
-const TIMES: &[&str] = &[
+const TIMESTAMP_FIELDS: &[&str] = &[
     "as_of",
     "at",
     "backoff_until",
@@ -26,7 +26,7 @@ const TIMES: &[&str] = &[
     "until",
 ];
 /// Fields with a duration, such as `1h30m`.
-const SPANS: &[&str] = &[
+const DURATION_FIELDS: &[&str] = &[
     "backfill_timeout",
     "backoff_initial",
     "backoff_max",
@@ -41,37 +41,37 @@ const SPANS: &[&str] = &[
     "ttl",
 ];
 /// Response schemas that omit fields without a value. All others send null.
-const SPARSE: &[&str] = &["Reason"];
+const SPARSE_SCHEMAS: &[&str] = &["Reason"];
 
 /// The format of a string field.
-enum Form {
+enum StringFormat {
     /// A format that JSON Schema knows.
-    Known(&'static str),
+    Standard(&'static str),
     /// A regular expression that the string matches.
-    Like(String),
+    Pattern(String),
     /// A duration, written as in job files.
-    Span,
+    Duration,
 }
 
 /// Adds the formats to all schemas and parameters of the document.
 pub fn add(document: &mut Value) {
-    let span = document["components"]["schemas"]["JobFile.Duration"]["pattern"].clone();
-    let in_answers = only_in_answers(document);
+    let duration_pattern = document["components"]["schemas"]["JobFile.Duration"]["pattern"].clone();
+    let response_only = response_only_schemas(document);
     for (name, schema) in document["components"]["schemas"].as_object_mut().into_iter().flatten() {
-        complete(name, schema, &span);
-        if in_answers.contains(name.as_str()) && !SPARSE.contains(&name.as_str()) {
-            require(schema);
+        add_to_schema(name, schema, &duration_pattern);
+        if response_only.contains(name.as_str()) && !SPARSE_SCHEMAS.contains(&name.as_str()) {
+            require_nullable_fields(schema);
         }
     }
 
     for (path, operations) in document["paths"].as_object_mut().into_iter().flatten() {
-        complete("", operations, &span);
+        add_to_schema("", operations, &duration_pattern);
         for operation in operations.as_object_mut().into_iter().flat_map(Map::values_mut) {
             for parameter in operation.get_mut("parameters").and_then(Value::as_array_mut).into_iter().flatten() {
                 describe_id(path, parameter);
                 let name = parameter["name"].as_str().unwrap_or_default().to_owned();
                 if parameter["in"] == "query" {
-                    write(form("", &name), &mut parameter["schema"], &span);
+                    set_format(string_format("", &name), &mut parameter["schema"], &duration_pattern);
                 }
             }
         }
@@ -79,11 +79,11 @@ pub fn add(document: &mut Value) {
 }
 
 /// The format of `field` in the object `schema`; `None` for arbitrary strings.
-fn form(schema: &str, field: &str) -> Option<Form> {
-    let id = |prefix: &str, end: &str| Some(Form::Like(format!("^{prefix}{UUID}{end}$")));
+fn string_format(schema: &str, field: &str) -> Option<StringFormat> {
+    let id = |prefix: &str, end: &str| Some(StringFormat::Pattern(format!("^{prefix}{UUID}{end}$")));
     match (schema, field) {
-        ("Drain", "deadline") => Some(Form::Span),
-        ("DrainDetails", "deadline") => Some(Form::Known("date-time")),
+        ("Drain", "deadline") => Some(StringFormat::Duration),
+        ("DrainDetails", "deadline") => Some(StringFormat::Standard("date-time")),
         ("Attempt", "id") => id("exec_", "_[0-9]+"),
         ("Execution", "id") => id("exec_", "(_[0-9]+)?"),
         ("LastExecution" | "OneOff", "id") | ("Started", "execution_id") => id("exec_", ""),
@@ -94,32 +94,34 @@ fn form(schema: &str, field: &str) -> Option<Form> {
         ("NewJob", "pipeline_id") => id("(pipe_)?", ""),
         ("ApiKey" | "CreatedKey" | "MadeWorker" | "RevokedKey" | "WorkerDetails", "id")
         | ("ApiKey", "parent_id")
-        | (_, "cluster_id" | "request_id" | "session_id" | "token_id") => Some(Form::Known("uuid")),
-        (_, field) if SPANS.contains(&field) => Some(Form::Span),
-        (_, field) if field.ends_with("_at") || TIMES.contains(&field) => Some(Form::Known("date-time")),
+        | (_, "cluster_id" | "request_id" | "session_id" | "token_id") => Some(StringFormat::Standard("uuid")),
+        (_, field) if DURATION_FIELDS.contains(&field) => Some(StringFormat::Duration),
+        (_, field) if field.ends_with("_at") || TIMESTAMP_FIELDS.contains(&field) => {
+            Some(StringFormat::Standard("date-time"))
+        }
         (_, field) => id(super::ids::prefix(field)?, ""),
     }
 }
 
 /// Sets the format of a string or a list of strings, unless the schema already has one.
-fn write(form: Option<Form>, schema: &mut Value, span: &Value) {
+fn set_format(string_format: Option<StringFormat>, schema: &mut Value, duration_pattern: &Value) {
     let schema = if schema.get("items").is_some() { &mut schema["items"] } else { schema };
-    let is_text =
+    let is_string =
         schema["type"] == "string" || schema["type"].as_array().is_some_and(|types| types.contains(&"string".into()));
-    if !is_text || ["enum", "format", "pattern"].iter().any(|key| schema.get(key).is_some()) {
+    if !is_string || ["enum", "format", "pattern"].iter().any(|key| schema.get(key).is_some()) {
         return;
     }
 
-    match form {
-        Some(Form::Known(format)) => schema["format"] = format.into(),
-        Some(Form::Like(pattern)) => schema["pattern"] = pattern.into(),
-        Some(Form::Span) => schema["pattern"] = span.clone(),
+    match string_format {
+        Some(StringFormat::Standard(format)) => schema["format"] = format.into(),
+        Some(StringFormat::Pattern(pattern)) => schema["pattern"] = pattern.into(),
+        Some(StringFormat::Duration) => schema["pattern"] = duration_pattern.clone(),
         None => {}
     }
 }
 
 /// Sets the string and integer formats in a schema, recursively. `name` is empty outside of named schemas.
-fn complete(name: &str, value: &mut Value, span: &Value) {
+fn add_to_schema(name: &str, value: &mut Value, duration_pattern: &Value) {
     match value {
         Value::Object(fields) => {
             if !name.is_empty() {
@@ -136,7 +138,7 @@ fn complete(name: &str, value: &mut Value, span: &Value) {
             if fields.get("type").is_some_and(|kind| kind == "object") {
                 for (field, schema) in fields.get_mut("properties").and_then(Value::as_object_mut).into_iter().flatten()
                 {
-                    write(form(name, field), schema, span);
+                    set_format(string_format(name, field), schema, duration_pattern);
                 }
             }
 
@@ -144,13 +146,13 @@ fn complete(name: &str, value: &mut Value, span: &Value) {
                 match value {
                     // These keys are field names, and must not be mistaken for keywords such as `default`.
                     Value::Object(fields) if key == "properties" => {
-                        fields.values_mut().for_each(|schema| complete(name, schema, span));
+                        fields.values_mut().for_each(|schema| add_to_schema(name, schema, duration_pattern));
                     }
-                    value => complete(name, value, span),
+                    value => add_to_schema(name, value, duration_pattern),
                 }
             }
         }
-        Value::Array(values) => values.iter_mut().for_each(|value| complete(name, value, span)),
+        Value::Array(values) => values.iter_mut().for_each(|value| add_to_schema(name, value, duration_pattern)),
         _ => {}
     }
 }
@@ -175,7 +177,7 @@ fn describe_id(path: &str, parameter: &mut Value) {
 }
 
 /// Marks the nullable fields of a response as required, because they are always present.
-fn require(schema: &mut Value) {
+fn require_nullable_fields(schema: &mut Value) {
     match schema {
         Value::Object(fields) => {
             let nullable = fields.get("properties").and_then(Value::as_object).into_iter().flatten();
@@ -189,9 +191,9 @@ fn require(schema: &mut Value) {
                 required.dedup();
             }
 
-            fields.values_mut().for_each(require);
+            fields.values_mut().for_each(require_nullable_fields);
         }
-        Value::Array(values) => values.iter_mut().for_each(require),
+        Value::Array(values) => values.iter_mut().for_each(require_nullable_fields),
         _ => {}
     }
 }
@@ -204,30 +206,30 @@ fn can_be_null(schema: &Value) -> bool {
 }
 
 /// The names of the schemas that occur in responses, but in no request.
-fn only_in_answers(document: &Value) -> BTreeSet<String> {
-    let mut asked = BTreeSet::new();
-    let mut answered = BTreeSet::new();
+fn response_only_schemas(document: &Value) -> BTreeSet<String> {
+    let mut in_requests = BTreeSet::new();
+    let mut in_responses = BTreeSet::new();
     let operations = document["paths"].as_object().into_iter().flat_map(Map::values).filter_map(Value::as_object);
     for operation in operations.flat_map(Map::values) {
-        follow(document, &operation["requestBody"], &mut asked);
-        follow(document, &operation["responses"], &mut answered);
+        collect_references(document, &operation["requestBody"], &mut in_requests);
+        collect_references(document, &operation["responses"], &mut in_responses);
     }
-    answered.difference(&asked).cloned().collect()
+    in_responses.difference(&in_requests).cloned().collect()
 }
 
 /// Collects the names of the schemas to which `value` refers, directly or indirectly.
-fn follow(document: &Value, value: &Value, found: &mut BTreeSet<String>) {
+fn collect_references(document: &Value, value: &Value, names: &mut BTreeSet<String>) {
     match value {
         Value::Object(fields) => {
             let name = fields.get("$ref").and_then(Value::as_str).and_then(|path| path.strip_prefix(SCHEMAS));
             if let Some(name) = name
-                && found.insert(name.to_owned())
+                && names.insert(name.to_owned())
             {
-                follow(document, &document["components"]["schemas"][name], found);
+                collect_references(document, &document["components"]["schemas"][name], names);
             }
-            fields.values().for_each(|value| follow(document, value, found));
+            fields.values().for_each(|value| collect_references(document, value, names));
         }
-        Value::Array(values) => values.iter().for_each(|value| follow(document, value, found)),
+        Value::Array(values) => values.iter().for_each(|value| collect_references(document, value, names)),
         _ => {}
     }
 }

@@ -78,7 +78,7 @@ fn add_prefixes(value: &mut Value) {
         Value::Object(fields) => {
             for (key, value) in fields.iter_mut() {
                 match prefix(key) {
-                    Some(prefix) => put_before(prefix, value),
+                    Some(prefix) => prepend(prefix, value),
                     None => add_prefixes(value),
                 }
             }
@@ -100,10 +100,10 @@ pub fn prefix(key: &str) -> Option<&'static str> {
     }
 }
 
-fn put_before(prefix: &str, value: &mut Value) {
+fn prepend(prefix: &str, value: &mut Value) {
     match value {
         Value::String(id) => id.insert_str(0, prefix),
-        Value::Array(ids) => ids.iter_mut().for_each(|id| put_before(prefix, id)),
+        Value::Array(ids) => ids.iter_mut().for_each(|id| prepend(prefix, id)),
         _ => {}
     }
 }

@@ -16,7 +16,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::time::timeout;
 use uuid::Uuid;
 
-pub const LARGEST: usize = 1 << 20;
+pub const MAX_BODY_BYTES: usize = 1 << 20;
 /// The time limit for receiving a request's body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 /// A request that repeats this header's value returns the result of the first request.
@@ -36,8 +36,8 @@ pub fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, Failed> {
 /// Derives a request id from an idempotency key, so that a repeated request gets the same id. The core rejects the
 /// reuse of an id for another job.
 #[must_use]
-pub fn repeated_id(what: &str, caller: Caller, key: &str) -> Uuid {
-    let digest = Sha256::digest(format!("{what}\0{caller}\0{key}"));
+pub fn idempotent_id(request_kind: &str, caller: Caller, key: &str) -> Uuid {
+    let digest = Sha256::digest(format!("{request_kind}\0{caller}\0{key}"));
     let mut bytes = [0; 16];
     bytes.copy_from_slice(&digest[..16]);
     uuid::Builder::from_custom_bytes(bytes).into_uuid()
@@ -60,7 +60,7 @@ impl<S: Sync, T: DeserializeOwned> FromRequestParts<S> for Params<T> {
                     Some((field, problem)) if !field.contains(' ') => (field, problem),
                     _ => ("", problem),
                 };
-                Err(bad(field, problem, "query"))
+                Err(field_error(field, problem, "query"))
             }
         }
     }
@@ -74,7 +74,7 @@ impl<S: Sync, T: DeserializeOwned> FromRequest<S> for Body<T> {
 
     async fn from_request(request: Request, _: &S) -> Result<Self, Failed> {
         let is_json = is_json(request.headers());
-        let bytes = timeout(BODY_TIMEOUT, axum::body::to_bytes(request.into_body(), LARGEST))
+        let bytes = timeout(BODY_TIMEOUT, axum::body::to_bytes(request.into_body(), MAX_BODY_BYTES))
             .await
             .map_err(|_| error::unavailable("the body did not arrive in time"))?
             .map_err(|_| Failed::invalid("body", "at most 1 MiB").with(StatusCode::PAYLOAD_TOO_LARGE))?;
@@ -128,22 +128,22 @@ fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failed> {
         }
         let at = format!(" at line {} column {}", error.inner().line(), error.inner().column());
         let path = error.path().to_string();
-        bad(if path == "." { "" } else { &path }, problem.strip_suffix(&at).unwrap_or(&problem), "body")
+        field_error(if path == "." { "" } else { &path }, problem.strip_suffix(&at).unwrap_or(&problem), "body")
     })?;
 
     json.end().map_err(|error| Failed::invalid("body", format!("one JSON object: {error}")))?;
     Ok(value)
 }
 
-/// Turns serde's message into an error that names the invalid field, or `whole` if no single field is at fault.
-fn bad(path: &str, problem: &str, whole: &str) -> Failed {
-    let named = ["unknown field `", "missing field `", "duplicate field `"]
+/// Turns serde's message into an error that names the invalid field, or `input_name` if no single field is at fault.
+fn field_error(path: &str, problem: &str, input_name: &str) -> Failed {
+    let quoted_field = ["unknown field `", "missing field `", "duplicate field `"]
         .iter()
-        .find_map(|begin| problem.strip_prefix(begin)?.split('`').next());
-    let field = match named {
+        .find_map(|prefix| problem.strip_prefix(prefix)?.split('`').next());
+    let field = match quoted_field {
         Some(name) if path.rsplit('.').next() != Some(name) && !path.is_empty() => format!("{path}.{name}"),
         Some(name) => if path.is_empty() { name } else { path }.to_owned(),
-        None if path.is_empty() => whole.to_owned(),
+        None if path.is_empty() => input_name.to_owned(),
         None => path.to_owned(),
     };
 

@@ -167,7 +167,7 @@ pub fn status(state: JobState) -> &'static str {
 
 /// The status of a job. A held job is pending, but not in the queue.
 #[must_use]
-pub fn shown_status(job: &v1::Job) -> &'static str {
+pub fn job_status(job: &v1::Job) -> &'static str {
     if job.hold.is_some() { HELD } else { status(job.state()) }
 }
 
@@ -184,16 +184,16 @@ pub struct Statuses {
 ///
 /// # Errors
 /// A status is unknown.
-pub fn states(text: &str) -> Result<Statuses, Failed> {
+pub fn parse_statuses(text: &str) -> Result<Statuses, Failed> {
     let all = (1..=7).filter_map(|number| JobState::try_from(number).ok());
     let held = std::iter::once((HELD, JobState::Pending));
     let known: Vec<_> = all.map(|state| (status(state), state)).chain(held).collect();
-    let one = |wanted: &str| {
+    let parse_status = |wanted: &str| {
         let found = known.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted)).map(|(_, state)| (*state).into());
         let names = || known.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ");
         found.ok_or_else(|| Failed::invalid("status", names()))
     };
-    let states = text.split(',').map(one).collect::<Result<_, _>>()?;
+    let states = text.split(',').map(parse_status).collect::<Result<_, _>>()?;
 
     // `HELD` and `PENDING` are the same state, so selecting only one of them needs an extra filter.
     let has = |wanted: &str| text.split(',').any(|name| name.eq_ignore_ascii_case(wanted));
@@ -205,7 +205,7 @@ pub fn states(text: &str) -> Result<Statuses, Failed> {
 ///
 /// # Errors
 /// It is not in RFC 3339.
-pub fn millis(field: &str, text: &str) -> Result<i64, Failed> {
+pub fn parse_time(field: &str, text: &str) -> Result<i64, Failed> {
     let bad = || Failed::invalid(field, "a time such as 2026-01-31T12:00:00Z");
     let at = OffsetDateTime::parse(text, &Rfc3339).map_err(|_| bad())?;
     i64::try_from(at.unix_timestamp_nanos() / 1_000_000).map_err(|_| bad())
@@ -213,26 +213,26 @@ pub fn millis(field: &str, text: &str) -> Result<i64, Failed> {
 
 impl From<&v1::Job> for Job {
     fn from(job: &v1::Job) -> Self {
-        let shown = json::Job::from(job);
+        let view = json::Job::from(job);
         let newest = job.attempts.last();
         let spec = job.spec.as_ref();
-        let shown_attempts = job.attempts.iter().zip(shown.attempts);
+        let attempts = job.attempts.iter().zip(view.attempts);
         Self {
             id: ids::job(&job.id),
-            pipeline_id: optional(&job.pipeline_id).map(ids::pipeline),
-            name: shown.name,
-            description: optional(&job.description).map(str::to_owned),
-            status: shown_status(job),
+            pipeline_id: non_empty(&job.pipeline_id).map(ids::pipeline),
+            name: view.name,
+            description: non_empty(&job.description).map(str::to_owned),
+            status: job_status(job),
             priority: spec.map_or(0, |spec| spec.priority),
-            created_at: shown.submitted_at,
+            created_at: view.submitted_at,
             scheduled_at: newest.and_then(|attempt| json::time(attempt.assigned_at_ms)),
-            started_at: shown.started_at,
-            completed_at: shown.finished_at,
+            started_at: view.started_at,
+            completed_at: view.finished_at,
             execution: newest.map(|_| Execution::of_job(job)),
-            reason: json::value(shown.reason),
-            attempts: shown_attempts
-                .map(|(attempt, shown)| {
-                    Attempt::new(&job.id, attempt, json::value(shown.reason), json::value(shown.choice))
+            reason: json::value(view.reason),
+            attempts: attempts
+                .map(|(attempt, view)| {
+                    Attempt::new(&job.id, attempt, json::value(view.reason), json::value(view.choice))
                 })
                 .collect(),
             hostname: None,
@@ -240,19 +240,19 @@ impl From<&v1::Job> for Job {
             labels: spec.map(|spec| spec.labels.clone()).unwrap_or_default(),
             submitted_by: job.submitted_by.as_ref().map(json::party),
             submitted_by_name: json::name(job.submitted_by.as_ref()),
-            team: shown.team,
-            charged_team: shown.charged_team,
+            team: view.team,
+            charged_team: view.charged_team,
             redacted: job.redacted,
-            retry_of: shown.retry_of.as_deref().map(ids::job),
-            array: shown.array,
+            retry_of: view.retry_of.as_deref().map(ids::job),
+            array: view.array,
             array_id: job.task.as_ref().map(|task| ids::job(&task.array_id)),
             task: job.task.as_ref().map(|task| task.number),
             open_needs: job.open_needs,
-            values: shown.values,
-            outputs: shown.outputs,
-            start_by: shown.start_by,
+            values: view.values,
+            outputs: view.outputs,
+            start_by: view.start_by,
             runs_alone: job.runs_alone,
-            spec: json::value(shown.spec),
+            spec: json::value(view.spec),
         }
     }
 }
@@ -266,15 +266,15 @@ impl Execution {
         let lines = job.attempts.iter().filter_map(|attempt| attempt.log).map(|log| log.lines).sum();
         Self {
             id: ids::execution(&job.id, None),
-            status: shown_status(job),
-            worker_id: optional(&job.worker_id).map(ids::worker),
+            status: job_status(job),
+            worker_id: non_empty(&job.worker_id).map(ids::worker),
             exit_code: job.exit_code,
             started_at: json::time(started),
             completed_at: json::time(job.finished_at_ms),
             duration_seconds: duration(started, job.finished_at_ms),
             logs_available: started > 0 && !job.redacted,
             log_count: (ended && !job.redacted).then_some(lines),
-            ..Self::parts(job)
+            ..Self::common_fields(job)
         }
     }
 
@@ -284,23 +284,23 @@ impl Execution {
         Self {
             id: ids::execution(&job.id, Some(attempt.number)),
             status: attempt_status(attempt),
-            worker_id: optional(&attempt.worker_id).map(ids::worker),
+            worker_id: non_empty(&attempt.worker_id).map(ids::worker),
             exit_code: attempt.reason.as_ref().and_then(|reason| reason.exit_code),
             started_at: json::time(attempt.started_at_ms),
             completed_at: json::time(attempt.finished_at_ms),
             duration_seconds: duration(attempt.started_at_ms, attempt.finished_at_ms),
             logs_available: attempt.started_at_ms > 0 && !job.redacted,
             log_count: attempt.log.map(|log| log.lines),
-            ..Self::parts(job)
+            ..Self::common_fields(job)
         }
     }
 
     /// The fields that all executions of a job share.
-    fn parts(job: &v1::Job) -> Self {
+    fn common_fields(job: &v1::Job) -> Self {
         Self {
             id: String::new(),
             job_id: ids::job(&job.id),
-            pipeline_id: optional(&job.pipeline_id).map(ids::pipeline),
+            pipeline_id: non_empty(&job.pipeline_id).map(ids::pipeline),
             status: "UNKNOWN",
             worker_id: None,
             command: job.spec.as_ref().and_then(|spec| spec.command.as_ref()).map(command_text),
@@ -320,7 +320,7 @@ impl Attempt {
             id: ids::execution(job, Some(attempt.number)),
             number: attempt.number,
             status: attempt_status(attempt),
-            worker_id: optional(&attempt.worker_id).map(ids::worker),
+            worker_id: non_empty(&attempt.worker_id).map(ids::worker),
             exit_code: attempt.reason.as_ref().and_then(|reason| reason.exit_code),
             scheduled_at: json::time(attempt.assigned_at_ms),
             started_at: json::time(attempt.started_at_ms),
@@ -348,7 +348,7 @@ fn attempt_status(attempt: &v1::Attempt) -> &'static str {
     }
 }
 
-fn optional(text: &str) -> Option<&str> {
+fn non_empty(text: &str) -> Option<&str> {
     (!text.is_empty()).then_some(text)
 }
 
@@ -363,13 +363,13 @@ fn command_text(command: &v1::Command) -> String {
         Some(command::Kind::Script(script)) => script.content.clone(),
         Some(command::Kind::Shell(shell)) => {
             let words = std::iter::once(&shell.cmd).chain(&shell.args);
-            words.map(|word| quoted(word)).collect::<Vec<_>>().join(" ")
+            words.map(|word| shell_quote(word)).collect::<Vec<_>>().join(" ")
         }
         None => String::new(),
     }
 }
 
-fn quoted(word: &str) -> String {
+fn shell_quote(word: &str) -> String {
     let plain = |char: char| char.is_ascii_alphanumeric() || "_-./=:,+@%".contains(char);
     if !word.is_empty() && word.chars().all(plain) {
         word.to_owned()
@@ -409,25 +409,25 @@ mod tests {
             attempts: vec![attempt(1, reason("worker_lost", None)), attempt(2, reason("exited", Some(0)))],
             ..Default::default()
         };
-        let shown = json::value(Job::from(&job));
+        let view = json::value(Job::from(&job));
         for field in ["pipeline_id", "name", "description", "retry_of", "spec", "reason", "submitted_by"] {
-            assert!(shown.as_object().unwrap()[field].is_null(), "{field}");
+            assert!(view.as_object().unwrap()[field].is_null(), "{field}");
         }
-        assert_eq!((&shown["id"], &shown["status"]), (&"job_i".into(), &"COMPLETED".into()));
-        assert_eq!(shown["attempts"][0]["status"], "FAILED");
-        assert_eq!(shown["attempts"][1]["id"], "exec_i_2");
-        let execution = &shown["execution"];
+        assert_eq!((&view["id"], &view["status"]), (&"job_i".into(), &"COMPLETED".into()));
+        assert_eq!(view["attempts"][0]["status"], "FAILED");
+        assert_eq!(view["attempts"][1]["id"], "exec_i_2");
+        let execution = &view["execution"];
         assert_eq!((&execution["log_count"], &execution["duration_seconds"]), (&4.into(), &2.5.into()));
     }
 
     #[test]
     fn states_and_times_are_checked() {
-        let read = |text: &str| states(text).map(|Statuses { states, held }| (states, held)).unwrap();
+        let read = |text: &str| parse_statuses(text).map(|Statuses { states, held }| (states, held)).unwrap();
         assert_eq!(read("COMPLETED,running"), (vec![4, 3], None));
         assert_eq!([read("held"), read("PENDING")], [(vec![1], Some(true)), (vec![1], Some(false))]);
         assert_eq!(read("PENDING,HELD").1, None);
-        assert!(states("COMPLETED,").is_err() && states("Succeeded").is_err());
-        assert_eq!(millis("a", "1970-01-01T01:00:01+01:00").unwrap(), 1_000);
-        assert!(millis("a", "yesterday").is_err());
+        assert!(parse_statuses("COMPLETED,").is_err() && parse_statuses("Succeeded").is_err());
+        assert_eq!(parse_time("a", "1970-01-01T01:00:01+01:00").unwrap(), 1_000);
+        assert!(parse_time("a", "yesterday").is_err());
     }
 }

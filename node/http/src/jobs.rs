@@ -28,10 +28,10 @@ use uuid::Uuid;
 
 use super::{
     Api, ids,
-    input::{Body, Params, idempotency_key, repeated_id},
+    input::{Body, Params, idempotency_key, idempotent_id},
     job::{self, Job, Statuses},
+    lookup,
     reply::{Page, about, bad_cursor, is_cursor_error, page_size},
-    selected,
 };
 
 /// Which jobs to list.
@@ -141,38 +141,39 @@ pub struct NewPriority {
 pub async fn list(
     State(api): State<Api>,
     call: Call,
-    Params(mut wanted): Params<JobQuery>,
+    Params(mut query): Params<JobQuery>,
 ) -> Result<Json<Page<Job>>, Failed> {
-    let page = page_size(wanted.limit)?;
-    let summary = wanted.summary.take().unwrap_or(false);
+    let page = page_size(query.limit)?;
+    let summary = query.summary.take().unwrap_or(false);
 
     // The parameter `job` selects a single job, and excludes all filters.
-    if let Some(text) = wanted.job.take() {
-        if (JobQuery { limit: None, ..wanted }) != JobQuery::default() {
+    if let Some(text) = query.job.take() {
+        if (JobQuery { limit: None, ..query }) != JobQuery::default() {
             return Err(Failed::invalid("job", "no filter beside it"));
         }
         let request = GetJobRequest { job: Some(JobSelector { text: text.clone() }), summary, ..Default::default() };
-        let answer = api.jobs.get_job(call, request).await.map_err(about("job", text))?;
+        let response = api.jobs.get_job(call, request).await.map_err(about("job", text))?;
         return Ok(Json(Page {
-            items: answer.job.iter().map(|job| with_host(&api, job)).collect(),
+            items: response.job.iter().map(|job| with_host(&api, job)).collect(),
             next_cursor: None,
         }));
     }
 
-    let worker = match &wanted.worker {
-        Some(text) => Some(selected::worker(&api, call, text).await?),
+    let worker = match &query.worker {
+        Some(text) => Some(lookup::worker(&api, call, text).await?),
         None => None,
     };
-    let pipeline = match &wanted.pipeline {
-        Some(text) => Some(selected::pipeline(&api, call, text).await?),
+    let pipeline = match &query.pipeline {
+        Some(text) => Some(lookup::pipeline(&api, call, text).await?),
         None => None,
     };
-    let since = wanted.since.map(|text| job::millis("since", &text)).transpose()?;
-    let until = wanted.until.map(|text| job::millis("until", &text)).transpose()?;
+    let since = query.since.map(|text| job::parse_time("since", &text)).transpose()?;
+    let until = query.until.map(|text| job::parse_time("until", &text)).transpose()?;
     let millis = |ms: i64| Millis(ms.try_into().unwrap_or(0));
-    let Statuses { states, held } = wanted.status.map(|text| job::states(&text)).transpose()?.unwrap_or_default();
+    let Statuses { states, held } =
+        query.status.map(|text| job::parse_statuses(&text)).transpose()?.unwrap_or_default();
     let filter = Filter {
-        name: wanted.name,
+        name: query.name,
         worker,
         pipeline,
         held,
@@ -184,19 +185,19 @@ pub async fn list(
 
     let request = ListJobsRequest {
         states,
-        labels: wanted.label.map(|text| labels(&text)).transpose()?.unwrap_or_default(),
-        page_token: wanted.cursor.clone().unwrap_or_default(),
-        user: wanted.user.unwrap_or_default(),
+        labels: query.label.map(|text| labels(&text)).transpose()?.unwrap_or_default(),
+        page_token: query.cursor.clone().unwrap_or_default(),
+        user: query.user.unwrap_or_default(),
         summary,
         ..ListJobsRequest::default()
     };
-    let answer = api.jobs.find_jobs(call, request, filter).await.map_err(|status| match wanted.cursor {
+    let response = api.jobs.find_jobs(call, request, filter).await.map_err(|status| match query.cursor {
         Some(_) if is_cursor_error(&status) => bad_cursor(),
         _ => status.into(),
     })?;
 
-    let next_cursor = (!answer.next_page_token.is_empty()).then_some(answer.next_page_token);
-    Ok(Json(Page { items: answer.jobs.iter().map(|job| with_host(&api, job)).collect(), next_cursor }))
+    let next_cursor = (!response.next_page_token.is_empty()).then_some(response.next_page_token);
+    Ok(Json(Page { items: response.jobs.iter().map(|job| with_host(&api, job)).collect(), next_cursor }))
 }
 
 fn with_host(api: &Api, job: &v1::Job) -> Job {
@@ -208,8 +209,8 @@ fn pipeline_id(id: &str) -> Result<PipelineId, Failed> {
 }
 
 fn labels(text: &str) -> Result<BTreeMap<String, String>, Failed> {
-    let one = |pair: &str| pair.split_once('=').map(|(key, value)| (key.to_owned(), value.to_owned()));
-    let all = text.split(',').map(|pair| one(pair).ok_or_else(|| Failed::invalid("label", "KEY=VALUE")));
+    let parse_pair = |pair: &str| pair.split_once('=').map(|(key, value)| (key.to_owned(), value.to_owned()));
+    let all = text.split(',').map(|pair| parse_pair(pair).ok_or_else(|| Failed::invalid("label", "KEY=VALUE")));
     all.collect()
 }
 
@@ -241,7 +242,7 @@ pub async fn submit(api: &Api, call: Call, headers: &HeaderMap, mut new: NewJob)
     };
     let files = std::mem::take(&mut new.files).into_iter().map(decoded).collect::<Result<Vec<_>, _>>()?;
 
-    let places = FieldPaths::of(&new);
+    let field_paths = FieldPaths::of(&new);
     let pipeline_param = new.pipeline_id.clone();
     let pipeline = pipeline_param.as_deref().map(pipeline_id).transpose()?;
     let hold = new.hold.unwrap_or(pipeline.is_some());
@@ -260,20 +261,20 @@ pub async fn submit(api: &Api, call: Call, headers: &HeaderMap, mut new: NewJob)
         api.pipelines.submit_job_with_files(call, request, files).await
     };
     match (submitted, pipeline_param) {
-        (Ok(answer), _) => Ok(answer),
+        (Ok(response), _) => Ok(response),
         (Err(status), Some(pipeline)) if status.code() == Code::NotFound => {
             Err(Failed::from(status).of("pipeline", pipeline))
         }
-        (Err(status), _) => Err(places.translate(status).of("job", ids::job(&id))),
+        (Err(status), _) => Err(field_paths.translate(status).of("job", ids::job(&id))),
     }
 }
 
 /// Maps the fields of a job file to their paths in the request, for error messages.
 struct FieldPaths {
     /// `spec` or `file`, if the request has one.
-    whole: Option<&'static str>,
+    file_field: Option<&'static str>,
     /// The job file's fields that the request overrides at its top level.
-    beside: Vec<&'static str>,
+    overridden: Vec<&'static str>,
 }
 
 impl FieldPaths {
@@ -287,25 +288,25 @@ impl FieldPaths {
             ("team", new.team.is_some()),
             ("bundles", !new.bundles.is_empty()),
         ];
-        let beside = given.into_iter().filter(|(_, given)| *given).map(|(field, _)| field).collect();
-        let whole = if new.spec.is_some() { Some("spec") } else { new.file.is_some().then_some("file") };
-        Self { whole, beside }
+        let overridden = given.into_iter().filter(|(_, given)| *given).map(|(field, _)| field).collect();
+        let file_field = if new.spec.is_some() { Some("spec") } else { new.file.is_some().then_some("file") };
+        Self { file_field, overridden }
     }
 
     /// Rewrites an error about a field of the job file, so that it names the field of the request.
     fn translate(&self, status: Status) -> Failed {
-        let is_bad = status.code() == Code::InvalidArgument;
-        let Some(detail) = error::detail(&status).filter(|detail| is_bad && !detail.field.is_empty()) else {
+        let is_invalid = status.code() == Code::InvalidArgument;
+        let Some(detail) = error::detail(&status).filter(|detail| is_invalid && !detail.field.is_empty()) else {
             return status.into();
         };
 
         let end = detail.field.find(['.', '[']).unwrap_or(detail.field.len());
         let (first, rest) = detail.field.split_at(end);
-        match (first, self.whole) {
+        match (first, self.file_field) {
             ("description" | "files", _) => status.into(),
             ("idempotency_key", _) => Failed::invalid("Idempotency-Key", detail.expected),
-            (_, Some(whole)) if !self.beside.contains(&first) => {
-                Failed::invalid(format!("{whole}.{}", detail.field), detail.expected)
+            (_, Some(file_field)) if !self.overridden.contains(&first) => {
+                Failed::invalid(format!("{file_field}.{}", detail.field), detail.expected)
             }
             ("env", _) => Failed::invalid(format!("environment{rest}"), detail.expected),
             _ => status.into(),
@@ -313,11 +314,11 @@ impl FieldPaths {
     }
 }
 
-/// The error for an invalid job file in the request field `whole`.
-fn wrong(whole: &str, bad: BadJobFile) -> Failed {
+/// The error for an invalid job file in the request field `file_field`.
+fn job_file_error(file_field: &str, bad: BadJobFile) -> Failed {
     let (field, problem) = match bad {
-        BadJobFile::Field { field, problem } => (format!("{whole}.{field}"), problem),
-        BadJobFile::Syntax(problem) => (whole.to_owned(), problem),
+        BadJobFile::Field { field, problem } => (format!("{file_field}.{field}"), problem),
+        BadJobFile::Syntax(problem) => (file_field.to_owned(), problem),
     };
     match problem.split_once("expected ") {
         Some((_, expected)) => Failed::invalid(field, expected),
@@ -339,10 +340,10 @@ impl NewJob {
         let command = self.command.or_else(|| does_nothing.then(|| ":".to_owned()));
         let mut file = match (self.spec, self.file) {
             (Some(_), Some(_)) => return Err(Failed::invalid("file", "either `spec` or `file`")),
-            (None, Some(text)) => jobfile::parse(&text).map_err(|bad| wrong("file", bad))?,
+            (None, Some(text)) => jobfile::parse(&text).map_err(|bad| job_file_error("file", bad))?,
             (spec, None) => spec.unwrap_or_default(),
         };
-        file.check().map_err(|bad| wrong("spec", bad))?;
+        file.check().map_err(|bad| job_file_error("spec", bad))?;
 
         if let Some(content) = command {
             file.command = Some(jobfile::Command::Script(jobfile::Script { interpreter: None, content }));
@@ -372,26 +373,26 @@ async fn find_with(api: &Api, call: Call, id: String, extras: JobExtras) -> Resu
     let live = extras.live.unwrap_or(false);
     let summary = live || extras.summary.unwrap_or(false);
     let request = GetJobRequest { job: Some(JobSelector { text: id.clone() }), summary, live, ..Default::default() };
-    let answer = api.jobs.get_job(call, request).await;
-    let answer = answer.map_err(about("job", ids::job(&id)))?;
-    answer.job.ok_or_else(|| Failed::not_found("job", &ids::job(&id)))
+    let response = api.jobs.get_job(call, request).await;
+    let response = response.map_err(about("job", ids::job(&id)))?;
+    response.job.ok_or_else(|| Failed::not_found("job", &ids::job(&id)))
 }
 
 /// Parses the job id in a URL path.
 ///
 /// # Errors
 /// Not found, if the id is malformed.
-pub fn named(id: &str) -> Result<String, Failed> {
+pub fn parse_path_id(id: &str) -> Result<String, Failed> {
     ids::parse_job(id).map(|id| id.to_string()).ok_or_else(|| Failed::not_found("job", id))
 }
 
-/// Like [`named`], but also accepts a task as `ID[NUMBER]`. The task need not have started.
+/// Like [`parse_path_id`], but also accepts a task as `ID[NUMBER]`. The task need not have started.
 ///
 /// # Errors
-/// As [`named`].
+/// As [`parse_path_id`].
 pub fn job_or_task(id: &str) -> Result<String, Failed> {
     let (job, task) = id.split_at(id.find('[').unwrap_or(id.len()));
-    Ok(named(job)? + task)
+    Ok(parse_path_id(job)? + task)
 }
 
 /// Show a job.
@@ -434,7 +435,7 @@ pub async fn set_priority(
     Path(id): Path<String>,
     Body(NewPriority { priority }): Body<NewPriority>,
 ) -> Result<Json<Job>, Failed> {
-    let id = named(&id)?;
+    let id = parse_path_id(&id)?;
     let request = SetPriorityRequest { job: Some(JobSelector { text: id.clone() }), priority };
     let set = api.jobs.set_priority(call, request).await;
     set.map_err(about("job", ids::job(&id)))?;
@@ -458,7 +459,7 @@ pub struct RetryChange {
 pub async fn retry(
     State(api): State<Api>,
     call: Call,
-    Path(of): Path<String>,
+    Path(original): Path<String>,
     headers: HeaderMap,
     change: Result<Body<RetryChange>, Failed>,
 ) -> Result<(StatusCode, Json<Job>), Failed> {
@@ -469,18 +470,19 @@ pub async fn retry(
         Err(_) => None,
     };
 
-    let of = named(&of)?;
-    let id =
-        idempotency_key(&headers)?.map_or_else(Uuid::now_v7, |key| repeated_id("retry", call.caller, &key)).to_string();
-    let request = RetryJobRequest { id: id.clone(), job: Some(JobSelector { text: of.clone() }), memory_mb };
+    let original = parse_path_id(&original)?;
+    let id = idempotency_key(&headers)?
+        .map_or_else(Uuid::now_v7, |key| idempotent_id("retry", call.caller, &key))
+        .to_string();
+    let request = RetryJobRequest { id: id.clone(), job: Some(JobSelector { text: original.clone() }), memory_mb };
 
-    let answer = api.jobs.retry_job(call, request).await;
+    let response = api.jobs.retry_job(call, request).await;
     // Only an unknown outcome concerns the new job. Other errors concern the original.
-    let answer = answer.map_err(|status| match status.code() {
+    let response = response.map_err(|status| match status.code() {
         Code::DeadlineExceeded => Failed::from(status).of("job", ids::job(&id)),
-        _ => Failed::from(status).of("job", ids::job(&of)),
+        _ => Failed::from(status).of("job", ids::job(&original)),
     })?;
-    Ok((StatusCode::CREATED, Json(Job::from(&find(&api, call, answer.id).await.map_err(Failed::though_done)?))))
+    Ok((StatusCode::CREATED, Json(Job::from(&find(&api, call, response.id).await.map_err(Failed::though_done)?))))
 }
 
 /// Explain why a job waits, or why it runs where it does.
@@ -489,11 +491,11 @@ pub async fn retry(
     responses((status = 200, description = "As `hodei-node job explain -o json`", body = json::Explanation))
 )]
 pub async fn explain(State(api): State<Api>, call: Call, Path(id): Path<String>) -> Result<Json<Value>, Failed> {
-    let id = named(&id)?;
+    let id = parse_path_id(&id)?;
     let request = GetSchedulingDecisionRequest { job: Some(JobSelector { text: id.clone() }), spec: None };
-    let answer = api.scheduler.get_scheduling_decision(call, request).await;
-    let answer = answer.map_err(about("job", ids::job(&id)))?;
-    Ok(Json(ids::with_prefixes(json::value(json::Explanation::from(&answer)))))
+    let response = api.scheduler.get_scheduling_decision(call, request).await;
+    let response = response.map_err(about("job", ids::job(&id)))?;
+    Ok(Json(ids::with_prefixes(json::value(json::Explanation::from(&response)))))
 }
 
 /// Check a job without submitting it, and explain where it would run.
@@ -502,10 +504,10 @@ pub async fn explain(State(api): State<Api>, call: Call, Path(id): Path<String>)
     responses((status = 200, description = "As `hodei-node job submit --dry-run -o json`", body = json::Explanation))
 )]
 pub async fn check(State(api): State<Api>, call: Call, Body(new): Body<NewJob>) -> Result<Json<Value>, Failed> {
-    let places = FieldPaths::of(&new);
+    let field_paths = FieldPaths::of(&new);
     new.pipeline_id.as_deref().map(pipeline_id).transpose()?;
     let request = GetSchedulingDecisionRequest { job: None, spec: Some(new.file()?.into_spec()) };
-    let answer = api.scheduler.get_scheduling_decision(call, request).await;
-    let answer = answer.map_err(|status| places.translate(status))?;
-    Ok(Json(ids::with_prefixes(json::value(json::Explanation::from(&answer)))))
+    let response = api.scheduler.get_scheduling_decision(call, request).await;
+    let response = response.map_err(|status| field_paths.translate(status))?;
+    Ok(Json(ids::with_prefixes(json::value(json::Explanation::from(&response)))))
 }

@@ -91,14 +91,14 @@ pub async fn list(
     Params(KeyQuery { cursor }): Params<KeyQuery>,
 ) -> Result<Json<Page<Value>>, Failed> {
     let request = ListKeysRequest { page_token: cursor.unwrap_or_default() };
-    let answer = api
+    let response = api
         .keys
         .list_keys(call, request)
         .await
         .map_err(|status| if is_cursor_error(&status) { bad_cursor() } else { status.into() })?;
 
-    let items = answer.keys.iter().map(|key| json::value(json::ApiKey::from(key))).collect();
-    Ok(Json(Page { items, next_cursor: Some(answer.next_page_token).filter(|next| !next.is_empty()) }))
+    let items = response.keys.iter().map(|key| json::value(json::ApiKey::from(key))).collect();
+    Ok(Json(Page { items, next_cursor: Some(response.next_page_token).filter(|next| !next.is_empty()) }))
 }
 
 /// Create an API key. Only this response contains the secret.
@@ -109,14 +109,14 @@ pub async fn list(
 pub async fn create(
     State(api): State<Api>,
     call: Call,
-    Extension(own): Extension<Scope>,
-    shown: Option<Extension<KeyId>>,
+    Extension(caller_scope): Extension<Scope>,
+    caller_key: Option<Extension<KeyId>>,
     Body(NewKey { name, scope, ttl }): Body<NewKey>,
 ) -> Result<(StatusCode, Json<Value>), Failed> {
     let scope = Scope::from(scope);
-    if scope > own {
-        let why = format!("scope {} cannot create a key with scope {}", own.as_str(), scope.as_str());
-        return Err(error::not_allowed(why).into());
+    if scope > caller_scope {
+        let message = format!("scope {} cannot create a key with scope {}", caller_scope.as_str(), scope.as_str());
+        return Err(error::not_allowed(message).into());
     }
     if ttl.is_some_and(|ttl| ttl.0 == 0) {
         return Err(Failed::invalid("ttl", "more than zero"));
@@ -130,19 +130,19 @@ pub async fn create(
         ttl_ms: ttl.map_or(0, |ttl| ttl.0),
         secret_sha256: secret.hash().to_vec(),
     };
-    let parent = shown.map(|Extension(key)| key);
-    let answer =
+    let parent = caller_key.map(|Extension(key)| key);
+    let response =
         api.keys.create_key_by(call, parent, request).await.map_err(|status| match error::detail(&status) {
             Some(detail) if detail.field == "ttl_ms" => Failed::invalid("ttl", detail.expected),
             _ => status.into(),
         })?;
 
     let created = json::CreatedKey {
-        id: answer.id,
+        id: response.id,
         key: secret.reveal(),
         name,
         scope: scope.as_str(),
-        expires_at: json::time(answer.expires_at_ms),
+        expires_at: json::time(response.expires_at_ms),
     };
     Ok((StatusCode::CREATED, Json(json::value(created))))
 }
@@ -163,11 +163,11 @@ pub async fn revoke(
 ) -> Result<Response, Failed> {
     let key: KeyId = id.parse().map_err(|_| Failed::not_found("key", &id))?;
     let request = RevokeKeyRequest { id: key.to_string(), descendants: descendants.unwrap_or(false) };
-    let answer = api.keys.revoke_key(call, request).await.map_err(about("key", &id))?;
+    let response = api.keys.revoke_key(call, request).await.map_err(about("key", &id))?;
 
     if descendants.is_none() {
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
-    let descendants = answer.descendants.iter().map(json::ApiKey::from).collect();
+    let descendants = response.descendants.iter().map(json::ApiKey::from).collect();
     Ok(Json(json::value(json::RevokedKey { id: key.to_string(), descendants })).into_response())
 }

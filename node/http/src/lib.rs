@@ -29,19 +29,19 @@ mod jobs;
 mod keys;
 mod limits;
 mod line;
+mod lookup;
 mod merged;
 mod metrics;
 mod openapi;
 mod pipelines;
-mod planned;
 mod providers;
 mod reply;
 mod retention;
+mod runs;
 mod scheduler;
 mod schedules;
 mod secrets;
 mod secrets_key;
-mod selected;
 mod sse;
 mod start;
 mod summary;
@@ -64,7 +64,7 @@ use utoipa_axum::{router::OpenApiRouter, routes};
 type Api = Arc<Services>;
 
 /// The routes that also work without [`BASE`].
-fn short() -> OpenApiRouter<Api> {
+fn unprefixed_routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new()
         .routes(routes!(pipelines::list, pipelines::create))
         .routes(routes!(pipelines::get))
@@ -81,8 +81,8 @@ fn short() -> OpenApiRouter<Api> {
 }
 
 /// All routes of the API, below [`BASE`].
-fn all() -> OpenApiRouter<Api> {
-    short()
+fn all_routes() -> OpenApiRouter<Api> {
+    unprefixed_routes()
         .routes(routes!(jobs::cancel))
         .routes(routes!(retention::remove_job))
         .routes(routes!(retention::remove_pipeline))
@@ -93,11 +93,11 @@ fn all() -> OpenApiRouter<Api> {
         .routes(routes!(jobs::check))
         .routes(routes!(wait::jobs))
         .routes(routes!(tasks::list))
-        .routes(routes!(planned::run))
-        .routes(routes!(planned::check))
-        .routes(routes!(planned::retry))
-        .routes(routes!(planned::cancel))
-        .routes(routes!(planned::jobs))
+        .routes(routes!(runs::run))
+        .routes(routes!(runs::check))
+        .routes(routes!(runs::retry))
+        .routes(routes!(runs::cancel))
+        .routes(routes!(runs::jobs))
         .routes(routes!(executions::of_job))
         .routes(routes!(executions::lines))
         .routes(routes!(executions::search))
@@ -164,11 +164,11 @@ fn all() -> OpenApiRouter<Api> {
 pub fn router(api: Arc<Services>) -> Router {
     let json = [(header::CONTENT_TYPE, "application/json")];
     let document = get(async move || (json, openapi::text()));
-    let (below, _) = all().split_for_parts();
-    let (short, _) = short().split_for_parts();
+    let (prefixed, _) = all_routes().split_for_parts();
+    let (unprefixed_routes, _) = unprefixed_routes().split_for_parts();
     Router::new()
-        .nest(BASE, below.route("/openapi.json", document))
-        .merge(short)
+        .nest(BASE, prefixed.route("/openapi.json", document))
+        .merge(unprefixed_routes)
         .merge(hodei_web::page::router())
         .with_state(api)
 }

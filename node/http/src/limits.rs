@@ -63,8 +63,8 @@ fn given<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Res
     responses((status = 200, description = "As `hodei-node limit list -o json`", body = Page<json::Limit>))
 )]
 pub async fn list(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>>, Failed> {
-    let answer = api.limits.list_limits(call, ListLimitsRequest {}).await?;
-    Ok(Page::whole(answer.limits.iter().map(json::Limit::from)))
+    let response = api.limits.list_limits(call, ListLimitsRequest {}).await?;
+    Ok(Page::whole(response.limits.iter().map(json::Limit::from)))
 }
 
 /// Set a limit, or change it. Only administrators limit queues, teams and users.
@@ -86,8 +86,8 @@ pub async fn put(
         gpus: gpus.map(|most| Bound { most }),
     };
 
-    let answer = api.limits.put_resource_limit(call, request).await?;
-    let limit = answer.limit.as_ref().ok_or_else(|| Failed::not_found("limit", &name))?;
+    let response = api.limits.put_resource_limit(call, request).await?;
+    let limit = response.limit.as_ref().ok_or_else(|| Failed::not_found("limit", &name))?;
     Ok(Json(json::value(json::Limit::from(limit))))
 }
 

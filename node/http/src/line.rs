@@ -40,7 +40,7 @@ pub enum LogItem {
 
 /// Converts a log entry that was read at the time `at`, in Unix milliseconds.
 #[must_use]
-pub fn shown(at: i64, entry: Entry<'_>) -> LogItem {
+pub fn log_item(at: i64, entry: Entry<'_>) -> LogItem {
     if entry.kind == GAP {
         return LogItem::Gap(Gap { sequence: entry.sequence, lost: Some(entry.lost()).filter(|&lost| lost > 0) });
     }
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     /// The pieces that show. Those with a `!` are of stderr.
-    fn shown<'a>(pieces: &[&'a str]) -> Vec<&'a str> {
+    fn log_item<'a>(pieces: &[&'a str]) -> Vec<&'a str> {
         let mut redraws = Redraws::default();
         let mut hidden = Vec::new();
         for (sequence, piece) in (1..).zip(pieces) {
@@ -115,11 +115,11 @@ mod tests {
 
     #[test]
     fn a_piece_hides_those_of_its_line_that_it_draws_over() {
-        assert_eq!(shown(&["\r1\r2", "\r3", "\r4\n", "\r1", "\r2"]), ["\r4\n", "\r2"]);
-        assert_eq!(shown(&["1\r", "2", "\r", "3\r", "\n", "\n"]), ["3\r", "\n"]);
-        assert_eq!(shown(&["\r1", "0", "%\r20%"]), ["%\r20%"]);
-        assert_eq!(shown(&["\r1!", "loss\n", "\r2!", "\rloss\n"]), ["loss\n", "\r2!", "\rloss\n"]);
+        assert_eq!(log_item(&["\r1\r2", "\r3", "\r4\n", "\r1", "\r2"]), ["\r4\n", "\r2"]);
+        assert_eq!(log_item(&["1\r", "2", "\r", "3\r", "\n", "\n"]), ["3\r", "\n"]);
+        assert_eq!(log_item(&["\r1", "0", "%\r20%"]), ["%\r20%"]);
+        assert_eq!(log_item(&["\r1!", "loss\n", "\r2!", "\rloss\n"]), ["loss\n", "\r2!", "\rloss\n"]);
         let kept = ["one\r\n", "\r\n", "testing", "...", " ok\r\n", "\rtwo\r\n"];
-        assert_eq!(shown(&kept), kept);
+        assert_eq!(log_item(&kept), kept);
     }
 }

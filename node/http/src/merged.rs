@@ -16,8 +16,8 @@ use super::{
     executions::parse_stream,
     ids,
     input::Params,
-    job::millis,
-    line::{Line, LogItem, shown},
+    job::parse_time,
+    line::{Line, LogItem, log_item},
     reply::page_size,
 };
 
@@ -82,31 +82,31 @@ pub struct MergedLines {
 pub async fn lines(
     State(api): State<Api>,
     call: Call,
-    Params(wanted): Params<MergedLogQuery>,
+    Params(query): Params<MergedLogQuery>,
 ) -> Result<Json<MergedLines>, Failed> {
-    let limit = page_size(wanted.limit)?;
-    let named = wanted.job.split(',').filter(|text| !text.is_empty());
-    let stream = parse_stream(wanted.stream.as_deref())?.unwrap_or(0);
+    let limit = page_size(query.limit)?;
+    let job_names = query.job.split(',').filter(|text| !text.is_empty());
+    let stream = parse_stream(query.stream.as_deref())?.unwrap_or(0);
     let request = MergeLogsRequest {
-        jobs: named
+        jobs: job_names
             .map(|text| JobSelector { text: ids::parse_job(text).map_or(text.to_owned(), |id| id.to_string()) })
             .collect(),
         follow: false,
-        since_ms: wanted.since.as_deref().map_or(Ok(0), |since| millis("since", since))?,
-        label: wanted.label,
-        pipeline: wanted.pipeline,
-        grep: if wanted.regex { wanted.q } else { regex::escape(&wanted.q) },
+        since_ms: query.since.as_deref().map_or(Ok(0), |since| parse_time("since", since))?,
+        label: query.label,
+        pipeline: query.pipeline,
+        grep: if query.regex { query.q } else { regex::escape(&query.q) },
         stream,
         without_job_ends: true,
         ..MergeLogsRequest::default()
     };
 
-    let by = Instant::now() + SEARCH_TIMEOUT;
+    let deadline = Instant::now() + SEARCH_TIMEOUT;
     let mut logs = api.logs.merge_logs(call, request).await?;
     let mut items = VecDeque::new();
     let mut complete = true;
     'reading: loop {
-        let log = match timeout_at(by, logs.recv()).await {
+        let log = match timeout_at(deadline, logs.recv()).await {
             Ok(Some(log)) => log?,
             Ok(None) => break,
             Err(_) => {
@@ -131,10 +131,10 @@ pub async fn lines(
 
         let attempt = batch.attempt.as_ref().map_or(0, |attempt| attempt.attempt);
         for (at, entry) in timed(&batch).filter(|(_, entry)| entry.kind != GAP) {
-            let LogItem::Line(line) = shown(at, entry) else { continue };
+            let LogItem::Line(line) = log_item(at, entry) else { continue };
             if items.len() == limit {
                 complete = false;
-                if !wanted.last {
+                if !query.last {
                     break 'reading;
                 }
                 items.pop_front();

@@ -35,7 +35,7 @@ pub struct MetricParameters {
     metric: String,
     /// Only series with these labels, for example `state=failed,node=1`.
     #[serde(rename = "where")]
-    only: Option<String>,
+    label_filter: Option<String>,
     /// Labels to group by, separated by commas; `node` works, too. By default, the first label of the metric.
     /// `none`: no label.
     by: Option<String>,
@@ -103,7 +103,8 @@ pub struct Found<T> {
 
 /// An event of the metrics stream.
 #[derive(Debug, Serialize, ToSchema)]
-pub struct Now {
+#[schema(as = Now)]
+pub struct MetricsSnapshot {
     /// The time of the values.
     at: Option<String>,
     /// The values of all nodes that answered.
@@ -136,19 +137,19 @@ pub async fn text(State(api): State<Api>, _: Call) -> Response {
 pub async fn series(
     State(api): State<Api>,
     call: Call,
-    Params(wanted): Params<MetricParameters>,
+    Params(params): Params<MetricParameters>,
 ) -> Result<Json<Found<Series>>, Failed> {
-    let step_ms = wanted.step.as_deref().map_or(Ok(0), |step| span("step", step))?;
-    let metric = wanted.metric.clone();
-    let query = Some(wanted.query()?);
-    let answer = api.metrics.get_time_series_metrics(call, GetTimeSeriesMetricsRequest { query, step_ms }).await?;
+    let step_ms = params.step.as_deref().map_or(Ok(0), |step| parse_duration_ms("step", step))?;
+    let metric = params.metric.clone();
+    let query = Some(params.query()?);
+    let response = api.metrics.get_time_series_metrics(call, GetTimeSeriesMetricsRequest { query, step_ms }).await?;
 
-    let items = answer.items.into_iter().map(|series| Series {
+    let items = response.items.into_iter().map(|series| Series {
         metric: metric.clone(),
         labels: series.labels,
         points: series.points.iter().map(|point| Point { at: json::time(point.at_ms), value: point.value }).collect(),
     });
-    Ok(Json(Found { items: items.collect(), silent_nodes: answer.silent_nodes }))
+    Ok(Json(Found { items: items.collect(), silent_nodes: response.silent_nodes }))
 }
 
 /// One value of a metric for a span of time and all nodes.
@@ -156,16 +157,16 @@ pub async fn series(
 pub async fn aggregated(
     State(api): State<Api>,
     call: Call,
-    Params(wanted): Params<MetricParameters>,
+    Params(params): Params<MetricParameters>,
 ) -> Result<Json<Found<Aggregated>>, Failed> {
-    if wanted.step.is_some() {
+    if params.step.is_some() {
         return Err(Failed::invalid("step", "no step, because the answer has one value"));
     }
 
-    let request = GetAggregatedMetricsRequest { query: Some(wanted.query()?) };
-    let answer = api.metrics.get_aggregated_metrics(call, request).await?;
-    let items = answer.items.into_iter().map(|item| Aggregated { labels: item.labels, value: item.value });
-    Ok(Json(Found { items: items.collect(), silent_nodes: answer.silent_nodes }))
+    let request = GetAggregatedMetricsRequest { query: Some(params.query()?) };
+    let response = api.metrics.get_aggregated_metrics(call, request).await?;
+    let items = response.items.into_iter().map(|item| Aggregated { labels: item.labels, value: item.value });
+    Ok(Json(Found { items: items.collect(), silent_nodes: response.silent_nodes }))
 }
 
 /// Stream the newest metric values of all nodes at an interval.
@@ -173,26 +174,34 @@ pub async fn aggregated(
 pub async fn stream(
     State(api): State<Api>,
     call: Call,
-    Params(followed): Params<MetricStreamQuery>,
+    Params(params): Params<MetricStreamQuery>,
 ) -> Result<Response, Failed> {
-    let metrics = followed.metrics.as_deref().map(list).unwrap_or_default();
-    let interval_ms = followed.interval.as_deref().map_or(Ok(0), |every| span("interval", every))?;
+    let metrics = params.metrics.as_deref().map(split_list).unwrap_or_default();
+    let interval_ms = params.interval.as_deref().map_or(Ok(0), |every| parse_duration_ms("interval", every))?;
     let answers = api.metrics.stream_metrics(call, StreamMetricsRequest { metrics, interval_ms }).await?;
-    Ok(sse::response(Values(answers)))
+    Ok(sse::response(MetricsStream(answers)))
 }
 
-struct Values(Answers<StreamMetricsResponse>);
+struct MetricsStream(Answers<StreamMetricsResponse>);
 
-impl Source for Values {
+impl Source for MetricsStream {
     async fn next(&mut self) -> Option<Events> {
-        let answer = self.0.recv().await?.ok()?;
-        let values = answer.values.into_iter();
-        let values =
-            values.map(|one| Reading { metric: one.metric, labels: one.labels, node: one.node, value: one.value });
-        let now = Now { at: json::time(answer.at_ms), values: values.collect(), silent_nodes: answer.silent_nodes };
+        let response = self.0.recv().await?.ok()?;
+        let values = response.values.into_iter();
+        let values = values.map(|sample| Reading {
+            metric: sample.metric,
+            labels: sample.labels,
+            node: sample.node,
+            value: sample.value,
+        });
+        let snapshot = MetricsSnapshot {
+            at: json::time(response.at_ms),
+            values: values.collect(),
+            silent_nodes: response.silent_nodes,
+        };
 
         let mut events = Events::default();
-        events.add("", None, &now);
+        events.add("", None, &snapshot);
         Some(events)
     }
 }
@@ -215,40 +224,40 @@ impl MetricParameters {
             let (label, value) = text.split_once('=')?;
             Some((label.to_owned(), value.to_owned()))
         };
-        let pairs = self.only.as_deref().map(list).unwrap_or_default();
-        let only: Option<BTreeMap<_, _>> = pairs.iter().cloned().map(pair).collect();
+        let pairs = self.label_filter.as_deref().map(split_list).unwrap_or_default();
+        let label_filter: Option<BTreeMap<_, _>> = pairs.iter().cloned().map(pair).collect();
         // The map is shorter than the list if a label was repeated.
-        let only = only.filter(|only| only.len() == pairs.len());
+        let label_filter = label_filter.filter(|label_filter| label_filter.len() == pairs.len());
         if self.percentile == Some(0.0) {
             return Err(Failed::invalid("percentile", "a number above 0, at most 100"));
         }
 
         Ok(MetricQuery {
             metric: self.metric,
-            r#where: only
+            r#where: label_filter
                 .ok_or_else(|| Failed::invalid("where", "label=value, separated by commas, each label once"))?,
-            by: self.by.as_deref().map(list).unwrap_or_default(),
-            since_ms: self.since.map_or(Ok(0), |at| time("since", &at))?,
-            until_ms: self.until.map_or(Ok(0), |at| time("until", &at))?,
+            by: self.by.as_deref().map(split_list).unwrap_or_default(),
+            since_ms: self.since.map_or(Ok(0), |at| parse_time("since", &at))?,
+            until_ms: self.until.map_or(Ok(0), |at| parse_time("until", &at))?,
             aggregation: aggregation.into(),
             percentile: self.percentile.unwrap_or_default(),
         })
     }
 }
 
-fn list(text: &str) -> Vec<String> {
+fn split_list(text: &str) -> Vec<String> {
     text.split(',').map(str::trim).filter(|part| !part.is_empty()).map(str::to_owned).collect()
 }
 
 /// Parses a timestamp into Unix milliseconds.
-fn time(field: &str, text: &str) -> Result<i64, Failed> {
+fn parse_time(field: &str, text: &str) -> Result<i64, Failed> {
     let at = OffsetDateTime::parse(text, &Rfc3339);
     let at = at.map_err(|_| Failed::invalid(field, "a time such as 2026-12-20T10:00:00Z"))?;
     Ok(at.unix_timestamp() * 1_000 + i64::from(at.millisecond()))
 }
 
 /// Parses a positive duration into milliseconds.
-fn span(field: &str, text: &str) -> Result<u64, Failed> {
-    let span = humantime::parse_duration(text).ok().and_then(|span| u64::try_from(span.as_millis()).ok());
-    span.filter(|span| *span > 0).ok_or_else(|| Failed::invalid(field, "a duration such as 30m"))
+fn parse_duration_ms(field: &str, text: &str) -> Result<u64, Failed> {
+    let duration = humantime::parse_duration(text).ok().and_then(|duration| u64::try_from(duration.as_millis()).ok());
+    duration.filter(|duration| *duration > 0).ok_or_else(|| Failed::invalid(field, "a duration such as 30m"))
 }

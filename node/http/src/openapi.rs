@@ -10,19 +10,19 @@ use utoipa_axum::router::OpenApiRouter;
 
 use super::{
     BASE,
-    follow::Done,
+    follow::LogEnd,
     formats::{self, SCHEMAS},
     line::Gap,
-    metrics::Now,
+    metrics::MetricsSnapshot,
 };
 
 /// The extension key for the schema of one event of a stream, for which OpenAPI 3.1 has no keyword.
-const EVENT: &str = "x-event-schema";
+const EVENT_SCHEMA_KEY: &str = "x-event-schema";
 
 #[derive(OpenApi)]
 #[openapi(
     info(title = "Hodei", description = "Runs jobs on a fleet of machines.", version = "1"),
-    components(schemas(Error, Done, Gap, Now))
+    components(schemas(Error, LogEnd, Gap, MetricsSnapshot))
 )]
 struct Document;
 
@@ -36,13 +36,14 @@ pub fn text() -> &'static str {
 /// Generates the document with `utoipa`, and corrects what `utoipa` cannot express.
 #[must_use]
 pub fn document() -> Value {
-    let (_, document) = OpenApiRouter::with_openapi(Document::openapi()).nest(BASE, super::all()).split_for_parts();
+    let (_, document) =
+        OpenApiRouter::with_openapi(Document::openapi()).nest(BASE, super::all_routes()).split_for_parts();
     let mut document = serde_json::to_value(document).expect("all keys are strings");
 
     add_job_file(&mut document);
     add_events(&mut document);
     refer_to_items(&mut document);
-    correct_merged(&mut document);
+    fix_flattened(&mut document);
     document["components"]["schemas"]["NewProvider"]["properties"]["kind"]["enum"] =
         hodei_providers::KINDS.iter().map(|kind| kind.name).collect();
     formats::add(&mut document);
@@ -116,12 +117,15 @@ fn referenced_variant(schema: &Value) -> Option<&Value> {
     schema["oneOf"].as_array()?.iter().find(|variant| variant.get("$ref").is_some())
 }
 
-/// Describes the event streams. The key `schema` describes the whole body, and [`EVENT`] describes one event.
+/// Describes the event streams. The key `schema` describes the whole body, and [`EVENT_SCHEMA_KEY`] describes one event.
 fn add_events(document: &mut Value) {
-    let one = |name: &str| json!({ "$ref": format!("{SCHEMAS}{name}") });
-    let lines = json!({ "type": "array", "items": one("Line") });
-    let of_logs = json!({ "anyOf": [one("Line"), lines, one("Gap"), one("Job"), one("Done")] });
-    for (name, data) in [("LogEvent", of_logs), ("ClusterEvent", one("Event")), ("MetricsEvent", one("Now"))] {
+    let reference = |name: &str| json!({ "$ref": format!("{SCHEMAS}{name}") });
+    let lines = json!({ "type": "array", "items": reference("Line") });
+    let log_data =
+        json!({ "anyOf": [reference("Line"), lines, reference("Gap"), reference("Job"), reference("Done")] });
+    for (name, data) in
+        [("LogEvent", log_data), ("ClusterEvent", reference("Event")), ("MetricsEvent", reference("Now"))]
+    {
         document["components"]["schemas"][name] = json!({
             "type": "object",
             "description": "An event of the stream",
@@ -142,7 +146,7 @@ fn add_events(document: &mut Value) {
         };
         if let Some(stream) = operation.pointer_mut("/get/responses/200/content/text~1event-stream") {
             let description = format!("Server-sent events. `{event}` describes one of them.");
-            *stream = json!({ "schema": { "type": "string", "description": description }, EVENT: one(event) });
+            *stream = json!({ "schema": { "type": "string", "description": description }, EVENT_SCHEMA_KEY: reference(event) });
         }
     }
 }
@@ -158,7 +162,7 @@ fn refer_to_items(document: &mut Value) {
 
 /// Replaces each flattened optional object with a plain reference. `utoipa` marks it as nullable, which makes no sense
 /// inside `allOf`.
-fn correct_merged(document: &mut Value) {
+fn fix_flattened(document: &mut Value) {
     for schema in document["components"]["schemas"].as_object_mut().into_iter().flat_map(|schemas| schemas.values_mut())
     {
         for part in schema.get_mut("allOf").and_then(Value::as_array_mut).into_iter().flatten() {

@@ -155,34 +155,34 @@ pub struct PipelineQuery {
 
 impl From<&v1::Pipeline> for Pipeline {
     fn from(pipeline: &v1::Pipeline) -> Self {
-        let shown = json::Pipeline::from(pipeline);
+        let view = json::Pipeline::from(pipeline);
         Self {
-            id: ids::pipeline(&shown.id),
-            name: shown.name,
-            description: shown.description,
+            id: ids::pipeline(&view.id),
+            name: view.name,
+            description: view.description,
             status: STATUSES.iter().find(|(_, state)| *state == pipeline.state()).map_or("UNKNOWN", |(name, _)| name),
-            result: shown.result,
-            labels: shown.labels,
-            replace: shown.replace,
+            result: view.result,
+            labels: view.labels,
+            replace: view.replace,
             warnings: Vec::new(),
-            created_by: shown.created_by,
-            created_by_name: shown.created_by_name,
-            team: shown.team,
-            redacted: shown.redacted,
-            created_at: shown.created_at,
-            updated_at: shown.updated_at,
-            started_at: shown.started_at,
-            completed_at: shown.finished_at,
-            params: shown.params,
-            template: shown.template,
-            schedule: shown.schedule,
-            bundles: shown.bundles,
+            created_by: view.created_by,
+            created_by_name: view.created_by_name,
+            team: view.team,
+            redacted: view.redacted,
+            created_at: view.created_at,
+            updated_at: view.updated_at,
+            started_at: view.started_at,
+            completed_at: view.finished_at,
+            params: view.params,
+            template: view.template,
+            schedule: view.schedule,
+            bundles: view.bundles,
             has_file: pipeline.has_file,
-            job_count: shown.job_count,
-            jobs_ended: shown.jobs_ended,
-            jobs_failed: shown.jobs_failed,
-            limits: shown.limits,
-            waits_for_limits: shown.waits_for_limits,
+            job_count: view.job_count,
+            jobs_ended: view.jobs_ended,
+            jobs_failed: view.jobs_failed,
+            limits: view.limits,
+            waits_for_limits: view.waits_for_limits,
             retry_of_pipeline_id: json::text(&pipeline.retry_of).as_deref().map(ids::pipeline),
             last_execution: pipeline.last_started.as_ref().map(LastExecution::from),
         }
@@ -210,8 +210,8 @@ pub async fn list(
     let limit = u32::try_from(page_size(limit)?).unwrap_or(u32::MAX);
     if let Some(text) = pipeline {
         let request = GetPipelineRequest { pipeline: text.clone(), limit: 1, page_token: String::new() };
-        let answer = api.pipelines.get_pipeline(call, request).await.map_err(about("pipeline", text))?;
-        return Ok(Json(Page { items: answer.pipeline.iter().map(Pipeline::from).collect(), next_cursor: None }));
+        let response = api.pipelines.get_pipeline(call, request).await.map_err(about("pipeline", text))?;
+        return Ok(Json(Page { items: response.pipeline.iter().map(Pipeline::from).collect(), next_cursor: None }));
     }
 
     let state = |text: &str| {
@@ -232,13 +232,13 @@ pub async fn list(
         team: team.unwrap_or_default(),
     };
 
-    let answer = api
+    let response = api
         .pipelines
         .list_pipelines(call, request)
         .await
         .map_err(|status| if is_cursor_error(&status) { bad_cursor() } else { status.into() })?;
-    let next_cursor = (!answer.next_page_token.is_empty()).then_some(answer.next_page_token);
-    Ok(Json(Page { items: answer.pipelines.iter().map(Pipeline::from).collect(), next_cursor }))
+    let next_cursor = (!response.next_page_token.is_empty()).then_some(response.next_page_token);
+    Ok(Json(Page { items: response.pipelines.iter().map(Pipeline::from).collect(), next_cursor }))
 }
 
 /// Create a pipeline without jobs.
@@ -263,12 +263,12 @@ pub async fn create(
         idempotency_key: idempotency_key(&headers)?.unwrap_or_default(),
     };
 
-    let answer = api.pipelines.create_pipeline(call, request).await;
-    let answer = answer.map_err(|status| match error::detail(&status) {
+    let response = api.pipelines.create_pipeline(call, request).await;
+    let response = response.map_err(|status| match error::detail(&status) {
         Some(detail) if detail.field == "idempotency_key" => Failed::invalid("Idempotency-Key", detail.expected),
         _ => Failed::from(status).of("pipeline", ids::pipeline(&id)),
     })?;
-    Ok((StatusCode::CREATED, Json(find(&api, call, answer.id).await.map_err(Failed::though_done)?)))
+    Ok((StatusCode::CREATED, Json(find(&api, call, response.id).await.map_err(Failed::though_done)?)))
 }
 
 /// Show a pipeline.
@@ -284,7 +284,7 @@ pub async fn get(State(api): State<Api>, call: Call, Path(id): Path<String>) -> 
 /// The pipeline does not exist, or there is no quorum.
 pub async fn find(api: &Api, call: Call, id: String) -> Result<Pipeline, Failed> {
     let request = GetPipelineRequest { pipeline: id.clone(), limit: 1, page_token: String::new() };
-    let answer = api.pipelines.get_pipeline(call, request).await;
-    let answer = answer.map_err(about("pipeline", ids::pipeline(&id)))?;
-    answer.pipeline.as_ref().map(Pipeline::from).ok_or_else(|| Failed::not_found("pipeline", &ids::pipeline(&id)))
+    let response = api.pipelines.get_pipeline(call, request).await;
+    let response = response.map_err(about("pipeline", ids::pipeline(&id)))?;
+    response.pipeline.as_ref().map(Pipeline::from).ok_or_else(|| Failed::not_found("pipeline", &ids::pipeline(&id)))
 }

@@ -46,13 +46,13 @@ pub struct NewProvider {
 #[serde(deny_unknown_fields)]
 pub struct ProviderChange {
     /// The provider's new state.
-    state: Wish,
+    state: DesiredState,
 }
 
 /// Whether a provider provisions workers.
 #[derive(Clone, Copy, Debug, Deserialize, ToSchema)]
 #[schema(as = Wish)]
-pub enum Wish {
+pub enum DesiredState {
     /// Provisions workers.
     Active,
     /// Provisions no new workers.
@@ -67,8 +67,8 @@ pub enum Wish {
     responses((status = 200, description = "As `hodei-node provider list -o json`", body = Page<json::Provider>))
 )]
 pub async fn list(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>>, Failed> {
-    let answer = api.providers.list_providers(call, ListProvidersRequest {}).await?;
-    Ok(Page::whole(answer.providers.iter().map(json::Provider::from)))
+    let response = api.providers.list_providers(call, ListProvidersRequest {}).await?;
+    Ok(Page::whole(response.providers.iter().map(json::Provider::from)))
 }
 
 /// Show a provider with its workers.
@@ -82,12 +82,12 @@ pub async fn get(State(api): State<Api>, call: Call, Path(name): Path<String>) -
 
 async fn find(api: &Api, call: Call, name: &str) -> Result<Json<Value>, Failed> {
     let request = GetProviderHealthRequest { name: name.to_owned() };
-    let answer = api.providers.get_provider_health(call, request).await.map_err(about("provider", name))?;
-    let provider = answer.provider.as_ref().ok_or_else(|| Failed::not_found("provider", name))?;
+    let response = api.providers.get_provider_health(call, request).await.map_err(about("provider", name))?;
+    let provider = response.provider.as_ref().ok_or_else(|| Failed::not_found("provider", name))?;
 
-    let made: Vec<_> = answer.workers.iter().map(json::MadeWorker::from).collect();
-    let shown = json::ProviderAndWorkers { provider: provider.into(), made };
-    Ok(Json(ids::with_prefixes(json::value(shown))))
+    let made: Vec<_> = response.workers.iter().map(json::MadeWorker::from).collect();
+    let details = json::ProviderAndWorkers { provider: provider.into(), made };
+    Ok(Json(ids::with_prefixes(json::value(details))))
 }
 
 /// Add a provider, or replace its settings.
@@ -118,9 +118,9 @@ pub async fn change(
     Body(ProviderChange { state }): Body<ProviderChange>,
 ) -> Result<Json<Value>, Failed> {
     let state = match state {
-        Wish::Active => ProviderState::Active,
-        Wish::Maintenance => ProviderState::Maintenance,
-        Wish::Disabled => ProviderState::Disabled,
+        DesiredState::Active => ProviderState::Active,
+        DesiredState::Maintenance => ProviderState::Maintenance,
+        DesiredState::Disabled => ProviderState::Disabled,
     };
     let request = UpdateProviderRequest { name: name.clone(), state: state.into() };
     api.providers.update_provider(call, request).await.map_err(about("provider", &name))?;
@@ -144,8 +144,8 @@ pub async fn remove(State(api): State<Api>, call: Call, Path(name): Path<String>
     responses((status = 200, description = "As `hodei-node pool list -o json`", body = Page<pool::Pool>))
 )]
 pub async fn pools(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>>, Failed> {
-    let answer = api.providers.list_pools(call, ListPoolsRequest {}).await?;
-    Ok(Page::whole(answer.pools.iter().map(pool::Pool::from)))
+    let response = api.providers.list_pools(call, ListPoolsRequest {}).await?;
+    Ok(Page::whole(response.pools.iter().map(pool::Pool::from)))
 }
 
 impl Writable for NewPool {
@@ -168,8 +168,8 @@ pub async fn put_pool(
     api.providers.set_pool(call, request).await.map_err(about("pool", &pool.name))?;
 
     let pools = api.providers.list_pools(call, ListPoolsRequest {}).await?.pools;
-    let now = pools.iter().find(|known| known.name == pool.name).unwrap_or(&pool);
-    Ok(Json(json::value(pool::Pool::from(now))))
+    let stored = pools.iter().find(|known| known.name == pool.name).unwrap_or(&pool);
+    Ok(Json(json::value(pool::Pool::from(stored))))
 }
 
 /// Remove a pool. Its workers are released when they are idle.

@@ -32,7 +32,7 @@ pub struct RetentionSettings {
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct Removal {
+pub struct RemoveQuery {
     /// Also delete the records and logs in the archive. Files stay there until `keep` ends.
     #[serde(default)]
     from_archive: bool,
@@ -53,29 +53,29 @@ pub async fn set_retention(
 
 /// Remove an ended job or array with its output and files. For its owner and administrators.
 #[utoipa::path(
-    post, path = "/jobs/{id}/remove", tag = "jobs", params(("id" = String, Path), Removal),
+    post, path = "/jobs/{id}/remove", tag = "jobs", params(("id" = String, Path), RemoveQuery),
     responses((status = 204, description = "The job is removed"))
 )]
 pub async fn remove_job(
     State(api): State<Api>,
     call: Call,
     Path(id): Path<String>,
-    Params(Removal { from_archive }): Params<Removal>,
+    Params(RemoveQuery { from_archive }): Params<RemoveQuery>,
 ) -> Result<StatusCode, Failed> {
-    api.jobs.remove_job(call, RemoveJobRequest { id: jobs::named(&id)?, from_archive }).await?;
+    api.jobs.remove_job(call, RemoveJobRequest { id: jobs::parse_path_id(&id)?, from_archive }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// Remove a pipeline whose jobs have all ended, with their output and files. For its owner and administrators.
 #[utoipa::path(
-    post, path = "/pipelines/{id}/remove", tag = "pipelines", params(("id" = String, Path), Removal),
+    post, path = "/pipelines/{id}/remove", tag = "pipelines", params(("id" = String, Path), RemoveQuery),
     responses((status = 204, description = "The pipeline is removed"))
 )]
 pub async fn remove_pipeline(
     State(api): State<Api>,
     call: Call,
     Path(id): Path<String>,
-    Params(Removal { from_archive }): Params<Removal>,
+    Params(RemoveQuery { from_archive }): Params<RemoveQuery>,
 ) -> Result<StatusCode, Failed> {
     let id = id.strip_prefix("pipe_").unwrap_or(&id).to_owned();
     api.pipelines.remove_pipeline(call, RemovePipelineRequest { id, from_archive }).await?;

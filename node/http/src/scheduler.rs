@@ -51,8 +51,8 @@ pub struct SetAsideSettings {
     responses((status = 200, description = "As `hodei-node scheduler get -o json`", body = json::Scheduler))
 )]
 pub async fn get(State(api): State<Api>, call: Call) -> Result<Json<json::Scheduler>, Failed> {
-    let answer = api.scheduler.get_scheduler_config(call, GetSchedulerConfigRequest { stale: false }).await?;
-    Ok(Json(answer.into()))
+    let response = api.scheduler.get_scheduler_config(call, GetSchedulerConfigRequest { stale: false }).await?;
+    Ok(Json(response.into()))
 }
 
 /// Change the scheduler's settings. For administrators.

@@ -100,7 +100,8 @@ impl Writable for NewSchedule {
 /// A cron expression to test.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct TriedTimes {
+#[schema(as = TriedTimes)]
+pub struct CronTest {
     /// A cron expression: minute, hour, day, month and weekday.
     #[schema(example = "30 2 * * *")]
     cron: String,
@@ -113,8 +114,8 @@ pub struct TriedTimes {
     count: u32,
 }
 
-fn shown(answer: &GetScheduleResponse, name: &str) -> Result<Json<Value>, Failed> {
-    let schedule = answer.schedule.as_ref().ok_or_else(|| Failed::not_found("schedule", name))?;
+fn schedule_response(response: &GetScheduleResponse, name: &str) -> Result<Json<Value>, Failed> {
+    let schedule = response.schedule.as_ref().ok_or_else(|| Failed::not_found("schedule", name))?;
     Ok(Json(schedule_value(schedule)))
 }
 
@@ -136,8 +137,8 @@ fn add_prefix(run: &mut json::Run) {
     responses((status = 200, description = "As `hodei-node schedule list -o json`", body = Page<json::Schedule>))
 )]
 pub async fn list(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>>, Failed> {
-    let answer = api.schedules.list_schedules(call, ListSchedulesRequest {}).await?;
-    Ok(Page::whole(answer.schedules.iter().map(schedule_value)))
+    let response = api.schedules.list_schedules(call, ListSchedulesRequest {}).await?;
+    Ok(Page::whole(response.schedules.iter().map(schedule_value)))
 }
 
 /// Show a schedule with its job or pipeline.
@@ -146,8 +147,8 @@ pub async fn list(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>
     responses((status = 200, description = "As `hodei-node schedule get -o json`", body = json::Schedule))
 )]
 pub async fn get(State(api): State<Api>, call: Call, Path(name): Path<String>) -> Result<Json<Value>, Failed> {
-    let answer = api.schedules.get_schedule(call, GetScheduleRequest { name: name.clone() }).await;
-    shown(&answer.map_err(about("schedule", &name))?, &name)
+    let response = api.schedules.get_schedule(call, GetScheduleRequest { name: name.clone() }).await;
+    schedule_response(&response.map_err(about("schedule", &name))?, &name)
 }
 
 /// Add a schedule, or replace it. Its runs belong to the caller.
@@ -177,10 +178,10 @@ pub async fn put(
     } = new;
     let expect_success_within_ms = expect_success_within_ms.unwrap_or_default();
 
-    let beside = ScheduledWork { file, template, params, bundles };
+    let top_level_work = ScheduledWork { file, template, params, bundles };
     let work = Some(match work {
-        None => beside,
-        Some(NewWork { file, template, params, bundles }) if beside == ScheduledWork::default() => {
+        None => top_level_work,
+        Some(NewWork { file, template, params, bundles }) if top_level_work == ScheduledWork::default() => {
             ScheduledWork { file: file.unwrap_or_default(), template: template.unwrap_or_default(), params, bundles }
         }
         Some(_) => return Err(Failed::invalid("work", "either work, or file, template, params and bundles")),
@@ -196,16 +197,16 @@ pub async fn put(
         work,
         expect_success_within_ms,
     };
-    let mut answer = api.schedules.put_schedule(call, request).await?;
+    let mut response = api.schedules.put_schedule(call, request).await?;
 
     // Pausing or resuming is a separate command.
     if let Some(paused) = paused
-        && answer.schedule.as_ref().is_some_and(|schedule| schedule.paused != paused)
+        && response.schedule.as_ref().is_some_and(|schedule| schedule.paused != paused)
     {
         let paused = api.schedules.pause_schedule(call, PauseScheduleRequest { name: name.clone(), paused }).await;
-        answer = paused.map_err(|status| Failed::from(status).though_done())?;
+        response = paused.map_err(|status| Failed::from(status).though_done())?;
     }
-    shown(&answer, &name)
+    schedule_response(&response, &name)
 }
 
 /// Remove a schedule. Its started runs continue.
@@ -236,13 +237,13 @@ pub async fn run(
     State(api): State<Api>,
     call: Call,
     Path(name): Path<String>,
-    Params(due): Params<RunQuery>,
+    Params(query): Params<RunQuery>,
 ) -> Result<Json<Value>, Failed> {
-    let at_ms = i64::try_from(due.at_ms.unwrap_or(0)).map_err(|_| Failed::invalid("at_ms", "Unix milliseconds"))?;
+    let at_ms = i64::try_from(query.at_ms.unwrap_or(0)).map_err(|_| Failed::invalid("at_ms", "Unix milliseconds"))?;
     let request = RunScheduleRequest { name: name.clone(), at_ms };
-    let answer = api.schedules.run_schedule(call, request).await.map_err(about("schedule", &name))?;
+    let response = api.schedules.run_schedule(call, request).await.map_err(about("schedule", &name))?;
 
-    let mut run = answer.run.as_ref().map(json::Run::from);
+    let mut run = response.run.as_ref().map(json::Run::from);
     if let Some(run) = &mut run {
         add_prefix(run);
     }
@@ -269,20 +270,20 @@ pub async fn resume(State(api): State<Api>, call: Call, Path(name): Path<String>
 
 async fn set_paused(api: &Api, call: Call, name: String, paused: bool) -> Result<Json<Value>, Failed> {
     let request = PauseScheduleRequest { name: name.clone(), paused };
-    shown(&api.schedules.pause_schedule(call, request).await.map_err(about("schedule", &name))?, &name)
+    schedule_response(&api.schedules.pause_schedule(call, request).await.map_err(about("schedule", &name))?, &name)
 }
 
 /// Show when a schedule would be due. Nothing is stored.
 #[utoipa::path(
-    post, path = "/schedules/test", tag = "schedules", request_body = TriedTimes,
+    post, path = "/schedules/test", tag = "schedules", request_body = CronTest,
     responses((status = 200, description = "As `hodei-node schedule test -o json`", body = Page<json::DueTime>))
 )]
 pub async fn test(
     State(api): State<Api>,
     call: Call,
-    Body(TriedTimes { cron, timezone, count }): Body<TriedTimes>,
+    Body(CronTest { cron, timezone, count }): Body<CronTest>,
 ) -> Result<Json<Page<Value>>, Failed> {
     let request = TestScheduleRequest { cron, timezone, from_ms: 0, count };
-    let answer = api.schedules.test_schedule(call, request).await?;
-    Ok(Page::whole(answer.times.iter().map(json::DueTime::from)))
+    let response = api.schedules.test_schedule(call, request).await?;
+    Ok(Page::whole(response.times.iter().map(json::DueTime::from)))
 }

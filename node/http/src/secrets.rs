@@ -50,8 +50,8 @@ pub struct LinkedSecret {
     responses((status = 200, description = "As `hodei-node secret list -o json`", body = Page<json::Secret>))
 )]
 pub async fn list(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>>, Failed> {
-    let answer = api.secrets.list_secrets(call, ListSecretsRequest {}).await?;
-    Ok(Page::whole(answer.secrets.iter().map(json::Secret::from)))
+    let response = api.secrets.list_secrets(call, ListSecretsRequest {}).await?;
+    Ok(Page::whole(response.secrets.iter().map(json::Secret::from)))
 }
 
 /// Link a secret to a secret source, such as Vault. A link that is known to fail replaces a working secret only with `force`. For administrators.
@@ -72,6 +72,6 @@ pub async fn link(
         users,
         force,
     };
-    let answer = api.secrets.link_secret(call, request).await?;
-    Ok(Json(LinkedSecret { name, version: answer.version, warnings: answer.warnings }))
+    let response = api.secrets.link_secret(call, request).await?;
+    Ok(Json(LinkedSecret { name, version: response.version, warnings: response.warnings }))
 }

@@ -30,7 +30,7 @@ pub async fn rotate(State(api): State<Api>, call: Call, headers: HeaderMap) -> R
     if key.as_ref().is_some_and(|key| key.len() > MAX_IDEMPOTENCY_KEY) {
         return Err(Failed::invalid("Idempotency-Key", "1 to 128 bytes without control characters"));
     }
-    let id = key.map_or_else(Uuid::now_v7, |key| input::repeated_id("secrets key", call.caller, &key));
+    let id = key.map_or_else(Uuid::now_v7, |key| input::idempotent_id("secrets key", call.caller, &key));
     let status = api.secrets_keys.rotate_secrets_key(call, RotateSecretsKeyRequest { id: id.to_string() }).await?;
     Ok(Json(json::value(json::SecretsKey::from(&status))))
 }

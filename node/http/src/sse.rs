@@ -47,20 +47,20 @@ pub trait Source: Send + 'static {
 
 /// The response that sends all events of a source.
 pub fn response(source: impl Source) -> Response {
-    let mut alive = interval_at(Instant::now() + KEEPALIVE_INTERVAL, KEEPALIVE_INTERVAL);
-    alive.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut keepalive = interval_at(Instant::now() + KEEPALIVE_INTERVAL, KEEPALIVE_INTERVAL);
+    keepalive.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut events =
         stream::unfold(source, |mut source| async move { Some((Bytes::from(source.next().await?.0), source)) }).boxed();
 
     // An initial comment flushes the response's headers.
-    let mut begun = false;
+    let mut has_started = false;
     let chunks = stream::poll_fn(move |cx| {
         let comment = Some(Bytes::from_static(b":\n\n"));
-        if !std::mem::replace(&mut begun, true) {
+        if !std::mem::replace(&mut has_started, true) {
             return Poll::Ready(comment);
         }
         match events.poll_next_unpin(cx) {
-            Poll::Pending => alive.poll_tick(cx).map(|_| comment),
+            Poll::Pending => keepalive.poll_tick(cx).map(|_| comment),
             ready => ready,
         }
     })

@@ -19,9 +19,9 @@ use uuid::Uuid;
 
 use super::{
     Api, ids,
-    input::{Body, idempotency_key, repeated_id},
+    input::{Body, idempotency_key, idempotent_id},
     job::{self, Execution},
-    jobs::{NewJob, find, named, submit},
+    jobs::{NewJob, find, parse_path_id, submit},
     workers,
 };
 
@@ -34,7 +34,8 @@ const ESTIMATE_SCAN_LIMIT: usize = 10_000;
 
 /// A job that was started.
 #[derive(Debug, Serialize, ToSchema)]
-pub struct Started {
+#[schema(as = Started)]
+pub struct StartedJob {
     /// `exec_<job>`.
     execution_id: String,
     /// The job. If an ended job is run again, this is the new one.
@@ -121,7 +122,7 @@ pub struct OneOff {
 
 /// Start a job that is held. An ended job is run again, as a new one.
 #[utoipa::path(
-    post, path = "/jobs/{id}/execute", tag = "jobs", responses((status = 200, body = Started)),
+    post, path = "/jobs/{id}/execute", tag = "jobs", responses((status = 200, body = StartedJob)),
     params(("id" = String, Path), ("Idempotency-Key" = Option<String>, Header, description = "A repeated request with the same key starts nothing twice"))
 )]
 pub async fn job(
@@ -129,9 +130,9 @@ pub async fn job(
     call: Call,
     Path(id): Path<String>,
     headers: HeaderMap,
-) -> Result<Json<Started>, Failed> {
+) -> Result<Json<StartedJob>, Failed> {
     let again = StartJobRequest { again: true, ..StartJobRequest::default() };
-    let job = start(&api, call, &headers, named(&id)?, again).await?;
+    let job = start(&api, call, &headers, parse_path_id(&id)?, again).await?;
     let execution = Execution::of_job(&job);
 
     let worker_type = match &execution.worker_id {
@@ -139,9 +140,10 @@ pub async fn job(
         Some(worker) => workers::find(&api, call.again(), worker).await.ok().and_then(|worker| worker.kind),
         None => None,
     };
-    let estimated_completion = if execution.worker_id.is_some() { estimate(&api, call, &job).await } else { None };
+    let estimated_completion =
+        if execution.worker_id.is_some() { estimate_completion(&api, call, &job).await } else { None };
 
-    Ok(Json(Started {
+    Ok(Json(StartedJob {
         execution_id: execution.id,
         job_id: execution.job_id,
         status: execution.status,
@@ -155,7 +157,7 @@ pub async fn job(
 }
 
 /// Estimates a placed job's end from the median duration of recent successful jobs with the same name and owner.
-async fn estimate(api: &Api, call: Call, job: &v1::Job) -> Option<String> {
+async fn estimate_completion(api: &Api, call: Call, job: &v1::Job) -> Option<String> {
     let name = Some(job.name.clone()).filter(|name| !name.is_empty())?;
     let filter =
         Filter { name: Some(name), page: ESTIMATE_SAMPLES, looks: Some(ESTIMATE_SCAN_LIMIT), ..Filter::default() };
@@ -164,12 +166,12 @@ async fn estimate(api: &Api, call: Call, job: &v1::Job) -> Option<String> {
     let request = ListJobsRequest { states, user, stale: true, ..Default::default() };
 
     // The estimate is optional, so errors are ignored.
-    let known = api.jobs.find_jobs(call.again(), request, filter).await.ok()?.jobs;
+    let successes = api.jobs.find_jobs(call.again(), request, filter).await.ok()?.jobs;
 
-    let mut took: Vec<_> = known.iter().map(|job| job.finished_at_ms - job.started_at_ms).collect();
-    took.sort_unstable();
+    let mut durations: Vec<_> = successes.iter().map(|job| job.finished_at_ms - job.started_at_ms).collect();
+    durations.sort_unstable();
     let start = if job.started_at_ms > 0 { job.started_at_ms } else { clock::unix_seconds() * 1_000 };
-    json::time(start + took.get(took.len() / 2)?)
+    json::time(start + durations.get(durations.len() / 2)?)
 }
 
 /// Start a held job on a worker that meets further requirements.
@@ -187,8 +189,8 @@ pub async fn assign(
     let execution = execution.ok_or_else(|| Failed::invalid("execution_id", "`exec_` and a job's UUID"))?;
 
     let constraints = worker_requirements.constraints();
-    let with = StartJobRequest { constraints, ..StartJobRequest::default() };
-    let job = start(&api, call, &headers, execution.job.to_string(), with).await?;
+    let request = StartJobRequest { constraints, ..StartJobRequest::default() };
+    let job = start(&api, call, &headers, execution.job.to_string(), request).await?;
 
     let worker_id = Execution::of_job(&job).worker_id;
     let status = if worker_id.is_some() { "ASSIGNED" } else { "PENDING" };
@@ -212,15 +214,15 @@ async fn start(
     request: StartJobRequest,
 ) -> Result<v1::Job, Failed> {
     let key = idempotency_key(headers)?;
-    let id = key.map_or_else(Uuid::now_v7, |key| repeated_id("start", call.caller, &key)).to_string();
+    let id = key.map_or_else(Uuid::now_v7, |key| idempotent_id("start", call.caller, &key)).to_string();
     let request = StartJobRequest { id, job: Some(JobSelector { text: job.clone() }), ..request };
-    let answer = api.pipelines.start_job(call, request).await;
-    let answer = answer.map_err(|status| translate(status).of("job", ids::job(&job)))?;
-    placed(api, call, &answer.id).await
+    let response = api.pipelines.start_job(call, request).await;
+    let response = response.map_err(|status| translate_error(status).of("job", ids::job(&job)))?;
+    wait_for_placement(api, call, &response.id).await
 }
 
 /// Rewrites an error about a gRPC field in the terms of the HTTP request.
-fn translate(status: Status) -> Failed {
+fn translate_error(status: Status) -> Failed {
     match error::detail(&status) {
         Some(detail) if detail.field == "spec" => {
             error::failed_precondition("the job was in the queue before, so its requirements cannot change").into()
@@ -244,12 +246,12 @@ pub async fn command(
     Body(NewOneOff { command, environment }): Body<NewOneOff>,
 ) -> Result<Json<OneOff>, Failed> {
     let id = submit(&api, call, &headers, NewJob::of_command(command.clone(), environment)).await?.id;
-    let job = placed(&api, call, &id).await?;
+    let job = wait_for_placement(&api, call, &id).await?;
 
     let execution = ids::execution(&id, None);
     Ok(Json(OneOff {
         command,
-        status: job::shown_status(&job),
+        status: job::job_status(&job),
         created_at: json::time(job.submitted_at_ms),
         estimated_duration: None,
         stream: format!("/api/v1/executions/{execution}/logs/stream"),
@@ -259,19 +261,19 @@ pub async fn command(
 }
 
 /// Waits up to [`PLACEMENT_TIMEOUT`] for a job to leave the queue, and returns the job in either case.
-async fn placed(api: &Api, call: Call, id: &str) -> Result<v1::Job, Failed> {
+async fn wait_for_placement(api: &Api, call: Call, id: &str) -> Result<v1::Job, Failed> {
     let request = WatchJobsRequest { jobs: vec![JobSelector { text: id.to_owned() }] };
-    let found = async {
+    let placement = async {
         let mut changes = api.jobs.watch_jobs(call, request).await.ok()?;
-        while let Some(Ok(now)) = changes.recv().await {
-            if let Some(job) = now.job.filter(|job| job.state() != JobState::Pending) {
+        while let Some(Ok(change)) = changes.recv().await {
+            if let Some(job) = change.job.filter(|job| job.state() != JobState::Pending) {
                 return Some(job);
             }
         }
         None
     };
 
-    match timeout(PLACEMENT_TIMEOUT, found).await {
+    match timeout(PLACEMENT_TIMEOUT, placement).await {
         Ok(Some(job)) => Ok(job),
         _ => find(api, call, id.to_owned()).await.map_err(Failed::though_done),
     }

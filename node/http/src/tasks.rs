@@ -18,7 +18,7 @@ use super::{
     Api, ids,
     input::Params,
     job,
-    jobs::named,
+    jobs::parse_path_id,
     reply::{Page, bad_cursor, page_size},
 };
 
@@ -95,18 +95,18 @@ pub async fn list(
     Path(id): Path<String>,
     Params(TaskQuery { status, limit, cursor }): Params<TaskQuery>,
 ) -> Result<Json<Page<Task>>, Failed> {
-    let text = named(&id)?;
-    let states = status.map(|text| job::states(&text)).transpose()?.unwrap_or_default().states;
+    let text = parse_path_id(&id)?;
+    let states = status.map(|text| job::parse_statuses(&text)).transpose()?.unwrap_or_default().states;
     let limit = u32::try_from(page_size(limit)?).unwrap_or(u32::MAX);
     let array = Some(JobSelector { text });
     let request = ListTasksRequest { array, states, limit, page_token: cursor.unwrap_or_default(), brief: false };
 
-    let answer = api.jobs.list_tasks(call, request).await.map_err(|status| match error::detail(&status) {
+    let response = api.jobs.list_tasks(call, request).await.map_err(|status| match error::detail(&status) {
         Some(detail) if detail.field == "page_token" => bad_cursor(),
         _ => Failed::from(status).of("job", id),
     })?;
 
-    let next_cursor = (!answer.next_page_token.is_empty()).then_some(answer.next_page_token);
+    let next_cursor = (!response.next_page_token.is_empty()).then_some(response.next_page_token);
     let with_host = |task: &v1::Task| Task { hostname: api.jobs.hostname(&task.worker_id), ..Task::from(task) };
-    Ok(Json(Page { items: answer.tasks.iter().map(with_host).collect(), next_cursor }))
+    Ok(Json(Page { items: response.tasks.iter().map(with_host).collect(), next_cursor }))
 }

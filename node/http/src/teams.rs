@@ -44,8 +44,8 @@ impl Writable for NewTeam {
     responses((status = 200, description = "As `hodei-node team list -o json`", body = Page<json::Team>))
 )]
 pub async fn list(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>>, Failed> {
-    let answer = api.cluster.list_teams(call, ListTeamsRequest {}).await?;
-    Ok(Page::whole(answer.teams.iter().map(json::Team::from)))
+    let response = api.cluster.list_teams(call, ListTeamsRequest {}).await?;
+    Ok(Page::whole(response.teams.iter().map(json::Team::from)))
 }
 
 /// Create a team, or replace its members. For administrators.
@@ -60,8 +60,8 @@ pub async fn put(
     Object(NewTeam { members }): Object<NewTeam>,
 ) -> Result<Json<json::PutTeam>, Failed> {
     let members = members.into_iter().map(|(Member::Named(id) | Member::Shown { id })| id).collect();
-    let answer = api.cluster.put_team(call, PutTeamRequest { name, members }).await?;
-    Ok(Json(json::PutTeam::from(&answer)))
+    let response = api.cluster.put_team(call, PutTeamRequest { name, members }).await?;
+    Ok(Json(json::PutTeam::from(&response)))
 }
 
 /// Add a user to a team. For administrators.
@@ -92,8 +92,8 @@ pub async fn drop_member(
 
 async fn set_member(api: &Api, call: Call, request: SetTeamMemberRequest) -> Result<Json<json::PutTeam>, Failed> {
     let team = request.team.clone();
-    let answer = api.cluster.set_team_member(call, request).await.map_err(about("team", &team))?;
-    Ok(Json(json::PutTeam::from(&answer)))
+    let response = api.cluster.set_team_member(call, request).await.map_err(about("team", &team))?;
+    Ok(Json(json::PutTeam::from(&response)))
 }
 
 /// Remove a team. Jobs, schedules, templates and workers keep its name. For administrators.

@@ -38,8 +38,8 @@ impl Writable for NewTemplate {
     responses((status = 200, description = "As `hodei-node template list -o json`", body = Page<json::Template>))
 )]
 pub async fn list(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>>, Failed> {
-    let answer = api.templates.list_templates(call, ListTemplatesRequest {}).await?;
-    Ok(Page::whole(answer.templates.iter().map(json::Template::from)))
+    let response = api.templates.list_templates(call, ListTemplatesRequest {}).await?;
+    Ok(Page::whole(response.templates.iter().map(json::Template::from)))
 }
 
 /// Show a version of a template, with its file and parameters. `name` may be `NAME@VERSION`.
@@ -48,9 +48,9 @@ pub async fn list(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>
     responses((status = 200, description = "As `hodei-node template get -o json`", body = json::TemplateFile))
 )]
 pub async fn get(State(api): State<Api>, call: Call, Path(name): Path<String>) -> Result<Json<Value>, Failed> {
-    let answer = api.templates.get_template(call, GetTemplateRequest { name: name.clone() }).await;
-    let answer = answer.map_err(about("template", &name))?;
-    Ok(Json(json::value(json::TemplateFile::from(&answer))))
+    let response = api.templates.get_template(call, GetTemplateRequest { name: name.clone() }).await;
+    let response = response.map_err(about("template", &name))?;
+    Ok(Json(json::value(json::TemplateFile::from(&response))))
 }
 
 /// Add a version of a template, unless the newest one has the same text.
@@ -65,12 +65,12 @@ pub async fn put(
     Object(NewTemplate { file, team }): Object<NewTemplate>,
 ) -> Result<Json<Value>, Failed> {
     let request = PutTemplateRequest { name: name.clone(), file, team: team.unwrap_or_default() };
-    let answer = api.templates.put_template(call, request).await?;
+    let response = api.templates.put_template(call, request).await?;
     Ok(Json(json::value(json::PutTemplate {
         name,
-        version: answer.version,
-        existing: answer.existing,
-        warnings: answer.warnings,
+        version: response.version,
+        existing: response.existing,
+        warnings: response.warnings,
     })))
 }
 

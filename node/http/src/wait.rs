@@ -98,7 +98,8 @@ impl From<wait::Advance> for Advance {
             |file: files::TaskFile| TaskFile { task: file.task, content: BASE64_STANDARD.encode(file.content) };
         let files = files.into_iter().map(encoded).collect();
 
-        let pairs = |ranges: Vec<RangeInclusive<u32>>| ranges.iter().map(|it| [*it.start(), *it.end()]).collect();
+        let pairs =
+            |ranges: Vec<RangeInclusive<u32>>| ranges.iter().map(|range| [*range.start(), *range.end()]).collect();
         let tasks = tasks
             .map(|tasks| EndedTasks { succeeded: pairs(tasks.succeeded), unsuccessful: pairs(tasks.unsuccessful) });
         Self { id: ids::job(&id.to_string()), job: job.as_ref().map(Job::from), tasks, files }
@@ -123,9 +124,9 @@ pub async fn jobs(State(api): State<Api>, call: Call, Body(wait): Body<Wait>) ->
         path,
         tasks: tasks.into_iter().map(|[first, last]| first..=last).collect(),
     };
-    let awaited = |(at, AwaitedJob { job, ended_tasks, file }): (usize, AwaitedJob)| match ids::parse_job(&job) {
+    let awaited = |(index, AwaitedJob { job, ended_tasks, file }): (usize, AwaitedJob)| match ids::parse_job(&job) {
         Some(job) => Ok(wait::Awaited { job, ended_tasks, file: file.map(wanted) }),
-        None => Err(Failed::invalid(format!("jobs[{at}].job"), "a job's id")),
+        None => Err(Failed::invalid(format!("jobs[{index}].job"), "a job's id")),
     };
     let awaited = wait.jobs.into_iter().enumerate().map(awaited).collect::<Result<_, _>>()?;
 

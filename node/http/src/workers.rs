@@ -24,8 +24,8 @@ use uuid::Uuid;
 use super::{
     Api, ids,
     input::{Body, Params},
+    lookup,
     reply::{Page, about, bad_cursor, page_size},
-    selected,
 };
 
 /// The status of a worker whose agent has not connected yet.
@@ -111,7 +111,8 @@ pub struct NewWorker {
 
 /// A worker whose agent is still to be started. It has a secret and therefore no `Debug`.
 #[derive(Serialize, ToSchema)]
-pub struct Reserved {
+#[schema(as = Reserved)]
+pub struct ReservedWorker {
     /// `worker_` and a UUID.
     id: String,
     /// What its label `type` will be.
@@ -131,7 +132,7 @@ pub struct Reserved {
 
 impl From<&v1::Worker> for Worker {
     fn from(worker: &v1::Worker) -> Self {
-        let shown = json::WorkerAndAttempts::from(worker);
+        let details = json::WorkerAndAttempts::from(worker);
         Self {
             id: ids::worker(&worker.id),
             kind: worker.labels.get("type").cloned(),
@@ -139,12 +140,12 @@ impl From<&v1::Worker> for Worker {
             capacity: worker.free.map_or(0, |free| free.slots),
             running: worker.running,
             labels: worker.labels.clone(),
-            hostname: shown.worker.hostname.clone(),
+            hostname: details.worker.hostname.clone(),
             resources: Some(WorkerResources {
                 total: worker.capacity.as_ref().map(json::Capacity::from),
                 free: worker.free.as_ref().map(json::Capacity::from),
             }),
-            details: ids::with_prefixes(json::value(shown)),
+            details: ids::with_prefixes(json::value(details)),
         }
     }
 }
@@ -162,23 +163,23 @@ pub async fn list(
         Some(cursor) => ids::parse_worker(&cursor).ok_or_else(bad_cursor)?.to_string(),
     };
     let worker = match worker {
-        Some(text) => selected::worker(&api, call, &text).await?.to_string(),
+        Some(text) => lookup::worker(&api, call, &text).await?.to_string(),
         None => String::new(),
     };
 
     let request = GetAvailableWorkersRequest { all, worker, limit, page_token, ..Default::default() };
-    let answer = api.scheduler.get_available_workers(call, request).await?;
-    let next_cursor = (!answer.next_page_token.is_empty()).then_some(answer.next_page_token);
-    Ok(Json(Page { items: answer.workers.iter().map(Worker::from).collect(), next_cursor }))
+    let response = api.scheduler.get_available_workers(call, request).await?;
+    let next_cursor = (!response.next_page_token.is_empty()).then_some(response.next_page_token);
+    Ok(Json(Page { items: response.workers.iter().map(Worker::from).collect(), next_cursor }))
 }
 
 /// Reserve a worker and get its enrollment token. The agent that uses the token becomes this worker.
-#[utoipa::path(post, path = "/workers/register", tag = "workers", request_body = Option<NewWorker>, responses((status = 201, body = Reserved)))]
+#[utoipa::path(post, path = "/workers/register", tag = "workers", request_body = Option<NewWorker>, responses((status = 201, body = ReservedWorker)))]
 pub async fn register(
     State(api): State<Api>,
     call: Call,
     Body(NewWorker { kind, capacity, team }): Body<NewWorker>,
-) -> Result<(StatusCode, Json<Reserved>), Failed> {
+) -> Result<(StatusCode, Json<ReservedWorker>), Failed> {
     if kind.as_ref().is_some_and(|kind| !is_plain(kind)) {
         return Err(Failed::invalid("type", "1 to 64 letters, digits, `-`, `_` and `.`"));
     }
@@ -191,7 +192,7 @@ pub async fn register(
     let reserved = api.cluster.issue_token(call, request).await?;
 
     let command = start_command(&reserved.token, kind.as_deref(), capacity);
-    let reserved = Reserved {
+    let reserved = ReservedWorker {
         id: ids::worker(&reserved.id.to_string()),
         kind,
         status: CREATING,
@@ -237,9 +238,9 @@ impl Worker {
 /// # Errors
 /// The worker neither exists nor is reserved, or there is no quorum.
 pub async fn find(api: &Api, call: Call, id: &str) -> Result<Worker, Failed> {
-    let worker = named(id)?;
+    let worker = parse_path_id(id)?;
     let request = GetAvailableWorkersRequest { worker: worker.clone(), ..Default::default() };
-    let answer = match api.scheduler.get_available_workers(call, request).await {
+    let response = match api.scheduler.get_available_workers(call, request).await {
         Err(status) if status.code() == Code::NotFound => {
             let is_reserved = match ids::parse_worker(id) {
                 Some(worker) => api.cluster.has_reserved(call, worker).await?,
@@ -251,12 +252,12 @@ pub async fn find(api: &Api, call: Call, id: &str) -> Result<Worker, Failed> {
                 Err(Failed::from(status).of("worker", id))
             };
         }
-        answer => answer.map_err(about("worker", id))?,
+        response => response.map_err(about("worker", id))?,
     };
-    answer.workers.first().map(Worker::from).ok_or_else(|| Failed::not_found("worker", id))
+    response.workers.first().map(Worker::from).ok_or_else(|| Failed::not_found("worker", id))
 }
 
-fn named(id: &str) -> Result<String, Failed> {
+fn parse_path_id(id: &str) -> Result<String, Failed> {
     ids::parse_worker(id).map(|id| id.to_string()).ok_or_else(|| Failed::not_found("worker", id))
 }
 
@@ -292,7 +293,8 @@ pub async fn undrain(State(api): State<Api>, call: Call, Path(id): Path<String>)
 }
 
 async fn update(api: &Api, call: Call, id: &str, wish: Wish) -> Result<Json<Worker>, Failed> {
-    let request = UpdateWorkerStatusRequest { worker_id: named(id)?, session_id: String::new(), wish: Some(wish) };
+    let request =
+        UpdateWorkerStatusRequest { worker_id: parse_path_id(id)?, session_id: String::new(), wish: Some(wish) };
     let updated = api.workers.update_worker_status(call, request).await;
     updated.map_err(about("worker", id))?;
     find(api, call, id).await.map(Json).map_err(Failed::though_done)

@@ -42,14 +42,14 @@ impl<T: Read + Seek> Source for T {}
 
 /// Reads bundles. Blocking.
 pub struct BundleReader {
-    demands: mpsc::Sender<Demand>,
+    requests: mpsc::Sender<ReadRequest>,
     /// Whether the last request failed because a bundle is lost.
     is_gone: Arc<AtomicBool>,
 }
 
 type Visit<'a, E> = &'a mut dyn FnMut(&PlacedBundle, &mut dyn Source) -> Result<(), E>;
 
-struct Demand {
+struct ReadRequest {
     /// The unread ranges. None has the length 0, which would mean "to the end".
     ranges: VecDeque<BundleRange>,
     chunks: mpsc::Sender<Bytes>,
@@ -59,15 +59,15 @@ impl BundleReader {
     /// Returns a reader and the future that downloads for it. The future ends when the reader is dropped, or with the
     /// error that makes reads fail.
     pub fn new(client: &Client) -> (Self, Reply<'_, ()>) {
-        let (demands, mut queue) = mpsc::channel::<Demand>(1);
-        let reader = Self { demands, is_gone: Arc::default() };
+        let (requests, mut queue) = mpsc::channel::<ReadRequest>(1);
+        let reader = Self { requests, is_gone: Arc::default() };
         let is_gone = Arc::clone(&reader.is_gone);
 
-        let work = async move {
-            while let Some(mut demand) = queue.recv().await {
-                let chunks = demand.chunks.clone();
+        let download = async move {
+            while let Some(mut read_request) = queue.recv().await {
+                let chunks = read_request.chunks.clone();
                 tokio::select! {
-                    read = client.transfer(&mut demand) => match read {
+                    read = client.transfer(&mut read_request) => match read {
                         Err(failure) if failure.code == UNKNOWN_BUNDLE => is_gone.store(true, Ordering::SeqCst),
                         read => read?,
                     },
@@ -76,7 +76,7 @@ impl BundleReader {
             }
             Ok(())
         };
-        (reader, Box::pin(work))
+        (reader, Box::pin(download))
     }
 
     /// Calls `visit` with each bundle, in order. Returns the bundles that are lost.
@@ -119,7 +119,7 @@ impl BundleReader {
 
     /// Reads small bundles with one request. Each visited bundle is removed from `rest`.
     fn visit_small<E: From<io::Error>>(&self, rest: &mut &[PlacedBundle], visit: Visit<'_, E>) -> Result<(), E> {
-        let mut chunks = self.demand(rest.iter().map(|placed| rest_of(placed, 0)).collect())?;
+        let mut chunks = self.read_request(rest.iter().map(|placed| range_from(placed, 0)).collect())?;
         while let Some((placed, later)) = rest.split_first() {
             let mut bytes = vec![0; size(placed) as usize];
             chunks.read_exact(&mut bytes)?;
@@ -129,10 +129,10 @@ impl BundleReader {
         Ok(())
     }
 
-    fn demand(&self, mut ranges: VecDeque<BundleRange>) -> io::Result<Chunks> {
+    fn read_request(&self, mut ranges: VecDeque<BundleRange>) -> io::Result<Chunks> {
         ranges.retain(|range| range.length > 0);
         let (chunks, queue) = mpsc::channel(READ_AHEAD_CHUNKS);
-        self.demands.blocking_send(Demand { ranges, chunks }).map_err(|_| stopped())?;
+        self.requests.blocking_send(ReadRequest { ranges, chunks }).map_err(|_| stopped())?;
         Ok(Chunks { queue, chunk: Bytes::new() })
     }
 }
@@ -141,7 +141,7 @@ fn size(placed: &PlacedBundle) -> u64 {
     placed.bundle.as_ref().map_or(0, |bundle| bundle.size)
 }
 
-fn rest_of(placed: &PlacedBundle, offset: u64) -> BundleRange {
+fn range_from(placed: &PlacedBundle, offset: u64) -> BundleRange {
     let digest = placed.bundle.as_ref().map(|bundle| bundle.digest.clone()).unwrap_or_default();
     BundleRange { digest, job_id: placed.job_id.clone(), offset, length: size(placed) - offset }
 }
@@ -182,10 +182,10 @@ impl Read for LargeBundle<'_> {
             return Ok(0);
         }
 
-        let near = self.stream.take().filter(|(at, _)| (*at..=at + MAX_SKIPPED_BYTES).contains(&self.position));
-        let (at, mut chunks) = match near {
+        let reusable = self.stream.take().filter(|(at, _)| (*at..=at + MAX_SKIPPED_BYTES).contains(&self.position));
+        let (at, mut chunks) = match reusable {
             Some(stream) => stream,
-            None => (self.position, self.reader.demand([rest_of(self.placed, self.position)].into())?),
+            None => (self.position, self.reader.read_request([range_from(self.placed, self.position)].into())?),
         };
 
         io::copy(&mut chunks.by_ref().take(self.position - at), &mut io::sink())?;
@@ -208,7 +208,7 @@ impl Seek for LargeBundle<'_> {
     }
 }
 
-impl Demand {
+impl ReadRequest {
     /// Removes received bytes from the front of the ranges.
     fn advance(&mut self, mut bytes: u64) {
         while let Some(range) = self.ranges.front_mut() {
@@ -223,14 +223,14 @@ impl Demand {
     }
 }
 
-impl Transfer for Demand {
+impl Transfer for ReadRequest {
     fn resume<'a>(&'a mut self, link: &'a mut Link) -> BoxFuture<'a, Result<(), TryError>> {
         Box::pin(async move {
             let request = ReadBundlesRequest { ranges: self.ranges.iter().cloned().collect(), attempt: None };
-            let mut answers = link.start(link.service().read_bundles(request)).await?;
+            let mut responses = link.start(link.service().read_bundles(request)).await?;
 
             while !self.ranges.is_empty() {
-                let answer = link.step(answers.message()).await?;
+                let answer = link.step(responses.message()).await?;
                 let data = answer.ok_or_else(|| link.broken("the stream ended early"))?.data;
                 link.has_advanced |= !data.is_empty();
                 self.advance(data.len() as u64);
@@ -256,11 +256,11 @@ mod tests {
     }
 
     /// Visits bundles of these sizes, and returns the offsets in each demand.
-    fn demands(sizes: &[u64], mut visit: impl FnMut(&mut dyn Source)) -> Vec<Vec<u64>> {
-        let (demands, mut queue) = mpsc::channel::<Demand>(1);
+    fn requests(sizes: &[u64], mut visit: impl FnMut(&mut dyn Source)) -> Vec<Vec<u64>> {
+        let (requests, mut queue) = mpsc::channel::<ReadRequest>(1);
         let node = thread::spawn(move || {
             let mut seen = Vec::new();
-            while let Some(Demand { ranges, chunks }) = queue.blocking_recv() {
+            while let Some(ReadRequest { ranges, chunks }) = queue.blocking_recv() {
                 seen.push(ranges.iter().map(|range| range.offset).collect());
                 let mut bytes = ranges.iter().flat_map(|range| range.offset..range.offset + range.length).map(byte);
                 let mut next = || Some(bytes.by_ref().take(1_000).collect::<Bytes>()).filter(|chunk| !chunk.is_empty());
@@ -275,7 +275,7 @@ mod tests {
             visit(source);
             io::Result::Ok(())
         };
-        BundleReader { demands, is_gone: Arc::default() }.each(&bundles, &mut visit).unwrap();
+        BundleReader { requests, is_gone: Arc::default() }.each(&bundles, &mut visit).unwrap();
         node.join().unwrap()
     }
 
@@ -289,13 +289,13 @@ mod tests {
     #[test]
     fn small_bundles_share_requests() {
         let sizes = [vec![7; 1_001], vec![1 << 30, 1 << 30, 300, 2_000]].concat();
-        let seen = demands(&sizes, |source| check(source, SeekFrom::End(-3)));
+        let seen = requests(&sizes, |source| check(source, SeekFrom::End(-3)));
         assert_eq!(seen.iter().map(Vec::len).collect::<Vec<_>>(), [1_000, 1, 1, 1, 2]);
     }
 
     #[test]
     fn only_a_long_or_backward_seek_starts_a_new_request() {
-        let seen = demands(&[1 << 30], |source| {
+        let seen = requests(&[1 << 30], |source| {
             check(source, SeekFrom::End(-3));
             assert_eq!(source.read(&mut [0]).unwrap(), 0);
             [0, 3, 5_000, 1 << 29].into_iter().for_each(|offset| check(source, SeekFrom::Start(offset)));
@@ -306,13 +306,13 @@ mod tests {
     #[test]
     fn a_demand_resumes_after_the_last_byte() {
         let range = |length| BundleRange { length, ..BundleRange::default() };
-        let mut demand = Demand { ranges: [5, 5, 5].map(range).into(), chunks: mpsc::channel(1).0 };
-        let mut left = |bytes| {
-            demand.advance(bytes);
-            demand.ranges.iter().map(|range| (range.offset, range.length)).collect::<Vec<_>>()
+        let mut read_request = ReadRequest { ranges: [5, 5, 5].map(range).into(), chunks: mpsc::channel(1).0 };
+        let mut remaining = |bytes| {
+            read_request.advance(bytes);
+            read_request.ranges.iter().map(|range| (range.offset, range.length)).collect::<Vec<_>>()
         };
-        assert_eq!(left(7), [(2, 3), (0, 5)]);
-        assert_eq!(left(3), [(0, 5)]);
-        assert_eq!(left(5), []);
+        assert_eq!(remaining(7), [(2, 3), (0, 5)]);
+        assert_eq!(remaining(3), [(0, 5)]);
+        assert_eq!(remaining(5), []);
     }
 }

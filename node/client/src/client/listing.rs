@@ -113,7 +113,7 @@ impl Transfer for FileListing<'_> {
 fn incomplete(error: TryError) -> TryError {
     let failure = match error {
         TryError::Definite(failure) | TryError::AskAnother(failure) => failure,
-        TryError::Retryable { why, .. } => Failure::unreachable(why),
+        TryError::Retryable { reason, .. } => Failure::unreachable(reason),
     };
     TryError::Definite(Failure { message: format!("the list is incomplete: {failure}"), ..failure })
 }

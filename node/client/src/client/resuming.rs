@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use tonic::{Status, Streaming};
 
 use super::{
-    Client, Kind,
+    Client, RequestKind,
     call::{AnyMessage, downcast, streamed},
 };
 use crate::failure::{Failure, code};
@@ -56,7 +56,7 @@ impl<'a, R: StreamRpc> Resuming<'a, R> {
                 return Ok(next);
             }
 
-            match self.client.call(Kind::Read, self.client.request_timeout, streamed(&request())).await {
+            match self.client.call(RequestKind::Read, self.client.request_timeout, streamed(&request())).await {
                 Ok(stream) => self.stream = Some(downcast(stream)),
                 Err(failure) if failure.exit == code::UNREACHABLE && self.keeps_trying() => {
                     self.report(&failure.message);
@@ -93,8 +93,8 @@ impl<'a, R: StreamRpc> Resuming<'a, R> {
     }
 
     /// Reports an outage, and moves to the next server.
-    pub async fn resume(&mut self, why: &str) {
-        self.report(why);
+    pub async fn resume(&mut self, reason: &str) {
+        self.report(reason);
         self.resume_quietly(self.delay).await;
     }
 
@@ -108,9 +108,9 @@ impl<'a, R: StreamRpc> Resuming<'a, R> {
         self.is_reported = false;
     }
 
-    fn report(&mut self, why: &str) {
+    fn report(&mut self, reason: &str) {
         if !std::mem::replace(&mut self.is_reported, true) {
-            (self.report)(why);
+            (self.report)(reason);
         }
     }
 }

@@ -29,7 +29,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Streaming, transport::Channel};
 
 use super::{
-    Client, FailedTries, Kind, MIN_TRY_TIMEOUT, TryError,
+    Client, FailedTries, MIN_TRY_TIMEOUT, RequestKind, TryError,
     call::{downcast, erased},
     classify, server_timeout,
 };
@@ -63,11 +63,11 @@ impl Submitter {
         let driver = Driver {
             client,
             submissions: Some(submissions),
-            under_way: BTreeMap::new(),
-            bytes: 0,
-            last: 0,
-            visited: None,
-            is_useful: false,
+            pending: BTreeMap::new(),
+            encoded_bytes: 0,
+            last_number: 0,
+            tried_leader: None,
+            has_responded: false,
         };
         (Self { queue, timeout: client.request_timeout }, driver.run().boxed())
     }
@@ -79,8 +79,8 @@ impl Submitter {
     pub async fn submit(&self, request: QueueJobRequest) -> Result<QueueJobResponse, Failure> {
         let ended = || Failure::other("the submission stream is closed");
         let (answer, answered) = oneshot::channel();
-        let room = self.queue.reserve().await.map_err(|_| ended())?;
-        room.send(Submission { request, deadline: Instant::now() + self.timeout, answer });
+        let permit = self.queue.reserve().await.map_err(|_| ended())?;
+        permit.send(Submission { request, deadline: Instant::now() + self.timeout, answer });
         answered.await.map_err(|_| ended())?
     }
 }
@@ -88,10 +88,10 @@ impl Submitter {
 /// A submission without a definite answer.
 struct PendingSubmission {
     submission: Submission,
-    bytes: usize,
+    encoded_bytes: usize,
     tries: FailedTries,
     /// The deadline for the current server's response; `None` if that server does not have the submission.
-    due: Option<Instant>,
+    response_deadline: Option<Instant>,
 }
 
 struct Driver<'a> {
@@ -99,27 +99,27 @@ struct Driver<'a> {
     /// `None` once all submitters are dropped.
     submissions: Option<mpsc::Receiver<Submission>>,
     /// Keyed by submission number, so the first entry is the oldest and has the earliest deadline.
-    under_way: BTreeMap<u64, PendingSubmission>,
-    bytes: usize,
+    pending: BTreeMap<u64, PendingSubmission>,
+    encoded_bytes: usize,
     /// The number of the newest submission.
-    last: u64,
+    last_number: u64,
     /// The leader that the client last switched to, or failed to reach. Further redirects to this leader are ignored.
-    visited: Option<Leader>,
+    tried_leader: Option<Leader>,
     /// Whether the current stream has given any definite response.
-    is_useful: bool,
+    has_responded: bool,
 }
 
 /// A stream to one server.
 struct Stream {
     server: String,
     requests: mpsc::Sender<QueueJobsRequest>,
-    answers: Streaming<QueueJobsResponse>,
+    responses: Streaming<QueueJobsResponse>,
 }
 
 /// Why a stream is not used any more.
 enum StreamEnd {
     /// There is nothing left to do.
-    Done,
+    Finished,
     /// Another server leads and can be reached.
     Leader(Leader, Channel),
     /// The stream broke, or its server is unavailable.
@@ -130,35 +130,35 @@ impl Driver<'_> {
     async fn run(mut self) {
         let mut failed = 0;
         let mut refused = 0;
-        while self.has_work().await {
+        while self.wait_for_work().await {
             let end = match self.open().await {
                 Ok(stream) => self.serve(stream).await,
-                Err(why) => StreamEnd::Failed(why),
+                Err(reason) => StreamEnd::Failed(reason),
             };
-            if std::mem::take(&mut self.is_useful) {
+            if std::mem::take(&mut self.has_responded) {
                 failed = 0;
                 refused = 0;
             }
 
             match end {
-                StreamEnd::Done => return,
+                StreamEnd::Finished => return,
                 StreamEnd::Leader(leader, channel) => {
-                    self.client.stay_with(&leader.address, channel);
-                    self.visited = Some(leader);
+                    self.client.switch_to(&leader.address, channel);
+                    self.tried_leader = Some(leader);
                     continue;
                 }
-                StreamEnd::Failed(TryError::Definite(failure)) => self.refuse_all(&failure),
+                StreamEnd::Failed(TryError::Definite(failure)) => self.fail_all(&failure),
                 StreamEnd::Failed(TryError::AskAnother(failure)) => {
                     refused += 1;
-                    if refused >= self.client.count() {
-                        self.refuse_all(&failure);
+                    if refused >= self.client.server_count() {
+                        self.fail_all(&failure);
                     }
-                    self.note(true, None, &failure.message);
+                    self.record_failed_try(true, None, &failure.message);
                 }
-                StreamEnd::Failed(TryError::Retryable { sent, code, why }) => {
+                StreamEnd::Failed(TryError::Retryable { sent, code, reason }) => {
                     refused = 0;
-                    *self.client.trouble.lock() = Some(why.clone());
-                    self.note(sent, code.as_deref(), &why);
+                    *self.client.last_error.lock() = Some(reason.clone());
+                    self.record_failed_try(sent, code.as_deref(), &reason);
                 }
             }
 
@@ -168,14 +168,14 @@ impl Driver<'_> {
     }
 
     /// Fails expired submissions, then waits until there is one to send. Returns false if no more can arrive.
-    async fn has_work(&mut self) -> bool {
-        while let Some(oldest) = self.under_way.first_entry() {
+    async fn wait_for_work(&mut self) -> bool {
+        while let Some(oldest) = self.pending.first_entry() {
             if oldest.get().submission.deadline > Instant::now() {
                 return true;
             }
-            let late = oldest.remove();
-            self.bytes -= late.bytes;
-            let _ = late.submission.answer.send(Err(late.tries.failure(Kind::Write)));
+            let expired = oldest.remove();
+            self.encoded_bytes -= expired.encoded_bytes;
+            let _ = expired.submission.answer.send(Err(expired.tries.failure(RequestKind::Write)));
         }
 
         let Some(submissions) = &mut self.submissions else { return false };
@@ -185,18 +185,20 @@ impl Driver<'_> {
     }
 
     fn add(&mut self, submission: Submission) -> u64 {
-        let bytes = submission.request.encoded_len();
-        self.bytes += bytes;
-        self.last += 1;
-        self.under_way
-            .insert(self.last, PendingSubmission { submission, bytes, tries: FailedTries::default(), due: None });
-        self.last
+        let encoded_bytes = submission.request.encoded_len();
+        self.encoded_bytes += encoded_bytes;
+        self.last_number += 1;
+        self.pending.insert(
+            self.last_number,
+            PendingSubmission { submission, encoded_bytes, tries: FailedTries::default(), response_deadline: None },
+        );
+        self.last_number
     }
 
     /// Opens a stream on the current server.
     async fn open(&self) -> Result<Stream, TryError> {
-        let deadline = self.under_way.first_key_value().map(|(_, oldest)| oldest.submission.deadline);
-        let left = deadline.map_or(MIN_TRY_TIMEOUT, |deadline| deadline.saturating_duration_since(Instant::now()));
+        let deadline = self.pending.first_key_value().map(|(_, oldest)| oldest.submission.deadline);
+        let remaining = deadline.map_or(MIN_TRY_TIMEOUT, |deadline| deadline.saturating_duration_since(Instant::now()));
 
         let (requests, sent) = mpsc::channel(MAX_IN_FLIGHT);
         let mut sent = Some(ReceiverStream::new(sent));
@@ -205,163 +207,164 @@ impl Driver<'_> {
             async move { JobExecutionServiceClient::new(conn.channel).queue_jobs(sent).await }
         });
 
-        let answers = downcast(self.client.attempt(self.client.share(left), &mut call).await?);
+        let responses = downcast(self.client.try_once(self.client.try_timeout(remaining), &mut call).await?);
         // Connecting may have switched servers, so read the address afterwards.
-        Ok(Stream { server: self.client.server(), requests, answers })
+        Ok(Stream { server: self.client.server(), requests, responses })
     }
 
     /// Resends the pending submissions, then sends new ones and handles responses until the stream fails or is left.
     async fn serve(&mut self, mut stream: Stream) -> StreamEnd {
-        let mut unsent: Vec<_> = self.under_way.keys().copied().collect();
+        let mut unsent: Vec<_> = self.pending.keys().copied().collect();
         let mut leader = LeaderConnection::default();
         loop {
             for number in unsent.drain(..) {
                 if !self.send(&stream, number) {
-                    return stream.is_silent();
+                    return stream.no_response();
                 }
             }
 
             // With nothing in flight, the driver can switch to the leader or exit.
-            let due = self.under_way.first_key_value().and_then(|(_, oldest)| oldest.due);
-            if due.is_none() {
-                match leader.found.take() {
+            let response_deadline = self.pending.first_key_value().and_then(|(_, oldest)| oldest.response_deadline);
+            if response_deadline.is_none() {
+                match leader.connected.take() {
                     Some((leader, channel)) => return StreamEnd::Leader(leader, channel),
-                    None if self.submissions.is_none() => return StreamEnd::Done,
+                    None if self.submissions.is_none() => return StreamEnd::Finished,
                     None => {}
                 }
             }
 
             // Once the leader is connected, accept no new submissions, so that this stream drains before the switch.
-            let has_room =
-                leader.found.is_none() && self.under_way.len() < MAX_IN_FLIGHT && self.bytes < MAX_IN_FLIGHT_BYTES;
+            let has_capacity = leader.connected.is_none()
+                && self.pending.len() < MAX_IN_FLIGHT
+                && self.encoded_bytes < MAX_IN_FLIGHT_BYTES;
 
             tokio::select! {
-                answer = stream.answers.message() => match answer {
+                answer = stream.responses.message() => match answer {
                     Ok(Some(mut answer)) => {
-                        let named = answer.leader.take().filter(|named| named.address != stream.server);
-                        if let Err(why) = self.settle(&stream.server, answer) {
-                            return StreamEnd::Failed(why);
+                        let redirect = answer.leader.take().filter(|redirect| redirect.address != stream.server);
+                        if let Err(reason) = self.handle_response(&stream.server, answer) {
+                            return StreamEnd::Failed(reason);
                         }
-                        if let Some(named) = named.filter(|named| self.visited.as_ref() != Some(named)) {
-                            leader.begin(self.client, named);
+                        if let Some(redirect) = redirect.filter(|redirect| self.tried_leader.as_ref() != Some(redirect)) {
+                            leader.start(self.client, redirect);
                         }
                     }
-                    Ok(None) => return stream.is_silent(),
+                    Ok(None) => return stream.no_response(),
                     Err(status) => return StreamEnd::Failed(classify(&stream.server, &status)),
                 },
-                submission = next(&mut self.submissions), if has_room && self.submissions.is_some() => match submission {
+                submission = next_submission(&mut self.submissions), if has_capacity && self.submissions.is_some() => match submission {
                     Some(submission) => unsent.push(self.add(submission)),
                     None => self.submissions = None,
                 },
                 reached = &mut leader.connecting => match reached {
-                    Ok(found) => leader.found = Some(found),
-                    Err(unreachable) => self.visited = Some(unreachable),
+                    Ok(connected) => leader.connected = Some(connected),
+                    Err(unreachable) => self.tried_leader = Some(unreachable),
                 },
-                () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => return stream.is_silent(),
+                () = sleep_until(response_deadline.unwrap_or_else(Instant::now)), if response_deadline.is_some() => return stream.no_response(),
             }
         }
     }
 
     /// Sends a pending submission. Returns false if the stream is closed or full.
     fn send(&mut self, stream: &Stream, number: u64) -> bool {
-        let Some(one) = self.under_way.get_mut(&number) else { return true };
+        let Some(pending_job) = self.pending.get_mut(&number) else { return true };
 
         let now = Instant::now();
-        let timeout = self.client.share(one.submission.deadline.saturating_duration_since(now));
-        one.due = Some(now + timeout);
+        let timeout = self.client.try_timeout(pending_job.submission.deadline.saturating_duration_since(now));
+        pending_job.response_deadline = Some(now + timeout);
 
         let timeout_ms = u64::try_from(server_timeout(timeout).as_millis()).unwrap_or(u64::MAX).max(1);
-        let request = QueueJobsRequest { number, job: Some(one.submission.request.clone()), timeout_ms };
+        let request = QueueJobsRequest { number, job: Some(pending_job.submission.request.clone()), timeout_ms };
         stream.requests.try_send(request).is_ok()
     }
 
     /// Delivers a definite response to its caller. Any other response is returned as an error, which ends the stream.
-    fn settle(
+    fn handle_response(
         &mut self,
         server: &str,
         QueueJobsResponse { number, result, .. }: QueueJobsResponse,
     ) -> Result<(), TryError> {
-        let Some(one) = self.under_way.get_mut(&number) else { return Ok(()) };
+        let Some(pending_job) = self.pending.get_mut(&number) else { return Ok(()) };
         let answer = match result {
             Some(Answer::Job(job)) => Ok(job),
             Some(Answer::Error(error)) => match classify(server, &error::status(error)) {
                 TryError::Definite(failure) => Err(failure),
                 TryError::AskAnother(failure) => {
-                    one.due = None;
+                    pending_job.response_deadline = None;
                     return Err(TryError::AskAnother(failure));
                 }
-                TryError::Retryable { sent, code, why } => {
-                    one.due = None;
-                    one.tries.add(sent, code.clone(), why.clone());
-                    return Err(TryError::Retryable { sent: true, code, why });
+                TryError::Retryable { sent, code, reason } => {
+                    pending_job.response_deadline = None;
+                    pending_job.tries.add(sent, code.clone(), reason.clone());
+                    return Err(TryError::Retryable { sent: true, code, reason });
                 }
             },
             None => Err(Failure::other(format!("{server} runs a newer version and sent an unknown response"))),
         };
 
-        self.is_useful = true;
-        *self.client.trouble.lock() = None;
-        if let Some(one) = self.under_way.remove(&number) {
-            self.bytes -= one.bytes;
+        self.has_responded = true;
+        *self.client.last_error.lock() = None;
+        if let Some(pending_job) = self.pending.remove(&number) {
+            self.encoded_bytes -= pending_job.encoded_bytes;
             // The caller may have stopped waiting.
-            let _ = one.submission.answer.send(answer);
+            let _ = pending_job.submission.answer.send(answer);
         }
         Ok(())
     }
 
     /// Records a failed try for all pending submissions. `sent` says whether those that the server received may have
     /// taken effect.
-    fn note(&mut self, sent: bool, code: Option<&str>, why: &str) {
-        for one in self.under_way.values_mut() {
-            let sent = one.due.take().is_some() && sent;
-            one.tries.add(sent, code.map(str::to_owned), why.to_owned());
+    fn record_failed_try(&mut self, sent: bool, code: Option<&str>, reason: &str) {
+        for pending_job in self.pending.values_mut() {
+            let sent = pending_job.response_deadline.take().is_some() && sent;
+            pending_job.tries.add(sent, code.map(str::to_owned), reason.to_owned());
         }
     }
 
     /// Fails all pending submissions. Those that may have taken effect get "outcome unknown".
-    fn refuse_all(&mut self, failure: &Failure) {
-        self.bytes = 0;
-        for (_, one) in std::mem::take(&mut self.under_way) {
-            let may_be_done = one.due.is_some() || one.tries.may_have_had_effect;
+    fn fail_all(&mut self, failure: &Failure) {
+        self.encoded_bytes = 0;
+        for (_, pending_job) in std::mem::take(&mut self.pending) {
+            let may_be_done = pending_job.response_deadline.is_some() || pending_job.tries.may_have_had_effect;
             let failure = match may_be_done {
                 true => Failure::unknown(format!("outcome unknown: {failure}")),
                 false => failure.clone(),
             };
-            let _ = one.submission.answer.send(Err(failure));
+            let _ = pending_job.submission.answer.send(Err(failure));
         }
     }
 }
 
 impl Stream {
-    fn is_silent(&self) -> StreamEnd {
+    fn no_response(&self) -> StreamEnd {
         StreamEnd::Failed(TryError::Retryable {
             sent: true,
             code: None,
-            why: format!("{}: no answer in time", self.server),
+            reason: format!("{}: no answer in time", self.server),
         })
     }
 }
 
-async fn next(submissions: &mut Option<mpsc::Receiver<Submission>>) -> Option<Submission> {
+async fn next_submission(submissions: &mut Option<mpsc::Receiver<Submission>>) -> Option<Submission> {
     submissions.as_mut()?.recv().await
 }
 
 /// A background connection to the leader that a response has named.
 struct LeaderConnection {
     connecting: Fuse<BoxFuture<'static, Result<(Leader, Channel), Leader>>>,
-    found: Option<(Leader, Channel)>,
+    connected: Option<(Leader, Channel)>,
 }
 
 impl Default for LeaderConnection {
     fn default() -> Self {
-        Self { connecting: Fuse::terminated(), found: None }
+        Self { connecting: Fuse::terminated(), connected: None }
     }
 }
 
 impl LeaderConnection {
     /// Starts connecting to the leader, unless a connection exists or is being opened.
-    fn begin(&mut self, client: &Client, leader: Leader) {
-        if self.found.is_some() || !self.connecting.is_terminated() {
+    fn start(&mut self, client: &Client, leader: Leader) {
+        if self.connected.is_some() || !self.connecting.is_terminated() {
             return;
         }
         let tls = client.tls.clone();

@@ -8,12 +8,12 @@ use hodei_proto::{MAX_MESSAGE, v1::file_service_client::FileServiceClient};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Response, Status, transport::Channel};
 
-use super::{Client, FailedTries, Kind, TryError, classify, show_notes};
+use super::{Client, FailedTries, RequestKind, TryError, classify, show_notes};
 use crate::failure::Failure;
 
 /// How long a started transfer may stall, unless the request timeout is longer. Keepalives detect a dead node sooner.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-const ROOM_DELAY: Duration = Duration::from_millis(250);
+const NO_SPACE_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// The state of a transfer, which outlives its tries.
 pub(super) trait Transfer: Send {
@@ -38,7 +38,7 @@ impl Link {
     /// Awaits one step of a call, with the stall timeout.
     pub async fn step<T>(&self, step: impl Future<Output = Result<T, Status>>) -> Result<T, TryError> {
         match timeout(self.stall_timeout, step).await {
-            Ok(done) => done.map_err(|status| self.refused(&status)),
+            Ok(result) => result.map_err(|status| self.refused(&status)),
             Err(_) => Err(self.broken("the transfer has stalled")),
         }
     }
@@ -66,8 +66,8 @@ impl Link {
         }
     }
 
-    pub fn broken(&self, why: &str) -> TryError {
-        TryError::Retryable { sent: true, code: None, why: format!("{}: {why}", self.server) }
+    pub fn broken(&self, reason: &str) -> TryError {
+        TryError::Retryable { sent: true, code: None, reason: format!("{}: {reason}", self.server) }
     }
 }
 
@@ -78,7 +78,8 @@ impl Client {
         let stall_timeout = self.request_timeout.max(STALL_TIMEOUT);
         let was_answered = self.was_answered.load(Ordering::Relaxed);
         // The first deadline applies while no node responds, as in a network outage. Otherwise the second applies.
-        let mut gap_deadline = Instant::now() + if was_answered { self.resume_timeout() } else { self.request_timeout };
+        let mut outage_deadline =
+            Instant::now() + if was_answered { self.resume_timeout() } else { self.request_timeout };
         let mut answer_deadline = Instant::now() + self.request_timeout;
 
         let mut tries = 0;
@@ -86,14 +87,14 @@ impl Client {
         let mut refusal = None;
         let mut failed = FailedTries::default();
         loop {
-            let (tried, has_advanced) = match self.connected(Instant::now() + self.request_timeout).await {
+            let (result, has_advanced) = match self.connected(Instant::now() + self.request_timeout).await {
                 Ok((server, channel)) => {
                     let mut link = Link { server, channel, stall_timeout, has_advanced: false };
                     (transfer.resume(&mut link).await, link.has_advanced)
                 }
-                Err(unconnected) => (Err(unconnected), false),
+                Err(error) => (Err(error), false),
             };
-            match tried {
+            match result {
                 Ok(()) => {
                     self.was_answered.store(true, Ordering::Relaxed);
                     return Ok(());
@@ -103,15 +104,15 @@ impl Client {
                     refusals += 1;
                     refusal = Some(failure);
                 }
-                Err(TryError::Retryable { code, why, .. }) => {
+                Err(TryError::Retryable { code, reason, .. }) => {
                     refusals = 0;
-                    failed.add(false, code, why);
+                    failed.add(false, code, reason);
                 }
             }
 
             if has_advanced {
                 tries = 0;
-                gap_deadline = Instant::now() + self.resume_timeout();
+                outage_deadline = Instant::now() + self.resume_timeout();
                 answer_deadline = Instant::now() + stall_timeout;
             }
             if has_advanced && refusals == 0 {
@@ -122,18 +123,18 @@ impl Client {
 
             tries += 1;
             let has_response = refusal.is_some() || failed.code.is_some();
-            let give_up_at = if has_response { answer_deadline } else { gap_deadline };
-            let all_refused = refusals >= self.count();
+            let give_up_at = if has_response { answer_deadline } else { outage_deadline };
+            let all_refused = refusals >= self.server_count();
             let is_disk_full = refusal
                 .as_ref()
                 .is_some_and(|failure| failure.code == error::code::NO_SPACE && failure.field.is_none());
             if all_refused && is_disk_full && Instant::now() < answer_deadline {
                 // The rejections make the leader free disk space, so try another round.
                 refusals = 0;
-                sleep(ROOM_DELAY).await;
-            } else if all_refused || (tries >= self.count() && Instant::now() >= give_up_at) {
+                sleep(NO_SPACE_RETRY_DELAY).await;
+            } else if all_refused || (tries >= self.server_count() && Instant::now() >= give_up_at) {
                 self.next_server();
-                return Err(refusal.unwrap_or_else(|| failed.failure(Kind::Read)));
+                return Err(refusal.unwrap_or_else(|| failed.failure(RequestKind::Read)));
             }
             self.fail_over(tries).await;
         }

@@ -40,13 +40,13 @@ struct Upload<'a> {
     file: Arc<File>,
     progress: &'a (dyn Fn(u64) + Sync),
     /// The progress on each server, because each keeps its own partial upload.
-    furthest: BTreeMap<String, Reach>,
+    furthest: BTreeMap<String, UploadOffsets>,
 }
 
 /// The highest offsets stored and sent. Both count as progress, because a node reports the first only on the next try.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-struct Reach {
-    kept: u64,
+struct UploadOffsets {
+    stored: u64,
     sent: u64,
 }
 
@@ -54,17 +54,17 @@ impl Transfer for Upload<'_> {
     fn resume<'a>(&'a mut self, link: &'a mut Link) -> BoxFuture<'a, Result<(), TryError>> {
         Box::pin(async move {
             let before = self.furthest.get(&link.server).copied().unwrap_or_default();
-            let mut reach = before;
-            let stored = self.store(link, &mut reach).await;
-            link.has_advanced = reach != before;
-            self.furthest.insert(link.server.clone(), reach);
+            let mut offsets = before;
+            let stored = self.store(link, &mut offsets).await;
+            link.has_advanced = offsets != before;
+            self.furthest.insert(link.server.clone(), offsets);
             stored
         })
     }
 }
 
 impl Upload<'_> {
-    async fn store(&self, link: &Link, reach: &mut Reach) -> Result<(), TryError> {
+    async fn store(&self, link: &Link, offsets: &mut UploadOffsets) -> Result<(), TryError> {
         // The first request describes the bundle. It also carries a small bundle's data, and then is the only request.
         let is_inline = self.bundle.size <= MAX_INLINE_BYTES;
         let data = if is_inline { self.read(0).await? } else { Bytes::new() };
@@ -74,23 +74,25 @@ impl Upload<'_> {
         let requests = (!is_inline).then_some(requests);
 
         // The node responds with the offset at which to continue, unless it has the whole bundle.
-        let mut answers = link.start(link.service().upload(ReceiverStream::new(queue))).await?;
-        let Kind::Offset(offset) = self.in_time(link, answer(link, &mut answers)).await? else { return Ok(()) };
-        reach.kept = reach.kept.max(offset);
+        let mut responses = link.start(link.service().upload(ReceiverStream::new(queue))).await?;
+        let Kind::Offset(offset) = self.await_processing(link, answer(link, &mut responses)).await? else {
+            return Ok(());
+        };
+        offsets.stored = offsets.stored.max(offset);
 
         // Send the rest while waiting for the confirmation, because the node may end the call early.
         let stored = async {
-            while let Kind::Offset(_) = answer(link, &mut answers).await? {}
+            while let Kind::Offset(_) = answer(link, &mut responses).await? {}
             Ok(())
         };
         tokio::pin!(stored);
         if let Some(requests) = requests {
             tokio::select! {
                 stored = &mut stored => return stored,
-                sent = self.send(link, offset, requests, reach) => sent?,
+                sent = self.send(link, offset, requests, offsets) => sent?,
             }
         }
-        self.in_time(link, stored).await
+        self.await_processing(link, stored).await
     }
 
     /// Sends the file from the offset `from`. Returns `Ok` even if the call ends early: the responses carry the error.
@@ -99,7 +101,7 @@ impl Upload<'_> {
         link: &Link,
         from: u64,
         requests: mpsc::Sender<UploadRequest>,
-        reach: &mut Reach,
+        offsets: &mut UploadOffsets,
     ) -> Result<(), TryError> {
         for offset in (from..self.bundle.size).step_by(CHUNK_BYTES as usize) {
             let data = self.read(offset).await?;
@@ -109,7 +111,7 @@ impl Upload<'_> {
                 break;
             }
 
-            reach.sent = reach.sent.max(end);
+            offsets.sent = offsets.sent.max(end);
             (self.progress)(end);
         }
         Ok(())
@@ -127,13 +129,17 @@ impl Upload<'_> {
     }
 
     /// Awaits a response, with a timeout that lets the node process the whole bundle.
-    async fn in_time<T>(&self, link: &Link, answer: impl Future<Output = Result<T, TryError>>) -> Result<T, TryError> {
-        let within = 2 * link.stall_timeout + Duration::from_secs(self.bundle.size / MIN_NODE_BYTES_PER_SECOND);
-        timeout(within, answer).await.unwrap_or_else(|_| Err(link.broken("no answer in time")))
+    async fn await_processing<T>(
+        &self,
+        link: &Link,
+        answer: impl Future<Output = Result<T, TryError>>,
+    ) -> Result<T, TryError> {
+        let time_limit = 2 * link.stall_timeout + Duration::from_secs(self.bundle.size / MIN_NODE_BYTES_PER_SECOND);
+        timeout(time_limit, answer).await.unwrap_or_else(|_| Err(link.broken("no answer in time")))
     }
 }
 
-async fn answer(link: &Link, answers: &mut Streaming<UploadResponse>) -> Result<Kind, TryError> {
-    let answer = answers.message().await.map_err(|status| link.refused(&status))?;
+async fn answer(link: &Link, responses: &mut Streaming<UploadResponse>) -> Result<Kind, TryError> {
+    let answer = responses.message().await.map_err(|status| link.refused(&status))?;
     answer.and_then(|answer| answer.kind).ok_or_else(|| link.broken("the stream ended early"))
 }

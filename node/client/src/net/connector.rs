@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use tonic::transport::Channel;
 use tower_service::Service;
 
-use super::liveness::Watched;
+use super::liveness::MonitoredStream;
 
 /// Time limit for the TCP connection.
 pub const REACH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -77,11 +77,11 @@ impl Service<http::Uri> for Connector {
     }
 }
 
-/// A [`Connector`] whose connections are [`Watched`].
-struct WatchingConnector(Connector);
+/// A [`Connector`] whose connections are [`MonitoredStream`].
+struct MonitoredConnector(Connector);
 
-impl Service<http::Uri> for WatchingConnector {
-    type Response = TokioIo<Watched<Connection<()>>>;
+impl Service<http::Uri> for MonitoredConnector {
+    type Response = TokioIo<MonitoredStream<Connection<()>>>;
     type Error = io::Error;
     type Future = BoxFuture<'static, io::Result<Self::Response>>;
 
@@ -91,7 +91,7 @@ impl Service<http::Uri> for WatchingConnector {
 
     fn call(&mut self, _: http::Uri) -> Self::Future {
         let connector = self.0.clone();
-        Box::pin(async move { connector.connect().await.map(Watched::new).map(TokioIo::new) })
+        Box::pin(async move { connector.connect().await.map(MonitoredStream::new).map(TokioIo::new) })
     }
 }
 
@@ -130,7 +130,7 @@ pub fn connect_client(
         let connected = match traffic {
             Traffic::Resumable => {
                 let endpoint = http2::endpoint(address, Keepalive::WATCHED).map_err(other)?;
-                endpoint.connect_with_connector(WatchingConnector(connector)).await
+                endpoint.connect_with_connector(MonitoredConnector(connector)).await
             }
             Traffic::Sessions => {
                 let endpoint = http2::endpoint(address, Keepalive::GAP_TOLERANT).map_err(other)?;

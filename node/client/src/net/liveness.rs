@@ -1,7 +1,7 @@
 //! Distinguishes a dead node from a slow link.
 //!
 //! On a slow link, a ping and its reply queue behind data for seconds, so a short ping timeout would close a working
-//! connection. [`Watched`] closes a connection only if a ping is unanswered, nothing at all arrives, and all written
+//! connection. [`MonitoredStream`] closes a connection only if a ping is unanswered, nothing at all arrives, and all written
 //! data has had time to be transmitted.
 
 use std::{
@@ -29,10 +29,10 @@ const PING: u8 = 6;
 const ACK: u8 = 1;
 
 /// A client's HTTP/2 connection, which fails if the node is silent. HTTP/2 must be set to send pings.
-pub struct Watched<S> {
+pub struct MonitoredStream<S> {
     stream: S,
-    sent: Frames,
-    received: Frames,
+    sent: FrameScanner,
+    received: FrameScanner,
     awaits_pong: bool,
     /// While a write is blocked, HTTP/2 can neither send a ping nor read.
     is_write_blocked: bool,
@@ -43,12 +43,12 @@ pub struct Watched<S> {
     timer: Pin<Box<Sleep>>,
 }
 
-impl<S> Watched<S> {
+impl<S> MonitoredStream<S> {
     pub fn new(stream: S) -> Self {
         Self {
             stream,
-            sent: Frames { skipped: PREFACE_LEN, ..Frames::default() },
-            received: Frames::default(),
+            sent: FrameScanner { skipped: PREFACE_LEN, ..FrameScanner::default() },
+            received: FrameScanner::default(),
             awaits_pong: false,
             is_write_blocked: false,
             silent_since: Instant::now(),
@@ -106,7 +106,7 @@ impl<S> Watched<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for MonitoredStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         let Poll::Ready(read) = Pin::new(&mut self.stream).poll_read(cx, buffer) else { return self.poll_timeout(cx) };
@@ -119,7 +119,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for MonitoredStream<S> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
     }
@@ -157,14 +157,14 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
 
 /// Tracks the HTTP/2 frame boundaries in one direction.
 #[derive(Default)]
-struct Frames {
+struct FrameScanner {
     /// The number of bytes to skip before the next header.
     skipped: usize,
     header: [u8; HEADER_LEN],
     filled: usize,
 }
 
-impl Frames {
+impl FrameScanner {
     /// Consumes the next bytes. Returns whether they complete the header of a PING frame with these flags.
     fn has_ping(&mut self, mut bytes: &[u8], wanted_flags: u8) -> bool {
         let mut is_found = false;
@@ -202,15 +202,15 @@ mod tests {
         [&length[1..], &[kind, flags, 0, 0, 0, 0], &vec![PING; len]].concat()
     }
 
-    async fn connected() -> (Watched<DuplexStream>, DuplexStream) {
+    async fn connected() -> (MonitoredStream<DuplexStream>, DuplexStream) {
         let (client, node) = duplex(1 << 20);
-        let mut client = Watched::new(client);
+        let mut client = MonitoredStream::new(client);
         client.write_all(&[0; PREFACE_LEN]).await.unwrap();
         (client, node)
     }
 
     /// After how many seconds reading fails; `None` if it does not.
-    async fn fails_after(client: &mut Watched<DuplexStream>) -> Option<u64> {
+    async fn fails_after(client: &mut MonitoredStream<DuplexStream>) -> Option<u64> {
         let start = Instant::now();
         let read = timeout(HOUR, client.read_to_end(&mut Vec::new())).await.ok()?;
         assert_eq!(read.unwrap_err().kind(), io::ErrorKind::TimedOut);

@@ -40,10 +40,10 @@ pub fn client_config(ca: &[u8], own: Option<(&[u8], &[u8])>) -> Result<ClientCon
 ///
 /// # Errors
 /// A certificate is invalid.
-pub fn roots(authorities: Vec<CertificateDer<'static>>) -> Result<RootCertStore, rustls::Error> {
+pub fn roots(cas: Vec<CertificateDer<'static>>) -> Result<RootCertStore, rustls::Error> {
     let mut roots = RootCertStore::empty();
-    for authority in authorities {
-        roots.add(authority)?;
+    for ca in cas {
+        roots.add(ca)?;
     }
     Ok(roots)
 }

@@ -30,7 +30,7 @@ use utoipa::IntoParams;
 
 use super::{
     CLIENT_IDLE_TIMEOUT, Owner,
-    headers::{self, Wanted, attachment, value},
+    headers::{self, RequestedRange, attachment, value},
     transfer,
 };
 use crate::{Api, input::Params};
@@ -145,19 +145,19 @@ async fn file(call: Call, contents: Contents, path: &str, request: &HeaderMap) -
     let etag = format!("\"{}\"", etag.finish());
 
     let size = entry.size;
-    let wanted = headers::wanted(request, &etag, size);
+    let requested_range = headers::requested_range(request, &etag, size);
     let mut headers = attachment(&entry.path.file_name().unwrap_or_default().to_string_lossy());
     headers.insert(header::ETAG, value(etag));
     headers.insert(header::ACCEPT_RANGES, HeaderValue::from_static("bytes"));
 
-    let (status, range) = match wanted {
-        Wanted::Whole => (StatusCode::OK, 0..size),
-        Wanted::Part(range) => {
+    let (status, range) = match requested_range {
+        RequestedRange::Whole => (StatusCode::OK, 0..size),
+        RequestedRange::Part(range) => {
             headers.insert(header::CONTENT_RANGE, value(format!("bytes {}-{}/{size}", range.start, range.end - 1)));
             (StatusCode::PARTIAL_CONTENT, range)
         }
-        Wanted::Nothing => return Ok((StatusCode::NOT_MODIFIED, headers).into_response()),
-        Wanted::Unsatisfiable => {
+        RequestedRange::NotModified => return Ok((StatusCode::NOT_MODIFIED, headers).into_response()),
+        RequestedRange::Unsatisfiable => {
             let failed = Failed::invalid("Range", format!("a range within {size} bytes"))
                 .with(StatusCode::RANGE_NOT_SATISFIABLE);
             return Ok(([(header::CONTENT_RANGE, format!("bytes */{size}"))], failed).into_response());
@@ -194,8 +194,9 @@ async fn tar(call: Call, mut contents: Contents, name: &str, is_partial: bool) -
             return Err(missing("no files", contents.unfinished()));
         }
         if contents.incomplete() > 0 && !is_partial {
-            let why = format!("{} jobs or tasks did not succeed; `partial=true` gives the rest", contents.incomplete());
-            return Err(error::failed_precondition(why));
+            let reason =
+                format!("{} jobs or tasks did not succeed; `partial=true` gives the rest", contents.incomplete());
+            return Err(error::failed_precondition(reason));
         }
 
         tar.finish().map(drop).map_err(bundle_error)
@@ -215,12 +216,12 @@ fn missing(what: &str, unfinished: u32) -> Status {
 /// The thread ends when the body is dropped, as it is for HEAD.
 async fn stream_body(
     call: Call,
-    write: impl FnOnce(&mut BufWriter<Chunks>) -> Result<(), Status> + Send + 'static,
+    write: impl FnOnce(&mut BufWriter<BodyWriter>) -> Result<(), Status> + Send + 'static,
 ) -> Result<Body, Status> {
     let (sender, mut chunks) = mpsc::channel(2);
     let writing = transfer(call, move || {
-        let mut out = BufWriter::with_capacity(CHUNK_SIZE, Chunks(sender));
-        let written = write(&mut out).and_then(|()| out.flush().map_err(|why| bundle_error(why.into())));
+        let mut out = BufWriter::with_capacity(CHUNK_SIZE, BodyWriter(sender));
+        let written = write(&mut out).and_then(|()| out.flush().map_err(|reason| bundle_error(reason.into())));
         // Dropping the writer would send what it has buffered.
         drop(out.into_parts());
         written
@@ -235,9 +236,9 @@ async fn stream_body(
 }
 
 /// Lets a blocking thread write the response's body.
-struct Chunks(mpsc::Sender<Bytes>);
+struct BodyWriter(mpsc::Sender<Bytes>);
 
-impl Write for Chunks {
+impl Write for BodyWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let len = bytes.len().min(CHUNK_SIZE);
         let sending = self.0.send_timeout(Bytes::copy_from_slice(&bytes[..len]), CLIENT_IDLE_TIMEOUT);

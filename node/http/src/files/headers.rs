@@ -30,28 +30,28 @@ pub fn value(ascii: String) -> HeaderValue {
 
 /// The part of a file that a request asks for.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Wanted {
+pub enum RequestedRange {
     Whole,
     Part(Range<u64>),
     /// The client's cached copy is current.
-    Nothing,
+    NotModified,
     /// The range starts after the file's end.
     Unsatisfiable,
 }
 
 /// Evaluates the conditional and range headers. Multiple or malformed ranges select the whole file.
-pub fn wanted(headers: &HeaderMap, etag: &str, size: u64) -> Wanted {
+pub fn requested_range(headers: &HeaderMap, etag: &str, size: u64) -> RequestedRange {
     let text = |name: HeaderName| headers.get(name).map(|value| value.to_str().unwrap_or_default());
     let mut known = text(header::IF_NONE_MATCH).unwrap_or_default().split(',').map(str::trim);
     if known.any(|known| known == "*" || known.trim_start_matches("W/") == etag) {
-        return Wanted::Nothing;
+        return RequestedRange::NotModified;
     }
 
     let range = text(header::RANGE).filter(|_| text(header::IF_RANGE).is_none_or(|known| known == etag));
     match range.and_then(|range| parse_range(range, size)) {
-        Some(range) if range.is_empty() => Wanted::Unsatisfiable,
-        Some(range) => Wanted::Part(range),
-        None => Wanted::Whole,
+        Some(range) if range.is_empty() => RequestedRange::Unsatisfiable,
+        Some(range) => RequestedRange::Part(range),
+        None => RequestedRange::Whole,
     }
 }
 
@@ -74,22 +74,22 @@ mod tests {
     #[test]
     fn ranges_and_conditions() {
         for (headers, expected) in [
-            (&[("range", "bytes=2-4")][..], Wanted::Part(2..5)),
-            (&[("range", "bytes=2-")], Wanted::Part(2..10)),
-            (&[("range", "bytes=-3")], Wanted::Part(7..10)),
-            (&[("range", "bytes=-30")], Wanted::Part(0..10)),
-            (&[("range", "bytes=9-18446744073709551615")], Wanted::Part(9..10)),
-            (&[("range", "bytes=10-")], Wanted::Unsatisfiable),
-            (&[("range", "bytes=-0")], Wanted::Unsatisfiable),
-            (&[("range", "bytes=4-2")], Wanted::Whole),
-            (&[("range", "bytes=0-1,4-5")], Wanted::Whole),
-            (&[("range", "bytes=2-"), ("if-range", "\"a\"")], Wanted::Part(2..10)),
-            (&[("range", "bytes=2-"), ("if-range", "\"b\"")], Wanted::Whole),
-            (&[("if-none-match", "\"b\", W/\"a\"")], Wanted::Nothing),
-            (&[("if-none-match", "\"b\"")], Wanted::Whole),
+            (&[("range", "bytes=2-4")][..], RequestedRange::Part(2..5)),
+            (&[("range", "bytes=2-")], RequestedRange::Part(2..10)),
+            (&[("range", "bytes=-3")], RequestedRange::Part(7..10)),
+            (&[("range", "bytes=-30")], RequestedRange::Part(0..10)),
+            (&[("range", "bytes=9-18446744073709551615")], RequestedRange::Part(9..10)),
+            (&[("range", "bytes=10-")], RequestedRange::Unsatisfiable),
+            (&[("range", "bytes=-0")], RequestedRange::Unsatisfiable),
+            (&[("range", "bytes=4-2")], RequestedRange::Whole),
+            (&[("range", "bytes=0-1,4-5")], RequestedRange::Whole),
+            (&[("range", "bytes=2-"), ("if-range", "\"a\"")], RequestedRange::Part(2..10)),
+            (&[("range", "bytes=2-"), ("if-range", "\"b\"")], RequestedRange::Whole),
+            (&[("if-none-match", "\"b\", W/\"a\"")], RequestedRange::NotModified),
+            (&[("if-none-match", "\"b\"")], RequestedRange::Whole),
         ] {
             let map = headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
-            assert_eq!(wanted(&map, "\"a\"", 10), expected, "{headers:?}");
+            assert_eq!(requested_range(&map, "\"a\"", 10), expected, "{headers:?}");
         }
     }
 

@@ -45,7 +45,8 @@ pub async fn bundle(
     let reservation = bundles.reserve(0).await?;
 
     let (sender, chunks) = mpsc::channel(8);
-    let packing = transfer(call, move || pack(&bundles, reservation, Arriving { chunks, rest: Bytes::new() })).await?;
+    let packing =
+        transfer(call, move || pack(&bundles, reservation, BodyReader { chunks, rest: Bytes::new() })).await?;
     receive(body, sender).await?;
     let (summary, file) = packing.await.map_err(error::internal)??;
 
@@ -66,42 +67,42 @@ async fn receive(body: Body, sender: mpsc::Sender<Bytes>) -> Result<(), Status> 
             return Ok(());
         };
 
-        let chunk = chunk.map_err(|why| error::invalid("body", format!("a complete tar: {why}")))?;
+        let chunk = chunk.map_err(|cause| error::invalid("body", format!("a complete tar: {cause}")))?;
         if sender.send(chunk).await.is_err() {
             return Ok(());
         }
     }
 }
 
-fn pack(bundles: &Bundles, reservation: Reservation, mut tar: Arriving) -> Result<(Summary, File), Failed> {
-    let space = Space { reservation: RefCell::new(reservation), left: Cell::new(0) };
-    let file = tempfile::tempfile_in(bundles.scratch_dir()).map_err(|why| refusal(why.into()))?;
-    let mut out = Reserving { file, space: &space };
+fn pack(bundles: &Bundles, reservation: Reservation, mut tar: BodyReader) -> Result<(Summary, File), Failed> {
+    let space = DiskBudget { reservation: RefCell::new(reservation), unused: Cell::new(0) };
+    let file = tempfile::tempfile_in(bundles.scratch_dir()).map_err(|cause| pack_error(cause.into()))?;
+    let mut out = ReservingWriter { file, space: &space };
     let packed = hodei_bundle::from_tar_within(&mut tar, bundles.scratch_dir(), &mut out, &|len| space.take(len));
-    Ok((packed.map_err(refusal)?, out.file))
+    Ok((packed.map_err(pack_error)?, out.file))
 }
 
-fn refusal(why: Error) -> Failed {
-    match why {
-        Error::Invalid(why) => Failed::invalid("body", format!("a plain tar: {why}")),
-        Error::TooLarge(why) => {
-            Failed::invalid("body", format!("a smaller tar: {why}")).with(StatusCode::PAYLOAD_TOO_LARGE)
+fn pack_error(cause: Error) -> Failed {
+    match cause {
+        Error::Invalid(cause) => Failed::invalid("body", format!("a plain tar: {cause}")),
+        Error::TooLarge(cause) => {
+            Failed::invalid("body", format!("a smaller tar: {cause}")).with(StatusCode::PAYLOAD_TOO_LARGE)
         }
-        why if why.is_no_space() => {
+        cause if cause.is_no_space() => {
             error::refused(Code::Unavailable, error::code::NO_SPACE, "this node's disk is full").into()
         }
-        Error::Stream(why) => why.downcast::<Status>().unwrap_or_else(error::internal).into(),
-        why => error::internal(why).into(),
+        Error::Stream(cause) => cause.downcast::<Status>().unwrap_or_else(error::internal).into(),
+        cause => error::internal(cause).into(),
     }
 }
 
 /// Lets a blocking thread read the request's body.
-struct Arriving {
+struct BodyReader {
     chunks: mpsc::Receiver<Bytes>,
     rest: Bytes,
 }
 
-impl Read for Arriving {
+impl Read for BodyReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.rest.is_empty() {
             let Some(chunk) = self.chunks.blocking_recv() else { return Ok(0) };
@@ -114,29 +115,29 @@ impl Read for Arriving {
 }
 
 /// The disk space of one upload: for the contents of the tar, and for the bundle.
-struct Space {
+struct DiskBudget {
     reservation: RefCell<Reservation>,
     /// Reserved and not used yet.
-    left: Cell<u64>,
+    unused: Cell<u64>,
 }
 
-impl Space {
+impl DiskBudget {
     fn take(&self, len: usize) -> io::Result<()> {
-        let more = (len as u64).saturating_sub(self.left.get()).next_multiple_of(RESERVATION_STEP);
-        if more > 0 {
-            Handle::current().block_on(self.reservation.borrow_mut().grow(more)).map_err(io::Error::other)?;
+        let additional = (len as u64).saturating_sub(self.unused.get()).next_multiple_of(RESERVATION_STEP);
+        if additional > 0 {
+            Handle::current().block_on(self.reservation.borrow_mut().grow(additional)).map_err(io::Error::other)?;
         }
-        self.left.set(self.left.get() + more - len as u64);
+        self.unused.set(self.unused.get() + additional - len as u64);
         Ok(())
     }
 }
 
-struct Reserving<'a> {
+struct ReservingWriter<'a> {
     file: File,
-    space: &'a Space,
+    space: &'a DiskBudget,
 }
 
-impl Write for Reserving<'_> {
+impl Write for ReservingWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.space.take(bytes.len())?;
         self.file.write_all(bytes).map(|()| bytes.len())

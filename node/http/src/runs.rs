@@ -20,7 +20,7 @@ use uuid::Uuid;
 
 use super::{
     Api, ids,
-    input::{Body, Params, idempotency_key, repeated_id},
+    input::{Body, Params, idempotency_key, idempotent_id},
     job,
     jobs::Cancel,
     pipelines::{Pipeline, find},
@@ -89,7 +89,8 @@ pub struct RetryQuery {
 
 /// A pipeline file that was checked.
 #[derive(Debug, Serialize, ToSchema)]
-pub struct Checked {
+#[schema(as = Checked)]
+pub struct PipelineCheck {
     /// How many jobs it would have.
     jobs: u32,
     /// Likely mistakes in the file.
@@ -163,15 +164,15 @@ pub async fn run(
     let id = Uuid::now_v7().to_string();
     let idempotency_key = idempotency_key(&headers)?.unwrap_or_default();
     let request = RunPipelineRequest { id: id.clone(), idempotency_key, ..new.into() };
-    started(&api, call, &id, api.pipelines.run_pipeline(call, request).await).await
+    respond_with_pipeline(&api, call, &id, api.pipelines.run_pipeline(call, request).await).await
 }
 
 /// Check a pipeline file without running it.
-#[utoipa::path(post, path = "/pipelines/check", tag = "pipelines", request_body = NewRun, responses((status = 200, body = Checked)))]
-pub async fn check(State(api): State<Api>, call: Call, Body(new): Body<NewRun>) -> Result<Json<Checked>, Failed> {
+#[utoipa::path(post, path = "/pipelines/check", tag = "pipelines", request_body = NewRun, responses((status = 200, body = PipelineCheck)))]
+pub async fn check(State(api): State<Api>, call: Call, Body(new): Body<NewRun>) -> Result<Json<PipelineCheck>, Failed> {
     let request = RunPipelineRequest { check_only: true, ..new.into() };
     let RunPipelineResponse { jobs, warnings, .. } = api.pipelines.run_pipeline(call, request).await?;
-    Ok(Json(Checked { jobs, warnings }))
+    Ok(Json(PipelineCheck { jobs, warnings }))
 }
 
 /// Retry the unsuccessful jobs of an ended pipeline, as a new pipeline.
@@ -182,35 +183,35 @@ pub async fn check(State(api): State<Api>, call: Call, Body(new): Body<NewRun>) 
 pub async fn retry(
     State(api): State<Api>,
     call: Call,
-    Path(of): Path<String>,
+    Path(original): Path<String>,
     Params(RetryQuery { all, force }): Params<RetryQuery>,
     headers: HeaderMap,
 ) -> Result<(StatusCode, Json<Pipeline>), Failed> {
-    let pipeline = named(&of)?;
+    let pipeline = parse_path_id(&original)?;
     let key = idempotency_key(&headers)?;
-    let id = key.map_or_else(Uuid::now_v7, |key| repeated_id("retry", call.caller, &key)).to_string();
+    let id = key.map_or_else(Uuid::now_v7, |key| idempotent_id("retry", call.caller, &key)).to_string();
     let request = RetryPipelineRequest { id: id.clone(), pipeline: pipeline.clone(), all, force };
-    let answer = api.pipelines.retry_pipeline(call, request).await;
+    let response = api.pipelines.retry_pipeline(call, request).await;
 
     // Only an unknown outcome concerns the new pipeline. Other errors concern the original.
-    let is_unknown = answer.as_ref().is_err_and(|status| status.code() == tonic::Code::DeadlineExceeded);
+    let is_unknown = response.as_ref().is_err_and(|status| status.code() == tonic::Code::DeadlineExceeded);
     let id_in_errors = if is_unknown { id } else { pipeline };
-    started(&api, call, &id_in_errors, answer).await
+    respond_with_pipeline(&api, call, &id_in_errors, response).await
 }
 
-async fn started(
+async fn respond_with_pipeline(
     api: &Api,
     call: Call,
     id: &str,
-    answer: Result<RunPipelineResponse, tonic::Status>,
+    response: Result<RunPipelineResponse, tonic::Status>,
 ) -> Result<(StatusCode, Json<Pipeline>), Failed> {
-    let answer = answer.map_err(|status| match error::detail(&status) {
+    let response = response.map_err(|status| match error::detail(&status) {
         Some(detail) if detail.field == "idempotency_key" => Failed::invalid("Idempotency-Key", detail.expected),
         _ => Failed::from(status).of("pipeline", ids::pipeline(id)),
     })?;
 
-    let pipeline = find(api, call, answer.id).await.map_err(Failed::though_done)?;
-    Ok((StatusCode::CREATED, Json(Pipeline { warnings: answer.warnings, ..pipeline })))
+    let pipeline = find(api, call, response.id).await.map_err(Failed::though_done)?;
+    Ok((StatusCode::CREATED, Json(Pipeline { warnings: response.warnings, ..pipeline })))
 }
 
 /// Cancel a pipeline and its jobs, except those that always run.
@@ -224,7 +225,7 @@ pub async fn cancel(
     Path(id): Path<String>,
     Body(Cancel { reason }): Body<Cancel>,
 ) -> Result<Json<Pipeline>, Failed> {
-    let id = named(&id)?;
+    let id = parse_path_id(&id)?;
     let request = CancelPipelineRequest { pipeline: id.clone(), reason, all: false };
     let cancelled = api.pipelines.cancel_pipeline(call, request).await;
     cancelled.map_err(about("pipeline", ids::pipeline(&id)))?;
@@ -242,21 +243,21 @@ pub async fn jobs(
     Path(id): Path<String>,
     Params(JobsQuery { limit, cursor }): Params<JobsQuery>,
 ) -> Result<Json<Page<PipelineJob>>, Failed> {
-    let pipeline = named(&id)?;
+    let pipeline = parse_path_id(&id)?;
     let limit = u32::try_from(page_size(limit)?).unwrap_or(u32::MAX);
     let request = GetPipelineRequest { pipeline, limit, page_token: cursor.unwrap_or_default() };
 
-    let answer = api.pipelines.get_pipeline(call, request).await.map_err(|status| {
+    let response = api.pipelines.get_pipeline(call, request).await.map_err(|status| {
         if is_cursor_error(&status) { bad_cursor() } else { Failed::from(status).of("pipeline", id) }
     })?;
-    let next_cursor = (!answer.next_page_token.is_empty()).then_some(answer.next_page_token);
-    Ok(Json(Page { items: answer.jobs.iter().map(PipelineJob::from).collect(), next_cursor }))
+    let next_cursor = (!response.next_page_token.is_empty()).then_some(response.next_page_token);
+    Ok(Json(Page { items: response.jobs.iter().map(PipelineJob::from).collect(), next_cursor }))
 }
 
 /// Parses the pipeline id in a URL path.
 ///
 /// # Errors
 /// Not found, if the id is malformed.
-pub fn named(id: &str) -> Result<String, Failed> {
+pub fn parse_path_id(id: &str) -> Result<String, Failed> {
     ids::parse_pipeline(id).map(|id| id.to_string()).ok_or_else(|| Failed::not_found("pipeline", id))
 }

@@ -19,9 +19,9 @@ pub async fn worker(api: &Api, call: Call, text: &str) -> Result<WorkerId, Faile
     }
 
     let request = GetAvailableWorkersRequest { worker: text.to_owned(), ..Default::default() };
-    let answer = api.scheduler.get_available_workers(call, request).await;
-    let answer = answer.map_err(|status| refused("worker", status))?;
-    answer.workers.first().and_then(|found| ids::parse_worker(&found.id)).ok_or_else(|| none("worker"))
+    let response = api.scheduler.get_available_workers(call, request).await;
+    let response = response.map_err(|status| lookup_error("worker", status))?;
+    response.workers.first().and_then(|found| ids::parse_worker(&found.id)).ok_or_else(|| no_match("worker"))
 }
 
 /// The pipeline that the parameter `pipeline` names.
@@ -34,9 +34,9 @@ pub async fn pipeline(api: &Api, call: Call, text: &str) -> Result<PipelineId, F
     }
 
     let request = GetPipelineRequest { pipeline: text.to_owned(), limit: 1, page_token: String::new() };
-    let answer = api.pipelines.get_pipeline(call, request).await;
-    let answer = answer.map_err(|status| refused("pipeline", status))?;
-    answer.pipeline.and_then(|found| ids::parse_pipeline(&found.id)).ok_or_else(|| none("pipeline"))
+    let response = api.pipelines.get_pipeline(call, request).await;
+    let response = response.map_err(|status| lookup_error("pipeline", status))?;
+    response.pipeline.and_then(|found| ids::parse_pipeline(&found.id)).ok_or_else(|| no_match("pipeline"))
 }
 
 /// The job that the parameter `job` names.
@@ -49,12 +49,12 @@ pub async fn job(api: &Api, call: Call, text: &str) -> Result<JobId, Failed> {
     }
 
     let request = GetJobRequest { job: Some(JobSelector { text: text.to_owned() }), ..Default::default() };
-    let answer = api.jobs.get_job(call, request).await.map_err(|status| refused("job", status))?;
-    answer.job.and_then(|found| ids::parse_job(&found.id)).ok_or_else(|| none("job"))
+    let response = api.jobs.get_job(call, request).await.map_err(|status| lookup_error("job", status))?;
+    response.job.and_then(|found| ids::parse_job(&found.id)).ok_or_else(|| no_match("job"))
 }
 
 /// Reports a failed lookup as an invalid parameter. Other errors, such as a missing quorum, pass through.
-fn refused(field: &'static str, status: Status) -> Failed {
+fn lookup_error(field: &'static str, status: Status) -> Failed {
     match status.code() {
         Code::NotFound | Code::InvalidArgument | Code::FailedPrecondition => {
             Failed::invalid(field, format!("one {field} ({})", status.message()))
@@ -63,6 +63,6 @@ fn refused(field: &'static str, status: Status) -> Failed {
     }
 }
 
-fn none(field: &'static str) -> Failed {
+fn no_match(field: &'static str) -> Failed {
     Failed::invalid(field, format!("the name of a {field}, its id, or the end of it"))
 }
