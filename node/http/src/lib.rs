@@ -14,42 +14,14 @@
 #![allow(unused_qualifications, reason = "utoipa's macros write them")]
 
 mod access;
-mod audit;
-mod cas;
 mod cluster;
-mod events;
-mod executions;
 mod files;
-mod follow;
-mod formats;
-mod ids;
-mod input;
-mod job;
+mod fleet;
 mod jobs;
-mod keys;
-mod limits;
-mod line;
-mod lookup;
-mod merged;
-mod metrics;
+mod logs;
 mod openapi;
 mod pipelines;
-mod providers;
-mod reply;
-mod retention;
-mod runs;
-mod scheduler;
-mod schedules;
-mod secrets;
-mod secrets_key;
-mod sse;
-mod start;
-mod summary;
-mod tasks;
-mod teams;
-mod templates;
-mod wait;
-mod workers;
+mod wire;
 
 #[cfg(test)]
 mod tests;
@@ -59,6 +31,15 @@ use std::sync::Arc;
 use axum::{Router, http::header, routing::get};
 use hodei_server::{api::Services, operations::BASE};
 use utoipa_axum::{router::OpenApiRouter, routes};
+
+use crate::{
+    access::{audit, cas, keys, secrets, secrets_key, teams},
+    cluster::{events, limits, metrics, retention, scheduler},
+    fleet::{providers, workers},
+    jobs::{start, tasks, wait},
+    logs::{executions, merged},
+    pipelines::{runs, schedules, templates},
+};
 
 /// The handlers that the routes call.
 type Api = Arc<Services>;

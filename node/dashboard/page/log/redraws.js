@@ -1,4 +1,4 @@
-// A progress bar sends its line in pieces, and each draws over those before it. `node/http/src/line.rs` has the same rule.
+// A progress bar sends its line in pieces, and each draws over those before it. `node/http/src/logs/line.rs` has the same rule.
 
 /** Returns a function that takes the next line of a `source`, and returns the pieces that this line hides. */
 export function redraws() {

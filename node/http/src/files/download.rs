@@ -33,7 +33,7 @@ use super::{
     headers::{self, RequestedRange, attachment, value},
     transfer,
 };
-use crate::{Api, input::Params};
+use crate::{Api, wire::input::Params};
 
 /// A transfer holds a few chunks of at most this size.
 const CHUNK_SIZE: usize = 256 << 10;

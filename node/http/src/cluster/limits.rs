@@ -1,0 +1,137 @@
+//! Limits and usage.
+
+use axum::{
+    Json,
+    extract::{Path, State},
+};
+use hodei_api_types::{
+    jobfile::{Cores, Size},
+    json,
+};
+use hodei_proto::v1::{
+    GetUsageRequest, ListLimitsRequest, PutLimitRequest, PutResourceLimitRequest, RemoveLimitRequest,
+    put_limit_request::Most, put_resource_limit_request::Bound,
+};
+use hodei_server::api::Call;
+use hodei_web::error::Failed;
+use serde::{Deserialize, Deserializer};
+use serde_json::Value;
+use utoipa::{IntoParams, ToSchema};
+
+use crate::{
+    Api,
+    wire::{
+        input::{Object, Params, Writable},
+        reply::{Page, about},
+    },
+};
+
+/// Changes to a limit. Absent fields are unchanged.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewLimit {
+    /// The maximum number of concurrent jobs; null: unlimited.
+    #[serde(default, deserialize_with = "given")]
+    #[schema(value_type = Option<u32>, example = 3)]
+    running: Option<Option<u32>>,
+    /// The fair-share weight of a queue, a team or a user, from 1 to 1,000.
+    weight: Option<u32>,
+    /// The CPU quota of a queue, a team or a user, in cores; null: unlimited.
+    #[serde(default, deserialize_with = "given")]
+    #[schema(value_type = Option<f64>)]
+    cpu_cores: Option<Option<Cores>>,
+    /// The memory quota in MiB; null: unlimited.
+    #[serde(default, deserialize_with = "given")]
+    #[schema(value_type = Option<u64>)]
+    memory_mb: Option<Option<Size>>,
+    /// The GPU quota; null: unlimited.
+    #[serde(default, deserialize_with = "given")]
+    #[schema(value_type = Option<u64>)]
+    gpus: Option<Option<u64>>,
+}
+
+impl Writable for NewLimit {
+    const READ_ONLY: &[&str] = &["name", "now", "user_name", "cpu_cores_now", "memory_mb_now", "gpus_now", "reason"];
+}
+
+/// Distinguishes a null field (`Some(None)`) from an absent one (`None`).
+fn given<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Option<Option<T>>, D::Error> {
+    Option::deserialize(deserializer).map(Some)
+}
+
+/// List the configured limits.
+#[utoipa::path(
+    get, path = "/limits", tag = "limits",
+    responses((status = 200, description = "As `hodei-node limit list -o json`", body = Page<json::Limit>))
+)]
+pub async fn list(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>>, Failed> {
+    let response = api.limits.list_limits(call, ListLimitsRequest {}).await?;
+    Ok(Page::whole(response.limits.iter().map(json::Limit::from)))
+}
+
+/// Set a limit, or change it. Only administrators limit queues, teams and users.
+#[utoipa::path(
+    put, path = "/limits/{name}", tag = "limits", params(("name" = String, Path)), request_body = NewLimit,
+    responses((status = 200, description = "As in the list", body = json::Limit))
+)]
+pub async fn put(
+    State(api): State<Api>,
+    call: Call,
+    Path(name): Path<String>,
+    Object(NewLimit { running, weight, cpu_cores, memory_mb, gpus }): Object<NewLimit>,
+) -> Result<Json<Value>, Failed> {
+    let most = running.map(|running| running.map_or(Most::Unlimited(true), Most::Running));
+    let request = PutResourceLimitRequest {
+        limit: Some(PutLimitRequest { name: name.clone(), most, weight }),
+        cpu_millis: cpu_cores.map(|most| Bound { most: most.map(|cores| cores.0) }),
+        memory_mb: memory_mb.map(|most| Bound { most: most.map(|size| size.0) }),
+        gpus: gpus.map(|most| Bound { most }),
+    };
+
+    let response = api.limits.put_resource_limit(call, request).await?;
+    let limit = response.limit.as_ref().ok_or_else(|| Failed::not_found("limit", &name))?;
+    Ok(Json(json::value(json::Limit::from(limit))))
+}
+
+/// Remove a limit's settings.
+#[utoipa::path(
+    delete, path = "/limits/{name}", tag = "limits", params(("name" = String, Path)),
+    responses((status = 200, description = "As `hodei-node limit remove -o json`", body = json::Named))
+)]
+pub async fn remove(State(api): State<Api>, call: Call, Path(name): Path<String>) -> Result<Json<Value>, Failed> {
+    let request = RemoveLimitRequest { name: name.clone() };
+    api.limits.remove_limit(call, request).await.map_err(about("limit", &name))?;
+    Ok(Json(json::value(json::Named { name })))
+}
+
+/// Which usage to sum.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct UsageQuery {
+    /// The first day, in UTC: a time ago (`30d`), a month (`2026-11`), a day (`2026-11-30`) or a time. By default, 30 days before the last.
+    #[param(pattern = "^([0-9]|$)")]
+    since: Option<String>,
+    /// The last day that is included, in the same forms. By default, today.
+    #[param(pattern = "^([0-9]|$)")]
+    until: Option<String>,
+    /// `user`, `team`, `queue` or `pool`. By default, `user`.
+    by: Option<String>,
+    /// An item for each day, instead of their sum.
+    daily: Option<bool>,
+}
+
+/// Core, GPU and memory hours, with those of running jobs.
+#[utoipa::path(
+    get, path = "/usage", tag = "limits", params(UsageQuery),
+    responses((status = 200, description = "As `hodei-node usage -o json`", body = json::Usage))
+)]
+pub async fn usage(
+    State(api): State<Api>,
+    call: Call,
+    Params(query): Params<UsageQuery>,
+) -> Result<Json<Value>, Failed> {
+    let [since, until, by] = [query.since, query.until, query.by].map(Option::unwrap_or_default);
+    let request = GetUsageRequest { since, until, by, daily: query.daily.unwrap_or_default() };
+    Ok(Json(json::value(json::Usage::from(&api.limits.get_usage(call, request).await?))))
+}

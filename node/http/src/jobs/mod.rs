@@ -1,0 +1,522 @@
+//! Jobs: submit, list, show, cancel, retry, explain, check. [`start`] starts them.
+
+pub mod job;
+pub mod start;
+mod summary;
+pub mod tasks;
+pub mod wait;
+
+use std::collections::BTreeMap;
+
+use axum::{
+    Json,
+    extract::{Path, State},
+    http::{HeaderMap, StatusCode},
+};
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use hodei_api_types::{
+    error,
+    jobfile::{self, BadJobFile, JobFile},
+    json,
+};
+use hodei_proto::v1::{
+    self, CancelJobRequest, GetJobRequest, GetSchedulingDecisionRequest, JobSelector, ListJobsRequest, QueueJobRequest,
+    QueueJobResponse, RetryJobRequest, SetPriorityRequest, SubmitJobRequest,
+};
+use hodei_server::api::{Call, jobs::Filter};
+use hodei_state::ids::{Millis, PipelineId};
+use hodei_web::error::Failed;
+use serde::Deserialize;
+use serde_json::Value;
+use tonic::{Code, Status};
+use utoipa::{IntoParams, ToSchema};
+use uuid::Uuid;
+
+use crate::{
+    Api,
+    jobs::job::{Job, Statuses},
+    wire::{
+        ids,
+        input::{Body, Params, idempotency_key, idempotent_id},
+        lookup,
+        reply::{Page, about, bad_cursor, is_cursor_error, page_size},
+    },
+};
+
+/// Which jobs to list.
+#[derive(Debug, Default, PartialEq, Eq, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct JobQuery {
+    /// Instead of all filters: select one job, as on the command line. A name selects the caller's own newest job.
+    /// 404 if there is none.
+    job: Option<String>,
+    /// Statuses, separated by commas.
+    #[param(example = "RUNNING,PENDING")]
+    status: Option<String>,
+    /// The exact name, whoever owns the job.
+    name: Option<String>,
+    /// Labels as `KEY=VALUE`, separated by commas; a job must have all of them.
+    label: Option<String>,
+    /// The worker of the newest attempt: its id, an id suffix, or its host name.
+    worker: Option<String>,
+    /// The pipeline: its id, an id suffix, or its name.
+    pipeline: Option<String>,
+    /// The user who submitted the job: a name, an id, or the end of an id.
+    user: Option<String>,
+    /// Submitted at this time or later.
+    since: Option<String>,
+    /// Submitted before this time.
+    until: Option<String>,
+    /// The maximum number of jobs per page: 100 by default, at most 1,000.
+    #[param(minimum = 1, maximum = 1000)]
+    limit: Option<u32>,
+    /// `next_cursor` of the previous page.
+    cursor: Option<String>,
+    /// Whether each job comes with its `summary`.
+    summary: Option<bool>,
+}
+
+/// Optional parts of a job to include.
+#[derive(Debug, Default, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct JobExtras {
+    /// Whether the job comes with its `summary`.
+    summary: Option<bool>,
+    /// Include the `summary` with `live` usage. This asks the job's agent, and takes up to two seconds.
+    live: Option<bool>,
+}
+
+/// A job to submit: a command, or a whole job file. The other fields override those in `spec`. Only a job
+/// with a `pipeline_id` needs neither.
+#[derive(Debug, Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewJob {
+    /// A Bash script.
+    #[schema(example = "make test")]
+    command: Option<String>,
+    /// Variables that are added to the job's clean environment.
+    #[serde(default)]
+    environment: BTreeMap<String, String>,
+    /// The job's name, at most 128 bytes.
+    name: Option<String>,
+    /// Jobs with a higher priority start first.
+    priority: Option<i32>,
+    /// Labels by which to select jobs.
+    #[serde(default)]
+    labels: BTreeMap<String, String>,
+    /// The team whose members may read, cancel and retry it; by default that of its pipeline.
+    team: Option<String>,
+    /// Digests of uploads (`POST /bundles`), which are unpacked into its directory after those of `spec`.
+    #[serde(default)]
+    bundles: Vec<String>,
+    /// Small files that are unpacked after all `bundles`: contents in Base64, by path. At most 100, with 32 KiB together.
+    #[serde(default)]
+    files: BTreeMap<String, String>,
+    /// A whole job file, which also has `inputs` and `outputs`.
+    #[schema(value_type = Option<Object>)]
+    spec: Option<JobFile>,
+    /// Instead of `spec`: the text of a job file in TOML, YAML or JSON.
+    #[schema(example = "command.script.content = \"make test\"")]
+    file: Option<String>,
+    /// The pipeline to which it belongs.
+    pipeline_id: Option<String>,
+    /// A description of at most 1,024 bytes.
+    description: Option<String>,
+    /// Whether to hold the job until a user starts it. By default, only jobs of pipelines are held.
+    hold: Option<bool>,
+}
+
+/// Why a job is cancelled.
+#[derive(Debug, Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Cancel {
+    /// Shown in the job's history.
+    #[serde(default)]
+    pub reason: String,
+}
+
+/// The new priority of a job.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewPriority {
+    /// Jobs with a higher priority start first.
+    #[schema(example = 10)]
+    priority: i32,
+}
+
+/// List jobs, newest first.
+#[utoipa::path(get, path = "/jobs", tag = "jobs", params(JobQuery), responses((status = 200, body = Page<Job>)))]
+pub async fn list(
+    State(api): State<Api>,
+    call: Call,
+    Params(mut query): Params<JobQuery>,
+) -> Result<Json<Page<Job>>, Failed> {
+    let page = page_size(query.limit)?;
+    let summary = query.summary.take().unwrap_or(false);
+
+    // The parameter `job` selects a single job, and excludes all filters.
+    if let Some(text) = query.job.take() {
+        if (JobQuery { limit: None, ..query }) != JobQuery::default() {
+            return Err(Failed::invalid("job", "no filter beside it"));
+        }
+        let request = GetJobRequest { job: Some(JobSelector { text: text.clone() }), summary, ..Default::default() };
+        let response = api.jobs.get_job(call, request).await.map_err(about("job", text))?;
+        return Ok(Json(Page {
+            items: response.job.iter().map(|job| with_host(&api, job)).collect(),
+            next_cursor: None,
+        }));
+    }
+
+    let worker = match &query.worker {
+        Some(text) => Some(lookup::worker(&api, call, text).await?),
+        None => None,
+    };
+    let pipeline = match &query.pipeline {
+        Some(text) => Some(lookup::pipeline(&api, call, text).await?),
+        None => None,
+    };
+    let since = query.since.map(|text| job::parse_time("since", &text)).transpose()?;
+    let until = query.until.map(|text| job::parse_time("until", &text)).transpose()?;
+    let millis = |ms: i64| Millis(ms.try_into().unwrap_or(0));
+    let Statuses { states, held } =
+        query.status.map(|text| job::parse_statuses(&text)).transpose()?.unwrap_or_default();
+    let filter = Filter {
+        name: query.name,
+        worker,
+        pipeline,
+        held,
+        since: since.map(millis),
+        until: until.map(millis),
+        looks: None,
+        page,
+    };
+
+    let request = ListJobsRequest {
+        states,
+        labels: query.label.map(|text| labels(&text)).transpose()?.unwrap_or_default(),
+        page_token: query.cursor.clone().unwrap_or_default(),
+        user: query.user.unwrap_or_default(),
+        summary,
+        ..ListJobsRequest::default()
+    };
+    let response = api.jobs.find_jobs(call, request, filter).await.map_err(|status| match query.cursor {
+        Some(_) if is_cursor_error(&status) => bad_cursor(),
+        _ => status.into(),
+    })?;
+
+    let next_cursor = (!response.next_page_token.is_empty()).then_some(response.next_page_token);
+    Ok(Json(Page { items: response.jobs.iter().map(|job| with_host(&api, job)).collect(), next_cursor }))
+}
+
+fn with_host(api: &Api, job: &v1::Job) -> Job {
+    Job { hostname: api.jobs.hostname(&job.worker_id), ..Job::from(job) }
+}
+
+fn pipeline_id(id: &str) -> Result<PipelineId, Failed> {
+    ids::parse_pipeline(id).ok_or_else(|| Failed::invalid("pipeline_id", "a pipeline's id"))
+}
+
+fn labels(text: &str) -> Result<BTreeMap<String, String>, Failed> {
+    let parse_pair = |pair: &str| pair.split_once('=').map(|(key, value)| (key.to_owned(), value.to_owned()));
+    let all = text.split(',').map(|pair| parse_pair(pair).ok_or_else(|| Failed::invalid("label", "KEY=VALUE")));
+    all.collect()
+}
+
+/// Submit a job.
+#[utoipa::path(
+    post, path = "/jobs", tag = "jobs", request_body = NewJob, responses((status = 201, body = Job)),
+    params(("Idempotency-Key" = Option<String>, Header, description = "A repeated request with the same key returns the same job"))
+)]
+pub async fn create(
+    State(api): State<Api>,
+    call: Call,
+    headers: HeaderMap,
+    Body(new): Body<NewJob>,
+) -> Result<(StatusCode, Json<Job>), Failed> {
+    let QueueJobResponse { id, position, .. } = submit(&api, call, &headers, new).await?;
+    let job = api.jobs.get_job_since(call, &id, position.unwrap_or_default().index).await;
+    let job = job.map_err(about("job", ids::job(&id))).map_err(Failed::though_done)?;
+    Ok((StatusCode::CREATED, Json(Job::from(&job))))
+}
+
+/// Submits a job.
+///
+/// # Errors
+/// Invalid input, an unknown pipeline, a refusal by the core, or no quorum.
+pub async fn submit(api: &Api, call: Call, headers: &HeaderMap, mut new: NewJob) -> Result<QueueJobResponse, Failed> {
+    let decoded = |(path, content): (String, String)| match BASE64_STANDARD.decode(content) {
+        Ok(content) => Ok((path, content)),
+        Err(_) => Err(Failed::invalid(format!("files.{path}"), "Base64")),
+    };
+    let files = std::mem::take(&mut new.files).into_iter().map(decoded).collect::<Result<Vec<_>, _>>()?;
+
+    let field_paths = FieldPaths::of(&new);
+    let pipeline_param = new.pipeline_id.clone();
+    let pipeline = pipeline_param.as_deref().map(pipeline_id).transpose()?;
+    let hold = new.hold.unwrap_or(pipeline.is_some());
+    let description = new.description.clone().unwrap_or_default();
+
+    let mut file = new.file()?;
+    let key = idempotency_key(headers)?.or(file.idempotency_key.take()).unwrap_or_default();
+    let id = Uuid::now_v7().to_string();
+    let job = QueueJobRequest { id: id.clone(), spec: Some(file.into_spec()), idempotency_key: key };
+    let text = pipeline.map(|pipeline| pipeline.to_string()).unwrap_or_default();
+    let request = SubmitJobRequest { job: Some(job), pipeline: text, description, hold };
+
+    let submitted = if files.is_empty() {
+        api.pipelines.submit_job(call, request).await
+    } else {
+        api.pipelines.submit_job_with_files(call, request, files).await
+    };
+    match (submitted, pipeline_param) {
+        (Ok(response), _) => Ok(response),
+        (Err(status), Some(pipeline)) if status.code() == Code::NotFound => {
+            Err(Failed::from(status).of("pipeline", pipeline))
+        }
+        (Err(status), _) => Err(field_paths.translate(status).of("job", ids::job(&id))),
+    }
+}
+
+/// Maps the fields of a job file to their paths in the request, for error messages.
+struct FieldPaths {
+    /// `spec` or `file`, if the request has one.
+    file_field: Option<&'static str>,
+    /// The job file's fields that the request overrides at its top level.
+    overridden: Vec<&'static str>,
+}
+
+impl FieldPaths {
+    fn of(new: &NewJob) -> Self {
+        let given = [
+            ("command", new.command.is_some()),
+            ("env", !new.environment.is_empty()),
+            ("name", new.name.is_some()),
+            ("priority", new.priority.is_some()),
+            ("labels", !new.labels.is_empty()),
+            ("team", new.team.is_some()),
+            ("bundles", !new.bundles.is_empty()),
+        ];
+        let overridden = given.into_iter().filter(|(_, given)| *given).map(|(field, _)| field).collect();
+        let file_field = if new.spec.is_some() { Some("spec") } else { new.file.is_some().then_some("file") };
+        Self { file_field, overridden }
+    }
+
+    /// Rewrites an error about a field of the job file, so that it names the field of the request.
+    fn translate(&self, status: Status) -> Failed {
+        let is_invalid = status.code() == Code::InvalidArgument;
+        let Some(detail) = error::detail(&status).filter(|detail| is_invalid && !detail.field.is_empty()) else {
+            return status.into();
+        };
+
+        let end = detail.field.find(['.', '[']).unwrap_or(detail.field.len());
+        let (first, rest) = detail.field.split_at(end);
+        match (first, self.file_field) {
+            ("description" | "files", _) => status.into(),
+            ("idempotency_key", _) => Failed::invalid("Idempotency-Key", detail.expected),
+            (_, Some(file_field)) if !self.overridden.contains(&first) => {
+                Failed::invalid(format!("{file_field}.{}", detail.field), detail.expected)
+            }
+            ("env", _) => Failed::invalid(format!("environment{rest}"), detail.expected),
+            _ => status.into(),
+        }
+    }
+}
+
+/// The error for an invalid job file in the request field `file_field`.
+fn job_file_error(file_field: &str, bad: BadJobFile) -> Failed {
+    let (field, problem) = match bad {
+        BadJobFile::Field { field, problem } => (format!("{file_field}.{field}"), problem),
+        BadJobFile::Syntax(problem) => (file_field.to_owned(), problem),
+    };
+    match problem.split_once("expected ") {
+        Some((_, expected)) => Failed::invalid(field, expected),
+        None => Failed::invalid(field, format!("another value: {problem}")),
+    }
+}
+
+impl NewJob {
+    /// A job that runs this command.
+    #[must_use]
+    pub fn of_command(command: String, environment: BTreeMap<String, String>) -> Self {
+        Self { command: Some(command), environment, ..Self::default() }
+    }
+
+    /// Merges the request's fields into one job file.
+    fn file(self) -> Result<JobFile, Failed> {
+        // A job of a pipeline needs no command. It then runs the shell's no-op.
+        let does_nothing = self.pipeline_id.is_some() && self.spec.is_none() && self.file.is_none();
+        let command = self.command.or_else(|| does_nothing.then(|| ":".to_owned()));
+        let mut file = match (self.spec, self.file) {
+            (Some(_), Some(_)) => return Err(Failed::invalid("file", "either `spec` or `file`")),
+            (None, Some(text)) => jobfile::parse(&text).map_err(|bad| job_file_error("file", bad))?,
+            (spec, None) => spec.unwrap_or_default(),
+        };
+        file.check().map_err(|bad| job_file_error("spec", bad))?;
+
+        if let Some(content) = command {
+            file.command = Some(jobfile::Command::Script(jobfile::Script { interpreter: None, content }));
+        }
+        file.set_env(self.environment);
+        file.labels.extend(self.labels);
+        file.bundles.extend(self.bundles);
+        if self.name.as_deref() == Some("") {
+            return Err(Failed::invalid("name", "1 to 128 bytes without control characters"));
+        }
+        file.name = self.name.or(file.name);
+        file.team = self.team.or(file.team);
+        file.priority = self.priority.unwrap_or(file.priority);
+        Ok(file)
+    }
+}
+
+/// The job with this full id.
+///
+/// # Errors
+/// The job does not exist, or there is no quorum.
+pub async fn find(api: &Api, call: Call, id: String) -> Result<v1::Job, Failed> {
+    find_with(api, call, id, JobExtras::default()).await
+}
+
+async fn find_with(api: &Api, call: Call, id: String, extras: JobExtras) -> Result<v1::Job, Failed> {
+    let live = extras.live.unwrap_or(false);
+    let summary = live || extras.summary.unwrap_or(false);
+    let request = GetJobRequest { job: Some(JobSelector { text: id.clone() }), summary, live, ..Default::default() };
+    let response = api.jobs.get_job(call, request).await;
+    let response = response.map_err(about("job", ids::job(&id)))?;
+    response.job.ok_or_else(|| Failed::not_found("job", &ids::job(&id)))
+}
+
+/// Parses the job id in a URL path.
+///
+/// # Errors
+/// Not found, if the id is malformed.
+pub fn parse_path_id(id: &str) -> Result<String, Failed> {
+    ids::parse_job(id).map(|id| id.to_string()).ok_or_else(|| Failed::not_found("job", id))
+}
+
+/// Like [`parse_path_id`], but also accepts a task as `ID[NUMBER]`. The task need not have started.
+///
+/// # Errors
+/// As [`parse_path_id`].
+pub fn job_or_task(id: &str) -> Result<String, Failed> {
+    let (job, task) = id.split_at(id.find('[').unwrap_or(id.len()));
+    Ok(parse_path_id(job)? + task)
+}
+
+/// Show a job.
+#[utoipa::path(get, path = "/jobs/{id}", tag = "jobs", params(("id" = String, Path), JobExtras), responses((status = 200, body = Job)))]
+pub async fn get(
+    State(api): State<Api>,
+    call: Call,
+    Path(id): Path<String>,
+    Params(extras): Params<JobExtras>,
+) -> Result<Json<Job>, Failed> {
+    Ok(Json(with_host(&api, &find_with(&api, call, job_or_task(&id)?, extras).await?)))
+}
+
+/// Cancel a job.
+#[utoipa::path(
+    post, path = "/jobs/{id}/cancel", tag = "jobs", params(("id" = String, Path)), request_body = Option<Cancel>,
+    responses((status = 200, body = Job))
+)]
+pub async fn cancel(
+    State(api): State<Api>,
+    call: Call,
+    Path(id): Path<String>,
+    Body(Cancel { reason }): Body<Cancel>,
+) -> Result<Json<Job>, Failed> {
+    let id = job_or_task(&id)?;
+    let request = CancelJobRequest { job: Some(JobSelector { text: id.clone() }), reason };
+    let cancelled = api.jobs.cancel_job(call, request).await;
+    cancelled.map_err(about("job", ids::job(&id)))?;
+    Ok(Json(Job::from(&find(&api, call, id).await.map_err(Failed::though_done)?)))
+}
+
+/// Change the priority of a job that has not ended. A running job keeps its worker.
+#[utoipa::path(
+    post, path = "/jobs/{id}/priority", tag = "jobs", params(("id" = String, Path)), request_body = NewPriority,
+    responses((status = 200, body = Job))
+)]
+pub async fn set_priority(
+    State(api): State<Api>,
+    call: Call,
+    Path(id): Path<String>,
+    Body(NewPriority { priority }): Body<NewPriority>,
+) -> Result<Json<Job>, Failed> {
+    let id = parse_path_id(&id)?;
+    let request = SetPriorityRequest { job: Some(JobSelector { text: id.clone() }), priority };
+    let set = api.jobs.set_priority(call, request).await;
+    set.map_err(about("job", ids::job(&id)))?;
+    Ok(Json(Job::from(&find(&api, call, id).await.map_err(Failed::though_done)?)))
+}
+
+/// What a retry changes.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RetryChange {
+    /// Memory for the new job, in MiB.
+    memory_mb: Option<u64>,
+}
+
+/// Retry an unsuccessful job, as a new job.
+#[utoipa::path(
+    post, path = "/jobs/{id}/retry", tag = "jobs", responses((status = 201, body = Job)),
+    request_body = Option<RetryChange>,
+    params(("id" = String, Path), ("Idempotency-Key" = Option<String>, Header, description = "A repeated request with the same key returns the same job"))
+)]
+pub async fn retry(
+    State(api): State<Api>,
+    call: Call,
+    Path(original): Path<String>,
+    headers: HeaderMap,
+    change: Result<Body<RetryChange>, Failed>,
+) -> Result<(StatusCode, Json<Job>), Failed> {
+    // Earlier releases ignored the body. For compatibility, only an invalid memory field is rejected.
+    let memory_mb = match change {
+        Ok(Body(change)) => change.memory_mb,
+        Err(failed) if failed.field().is_some_and(|field| field.starts_with("memory")) => return Err(failed),
+        Err(_) => None,
+    };
+
+    let original = parse_path_id(&original)?;
+    let id = idempotency_key(&headers)?
+        .map_or_else(Uuid::now_v7, |key| idempotent_id("retry", call.caller, &key))
+        .to_string();
+    let request = RetryJobRequest { id: id.clone(), job: Some(JobSelector { text: original.clone() }), memory_mb };
+
+    let response = api.jobs.retry_job(call, request).await;
+    // Only an unknown outcome concerns the new job. Other errors concern the original.
+    let response = response.map_err(|status| match status.code() {
+        Code::DeadlineExceeded => Failed::from(status).of("job", ids::job(&id)),
+        _ => Failed::from(status).of("job", ids::job(&original)),
+    })?;
+    Ok((StatusCode::CREATED, Json(Job::from(&find(&api, call, response.id).await.map_err(Failed::though_done)?))))
+}
+
+/// Explain why a job waits, or why it runs where it does.
+#[utoipa::path(
+    get, path = "/jobs/{id}/explain", tag = "jobs", params(("id" = String, Path)),
+    responses((status = 200, description = "As `hodei-node job explain -o json`", body = json::Explanation))
+)]
+pub async fn explain(State(api): State<Api>, call: Call, Path(id): Path<String>) -> Result<Json<Value>, Failed> {
+    let id = parse_path_id(&id)?;
+    let request = GetSchedulingDecisionRequest { job: Some(JobSelector { text: id.clone() }), spec: None };
+    let response = api.scheduler.get_scheduling_decision(call, request).await;
+    let response = response.map_err(about("job", ids::job(&id)))?;
+    Ok(Json(ids::with_prefixes(json::value(json::Explanation::from(&response)))))
+}
+
+/// Check a job without submitting it, and explain where it would run.
+#[utoipa::path(
+    post, path = "/jobs/check", tag = "jobs", request_body = NewJob,
+    responses((status = 200, description = "As `hodei-node job submit --dry-run -o json`", body = json::Explanation))
+)]
+pub async fn check(State(api): State<Api>, call: Call, Body(new): Body<NewJob>) -> Result<Json<Value>, Failed> {
+    let field_paths = FieldPaths::of(&new);
+    new.pipeline_id.as_deref().map(pipeline_id).transpose()?;
+    let request = GetSchedulingDecisionRequest { job: None, spec: Some(new.file()?.into_spec()) };
+    let response = api.scheduler.get_scheduling_decision(call, request).await;
+    let response = response.map_err(|status| field_paths.translate(status))?;
+    Ok(Json(ids::with_prefixes(json::value(json::Explanation::from(&response)))))
+}

@@ -1,0 +1,286 @@
+//! Starts held jobs, reruns ended jobs, and runs one-off commands. Each request waits briefly for the job's placement.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use axum::{
+    Json,
+    extract::{Path, State},
+    http::HeaderMap,
+};
+use hodei_api_types::{clock, error, jobfile, json};
+use hodei_proto::v1::{self, Constraint, JobSelector, JobState, ListJobsRequest, StartJobRequest, WatchJobsRequest};
+use hodei_server::api::{Call, jobs::Filter};
+use hodei_web::error::Failed;
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+use tonic::Status;
+use utoipa::ToSchema;
+use uuid::Uuid;
+
+use crate::{
+    Api,
+    fleet::workers,
+    jobs::{
+        NewJob, find,
+        job::{self, Execution},
+        parse_path_id, submit,
+    },
+    wire::{
+        ids,
+        input::{Body, idempotency_key, idempotent_id},
+    },
+};
+
+/// How long a request waits for its job to get a worker.
+const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The number of successful jobs on which an estimate is based.
+const ESTIMATE_SAMPLES: usize = 10;
+/// How many of the newest jobs are scanned for an estimate.
+const ESTIMATE_SCAN_LIMIT: usize = 10_000;
+
+/// A job that was started.
+#[derive(Debug, Serialize, ToSchema)]
+#[schema(as = Started)]
+pub struct StartedJob {
+    /// `exec_<job>`.
+    execution_id: String,
+    /// The job. If an ended job is run again, this is the new one.
+    job_id: String,
+    /// `PENDING` if no worker was found within two seconds.
+    status: &'static str,
+    /// The worker.
+    worker_id: Option<String>,
+    /// The worker's label `type`.
+    worker_type: Option<String>,
+    /// The command in shell syntax.
+    command: Option<String>,
+    /// Variables that are added to the job's clean environment.
+    environment: BTreeMap<String, String>,
+    /// When the process started.
+    started_at: Option<String>,
+    /// The expected end, based on recent successful jobs of the same name; null if unknown.
+    estimated_completion: Option<String>,
+}
+
+/// A held job to start on certain workers.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewAssignment {
+    /// `exec_<job>`.
+    execution_id: String,
+    /// Requirements in addition to the job's own.
+    #[serde(default)]
+    worker_requirements: Requirements,
+}
+
+/// Requirements for a worker.
+#[derive(Debug, Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Requirements {
+    /// The worker's label `type`.
+    #[serde(rename = "type")]
+    kind: Option<String>,
+    /// As in a job file: `attribute`, `operator` and `value`.
+    #[serde(default)]
+    #[schema(value_type = Vec<Object>)]
+    constraints: Vec<jobfile::Constraint>,
+}
+
+/// Where a job was placed.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Assignment {
+    /// The worker; null if none was found within two seconds.
+    worker_id: Option<String>,
+    /// `ASSIGNED`, or `PENDING` without a worker.
+    status: &'static str,
+}
+
+/// A command that runs once.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewOneOff {
+    /// A Bash script.
+    #[schema(example = "uname -a")]
+    command: String,
+    /// Variables that are added to the command's clean environment.
+    #[serde(default)]
+    environment: BTreeMap<String, String>,
+}
+
+/// A command that was submitted.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct OneOff {
+    /// The execution.
+    id: String,
+    /// The command.
+    command: String,
+    /// `PENDING` if no worker was found within two seconds.
+    status: &'static str,
+    /// When it was submitted.
+    created_at: Option<String>,
+    /// In seconds; null: not known.
+    estimated_duration: Option<f64>,
+    /// The path of its output as an event stream.
+    stream: String,
+    /// Whether there can be any output.
+    logs_available: bool,
+}
+
+/// Start a job that is held. An ended job is run again, as a new one.
+#[utoipa::path(
+    post, path = "/jobs/{id}/execute", tag = "jobs", responses((status = 200, body = StartedJob)),
+    params(("id" = String, Path), ("Idempotency-Key" = Option<String>, Header, description = "A repeated request with the same key starts nothing twice"))
+)]
+pub async fn job(
+    State(api): State<Api>,
+    call: Call,
+    Path(id): Path<String>,
+    headers: HeaderMap,
+) -> Result<Json<StartedJob>, Failed> {
+    let again = StartJobRequest { again: true, ..StartJobRequest::default() };
+    let job = start(&api, call, &headers, parse_path_id(&id)?, again).await?;
+    let execution = Execution::of_job(&job);
+
+    let worker_type = match &execution.worker_id {
+        // The worker may have just been removed, which must not fail the request.
+        Some(worker) => workers::find(&api, call.again(), worker).await.ok().and_then(|worker| worker.kind),
+        None => None,
+    };
+    let estimated_completion =
+        if execution.worker_id.is_some() { estimate_completion(&api, call, &job).await } else { None };
+
+    Ok(Json(StartedJob {
+        execution_id: execution.id,
+        job_id: execution.job_id,
+        status: execution.status,
+        worker_id: execution.worker_id,
+        worker_type,
+        command: execution.command,
+        environment: job.spec.map(|spec| spec.env).unwrap_or_default(),
+        started_at: execution.started_at,
+        estimated_completion,
+    }))
+}
+
+/// Estimates a placed job's end from the median duration of recent successful jobs with the same name and owner.
+async fn estimate_completion(api: &Api, call: Call, job: &v1::Job) -> Option<String> {
+    let name = Some(job.name.clone()).filter(|name| !name.is_empty())?;
+    let filter =
+        Filter { name: Some(name), page: ESTIMATE_SAMPLES, looks: Some(ESTIMATE_SCAN_LIMIT), ..Filter::default() };
+    let states = vec![JobState::Succeeded.into()];
+    let user = job.submitted_by.as_ref()?.id.clone();
+    let request = ListJobsRequest { states, user, stale: true, ..Default::default() };
+
+    // The estimate is optional, so errors are ignored.
+    let successes = api.jobs.find_jobs(call.again(), request, filter).await.ok()?.jobs;
+
+    let mut durations: Vec<_> = successes.iter().map(|job| job.finished_at_ms - job.started_at_ms).collect();
+    durations.sort_unstable();
+    let start = if job.started_at_ms > 0 { job.started_at_ms } else { clock::unix_seconds() * 1_000 };
+    json::time(start + durations.get(durations.len() / 2)?)
+}
+
+/// Start a held job on a worker that meets further requirements.
+#[utoipa::path(
+    post, path = "/assign-job", tag = "jobs", request_body = NewAssignment, responses((status = 200, body = Assignment)),
+    params(("Idempotency-Key" = Option<String>, Header, description = "A repeated request with the same key starts nothing twice"))
+)]
+pub async fn assign(
+    State(api): State<Api>,
+    call: Call,
+    headers: HeaderMap,
+    Body(NewAssignment { execution_id, worker_requirements }): Body<NewAssignment>,
+) -> Result<Json<Assignment>, Failed> {
+    let execution = ids::parse_execution(&execution_id).filter(|execution| execution.attempt.is_none());
+    let execution = execution.ok_or_else(|| Failed::invalid("execution_id", "`exec_` and a job's UUID"))?;
+
+    let constraints = worker_requirements.constraints();
+    let request = StartJobRequest { constraints, ..StartJobRequest::default() };
+    let job = start(&api, call, &headers, execution.job.to_string(), request).await?;
+
+    let worker_id = Execution::of_job(&job).worker_id;
+    let status = if worker_id.is_some() { "ASSIGNED" } else { "PENDING" };
+    Ok(Json(Assignment { worker_id, status }))
+}
+
+impl Requirements {
+    fn constraints(self) -> Vec<Constraint> {
+        let kind = self.kind.map(|value| Constraint { attribute: "label.type".into(), operator: "=".into(), value });
+        let given = self.constraints.into_iter().map(jobfile::Constraint::into_proto);
+        kind.into_iter().chain(given).collect()
+    }
+}
+
+/// Starts a job as `request` says, and waits for a worker.
+async fn start(
+    api: &Api,
+    call: Call,
+    headers: &HeaderMap,
+    job: String,
+    request: StartJobRequest,
+) -> Result<v1::Job, Failed> {
+    let key = idempotency_key(headers)?;
+    let id = key.map_or_else(Uuid::now_v7, |key| idempotent_id("start", call.caller, &key)).to_string();
+    let request = StartJobRequest { id, job: Some(JobSelector { text: job.clone() }), ..request };
+    let response = api.pipelines.start_job(call, request).await;
+    let response = response.map_err(|status| translate_error(status).of("job", ids::job(&job)))?;
+    wait_for_placement(api, call, &response.id).await
+}
+
+/// Rewrites an error about a gRPC field in the terms of the HTTP request.
+fn translate_error(status: Status) -> Failed {
+    match error::detail(&status) {
+        Some(detail) if detail.field == "spec" => {
+            error::failed_precondition("the job was in the queue before, so its requirements cannot change").into()
+        }
+        Some(detail) if detail.field.starts_with("constraints") => {
+            Failed::invalid(format!("worker_requirements.{}", detail.field), detail.expected)
+        }
+        _ => status.into(),
+    }
+}
+
+/// Run a command once.
+#[utoipa::path(
+    post, path = "/execute", tag = "executions", request_body = NewOneOff, responses((status = 200, body = OneOff)),
+    params(("Idempotency-Key" = Option<String>, Header, description = "A repeated request with the same key returns the same execution"))
+)]
+pub async fn command(
+    State(api): State<Api>,
+    call: Call,
+    headers: HeaderMap,
+    Body(NewOneOff { command, environment }): Body<NewOneOff>,
+) -> Result<Json<OneOff>, Failed> {
+    let id = submit(&api, call, &headers, NewJob::of_command(command.clone(), environment)).await?.id;
+    let job = wait_for_placement(&api, call, &id).await?;
+
+    let execution = ids::execution(&id, None);
+    Ok(Json(OneOff {
+        command,
+        status: job::job_status(&job),
+        created_at: json::time(job.submitted_at_ms),
+        estimated_duration: None,
+        stream: format!("/api/v1/executions/{execution}/logs/stream"),
+        logs_available: job.started_at_ms > 0,
+        id: execution,
+    }))
+}
+
+/// Waits up to [`PLACEMENT_TIMEOUT`] for a job to leave the queue, and returns the job in either case.
+async fn wait_for_placement(api: &Api, call: Call, id: &str) -> Result<v1::Job, Failed> {
+    let request = WatchJobsRequest { jobs: vec![JobSelector { text: id.to_owned() }] };
+    let placement = async {
+        let mut changes = api.jobs.watch_jobs(call, request).await.ok()?;
+        while let Some(Ok(change)) = changes.recv().await {
+            if let Some(job) = change.job.filter(|job| job.state() != JobState::Pending) {
+                return Some(job);
+            }
+        }
+        None
+    };
+
+    match timeout(PLACEMENT_TIMEOUT, placement).await {
+        Ok(Some(job)) => Ok(job),
+        _ => find(api, call, id.to_owned()).await.map_err(Failed::though_done),
+    }
+}

@@ -1,0 +1,265 @@
+//! Pipelines from files: run, check, retry and cancel them, and show their jobs as a graph.
+
+use std::collections::BTreeMap;
+
+use axum::{
+    Json,
+    extract::{Path, State},
+    http::{HeaderMap, StatusCode},
+};
+use hodei_api_types::{error, json};
+use hodei_proto::v1::{
+    self, CancelPipelineRequest, GetPipelineRequest, RetryPipelineRequest, RunPipelineRequest, RunPipelineResponse,
+};
+use hodei_server::api::Call;
+use hodei_web::error::Failed;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use utoipa::{IntoParams, ToSchema};
+use uuid::Uuid;
+
+use crate::{
+    Api,
+    jobs::{Cancel, job},
+    pipelines::{Pipeline, find},
+    wire::{
+        ids,
+        input::{Body, Params, idempotency_key, idempotent_id},
+        reply::{Page, about, bad_cursor, is_cursor_error, page_size},
+    },
+};
+
+/// A pipeline file or a template to run.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewRun {
+    /// The text of a pipeline file in TOML, YAML or JSON, at most 1 MiB.
+    #[schema(
+        example = "name = \"release\"\njobs.build.run = \"make\"\njobs.test = {depends_on = \"build\", run = \"make test\"}"
+    )]
+    #[serde(default)]
+    file: String,
+    /// Instead of a file, a template: `NAME` or `NAME@VERSION`.
+    #[serde(default)]
+    template: String,
+    /// The values of its parameters.
+    #[serde(default)]
+    params: BTreeMap<String, String>,
+    /// Digests of uploads (`POST /bundles`) that every job gets.
+    #[serde(default)]
+    bundles: Vec<String>,
+    /// The team of the pipeline and its jobs; by default that of the template.
+    team: Option<String>,
+    /// Without a team: the team that its jobs are charged to, if the caller is a member. That team cannot read them.
+    #[serde(default)]
+    charged_team: String,
+    /// Labels, which override those of the file.
+    #[serde(default)]
+    labels: BTreeMap<String, String>,
+    /// A group. The earlier pipelines of the same team or owner in it are cancelled, and this one starts when they have ended.
+    #[serde(default)]
+    replace: String,
+}
+
+impl From<NewRun> for RunPipelineRequest {
+    fn from(NewRun { file, template, params, bundles, team, charged_team, labels, replace }: NewRun) -> Self {
+        Self {
+            file,
+            template,
+            params,
+            bundles,
+            team: team.unwrap_or_default(),
+            charged_team,
+            labels,
+            replace,
+            ..Self::default()
+        }
+    }
+}
+
+/// What to run again.
+#[derive(Debug, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct RetryQuery {
+    /// Also rerun the jobs that have succeeded.
+    #[serde(default)]
+    all: bool,
+    /// Retry even if that may overwrite a later run of the pipeline's group.
+    #[serde(default)]
+    force: bool,
+}
+
+/// A pipeline file that was checked.
+#[derive(Debug, Serialize, ToSchema)]
+#[schema(as = Checked)]
+pub struct PipelineCheck {
+    /// How many jobs it would have.
+    jobs: u32,
+    /// Likely mistakes in the file.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<String>,
+}
+
+/// A job of a pipeline.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct PipelineJob {
+    /// `job_` and a UUID.
+    id: String,
+    /// Its name.
+    name: Option<String>,
+    /// The status, with the same values as for a job.
+    status: &'static str,
+    /// The names of the jobs that have to end first; empty for pipelines with more than 1,000 jobs.
+    depends_on: Vec<String>,
+    /// Why it ended, as on the command line.
+    #[schema(value_type = Option<json::Reason>)]
+    reason: Value,
+    /// The number of tasks in each state; null if the job is not an array.
+    array: Option<json::ArrayStatus>,
+    /// Whether it has failed, and `allow_failure` excuses that.
+    allowed_failure: bool,
+    /// When its first process started.
+    started_at: Option<String>,
+    /// When it ended.
+    completed_at: Option<String>,
+}
+
+/// Which jobs to list.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct JobsQuery {
+    /// The maximum number of jobs per page: 100 by default, at most 1,000.
+    #[param(minimum = 1, maximum = 1000)]
+    limit: Option<u32>,
+    /// `next_cursor` of the previous page.
+    cursor: Option<String>,
+}
+
+impl From<&v1::PipelineJob> for PipelineJob {
+    fn from(job: &v1::PipelineJob) -> Self {
+        Self {
+            id: ids::job(&job.id),
+            name: json::text(&job.name),
+            status: if job.held { "HELD" } else { job::status(job.state()) },
+            depends_on: job.depends_on.clone(),
+            reason: json::value(job.reason.as_ref().map(json::Reason::from)),
+            array: job.array.as_ref().map(json::ArrayStatus::from),
+            allowed_failure: job.allowed_failure,
+            started_at: json::time(job.started_at_ms),
+            completed_at: json::time(job.finished_at_ms),
+        }
+    }
+}
+
+/// Run a pipeline file.
+#[utoipa::path(
+    post, path = "/pipelines/run", tag = "pipelines", request_body = NewRun, responses((status = 201, body = Pipeline)),
+    params(("Idempotency-Key" = Option<String>, Header, description = "A repeated request with the same key returns the same pipeline"))
+)]
+pub async fn run(
+    State(api): State<Api>,
+    call: Call,
+    headers: HeaderMap,
+    Body(new): Body<NewRun>,
+) -> Result<(StatusCode, Json<Pipeline>), Failed> {
+    let id = Uuid::now_v7().to_string();
+    let idempotency_key = idempotency_key(&headers)?.unwrap_or_default();
+    let request = RunPipelineRequest { id: id.clone(), idempotency_key, ..new.into() };
+    respond_with_pipeline(&api, call, &id, api.pipelines.run_pipeline(call, request).await).await
+}
+
+/// Check a pipeline file without running it.
+#[utoipa::path(post, path = "/pipelines/check", tag = "pipelines", request_body = NewRun, responses((status = 200, body = PipelineCheck)))]
+pub async fn check(State(api): State<Api>, call: Call, Body(new): Body<NewRun>) -> Result<Json<PipelineCheck>, Failed> {
+    let request = RunPipelineRequest { check_only: true, ..new.into() };
+    let RunPipelineResponse { jobs, warnings, .. } = api.pipelines.run_pipeline(call, request).await?;
+    Ok(Json(PipelineCheck { jobs, warnings }))
+}
+
+/// Retry the unsuccessful jobs of an ended pipeline, as a new pipeline.
+#[utoipa::path(
+    post, path = "/pipelines/{id}/retry", tag = "pipelines", responses((status = 201, body = Pipeline)),
+    params(("id" = String, Path), RetryQuery, ("Idempotency-Key" = Option<String>, Header, description = "A repeated request with the same key returns the same pipeline"))
+)]
+pub async fn retry(
+    State(api): State<Api>,
+    call: Call,
+    Path(original): Path<String>,
+    Params(RetryQuery { all, force }): Params<RetryQuery>,
+    headers: HeaderMap,
+) -> Result<(StatusCode, Json<Pipeline>), Failed> {
+    let pipeline = parse_path_id(&original)?;
+    let key = idempotency_key(&headers)?;
+    let id = key.map_or_else(Uuid::now_v7, |key| idempotent_id("retry", call.caller, &key)).to_string();
+    let request = RetryPipelineRequest { id: id.clone(), pipeline: pipeline.clone(), all, force };
+    let response = api.pipelines.retry_pipeline(call, request).await;
+
+    // Only an unknown outcome concerns the new pipeline. Other errors concern the original.
+    let is_unknown = response.as_ref().is_err_and(|status| status.code() == tonic::Code::DeadlineExceeded);
+    let id_in_errors = if is_unknown { id } else { pipeline };
+    respond_with_pipeline(&api, call, &id_in_errors, response).await
+}
+
+async fn respond_with_pipeline(
+    api: &Api,
+    call: Call,
+    id: &str,
+    response: Result<RunPipelineResponse, tonic::Status>,
+) -> Result<(StatusCode, Json<Pipeline>), Failed> {
+    let response = response.map_err(|status| match error::detail(&status) {
+        Some(detail) if detail.field == "idempotency_key" => Failed::invalid("Idempotency-Key", detail.expected),
+        _ => Failed::from(status).of("pipeline", ids::pipeline(id)),
+    })?;
+
+    let pipeline = find(api, call, response.id).await.map_err(Failed::though_done)?;
+    Ok((StatusCode::CREATED, Json(Pipeline { warnings: response.warnings, ..pipeline })))
+}
+
+/// Cancel a pipeline and its jobs, except those that always run.
+#[utoipa::path(
+    post, path = "/pipelines/{id}/cancel", tag = "pipelines", params(("id" = String, Path)), request_body = Option<Cancel>,
+    responses((status = 200, body = Pipeline))
+)]
+pub async fn cancel(
+    State(api): State<Api>,
+    call: Call,
+    Path(id): Path<String>,
+    Body(Cancel { reason }): Body<Cancel>,
+) -> Result<Json<Pipeline>, Failed> {
+    let id = parse_path_id(&id)?;
+    let request = CancelPipelineRequest { pipeline: id.clone(), reason, all: false };
+    let cancelled = api.pipelines.cancel_pipeline(call, request).await;
+    cancelled.map_err(about("pipeline", ids::pipeline(&id)))?;
+    Ok(Json(find(&api, call, id).await.map_err(Failed::though_done)?))
+}
+
+/// List the jobs of a pipeline with their dependencies, newest first.
+#[utoipa::path(
+    get, path = "/pipelines/{id}/jobs", tag = "pipelines", params(("id" = String, Path), JobsQuery),
+    responses((status = 200, body = Page<PipelineJob>))
+)]
+pub async fn jobs(
+    State(api): State<Api>,
+    call: Call,
+    Path(id): Path<String>,
+    Params(JobsQuery { limit, cursor }): Params<JobsQuery>,
+) -> Result<Json<Page<PipelineJob>>, Failed> {
+    let pipeline = parse_path_id(&id)?;
+    let limit = u32::try_from(page_size(limit)?).unwrap_or(u32::MAX);
+    let request = GetPipelineRequest { pipeline, limit, page_token: cursor.unwrap_or_default() };
+
+    let response = api.pipelines.get_pipeline(call, request).await.map_err(|status| {
+        if is_cursor_error(&status) { bad_cursor() } else { Failed::from(status).of("pipeline", id) }
+    })?;
+    let next_cursor = (!response.next_page_token.is_empty()).then_some(response.next_page_token);
+    Ok(Json(Page { items: response.jobs.iter().map(PipelineJob::from).collect(), next_cursor }))
+}
+
+/// Parses the pipeline id in a URL path.
+///
+/// # Errors
+/// Not found, if the id is malformed.
+pub fn parse_path_id(id: &str) -> Result<String, Failed> {
+    ids::parse_pipeline(id).map(|id| id.to_string()).ok_or_else(|| Failed::not_found("pipeline", id))
+}

@@ -1,0 +1,7 @@
+//! What all handlers share: request parsing, ids, pages, errors and server-sent events.
+
+pub mod ids;
+pub mod input;
+pub mod lookup;
+pub mod reply;
+pub mod sse;
