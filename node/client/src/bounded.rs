@@ -1,4 +1,5 @@
-//! Reads input that a user names, up to a size limit. A wrong path may lead to a huge file, a device or an endless pipe.
+//! Reads input that a user names, up to a size limit. A wrong path may lead to a huge file, a device or an endless
+//! pipe.
 
 use std::{
     fs::File,

@@ -199,8 +199,8 @@ impl Client {
         typed(self.call(RequestKind::Read, self.request_timeout, unary(request)))
     }
 
-    /// Like [`Client::read`], for a node's local view. If the first response fails `is_healthy`, asks the other nodes for
-    /// one that passes. Falls back to the first response.
+    /// Like [`Client::read`], for a node's local view. If the first response fails `is_healthy`, asks the other nodes
+    /// for one that passes. Falls back to the first response.
     ///
     /// # Errors
     /// As [`Client::read`].

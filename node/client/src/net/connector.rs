@@ -77,7 +77,7 @@ impl Service<http::Uri> for Connector {
     }
 }
 
-/// A [`Connector`] whose connections are [`MonitoredStream`].
+/// A [`Connector`] that wraps each connection in a [`MonitoredStream`].
 struct MonitoredConnector(Connector);
 
 impl Service<http::Uri> for MonitoredConnector {

@@ -1,8 +1,8 @@
 //! Distinguishes a dead node from a slow link.
 //!
 //! On a slow link, a ping and its reply queue behind data for seconds, so a short ping timeout would close a working
-//! connection. [`MonitoredStream`] closes a connection only if a ping is unanswered, nothing at all arrives, and all written
-//! data has had time to be transmitted.
+//! connection. [`MonitoredStream`] closes a connection only if a ping is unanswered, nothing at all arrives, and all
+//! written data has had time to be transmitted.
 
 use std::{
     io::{self, IoSlice},

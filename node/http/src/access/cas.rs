@@ -24,7 +24,8 @@ use crate::{
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewCa {
-    /// The certificate that an external CA has issued for the signing request, with its chain. Absent: the cluster creates a CA.
+    /// The certificate that an external CA has issued for the signing request, with its chain. Absent: the cluster
+    /// creates a CA.
     signed_pem: Option<String>,
 }
 

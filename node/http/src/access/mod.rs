@@ -99,8 +99,9 @@ pub struct UserToken {
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterSettings {
-    /// Who may change a job, pipeline, schedule or template: `shared` (every user) or `owners` (its owner and administrators).
-    /// `private` is `owners`, and only the owner, the team and administrators read commands, output and files.
+    /// Who may change a job, pipeline, schedule or template: `shared` (every user) or `owners` (its owner and
+    /// administrators). `private` is `owners`, and only the owner, the team and administrators read commands, output
+    /// and files.
     #[schema(example = "owners")]
     rights: String,
 }
@@ -119,8 +120,8 @@ pub struct SecretUsersChange {
     users: Vec<String>,
 }
 
-/// `allow` and `deny` add and remove users of a restricted secret. `only` restricts a secret to the users, who may be none.
-/// `everybody` lifts the restriction.
+/// `allow` and `deny` add and remove users of a restricted secret. `only` restricts a secret to the users, who may be
+/// none. `everybody` lifts the restriction.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 enum ChangeKind {
@@ -198,7 +199,9 @@ pub async fn set_default_team(
     Ok(Json(json::UserDefaultTeam { user: json::UserRef::from(&response.user.unwrap_or_default()), default_team }))
 }
 
-/// Transfer a user's schedules and templates. The recipient may also read and cancel the user's existing jobs. For administrators.
+/// Transfer a user's schedules and templates. For administrators.
+///
+/// The recipient may also read and cancel the user's existing jobs.
 #[utoipa::path(
     post, path = "/users/{id}/transfer", tag = "users", request_body = NewOwner,
     params(("id" = String, Path, description = "A name, an id, or the end of an id")),

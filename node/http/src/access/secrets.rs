@@ -57,7 +57,9 @@ pub async fn list(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>
     Ok(Page::whole(response.secrets.iter().map(json::Secret::from)))
 }
 
-/// Link a secret to a secret source, such as Vault. A link that is known to fail replaces a working secret only with `force`. For administrators.
+/// Link a secret to a secret source, such as Vault. For administrators.
+///
+/// A link that is known to fail replaces a working secret only with `force`.
 #[utoipa::path(
     post, path = "/secrets/links", tag = "secrets", request_body = NewSecretLink,
     responses((status = 200, description = "The new version of the secret", body = LinkedSecret))

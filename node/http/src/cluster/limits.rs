@@ -109,7 +109,8 @@ pub async fn remove(State(api): State<Api>, call: Call, Path(name): Path<String>
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct UsageQuery {
-    /// The first day, in UTC: a time ago (`30d`), a month (`2026-11`), a day (`2026-11-30`) or a time. By default, 30 days before the last.
+    /// The first day, in UTC: a time ago (`30d`), a month (`2026-11`), a day (`2026-11-30`) or a time. By default, 30
+    /// days before the last.
     #[param(pattern = "^([0-9]|$)")]
     since: Option<String>,
     /// The last day that is included, in the same forms. By default, today.

@@ -46,7 +46,8 @@ pub struct DownloadQuery {
     /// Download the input files instead of the outputs.
     #[serde(default)]
     inputs: bool,
-    /// One file, as the list names it. The request may have `Range`, `If-Range` and `If-None-Match`. Without it, the response is a tar.
+    /// One file, as the list names it. The request may have `Range`, `If-Range` and `If-None-Match`. Without it, the
+    /// response is a tar.
     #[param(example = "dist/app.deb")]
     path: Option<String>,
     /// Instead of `path`: the tar has only the files that match, as in the list.

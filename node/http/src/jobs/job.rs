@@ -45,7 +45,8 @@ pub struct Job {
     pub reason: Value,
     /// Its attempts, the oldest first.
     pub attempts: Vec<Attempt>,
-    /// In lists and in `GET /jobs/{id}`: the host name of its newest attempt's worker, until the cluster forgets that worker.
+    /// In lists and in `GET /jobs/{id}`: the host name of its newest attempt's worker, until the cluster forgets that
+    /// worker.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub hostname: Option<String>,
@@ -217,6 +218,7 @@ impl From<&v1::Job> for Job {
         let newest = job.attempts.last();
         let spec = job.spec.as_ref();
         let attempts = job.attempts.iter().zip(view.attempts);
+
         Self {
             id: ids::job(&job.id),
             pipeline_id: non_empty(&job.pipeline_id).map(ids::pipeline),

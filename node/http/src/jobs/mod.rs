@@ -110,7 +110,8 @@ pub struct NewJob {
     /// Digests of uploads (`POST /bundles`), which are unpacked into its directory after those of `spec`.
     #[serde(default)]
     bundles: Vec<String>,
-    /// Small files that are unpacked after all `bundles`: contents in Base64, by path. At most 100, with 32 KiB together.
+    /// Small files that are unpacked after all `bundles`: contents in Base64, by path. At most 100, with 32 KiB
+    /// together.
     #[serde(default)]
     files: BTreeMap<String, String>,
     /// A whole job file, which also has `inputs` and `outputs`.

@@ -285,8 +285,8 @@ impl LogReader {
         Ok(Self(api.logs.read(call, request, filter).await?))
     }
 
-    /// Reads the next lines. If the caller already has a partial result, an error becomes [`LogRead::InterruptedAt`]: the
-    /// client then gets that result with a cursor, and sees the error on its next request.
+    /// Reads the next lines. If the caller already has a partial result, an error becomes [`LogRead::InterruptedAt`]:
+    /// the client then gets that result with a cursor, and sees the error on its next request.
     async fn next(&mut self, has_result: bool) -> Result<LogRead, Failed> {
         match self.0.next().await {
             Ok(Some(batch)) => Ok(LogRead::Lines(batch)),

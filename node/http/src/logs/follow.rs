@@ -120,20 +120,20 @@ pub async fn open(
     resume: Option<ResumePosition>,
 ) -> Result<Option<LogStream>, Failed> {
     let ended = job.finished_at_ms > 0;
-    let last = execution.attempt.unwrap_or(job.attempt);
+    let last_attempt = execution.attempt.unwrap_or(job.attempt);
     // Continue after the reader's last event. A new reader starts at the first attempt, or at the newest for `tail`.
-    let (first, from) = match resume {
+    let (first_attempt, first_line) = match resume {
         Some(ResumePosition { attempt, sequence: Some(sequence) }) => (attempt, sequence.saturating_add(1)),
         Some(ResumePosition { attempt, sequence: None })
-            if attempt >= last && (ended || execution.attempt.is_some()) =>
+            if attempt >= last_attempt && (ended || execution.attempt.is_some()) =>
         {
             return Ok(None);
         }
         Some(ResumePosition { attempt, sequence: None }) => (attempt.saturating_add(1), 1),
-        None if options.tail > 0 => (last.max(1), 1),
+        None if options.tail > 0 => (last_attempt.max(1), 1),
         None => (execution.attempt.unwrap_or(1), 1),
     };
-    if execution.attempt.is_some_and(|attempt| attempt != first) {
+    if execution.attempt.is_some_and(|attempt| attempt != first_attempt) {
         return Err(Failed::invalid("Last-Event-ID", "an id of this execution's events"));
     }
 
@@ -146,34 +146,33 @@ pub async fn open(
         ..options
     };
 
-    let watch = v1::WatchJobsRequest { jobs: vec![selector(execution)] };
-    let changes = if options.follow {
-        match api.jobs.watch_jobs(call, watch).await {
-            // Only the archive has the job.
-            Err(status) if ended && status.code() == tonic::Code::NotFound => None,
-            changes => Some(changes?),
-        }
-    } else {
-        None
-    };
+    let changes = if options.follow { watch_job(&api, call, execution, job).await? } else { None };
 
     let is_empty = job.attempt == 0 && !options.follow;
-    let mut log_events =
-        if is_empty { empty_stream() } else { subscribe(&api, call, execution, options, first, from).await? };
+    let mut log_events = if is_empty {
+        empty_stream()
+    } else {
+        subscribe(&api, call, execution, options, first_attempt, first_line).await?
+    };
     // If the output should exist already, wait for its first event, so that unreachable holders give an HTTP error.
     let expects_output = ended || !options.follow;
     let event = if expects_output && !is_empty {
         tokio::select! {
-            event = first_event(&mut log_events, last) => event?,
-            status = api.logs.unreached(execution.job, last), if first == last => return Err(status.into()),
+            event = first_event(&mut log_events, last_attempt) => event?,
+            status = api.logs.unreached(execution.job, last_attempt), if first_attempt == last_attempt => {
+                return Err(status.into());
+            }
         }
     } else {
         None
     };
 
     // Without `follow`, a subscription covers one attempt, so the later attempts are read one by one.
-    let remaining_attempts =
-        if options.follow || execution.attempt.is_some() { 1..1 } else { first.saturating_add(1)..last + 1 };
+    let remaining_attempts = if options.follow || execution.attempt.is_some() {
+        1..1
+    } else {
+        first_attempt.saturating_add(1)..last_attempt + 1
+    };
     Ok(Some(LogStream {
         api,
         call,
@@ -182,13 +181,27 @@ pub async fn open(
         log_events,
         changes,
         remaining_attempts: remaining_attempts.collect(),
-        attempt: first,
+        attempt: first_attempt,
         end: None,
         is_attempt_finished: false,
         unreached: Unreached::default(),
         first: event,
         is_finished: false,
     }))
+}
+
+/// Subscribes to a job's changes. Returns `None` if only the archive has the job.
+async fn watch_job(
+    api: &Api,
+    call: Call,
+    execution: ExecutionId,
+    job: &v1::Job,
+) -> Result<Option<Answers<WatchJobsResponse>>, Status> {
+    let request = v1::WatchJobsRequest { jobs: vec![selector(execution)] };
+    match api.jobs.watch_jobs(call, request).await {
+        Err(status) if job.finished_at_ms > 0 && status.code() == tonic::Code::NotFound => Ok(None),
+        changes => changes.map(Some),
+    }
 }
 
 /// Waits for the first event of a log, up to a timeout. Fails if the newest attempt's log cannot be read at all.

@@ -118,7 +118,8 @@ fn referenced_variant(schema: &Value) -> Option<&Value> {
     schema["oneOf"].as_array()?.iter().find(|variant| variant.get("$ref").is_some())
 }
 
-/// Describes the event streams. The key `schema` describes the whole body, and [`EVENT_SCHEMA_KEY`] describes one event.
+/// Describes the event streams. The key `schema` describes the whole body, and [`EVENT_SCHEMA_KEY`] describes one
+/// event.
 fn add_events(document: &mut Value) {
     let reference = |name: &str| json!({ "$ref": format!("{SCHEMAS}{name}") });
     let lines = json!({ "type": "array", "items": reference("Line") });

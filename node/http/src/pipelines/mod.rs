@@ -50,7 +50,8 @@ pub struct Pipeline {
     pub description: Option<String>,
     /// `CREATED` until one of its jobs is started, then `ACTIVE`; `COMPLETED`, `FAILED` or `CANCELLED`.
     pub status: &'static str,
-    /// At its end: `succeeded`, `failed` or `cancelled`; `failed` also if a job had failed before a cancel. Null in lists.
+    /// At its end: `succeeded`, `failed` or `cancelled`; `failed` also if a job had failed before a cancel. Null in
+    /// lists.
     pub result: Option<String>,
     /// Its labels.
     pub labels: BTreeMap<String, String>,
@@ -153,7 +154,8 @@ pub struct PipelineQuery {
     owner: Option<String>,
     /// Only pipelines of this team.
     team: Option<String>,
-    /// The maximum number of pipelines per page: 100 by default, at most 1,000. With filters, a page may be short or empty although more follow.
+    /// The maximum number of pipelines per page: 100 by default, at most 1,000. With filters, a page may be short or
+    /// empty although more follow.
     #[param(minimum = 1, maximum = 1000)]
     limit: Option<u32>,
     /// `next_cursor` of the previous page.

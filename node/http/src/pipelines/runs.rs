@@ -56,7 +56,8 @@ pub struct NewRun {
     /// Labels, which override those of the file.
     #[serde(default)]
     labels: BTreeMap<String, String>,
-    /// A group. The earlier pipelines of the same team or owner in it are cancelled, and this one starts when they have ended.
+    /// A group. The earlier pipelines of the same team or owner in it are cancelled, and this one starts when they have
+    /// ended.
     #[serde(default)]
     replace: String,
 }
