@@ -432,7 +432,7 @@ fn classify_connect_error(server: &str, error: ConnectError) -> TryError {
         ConnectError::Identity(_) => TryError::Definite(Failure::not_allowed(format!("{server}: {error}"))),
         ConnectError::Foreign => {
             let message = format!(
-                "{server} belongs to another cluster than this identity, or its CA cannot be verified: then enrol with a new token"
+                "{server} belongs to another cluster than this identity, or its CA cannot be verified; if the CA has changed, enroll with a new token"
             );
             TryError::AskAnother(Failure::not_allowed(message))
         }
