@@ -232,7 +232,8 @@ mod tests {
     #[test]
     fn an_identity_elsewhere_is_linked() {
         let base = tempfile::tempdir().unwrap();
-        let (file, place) = (base.path().join("client.toml"), base.path().join("identity"));
+        let file = base.path().join("client.toml");
+        let place = base.path().join("identity");
         let [admin, other] = ["admin", "other"].map(|name| base.path().join(name));
         let is_linked_to = |identity: &Path| fs::read_link(&place).is_ok_and(|target| target == identity);
         link(&place, &admin, None).unwrap();

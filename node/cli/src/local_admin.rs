@@ -36,7 +36,8 @@ pub async fn client(global: &Global, data_dir: &Path) -> Result<Client, Failure>
 
 /// All users and administrators.
 pub async fn users(client: &Client) -> Result<Vec<User>, Failure> {
-    let (mut users, mut message) = (Vec::new(), ListUsersRequest::default());
+    let mut users = Vec::new();
+    let mut message = ListUsersRequest::default();
     loop {
         let page = client.read(&message).await?;
         users.extend(page.users);

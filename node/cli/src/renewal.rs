@@ -56,7 +56,8 @@ impl Notes {
 pub async fn renew_if_due(global: &Global) {
     let Ok(target) = Target::resolve(global) else { return };
     let Ok(mut person) = Person::read(&target.identity) else { return };
-    let (mut notes, now) = (Notes::read(&person.dir), clock::unix_seconds());
+    let mut notes = Notes::read(&person.dir);
+    let now = clock::unix_seconds();
     let rests = (0..RETRY_DELAY_SECONDS).contains(&now.saturating_sub(notes.in_vain_at));
     if !person.is_due() || person.seconds_left() <= 0 || rests {
         return;

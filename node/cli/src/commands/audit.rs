@@ -49,7 +49,8 @@ impl Args {
             who: self.who.unwrap_or_default(),
             ..ReadAuditRequest::default()
         };
-        let (mut shown, mut missing) = (0, BTreeMap::new());
+        let mut shown = 0;
+        let mut missing = BTreeMap::new();
         let last = loop {
             request.limit = self.limit.map_or(PAGE_SIZE, |limit| PAGE_SIZE.min(limit - shown));
             let page = client.read(&request).await?;

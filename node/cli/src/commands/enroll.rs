@@ -60,7 +60,9 @@ struct Enrolled {
 
 impl Output for Enrolled {
     fn table(&self) -> String {
-        let (who, cluster, directory) = (self.subject.caller, self.subject.cluster, self.directory.display());
+        let who = self.subject.caller;
+        let cluster = self.subject.cluster;
+        let directory = self.directory.display();
         let how = if self.default {
             "it is your default now".to_owned()
         } else {

@@ -48,7 +48,8 @@ mod tests {
     async fn a_closed_socket_is_nobodys() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let (from, to) = (client.local_addr().unwrap(), client.peer_addr().unwrap());
+        let from = client.local_addr().unwrap();
+        let to = client.peer_addr().unwrap();
         drop(client);
         assert_eq!(owner(from, to), None);
     }
@@ -57,7 +58,8 @@ mod tests {
     async fn own_connections_are_accepted() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let (from, to) = (client.local_addr().unwrap(), client.peer_addr().unwrap());
+        let from = client.local_addr().unwrap();
+        let to = client.peer_addr().unwrap();
         assert_eq!(owner(from, to), Some(geteuid().as_raw()));
         assert_eq!(SameUserListener(listener).accept().await.1, from);
     }

@@ -25,7 +25,8 @@ pub struct Args {
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        let (client, count) = (global.client()?, self.count);
+        let client = global.client()?;
+        let count = self.count;
         let age_ms = self.age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
         let retention = if age_ms.is_some() || count.is_some() {
             client.write(&SetRetentionRequest { age_ms, count }).await?

@@ -17,7 +17,8 @@ pub struct Args {}
 
 /// All keys that the caller may see.
 pub(super) async fn keys(client: &Client) -> Result<Vec<v1::ApiKey>, Failure> {
-    let (mut keys, mut message) = (Vec::new(), ListKeysRequest::default());
+    let mut keys = Vec::new();
+    let mut message = ListKeysRequest::default();
     loop {
         let page = client.read(&message).await?;
         keys.extend(page.keys);

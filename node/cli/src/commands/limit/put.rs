@@ -68,7 +68,8 @@ impl Args {
         };
         let limit = answer.limit.ok_or_else(|| Failure::other("the limit was removed by a concurrent request"))?;
         let resources = super::resources(&limit).into_iter().filter(|text| !text.is_empty());
-        let (resources, limit) = (resources.fold(String::new(), |all, text| all + ", " + &text), Limit::from(&limit));
+        let resources = resources.fold(String::new(), |all, text| all + ", " + &text);
+        let limit = Limit::from(&limit);
         let most = limit.running.map_or_else(|| "any number of".to_owned(), |most| most.to_string());
         let weight = limit.weight.map(|weight| format!(", weight {weight}")).unwrap_or_default();
         let name = limit.user_name.as_ref().map_or_else(|| limit.name.clone(), |user| format!("user:{user}"));

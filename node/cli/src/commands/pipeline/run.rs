@@ -343,7 +343,8 @@ async fn attend(client: &Client, id: &str, jobs: u32) -> Result<(), Failure> {
 
 /// Waits for the end of a pipeline, also while the cluster cannot be reached. Returns its id.
 pub(super) async fn until_ended(client: &Client, pipeline: &str) -> Result<String, Failure> {
-    let (mut pipeline, begun) = (pipeline.to_owned(), Instant::now());
+    let mut pipeline = pipeline.to_owned();
+    let begun = Instant::now();
     loop {
         match brief(client, &pipeline).await.map(|now| now.pipeline.unwrap_or_default()) {
             Ok(now)
@@ -377,7 +378,8 @@ pub async fn first_failure(client: &Client, id: &str) -> Result<Option<Job>, Fai
 
 /// Says how the pipeline has ended, and returns the exit code of the first job that failed.
 async fn conclude(client: &Client, pipeline: &Pipeline) -> CommandResult {
-    let (id, state) = (&pipeline.id, pipeline.state());
+    let id = &pipeline.id;
+    let state = pipeline.state();
     if state == PipelineState::Succeeded {
         return Ok(0);
     }
@@ -414,7 +416,8 @@ pub async fn brief(client: &Client, pipeline: &str) -> Result<GetPipelineRespons
 
 /// All jobs of a pipeline, newest first.
 pub(super) async fn all_jobs(client: &Client, pipeline: &str) -> Result<Vec<PipelineJob>, Failure> {
-    let (mut jobs, mut next) = (Vec::new(), String::new());
+    let mut jobs = Vec::new();
+    let mut next = String::new();
     loop {
         let page = page(client, pipeline, PAGE, next).await?;
         jobs.extend(page.jobs);

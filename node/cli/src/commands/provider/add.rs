@@ -84,7 +84,8 @@ async fn choose_engine(client: &Client, message: &mut RegisterProviderRequest) -
     output::note(format_args!("using the engine at {}, from {}", found.host, found.by));
     message.settings.insert("host".to_owned(), found.host);
     for (setting, value) in found.tls.into_iter().flat_map(docker::Tls::secrets) {
-        let (id, name) = (Uuid::now_v7().to_string(), format!("{}/{setting}", message.name));
+        let id = Uuid::now_v7().to_string();
+        let name = format!("{}/{setting}", message.name);
         put_for_no_job(client, PutSecretRequest { id, name: name.clone(), value: value.reveal().as_bytes().to_vec() })
             .await?;
         message.settings.insert(setting.to_owned(), name);

@@ -78,7 +78,8 @@ impl Args {
         let client = global.client()?;
         let provider = ask_again(&client, &self.name).await?;
         if let Some(trouble) = provider.trouble.clone() {
-            let (failure, message) = (Some(trouble.failure), Some(trouble.message));
+            let failure = Some(trouble.failure);
+            let message = Some(trouble.message);
             output::print(global.output, &Check { provider: self.name, steps: Vec::new(), failure, message })?;
             return Ok(code::FAILURE);
         }
@@ -215,7 +216,8 @@ async fn set_pool(client: &Client, pool: &str, provider: &v1::Provider) -> Resul
     let v1::Pool { size, architecture, .. } =
         own.min_by_key(|pool| pool.size.map(|size| size.memory_mb)).unwrap_or_default();
     let size = size.map(|size| v1::Capacity { slots: 1, gpu: 0, ..size }).or(is_custom.then_some(SMALL_SIZE));
-    let (name, providers) = (pool.to_owned(), vec![provider.name.clone()]);
+    let name = pool.to_owned();
+    let providers = vec![provider.name.clone()];
     let pool = v1::Pool { name, providers, size, architecture, max: 1, ..v1::Pool::default() };
     let on_request = v1::Pool { on_request: true, ..pool.clone() };
     if client.write(&SetPoolRequest { pool: Some(on_request) }).await.is_ok() {

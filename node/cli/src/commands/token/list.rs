@@ -17,7 +17,8 @@ pub struct Args {}
 
 /// All tokens that the cluster knows.
 pub(super) async fn tokens(client: &Client) -> Result<Vec<v1::Token>, Failure> {
-    let (mut tokens, mut message) = (Vec::new(), ListTokensRequest::default());
+    let mut tokens = Vec::new();
+    let mut message = ListTokensRequest::default();
     loop {
         let page = client.read(&message).await?;
         tokens.extend(page.tokens);

@@ -24,7 +24,8 @@ pub struct Args {
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let worker = get(&global.client()?, &self.worker, self.stale).await?;
-        let (running, shown) = (worker.running as usize, worker.attempts.len());
+        let running = worker.running as usize;
+        let shown = worker.attempts.len();
         output::print(global.output, &WorkerDetails(worker))?;
         if running > shown {
             output::note(format_args!("hodei: the worker has {running} jobs, of which {shown} are shown"));
