@@ -37,7 +37,7 @@ pub struct NodeArgs {
     pub dump_config: bool,
 }
 
-/// Flags for the port for HTTP.
+/// Flags of the HTTP listener.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct WebArgs {
     /// Additional host name or address for the node's HTTP certificate; may be repeated
@@ -61,17 +61,18 @@ pub struct WebArgs {
 }
 
 impl NodeArgs {
-    /// Reads the configuration, and makes the node ready to serve. `peers` are members to ask first. `None` if only the
-    /// configuration was asked for.
+    /// Loads the configuration and opens the node. `peers` are the members to contact first. With `--dump-config`,
+    /// prints the configuration and returns `None`.
     ///
     /// # Errors
-    /// Bad input. Nothing stays written then.
+    /// Bad input. No files are left behind.
     pub async fn open(&self, peers: &[String], listen: Listen) -> Result<Option<Node>, Failure> {
         let (mut config, sources) = Config::load(self.settings(peers), self.config.as_deref())?;
         if self.dump_config {
             stdio::line(config.dump()?.trim_end())?;
             return Ok(None);
         }
+
         if sources.data_dir().is_none() {
             config.data_dir = hodei_server::config::default_data_dir(hodei_common::machine_dir::claim);
         }

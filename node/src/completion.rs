@@ -22,8 +22,8 @@ pub struct Args {
 impl Args {
     pub fn run(self) -> CommandResult {
         let script = match self.shell {
-            // For a name with a hyphen, clap's script completes only the first word (clap-rs/clap#6421). The name matters only
-            // at the end of the lines that register the function.
+            // If the program's name has a hyphen, clap's script completes only the first word (clap-rs/clap#6421). So
+            // generate it with an underscore, and fix the name in the lines that register the completion function.
             Shell::Bash => generate(Shell::Bash, "hodei_node").replace(" hodei_node\n", " hodei-node\n"),
             shell => generate(shell, "hodei-node"),
         };

@@ -1,4 +1,4 @@
-//! The client of this invocation of the command line.
+//! Creates a client from the global options.
 
 pub use hodei_client::Client;
 

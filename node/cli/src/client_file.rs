@@ -1,12 +1,12 @@
 //! The user's defaults in `~/.config/hodei/client.toml`: the cluster's servers and the user's identity.
 //!
-//! `init`, `enroll` and `dev` write this file if there is none. `dev` marks its file and removes it at its end. If
-//! `dev` is killed, the file stays. The next such command replaces it as soon as the cluster in it does not answer any
-//! more. `init` and `enroll` also replace it while `dev` runs, if they are for another cluster: otherwise the user would
-//! be left without a default at the end of `dev`.
+//! `init`, `enroll` and `dev` write this file if it does not exist. `dev` marks its file and removes it on exit. If
+//! `dev` is killed, the file stays, and the next of these commands replaces it once that cluster no longer answers.
+//! `init` and `enroll` for another cluster also replace it while `dev` runs. Otherwise the user would be left without a
+//! default when `dev` exits.
 //!
-//! The default identity can be found at `~/.config/hodei/identity` in any case: `enroll` stores it there, and for `init` and
-//! `dev` there is a link. `enroll` leaves that link alone, and stores its identity beside it.
+//! The default identity is also available at `~/.config/hodei/identity`: `enroll` stores it there, and `init` and `dev`
+//! create a symlink. If that symlink exists, `enroll` keeps it and uses `identity-2` instead.
 
 use std::{
     env, fs, io,
@@ -30,7 +30,7 @@ pub const DEV: &str = "# Made by `hodei-node dev`, which takes it away again.\n"
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClientFile {
-    /// host:port of nodes.
+    /// Addresses of nodes, as host:port.
     #[serde(default)]
     pub servers: Vec<String>,
     /// A directory with ca.pem, cert.pem and key.pem.
@@ -38,17 +38,18 @@ pub struct ClientFile {
     pub identity: Option<PathBuf>,
 }
 
+/// The result of trying to set the user's default cluster.
 #[derive(Debug)]
 pub enum Made {
     /// The cluster is the default now.
     Default {
         path: PathBuf,
-        /// All of its text.
+        /// The content that was written to the file.
         text: String,
     },
-    /// There is another default, which stays.
+    /// Another cluster is the default, and remains so.
     Taken,
-    /// There is no home directory, or the file cannot be written. The text is for a warning.
+    /// There is no home directory, or the file cannot be written. Holds the reason.
     Impossible(String),
 }
 
@@ -66,7 +67,7 @@ pub fn path() -> Option<PathBuf> {
     Some(config_dir()?.join("client.toml"))
 }
 
-/// Reads the user's file; one that does not exist is empty.
+/// Reads the user's file. A missing file counts as empty.
 ///
 /// # Errors
 /// Bad input: the file cannot be read or parsed.
@@ -77,7 +78,6 @@ pub fn read(path: &Path) -> Result<ClientFile, Failure> {
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
             Ok(ClientFile::default())
         }
-        // The user can still do without the file.
         Err(error) => Err(Failure::bad_input(format!(
             "cannot read {}: {error}; it is not needed with both --server and --identity",
             path.display()
@@ -85,12 +85,14 @@ pub fn read(path: &Path) -> Result<ClientFile, Failure> {
     }
 }
 
-/// Makes a cluster this user's default if there is none, or only that of `dev`. `head` is the file's first line, or empty.
+/// Sets the user's default cluster, unless there is a default that `dev` did not write. `head` is the file's first
+/// line, or empty.
 pub fn make_default<'a>(head: &'a str, servers: &'a [String], identity: &'a Path) -> BoxFuture<'a, Made> {
     Box::pin(async move {
         let Some(path) = path() else {
             return Made::Impossible("no home directory for the client configuration".into());
         };
+
         let mut displaced = None;
         if !is_free(&path).await {
             displaced = dev_of_another_cluster(&path, identity).filter(|_| head != DEV);
@@ -98,17 +100,9 @@ pub fn make_default<'a>(head: &'a str, servers: &'a [String], identity: &'a Path
                 return Made::Taken;
             }
         }
-        let former = fs::read_to_string(&path).ok().and_then(|text| identity_in(&text));
+
         let file = ClientFile { servers: servers.to_vec(), identity: Some(identity.to_owned()) };
-        let written = toml::to_string(&file).map_err(io::Error::other).and_then(|body| {
-            let text = format!("{head}{body}");
-            path.parent().map_or(Ok(Vec::new()), durable::make_directory)?;
-            durable::write(&path, text.as_bytes(), durable::PUBLIC)?;
-            // Commands do without the link. Only examples and scripts need it.
-            let _ = link(&place_of_identity(&path), identity, former.as_deref());
-            Ok(text)
-        });
-        match written {
+        match write(&path, head, &file) {
             Ok(text) => {
                 if let Some(ClientFile { servers, identity: Some(identity) }) = displaced {
                     let variables = exports(&servers, &identity);
@@ -121,6 +115,24 @@ pub fn make_default<'a>(head: &'a str, servers: &'a [String], identity: &'a Path
             Err(error) => Made::Impossible(format!("cannot write {}: {error}", path.display())),
         }
     })
+}
+
+/// Writes the user's file and the symlink to its identity. Returns the file's content.
+fn write(path: &Path, head: &str, file: &ClientFile) -> io::Result<String> {
+    let former_identity = fs::read_to_string(path).ok().and_then(|text| identity_in(&text));
+
+    let body = toml::to_string(file).map_err(io::Error::other)?;
+    let text = format!("{head}{body}");
+    if let Some(parent) = path.parent() {
+        durable::make_directory(parent)?;
+    }
+    durable::write(path, text.as_bytes(), durable::PUBLIC)?;
+
+    if let Some(identity) = &file.identity {
+        // Only examples and scripts need the symlink, so a failure is ignored.
+        let _ = link(&place_of_identity(path), identity, former_identity.as_deref());
+    }
+    Ok(text)
 }
 
 /// The shell command that makes later commands use a cluster other than the default.
@@ -138,7 +150,7 @@ fn dev_of_another_cluster(path: &Path, identity: &Path) -> Option<ClientFile> {
     is_other.then_some(file)
 }
 
-/// Where an identity is looked for by people and scripts: beside the user's file.
+/// The path at which users and scripts expect the default identity.
 fn place_of_identity(client_file: &Path) -> PathBuf {
     client_file.with_file_name("identity")
 }
@@ -147,8 +159,7 @@ fn identity_in(text: &str) -> Option<PathBuf> {
     toml::from_str::<ClientFile>(text).ok()?.identity
 }
 
-/// Makes a link to an identity unless something else is there. Replaces a link to the former default, and one that leads
-/// nowhere.
+/// Creates a symlink to an identity. Replaces only a dangling symlink, or one that points to the former default.
 fn link(place: &Path, identity: &Path, former: Option<&Path>) -> io::Result<()> {
     if fs::read_link(place).is_ok_and(|target| former == Some(&target) || !place.exists()) {
         fs::remove_file(place)?;
@@ -156,11 +167,11 @@ fn link(place: &Path, identity: &Path, former: Option<&Path>) -> io::Result<()> 
     symlink(identity, place)
 }
 
-/// Removes the link to the identity that the text of a user's file names.
+/// Removes the identity symlink if it points to the identity in `text`, the content of the user's file.
 pub fn unlink(client_file: &Path, text: &str) {
     let place = place_of_identity(client_file);
     if links_to_default(&place, text) {
-        // If it stays, it leads nowhere, and the next default replaces it.
+        // If the removal fails, the next default replaces the dangling symlink.
         let _ = fs::remove_file(&place);
     }
 }
@@ -176,6 +187,7 @@ async fn free_place_beside(client_file: &Path) -> PathBuf {
     if !place.exists() || is_free(client_file).await {
         unlink(client_file, &text);
     }
+
     if links_to_default(&place, &text) { place.with_file_name("identity-2") } else { place }
 }
 
@@ -195,13 +207,11 @@ async fn is_free(path: &Path) -> bool {
     }
 }
 
-/// Whether any of the servers answers and belongs to the identity's cluster. Another program may have the port by now.
+/// Whether any server answers and belongs to the identity's cluster. Another program may have taken the port.
 async fn answers(file: &ClientFile) -> bool {
-    let Some(tls) =
-        file.identity.as_deref().and_then(|identity| hodei_client::pki::person_files::read_identity(identity).ok())
-    else {
-        return false;
-    };
+    let Some(identity) = &file.identity else { return false };
+    let Ok(tls) = hodei_client::pki::person_files::read_identity(identity) else { return false };
+
     for server in &file.servers {
         if connector::connect(server, tls::ANY_NODE, tls.clone()).await.is_ok() {
             return true;

@@ -6,11 +6,11 @@ pub use hodei_client::failure::{CommandResult, Failure, code};
 
 use super::output::{self, Format};
 
-/// A running command. An `async fn` is compiled into the crate and the future that await it; the box keeps each command's code
-/// and state in its own module.
+/// A running command. Boxing keeps each command's code and state in its own module. A plain `async fn` would be
+/// compiled into the crate and the future that await it.
 pub type CommandFuture<'a> = LocalBoxFuture<'a, CommandResult>;
 
-/// Prints a failure on stderr: as text for people, or as one JSON object for programs.
+/// Prints a failure on stderr, as text or as one JSON object.
 pub fn tell(failure: &Failure, format: Format) {
     if format == Format::Json {
         let Failure { code, message, field, .. } = failure.clone();

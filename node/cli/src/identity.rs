@@ -1,5 +1,5 @@
-//! Finds the servers that a client asks, and its identity. They are given by `--server`/`HODEI_SERVER` and
-//! `--identity`/`HODEI_IDENTITY`, or else stand in `~/.config/hodei/client.toml` ([`client_file`]).
+//! Resolves the client's servers and identity. They come from `--server`/`HODEI_SERVER` and
+//! `--identity`/`HODEI_IDENTITY`, or else from `~/.config/hodei/client.toml` ([`client_file`]).
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -15,17 +15,17 @@ use super::{
 /// Servers and identity of this invocation.
 #[derive(Debug)]
 pub struct Target {
-    /// host:port, at least one.
+    /// Addresses as host:port. Never empty.
     pub servers: Vec<String>,
-    /// Present if the servers and the identity are this user's default.
+    /// The cached addresses of the cluster's members. Only the user's default cluster has them.
     pub known: Option<KnownServers>,
     pub identity: PathBuf,
-    /// Trusts the cluster's authorities and shows the client's certificate.
+    /// Trusts the cluster's CAs and presents the client's certificate.
     pub tls: Arc<ClientConfig>,
 }
 
 impl Target {
-    /// Puts together flags, environment and the user's file, and reads the identity.
+    /// Combines flags, environment and the user's file, and reads the identity.
     ///
     /// # Errors
     /// Bad input: there is no server or no identity, or the identity cannot be read.
@@ -35,8 +35,7 @@ impl Target {
             Some(path) if global.server.is_empty() || global.identity.is_none() => client_file::read(path)?,
             _ => ClientFile::default(),
         };
-        // Known servers are only for the default identity, because another identity may belong to another cluster.
-        let default = global.server.is_empty() && global.identity.is_none();
+
         let servers = if global.server.is_empty() { file.servers } else { global.server.clone() };
         if servers.is_empty() {
             return Err(Failure::bad_input(
@@ -44,8 +43,12 @@ impl Target {
             ));
         }
         let servers = servers.iter().map(|server| with_default_port(server)).collect::<Result<Vec<_>, _>>()?;
-        let known = path.filter(|_| default).map(|path| KnownServers::beside(&path, &servers));
+
+        // Use cached addresses only with the default identity, because another identity may belong to another cluster.
+        let is_default = global.server.is_empty() && global.identity.is_none();
+        let known = path.filter(|_| is_default).map(|path| KnownServers::beside(&path, &servers));
         let servers = known.as_ref().map_or(servers, KnownServers::all);
+
         let identity = global.identity.clone().or(file.identity).ok_or_else(no_identity)?;
         Ok(Self { servers, known, tls: read_identity(&identity)?, identity })
     }
@@ -53,7 +56,7 @@ impl Target {
     /// Finds only the identity's directory.
     ///
     /// # Errors
-    /// Bad input, if none is named.
+    /// Bad input: no identity is configured.
     pub fn identity_dir(global: &Global) -> Result<PathBuf, Failure> {
         if let Some(dir) = &global.identity {
             return Ok(dir.clone());

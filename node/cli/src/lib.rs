@@ -1,5 +1,5 @@
 //! The command line of Hodei, for operators and users. Most commands are a noun and a verb: `hodei-node job run`.
-//! The binary adds those that run a node or work on its data directory.
+//! The binary adds the commands that run a node or work on its data directory.
 //!
 //! `commands/<noun>/<verb>.rs` has a command's arguments and its `run`. This module has what the commands share: the
 //! global options, the connection to the cluster ([`client`]), the user's identity ([`identity`]), the printing of
@@ -90,7 +90,7 @@ pub struct Global {
 }
 
 impl<C: Subcommand> Cli<C> {
-    /// Reads flags and environment. Ends the process if they are wrong.
+    /// Parses flags and environment. Exits the process if they are invalid.
     #[must_use]
     pub fn read() -> Self {
         let command = without_empty_variables(help::arrange(Self::command()), is_empty);
@@ -119,7 +119,8 @@ impl<C: Subcommand> Cli<C> {
     }
 }
 
-/// Turns a call through a link, such as `squeue -h`, into `hodei-node slurm squeue -h`. Inside a batch job, it does not return.
+/// Rewrites a call through a symlink, such as `squeue -h`, to `hodei-node slurm squeue -h`. Inside a batch job, the
+/// job's own Slurm command takes over, and this function does not return.
 fn without_link(mut args: Vec<OsString>) -> Vec<OsString> {
     let program = args.first().and_then(|path| Path::new(path).file_name());
     if let Some(name) = slurm::NAMES.into_iter().find(|name| program == Some(name.as_ref())) {
@@ -129,17 +130,19 @@ fn without_link(mut args: Vec<OsString>) -> Vec<OsString> {
     args
 }
 
-/// Prepares the words for clap. Slurm's commands read their words themselves, and get them unchanged.
+/// Prepares the arguments for clap. Slurm's commands parse their own arguments, and get them unchanged.
 fn for_clap(command: &clap::Command, mut args: Vec<OsString>) -> Vec<OsString> {
+    // A word such as `sbatch` may also be a value. Parse the arguments up to it to see whether it is the command.
     let at = args.iter().position(|arg| slurm::NAMES.iter().any(|name| arg == name));
     let matches = at.and_then(|at| command.clone().try_get_matches_from(&args[..=at]).ok());
-    let (Some(at), Some(name @ ("slurm" | "sbatch"))) = (at, matches.as_ref().and_then(|it| it.subcommand_name()))
-    else {
+    let subcommand = matches.as_ref().and_then(clap::ArgMatches::subcommand_name);
+    let (Some(at), Some(name @ ("slurm" | "sbatch"))) = (at, subcommand) else {
         return with_negative_values(args.into_iter());
     };
+
     let mut words = args.split_off(at + 1);
-    // clap passes on the words of a command that it does not know, but would take the `-o` of `hodei-node sbatch`.
-    if name == "sbatch" && words.first().is_some_and(|it| it != "--help" && it != "-h") {
+    // clap passes through the arguments of an unknown subcommand. It knows `sbatch`, so it would read that `-o` itself.
+    if name == "sbatch" && words.first().is_some_and(|word| word != "--help" && word != "-h") {
         words.insert(0, "--".into());
     }
     [with_negative_values(args.into_iter()), words].concat()
@@ -149,6 +152,7 @@ fn for_clap(command: &clap::Command, mut args: Vec<OsString>) -> Vec<OsString> {
 fn with_negative_values(args: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let negative = |arg: &OsStr| matches!(arg.as_encoded_bytes(), [b'-', b'0'..=b'9' | b'.', ..]);
     let flag = |arg: &OsString| arg.as_encoded_bytes().starts_with(b"--") && !arg.as_encoded_bytes().contains(&b'=');
+
     let mut words: Vec<OsString> = Vec::new();
     let mut is_command = false;
     for arg in args {
@@ -164,7 +168,7 @@ fn with_negative_values(args: impl Iterator<Item = OsString>) -> Vec<OsString> {
     words
 }
 
-/// The output format of a command line that clap cannot read: the last such flag before `--` decides.
+/// Finds the output format in arguments that clap has rejected. The last `--output` or `-o` before `--` wins.
 fn wanted_format(args: impl Iterator<Item = String>) -> Format {
     let args: Vec<_> = args.take_while(|arg| arg != "--").collect();
     let after = |flag: &str| {
@@ -174,6 +178,7 @@ fn wanted_format(args: impl Iterator<Item = String>) -> Format {
         let value = |arg: &'_ String| arg.strip_prefix(flag).filter(|value| !value.is_empty()).map(str::to_owned);
         args.iter().enumerate().rev().find_map(|(at, arg)| Some((at, value(arg)?)))
     };
+
     let last = [after("--output"), after("-o"), joined("--output="), joined("-o")]
         .into_iter()
         .flatten()
@@ -193,7 +198,7 @@ fn is_empty(variable: &OsStr) -> bool {
     std::env::var_os(variable).is_some_and(|value| value.is_empty())
 }
 
-/// A duration as `500ms`, `4s`, `1h30m`; not zero.
+/// Parses a non-zero duration, such as `500ms`, `4s` or `1h30m`.
 pub fn duration(text: &str) -> Result<Duration, String> {
     match humantime::parse_duration(text) {
         Ok(duration) if !duration.is_zero() => Ok(duration),

@@ -1,8 +1,8 @@
 //! Administration from a node's machine, without an administrator's identity.
 //!
-//! Whoever can read a node's data directory has the authority's key and can do anything. This module is the supported
-//! way to do so. With the node's certificate, it finds an administrator who is not revoked. Then it makes a certificate
-//! for that administrator, which is valid for ten minutes.
+//! A node's data directory holds the CA key, so read access to it already grants full control. This module is the
+//! supported way to use that. With the node's certificate, it finds an administrator who is not revoked. Then it issues
+//! a certificate for that administrator, which is valid for ten minutes.
 
 use std::path::Path;
 
@@ -16,19 +16,21 @@ use super::{
     exit::Failure,
 };
 
-/// A client that speaks as an administrator of the cluster to which the node with this data directory belongs.
+/// Creates a client that acts as an administrator, using the keys in a node's data directory.
 ///
 /// # Errors
-/// Bad input: the directory is not a node's. Or no node answers.
+/// The directory does not belong to a node, or no node answers.
 pub async fn client(global: &Global, data_dir: &Path) -> Result<Client, Failure> {
     let node = NodeFiles::read(data_dir)?;
     let servers = servers(global, &node)?;
+
     let people = users(&Client::to(servers.clone(), node.as_node()?, global.request_timeout)).await?;
     let mut served = people.into_iter().filter(|user| user.revoked_at_ms == 0).filter_map(|user| user.identity);
     let admin = served.find(|who| who.role() == Role::Admin).ok_or_else(|| {
         // This never happens, because the last administrator cannot be revoked.
         Failure::other("the cluster has no administrator")
     })?;
+
     let subject = format!("spiffe://{}/admin/{}", node.cluster, admin.id).parse();
     let subject = subject.map_err(|_| Failure::other("invalid response from the node"))?;
     Ok(Client::to(servers, node.as_other(subject)?, global.request_timeout))
@@ -48,12 +50,13 @@ pub async fn users(client: &Client) -> Result<Vec<User>, Failure> {
     }
 }
 
-/// The servers that were given. Without any: those in the user's file, or else this machine's default port; and the
-/// node itself with the members that it knows.
+/// The servers from `--server`. The default is the servers in the user's file, or else localhost, followed by the
+/// addresses in the node's data directory.
 fn servers(global: &Global, node: &NodeFiles) -> Result<Vec<String>, Failure> {
     if !global.server.is_empty() {
         return global.server.iter().map(|server| with_default_port(server)).collect();
     }
+
     let file = client_file::path().map_or_else(|| Ok(ClientFile::default()), |path| client_file::read(&path));
     let mut servers = file.unwrap_or_default().servers;
     if servers.is_empty() {

@@ -1,8 +1,8 @@
 //! Renews a user's certificate in the background of other commands, and warns before it expires.
 //!
-//! A certificate is valid for a year and is renewed after 30 days, so that a person who uses the cluster now and then
-//! never has to do it. The renewal runs beside the command. It delays the command's end by a second at most, and never
-//! changes the command's result.
+//! A certificate is valid for a year and is renewed after 30 days, so even an occasional user never renews by hand. The
+//! renewal runs concurrently with the command. It delays the command's exit by at most a second, and never changes the
+//! command's result.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -15,27 +15,26 @@ use tokio::time::timeout;
 
 use super::{Global, client::Client, exit::Failure, identity::Target, output};
 
-/// How long the end of a command may wait for the renewal.
+/// How long a finished command waits for the renewal.
 pub const EXIT_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// The time limit of the whole renewal. It leaves time for another server if the first one does not answer.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long to wait after a renewal that did not help, in seconds. Otherwise, each command would try again if no node
-/// can renew the certificate, or if a wrong clock makes every certificate look due.
+/// The backoff after a renewal that left the certificate due. Without it, every command would retry if no node can
+/// renew the certificate, or if a wrong clock makes every certificate look due.
 const RETRY_DELAY_SECONDS: i64 = 3600;
 const SECONDS_PER_DAY: i64 = 24 * 3600;
-/// Days before the end on which a person is warned.
+/// The user is warned once at each of these numbers of days before expiry.
 const WARNING_DAYS: [i64; 3] = [7, 15, 30];
-/// This file lies beside the certificate. If it is missing or cannot be written, there are more tries and warnings than
-/// necessary, and nothing worse.
+/// The file of [`Notes`], beside the certificate. Losing it only causes extra retries and warnings.
 const NOTES: &str = ".renewal.toml";
 
-/// What later commands should know.
+/// State that persists between commands, to limit retries and warnings.
 #[derive(Default, Serialize, Deserialize)]
 struct Notes {
-    /// When a renewal did not help, in Unix seconds.
-    #[serde(default)]
+    /// When a renewal last left the certificate due, in Unix seconds.
+    #[serde(default, rename = "in_vain_at")]
     in_vain_at: i64,
-    /// The last warning: the end of the certificate, and how many days before.
+    /// Identifies the last warning: the certificate's expiry time, and the entry of [`WARNING_DAYS`].
     #[serde(default)]
     warned: (i64, i64),
 }
@@ -51,8 +50,8 @@ impl Notes {
     }
 }
 
-/// Renews the certificate if it is due. Failures are quiet, because the command itself reports what is wrong with an
-/// identity. The user is warned only if the certificate ends soon.
+/// Renews the certificate if it is due. Failures are silent unless the certificate expires soon, because the command
+/// itself reports an unusable identity.
 pub async fn renew_if_due(global: &Global) {
     let Ok(target) = Target::resolve(global) else { return };
     let Ok(mut person) = Person::read(&target.identity) else { return };
@@ -62,26 +61,33 @@ pub async fn renew_if_due(global: &Global) {
     if !person.is_due() || person.seconds_left() <= 0 || rests {
         return;
     }
+
     let client = Client::to(target.servers, target.tls, global.request_timeout.min(RENEWAL_TIMEOUT));
     let renewed = timeout(RENEWAL_TIMEOUT, renew(&client, &mut person)).await;
     if person.is_due() {
         notes.in_vain_at = now;
         notes.write(&person.dir);
     }
+
     let why = match renewed {
         Ok(Ok(())) => return,
         Ok(Err(failure)) => failure.message,
         Err(_) => "no answer in time".to_owned(),
     };
+    warn_of_expiry(&person, &mut notes, &why);
+}
+
+/// Warns about a failed renewal, once for each entry of [`WARNING_DAYS`].
+fn warn_of_expiry(person: &Person, notes: &mut Notes, why: &str) {
+    let Some(days) = warning(person.seconds_left()) else { return };
     let end = person.certificate.dates.not_after;
-    let due = warning(person.seconds_left()).map(|days| (end, days));
-    if let Some(due) = due.filter(|due| notes.warned != *due) {
+    if notes.warned != (end, days) {
         output::note(format_args!(
             "warning: the identity in {} expires on {} and could not be renewed: {why}",
             person.dir.display(),
             output::time_text(end * 1000).unwrap_or_default()
         ));
-        notes.warned = due;
+        notes.warned = (end, days);
         notes.write(&person.dir);
     }
 }
@@ -96,7 +102,7 @@ pub async fn renew(client: &Client, person: &mut Person) -> Result<(), Failure> 
     person.store(&ca_bundle_pem, &certificate_pem)
 }
 
-/// Which warning is due, as the number of days before the certificate's end.
+/// The most urgent entry of [`WARNING_DAYS`] that the certificate has reached.
 fn warning(seconds_left: i64) -> Option<i64> {
     WARNING_DAYS.into_iter().find(|days| seconds_left <= days * SECONDS_PER_DAY)
 }

@@ -4,10 +4,11 @@ use std::str::FromStr;
 
 use super::exit::Failure;
 
-/// The whole id of a `what`, such as a token, for what a user typed. `all` lists the ids, if the typed one is not whole.
+/// Resolves a full id or an id suffix. `what` names the kind of object in errors, such as `token`. `all` lists all ids,
+/// and is awaited only for a suffix.
 ///
 /// # Errors
-/// What was typed is no id, or it fits none or several.
+/// `typed` is neither an id nor a suffix, or the suffix does not match exactly one id.
 pub async fn find<Id: FromStr>(
     what: &str,
     typed: &str,
@@ -23,7 +24,7 @@ fn is_end(typed: &str) -> bool {
     typed.len() >= 4 && typed.bytes().all(|digit| digit.is_ascii_hexdigit())
 }
 
-/// The same for what has names: `all` lists ids and names. An exact name goes before the end of an id.
+/// Like [`find`], but also accepts a name. `all` lists ids with their names. An exact name wins over an id suffix.
 pub async fn find_named<Id: FromStr>(
     what: &str,
     typed: &str,
@@ -32,6 +33,7 @@ pub async fn find_named<Id: FromStr>(
     if typed.parse::<Id>().is_ok() {
         return Ok(typed.to_owned());
     }
+
     let wanted = typed.to_ascii_lowercase();
     let all = all.await?;
     let ids = |fits: &dyn Fn(&str, &str) -> bool| -> Vec<String> {
@@ -41,6 +43,7 @@ pub async fn find_named<Id: FromStr>(
     if fitting.is_empty() && is_end(typed) {
         fitting = ids(&|id, _| id.replace('-', "").ends_with(&wanted));
     }
+
     match fitting.as_slice() {
         [one] => Ok(one.clone()),
         [] if is_end(typed) => Err(Failure::other(format!("no {what}'s id ends in {typed}"))),

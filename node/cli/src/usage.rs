@@ -9,8 +9,8 @@ use clap::{
 
 use super::exit::Failure;
 
-/// Shortens clap's error: leaves out what clap repeats and guesses. `root` is the whole command line. `None` if it is no
-/// error (`--help`, `--version`).
+/// Shortens clap's error by omitting repetitions and misleading tips. `root` is the whole command tree. Returns `None`
+/// for `--help` and `--version`, which are not failures.
 #[must_use]
 pub fn failure(error: &clap::Error, root: &Command) -> Option<Failure> {
     let asked_for_help = matches!(
@@ -20,6 +20,7 @@ pub fn failure(error: &clap::Error, root: &Command) -> Option<Failure> {
     if asked_for_help {
         return None;
     }
+
     let text = error.render().to_string();
     let mut blocks = text.split("\n\n");
     let what = one_line(blocks.next().unwrap_or_default());
@@ -28,6 +29,7 @@ pub fn failure(error: &clap::Error, root: &Command) -> Option<Failure> {
     let not_utf8 = || not_utf8(std::env::args_os().skip(1), std::env::vars_os());
     let unreadable = (error.kind() == ErrorKind::InvalidUtf8).then(not_utf8).flatten();
     let mut lines = vec![unreadable.unwrap_or(what)];
+
     lines.extend(hint(error, &text, root));
     for block in blocks {
         let line = one_line(block);
@@ -37,6 +39,7 @@ pub fn failure(error: &clap::Error, root: &Command) -> Option<Failure> {
             lines.push(line);
         }
     }
+
     let failure = Failure::bad_input(lines.join("\n")).coded("usage");
     Some(match flag(error) {
         Some(flag) => failure.of(flag),
@@ -69,7 +72,8 @@ fn hint(error: &clap::Error, text: &str, root: &Command) -> Option<String> {
     }
 }
 
-/// Whether a stray word is the second of the files that a shell has made of a pattern for outputs.
+/// Whether an unexpected argument comes from an unquoted glob: the shell turns `--output-file *.txt` into
+/// `--output-file a.txt b.txt`, and clap rejects `b.txt`.
 fn is_expanded(word: &str, args: impl Iterator<Item = OsString>) -> bool {
     let args: Vec<_> = args.collect();
     let is_pattern =
@@ -86,7 +90,7 @@ fn flag(error: &clap::Error) -> Option<&str> {
     flag.filter(|_| matches!(error.kind(), ErrorKind::ValueValidation | ErrorKind::InvalidValue))
 }
 
-/// Which argument or variable is not UTF-8; clap does not say.
+/// Names the argument or environment variable that is not UTF-8, which clap's error omits.
 fn not_utf8(
     mut args: impl Iterator<Item = OsString>,
     mut variables: impl Iterator<Item = (OsString, OsString)>,

@@ -33,13 +33,15 @@ impl Args {
     pub async fn run(self, _: &Global) -> CommandResult {
         let listen = if self.prepare_only { Listen::Not } else { Listen::Now };
         let Some(node) = self.node.open(&[], listen).await? else { return Ok(0) };
+
         let identity = match node.dir.identity()? {
             Some(identity) => identity,
-            None => match found(&node).await {
+            None => match create_cluster(&node).await {
                 Ok(identity) => identity,
                 Err(failure) => return node.give_up(failure),
             },
         };
+
         if identity.founder.is_some() {
             make_default(&node).await;
         }
@@ -47,19 +49,20 @@ impl Args {
     }
 }
 
-async fn found(node: &Node) -> Result<Identity, Failure> {
-    // Others will join. If this machine has no address for them yet, the node tells them as soon as there is one.
+async fn create_cluster(node: &Node) -> Result<Identity, Failure> {
+    // Check the advertised address without waiting. If the machine has none yet, the node announces it later.
     node.reachable(&[], Duration::ZERO).await?;
     node.keep_settings()?;
     prepare::found(&node.dir)
 }
 
-/// Makes the first administrator this user's default if there is none. If the file cannot be written, prints what commands
-/// need instead. This is normal for the user of a service, who has no home directory.
+/// Saves the administrator's identity as the user's default if there is none. If that fails, prints the environment
+/// variables to use instead. A failure is normal for a service account, which has no home directory.
 pub async fn make_default(node: &Node) {
     let admin = node.dir.join("admin");
     let identity = fs::canonicalize(&admin).unwrap_or(admin);
     let Ok(address) = node.reachable(&[], Duration::ZERO).await else { return };
+
     let why = match client_file::make_default("", slice::from_ref(&address), &identity).await {
         Made::Default { .. } => return,
         Made::Taken => "you already have a default cluster".to_owned(),

@@ -1,14 +1,19 @@
 //! `join`: adds a node to a cluster.
 
+use std::time::Duration;
+
 use hodei_cli::{
     Global,
     exit::{CommandResult, Failure},
 };
 use hodei_client::enrol::Refused;
 use hodei_common::token::Token;
-use hodei_server::startup::{app::Ready, prepare};
+use hodei_server::{
+    data_dir::Identity,
+    startup::{app::Ready, prepare},
+};
 
-use super::serve::{self, Listen};
+use super::serve::{self, Listen, Node};
 use crate::args::NodeArgs;
 
 /// Add this machine to a cluster as a node, and run the node.
@@ -35,12 +40,14 @@ impl Args {
         let token = self.token.parse::<Token>().map_err(|error| Failure::bad_input(format!("--token: {error}")));
         let addresses: Vec<_> =
             self.addresses.iter().map(|address| hodei_client::with_default_port(address)).collect::<Result<_, _>>()?;
-        // The nodes through which this node joins are also the first that it asks for the addresses of the others.
+
+        // The given addresses also serve as the first peers from which this node learns the other members.
         let listen = if self.prepare_only { Listen::Not } else { Listen::Now };
         let Some(node) = self.node.open(&addresses, listen).await? else { return Ok(0) };
+
         let identity = match node.dir.identity()? {
             Some(identity) => {
-                // The node has joined already. If the token can be read, it must at least be of the same cluster.
+                // The node has already joined. A malformed token is ignored, but one for another cluster is an error.
                 if let Ok(token) = &token {
                     prepare::check_token(&node.dir, token)?;
                 }
@@ -51,23 +58,24 @@ impl Args {
                     Ok(token) => token,
                     Err(failure) => return node.give_up(failure),
                 };
-                let advertise = match node.reachable(&addresses, global.request_timeout).await {
-                    Ok(advertise) => advertise,
-                    // An earlier try may have succeeded without an answer. Then the next one needs its files.
-                    Err(failure) => {
-                        let keep = prepare::has_begun(&node.dir);
-                        return node.give_up(Refused { failure, keep });
-                    }
-                };
-                if let Err(failure) = node.keep_settings() {
-                    return node.give_up(failure);
-                }
-                match prepare::join(&node.dir, &addresses, &token, &advertise, global.request_timeout).await {
+                match join(&node, &addresses, &token, global.request_timeout).await {
                     Ok(identity) => identity,
                     Err(refused) => return node.give_up(refused),
                 }
             }
         };
+
         serve::or_stop(node, identity, self.prepare_only, Ready::TakesJobs).await
     }
+}
+
+/// Enrolls a new node with the cluster at `addresses`.
+async fn join(node: &Node, addresses: &[String], token: &Token, timeout: Duration) -> Result<Identity, Refused> {
+    let advertise = node.reachable(addresses, timeout).await.map_err(|failure| {
+        // An earlier enrollment may have succeeded although its response was lost. A retry then needs its files.
+        Refused { failure, keep: prepare::has_begun(&node.dir) }
+    })?;
+
+    node.keep_settings()?;
+    prepare::join(&node.dir, addresses, token, &advertise, timeout).await
 }

@@ -19,7 +19,7 @@ use hodei_server::{
 use hodei_state::{State, job::JobState};
 use tokio::time::timeout;
 
-use super::serve::Listen;
+use super::serve::{Listen, Node};
 use crate::args::NodeArgs;
 
 /// How long to look for a newer backup.
@@ -48,6 +48,7 @@ impl Args {
             let why = format!("{} is not the data directory of a node", node.dir.path().display());
             return node.give_up(Failure::bad_input(why));
         };
+
         let dir = &node.dir;
         recovery::resume(dir)?;
         let tls = Credentials::load(dir, &identity, None)?.client_config();
@@ -55,6 +56,7 @@ impl Args {
         let remains = recovery::look(dir).await?;
         let others = recovery::others(dir, &remains, identity.node_id)?;
         check(&identity, &remains, &others)?;
+
         let alive = recovery::alive(&others, &tls.into()).await;
         if !alive.is_empty() {
             return Err(Failure::bad_input(format!(
@@ -62,28 +64,15 @@ impl Args {
                 list(&alive)
             )));
         }
+
         output::note(summary(&identity, &remains, &others));
-        let found = async {
-            let place = &node.config.backup.as_ref()?.place;
-            let cluster = format!("{}/{}", place.to.trim_end_matches('/'), identity.cluster_id);
-            timeout(BACKUP_LOOKUP_TIMEOUT, Source::find(Some(&cluster), Some(place), BTreeMap::new())).await.ok()?.ok()
-        };
-        match &found.await {
-            Some(source @ Source::Object { name, .. }) if name.taken_at > remains.state().stamp() => {
-                output::note(format_args!(
-                    "{source} is newer than the last change on this disk and may contain more data: `hodei-node backup check` shows it"
-                ));
-            }
-            Some(_) => {}
-            None => output::note(
-                "no backup was compared with this disk: that requires --config with a [backup] section and a reachable store",
-            ),
-        }
+        compare_with_backup(&node, &identity, remains.state()).await;
         if !self.accept_data_loss {
             return Err(Failure::bad_input(
                 "nothing was changed: changes that only the other nodes had will be lost; pass --accept-data-loss to continue",
             ));
         }
+
         recovery::go_on_alone(dir, &identity, remains).await?;
         output::note(format_args!(
             "node {} is the only member now. Start it with `hodei-node run`; its old data is in {}.",
@@ -100,7 +89,28 @@ impl Args {
     }
 }
 
-/// Refuses if this node cannot go on alone, or if nothing is lost.
+/// Prints a note if the newest backup is newer than the salvaged state, or if no backup can be found.
+async fn compare_with_backup(node: &Node, identity: &Identity, state: &State) {
+    let newest_backup = async {
+        let place = &node.config.backup.as_ref()?.place;
+        let cluster = format!("{}/{}", place.to.trim_end_matches('/'), identity.cluster_id);
+        timeout(BACKUP_LOOKUP_TIMEOUT, Source::find(Some(&cluster), Some(place), BTreeMap::new())).await.ok()?.ok()
+    };
+
+    match &newest_backup.await {
+        Some(source @ Source::Object { name, .. }) if name.taken_at > state.stamp() => {
+            output::note(format_args!(
+                "{source} is newer than the last change on this disk and may contain more data: `hodei-node backup check` shows it"
+            ));
+        }
+        Some(_) => {}
+        None => output::note(
+            "no backup was compared with this disk: that requires --config with a [backup] section and a reachable store",
+        ),
+    }
+}
+
+/// Fails if this node is not a member, or if there is nothing to recover from.
 fn check(identity: &Identity, remains: &SalvagedReplica, others: &[OtherMember]) -> Result<(), Failure> {
     let me = identity.node_id;
     match remains.state().member(me) {
@@ -115,27 +125,33 @@ fn check(identity: &Identity, remains: &SalvagedReplica, others: &[OtherMember])
     }
 }
 
-/// How many jobs wait, run and have ended.
-pub fn count_jobs(state: &State) -> [usize; 3] {
-    let mut jobs = [0; 3];
+#[derive(Default)]
+pub struct JobCounts {
+    pub waiting: usize,
+    pub running: usize,
+    pub ended: usize,
+}
+
+pub fn count_jobs(state: &State) -> JobCounts {
+    let mut counts = JobCounts::default();
     for job in state.jobs_newest_first(None) {
-        let kind = match job.state {
-            JobState::Pending => 0,
-            JobState::Scheduled | JobState::Running => 1,
-            _ => 2,
-        };
-        jobs[kind] += 1;
+        match job.state {
+            JobState::Pending => counts.waiting += 1,
+            JobState::Scheduled | JobState::Running => counts.running += 1,
+            _ => counts.ended += 1,
+        }
     }
-    jobs
+    counts
 }
 
 fn summary(identity: &Identity, remains: &SalvagedReplica, others: &[OtherMember]) -> String {
     let position = remains.position();
-    let [waiting, running, ended] = count_jobs(remains.state());
+    let JobCounts { waiting, running, ended } = count_jobs(remains.state());
     let mut text = format!(
         "node {} of cluster {} has entries up to {} of term {}: {waiting} pending jobs, {running} running, {ended} finished",
         identity.node_id, identity.cluster_id, position.index, position.term
     );
+
     for damage in remains.damage() {
         let _ = write!(text, "\ndamaged: {damage}");
     }

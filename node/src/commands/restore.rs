@@ -7,9 +7,17 @@ use hodei_cli::{
     exit::{CommandResult, Failure},
     output,
 };
-use hodei_server::startup::{recovery::RECOVERING, restore::OpenedBackup};
+use hodei_server::{
+    data_dir::Identity,
+    startup::{recovery::RECOVERING, restore::OpenedBackup},
+};
 
-use super::{backup::source::SourceArgs, init::make_default, recover::count_jobs, serve::Listen};
+use super::{
+    backup::source::SourceArgs,
+    init::make_default,
+    recover::{JobCounts, count_jobs},
+    serve::{Listen, Node},
+};
 use crate::args::NodeArgs;
 
 /// Restore a cluster from a backup, after all nodes were lost
@@ -46,92 +54,111 @@ impl Args {
                 node.dir.path().display()
             )));
         }
-        let restored = async {
-            let place = node.config.backup.as_ref().map(|backup| &backup.place);
-            let source = self.source.find(place).await?;
-            let must_be_dead = !self.force && !self.as_copy;
-            if must_be_dead {
-                source.check_dead().await?;
-            }
-            hodei_server::startup::recovery::discard(&node.dir)?;
-            let opened = source.open(&self.source.key, &node.dir.join(RECOVERING)).await?;
-            if let Some(place) = place.filter(|_| must_be_dead) {
-                opened.check_dead_in(place).await?;
-            }
-            let age = opened.age().ok_or_else(|| {
-                Failure::bad_input(
-                    "this machine's clock is behind the time of the backup: set it first (timedatectl set-ntp true)",
-                )
-            })?;
-            let alive = if self.as_copy { Vec::new() } else { opened.alive(&node.dir).await? };
-            if let Some(other) = alive.first() {
-                return Err(Failure::bad_input(format!(
-                    "node {} at {} is still running, so its cluster is not lost; to abandon it, stop it first",
-                    other.node, other.address
-                )));
-            }
-            output::note(format_args!("{source}\n{}", summary(&opened)));
-            let address = node.reachable(&[], Duration::ZERO).await?;
-            let known = opened.about.members.iter().any(|member| member.address.eq_ignore_ascii_case(&address));
-            if !known && !self.as_copy {
-                output::note(format_args!(
-                    "{address} is not the address of a lost node: agents find the new node only if their --server names it"
-                ));
-            }
-            if !self.accept_data_loss && !self.as_copy {
-                return Err(Failure::bad_input(format!(
-                    "nothing was changed: changes in the {} since the backup will be lost; pass --accept-data-loss to continue",
-                    span(age)
-                )));
-            }
-            node.keep_settings()?;
-            opened.write(&node.dir, &address, self.as_copy).await.map(|identity| (identity, address))
+
+        let (identity, address) = match self.restore(&node).await {
+            Ok(restored) => restored,
+            Err(failure) => return node.give_up(failure),
         };
-        match restored.await {
-            Ok((identity, address)) if self.as_copy => {
-                let dir = node.dir.path().display();
-                // The default ports may be those of the original.
-                let port = address.rsplit(':').next().unwrap_or_default();
-                let is_numeric = address.parse::<std::net::SocketAddr>().is_ok();
-                let listen = if is_numeric { address.clone() } else { format!("0.0.0.0:{port}") };
-                output::note(format_args!(
-                    "cluster {} is a copy. Start it with `hodei-node run --data-dir {dir} --listen {listen} --http off`.\n\
-                     commands need HODEI_SERVER={address} HODEI_IDENTITY={dir}/admin",
-                    identity.cluster_id
-                ));
-                Ok(0)
-            }
-            Ok((identity, address)) => {
-                output::note(format_args!(
-                    "node {} at {address} is the only member now. Start it with `hodei-node run`, and let the other machines join \
-                     again with empty data directories.\nPending jobs are held: `hodei-node job release --restored` starts them.\n\
-                     Schedules do not catch up on the time since the backup: `hodei-node schedule list` shows missed runs.\n\
-                     {} is the identity of a new administrator.",
-                    identity.node_id,
-                    node.dir.join("admin").display()
-                ));
-                make_default(&node).await;
-                Ok(0)
-            }
-            Err(failure) => node.give_up(failure),
+
+        if self.as_copy {
+            print_steps_for_copy(&node, &identity, &address);
+        } else {
+            print_next_steps(&node, &identity, &address);
+            make_default(&node).await;
         }
+        Ok(0)
+    }
+
+    /// Checks that the old cluster is gone, and writes the backup to the data directory. Returns the new node's
+    /// identity and advertised address.
+    async fn restore(&self, node: &Node) -> Result<(Identity, String), Failure> {
+        let place = node.config.backup.as_ref().map(|backup| &backup.place);
+        let source = self.source.find(place).await?;
+        let must_be_dead = !self.force && !self.as_copy;
+        if must_be_dead {
+            source.check_dead().await?;
+        }
+
+        hodei_server::startup::recovery::discard(&node.dir)?;
+        let opened = source.open(&self.source.key, &node.dir.join(RECOVERING)).await?;
+        if must_be_dead && let Some(place) = place {
+            opened.check_dead_in(place).await?;
+        }
+        let age = opened.age().ok_or_else(|| {
+            Failure::bad_input(
+                "this machine's clock is behind the time of the backup: set it first (timedatectl set-ntp true)",
+            )
+        })?;
+
+        let alive = if self.as_copy { Vec::new() } else { opened.alive(&node.dir).await? };
+        if let Some(other) = alive.first() {
+            return Err(Failure::bad_input(format!(
+                "node {} at {} is still running, so its cluster is not lost; to abandon it, stop it first",
+                other.node, other.address
+            )));
+        }
+
+        output::note(format_args!("{source}\n{}", summary(&opened)));
+        let address = node.reachable(&[], Duration::ZERO).await?;
+        let known = opened.about.members.iter().any(|member| member.address.eq_ignore_ascii_case(&address));
+        if !known && !self.as_copy {
+            output::note(format_args!(
+                "{address} is not the address of a lost node: agents find the new node only if their --server names it"
+            ));
+        }
+        if !self.accept_data_loss && !self.as_copy {
+            return Err(Failure::bad_input(format!(
+                "nothing was changed: changes in the {} since the backup will be lost; pass --accept-data-loss to continue",
+                span(age)
+            )));
+        }
+
+        node.keep_settings()?;
+        opened.write(&node.dir, &address, self.as_copy).await.map(|identity| (identity, address))
     }
 }
 
-/// What a backup has, for people.
+fn print_steps_for_copy(node: &Node, identity: &Identity, address: &str) {
+    // Suggest explicit ports, because the original cluster may be using the default ones.
+    let port = address.rsplit(':').next().unwrap_or_default();
+    let is_numeric = address.parse::<std::net::SocketAddr>().is_ok();
+    let listen = if is_numeric { address.to_owned() } else { format!("0.0.0.0:{port}") };
+
+    let dir = node.dir.path().display();
+    output::note(format_args!(
+        "cluster {} is a copy. Start it with `hodei-node run --data-dir {dir} --listen {listen} --http off`.\n\
+         commands need HODEI_SERVER={address} HODEI_IDENTITY={dir}/admin",
+        identity.cluster_id
+    ));
+}
+
+fn print_next_steps(node: &Node, identity: &Identity, address: &str) {
+    output::note(format_args!(
+        "node {} at {address} is the only member now. Start it with `hodei-node run`, and let the other machines join \
+         again with empty data directories.\nPending jobs are held: `hodei-node job release --restored` starts them.\n\
+         Schedules do not catch up on the time since the backup: `hodei-node schedule list` shows missed runs.\n\
+         {} is the identity of a new administrator.",
+        identity.node_id,
+        node.dir.join("admin").display()
+    ));
+}
+
+/// Describes the content of a backup.
 pub fn summary(opened: &OpenedBackup) -> String {
     let state = opened.state();
-    let [waiting, running, ended] = count_jobs(state);
+    let JobCounts { waiting, running, ended } = count_jobs(state);
     let about = &opened.about;
     let mut text = format!("cluster {}", about.cluster);
     if let Some(age) = opened.age() {
         let _ = write!(text, ", {} old", span(age));
     }
+
     let _ = write!(
         text,
         "\njobs: {waiting} waited, {running} ran, {ended} had ended; agents: {}",
         state.known_workers().count()
     );
+
     let (jobs, schedules) = state.without_inputs();
     if jobs + schedules > 0 {
         let _ = write!(
@@ -139,12 +166,13 @@ pub fn summary(opened: &OpenedBackup) -> String {
             "\nfiles: {jobs} jobs and {schedules} schedules have inputs, which no backup has; they fail unless the archive has them"
         );
     }
+
     let nodes: Vec<_> = about.members.iter().map(|member| format!("node {} ({})", member.id, member.address)).collect();
     let _ = write!(text, "\nnodes: {}", nodes.join(", "));
     text
 }
 
-/// A duration in whole seconds.
+/// Formats a duration, rounded down to whole seconds.
 fn span(span: Duration) -> String {
     humantime::format_duration(Duration::from_secs(span.as_secs())).to_string()
 }

@@ -1,4 +1,4 @@
-//! `run`: serves with a data directory that is prepared.
+//! `run`: starts a node from a prepared data directory.
 
 use std::path::PathBuf;
 
@@ -29,22 +29,23 @@ pub struct Args {
 
 impl Args {
     pub async fn run(self, _: &Global) -> CommandResult {
-        // With files of `bootstrap`, this is a service from the beginning.
+        // A node with bootstrap files runs unattended from its first start, so it waits if its address is unavailable.
         let listen = if self.bootstrap.is_some() { Listen::Later } else { Listen::Now };
         let opened = tokio::select! {
             opened = self.node.open(&self.peer, listen) => opened?,
             () = serve::sigterm_as_pid_1() => return Ok(0),
         };
         let Some(node) = opened else { return Ok(0) };
+
         match (node.dir.identity()?, &self.bootstrap) {
-            (Some(identity), _) => serve::or_stop(node, identity, false, Ready::Accepts).await,
+            (Some(identity), _) => serve::run(node, identity, Ready::Accepts).await,
             (None, Some(files)) => {
                 let entered = tokio::select! {
                     entered = bootstrap::enter(&node, files) => entered,
                     () = serve::sigterm_as_pid_1() => return Ok(0),
                 };
                 match entered {
-                    Ok(identity) => serve::or_stop(node, identity, false, Ready::Accepts).await,
+                    Ok(identity) => serve::run(node, identity, Ready::Accepts).await,
                     Err(refused) => node.give_up(refused),
                 }
             }

@@ -1,4 +1,4 @@
-//! The common end of `init`, `join` and `run`: serving.
+//! Runs the node, as the last step of `init`, `join` and `run`.
 
 use std::{future, process};
 
@@ -13,7 +13,7 @@ use hodei_server::{
 };
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Serves until a signal comes. With `prepare_only`, returns at once.
+/// Runs the node. With `prepare_only`, only reports that its data directory is prepared.
 pub async fn or_stop(node: Node, identity: Identity, prepare_only: bool, ready: Ready) -> CommandResult {
     if prepare_only {
         output::note(format_args!(
@@ -24,6 +24,11 @@ pub async fn or_stop(node: Node, identity: Identity, prepare_only: bool, ready: 
         ));
         return Ok(0);
     }
+    run(node, identity, ready).await
+}
+
+/// Waits for free disk space, and then runs the node until a signal stops it.
+pub async fn run(node: Node, identity: Identity, ready: Ready) -> CommandResult {
     tokio::select! {
         () = disk_space::wait(node.dir.path()) => {}
         () = sigterm_as_pid_1() => return Ok(0),
@@ -31,8 +36,8 @@ pub async fn or_stop(node: Node, identity: Identity, prepare_only: bool, ready: 
     app::serve(node, identity, ready, hodei_http::router).await
 }
 
-/// Resolves at SIGTERM if this is the first process of a container, which the kernel does not end then. Any other process
-/// simply ends.
+/// Resolves on SIGTERM if this process is PID 1, as in a container, because the kernel ignores unhandled signals for
+/// PID 1. Otherwise it never resolves, and the signal's default action terminates the process.
 pub async fn sigterm_as_pid_1() {
     if process::id() == 1
         && let Ok(mut terminate) = signal(SignalKind::terminate())

@@ -56,6 +56,7 @@ impl CheckArgs {
         if places.is_empty() {
             return Err(Failure::bad_input("give a location, or --config with a file that has [archive] or [backup]"));
         }
+
         for mut place in places {
             if place.to.starts_with("s3://") {
                 place.settings.extend(self.bucket.settings());

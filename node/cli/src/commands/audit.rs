@@ -43,15 +43,16 @@ impl Args {
         let client = global.client()?;
         let mut request = ReadAuditRequest {
             since_ms: self.since,
-            // 0 would mean no end.
+            // The node would read 0 as "no upper bound".
             until_ms: self.until.map_or(0, |until| until.max(1)),
             on: self.on.unwrap_or_default(),
             who: self.who.unwrap_or_default(),
             ..ReadAuditRequest::default()
         };
+
         let mut shown = 0;
         let mut missing = BTreeMap::new();
-        let last = loop {
+        let last_page = loop {
             request.limit = self.limit.map_or(PAGE_SIZE, |limit| PAGE_SIZE.min(limit - shown));
             let page = client.read(&request).await?;
             let lines = page.lines.iter().map(|line| format!("{}\n", render(&line.into(), global.output)));
@@ -59,6 +60,7 @@ impl Args {
                 return Ok(0);
             }
             shown = shown.saturating_add(u32::try_from(page.lines.len()).unwrap_or(u32::MAX));
+
             for silent in &page.silent_nodes {
                 missing.entry(silent.node).or_insert_with(|| format!("node {}: {}", silent.node, silent.reason));
             }
@@ -67,14 +69,16 @@ impl Args {
             }
             request.page_token = page.next_page_token;
         };
-        if !last.next_page_token.is_empty() {
+
+        if !last_page.next_page_token.is_empty() {
             output::note(format_args!("hodei: stopped after {shown} lines; raise `--limit` to see any later ones"));
         }
-        for node in last.removed_nodes {
+        for node in last_page.removed_nodes {
             output::note(format_args!(
                 "hodei: node {node} was removed; its lines are only in audit/ of its data directory"
             ));
         }
+
         if missing.is_empty() {
             return Ok(0);
         }
@@ -94,12 +98,13 @@ fn render(line: &AuditLine, format: Format) -> String {
     }
 }
 
-/// `TIME  WHO  DID OBJECT: RESULT  (details)`.
+/// Formats a line as `TIME  CALLER  OPERATION OBJECT: RESULT  (details)`.
 fn sentence(line: &AuditLine) -> String {
     let short = |party: &str| party.split_once('/').map(|(role, id)| format!("{role}/{}", output::short(id)));
-    let who = line.name.clone().or_else(|| short(line.who.as_deref()?)).unwrap_or_else(|| "unknown".to_owned());
-    let did = line.did.split_once("Service/").map_or(line.did.as_str(), |(_, rpc)| rpc);
-    let what: Vec<_> = [Some(did), line.action.as_deref(), line.on.as_deref()].into_iter().flatten().collect();
+    let caller = line.name.clone().or_else(|| short(line.who.as_deref()?)).unwrap_or_else(|| "unknown".to_owned());
+    let operation = line.did.split_once("Service/").map_or(line.did.as_str(), |(_, rpc)| rpc);
+    let request: Vec<_> = [Some(operation), line.action.as_deref(), line.on.as_deref()].into_iter().flatten().collect();
+
     let details = [
         line.jobs.map(|jobs| format!("{jobs} jobs")),
         line.requests.map(|requests| format!("{requests} requests")),
@@ -108,6 +113,7 @@ fn sentence(line: &AuditLine) -> String {
         Some(format!("node {}", line.node)),
     ];
     let details: Vec<_> = details.into_iter().flatten().collect();
+
     let at = output::shown_time(line.at.as_ref());
-    format!("{at:<24}  {who:<14}  {}: {}  ({})", what.join(" "), line.result, details.join(", "))
+    format!("{at:<24}  {caller:<14}  {}: {}  ({})", request.join(" "), line.result, details.join(", "))
 }

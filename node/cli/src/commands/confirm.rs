@@ -1,6 +1,7 @@
-//! Asks a person before a name cancels another user's work. Such a name is often meant for a submission that has failed.
+//! Asks for confirmation before cancelling another user's job or pipeline by name. If the user's own submission has
+//! failed, its name may resolve to another user's work.
 //!
-//! Scripts are not asked, and neither is a person who gives an id.
+//! There is no prompt without a terminal, or if the user gives an id.
 
 use std::io::{self, IsTerminal as _};
 
@@ -14,14 +15,15 @@ pub fn can_ask() -> bool {
     io::stdin().is_terminal() && io::stderr().is_terminal()
 }
 
-/// `what` is `job NAME` or `pipeline NAME`.
+/// Prompts the user if `what` belongs to another user. `what` is `job NAME` or `pipeline NAME`.
 ///
 /// # Errors
-/// It belongs to another user, and the answer is not yes.
+/// The user was asked and did not confirm.
 pub async fn cancel(global: &Global, what: &str, owner: Option<&Identity>) -> Result<(), Failure> {
     let caller = Person::read(&Target::resolve(global)?.identity)?.subject()?.caller;
     let own_id = caller.user().map(|user| user.to_string());
     let Some(owner) = owner.filter(|owner| Some(&owner.id) != own_id.as_ref()) else { return Ok(()) };
+
     output::note(format_args!("{what} belongs to {}. Cancel it? [y/N]", output::party(owner)));
     let answer = spawn_blocking(|| io::stdin().lines().next()).await;
     match answer {

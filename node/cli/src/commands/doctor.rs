@@ -12,7 +12,7 @@ use crate::{
     output::{self, Output},
 };
 
-/// An identity that expires in fewer days is a finding.
+/// `doctor` warns if the user's certificate expires within this many days.
 const EXPIRY_WARNING_DAYS: i64 = 30;
 
 /// Check the cluster for problems, and suggest a command for each.
@@ -23,7 +23,7 @@ const EXPIRY_WARNING_DAYS: i64 = 30;
 pub struct Args {}
 
 pub struct Findings {
-    /// The node that was asked.
+    /// The node that answered.
     pub by: u64,
     /// The findings, the most important first.
     pub findings: Vec<Finding>,
@@ -34,6 +34,7 @@ impl Output for Findings {
         if self.findings.is_empty() {
             return format!("node {} has found nothing to do", self.by);
         }
+
         let text = self.findings.iter().map(|Finding { severity, message, command, .. }| match command {
             Some(command) => format!("{severity}: {}\n  {command}", output::one_line(message)),
             None => format!("{severity}: {}", output::one_line(message)),
@@ -52,14 +53,19 @@ impl Output for Findings {
 
 impl Findings {
     pub async fn ask(global: &Global) -> Result<Self, Failure> {
-        let is_healthy = |answer: &v1::ListFindingsResponse| {
-            let mut own = answer.findings.iter().filter(|found| found.about == format!("node/{}", answer.answered_by));
-            !own.any(|found| ["no_leader", "node_cut_off", "disk_hangs"].contains(&found.code.as_str()))
-                && answer.findings.iter().all(|found| found.code != "no_quorum")
-        };
         let answer = global.client()?.read_sound(&ListFindingsRequest {}, is_healthy).await?;
         Ok(Self { by: answer.answered_by, findings: answer.findings.iter().map(Finding::from).collect() })
     }
+}
+
+/// Whether the node that answered is healthy enough to judge the cluster. If not, the client tries other nodes.
+fn is_healthy(answer: &v1::ListFindingsResponse) -> bool {
+    let responder = format!("node/{}", answer.answered_by);
+    !answer.findings.iter().any(|finding| match finding.code.as_str() {
+        "no_quorum" => true,
+        "no_leader" | "node_cut_off" | "disk_hangs" => finding.about == responder,
+        _ => false,
+    })
 }
 
 impl Args {
@@ -67,12 +73,13 @@ impl Args {
         let mut found = Findings::ask(global).await?;
         found.findings.extend(own_identity(global));
         output::print(global.output, &found)?;
+
         let must_act = found.findings.iter().any(|finding| finding.severity != "notice");
         Ok(if must_act { code::FAILURE } else { 0 })
     }
 }
 
-/// The end of this user's own access, which no node knows.
+/// A finding if the user's certificate expires soon. Nodes cannot report this, because only the client has the file.
 fn own_identity(global: &Global) -> Option<Finding> {
     let person = Person::read(&Target::resolve(global).ok()?.identity).ok()?;
     let days = person.seconds_left().div_euclid(86_400);

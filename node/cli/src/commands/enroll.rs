@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! DIR/key.pem         0600; on disk before the token is sent to any node
-//! DIR/enrolment.toml  the nonce, until the certificate is written
+//! DIR/enrolment.toml  the nonce; removed once the certificate is written
 //! DIR/ca.pem
 //! DIR/cert.pem        written last: a directory with this file is an identity
 //! ```
@@ -99,6 +99,7 @@ impl Args {
         }
         let addresses: Vec<_> =
             self.addresses.iter().map(|address| hodei_client::with_default_port(address)).collect::<Result<_, _>>()?;
+
         let place = match &global.identity {
             Some(dir) => dir.clone(),
             None => client_file::place_for_new_identity()
@@ -106,12 +107,14 @@ impl Args {
                 .ok_or_else(|| Failure::bad_input("no home directory: give --identity DIR"))?,
         };
         let directory = Directory::take(&place)?;
+
         let admitted = enrol::exchange(&directory.files, FILES, &addresses, &token, "", global.request_timeout).await;
         let admitted = match admitted {
             Ok(admitted) => admitted,
             Err(refused) => return directory.give_up(refused),
         };
         directory.write_down(&admitted)?;
+
         let directory = fs::canonicalize(&place).unwrap_or(place);
         let servers = servers(addresses, &admitted);
         let default = match client_file::make_default("", &servers, &directory).await {
@@ -142,19 +145,20 @@ fn servers(named: Vec<String>, admitted: &Admitted) -> Vec<String> {
 /// The identity's directory, which is locked as long as this process uses it.
 struct Directory {
     files: Files,
-    /// The directories that had to be made, innermost first.
+    /// The directories that this command has created, innermost first.
     made: Vec<PathBuf>,
     /// Released when dropped.
     _lock: FileLock,
 }
 
 impl Directory {
-    /// Makes and locks the directory. Refuses a directory that has an identity, or a key that no unfinished enrolment
-    /// has left.
+    /// Creates and locks the directory. Fails if it already has a certificate or a key, except for the key of an
+    /// unfinished enrollment.
     fn take(path: &Path) -> Result<Self, Failure> {
         let files = Files::new("identity directory", path);
         let fail = |error: io::Error| files.not_writable(&error);
         let made = durable::make_directory(path).map_err(fail)?;
+
         let lock = File::open(path).map_err(fail)?;
         let lock = match FileLock::exclusive(lock) {
             Ok(lock) => lock,
@@ -164,7 +168,9 @@ impl Directory {
             }
             Err(TryLockError::Error(error)) => return Err(fail(error)),
         };
-        let parts = if files.join(FILES.memo).exists() { &[CERTIFICATE][..] } else { &[CERTIFICATE, FILES.key] };
+
+        let is_resuming = files.join(FILES.memo).exists();
+        let parts = if is_resuming { &[CERTIFICATE][..] } else { &[CERTIFICATE, FILES.key] };
         if let Some(part) = parts.iter().find(|part| files.join(part).exists()) {
             return Err(Failure::bad_input(format!(
                 "{} already exists, so you have enrolled before. For a second identity, name another directory with --identity",
@@ -174,10 +180,10 @@ impl Directory {
         Ok(Self { files, made, _lock: lock })
     }
 
-    /// Ends with a failure. Removes what was written, unless a repetition still needs it.
+    /// Removes the files of a failed enrollment, unless a retry needs them, and returns the failure.
     fn give_up(self, refused: Refused) -> CommandResult {
         if !refused.keep {
-            // Errors are ignored: there is one to report already, and leftovers do no harm.
+            // Ignore errors: the enrollment's failure matters more, and leftovers do no harm.
             for name in [FILES.memo, FILES.key] {
                 let _ = durable::remove(&self.files.join(name));
             }

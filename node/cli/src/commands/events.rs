@@ -1,5 +1,5 @@
-//! `events`: shows past events and follows new ones. The server may change on the way, but each event is printed once
-//! and in order.
+//! `events`: shows past events and follows new ones. Each event is printed once and in order, even if the stream fails
+//! over to another node.
 
 use std::str::FromStr;
 
@@ -56,6 +56,7 @@ impl FromStr for Since {
         if text == "now" {
             return Ok(Self::Now);
         }
+
         let (index, offset) = match text.split_once('.') {
             Some((index, offset)) => (index, offset.parse().map_err(|_| EXPECTED)?),
             None => (text, u32::MAX),
@@ -76,6 +77,7 @@ impl Args {
         let client = global.client()?;
         let mut request = self.request();
         let mut stream = Resuming::new(&client, self.follow, output::note_reconnect);
+
         loop {
             match stream.next(|| request.clone()).await? {
                 Next::Message(answer) => {
@@ -84,10 +86,10 @@ impl Args {
                         if !output::line_to_reader(&line(event, global.output))? {
                             return Ok(0);
                         }
-                        (request.after, request.now) = (event.position, false);
+                        resume_after(&mut request, event.position);
                     }
                     if answer.through.is_some() {
-                        (request.after, request.now) = (answer.through, false);
+                        resume_after(&mut request, answer.through);
                     }
                 }
                 Next::End if self.follow => stream.resume_quietly(stream.delay).await,
@@ -119,6 +121,12 @@ impl Args {
     }
 }
 
+/// Makes the request continue after `position` when the stream reconnects.
+fn resume_after(request: &mut ExecutionEventStreamRequest, position: Option<EventPosition>) {
+    request.after = position;
+    request.now = false;
+}
+
 fn line(event: &ExecutionEvent, format: Format) -> String {
     match format {
         Format::Table | Format::Csv => {
@@ -131,7 +139,7 @@ fn line(event: &ExecutionEvent, format: Format) -> String {
     }
 }
 
-/// What the event is about, as text for people.
+/// Lists the event's non-empty fields, such as `job 1a2b3c4d/1, worker 5e6f7a8b`.
 fn text(event: &ExecutionEvent) -> String {
     let mut words = Vec::new();
     let mut add = |name: &str, value: String| {
@@ -139,6 +147,7 @@ fn text(event: &ExecutionEvent) -> String {
             words.push(format!("{name} {value}"));
         }
     };
+
     let attempt = if event.attempt > 0 { format!("/{}", event.attempt) } else { String::new() };
     if !event.job_id.is_empty() {
         add("job", format!("{}{attempt}", output::short(&event.job_id)));
@@ -149,7 +158,8 @@ fn text(event: &ExecutionEvent) -> String {
     add("secret", format!("{}{version}", event.secret));
     add("id", output::short(&event.user_id));
     add("rights", event.rights.clone());
-    // The kinds `schedule_ran`, `template_put` and `limit_removed` say what the name is of.
+
+    // Label the name with the first word of the event's kind, such as `schedule` for `schedule_ran`.
     add(event.kind.split('_').next().unwrap_or_default(), event.name.clone());
     add("version", number(event.version.into()));
     if let Some(run) = &event.run {
@@ -158,6 +168,7 @@ fn text(event: &ExecutionEvent) -> String {
     if event.kind == "job_priority_changed" {
         add("to", event.priority.to_string());
     }
+
     add("provider", event.provider.clone());
     add("pool", event.pool.clone());
     add("pipeline", output::short(&event.pipeline_id));
@@ -169,15 +180,17 @@ fn text(event: &ExecutionEvent) -> String {
     if !output::is_terminal() {
         add("session", output::short(&event.session_id));
     }
+
     add("let in", event.issued.as_ref().map(party).unwrap_or_default());
     add("revoked", event.revoked.as_ref().map(party).unwrap_or_default());
     add("as", role(event));
     add("level", number(event.feature_level.into()));
     add("number", number(event.jobs.into()));
+
     if event.state() != JobState::Unspecified {
         add("is", json::state(event.state()).to_owned());
     }
-    // A job that is cancelled before its process has started has lost no worker: its attempt only ended like that.
+    // If a job is cancelled before its process starts, its attempt ends as `worker_lost`. Hide that misleading reason.
     let is_cancelled = event.state() == JobState::Cancelled;
     let reason = event.reason.as_ref().filter(|reason| !is_cancelled || reason.kind != "worker_lost");
     add("for", reason.map(reason_text).unwrap_or_default());
@@ -186,6 +199,7 @@ fn text(event: &ExecutionEvent) -> String {
         add("until", output::time_text(aside.until_ms).unwrap_or_default());
         add("after", super::worker::losses(aside));
     }
+
     add("by", event.by.as_ref().map(party).unwrap_or_default());
     if event.requeue {
         add("its jobs", "requeued".to_owned());
@@ -206,7 +220,7 @@ fn role(event: &ExecutionEvent) -> String {
     if event.role() == Role::Unspecified { String::new() } else { output::role(event.role()).to_owned() }
 }
 
-/// A number as text; 0 is absent.
+/// Formats a number. 0 means that the field is unset, and gives an empty string.
 fn number(number: u64) -> String {
     if number > 0 { number.to_string() } else { String::new() }
 }

@@ -127,6 +127,7 @@ impl Command {
                 let global = global.clone();
                 AbortOnDropHandle::new(tokio::spawn(async move { renewal::renew_if_due(&global).await }))
             });
+
             let ended = self.dispatch(global).await;
             if let Some(renewal) = renewal {
                 let _ = timeout(renewal::EXIT_GRACE_PERIOD, renewal).await;
@@ -168,7 +169,7 @@ impl Command {
         }
     }
 
-    /// Whether the command asks the cluster under a person's identity. Only then is that person's certificate renewed.
+    /// Whether the command calls the cluster with the user's identity. Only such commands renew the certificate.
     fn asks_the_cluster(&self) -> bool {
         match self {
             Self::Dev(_) | Self::Enroll(_) | Self::Renew(_) => false,

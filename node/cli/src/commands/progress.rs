@@ -1,4 +1,4 @@
-//! Shows the progress of many jobs on stderr: in one updating line on a terminal, otherwise in a line every ten seconds.
+//! Shows the progress of many jobs on stderr: in one updating line on a terminal, otherwise every ten seconds.
 
 use std::{
     io::{self, IsTerminal as _},
@@ -12,7 +12,7 @@ use crate::output;
 const TTY_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 const LOG_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Shows what `look` finds, again and again. `None`: nothing to show now. Never returns.
+/// Periodically calls `look` and shows the status that it returns, if any. Never returns.
 pub async fn show<Fut>(look: impl Fn() -> Fut) -> std::convert::Infallible
 where
     Fut: Future<Output = Option<String>>,
@@ -31,15 +31,15 @@ where
     }
 }
 
-/// How many of several jobs are in which state.
+/// The number of jobs in each state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     pub all: u32,
-    /// Those that have ended, however.
+    /// Jobs that have ended, with any result.
     pub ended: u32,
-    /// Those that have a worker.
+    /// Jobs that are assigned to a worker.
     pub running: u32,
-    /// Of the ended ones, those without success.
+    /// Jobs that have ended without success. They also count in `ended`.
     pub failed: u32,
 }
 

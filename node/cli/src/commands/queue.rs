@@ -47,9 +47,10 @@ impl Output for Queue {
             format!("{:<11}{}", "taken", taken_text(answer)),
         ];
         if answer.priorities.len() > 1 {
-            let each = answer.priorities.iter().map(|one| format!("{} of {}", one.jobs, one.priority));
-            lines.push(format!("{:<11}{}", "priorities", each.collect::<Vec<_>>().join(", ")));
+            let counts = answer.priorities.iter().map(|level| format!("{} of {}", level.jobs, level.priority));
+            lines.push(format!("{:<11}{}", "priorities", counts.collect::<Vec<_>>().join(", ")));
         }
+
         if !answer.blocked.is_empty() {
             let rows = answer.blocked.iter().map(|one| [one.jobs.to_string(), why_text(one)]);
             lines.push(format!("\n{}", output::table(["JOBS", "WAIT BECAUSE"], rows)));
@@ -58,6 +59,7 @@ impl Output for Queue {
             let header = ["JOBS", "PRIORITY", "ASK FOR", "FIRST", "NAME", "WHY THE FIRST WAITS", "ITS START"];
             lines.push(format!("\n{}", output::table(header, answer.classes.iter().map(class_row))));
         }
+
         if answer.classes_left_off > 0 {
             lines.push(format!("and {} more kinds of jobs", answer.classes_left_off));
         }
@@ -97,7 +99,7 @@ fn class_row(class: &QueueClass) -> [String; 7] {
     ]
 }
 
-/// What the jobs of a class ask for. If they ask for nothing special, this is just a slot.
+/// Formats the resources and constraints that the jobs of a class request.
 fn asks_text(class: &QueueClass) -> String {
     let resources = class.resources.clone().unwrap_or_default();
     let amounts = [
@@ -108,13 +110,15 @@ fn asks_text(class: &QueueClass) -> String {
         (!resources.architecture.is_empty(), resources.architecture.clone()),
     ];
     let amounts = amounts.into_iter().filter(|(asked, _)| *asked).map(|(_, text)| text);
-    let constraints = class.constraints.iter().filter_map(|one| {
+
+    let constraints = class.constraints.iter().filter_map(|constraint| {
         if output::is_terminal() {
-            (!internal::is_internal_constraint(one)).then(|| internal::constraint_text(one))
+            (!internal::is_internal_constraint(constraint)).then(|| internal::constraint_text(constraint))
         } else {
-            Some(internal::constraint_as_written(one))
+            Some(internal::constraint_as_written(constraint))
         }
     });
+
     let all: Vec<_> = amounts.chain(constraints).collect();
     if all.is_empty() { "a slot".to_owned() } else { all.join(", ") }
 }
@@ -144,13 +148,15 @@ fn workers_text(answer: &GetQueueStatusResponse) -> String {
         (workers.lacking, "lack something, such as disk space"),
         (workers.absent, "not connected"),
     ];
+    // The number of ready workers is shown even if it is 0.
     let shown = kinds.iter().enumerate().filter(|(at, (count, _))| *at == 0 || *count > 0);
     shown.map(|(_, (count, what))| format!("{count} {what}")).collect::<Vec<_>>().join(", ")
 }
 
-/// How much of the workers' capacity is taken. Leaves out what no worker has, such as GPUs.
+/// Formats how much of the workers' capacity is in use. Omits resources that no worker has, such as GPUs.
 fn taken_text(answer: &GetQueueStatusResponse) -> String {
-    let (all, used): (Capacity, Capacity) = (answer.capacity.unwrap_or_default(), answer.used.unwrap_or_default());
+    let all: Capacity = answer.capacity.unwrap_or_default();
+    let used = answer.used.unwrap_or_default();
     let kinds = [
         (true, format!("{} of {} slots", used.slots, all.slots)),
         (all.cpu_millis > 0, format!("{} of {} cores", cores(used.cpu_millis), cores(all.cpu_millis))),

@@ -43,6 +43,7 @@ impl Args {
                 person
             }
         };
+
         let ends_at = json::time(person.certificate.dates.not_after * 1000);
         let identity = person.dir.display().to_string();
         let text =

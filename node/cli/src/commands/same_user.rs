@@ -1,5 +1,5 @@
-//! Accepts only connections of this user or of root. Every user of a machine can connect to loopback, and `ui` and `job forward`
-//! act with this user's identity.
+//! A listener that accepts connections only from this user or root. Any user of a machine can connect to loopback, but
+//! `ui` and `job forward` act with this user's identity.
 
 use std::net::SocketAddr;
 
@@ -33,10 +33,10 @@ impl Listener for SameUserListener {
     }
 }
 
-/// The user of the socket that is connected from one address to the other.
+/// The uid that owns the socket connected from `from` to `to`.
 fn owner(from: SocketAddr, to: SocketAddr) -> Option<u32> {
     let find = || sockets::on_port(from.port()).into_iter().find(|socket| socket.is_open_between(from, to));
-    // The kernel's list may skip a socket if its neighbour is closed meanwhile.
+    // Try twice: the kernel's list may skip a socket if a neighbouring one is closed during the read.
     find().or_else(find).map(|socket| socket.uid)
 }
 

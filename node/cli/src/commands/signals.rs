@@ -9,14 +9,14 @@ use tokio::{
 
 use crate::exit::Failure;
 
-/// Programs such as `timeout` send a signal to the process, and once more to its group. Signals within this time count as one.
+/// Signals within this time count as one, because programs such as `timeout` signal both the process and its group.
 const DEBOUNCE_WINDOW: Duration = Duration::from_millis(500);
 
-/// The signals that cancel what is followed: Ctrl-C, and the one that a supervisor sends instead.
+/// Listens for SIGINT from Ctrl-C, and for SIGTERM from a supervisor.
 pub struct Signals {
     interrupt: Signal,
     terminate: Signal,
-    /// When the last one came.
+    /// When [`Signals::next`] last returned a signal.
     came: Option<Instant>,
 }
 
@@ -30,7 +30,7 @@ impl Signals {
         })
     }
 
-    /// Waits for a signal that is not an echo of the one before, and returns its number. Cancel-safe.
+    /// Waits for the next signal outside [`DEBOUNCE_WINDOW`], and returns its number. Cancel-safe.
     pub async fn next(&mut self) -> u8 {
         loop {
             let number = tokio::select! {

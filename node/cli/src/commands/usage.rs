@@ -1,4 +1,4 @@
-//! `usage`: who has used how much.
+//! `usage`: resource usage by user, team, queue or pool.
 
 use hodei_api_types::json::{Usage, UsageRow};
 use hodei_proto::v1::GetUsageRequest;
@@ -34,6 +34,7 @@ impl Args {
         let Self { since, until, by, daily } = self;
         let request = GetUsageRequest { since: since.unwrap_or_default(), until: until.unwrap_or_default(), by, daily };
         let usage = Usage::from(&global.client()?.read(&request).await?);
+
         if let Some(since) = usage.counted_since.as_ref().filter(|_| global.output != Format::Json) {
             output::note(format_args!("hodei: usage is counted since {since}; earlier usage is unknown"));
         }
@@ -57,6 +58,7 @@ fn table(usage: &Usage) -> String {
 fn csv(usage: &Usage, daily: bool) -> String {
     let header = ["day", &usage.by, "core_hours", "gpu_hours", "memory_gib_hours", "job_hours"].map(str::to_owned);
     let rows = usage.items.iter().map(|row| cells(row, "", |hours| hours.to_string()));
-    let records = [header].into_iter().chain(rows).map(|cells| output::csv_record(&cells[usize::from(!daily)..]));
+    let first_column = usize::from(!daily);
+    let records = [header].into_iter().chain(rows).map(|cells| output::csv_record(&cells[first_column..]));
     records.collect::<Vec<_>>().join("\n")
 }

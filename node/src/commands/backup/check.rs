@@ -34,12 +34,14 @@ impl Args {
         let source = self.source.find(place.as_ref()).await?;
         let directory = tempfile::tempdir()
             .map_err(|error| Failure::other(format!("cannot create a temporary directory: {error}")))?;
+
         // A signal must not leave the decrypted state behind.
         let mut signals = Signals::listen()?;
         let opened = tokio::select! {
             opened = source.open(&self.source.key, directory.path()) => opened?,
             _ = signals.next() => return Err(Failure::other("interrupted")),
         };
+
         output::line(&format!("{source} is intact\n{}", summary(&opened)))?;
         Ok(0)
     }

@@ -25,6 +25,7 @@ impl Args {
         let file = File::options().write(true).create_new(true).mode(0o600).open(&self.file);
         let written = file.and_then(|mut file| file.write_all(key.as_bytes()).and_then(|()| file.sync_all()));
         written.map_err(|error| Failure::bad_input(format!("cannot write {}: {error}", self.file.display())))?;
+
         output::note(format_args!("wrote {}: keep it outside the cluster", self.file.display()));
         output::line(&recipient)?;
         Ok(0)

@@ -16,7 +16,7 @@ pub struct Args {}
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        // This fails at once if no node answers, or none makes backups.
+        // Fail quickly if no node answers or backups are not configured.
         super::list::backups(global).await?;
         let answer = global.client()?.at_least(BACKUP_TIMEOUT).write_once(&BackUpRequest {}).await?;
         super::print(global.output, answer.backup.as_ref().map(json::Backup::from).as_slice())

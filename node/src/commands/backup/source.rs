@@ -22,7 +22,7 @@ pub struct SourceArgs {
 }
 
 impl SourceArgs {
-    /// Finds the backup. `configured` is the place in the configuration file.
+    /// Finds the backup. `configured` is the backup location in the configuration file.
     pub async fn find(&self, configured: Option<&Place>) -> Result<Source, Failure> {
         Source::find(self.from.as_deref(), configured, self.bucket.settings()).await
     }

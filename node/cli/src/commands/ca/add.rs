@@ -35,8 +35,10 @@ impl Args {
             let text = request.csr_pem.trim_end();
             return output::print_value(global.output, text, &request, text);
         }
+
         let signed_pem = self.signed.as_deref().map(read_chain).transpose()?;
         let added = AddedCa::from(global.client()?.write(&AddCaRequest { signed_pem }).await?);
+
         let number = added.ca.number;
         if added.ca.state == "unused" {
             output::note(format!(
@@ -52,6 +54,7 @@ fn read_chain(path: &Path) -> Result<String, Failure> {
     let bad = |why: &dyn std::fmt::Display| Failure::bad_input(format!("--signed {}: {why}", path.display()));
     let bytes = bounded::read_file_or_stdin(path, MAX_CHAIN_BYTES).map_err(|error| bad(&error))?;
     let text = String::from_utf8_lossy(&bytes);
+
     if !text.contains("-----BEGIN CERTIFICATE-----") {
         return Err(bad(&"expected certificates as PEM, at most 64 KiB"));
     }

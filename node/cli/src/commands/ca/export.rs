@@ -16,6 +16,7 @@ impl Args {
         cas.retain(|ca| ca.state() != CaState::Removed);
         // Some programs read only the first certificate.
         cas.sort_by_key(|ca| ca.state() != CaState::InUse);
+
         let pem: String = cas.iter().map(|ca| ca.certificate_pem.as_str()).collect();
         let cas: Vec<_> = cas.into_iter().map(Ca::from).collect();
         output::print_value(global.output, pem.trim_end(), cas, pem.trim_end())

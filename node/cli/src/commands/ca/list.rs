@@ -5,7 +5,7 @@ use hodei_proto::v1::ListCasRequest;
 
 use crate::{Global, exit::CommandResult, output};
 
-/// So many hex digits of a certificate's hash tell the CAs apart.
+/// The number of hex digits shown of a certificate's hash, enough to distinguish the CAs.
 const SHOWN_DIGITS: usize = 16;
 
 /// List the CAs, oldest first. A retired CA was in use, and is still trusted.

@@ -34,6 +34,7 @@ impl Args {
             let status = client.read(&StatusRequest::default()).await?;
             status.retention.ok_or_else(|| Failure::other("this node is too old to have settings for retention"))?
         };
+
         let age = output::span_text(retention.age_ms);
         let text = format!("ended jobs are kept for {age}, and at most {} of them", retention.count);
         output::print_value(global.output, &text, json::Retention::from(&retention), &age)

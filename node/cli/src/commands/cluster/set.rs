@@ -21,6 +21,7 @@ impl Args {
         let rights = self.rights.as_str();
         let answer = global.client()?.write(&SetRightsRequest { rights: rights.to_owned() }).await?;
         output::warn(&answer.warnings);
+
         let text = match self.rights {
             Rights::Shared => {
                 "rights: shared; every user may change the jobs, pipelines, schedules and templates of others"

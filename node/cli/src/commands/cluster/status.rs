@@ -28,14 +28,14 @@ impl Output for ClusterStatus {
         let status = &self.0;
         let leader = status.leader.map_or_else(|| "none known".to_owned(), |leader| format!("node {leader}"));
         let is_shared = status.rights.is_empty() || status.rights == Rights::Shared.as_str();
+        let rights = if is_shared { String::new() } else { format!("\nrights: {}", status.rights) };
+        let nodes = nodes_table(&status.nodes, status.leader);
+        let upgrade =
+            status.upgrade.as_ref().map(|upgrade| format!("\n\n{}", upgrade_text(upgrade))).unwrap_or_default();
+
         format!(
-            "cluster {}, leader: {leader}, term {}, as node {} sees it{}\n\n{}{}",
-            status.cluster_id,
-            status.term,
-            status.answered_by,
-            if is_shared { String::new() } else { format!("\nrights: {}", status.rights) },
-            nodes_table(&status.nodes, status.leader),
-            status.upgrade.as_ref().map(|upgrade| format!("\n\n{}", upgrade_text(upgrade))).unwrap_or_default(),
+            "cluster {}, leader: {leader}, term {}, as node {} sees it{rights}\n\n{nodes}{upgrade}",
+            status.cluster_id, status.term, status.answered_by,
         )
     }
 
@@ -48,7 +48,7 @@ impl Output for ClusterStatus {
     }
 }
 
-/// What an upgrade waits for.
+/// Describes a pending upgrade, and when it will be finalized.
 fn upgrade_text(upgrade: &PendingUpgrade) -> String {
     let PendingUpgrade { feature_level, begun, off, old, never, due_in_ms } = upgrade;
     let waits = waits_for(off, old);
@@ -56,6 +56,7 @@ fn upgrade_text(upgrade: &PendingUpgrade) -> String {
         let waits = waits.map(|waits| format!(" It waits because {waits}.")).unwrap_or_default();
         return format!("The upgrade to feature level {feature_level} is being finalized.{waits}");
     }
+
     let next = match (waits, due_in_ms) {
         (Some(waits), _) => format!("Finalization waits because {waits}."),
         (None, Some(ms)) => format!("It will be finalized in {}, or now by {FINALIZE}.", rounded_duration(*ms)),
@@ -69,7 +70,7 @@ fn upgrade_text(upgrade: &PendingUpgrade) -> String {
     )
 }
 
-/// Rounded up, in the largest unit that fits.
+/// Formats a duration in the largest unit that fits, rounded up.
 fn rounded_duration(ms: u64) -> String {
     let units = [("d", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1_000)];
     let (unit, length) = units.into_iter().find(|(_, length)| ms >= *length).unwrap_or(("s", 1_000));

@@ -23,10 +23,11 @@ pub struct Args {}
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        // This finds a node that answers, within the usual timeout.
+        // Find a reachable node with the usual timeout first, so that an unreachable cluster fails quickly.
         let client = global.client()?;
         client.read(&StatusRequest {}).await?;
         let test = TestAlert::from(&client.at_least(TEST_TIMEOUT).write_once(&TestAlertsRequest {}).await?);
+
         let rows = test.nodes.iter().map(|node| {
             let delivered = if node.delivered { "yes" } else { "no" };
             [node.node.to_string(), delivered.to_owned(), output::printable(node.error.as_deref().unwrap_or("-"))]

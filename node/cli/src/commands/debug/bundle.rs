@@ -40,13 +40,13 @@ impl Args {
             ("queue.json".to_owned(), pretty(json::Queue::from(&queue))),
             ("findings.json".to_owned(), pretty(Findings::ask(global).await?.findings)),
         ];
+
         for node in &status.nodes {
             match report(global, &node.address).await {
                 Ok(report) if report.node_id == node.id => {
                     let GetNodeReportResponse { version, settings, log, metrics, .. } = report;
-                    for (name, text) in
-                        [("version", version), ("settings.toml", settings), ("log", log), ("metrics", metrics)]
-                    {
+                    let files = [("version", version), ("settings.toml", settings), ("log", log), ("metrics", metrics)];
+                    for (name, text) in files {
                         parts.push((format!("node-{}/{name}", node.id), text));
                     }
                 }
@@ -54,8 +54,9 @@ impl Args {
                 Err(failure) => output::note(format_args!("skipping node {}: {failure}", node.id)),
             }
         }
-        let name = || format!("hodei-debug-{}.tar", clock::unix_seconds()).into();
-        let file = self.file.unwrap_or_else(name);
+
+        let default_name = || format!("hodei-debug-{}.tar", clock::unix_seconds()).into();
+        let file = self.file.unwrap_or_else(default_name);
         write(&file, &parts)
             .map_err(|error| Failure::bad_input(format!("cannot write {}: {error}", file.display())))?;
         output::line(&file.display().to_string())?;
@@ -67,13 +68,13 @@ fn pretty(value: impl serde::Serialize) -> String {
     format!("{:#}\n", json::value(value))
 }
 
-/// Asks the node at this address, and no other.
+/// Fetches the report of the node at this address, without failing over to other nodes.
 async fn report(global: &Global, address: &str) -> Result<GetNodeReportResponse, Failure> {
     let one = Global { server: vec![address.to_owned()], ..with_identity(global)? };
     one.client()?.read(&GetNodeReportRequest {}).await
 }
 
-/// The same options with the identity that they lead to: other servers have no default.
+/// Returns the options with the resolved identity made explicit, for use with a different server.
 fn with_identity(global: &Global) -> Result<Global, Failure> {
     let identity = crate::identity::Target::resolve(global)?.identity;
     Ok(Global { identity: Some(identity), ..global.clone() })

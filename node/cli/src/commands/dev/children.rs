@@ -1,4 +1,4 @@
-//! The processes of a `dev` cluster. They end with `dev`, however it ends.
+//! The child processes of a `dev` cluster. They exit with `dev`, even if it is killed.
 
 use std::{
     fs::{self, OpenOptions},
@@ -35,6 +35,8 @@ const STOP_GRACE_PERIOD: Duration = Duration::from_secs(8);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How many lines of a log are shown if its process failed.
 const TAIL: usize = 15;
+/// The only `HODEI_*` variables that child processes inherit.
+const INHERITED_VARIABLES: [&str; 3] = ["HODEI_LOG", "HODEI_PROVIDERS_DIR", "HODEI_SECRET_SOURCES_DIR"];
 
 /// Processes by name, in the order in which they were started.
 pub struct Children {
@@ -60,7 +62,7 @@ impl Children {
         Self { logs: directory.path().to_owned(), lock: directory.lock().as_raw_fd(), running: Vec::new() }
     }
 
-    /// Starts a process with its own variables. Of Hodei's variables, it inherits only the log filter.
+    /// Starts a process with the given environment variables. Its stderr goes to `NAME.log`.
     pub fn start(
         &mut self,
         name: &str,
@@ -72,26 +74,28 @@ impl Children {
         let mut log = OpenOptions::new();
         log.write(true).create(true).truncate(true).mode(durable::SECRET);
         let log = log.open(self.log(name)).map_err(fail)?;
+
         let mut command = Command::new(program);
         for (variable, _) in std::env::vars_os() {
-            let is_inherited =
-                ["HODEI_LOG", "HODEI_PROVIDERS_DIR", "HODEI_SECRET_SOURCES_DIR"].iter().any(|name| variable == *name);
+            let is_inherited = INHERITED_VARIABLES.iter().any(|name| variable == *name);
             if variable.to_string_lossy().starts_with("HODEI_") && !is_inherited {
                 command.env_remove(variable);
             }
         }
+
         command
             .args(arguments)
-            // `init` makes its administrator this user's default. Here `dev` does that itself, so that it can undo it.
+            // Keep `init` from setting the user's default cluster. `dev` sets it itself, so that it can undo that.
             .env("XDG_CONFIG_HOME", self.logs.join("config"))
             .envs(variables.iter().map(|(name, value)| (name, value)))
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(log)
-            // Only `dev` gets the signal of Ctrl-C. It then ends the other processes in order.
+            // Ctrl-C must reach only `dev`, which then stops its children in order.
             .process_group(0)
             .kill_on_drop(true);
         before_exec(&mut command, self.lock);
+
         let child = command.spawn().map_err(fail)?;
         self.running.push(Running { name: name.to_owned(), child });
         Ok(())
@@ -99,10 +103,11 @@ impl Children {
 
     /// Waits until a process prints `ready`.
     pub async fn ready(&mut self, name: &str, limit: Duration) -> Result<(), Failure> {
-        let stdout = self.running.iter_mut().find(|running| running.name == name);
-        let Some(stdout) = stdout.and_then(|running| running.child.stdout.take()) else {
+        let process = self.running.iter_mut().find(|running| running.name == name);
+        let Some(stdout) = process.and_then(|running| running.child.stdout.take()) else {
             return Err(Failure::other(format!("{name} is not running")));
         };
+
         let mut lines = BufReader::new(stdout).lines();
         let ready = async {
             while let Ok(Some(line)) = lines.next_line().await {
@@ -119,7 +124,7 @@ impl Children {
         }
     }
 
-    /// The failure of a process that has ended, if there is one. The process is removed from the list.
+    /// If a process has exited, removes it from the list and returns an error with the tail of its log.
     pub fn failed(&mut self) -> Option<Failure> {
         let (index, status) = self.running.iter_mut().enumerate().find_map(|(index, running)| {
             let status = running.child.try_wait().ok().flatten()?;
@@ -147,23 +152,25 @@ impl Children {
         self.running.iter().filter(|running| !running.is_agent()).count()
     }
 
-    /// Ends all processes. The agents come first, so that they end their jobs. The nodes are then killed, because none
-    /// of their data is kept.
+    /// Stops all processes. The agents get SIGTERM first, so that they stop their jobs. The nodes are simply killed,
+    /// because their data is discarded.
     pub async fn end(mut self) {
-        let agents = self.running.iter().position(Running::is_agent);
-        let mut agents = self.running.split_off(agents.unwrap_or(self.running.len()));
+        let first_agent = self.running.iter().position(Running::is_agent);
+        let mut agents = self.running.split_off(first_agent.unwrap_or(self.running.len()));
+
         for agent in &agents {
             signal(&agent.child, Signal::SIGTERM);
         }
         let gone = async {
             for agent in &mut agents {
-                // An error means that the process has been waited for already.
+                // An error means that the process was already reaped.
                 let _ = agent.child.wait().await;
             }
         };
         let _ = timeout(STOP_GRACE_PERIOD, gone).await;
+
         for mut running in agents.into_iter().chain(self.running) {
-            // This fails only if the process has ended already.
+            // This fails only if the process has already exited.
             let _ = running.child.kill().await;
         }
     }
@@ -186,21 +193,20 @@ fn told(status: ExitStatus) -> String {
 
 fn signal(child: &Child, signal: Signal) {
     if let Some(pid) = child.id().and_then(|pid| i32::try_from(pid).ok()) {
-        // The process may have ended by itself.
+        // The process may have exited already.
         let _ = kill(Pid::from_raw(pid), signal);
     }
 }
 
-/// Prepares a child between fork and exec. The kernel will end the child when its parent is gone, even after SIGKILL.
-/// The child keeps the lock of the cluster's directory.
+/// Makes the child inherit the lock of the cluster's directory, and get SIGTERM when `dev` dies, even by SIGKILL.
 ///
-/// The kernel sends the signal when the thread that started the child ends. `dev` runs on the main thread, which lives
+/// The kernel sends the signal when the thread that started the child exits. `dev` runs on the main thread, which lives
 /// as long as the process.
 #[allow(unsafe_code, reason = "there is no safe way to run something between fork and exec")]
 fn before_exec(command: &mut Command, lock: RawFd) {
     let parent = getpid();
-    // SAFETY: prctl, getppid and fcntl are plain system calls, which is what may be done between fork and exec; the closure
-    // allocates nothing and takes no lock. The descriptor is open: the directory is dropped after its children.
+    // SAFETY: prctl, getppid and fcntl are plain system calls, which are allowed between fork and exec. The closure
+    // allocates nothing and takes no lock. The descriptor is open, because the directory is dropped after its children.
     unsafe {
         command.pre_exec(move || {
             prctl::set_pdeathsig(Signal::SIGTERM)?;

@@ -1,8 +1,8 @@
-//! The directory of a `dev` cluster, and the user's default that leads to the cluster. `dev` removes both at its end.
+//! The directory of a `dev` cluster, and the client configuration that points to it. `dev` removes both on exit.
 //!
-//! If `dev` is killed, its directory stays, and the next `dev` removes it. To know whether a cluster still runs, `dev`
-//! locks a file in the directory, and each process of the cluster inherits the lock. So nobody else can get the lock
-//! while any of these processes runs.
+//! If `dev` is killed, its directory stays, and the next `dev` removes it. A lock file shows whether a cluster still
+//! runs: `dev` locks it, and each process of the cluster inherits the lock. So the lock is free only once all of them
+//! have exited.
 
 use std::{
     env,
@@ -31,14 +31,14 @@ const LOCK: &str = "dev.lock";
 /// A directory that is removed when dropped.
 pub struct ClusterDirectory {
     path: PathBuf,
-    /// The directory and those above it, as far as they were made here, innermost first.
+    /// The directories that `dev` had to create for `path`, innermost first.
     made: Vec<PathBuf>,
     lock: File,
 }
 
 impl ClusterDirectory {
-    /// Takes the given directory, which must be empty or missing, or makes a temporary one. First removes what a killed
-    /// `dev` has left there, or in temporary directories.
+    /// Uses the given directory, which must be empty or missing, or creates a temporary one. First removes the
+    /// leftovers of a killed `dev`.
     pub fn make(given: Option<&Path>) -> Result<Self, Failure> {
         let path = match given {
             Some(path) => std::path::absolute(path).map_err(|error| Failure::bad_input(error.to_string()))?,
@@ -47,13 +47,18 @@ impl ClusterDirectory {
                 env::temp_dir().join(format!("{PREFIX}{}", Uuid::new_v4().simple()))
             }
         };
+
         let fail = |error: io::Error| Failure::bad_input(format!("cannot use {}: {error}", path.display()));
         let made = durable::make_directory(&path).map_err(fail)?;
-        made.iter().try_for_each(|dir| pass_through(dir)).map_err(fail)?;
+        for dir in &made {
+            pass_through(dir).map_err(fail)?;
+        }
+
         reclaim(&path);
         if fs::read_dir(&path).map_err(fail)?.next().is_some() {
             return Err(Failure::bad_input(format!("{} is not empty", path.display())));
         }
+
         let lock = lock(&path).map_err(fail)?;
         Ok(Self { path, made, lock })
     }
@@ -84,7 +89,7 @@ fn pass_through(dir: &Path) -> io::Result<()> {
     if nix::unistd::geteuid().is_root() { fs::set_permissions(dir, Permissions::from_mode(0o711)) } else { Ok(()) }
 }
 
-/// Makes the lock file. It is locked before it gets the name by which others look for it.
+/// Creates the lock file. It is locked before it gets its final name, so another `dev` never finds it unlocked.
 fn lock(dir: &Path) -> io::Result<File> {
     let temporary = dir.join("dev.lock.new");
     let file = OpenOptions::new().write(true).create_new(true).mode(durable::SECRET).open(&temporary)?;
@@ -97,7 +102,7 @@ fn lock(dir: &Path) -> io::Result<File> {
 fn reclaim_below(base: &Path) {
     let entries = fs::read_dir(base).into_iter().flatten().flatten();
     for path in entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(PREFIX)).map(|e| e.path()) {
-        // Everybody may write here. So skip links and the directories of other users.
+        // The temporary directory is world-writable, so skip symlinks and the directories of other users.
         let own = fs::symlink_metadata(&path)
             .is_ok_and(|meta| meta.is_dir() && meta.uid() == nix::unistd::geteuid().as_raw());
         if own && reclaim(&path) && fs::remove_dir(&path).is_ok() {
@@ -106,22 +111,25 @@ fn reclaim_below(base: &Path) {
     }
 }
 
-/// Removes what a cluster that does not run any more has left in a directory, and nothing else. Returns whether there
-/// was such a cluster.
+/// Removes the files of a dead cluster from a directory, and no other files. Returns whether there was such a cluster.
 fn reclaim(dir: &Path) -> bool {
     let Ok(lock) = File::open(dir.join(LOCK)) else { return false };
     if lock.try_lock().is_err() {
         return false;
     }
-    let numbered = |name: &str, of: &str| name.strip_prefix(of).is_some_and(|number| number.parse::<u16>().is_ok());
-    let process = |name: &str| numbered(name, "node") || numbered(name, "agent");
-    let made = |name: &str| process(name) || name.strip_suffix(".log").is_some_and(process) || name == "config";
+
+    let is_numbered =
+        |name: &str, prefix: &str| name.strip_prefix(prefix).is_some_and(|number| number.parse::<u16>().is_ok());
+    let is_process = |name: &str| is_numbered(name, "node") || is_numbered(name, "agent");
+    let is_leftover =
+        |name: &str| is_process(name) || name.strip_suffix(".log").is_some_and(is_process) || name == "config";
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-        if made(&entry.file_name().to_string_lossy()) {
-            // The lock file is removed last, so that the next `dev` finds the rest if this one is killed here.
+        if is_leftover(&entry.file_name().to_string_lossy()) {
             let _ = remove(&entry);
         }
     }
+
+    // Remove the lock file last, so that the next `dev` can finish an interrupted cleanup.
     fs::remove_file(dir.join(LOCK)).is_ok()
 }
 
@@ -136,14 +144,14 @@ fn empty(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The user's default, which is removed when this is dropped.
+/// The `client.toml` that `dev` has written. It is removed on drop.
 pub struct ClientDefault {
     path: PathBuf,
     text: String,
 }
 
 impl ClientDefault {
-    /// Makes a cluster this user's default if there is none. Otherwise, prints how to use the cluster.
+    /// Sets the user's default cluster if there is none. Otherwise, prints how to use the cluster.
     pub async fn set(servers: &[String], identity: &Path) -> Option<Self> {
         match client_file::make_default(client_file::DEV, servers, identity).await {
             Made::Default { path, text } => return Some(Self { path, text }),
@@ -157,10 +165,11 @@ impl ClientDefault {
 
 impl Drop for ClientDefault {
     fn drop(&mut self) {
-        // If somebody has changed the file since, it stays.
-        if !fs::read_to_string(&self.path).is_ok_and(|now| now == self.text) {
+        // Keep a file that has changed since `dev` wrote it.
+        if !fs::read_to_string(&self.path).is_ok_and(|current| current == self.text) {
             return;
         }
+
         client_file::unlink(&self.path, &self.text);
         let forgotten = hodei_client::known_servers::forget(&self.path);
         if let Err(error) = forgotten.and_then(|()| durable::remove(&self.path)) {

@@ -1,4 +1,4 @@
-//! Jobs in images: if there is a Docker engine that the user may use, the first node makes workers on it.
+//! Container jobs under `dev`: if the user has access to a Docker engine, the first node provisions workers on it.
 
 use std::{env, os::unix::net::UnixStream, path::Path, time::Duration};
 
@@ -14,14 +14,14 @@ use super::directory::ClusterDirectory;
 use crate::{client::Client, output};
 
 const SOCKET: &str = "/var/run/docker.sock";
-/// The provider that the first node makes.
+/// The provider that the first node creates.
 const PROVIDER: &str = "docker-1";
 
-/// How long the first node may take to make its pool.
+/// How long the first node may take to create its pool.
 const POOL_CREATION_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The engine that the first node will find, if there is one that this user may use.
+/// The Docker engine that the first node will use, if the user has access to it.
 pub(super) fn engine() -> Option<Endpoint> {
     let found = docker::find(|name| env::var(name).ok());
     let found = found.inspect_err(|failure| output::note(format_args!("no jobs in images: {}", failure.words))).ok()?;
@@ -31,11 +31,12 @@ pub(super) fn engine() -> Option<Endpoint> {
     }
 }
 
-/// Waits until jobs may name images, and warns if they would fail.
+/// Waits until the pool for container jobs exists, and warns if such jobs would fail.
 pub(super) async fn ready(client: &Client, agent: &Path) {
     if let Ok(Err(failure)) = Agent::read(agent).map(|agent| agent.check()) {
         output::note(format_args!("warning: jobs in images will fail: {}", failure.words));
     }
+
     let has_pool = || async {
         let pools = client.read(&ListPoolsRequest {});
         pools.await.is_ok_and(|answer| !answer.pools.is_empty())
@@ -50,7 +51,7 @@ pub(super) async fn ready(client: &Client, agent: &Path) {
     }
 }
 
-/// Removes what the cluster has left on the engine. Its nodes have ended.
+/// Removes the cluster's containers and its agent from the engine. The nodes must have exited.
 pub(super) async fn clear(engine: Endpoint, agent: &Path, directory: &ClusterDirectory) {
     if let Err(failure) = remove(engine, agent, directory).await {
         output::note(format_args!(
@@ -64,6 +65,7 @@ async fn remove(engine: Endpoint, agent: &Path, directory: &ClusterDirectory) ->
     let files = Files::new("data directory", &directory.path().join("node1"));
     let identity = files.read_toml::<Identity>("identity.toml");
     let (Ok(Some(identity)), Ok(agent)) = (identity, Agent::read(agent)) else { return Ok(()) };
+
     let engine = Docker::new(Settings {
         owner: Owner { cluster: identity.cluster_id.to_string(), provider: PROVIDER.to_owned() },
         engine,

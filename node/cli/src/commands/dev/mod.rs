@@ -1,5 +1,5 @@
-//! `dev`: runs a whole cluster on loopback. It makes the cluster with the same commands as an operator, and removes it
-//! at the end.
+//! `dev`: runs a whole cluster on loopback. It creates the cluster with the same commands as an operator, and removes
+//! it on exit.
 
 mod children;
 mod directory;
@@ -36,7 +36,7 @@ use crate::{
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The variable that gives a token to a process. Other users of the machine can read arguments but not this.
+/// Tokens are passed in this environment variable, because other users of the machine can read arguments.
 const TOKEN: &str = "HODEI_TOKEN";
 /// How long a token is valid. It is used at once.
 const TOKEN_TTL: Duration = Duration::from_secs(300);
@@ -68,13 +68,11 @@ pub struct Args {
 impl Args {
     pub async fn run(self, _: &Global) -> CommandResult {
         let programs = Programs::find(self.agents > 0)?;
-        let failed = |error: std::io::Error| Failure::other(format!("cannot listen for signals: {error}"));
-        let mut ends = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()]
-            .map(signal)
-            .into_iter()
-            .collect::<Result<Vec<_>, _>>()
-            .map_err(failed)?;
-        let [interrupt, terminate, hangup] = ends.as_mut_slice() else { return Ok(1) };
+        let listen = |kind| signal(kind).map_err(|error| Failure::other(format!("cannot listen for signals: {error}")));
+        let mut interrupt = listen(SignalKind::interrupt())?;
+        let mut terminate = listen(SignalKind::terminate())?;
+        let mut hangup = listen(SignalKind::hangup())?;
+
         let engine = images::engine();
         let directory = ClusterDirectory::make(self.data_dir.as_deref())?;
         let mut children = Children::new(&directory);
@@ -86,7 +84,8 @@ impl Args {
             _ = hangup.recv() => Ok(0),
             () = stdin_closed(), if self.embedded => Ok(0),
         };
-        // First remove the user's default, so that no command goes to a cluster that is about to end.
+
+        // Remove the user's default first, so that no command goes to a cluster that is shutting down.
         drop(default);
         children.end().await;
         if let Some(engine) = engine {
@@ -96,7 +95,7 @@ impl Args {
         ended
     }
 
-    /// Makes the cluster, and returns only when too many of its processes have ended.
+    /// Starts the cluster and serves its dashboard. Returns only on failure, such as the loss of a majority of nodes.
     async fn serve(
         &self,
         programs: &Programs,
@@ -106,30 +105,13 @@ impl Args {
         has_images: bool,
     ) -> CommandResult {
         let addresses = free_addresses(self.nodes)?;
-        for (index, address) in addresses.iter().enumerate() {
-            let name = format!("node{}", index + 1);
-            let mut arguments = vec!["init".to_owned()];
-            let mut variables = Vec::new();
-            if index > 0 {
-                let client = client(directory, &addresses[..index])?;
-                let token = token::make(&client, Role::Node, TOKEN_TTL, 1).await?;
-                let known = addresses[..index].join(",");
-                arguments = vec!["join".into(), known];
-                variables.push((TOKEN, token.reveal()));
-            }
-            arguments.extend(["--data-dir".into(), text(&directory.path().join(&name))?]);
-            arguments.extend(["--listen".into(), address.clone(), "--http".into(), "off".into()]);
-            if index == 0 && has_images {
-                variables.push(("HODEI_DOCKER_ENABLED", "true".to_owned()));
-            }
-            children.start(&name, &programs.node, &arguments, &variables)?;
-            children.ready(&name, START_TIMEOUT).await?;
-        }
+        start_nodes(programs, directory, children, &addresses, has_images).await?;
         let client = client(directory, &addresses)?;
         self.start_agents(programs, directory, children, &client, &addresses).await?;
         if has_images {
             images::ready(&client, &programs.agent).await;
         }
+
         let identity = directory.path().join("node1/admin");
         if !self.embedded {
             *default = ClientDefault::set(&addresses, &identity).await;
@@ -141,13 +123,14 @@ impl Args {
             self.agents,
             directory.path().display()
         ));
+
         let page = Proxy::open(client, 0).await?;
         output::note(format_args!("dashboard: {}", page.url()));
         let access = serde_json::json!({"servers": addresses, "identity": text(&identity)?, "dashboard": page.url()});
         output::line(&if self.embedded { access.to_string() } else { "ready".to_owned() })?;
         tokio::select! {
-            outlived = children.outlived() => Err(outlived),
-            broken = page.serve() => Err(broken),
+            failure = children.outlived() => Err(failure),
+            failure = page.serve() => Err(failure),
         }
     }
 
@@ -162,7 +145,7 @@ impl Args {
         for index in 0..usize::from(self.agents) {
             let name = format!("agent{}", index + 1);
             let token = token::make(client, Role::Agent, TOKEN_TTL, 1).await?;
-            // Each agent begins with another node.
+            // Spread the agents over the nodes.
             let mut servers = addresses.to_vec();
             servers.rotate_left(index % addresses.len());
             let data_dir = text(&directory.path().join(&name))?;
@@ -171,8 +154,9 @@ impl Args {
             arguments.extend(self.capacity.map(|capacity| format!("--capacity={capacity}")));
             children.start(&name, &programs.agent, &arguments, &[(TOKEN, token.reveal())])?;
         }
+
         let deadline = Instant::now() + START_TIMEOUT;
-        while self.agents > 0 && workers(client).await? < usize::from(self.agents) {
+        while self.agents > 0 && count_ready_workers(client).await? < usize::from(self.agents) {
             if let Some(failure) = children.failed() {
                 return Err(failure);
             }
@@ -185,7 +169,41 @@ impl Args {
     }
 }
 
-/// Reads on a thread of its own, because the runtime would wait for a blocking task at the exit.
+/// Starts a node at each address, one after the other. The first creates the cluster, and the others join it.
+async fn start_nodes(
+    programs: &Programs,
+    directory: &ClusterDirectory,
+    children: &mut Children,
+    addresses: &[String],
+    has_images: bool,
+) -> Result<(), Failure> {
+    for (index, address) in addresses.iter().enumerate() {
+        let name = format!("node{}", index + 1);
+        let members = &addresses[..index];
+        let mut arguments = Vec::new();
+        let mut variables = Vec::new();
+
+        if members.is_empty() {
+            arguments.push("init".to_owned());
+            if has_images {
+                variables.push(("HODEI_DOCKER_ENABLED", "true".to_owned()));
+            }
+        } else {
+            let client = client(directory, members)?;
+            let token = token::make(&client, Role::Node, TOKEN_TTL, 1).await?;
+            arguments.extend(["join".into(), members.join(",")]);
+            variables.push((TOKEN, token.reveal()));
+        }
+        arguments.extend(["--data-dir".into(), text(&directory.path().join(&name))?]);
+        arguments.extend(["--listen".into(), address.clone(), "--http".into(), "off".into()]);
+
+        children.start(&name, &programs.node, &arguments, &variables)?;
+        children.ready(&name, START_TIMEOUT).await?;
+    }
+    Ok(())
+}
+
+/// Resolves at the end of stdin. Reads on its own thread, because a blocking task would delay the runtime's shutdown.
 async fn stdin_closed() {
     let (reading, closed) = oneshot::channel::<()>();
     std::thread::spawn(move || {
@@ -195,32 +213,31 @@ async fn stdin_closed() {
     let _ = closed.await;
 }
 
-/// The programs that a cluster is made of.
+/// The paths of the node and agent executables.
 struct Programs {
     node: PathBuf,
     agent: PathBuf,
 }
 
 impl Programs {
-    fn find(agents: bool) -> Result<Self, Failure> {
+    fn find(needs_agent: bool) -> Result<Self, Failure> {
         let node = std::env::current_exe()
             .map_err(|error| Failure::other(format!("cannot find the path of this executable: {error}")))?;
         let agent = node.with_file_name("hodei-agent");
-        if agents && !agent.is_file() {
+        if needs_agent && !agent.is_file() {
             return Err(Failure::other(format!("{} is missing: agents need it (or use --agents 0)", agent.display())));
         }
         Ok(Self { node, agent })
     }
 }
 
-/// An administrator's client of the cluster that is being made.
+/// A client with the identity of the new cluster's administrator.
 fn client(directory: &ClusterDirectory, addresses: &[String]) -> Result<Client, Failure> {
     let tls = hodei_client::pki::person_files::read_identity(&directory.path().join("node1/admin"))?;
     Ok(Client::to(addresses.to_vec(), Arc::clone(&tls), REQUEST_TIMEOUT))
 }
 
-/// How many workers take jobs.
-async fn workers(client: &Client) -> Result<usize, Failure> {
+async fn count_ready_workers(client: &Client) -> Result<usize, Failure> {
     let answer = client.read(&GetAvailableWorkersRequest { stale: false, ..Default::default() }).await?;
     Ok(answer.workers.iter().filter(|worker| worker.state == "Ready" && worker.gateway.is_some()).count())
 }

@@ -42,6 +42,7 @@ impl Args {
             secret_sha256: key.hash().to_vec(),
         };
         let answer = global.client()?.write(&message).await?;
+
         let created = CreatedKey {
             id: answer.id,
             key: key.reveal(),

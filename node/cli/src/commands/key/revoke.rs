@@ -28,12 +28,14 @@ impl Args {
         let client = global.client()?;
         let all = async { Ok(list::keys(&client).await?.into_iter().map(|key| (key.id, key.name)).collect()) };
         let id = typed_id::find_named::<KeyId>("key", &self.id, all).await?;
+
         let answer = client.write(&RevokeKeyRequest { id: id.clone(), descendants: self.descendants }).await?;
         if self.descendants && !answer.descendants_revoked {
             return Err(Failure::other(format!(
                 "key {id} is revoked, but this node's release does not know a key's descendants: check `key list`"
             )));
         }
+
         let descendants: Vec<_> = answer.descendants.iter().map(ApiKey::from).collect();
         if global.output != Format::Quiet {
             output::note(format_args!("key {id} is revoked"));
@@ -47,6 +49,7 @@ impl Args {
                 output::note(format_args!("its descendant {child} ({name}) is {state}"));
             }
         }
+
         if global.output == Format::Json {
             return output::print_value(Format::Json, "", RevokedKey { id, descendants }, "");
         }

@@ -15,6 +15,7 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let answer = global.client()?.read(&ListLimitsRequest {}).await?;
         let limits: Vec<_> = answer.limits.iter().map(Limit::from).collect();
+
         let header = ["NAME", "RUNNING", "MOST", "WEIGHT", "USER?", "CPU?", "MEMORY?", "GPUS?"];
         let names: Vec<_> = limits.iter().map(|limit| limit.name.as_str()).collect();
         output::print_value(

@@ -34,17 +34,19 @@ impl Command {
     }
 }
 
-/// What is in use of the cores, the memory and the GPUs, such as `3 of 4 GPUs`; empty for a resource without a bound.
+/// Formats the usage of cores, memory and GPUs, such as `3 of 4 GPUs`. A resource without a quota is an empty string.
 fn resources(limit: &v1::Limit) -> [String; 3] {
     let bounds = [
         (Measure::Cpu, limit.cpu_millis_now, limit.cpu_millis),
         (Measure::Memory, limit.memory_mb_now, limit.memory_mb),
         (Measure::Gpus, limit.gpus_now, limit.gpus),
     ];
-    bounds.map(|(measure, now, most)| {
-        let (now, Some(most)) = (measure.text(now), most) else { return String::new() };
-        let now = if measure == Measure::Memory { &now } else { now.split(' ').next().unwrap_or_default() };
-        format!("{now} of {}", measure.text(most))
+    bounds.map(|(measure, used, quota)| {
+        let Some(quota) = quota else { return String::new() };
+        let used = measure.text(used);
+        // Only memory repeats its unit, because usage and quota may have different units.
+        let used = if measure == Measure::Memory { &used } else { used.split(' ').next().unwrap_or_default() };
+        format!("{used} of {}", measure.text(quota))
     })
 }
 

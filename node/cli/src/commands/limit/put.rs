@@ -22,7 +22,7 @@ pub struct Args {
     #[arg(value_name = "NAME", help = limit_help!())]
     name: String,
     /// Maximum number of concurrent jobs, or `any`; with 0, no job starts
-    #[arg(long, value_name = "N", value_parser = most)]
+    #[arg(long, value_name = "N", value_parser = parse_max_running)]
     running: Option<Most>,
     /// Fair-share weight of a queue, a team or a user (1 to 1,000; default 1)
     #[arg(long, value_name = "N")]
@@ -47,7 +47,7 @@ fn gpus(text: &str) -> Result<u64, units::BadUnit> {
     text.parse().map_err(|_| units::BadUnit("a number of GPUs"))
 }
 
-fn most(text: &str) -> Result<Most, &'static str> {
+fn parse_max_running(text: &str) -> Result<Most, &'static str> {
     match text {
         "any" => Ok(Most::Unlimited(true)),
         number => number.parse().map(Most::Running).map_err(|_| "expected a number of jobs, or any"),
@@ -60,25 +60,26 @@ impl Args {
         let answer = match [self.cpu, self.memory, self.gpus] {
             [None, None, None] => global.client()?.write(&message).await?,
             [cpu_millis, memory_mb, gpus] => {
-                global
-                    .client()?
-                    .write(&PutResourceLimitRequest { limit: Some(message), cpu_millis, memory_mb, gpus })
-                    .await?
+                let request = PutResourceLimitRequest { limit: Some(message), cpu_millis, memory_mb, gpus };
+                global.client()?.write(&request).await?
             }
         };
         let limit = answer.limit.ok_or_else(|| Failure::other("the limit was removed by a concurrent request"))?;
+
         let resources = super::resources(&limit).into_iter().filter(|text| !text.is_empty());
         let resources = resources.fold(String::new(), |all, text| all + ", " + &text);
         let limit = Limit::from(&limit);
-        let most = limit.running.map_or_else(|| "any number of".to_owned(), |most| most.to_string());
+        let max = limit.running.map_or_else(|| "any number of".to_owned(), |max| max.to_string());
         let weight = limit.weight.map(|weight| format!(", weight {weight}")).unwrap_or_default();
         let name = limit.user_name.as_ref().map_or_else(|| limit.name.clone(), |user| format!("user:{user}"));
         let text = if name == EACH_USER {
-            format!("{name}: {most} jobs at once for each user{weight}; the busiest runs {} now{resources}", limit.now)
+            format!("{name}: {max} jobs at once for each user{weight}; the busiest runs {} now{resources}", limit.now)
         } else {
-            format!("{name}: {most} jobs at once{weight}; {} run now{resources}", limit.now)
+            format!("{name}: {max} jobs at once{weight}; {} run now{resources}", limit.now)
         };
-        if let Some(team) = name.strip_prefix("team:").filter(|_| limit.running.is_some() || !resources.is_empty()) {
+
+        let has_bound = limit.running.is_some() || !resources.is_empty();
+        if has_bound && let Some(team) = name.strip_prefix("team:") {
             output::note(format_args!(
                 "hodei: this counts only jobs that are charged to {team}; `hodei-node user set USER --team {team}` charges a user's later jobs to it"
             ));

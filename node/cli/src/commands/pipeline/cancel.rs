@@ -33,6 +33,7 @@ impl Args {
                 confirm::cancel(global, &format!("pipeline {}", found.name), found.created_by.as_ref()).await?;
             }
         }
+
         let message = CancelPipelineRequest { pipeline: self.pipeline, reason: self.reason, all: self.all };
         let answer = client.write(&message).await?;
         if global.output != Format::Quiet {

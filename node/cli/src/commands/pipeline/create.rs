@@ -38,6 +38,7 @@ impl Args {
         let client = global.client()?;
         check_flags(&client, &[("--label", !self.label.is_empty())]).await?;
         self.team.inherit(global).await?;
+
         let message = CreatePipelineRequest {
             labels: Pair::map(self.label),
             team: self.team.checked(&client, None).await?,
@@ -48,6 +49,7 @@ impl Args {
             idempotency_key: self.idempotency_key,
         };
         let answer = client.write(&message).await?;
+
         let created = CreatedPipeline::from(&answer);
         let again = if created.existing { " (made before)" } else { "" };
         output::print_value(global.output, &format!("pipeline {}{again}", created.id), &created, &created.id)

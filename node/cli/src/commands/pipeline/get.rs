@@ -1,6 +1,6 @@
 //! `pipeline get`.
 
-use hodei_api_types::json::PipelineAndJobs;
+use hodei_api_types::json::{PipelineAndJobs, PipelineJob};
 use hodei_api_types::summary::state_word;
 use hodei_proto::v1::{GetPipelineRequest, GetPipelineResponse};
 use serde::Serialize;
@@ -28,29 +28,24 @@ impl Output for PipelineAndJobs {
     fn table(&self) -> String {
         let pipeline = &self.pipeline;
         let jobs = format!("{}, {} ended, {} failed", pipeline.job_count, pipeline.jobs_ended, pipeline.jobs_failed);
+        let result = pipeline.result.clone().filter(|result| !result.eq_ignore_ascii_case(pipeline.state));
+        let labels: Vec<_> = pipeline.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+        let params: Vec<_> = pipeline.params.iter().map(|(name, value)| format!("{name}={value:?}")).collect();
+
         let fields = [
             ("id", pipeline.id.clone()),
             ("name", pipeline.name.clone()),
             ("about", pipeline.description.clone().unwrap_or_default()),
             ("state", pipeline.state.to_owned()),
-            (
-                "result",
-                pipeline.result.clone().filter(|it| !it.eq_ignore_ascii_case(pipeline.state)).unwrap_or_default(),
-            ),
-            (
-                "labels",
-                pipeline.labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(" "),
-            ),
+            ("result", result.unwrap_or_default()),
+            ("labels", labels.join(" ")),
             ("replaces", pipeline.replace.clone().unwrap_or_default()),
             (if pipeline.waits_for_limits { "waits for" } else { "limits" }, pipeline.limits.join(", ")),
             ("jobs", jobs),
             ("content", if pipeline.redacted { output::private_text(pipeline.team.as_deref()) } else { String::new() }),
             ("template", pipeline.template.clone().unwrap_or_default()),
             ("schedule", pipeline.schedule.clone().unwrap_or_default()),
-            (
-                "params",
-                pipeline.params.iter().map(|(name, value)| format!("{name}={value:?}")).collect::<Vec<_>>().join(" "),
-            ),
+            ("params", params.join(" ")),
             ("uploads", pipeline.bundles.iter().map(|digest| output::short(digest)).collect::<Vec<_>>().join(", ")),
             ("owner", pipeline.created_by_name.clone().or(pipeline.created_by.clone()).unwrap_or_default()),
             ("team", pipeline.team.clone().unwrap_or_default()),
@@ -58,26 +53,13 @@ impl Output for PipelineAndJobs {
             ("updated", output::shown_time(pipeline.updated_at.as_ref())),
             ("+duration", output::duration_between(pipeline.started_at.as_ref(), pipeline.finished_at.as_ref())),
         ];
-        let mut lines = vec![output::fields(11, fields)];
+
+        let mut sections = vec![output::fields(11, fields)];
         if !self.jobs.is_empty() {
-            let rows = self.jobs.iter().map(|job| {
-                [
-                    output::short(&job.id),
-                    job.name.clone().unwrap_or_default(),
-                    if job.held { "held".to_owned() } else { job.state.to_owned() },
-                    state_word(job.state, job.held, job.reason.as_deref() == Some("skipped")).to_owned(),
-                    output::duration_between(job.started_at.as_ref(), job.finished_at.as_ref()),
-                    job.reason.clone().unwrap_or_default(),
-                    job.depends_on.join(", "),
-                    output::shown_time(job.submitted_at.as_ref()),
-                ]
-            });
-            lines.extend([
-                String::new(),
-                output::table(["JOB", "NAME", "-STATE", "+STATE", "+DURATION", "REASON", "AFTER", "SUBMITTED"], rows),
-            ]);
+            let header = ["JOB", "NAME", "-STATE", "+STATE", "+DURATION", "REASON", "AFTER", "SUBMITTED"];
+            sections.push(output::table(header, self.jobs.iter().map(job_row)));
         }
-        lines.join("\n")
+        sections.join("\n\n")
     }
 
     fn json(&self) -> impl Serialize {
@@ -87,6 +69,19 @@ impl Output for PipelineAndJobs {
     fn quiet(&self) -> String {
         self.pipeline.id.clone()
     }
+}
+
+fn job_row(job: &PipelineJob) -> [String; 8] {
+    [
+        output::short(&job.id),
+        job.name.clone().unwrap_or_default(),
+        if job.held { "held".to_owned() } else { job.state.to_owned() },
+        state_word(job.state, job.held, job.reason.as_deref() == Some("skipped")).to_owned(),
+        output::duration_between(job.started_at.as_ref(), job.finished_at.as_ref()),
+        job.reason.clone().unwrap_or_default(),
+        job.depends_on.join(", "),
+        output::shown_time(job.submitted_at.as_ref()),
+    ]
 }
 
 impl Args {
@@ -99,7 +94,7 @@ impl Args {
         Ok(0)
     }
 
-    /// The pipeline with as many jobs as are wanted, which may take several answers.
+    /// Fetches the pipeline with up to `--limit` jobs, page by page.
     async fn ask(self, client: &Client) -> Result<GetPipelineResponse, Failure> {
         let limit = self.limit as usize;
         let mut message = GetPipelineRequest { pipeline: self.pipeline, ..GetPipelineRequest::default() };
@@ -111,7 +106,8 @@ impl Args {
             if page.next_page_token.is_empty() || jobs.len() >= limit {
                 return Ok(GetPipelineResponse { jobs, ..page });
             }
-            // The name may mean another pipeline by now.
+
+            // Continue by id, because the name may resolve to a newer pipeline by now.
             message.pipeline = page.pipeline.map_or(message.pipeline, |pipeline| pipeline.id);
             message.page_token = page.next_page_token;
         }

@@ -50,6 +50,7 @@ impl Args {
             ..ListPipelinesRequest::default()
         };
         check_flags(&client, &[("a filter", message != ListPipelinesRequest::default())]).await?;
+
         let mut pipelines = Vec::new();
         let are_more = loop {
             message.limit = u32::try_from((limit - pipelines.len()).min(1_000)).unwrap_or(1_000);
@@ -60,6 +61,7 @@ impl Args {
             }
             message.page_token = page.next_page_token;
         };
+
         let header = ["ID", "NAME", "STATE", "JOBS", "ENDED", "FAILED", "+DURATION", "UPDATED", "OWNER?", "TEAM?"];
         output::print_list(global.output, &pipelines, header, row, |pipeline| &pipeline.id)?;
         if are_more {

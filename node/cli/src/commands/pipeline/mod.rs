@@ -62,7 +62,7 @@ impl Command {
     }
 }
 
-/// Refuses the first flag that is used, if some node would ignore it.
+/// Fails if one of the flags is used while the cluster may have old nodes, which would ignore it.
 async fn check_flags(client: &Client, flags: &[(&str, bool)]) -> Result<(), Failure> {
     let Some((flag, _)) = flags.iter().find(|(_, is_used)| *is_used) else { return Ok(()) };
     if client.read(&StatusRequest {}).await?.feature_level < SCHEDULED_PIPELINES_LEVEL {

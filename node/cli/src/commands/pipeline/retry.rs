@@ -41,7 +41,8 @@ impl Args {
         self.fetch.check(true)?;
         let client = global.client()?.at_least(SUBMIT_TIMEOUT);
         check_flags(&client, &[("--all", self.all)]).await?;
-        // Once the new pipeline exists, its name means the new one, also for a repeated request.
+
+        // Resolve the name first. In a repeated request, it would refer to the new pipeline.
         let old = brief(&client, &self.pipeline).await?.pipeline.unwrap_or_default().id;
         let id = Uuid::now_v7().to_string();
         let message = RetryPipelineRequest { id: id.clone(), pipeline: old, all: self.all, force: self.force };
@@ -53,6 +54,7 @@ impl Args {
             output::warn(&answer.warnings);
             Ok::<_, Failure>(answer)
         };
+
         if self.detach {
             output::print(global.output, &StartedPipeline::from(&starting.await?))?;
             return Ok(0);

@@ -47,14 +47,14 @@ use crate::{
 };
 
 pub const SUBMIT_TIMEOUT: Duration = Duration::from_secs(120);
-/// The most jobs whose output is shown.
+/// The output of pipelines with more jobs than this is not shown.
 const MAX_FOLLOWED_JOBS: u32 = 10_000;
-/// The most allowed failures that are named.
+/// The maximum number of allowed failures that are listed by name.
 const MAX_NAMED_FAILURES: usize = 20;
 const PAGE: u32 = 1_000;
-/// How long a pipeline may wait for its limits before that is worth a line.
+/// How long a pipeline may wait for its limits before the command reports the wait.
 const ADMISSION_DELAY: Duration = Duration::from_millis(300);
-/// How often to look whether a pipeline has ended; more often at first.
+/// The longest interval between checks for a pipeline's end. The interval starts shorter and grows.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The file or the template of a pipeline, with its parameters.
@@ -139,16 +139,16 @@ impl Output for StartedPipeline {
     }
 }
 
-/// The text of a pipeline file, and its plan.
-fn checked(path: &PathBuf, params: &BTreeMap<String, String>) -> Result<(String, Plan), Failure> {
+/// Reads and validates a pipeline file, and prints its warnings. Returns its content and its plan.
+fn read_plan(path: &PathBuf, params: &BTreeMap<String, String>) -> Result<(String, Plan), Failure> {
     let (file, name) = read_text(path, "pipeline")?;
     let plan = pipelinefile::parse(&file, params).map_err(|bad| bad_file(&bad, format!("{name}: {bad}")))?;
     output::warn(&plan.warnings);
     Ok((file, plan))
 }
 
-/// Only a cluster knows whether it has a provider that takes other names than those of container images. So such a name is a
-/// warning, unless it has a space.
+/// Checks that the images are valid container image names. Some providers accept other names, and only the cluster
+/// knows its providers. So an invalid name is only a warning, unless it contains whitespace.
 fn check_images(plan: &Plan) -> Result<(), Failure> {
     let mut seen = BTreeSet::from([""]);
     for job in plan.jobs.iter().filter(|job| seen.insert(&job.spec.image)) {
@@ -166,24 +166,41 @@ fn check_images(plan: &Plan) -> Result<(), Failure> {
 
 impl Check {
     pub fn run(self) -> CommandResult {
-        let (_, plan) = checked(&self.file, &Pair::map(self.param))?;
+        let (_, plan) = read_plan(&self.file, &Pair::map(self.param))?;
         check_images(&plan)?;
         output::line(&format!("{} jobs", plan.jobs.len()))?;
         Ok(0)
     }
 }
 
+/// A validated request whose files have been uploaded.
+struct PreparedRun {
+    client: Client,
+    request: RunPipelineRequest,
+    /// The warnings of the local validation, which are not printed again if the node repeats them.
+    printed_warnings: Vec<String>,
+}
+
+impl PreparedRun {
+    async fn start(&self) -> Result<RunPipelineResponse, Failure> {
+        let mut answer = self.client.write(&self.request).await?;
+        answer.warnings.retain(|warning| !self.printed_warnings.contains(warning));
+        output::warn(&answer.warnings);
+        Ok(answer)
+    }
+}
+
 impl Args {
-    /// Checks what needs no server, and then uploads the files. Also returns the warnings that it has printed.
-    async fn prepare(
-        self,
-        global: &Global,
-        fetch: &Fetch,
-    ) -> Result<(Client, RunPipelineRequest, Vec<String>), Failure> {
+    /// Validates the pipeline locally, resolves its team, and uploads its files.
+    async fn prepare(self, global: &Global, fetch: &Fetch) -> Result<PreparedRun, Failure> {
         let params = Pair::map(self.file.param);
-        let (file, plan) = self.file.file.as_ref().map(|path| checked(path, &params)).transpose()?.unzip();
-        fetch.check(plan.as_ref().is_none_or(|plan| plan.jobs.iter().any(|job| has_outputs(&job.spec))))?;
-        plan.iter().try_for_each(|plan| self.uploads.check_plan(plan))?;
+        let (file, plan) = self.file.file.as_ref().map(|path| read_plan(path, &params)).transpose()?.unzip();
+        let may_have_outputs = plan.as_ref().is_none_or(|plan| plan.jobs.iter().any(|job| has_outputs(&job.spec)));
+        fetch.check(may_have_outputs)?;
+        if let Some(plan) = &plan {
+            self.uploads.check_plan(plan)?;
+        }
+
         let client = global.client()?;
         check_flags(&client, &[("--label", !self.label.is_empty()), ("--replace", self.replace.is_some())]).await?;
         let mut flag = self.team;
@@ -192,6 +209,7 @@ impl Args {
             Some(template) => flag.for_template(&client, template).await?,
             None => flag.checked(&client, None).await?,
         };
+
         let request = RunPipelineRequest {
             team,
             charged_team: flag.charged().unwrap_or_default(),
@@ -205,13 +223,14 @@ impl Args {
             labels: Pair::map(self.label),
             replace: self.replace.unwrap_or_default(),
         };
-        Ok((client.at_least(SUBMIT_TIMEOUT), request, plan.map(|plan| plan.warnings).unwrap_or_default()))
+        let printed_warnings = plan.map(|plan| plan.warnings).unwrap_or_default();
+        Ok(PreparedRun { client: client.at_least(SUBMIT_TIMEOUT), request, printed_warnings })
     }
 
     /// Starts the pipeline and prints its id.
     pub async fn submit(self, global: &Global) -> CommandResult {
-        let (client, request, printed) = self.prepare(global, &Fetch::default()).await?;
-        let answer = start(&client, &request, &printed).await?;
+        let prepared = self.prepare(global, &Fetch::default()).await?;
+        let answer = prepared.start().await?;
         output::print(global.output, &StartedPipeline::from(&answer))?;
         Ok(0)
     }
@@ -220,20 +239,9 @@ impl Args {
 impl Run {
     /// Starts the pipeline and follows it to its end.
     pub async fn run(self, global: &Global) -> CommandResult {
-        let (client, request, printed) = self.start.prepare(global, &self.fetch).await?;
-        run(global, &client, &request.id, start(&client, &request, &printed), &self.fetch).await
+        let prepared = self.start.prepare(global, &self.fetch).await?;
+        run(global, &prepared.client, &prepared.request.id, prepared.start(), &self.fetch).await
     }
-}
-
-async fn start(
-    client: &Client,
-    request: &RunPipelineRequest,
-    printed: &[String],
-) -> Result<RunPipelineResponse, Failure> {
-    let mut answer = client.write(request).await?;
-    answer.warnings.retain(|warning| !printed.contains(warning));
-    output::warn(&answer.warnings);
-    Ok(answer)
 }
 
 /// Starts a pipeline with this id and follows it to its end. A signal cancels it.
@@ -269,6 +277,7 @@ async fn follow(
     if global.output != Format::Quiet {
         output::note(format_args!("hodei: pipeline {id} ({} to run)", started.jobs));
     }
+
     let look = || async { Some(format!("jobs: {}", counts(&brief(client, id).await.ok()?))) };
     let attending = async {
         tokio::select! {
@@ -278,6 +287,8 @@ async fn follow(
         }
     };
     tokio::pin!(attending);
+
+    // The first signal cancels the pipeline, and the second one stops waiting for it.
     tokio::select! {
         attended = &mut attending => attended?,
         _ = signals.next() => {
@@ -289,11 +300,12 @@ async fn follow(
             }
         }
     }
+
     output::clear_status();
     finish(global, client, id, fetch).await
 }
 
-/// Says what the pipeline waits for, if it has not got its limits after a moment.
+/// After [`ADMISSION_DELAY`], prints why the pipeline has not been admitted, if it still waits. Never returns.
 async fn tell_if_waiting(client: &Client, id: &str) -> Infallible {
     tokio::time::sleep(ADMISSION_DELAY).await;
     match brief(client, id).await.ok().and_then(|now| now.pipeline).filter(|now| now.waits_for_limits) {
@@ -304,12 +316,13 @@ async fn tell_if_waiting(client: &Client, id: &str) -> Infallible {
     std::future::pending().await
 }
 
-/// Says how an ended pipeline has ended, fetches its files, and returns the exit code.
+/// Reports the result of a finished pipeline, fetches its files, and returns the exit code.
 pub(super) async fn finish(global: &Global, client: &Client, id: &str, fetch: &Fetch) -> CommandResult {
     let pipeline = brief(client, id).await?.pipeline.unwrap_or_default();
     if pipeline.jobs_failed > 0 && global.output != Format::Quiet {
         name_allowed_failures(client, id).await?;
     }
+
     let exit = conclude(client, &pipeline).await?;
     let owner = Owner::Pipeline(pipeline.id.clone());
     fetch.after(client, &owner, exit, global.output).await
@@ -319,6 +332,7 @@ async fn name_allowed_failures(client: &Client, id: &str) -> Result<(), Failure>
     let mut jobs = all_jobs(client, id).await?;
     jobs.retain(|job| job.allowed_failure);
     jobs.sort_by_key(|job| job.finished_at_ms);
+
     for job in jobs.iter().take(MAX_NAMED_FAILURES) {
         let why = json::PipelineJob::from(job).reason.map(|why| format!(": {why}")).unwrap_or_default();
         output::note(format_args!("hodei: job {} has failed, which is allowed{why}", job.name));
@@ -335,6 +349,7 @@ async fn attend(client: &Client, id: &str, jobs: u32) -> Result<(), Failure> {
         let jobs = all_jobs(client, id).await?;
         return MergedLogs::following(jobs.into_iter().rev().map(|job| job.id)).run(client).await.map(drop);
     }
+
     output::note(
         "hodei: the output of more than 10,000 jobs is not shown; use `hodei-node job logs` for individual jobs",
     );
@@ -353,7 +368,7 @@ pub(super) async fn until_ended(client: &Client, pipeline: &str) -> Result<Strin
             {
                 return Ok(now.id);
             }
-            // The name may mean another pipeline soon.
+            // Continue by id, because the name may soon resolve to a newer pipeline.
             Ok(now) => pipeline = now.id,
             Err(failure) if failure.exit != code::UNREACHABLE => return Err(failure),
             Err(_) => {}
@@ -362,12 +377,14 @@ pub(super) async fn until_ended(client: &Client, pipeline: &str) -> Result<Strin
     }
 }
 
-/// The first job of a pipeline that failed, without allowed failures.
+/// The job of a pipeline that failed first. Ignores skipped jobs and allowed failures.
 pub async fn first_failure(client: &Client, id: &str) -> Result<Option<Job>, Failure> {
     let is_failure = |state: JobState| matches!(state, JobState::Failed | JobState::Timeout | JobState::Cancelled);
     let skipped = |job: &PipelineJob| job.reason.as_ref().is_some_and(|reason| reason.kind == "skipped");
     let jobs = all_jobs(client, id).await?;
     let failed = jobs.iter().filter(|job| is_failure(job.state()) && !skipped(job) && !job.allowed_failure);
+
+    // A real failure explains more than a cancellation, even if it came later.
     let is_only_cancelled =
         |job: &PipelineJob| job.state() == JobState::Cancelled && job.array.is_none_or(|tasks| tasks.failed == 0);
     match failed.min_by_key(|job| (is_only_cancelled(job), job.finished_at_ms)) {
@@ -376,7 +393,7 @@ pub async fn first_failure(client: &Client, id: &str) -> Result<Option<Job>, Fai
     }
 }
 
-/// Says how the pipeline has ended, and returns the exit code of the first job that failed.
+/// Reports why the pipeline did not succeed, and returns the exit code of the first job that failed.
 async fn conclude(client: &Client, pipeline: &Pipeline) -> CommandResult {
     let id = &pipeline.id;
     let state = pipeline.state();
@@ -387,9 +404,11 @@ async fn conclude(client: &Client, pipeline: &Pipeline) -> CommandResult {
         output::note(format_args!("hodei: pipeline {id} was cancelled or replaced"));
         return Ok(ending::CANCELLED);
     }
+
     let Some(job) = first_failure(client, id).await? else {
         return Ok(if state == PipelineState::Cancelled { ending::CANCELLED } else { code::FAILURE });
     };
+
     let again = if state == PipelineState::Failed {
         format!("; `hodei-node pipeline retry {id}` reruns the unsuccessful jobs")
     } else {
@@ -400,6 +419,7 @@ async fn conclude(client: &Client, pipeline: &Pipeline) -> CommandResult {
         output::note(format_args!("hodei: job {}: {why}", job.name));
     }
     output::note(format_args!("hodei: job {} has not succeeded{again}", job.name));
+
     let is_cancelled = state == PipelineState::Cancelled && job.state() == JobState::Cancelled;
     Ok(if is_cancelled && pipeline.result == "failed" { code::FAILURE } else { exit_code(&job).max(1) })
 }
@@ -409,7 +429,7 @@ async fn cancel(client: &Client, pipeline: &str) -> Result<(), Failure> {
     client.write(&message).await.map(drop)
 }
 
-/// A pipeline without most of its jobs.
+/// Fetches a pipeline with at most one of its jobs.
 pub async fn brief(client: &Client, pipeline: &str) -> Result<GetPipelineResponse, Failure> {
     page(client, pipeline, 1, String::new()).await
 }

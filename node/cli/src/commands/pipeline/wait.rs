@@ -36,9 +36,11 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         self.fetch.check(true)?;
         let client = global.client()?;
+
         let ended = timeout(self.timeout.unwrap_or(Duration::MAX), until_ended(&client, &self.pipeline)).await;
         let timed_out = |_| Failure::new(TIMED_OUT, "timeout", format!("pipeline {} has not ended", self.pipeline));
         let id = ended.map_err(timed_out)??;
+
         if global.output == Format::Json {
             let answer = GetPipelineResponse { jobs: all_jobs(&client, &id).await?, ..brief(&client, &id).await? };
             output::print(global.output, &PipelineAndJobs::from(&answer))?;

@@ -26,6 +26,9 @@ impl Output for Pool {
         let number = |value: u64, unit: &str| if value == 0 { "default".to_owned() } else { format!("{value}{unit}") };
         let labels: Vec<_> = self.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
         let time = |ms: i64| humantime::format_duration(Duration::from_millis(u64::try_from(ms).unwrap_or_default()));
+        let jobs_per_worker =
+            if self.jobs_per_worker == 0 { "any number".to_owned() } else { self.jobs_per_worker.to_string() };
+
         let lines = [
             ("name", self.name.clone()),
             ("providers", self.providers.join(", ")),
@@ -36,14 +39,7 @@ impl Output for Pool {
             ("labels", or(labels.join(", "), "none")),
             ("workers", format!("at most {}, {} kept ready", self.max, self.warm)),
             ("idle", time(self.idle_ms).to_string()),
-            (
-                "jobs",
-                format!(
-                    "{} at once, {} in a worker's life",
-                    self.slots,
-                    if self.jobs_per_worker == 0 { "any number".to_owned() } else { self.jobs_per_worker.to_string() }
-                ),
-            ),
+            ("jobs", format!("{} at once, {jobs_per_worker} in a worker's life", self.slots)),
             ("pull", self.pull.to_owned()),
         ];
         let if_set = [
@@ -56,6 +52,7 @@ impl Output for Pool {
             (self.start_within_ms > 0).then(|| ("start", format!("within {}", time(self.start_within_ms)))),
             (self.max_age_ms > 0).then(|| ("max age", time(self.max_age_ms).to_string())),
         ];
+
         let lines = lines.into_iter().chain(if_set.into_iter().flatten());
         lines.map(|(name, value)| output::field(11, name, &value)).collect::<Vec<_>>().join("\n")
     }

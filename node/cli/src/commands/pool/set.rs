@@ -100,6 +100,24 @@ enum Pull {
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
+        let name = self.name.clone();
+        let on_request = self.on_request;
+        let client = global.client()?;
+        client.write(&SetPoolRequest { pool: Some(self.into_pool()) }).await?;
+
+        // Read the pool back, because a node of an earlier release ignores `on_request`.
+        if on_request {
+            let pools = client.read(&ListPoolsRequest {}).await?.pools;
+            if pools.iter().any(|pool| pool.name == name && !pool.on_request) {
+                return Err(Failure::other(format!(
+                    "pool {name} is set, but serves all jobs: --on-request needs an upgrade of the cluster"
+                )));
+            }
+        }
+        output::print_done(global.output, &name, "is set")
+    }
+
+    fn into_pool(self) -> Pool {
         let pull = match self.pull {
             Pull::Missing => PullPolicy::Missing,
             Pull::Always => PullPolicy::Always,
@@ -116,9 +134,10 @@ impl Args {
         if self.no_new_privileges {
             labels.insert(NO_NEW_PRIVILEGES.to_owned(), "true".to_owned());
         }
+
         let ms = |time: Duration| i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
-        let pool = Pool {
-            name: self.name.clone(),
+        Pool {
+            name: self.name,
             providers: self.providers,
             image: self.image.unwrap_or_default(),
             allowed_images: self.allowed_images,
@@ -129,26 +148,13 @@ impl Args {
             idle_ms: ms(self.idle),
             jobs_per_worker: self.jobs_per_worker,
             pull: pull.into(),
-            // On the wire, 0 is the default.
+            // Send at least 1 ms, because 0 selects the default.
             start_within_ms: self.start_within.map_or(0, |time| ms(time).max(1)),
             architecture: self.architecture.unwrap_or_default(),
             fixed_size: self.fixed_size,
             on_request: self.on_request,
             team: self.team.unwrap_or_default(),
             max_age_ms: self.max_age.map_or(0, |time| ms(time).max(1)),
-        };
-        let client = global.client()?;
-        client.write(&SetPoolRequest { pool: Some(pool) }).await?;
-        // A node of an earlier release ignores the field.
-        if self.on_request {
-            let pools = client.read(&ListPoolsRequest {}).await?.pools;
-            if pools.iter().any(|pool| pool.name == self.name && !pool.on_request) {
-                return Err(Failure::other(format!(
-                    "pool {} is set, but serves all jobs: --on-request needs an upgrade of the cluster",
-                    self.name
-                )));
-            }
         }
-        output::print_done(global.output, &self.name, "is set")
     }
 }

@@ -51,7 +51,8 @@ impl Args {
             choose_engine(&client, &mut message).await?;
         }
         let response = client.write(&message).await?;
-        // It is added, whatever becomes of this question.
+
+        // The provider has been added, so a failed health request must not fail the command.
         let health = health(&client, &self.name).await.ok();
         if let Some(trouble) = health.and_then(|health| health.provider?.trouble) {
             output::note(format_args!(
@@ -68,7 +69,7 @@ impl Args {
     }
 }
 
-/// Completes the settings with the engine that Docker's own client would use here.
+/// Adds the host and TLS settings of the engine that the Docker CLI would use on this machine.
 async fn choose_engine(client: &Client, message: &mut RegisterProviderRequest) -> Result<(), Failure> {
     let found = match docker::find(|name| env::var(name).ok()) {
         Ok(Some(found)) => found,
@@ -81,6 +82,7 @@ async fn choose_engine(client: &Client, message: &mut RegisterProviderRequest) -
     if !is_for_node(client, &found, message.node_id).await? {
         return Ok(());
     }
+
     output::note(format_args!("using the engine at {}, from {}", found.host, found.by));
     message.settings.insert("host".to_owned(), found.host);
     for (setting, value) in found.tls.into_iter().flat_map(docker::Tls::secrets) {
@@ -93,9 +95,11 @@ async fn choose_engine(client: &Client, message: &mut RegisterProviderRequest) -
     Ok(())
 }
 
+/// Stores a secret that no job may use. If the cluster cannot restrict secrets yet, stores it unrestricted and warns.
 async fn put_for_no_job(client: &Client, secret: PutSecretRequest) -> Result<(), Failure> {
     let restricted = PutRestrictedSecretRequest { secret: Some(secret.clone()), users: Vec::new() };
     let Err(failure) = client.write(&restricted).await else { return Ok(()) };
+
     if !client.read(&StatusRequest {}).await.is_ok_and(|status| status.feature_level < ACCESS_LEVEL) {
         return Err(failure);
     }
@@ -103,12 +107,13 @@ async fn put_for_no_job(client: &Client, secret: PutSecretRequest) -> Result<(),
     client.write(&secret).await.map(drop)
 }
 
-/// Whether the engine can be meant. One of this machine is of use only to a node on this machine, and one on another machine
-/// only if no node was named.
+/// Whether the user's engine suits the provider's node; `node` is 0 if the user named none. A local engine requires
+/// that all candidate nodes run on this machine. A remote engine is used only if no node was named.
 async fn is_for_node(client: &Client, found: &Found, node: u64) -> Result<bool, Failure> {
     if !found.endpoint().is_local() {
         return Ok(node == 0);
     }
+
     let members = client.read(&MembersRequest { stale: false }).await?;
     let meant = members.nodes.into_iter().filter(|member| node == 0 || member.id == node);
     let addresses = addresses_of(&meant.map(|member| member.address).collect::<Vec<_>>()).await;

@@ -1,7 +1,8 @@
 //! `provider check NAME`: creates one worker, runs a job on it, times each step, and removes it.
 //!
-//! A new pool of size one sends one job to the provider. So the check takes the same path as every job, and no worker of an earlier
-//! check can take the job. The pool is on request, so that no other job takes the worker.
+//! The check creates a pool with at most one worker and submits a job to it. So it takes the same path as any job, and
+//! no worker of an earlier check can take the job. The pool serves only jobs that name it, so no other job takes the
+//! worker.
 
 use std::time::Duration;
 
@@ -32,11 +33,12 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How much longer than the check its job waits. The end of the job releases the worker, which the check must not take for success.
+/// How far the job's start deadline lies beyond the check's timeout. A job that expired earlier would release its
+/// worker, which the check could mistake for success.
 const START_MARGIN: Duration = Duration::from_secs(10);
 /// The image of the worker, unless the user names one.
 const IMAGE: &str = "busybox";
-/// The size of the worker if an executable has no pool yet.
+/// The size of the worker if a custom provider has no pool yet.
 const SMALL_SIZE: v1::Capacity = v1::Capacity { slots: 1, cpu_millis: 1_000, memory_mb: 512, storage_mb: 0, gpu: 0 };
 
 /// Test a provider: create a worker, run a job on it, time each step, and remove the worker.
@@ -83,6 +85,7 @@ impl Args {
             output::print(global.output, &Check { provider: self.name, steps: Vec::new(), failure, message })?;
             return Ok(code::FAILURE);
         }
+
         let needs_image = matches!(provider.kind.as_str(), "docker" | "kubernetes");
         let image = self.image.clone().or_else(|| needs_image.then(|| IMAGE.to_owned())).unwrap_or_default();
         let pool = pool(&self.name);
@@ -91,6 +94,7 @@ impl Args {
             hangup::terminal_closed().map_err(|error| Failure::other(format!("cannot listen for signals: {error}")))?;
         set_pool(&client, &pool, &provider).await?;
         let job = submit_job(&client, &pool, image, self.within).await?;
+
         let checked = tokio::select! {
             checked = timeout(self.within, watch(&client, &self.name, &pool, &job)) => Some(checked),
             _ = signals.next() => None,
@@ -100,6 +104,8 @@ impl Args {
             tidy(&client, &pool, &job).await?;
             return Err(Failure::other("interrupted"));
         };
+
+        // After a timeout, ask why the job is pending before the cleanup cancels it.
         let why = if checked.is_err() { why_it_waits(&client, &job).await } else { String::new() };
         let tidied = tidy(&client, &pool, &job).await;
         let within = humantime::format_duration(self.within);
@@ -111,18 +117,20 @@ impl Args {
     }
 }
 
-/// A name for a pool that no other check has.
+/// Generates a unique name for the check's pool.
 fn pool(provider: &str) -> String {
     let number = Uuid::new_v4().simple().to_string();
     format!("check-{}-{}", provider.chars().take(48).collect::<String>(), &number[..8])
 }
 
-/// The provider. If it is left alone after an earlier failure, its engine is asked anew: what was missing may be there now.
+/// Fetches the provider. If it is backing off after a failure, registers it again to force a new probe of its engine,
+/// because the cause may have been fixed.
 async fn ask_again(client: &Client, name: &str) -> Result<v1::Provider, Failure> {
     let provider = health(client, name).await?.provider.unwrap_or_default();
     if provider.trouble.is_none() {
         return Ok(provider);
     }
+
     let v1::Provider { name, kind, settings, node_id, .. } = provider;
     let again = RegisterProviderRequest { name, kind, settings, node_id };
     client.write(&again).await?;
@@ -134,7 +142,8 @@ async fn why_it_waits(client: &Client, job: &str) -> String {
     client.read(&request).await.map(|answer| format!(": {}", waits_for(&answer))).unwrap_or_default()
 }
 
-/// Returns the job's id. If the check is killed, the job ends by itself, and with it the order for a worker.
+/// Submits the check's job and returns its id. The job has a start deadline, so that it stops requesting a worker if
+/// this command is killed.
 async fn submit_job(client: &Client, pool: &str, image: String, within: Duration) -> Result<String, Failure> {
     let plain = request(pool, image);
     let mut limited = plain.clone();
@@ -143,7 +152,7 @@ async fn submit_job(client: &Client, pool: &str, image: String, within: Duration
     let send = |job| submit(client, SubmitJobRequest { job: Some(job), ..Default::default() });
     match send(limited).await {
         Ok(job) => Ok(job.id),
-        // A cluster whose upgrade is not finalized refuses the deadline.
+        // A cluster whose upgrade is not finalized rejects the deadline.
         Err(_) => Ok(send(plain).await?.id),
     }
 }
@@ -160,7 +169,7 @@ fn request(pool: &str, image: String) -> QueueJobRequest {
     QueueJobRequest { id: Uuid::now_v7().to_string(), spec: Some(spec), idempotency_key: String::new() }
 }
 
-/// Notes when the worker reaches each step, until nothing is left of it or its job has failed.
+/// Records when the worker reaches each phase, until the worker is gone or a failure occurs.
 async fn watch(client: &Client, provider: &str, pool: &str, job: &str) -> Result<Check, Failure> {
     let begun = Instant::now();
     let mut check = Check { provider: provider.to_owned(), steps: Vec::new(), failure: None, message: None };
@@ -168,21 +177,25 @@ async fn watch(client: &Client, provider: &str, pool: &str, job: &str) -> Result
         let health = health(client, provider).await?;
         let trouble = health.provider.and_then(|provider| provider.trouble);
         let made = health.workers.into_iter().find(|made| made.pool == pool);
+
         if let Some(made) = &made {
             if check.steps.last().is_none_or(|last| last.step != made.phase) {
                 let after_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
                 check.steps.push(CheckStep { step: made.phase.clone(), after_ms });
             }
             if !made.failure.is_empty() {
-                (check.failure, check.message) = (Some(made.failure.clone()), Some(made.message.clone()));
+                check.failure = Some(made.failure.clone());
+                check.message = Some(made.message.clone());
                 return Ok(check);
             }
         } else if let Some(trouble) = trouble {
-            // The engine is left alone after an earlier failure.
-            (check.failure, check.message) = (Some(trouble.failure), Some(trouble.message));
+            // No worker will come, because the provider is backing off after a failure.
+            check.failure = Some(trouble.failure);
+            check.message = Some(trouble.message);
             return Ok(check);
         }
-        // Read after the worker, so that the job of a worker that is gone has its result.
+
+        // Read the job after the worker. If the worker is gone, the job then already has its result.
         let job = get(client, job, false).await?;
         let is_gone = made.is_some_and(|made| made.phase == "gone");
         if job.state() != JobState::Succeeded && (is_gone || is_over(&job)) {
@@ -208,7 +221,8 @@ pub async fn health(client: &Client, provider: &str) -> Result<GetProviderHealth
     client.read(&GetProviderHealthRequest { name: provider.to_owned() }).await
 }
 
-/// An executable may be unable to deliver the default size, so its worker is like those of its smallest pool, or small.
+/// Creates the check's pool. A custom provider may not offer the default worker size, so the pool copies the size of
+/// the provider's smallest pool, or uses [`SMALL_SIZE`].
 async fn set_pool(client: &Client, pool: &str, provider: &v1::Provider) -> Result<(), Failure> {
     let is_custom = provider.kind == "custom";
     let pools = if is_custom { client.read(&ListPoolsRequest {}).await?.pools } else { Vec::new() };
@@ -216,6 +230,7 @@ async fn set_pool(client: &Client, pool: &str, provider: &v1::Provider) -> Resul
     let v1::Pool { size, architecture, .. } =
         own.min_by_key(|pool| pool.size.map(|size| size.memory_mb)).unwrap_or_default();
     let size = size.map(|size| v1::Capacity { slots: 1, gpu: 0, ..size }).or(is_custom.then_some(SMALL_SIZE));
+
     let name = pool.to_owned();
     let providers = vec![provider.name.clone()];
     let pool = v1::Pool { name, providers, size, architecture, max: 1, ..v1::Pool::default() };
@@ -223,13 +238,13 @@ async fn set_pool(client: &Client, pool: &str, provider: &v1::Provider) -> Resul
     if client.write(&SetPoolRequest { pool: Some(on_request) }).await.is_ok() {
         return Ok(());
     }
-    // A cluster whose upgrade is not finalized has no pools on request.
+    // A cluster whose upgrade is not finalized rejects `on_request`.
     client.write(&SetPoolRequest { pool: Some(pool) }).await.map(drop)
 }
 
-/// Removes the pool, and the job if it still waits.
+/// Cancels the check's job and removes its pool.
 async fn tidy(client: &Client, pool: &str, job: &str) -> Result<(), Failure> {
-    // Refused if the job has ended.
+    // The cancellation fails if the job has already ended.
     let _ = cancel(client, job, "the check is over").await;
     client.write(&RemovePoolRequest { name: pool.to_owned() }).await.map(drop)
 }

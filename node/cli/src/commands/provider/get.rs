@@ -10,7 +10,7 @@ use crate::{
     output::{self, Output},
 };
 
-/// The most workers that a node names.
+/// The maximum number of workers in a node's response.
 const MAX_WORKERS: usize = 1_000;
 
 /// Show a provider with its workers and errors.
@@ -37,14 +37,16 @@ impl Output for ProviderAndWorkers {
                 trouble.next_try_at.as_ref().map(|at| format!("{:<12}{}", "next try", output::shown_time(Some(at)))),
             );
         }
+
         let shown = lines.join("\n");
         if self.made.is_empty() {
             return shown;
         }
-        let workers = self.made.iter().map(|made| {
-            let why = [made.failure.as_deref(), made.message.as_deref()].into_iter().flatten().collect::<Vec<_>>();
-            let image = made.image.clone().unwrap_or_default();
-            [output::short(&made.id), made.pool.clone(), image, made.phase.clone(), why.join(": ")]
+        let workers = self.made.iter().map(|worker| {
+            let failure: Vec<_> =
+                [worker.failure.as_deref(), worker.message.as_deref()].into_iter().flatten().collect();
+            let image = worker.image.clone().unwrap_or_default();
+            [output::short(&worker.id), worker.pool.clone(), image, worker.phase.clone(), failure.join(": ")]
         });
         format!("{shown}\n\n{}", output::table(["WORKER", "POOL", "IMAGE", "PHASE", "WHY"], workers))
     }

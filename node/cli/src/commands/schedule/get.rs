@@ -36,6 +36,7 @@ impl Output for Schedule {
             ("missed", self.missed.clone()),
             ("overlap", self.overlap.clone()),
         ];
+
         lines.extend(self.team.as_ref().map(|team| ("team", team.clone())));
         lines.extend(self.redacted.then(|| ("content", output::private_text(self.team.as_deref()))));
         if let Some(work) = &self.work {
@@ -43,21 +44,17 @@ impl Output for Schedule {
             lines.extend(work.bundles.iter().map(|digest| ("upload", output::short(digest))));
             lines.extend(work.params.iter().map(|(name, value)| ("param", format!("{name}={value}"))));
         }
+
         lines.extend(self.problem.as_ref().map(|problem| ("problem", problem.clone())));
         lines.extend(self.health.as_ref().map(|health| ("health", health.clone())));
         lines.extend(self.failure.as_ref().map(|failure| ("failure", failure.clone())));
         lines.extend(self.last_success.as_ref().map(|run| ("succeeded", output::shown_time(run.at.as_ref()))));
         let expected = |ms| ("expects", format!("a success within {}", DurationText(ms)));
         lines.extend(self.expect_success_within_ms.map(expected));
+
         let mut text = lines.iter().map(|(name, value)| output::field(11, name, value)).collect::<Vec<_>>().join("\n");
         if !self.runs.is_empty() {
-            let older = self.live_runs.iter().filter(|live| self.runs.iter().all(|run| run.id != live.id));
-            let rows = self.runs.iter().chain(older).map(|run| {
-                let missed = run.missed_since.as_ref().map(|since| format!("(missed since {since})"));
-                let outcome = run.outcome.iter().cloned().chain(missed).collect::<Vec<_>>().join(" ");
-                [output::shown_time(run.at.as_ref()), run.result.clone(), run.id.clone().unwrap_or_default(), outcome]
-            });
-            text += &format!("\n\n{}", output::table(["DUE", "RESULT", "ID", "OUTCOME"], rows));
+            text += &format!("\n\n{}", runs_table(self));
         }
         text
     }
@@ -71,6 +68,16 @@ impl Output for Schedule {
     }
 }
 
+/// Lists the newest runs, followed by older runs that are still active.
+fn runs_table(schedule: &Schedule) -> String {
+    let older = schedule.live_runs.iter().filter(|live| schedule.runs.iter().all(|run| run.id != live.id));
+    let rows = schedule.runs.iter().chain(older).map(|run| {
+        let missed = run.missed_since.as_ref().map(|since| format!("(missed since {since})"));
+        let outcome = run.outcome.iter().cloned().chain(missed).collect::<Vec<_>>().join(" ");
+        [output::shown_time(run.at.as_ref()), run.result.clone(), run.id.clone().unwrap_or_default(), outcome]
+    });
+    output::table(["DUE", "RESULT", "ID", "OUTCOME"], rows)
+}
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let answer = global.client()?.read(&GetScheduleRequest { name: self.name.clone() }).await?;

@@ -65,30 +65,30 @@ pub struct Args {
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         Times::checked(&self.cron, &self.timezone).map_err(|bad| Failure::bad_input(bad.to_string()).of(bad.field))?;
+
         let params = Pair::map(self.param);
         let mut team_of_file = None;
         let file = match &self.file {
             Some(path) => {
                 let (text, name) = read_text(path, "job or pipeline")?;
-                let checked = if pipelinefile::is_pipeline(&text) {
-                    pipelinefile::parse(&text, &params).map(|plan| self.uploads.check_plan(&plan))
+                let invalid = |error| bad_file(&error, format!("{name}: {error}"));
+                if pipelinefile::is_pipeline(&text) {
+                    let plan = pipelinefile::parse(&text, &params).map_err(invalid)?;
+                    self.uploads.check_plan(&plan)?;
                 } else {
-                    jobfile::parse(&text).map(|job| {
-                        team_of_file.clone_from(&job.team);
-                        self.uploads.check_job("", &job.into_spec())
-                    })
-                };
-                checked.map_err(|bad| bad_file(&bad, format!("{name}: {bad}")))??;
+                    let job = jobfile::parse(&text).map_err(invalid)?;
+                    team_of_file.clone_from(&job.team);
+                    self.uploads.check_job("", &job.into_spec())?;
+                }
                 text
             }
-            None => self.command.split_first().map_or_else(String::new, |(cmd, args)| {
-                format!("{:#}\n", serde_json::json!({"command": {"shell": {"cmd": cmd, "args": args}}}))
-            }),
+            None => job_file_for(&self.command),
         };
         let expect_success_within_ms = match self.expect_success_within {
             Some(0) => return Err(Failure::bad_input("--expect-success-within: expected more than 0s")),
             within => within.unwrap_or_default(),
         };
+
         let client = global.client()?;
         let team = match &self.template {
             Some(template) => self.team.for_template(&client, template).await?,
@@ -106,6 +106,7 @@ impl Args {
             expect_success_within_ms,
         };
         let answer = client.write(&message).await?;
+
         let schedule = answer.schedule.unwrap_or_default();
         if schedule.expect_success_within_ms != expect_success_within_ms {
             return Err(Failure::other("the schedule was stored without --expect-success-within: upgrade the nodes"));
@@ -120,4 +121,10 @@ impl Args {
         output::print(global.output, &Schedule::from(&schedule))?;
         Ok(0)
     }
+}
+
+/// Generates a job file that runs the command. Without a command, as for a template, the file is empty.
+fn job_file_for(command: &[String]) -> String {
+    let Some((cmd, args)) = command.split_first() else { return String::new() };
+    format!("{:#}\n", serde_json::json!({"command": {"shell": {"cmd": cmd, "args": args}}}))
 }

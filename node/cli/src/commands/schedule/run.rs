@@ -17,10 +17,11 @@ pub struct Args {
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        // All tries have the same time, so that there is only one run.
+        // The time identifies the run, so retries of the request cannot start a second one.
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         let message = RunScheduleRequest { name: self.name, at_ms: i64::try_from(now).unwrap_or_default() };
         let answer = global.client()?.write(&message).await?;
+
         let run = Run::from(&answer.run.unwrap_or_default());
         let id = run.id.as_deref().unwrap_or_default();
         output::print_value(global.output, &format!("{} {id}", run.result), &run, id)

@@ -53,6 +53,7 @@ impl Args {
     pub fn run(self, global: &Global) -> CommandResult {
         let times = Times::checked(&self.cron, &self.timezone);
         let times = times.map_err(|bad| Failure::bad_input(bad.to_string()).of(bad.field))?;
+
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         let from =
             self.from.map_or_else(|| u64::try_from(now).unwrap_or_default(), |from| from.0.max(0).unsigned_abs());
@@ -60,6 +61,7 @@ impl Args {
         if due.is_empty() {
             return Err(Failure::bad_input("cron: expected an expression that matches a future time").of("cron"));
         }
+
         output::print(global.output, &DueTimes(due))?;
         Ok(0)
     }

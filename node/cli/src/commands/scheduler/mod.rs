@@ -1,4 +1,4 @@
-//! `scheduler …`: how workers are chosen for jobs.
+//! `scheduler …`: the settings of the scheduler.
 
 mod get;
 mod set;
@@ -91,7 +91,7 @@ impl Output for Config {
     }
 }
 
-/// Whole days stay days, because a month of [`output::span_text`] has 30.44.
+/// Formats whole days as days. [`output::span_text`] would convert them to months of 30.44 days.
 fn half_life_text(ms: u64) -> String {
     const DAY_MS: u64 = 86_400_000;
     if ms.is_multiple_of(DAY_MS) { format!("{}d", ms / DAY_MS) } else { output::span_text(ms) }

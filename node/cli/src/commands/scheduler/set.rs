@@ -77,6 +77,7 @@ impl Args {
             let expected = "nothing to set: expected at least one flag, for example --spread 100 (all with --help)";
             return Err(Failure::bad_input(expected).coded("usage"));
         }
+
         let answer = global.client()?.write(&message).await?;
         if answer.backfill.is_empty() && (message.backfill.is_some() || message.half_life_ms.is_some()) {
             return Err(Failure::other(

@@ -66,7 +66,7 @@ async fn set(global: &Global, name: String, change: Change, users: Vec<String>) 
     output::print_value(global.output, &text, &secret, &secret.name)
 }
 
-/// The users of a secret, for a table.
+/// Formats the users who may use a secret. `None` means that the secret is unrestricted.
 pub(super) fn users_text(users: Option<&[UserRef]>) -> String {
     let shown = |user: &UserRef| user.name.clone().unwrap_or_else(|| output::short(&user.id));
     match users {

@@ -36,10 +36,12 @@ impl Args {
         let Self { name, source, reference, users, force } = self;
         let valid = validate::secret_name(&name, "NAME").and_then(|()| secret_link::validate(&source, &reference));
         valid.map_err(|bad| Failure::bad_input(bad.to_string()))?;
+
         let text = format!("secret {name} is linked to {reference} in {source}");
         let link = Some(SecretLink { source, reference });
         let request = LinkSecretRequest { id: Uuid::now_v7().to_string(), name: name.clone(), link, users, force };
         let answer = global.client()?.write(&request).await?;
+
         output::warn(&answer.warnings);
         output::print_value(
             global.output,

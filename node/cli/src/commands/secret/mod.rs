@@ -1,4 +1,4 @@
-//! `secret …`: secrets that jobs are given, and that nobody can read back.
+//! `secret …`: secrets for jobs. No command reads their values back.
 
 mod allow;
 mod link;

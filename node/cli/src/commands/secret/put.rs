@@ -40,6 +40,7 @@ impl Args {
         if value.last() == Some(&b'\n') {
             output::note("note: the value ends with a newline, which is stored with it");
         }
+
         let id = Uuid::now_v7().to_string();
         let secret = PutSecretRequest { id, name: self.name.clone(), value: value.to_vec() };
         let answer = if self.users.is_empty() {
@@ -47,6 +48,7 @@ impl Args {
         } else {
             client.write(&PutRestrictedSecretRequest { secret: Some(secret), users: self.users }).await?
         };
+
         let put = PutSecret { name: self.name, version: answer.version };
         let text = format!("secret {} has version {} now", put.name, put.version);
         output::print_value(global.output, &text, &put, &put.version.to_string())
@@ -55,6 +57,7 @@ impl Args {
     fn read(&self) -> Result<Zeroizing<Vec<u8>>, Failure> {
         let stdin = self.file.as_os_str() == "-";
         let name = if stdin { "standard input".to_owned() } else { self.file.display().to_string() };
+
         // Allocate the full size at once. If the vector grew, a copy of the secret would stay in memory.
         let mut value = Zeroizing::new(Vec::with_capacity(MAX_VALUE + 2));
         let longest = MAX_VALUE as u64 + 1;

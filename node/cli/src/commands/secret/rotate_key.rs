@@ -30,6 +30,7 @@ impl Args {
         let client = global.client()?;
         let added = client.write(&RotateSecretsKeyRequest { id: Uuid::now_v7().to_string() }).await?;
         let key = SecretsKey::from(&wait(&client, added).await?);
+
         let text = format!(
             "the secrets key is rotated: key {} encrypts {} and {}",
             key.number,
@@ -37,6 +38,7 @@ impl Args {
             count(key.ca_keys, "CA key")
         );
         output::print_value(global.output, &text, &key, &key.number.to_string())?;
+
         if key.unreadable.is_empty() {
             return Ok(0);
         }
@@ -45,15 +47,16 @@ impl Args {
     }
 }
 
-/// Returns when nothing is pending.
+/// Waits until the leader has re-encrypted everything with the new key.
 async fn wait(client: &Client, mut status: SecretsKeyStatus) -> Result<SecretsKeyStatus, Failure> {
     let number = status.number;
-    // Not the exit code for an unreachable cluster, which says that nothing was done.
+    // Report an unknown outcome. The exit code for an unreachable cluster would claim that nothing has changed.
     let unfinished = |why: &str| {
         Failure::unknown(format!(
             "key {number} was added, but the rotation has not finished: {why}. The cluster finishes it by itself"
         ))
     };
+
     let mut deadline = Instant::now() + PROGRESS_TIMEOUT;
     while status.pending > 0 {
         if Instant::now() > deadline {

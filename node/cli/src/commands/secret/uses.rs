@@ -21,6 +21,7 @@ impl Args {
         let client = global.client()?;
         let name = self.name.unwrap_or_default();
         let mut message = ListSecretUsesRequest { name, limit: self.limit, page_token: String::new() };
+
         let mut uses = Vec::new();
         let are_more = loop {
             let page = client.read(&message).await?;
@@ -31,6 +32,7 @@ impl Args {
             }
             message.page_token = page.next_page_token;
         };
+
         let header = ["TIME", "NAME", "VERSION", "JOB", "WORKER", "OWNER"];
         output::print_list(global.output, &uses, header, row, |used| &used.job_id)?;
         if are_more {

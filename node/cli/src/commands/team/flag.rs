@@ -1,5 +1,5 @@
-//! The option `--team`. The flag comes first, then the team that the work has by itself, then `HODEI_TEAM`, then the team of the job
-//! in which this command runs.
+//! The option `--team`. In order of precedence, the team comes from the flag, the file or template, `HODEI_TEAM`, or
+//! the job in which this command runs.
 
 use hodei_proto::v1::{GetTemplateRequest, ListTeamsRequest};
 
@@ -16,7 +16,8 @@ pub struct TeamFlag {
 }
 
 impl TeamFlag {
-    /// For a job or a pipeline. Schedules and templates outlive the job that puts them, and inherit nothing.
+    /// Inherits the teams of the job in which this command runs. Only jobs and pipelines do so, because schedules and
+    /// templates outlive the job that creates them.
     pub async fn inherit(&mut self, global: &Global) -> Result<(), Failure> {
         self.inherited = Inherited::read(global).await?;
         Ok(())
@@ -27,21 +28,22 @@ impl TeamFlag {
         self.inherited.charged_team.clone()
     }
 
-    /// The team of work whose file or template names `own`.
+    /// Chooses the team by precedence. `own` is the team in the file or template.
     pub fn or(&self, own: Option<String>) -> Option<String> {
         let variable = || std::env::var_os("HODEI_TEAM").map(|team| team.to_string_lossy().into_owned());
         let named = self.team.clone().or(own).or_else(variable);
         named.or_else(|| self.inherited.team.clone()).filter(|team| !team.is_empty())
     }
 
-    /// For a job that joins a pipeline: unless the flag or its file names a team, it gets the pipeline's.
+    /// Ignores `HODEI_TEAM` and the inherited team. A job that joins a pipeline then gets the pipeline's team, unless
+    /// the flag or the job's file names one.
     pub fn ignore_variable(&mut self, own: Option<&str>) {
         self.team.get_or_insert_with(|| own.unwrap_or_default().to_owned());
     }
 
-    /// The team for a request about a pipeline, a schedule or a template; empty: none.
+    /// Chooses the team of a pipeline, schedule or template, and checks that it exists. An empty string means no team.
     ///
-    /// Nodes of earlier releases would ignore it. A cluster that has the team has no such node.
+    /// Nodes of earlier releases would silently ignore the team. If the team exists, the cluster has no such nodes.
     pub async fn checked(&self, client: &Client, own: Option<String>) -> Result<String, Failure> {
         let Some(name) = self.or(own) else { return Ok(String::new()) };
         if client.read(&ListTeamsRequest {}).await?.teams.iter().any(|team| team.name == name) {

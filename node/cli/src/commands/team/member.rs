@@ -13,9 +13,15 @@ pub struct Args {
     user: String,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Change {
+    Add,
+    Drop,
+}
+
 impl Args {
-    pub async fn run(self, global: &Global, member: bool) -> CommandResult {
-        let request = SetTeamMemberRequest { team: self.team, user: self.user, member };
+    pub async fn run(self, global: &Global, change: Change) -> CommandResult {
+        let request = SetTeamMemberRequest { team: self.team, user: self.user, member: change == Change::Add };
         print_changed(global, &global.client()?.write(&request).await?)
     }
 }

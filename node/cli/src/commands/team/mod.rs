@@ -41,8 +41,8 @@ impl Command {
     pub fn run(self, global: &Global) -> CommandFuture<'_> {
         match self {
             Self::Put(args) => Box::pin(args.run(global)),
-            Self::Add(args) => Box::pin(args.run(global, true)),
-            Self::Drop(args) => Box::pin(args.run(global, false)),
+            Self::Add(args) => Box::pin(args.run(global, member::Change::Add)),
+            Self::Drop(args) => Box::pin(args.run(global, member::Change::Drop)),
             Self::List(args) => Box::pin(args.run(global)),
             Self::Remove(args) => Box::pin(args.run(global)),
         }

@@ -1,4 +1,4 @@
-//! The caller's own teams, and what new work inherits from the job in which this command runs.
+//! The caller's team memberships, and the teams that new work inherits from the job in which this command runs.
 
 use std::env;
 
@@ -9,20 +9,21 @@ use hodei_state::{ids::Caller, team::CHARGING_LEVEL};
 
 use crate::{Global, exit::Failure, identity::Target};
 
-/// The teams of the cluster, as they concern the caller.
+/// The caller and all teams of the cluster, for checking the caller's memberships.
 pub struct OwnTeams {
     caller: Caller,
     teams: Vec<Team>,
 }
 
 impl OwnTeams {
-    /// `None` if the cluster cannot charge teams yet.
+    /// Fetches the teams. Returns `None` if the cluster's feature level does not support charging teams.
     pub async fn read(global: &Global) -> Result<Option<Self>, Failure> {
         let client = global.client()?;
         let status = client.read_sound(&StatusRequest {}, |status| status.quorum).await?;
         if status.feature_level < CHARGING_LEVEL {
             return Ok(None);
         }
+
         let caller = Person::read(&Target::resolve(global)?.identity)?.subject()?.caller;
         Ok(Some(Self { caller, teams: client.read(&ListTeamsRequest {}).await?.teams }))
     }
@@ -51,7 +52,8 @@ pub struct Inherited {
 }
 
 impl Inherited {
-    /// Leaves out a team that the caller is not in: a job may submit with another identity, or to another cluster.
+    /// Reads the teams from the environment. Omits a team that the caller is not in, because a job may submit with
+    /// another identity or to another cluster.
     pub async fn read(global: &Global) -> Result<Self, Failure> {
         let variable = |name| env::var(name).ok().filter(|team| !team.is_empty());
         let team = variable(JOB_TEAM_VARIABLE);
@@ -59,6 +61,7 @@ impl Inherited {
         if team.is_none() && charged_team.is_none() {
             return Ok(Self::default());
         }
+
         let Some(own) = OwnTeams::read(global).await? else { return Ok(Self::default()) };
         Ok(Self {
             team: team.filter(|team| own.may_share_with(team)),

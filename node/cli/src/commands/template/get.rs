@@ -32,6 +32,7 @@ impl Output for TemplateFile {
             version.by_name.clone().or(version.by.clone()).unwrap_or_default(),
         );
         text.extend(version.team.as_ref().map(|team| format!("\nteam       {team}")));
+
         if !self.params.is_empty() {
             let rows = self.params.iter().map(|param| {
                 let allowed = if param.one_of.is_empty() { param.kind.clone() } else { param.one_of.join(", ") };

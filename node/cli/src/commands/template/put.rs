@@ -32,10 +32,12 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let (file, name) = read_text(&self.file, "pipeline")?;
         pipelinefile::params(&file).map_err(|bad| bad_file(&bad, format!("{name}: {bad}")))?;
+
         let client = global.client()?;
         let team = self.team.checked(&client, None).await?;
         let message = PutTemplateRequest { name: self.name.clone(), file, team };
         let answer = client.write(&message).await?;
+
         let put = PutTemplate {
             name: self.name,
             version: answer.version,

@@ -105,8 +105,9 @@ impl Args {
             ..CreateTokenRequest::default()
         };
         let created = create(&client, self.role, self.ttl, wanted).await?;
+
         output::print(global.output, &created)?;
-        // Scripts use the other formats, and their stderr often ends up in a log.
+        // The instructions contain the token. Omit them in the formats for scripts, whose stderr often goes to a log.
         if global.output == Format::Table {
             output::note(instructions(created.token.role, &addresses(&client).await, &created.token.reveal()));
         }
@@ -115,7 +116,7 @@ impl Args {
     }
 }
 
-/// The addresses that the nodes advertise. The token exists already, so a failure only leaves a placeholder.
+/// The nodes' advertised addresses. Falls back to a placeholder, because the token has already been created.
 async fn addresses(client: &Client) -> String {
     match client.read(&MembersRequest { stale: true }).await {
         Ok(members) => members.nodes.into_iter().map(|node| node.address).collect::<Vec<_>>().join(","),
@@ -125,7 +126,7 @@ async fn addresses(client: &Client) -> String {
 
 /// How to use a token, with a command that can be pasted into a shell.
 fn instructions(role: Role, addresses: &str, token: &str) -> String {
-    // A shell takes the brackets of an IPv6 address for a pattern.
+    // A shell would read the brackets of an IPv6 address as a glob.
     let servers = if addresses.contains('[') { format!("'{addresses}'") } else { addresses.to_owned() };
     let (heading, command) = match role {
         Role::User | Role::Admin => {
@@ -145,7 +146,7 @@ pub async fn make(client: &Client, role: Role, ttl: Duration, uses: u32) -> Resu
     create(client, Some(role), ttl, wanted).await.map(|created| created.token)
 }
 
-/// Without a role, the token gets that of the user in `wanted`.
+/// Creates a token with a new secret. If `role` is `None`, the token gets the role of `wanted.user`.
 async fn create(
     client: &Client,
     role: Option<Role>,
@@ -160,6 +161,7 @@ async fn create(
         secret_sha256: secret.hash().to_vec(),
         ..wanted
     };
+
     let too_old = |flag: &str, feature: &str| {
         Failure::other(format!("{flag}: the node runs a release without {feature}; upgrade the cluster first"))
     };
@@ -167,7 +169,9 @@ async fn create(
         Some("role") if role.is_none() => too_old("--for", "further keys"),
         _ => failure,
     })?;
-    // A node that has ignored a field has made another token than the one wanted, but nobody has seen its secret.
+
+    // An old node ignores unknown fields, and so creates the wrong token. That token is harmless, because its secret is
+    // never printed.
     let fields = [
         ("--name", "names", answer.name == message.name),
         ("--for", "further keys", answer.user.is_some() || message.user.is_empty()),
@@ -176,6 +180,7 @@ async fn create(
     if let Some((flag, feature, _)) = fields.into_iter().find(|(.., is_known)| !is_known) {
         return Err(too_old(flag, feature));
     }
+
     let invalid = || Failure::other("invalid response from the node");
     let role = role.or_else(|| json::role(answer.user.as_ref()?.role()).parse().ok()).ok_or_else(invalid)?;
     Ok(NewToken {

@@ -35,16 +35,18 @@ impl Args {
         let listen = |kind| signal(kind).map_err(|error| Failure::other(format!("cannot listen for signals: {error}")));
         let mut interrupt = listen(SignalKind::interrupt())?;
         let mut terminate = listen(SignalKind::terminate())?;
+
         let proxy = Proxy::open(global.client()?, self.port).await?;
         output::line(proxy.url())?;
         let mut browser = if self.no_open { None } else { open(proxy.url()) };
         let opened = async {
-            // This also collects the process, which ends as soon as the browser has the address.
+            // Reap `xdg-open`, which exits as soon as the browser has the address.
             if let Some(browser) = &mut browser {
                 drop(browser.wait().await);
             }
             std::future::pending::<()>().await;
         };
+
         tokio::select! {
             ended = proxy.serve() => Err(ended),
             () = opened => Ok(0),
@@ -54,7 +56,7 @@ impl Args {
     }
 }
 
-/// Opens the user's browser, if there is a screen.
+/// Opens the user's browser, if there is a graphical display.
 fn open(url: &str) -> Option<tokio::process::Child> {
     if env::var_os("DISPLAY").is_none() && env::var_os("WAYLAND_DISPLAY").is_none() {
         return None;

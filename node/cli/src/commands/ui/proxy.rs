@@ -1,6 +1,8 @@
-//! A reverse proxy on loopback: serves the page itself, and passes the API to the cluster under the command line's
-//! identity. If a node does not answer, the next one is asked. Whoever shows an API key instead of the proxy's own key acts
-//! under that API key: the nodes check it, and it goes before the certificate.
+//! A reverse proxy on loopback. It serves the dashboard's files itself, and forwards API requests to the cluster with
+//! the user's identity, failing over between nodes.
+//!
+//! A request must carry the proxy's own key or an API key. An API key is forwarded to the node, which verifies it and
+//! uses it instead of the user's certificate.
 
 use std::{net::Ipv4Addr, sync::Arc};
 
@@ -28,10 +30,10 @@ use crate::{client::Client, exit::Failure};
 
 /// The header that makes it safe to send a request to a second node.
 const IDEMPOTENCY_KEY: &str = "idempotency-key";
-/// Headers of requests that the nodes get. Everything else is between the browser and this process.
+/// The request headers that are forwarded to the nodes.
 const PASSED: [&str; 8] =
     ["accept", "content-type", IDEMPOTENCY_KEY, "if-none-match", "if-range", "last-event-id", "range", "user-agent"];
-/// Headers of answers that are about the connection to the node.
+/// The response headers that are removed, because they concern only the connection to the node.
 const KEPT_BACK: [&str; 4] = ["connection", "transfer-encoding", "keep-alive", SERVERS_KEY];
 
 pub struct Proxy {
@@ -43,28 +45,29 @@ pub struct Proxy {
 #[derive(Clone)]
 struct Shared {
     client: Arc<Client>,
-    /// SHA-256 of the key. Comparing hashes takes the same time wherever two keys differ.
+    /// SHA-256 of the proxy's key. Comparing hashes keeps the timing from revealing the key.
     key: [u8; 32],
 }
 
 impl Proxy {
-    /// Listens on 127.0.0.1; port 0 is any free one.
+    /// Listens on 127.0.0.1. Port 0 selects a free port.
     pub async fn open(client: Client, port: u16) -> Result<Self, Failure> {
         let fail = |error: std::io::Error| Failure::other(format!("cannot listen on 127.0.0.1:{port}: {error}"));
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(fail)?;
         let port = listener.local_addr().map_err(fail)?.port();
+
         let key: String = rand::random::<[u8; 24]>().iter().map(|byte| format!("{byte:02x}")).collect();
         let url = format!("http://127.0.0.1:{port}/#key={key}");
         Ok(Self { listener, url, shared: Shared { client: Arc::new(client), key: sha256(key.as_bytes()) } })
     }
 
-    /// The address of the page, with the key.
+    /// The dashboard's URL, including the key.
     #[must_use]
     pub fn url(&self) -> &str {
         &self.url
     }
 
-    /// Serves until the socket breaks.
+    /// Serves until the listener fails.
     pub async fn serve(self) -> Failure {
         let router = Router::new().merge(page::router()).fallback(pass).with_state(self.shared);
         match axum::serve(SameUserListener(self.listener), router).await {
@@ -74,13 +77,14 @@ impl Proxy {
     }
 }
 
-/// Passes a request with a key to the cluster.
+/// Forwards a request to the cluster, or rejects it if it carries no key.
 async fn pass(State(shared): State<Shared>, request: Request) -> Result<Response, Failed> {
     let (head, body) = request.into_parts();
     let bytes = axum::body::to_bytes(body, LARGEST).await.map_err(|_| {
         Failed::invalid("body", "at most 1 MiB; upload larger files to a node directly")
             .with(StatusCode::PAYLOAD_TOO_LARGE)
     })?;
+
     let is_download = head.method == Method::POST && head.uri.path().ends_with("/download");
     let in_form = if is_download { form_key(&bytes) } else { None };
     let shown = in_form.or_else(|| bearer(&head.headers));
@@ -88,21 +92,25 @@ async fn pass(State(shared): State<Shared>, request: Request) -> Result<Response
         let message = "the key of this `hodei-node ui` or an API key is required, as `Authorization: Bearer KEY`";
         return Err(error::unauthenticated(message).into());
     };
+    // Any key other than the proxy's own is an API key, which the node verifies.
     let api_key = (sha256(shown.as_bytes()) != shared.key).then(|| format!("Bearer {shown}"));
-    // The body of a download is only the form with the key.
+
+    // Drop the body of a download, which holds only the key.
     let mut outgoing = Outgoing::new(&head, if is_download { Bytes::new() } else { bytes.clone() });
     if let Some(api_key) = api_key {
         let value = HeaderValue::from_str(&api_key).map_err(|_| error::unauthenticated("invalid API key"))?;
         outgoing.headers.insert(header::AUTHORIZATION, value);
     }
+
     let sent = shared.client.open(|conn| outgoing.clone().send(conn)).await;
     let mut response = sent.map_err(|failure| {
         let code = if failure.code == "unreachable" { error::code::NOT_READY } else { failure.code.as_str() };
         let detail = ErrorDetail { code: code.to_owned(), ..ErrorDetail::default() };
         Failed::from(error::with_detail(Code::Unavailable, failure.message, &detail))
     })?;
+
     if response.status() == StatusCode::SERVICE_UNAVAILABLE {
-        // Another node may reach those that do not answer this one. The page asks again.
+        // This node cannot reach the holders of the output, but another may. The dashboard's retry goes to that one.
         shared.client.next_server();
     }
     for name in KEPT_BACK {
@@ -115,7 +123,7 @@ fn bearer(headers: &HeaderMap) -> Option<&str> {
     headers.get(header::AUTHORIZATION)?.to_str().ok()?.strip_prefix("Bearer ")
 }
 
-/// The key in a posted form. A download is a form, because a browser sends no `Authorization` with it.
+/// Extracts the key from a posted form. Downloads use a form, because browsers send no `Authorization` with them.
 fn form_key(body: &[u8]) -> Option<&str> {
     std::str::from_utf8(body).ok()?.split('&').find_map(|field| field.strip_prefix("key="))
 }
@@ -141,32 +149,36 @@ impl Outgoing {
         Self { method: head.method.clone(), uri: path.map_or_else(Uri::default, Uri::from), headers, body }
     }
 
-    /// Sends the request to one node. That a node cannot serve it now is an error, after which another one is asked.
+    /// Sends the request to one node. A 503 response becomes an error, so that the client tries another node.
     async fn send(self, conn: Conn) -> Result<tonic::Response<Response>, Status> {
         let mut request = http::Request::new(tonic::body::Body::new(Body::from(self.body)));
         *request.method_mut() = self.method;
         *request.uri_mut() = self.uri;
         *request.headers_mut() = self.headers;
+
         let mut channel = conn.channel;
         let broken = |error: tonic::transport::Error| Status::unavailable(error.to_string());
         let response = channel.ready().await.map_err(broken)?.call(request).await.map_err(broken)?;
         let mut response = response.map(Body::new);
+
         if response.status() == StatusCode::SERVICE_UNAVAILABLE {
             let (head, body) = response.into_parts();
             let bytes = axum::body::to_bytes(body, LARGEST).await.unwrap_or_default();
             let error: Value = serde_json::from_slice(&bytes).unwrap_or_default();
-            // That node works, and has asked all that have the output. Whoever waits for it must learn which ones are away.
+            // With `OUTPUT_AWAY`, this node works but the output's holders do not answer. Pass that response on, so
+            // that the user sees which nodes are down.
             if error["code"] != error::code::OUTPUT_AWAY {
                 return Err(unavailable(&error));
             }
             response = http::Response::from_parts(head, Body::from(bytes));
         }
+
         let metadata = MetadataMap::from_headers(response.headers().clone());
         Ok(tonic::Response::from_parts(metadata, response.into_response(), http::Extensions::new()))
     }
 }
 
-/// The error that a node has answered with.
+/// Converts the JSON body of a 503 response to a gRPC status.
 fn unavailable(error: &Value) -> Status {
     let text = |field: &str| error[field].as_str().unwrap_or_default().to_owned();
     let detail = ErrorDetail { code: text("code"), not_done: error["not_done"] == true, ..ErrorDetail::default() };

@@ -27,6 +27,7 @@ impl Args {
         let full = complete(&client, &self.id).await?;
         let id = full.as_ref().map_or(&self.id, |who| &who.id).clone();
         let answer = client.write(&RevokeUserRequest { id }).await?;
+
         output::warn(&answer.warnings);
         if global.output != Format::Quiet {
             let who = answer.user.or(full).map_or(self.id, |user| format!("{} {}", role(user.role()), user.id));
@@ -36,13 +37,15 @@ impl Args {
     }
 }
 
-/// The user whose id ends in these digits, because nodes without names take only whole ids. `None`: the node decides.
+/// Resolves an id suffix to a user, because releases without user names accept only full ids. Returns `None` if the
+/// node should resolve the argument itself.
 async fn complete(client: &Client, typed: &str) -> Result<Option<Identity>, Failure> {
     let Some(digits) = id_digits(typed) else { return Ok(None) };
     let mut all: Vec<_> = users(client).await?.into_iter().filter_map(|user| user.identity).collect();
     if all.iter().any(|who| !who.name.is_empty()) {
         return Ok(None);
     }
+
     all.retain(|who| who.id.replace('-', "").ends_with(&digits));
     if all.len() > 1 {
         let ids: Vec<_> = all.iter().map(|who| who.id.as_str()).collect();

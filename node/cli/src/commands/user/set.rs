@@ -36,19 +36,26 @@ impl Args {
         let mut identity = None;
         let mut changes = Vec::new();
         let mut results = Vec::new();
+
         if self.team.is_some() || self.no_team {
             let message =
                 SetDefaultTeamRequest { user: self.user.clone(), team: self.team.clone().unwrap_or_default() };
-            let user = UserRef::from(&*identity.insert(client.write(&message).await?.user.unwrap_or_default()));
+            let updated = client.write(&message).await?.user.unwrap_or_default();
+            let user = UserRef::from(&updated);
+            identity = Some(updated);
             changes.push(phrase("default team", self.team.as_deref()));
             results.push(json!(UserDefaultTeam { user, default_team: self.team }));
         }
+
         if self.account.is_some() || self.no_account {
             let message = SetAccountRequest { user: self.user, account: self.account.clone().unwrap_or_default() };
-            let user = UserRef::from(&*identity.insert(client.write(&message).await?.user.unwrap_or_default()));
+            let updated = client.write(&message).await?.user.unwrap_or_default();
+            let user = UserRef::from(&updated);
+            identity = Some(updated);
             changes.push(phrase("account", self.account.as_deref()));
             results.push(json!(UserAccount { user, account: self.account }));
         }
+
         let user = UserRef::from(&identity.unwrap_or_default());
         let text = format!("user {} has {}", user.name.as_ref().unwrap_or(&user.id), changes.join(" and "));
         let merged: Map<_, _> = results.iter().filter_map(Value::as_object).flat_map(Map::clone).collect();

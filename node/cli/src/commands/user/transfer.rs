@@ -21,6 +21,7 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let message = TransferWorkRequest { from: self.from, to: self.to };
         let work = TransferredWork::from(&global.client()?.write(&message).await?);
+
         let TransferWorkRequest { from, to } = message;
         let mut lines = vec![format!("{to} has taken over the work of {from}")];
         lines.extend(work.schedules.iter().map(|name| format!("schedule {name}, paused until {to} resumes it")));

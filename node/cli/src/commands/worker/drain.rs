@@ -21,7 +21,7 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to wait for output after the deadline, or while the worker is disconnected.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// How many of the jobs that are waited for are named.
+/// The maximum number of jobs listed in a progress message.
 const MAX_NAMED_JOBS: usize = 5;
 
 /// Stop assigning jobs to a worker, and wait until it is idle. It stays drained across restarts until `worker undrain`.
@@ -56,6 +56,7 @@ impl Args {
             requeue: self.requeue,
         };
         update(&client, &id, Wish::Drain(drain)).await?;
+
         let worker =
             if self.detach { get(&client, &id, false).await? } else { wait(&client, &id, self.deadline).await? };
         output::print(global.output, &WorkerDetails(worker))?;
@@ -69,14 +70,14 @@ pub async fn update(client: &Client, id: &str, wish: Wish) -> Result<(), Failure
     client.write(&message).await.map(drop)
 }
 
-/// Waits until the worker has no jobs and has delivered their output, even through an outage, and prints what it waits for.
+/// Waits until the worker has no jobs and has delivered their output. Prints progress, and retries during an outage.
 async fn wait(client: &Client, id: &str, deadline: Option<Duration>) -> Result<Worker, Failure> {
     let started = Instant::now();
     let mut overdue_since: Option<Instant> = None;
     let mut told = String::new();
 
     loop {
-        let now = match poll(client, id).await {
+        let status = match poll(client, id).await {
             Ok((worker, logs)) if worker.running == 0 && logs.is_empty() => return Ok(worker),
             Ok((worker, _)) if worker.drain.is_none() && worker.removed_at_ms == 0 => {
                 return Err(Failure::other(format!("worker {id} was undrained")));
@@ -95,15 +96,16 @@ async fn wait(client: &Client, id: &str, deadline: Option<Duration>) -> Result<W
             Err(failure) if failure.exit == code::UNREACHABLE => format!("{failure}; trying again"),
             Err(failure) => return Err(failure),
         };
-        if now != told {
-            output::note(format_args!("hodei: {now}"));
-            told = now;
+
+        if status != told {
+            output::note(format_args!("hodei: {status}"));
+            told = status;
         }
         sleep(POLL_INTERVAL).await;
     }
 }
 
-/// The worker, and the ended attempts with output that only it has.
+/// Fetches the worker, and its finished attempts whose output it has not delivered yet.
 async fn poll(client: &Client, id: &str) -> Result<(Worker, Vec<AttemptRef>), Failure> {
     let mut answer = client.read(&GetAvailableWorkersRequest { worker: id.to_owned(), ..Default::default() }).await?;
     let worker = answer.workers.pop().ok_or_else(|| Failure::other("invalid response from the node"))?;
@@ -131,6 +133,7 @@ fn waiting_for(worker: &Worker) -> String {
     if worker.attempts.len() > MAX_NAMED_JOBS {
         names.push("…".to_owned());
     }
+
     let jobs = if worker.running == 1 { "job" } else { "jobs" };
     format!("waiting for {} {jobs}: {}", worker.running, names.join(", "))
 }

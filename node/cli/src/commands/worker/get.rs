@@ -34,11 +34,12 @@ impl Args {
     }
 }
 
-/// The worker that `text` names, with what it runs.
+/// Fetches a worker and its attempts. `text` is an id, an id suffix or a host name.
 pub async fn get(client: &Client, text: &str, stale: bool) -> Result<Worker, Failure> {
     if text.is_empty() {
         return Err(Failure::bad_input(concat!("expected: ", worker_help!())));
     }
+
     let message = GetAvailableWorkersRequest { stale, worker: text.to_owned(), ..Default::default() };
     let mut answer = client.read(&message).await?;
     answer.workers.pop().ok_or_else(|| Failure::other("invalid response from the node"))

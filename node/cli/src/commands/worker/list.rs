@@ -36,7 +36,7 @@ impl Args {
     }
 }
 
-/// The workers, with `all` also those that are gone, and the cluster's warnings about them.
+/// Fetches the workers and the cluster's warnings about them. `all` includes workers that are gone.
 pub async fn read_workers(client: &Client, all: bool, stale: bool) -> Result<(Vec<Worker>, Vec<String>), Failure> {
     let mut message = GetAvailableWorkersRequest { stale, all, limit: PAGE_WORKERS, ..Default::default() };
     let mut workers = Vec::new();

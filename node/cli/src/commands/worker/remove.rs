@@ -21,12 +21,12 @@ pub struct Args {
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = global.client()?;
-        // A full id is not looked up: the agent may have enrolled and never opened a session, and then there is no
-        // worker yet.
+        // Do not look up a full id: an agent that has enrolled but never connected has no worker to find.
         let worker_id = match self.worker.parse::<WorkerId>() {
             Ok(id) => id.to_string(),
             Err(_) => get(&client, &self.worker, false).await?.id,
         };
+
         let message = UnregisterWorkerRequest { worker_id: worker_id.clone(), force: self.force, ..Default::default() };
         client.write(&message).await?;
         let removed = RemovedWorker::new(worker_id);

@@ -42,22 +42,12 @@ impl Output for WorkerDetails {
             ("gateway", worker.gateway.map(|node| node.to_string()).unwrap_or_default()),
             ("registered", time(worker.registered_at_ms)),
         ];
+
         let shown = output::fields(12, rows);
         if worker.attempts.is_empty() {
             return shown;
         }
-        let attempts = worker.attempts.iter().map(|attempt| {
-            let id = attempt.attempt.clone().unwrap_or_default();
-            let since = if attempt.started_at_ms > 0 { attempt.started_at_ms } else { attempt.assigned_at_ms };
-            [
-                output::short(&id.job_id),
-                attempt.name.clone(),
-                id.attempt.to_string(),
-                doing(attempt),
-                time(since),
-                output::duration_between(json::time(attempt.started_at_ms).as_ref(), None),
-            ]
-        });
+        let attempts = worker.attempts.iter().map(attempt_row);
         format!("{shown}\n\n{}", output::table(["JOB", "NAME", "ATTEMPT", "STATE", "SINCE", "+DURATION"], attempts))
     }
 
@@ -93,6 +83,7 @@ impl Output for WorkerList {
                 labels(worker),
             ]
         });
+
         let header = [
             "ID",
             "STATE",
@@ -121,6 +112,19 @@ impl Output for WorkerList {
     }
 }
 
+fn attempt_row(attempt: &WorkerAttempt) -> [String; 6] {
+    let id = attempt.attempt.clone().unwrap_or_default();
+    let since = if attempt.started_at_ms > 0 { attempt.started_at_ms } else { attempt.assigned_at_ms };
+    [
+        output::short(&id.job_id),
+        attempt.name.clone(),
+        id.attempt.to_string(),
+        doing(attempt),
+        time(since),
+        output::duration_between(json::time(attempt.started_at_ms).as_ref(), None),
+    ]
+}
+
 /// The worker's state in a word or two.
 fn state(worker: &Worker) -> String {
     match (&worker.drain, worker.running) {
@@ -134,13 +138,13 @@ fn state(worker: &Worker) -> String {
     }
 }
 
-/// Until when a worker is set aside, and why.
+/// Describes how long a worker stays set aside, and why.
 #[must_use]
 pub fn set_aside_text(aside: &WorkerSetAside) -> String {
     format!("until {}, after {}", time(aside.until_ms), losses(aside))
 }
 
-/// What a worker had lost when it was set aside.
+/// Formats the losses for which a worker was set aside, such as `2 lost sessions and 1 lost attempt`.
 #[must_use]
 pub fn losses(aside: &WorkerSetAside) -> String {
     let kinds = [(aside.sessions, "session"), (aside.attempts, "attempt")];
@@ -160,11 +164,8 @@ fn drain_text(drain: &WorkerDrain) -> String {
         (false, Some(deadline)) => format!("its jobs may run until {deadline}"),
         (false, None) => "its jobs may run to their end".to_owned(),
     };
-    format!("by {} at {}: {jobs}", by(drain), time(drain.at_ms))
-}
-
-fn by(drain: &WorkerDrain) -> String {
-    drain.by.as_ref().map(output::party).unwrap_or_default()
+    let caller = drain.by.as_ref().map(output::party).unwrap_or_default();
+    format!("by {caller} at {}: {jobs}", time(drain.at_ms))
 }
 
 fn capacity_text(capacity: &Capacity) -> String {
@@ -173,7 +174,7 @@ fn capacity_text(capacity: &Capacity) -> String {
     format!("{slots} slots, {} cores, {memory_mb} MB of memory, {storage_mb} MB of storage{gpu}", cores(cpu_millis))
 }
 
-/// A decimal number of cores.
+/// Formats millicores as cores, such as `1.5`.
 #[must_use]
 pub fn cores(millis: u64) -> String {
     let text = format!("{}.{:03}", millis / 1_000, millis % 1_000);
@@ -189,7 +190,7 @@ fn label(worker: &Worker, key: &str) -> String {
     worker.labels.get(key).cloned().unwrap_or_default()
 }
 
-/// `23.4/32 GiB`.
+/// Formats a part of the total memory, such as `23.4/32 GiB`.
 fn memory_share(part_mb: u64, all_mb: u64) -> String {
     let all = size_text(all_mb);
     let unit = all.trim_start_matches(|c| c != ' ');

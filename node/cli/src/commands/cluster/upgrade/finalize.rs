@@ -22,13 +22,14 @@ impl Args {
                 async move { ClusterServiceClient::new(conn.channel).finalize_upgrade(request).await.map_err(explain) }
             })
             .await?;
+
         let level = FeatureLevel::from(&answer);
         let text = format!("the upgrade is finalized: the cluster has feature level {}", level.feature_level);
         output::print_value(global.output, &text, &level, &level.feature_level.to_string())
     }
 }
 
-/// A node of an older release does not know this call. As long as there is such a node, nothing can be finalized.
+/// Explains the error of a node whose release lacks this RPC. Such a node blocks the finalization.
 fn explain(status: Status) -> Status {
     match status.code() {
         Code::Unimplemented => error::failed_precondition(
