@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 use super::{exit::Failure, output};
 
 /// The first line of a file that `dev` wrote.
-pub const DEV: &str = "# Made by `hodei-node dev`, which takes it away again.\n";
+pub const DEV_HEADER: &str = "# Made by `hodei-node dev`, which takes it away again.\n";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -40,17 +40,17 @@ pub struct ClientFile {
 
 /// The result of trying to set the user's default cluster.
 #[derive(Debug)]
-pub enum Made {
+pub enum SetDefaultOutcome {
     /// The cluster is the default now.
-    Default {
+    Set {
         path: PathBuf,
         /// The content that was written to the file.
         text: String,
     },
     /// Another cluster is the default, and remains so.
-    Taken,
+    AlreadySet,
     /// There is no home directory, or the file cannot be written. Holds the reason.
-    Impossible(String),
+    Failed(String),
 }
 
 /// `$XDG_CONFIG_HOME/hodei`, by default below `~/.config`. `None` if there is no home directory.
@@ -85,24 +85,24 @@ pub fn read(path: &Path) -> Result<ClientFile, Failure> {
     }
 }
 
-/// Sets the user's default cluster, unless there is a default that `dev` did not write. `head` is the file's first
+/// Sets the user's default cluster, unless there is a default that `dev` did not write. `header` is the file's first
 /// line, or empty.
-pub fn make_default<'a>(head: &'a str, servers: &'a [String], identity: &'a Path) -> BoxFuture<'a, Made> {
+pub fn set_default<'a>(header: &'a str, servers: &'a [String], identity: &'a Path) -> BoxFuture<'a, SetDefaultOutcome> {
     Box::pin(async move {
         let Some(path) = path() else {
-            return Made::Impossible("no home directory for the client configuration".into());
+            return SetDefaultOutcome::Failed("no home directory for the client configuration".into());
         };
 
         let mut displaced = None;
-        if !is_free(&path).await {
-            displaced = dev_of_another_cluster(&path, identity).filter(|_| head != DEV);
+        if !is_replaceable(&path).await {
+            displaced = dev_of_another_cluster(&path, identity).filter(|_| header != DEV_HEADER);
             if displaced.is_none() {
-                return Made::Taken;
+                return SetDefaultOutcome::AlreadySet;
             }
         }
 
         let file = ClientFile { servers: servers.to_vec(), identity: Some(identity.to_owned()) };
-        match write(&path, head, &file) {
+        match write(&path, header, &file) {
             Ok(text) => {
                 if let Some(ClientFile { servers, identity: Some(identity) }) = displaced {
                     let variables = exports(&servers, &identity);
@@ -110,19 +110,19 @@ pub fn make_default<'a>(head: &'a str, servers: &'a [String], identity: &'a Path
                         "note: your `dev` cluster is no longer the default; use it with: {variables}"
                     ));
                 }
-                Made::Default { path, text }
+                SetDefaultOutcome::Set { path, text }
             }
-            Err(error) => Made::Impossible(format!("cannot write {}: {error}", path.display())),
+            Err(error) => SetDefaultOutcome::Failed(format!("cannot write {}: {error}", path.display())),
         }
     })
 }
 
 /// Writes the user's file and the symlink to its identity. Returns the file's content.
-fn write(path: &Path, head: &str, file: &ClientFile) -> io::Result<String> {
+fn write(path: &Path, header: &str, file: &ClientFile) -> io::Result<String> {
     let former_identity = fs::read_to_string(path).ok().and_then(|text| identity_in(&text));
 
     let body = toml::to_string(file).map_err(io::Error::other)?;
-    let text = format!("{head}{body}");
+    let text = format!("{header}{body}");
     if let Some(parent) = path.parent() {
         durable::make_directory(parent)?;
     }
@@ -130,7 +130,7 @@ fn write(path: &Path, head: &str, file: &ClientFile) -> io::Result<String> {
 
     if let Some(identity) = &file.identity {
         // Only examples and scripts need the symlink, so a failure is ignored.
-        let _ = link(&place_of_identity(path), identity, former_identity.as_deref());
+        let _ = link(&default_identity_path(path), identity, former_identity.as_deref());
     }
     Ok(text)
 }
@@ -144,14 +144,14 @@ pub fn exports(servers: &[String], identity: &Path) -> String {
 /// The user's file, if `dev` wrote it and `identity` belongs to another cluster.
 fn dev_of_another_cluster(path: &Path, identity: &Path) -> Option<ClientFile> {
     let cluster = |identity: &Path| Some(Person::read(identity).ok()?.subject().ok()?.cluster);
-    let text = fs::read_to_string(path).ok().filter(|text| text.starts_with(DEV))?;
+    let text = fs::read_to_string(path).ok().filter(|text| text.starts_with(DEV_HEADER))?;
     let file: ClientFile = toml::from_str(&text).ok()?;
     let is_other = cluster(file.identity.as_deref()?)? != cluster(identity)?;
     is_other.then_some(file)
 }
 
 /// The path at which users and scripts expect the default identity.
-fn place_of_identity(client_file: &Path) -> PathBuf {
+fn default_identity_path(client_file: &Path) -> PathBuf {
     client_file.with_file_name("identity")
 }
 
@@ -160,47 +160,47 @@ fn identity_in(text: &str) -> Option<PathBuf> {
 }
 
 /// Creates a symlink to an identity. Replaces only a dangling symlink, or one that points to the former default.
-fn link(place: &Path, identity: &Path, former: Option<&Path>) -> io::Result<()> {
-    if fs::read_link(place).is_ok_and(|target| former == Some(&target) || !place.exists()) {
-        fs::remove_file(place)?;
+fn link(link_path: &Path, identity: &Path, former: Option<&Path>) -> io::Result<()> {
+    if fs::read_link(link_path).is_ok_and(|target| former == Some(&target) || !link_path.exists()) {
+        fs::remove_file(link_path)?;
     }
-    symlink(identity, place)
+    symlink(identity, link_path)
 }
 
 /// Removes the identity symlink if it points to the identity in `text`, the content of the user's file.
-pub fn unlink(client_file: &Path, text: &str) {
-    let place = place_of_identity(client_file);
-    if links_to_default(&place, text) {
+pub fn unlink_identity(client_file: &Path, text: &str) {
+    let link_path = default_identity_path(client_file);
+    if links_to_default(&link_path, text) {
         // If the removal fails, the next default replaces the dangling symlink.
-        let _ = fs::remove_file(&place);
+        let _ = fs::remove_file(&link_path);
     }
 }
 
 /// Where `enroll` stores an identity by default. `None` if there is no home directory.
-pub async fn place_for_new_identity() -> Option<PathBuf> {
-    Some(free_place_beside(&path()?).await)
+pub async fn new_identity_dir() -> Option<PathBuf> {
+    Some(free_identity_dir(&path()?).await)
 }
 
-async fn free_place_beside(client_file: &Path) -> PathBuf {
-    let place = place_of_identity(client_file);
+async fn free_identity_dir(client_file: &Path) -> PathBuf {
+    let link_path = default_identity_path(client_file);
     let text = fs::read_to_string(client_file).unwrap_or_default();
-    if !place.exists() || is_free(client_file).await {
-        unlink(client_file, &text);
+    if !link_path.exists() || is_replaceable(client_file).await {
+        unlink_identity(client_file, &text);
     }
 
-    if links_to_default(&place, &text) { place.with_file_name("identity-2") } else { place }
+    if links_to_default(&link_path, &text) { link_path.with_file_name("identity-2") } else { link_path }
 }
 
-fn links_to_default(place: &Path, text: &str) -> bool {
-    identity_in(text).is_some_and(|identity| fs::read_link(place).is_ok_and(|target| target == identity))
+fn links_to_default(link_path: &Path, text: &str) -> bool {
+    identity_in(text).is_some_and(|identity| fs::read_link(link_path).is_ok_and(|target| target == identity))
 }
 
 /// Whether there is no default, or only one that a killed `dev` has left.
-async fn is_free(path: &Path) -> bool {
+async fn is_replaceable(path: &Path) -> bool {
     match fs::read_to_string(path) {
         Err(error) => error.kind() == io::ErrorKind::NotFound,
-        Ok(text) if text.starts_with(DEV) => match toml::from_str(&text) {
-            Ok(file) => !answers(&file).await,
+        Ok(text) if text.starts_with(DEV_HEADER) => match toml::from_str(&text) {
+            Ok(file) => !is_reachable(&file).await,
             Err(_) => false,
         },
         Ok(_) => false,
@@ -208,7 +208,7 @@ async fn is_free(path: &Path) -> bool {
 }
 
 /// Whether any server answers and belongs to the identity's cluster. Another program may have taken the port.
-async fn answers(file: &ClientFile) -> bool {
+async fn is_reachable(file: &ClientFile) -> bool {
     let Some(identity) = &file.identity else { return false };
     let Ok(tls) = hodei_client::pki::person_files::read_identity(identity) else { return false };
 
@@ -243,37 +243,39 @@ mod tests {
     fn an_identity_elsewhere_is_linked() {
         let base = tempfile::tempdir().unwrap();
         let file = base.path().join("client.toml");
-        let place = base.path().join("identity");
+        let link_path = base.path().join("identity");
         let [admin, other] = ["admin", "other"].map(|name| base.path().join(name));
-        let is_linked_to = |identity: &Path| fs::read_link(&place).is_ok_and(|target| target == identity);
-        link(&place, &admin, None).unwrap();
+        let is_linked_to = |identity: &Path| fs::read_link(&link_path).is_ok_and(|target| target == identity);
+        link(&link_path, &admin, None).unwrap();
         assert!(is_linked_to(&admin));
-        link(&place, &other, None).unwrap();
+        link(&link_path, &other, None).unwrap();
         assert!(is_linked_to(&other), "the old one led nowhere");
         fs::create_dir(&other).unwrap();
-        assert!(link(&place, &admin, None).is_err() && is_linked_to(&other), "a user's own");
-        link(&place, &admin, Some(&other)).unwrap();
+        assert!(link(&link_path, &admin, None).is_err() && is_linked_to(&other), "a user's own");
+        link(&link_path, &admin, Some(&other)).unwrap();
 
         let text = format!("identity = {admin:?}\n");
-        unlink(&file, &text);
-        assert!(fs::symlink_metadata(&place).is_err());
-        fs::create_dir(&place).unwrap();
-        unlink(&file, &text);
-        assert!(place.is_dir(), "what was stored there stays");
+        unlink_identity(&file, &text);
+        assert!(fs::symlink_metadata(&link_path).is_err());
+        fs::create_dir(&link_path).unwrap();
+        unlink_identity(&file, &text);
+        assert!(link_path.is_dir(), "what was stored there stays");
     }
 
     #[tokio::test]
     async fn a_new_identity_replaces_only_a_link_that_is_of_no_use() {
-        for (head, exists, name) in [("", true, "identity-2"), ("", false, "identity"), (DEV, true, "identity")] {
+        for (header, exists, name) in
+            [("", true, "identity-2"), ("", false, "identity"), (DEV_HEADER, true, "identity")]
+        {
             let base = tempfile::tempdir().unwrap();
-            let [file, place, admin] = ["client.toml", "identity", "admin"].map(|name| base.path().join(name));
-            fs::write(&file, format!("{head}identity = {admin:?}\n")).unwrap();
-            symlink(&admin, &place).unwrap();
+            let [file, link_path, admin] = ["client.toml", "identity", "admin"].map(|name| base.path().join(name));
+            fs::write(&file, format!("{header}identity = {admin:?}\n")).unwrap();
+            symlink(&admin, &link_path).unwrap();
             if exists {
                 fs::create_dir(&admin).unwrap();
             }
-            assert_eq!(free_place_beside(&file).await, base.path().join(name));
-            assert_eq!(place.is_symlink(), name != "identity");
+            assert_eq!(free_identity_dir(&file).await, base.path().join(name));
+            assert_eq!(link_path.is_symlink(), name != "identity");
         }
     }
 
@@ -281,12 +283,12 @@ mod tests {
     async fn only_the_default_of_a_dead_dev_is_replaced() {
         let base = tempfile::tempdir().unwrap();
         let path = base.path().join("client.toml");
-        assert!(is_free(&path).await);
-        fs::write(&path, format!("{DEV}servers = [\"127.0.0.1:1\"]\nidentity = {:?}\n", base.path())).unwrap();
-        assert!(is_free(&path).await);
-        fs::write(&path, format!("{DEV}identity = \"/nowhere/admin\"\n")).unwrap();
-        assert!(is_free(&path).await);
+        assert!(is_replaceable(&path).await);
+        fs::write(&path, format!("{DEV_HEADER}servers = [\"127.0.0.1:1\"]\nidentity = {:?}\n", base.path())).unwrap();
+        assert!(is_replaceable(&path).await);
+        fs::write(&path, format!("{DEV_HEADER}identity = \"/nowhere/admin\"\n")).unwrap();
+        assert!(is_replaceable(&path).await);
         fs::write(&path, "identity = \"/nowhere/admin\"\n").unwrap();
-        assert!(!is_free(&path).await, "a user's own");
+        assert!(!is_replaceable(&path).await, "a user's own");
     }
 }

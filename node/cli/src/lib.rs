@@ -94,7 +94,7 @@ impl<C: Subcommand> Cli<C> {
     #[must_use]
     pub fn read() -> Self {
         let command = without_empty_variables(help::arrange(Self::command()), is_empty);
-        let args = for_clap(&command, without_link(std::env::args_os().collect()));
+        let args = for_clap(&command, expand_slurm_symlink(std::env::args_os().collect()));
         let read = command.try_get_matches_from(args).and_then(|matches| {
             let cli = Self::from_arg_matches(&matches)?;
             let has_csv = matches.subcommand_name() == Some("usage")
@@ -121,7 +121,7 @@ impl<C: Subcommand> Cli<C> {
 
 /// Rewrites a call through a symlink, such as `squeue -h`, to `hodei-node slurm squeue -h`. Inside a batch job, the
 /// job's own Slurm command takes over, and this function does not return.
-fn without_link(mut args: Vec<OsString>) -> Vec<OsString> {
+fn expand_slurm_symlink(mut args: Vec<OsString>) -> Vec<OsString> {
     let program = args.first().and_then(|path| Path::new(path).file_name());
     if let Some(name) = slurm::NAMES.into_iter().find(|name| program == Some(name.as_ref())) {
         slurm::defer_to_job(name, &args[1..]);
@@ -137,7 +137,7 @@ fn for_clap(command: &clap::Command, mut args: Vec<OsString>) -> Vec<OsString> {
     let matches = at.and_then(|at| command.clone().try_get_matches_from(&args[..=at]).ok());
     let subcommand = matches.as_ref().and_then(clap::ArgMatches::subcommand_name);
     let (Some(at), Some(name @ ("slurm" | "sbatch"))) = (at, subcommand) else {
-        return with_negative_values(args.into_iter());
+        return join_negative_values(args.into_iter());
     };
 
     let mut words = args.split_off(at + 1);
@@ -145,11 +145,11 @@ fn for_clap(command: &clap::Command, mut args: Vec<OsString>) -> Vec<OsString> {
     if name == "sbatch" && words.first().is_some_and(|word| word != "--help" && word != "-h") {
         words.insert(0, "--".into());
     }
-    [with_negative_values(args.into_iter()), words].concat()
+    [join_negative_values(args.into_iter()), words].concat()
 }
 
 /// Joins a flag and its negative value: `--cpu=-1`. In `--cpu -1`, clap would take `-1` for an unknown flag.
-fn with_negative_values(args: impl Iterator<Item = OsString>) -> Vec<OsString> {
+fn join_negative_values(args: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let negative = |arg: &OsStr| matches!(arg.as_encoded_bytes(), [b'-', b'0'..=b'9' | b'.', ..]);
     let flag = |arg: &OsString| arg.as_encoded_bytes().starts_with(b"--") && !arg.as_encoded_bytes().contains(&b'=');
 
@@ -224,7 +224,7 @@ mod tests {
 
     #[test]
     fn a_negative_value_is_a_value() {
-        let words = |line: &str| with_negative_values(line.split(' ').map(OsString::from));
+        let words = |line: &str| join_negative_values(line.split(' ').map(OsString::from));
         assert_eq!(words("x --cpu -1 --b -.5s -- c --cpu -1"), ["x", "--cpu=-1", "--b=-.5s", "--", "c", "--cpu", "-1"]);
         for unchanged in ["x --a=b -1", "x y -1", "x --a -b -1", "x --a - b"] {
             assert_eq!(words(unchanged), unchanged.split(' ').collect::<Vec<_>>(), "{unchanged}");
@@ -236,7 +236,7 @@ mod tests {
         let words = ["-o", "%i", "-h", "--version", "--time", "-1", "--", "slurm"];
         for start in ["/bin/sinfo", "hodei-node slurm sinfo", "hodei-node --server a:1 slurm sinfo"] {
             let args = start.split(' ').chain(words).map(OsString::from).collect();
-            let cli = Cli::try_parse_from(for_clap(&Cli::command(), without_link(args))).unwrap();
+            let cli = Cli::try_parse_from(for_clap(&Cli::command(), expand_slurm_symlink(args))).unwrap();
             let is_unchanged = |found: &[String]| found[0] == "sinfo" && found[1..] == words;
             assert!(matches!(&cli.command, Command::Slurm(slurm::Command::Named(it)) if is_unchanged(it)), "{cli:?}");
         }

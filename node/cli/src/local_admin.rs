@@ -24,9 +24,9 @@ pub async fn client(global: &Global, data_dir: &Path) -> Result<Client, Failure>
     let node = NodeFiles::read(data_dir)?;
     let servers = servers(global, &node)?;
 
-    let people = users(&Client::to(servers.clone(), node.as_node()?, global.request_timeout)).await?;
-    let mut served = people.into_iter().filter(|user| user.revoked_at_ms == 0).filter_map(|user| user.identity);
-    let admin = served.find(|who| who.role() == Role::Admin).ok_or_else(|| {
+    let all_users = users(&Client::to(servers.clone(), node.as_node()?, global.request_timeout)).await?;
+    let mut active = all_users.into_iter().filter(|user| user.revoked_at_ms == 0).filter_map(|user| user.identity);
+    let admin = active.find(|identity| identity.role() == Role::Admin).ok_or_else(|| {
         // This never happens, because the last administrator cannot be revoked.
         Failure::other("the cluster has no administrator")
     })?;

@@ -25,28 +25,28 @@ const RETRY_DELAY_SECONDS: i64 = 3600;
 const SECONDS_PER_DAY: i64 = 24 * 3600;
 /// The user is warned once at each of these numbers of days before expiry.
 const WARNING_DAYS: [i64; 3] = [7, 15, 30];
-/// The file of [`Notes`], beside the certificate. Losing it only causes extra retries and warnings.
-const NOTES: &str = ".renewal.toml";
+/// The file of [`RenewalState`], beside the certificate. Losing it only causes extra retries and warnings.
+const STATE_FILE: &str = ".renewal.toml";
 
 /// State that persists between commands, to limit retries and warnings.
 #[derive(Default, Serialize, Deserialize)]
-struct Notes {
+struct RenewalState {
     /// When a renewal last left the certificate due, in Unix seconds.
     #[serde(default, rename = "in_vain_at")]
-    in_vain_at: i64,
+    failed_at: i64,
     /// Identifies the last warning: the certificate's expiry time, and the entry of [`WARNING_DAYS`].
     #[serde(default)]
     warned: (i64, i64),
 }
 
-impl Notes {
+impl RenewalState {
     fn read(dir: &Path) -> Self {
-        fs::read_to_string(dir.join(NOTES)).ok().and_then(|text| toml::from_str(&text).ok()).unwrap_or_default()
+        fs::read_to_string(dir.join(STATE_FILE)).ok().and_then(|text| toml::from_str(&text).ok()).unwrap_or_default()
     }
 
     fn write(&self, dir: &Path) {
         let Ok(text) = toml::to_string(self) else { return };
-        let _ = durable::write(&dir.join(NOTES), text.as_bytes(), durable::PUBLIC);
+        let _ = durable::write(&dir.join(STATE_FILE), text.as_bytes(), durable::PUBLIC);
     }
 }
 
@@ -54,41 +54,41 @@ impl Notes {
 /// itself reports an unusable identity.
 pub async fn renew_if_due(global: &Global) {
     let Ok(target) = Target::resolve(global) else { return };
-    let Ok(mut person) = Person::read(&target.identity) else { return };
-    let mut notes = Notes::read(&person.dir);
+    let Ok(mut user) = Person::read(&target.identity) else { return };
+    let mut state = RenewalState::read(&user.dir);
     let now = clock::unix_seconds();
-    let rests = (0..RETRY_DELAY_SECONDS).contains(&now.saturating_sub(notes.in_vain_at));
-    if !person.is_due() || person.seconds_left() <= 0 || rests {
+    let is_backing_off = (0..RETRY_DELAY_SECONDS).contains(&now.saturating_sub(state.failed_at));
+    if !user.is_due() || user.seconds_left() <= 0 || is_backing_off {
         return;
     }
 
     let client = Client::to(target.servers, target.tls, global.request_timeout.min(RENEWAL_TIMEOUT));
-    let renewed = timeout(RENEWAL_TIMEOUT, renew(&client, &mut person)).await;
-    if person.is_due() {
-        notes.in_vain_at = now;
-        notes.write(&person.dir);
+    let renewed = timeout(RENEWAL_TIMEOUT, renew(&client, &mut user)).await;
+    if user.is_due() {
+        state.failed_at = now;
+        state.write(&user.dir);
     }
 
-    let why = match renewed {
+    let reason = match renewed {
         Ok(Ok(())) => return,
         Ok(Err(failure)) => failure.message,
         Err(_) => "no answer in time".to_owned(),
     };
-    warn_of_expiry(&person, &mut notes, &why);
+    warn_of_expiry(&user, &mut state, &reason);
 }
 
 /// Warns about a failed renewal, once for each entry of [`WARNING_DAYS`].
-fn warn_of_expiry(person: &Person, notes: &mut Notes, why: &str) {
-    let Some(days) = warning(person.seconds_left()) else { return };
-    let end = person.certificate.dates.not_after;
-    if notes.warned != (end, days) {
+fn warn_of_expiry(user: &Person, state: &mut RenewalState, reason: &str) {
+    let Some(days) = warning(user.seconds_left()) else { return };
+    let expires_at = user.certificate.dates.not_after;
+    if state.warned != (expires_at, days) {
         output::note(format_args!(
-            "warning: the identity in {} expires on {} and could not be renewed: {why}",
-            person.dir.display(),
-            output::time_text(end * 1000).unwrap_or_default()
+            "warning: the identity in {} expires on {} and could not be renewed: {reason}",
+            user.dir.display(),
+            output::time_text(expires_at * 1000).unwrap_or_default()
         ));
-        notes.warned = (end, days);
-        notes.write(&person.dir);
+        state.warned = (expires_at, days);
+        state.write(&user.dir);
     }
 }
 
@@ -96,10 +96,10 @@ fn warn_of_expiry(person: &Person, notes: &mut Notes, why: &str) {
 ///
 /// # Errors
 /// As for [`Client::read`]; or the directory is not writable.
-pub async fn renew(client: &Client, person: &mut Person) -> Result<(), Failure> {
-    let request = RenewRequest { csr_der: person.request()? };
+pub async fn renew(client: &Client, user: &mut Person) -> Result<(), Failure> {
+    let request = RenewRequest { csr_der: user.request()? };
     let RenewResponse { certificate_pem, ca_bundle_pem } = client.read(&request).await?;
-    person.store(&ca_bundle_pem, &certificate_pem)
+    user.store(&ca_bundle_pem, &certificate_pem)
 }
 
 /// The most urgent entry of [`WARNING_DAYS`] that the certificate has reached.

@@ -4,29 +4,29 @@ use std::str::FromStr;
 
 use super::exit::Failure;
 
-/// Resolves a full id or an id suffix. `what` names the kind of object in errors, such as `token`. `all` lists all ids,
+/// Resolves a full id or an id suffix. `kind` names the kind of object in errors, such as `token`. `all` lists all ids,
 /// and is awaited only for a suffix.
 ///
 /// # Errors
 /// `typed` is neither an id nor a suffix, or the suffix does not match exactly one id.
 pub async fn find<Id: FromStr>(
-    what: &str,
+    kind: &str,
     typed: &str,
     all: impl Future<Output = Result<Vec<String>, Failure>>,
 ) -> Result<String, Failure> {
-    if typed.parse::<Id>().is_err() && !is_end(typed) {
-        return Err(Failure::bad_input(format!("{typed:?}: expected a {what}'s id, or at least its last four digits")));
+    if typed.parse::<Id>().is_err() && !is_id_suffix(typed) {
+        return Err(Failure::bad_input(format!("{typed:?}: expected a {kind}'s id, or at least its last four digits")));
     }
-    find_named::<Id>(what, typed, async { Ok(all.await?.into_iter().map(|id| (id, String::new())).collect()) }).await
+    find_named::<Id>(kind, typed, async { Ok(all.await?.into_iter().map(|id| (id, String::new())).collect()) }).await
 }
 
-fn is_end(typed: &str) -> bool {
+fn is_id_suffix(typed: &str) -> bool {
     typed.len() >= 4 && typed.bytes().all(|digit| digit.is_ascii_hexdigit())
 }
 
 /// Like [`find`], but also accepts a name. `all` lists ids with their names. An exact name wins over an id suffix.
 pub async fn find_named<Id: FromStr>(
-    what: &str,
+    kind: &str,
     typed: &str,
     all: impl Future<Output = Result<Vec<(String, String)>, Failure>>,
 ) -> Result<String, Failure> {
@@ -34,21 +34,21 @@ pub async fn find_named<Id: FromStr>(
         return Ok(typed.to_owned());
     }
 
-    let wanted = typed.to_ascii_lowercase();
+    let suffix = typed.to_ascii_lowercase();
     let all = all.await?;
-    let ids = |fits: &dyn Fn(&str, &str) -> bool| -> Vec<String> {
-        all.iter().filter(|(id, name)| fits(id, name)).map(|(id, _)| id.clone()).collect()
+    let ids = |is_match: &dyn Fn(&str, &str) -> bool| -> Vec<String> {
+        all.iter().filter(|(id, name)| is_match(id, name)).map(|(id, _)| id.clone()).collect()
     };
-    let mut fitting = ids(&|_, name| !name.is_empty() && name == typed);
-    if fitting.is_empty() && is_end(typed) {
-        fitting = ids(&|id, _| id.replace('-', "").ends_with(&wanted));
+    let mut matches = ids(&|_, name| !name.is_empty() && name == typed);
+    if matches.is_empty() && is_id_suffix(typed) {
+        matches = ids(&|id, _| id.replace('-', "").ends_with(&suffix));
     }
 
-    match fitting.as_slice() {
+    match matches.as_slice() {
         [one] => Ok(one.clone()),
-        [] if is_end(typed) => Err(Failure::other(format!("no {what}'s id ends in {typed}"))),
-        [] => Err(Failure::other(format!("no {what} has the name {typed:?}"))),
-        many => Err(Failure::other(format!("{typed} matches several {what}s: {}", many.join(", ")))),
+        [] if is_id_suffix(typed) => Err(Failure::other(format!("no {kind}'s id ends in {typed}"))),
+        [] => Err(Failure::other(format!("no {kind} has the name {typed:?}"))),
+        many => Err(Failure::other(format!("{typed} matches several {kind}s: {}", many.join(", ")))),
     }
 }
 

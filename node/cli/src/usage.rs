@@ -23,12 +23,12 @@ pub fn failure(error: &clap::Error, root: &Command) -> Option<Failure> {
 
     let text = error.render().to_string();
     let mut blocks = text.split("\n\n");
-    let what = one_line(blocks.next().unwrap_or_default());
-    let what = what.strip_prefix("error: ").unwrap_or(&what).to_owned();
-    let what = what.replace("invalid digit found in string", "expected a whole number");
+    let message = one_line(blocks.next().unwrap_or_default());
+    let message = message.strip_prefix("error: ").unwrap_or(&message).to_owned();
+    let message = message.replace("invalid digit found in string", "expected a whole number");
     let not_utf8 = || not_utf8(std::env::args_os().skip(1), std::env::vars_os());
     let unreadable = (error.kind() == ErrorKind::InvalidUtf8).then(not_utf8).flatten();
-    let mut lines = vec![unreadable.unwrap_or(what)];
+    let mut lines = vec![unreadable.unwrap_or(message)];
 
     lines.extend(hint(error, &text, root));
     for block in blocks {
@@ -76,8 +76,9 @@ fn hint(error: &clap::Error, text: &str, root: &Command) -> Option<String> {
 /// `--output-file a.txt b.txt`, and clap rejects `b.txt`.
 fn is_expanded(word: &str, args: impl Iterator<Item = OsString>) -> bool {
     let args: Vec<_> = args.collect();
-    let is_pattern =
-        |flag: &OsString| ["--output-file", "--optional-output-file", "--exclude-output"].iter().any(|it| flag == it);
+    let is_pattern = |flag: &OsString| {
+        ["--output-file", "--optional-output-file", "--exclude-output"].iter().any(|known| flag == known)
+    };
     let exist = |paths: &[OsString]| paths.iter().all(|path| Path::new(path).exists());
     // `./build` is more likely a command without its `--`.
     !word.starts_with("./") && args.windows(3).any(|args| is_pattern(&args[0]) && args[2] == word && exist(&args[1..]))
@@ -115,12 +116,12 @@ mod tests {
     use clap::{CommandFactory as _, Parser as _};
 
     use super::*;
-    use crate::{exit::code, with_negative_values};
+    use crate::{exit::code, join_negative_values};
 
     type Cli = crate::Cli<crate::Command>;
 
     fn failed(line: &str) -> Failure {
-        let words = with_negative_values(line.split(' ').map(OsString::from));
+        let words = join_negative_values(line.split(' ').map(OsString::from));
         let error = Cli::try_parse_from(words).expect_err(line);
         let failure = failure(&error, &Cli::command()).expect("it is an error");
         assert_eq!(failure.exit, code::BAD_INPUT);

@@ -4,7 +4,7 @@ use std::{fs, slice, time::Duration};
 
 use hodei_cli::{
     Global,
-    client_file::{self, Made},
+    client_file::{self, SetDefaultOutcome},
     exit::{CommandResult, Failure},
     output,
 };
@@ -43,9 +43,9 @@ impl Args {
         };
 
         if identity.founder.is_some() {
-            make_default(&node).await;
+            set_default(&node).await;
         }
-        serve::or_stop(node, identity, self.prepare_only, Ready::TakesJobs).await
+        serve::run_unless_prepare_only(node, identity, self.prepare_only, Ready::TakesJobs).await
     }
 }
 
@@ -58,18 +58,18 @@ async fn create_cluster(node: &Node) -> Result<Identity, Failure> {
 
 /// Saves the administrator's identity as the user's default if there is none. If that fails, prints the environment
 /// variables to use instead. A failure is normal for a service account, which has no home directory.
-pub async fn make_default(node: &Node) {
+pub async fn set_default(node: &Node) {
     let admin = node.dir.join("admin");
     let identity = fs::canonicalize(&admin).unwrap_or(admin);
     let Ok(address) = node.reachable(&[], Duration::ZERO).await else { return };
 
-    let why = match client_file::make_default("", slice::from_ref(&address), &identity).await {
-        Made::Default { .. } => return,
-        Made::Taken => "you already have a default cluster".to_owned(),
-        Made::Impossible(why) => format!("no default cluster was saved: {why}"),
+    let reason = match client_file::set_default("", slice::from_ref(&address), &identity).await {
+        SetDefaultOutcome::Set { .. } => return,
+        SetDefaultOutcome::AlreadySet => "you already have a default cluster".to_owned(),
+        SetDefaultOutcome::Failed(reason) => format!("no default cluster was saved: {reason}"),
     };
     output::note(format_args!(
-        "commands need HODEI_SERVER={address} HODEI_IDENTITY={}, because {why}",
+        "commands need HODEI_SERVER={address} HODEI_IDENTITY={}, because {reason}",
         identity.display()
     ));
 }

@@ -65,7 +65,7 @@ impl Args {
             }
         };
 
-        serve::or_stop(node, identity, self.prepare_only, Ready::TakesJobs).await
+        serve::run_unless_prepare_only(node, identity, self.prepare_only, Ready::TakesJobs).await
     }
 }
 

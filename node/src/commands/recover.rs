@@ -45,35 +45,35 @@ impl Args {
     pub async fn run(self, _: &Global) -> CommandResult {
         let Some(node) = self.node.open(&[], Listen::Not).await? else { return Ok(0) };
         let Some(identity) = node.dir.identity()? else {
-            let why = format!("{} is not the data directory of a node", node.dir.path().display());
-            return node.give_up(Failure::bad_input(why));
+            let reason = format!("{} is not the data directory of a node", node.dir.path().display());
+            return node.give_up(Failure::bad_input(reason));
         };
 
         let dir = &node.dir;
         recovery::resume(dir)?;
         let tls = Credentials::load(dir, &identity, None)?.client_config();
         let tls = tls.map_err(|error| Failure::other(format!("{}: {error}", dir.path().display())))?;
-        let remains = recovery::look(dir).await?;
-        let others = recovery::others(dir, &remains, identity.node_id)?;
-        check(&identity, &remains, &others)?;
+        let salvaged = recovery::look(dir).await?;
+        let others = recovery::others(dir, &salvaged, identity.node_id)?;
+        check_recoverable(&identity, &salvaged, &others)?;
 
         let alive = recovery::alive(&others, &tls.into()).await;
         if !alive.is_empty() {
             return Err(Failure::bad_input(format!(
                 "{} still running: recovery is not needed while a majority is reachable; first stop the nodes that you want to abandon",
-                list(&alive)
+                format_members(&alive)
             )));
         }
 
-        output::note(summary(&identity, &remains, &others));
-        compare_with_backup(&node, &identity, remains.state()).await;
+        output::note(summary(&identity, &salvaged, &others));
+        compare_with_backup(&node, &identity, salvaged.state()).await;
         if !self.accept_data_loss {
             return Err(Failure::bad_input(
                 "nothing was changed: changes that only the other nodes had will be lost; pass --accept-data-loss to continue",
             ));
         }
 
-        recovery::go_on_alone(dir, &identity, remains).await?;
+        recovery::go_on_alone(dir, &identity, salvaged).await?;
         output::note(format_args!(
             "node {} is the only member now. Start it with `hodei-node run`; its old data is in {}.",
             identity.node_id,
@@ -82,7 +82,7 @@ impl Args {
         if !others.is_empty() {
             output::note(format_args!(
                 "Never start {} again with the data on their disks: empty their data directories and let them join again.",
-                list(&others)
+                format_members(&others)
             ));
         }
         Ok(0)
@@ -111,15 +111,15 @@ async fn compare_with_backup(node: &Node, identity: &Identity, state: &State) {
 }
 
 /// Fails if this node is not a member, or if there is nothing to recover from.
-fn check(identity: &Identity, remains: &SalvagedReplica, others: &[OtherMember]) -> Result<(), Failure> {
-    let me = identity.node_id;
-    match remains.state().member(me) {
-        None => Err(Failure::bad_input(format!("node {me} is not a member in the state on this disk"))),
+fn check_recoverable(identity: &Identity, salvaged: &SalvagedReplica, others: &[OtherMember]) -> Result<(), Failure> {
+    let node_id = identity.node_id;
+    match salvaged.state().member(node_id) {
+        None => Err(Failure::bad_input(format!("node {node_id} is not a member in the state on this disk"))),
         Some(member) if member.removed_at.is_some() => {
-            Err(Failure::bad_input(format!("node {me} was removed from the cluster: recover another node")))
+            Err(Failure::bad_input(format!("node {node_id} was removed from the cluster: recover another node")))
         }
-        Some(_) if others.is_empty() && remains.damage().is_empty() => Err(Failure::bad_input(format!(
-            "nothing is lost: node {me} is the only member and is not damaged; start it with `hodei-node run`"
+        Some(_) if others.is_empty() && salvaged.damage().is_empty() => Err(Failure::bad_input(format!(
+            "nothing is lost: node {node_id} is the only member and is not damaged; start it with `hodei-node run`"
         ))),
         Some(_) => Ok(()),
     }
@@ -144,24 +144,24 @@ pub fn count_jobs(state: &State) -> JobCounts {
     counts
 }
 
-fn summary(identity: &Identity, remains: &SalvagedReplica, others: &[OtherMember]) -> String {
-    let position = remains.position();
-    let JobCounts { waiting, running, ended } = count_jobs(remains.state());
+fn summary(identity: &Identity, salvaged: &SalvagedReplica, others: &[OtherMember]) -> String {
+    let position = salvaged.position();
+    let JobCounts { waiting, running, ended } = count_jobs(salvaged.state());
     let mut text = format!(
         "node {} of cluster {} has entries up to {} of term {}: {waiting} pending jobs, {running} running, {ended} finished",
         identity.node_id, identity.cluster_id, position.index, position.term
     );
 
-    for damage in remains.damage() {
+    for damage in salvaged.damage() {
         let _ = write!(text, "\ndamaged: {damage}");
     }
     if !others.is_empty() {
-        let _ = write!(text, "\nnodes that will be removed: {}", list(others));
+        let _ = write!(text, "\nnodes that will be removed: {}", format_members(others));
     }
     text
 }
 
-fn list(others: &[OtherMember]) -> String {
+fn format_members(others: &[OtherMember]) -> String {
     let named: Vec<_> = others.iter().map(|other| format!("node {} ({})", other.node, other.address)).collect();
     named.join(", ")
 }

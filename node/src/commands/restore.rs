@@ -14,7 +14,7 @@ use hodei_server::{
 
 use super::{
     backup::source::SourceArgs,
-    init::make_default,
+    init::set_default,
     recover::{JobCounts, count_jobs},
     serve::{Listen, Node},
 };
@@ -64,7 +64,7 @@ impl Args {
             print_steps_for_copy(&node, &identity, &address);
         } else {
             print_next_steps(&node, &identity, &address);
-            make_default(&node).await;
+            set_default(&node).await;
         }
         Ok(0)
     }

@@ -50,11 +50,11 @@ impl Args {
                 }
             }
             (None, None) => {
-                let why = format!(
+                let reason = format!(
                     "{} is not the data directory of a node: prepare it with `init` or `join`",
                     node.dir.path().display()
                 );
-                node.give_up(Failure::bad_input(why))
+                node.give_up(Failure::bad_input(reason))
             }
         }
     }

@@ -14,7 +14,12 @@ use hodei_server::{
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Runs the node. With `prepare_only`, only reports that its data directory is prepared.
-pub async fn or_stop(node: Node, identity: Identity, prepare_only: bool, ready: Ready) -> CommandResult {
+pub async fn run_unless_prepare_only(
+    node: Node,
+    identity: Identity,
+    prepare_only: bool,
+    ready: Ready,
+) -> CommandResult {
     if prepare_only {
         output::note(format_args!(
             "node {} of cluster {} is prepared in {}",

@@ -94,12 +94,12 @@ fn render(line: &AuditLine, format: Format) -> String {
     match format {
         Format::Json => json::value(line).to_string(),
         Format::Quiet => output::printable(line.on.as_deref().unwrap_or("-")),
-        Format::Table | Format::Csv => output::printable(&sentence(line)),
+        Format::Table | Format::Csv => output::printable(&format_line(line)),
     }
 }
 
 /// Formats a line as `TIME  CALLER  OPERATION OBJECT: RESULT  (details)`.
-fn sentence(line: &AuditLine) -> String {
+fn format_line(line: &AuditLine) -> String {
     let short = |party: &str| party.split_once('/').map(|(role, id)| format!("{role}/{}", output::short(id)));
     let caller = line.name.clone().or_else(|| short(line.who.as_deref()?)).unwrap_or_else(|| "unknown".to_owned());
     let operation = line.did.split_once("Service/").map_or(line.did.as_str(), |(_, rpc)| rpc);

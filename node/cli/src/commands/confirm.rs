@@ -15,16 +15,16 @@ pub fn can_ask() -> bool {
     io::stdin().is_terminal() && io::stderr().is_terminal()
 }
 
-/// Prompts the user if `what` belongs to another user. `what` is `job NAME` or `pipeline NAME`.
+/// Prompts the user if `target` belongs to another user. `target` is `job NAME` or `pipeline NAME`.
 ///
 /// # Errors
 /// The user was asked and did not confirm.
-pub async fn cancel(global: &Global, what: &str, owner: Option<&Identity>) -> Result<(), Failure> {
+pub async fn cancel(global: &Global, target: &str, owner: Option<&Identity>) -> Result<(), Failure> {
     let caller = Person::read(&Target::resolve(global)?.identity)?.subject()?.caller;
     let own_id = caller.user().map(|user| user.to_string());
     let Some(owner) = owner.filter(|owner| Some(&owner.id) != own_id.as_ref()) else { return Ok(()) };
 
-    output::note(format_args!("{what} belongs to {}. Cancel it? [y/N]", output::party(owner)));
+    output::note(format_args!("{target} belongs to {}. Cancel it? [y/N]", output::party(owner)));
     let answer = spawn_blocking(|| io::stdin().lines().next()).await;
     match answer {
         Ok(Some(Ok(line))) if ["y", "yes"].contains(&line.trim().to_lowercase().as_str()) => Ok(()),

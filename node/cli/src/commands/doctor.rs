@@ -24,7 +24,7 @@ pub struct Args {}
 
 pub struct Findings {
     /// The node that answered.
-    pub by: u64,
+    pub answered_by: u64,
     /// The findings, the most important first.
     pub findings: Vec<Finding>,
 }
@@ -32,7 +32,7 @@ pub struct Findings {
 impl Output for Findings {
     fn table(&self) -> String {
         if self.findings.is_empty() {
-            return format!("node {} has found nothing to do", self.by);
+            return format!("node {} has found nothing to do", self.answered_by);
         }
 
         let text = self.findings.iter().map(|Finding { severity, message, command, .. }| match command {
@@ -52,9 +52,9 @@ impl Output for Findings {
 }
 
 impl Findings {
-    pub async fn ask(global: &Global) -> Result<Self, Failure> {
+    pub async fn fetch(global: &Global) -> Result<Self, Failure> {
         let answer = global.client()?.read_sound(&ListFindingsRequest {}, is_healthy).await?;
-        Ok(Self { by: answer.answered_by, findings: answer.findings.iter().map(Finding::from).collect() })
+        Ok(Self { answered_by: answer.answered_by, findings: answer.findings.iter().map(Finding::from).collect() })
     }
 }
 
@@ -70,25 +70,25 @@ fn is_healthy(answer: &v1::ListFindingsResponse) -> bool {
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        let mut found = Findings::ask(global).await?;
-        found.findings.extend(own_identity(global));
-        output::print(global.output, &found)?;
+        let mut report = Findings::fetch(global).await?;
+        report.findings.extend(expiry_finding(global));
+        output::print(global.output, &report)?;
 
-        let must_act = found.findings.iter().any(|finding| finding.severity != "notice");
+        let must_act = report.findings.iter().any(|finding| finding.severity != "notice");
         Ok(if must_act { code::FAILURE } else { 0 })
     }
 }
 
 /// A finding if the user's certificate expires soon. Nodes cannot report this, because only the client has the file.
-fn own_identity(global: &Global) -> Option<Finding> {
-    let person = Person::read(&Target::resolve(global).ok()?.identity).ok()?;
-    let days = person.seconds_left().div_euclid(86_400);
+fn expiry_finding(global: &Global) -> Option<Finding> {
+    let identity = Person::read(&Target::resolve(global).ok()?.identity).ok()?;
+    let days = identity.seconds_left().div_euclid(86_400);
     (days < EXPIRY_WARNING_DAYS).then(|| {
         Finding::from(&v1::Finding {
             code: "person_ends".to_owned(),
             severity: "warning".to_owned(),
             about: String::new(),
-            message: format!("your identity in {} ends in {days} days", person.dir.display()),
+            message: format!("your identity in {} ends in {days} days", identity.dir.display()),
             command: "hodei-node renew".to_owned(),
         })
     })

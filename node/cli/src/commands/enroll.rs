@@ -28,14 +28,14 @@ use serde::Serialize;
 
 use crate::{
     Global,
-    client_file::{self, Made},
+    client_file::{self, SetDefaultOutcome},
     exit::{CommandResult, Failure},
     output::{self, Output},
 };
 
 const FILES: enrol::EnrolmentFiles = enrol::EnrolmentFiles { key: "key.pem", memo: "enrolment.toml" };
 const CERTIFICATE: &str = "cert.pem";
-const AUTHORITIES: &str = "ca.pem";
+const CA_BUNDLE: &str = "ca.pem";
 
 /// Join a cluster as a user, with a token from its administrator.
 #[derive(Debug, clap::Args)]
@@ -60,10 +60,10 @@ struct Enrolled {
 
 impl Output for Enrolled {
     fn table(&self) -> String {
-        let who = self.subject.caller;
+        let identity = self.subject.caller;
         let cluster = self.subject.cluster;
         let directory = self.directory.display();
-        let how = if self.default {
+        let usage_hint = if self.default {
             "it is your default now".to_owned()
         } else {
             format!(
@@ -71,7 +71,7 @@ impl Output for Enrolled {
                 self.servers.join(",")
             )
         };
-        format!("enrolled as {who} of cluster {cluster}; the identity is in {directory}; {how}")
+        format!("enrolled as {identity} of cluster {cluster}; the identity is in {directory}; {usage_hint}")
     }
 
     fn json(&self) -> impl Serialize {
@@ -100,28 +100,28 @@ impl Args {
         let addresses: Vec<_> =
             self.addresses.iter().map(|address| hodei_client::with_default_port(address)).collect::<Result<_, _>>()?;
 
-        let place = match &global.identity {
+        let path = match &global.identity {
             Some(dir) => dir.clone(),
-            None => client_file::place_for_new_identity()
+            None => client_file::new_identity_dir()
                 .await
                 .ok_or_else(|| Failure::bad_input("no home directory: give --identity DIR"))?,
         };
-        let directory = Directory::take(&place)?;
+        let directory = IdentityDirectory::open(&path)?;
 
         let admitted = enrol::exchange(&directory.files, FILES, &addresses, &token, "", global.request_timeout).await;
         let admitted = match admitted {
             Ok(admitted) => admitted,
-            Err(refused) => return directory.give_up(refused),
+            Err(refused) => return directory.abort(refused),
         };
-        directory.write_down(&admitted)?;
+        directory.store_certificates(&admitted)?;
 
-        let directory = fs::canonicalize(&place).unwrap_or(place);
+        let directory = fs::canonicalize(&path).unwrap_or(path);
         let servers = servers(addresses, &admitted);
-        let default = match client_file::make_default("", &servers, &directory).await {
-            Made::Default { .. } => true,
-            Made::Taken => false,
-            Made::Impossible(why) => {
-                output::note(format_args!("warning: {why}"));
+        let default = match client_file::set_default("", &servers, &directory).await {
+            SetDefaultOutcome::Set { .. } => true,
+            SetDefaultOutcome::AlreadySet => false,
+            SetDefaultOutcome::Failed(reason) => {
+                output::note(format_args!("warning: {reason}"));
                 false
             }
         };
@@ -143,21 +143,21 @@ fn servers(named: Vec<String>, admitted: &Admitted) -> Vec<String> {
 }
 
 /// The identity's directory, which is locked as long as this process uses it.
-struct Directory {
+struct IdentityDirectory {
     files: Files,
     /// The directories that this command has created, innermost first.
-    made: Vec<PathBuf>,
+    created_dirs: Vec<PathBuf>,
     /// Released when dropped.
     _lock: FileLock,
 }
 
-impl Directory {
+impl IdentityDirectory {
     /// Creates and locks the directory. Fails if it already has a certificate or a key, except for the key of an
     /// unfinished enrollment.
-    fn take(path: &Path) -> Result<Self, Failure> {
+    fn open(path: &Path) -> Result<Self, Failure> {
         let files = Files::new("identity directory", path);
         let fail = |error: io::Error| files.not_writable(&error);
-        let made = durable::make_directory(path).map_err(fail)?;
+        let created_dirs = durable::make_directory(path).map_err(fail)?;
 
         let lock = File::open(path).map_err(fail)?;
         let lock = match FileLock::exclusive(lock) {
@@ -177,23 +177,23 @@ impl Directory {
                 files.join(part).display()
             )));
         }
-        Ok(Self { files, made, _lock: lock })
+        Ok(Self { files, created_dirs, _lock: lock })
     }
 
     /// Removes the files of a failed enrollment, unless a retry needs them, and returns the failure.
-    fn give_up(self, refused: Refused) -> CommandResult {
+    fn abort(self, refused: Refused) -> CommandResult {
         if !refused.keep {
             // Ignore errors: the enrollment's failure matters more, and leftovers do no harm.
             for name in [FILES.memo, FILES.key] {
                 let _ = durable::remove(&self.files.join(name));
             }
-            durable::unmake_directories(&self.made);
+            durable::unmake_directories(&self.created_dirs);
         }
         Err(refused.failure)
     }
 
-    fn write_down(&self, admitted: &Admitted) -> Result<(), Failure> {
-        self.files.write(AUTHORITIES, admitted.answer.ca_bundle_pem.as_bytes(), durable::PUBLIC)?;
+    fn store_certificates(&self, admitted: &Admitted) -> Result<(), Failure> {
+        self.files.write(CA_BUNDLE, admitted.answer.ca_bundle_pem.as_bytes(), durable::PUBLIC)?;
         self.files.write(CERTIFICATE, admitted.answer.certificate_pem.as_bytes(), durable::PUBLIC)?;
         // A leftover does no harm, because the identity is complete.
         let _ = durable::remove(&self.files.join(FILES.memo));
@@ -210,19 +210,19 @@ mod tests {
         let base = tempfile::tempdir().unwrap();
         let refused = |keep| Refused { failure: Failure::not_allowed("used"), keep };
         let path = base.path().join("a/b");
-        let directory = Directory::take(&path).unwrap();
-        assert_eq!(Directory::take(&path).err().unwrap().exit, 2, "locked");
+        let directory = IdentityDirectory::open(&path).unwrap();
+        assert_eq!(IdentityDirectory::open(&path).err().unwrap().exit, 2, "locked");
         directory.files.write(FILES.key, b"key", durable::SECRET).unwrap();
         directory.files.write(FILES.memo, b"", durable::PUBLIC).unwrap();
-        assert!(directory.give_up(refused(true)).is_err());
+        assert!(directory.abort(refused(true)).is_err());
         assert!(path.join(FILES.key).exists());
-        let directory = Directory::take(&path).unwrap();
-        assert!(directory.give_up(refused(false)).is_err());
+        let directory = IdentityDirectory::open(&path).unwrap();
+        assert!(directory.abort(refused(false)).is_err());
         assert!(path.exists(), "it was there before");
         assert_eq!(fs::read_dir(&path).unwrap().count(), 0);
 
         let deeper = path.join("c/d");
-        assert!(Directory::take(&deeper).unwrap().give_up(refused(false)).is_err());
+        assert!(IdentityDirectory::open(&deeper).unwrap().abort(refused(false)).is_err());
         assert!(!path.join("c").exists() && path.exists());
     }
 
@@ -232,7 +232,7 @@ mod tests {
         for name in [FILES.key, CERTIFICATE] {
             let path = base.path().join(name);
             fs::write(&path, "").unwrap();
-            let failure = Directory::take(base.path()).err().unwrap();
+            let failure = IdentityDirectory::open(base.path()).err().unwrap();
             assert_eq!(failure.exit, 2);
             assert!(failure.message.contains(name), "{failure}");
             fs::remove_file(path).unwrap();

@@ -210,9 +210,9 @@ fn text(event: &ExecutionEvent) -> String {
     words.join(", ")
 }
 
-fn party(who: &Identity) -> String {
-    let id = if who.role() == Role::Node { who.id.clone() } else { output::short(&who.id) };
-    output::party(&Identity { id, ..who.clone() })
+fn party(identity: &Identity) -> String {
+    let id = if identity.role() == Role::Node { identity.id.clone() } else { output::short(&identity.id) };
+    output::party(&Identity { id, ..identity.clone() })
 }
 
 /// The role that a token grants. Empty if the event has none.

@@ -123,16 +123,16 @@ pub enum Command {
 impl Command {
     pub fn run(self, global: &Global) -> CommandFuture<'_> {
         Box::pin(async move {
-            let renewal = self.asks_the_cluster().then(|| {
+            let renewal = self.uses_identity().then(|| {
                 let global = global.clone();
                 AbortOnDropHandle::new(tokio::spawn(async move { renewal::renew_if_due(&global).await }))
             });
 
-            let ended = self.dispatch(global).await;
+            let result = self.dispatch(global).await;
             if let Some(renewal) = renewal {
                 let _ = timeout(renewal::EXIT_GRACE_PERIOD, renewal).await;
             }
-            ended
+            result
         })
     }
 
@@ -170,7 +170,7 @@ impl Command {
     }
 
     /// Whether the command calls the cluster with the user's identity. Only such commands renew the certificate.
-    fn asks_the_cluster(&self) -> bool {
+    fn uses_identity(&self) -> bool {
         match self {
             Self::Dev(_) | Self::Enroll(_) | Self::Renew(_) => false,
             Self::Schedule(command) => !command.is_local(),

@@ -12,17 +12,17 @@ use crate::output;
 const TTY_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 const LOG_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Periodically calls `look` and shows the status that it returns, if any. Never returns.
-pub async fn show<Fut>(look: impl Fn() -> Fut) -> std::convert::Infallible
+/// Periodically calls `poll_status` and shows the status that it returns, if any. Never returns.
+pub async fn show<Fut>(poll_status: impl Fn() -> Fut) -> std::convert::Infallible
 where
     Fut: Future<Output = Option<String>>,
 {
-    let is_live = io::stderr().is_terminal();
+    let is_terminal = io::stderr().is_terminal();
     let mut last = String::new();
     loop {
-        sleep(if is_live { TTY_UPDATE_INTERVAL } else { LOG_UPDATE_INTERVAL }).await;
-        let Some(text) = look().await else { continue };
-        if is_live {
+        sleep(if is_terminal { TTY_UPDATE_INTERVAL } else { LOG_UPDATE_INTERVAL }).await;
+        let Some(text) = poll_status().await else { continue };
+        if is_terminal {
             output::status(&text);
         } else if text != last {
             output::note(format_args!("hodei: {text}"));

@@ -44,7 +44,7 @@ impl Output for Queue {
             format!("{:<11}{}", "scheduled", answer.scheduled),
             format!("{:<11}{}", "running", answer.running),
             format!("{:<11}{}", "workers", workers_text(answer)),
-            format!("{:<11}{}", "taken", taken_text(answer)),
+            format!("{:<11}{}", "taken", usage_text(answer)),
         ];
         if answer.priorities.len() > 1 {
             let counts = answer.priorities.iter().map(|level| format!("{} of {}", level.jobs, level.priority));
@@ -52,7 +52,7 @@ impl Output for Queue {
         }
 
         if !answer.blocked.is_empty() {
-            let rows = answer.blocked.iter().map(|one| [one.jobs.to_string(), why_text(one)]);
+            let rows = answer.blocked.iter().map(|blocked| [blocked.jobs.to_string(), blocked_text(blocked)]);
             lines.push(format!("\n{}", output::table(["JOBS", "WAIT BECAUSE"], rows)));
         }
         if !answer.classes.is_empty() {
@@ -91,7 +91,7 @@ fn class_row(class: &QueueClass) -> [String; 7] {
     [
         class.jobs.to_string(),
         priority,
-        asks_text(class),
+        demand_text(class),
         output::short(&class.first_job_id),
         class.first_name.clone(),
         blocker_text(&class.blocker).to_owned(),
@@ -100,7 +100,7 @@ fn class_row(class: &QueueClass) -> [String; 7] {
 }
 
 /// Formats the resources and constraints that the jobs of a class request.
-fn asks_text(class: &QueueClass) -> String {
+fn demand_text(class: &QueueClass) -> String {
     let resources = class.resources.clone().unwrap_or_default();
     let amounts = [
         (resources.cpu_millis > 0, format!("{} cores", cores(resources.cpu_millis))),
@@ -109,7 +109,7 @@ fn asks_text(class: &QueueClass) -> String {
         (resources.gpu > 0, format!("{} GPUs", resources.gpu)),
         (!resources.architecture.is_empty(), resources.architecture.clone()),
     ];
-    let amounts = amounts.into_iter().filter(|(asked, _)| *asked).map(|(_, text)| text);
+    let amounts = amounts.into_iter().filter(|(is_requested, _)| *is_requested).map(|(_, text)| text);
 
     let constraints = class.constraints.iter().filter_map(|constraint| {
         if output::is_terminal() {
@@ -132,10 +132,10 @@ fn age_text(answer: &GetQueueStatusResponse) -> String {
     format!(", the oldest for {}", output::span_text(seconds * 1_000))
 }
 
-fn why_text(one: &BlockedCount) -> String {
-    match output::time_text(one.until_ms) {
-        Some(until) => format!("{}, the first until {until}", blocker_text(&one.blocker)),
-        None => blocker_text(&one.blocker).to_owned(),
+fn blocked_text(blocked: &BlockedCount) -> String {
+    match output::time_text(blocked.until_ms) {
+        Some(until) => format!("{}, the first until {until}", blocker_text(&blocked.blocker)),
+        None => blocker_text(&blocked.blocker).to_owned(),
     }
 }
 
@@ -150,11 +150,11 @@ fn workers_text(answer: &GetQueueStatusResponse) -> String {
     ];
     // The number of ready workers is shown even if it is 0.
     let shown = kinds.iter().enumerate().filter(|(at, (count, _))| *at == 0 || *count > 0);
-    shown.map(|(_, (count, what))| format!("{count} {what}")).collect::<Vec<_>>().join(", ")
+    shown.map(|(_, (count, label))| format!("{count} {label}")).collect::<Vec<_>>().join(", ")
 }
 
 /// Formats how much of the workers' capacity is in use. Omits resources that no worker has, such as GPUs.
-fn taken_text(answer: &GetQueueStatusResponse) -> String {
+fn usage_text(answer: &GetQueueStatusResponse) -> String {
     let all: Capacity = answer.capacity.unwrap_or_default();
     let used = answer.used.unwrap_or_default();
     let kinds = [
@@ -164,7 +164,7 @@ fn taken_text(answer: &GetQueueStatusResponse) -> String {
         (all.storage_mb > 0, format!("{} of {} MB of storage", used.storage_mb, all.storage_mb)),
         (all.gpu > 0, format!("{} of {} GPUs", used.gpu, all.gpu)),
     ];
-    kinds.into_iter().filter(|(there, _)| *there).map(|(_, text)| text).collect::<Vec<_>>().join(", ")
+    kinds.into_iter().filter(|(is_shown, _)| *is_shown).map(|(_, text)| text).collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]

@@ -26,26 +26,26 @@ pub struct Args {
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        let person = match self.data_dir {
+        let user = match self.data_dir {
             Some(node) => {
                 let dir = Target::identity_dir(global)?;
                 let renew = move || {
                     let node = NodeFiles::read(&node)?;
-                    let mut person = Person::read(&dir)?;
-                    person.renew_with(&node.authority, node.cluster)?;
-                    Ok::<_, Failure>(person)
+                    let mut user = Person::read(&dir)?;
+                    user.renew_with(&node.authority, node.cluster)?;
+                    Ok::<_, Failure>(user)
                 };
                 spawn_blocking(renew).await.map_err(|error| Failure::other(error.to_string()))??
             }
             None => {
-                let mut person = Person::read(&Target::resolve(global)?.identity)?;
-                renewal::renew(&global.client()?, &mut person).await?;
-                person
+                let mut user = Person::read(&Target::resolve(global)?.identity)?;
+                renewal::renew(&global.client()?, &mut user).await?;
+                user
             }
         };
 
-        let ends_at = json::time(person.certificate.dates.not_after * 1000);
-        let identity = person.dir.display().to_string();
+        let ends_at = json::time(user.certificate.dates.not_after * 1000);
+        let identity = user.dir.display().to_string();
         let text =
             format!("renewed the identity in {identity}; it expires on {}", output::shown_time(ends_at.as_ref()));
         output::print_value(global.output, &text, json::Renewed { identity, ends_at }, "")

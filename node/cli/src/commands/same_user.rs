@@ -20,8 +20,8 @@ impl Listener for SameUserListener {
     async fn accept(&mut self) -> (TcpStream, SocketAddr) {
         loop {
             let (stream, client) = Listener::accept(&mut self.0).await;
-            let Ok(here) = stream.local_addr() else { continue };
-            let owner = spawn_blocking(move || owner(client, here)).await.ok().flatten();
+            let Ok(local) = stream.local_addr() else { continue };
+            let owner = spawn_blocking(move || owner(client, local)).await.ok().flatten();
             if owner.is_some_and(|owner| owner == 0 || owner == geteuid().as_raw()) {
                 return (stream, client);
             }

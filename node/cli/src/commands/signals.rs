@@ -17,7 +17,7 @@ pub struct Signals {
     interrupt: Signal,
     terminate: Signal,
     /// When [`Signals::next`] last returned a signal.
-    came: Option<Instant>,
+    last_signal_at: Option<Instant>,
 }
 
 impl Signals {
@@ -26,7 +26,7 @@ impl Signals {
         Ok(Self {
             interrupt: listen(SignalKind::interrupt())?,
             terminate: listen(SignalKind::terminate())?,
-            came: None,
+            last_signal_at: None,
         })
     }
 
@@ -37,8 +37,8 @@ impl Signals {
                 _ = self.interrupt.recv() => 2,
                 _ = self.terminate.recv() => 15,
             };
-            if self.came.is_none_or(|came| came.elapsed() >= DEBOUNCE_WINDOW) {
-                self.came = Some(Instant::now());
+            if self.last_signal_at.is_none_or(|last_signal_at| last_signal_at.elapsed() >= DEBOUNCE_WINDOW) {
+                self.last_signal_at = Some(Instant::now());
                 return number;
             }
         }

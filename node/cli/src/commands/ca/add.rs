@@ -51,15 +51,15 @@ impl Args {
 }
 
 fn read_chain(path: &Path) -> Result<String, Failure> {
-    let bad = |why: &dyn std::fmt::Display| Failure::bad_input(format!("--signed {}: {why}", path.display()));
-    let bytes = bounded::read_file_or_stdin(path, MAX_CHAIN_BYTES).map_err(|error| bad(&error))?;
+    let invalid = |reason: &dyn std::fmt::Display| Failure::bad_input(format!("--signed {}: {reason}", path.display()));
+    let bytes = bounded::read_file_or_stdin(path, MAX_CHAIN_BYTES).map_err(|error| invalid(&error))?;
     let text = String::from_utf8_lossy(&bytes);
 
     if !text.contains("-----BEGIN CERTIFICATE-----") {
-        return Err(bad(&"expected certificates as PEM, at most 64 KiB"));
+        return Err(invalid(&"expected certificates as PEM, at most 64 KiB"));
     }
     if text.contains("PRIVATE KEY-----") {
-        return Err(bad(&"the file has a private key; nothing was sent. Give only the certificates"));
+        return Err(invalid(&"the file has a private key; nothing was sent. Give only the certificates"));
     }
     Ok(text.into_owned())
 }

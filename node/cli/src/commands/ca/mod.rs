@@ -47,7 +47,7 @@ impl Command {
 }
 
 /// Prints what a command did to a CA, such as `CA 2 is in use`.
-fn print_changed(global: &Global, ca: Option<v1::Ca>, what: &str) -> CommandResult {
+fn print_changed(global: &Global, ca: Option<v1::Ca>, change: &str) -> CommandResult {
     let ca = Ca::from(ca.unwrap_or_default());
-    output::print_value(global.output, &format!("CA {} {what}", ca.number), &ca, &ca.number.to_string())
+    output::print_value(global.output, &format!("CA {} {change}", ca.number), &ca, &ca.number.to_string())
 }

@@ -3,7 +3,7 @@
 use hodei_api_types::json::Node;
 use hodei_proto::v1::MembersRequest;
 
-use super::{nodes_quiet, nodes_table};
+use super::{node_ids, nodes_table};
 use crate::{Global, exit::CommandResult, output};
 
 /// List the members, as confirmed by a quorum.
@@ -19,6 +19,6 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let members = global.client()?.read(&MembersRequest { stale: self.stale }).await?;
         let json: Vec<_> = members.nodes.iter().map(Node::from).collect();
-        output::print_value(global.output, &nodes_table(&members.nodes, None), json, &nodes_quiet(&members.nodes))
+        output::print_value(global.output, &nodes_table(&members.nodes, None), json, &node_ids(&members.nodes))
     }
 }

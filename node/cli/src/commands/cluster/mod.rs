@@ -61,7 +61,7 @@ fn nodes_table(nodes: &[NodeStatus], leader: Option<u64>) -> String {
             node.address.clone(),
             role.to_owned(),
             healthy.to_owned(),
-            heard(node),
+            last_heard_text(node),
             node.applied_index.to_string(),
             node.version.clone(),
         ]
@@ -69,7 +69,7 @@ fn nodes_table(nodes: &[NodeStatus], leader: Option<u64>) -> String {
     output::table(["ID", "ADDRESS", "ROLE", "HEALTHY", "LAST HEARD", "APPLIED", "VERSION"], rows)
 }
 
-fn heard(node: &NodeStatus) -> String {
+fn last_heard_text(node: &NodeStatus) -> String {
     match node.heard_ms_ago {
         None => "never".to_owned(),
         Some(ms) if node.healthy || ms == 0 => "now".to_owned(),
@@ -78,6 +78,6 @@ fn heard(node: &NodeStatus) -> String {
     }
 }
 
-fn nodes_quiet(nodes: &[NodeStatus]) -> String {
+fn node_ids(nodes: &[NodeStatus]) -> String {
     nodes.iter().map(|node| node.id.to_string()).collect::<Vec<_>>().join("\n")
 }

@@ -6,7 +6,7 @@ use hodei_proto::v1::{PendingUpgrade, StatusRequest, StatusResponse};
 use hodei_state::access::Rights;
 use serde::Serialize;
 
-use super::{nodes_quiet, nodes_table};
+use super::{node_ids, nodes_table};
 use crate::{
     Global,
     exit::CommandResult,
@@ -44,21 +44,21 @@ impl Output for ClusterStatus {
     }
 
     fn quiet(&self) -> String {
-        nodes_quiet(&self.0.nodes)
+        node_ids(&self.0.nodes)
     }
 }
 
 /// Describes a pending upgrade, and when it will be finalized.
 fn upgrade_text(upgrade: &PendingUpgrade) -> String {
     let PendingUpgrade { feature_level, begun, off, old, never, due_in_ms } = upgrade;
-    let waits = waits_for(off, old);
+    let blocker = waits_for(off, old);
     if *begun {
-        let waits = waits.map(|waits| format!(" It waits because {waits}.")).unwrap_or_default();
-        return format!("The upgrade to feature level {feature_level} is being finalized.{waits}");
+        let blocker = blocker.map(|blocker| format!(" It waits because {blocker}.")).unwrap_or_default();
+        return format!("The upgrade to feature level {feature_level} is being finalized.{blocker}");
     }
 
-    let next = match (waits, due_in_ms) {
-        (Some(waits), _) => format!("Finalization waits because {waits}."),
+    let next = match (blocker, due_in_ms) {
+        (Some(blocker), _) => format!("Finalization waits because {blocker}."),
         (None, Some(ms)) => format!("It will be finalized in {}, or now by {FINALIZE}.", rounded_duration(*ms)),
         (None, None) => {
             let nodes: Vec<_> = never.iter().map(u64::to_string).collect();

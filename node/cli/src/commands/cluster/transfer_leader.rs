@@ -18,8 +18,8 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = global.client()?;
         let answer = client.write_once(&TransferLeaderRequest { to: self.id.unwrap_or(0) }).await?;
-        let now = Leadership::from(&answer);
-        let text = format!("node {} leads in term {}", now.leader, now.term);
-        output::print_value(global.output, &text, &now, &now.leader.to_string())
+        let leadership = Leadership::from(&answer);
+        let text = format!("node {} leads in term {}", leadership.leader, leadership.term);
+        output::print_value(global.output, &text, &leadership, &leadership.leader.to_string())
     }
 }

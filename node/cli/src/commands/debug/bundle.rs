@@ -35,10 +35,10 @@ impl Args {
         let client = global.client()?;
         let status = client.read(&StatusRequest {}).await?;
         let queue = client.read(&GetQueueStatusRequest { stale: true }).await?;
-        let mut parts = vec![
+        let mut entries = vec![
             ("cluster.json".to_owned(), pretty(json::Cluster::from(&status))),
             ("queue.json".to_owned(), pretty(json::Queue::from(&queue))),
-            ("findings.json".to_owned(), pretty(Findings::ask(global).await?.findings)),
+            ("findings.json".to_owned(), pretty(Findings::fetch(global).await?.findings)),
         ];
 
         for node in &status.nodes {
@@ -47,7 +47,7 @@ impl Args {
                     let GetNodeReportResponse { version, settings, log, metrics, .. } = report;
                     let files = [("version", version), ("settings.toml", settings), ("log", log), ("metrics", metrics)];
                     for (name, text) in files {
-                        parts.push((format!("node-{}/{name}", node.id), text));
+                        entries.push((format!("node-{}/{name}", node.id), text));
                     }
                 }
                 Ok(_) => output::note(format_args!("node {} was not found at {}: skipping it", node.id, node.address)),
@@ -57,7 +57,7 @@ impl Args {
 
         let default_name = || format!("hodei-debug-{}.tar", clock::unix_seconds()).into();
         let file = self.file.unwrap_or_else(default_name);
-        write(&file, &parts)
+        write(&file, &entries)
             .map_err(|error| Failure::bad_input(format!("cannot write {}: {error}", file.display())))?;
         output::line(&file.display().to_string())?;
         Ok(0)
@@ -70,8 +70,8 @@ fn pretty(value: impl serde::Serialize) -> String {
 
 /// Fetches the report of the node at this address, without failing over to other nodes.
 async fn report(global: &Global, address: &str) -> Result<GetNodeReportResponse, Failure> {
-    let one = Global { server: vec![address.to_owned()], ..with_identity(global)? };
-    one.client()?.read(&GetNodeReportRequest {}).await
+    let single_node = Global { server: vec![address.to_owned()], ..with_identity(global)? };
+    single_node.client()?.read(&GetNodeReportRequest {}).await
 }
 
 /// Returns the options with the resolved identity made explicit, for use with a different server.
@@ -80,10 +80,10 @@ fn with_identity(global: &Global) -> Result<Global, Failure> {
     Ok(Global { identity: Some(identity), ..global.clone() })
 }
 
-fn write(path: &PathBuf, parts: &[(String, String)]) -> io::Result<()> {
+fn write(path: &PathBuf, entries: &[(String, String)]) -> io::Result<()> {
     let file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
     let mut archive = Builder::new(file);
-    for (name, text) in parts {
+    for (name, text) in entries {
         let mut header = Header::new_gnu();
         header.set_size(text.len() as u64);
         header.set_mode(0o600);

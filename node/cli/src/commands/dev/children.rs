@@ -34,7 +34,7 @@ use crate::{exit::Failure, output};
 const STOP_GRACE_PERIOD: Duration = Duration::from_secs(8);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How many lines of a log are shown if its process failed.
-const TAIL: usize = 15;
+const LOG_TAIL_LINES: usize = 15;
 /// The only `HODEI_*` variables that child processes inherit.
 const INHERITED_VARIABLES: [&str; 3] = ["HODEI_LOG", "HODEI_PROVIDERS_DIR", "HODEI_SECRET_SOURCES_DIR"];
 
@@ -43,15 +43,15 @@ pub struct Children {
     logs: PathBuf,
     /// The lock of the cluster's directory. Every process inherits it.
     lock: RawFd,
-    running: Vec<Running>,
+    running: Vec<Process>,
 }
 
-struct Running {
+struct Process {
     name: String,
     child: Child,
 }
 
-impl Running {
+impl Process {
     fn is_agent(&self) -> bool {
         self.name.starts_with("agent")
     }
@@ -73,7 +73,7 @@ impl Children {
         let fail = |error: io::Error| Failure::other(format!("cannot start {}: {error}", program.display()));
         let mut log = OpenOptions::new();
         log.write(true).create(true).truncate(true).mode(durable::SECRET);
-        let log = log.open(self.log(name)).map_err(fail)?;
+        let log = log.open(self.log_path(name)).map_err(fail)?;
 
         let mut command = Command::new(program);
         for (variable, _) in std::env::vars_os() {
@@ -97,12 +97,12 @@ impl Children {
         before_exec(&mut command, self.lock);
 
         let child = command.spawn().map_err(fail)?;
-        self.running.push(Running { name: name.to_owned(), child });
+        self.running.push(Process { name: name.to_owned(), child });
         Ok(())
     }
 
     /// Waits until a process prints `ready`.
-    pub async fn ready(&mut self, name: &str, limit: Duration) -> Result<(), Failure> {
+    pub async fn wait_ready(&mut self, name: &str, limit: Duration) -> Result<(), Failure> {
         let process = self.running.iter_mut().find(|running| running.name == name);
         let Some(stdout) = process.and_then(|running| running.child.stdout.take()) else {
             return Err(Failure::other(format!("{name} is not running")));
@@ -125,21 +125,21 @@ impl Children {
     }
 
     /// If a process has exited, removes it from the list and returns an error with the tail of its log.
-    pub fn failed(&mut self) -> Option<Failure> {
+    pub fn take_failure(&mut self) -> Option<Failure> {
         let (index, status) = self.running.iter_mut().enumerate().find_map(|(index, running)| {
             let status = running.child.try_wait().ok().flatten()?;
             Some((index, status))
         })?;
         let name = self.running.remove(index).name;
-        Some(self.failure(&name, &format!("exited: {}", told(status))))
+        Some(self.failure(&name, &format!("exited: {}", exit_text(status))))
     }
 
     /// Returns when the running nodes have lost their majority. Until then, reports each process that exits.
-    pub async fn outlived(&mut self) -> Failure {
-        let majority = self.nodes() / 2 + 1;
+    pub async fn wait_for_quorum_loss(&mut self) -> Failure {
+        let majority = self.node_count() / 2 + 1;
         loop {
-            while let Some(failure) = self.failed() {
-                if self.nodes() < majority {
+            while let Some(failure) = self.take_failure() {
+                if self.node_count() < majority {
                     return failure;
                 }
                 output::note(format_args!("{failure}\nThe others go on."));
@@ -148,26 +148,26 @@ impl Children {
         }
     }
 
-    fn nodes(&self) -> usize {
+    fn node_count(&self) -> usize {
         self.running.iter().filter(|running| !running.is_agent()).count()
     }
 
     /// Stops all processes. The agents get SIGTERM first, so that they stop their jobs. The nodes are simply killed,
     /// because their data is discarded.
-    pub async fn end(mut self) {
-        let first_agent = self.running.iter().position(Running::is_agent);
+    pub async fn stop(mut self) {
+        let first_agent = self.running.iter().position(Process::is_agent);
         let mut agents = self.running.split_off(first_agent.unwrap_or(self.running.len()));
 
         for agent in &agents {
             signal(&agent.child, Signal::SIGTERM);
         }
-        let gone = async {
+        let agents_exited = async {
             for agent in &mut agents {
                 // An error means that the process was already reaped.
                 let _ = agent.child.wait().await;
             }
         };
-        let _ = timeout(STOP_GRACE_PERIOD, gone).await;
+        let _ = timeout(STOP_GRACE_PERIOD, agents_exited).await;
 
         for mut running in agents.into_iter().chain(self.running) {
             // This fails only if the process has already exited.
@@ -175,19 +175,19 @@ impl Children {
         }
     }
 
-    fn log(&self, name: &str) -> PathBuf {
+    fn log_path(&self, name: &str) -> PathBuf {
         self.logs.join(format!("{name}.log"))
     }
 
-    fn failure(&self, name: &str, what: &str) -> Failure {
-        let log = fs::read_to_string(self.log(name)).unwrap_or_default();
+    fn failure(&self, name: &str, problem: &str) -> Failure {
+        let log = fs::read_to_string(self.log_path(name)).unwrap_or_default();
         let lines: Vec<_> = log.lines().collect();
-        let tail = lines[lines.len().saturating_sub(TAIL)..].join("\n  ");
-        Failure::other(format!("{name} {what}; its log ends with\n  {tail}"))
+        let tail = lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n  ");
+        Failure::other(format!("{name} {problem}; its log ends with\n  {tail}"))
     }
 }
 
-fn told(status: ExitStatus) -> String {
+fn exit_text(status: ExitStatus) -> String {
     status.code().map_or_else(|| status.to_string(), |code| format!("exit code {code}"))
 }
 

@@ -19,7 +19,7 @@ use hodei_common::durable;
 use uuid::Uuid;
 
 use crate::{
-    client_file::{self, Made},
+    client_file::{self, SetDefaultOutcome},
     exit::Failure,
     output,
 };
@@ -32,14 +32,14 @@ const LOCK: &str = "dev.lock";
 pub struct ClusterDirectory {
     path: PathBuf,
     /// The directories that `dev` had to create for `path`, innermost first.
-    made: Vec<PathBuf>,
+    created: Vec<PathBuf>,
     lock: File,
 }
 
 impl ClusterDirectory {
     /// Uses the given directory, which must be empty or missing, or creates a temporary one. First removes the
     /// leftovers of a killed `dev`.
-    pub fn make(given: Option<&Path>) -> Result<Self, Failure> {
+    pub fn create(given: Option<&Path>) -> Result<Self, Failure> {
         let path = match given {
             Some(path) => std::path::absolute(path).map_err(|error| Failure::bad_input(error.to_string()))?,
             None => {
@@ -49,9 +49,9 @@ impl ClusterDirectory {
         };
 
         let fail = |error: io::Error| Failure::bad_input(format!("cannot use {}: {error}", path.display()));
-        let made = durable::make_directory(&path).map_err(fail)?;
-        for dir in &made {
-            pass_through(dir).map_err(fail)?;
+        let created = durable::make_directory(&path).map_err(fail)?;
+        for dir in &created {
+            allow_traversal(dir).map_err(fail)?;
         }
 
         reclaim(&path);
@@ -60,7 +60,7 @@ impl ClusterDirectory {
         }
 
         let lock = lock(&path).map_err(fail)?;
-        Ok(Self { path, made, lock })
+        Ok(Self { path, created, lock })
     }
 
     pub fn path(&self) -> &Path {
@@ -75,8 +75,8 @@ impl ClusterDirectory {
 
 impl Drop for ClusterDirectory {
     fn drop(&mut self) {
-        let removed = empty(&self.path);
-        durable::unmake_directories(&self.made);
+        let removed = remove_contents(&self.path);
+        durable::unmake_directories(&self.created);
         if let Err(error) = removed {
             output::note(format_args!("warning: {} is left behind: {error}", self.path.display()));
         }
@@ -85,7 +85,7 @@ impl Drop for ClusterDirectory {
 
 /// If `dev` runs as root, its jobs may run as other users. They must be able to reach their working directories below
 /// this one, but cannot list it.
-fn pass_through(dir: &Path) -> io::Result<()> {
+fn allow_traversal(dir: &Path) -> io::Result<()> {
     if nix::unistd::geteuid().is_root() { fs::set_permissions(dir, Permissions::from_mode(0o711)) } else { Ok(()) }
 }
 
@@ -137,7 +137,7 @@ fn remove(entry: &fs::DirEntry) -> io::Result<()> {
     if entry.file_type()?.is_dir() { fs::remove_dir_all(entry.path()) } else { fs::remove_file(entry.path()) }
 }
 
-fn empty(path: &Path) -> io::Result<()> {
+fn remove_contents(path: &Path) -> io::Result<()> {
     for entry in fs::read_dir(path)? {
         remove(&entry?)?;
     }
@@ -153,10 +153,10 @@ pub struct ClientDefault {
 impl ClientDefault {
     /// Sets the user's default cluster if there is none. Otherwise, prints how to use the cluster.
     pub async fn set(servers: &[String], identity: &Path) -> Option<Self> {
-        match client_file::make_default(client_file::DEV, servers, identity).await {
-            Made::Default { path, text } => return Some(Self { path, text }),
-            Made::Taken => {}
-            Made::Impossible(why) => output::note(format_args!("warning: {why}")),
+        match client_file::set_default(client_file::DEV_HEADER, servers, identity).await {
+            SetDefaultOutcome::Set { path, text } => return Some(Self { path, text }),
+            SetDefaultOutcome::AlreadySet => {}
+            SetDefaultOutcome::Failed(reason) => output::note(format_args!("warning: {reason}")),
         }
         output::note(format_args!("use it with: {}", client_file::exports(servers, identity)));
         None
@@ -170,7 +170,7 @@ impl Drop for ClientDefault {
             return;
         }
 
-        client_file::unlink(&self.path, &self.text);
+        client_file::unlink_identity(&self.path, &self.text);
         let forgotten = hodei_client::known_servers::forget(&self.path);
         if let Err(error) = forgotten.and_then(|()| durable::remove(&self.path)) {
             output::note(format_args!("warning: {} is left behind: {error}", self.path.display()));
@@ -186,22 +186,22 @@ mod tests {
     fn a_place_is_empty_and_goes() {
         let base = tempfile::tempdir().unwrap();
         let path = base.path().join("a/b");
-        let directory = ClusterDirectory::make(Some(&path)).unwrap();
+        let directory = ClusterDirectory::create(Some(&path)).unwrap();
         fs::write(directory.path().join("file"), "").unwrap();
-        assert_eq!(ClusterDirectory::make(Some(&path)).err().unwrap().exit, 2);
+        assert_eq!(ClusterDirectory::create(Some(&path)).err().unwrap().exit, 2);
         drop(directory);
         assert_eq!(fs::read_dir(base.path()).unwrap().count(), 0);
 
         fs::write(base.path().join("file"), "").unwrap();
-        let directory = ClusterDirectory::make(Some(base.path())).err().unwrap();
+        let directory = ClusterDirectory::create(Some(base.path())).err().unwrap();
         assert!(directory.message.contains("is not empty"), "{directory}");
     }
 
     #[test]
     fn what_the_dead_have_left_goes_and_nothing_else() {
         let base = tempfile::tempdir().unwrap();
-        let make = |name: &str| {
-            let directory = ClusterDirectory::make(Some(&base.path().join(name))).unwrap();
+        let create = |name: &str| {
+            let directory = ClusterDirectory::create(Some(&base.path().join(name))).unwrap();
             fs::create_dir(directory.path().join("node1")).unwrap();
             fs::write(directory.path().join("node1.log"), "").unwrap();
             directory
@@ -213,9 +213,9 @@ mod tests {
             directory.lock.unlock().unwrap();
             path
         };
-        let living = make("hodei-dev-living");
-        let dead = killed(make("hodei-dev-dead"));
-        let kept = killed(make("hodei-dev-kept"));
+        let living = create("hodei-dev-living");
+        let dead = killed(create("hodei-dev-dead"));
+        let kept = killed(create("hodei-dev-kept"));
         fs::write(kept.join("notes"), "mine").unwrap();
         fs::create_dir(base.path().join("hodei-dev-strange")).unwrap();
         reclaim_below(base.path());
@@ -223,7 +223,7 @@ mod tests {
         assert_eq!(fs::read_dir(&kept).unwrap().count(), 1, "what is not dev's own stays");
         assert!(base.path().join("hodei-dev-strange").exists());
         // The same directory again.
-        let again = killed(make("given"));
-        drop(ClusterDirectory::make(Some(&again)).unwrap());
+        let again = killed(create("given"));
+        drop(ClusterDirectory::create(Some(&again)).unwrap());
     }
 }

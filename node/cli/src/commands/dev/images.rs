@@ -32,7 +32,7 @@ pub(super) fn engine() -> Option<Endpoint> {
 }
 
 /// Waits until the pool for container jobs exists, and warns if such jobs would fail.
-pub(super) async fn ready(client: &Client, agent: &Path) {
+pub(super) async fn wait_ready(client: &Client, agent: &Path) {
     if let Ok(Err(failure)) = Agent::read(agent).map(|agent| agent.check()) {
         output::note(format_args!("warning: jobs in images will fail: {}", failure.words));
     }
@@ -41,12 +41,12 @@ pub(super) async fn ready(client: &Client, agent: &Path) {
         let pools = client.read(&ListPoolsRequest {});
         pools.await.is_ok_and(|answer| !answer.pools.is_empty())
     };
-    let made = async {
+    let created = async {
         while !has_pool().await {
             sleep(POLL_INTERVAL).await;
         }
     };
-    if timeout(POOL_CREATION_TIMEOUT, made).await.is_err() {
+    if timeout(POOL_CREATION_TIMEOUT, created).await.is_err() {
         output::note("jobs in images will wait: the first node has not created its pool yet");
     }
 }

@@ -37,7 +37,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Tokens are passed in this environment variable, because other users of the machine can read arguments.
-const TOKEN: &str = "HODEI_TOKEN";
+const TOKEN_VARIABLE: &str = "HODEI_TOKEN";
 /// How long a token is valid. It is used at once.
 const TOKEN_TTL: Duration = Duration::from_secs(300);
 
@@ -74,11 +74,11 @@ impl Args {
         let mut hangup = listen(SignalKind::hangup())?;
 
         let engine = images::engine();
-        let directory = ClusterDirectory::make(self.data_dir.as_deref())?;
+        let directory = ClusterDirectory::create(self.data_dir.as_deref())?;
         let mut children = Children::new(&directory);
         let mut default = None;
-        let ended = tokio::select! {
-            ended = self.serve(&programs, &directory, &mut children, &mut default, engine.is_some()) => ended,
+        let result = tokio::select! {
+            result = self.serve(&programs, &directory, &mut children, &mut default, engine.is_some()) => result,
             _ = interrupt.recv() => Ok(0),
             _ = terminate.recv() => Ok(0),
             _ = hangup.recv() => Ok(0),
@@ -87,12 +87,12 @@ impl Args {
 
         // Remove the user's default first, so that no command goes to a cluster that is shutting down.
         drop(default);
-        children.end().await;
+        children.stop().await;
         if let Some(engine) = engine {
             images::clear(engine, &programs.agent, &directory).await;
         }
         drop(directory);
-        ended
+        result
     }
 
     /// Starts the cluster and serves its dashboard. Returns only on failure, such as the loss of a majority of nodes.
@@ -106,10 +106,10 @@ impl Args {
     ) -> CommandResult {
         let addresses = free_addresses(self.nodes)?;
         start_nodes(programs, directory, children, &addresses, has_images).await?;
-        let client = client(directory, &addresses)?;
+        let client = admin_client(directory, &addresses)?;
         self.start_agents(programs, directory, children, &client, &addresses).await?;
         if has_images {
-            images::ready(&client, &programs.agent).await;
+            images::wait_ready(&client, &programs.agent).await;
         }
 
         let identity = directory.path().join("node1/admin");
@@ -124,13 +124,13 @@ impl Args {
             directory.path().display()
         ));
 
-        let page = Proxy::open(client, 0).await?;
-        output::note(format_args!("dashboard: {}", page.url()));
-        let access = serde_json::json!({"servers": addresses, "identity": text(&identity)?, "dashboard": page.url()});
+        let dashboard = Proxy::open(client, 0).await?;
+        output::note(format_args!("dashboard: {}", dashboard.url()));
+        let access = serde_json::json!({"servers": addresses, "identity": path_string(&identity)?, "dashboard": dashboard.url()});
         output::line(&if self.embedded { access.to_string() } else { "ready".to_owned() })?;
         tokio::select! {
-            failure = children.outlived() => Err(failure),
-            failure = page.serve() => Err(failure),
+            failure = children.wait_for_quorum_loss() => Err(failure),
+            failure = dashboard.serve() => Err(failure),
         }
     }
 
@@ -144,20 +144,20 @@ impl Args {
     ) -> Result<(), Failure> {
         for index in 0..usize::from(self.agents) {
             let name = format!("agent{}", index + 1);
-            let token = token::make(client, Role::Agent, TOKEN_TTL, 1).await?;
+            let token = token::create_token(client, Role::Agent, TOKEN_TTL, 1).await?;
             // Spread the agents over the nodes.
             let mut servers = addresses.to_vec();
             servers.rotate_left(index % addresses.len());
-            let data_dir = text(&directory.path().join(&name))?;
+            let data_dir = path_string(&directory.path().join(&name))?;
             let arguments = ["--server", &servers.join(","), "--data-dir", &data_dir, "--drain-timeout", "1s"];
             let mut arguments: Vec<_> = arguments.into_iter().map(str::to_owned).collect();
             arguments.extend(self.capacity.map(|capacity| format!("--capacity={capacity}")));
-            children.start(&name, &programs.agent, &arguments, &[(TOKEN, token.reveal())])?;
+            children.start(&name, &programs.agent, &arguments, &[(TOKEN_VARIABLE, token.reveal())])?;
         }
 
         let deadline = Instant::now() + START_TIMEOUT;
         while self.agents > 0 && count_ready_workers(client).await? < usize::from(self.agents) {
-            if let Some(failure) = children.failed() {
+            if let Some(failure) = children.take_failure() {
                 return Err(failure);
             }
             if Instant::now() >= deadline {
@@ -189,16 +189,16 @@ async fn start_nodes(
                 variables.push(("HODEI_DOCKER_ENABLED", "true".to_owned()));
             }
         } else {
-            let client = client(directory, members)?;
-            let token = token::make(&client, Role::Node, TOKEN_TTL, 1).await?;
+            let client = admin_client(directory, members)?;
+            let token = token::create_token(&client, Role::Node, TOKEN_TTL, 1).await?;
             arguments.extend(["join".into(), members.join(",")]);
-            variables.push((TOKEN, token.reveal()));
+            variables.push((TOKEN_VARIABLE, token.reveal()));
         }
-        arguments.extend(["--data-dir".into(), text(&directory.path().join(&name))?]);
+        arguments.extend(["--data-dir".into(), path_string(&directory.path().join(&name))?]);
         arguments.extend(["--listen".into(), address.clone(), "--http".into(), "off".into()]);
 
         children.start(&name, &programs.node, &arguments, &variables)?;
-        children.ready(&name, START_TIMEOUT).await?;
+        children.wait_ready(&name, START_TIMEOUT).await?;
     }
     Ok(())
 }
@@ -232,7 +232,7 @@ impl Programs {
 }
 
 /// A client with the identity of the new cluster's administrator.
-fn client(directory: &ClusterDirectory, addresses: &[String]) -> Result<Client, Failure> {
+fn admin_client(directory: &ClusterDirectory, addresses: &[String]) -> Result<Client, Failure> {
     let tls = hodei_client::pki::person_files::read_identity(&directory.path().join("node1/admin"))?;
     Ok(Client::to(addresses.to_vec(), Arc::clone(&tls), REQUEST_TIMEOUT))
 }
@@ -250,6 +250,6 @@ fn free_addresses(count: u16) -> Result<Vec<String>, Failure> {
     held.iter().map(|socket| Ok(socket.local_addr().map_err(fail)?.to_string())).collect()
 }
 
-fn text(path: &Path) -> Result<String, Failure> {
+fn path_string(path: &Path) -> Result<String, Failure> {
     path.to_str().map(str::to_owned).ok_or_else(|| Failure::bad_input(format!("{} is not valid UTF-8", path.display())))
 }

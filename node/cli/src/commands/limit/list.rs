@@ -28,9 +28,9 @@ impl Args {
 }
 
 fn row(limit: &v1::Limit) -> [String; 8] {
-    let most = limit.running.map_or_else(|| "any".to_owned(), |most| most.to_string());
+    let max = limit.running.map_or_else(|| "any".to_owned(), |max| max.to_string());
     let weight = limit.weight.map(|weight| weight.to_string()).unwrap_or_default();
     let [cpu, memory, gpus] = super::resources(limit);
     let user = if limit.name == EACH_USER { "(each)" } else { &limit.user_name };
-    [limit.name.clone(), limit.now.to_string(), most, weight, user.to_owned(), cpu, memory, gpus]
+    [limit.name.clone(), limit.now.to_string(), max, weight, user.to_owned(), cpu, memory, gpus]
 }

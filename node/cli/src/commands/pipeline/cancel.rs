@@ -37,8 +37,8 @@ impl Args {
         let message = CancelPipelineRequest { pipeline: self.pipeline, reason: self.reason, all: self.all };
         let answer = client.write(&message).await?;
         if global.output != Format::Quiet {
-            let now = if answer.had_ended { "has already ended; nothing was cancelled" } else { "is cancelled" };
-            output::note(format_args!("pipeline {} {now}", answer.id));
+            let outcome = if answer.had_ended { "has already ended; nothing was cancelled" } else { "is cancelled" };
+            output::note(format_args!("pipeline {} {outcome}", answer.id));
         }
         Ok(0)
     }

@@ -51,7 +51,7 @@ impl Args {
         let answer = client.write(&message).await?;
 
         let created = CreatedPipeline::from(&answer);
-        let again = if created.existing { " (made before)" } else { "" };
-        output::print_value(global.output, &format!("pipeline {}{again}", created.id), &created, &created.id)
+        let suffix = if created.existing { " (made before)" } else { "" };
+        output::print_value(global.output, &format!("pipeline {}{suffix}", created.id), &created, &created.id)
     }
 }

@@ -86,7 +86,7 @@ fn job_row(job: &PipelineJob) -> [String; 8] {
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        let answer = self.ask(&global.client()?).await?;
+        let answer = self.fetch(&global.client()?).await?;
         output::print(global.output, &PipelineAndJobs::from(&answer))?;
         if !answer.next_page_token.is_empty() {
             output::note_more(answer.jobs.len(), "jobs");
@@ -95,7 +95,7 @@ impl Args {
     }
 
     /// Fetches the pipeline with up to `--limit` jobs, page by page.
-    async fn ask(self, client: &Client) -> Result<GetPipelineResponse, Failure> {
+    async fn fetch(self, client: &Client) -> Result<GetPipelineResponse, Failure> {
         let limit = self.limit as usize;
         let mut message = GetPipelineRequest { pipeline: self.pipeline, ..GetPipelineRequest::default() };
         let mut jobs = Vec::new();

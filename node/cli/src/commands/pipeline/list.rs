@@ -52,7 +52,7 @@ impl Args {
         check_flags(&client, &[("a filter", message != ListPipelinesRequest::default())]).await?;
 
         let mut pipelines = Vec::new();
-        let are_more = loop {
+        let has_more = loop {
             message.limit = u32::try_from((limit - pipelines.len()).min(1_000)).unwrap_or(1_000);
             let page = client.read(&message).await?;
             pipelines.extend(page.pipelines.iter().map(Pipeline::from));
@@ -64,7 +64,7 @@ impl Args {
 
         let header = ["ID", "NAME", "STATE", "JOBS", "ENDED", "FAILED", "+DURATION", "UPDATED", "OWNER?", "TEAM?"];
         output::print_list(global.output, &pipelines, header, row, |pipeline| &pipeline.id)?;
-        if are_more {
+        if has_more {
             output::note_more(pipelines.len(), "pipelines");
         }
         Ok(0)

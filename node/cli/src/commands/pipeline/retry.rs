@@ -6,7 +6,7 @@ use uuid::Uuid;
 
 use super::{
     check_flags, pipeline_help,
-    run::{SUBMIT_TIMEOUT, brief, run},
+    run::{SUBMIT_TIMEOUT, get_summary, run},
 };
 use crate::{
     Global,
@@ -43,7 +43,7 @@ impl Args {
         check_flags(&client, &[("--all", self.all)]).await?;
 
         // Resolve the name first. In a repeated request, it would refer to the new pipeline.
-        let old = brief(&client, &self.pipeline).await?.pipeline.unwrap_or_default().id;
+        let old = get_summary(&client, &self.pipeline).await?.pipeline.unwrap_or_default().id;
         let id = Uuid::now_v7().to_string();
         let message = RetryPipelineRequest { id: id.clone(), pipeline: old, all: self.all, force: self.force };
         let starting = async {

@@ -51,7 +51,7 @@ pub const SUBMIT_TIMEOUT: Duration = Duration::from_secs(120);
 const MAX_FOLLOWED_JOBS: u32 = 10_000;
 /// The maximum number of allowed failures that are listed by name.
 const MAX_NAMED_FAILURES: usize = 20;
-const PAGE: u32 = 1_000;
+const PAGE_SIZE: u32 = 1_000;
 /// How long a pipeline may wait for its limits before the command reports the wait.
 const ADMISSION_DELAY: Duration = Duration::from_millis(300);
 /// The longest interval between checks for a pipeline's end. The interval starts shorter and grows.
@@ -126,8 +126,8 @@ pub struct Check {
 
 impl Output for StartedPipeline {
     fn table(&self) -> String {
-        let again = if self.existing { " (started before)" } else { "" };
-        format!("pipeline {}, {} to run{again}", self.id, self.jobs)
+        let suffix = if self.existing { " (started before)" } else { "" };
+        format!("pipeline {}, {} to run{suffix}", self.id, self.jobs)
     }
 
     fn json(&self) -> impl Serialize {
@@ -142,7 +142,7 @@ impl Output for StartedPipeline {
 /// Reads and validates a pipeline file, and prints its warnings. Returns its content and its plan.
 fn read_plan(path: &PathBuf, params: &BTreeMap<String, String>) -> Result<(String, Plan), Failure> {
     let (file, name) = read_text(path, "pipeline")?;
-    let plan = pipelinefile::parse(&file, params).map_err(|bad| bad_file(&bad, format!("{name}: {bad}")))?;
+    let plan = pipelinefile::parse(&file, params).map_err(|error| bad_file(&error, format!("{name}: {error}")))?;
     output::warn(&plan.warnings);
     Ok((file, plan))
 }
@@ -278,24 +278,24 @@ async fn follow(
         output::note(format_args!("hodei: pipeline {id} ({} to run)", started.jobs));
     }
 
-    let look = || async { Some(format!("jobs: {}", counts(&brief(client, id).await.ok()?))) };
-    let attending = async {
+    let progress_text = || async { Some(format!("jobs: {}", counts(&get_summary(client, id).await.ok()?))) };
+    let following = async {
         tokio::select! {
-            attended = attend(client, id, started.jobs) => attended,
-            never = progress::show(look) => match never {},
-            never = tell_if_waiting(client, id), if global.output != Format::Quiet => match never {},
+            result = follow_output(client, id, started.jobs) => result,
+            never = progress::show(progress_text) => match never {},
+            never = report_if_waiting(client, id), if global.output != Format::Quiet => match never {},
         }
     };
-    tokio::pin!(attending);
+    tokio::pin!(following);
 
     // The first signal cancels the pipeline, and the second one stops waiting for it.
     tokio::select! {
-        attended = &mut attending => attended?,
+        result = &mut following => result?,
         _ = signals.next() => {
             output::note("hodei: cancelling the pipeline; press Ctrl-C again to stop waiting");
             cancel(client, id).await?;
             tokio::select! {
-                attended = &mut attending => attended?,
+                result = &mut following => result?,
                 _ = signals.next() => return Ok(ending::CANCELLED),
             }
         }
@@ -306,11 +306,20 @@ async fn follow(
 }
 
 /// After [`ADMISSION_DELAY`], prints why the pipeline has not been admitted, if it still waits. Never returns.
-async fn tell_if_waiting(client: &Client, id: &str) -> Infallible {
+async fn report_if_waiting(client: &Client, id: &str) -> Infallible {
     tokio::time::sleep(ADMISSION_DELAY).await;
-    match brief(client, id).await.ok().and_then(|now| now.pipeline).filter(|now| now.waits_for_limits) {
-        Some(now) if now.limits.is_empty() => output::note("hodei: the pipeline waits for the one that it replaces"),
-        Some(now) => output::note(format_args!("hodei: the pipeline waits for its limits: {}", now.limits.join(", "))),
+    match get_summary(client, id)
+        .await
+        .ok()
+        .and_then(|current| current.pipeline)
+        .filter(|current| current.waits_for_limits)
+    {
+        Some(current) if current.limits.is_empty() => {
+            output::note("hodei: the pipeline waits for the one that it replaces")
+        }
+        Some(current) => {
+            output::note(format_args!("hodei: the pipeline waits for its limits: {}", current.limits.join(", ")))
+        }
         None => {}
     }
     std::future::pending().await
@@ -318,24 +327,24 @@ async fn tell_if_waiting(client: &Client, id: &str) -> Infallible {
 
 /// Reports the result of a finished pipeline, fetches its files, and returns the exit code.
 pub(super) async fn finish(global: &Global, client: &Client, id: &str, fetch: &Fetch) -> CommandResult {
-    let pipeline = brief(client, id).await?.pipeline.unwrap_or_default();
+    let pipeline = get_summary(client, id).await?.pipeline.unwrap_or_default();
     if pipeline.jobs_failed > 0 && global.output != Format::Quiet {
-        name_allowed_failures(client, id).await?;
+        report_allowed_failures(client, id).await?;
     }
 
-    let exit = conclude(client, &pipeline).await?;
+    let exit = report_result(client, &pipeline).await?;
     let owner = Owner::Pipeline(pipeline.id.clone());
     fetch.after(client, &owner, exit, global.output).await
 }
 
-async fn name_allowed_failures(client: &Client, id: &str) -> Result<(), Failure> {
+async fn report_allowed_failures(client: &Client, id: &str) -> Result<(), Failure> {
     let mut jobs = all_jobs(client, id).await?;
     jobs.retain(|job| job.allowed_failure);
     jobs.sort_by_key(|job| job.finished_at_ms);
 
     for job in jobs.iter().take(MAX_NAMED_FAILURES) {
-        let why = json::PipelineJob::from(job).reason.map(|why| format!(": {why}")).unwrap_or_default();
-        output::note(format_args!("hodei: job {} has failed, which is allowed{why}", job.name));
+        let reason = json::PipelineJob::from(job).reason.map(|reason| format!(": {reason}")).unwrap_or_default();
+        output::note(format_args!("hodei: job {} has failed, which is allowed{reason}", job.name));
     }
     if jobs.len() > MAX_NAMED_FAILURES {
         output::note(format_args!("hodei: further allowed failures: {}", jobs.len() - MAX_NAMED_FAILURES));
@@ -344,7 +353,7 @@ async fn name_allowed_failures(client: &Client, id: &str) -> Result<(), Failure>
 }
 
 /// Prints the output of all jobs until the pipeline has ended.
-async fn attend(client: &Client, id: &str, jobs: u32) -> Result<(), Failure> {
+async fn follow_output(client: &Client, id: &str, jobs: u32) -> Result<(), Failure> {
     if jobs <= MAX_FOLLOWED_JOBS {
         let jobs = all_jobs(client, id).await?;
         return MergedLogs::following(jobs.into_iter().rev().map(|job| job.id)).run(client).await.map(drop);
@@ -353,27 +362,27 @@ async fn attend(client: &Client, id: &str, jobs: u32) -> Result<(), Failure> {
     output::note(
         "hodei: the output of more than 10,000 jobs is not shown; use `hodei-node job logs` for individual jobs",
     );
-    until_ended(client, id).await.map(drop)
+    wait_for_end(client, id).await.map(drop)
 }
 
 /// Waits for the end of a pipeline, also while the cluster cannot be reached. Returns its id.
-pub(super) async fn until_ended(client: &Client, pipeline: &str) -> Result<String, Failure> {
+pub(super) async fn wait_for_end(client: &Client, pipeline: &str) -> Result<String, Failure> {
     let mut pipeline = pipeline.to_owned();
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
-        match brief(client, &pipeline).await.map(|now| now.pipeline.unwrap_or_default()) {
-            Ok(now)
-                if now.jobs_ended == now.jobs
-                    && !matches!(now.state(), PipelineState::Created | PipelineState::Active) =>
+        match get_summary(client, &pipeline).await.map(|current| current.pipeline.unwrap_or_default()) {
+            Ok(current)
+                if current.jobs_ended == current.jobs
+                    && !matches!(current.state(), PipelineState::Created | PipelineState::Active) =>
             {
-                return Ok(now.id);
+                return Ok(current.id);
             }
             // Continue by id, because the name may soon resolve to a newer pipeline.
-            Ok(now) => pipeline = now.id,
+            Ok(current) => pipeline = current.id,
             Err(failure) if failure.exit != code::UNREACHABLE => return Err(failure),
             Err(_) => {}
         }
-        tokio::time::sleep((begun.elapsed() / 10).clamp(POLL_INTERVAL / 20, POLL_INTERVAL)).await;
+        tokio::time::sleep((started.elapsed() / 10).clamp(POLL_INTERVAL / 20, POLL_INTERVAL)).await;
     }
 }
 
@@ -394,7 +403,7 @@ pub async fn first_failure(client: &Client, id: &str) -> Result<Option<Job>, Fai
 }
 
 /// Reports why the pipeline did not succeed, and returns the exit code of the first job that failed.
-async fn conclude(client: &Client, pipeline: &Pipeline) -> CommandResult {
+async fn report_result(client: &Client, pipeline: &Pipeline) -> CommandResult {
     let id = &pipeline.id;
     let state = pipeline.state();
     if state == PipelineState::Succeeded {
@@ -409,16 +418,16 @@ async fn conclude(client: &Client, pipeline: &Pipeline) -> CommandResult {
         return Ok(if state == PipelineState::Cancelled { ending::CANCELLED } else { code::FAILURE });
     };
 
-    let again = if state == PipelineState::Failed {
+    let suffix = if state == PipelineState::Failed {
         format!("; `hodei-node pipeline retry {id}` reruns the unsuccessful jobs")
     } else {
         String::new()
     };
     failed_tasks::tell(client, &job).await;
-    if let Some(why) = beside_output(job.reason.as_ref()) {
-        output::note(format_args!("hodei: job {}: {why}", job.name));
+    if let Some(reason) = beside_output(job.reason.as_ref()) {
+        output::note(format_args!("hodei: job {}: {reason}", job.name));
     }
-    output::note(format_args!("hodei: job {} has not succeeded{again}", job.name));
+    output::note(format_args!("hodei: job {} has not succeeded{suffix}", job.name));
 
     let is_cancelled = state == PipelineState::Cancelled && job.state() == JobState::Cancelled;
     Ok(if is_cancelled && pipeline.result == "failed" { code::FAILURE } else { exit_code(&job).max(1) })
@@ -430,7 +439,7 @@ async fn cancel(client: &Client, pipeline: &str) -> Result<(), Failure> {
 }
 
 /// Fetches a pipeline with at most one of its jobs.
-pub async fn brief(client: &Client, pipeline: &str) -> Result<GetPipelineResponse, Failure> {
+pub async fn get_summary(client: &Client, pipeline: &str) -> Result<GetPipelineResponse, Failure> {
     page(client, pipeline, 1, String::new()).await
 }
 
@@ -439,7 +448,7 @@ pub(super) async fn all_jobs(client: &Client, pipeline: &str) -> Result<Vec<Pipe
     let mut jobs = Vec::new();
     let mut next = String::new();
     loop {
-        let page = page(client, pipeline, PAGE, next).await?;
+        let page = page(client, pipeline, PAGE_SIZE, next).await?;
         jobs.extend(page.jobs);
         next = page.next_page_token;
         if next.is_empty() {
@@ -454,6 +463,6 @@ async fn page(client: &Client, pipeline: &str, limit: u32, page_token: String) -
 }
 
 fn counts(answer: &GetPipelineResponse) -> Counts {
-    let now = answer.pipeline.clone().unwrap_or_default();
-    Counts { all: now.jobs, ended: now.jobs_ended, running: now.jobs_running, failed: now.jobs_failed }
+    let current = answer.pipeline.clone().unwrap_or_default();
+    Counts { all: current.jobs, ended: current.jobs_ended, running: current.jobs_running, failed: current.jobs_failed }
 }

@@ -8,7 +8,7 @@ use tokio::time::timeout;
 
 use super::{
     pipeline_help,
-    run::{all_jobs, brief, finish, until_ended},
+    run::{all_jobs, finish, get_summary, wait_for_end},
 };
 use crate::{
     Global,
@@ -37,12 +37,13 @@ impl Args {
         self.fetch.check(true)?;
         let client = global.client()?;
 
-        let ended = timeout(self.timeout.unwrap_or(Duration::MAX), until_ended(&client, &self.pipeline)).await;
+        let ended = timeout(self.timeout.unwrap_or(Duration::MAX), wait_for_end(&client, &self.pipeline)).await;
         let timed_out = |_| Failure::new(TIMED_OUT, "timeout", format!("pipeline {} has not ended", self.pipeline));
         let id = ended.map_err(timed_out)??;
 
         if global.output == Format::Json {
-            let answer = GetPipelineResponse { jobs: all_jobs(&client, &id).await?, ..brief(&client, &id).await? };
+            let answer =
+                GetPipelineResponse { jobs: all_jobs(&client, &id).await?, ..get_summary(&client, &id).await? };
             output::print(global.output, &PipelineAndJobs::from(&answer))?;
         }
         finish(global, &client, &id, &self.fetch).await

@@ -54,11 +54,8 @@ impl Args {
 
         // The provider has been added, so a failed health request must not fail the command.
         let health = health(&client, &self.name).await.ok();
-        if let Some(trouble) = health.and_then(|health| health.provider?.trouble) {
-            output::note(format_args!(
-                "{} cannot create workers yet: {}: {}",
-                self.name, trouble.failure, trouble.message
-            ));
+        if let Some(error) = health.and_then(|health| health.provider?.trouble) {
+            output::note(format_args!("{} cannot create workers yet: {}: {}", self.name, error.failure, error.message));
             return output::print_done(global.output, &self.name, "is added, and will be tried again");
         }
         if response.check_pending {
@@ -71,32 +68,35 @@ impl Args {
 
 /// Adds the host and TLS settings of the engine that the Docker CLI would use on this machine.
 async fn choose_engine(client: &Client, message: &mut RegisterProviderRequest) -> Result<(), Failure> {
-    let found = match docker::find(|name| env::var(name).ok()) {
-        Ok(Some(found)) => found,
+    let engine = match docker::find(|name| env::var(name).ok()) {
+        Ok(Some(engine)) => engine,
         Ok(None) => return Ok(()),
         Err(failure) => {
             output::note(format_args!("{}; using the engine on the node's machine", failure.words));
             return Ok(());
         }
     };
-    if !is_for_node(client, &found, message.node_id).await? {
+    if !suits_node(client, &engine, message.node_id).await? {
         return Ok(());
     }
 
-    output::note(format_args!("using the engine at {}, from {}", found.host, found.by));
-    message.settings.insert("host".to_owned(), found.host);
-    for (setting, value) in found.tls.into_iter().flat_map(docker::Tls::secrets) {
+    output::note(format_args!("using the engine at {}, from {}", engine.host, engine.by));
+    message.settings.insert("host".to_owned(), engine.host);
+    for (setting, value) in engine.tls.into_iter().flat_map(docker::Tls::secrets) {
         let id = Uuid::now_v7().to_string();
         let name = format!("{}/{setting}", message.name);
-        put_for_no_job(client, PutSecretRequest { id, name: name.clone(), value: value.reveal().as_bytes().to_vec() })
-            .await?;
+        put_provider_secret(
+            client,
+            PutSecretRequest { id, name: name.clone(), value: value.reveal().as_bytes().to_vec() },
+        )
+        .await?;
         message.settings.insert(setting.to_owned(), name);
     }
     Ok(())
 }
 
 /// Stores a secret that no job may use. If the cluster cannot restrict secrets yet, stores it unrestricted and warns.
-async fn put_for_no_job(client: &Client, secret: PutSecretRequest) -> Result<(), Failure> {
+async fn put_provider_secret(client: &Client, secret: PutSecretRequest) -> Result<(), Failure> {
     let restricted = PutRestrictedSecretRequest { secret: Some(secret.clone()), users: Vec::new() };
     let Err(failure) = client.write(&restricted).await else { return Ok(()) };
 
@@ -109,13 +109,13 @@ async fn put_for_no_job(client: &Client, secret: PutSecretRequest) -> Result<(),
 
 /// Whether the user's engine suits the provider's node; `node` is 0 if the user named none. A local engine requires
 /// that all candidate nodes run on this machine. A remote engine is used only if no node was named.
-async fn is_for_node(client: &Client, found: &Found, node: u64) -> Result<bool, Failure> {
-    if !found.endpoint().is_local() {
+async fn suits_node(client: &Client, engine: &Found, node: u64) -> Result<bool, Failure> {
+    if !engine.endpoint().is_local() {
         return Ok(node == 0);
     }
 
     let members = client.read(&MembersRequest { stale: false }).await?;
-    let meant = members.nodes.into_iter().filter(|member| node == 0 || member.id == node);
-    let addresses = addresses_of(&meant.map(|member| member.address).collect::<Vec<_>>()).await;
+    let candidates = members.nodes.into_iter().filter(|member| node == 0 || member.id == node);
+    let addresses = addresses_of(&candidates.map(|member| member.address).collect::<Vec<_>>()).await;
     Ok(!addresses.is_empty() && addresses.into_iter().all(is_local))
 }

@@ -37,7 +37,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// worker, which the check could mistake for success.
 const START_MARGIN: Duration = Duration::from_secs(10);
 /// The image of the worker, unless the user names one.
-const IMAGE: &str = "busybox";
+const DEFAULT_IMAGE: &str = "busybox";
 /// The size of the worker if a custom provider has no pool yet.
 const SMALL_SIZE: v1::Capacity = v1::Capacity { slots: 1, cpu_millis: 1_000, memory_mb: 512, storage_mb: 0, gpu: 0 };
 
@@ -78,17 +78,17 @@ impl Output for Check {
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = global.client()?;
-        let provider = ask_again(&client, &self.name).await?;
-        if let Some(trouble) = provider.trouble.clone() {
-            let failure = Some(trouble.failure);
-            let message = Some(trouble.message);
+        let provider = refresh_provider(&client, &self.name).await?;
+        if let Some(error) = provider.trouble.clone() {
+            let failure = Some(error.failure);
+            let message = Some(error.message);
             output::print(global.output, &Check { provider: self.name, steps: Vec::new(), failure, message })?;
             return Ok(code::FAILURE);
         }
 
         let needs_image = matches!(provider.kind.as_str(), "docker" | "kubernetes");
-        let image = self.image.clone().or_else(|| needs_image.then(|| IMAGE.to_owned())).unwrap_or_default();
-        let pool = pool(&self.name);
+        let image = self.image.clone().or_else(|| needs_image.then(|| DEFAULT_IMAGE.to_owned())).unwrap_or_default();
+        let pool = unique_pool_name(&self.name);
         let mut signals = Signals::listen()?;
         let hung_up =
             hangup::terminal_closed().map_err(|error| Failure::other(format!("cannot listen for signals: {error}")))?;
@@ -101,43 +101,43 @@ impl Args {
             () = hung_up => None,
         };
         let Some(checked) = checked else {
-            tidy(&client, &pool, &job).await?;
+            clean_up(&client, &pool, &job).await?;
             return Err(Failure::other("interrupted"));
         };
 
         // After a timeout, ask why the job is pending before the cleanup cancels it.
-        let why = if checked.is_err() { why_it_waits(&client, &job).await } else { String::new() };
-        let tidied = tidy(&client, &pool, &job).await;
+        let detail = if checked.is_err() { pending_reason(&client, &job).await } else { String::new() };
+        let cleanup = clean_up(&client, &pool, &job).await;
         let within = humantime::format_duration(self.within);
-        let late = |_| Failure::other(format!("{} created no worker within {within}{why}", self.name));
-        let check = checked.map_err(late)??;
-        tidied?;
+        let timed_out = |_| Failure::other(format!("{} created no worker within {within}{detail}", self.name));
+        let check = checked.map_err(timed_out)??;
+        cleanup?;
         output::print(global.output, &check)?;
         Ok(if check.failure.is_some() { code::FAILURE } else { 0 })
     }
 }
 
 /// Generates a unique name for the check's pool.
-fn pool(provider: &str) -> String {
+fn unique_pool_name(provider: &str) -> String {
     let number = Uuid::new_v4().simple().to_string();
     format!("check-{}-{}", provider.chars().take(48).collect::<String>(), &number[..8])
 }
 
 /// Fetches the provider. If it is backing off after a failure, registers it again to force a new probe of its engine,
 /// because the cause may have been fixed.
-async fn ask_again(client: &Client, name: &str) -> Result<v1::Provider, Failure> {
+async fn refresh_provider(client: &Client, name: &str) -> Result<v1::Provider, Failure> {
     let provider = health(client, name).await?.provider.unwrap_or_default();
     if provider.trouble.is_none() {
         return Ok(provider);
     }
 
     let v1::Provider { name, kind, settings, node_id, .. } = provider;
-    let again = RegisterProviderRequest { name, kind, settings, node_id };
-    client.write(&again).await?;
-    Ok(health(client, &again.name).await?.provider.unwrap_or_default())
+    let registration = RegisterProviderRequest { name, kind, settings, node_id };
+    client.write(&registration).await?;
+    Ok(health(client, &registration.name).await?.provider.unwrap_or_default())
 }
 
-async fn why_it_waits(client: &Client, job: &str) -> String {
+async fn pending_reason(client: &Client, job: &str) -> String {
     let request = GetSchedulingDecisionRequest { job: Some(v1::JobSelector { text: job.to_owned() }), spec: None };
     client.read(&request).await.map(|answer| format!(": {}", waits_for(&answer))).unwrap_or_default()
 }
@@ -145,7 +145,7 @@ async fn why_it_waits(client: &Client, job: &str) -> String {
 /// Submits the check's job and returns its id. The job has a start deadline, so that it stops requesting a worker if
 /// this command is killed.
 async fn submit_job(client: &Client, pool: &str, image: String, within: Duration) -> Result<String, Failure> {
-    let plain = request(pool, image);
+    let plain = noop_job(pool, image);
     let mut limited = plain.clone();
     limited.spec.get_or_insert_default().start_within_ms =
         within.saturating_add(START_MARGIN).as_millis().try_into().ok();
@@ -158,7 +158,7 @@ async fn submit_job(client: &Client, pool: &str, image: String, within: Duration
 }
 
 /// A job that does nothing, on a worker of this pool.
-fn request(pool: &str, image: String) -> QueueJobRequest {
+fn noop_job(pool: &str, image: String) -> QueueJobRequest {
     let spec = JobSpec {
         name: pool.to_owned(),
         command: Some(v1::Command { kind: Some(command::Kind::Shell(Shell { cmd: "true".into(), args: Vec::new() })) }),
@@ -171,36 +171,36 @@ fn request(pool: &str, image: String) -> QueueJobRequest {
 
 /// Records when the worker reaches each phase, until the worker is gone or a failure occurs.
 async fn watch(client: &Client, provider: &str, pool: &str, job: &str) -> Result<Check, Failure> {
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut check = Check { provider: provider.to_owned(), steps: Vec::new(), failure: None, message: None };
     loop {
         let health = health(client, provider).await?;
-        let trouble = health.provider.and_then(|provider| provider.trouble);
-        let made = health.workers.into_iter().find(|made| made.pool == pool);
+        let error = health.provider.and_then(|provider| provider.trouble);
+        let worker = health.workers.into_iter().find(|worker| worker.pool == pool);
 
-        if let Some(made) = &made {
-            if check.steps.last().is_none_or(|last| last.step != made.phase) {
-                let after_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
-                check.steps.push(CheckStep { step: made.phase.clone(), after_ms });
+        if let Some(worker) = &worker {
+            if check.steps.last().is_none_or(|last| last.step != worker.phase) {
+                let after_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+                check.steps.push(CheckStep { step: worker.phase.clone(), after_ms });
             }
-            if !made.failure.is_empty() {
-                check.failure = Some(made.failure.clone());
-                check.message = Some(made.message.clone());
+            if !worker.failure.is_empty() {
+                check.failure = Some(worker.failure.clone());
+                check.message = Some(worker.message.clone());
                 return Ok(check);
             }
-        } else if let Some(trouble) = trouble {
+        } else if let Some(error) = error {
             // No worker will come, because the provider is backing off after a failure.
-            check.failure = Some(trouble.failure);
-            check.message = Some(trouble.message);
+            check.failure = Some(error.failure);
+            check.message = Some(error.message);
             return Ok(check);
         }
 
         // Read the job after the worker. If the worker is gone, the job then already has its result.
         let job = get(client, job, false).await?;
-        let is_gone = made.is_some_and(|made| made.phase == "gone");
+        let is_gone = worker.is_some_and(|worker| worker.phase == "gone");
         if job.state() != JobState::Succeeded && (is_gone || is_over(&job)) {
             check.failure = Some("job_failed".to_owned());
-            check.message = Some(why_it_failed(&job));
+            check.message = Some(failure_message(&job));
             return Ok(check);
         }
         if is_gone {
@@ -210,11 +210,11 @@ async fn watch(client: &Client, provider: &str, pool: &str, job: &str) -> Result
     }
 }
 
-fn why_it_failed(job: &v1::Job) -> String {
+fn failure_message(job: &v1::Job) -> String {
     let of_attempt = || job.attempts.iter().rev().find_map(|attempt| attempt.reason.as_ref());
     let reason = job.reason.as_ref().or_else(of_attempt);
-    let why = reason.map_or_else(|| "the worker has ended without running it".to_owned(), reason_text);
-    format!("job {}: {why}", job.id)
+    let detail = reason.map_or_else(|| "the worker has ended without running it".to_owned(), reason_text);
+    format!("job {}: {detail}", job.id)
 }
 
 pub async fn health(client: &Client, provider: &str) -> Result<GetProviderHealthResponse, Failure> {
@@ -226,9 +226,9 @@ pub async fn health(client: &Client, provider: &str) -> Result<GetProviderHealth
 async fn set_pool(client: &Client, pool: &str, provider: &v1::Provider) -> Result<(), Failure> {
     let is_custom = provider.kind == "custom";
     let pools = if is_custom { client.read(&ListPoolsRequest {}).await?.pools } else { Vec::new() };
-    let own = pools.into_iter().filter(|pool| pool.providers.contains(&provider.name));
+    let provider_pools = pools.into_iter().filter(|pool| pool.providers.contains(&provider.name));
     let v1::Pool { size, architecture, .. } =
-        own.min_by_key(|pool| pool.size.map(|size| size.memory_mb)).unwrap_or_default();
+        provider_pools.min_by_key(|pool| pool.size.map(|size| size.memory_mb)).unwrap_or_default();
     let size = size.map(|size| v1::Capacity { slots: 1, gpu: 0, ..size }).or(is_custom.then_some(SMALL_SIZE));
 
     let name = pool.to_owned();
@@ -243,7 +243,7 @@ async fn set_pool(client: &Client, pool: &str, provider: &v1::Provider) -> Resul
 }
 
 /// Cancels the check's job and removes its pool.
-async fn tidy(client: &Client, pool: &str, job: &str) -> Result<(), Failure> {
+async fn clean_up(client: &Client, pool: &str, job: &str) -> Result<(), Failure> {
     // The cancellation fails if the job has already ended.
     let _ = cancel(client, job, "the check is over").await;
     client.write(&RemovePoolRequest { name: pool.to_owned() }).await.map(drop)

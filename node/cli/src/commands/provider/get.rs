@@ -31,10 +31,10 @@ impl Output for ProviderAndWorkers {
         ];
         lines.extend(provider.node_id.map(|node| format!("{:<12}{node}", "node")));
         lines.extend(provider.settings.iter().map(|(key, value)| format!("{:<12}{key}={value}", "setting")));
-        if let Some(trouble) = &provider.trouble {
-            lines.push(format!("{:<12}{}: {}", "trouble", trouble.failure, trouble.message));
+        if let Some(error) = &provider.trouble {
+            lines.push(format!("{:<12}{}: {}", "trouble", error.failure, error.message));
             lines.extend(
-                trouble.next_try_at.as_ref().map(|at| format!("{:<12}{}", "next try", output::shown_time(Some(at)))),
+                error.next_try_at.as_ref().map(|at| format!("{:<12}{}", "next try", output::shown_time(Some(at)))),
             );
         }
 

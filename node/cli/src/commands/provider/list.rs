@@ -20,13 +20,13 @@ impl Args {
 }
 
 fn row(provider: &Provider) -> [String; 6] {
-    let trouble = provider.trouble.as_ref();
+    let error = provider.trouble.as_ref();
     [
         provider.name.clone(),
         provider.kind.clone(),
         provider.node_id.map(|node| node.to_string()).unwrap_or_default(),
         provider.state.to_owned(),
         provider.workers.to_string(),
-        trouble.map(|trouble| format!("{}: {}", trouble.failure, trouble.message)).unwrap_or_default(),
+        error.map(|error| format!("{}: {}", error.failure, error.message)).unwrap_or_default(),
     ]
 }

@@ -14,12 +14,12 @@ pub struct Args {
 impl Args {
     pub async fn set(self, global: &Global, state: ProviderState) -> CommandResult {
         global.client()?.write(&UpdateProviderRequest { name: self.name.clone(), state: state.into() }).await?;
-        let what = match state {
+        let change = match state {
             ProviderState::Disabled => "makes no workers, and releases those that it has made",
             ProviderState::Maintenance => "makes no new workers",
             ProviderState::Active | ProviderState::Unspecified => "makes workers",
         };
-        output::print_done(global.output, &self.name, what)
+        output::print_done(global.output, &self.name, change)
     }
 
     pub async fn remove(self, global: &Global) -> CommandResult {

@@ -64,7 +64,8 @@ pub struct Args {
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        Times::checked(&self.cron, &self.timezone).map_err(|bad| Failure::bad_input(bad.to_string()).of(bad.field))?;
+        Times::checked(&self.cron, &self.timezone)
+            .map_err(|error| Failure::bad_input(error.to_string()).of(error.field))?;
 
         let params = Pair::map(self.param);
         let mut team_of_file = None;

@@ -52,7 +52,7 @@ impl Output for DueTimes {
 impl Args {
     pub fn run(self, global: &Global) -> CommandResult {
         let times = Times::checked(&self.cron, &self.timezone);
-        let times = times.map_err(|bad| Failure::bad_input(bad.to_string()).of(bad.field))?;
+        let times = times.map_err(|error| Failure::bad_input(error.to_string()).of(error.field))?;
 
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         let from =

@@ -47,12 +47,12 @@ impl Config {
     }
 
     fn set_aside(&self) -> [(&'static str, u64); 4] {
-        let it = &self.0.set_aside;
+        let settings = &self.0.set_aside;
         [
-            ("flaps", it.flaps.into()),
-            ("window_ms", it.window_ms),
-            ("first_ms", it.first_ms),
-            ("longest_ms", it.longest_ms),
+            ("flaps", settings.flaps.into()),
+            ("window_ms", settings.window_ms),
+            ("first_ms", settings.first_ms),
+            ("longest_ms", settings.longest_ms),
         ]
     }
 
@@ -70,7 +70,9 @@ impl Config {
 
 impl Output for Config {
     fn table(&self) -> String {
-        let rows = self.weights().map(|(name, weight, what)| [name.to_owned(), weight.to_string(), what.to_owned()]);
+        let rows = self
+            .weights()
+            .map(|(name, weight, description)| [name.to_owned(), weight.to_string(), description.to_owned()]);
         let mut parts = vec![output::table(["WEIGHT", "VALUE", "FAVOURS"], rows), self.set_aside_text()];
         if let (Some(backfill), Some(ms)) = (&self.0.backfill, self.0.half_life_ms) {
             parts.push(format!("Backfill: {backfill}\nHalf-life of fair share: {}", half_life_text(ms)));

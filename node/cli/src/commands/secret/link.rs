@@ -35,7 +35,7 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let Self { name, source, reference, users, force } = self;
         let valid = validate::secret_name(&name, "NAME").and_then(|()| secret_link::validate(&source, &reference));
-        valid.map_err(|bad| Failure::bad_input(bad.to_string()))?;
+        valid.map_err(|error| Failure::bad_input(error.to_string()))?;
 
         let text = format!("secret {name} is linked to {reference} in {source}");
         let link = Some(SecretLink { source, reference });

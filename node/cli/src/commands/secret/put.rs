@@ -33,10 +33,10 @@ pub struct Args {
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        validate::secret_name(&self.name, "NAME").map_err(|bad| Failure::bad_input(bad.to_string()))?;
+        validate::secret_name(&self.name, "NAME").map_err(|error| Failure::bad_input(error.to_string()))?;
         let client = global.client()?;
         let value = self.read()?;
-        check_value(&value).map_err(|bad| Failure::bad_input(bad.to_string()))?;
+        check_value(&value).map_err(|error| Failure::bad_input(error.to_string()))?;
         if value.last() == Some(&b'\n') {
             output::note("note: the value ends with a newline, which is stored with it");
         }
@@ -60,11 +60,11 @@ impl Args {
 
         // Allocate the full size at once. If the vector grew, a copy of the secret would stay in memory.
         let mut value = Zeroizing::new(Vec::with_capacity(MAX_VALUE + 2));
-        let longest = MAX_VALUE as u64 + 1;
+        let read_limit = MAX_VALUE as u64 + 1;
         let read = if stdin {
-            std::io::stdin().lock().take(longest).read_to_end(&mut value)
+            std::io::stdin().lock().take(read_limit).read_to_end(&mut value)
         } else {
-            File::open(&self.file).and_then(|file| file.take(longest).read_to_end(&mut value))
+            File::open(&self.file).and_then(|file| file.take(read_limit).read_to_end(&mut value))
         };
         read.map_err(|error| Failure::bad_input(format!("cannot read {name}: {error}")))?;
         Ok(value)

@@ -51,9 +51,9 @@ impl Args {
 async fn wait(client: &Client, mut status: SecretsKeyStatus) -> Result<SecretsKeyStatus, Failure> {
     let number = status.number;
     // Report an unknown outcome. The exit code for an unreachable cluster would claim that nothing has changed.
-    let unfinished = |why: &str| {
+    let unfinished = |reason: &str| {
         Failure::unknown(format!(
-            "key {number} was added, but the rotation has not finished: {why}. The cluster finishes it by itself"
+            "key {number} was added, but the rotation has not finished: {reason}. The cluster finishes it by itself"
         ))
     };
 

@@ -23,7 +23,7 @@ impl Args {
         let mut message = ListSecretUsesRequest { name, limit: self.limit, page_token: String::new() };
 
         let mut uses = Vec::new();
-        let are_more = loop {
+        let has_more = loop {
             let page = client.read(&message).await?;
             message.limit = message.limit.saturating_sub(u32::try_from(page.uses.len()).unwrap_or(u32::MAX));
             uses.extend(page.uses.iter().map(SecretUse::from));
@@ -35,7 +35,7 @@ impl Args {
 
         let header = ["TIME", "NAME", "VERSION", "JOB", "WORKER", "OWNER"];
         output::print_list(global.output, &uses, header, row, |used| &used.job_id)?;
-        if are_more {
+        if has_more {
             output::note_more(uses.len(), "uses");
         }
         Ok(0)

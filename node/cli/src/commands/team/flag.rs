@@ -28,24 +28,24 @@ impl TeamFlag {
         self.inherited.charged_team.clone()
     }
 
-    /// Chooses the team by precedence. `own` is the team in the file or template.
-    pub fn or(&self, own: Option<String>) -> Option<String> {
+    /// Chooses the team by precedence. `declared` is the team in the file or template.
+    pub fn or(&self, declared: Option<String>) -> Option<String> {
         let variable = || std::env::var_os("HODEI_TEAM").map(|team| team.to_string_lossy().into_owned());
-        let named = self.team.clone().or(own).or_else(variable);
+        let named = self.team.clone().or(declared).or_else(variable);
         named.or_else(|| self.inherited.team.clone()).filter(|team| !team.is_empty())
     }
 
     /// Ignores `HODEI_TEAM` and the inherited team. A job that joins a pipeline then gets the pipeline's team, unless
     /// the flag or the job's file names one.
-    pub fn ignore_variable(&mut self, own: Option<&str>) {
-        self.team.get_or_insert_with(|| own.unwrap_or_default().to_owned());
+    pub fn ignore_variable(&mut self, declared: Option<&str>) {
+        self.team.get_or_insert_with(|| declared.unwrap_or_default().to_owned());
     }
 
     /// Chooses the team of a pipeline, schedule or template, and checks that it exists. An empty string means no team.
     ///
     /// Nodes of earlier releases would silently ignore the team. If the team exists, the cluster has no such nodes.
-    pub async fn checked(&self, client: &Client, own: Option<String>) -> Result<String, Failure> {
-        let Some(name) = self.or(own) else { return Ok(String::new()) };
+    pub async fn checked(&self, client: &Client, declared: Option<String>) -> Result<String, Failure> {
+        let Some(name) = self.or(declared) else { return Ok(String::new()) };
         if client.read(&ListTeamsRequest {}).await?.teams.iter().any(|team| team.name == name) {
             return Ok(name);
         }

@@ -31,7 +31,7 @@ pub struct Args {
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let (file, name) = read_text(&self.file, "pipeline")?;
-        pipelinefile::params(&file).map_err(|bad| bad_file(&bad, format!("{name}: {bad}")))?;
+        pipelinefile::params(&file).map_err(|error| bad_file(&error, format!("{name}: {error}")))?;
 
         let client = global.client()?;
         let team = self.team.checked(&client, None).await?;
@@ -46,7 +46,7 @@ impl Args {
         };
         output::warn(&put.warnings);
         let version = format!("{}@{}", put.name, put.version);
-        let again = if put.existing { " (it had this text already)" } else { "" };
-        output::print_value(global.output, &format!("{version}{again}"), &put, &version)
+        let suffix = if put.existing { " (it had this text already)" } else { "" };
+        output::print_value(global.output, &format!("{version}{suffix}"), &put, &version)
     }
 }

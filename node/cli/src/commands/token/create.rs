@@ -96,7 +96,7 @@ impl Args {
             Some(dir) => local_admin::client(global, dir).await?,
             None => global.client()?,
         };
-        let wanted = CreateTokenRequest {
+        let request = CreateTokenRequest {
             uses: self.uses,
             name: self.name.unwrap_or_default(),
             user: self.user.unwrap_or_default(),
@@ -104,7 +104,7 @@ impl Args {
             team: self.team.unwrap_or_default(),
             ..CreateTokenRequest::default()
         };
-        let created = create(&client, self.role, self.ttl, wanted).await?;
+        let created = create(&client, self.role, self.ttl, request).await?;
 
         output::print(global.output, &created)?;
         // The instructions contain the token. Omit them in the formats for scripts, whose stderr often goes to a log.
@@ -141,25 +141,25 @@ fn instructions(role: Role, addresses: &str, token: &str) -> String {
     format!("\n{heading}:\n  {command}")
 }
 
-pub async fn make(client: &Client, role: Role, ttl: Duration, uses: u32) -> Result<Token, Failure> {
-    let wanted = CreateTokenRequest { uses, ..CreateTokenRequest::default() };
-    create(client, Some(role), ttl, wanted).await.map(|created| created.token)
+pub async fn create_token(client: &Client, role: Role, ttl: Duration, uses: u32) -> Result<Token, Failure> {
+    let request = CreateTokenRequest { uses, ..CreateTokenRequest::default() };
+    create(client, Some(role), ttl, request).await.map(|created| created.token)
 }
 
-/// Creates a token with a new secret. If `role` is `None`, the token gets the role of `wanted.user`.
+/// Creates a token with a new secret. If `role` is `None`, the token gets the role of `request.user`.
 async fn create(
     client: &Client,
     role: Option<Role>,
     ttl: Duration,
-    wanted: CreateTokenRequest,
+    request: CreateTokenRequest,
 ) -> Result<NewToken, Failure> {
     let secret = Secret::random();
     let message = CreateTokenRequest {
-        role: role.map_or(WireRole::Unspecified, wire).into(),
+        role: role.map_or(WireRole::Unspecified, role_to_proto).into(),
         ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX),
         id: Uuid::now_v7().to_string(),
         secret_sha256: secret.hash().to_vec(),
-        ..wanted
+        ..request
     };
 
     let too_old = |flag: &str, feature: &str| {
@@ -194,7 +194,7 @@ async fn create(
     })
 }
 
-fn wire(role: Role) -> WireRole {
+fn role_to_proto(role: Role) -> WireRole {
     match role {
         Role::Node => WireRole::Node,
         Role::Agent => WireRole::Agent,

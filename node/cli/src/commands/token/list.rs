@@ -38,9 +38,9 @@ impl Args {
     }
 }
 
-fn party(who: &Party) -> String {
-    let id = if who.role == "node" { who.id.clone() } else { output::short(&who.id) };
-    who.name.clone().unwrap_or_else(|| format!("{}/{id}", who.role))
+fn party(identity: &Party) -> String {
+    let id = if identity.role == "node" { identity.id.clone() } else { output::short(&identity.id) };
+    identity.name.clone().unwrap_or_else(|| format!("{}/{id}", identity.role))
 }
 
 fn row(token: &Token) -> [String; 8] {

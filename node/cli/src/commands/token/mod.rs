@@ -6,7 +6,7 @@ mod revoke;
 
 use clap::Subcommand;
 
-pub use self::create::make;
+pub use self::create::create_token;
 use crate::{Global, exit::CommandFuture};
 
 /// Manage enrollment tokens for nodes, agents and users.

@@ -39,7 +39,7 @@ impl Args {
         let proxy = Proxy::open(global.client()?, self.port).await?;
         output::line(proxy.url())?;
         let mut browser = if self.no_open { None } else { open(proxy.url()) };
-        let opened = async {
+        let reaping = async {
             // Reap `xdg-open`, which exits as soon as the browser has the address.
             if let Some(browser) = &mut browser {
                 drop(browser.wait().await);
@@ -48,8 +48,8 @@ impl Args {
         };
 
         tokio::select! {
-            ended = proxy.serve() => Err(ended),
-            () = opened => Ok(0),
+            failure = proxy.serve() => Err(failure),
+            () = reaping => Ok(0),
             _ = interrupt.recv() => Ok(0),
             _ = terminate.recv() => Ok(0),
         }

@@ -31,22 +31,22 @@ use crate::{client::Client, exit::Failure};
 /// The header that makes it safe to send a request to a second node.
 const IDEMPOTENCY_KEY: &str = "idempotency-key";
 /// The request headers that are forwarded to the nodes.
-const PASSED: [&str; 8] =
+const FORWARDED_HEADERS: [&str; 8] =
     ["accept", "content-type", IDEMPOTENCY_KEY, "if-none-match", "if-range", "last-event-id", "range", "user-agent"];
 /// The response headers that are removed, because they concern only the connection to the node.
-const KEPT_BACK: [&str; 4] = ["connection", "transfer-encoding", "keep-alive", SERVERS_KEY];
+const STRIPPED_HEADERS: [&str; 4] = ["connection", "transfer-encoding", "keep-alive", SERVERS_KEY];
 
 pub struct Proxy {
     listener: TcpListener,
     url: String,
-    shared: Shared,
+    shared: ProxyState,
 }
 
 #[derive(Clone)]
-struct Shared {
+struct ProxyState {
     client: Arc<Client>,
     /// SHA-256 of the proxy's key. Comparing hashes keeps the timing from revealing the key.
-    key: [u8; 32],
+    key_hash: [u8; 32],
 }
 
 impl Proxy {
@@ -58,7 +58,7 @@ impl Proxy {
 
         let key: String = rand::random::<[u8; 24]>().iter().map(|byte| format!("{byte:02x}")).collect();
         let url = format!("http://127.0.0.1:{port}/#key={key}");
-        Ok(Self { listener, url, shared: Shared { client: Arc::new(client), key: sha256(key.as_bytes()) } })
+        Ok(Self { listener, url, shared: ProxyState { client: Arc::new(client), key_hash: sha256(key.as_bytes()) } })
     }
 
     /// The dashboard's URL, including the key.
@@ -69,7 +69,7 @@ impl Proxy {
 
     /// Serves until the listener fails.
     pub async fn serve(self) -> Failure {
-        let router = Router::new().merge(page::router()).fallback(pass).with_state(self.shared);
+        let router = Router::new().merge(page::router()).fallback(forward).with_state(self.shared);
         match axum::serve(SameUserListener(self.listener), router).await {
             Ok(()) => Failure::other("the dashboard server has stopped"),
             Err(error) => Failure::other(format!("cannot serve the dashboard: {error}")),
@@ -78,7 +78,7 @@ impl Proxy {
 }
 
 /// Forwards a request to the cluster, or rejects it if it carries no key.
-async fn pass(State(shared): State<Shared>, request: Request) -> Result<Response, Failed> {
+async fn forward(State(shared): State<ProxyState>, request: Request) -> Result<Response, Failed> {
     let (head, body) = request.into_parts();
     let bytes = axum::body::to_bytes(body, LARGEST).await.map_err(|_| {
         Failed::invalid("body", "at most 1 MiB; upload larger files to a node directly")
@@ -87,16 +87,16 @@ async fn pass(State(shared): State<Shared>, request: Request) -> Result<Response
 
     let is_download = head.method == Method::POST && head.uri.path().ends_with("/download");
     let in_form = if is_download { form_key(&bytes) } else { None };
-    let shown = in_form.or_else(|| bearer(&head.headers));
-    let Some(shown) = shown else {
+    let presented_key = in_form.or_else(|| bearer(&head.headers));
+    let Some(presented_key) = presented_key else {
         let message = "the key of this `hodei-node ui` or an API key is required, as `Authorization: Bearer KEY`";
         return Err(error::unauthenticated(message).into());
     };
     // Any key other than the proxy's own is an API key, which the node verifies.
-    let api_key = (sha256(shown.as_bytes()) != shared.key).then(|| format!("Bearer {shown}"));
+    let api_key = (sha256(presented_key.as_bytes()) != shared.key_hash).then(|| format!("Bearer {presented_key}"));
 
     // Drop the body of a download, which holds only the key.
-    let mut outgoing = Outgoing::new(&head, if is_download { Bytes::new() } else { bytes.clone() });
+    let mut outgoing = UpstreamRequest::new(&head, if is_download { Bytes::new() } else { bytes.clone() });
     if let Some(api_key) = api_key {
         let value = HeaderValue::from_str(&api_key).map_err(|_| error::unauthenticated("invalid API key"))?;
         outgoing.headers.insert(header::AUTHORIZATION, value);
@@ -113,7 +113,7 @@ async fn pass(State(shared): State<Shared>, request: Request) -> Result<Response
         // This node cannot reach the holders of the output, but another may. The dashboard's retry goes to that one.
         shared.client.next_server();
     }
-    for name in KEPT_BACK {
+    for name in STRIPPED_HEADERS {
         response.headers_mut().remove(name);
     }
     Ok(response)
@@ -130,17 +130,17 @@ fn form_key(body: &[u8]) -> Option<&str> {
 
 /// A request that can be sent to several nodes.
 #[derive(Clone)]
-struct Outgoing {
+struct UpstreamRequest {
     method: Method,
     uri: Uri,
     headers: HeaderMap,
     body: Bytes,
 }
 
-impl Outgoing {
+impl UpstreamRequest {
     fn new(head: &Parts, body: Bytes) -> Self {
-        let passed = |name| Some((header::HeaderName::from_static(name), head.headers.get(name)?.clone()));
-        let mut headers: HeaderMap = PASSED.into_iter().filter_map(passed).collect();
+        let forwarded = |name| Some((header::HeaderName::from_static(name), head.headers.get(name)?.clone()));
+        let mut headers: HeaderMap = FORWARDED_HEADERS.into_iter().filter_map(forwarded).collect();
         if head.method == Method::POST && !headers.contains_key(IDEMPOTENCY_KEY) {
             let key = HeaderValue::from_str(&format!("ui-{}", Uuid::new_v4()));
             headers.insert(IDEMPOTENCY_KEY, key.expect("a UUID is ASCII"));
@@ -157,8 +157,8 @@ impl Outgoing {
         *request.headers_mut() = self.headers;
 
         let mut channel = conn.channel;
-        let broken = |error: tonic::transport::Error| Status::unavailable(error.to_string());
-        let response = channel.ready().await.map_err(broken)?.call(request).await.map_err(broken)?;
+        let transport_error = |error: tonic::transport::Error| Status::unavailable(error.to_string());
+        let response = channel.ready().await.map_err(transport_error)?.call(request).await.map_err(transport_error)?;
         let mut response = response.map(Body::new);
 
         if response.status() == StatusCode::SERVICE_UNAVAILABLE {
@@ -196,7 +196,7 @@ mod tests {
             .header("origin", "http://127.0.0.1:1")
             .header("content-type", "application/json");
         let (head, ()) = request.body(()).unwrap().into_parts();
-        let outgoing = Outgoing::new(&head, Bytes::new());
+        let outgoing = UpstreamRequest::new(&head, Bytes::new());
         assert_eq!(outgoing.uri, "/api/v1/jobs?a=b");
         let names: Vec<_> = outgoing.headers.keys().map(header::HeaderName::as_str).collect();
         assert_eq!(names, ["content-type", IDEMPOTENCY_KEY]);

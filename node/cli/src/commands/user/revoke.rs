@@ -24,14 +24,15 @@ pub struct Args {
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = global.client()?;
-        let full = complete(&client, &self.id).await?;
-        let id = full.as_ref().map_or(&self.id, |who| &who.id).clone();
+        let resolved = resolve_suffix(&client, &self.id).await?;
+        let id = resolved.as_ref().map_or(&self.id, |identity| &identity.id).clone();
         let answer = client.write(&RevokeUserRequest { id }).await?;
 
         output::warn(&answer.warnings);
         if global.output != Format::Quiet {
-            let who = answer.user.or(full).map_or(self.id, |user| format!("{} {}", role(user.role()), user.id));
-            output::note(format_args!("{who} is revoked"));
+            let identity =
+                answer.user.or(resolved).map_or(self.id, |user| format!("{} {}", role(user.role()), user.id));
+            output::note(format_args!("{identity} is revoked"));
         }
         Ok(0)
     }
@@ -39,16 +40,16 @@ impl Args {
 
 /// Resolves an id suffix to a user, because releases without user names accept only full ids. Returns `None` if the
 /// node should resolve the argument itself.
-async fn complete(client: &Client, typed: &str) -> Result<Option<Identity>, Failure> {
+async fn resolve_suffix(client: &Client, typed: &str) -> Result<Option<Identity>, Failure> {
     let Some(digits) = id_digits(typed) else { return Ok(None) };
     let mut all: Vec<_> = users(client).await?.into_iter().filter_map(|user| user.identity).collect();
-    if all.iter().any(|who| !who.name.is_empty()) {
+    if all.iter().any(|identity| !identity.name.is_empty()) {
         return Ok(None);
     }
 
-    all.retain(|who| who.id.replace('-', "").ends_with(&digits));
+    all.retain(|identity| identity.id.replace('-', "").ends_with(&digits));
     if all.len() > 1 {
-        let ids: Vec<_> = all.iter().map(|who| who.id.as_str()).collect();
+        let ids: Vec<_> = all.iter().map(|identity| identity.id.as_str()).collect();
         return Err(Failure::other(format!("{typed} matches several users: {}", ids.join(", "))));
     }
     all.pop()

@@ -74,7 +74,7 @@ pub async fn update(client: &Client, id: &str, wish: Wish) -> Result<(), Failure
 async fn wait(client: &Client, id: &str, deadline: Option<Duration>) -> Result<Worker, Failure> {
     let started = Instant::now();
     let mut overdue_since: Option<Instant> = None;
-    let mut told = String::new();
+    let mut last_status = String::new();
 
     loop {
         let status = match poll(client, id).await {
@@ -87,19 +87,19 @@ async fn wait(client: &Client, id: &str, deadline: Option<Duration>) -> Result<W
                 let is_overdue = worker.gateway.is_none() || deadline.is_some_and(|time| started.elapsed() > time);
                 overdue_since = is_overdue.then(|| overdue_since.unwrap_or_else(Instant::now));
 
-                let what = describe_undelivered(&worker, &logs);
+                let undelivered = describe_undelivered(&worker, &logs);
                 if overdue_since.is_some_and(|since| since.elapsed() > DELIVERY_TIMEOUT) {
-                    return Err(Failure::other(format!("timed out waiting for {what}")));
+                    return Err(Failure::other(format!("timed out waiting for {undelivered}")));
                 }
-                format!("waiting for {what}")
+                format!("waiting for {undelivered}")
             }
             Err(failure) if failure.exit == code::UNREACHABLE => format!("{failure}; trying again"),
             Err(failure) => return Err(failure),
         };
 
-        if status != told {
+        if status != last_status {
             output::note(format_args!("hodei: {status}"));
-            told = status;
+            last_status = status;
         }
         sleep(POLL_INTERVAL).await;
     }

@@ -119,7 +119,7 @@ fn attempt_row(attempt: &WorkerAttempt) -> [String; 6] {
         output::short(&id.job_id),
         attempt.name.clone(),
         id.attempt.to_string(),
-        doing(attempt),
+        attempt_state_text(attempt),
         time(since),
         output::duration_between(json::time(attempt.started_at_ms).as_ref(), None),
     ]
@@ -149,11 +149,11 @@ pub fn set_aside_text(aside: &WorkerSetAside) -> String {
 pub fn losses(aside: &WorkerSetAside) -> String {
     let kinds = [(aside.sessions, "session"), (aside.attempts, "attempt")];
     let lost = kinds.iter().filter(|(count, _)| *count > 0);
-    let lost = lost.map(|(count, what)| format!("{count} lost {what}{}", if *count == 1 { "" } else { "s" }));
+    let lost = lost.map(|(count, noun)| format!("{count} lost {noun}{}", if *count == 1 { "" } else { "s" }));
     lost.collect::<Vec<_>>().join(" and ")
 }
 
-fn doing(attempt: &WorkerAttempt) -> String {
+fn attempt_state_text(attempt: &WorkerAttempt) -> String {
     let state = json::attempt_state(attempt);
     if attempt.taken_back { format!("{state}, taken back") } else { state.to_owned() }
 }
