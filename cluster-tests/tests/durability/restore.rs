@@ -124,7 +124,7 @@ async fn a_cluster_that_lost_all_nodes_comes_back_while_its_agents_go_on() {
     let (code, said) = kept.restore(0, &["--accept-data-loss"]);
     assert!(code == Some(2) && said.contains("alive") && said.contains("--force"), "{said}");
     let (code, said) = kept.restore(0, &["--force"]);
-    assert!(code == Some(2) && said.contains("--accept-data-loss") && said.contains("1 waited, 1 ran"), "{said}");
+    assert!(code == Some(2) && said.contains("--accept-data-loss") && said.contains("1 pending, 1 running"), "{said}");
     assert!(!kept.cluster.nodes[0].data.join("pki").exists(), "nothing was changed");
     let (code, said) = kept.restore(0, &["--force", "--accept-data-loss"]);
     assert!(code == Some(0) && said.contains("only member"), "{said}");

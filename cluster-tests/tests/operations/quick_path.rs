@@ -34,7 +34,10 @@ async fn dev_in_one_terminal_and_job_run_in_another() {
 
     // One of three nodes may die.
     kill(children(&dev)[0], Signal::SIGKILL).unwrap();
-    wait::until_true("it says so", WAIT_TIMEOUT, || async { dev.stderr_text().contains("The others go on.") }).await;
+    wait::until_true("it says so", WAIT_TIMEOUT, || async {
+        dev.stderr_text().contains("The other processes keep running.")
+    })
+    .await;
     user.run(&["job", "run", "--", "true"]).await.expect(0);
 
     // Ctrl-C ends the cluster and removes the default settings from the user's home.

@@ -155,7 +155,7 @@ pub fn summary(opened: &OpenedBackup) -> String {
 
     let _ = write!(
         text,
-        "\njobs: {waiting} waited, {running} ran, {ended} had ended; agents: {}",
+        "\njobs: {waiting} pending, {running} running, {ended} finished; agents: {}",
         state.known_workers().count()
     );
 
@@ -163,7 +163,7 @@ pub fn summary(opened: &OpenedBackup) -> String {
     if jobs + schedules > 0 {
         let _ = write!(
             text,
-            "\nfiles: {jobs} jobs and {schedules} schedules have inputs, which no backup has; they fail unless the archive has them"
+            "\nfiles: {jobs} jobs and {schedules} schedules have inputs, which backups do not contain; they fail unless the archive has them"
         );
     }
 

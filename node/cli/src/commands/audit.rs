@@ -84,7 +84,7 @@ impl Args {
         }
         let missing: Vec<_> = missing.into_values().collect();
         Err(Failure::unreachable(format!(
-            "the output is incomplete, because lines are missing of {}",
+            "the output is incomplete, because lines are missing from {}",
             missing.join("; ")
         )))
     }

@@ -64,7 +64,7 @@ impl Output for Queue {
             lines.push(format!("and {} more kinds of jobs", answer.classes_left_off));
         }
         if answer.jobs_not_judged > 0 {
-            lines.push(format!("{} more jobs wait, and it was not checked why", answer.jobs_not_judged));
+            lines.push(format!("{} more jobs are pending; their reasons were not checked", answer.jobs_not_judged));
         }
         if !answer.heard {
             lines.push(

@@ -11,7 +11,7 @@ use crate::{Global, exit::CommandResult, output};
 #[command(after_help = "Example:\n  hodei-node cluster set --rights private")]
 pub struct Args {
     /// Who may change a job, pipeline, schedule or template: shared (every user) or owners (its owner and administrators).
-    /// private is owners, and only the owner, the team and administrators read commands, output and files
+    /// private is like owners, and in addition only the owner, the team and administrators read commands, output and files
     #[arg(long, value_name = "RIGHTS")]
     rights: Rights,
 }

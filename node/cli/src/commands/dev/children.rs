@@ -142,7 +142,7 @@ impl Children {
                 if self.node_count() < majority {
                     return failure;
                 }
-                output::note(format_args!("{failure}\nThe others go on."));
+                output::note(format_args!("{failure}\nThe other processes keep running."));
             }
             sleep(POLL_INTERVAL).await;
         }

@@ -24,7 +24,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The Docker engine that the first node will use, if the user has access to it.
 pub(super) fn engine() -> Option<Endpoint> {
     let found = docker::find(|name| env::var(name).ok());
-    let found = found.inspect_err(|failure| output::note(format_args!("no jobs in images: {}", failure.words))).ok()?;
+    let found = found
+        .inspect_err(|failure| output::note(format_args!("container jobs are unavailable: {}", failure.words)))
+        .ok()?;
     match found.map_or_else(|| Endpoint::Socket(SOCKET.into()), |found| found.endpoint()) {
         Endpoint::Socket(path) if UnixStream::connect(&path).is_err() => None,
         engine => Some(engine),
@@ -34,7 +36,7 @@ pub(super) fn engine() -> Option<Endpoint> {
 /// Waits until the pool for container jobs exists, and warns if such jobs would fail.
 pub(super) async fn wait_ready(client: &Client, agent: &Path) {
     if let Ok(Err(failure)) = Agent::read(agent).map(|agent| agent.check()) {
-        output::note(format_args!("warning: jobs in images will fail: {}", failure.words));
+        output::note(format_args!("warning: container jobs will fail: {}", failure.words));
     }
 
     let has_pool = || async {
@@ -47,7 +49,7 @@ pub(super) async fn wait_ready(client: &Client, agent: &Path) {
         }
     };
     if timeout(POOL_CREATION_TIMEOUT, created).await.is_err() {
-        output::note("jobs in images will wait: the first node has not created its pool yet");
+        output::note("container jobs will wait: the first node has not created its pool yet");
     }
 }
 

@@ -51,7 +51,7 @@ impl Args {
         let answer = client.write(&message).await?;
 
         let created = CreatedPipeline::from(&answer);
-        let suffix = if created.existing { " (made before)" } else { "" };
+        let suffix = if created.existing { " (already exists)" } else { "" };
         output::print_value(global.output, &format!("pipeline {}{suffix}", created.id), &created, &created.id)
     }
 }

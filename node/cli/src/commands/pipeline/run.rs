@@ -126,7 +126,7 @@ pub struct Check {
 
 impl Output for StartedPipeline {
     fn table(&self) -> String {
-        let suffix = if self.existing { " (started before)" } else { "" };
+        let suffix = if self.existing { " (already started)" } else { "" };
         format!("pipeline {}, {} to run{suffix}", self.id, self.jobs)
     }
 

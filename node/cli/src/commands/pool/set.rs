@@ -13,7 +13,7 @@ use crate::{
     output,
 };
 
-/// Create a pool or replace its settings. Workers that it would not order any more finish their jobs and exit.
+/// Create a pool or replace its settings. Workers that no longer match them finish their jobs and exit.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  hodei-node pool set builders --provider docker --max 5\n  \
     hodei-node pool set arm --provider aws --architecture arm64 --fixed-size --cpu 8 --memory 15GiB")]

@@ -62,7 +62,7 @@ impl Args {
             output::note(format_args!("{0} has not answered yet; `provider get {0}` will show if it fails", self.name));
             return output::print_done(global.output, &self.name, "is added");
         }
-        output::print_done(global.output, &self.name, "is ready to make workers for pools")
+        output::print_done(global.output, &self.name, "is ready to create workers for pools")
     }
 }
 

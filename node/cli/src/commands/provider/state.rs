@@ -15,9 +15,9 @@ impl Args {
     pub async fn set(self, global: &Global, state: ProviderState) -> CommandResult {
         global.client()?.write(&UpdateProviderRequest { name: self.name.clone(), state: state.into() }).await?;
         let change = match state {
-            ProviderState::Disabled => "makes no workers, and releases those that it has made",
-            ProviderState::Maintenance => "makes no new workers",
-            ProviderState::Active | ProviderState::Unspecified => "makes workers",
+            ProviderState::Disabled => "is disabled, and releases its workers",
+            ProviderState::Maintenance => "is in maintenance, and creates no new workers",
+            ProviderState::Active | ProviderState::Unspecified => "is enabled",
         };
         output::print_done(global.output, &self.name, change)
     }

@@ -24,7 +24,7 @@ impl Output for Schedule {
             _ if self.health.as_deref() == Some("owner_revoked") => {
                 "paused, because its owner is revoked: `hodei-node schedule put` takes it over".to_owned()
             }
-            _ if self.paused => "paused: `hodei-node schedule resume` lets it go on".to_owned(),
+            _ if self.paused => "paused: `hodei-node schedule resume` resumes it".to_owned(),
             Some(next) => output::shown_time(Some(next)),
             None => "never".to_owned(),
         };

@@ -34,5 +34,5 @@ impl Resume {
 
 async fn set(global: &Global, name: String, paused: bool) -> CommandResult {
     global.client()?.write(&PauseScheduleRequest { name: name.clone(), paused }).await?;
-    output::print_done(global.output, &name, if paused { "is paused" } else { "goes on" })
+    output::print_done(global.output, &name, if paused { "is paused" } else { "is resumed" })
 }

@@ -40,7 +40,7 @@ impl Config {
         [
             ("bin_packing", weights.bin_packing, "workers that will be full, so that others stay free"),
             ("spread", weights.spread, "workers with few jobs"),
-            ("load", weights.load, "machines that have little to do"),
+            ("load", weights.load, "machines with a low load"),
             ("affinity", weights.affinity, "workers that the job prefers"),
             ("reliability", weights.reliability, "workers on which jobs have succeeded lately"),
         ]
@@ -60,7 +60,7 @@ impl Config {
         let [flaps, window_ms, first_ms, longest_ms] = self.set_aside().map(|(_, value)| value);
         let [window, first, longest] = [window_ms, first_ms, longest_ms].map(output::span_text);
         match flaps {
-            0 => "No worker is set aside, whatever it loses.".to_owned(),
+            0 => "No worker is set aside for lost sessions or attempts.".to_owned(),
             _ => format!(
                 "A worker that loses sessions or attempts {flaps} times within {window} is set aside for {first}, and for twice\nas long each time, up to {longest}."
             ),

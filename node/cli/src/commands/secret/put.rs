@@ -56,7 +56,7 @@ impl Args {
 
     fn read(&self) -> Result<Zeroizing<Vec<u8>>, Failure> {
         let stdin = self.file.as_os_str() == "-";
-        let name = if stdin { "standard input".to_owned() } else { self.file.display().to_string() };
+        let name = if stdin { "stdin".to_owned() } else { self.file.display().to_string() };
 
         // Allocate the full size at once. If the vector grew, a copy of the secret would stay in memory.
         let mut value = Zeroizing::new(Vec::with_capacity(MAX_VALUE + 2));

@@ -43,7 +43,9 @@ impl Args {
             return Ok(0);
         }
         let unreadable = key.unreadable.join(", ");
-        Err(Failure::other(format!("cannot decrypt {unreadable}, so the old key stays on it; replace or remove it")))
+        Err(Failure::other(format!(
+            "cannot decrypt {unreadable}, so it stays encrypted with the old key; replace or remove it"
+        )))
     }
 }
 

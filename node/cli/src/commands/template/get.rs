@@ -36,7 +36,7 @@ impl Output for TemplateFile {
         if !self.params.is_empty() {
             let rows = self.params.iter().map(|param| {
                 let allowed = if param.one_of.is_empty() { param.kind.clone() } else { param.one_of.join(", ") };
-                let default = param.default.clone().unwrap_or_else(|| "(has to be given)".to_owned());
+                let default = param.default.clone().unwrap_or_else(|| "(required)".to_owned());
                 [param.name.clone(), allowed, default, param.description.clone().unwrap_or_default()]
             });
             text += &format!("\n\n{}", output::table(["PARAMETER", "VALUES", "DEFAULT", "ABOUT"], rows));

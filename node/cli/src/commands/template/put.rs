@@ -46,7 +46,7 @@ impl Args {
         };
         output::warn(&put.warnings);
         let version = format!("{}@{}", put.name, put.version);
-        let suffix = if put.existing { " (it had this text already)" } else { "" };
+        let suffix = if put.existing { " (unchanged)" } else { "" };
         output::print_value(global.output, &format!("{version}{suffix}"), &put, &version)
     }
 }

@@ -166,7 +166,7 @@ async fn create(
         Failure::other(format!("{flag}: the node runs a release without {feature}; upgrade the cluster first"))
     };
     let answer = client.write(&message).await.map_err(|failure| match failure.field.as_deref() {
-        Some("role") if role.is_none() => too_old("--for", "further keys"),
+        Some("role") if role.is_none() => too_old("--for", "multiple keys per user"),
         _ => failure,
     })?;
 
@@ -174,7 +174,7 @@ async fn create(
     // never printed.
     let fields = [
         ("--name", "names", answer.name == message.name),
-        ("--for", "further keys", answer.user.is_some() || message.user.is_empty()),
+        ("--for", "multiple keys per user", answer.user.is_some() || message.user.is_empty()),
         ("--team", "teams", answer.team == message.team),
     ];
     if let Some((flag, feature, _)) = fields.into_iter().find(|(.., is_known)| !is_known) {
