@@ -64,7 +64,8 @@ impl Reach {
         timeout: Option<Duration>,
     ) -> Result<String, Failure> {
         let &Self::Any { port, v6 } = self else { return Ok(self.configured()) };
-        let (begin, mut told) = (Instant::now(), false);
+        let begin = Instant::now();
+        let mut told = false;
         let before = before.and_then(|address| address.parse::<SocketAddr>().ok()).map(|address| address.ip());
         loop {
             let others = addresses_of(members).await;
@@ -125,7 +126,9 @@ impl Reach {
             if address == said {
                 continue;
             }
-            let (own, dir, new) = (own.clone(), dir.clone(), address.clone());
+            let own = own.clone();
+            let dir = dir.clone();
+            let new = address.clone();
             match spawn_blocking(move || own.say_again(&dir, &new, 0)).await {
                 Ok(Ok(())) => tracing::info!(before = said, address, "this node's address has changed"),
                 Ok(Err(failure)) => tracing::warn!(%failure, address, "cannot announce this node's new address"),

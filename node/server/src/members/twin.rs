@@ -67,7 +67,8 @@ impl TwinDetector {
         {
             return self.give_way(address).await;
         }
-        let (dir, address) = (self.dir.clone(), self.myself.address());
+        let dir = self.dir.clone();
+        let address = self.myself.address();
         if let Ok(Err(failure)) = spawn_blocking(move || note_address(&dir, &address)).await {
             tracing::warn!(%failure, "cannot save this node's address");
         }
@@ -86,7 +87,9 @@ impl TwinDetector {
             }
             // That start has ended, or `identity.toml` is an older copy.
             tracing::warn!(address, "other members have a stale address for this node; announcing the current one");
-            let (own, dir, now) = (self.myself.own.clone(), self.dir.clone(), self.myself.address());
+            let own = self.myself.own.clone();
+            let dir = self.dir.clone();
+            let now = self.myself.address();
             if let Ok(Err(failure)) = spawn_blocking(move || own.say_again(&dir, &now, start_counter)).await {
                 tracing::warn!(%failure, "cannot announce this node's address");
             }
@@ -95,7 +98,8 @@ impl TwinDetector {
 
     /// Whether a process answers at `address` that proves this node's identity and is not this one.
     async fn runs_at(&self, address: &str) -> bool {
-        let (name, tls) = (tls::node_name(self.myself.node), self.peers.tls().borrow().clone());
+        let name = tls::node_name(self.myself.node);
+        let tls = self.peers.tls().borrow().clone();
         // No start has the number 0, so nobody takes this for news.
         let request = HelloRequest { start_counter: 0, ..self.myself.request(&self.peers, 0) };
         for _ in 0..PROBE_ATTEMPTS {
@@ -111,7 +115,8 @@ impl TwinDetector {
     }
 
     async fn give_way(&self, address: String) -> Failure {
-        let (dir, node) = (self.dir.clone(), self.myself.node);
+        let dir = self.dir.clone();
+        let node = self.myself.node;
         let failure = Failure::not_allowed(format!(
             "HODEI-NODE-001: node {node} already runs at {address}, and {} is a copy of its data directory: only one of them may \
              run. To make this machine a node of its own, empty the directory and use `join`",

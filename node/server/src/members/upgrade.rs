@@ -99,11 +99,13 @@ impl Finalizer {
 
     /// Takes the next step, and returns it. `asked`: an administrator has asked for it.
     async fn step(&self, asked: bool) -> Result<Step, String> {
-        let (me, says) = (self.myself.node, self.myself.own.said().level);
+        let me = self.myself.node;
+        let says = self.myself.own.said().level;
         let step = upgrade::next(&self.handle.view().state, me, says, &self.heard(), asked);
         match step {
             Step::Say(level) => {
-                let (myself, dir) = (self.myself.clone(), self.dir.clone());
+                let myself = self.myself.clone();
+                let dir = self.dir.clone();
                 let written = spawn_blocking(move || myself.own.say(&dir, level)).await;
                 written.map_err(|error| error.to_string())?.map_err(|failure| failure.to_string())?;
                 tracing::info!(level, "finalizing the upgrade: the previous release can no longer start on this node");

@@ -51,7 +51,8 @@ impl Credentials {
             dir.read_pem(name)?.ok_or_else(|| Failure::other(format!("{} is missing", dir.join(name).display())))
         };
         let (ca, ca_key) = (read("pki/ca.pem")?, read("pki/ca.key")?);
-        let (chain, key_pem) = (read("pki/node.pem")?, read("pki/node.key")?);
+        let chain = read("pki/node.pem")?;
+        let key_pem = read("pki/node.key")?;
         let damaged = |error: PkiError| Failure::other(format!("{}: {error}", dir.join("pki").display()));
         let authority = Authority::load(&ca, &ca_key).map_err(damaged)?;
         let key_pair = KeyPair::from_pem(&key_pem).map_err(|error| damaged(error.into()))?;

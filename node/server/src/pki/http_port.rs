@@ -82,7 +82,8 @@ impl HttpPort {
     ) {
         let mut ticks = interval(RENEWAL_CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut served, mut trouble) = (None, None);
+        let mut served = None;
+        let mut trouble = None;
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
@@ -92,7 +93,8 @@ impl HttpPort {
             }
             self.authority = authority.borrow().clone();
             self.names.extend(Host::of(&own.said().address).filter(|host| !self.names.contains(host)));
-            let (port, before) = (self.clone(), served.clone());
+            let port = self.clone();
+            let before = served.clone();
             let looked = spawn_blocking(move || {
                 let pair = port.pair()?;
                 let changed = before.as_ref() != Some(&pair);

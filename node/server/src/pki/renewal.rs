@@ -53,8 +53,10 @@ impl Renewal {
         let mut ticks = interval(RENEWAL_CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         self.warnings.renewed(self.credentials.dates());
-        let (mut own, mut admin) = (RenewalLog::default(), RenewalLog::default());
-        let (mut members, mut keys) = (self.handle.subscribe(Topic::Members), None);
+        let mut own = RenewalLog::default();
+        let mut admin = RenewalLog::default();
+        let mut members = self.handle.subscribe(Topic::Members);
+        let mut keys = None;
         loop {
             let is_tick = tokio::select! {
                 () = stop.cancelled() => return,
@@ -79,7 +81,8 @@ impl Renewal {
         if !self.credentials.is_due() && moved.is_none() && !is_other {
             return Ok(false);
         }
-        let (dir, credentials) = (self.dir.clone(), moved.unwrap_or_else(|| self.credentials.clone()));
+        let dir = self.dir.clone();
+        let credentials = moved.unwrap_or_else(|| self.credentials.clone());
         let renew = move || if is_other { credentials.under(authority, &dir) } else { credentials.renewed(&dir) };
         let renewed = spawn_blocking(renew).await.map_err(|error| Failure::other(error.to_string()))??;
         self.server.send_replace(Arc::new(renewed.server_config().map_err(|error| unusable(&error))?));
@@ -101,8 +104,9 @@ impl Renewal {
 
     /// Returns whether there was something to do.
     async fn renew_administrator(&self) -> Result<bool, Failure> {
-        let (dir, authority, handle) =
-            (self.dir.join("admin"), self.credentials.authority.clone(), self.handle.clone());
+        let dir = self.dir.join("admin");
+        let authority = self.credentials.authority.clone();
+        let handle = self.handle.clone();
         let renew = move || {
             if !dir.join("cert.pem").exists() {
                 return Ok(false);

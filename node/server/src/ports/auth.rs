@@ -252,7 +252,8 @@ where
     if let Err(failed) = checked.and_then(|()| origin::check_rpc(request.headers())) {
         return Ok(refused(&rules.log, &request, failed.into_response().map(Body::new)));
     }
-    let (by, shown) = (catch_up(&request), ClientCertificate::of(&request));
+    let by = catch_up(&request);
+    let shown = ClientCertificate::of(&request);
     match rpc(&*rules.registry, request.uri().path(), shown, by).await {
         Ok(allowed) => serve(inner, rules, request, allowed).await,
         Err(status) => Ok(refused(&rules.log, &request, status.into_http())),
@@ -379,7 +380,8 @@ async fn route<R: Registry>(
     request: &mut http::Request<Body>,
 ) -> Result<Option<AuthorizedCaller>, Failed> {
     let Some((_, operation)) = operations::find_route(request.method(), request.uri().path())? else { return Ok(None) };
-    let (by, certified) = (catch_up(request), certified(request));
+    let by = catch_up(request);
+    let certified = certified(request);
     let key = bearer::shown(request, by).await?;
     let path = request.uri().path();
     let Some(key) = key else {

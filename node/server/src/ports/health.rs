@@ -83,7 +83,8 @@ impl Health for Service {
 
     /// The status now, and again whenever it changes. The stream ends with the node or with its reader.
     async fn watch(&self, request: Request<HealthCheckRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        let (service, unready) = (request.into_inner().service, self.unready.clone());
+        let service = request.into_inner().service;
+        let unready = self.unready.clone();
         let mut look = interval(POLL_INTERVAL);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let looks = stream::unfold(look, |mut look| async move {

@@ -52,10 +52,12 @@ where
 
     fn call(&mut self, request: http::Request<A>) -> Self::Future {
         let path = request.uri().path();
-        let (is_rpc, route) = (operations::is_rpc(path), operations::label(path).unwrap_or(OTHER));
+        let is_rpc = operations::is_rpc(path);
+        let route = operations::label(path).unwrap_or(OTHER);
         let from = request.extensions().get::<ConnInfo>().and_then(|info| info.from).map(tracing::field::display);
         let span = tracing::error_span!("request", id = NEXT_ID.fetch_add(1, Ordering::Relaxed), route, from);
-        let (begun, answering) = (Instant::now(), self.0.call(request));
+        let begun = Instant::now();
+        let answering = self.0.call(request);
         Box::pin(async move {
             let response = answering.instrument(span).await?;
             // A request that is none of gRPC has no gRPC code, wherever it went.

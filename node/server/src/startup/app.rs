@@ -201,7 +201,9 @@ impl App {
         if suspect.is_none() {
             peers.speak();
         }
-        let (stop, removed, founded) = (CancellationToken::new(), CancellationToken::new(), CancellationToken::new());
+        let stop = CancellationToken::new();
+        let removed = CancellationToken::new();
+        let founded = CancellationToken::new();
         let work = work::start(
             handle.clone(),
             peers.clone(),
@@ -212,10 +214,12 @@ impl App {
             stop.child_token(),
         )
         .map_err(|error| Failure::other(format!("{}: {error}", dir.join("logs").display())))?;
-        let (bundles, told) = (work.peer.bundles.clone(), peers.warnings.pressure.clone());
+        let bundles = work.peer.bundles.clone();
+        let told = peers.warnings.pressure.clone();
         work.peer.background.spawn(measure::run(bundles, config.log_space.map(|mb| mb << 20), told));
         backup::tidy(&dir);
-        let (authorities, background) = (Authorities::new(handle.clone(), &credentials), work.peer.background.clone());
+        let authorities = Authorities::new(handle.clone(), &credentials);
+        let background = work.peer.background.clone();
         let to = config.backup.clone();
         let backups =
             Backups::new(handle.clone(), identity.cluster_id, dir.clone(), authorities.clone(), to, background);
@@ -317,7 +321,8 @@ impl App {
         let ends = MapResponseLayer::new(move |response| drain::until(&ending, response));
         let known = StateRegistry::new(self.identity.cluster_id, self.handle.clone(), self.authorities.clone());
         let (log, lines) = audit::Log::new();
-        let (directory, keep) = (self.dir.join(audit::DIRECTORY), self.config.audit.keep);
+        let directory = self.dir.join(audit::DIRECTORY);
+        let keep = self.config.audit.keep;
         let writer = audit::Writer { directory, handle: self.handle.clone(), keep, lines };
         tasks.run("audit log", writer.run(self.stop.clone()));
         let auth = AuthLayer::new(Arc::new(known), Origins::new(&self.config.web.http_allow_origins), log);
@@ -359,7 +364,9 @@ impl App {
             met_other_founding: false,
         };
         tasks.run("Hello", greeter.run(self.stop.clone()));
-        let (own, peers, dir) = (self.myself.own.clone(), self.peers.clone(), self.dir.clone());
+        let own = self.myself.own.clone();
+        let peers = self.peers.clone();
+        let dir = self.dir.clone();
         tasks.run("address monitor", self.reach.clone().follow(own, peers, dir, self.stop.clone()));
         tasks.run("Hello committer", hello::commit(self.handle.clone(), hellos, self.stop.clone()));
         tasks.run("upgrade finalizer", self.finalizer.clone().run(self.stop.clone()));
@@ -370,8 +377,11 @@ impl App {
     }
 
     fn services(&self, inbox: Inbox) -> Services {
-        let (myself, handle, peers) = (self.myself.clone(), self.handle.clone(), self.peers.clone());
-        let (key_ring, directory) = (self.credentials.key_ring.clone(), self.dir.join("providers"));
+        let myself = self.myself.clone();
+        let handle = self.handle.clone();
+        let peers = self.peers.clone();
+        let key_ring = self.credentials.key_ring.clone();
+        let directory = self.dir.join("providers");
         let inspector = Inspector::new(
             handle.clone(),
             peers.clone(),
@@ -429,7 +439,9 @@ impl App {
     async fn run(&self, ready: Ready, listen_for_stop: ListenForStop) -> CommandResult {
         let told_to_stop =
             listen_for_stop().map_err(|error| Failure::other(format!("cannot listen for signals: {error}")))?;
-        let (myself, peers, dir) = (self.myself.clone(), self.peers.clone(), self.dir.clone());
+        let myself = self.myself.clone();
+        let peers = self.peers.clone();
+        let dir = self.dir.clone();
         let twin = TwinDetector { myself, peers, dir };
         tracing::info!(node = self.myself.node, cluster = %self.myself.cluster, address = self.myself.address(), "serving");
         let becoming = async {

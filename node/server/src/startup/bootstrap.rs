@@ -87,7 +87,8 @@ pub fn make(path: &Path, ttl: Duration) -> Result<bool, Failure> {
     }
     let foreign = fs::read_dir(path).map_err(fail)?.flatten().map(|entry| entry.file_name());
     if let Some(name) = foreign.into_iter().find(|name| !ALLOWED_ENTRIES.iter().any(|own| name == *own)) {
-        let (at, name) = (path.display(), name.display());
+        let at = path.display();
+        let name = name.display();
         return Err(Failure::bad_input(format!("the {WHAT} {at} is not empty, it holds {name}")));
     }
     let cluster_id = ClusterId(Uuid::now_v7().as_u128());
@@ -105,7 +106,8 @@ pub fn make(path: &Path, ttl: Duration) -> Result<bool, Failure> {
         // Without a checksum, so that the text can be given to any command.
         let text = format!("{}\n", token.reveal());
         made.and_then(|_| durable::write(&path, text.as_bytes(), durable::SECRET)).map_err(fail)?;
-        let (id, secret) = (TokenId(Uuid::now_v7().as_u128()), base32::encode(&token.secret_hash()));
+        let id = TokenId(Uuid::now_v7().as_u128());
+        let secret = base32::encode(&token.secret_hash());
         founder.tokens.push(FirstToken { id, role, secret, uses, expires_at });
     }
     files.write_toml(COMPLETE, &Plan { cluster_id, expires_at, founder })?;
@@ -186,7 +188,8 @@ fn found(node: &Node, files: &Files) -> Result<Identity, Failure> {
             Failure::bad_input(format!("{at} has no {name}: expected the nodes/ directory that `bootstrap` creates"))
         })
     };
-    let (certificate, key) = (read("ca.pem")?, read("ca.key")?);
+    let certificate = read("ca.pem")?;
+    let key = read("ca.key")?;
     let plan = files.read_toml::<Plan>("cluster.toml")?;
     let plan = plan.ok_or_else(|| Failure::bad_input(format!("{at} is incomplete: cluster.toml is missing")))?;
     if plan.expires_at <= clock::unix_seconds() {

@@ -85,7 +85,8 @@ pub async fn alive(others: &[OtherMember], tls: &Arc<ClientConfig>) -> Vec<Other
 /// The state does not let this member go on, or the disk cannot be written.
 #[boxed]
 pub async fn go_on_alone(dir: &DataDir, identity: &Identity, remains: SalvagedReplica) -> Result<(), Failure> {
-    let (into, me) = (dir.join(RECOVERING), identity.node_id);
+    let into = dir.join(RECOVERING);
+    let me = identity.node_id;
     let wall = backup::now();
     discard(dir)?;
     let written = spawn_blocking(move || remains.write(&into, me, wall)).await;
@@ -160,7 +161,8 @@ mod tests {
     #[test]
     fn new_files_come_into_a_mount_point_that_was_emptied() {
         let root = tempfile::tempdir().unwrap();
-        let (new, part) = (root.path().join("new"), root.path().join("wal"));
+        let new = root.path().join("new");
+        let part = root.path().join("wal");
         for there in [false, true] {
             fs::create_dir(&new).unwrap();
             fs::write(new.join("mark"), "new").unwrap();

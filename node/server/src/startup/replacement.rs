@@ -215,7 +215,8 @@ fn new_key(dir: &DataDir, answer: &Answer) -> Result<String, Failure> {
     let chain = tls::certificates("certificate", answer.certificate_pem.as_bytes()).map_err(|_| damaged(dir))?;
     let certified = Certified::read(&chain[0]).map_err(|_| damaged(dir))?;
     if certified.key != request::key_hash(&key) {
-        let (note, key) = (dir.join(PROGRESS_FILE), dir.join(KEY));
+        let note = dir.join(PROGRESS_FILE);
+        let key = dir.join(KEY);
         return Err(Failure::other(format!(
             "{} does not match the certificate in {}; restore the right key, or empty the data directory and join again",
             key.display(),
@@ -234,7 +235,8 @@ pub fn put_away(dir: &DataDir, parts: &[&str]) -> io::Result<()> {
     let away = dir.join(DAMAGED);
     durable::make_directory(&away)?;
     for part in parts {
-        let (from, to) = (dir.join(part), away.join(part));
+        let from = dir.join(part);
+        let to = away.join(part);
         if !from.exists() {
             continue;
         }
@@ -290,7 +292,8 @@ pub mod tests {
     #[test]
     fn a_mount_point_is_emptied_once() {
         let mount = tempfile::tempdir().unwrap();
-        let (segment, away) = (mount.path().join("1.wal"), mount.path().join(DAMAGED));
+        let segment = mount.path().join("1.wal");
+        let away = mount.path().join(DAMAGED);
         fs::create_dir(mount.path().join("lost+found")).unwrap();
         for content in ["old", "new"] {
             fs::write(&segment, content).unwrap();

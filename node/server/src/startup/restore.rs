@@ -92,8 +92,8 @@ impl Source {
         let mut place = Place { to: to.clone(), ..configured.unwrap_or_default() };
         place.settings.extend(settings);
         let store = Store::open(&place).map_err(Failure::bad_input)?;
-        let (mut listed, unreachable) =
-            (Vec::new(), |error: hodei_object_store::StoreError| Failure::unreachable(error.to_string()));
+        let mut listed = Vec::new();
+        let unreachable = |error: hodei_object_store::StoreError| Failure::unreachable(error.to_string());
         for directory in store.directories().await.map_err(unreachable)? {
             listed.extend(store.list(&directory).await.map_err(unreachable)?);
         }
@@ -132,7 +132,8 @@ impl Source {
     pub async fn open(&self, key: &Path, directory: &Path) -> Result<OpenedBackup, Failure> {
         let unwritten =
             |error: io::Error| Failure::bad_input(format!("cannot write to {}: {error}", directory.display()));
-        let (sealed, into) = (directory.join("sealed"), directory.join(OPENED));
+        let sealed = directory.join("sealed");
+        let into = directory.join(OPENED);
         fs::create_dir_all(&into).map_err(unwritten)?;
         let file = match self {
             Self::File(path) => path.clone(),
@@ -257,7 +258,8 @@ impl OpenedBackup {
     /// How old the backup is. `None`: this machine's clock is behind it, so it cannot be right.
     #[must_use]
     pub fn age(&self) -> Option<Duration> {
-        let (now, then) = (now().0, self.about.taken_at_ms);
+        let now = now().0;
+        let then = self.about.taken_at_ms;
         (now.saturating_add(MAX_CLOCK_SKEW_MS) >= then).then(|| Duration::from_millis(now.saturating_sub(then)))
     }
 
@@ -289,7 +291,8 @@ impl OpenedBackup {
         let other = |error: String| Failure::other(error);
         let key = KeyPair::generate().map_err(|error| other(error.to_string()))?;
         let chain = self.authority.issue(credentials::node(self.cluster(), node), &key);
-        let (chain, key) = (chain.map_err(|error| other(error.to_string()))?, key.serialize_pem());
+        let chain = chain.map_err(|error| other(error.to_string()))?;
+        let key = key.serialize_pem();
         let config = tls::client_config(self.authority.pem().as_bytes(), Some((chain.as_bytes(), key.as_bytes())));
         config.map(Arc::new).map_err(|error| other(error.to_string()))
     }
@@ -334,7 +337,9 @@ impl OpenedBackup {
         let cluster_id = copy.unwrap_or_else(|| self.cluster());
         let admin = prepare::new_admin(dir, &self.authority, cluster_id)?;
         let backup = Backup { taken_at: Millis(self.about.taken_at_ms), replace, admin, copy };
-        let (remains, into, opened) = (self.remains, dir.join(RECOVERING), self.directory);
+        let remains = self.remains;
+        let into = dir.join(RECOVERING);
+        let opened = self.directory;
         let restoring = into.clone();
         let written = spawn_blocking(move || remains.write_restored(&restoring, &backup, now())).await;
         let node_id = written

@@ -211,7 +211,8 @@ impl Greeter {
             let Some(channel) = self.channel(&to) else { continue };
             if under_way.insert(to.clone()) {
                 let request = self.myself.request(&self.peers, view.position.index);
-                let (peers, begun) = (self.peers.clone(), Instant::now());
+                let peers = self.peers.clone();
+                let begun = Instant::now();
                 greetings.spawn(async move {
                     let answer = say(&peers, channel, request).await.inspect(|answer| {
                         peers.round_trips.lock().entry(answer.node_id).or_default().note(begun.elapsed());
@@ -263,7 +264,8 @@ impl Greeter {
         let in_a_row = self.deaf.entry(answer.node_id).or_default();
         *in_a_row = if answer.unreachable.is_empty() { 0 } else { *in_a_row + 1 };
         if *in_a_row == UNREACHABLE_ANSWERS {
-            let (node, why) = (answer.node_id, &answer.unreachable);
+            let node = answer.node_id;
+            let why = &answer.unreachable;
             tracing::warn!(
                 "node {node} cannot reach this node at {why}; set --advertise to an address that other nodes can reach"
             );
@@ -307,7 +309,8 @@ pub async fn ask_again(peers: &Peers, myself: &LocalNode, applied_index: u64) {
 /// # Errors
 /// There is no answer in time, or the other node refuses.
 pub async fn say(peers: &Peers, channel: Channel, request: HelloRequest) -> Result<HelloResponse, Status> {
-    let (mut request, patience) = (tonic::Request::new(request), peers.patience(HELLO_TIMEOUT));
+    let mut request = tonic::Request::new(request);
+    let patience = peers.patience(HELLO_TIMEOUT);
     request.set_timeout(patience);
     match time::timeout(patience, PeerServiceClient::new(channel).hello(request)).await {
         Ok(answer) => answer.map(tonic::Response::into_inner),

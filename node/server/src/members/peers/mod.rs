@@ -225,7 +225,8 @@ impl Peers {
 
     /// Notes whether the answer to a Hello shows that the others follow another start of this node.
     fn hear_of_self(&self, myself: &hello::LocalNode, answer: &HelloResponse) {
-        let (address, start) = (answer.members.get(&self.me), answer.start_counters.get(&self.me));
+        let address = answer.members.get(&self.me);
+        let start = answer.start_counters.get(&self.me);
         if let (Some(address), Some(&start)) = (address, start)
             && myself.is_overtaken(address, start)
         {
@@ -279,7 +280,8 @@ impl Peers {
     /// The same members, with what they said about upgrades.
     #[must_use]
     pub fn upgraded_within(&self, span: Duration) -> Heard {
-        let (span, sightings) = (self.patience(span), self.sightings.lock());
+        let span = self.patience(span);
+        let sightings = self.sightings.lock();
         let heard = sightings.iter().filter(|(_, sighting)| !sighting.lost && sighting.at.elapsed() <= span);
         heard.map(|(&node, sighting)| (node, sighting.upgraded)).collect()
     }

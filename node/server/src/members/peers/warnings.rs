@@ -143,7 +143,8 @@ impl Warnings {
     #[must_use]
     pub fn own(&self) -> v1::Warnings {
         let own = self.own.lock().map_or(0, |dates| clock::unix_seconds().saturating_sub(dates.not_before));
-        let (late_agents, lacking_agents) = (self.late.lock().fresh(), self.lacking.lock().fresh());
+        let late_agents = self.late.lock().fresh();
+        let lacking_agents = self.lacking.lock().fresh();
         let MissingLogs { looked_at_ms, of: logs_to_copy, keys, complete_before } = self.lacking_logs.lock().clone();
         let backlog = self.backlog.get().map(|backlog| *backlog.lock()).unwrap_or_default();
         let sent_before = if backlog.logs == 0 { backlog.counted_at.plus(1) } else { Millis(0) };
@@ -347,7 +348,8 @@ impl Warnings {
     #[must_use]
     pub fn of_agents(&self, me: NodeId) -> Vec<String> {
         let told = self.all(me).into_values();
-        let (mut late, mut lacking) = (BTreeMap::new(), BTreeMap::new());
+        let mut late = BTreeMap::new();
+        let mut lacking = BTreeMap::new();
         for v1::Warnings { late_agents, lacking_agents, .. } in told {
             late.extend(late_agents);
             lacking.extend(lacking_agents);
@@ -393,7 +395,8 @@ mod tests {
 
     #[test]
     fn any_node_warns_of_all_that_are_late() {
-        let (one, two) = (Warnings::default(), Warnings::default());
+        let one = Warnings::default();
+        let two = Warnings::default();
         let now = clock::unix_seconds();
         one.renewed(since(now - 60));
         two.renewed(since(now - 5 * DAY_SECS.cast_signed()));
@@ -413,7 +416,8 @@ mod tests {
 
     #[test]
     fn a_removed_node_is_no_longer_short_of_memory() {
-        let (one, two) = (Warnings::default(), Warnings::default());
+        let one = Warnings::default();
+        let two = Warnings::default();
         two.found_shortages(vec![Finding { code: "memory".to_owned(), ..Finding::default() }]);
         one.heard_node(2, Some(two.own()));
         assert!(one.short_of(1, "memory").contains_key(&2));
@@ -423,7 +427,8 @@ mod tests {
 
     #[test]
     fn any_node_says_what_a_worker_lacks_until_it_lacks_nothing() {
-        let (one, two) = (Warnings::default(), Warnings::default());
+        let one = Warnings::default();
+        let two = Warnings::default();
         two.heard_agent(WorkerId(1), 0, "inodes: 0 free in /data");
         one.heard_node(2, Some(two.own()));
         let expected = format!("worker {} gets no jobs; it lacks inodes: 0 free in /data", WorkerId(1));

@@ -56,7 +56,8 @@ impl Announcer {
         before: u64,
         after: FinalizeAfter,
     ) -> Result<Self, Failure> {
-        let (process, said) = (rand::rng().next_u64().max(1), watch::Sender::new(Announcement::by(identity, address)));
+        let process = rand::rng().next_u64().max(1);
+        let said = watch::Sender::new(Announcement::by(identity, address));
         if identity.level >= FEATURE_LEVEL {
             forget(dir)?;
             return Ok(Self { process, said, agrees_at_ms: Some(0), upgraded_at: None });

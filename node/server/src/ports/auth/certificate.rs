@@ -59,7 +59,8 @@ impl ClientCertificate {
 
     /// Ends a body with an error once the certificate does not count any more.
     pub(super) fn guard<R: Registry>(&self, registry: &Arc<R>, body: Body) -> Body {
-        let (certificate, registry) = (self.clone(), registry.clone());
+        let certificate = self.clone();
+        let registry = registry.clone();
         let refused = async move {
             loop {
                 time::sleep(REVOCATION_CHECK_INTERVAL).await;
@@ -108,9 +109,11 @@ pub(super) async fn decide<R: Registry>(
     if access != Access::AnyNode {
         check_status(registry, access, caller, by).await?;
     }
-    let (peer, ground) = (Peer { caller, key: certified.key }, Some(shown.verify(registry)?));
+    let peer = Peer { caller, key: certified.key };
+    let ground = Some(shown.verify(registry)?);
     check_not_replaced(registry, peer)?;
-    let (dates, scope) = (Some(certified.dates), Scope::widest(caller));
+    let dates = Some(certified.dates);
+    let scope = Scope::widest(caller);
     Ok(Some(AuthorizedCaller { peer, key: None, dates, scope, ground, view_losses: None }))
 }
 

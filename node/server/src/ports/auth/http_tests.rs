@@ -185,7 +185,8 @@ async fn pages_of_other_sites_need_a_key_and_a_named_origin() {
             send(known(CallerStatus::Good), request.body(Body::empty()).unwrap(), shown, Body::empty()).await;
         (response.status().as_u16(), response.headers().contains_key("access-control-allow-origin"))
     };
-    let (named, other) = ("https://ci.example.com", "https://other.example.com");
+    let named = "https://ci.example.com";
+    let other = "https://other.example.com";
     assert_eq!(ask(named, Shown::Key("read")).await, (200, true));
     assert_eq!(ask(other, Shown::Key("read")).await, (200, false), "the browser keeps the answer from the page");
     for origin in [named, other] {

@@ -50,7 +50,8 @@ pub async fn complete(
         let secret = base32::decode(&token.secret).ok_or_else(|| refused(&"a token is damaged"))?;
         let left = u64::try_from(token.expires_at - clock::unix_seconds()).unwrap_or_default();
         if left > 0 {
-            let (ttl_ms, uses) = (left.saturating_mul(1_000), token.uses);
+            let ttl_ms = left.saturating_mul(1_000);
+            let uses = token.uses;
             let create = CreateToken { token: token.id, role: token.role, secret, ttl_ms, uses };
             commit(handle, Caller::Admin(founder.admin), Command::CreateToken(create)).await?;
         }

@@ -31,7 +31,8 @@ impl Tasks {
     }
 
     fn spawn_boxed(&mut self, name: &'static str, task: BoxFuture<'static, Result<(), String>>) {
-        let (stop, failures) = (self.stop.clone(), self.failures.0.clone());
+        let stop = self.stop.clone();
+        let failures = self.failures.0.clone();
         self.set.spawn(async move {
             // A panic is a failure like any other.
             let ended = AssertUnwindSafe(task).catch_unwind().await;

@@ -75,7 +75,9 @@ fn name(first: &str) -> String {
 pub async fn seek(others: &[String], first: &str, token: &Token, time_limit: Duration) -> Result<Discovery, Failure> {
     let tls = NodeVerifier::pinned(token.authority).client_config(None).map(Arc::new);
     let tls = tls.map_err(|error| Failure::other(error.to_string()))?;
-    let (begin, mut majority_since, mut reminded) = (Instant::now(), None, None::<Instant>);
+    let begin = Instant::now();
+    let mut majority_since = None;
+    let mut reminded = None::<Instant>;
     loop {
         let answers = join_all(others.iter().map(|other| ask(other, first, &tls))).await;
         let waited = majority_since.map_or(Duration::ZERO, |since: Instant| since.elapsed());
@@ -144,7 +146,8 @@ impl WaitResponder {
         authority: &Authority,
     ) -> Result<Self, Failure> {
         // No node has the id 0, so this certificate is good for nothing else.
-        let (nobody, key) = (Subject { cluster, caller: Caller::Node(0) }, KeyPair::generate().map_err(broken)?);
+        let nobody = Subject { cluster, caller: Caller::Node(0) };
+        let key = KeyPair::generate().map_err(broken)?;
         let names: Vec<_> = Host::named(&name(first)).into_iter().collect();
         let chain = authority.issue_http(nobody, &names, &key).map_err(broken)?;
         let chain = tls::certificates("certificate", chain.as_bytes()).map_err(broken)?;
@@ -168,7 +171,8 @@ async fn answer(listener: tokio::net::TcpListener, name: String, config: Arc<Ser
         };
         while handshakes.try_join_next().is_some() {}
         if handshakes.len() < MAX_HANDSHAKES {
-            let (name, config) = (name.clone(), config.clone());
+            let name = name.clone();
+            let config = config.clone();
             handshakes.spawn(async move { drop(timeout(CONNECT_TIMEOUT, agree(tcp, &name, config)).await) });
         }
     }
