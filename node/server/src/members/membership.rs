@@ -1,12 +1,12 @@
 //! Reconciles the Raft membership with the members in the state. Only the leader does this.
 //!
-//! Members enrol and leave by commands, which change the state. This loop then changes the membership, one step at a
+//! Members enroll and leave by commands, which change the state. This loop then changes the membership, one step at a
 //! time: a member that Raft does not know becomes a learner, a learner that has caught up becomes a voter, and a
 //! removed member leaves. A leader that is removed hands its leadership over first, and its successor removes it. The
-//! loop derives each step from the state and the membership, so a new leader simply goes on.
+//! loop derives each step from the state and the membership, so a new leader continues where the old one stopped.
 //!
-//! Two voters survive no failure, so a new cluster must not have two for longer than needed. Where the number of voters is
-//! odd, two learners become voters in one change. The first that has caught up waits a while for another.
+//! Two voters survive no failure, so a new cluster must not have two for longer than needed. If the number of voters is
+//! odd, two learners are therefore promoted in one change. The first learner to catch up briefly waits for a second.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -28,7 +28,7 @@ use crate::members::peers::Peers;
 const MAX_LAG: u64 = 128;
 /// A learner that has not answered for this long does not become a voter, because its vote would be missing at once.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(1);
-/// The feature level from which on the old self of a node can be removed.
+/// The first feature level that has the `RetireNode` command.
 const RETIRE_LEVEL: u32 = 3;
 const RETIRE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -39,7 +39,7 @@ const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     Remove(NodeId),
-    /// Make this learner a voter, because it has caught up, and at the same time another one.
+    /// Promote a learner that has caught up, and optionally a second one in the same change.
     Promote(NodeId, Option<NodeId>),
     /// Make a learner that has caught up a voter, in place of the member that it replaces.
     Swap {
@@ -48,7 +48,7 @@ enum Step {
         /// The node that votes instead.
         new: NodeId,
     },
-    /// Remove the old self of a learner, which has lost its disk and joined again, from the state.
+    /// Remove `old` from the state: that node has lost its disk and has joined again as the learner `new`.
     Retire {
         old: NodeId,
         new: NodeId,
@@ -60,7 +60,7 @@ enum Step {
     Wait,
     /// Wait for a second learner, so that both become voters at once.
     Pair,
-    /// Nothing: the membership is as it should be.
+    /// The membership matches the state.
     Rest,
 }
 
@@ -72,21 +72,25 @@ pub async fn run(handle: Handle, peers: Arc<Peers>, stop: CancellationToken) {
 async fn follow(handle: &Handle, peers: &Peers) {
     let mut leadership = handle.leadership();
     let mut members = handle.subscribe(Topic::Members);
-    // Since when a learner waits for another.
-    let mut waiting: Option<Instant> = None;
+    // When a learner began to wait for a second one.
+    let mut pairing_since: Option<Instant> = None;
+
     loop {
-        if leadership.wait_for(|part| matches!(part, Leadership::Leading { .. })).await.is_err() {
+        if leadership.wait_for(|role| matches!(role, Leadership::Leading { .. })).await.is_err() {
             return;
         }
+
         members.borrow_and_update();
         let state = handle.view().state;
-        // Raft connects to a new member as soon as it is added, so its address has to be known before.
         let raft = handle.status();
+        // Raft connects to a new member as soon as it is added, so its address must be known first.
         peers.follow(&state, &raft);
-        let step = next(&state, &raft, waiting.is_none_or(|since| since.elapsed() < PAIRING_TIMEOUT));
+
+        let may_wait_for_pair = pairing_since.is_none_or(|since| since.elapsed() < PAIRING_TIMEOUT);
+        let step = next(&state, &raft, may_wait_for_pair);
         let pause = match step {
             Step::Rest => {
-                waiting = None;
+                pairing_since = None;
                 tokio::select! {
                     changed = members.changed() => if changed.is_err() { return },
                     changed = leadership.changed() => if changed.is_err() { return },
@@ -95,18 +99,18 @@ async fn follow(handle: &Handle, peers: &Peers) {
             }
             Step::Wait => CATCH_UP_POLL_INTERVAL,
             Step::Pair => {
-                waiting.get_or_insert_with(Instant::now);
+                pairing_since.get_or_insert_with(Instant::now);
                 CATCH_UP_POLL_INTERVAL
             }
             step => match make(handle, step).await {
                 Ok(()) => {
                     if matches!(step, Step::Promote(..)) {
-                        waiting = None;
+                        pairing_since = None;
                     }
                     continue;
                 }
-                Err(why) => {
-                    tracing::info!(?step, why, "membership change failed; retrying");
+                Err(error) => {
+                    tracing::info!(?step, why = error, "membership change failed; retrying");
                     RETRY_DELAY
                 }
             },
@@ -134,39 +138,43 @@ async fn make(handle: &Handle, step: Step) -> Result<(), String> {
         }
         Step::Wait | Step::Pair | Step::Rest => return Ok(()),
     }
+
     tracing::info!(?step, "changed the membership");
     Ok(())
 }
 
-/// Removals come first, so that a removed member does not vote on what follows. The exception is a member that was
-/// replaced: it stays until its replacement can vote, so that no more votes are needed than before. It does not vote
-/// itself, because it has forgotten what it had acknowledged. `patient` says whether a learner may wait for another.
-fn next(state: &State, raft: &Status, patient: bool) -> Step {
+/// Decides the next change of the membership.
+///
+/// Removals come first, so that a removed member does not vote on later changes. The exception is a replaced member: it
+/// stays until its replacement can vote, so that the quorum does not grow. Meanwhile it casts no votes, because it has
+/// forgotten what it had acknowledged.
+fn next(state: &State, raft: &Status, may_wait_for_pair: bool) -> Step {
     if raft.changing {
         // The loop waits for both steps of its own changes. So a change that is half done here was begun by another
         // leader.
         return if raft.half_changed { Step::Finish } else { Step::Wait };
     }
-    let member = |node: &NodeId| raft.counts_in(*node);
-    let present: Vec<_> = state.members().filter(|member| member.removed_at.is_none()).collect();
-    // Silent members leave first: the majority may need the others until then.
-    if let Some(gone) =
-        state.members().filter(|member| must_leave(state, raft, member)).min_by_key(|gone| is_alive(raft, gone.id))
-    {
-        return Step::Remove(gone.id);
+
+    // Silent members leave first, because the majority may need the live ones until then.
+    let leaving = state.members().filter(|member| must_leave(state, raft, member));
+    if let Some(member) = leaving.min_by_key(|member| is_alive(raft, member.id)) {
+        return Step::Remove(member.id);
     }
-    if let Some(new) = present.iter().find(|present| !member(&present.id)) {
+
+    let present: Vec<_> = state.members().filter(|member| member.removed_at.is_none()).collect();
+    if let Some(new) = present.iter().find(|member| !raft.counts_in(member.id)) {
         return Step::Add(new.id);
     }
     let learners: Vec<_> = present.iter().filter(|member| raft.learners.contains(&member.id)).collect();
     if learners.is_empty() {
         return Step::Rest;
     }
+
     let mut ready = Vec::new();
     for learner in learners.iter().filter(|learner| caught_up(raft, learner.id)) {
         if let Some(old) = state.old_self(learner.id).filter(|_| state.feature_level() >= RETIRE_LEVEL) {
-            // This leader has reached the learner at the address. So the old self is not there any more: it has lost its disk,
-            // or has moved, and says so in a moment.
+            // The learner answers at the address of `old`, so `old` has either lost its disk or moved. If it is still
+            // alive, it has moved and will announce its new address in a moment.
             if is_alive(raft, old.id) {
                 continue;
             }
@@ -177,16 +185,18 @@ fn next(state: &State, raft: &Status, patient: bool) -> Step {
         }
         ready.push(learner.id);
     }
+
+    // Keep the number of voters odd if possible.
     let odd = raft.voters.len() % 2 == 1;
     match ready[..] {
         [] => Step::Wait,
         [one, other, ..] if odd => Step::Promote(one, Some(other)),
-        [_] if odd && patient && learners.len() > 1 => Step::Pair,
+        [_] if odd && may_wait_for_pair && learners.len() > 1 => Step::Pair,
         [one, ..] => Step::Promote(one, None),
     }
 }
 
-/// Whether Raft still counts a member that is removed, and does not wait for its replacement.
+/// Whether a removed member must now leave Raft. A replaced voter stays until its replacement can vote.
 fn must_leave(state: &State, raft: &Status, member: &Member) -> bool {
     let heir = member.replaced_by.and_then(|heir| state.member(heir));
     let awaits_heir = heir.is_some_and(|heir| heir.removed_at.is_none() && !raft.voters.contains(&heir.id));
@@ -200,13 +210,14 @@ pub fn remaining_voters(state: &State, raft: &Status) -> BTreeSet<NodeId> {
     raft.voters.iter().copied().filter(|voter| !leaves(*voter)).collect()
 }
 
-/// Says what to do if a removed voter cannot leave, because the others have no majority without it.
+/// Advice for the operator if a removed voter cannot leave, because the others have no majority without it.
 #[must_use]
 pub fn blocked_removal(state: &State, raft: &Status, answers: impl Fn(NodeId) -> bool) -> Option<String> {
     let remaining = remaining_voters(state, raft);
     let needed = raft.voters.iter().find(|voter| !remaining.contains(voter))?;
     let silent: Vec<_> = remaining.iter().filter(|voter| !answers(**voter)).collect();
     let first = silent.first().filter(|_| silent.len() * 2 >= remaining.len())?;
+
     Some(format!(
         "node {needed} is removed, but still has a vote that the majority needs: keep it running, and start or remove node {first}"
     ))
@@ -220,7 +231,7 @@ fn caught_up(raft: &Status, learner: NodeId) -> bool {
     })
 }
 
-/// Whether a node is this leader, or has answered it a moment ago.
+/// Whether a node is this leader, or has recently answered it.
 fn is_alive(raft: &Status, node: NodeId) -> bool {
     let peer = raft.peers.iter().find(|peer| peer.node == node);
     node == raft.node_id || peer.and_then(|peer| peer.heard).is_some_and(|heard| heard <= LIVENESS_TIMEOUT + raft.slack)

@@ -1,4 +1,4 @@
-//! The other nodes: who is a member, where each is reached, which of two copies goes on, and when an upgrade is finalized.
+//! The other nodes: membership, their addresses, detection of cloned nodes, and the finalization of upgrades.
 
 pub mod membership;
 pub mod peers;
@@ -14,15 +14,15 @@ use tonic::transport::Channel;
 
 use self::peers::Peers;
 
-/// The other members, to dial and to judge.
+/// Channels to the other members, and their health.
 pub trait Members: Dialer {
     /// A channel for large transfers, which must not hold up Raft.
     fn bulk_channel(&self, node: NodeId) -> Option<Channel>;
-    /// A channel with a connection of its own. Streams that nobody reads would use up the window of a shared one.
+    /// A channel with a dedicated connection. Unread streams would exhaust the HTTP/2 window of a shared connection.
     fn own_channel(&self, node: NodeId) -> Option<Channel>;
-    /// For how long nothing was heard of a member.
+    /// The time since the last contact with a member.
     fn silent_for(&self, node: NodeId) -> Duration;
-    /// For how long a member was not seen [healthy](Peers::is_healthy).
+    /// The time since a member was last seen [healthy](Peers::is_healthy).
     fn unhealthy_for(&self, node: NodeId) -> Duration;
 }
 

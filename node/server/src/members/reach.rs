@@ -1,14 +1,14 @@
 //! Chooses the advertised address of a node that listens on all addresses of its machine.
 //!
-//! The machine may have several addresses, or none yet: a node starts before its network is there, or gets another address
-//! while it runs. These are tried in order:
+//! The machine may have several addresses, or none yet: a node can start before the network is up, or get another
+//! address while it runs. These are tried in order:
 //!
 //! 1. the address from which the machine sends to the other members,
 //! 2. the one from which it sends to the rest of the world (the default route),
 //! 3. its only other address.
 //!
-//! A loopback address is of no use to other machines. It is told only as long as there is nothing else, and either there
-//! are no other members or they are on loopback, too.
+//! A loopback address is of no use to other machines. It is advertised only as long as there is no other address, and
+//! only if all other members, if any, are on loopback too.
 
 use std::{
     net::{IpAddr, SocketAddr, UdpSocket},
@@ -32,9 +32,9 @@ use crate::{
 };
 
 const ADDRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Nobody has these addresses (RFC 5737, RFC 3849), so the kernel takes the default route to them.
+/// Addresses reserved for documentation (RFC 5737, RFC 3849). The kernel picks the default route for them.
 const FAR_AWAY: [&str; 2] = ["192.0.2.1", "2001:db8::1"];
-/// How the names of interfaces begin that container engines and hypervisors make for this machine alone.
+/// Name prefixes of the host-only interfaces that container engines and hypervisors create.
 const INTERNAL: [&str; 8] = ["docker", "br-", "veth", "virbr", "cni", "podman", "lxc", "lxd"];
 
 #[derive(Clone, Debug)]
@@ -46,17 +46,17 @@ struct Interface {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum LocalAddress {
     One(IpAddr),
-    /// Nothing tells which of them others reach.
+    /// It is unknown which of these addresses other machines can reach.
     Several(Vec<IpAddr>),
     Nothing,
 }
 
 impl Reach {
-    /// The addresses of members that are known, and that of this node when it ran last, decide between several addresses.
-    /// A node that belongs to a cluster already waits until it has an address, at most `timeout`.
+    /// Finds the address to advertise. If the machine has several, the routes to `members` decide, and then the node's
+    /// `before` address. If it has none and members are on other machines, this waits for one until `timeout`.
     ///
     /// # Errors
-    /// Bad input: this machine has several addresses, and others may reach it at any of them. Unreachable: it has none.
+    /// Bad input if the choice between several addresses is ambiguous. Unreachable if the machine has no address.
     pub async fn find(
         &self,
         members: &[String],
@@ -64,12 +64,15 @@ impl Reach {
         timeout: Option<Duration>,
     ) -> Result<String, Failure> {
         let &Self::Any { port, v6 } = self else { return Ok(self.configured()) };
+
         let begin = Instant::now();
         let mut told = false;
         let before = before.and_then(|address| address.parse::<SocketAddr>().ok()).map(|address| address.ip());
+
         loop {
             let others = addresses_of(members).await;
             let none_elsewhere = members.is_empty() || (!others.is_empty() && others.iter().all(IpAddr::is_loopback));
+
             let ip = match detect(v6, &others) {
                 LocalAddress::One(ip) => ip,
                 LocalAddress::Several(all) => match before.filter(|before| all.contains(before)) {
@@ -83,7 +86,7 @@ impl Reach {
                     loopback(v6)
                 }
                 LocalAddress::Nothing => match before.filter(|before| !before.is_loopback()) {
-                    // Probably it gets the same address again. If not, `follow` notices.
+                    // The machine will probably get the same address again. If not, `follow` notices.
                     Some(before) => before,
                     None if timeout.is_some_and(|timeout| begin.elapsed() >= timeout) => {
                         return Err(Failure::unreachable(no_address(v6)));
@@ -102,7 +105,7 @@ impl Reach {
         }
     }
 
-    /// The address that does not depend on the network, or that of this machine alone.
+    /// The configured address, or loopback if the node listens on all addresses.
     #[must_use]
     pub fn configured(&self) -> String {
         match self {
@@ -111,26 +114,29 @@ impl Reach {
         }
     }
 
-    /// Tells the others a new address when this machine no longer has the one that they know, until `stop`.
+    /// Announces a new address whenever the machine loses the advertised one, until `stop`.
     pub async fn follow(self, own: Arc<Announcer>, peers: Arc<Peers>, dir: Arc<DataDir>, stop: CancellationToken) {
         let Self::Any { port, v6 } = self else { return stop.cancelled().await };
+
         while stop.run_until_cancelled(sleep(ADDRESS_POLL_INTERVAL)).await.is_some() {
-            let said = own.said().address;
-            let known = said.parse::<SocketAddr>().ok().map(|address| address.ip());
+            let advertised = own.said().address;
+            let known = advertised.parse::<SocketAddr>().ok().map(|address| address.ip());
             if known.is_some_and(|ip| !ip.is_loopback() && is_local(ip)) {
                 continue;
             }
+
             let members: Vec<_> = peers.book().borrow().entries().map(|(_, address, _)| address.to_owned()).collect();
             let LocalAddress::One(ip) = detect(v6, &addresses_of(&members).await) else { continue };
             let address = SocketAddr::new(ip, port).to_string();
-            if address == said {
+            if address == advertised {
                 continue;
             }
+
             let own = own.clone();
             let dir = dir.clone();
             let new = address.clone();
             match spawn_blocking(move || own.say_again(&dir, &new, 0)).await {
-                Ok(Ok(())) => tracing::info!(before = said, address, "this node's address has changed"),
+                Ok(Ok(())) => tracing::info!(before = advertised, address, "this node's address has changed"),
                 Ok(Err(failure)) => tracing::warn!(%failure, address, "cannot announce this node's new address"),
                 Err(error) => tracing::error!(%error, "the task that announces this node's new address failed"),
             }
@@ -164,7 +170,7 @@ fn loopback(v6: bool) -> IpAddr {
     if v6 && !is_local(v4) { IpAddr::from([0, 0, 0, 0, 0, 0, 0, 1]) } else { v4 }
 }
 
-/// Looks at the machine's network as it is now.
+/// Chooses an address from the machine's current interfaces and routes.
 fn detect(v6: bool, members: &[IpAddr]) -> LocalAddress {
     let interfaces = getifaddrs().into_iter().flatten().filter(|found| found.flags.contains(InterfaceFlags::IFF_UP));
     let own: Vec<_> = interfaces
@@ -175,6 +181,7 @@ fn detect(v6: bool, members: &[IpAddr]) -> LocalAddress {
             Some(Interface { name: found.interface_name, address })
         })
         .collect();
+
     choose(v6, members, &own, source)
 }
 
@@ -191,21 +198,27 @@ fn choose(v6: bool, members: &[IpAddr], own: &[Interface], source: impl Fn(IpAdd
         IpAddr::V4(ip) => !ip.is_loopback() && !ip.is_unspecified() && !ip.is_link_local(),
         IpAddr::V6(ip) => v6 && !ip.is_loopback() && !ip.is_unspecified() && !ip.is_unicast_link_local(),
     };
+
+    // Prefer the source address of the route to a member, and then that of the default route.
     let members = members.iter().copied().filter(|member| !member.is_loopback());
     let far_away = FAR_AWAY.iter().filter_map(|address| address.parse().ok());
-    // Towards an address of its own, a machine sends from that address: this says nothing about other machines.
+    // The route to one of the machine's own addresses says nothing about how other machines reach it.
     let is_own = |ip: &IpAddr| own.iter().any(|own| own.address == *ip);
-    if let Some(ip) = members.filter(|member| !is_own(member)).chain(far_away).filter_map(source).find(|ip| fits(ip)) {
+    let targets = members.filter(|member| !is_own(member)).chain(far_away);
+    if let Some(ip) = targets.filter_map(source).find(|ip| fits(ip)) {
         return LocalAddress::One(ip);
     }
+
+    // There is no usable route, so choose among the interfaces.
     let is_internal = |own: &&Interface| INTERNAL.iter().any(|prefix| own.name.starts_with(prefix));
     let (internal, external): (Vec<_>, Vec<_>) = own.iter().filter(|own| fits(&own.address)).partition(is_internal);
-    let mut left: Vec<_> =
-        if external.is_empty() { internal } else { external }.iter().map(|own| own.address).collect();
-    // Most machines with both have IPv6 addresses that change.
+    let preferred = if external.is_empty() { internal } else { external };
+    let mut left: Vec<_> = preferred.iter().map(|interface| interface.address).collect();
+    // Prefer IPv4: on most dual-stack machines, the IPv6 addresses change.
     if left.iter().any(IpAddr::is_ipv4) {
         left.retain(IpAddr::is_ipv4);
     }
+
     match left[..] {
         [] => LocalAddress::Nothing,
         [one] => LocalAddress::One(one),

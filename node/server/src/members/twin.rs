@@ -1,18 +1,18 @@
 //! Detects another process with this node's identity, which exists if its machine or its data directory was copied.
 //!
-//! Each of the two would vote and acknowledge entries without knowing what the other one has promised. So only one may take
+//! Each of the two would vote and acknowledge entries without knowing what the other has promised. So only one may take
 //! part in the cluster:
 //!
-//! - A node that starts at another address than before first looks whether it still runs at the old one. Until it knows, it
-//!   sends nothing to other members ([`Peers::hold_back`]), and they do not know its new address. So it has no part in Raft
-//!   yet. If there is an answer, this process is the copy, and ends.
-//! - If the node did not run while its copy started, both get that far. The state then decides whom the others follow: the
-//!   start with the highest number, and among equal ones that which was committed first. The other process hears of that
-//!   with the answers to its Hellos. It looks whether somebody runs there, and ends: what was promised last, was promised
-//!   there.
+//! - A node that starts at a new address first probes its previous address. Meanwhile it sends nothing to other members
+//!   ([`Peers::hold_back`]), so they do not learn the new address and it takes no part in Raft. If the probe is
+//!   answered, this process is the copy, and exits.
+//! - If the original was down while the copy started, both pass that probe. The state then decides which process the
+//!   other members talk to: the one with the highest start counter or, in a tie, the one that was committed first. The
+//!   loser learns this from the answers to its Hellos. It probes the winner's address and exits if the winner runs,
+//!   because the winner has made the latest promises.
 //!
-//! `address.toml` has the address at which the node ran last. A process that gives way writes down that of the other one, so
-//! that it also gives way if it is started again.
+//! `address.toml` holds the address at which the node last ran. A process that yields records the address of its twin,
+//! so that it yields again after a restart.
 
 use std::{sync::Arc, time::Duration};
 
@@ -33,18 +33,17 @@ use crate::{
     },
 };
 
-/// How often an address is tried before it counts as deserted.
+/// After this many unanswered probes, no twin is assumed to run at an address.
 const PROBE_ATTEMPTS: usize = 2;
-/// How long one try may take. Meanwhile the node says nothing, and readers of the output that it holds wait. The address of a machine
-/// that is gone never answers.
+/// Probes of a machine that is gone always time out. Meanwhile this node is silent, and readers of its job logs wait.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(750);
 
-/// Where to look for another process before this one takes part in the cluster. `before` is where the node ran last, `now`
-/// where it is reached now.
+/// The address to probe for a twin before this process takes part in the cluster. `before` is the address at which the
+/// node last ran, and `now` is its current address.
 #[must_use]
 pub fn suspect(before: Option<&str>, now: &str) -> Option<String> {
-    // Nobody else can listen on an address of this machine on which this process listens. A copy on another machine may have
-    // been told the same name or address, though.
+    // No twin can listen on a local address that this process has bound. Any other address must be probed even if it is
+    // unchanged, because a copy on another machine may be configured with the same one.
     let is_here = || now.parse::<std::net::SocketAddr>().is_ok_and(|now| is_local(now.ip()));
     before.filter(|before| *before != now || !is_here()).map(str::to_owned)
 }
@@ -52,27 +51,30 @@ pub fn suspect(before: Option<&str>, now: &str) -> Option<String> {
 /// Looks for another process with this node's identity.
 pub struct TwinDetector {
     pub myself: Arc<LocalNode>,
-    /// Is told to hold back messages, and hears whom others follow.
+    /// Holds back messages during the first probe, and reports which address the other members have for this node.
     pub peers: Arc<Peers>,
-    /// Where the node's address is noted.
+    /// Stores the node's address.
     pub dir: Arc<DataDir>,
 }
 
 impl TwinDetector {
-    /// Returns if another process is this node. `suspect` is where it may run; until this has looked there, the node must
-    /// hold back its messages.
+    /// Resolves when another process with this node's identity is detected. The node must hold back its messages until
+    /// the `suspect` address has been probed.
     pub async fn found(&self, suspect: Option<String>) -> Failure {
         if let Some(address) = suspect
             && self.runs_at(&address).await
         {
             return self.give_way(address).await;
         }
+
         let dir = self.dir.clone();
         let address = self.myself.address();
         if let Ok(Err(failure)) = spawn_blocking(move || note_address(&dir, &address)).await {
             tracing::warn!(%failure, "cannot save this node's address");
         }
         self.peers.speak();
+
+        // Watch for members that know a newer start of this node.
         let mut followed = self.peers.followed();
         loop {
             if followed.changed().await.is_err() {
@@ -85,7 +87,8 @@ impl TwinDetector {
             if self.runs_at(&address).await {
                 return self.give_way(address).await;
             }
-            // That start has ended, or `identity.toml` is an older copy.
+
+            // The other process has exited, or `identity.toml` was restored from an older copy.
             tracing::warn!(address, "other members have a stale address for this node; announcing the current one");
             let own = self.myself.own.clone();
             let dir = self.dir.clone();
@@ -96,12 +99,13 @@ impl TwinDetector {
         }
     }
 
-    /// Whether a process answers at `address` that proves this node's identity and is not this one.
+    /// Whether a different process with this node's identity answers at `address`.
     async fn runs_at(&self, address: &str) -> bool {
         let name = tls::node_name(self.myself.node);
         let tls = self.peers.tls().borrow().clone();
-        // No start has the number 0, so nobody takes this for news.
+        // Real start counters are never 0, so the receiver does not take this Hello for an address change.
         let request = HelloRequest { start_counter: 0, ..self.myself.request(&self.peers, 0) };
+
         for _ in 0..PROBE_ATTEMPTS {
             let answer = async {
                 let channel = connector::connect(address, &name, tls.clone()).await.ok()?;
@@ -122,6 +126,7 @@ impl TwinDetector {
              run. To make this machine a node of its own, empty the directory and use `join`",
             dir.path().display()
         ));
+
         if let Ok(Err(failure)) = spawn_blocking(move || note_address(&dir, &address)).await {
             tracing::warn!(%failure, "cannot save the address of the other process");
         }

@@ -1,8 +1,8 @@
 //! Finalizes upgrades: carries out what [`hodei_scheduler::upgrade`] decides.
 //!
-//! Every node runs [`Finalizer::run`]. It looks at the state and at what the members have said ([`Peers`]), and takes
-//! the next step: it tells the others a higher feature level ([`Announcer`]), or, if it leads, raises the level of the
-//! cluster. The command `cluster upgrade finalize` takes the same steps on the node that was asked, without waiting for
+//! Every node runs [`Finalizer::run`]. It derives the next step from the state and the members' Hellos ([`Peers`]):
+//! either it announces a higher feature level ([`Announcer`]) or, as the leader, it raises the level of the cluster.
+//! `cluster upgrade finalize` takes the same steps on the node that gets the request, without waiting for
 //! `finalize_after`.
 
 mod own;
@@ -25,17 +25,24 @@ use crate::{
     members::peers::{Peers, hello::LocalNode},
 };
 
-/// How often to look if no member changes.
+/// How often the next step is checked while no member changes.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The same while an administrator waits.
+/// How often the next step is checked while an administrator waits for finalization.
 const FINALIZE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// What has caused a step of the finalizer.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Trigger {
+    /// The background loop, which waits for `finalize_after`.
+    Automatic,
+    Administrator,
+}
 
 #[derive(Clone)]
 pub struct Finalizer {
     pub myself: Arc<LocalNode>,
     pub handle: Handle,
-    /// What the members have said.
+    /// Knows the feature levels that the members have announced.
     pub peers: Arc<Peers>,
     /// Where this node's level is written.
     pub dir: Arc<DataDir>,
@@ -49,14 +56,17 @@ impl Finalizer {
 
     async fn follow(&self) {
         let mut members = self.handle.subscribe(Topic::Members);
-        let mut told = None;
+        let mut last_error = None;
         loop {
             // Log each reason once.
-            let trouble = self.step(false).await.err();
-            if let Some(why) = trouble.as_ref().filter(|_| trouble != told) {
-                tracing::warn!(why, "cannot finalize the upgrade yet");
+            let error = self.step(Trigger::Automatic).await.err();
+            if error != last_error
+                && let Some(error) = &error
+            {
+                tracing::warn!(why = error, "cannot finalize the upgrade yet");
             }
-            told = trouble;
+            last_error = error;
+
             if let Ok(Err(_)) = timeout(IDLE_POLL_INTERVAL, members.changed()).await {
                 return;
             }
@@ -66,11 +76,12 @@ impl Finalizer {
     /// Finalizes the upgrade now, and returns the feature level of the cluster.
     ///
     /// # Errors
-    /// A member is off or runs an older release; or finalization has begun and is not complete at the deadline.
+    /// A member is down or runs an older release, or finalization has begun but is not complete at the deadline.
     pub async fn finalize(&self, by: Instant) -> Result<u32, Status> {
         self.handle.read(by).await.map_err(error::read)?;
+
         loop {
-            let last = match self.step(true).await {
+            let blocker = match self.step(Trigger::Administrator).await {
                 Err(why) => Some(why),
                 Ok(Step::Rest) => return Ok(self.handle.inspect(hodei_state::State::feature_level)),
                 Ok(Step::Wait(pending)) if !pending.begun => {
@@ -82,8 +93,9 @@ impl Finalizer {
                 Ok(Step::Wait(pending)) => hodei_api_types::upgrade::waits_for(&pending.off, &pending.old),
                 Ok(Step::Say(_) | Step::Raise(_)) => None,
             };
+
             if timeout_at(by, tokio::time::sleep(FINALIZE_POLL_INTERVAL)).await.is_err() {
-                let why = last.unwrap_or_else(|| "not every node has answered".to_owned());
+                let why = blocker.unwrap_or_else(|| "not every node has answered".to_owned());
                 return Err(error::outcome_unknown(format!(
                     "finalization has started and continues in the background: {why}"
                 )));
@@ -97,11 +109,13 @@ impl Finalizer {
         upgrade::pending(&self.handle.view().state, self.myself.own.said().level, &self.heard())
     }
 
-    /// Takes the next step, and returns it. `asked`: an administrator has asked for it.
-    async fn step(&self, asked: bool) -> Result<Step, String> {
+    /// Takes the next step, and returns it.
+    async fn step(&self, trigger: Trigger) -> Result<Step, String> {
         let me = self.myself.node;
-        let says = self.myself.own.said().level;
-        let step = upgrade::next(&self.handle.view().state, me, says, &self.heard(), asked);
+        let announced_level = self.myself.own.said().level;
+        let is_requested = trigger == Trigger::Administrator;
+        let step = upgrade::next(&self.handle.view().state, me, announced_level, &self.heard(), is_requested);
+
         match step {
             Step::Say(level) => {
                 let myself = self.myself.clone();

@@ -1,4 +1,4 @@
-//! Knows the CA in use. A node starts with the one in its files, and follows the state from then on.
+//! Tracks the CA in use. A node starts with the CA in its files, and follows the state from then on.
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ impl Authorities {
         Self { handle, key_ring: credentials.key_ring.clone(), in_use }
     }
 
-    /// The CA in use. If the key of a new one cannot be opened, it is still the former; [`super::renewal`] reports that.
+    /// The CA in use, or the previous CA if the new one's key cannot be decrypted. [`super::renewal`] logs that error.
     #[must_use]
     pub fn current(&self) -> Arc<Authority> {
         self.follow().unwrap_or_else(|_| self.in_use.borrow().clone())
@@ -39,7 +39,11 @@ impl Authorities {
         let mut followed = Ok(());
         // The state is read under the channel's lock, so that an older state never replaces a newer one.
         self.in_use.send_if_modified(|held| match successor(held, &self.handle.view().state, &self.key_ring) {
-            Ok(next) => next.map(|next| *held = Arc::new(next)).is_some(),
+            Ok(Some(next)) => {
+                *held = Arc::new(next);
+                true
+            }
+            Ok(None) => false,
             Err(failure) => {
                 followed = Err(failure);
                 false
@@ -48,25 +52,27 @@ impl Authorities {
         followed.map(|()| self.in_use.borrow().clone())
     }
 
-    /// Reports each change.
+    /// Reports each change of the CAs.
     #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<Arc<Authority>> {
         self.in_use.subscribe()
     }
 }
 
-/// What takes the place of `held` in this state; `None` if it stays.
+/// The CA that replaces `held` according to `state`, or `None` if `held` is up to date.
 ///
 /// # Errors
-/// The key of the CA in use cannot be opened.
+/// The key of the CA in use cannot be decrypted.
 pub fn successor(held: &Authority, state: &State, key_ring: &KeyRing) -> Result<Option<Authority>, Failure> {
-    // A node that joins gets the CA in use, and then applies a log in which earlier ones are. One of them may be stolen.
+    // A joining node is given the current CA, and then replays a log in which earlier CAs are in use. Their keys may
+    // have been stolen, so the state is ignored until it has reached the CA that this node holds.
     let has_caught_up = state.cas().any(|ca| ca.state != CaState::Unused && ca.certificate == held.der().as_ref());
     let Some(ca) = state.ca_in_use().filter(|_| has_caught_up) else { return Ok(None) };
     let lineage = Lineage::of(state, ca);
     if lineage == *held.lineage() {
         return Ok(None);
     }
+
     let failed = |why: &dyn std::fmt::Display| Failure::other(format!("the key of CA {}: {why}", ca.number));
     let sealed = ca.key.as_ref().ok_or_else(|| failed(&"it is missing"))?;
     let key = key_ring.open_ca_key(state, &ca.certificate, sealed).map_err(|error| failed(&error))?;

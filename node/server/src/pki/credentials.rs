@@ -34,15 +34,15 @@ pub struct Credentials {
     /// SHA-256 of the node's public key.
     pub key: [u8; 32],
     certified: Certified,
-    /// The host at which clients reach this node, as a further name in the certificate.
+    /// The host at which clients reach this node. The certificate has it as an additional name.
     host: Option<Host>,
     chain: String,
     key_pem: String,
 }
 
 impl Credentials {
-    /// Reads and checks the files, and renews the certificate if it is due, if its chain is out of date, or if it does not
-    /// name the host of `advertise`. Without `advertise`, this node does not serve.
+    /// Reads and checks the files. Renews the certificate if it is due, if its chain is out of date, or if it does not
+    /// name the host of `advertise`. `advertise` is `None` if the node will not serve.
     ///
     /// # Errors
     /// Bad input if the directory belongs to another cluster or node. Otherwise a file is missing or damaged.
@@ -50,13 +50,17 @@ impl Credentials {
         let read = |name: &str| {
             dir.read_pem(name)?.ok_or_else(|| Failure::other(format!("{} is missing", dir.join(name).display())))
         };
-        let (ca, ca_key) = (read("pki/ca.pem")?, read("pki/ca.key")?);
+        let ca = read("pki/ca.pem")?;
+        let ca_key = read("pki/ca.key")?;
         let chain = read("pki/node.pem")?;
         let key_pem = read("pki/node.key")?;
+
         let damaged = |error: PkiError| Failure::other(format!("{}: {error}", dir.join("pki").display()));
         let authority = Authority::load(&ca, &ca_key).map_err(damaged)?;
         let key_pair = KeyPair::from_pem(&key_pem).map_err(|error| damaged(error.into()))?;
         let key = request::key_hash(&key_pair);
+
+        // The certificate must be for this node and its key.
         let subject = node(identity.cluster_id, identity.node_id);
         let mut issuers = tls::certificates("node.pem", chain.as_bytes())
             .map_err(|error| damaged(tls::TlsError::from(error).into()))?;
@@ -69,18 +73,19 @@ impl Credentials {
                 certified.subject
             )));
         }
+
         let key_ring = Arc::new(key_ring(dir, identity)?);
         let host = advertise.and_then(Host::of);
         let moved = host.as_ref().is_some_and(|host| !host.is_named_by(&leaf));
-        // The only CA may have issued the certificate by other means, and with another chain.
+        // With a single CA, a different chain is fine: the certificate may have been issued outside of Hodei.
         let lineage = authority.lineage();
         let outdated = lineage.chain().count() > 1 && !lineage.chain().eq(&issuers);
+
         let loaded = Self { authority: Arc::new(authority), key_ring, key, certified, host, chain, key_pem };
         if moved || outdated || loaded.is_due() { loaded.renewed(dir) } else { Ok(loaded) }
     }
 
-    /// These credentials with the host of `advertise`, which the certificate names once it is renewed. `None`: it does
-    /// already.
+    /// These credentials with the host of `advertise`, for the next renewal. `None` if the host is unchanged.
     #[must_use]
     pub fn reached_at(&self, advertise: &str) -> Option<Self> {
         let host = Host::of(advertise);
@@ -100,7 +105,7 @@ impl Credentials {
     /// Issues a new certificate, writes it to disk, and returns the credentials with it. Blocking.
     ///
     /// # Errors
-    /// The certificate cannot be made or written.
+    /// The certificate cannot be issued or written.
     pub fn renewed(&self, dir: &DataDir) -> Result<Self, Failure> {
         let failed = |error: PkiError| Failure::other(format!("{}: {error}", dir.join("pki").display()));
         let key_pair = KeyPair::from_pem(&self.key_pem).map_err(|error| failed(error.into()))?;
@@ -109,6 +114,7 @@ impl Credentials {
             .map_err(|error| failed(tls::TlsError::from(error).into()))?
             .remove(0);
         let certified = Certified::read(&leaf).map_err(|error| failed(error.into()))?;
+
         dir.write("pki/node.pem", chain.as_bytes(), durable::PUBLIC)?;
         Ok(Self { certified, chain, ..self.clone() })
     }
@@ -116,7 +122,7 @@ impl Credentials {
     /// Writes `authority` to disk, and returns the credentials with a certificate that it has issued. Blocking.
     ///
     /// # Errors
-    /// The certificate cannot be made, or a file cannot be written.
+    /// The certificate cannot be issued, or a file cannot be written.
     pub fn under(&self, authority: Arc<Authority>, dir: &DataDir) -> Result<Self, Failure> {
         write_authority(dir, &authority)?;
         Self { authority, ..self.clone() }.renewed(dir)
@@ -131,8 +137,8 @@ impl Credentials {
             let roots = tls::roots(self.authority.lineage().accepted())?;
             let mut chain = tls::certificates("node.pem", self.chain.as_bytes())?;
             if !chain.contains(self.authority.der()) {
-                // A party that has only a token looks for the authority's certificate here. It is missing if somebody
-                // else made the node's certificate.
+                // A client that has only a token looks for the CA's certificate in the chain. An externally issued node
+                // certificate may come without it.
                 chain.push(self.authority.der().clone());
             }
             Ok(verify::server_config(roots, chain, tls::private_key(self.key_pem.as_bytes())?)?)
@@ -149,7 +155,7 @@ impl Credentials {
         Ok(tls::client_config(self.authority.bundle_pem().as_bytes(), own)?)
     }
 
-    /// The TLS configuration with which this node dials its peers, whose keys the state has.
+    /// The TLS configuration with which this node dials its peers, once it knows their keys from the state.
     ///
     /// # Errors
     /// The files do not belong together.
@@ -160,8 +166,8 @@ impl Credentials {
     }
 }
 
-/// Writes `pki/ca.key` and `pki/ca.pem`. The key comes first, because it has its chain and works with the former `ca.pem`.
-/// Blocking.
+/// Writes `pki/ca.key` and `pki/ca.pem`. The key file comes first: it includes its chain, so it also works with the old
+/// `ca.pem` after a crash in between. Blocking.
 ///
 /// # Errors
 /// The directory is not writable.
@@ -170,7 +176,7 @@ pub fn write_authority(dir: &DataDir, authority: &Authority) -> Result<(), Failu
     dir.write("pki/ca.pem", authority.bundle_pem().as_bytes(), durable::PUBLIC)
 }
 
-/// The text in `pki/secrets.key`: the key in base 32.
+/// The content of `pki/secrets.key`: the key in base 32.
 #[must_use]
 pub fn secrets_key_text(key: &[u8; secrets::KEY_BYTES]) -> Zeroizing<String> {
     Zeroizing::new(base32::encode(key))
@@ -184,7 +190,7 @@ fn key_ring(dir: &DataDir, identity: &Identity) -> Result<KeyRing, Failure> {
     Ok(KeyRing::new(identity.cluster_id, Zeroizing::new(key)))
 }
 
-/// A node as a party of its cluster.
+/// The certificate subject of a node.
 #[must_use]
 pub fn node(cluster: ClusterId, id: NodeId) -> Subject {
     Subject { cluster, caller: Caller::Node(id) }

@@ -1,5 +1,5 @@
-//! Verifies the nodes that a node dials. The rule is that of the ports ([`super::verify`]): a certificate of any CA counts if
-//! the state has this very key for the dialled node. Otherwise the CA in use must vouch for it.
+//! Verifies the nodes that a node dials, by the same rule as for clients ([`super::verify`]). A certificate from any of
+//! the cluster's CAs is accepted if the state has its key for the dialled node. Otherwise the CA in use must vouch for it.
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
@@ -17,14 +17,14 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 pub struct MemberKeys(BTreeMap<NodeId, [u8; 32]>);
 
 impl MemberKeys {
-    /// Removed members are left out: a thief may have the key of one.
+    /// Collects the keys of the current members. The key of a removed member may have been stolen.
     #[must_use]
     pub fn of(state: &State) -> Self {
         let members = state.members().filter(|member| member.removed_at.is_none());
         Self(members.map(|member| (member.id, member.key)).collect())
     }
 
-    /// Goes by the dialled name, because a stolen CA can put any names into a certificate.
+    /// Whether `key` belongs to the dialled node. The certificate's names are ignored: a stolen CA key can forge them.
     fn has(&self, dialled: &str, key: [u8; 32]) -> bool {
         let is_dialled = |node| dialled == tls::ANY_NODE || dialled == tls::node_name(node);
         self.0.iter().any(|(&node, known)| *known == key && is_dialled(node))

@@ -1,8 +1,8 @@
 //! The certificate of the HTTP port (8080), which browsers see.
 //!
-//! Browsers do not know the cluster's CA, so users make an exception. The exception is for one certificate. The
-//! port therefore has its own, which is renewed 30 days before its end, if it lacks a name or if another CA is in
-//! use, whereas a node's other certificate is renewed every day. `--http-cert` and `--http-key` replace it.
+//! Browsers do not know the cluster's CA, so users add an exception, which holds for one certificate only. The node's
+//! main certificate changes daily, so this port has a long-lived one. It is renewed 30 days before it expires, when it
+//! lacks a host name, or when the CA is rotated. `--http-cert` and `--http-key` replace it.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -36,7 +36,7 @@ const FILE: &str = "pki/http.pem";
 const RENEWAL_MARGIN_SECS: i64 = 30 * 24 * 3_600;
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Finds or makes the certificate.
+/// Loads or issues the certificate of the HTTP port.
 #[derive(Clone)]
 pub struct HttpPort {
     dir: Arc<DataDir>,
@@ -66,13 +66,13 @@ impl HttpPort {
     /// The TLS configuration with which the port serves. Blocking.
     ///
     /// # Errors
-    /// Bad input: the given files cannot be used. Otherwise the certificate cannot be made or written.
+    /// Bad input if `--http-cert` or `--http-key` is unusable. Otherwise the certificate cannot be issued or written.
     pub fn load(&self) -> Result<ServerConfig, Failure> {
         self.config(&self.pair()?)
     }
 
-    /// Replaces the configuration when the certificate is renewed, or the given files or the CAs change, until `stop`.
-    /// The certificate also names each host at which others reach this node meanwhile.
+    /// Replaces the TLS configuration whenever the certificate or the CAs change, until `stop`. If the node's advertised
+    /// host changes, the new host is added to the certificate.
     pub async fn run(
         mut self,
         config: watch::Sender<Arc<ServerConfig>>,
@@ -84,31 +84,37 @@ impl HttpPort {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut served = None;
         let mut trouble = None;
+
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
                 _ = ticks.tick() => {}
-                // A given certificate stays the same, but its clients may have certificates of a new CA.
+                // Rebuild the configuration even if the certificate stays the same, to accept clients of a new CA.
                 Ok(()) = authority.changed() => served = None,
             }
+
             self.authority = authority.borrow().clone();
             self.names.extend(Host::of(&own.said().address).filter(|host| !self.names.contains(host)));
+
             let port = self.clone();
             let before = served.clone();
             let looked = spawn_blocking(move || {
                 let pair = port.pair()?;
-                let changed = before.as_ref() != Some(&pair);
-                Ok::<_, Failure>((changed.then(|| port.config(&pair)).transpose()?, pair))
+                let is_changed = before.as_ref() != Some(&pair);
+                let new_config = if is_changed { Some(port.config(&pair)?) } else { None };
+                Ok::<_, Failure>((new_config, pair))
             });
+
             match looked.await.map_err(|error| Failure::other(error.to_string())).flatten() {
-                Ok((changed, pair)) => {
-                    if let Some(changed) = changed {
-                        config.send_replace(Arc::new(changed));
+                Ok((new_config, pair)) => {
+                    if let Some(new_config) = new_config {
+                        config.send_replace(Arc::new(new_config));
                     }
                     if served.as_ref().is_some_and(|before| *before != pair) {
                         tracing::info!("renewed the HTTP certificate");
                     }
-                    (served, trouble) = (Some(pair), None);
+                    served = Some(pair);
+                    trouble = None;
                 }
                 // Each reason is logged once, not every minute.
                 Err(failure) if trouble.as_ref() != Some(&failure.message) => {
@@ -120,42 +126,46 @@ impl HttpPort {
         }
     }
 
-    /// What to serve with now. Makes a new certificate if the node's own one is due.
+    /// The key and chain to serve. Unless the operator has supplied them, this renews the certificate when it is due.
     fn pair(&self) -> Result<Pair, Failure> {
         if let (Some(chain), Some(key)) = (&self.web.http_cert, &self.web.http_key) {
             return Ok(Pair { chain: read(chain, "http-cert")?, key: read(key, "http-key")? });
         }
-        // A damaged file is as good as none.
+
+        // A damaged file is treated as missing.
         let known = self.dir.read_pem(FILE).ok().flatten();
         let key = known.filter(|text| self.serves(text)).map_or_else(|| self.make(), Ok)?;
+
         // The certificate stays when a CA is added or removed, but its chain does not.
         let stored = tls::certificates(FILE, key.as_bytes()).map_err(|error| Failure::other(error.to_string()))?;
         Ok(Pair { chain: ca::pem(stored.iter().take(1).chain(self.authority.http_chain())), key })
     }
 
-    /// Whether a certificate is this node's, is of the CA in use, names all hosts and does not end soon.
+    /// Whether a certificate belongs to this node, is signed by the CA in use, names all hosts and does not expire soon.
     fn serves(&self, pem: &str) -> bool {
         let Ok(chain) = tls::certificates(FILE, pem.as_bytes()) else { return false };
         let Ok((_, leaf)) = x509_parser::parse_x509_certificate(&chain[0]) else { return false };
         let lasts = leaf.validity().not_after.timestamp() - clock::unix_seconds() > RENEWAL_MARGIN_SECS;
         let is_own = Certified::read(&chain[0]).is_ok_and(|certified| certified.subject == self.subject);
+
         lasts
             && is_own
             && has_signed(self.authority.der(), &chain[0])
             && self.names.iter().all(|name| name.is_named_by(&chain[0]))
     }
 
-    /// Makes the file anew, and returns its text.
+    /// Issues a certificate for a new key, writes both to [`FILE`], and returns the file's content.
     fn make(&self) -> Result<String, Failure> {
         let failed =
             |error: hodei_client::pki::PkiError| Failure::other(format!("{}: {error}", self.dir.join(FILE).display()));
-        for host in self.names.iter().filter(|host| self.authority.try_out(self.subject.cluster, Some(*host)).is_err())
-        {
+        let is_forbidden = |host: &&Host| self.authority.try_out(self.subject.cluster, Some(*host)).is_err();
+        for host in self.names.iter().filter(is_forbidden) {
             tracing::warn!(
                 ?host,
                 "the CA's name constraints do not permit this host: clients will refuse the HTTP certificate"
             );
         }
+
         let key = KeyPair::generate().map_err(|error| failed(error.into()))?;
         let chain = self.authority.issue_http(self.subject, &self.names, &key).map_err(failed)?;
         let text = format!("{}{chain}", key.serialize_pem());
@@ -169,6 +179,7 @@ impl HttpPort {
             let chain = tls::certificates("the HTTP certificate", chain.as_bytes())?;
             Ok(verify::server_config(roots, chain, tls::private_key(key.as_bytes())?)?)
         };
+
         config().map_err(|error| match &self.web.http_cert {
             Some(given) => Failure::bad_input(format!("--http-cert: {}: {error}", given.display())),
             None => Failure::other(format!("{}: {error}", self.dir.join(FILE).display())),

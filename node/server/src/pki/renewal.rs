@@ -1,6 +1,6 @@
 //! Replaces a node's certificate while the node runs.
 //!
-//! A node holds the authority's key, so it issues its certificate itself. The renewal replaces the whole TLS
+//! A node holds the CA's key, so it issues its certificate itself. The renewal replaces the whole TLS
 //! configuration, both for serving and for dialling. New connections use it; open ones stay open. If only the
 //! certificate were replaced, the next resumed TLS session would still show the old one.
 //!
@@ -28,7 +28,7 @@ use crate::{
     members::{peers::warnings::Warnings, upgrade::Announcer},
 };
 
-/// How often dates are compared. There is no waiting until a date, because a wall clock may jump.
+/// The dates are polled, because the wall clock may jump during a sleep until the due date.
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 pub struct Renewal {
@@ -37,9 +37,9 @@ pub struct Renewal {
     pub authorities: Authorities,
     /// The TLS configuration with which the node serves.
     pub server: watch::Sender<Arc<ServerConfig>>,
-    /// The TLS configuration with which it dials its peers.
+    /// The TLS configuration with which the node dials its peers.
     pub client: watch::Sender<Arc<ClientConfig>>,
-    /// Tells others how old the certificate is.
+    /// Reports the certificate's age to the other nodes.
     pub warnings: Arc<Warnings>,
     /// Has the members' keys, and tells whether the first administrator is revoked.
     pub handle: Handle,
@@ -53,27 +53,30 @@ impl Renewal {
         let mut ticks = interval(RENEWAL_CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         self.warnings.renewed(self.credentials.dates());
-        let mut own = RenewalLog::default();
-        let mut admin = RenewalLog::default();
+        let mut node_log = RenewalLog::default();
+        let mut admin_log = RenewalLog::default();
         let mut members = self.handle.subscribe(Topic::Members);
         let mut keys = None;
+
         loop {
             let is_tick = tokio::select! {
                 () = stop.cancelled() => return,
                 _ = ticks.tick() => true,
                 Ok(()) = members.changed() => false,
             };
+
             let renewed = self.renew().await;
             let is_renewed = matches!(renewed, Ok(true));
-            let dials = self.update_dialing(&mut keys, is_renewed);
-            own.note("this node's certificate", dials.and(renewed));
+            let updated = self.update_dialing(&mut keys, is_renewed);
+            node_log.note("this node's certificate", updated.and(renewed));
+
             if is_tick || is_renewed {
-                admin.note("the certificate in admin/", self.renew_administrator().await);
+                admin_log.note("the certificate in admin/", self.renew_administrator().await);
             }
         }
     }
 
-    /// Returns whether there was something to do.
+    /// Renews the node's certificate if it is due, or if the host or the CAs have changed. Returns whether it did.
     async fn renew(&mut self) -> Result<bool, Failure> {
         let authority = self.authorities.follow()?;
         let is_other = !Arc::ptr_eq(&authority, &self.credentials.authority);
@@ -81,17 +84,19 @@ impl Renewal {
         if !self.credentials.is_due() && moved.is_none() && !is_other {
             return Ok(false);
         }
+
         let dir = self.dir.clone();
         let credentials = moved.unwrap_or_else(|| self.credentials.clone());
         let renew = move || if is_other { credentials.under(authority, &dir) } else { credentials.renewed(&dir) };
         let renewed = spawn_blocking(renew).await.map_err(|error| Failure::other(error.to_string()))??;
+
         self.server.send_replace(Arc::new(renewed.server_config().map_err(|error| unusable(&error))?));
         self.warnings.renewed(renewed.dates());
         self.credentials = renewed;
         Ok(true)
     }
 
-    /// Replaces the configuration for dialling if the certificate was renewed, or if the members' keys are not `known`.
+    /// Replaces the client configuration if the certificate was renewed, or if the members' keys differ from `known`.
     fn update_dialing(&self, known: &mut Option<MemberKeys>, is_renewed: bool) -> Result<(), Failure> {
         let keys = self.handle.inspect(MemberKeys::of);
         if is_renewed || known.as_ref() != Some(&keys) {
@@ -102,7 +107,7 @@ impl Renewal {
         Ok(())
     }
 
-    /// Returns whether there was something to do.
+    /// Renews the certificate in `admin/` if it is due, or if the CAs have changed. Returns whether it did.
     async fn renew_administrator(&self) -> Result<bool, Failure> {
         let dir = self.dir.join("admin");
         let authority = self.credentials.authority.clone();
@@ -111,16 +116,17 @@ impl Renewal {
             if !dir.join("cert.pem").exists() {
                 return Ok(false);
             }
-            let mut person = Person::read(&dir)?;
-            let subject = person.subject()?;
-            let is_due = person.is_due() || person_files::read_files(&dir)?.ca != authority.bundle_pem().as_bytes();
-            // Until this node has caught up, its state knows nobody and calls everybody revoked. A later look renews
-            // then.
+
+            let mut admin = Person::read(&dir)?;
+            let subject = admin.subject()?;
+            let is_due = admin.is_due() || person_files::read_files(&dir)?.ca != authority.bundle_pem().as_bytes();
+            // An unknown user counts as revoked, so the renewal is put off until this node has caught up.
             if !is_due || handle.inspect(|state| state.is_revoked(subject.caller)) {
                 return Ok(false);
             }
-            person.renew_with(&authority, subject.cluster).map(|()| true)
+            admin.renew_with(&authority, subject.cluster).map(|()| true)
         };
+
         spawn_blocking(renew).await.map_err(|error| Failure::other(error.to_string()))?
     }
 }

@@ -11,9 +11,9 @@ use rustls_pki_types::CertificateSigningRequestDer;
 /// Largest request in bytes. A request is little more than a key and a signature.
 const MAX_REQUEST_BYTES: usize = 4096;
 
-/// A request whose signature is right.
+/// A request with a valid signature.
 pub struct Request {
-    /// The party's public key. Nothing else is taken from the request.
+    /// The sender's public key. Nothing else is taken from the request.
     pub public_key: PublicKey,
     /// SHA-256 of its SubjectPublicKeyInfo.
     pub key: [u8; 32],
@@ -23,11 +23,12 @@ impl Request {
     /// Reads and verifies a request.
     ///
     /// # Errors
-    /// What was expected instead.
+    /// The request is invalid. The error describes what was expected.
     pub fn verify(der: &[u8]) -> Result<Self, &'static str> {
         if der.len() > MAX_REQUEST_BYTES {
             return Err("a certificate signing request of at most 4096 bytes");
         }
+
         let parsed = CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(der))
             .map_err(|_| "a certificate signing request with a valid signature")?;
         let public_key = parsed.public_key;
@@ -35,6 +36,7 @@ impl Request {
         if ![&PKCS_ECDSA_P256_SHA256, &PKCS_ECDSA_P384_SHA384, &PKCS_ED25519].contains(&algorithm) {
             return Err("a key on the curve P-256, P-384 or Ed25519");
         }
+
         let key = sha256(&public_key.subject_public_key_info());
         Ok(Self { public_key, key })
     }

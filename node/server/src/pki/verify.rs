@@ -1,9 +1,9 @@
 //! Verifies the certificate of a client that connects to a node. Chain, usage and signature are checked as usual. The
 //! role that the certificate names decides whether it is refused after its end date ([`hodei_common::certificate`]).
 //!
-//! The handshake accepts certificates of all CAs, even removed ones, because a party may have been offline since. Each request
-//! is verified a second time: either the state has the certificate's key for the caller, or the CA in use
-//! [vouches](hodei_client::pki::ca::Authority::vouches_for) for it. So the stolen key of an earlier CA lets nobody in.
+//! The handshake accepts certificates from all CAs, even removed ones, because a client may have been offline during a
+//! rotation. Each request is verified a second time: either the state has the certificate's key for the caller, or the
+//! CA in use [vouches](hodei_client::pki::ca::Authority::vouches_for) for it. So an earlier CA's key grants no access.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 
-/// The certificates that a client has shown, its own first.
+/// The certificates that a client has presented, leaf first.
 pub type Chain = Arc<[CertificateDer<'static>]>;
 
 /// Verifies clients; see the module. A client may connect without a certificate. Each call then decides whether it
@@ -27,10 +27,10 @@ pub type Chain = Arc<[CertificateDer<'static>]>;
 pub struct ClientVerifier(Arc<dyn ClientCertVerifier>);
 
 impl ClientVerifier {
-    /// Trusts these authorities.
+    /// Creates a verifier that trusts the CAs in `roots`.
     ///
     /// # Errors
-    /// If there is none.
+    /// `roots` is empty.
     pub fn new(roots: RootCertStore) -> Result<Self, VerifierBuilderError> {
         WebPkiClientVerifier::builder(Arc::new(roots)).allow_unauthenticated().build().map(Self)
     }
@@ -82,12 +82,12 @@ impl ClientCertVerifier for ClientVerifier {
     }
 }
 
-/// HTTP/2 in a TLS handshake.
+/// The ALPN id of HTTP/2.
 const HTTP2: &[u8] = b"h2";
-/// HTTP/1.1 in a TLS handshake.
+/// The ALPN id of HTTP/1.1.
 pub const HTTP1: &[u8] = b"http/1.1";
 
-/// The TLS configuration of a node's server. A client may connect without a certificate. If it shows one, an authority
+/// The TLS configuration of a node's server. A client may connect without a certificate. If it presents one, a CA
 /// in `roots` must have issued it. The auth layer decides for each call whether a certificate is needed.
 ///
 /// # Errors

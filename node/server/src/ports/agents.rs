@@ -1,7 +1,8 @@
 //! Serves agents to the bootstrap scripts of custom providers: `GET /agents/ARCHITECTURE/SHA256`.
 //!
-//! The machine has no certificate yet. It shows the token of a worker that is on its way, as `Authorization: Bearer TOKEN`, which
-//! does not use the token up. The route is on the port for gRPC too, so it works where agents work.
+//! The machine has no certificate yet. It sends the token of a worker that is being provisioned, as
+//! `Authorization: Bearer TOKEN`, which does not consume the token. The gRPC port serves this route too, so it is
+//! reachable from wherever agents can connect.
 
 use axum::{
     Router,
@@ -36,16 +37,20 @@ async fn download(
     let token = shown.and_then(|token| token.parse::<Token>().ok());
     let token =
         token.ok_or_else(|| error::unauthenticated("expected `Authorization: Bearer TOKEN` with a worker's token"))?;
+
     if !is_awaited(&handle.view().state, &token) {
+        // This node's state may be stale, so catch up before rejecting the token.
         let view = handle.read(deadline::of_headers(&request.headers)).await.map_err(error::read)?;
         if !is_awaited(&view.state, &token) {
             return Err(error::unauthenticated("the cluster waits for no worker with this token").into());
         }
     }
-    // Hundreds of machines may download at once, and slowly.
+
+    // Lift the limits of anonymous connections: hundreds of machines may download at once, and slowly.
     if let Some(info) = request.extensions.get::<ConnInfo>() {
         info.asked.note_key();
     }
+
     let file = agents.open(&architecture, &sha256).await.map_err(error::internal)?;
     let file = file.ok_or_else(|| error::not_found("unknown_path", "this node does not have that agent"))?;
     let length = file.metadata().await.map_err(error::internal)?.len();
@@ -53,7 +58,7 @@ async fn download(
     Ok((headers, Body::from_stream(ReaderStream::with_capacity(file, CHUNK_BYTES))).into_response())
 }
 
-/// Whether the token is that of a worker that is being made.
+/// Whether the token belongs to a worker that is being provisioned.
 fn is_awaited(state: &hodei_state::State, token: &Token) -> bool {
     let hash = token.secret_hash();
     let mut tokens =

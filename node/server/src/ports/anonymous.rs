@@ -1,11 +1,10 @@
-//! Limits of connections that have shown neither a certificate nor an API key: visitors.
+//! Limits for visitors: connections that have presented neither a certificate nor an API key.
 //!
-//! A visitor can only enrol, load the page or ask whether the node is ready. It has a few seconds for each next request. The
-//! node closes its connection when the longest possible request must have ended. Only a few visitors have a place at a time:
-//! a new one takes the place of the one that has been there for the longest time without a request under way. So nobody can
-//! keep out those who are about to show a key.
+//! A visitor can only enroll, load the dashboard or probe readiness. It has a few seconds to send each request, and its
+//! connection lasts no longer than the longest possible request. The number of visitors is limited too. At the limit, a
+//! new visitor evicts the oldest idle one, so idle connections cannot lock out a client that is about to send its key.
 //!
-//! Once a request has shown a valid API key, the connection counts as one with a certificate.
+//! Once a request has presented a valid API key, the connection is treated like one with a certificate.
 
 use std::{
     future::Future as _,
@@ -31,35 +30,35 @@ use crate::api::deadline;
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest time from a response to the next request. The end of the response may still be on its way.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The most visitors at once.
 const MOST: usize = 128;
 
-/// The visitors of a port, in the order in which they came.
+/// The visitors of a port, oldest first.
 #[derive(Clone, Debug, Default)]
 pub struct Visitors(Arc<Mutex<Vec<Weak<Visit>>>>);
 
 impl Visitors {
-    /// A new connection takes a place. If there is none, the first visitor without a request under way loses its
-    /// connection or, if all have one, the first of all.
+    /// Admits a new connection. At the limit, this evicts the oldest idle visitor, or the oldest one if none is idle.
     #[must_use]
     pub fn enter(&self) -> ConnectionActivity {
         let asked = ConnectionActivity::default();
         let mut all = self.0.lock();
         all.retain(|visit| visit.upgrade().is_some_and(|visit| !visit.now.lock().has_key));
+
         if all.len() >= MOST {
             let is_idle = |visit: &Weak<Visit>| visit.upgrade().is_none_or(|visit| visit.now.lock().requests == 0);
-            let first = all.iter().position(is_idle).unwrap_or_default();
-            if let Some(visit) = all.remove(first).upgrade() {
+            let victim = all.iter().position(is_idle).unwrap_or_default();
+            if let Some(visit) = all.remove(victim).upgrade() {
                 visit.now.lock().is_over = true;
                 visit.waker.wake();
             }
         }
+
         all.push(Arc::downgrade(&asked.0));
         asked
     }
 }
 
-/// What a connection has asked for.
+/// Tracks the requests in flight on a connection, and whether it has presented an API key.
 #[derive(Clone, Debug, Default)]
 pub struct ConnectionActivity(Arc<Visit>);
 
@@ -73,29 +72,37 @@ struct Visit {
 #[derive(Debug)]
 struct ActivityState {
     requests: usize,
-    /// Since when there has been none, and how long this may last without a key.
-    idle: (Instant, Duration),
+    /// When the last request ended, or when the connection was opened.
+    idle_since: Instant,
+    /// How long the connection may stay idle without an API key.
+    idle_timeout: Duration,
     /// Whether a request had a valid API key.
     has_key: bool,
-    /// Whether another visitor has taken its place.
+    /// Whether a newer visitor has evicted this one.
     is_over: bool,
 }
 
 impl Default for ActivityState {
     fn default() -> Self {
-        Self { requests: 0, idle: (Instant::now(), FIRST_REQUEST_TIMEOUT), has_key: false, is_over: false }
+        Self {
+            requests: 0,
+            idle_since: Instant::now(),
+            idle_timeout: FIRST_REQUEST_TIMEOUT,
+            has_key: false,
+            is_over: false,
+        }
     }
 }
 
 impl ConnectionActivity {
-    /// Notes that a request is under way, until the returned value is dropped.
+    /// Counts a request as in flight until the guard is dropped.
     #[must_use]
     pub fn begin(&self) -> RequestGuard {
         self.0.now.lock().requests += 1;
         RequestGuard(self.0.clone())
     }
 
-    /// Notes that a request had a valid API key. The connection gives its place back, and has no such deadlines any more.
+    /// Records that a request had a valid API key. The limits for visitors no longer apply to the connection.
     pub fn note_key(&self) {
         self.0.now.lock().has_key = true;
     }
@@ -105,7 +112,7 @@ impl ConnectionActivity {
 pub struct RequestGuard(Arc<Visit>);
 
 impl RequestGuard {
-    /// Lets the request last until its response was sent.
+    /// Keeps the request in flight until the body of its response has been sent.
     #[must_use]
     pub fn until_sent(self, response: http::Response<Body>) -> http::Response<Body> {
         if response.body().is_end_stream() {
@@ -117,15 +124,17 @@ impl RequestGuard {
 
 impl Drop for RequestGuard {
     fn drop(&mut self) {
-        let mut now = self.0.now.lock();
-        now.requests -= 1;
-        now.idle = (Instant::now(), IDLE_TIMEOUT);
-        drop(now);
+        let mut state = self.0.now.lock();
+        state.requests -= 1;
+        state.idle_since = Instant::now();
+        state.idle_timeout = IDLE_TIMEOUT;
+        drop(state);
+
         self.0.waker.wake();
     }
 }
 
-/// A body that keeps its request under way.
+/// A response body that keeps its request in flight.
 struct TrackedBody {
     inner: Body,
     _request: RequestGuard,
@@ -159,22 +168,28 @@ pub struct Limited<S> {
 
 struct Limit {
     asked: ConnectionActivity,
-    until: Pin<Box<Sleep>>,
-    last: Instant,
-    /// The longest time between two requests once one has shown an API key.
+    timer: Pin<Box<Sleep>>,
+    /// When the connection is closed even if it is busy, unless it has presented an API key.
+    hard_deadline: Instant,
+    /// The idle timeout after a request has presented an API key.
     with_key: Option<Duration>,
 }
 
 impl<S> Limited<S> {
     /// `asked` is present only for a visitor.
     pub fn new(stream: S, asked: Option<ConnectionActivity>) -> Self {
-        let last = Instant::now() + FIRST_REQUEST_TIMEOUT + deadline::MAX_TIMEOUT;
-        let limit =
-            asked.map(|asked| Limit { asked, until: Box::pin(sleep(FIRST_REQUEST_TIMEOUT)), last, with_key: None });
+        let hard_deadline = Instant::now() + FIRST_REQUEST_TIMEOUT + deadline::MAX_TIMEOUT;
+        let limit = asked.map(|asked| Limit {
+            asked,
+            timer: Box::pin(sleep(FIRST_REQUEST_TIMEOUT)),
+            hard_deadline,
+            with_key: None,
+        });
         Self { stream, limit }
     }
 
-    /// A visitor's connection to a server that does not itself end idle connections. With a key, this is their limit.
+    /// Wraps a visitor's connection for a server that has no idle timeout of its own. `with_key` applies
+    /// after the visitor has presented an API key.
     pub fn idle_for(stream: S, asked: ConnectionActivity, with_key: Duration) -> Self {
         let mut connection = Self::new(stream, Some(asked));
         if let Some(limit) = &mut connection.limit {
@@ -185,24 +200,28 @@ impl<S> Limited<S> {
 }
 
 impl Limit {
-    /// Ready when the connection has to end.
+    /// Ready when the connection must be closed.
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let visit = &self.asked.0;
         visit.waker.register(context.waker());
-        let until = match *visit.now.lock() {
-            ActivityState { has_key: true, requests: 0, idle: (since, _), .. } => match self.with_key {
-                Some(with_key) => since + with_key,
+
+        let deadline = match *visit.now.lock() {
+            ActivityState { has_key: true, requests: 0, idle_since, .. } => match self.with_key {
+                Some(timeout) => idle_since + timeout,
                 None => return Poll::Pending,
             },
             ActivityState { has_key: true, .. } => return Poll::Pending,
             ActivityState { is_over: true, .. } => return Poll::Ready(()),
-            ActivityState { requests: 0, idle: (since, longest), .. } => self.last.min(since + longest),
-            ActivityState { .. } => self.last,
+            ActivityState { requests: 0, idle_since, idle_timeout, .. } => {
+                self.hard_deadline.min(idle_since + idle_timeout)
+            }
+            ActivityState { .. } => self.hard_deadline,
         };
-        if self.until.deadline() != until {
-            self.until.as_mut().reset(until);
+
+        if self.timer.deadline() != deadline {
+            self.timer.as_mut().reset(deadline);
         }
-        self.until.as_mut().poll(context)
+        self.timer.as_mut().poll(context)
     }
 }
 

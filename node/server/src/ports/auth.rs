@@ -4,8 +4,8 @@
 //! caller is, and the permission is checked for each request. The caller of an allowed request is put into the
 //! request's extensions as [`Peer`], where [`crate::grpc`] finds it.
 //!
-//! A request to the HTTP API may show an API key instead ([`bearer`]). The key's owner is then the caller, and the key's
-//! [`Scope`] limits what the request may do. It is in the request's extensions, too, and in the answer as [`SCOPE`].
+//! A request to the HTTP API may present an API key instead ([`bearer`]). The key's owner is then the caller, and the
+//! key's [`Scope`] limits what the request may do. The scope goes into the extensions too, and into [`SCOPE`].
 
 mod certificate;
 
@@ -54,9 +54,9 @@ use crate::{
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the node checks whether the caller of an open stream, or the API key, was revoked.
 const REVOCATION_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The header of answers that says what the caller may do: `read`, `user` or `admin`. The page offers only that.
+/// The response header with the caller's scope: `read`, `user` or `admin`. The dashboard hides actions beyond it.
 const SCOPE: &str = "hodei-scope";
-/// Names the caller as `submitted_by` does.
+/// The response header that names the caller, in the format of a job's `submitted_by`.
 const CALLER: &str = "hodei-caller";
 
 /// The authenticated caller, put into the request's extensions by the auth layer.
@@ -68,7 +68,7 @@ pub struct Peer {
     pub key: [u8; 32],
 }
 
-/// Who made a request.
+/// The caller of a request.
 ///
 /// # Errors
 /// `UNAUTHENTICATED` if the client has no certificate. Only `Enroll` works without one.
@@ -77,7 +77,7 @@ pub fn peer<T>(request: &tonic::Request<T>) -> Result<Peer, Status> {
     peer.copied().ok_or_else(|| error::unauthenticated("a client certificate is required"))
 }
 
-/// The certificates that the client has shown.
+/// The certificates that the client has presented.
 ///
 /// # Errors
 /// As [`peer`].
@@ -104,7 +104,7 @@ pub enum CallerStatus {
     Unknown,
     /// A removed node that Raft still counts as a member.
     Leaving,
-    /// Revoked or removed for good.
+    /// Permanently revoked or removed.
     Revoked,
 }
 
@@ -116,7 +116,7 @@ pub trait Registry: Send + Sync + 'static {
     fn has_key(&self, caller: Caller, key: [u8; 32]) -> bool;
     /// Whether another key has replaced this key of a user.
     fn is_key_replaced(&self, key: [u8; 32]) -> bool;
-    /// Grows whenever the caller, as a plain user, may read less than before.
+    /// A counter that grows whenever the caller, as a plain user, loses read access to something.
     fn view_losses(&self, caller: Caller) -> u64;
     /// Whether the CA in use vouches for a chain.
     fn vouches_for(&self, chain: &Chain) -> bool;
@@ -124,12 +124,12 @@ pub trait Registry: Send + Sync + 'static {
     fn servers(&self) -> String;
     /// Brings this node's state up to date, or says why that is not possible.
     fn refresh(&self, deadline: Instant) -> impl Future<Output = Result<(), Status>> + Send;
-    /// For whom an API key acts, or why it is refused.
+    /// Resolves an API key to its owner and scope.
     fn authenticate(&self, key: &str, deadline: Instant) -> impl Future<Output = Result<KeyIdentity, Status>> + Send;
-    /// Whether an API key may still be used.
+    /// Checks that an API key is still valid.
     ///
     /// # Errors
-    /// Why it may not.
+    /// The key is unknown or has expired, or it or its owner is revoked.
     fn check_key(&self, key: KeyId) -> Result<(), Status>;
 }
 
@@ -143,9 +143,9 @@ struct AuthorizedCaller {
     dates: Option<Dates>,
     /// What the caller may do over HTTP; `None` for nodes and agents.
     scope: Option<Scope>,
-    /// Why the certificate counts, unless the request showed an API key.
+    /// Why the certificate is trusted; `None` for a request with an API key.
     ground: Option<Ground>,
-    /// [`Registry::view_losses`] at the start of a request for content, unless the caller may read everything.
+    /// [`Registry::view_losses`] at the start of the request. Set only if the response depends on read access.
     view_losses: Option<u64>,
 }
 
@@ -164,8 +164,8 @@ pub struct AuthLayer<R> {
 }
 
 impl<R> AuthLayer<R> {
-    /// `registry` looks up the callers. Pages of `origins` may use the HTTP API. `log` is told who changes what, and who is
-    /// refused.
+    /// `registry` looks up the callers. Web pages from `origins` may use the HTTP API. `log` is the audit log, which
+    /// records changes and refused requests.
     #[must_use]
     pub fn new(registry: Arc<R>, origins: Origins, log: Log) -> Self {
         Self { registry, origins, log }
@@ -218,11 +218,13 @@ where
         let fresh = self.inner.clone();
         let inner = std::mem::replace(&mut self.inner, fresh);
         let rules = self.rules.clone();
+
         Box::pin(async move {
             // Only this layer may say who the caller is, and what it may do.
             request.extensions_mut().remove::<Peer>();
             request.extensions_mut().remove::<Scope>();
             request.extensions_mut().remove::<KeyId>();
+
             let underway = request.extensions().get::<ConnInfo>().map(|info| info.asked.begin());
             let response = if operations::is_rpc(request.uri().path()) {
                 answer_rpc(inner, rules, request).await?
@@ -252,6 +254,7 @@ where
     if let Err(failed) = checked.and_then(|()| origin::check_rpc(request.headers())) {
         return Ok(refused(&rules.log, &request, failed.into_response().map(Body::new)));
     }
+
     let by = catch_up(&request);
     let shown = ClientCertificate::of(&request);
     match rpc(&*rules.registry, request.uri().path(), shown, by).await {
@@ -260,7 +263,7 @@ where
     }
 }
 
-/// Answers a request to the HTTP API, or for a file of the page.
+/// Answers a request to the HTTP API, or for a file of the dashboard.
 async fn answer<S, R>(
     inner: S,
     rules: AuthLayer<R>,
@@ -273,6 +276,7 @@ where
     if let Some(answer) = rules.origins.preflight(&request) {
         return Ok(answer);
     }
+
     let origin = rules.origins.allowed(request.headers());
     let mut response = match route(&*rules.registry, &mut request).await {
         Ok(allowed) => serve(inner, rules, request, allowed).await?,
@@ -284,7 +288,7 @@ where
     Ok(response)
 }
 
-/// Passes an allowed request on. If only the CA in use vouches for the caller, its streams end when another CA is used.
+/// Serves an authorized request. If the caller is trusted only through the CA in use, a CA rotation ends its streams.
 async fn serve<S, R>(
     inner: S,
     rules: AuthLayer<R>,
@@ -296,16 +300,19 @@ where
     R: Registry,
 {
     let Some(allowed) = allowed else { return follow(&rules.log, inner, request).await };
-    let vouched = (allowed.ground == Some(Ground::CaInUse)).then(|| ClientCertificate::of(&request)).flatten();
+
+    let is_trusted_via_ca = allowed.ground == Some(Ground::CaInUse);
+    let vouched = if is_trusted_via_ca { ClientCertificate::of(&request) } else { None };
     let registry = rules.registry.clone();
     let guard = |body| match &vouched {
         Some(certificate) => certificate.guard(&registry, body),
         None => body,
     };
-    Ok(serve_caller(inner, rules, request.map(guard), allowed).await?.map(guard))
+    let response = serve_caller(inner, rules, request.map(guard), allowed).await?;
+    Ok(response.map(guard))
 }
 
-/// Open streams of people end when the caller or the API key is revoked.
+/// Serves the request of an authenticated caller. A user's open streams end when the user or the API key is revoked.
 async fn serve_caller<S, R>(
     inner: S,
     AuthLayer { registry, log, .. }: AuthLayer<R>,
@@ -317,7 +324,9 @@ where
     R: Registry,
 {
     request.extensions_mut().insert(allowed.peer);
+    // Nodes and agents have no scope. The rest of this function concerns only users.
     let Some(scope) = allowed.scope else { return follow(&log, inner, request).await };
+
     request.extensions_mut().insert(scope);
     request.extensions_mut().insert(allowed.ground);
     let is_rpc = operations::is_rpc(request.uri().path());
@@ -325,6 +334,7 @@ where
         let registry = registry.clone();
         request.extensions_mut().insert(Rights::new(move || still_allowed(&*registry, allowed)));
     }
+
     let mut response = notes::attach(follow(&log, inner, request)).await?;
     if let Ok(servers) = registry.servers().parse() {
         response.headers_mut().insert(SERVERS_KEY, servers);
@@ -335,21 +345,22 @@ where
             response.headers_mut().insert(CALLER, caller);
         }
     }
+
     Ok(drain::when(revocation(registry, allowed), response))
 }
 
-/// Passes a request on. The audit log gets a line if it is refused, or is a change that no agent or node has asked for.
+/// Calls the inner service. The audit log records all refusals, and all changes but those by nodes and agents.
 async fn follow<S>(log: &Log, mut inner: S, request: http::Request<Body>) -> Result<http::Response<Body>, Infallible>
 where
     S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
 {
     let Some((did, is_change)) = Endpoint::of(&request) else { return inner.call(request).await };
-    let by = actor(&request);
+    let actor = actor(&request);
     let is_internal = request.extensions().get::<Peer>().is_some_and(|peer| peer.caller.user().is_none());
     if is_change && !is_internal {
-        log.follow(by, did, inner.call(request)).await
+        log.follow(actor, did, inner.call(request)).await
     } else {
-        log.follow_refusal(by, did, inner.call(request)).await
+        log.follow_refusal(actor, did, inner.call(request)).await
     }
 }
 
@@ -358,7 +369,7 @@ fn refused(log: &Log, request: &http::Request<Body>, answer: http::Response<Body
     answer
 }
 
-/// The caller of an RPC, if the caller may make it. Only a certificate counts.
+/// Authorizes an RPC, and returns its caller. RPCs accept certificates only, not API keys.
 async fn rpc<R: Registry>(
     registry: &R,
     path: &str,
@@ -373,8 +384,8 @@ async fn rpc<R: Registry>(
     Ok(allowed.map(|allowed| allowed.calling(registry, operation)))
 }
 
-/// The caller of a route of the HTTP API, if the caller may use it. `None` for the files of the page. An API key goes
-/// before a certificate, because a browser may send a certificate unasked.
+/// Authorizes an HTTP request, and returns its caller, or `None` for the dashboard's public files. An API key takes
+/// precedence over a certificate, because a browser may send a certificate unasked.
 async fn route<R: Registry>(
     registry: &R,
     request: &mut http::Request<Body>,
@@ -384,6 +395,8 @@ async fn route<R: Registry>(
     let certified = certified(request);
     let key = bearer::shown(request, by).await?;
     let path = request.uri().path();
+
+    // Without an API key, the client certificate decides.
     let Some(key) = key else {
         origin::check_origin(request.headers(), request.uri())?;
         if certified.is_none() {
@@ -395,20 +408,24 @@ async fn route<R: Registry>(
         let allowed = allowed.inspect_err(|status| note(path, certified, status))?;
         return Ok(allowed.map(|allowed| allowed.calling(registry, operation)));
     };
+
     let KeyIdentity { key, caller, scope } =
         registry.authenticate(&key, by).await.inspect_err(|status| note(path, None, status))?;
     if let Some(info) = request.extensions().get::<ConnInfo>() {
         info.asked.note_key();
     }
-    // The audit log also names callers that are refused below.
+
+    // Record the caller before the scope check, so that the audit log can name it in a refusal.
     let peer = Peer { caller, key: [0; 32] };
     request.extensions_mut().insert(peer);
     request.extensions_mut().insert(key);
+
     let needed = operation.scope();
     if scope < needed {
         let why = format!("this API key has scope {}: this takes scope {}", scope.as_str(), needed.as_str());
         return Err(error::not_allowed(why).into());
     }
+
     let allowed =
         AuthorizedCaller { peer, key: Some(key), dates: None, scope: Some(scope), ground: None, view_losses: None };
     Ok(Some(allowed.calling(registry, operation)))
@@ -418,7 +435,7 @@ fn certified<T>(request: &http::Request<T>) -> Option<Certified> {
     request.extensions().get::<ConnInfo>().and_then(|info| info.certified)
 }
 
-/// Until when this node may bring its state up to date for a request.
+/// The deadline for bringing this node's state up to date during a request.
 fn catch_up<T>(request: &http::Request<T>) -> Instant {
     deadline::of_headers(request.headers()).min(Instant::now() + CATCH_UP_TIMEOUT)
 }
@@ -427,7 +444,7 @@ fn note(path: &str, certified: Option<Certified>, status: &Status) {
     tracing::debug!(path, who = ?certified.map(|c| c.subject.to_string()), reason = status.message(), "request refused");
 }
 
-/// Returns once a caller or its key is revoked, or may read less. The caller's open streams end then; otherwise they would go on.
+/// Resolves once the caller or its key is revoked, or the caller loses read access. The status ends its open stream.
 async fn revocation<R: Registry>(registry: Arc<R>, allowed: AuthorizedCaller) -> Status {
     loop {
         time::sleep(REVOCATION_CHECK_INTERVAL).await;
@@ -435,7 +452,7 @@ async fn revocation<R: Registry>(registry: Arc<R>, allowed: AuthorizedCaller) ->
             return why;
         }
         if allowed.view_losses.is_some_and(|before| registry.view_losses(allowed.peer.caller) > before) {
-            // Clients resume after this error, and the handler then decides.
+            // Clients resume after this error, and the handler then applies the new rights.
             return error::unavailable("your rights have changed; repeat the request");
         }
     }
@@ -448,7 +465,8 @@ fn not_revoked<R: Registry>(registry: &R, AuthorizedCaller { peer, key, .. }: Au
     key.map_or_else(|| check_not_replaced(registry, peer), |key| registry.check_key(key))
 }
 
-/// Whether a caller may make a further request on its open stream. A stream that only sends may outlive a certificate.
+/// Checks that a caller may send another request on its open stream. The certificate's expiry is checked only here, so
+/// a stream that carries only responses may outlive it.
 fn still_allowed<R: Registry>(registry: &R, allowed: AuthorizedCaller) -> Result<(), Status> {
     if allowed.dates.is_some_and(|dates| dates.has_expired(clock::unix_seconds())) {
         return Err(error::expired());
@@ -456,7 +474,7 @@ fn still_allowed<R: Registry>(registry: &R, allowed: AuthorizedCaller) -> Result
     not_revoked(registry, allowed)
 }
 
-/// Who made a request, as far as this layer has found that out.
+/// The caller for the audit log, as far as it has been identified.
 fn actor<T>(request: &http::Request<T>) -> Actor {
     let extensions = request.extensions();
     let certified = certified(request).map(|certified| certified.subject.caller);

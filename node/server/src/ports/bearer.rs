@@ -1,5 +1,5 @@
-//! Finds the API key that a request shows: as `Authorization: Bearer KEY`, or in the posted form of a download, because a
-//! browser sends no such header with a form. A key is never in an address, so it gets into no log or history.
+//! Extracts the API key of a request: from `Authorization: Bearer KEY`, or from the posted form of a download, because
+//! a browser cannot add that header to a form. A key is never in a URL, so it stays out of logs and browser histories.
 
 use hodei_web::error::Failed;
 use http::{HeaderMap, Method, StatusCode, header};
@@ -8,23 +8,25 @@ use tonic::body::Body;
 
 use crate::error;
 
-/// The longest form of a download. It has only the key.
+/// The size limit for the form of a download, which contains only the key.
 const FORM: usize = 4_096;
 
-/// The key that a request shows, if any. The body of a download's form is read and removed.
+/// The API key of a request, if any. This consumes the body of a download's form.
 ///
 /// # Errors
-/// The header has something else, or the form is too long or does not arrive by `by`.
+/// The `Authorization` header is malformed, or the form is too long or does not arrive in time.
 pub async fn shown(request: &mut http::Request<Body>, by: Instant) -> Result<Option<String>, Failed> {
     if let Some(value) = request.headers().get(header::AUTHORIZATION) {
         let key = value.to_str().ok().and_then(in_header);
         let key = key.ok_or_else(|| error::unauthenticated("expected `Authorization: Bearer KEY`"))?;
         return Ok(Some(key.to_owned()));
     }
+
     let is_download = request.method() == Method::POST && request.uri().path().ends_with("/download");
     if !is_download || !is_form(request.headers()) {
         return Ok(None);
     }
+
     let body = std::mem::replace(request.body_mut(), Body::empty());
     let reading = axum::body::to_bytes(axum::body::Body::new(body), FORM);
     let bytes = timeout_at(by, reading).await.map_err(|_| error::unavailable("the form did not arrive in time"))?;
@@ -43,7 +45,7 @@ fn is_form(headers: &HeaderMap) -> bool {
     kind.split(';').next().is_some_and(|kind| kind.trim().eq_ignore_ascii_case("application/x-www-form-urlencoded"))
 }
 
-/// Keys have no characters that a form would encode.
+/// The `key` field of a form. It needs no decoding, because keys have only URL-safe characters.
 fn in_form(body: &[u8]) -> Option<&str> {
     let fields = std::str::from_utf8(body).ok()?.split('&');
     fields.filter_map(|field| field.strip_prefix("key=")).find(|key| !key.is_empty())

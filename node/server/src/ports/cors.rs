@@ -1,5 +1,5 @@
-//! Lets pages of named other sites use the API with a key (`--http-allow-origin`). Without such a name, browsers keep the
-//! answers from them.
+//! CORS: lets web pages from the origins in `--http-allow-origin` use the API with a key. Browsers hide the responses
+//! from the pages of all other sites.
 //!
 //! Such pages cannot use a client certificate: no answer has `Access-Control-Allow-Credentials`, and
 //! [`super::origin::check_origin`] refuses their requests if these have no key.
@@ -13,10 +13,10 @@ const METHODS: HeaderValue = HeaderValue::from_static("GET, POST, PUT, PATCH, DE
 const HEADERS: HeaderValue = HeaderValue::from_static(
     "authorization, content-type, idempotency-key, last-event-id, range, if-range, if-none-match",
 );
-/// Headers of answers that the page reads, beside those that every page may read.
+/// The response headers that the dashboard reads, besides those that CORS always exposes.
 const SHOWN: HeaderValue =
     HeaderValue::from_static("hodei-scope, hodei-caller, date, retry-after, etag, content-range, content-disposition");
-/// How long a browser may remember the answer to its question, in seconds.
+/// How long a browser may cache a preflight response, in seconds.
 const AGE: HeaderValue = HeaderValue::from_static("600");
 
 /// The origins whose pages may use the API, such as `https://ci.example.com`.
@@ -36,12 +36,13 @@ impl Origins {
         self.0.iter().any(|named| named.as_bytes() == origin.as_bytes()).then(|| origin.clone())
     }
 
-    /// The answer to a browser that asks whether a page may send a request.
+    /// The response to a CORS preflight from an allowed origin; `None` for any other request.
     #[must_use]
     pub fn preflight(&self, request: &Request<Body>) -> Option<Response<Body>> {
         let asks = request.method() == Method::OPTIONS
             && request.headers().contains_key(header::ACCESS_CONTROL_REQUEST_METHOD);
         let origin = self.allowed(request.headers()).filter(|_| asks)?;
+
         let mut response = Response::new(Body::empty());
         *response.status_mut() = StatusCode::NO_CONTENT;
         let headers = response.headers_mut();
@@ -53,7 +54,7 @@ impl Origins {
     }
 }
 
-/// Lets pages of this origin read an answer.
+/// Lets pages from `origin` read a response.
 pub fn show(headers: &mut HeaderMap, origin: HeaderValue) {
     headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
     headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, SHOWN);

@@ -1,6 +1,6 @@
-//! Ends open streams when the node stops or when their caller is revoked. Without this, a stream would go on for ever.
-//! The status at the end of a stream tells its reader why it ends. A plain answer is not cut off; it ends with its
-//! handler. A download has no such status: its connection breaks, so that a part of a file never looks complete.
+//! Ends open streams when the node stops or when their caller is revoked. Otherwise a stream could continue forever.
+//! The status in a stream's trailers tells the client why it has ended. A unary response is not cut off; it ends with
+//! its handler. A download has no trailers, so it is aborted instead: a partial file must never look complete.
 
 use std::{
     future::Future,
@@ -20,12 +20,13 @@ pub fn until(stop: &CancellationToken, response: http::Response<Body>) -> http::
     if response.extensions().get::<EndsByItself>().is_some() {
         return response;
     }
+
     let stopped = stop.clone().cancelled_owned();
     let end = async move {
         stopped.await;
         error::unavailable("the node is stopping")
     };
-    ending(end, false, response)
+    ending(end, Cutoff::WhenIdle, response)
 }
 
 /// Ends a response with the status that `end` returns, even if there is more to send.
@@ -34,35 +35,44 @@ pub fn when(
     end: impl Future<Output = Status> + Send + 'static,
     response: http::Response<Body>,
 ) -> http::Response<Body> {
-    ending(end, true, response)
+    ending(end, Cutoff::Immediate, response)
 }
 
-/// Breaks a body off with the status that `end` returns, as an error.
+/// Aborts a body with an error as soon as `end` returns a status.
 #[must_use]
 pub fn break_when(end: impl Future<Output = Status> + Send + 'static, inner: Body) -> Body {
     if inner.is_end_stream() {
         return inner;
     }
-    Body::new(DrainBody { inner, end: Box::pin(end), at_once: true, breaks: true, ended: false })
+    Body::new(DrainBody { inner, end: Box::pin(end), cutoff: Cutoff::Immediate, breaks: true, ended: false })
 }
 
 fn ending(
     end: impl Future<Output = Status> + Send + 'static,
-    at_once: bool,
+    cutoff: Cutoff,
     response: http::Response<Body>,
 ) -> http::Response<Body> {
     if response.body().is_end_stream() {
         return response;
     }
+
     let is_download = response.headers().contains_key(http::header::CONTENT_DISPOSITION);
-    response.map(|inner| Body::new(DrainBody { inner, end: Box::pin(end), at_once, breaks: is_download, ended: false }))
+    response.map(|inner| Body::new(DrainBody { inner, end: Box::pin(end), cutoff, breaks: is_download, ended: false }))
+}
+
+/// When a body ends after its `end` future has resolved.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Cutoff {
+    /// At once, even if there is more to send.
+    Immediate,
+    /// After the frames that are ready have been sent.
+    WhenIdle,
 }
 
 struct DrainBody {
     inner: Body,
     end: Pin<Box<dyn Future<Output = Status> + Send>>,
-    /// Whether to end although there is more to send.
-    at_once: bool,
+    cutoff: Cutoff,
     /// Whether to end with an error in place of trailers.
     breaks: bool,
     ended: bool,
@@ -79,19 +89,22 @@ impl HttpBody for DrainBody {
         if self.ended {
             return Poll::Ready(None);
         }
-        let mut end = if self.at_once { self.end.as_mut().poll(cx) } else { Poll::Pending };
+        let mut end = if self.cutoff == Cutoff::Immediate { self.end.as_mut().poll(cx) } else { Poll::Pending };
         if end.is_pending() {
-            // Whatever is ready is sent first, so that an answer is never cut in two.
+            // Frames that are ready go first, so that a response is never cut in two.
             if let Poll::Ready(frame) = Pin::new(&mut self.inner).poll_frame(cx) {
                 return Poll::Ready(frame);
             }
-            end = if self.at_once { end } else { self.end.as_mut().poll(cx) };
+            if self.cutoff == Cutoff::WhenIdle {
+                end = self.end.as_mut().poll(cx);
+            }
         }
         let Poll::Ready(status) = end else { return Poll::Pending };
         self.ended = true;
         if self.breaks {
             return Poll::Ready(Some(Err(status)));
         }
+
         let mut trailers = http::HeaderMap::new();
         match status.add_header(&mut trailers) {
             Ok(()) => Poll::Ready(Some(Ok(Frame::trailers(trailers)))),

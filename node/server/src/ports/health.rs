@@ -1,6 +1,6 @@
 //! gRPC's health service: which services can do their work on this node now.
 //!
-//! Each answer is computed when somebody asks, from the same knowledge as `/readyz`.
+//! Each status is computed on request, from the same readiness check as `/readyz`.
 
 use std::{pin::Pin, sync::Arc, time::Duration};
 
@@ -16,7 +16,7 @@ use crate::error;
 /// Says why this node cannot take jobs. `None` if it can.
 pub type Unready = Arc<dyn Fn() -> Option<&'static str> + Send + Sync>;
 
-/// How often a watched status is checked. The node has to check, because no event reports the loss of a majority.
+/// How often a watched status is polled. No event reports the loss of a majority.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Services that can do their work only while the node can take jobs. The empty name is the node as a whole.
@@ -39,8 +39,7 @@ const NEED_READY: &[&str] = &[
     "hodei.v1.TerminalService",
     "hodei.v1.WorkerAgentService",
 ];
-/// Services that also answer without a majority: the cluster's status, metrics, Raft, and what nodes tell
-/// each other.
+/// Services that also answer without a majority: cluster status, metrics, Raft, and other RPCs between nodes.
 const ALWAYS: [&str; 4] =
     ["hodei.v1.ClusterService", "hodei.v1.MetricsService", "hodei.v1.PeerService", "hodei.v1.RaftService"];
 
@@ -81,16 +80,18 @@ impl Health for Service {
         }
     }
 
-    /// The status now, and again whenever it changes. The stream ends with the node or with its reader.
+    /// Streams the current status and each change, until the node stops or the client disconnects.
     async fn watch(&self, request: Request<HealthCheckRequest>) -> Result<Response<Self::WatchStream>, Status> {
         let service = request.into_inner().service;
         let unready = self.unready.clone();
+
         let mut look = interval(POLL_INTERVAL);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let looks = stream::unfold(look, |mut look| async move {
             look.tick().await;
             Some(((), look))
         });
+
         let mut last = None;
         let changes = looks.filter_map(move |()| {
             let now = status(&service, &unready);

@@ -2,8 +2,8 @@
 //!
 //! TLS connections go to the same servers as those of the other port. Plain HTTP serves the probes to everybody:
 //! `/healthz` (the process runs) and `/readyz` (the node can take jobs). They show nothing secret and change nothing.
-//! All else is plain only for this machine, for example for a proxy that does the TLS itself. Plain connections have the
-//! limits of [`super::anonymous`] until a request shows an API key.
+//! Other routes accept plain HTTP only from loopback, for example from a proxy that terminates TLS. Plain connections
+//! have the limits of [`super::anonymous`] until a request presents an API key.
 
 use std::{convert::Infallible, net::SocketAddr, time::Duration};
 
@@ -36,12 +36,12 @@ use super::{
 
 /// How long a client may take for its first byte.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The most connections that have not sent a byte yet. Further ones wait in the kernel's queue.
+/// The limit for connections that have not sent a byte yet. Further ones wait in the kernel's queue.
 const SILENT: usize = 1_024;
 /// The first byte of a TLS handshake.
 const TLS: u8 = 22;
 
-/// Serves plain HTTP until `stop`, and passes TLS connections on to `tls`. `service` has everything but the probes.
+/// Serves plain HTTP until `stop`, and passes TLS connections on to `tls`. `service` handles all routes but the probes.
 ///
 /// # Errors
 /// When the socket breaks.
@@ -66,18 +66,18 @@ where
     let rest = move |ConnectInfo(client): ConnectInfo<Client>, request: Request| local(service, client, request);
     let app = Router::new().route("/healthz", get(|| async { "ok\n" })).route("/readyz", get(readyz)).fallback(rest);
     let app = app.layer(middleware::from_fn(note)).into_make_service_with_connect_info::<Client>();
-    axum::serve(PlainListener { listener, tls, silent: JoinSet::new(), visitors: Visitors::default() }, app)
-        .with_graceful_shutdown(stop.cancelled_owned())
-        .await
+
+    let listener = PlainListener { listener, tls, silent: JoinSet::new(), visitors: Visitors::default() };
+    axum::serve(listener, app).with_graceful_shutdown(stop.cancelled_owned()).await
 }
 
-/// Notes each request for the limits of its connection.
+/// Counts a request as in flight, so that its connection is not closed as idle.
 async fn note(ConnectInfo(client): ConnectInfo<Client>, request: Request, next: Next) -> Response {
     let _underway = client.asked.begin();
     next.run(request).await
 }
 
-/// Serves a request that is no probe, if it comes from this machine.
+/// Serves a request other than a probe, if it comes from loopback.
 async fn local<S>(service: S, client: Client, mut request: Request) -> Response
 where
     S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
@@ -86,6 +86,7 @@ where
     if !from.is_loopback() {
         return Failed::needs_tls().into_response();
     }
+
     request.extensions_mut().insert(ConnInfo {
         certified: None,
         chain: [].into(),
@@ -110,15 +111,18 @@ impl Connected<IncomingStream<'_, PlainListener>> for Client {
     }
 }
 
-/// A connection with its client's address, and whether it begins with TLS.
-type Begun = (TcpStream, SocketAddr, bool);
+/// A connection, classified by its first byte.
+enum Classified {
+    Tls(TcpStream),
+    Plain(TcpStream, SocketAddr),
+}
 
-/// A listener for plain connections that passes the others on.
+/// Accepts plain connections, and passes TLS connections on to `tls`.
 struct PlainListener {
     listener: TcpListener,
     tls: mpsc::Sender<TcpStream>,
     /// Connections that have not sent a byte yet.
-    silent: JoinSet<Option<Begun>>,
+    silent: JoinSet<Option<Classified>>,
     visitors: Visitors,
 }
 
@@ -130,14 +134,15 @@ impl Listener for PlainListener {
         loop {
             tokio::select! {
                 (stream, client) = Listener::accept(&mut self.listener), if self.silent.len() < SILENT => {
-                    self.silent.spawn(begun(stream, client));
+                    self.silent.spawn(classify(stream, client));
                 }
-                Some(begun) = self.silent.join_next() => match begun {
-                    // If too many wait for their handshake, the client has to come again.
-                    Ok(Some((stream, _, true))) => drop(self.tls.try_send(stream)),
-                    Ok(Some((stream, address, false))) => {
+                Some(classified) = self.silent.join_next() => match classified {
+                    // If the handshake queue is full, the connection is dropped and the client must retry.
+                    Ok(Some(Classified::Tls(stream))) => drop(self.tls.try_send(stream)),
+                    Ok(Some(Classified::Plain(stream, address))) => {
                         let asked = self.visitors.enter();
-                        return (Limited::idle_for(stream, asked.clone(), HEADER_READ_TIMEOUT), Client { address, asked });
+                        let connection = Limited::idle_for(stream, asked.clone(), HEADER_READ_TIMEOUT);
+                        return (connection, Client { address, asked });
                     }
                     Ok(None) | Err(_) => {}
                 },
@@ -150,11 +155,14 @@ impl Listener for PlainListener {
     }
 }
 
-/// Waits for the first byte, and leaves it in the connection.
-async fn begun(stream: TcpStream, client: SocketAddr) -> Option<Begun> {
+/// Peeks at the first byte. `None` if the client disconnects or sends nothing in time.
+async fn classify(stream: TcpStream, client: SocketAddr) -> Option<Classified> {
     let mut first = [0];
     let read = timeout(FIRST_BYTE_TIMEOUT, stream.peek(&mut first)).await.ok()?.ok()?;
-    (read > 0).then_some((stream, client, first[0] == TLS))
+    if read == 0 {
+        return None;
+    }
+    Some(if first[0] == TLS { Classified::Tls(stream) } else { Classified::Plain(stream, client) })
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Serves HTTP/1.1 on the connections whose clients speak nothing newer, with the same service as HTTP/2.
+//! Serves HTTP/1.1 to clients that do not support HTTP/2. Both protocols use the same service.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -11,10 +11,10 @@ use tower::{Service, ServiceExt as _};
 
 use super::listener::Incoming;
 
-/// How long a client may take for the head of a request, and leave its connection unused.
+/// How long a client may take to send the headers of a request. This is also the idle timeout of its connection.
 pub const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Serves connections until `stop`, and then what is under way.
+/// Serves connections until `stop`, and then finishes the requests in flight.
 pub async fn serve<S>(mut connections: mpsc::Receiver<Incoming>, service: S, stop: CancellationToken)
 where
     S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible> + Clone + Send + 'static,
@@ -24,14 +24,17 @@ where
     loop {
         tokio::select! {
             () = stop.cancelled() => break,
-            Some(connection) = connections.recv() => drop(open.spawn(one(connection, service.clone(), stop.clone()))),
+            Some(connection) = connections.recv() => {
+                open.spawn(serve_connection(connection, service.clone(), stop.clone()));
+            }
             Some(_) = open.join_next() => {}
         }
     }
+
     while open.join_next().await.is_some() {}
 }
 
-async fn one<S>(connection: Incoming, service: S, stop: CancellationToken)
+async fn serve_connection<S>(connection: Incoming, service: S, stop: CancellationToken)
 where
     S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible> + Clone + Send + 'static,
     S::Future: Send,
@@ -42,6 +45,7 @@ where
         request.extensions_mut().insert(info.clone());
         service.clone().oneshot(request)
     });
+
     let mut server = http1::Builder::new();
     let serving = server.timer(TokioTimer::new()).header_read_timeout(HEADER_READ_TIMEOUT);
     let mut serving = std::pin::pin!(serving.serve_connection(TokioIo::new(connection), service));
@@ -52,6 +56,7 @@ where
             serving.await
         }
     };
+
     if let Err(error) = ended {
         tracing::debug!(%error, "an HTTP/1.1 connection broke");
     }

@@ -1,11 +1,11 @@
-//! Resolves an API key to its owner and scope. The HTTP server asks this for each request that shows a key.
+//! Resolves an API key to its owner and scope. The HTTP server does this for each request that presents a key.
 //!
 //! ```text
-//! Authorization: Bearer hodei-key-… ──► authenticate ──► Keyed { caller: user/…, scope: Read }
-//!                                                   └──► NotServed: unknown, expired, revoked, its owner revoked
+//! Authorization: Bearer hodei-key-… ──► authenticate ──► KeyIdentity { caller: user/…, scope: Read }
+//!                                                   └──► KeyError: unknown, expired, revoked, its owner revoked
 //! ```
 //!
-//! An open stream can outlive its key, so whoever serves one asks [`check`] again from time to time.
+//! An open stream can outlive its key, so the auth layer calls [`check`] periodically.
 
 use hodei_api_types::clock;
 use hodei_common::api_key::ApiKey;
@@ -20,13 +20,13 @@ use tonic::Status;
 
 use crate::error;
 
-/// For whom a key acts.
+/// The owner and scope of an API key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyIdentity {
     pub key: KeyId,
-    /// Its owner, who counts as the caller.
+    /// The key's owner, who counts as the caller.
     pub caller: Caller,
-    /// What the key may do. It may be less than its owner may.
+    /// What the key may do, which can be less than its owner may.
     pub scope: Scope,
 }
 
@@ -47,17 +47,18 @@ impl From<KeyError> for Status {
     }
 }
 
-/// For whom the presented key acts. If this node does not know the key, it first brings its state up to date, and waits
-/// for that until `by` at the latest.
+/// Resolves an API key to its owner and scope. If this node does not know the key, it first brings its state up to
+/// date, which may take until `by`.
 ///
 /// # Errors
-/// Why the key is refused, or no quorum.
+/// The key is refused, or there is no quorum.
 pub async fn authenticate(handle: &Handle, presented: &str, by: Instant) -> Result<KeyIdentity, KeyError> {
     let secret = presented.parse::<ApiKey>().map_err(|_| KeyError::Refused(KeyRefusal::Unknown))?.hash();
     match find(&handle.view().state, &secret, wall_clock()) {
         Err(KeyRefusal::Unknown) => {}
         known => return known.map_err(KeyError::Refused),
     }
+
     let View { state, .. } = handle.read(by).await.map_err(|why| KeyError::Unavailable(error::read(why)))?;
     find(&state, &secret, wall_clock()).map_err(KeyError::Refused)
 }
@@ -76,8 +77,8 @@ fn find(state: &State, secret: &[u8; 32], clock: Millis) -> Result<KeyIdentity, 
     Ok(KeyIdentity { key: key.id, caller: key.owner, scope: key.scope })
 }
 
-/// The stamp of the state stands still while nothing happens in the cluster, and this node's clock may be slow. The later
-/// of both is now.
+/// The time against which keys expire: the later of this node's clock, which may be slow, and the state's stamp, which
+/// stands still in an idle cluster.
 fn now(state: &State, clock: Millis) -> Millis {
     clock.max(state.stamp())
 }

@@ -1,11 +1,11 @@
 //! Accepts TLS connections and hands them to the servers of HTTP/2 and HTTP/1.1.
 //!
 //! Each connection uses the newest configuration from a watch channel, so that one update replaces both the certificate
-//! and the authorities. A handshake has a time limit. All handshakes of a listener share one task, so thousands of agents
-//! that connect at once take one core and leave the others to Raft.
+//! and the CAs. A handshake has a timeout. All handshakes of a listener share one task, so thousands of agents that
+//! connect at once take one core and leave the others to Raft.
 //!
-//! The number of connections is limited, and agents do not get the last ones. Connections without a certificate have a much
-//! lower limit, and deadlines ([`super::anonymous`]).
+//! The number of connections is limited, and some are reserved for nodes and users. Connections without a certificate
+//! have a much lower limit, and deadlines ([`super::anonymous`]).
 
 use std::{
     io,
@@ -41,22 +41,22 @@ use super::anonymous::{ConnectionActivity, Limited, Visitors};
 use crate::pki::verify::{Chain, HTTP1};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The most connections at once. Further ones wait in the kernel's queue.
+/// Connections beyond this limit wait in the kernel's queue.
 const MAX_CONNECTIONS: usize = 16_384;
-/// The node raises its soft limit of open files no further. Its child processes inherit the limit, and some programs close every
-/// possible descriptor.
+/// The node raises its soft limit of open files to this value. A higher one would slow down child processes, which
+/// inherit the limit: some programs close every possible descriptor.
 const OPEN_FILES: u64 = 32_768;
-/// One in so many connections is kept for nodes and users.
+/// The connection limit divided by this number is reserved for nodes and users.
 const RESERVED_SHARE: usize = 16;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// How a client of HTTP/2 begins. No request of HTTP/1.1 does.
+/// The start of the HTTP/2 connection preface. No HTTP/1.1 request begins like this.
 const PREFACE: &[u8] = b"PRI";
 
 /// A client's connection.
 pub type Incoming = Limited<Connection<Client>>;
 
-/// A port, or a simulated one.
+/// A TCP listener, or a simulated one.
 pub trait Listener: Send + Sync {
     /// The next connection, and where it comes from. Cancel-safe.
     fn accept(&self) -> BoxFuture<'_, io::Result<(Socket, SocketAddr)>>;
@@ -71,10 +71,10 @@ impl Listener for TcpListener {
     }
 }
 
-/// Prepares a port for many agents at once.
+/// Enlarges a listener's backlog, so that many agents can connect at once.
 #[must_use]
 pub fn for_crowds(listener: TcpListener) -> Box<dyn Listener> {
-    // With the default queue of 128, the kernel drops the packets of a crowd, and each agent loses a second or more.
+    // With the default backlog of 128, the kernel drops packets in a burst, and each agent loses a second or more.
     if let Err(error) = listen(&listener, Backlog::MAXCONN) {
         tracing::warn!(%error, "cannot enlarge the queue of connections");
     }
@@ -95,15 +95,18 @@ pub struct ConnInfo {
     /// Empty if the client showed no certificate.
     pub chain: Chain,
     pub from: Option<IpAddr>,
-    /// Notes each request.
+    /// Tracks the connection's requests, for the limits of [`super::anonymous`].
     pub asked: ConnectionActivity,
 }
 
-/// Accepts connections in a task of its own, which ends when `stop` is cancelled or the clients' stream is dropped. It
-/// also takes connections from the listeners that come through `further`, and those that come through `streams`. The
-/// latter are of the port for HTTP, which has its own certificate in `http_config`. Connections of clients that speak only
-/// HTTP/1.1 go to `http1`: clients of HTTP/2 wait for the server's first bytes, so one server cannot wait for the client to
-/// show its version. Only a client that names no protocol has to begin.
+/// Spawns a task that accepts connections until `stop` is cancelled or [`Http2Connections::of_clients`] is dropped.
+///
+/// Connections come from `listener`, from the listeners that arrive on `further`, and from `streams`.
+/// The latter belong to the HTTP port, which has its own certificate in `http_config`.
+///
+/// HTTP/2 connections are returned, and HTTP/1.1 connections go to `http1`. ALPN decides between them: a single server
+/// could not detect the protocol from the first bytes, because HTTP/2 clients wait for the server to send first. Only a
+/// client without ALPN has to send first.
 pub fn incoming(
     listener: Box<dyn Listener>,
     mut further: mpsc::Receiver<TcpListener>,
@@ -119,6 +122,7 @@ pub fn incoming(
     let connections = Arc::new(Semaphore::new(limit));
     let accepting = Acceptor { config, http1, internal, limit, connections, visitors: Visitors::default() };
     let on_http = Acceptor { config: http_config, ..accepting.clone() };
+
     tokio::spawn(async move {
         let mut all = JoinSet::new();
         all.spawn(accepting.clone().run(listener, sender.clone()));
@@ -126,25 +130,35 @@ pub fn incoming(
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = sender.closed() => return,
-                Some(listener) = further.recv() => drop(all.spawn(accepting.clone().run(for_crowds(listener), sender.clone()))),
-                Some(tcp) = streams.recv() => drop(all.spawn(on_http.clone().one(tcp, sender.clone()))),
+                Some(listener) = further.recv() => {
+                    all.spawn(accepting.clone().run(for_crowds(listener), sender.clone()));
+                }
+                Some(tcp) = streams.recv() => {
+                    all.spawn(on_http.clone().one(tcp, sender.clone()));
+                }
                 Some(_) = all.join_next() => {}
             }
         }
     });
+
     Http2Connections {
         of_nodes_and_agents: ReceiverStream::new(internal_receiver),
         of_clients: ReceiverStream::new(receiver),
     }
 }
 
-/// Raises the limit of open files if it is low, and leaves a quarter of them for files: a node that cannot open its
-/// write-ahead log exits.
+/// Raises the limit of open files if it is low, and returns three quarters of it as the connection limit. The rest is
+/// kept for files, because a node that cannot open its write-ahead log exits.
 fn connection_limit() -> usize {
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return MAX_CONNECTIONS };
     let wanted = soft.max(OPEN_FILES).min(hard);
     let files = if setrlimit(Resource::RLIMIT_NOFILE, wanted, hard).is_ok() { wanted } else { soft };
     usize::try_from(files / 4 * 3).map_or(MAX_CONNECTIONS, |sockets| sockets.min(MAX_CONNECTIONS))
+}
+
+enum Protocol {
+    Http1,
+    Http2,
 }
 
 #[derive(Clone)]
@@ -154,13 +168,13 @@ struct Acceptor {
     internal: mpsc::Sender<io::Result<Incoming>>,
     config: watch::Receiver<Arc<ServerConfig>>,
     limit: usize,
-    /// What is left of `limit`.
+    /// Has `limit` permits. Each open connection holds one.
     connections: Arc<Semaphore>,
     visitors: Visitors,
 }
 
 impl Acceptor {
-    /// Accepts connections. Never returns. When this future is dropped, the handshakes under way end, too.
+    /// Accepts connections forever. Dropping this future cancels the handshakes in progress.
     async fn run(self, listener: Box<dyn Listener>, sender: mpsc::Sender<io::Result<Incoming>>) {
         let mut handshakes = FuturesUnordered::new();
         loop {
@@ -198,7 +212,7 @@ impl Acceptor {
         }
     }
 
-    /// Makes the handshake, and hands the connection to its server.
+    /// Performs the TLS handshake, and hands the connection to its server.
     async fn greet(
         self,
         tcp: Socket,
@@ -209,27 +223,31 @@ impl Acceptor {
         let acceptor = TlsAcceptor::from(self.config.borrow().clone());
         match time::timeout(HANDSHAKE_TIMEOUT, self.handshake(acceptor, tcp, remote, permit)).await {
             // The receivers are gone when the servers stop.
-            Ok(Ok((connection, true))) => drop(self.http1.send(connection).await),
-            Ok(Ok((connection, false))) if is_internal(&connection) => drop(self.internal.send(Ok(connection)).await),
-            Ok(Ok((connection, false))) => drop(sender.send(Ok(connection)).await),
+            Ok(Ok((connection, Protocol::Http1))) => drop(self.http1.send(connection).await),
+            Ok(Ok((connection, Protocol::Http2))) => {
+                let server = if is_internal(&connection) { &self.internal } else { &sender };
+                drop(server.send(Ok(connection)).await);
+            }
             Ok(Err(error)) => tracing::info!(%remote, %error, "TLS handshake refused"),
             Err(_) => tracing::info!(%remote, "TLS handshake timed out"),
         }
     }
 
-    /// The connection, and whether its client speaks HTTP/1.1.
+    /// Performs the TLS handshake, applies the limits for agents and visitors, and detects the client's protocol.
     async fn handshake(
         &self,
         acceptor: TlsAcceptor,
         tcp: Socket,
         remote: SocketAddr,
         permit: OwnedSemaphorePermit,
-    ) -> io::Result<(Incoming, bool)> {
+    ) -> io::Result<(Incoming, Protocol)> {
         let from = Some(remote.ip().to_canonical());
         let tls = acceptor.accept(tcp).await?;
-        let protocol = tls.get_ref().1.alpn_protocol().map(<[u8]>::to_vec);
-        let chain = Chain::from(tls.get_ref().1.peer_certificates().unwrap_or_default());
+        let (_, session) = tls.get_ref();
+        let alpn = session.alpn_protocol().map(<[u8]>::to_vec);
+        let chain = Chain::from(session.peer_certificates().unwrap_or_default());
         let certified = chain.first().map(|leaf| Certified::read(leaf)).transpose().map_err(io::Error::other)?;
+
         let is_agent = certified.as_ref().is_some_and(|it| matches!(it.subject.caller, Caller::Agent(_)));
         if is_agent && self.connections.available_permits() < self.limit / RESERVED_SHARE {
             let limit = self.limit;
@@ -237,15 +255,18 @@ impl Acceptor {
                 "too many agents for {limit} connections: add nodes, or raise the limit of open files"
             )));
         }
+
         let asked = if certified.is_some() { ConnectionActivity::default() } else { self.visitors.enter() };
         let limited = certified.is_none().then(|| asked.clone());
         let client = Client { info: ConnInfo { certified, chain, from, asked }, _permit: permit };
         let mut connection = Connection::new(tls, client);
-        let is_http1 = match protocol {
+
+        let is_http1 = match alpn {
             Some(protocol) => protocol == HTTP1,
             None => !connection.first().await?.starts_with(PREFACE),
         };
-        Ok((Limited::new(connection, limited), is_http1))
+        let protocol = if is_http1 { Protocol::Http1 } else { Protocol::Http2 };
+        Ok((Limited::new(connection, limited), protocol))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Gives each request a span, and measures the time until the head of its response. A stream continues after that.
+//! Gives each request a span, and measures the time until its response headers. The rest of a stream is not measured.
 
 use std::{
     future::Future,
@@ -56,11 +56,12 @@ where
         let route = operations::label(path).unwrap_or(OTHER);
         let from = request.extensions().get::<ConnInfo>().and_then(|info| info.from).map(tracing::field::display);
         let span = tracing::error_span!("request", id = NEXT_ID.fetch_add(1, Ordering::Relaxed), route, from);
+
         let begun = Instant::now();
         let answering = self.0.call(request);
         Box::pin(async move {
             let response = answering.instrument(span).await?;
-            // A request that is none of gRPC has no gRPC code, wherever it went.
+            // gRPC always answers with HTTP 200. A non-gRPC request to the path of an RPC has only an HTTP status.
             let is_rpc = is_rpc && response.status() == http::StatusCode::OK;
             let code = if is_rpc { rpc_code(&response) } else { Code::Http(response.status().as_u16()) };
             instruments().requests.observe(route, code, begun.elapsed().as_secs_f64());
@@ -69,7 +70,7 @@ where
     }
 }
 
-/// A refusal has its code in the head of the response. A stream may still fail later.
+/// The gRPC code in the response headers. A stream that fails later counts as `Ok`.
 fn rpc_code<B>(response: &http::Response<B>) -> Code {
     let status = response.headers().get("grpc-status");
     Code::Rpc(status.map_or(tonic::Code::Ok, |code| tonic::Code::from_bytes(code.as_bytes())))

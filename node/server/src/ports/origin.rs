@@ -1,4 +1,4 @@
-//! Refuses requests that a page of another site makes with the user's certificate.
+//! Prevents cross-site request forgery (CSRF) with the user's client certificate.
 
 use hodei_web::error::Failed;
 use http::{HeaderMap, StatusCode, Uri, header};
@@ -13,6 +13,7 @@ pub fn check_origin(headers: &HeaderMap, uri: &Uri) -> Result<(), Failed> {
     let text = |name| headers.get(name).and_then(|value: &http::HeaderValue| value.to_str().ok());
     let host = uri.authority().map(http::uri::Authority::as_str).or_else(|| text(header::HOST));
     let is_own = |origin: &str| origin.split_once("://").map(|(_, host)| host) == host;
+
     let from_elsewhere = headers.get(header::ORIGIN).is_some() && !text(header::ORIGIN).is_some_and(is_own);
     let cross_site = headers.get("sec-fetch-site").is_some_and(|site| site == "cross-site");
     if from_elsewhere || cross_site {
@@ -21,8 +22,8 @@ pub fn check_origin(headers: &HeaderMap, uri: &Uri) -> Result<(), Failed> {
     Ok(())
 }
 
-/// Refuses requests to the path of an RPC that no client of gRPC has made. A page of any site can send forms and texts
-/// without being asked first.
+/// Refuses non-gRPC requests to the path of an RPC. A page of any site can post forms and plain text without a CORS
+/// preflight.
 ///
 /// # Errors
 /// The request has another content type.

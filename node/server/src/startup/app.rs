@@ -100,11 +100,11 @@ pub enum Ready {
 
 /// How long a stopping leader waits for another node to take over.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a stopping node waits for requests and streams under way.
+/// How long a stopping node waits for requests and streams in flight.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long the replica may take to write what is staged.
+/// How long the replica may take to flush its pending writes.
 const REPLICA_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a removed node goes on until Raft no longer counts it. The others may have no majority without its vote.
+/// How long a removed node waits to leave Raft's membership. Until it has left, the majority may need its vote.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs the node until a signal, a fatal error or its removal from the cluster.
@@ -119,7 +119,7 @@ pub async fn serve(mut node: Node, identity: Identity, ready: Ready, http_api: H
     serve_on(Platform::of_this_machine(sockets)?, opened, ready, http_api).await
 }
 
-/// A node that has all but its [`Platform`].
+/// Everything that a node needs to run, except its [`Platform`].
 pub struct Opened {
     pub config: Config,
     pub dir: DataDir,
@@ -139,6 +139,7 @@ pub async fn serve_on(platform: Platform, node: Opened, ready: Ready, http_api: 
         ended = app.run(ready, listen_for_stop) => ended,
         failure = tasks.failed() => Err(failure),
     };
+
     app.drain(tasks).await;
     ended
 }
@@ -162,9 +163,9 @@ struct App {
     finalizer: Finalizer,
     /// Cancelled when the node stops; ends all tasks.
     stop: CancellationToken,
-    /// Cancelled when another member says that this node was removed.
+    /// Cancelled when another member reports that this node was removed.
     removed: CancellationToken,
-    /// Cancelled once there is nothing left to do to found the cluster.
+    /// Cancelled once this node has founded the cluster, or at once if it is not a founder.
     founded: CancellationToken,
 }
 
@@ -176,6 +177,7 @@ impl App {
         open_archive: &OpenStore,
         http_api: HttpApi,
     ) -> Result<(Self, Tasks), Failure> {
+        // Open the replica. If it has lost data, the node gets a new identity here.
         let ran_at = hodei_client::pki::node_files::noted_address(&dir);
         let advertise = address(&reach, &config, &dir, ran_at.as_deref()).await?;
         let before = identity.start_counter;
@@ -187,20 +189,26 @@ impl App {
             identity.log_begun = true;
             dir.write_identity(&identity)?;
         }
+
         let dir = Arc::new(dir);
         let subject = credentials::node(identity.cluster_id, identity.node_id);
         let http_port = HttpPort::new(dir.clone(), credentials.authority.clone(), subject, &advertise, &config.web);
         let serving_http = watch::Sender::new(Arc::new(http_port.load()?));
+
         let own = Arc::new(Announcer::start(&dir, &identity, &advertise, before, config.finalize_after)?);
         let founding = credentials.key_ring.founding();
         let myself =
             Arc::new(LocalNode { cluster: identity.cluster_id, founding, node: identity.node_id, own: own.clone() });
-        // A directory of an earlier release does not say where the node ran.
+
+        // Stay silent if a copy of this node may run at its previous address. Earlier releases did not record that
+        // address in the data directory, so fall back to the state.
         let ran_at = ran_at.or_else(|| handle.inspect(|state| Some(state.member(myself.node)?.address.clone())));
         let suspect = twin::suspect(ran_at.as_deref(), &advertise);
         if suspect.is_none() {
             peers.speak();
         }
+
+        // Start the parts that run jobs.
         let stop = CancellationToken::new();
         let removed = CancellationToken::new();
         let founded = CancellationToken::new();
@@ -215,14 +223,23 @@ impl App {
         )
         .map_err(|error| Failure::other(format!("{}: {error}", dir.join("logs").display())))?;
         let bundles = work.peer.bundles.clone();
-        let told = peers.warnings.pressure.clone();
-        work.peer.background.spawn(measure::run(bundles, config.log_space.map(|mb| mb << 20), told));
+        let pressure = peers.warnings.pressure.clone();
+        let log_space_bytes = config.log_space.map(|mb| mb << 20);
+        work.peer.background.spawn(measure::run(bundles, log_space_bytes, pressure));
         backup::tidy(&dir);
+
+        // Build the parts for operators: backups, upgrades, the doctor and metrics.
         let authorities = Authorities::new(handle.clone(), &credentials);
         let background = work.peer.background.clone();
-        let to = config.backup.clone();
-        let backups =
-            Backups::new(handle.clone(), identity.cluster_id, dir.clone(), authorities.clone(), to, background);
+        let backup_config = config.backup.clone();
+        let backups = Backups::new(
+            handle.clone(),
+            identity.cluster_id,
+            dir.clone(),
+            authorities.clone(),
+            backup_config,
+            background,
+        );
         let backups = Arc::new(backups);
         let finalizer =
             Finalizer { myself: myself.clone(), handle: handle.clone(), peers: peers.clone(), dir: dir.clone() };
@@ -243,6 +260,7 @@ impl App {
             doctor: doctor.clone(),
         };
         let metrics = Arc::new(Metrics::new(sources, work.peer.leader.clone()));
+
         let app = Self {
             config,
             dir,
@@ -263,11 +281,14 @@ impl App {
             removed,
             founded,
         };
+
+        // Serve, and keep the certificates fresh.
         let mut tasks = app.spawn(ports, http_api, serving.subscribe(), serving_http.subscribe())?;
         tasks.run(
             "HTTP certificate renewal",
             http_port.run(serving_http, app.authorities.subscribe(), own.clone(), app.stop.clone()),
         );
+
         let renewal = Renewal {
             dir: app.dir.clone(),
             credentials: app.credentials.clone(),
@@ -296,6 +317,8 @@ impl App {
         let services = Arc::new(self.services(inbox));
         let cluster = services.cluster.clone();
         let unready: health::Unready = Arc::new(move || cluster.unready());
+
+        // Provisioning may open additional listeners for its workers.
         let (listeners, further) = mpsc::channel(4);
         let agents = provisioning::Agents::new(&self.dir.join("providers"));
         let acting = provisioning::Provisioner {
@@ -311,22 +334,28 @@ impl App {
         };
         let first = provisioning::wanted()?;
         tasks.run("worker provisioning", provisioning::run(acting, first, self.stop.clone()));
+
         let (http1, connections) = mpsc::channel(64);
         let (tls_streams, streams) = mpsc::channel(64);
         let incoming = listener::incoming(grpc, further, streams, http1, tls, http_tls, self.stop.clone());
+
+        // All servers share the same routes and layers.
         let api = http_api(services.clone());
         let rpcs = grpc::routes(&services, &self.handle, unready.clone()).into_axum_router();
         let routes = Routes::from(rpcs.merge(api).merge(ports::agents::routes(self.handle.clone(), agents))).prepare();
         let ending = self.stop.clone();
         let ends = MapResponseLayer::new(move |response| drain::until(&ending, response));
         let known = StateRegistry::new(self.identity.cluster_id, self.handle.clone(), self.authorities.clone());
+
         let (log, lines) = audit::Log::new();
         let directory = self.dir.join(audit::DIRECTORY);
         let keep = self.config.audit.keep;
         let writer = audit::Writer { directory, handle: self.handle.clone(), keep, lines };
         tasks.run("audit log", writer.run(self.stop.clone()));
+
         let auth = AuthLayer::new(Arc::new(known), Origins::new(&self.config.web.http_allow_origins), log);
         let service = Measure.layer(ends.layer(auth.layer(routes.clone())));
+
         if let Some(socket) = http {
             let plain = http::serve(socket, tls_streams, unready, service.clone(), self.stop.clone());
             tasks.spawn("plain HTTP server", async move { plain.await.map_err(|error| error.to_string()) });
@@ -364,6 +393,7 @@ impl App {
             met_other_founding: false,
         };
         tasks.run("Hello", greeter.run(self.stop.clone()));
+
         let own = self.myself.own.clone();
         let peers = self.peers.clone();
         let dir = self.dir.clone();
@@ -390,6 +420,7 @@ impl App {
             self.work.sources.clone(),
             directory,
         );
+
         Services {
             cluster: Arc::new(Cluster::new(
                 self.finalizer.clone(),
@@ -444,6 +475,7 @@ impl App {
         let dir = self.dir.clone();
         let twin = TwinDetector { myself, peers, dir };
         tracing::info!(node = self.myself.node, cluster = %self.myself.cluster, address = self.myself.address(), "serving");
+
         let becoming = async {
             founding::complete(&self.handle, &self.dir, &self.identity, &self.credentials, &self.myself).await?;
             self.founded.cancel();
@@ -456,6 +488,7 @@ impl App {
         if ready == Ready::Accepts {
             stdio::line("ready")?;
         }
+
         tokio::select! {
             () = told_to_stop => Ok(0),
             other = twin.found(self.suspect.clone()) => Err(other),
@@ -467,7 +500,7 @@ impl App {
         }
     }
 
-    /// Hands the leadership over, waits for requests under way, and stops. Every step has a time limit.
+    /// Hands the leadership over, waits for requests in flight, and stops. Every step has a timeout.
     async fn drain(self, tasks: Tasks) {
         tracing::info!("stopping");
         let leads = matches!(*self.handle.leadership().borrow(), Leadership::Leading { .. });
@@ -478,6 +511,7 @@ impl App {
                 Err(_) => tracing::warn!("leadership transfer timed out"),
             }
         }
+
         self.stop.cancel();
         self.work.shutdown().await;
         tasks.end(DRAIN_TIMEOUT).await;
@@ -487,13 +521,13 @@ impl App {
     }
 }
 
-/// Where others reach this node.
+/// The address at which others reach this node.
 async fn address(reach: &Reach, config: &Config, dir: &DataDir, ran_at: Option<&str>) -> Result<String, Failure> {
     let book = dir.read_toml::<Book>("peers.toml")?.unwrap_or_default();
     let members: Vec<_> =
         book.entries().map(|(_, address, _)| address.to_owned()).chain(config.peers.iter().cloned()).collect();
     match reach.find(&members, ran_at, None).await {
-        // A cluster of one node works without an address for others.
+        // A single node works without an address that others can reach.
         Err(failure) if members.is_empty() => {
             tracing::warn!("{failure}");
             Ok(reach.configured())
@@ -504,22 +538,21 @@ async fn address(reach: &Reach, config: &Config, dir: &DataDir, ran_at: Option<&
 
 /// Resolves once this node answers linearizable reads and is a voter.
 async fn takes_jobs(handle: &Handle, me: NodeId) {
-    let mut members = handle.subscribe(Topic::Any);
+    let mut changes = handle.subscribe(Topic::Any);
     loop {
         let read = handle.read(Instant::now() + Duration::from_secs(1)).await;
         let voter = handle.status().voters.contains(&me);
         if voter && read.is_ok_and(|view| view.state.cluster().is_some()) {
             return;
         }
-        // `members` reports changes of the state only. A change of Raft's membership is none, so look again soon in any
-        // case.
-        let _ = timeout(Duration::from_millis(50), members.changed()).await;
+        // A change of Raft's membership is not a change of the state and causes no notification, so poll as well.
+        let _ = timeout(Duration::from_millis(50), changes.changed()).await;
     }
 }
 
 /// Resolves once this node has left the cluster: its removal is committed, and Raft no longer counts it as a voter or
-/// learner. Until then the others may need its vote, even for the change that removes it. `told` is cancelled when
-/// another member says that the node was removed; then there is nothing left to wait for.
+/// learner. Until then the others may need its vote, even for the change that removes it. `told` is
+/// cancelled when another member reports that the node was removed, which ends the wait at once.
 async fn left(handle: &Handle, me: NodeId, told: &CancellationToken) {
     let mut members = handle.subscribe(Topic::Members);
     let removed = |state: &State| state.member(me).is_some_and(|member| member.removed_at.is_some());
@@ -529,6 +562,7 @@ async fn left(handle: &Handle, me: NodeId, told: &CancellationToken) {
             changed = members.changed() => if changed.is_err() { return std::future::pending().await },
         }
     }
+
     let out = async {
         while handle.status().counts_in(me) && !told.is_cancelled() {
             tokio::time::sleep(Duration::from_millis(50)).await;

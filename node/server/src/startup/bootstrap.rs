@@ -13,7 +13,7 @@
 //! others join it with the token.
 //!
 //! The first node must not found a second cluster after it has lost its data directory. So it first asks the others
-//! ([`agreement`]), and joins if one of them serves. And the files expire: after that, they found nothing.
+//! ([`agreement`]), and joins if one of them serves. The files also expire, after which they cannot found a cluster.
 
 mod agreement;
 
@@ -53,8 +53,8 @@ const NODE_TOKEN_USES: u32 = 20;
 const AGENT_TOKEN_USES: u32 = 1_000;
 /// The state accepts no tokens that live longer.
 const MAX_TTL: Duration = Duration::from_secs(366 * 24 * 3_600);
-/// How long a node waits for the others before it says so. They may still be pulling their image. It goes on waiting as long
-/// as the files can found a cluster.
+/// How long a node waits for the others before it logs a warning. They may still be pulling their image. The node keeps
+/// waiting until the files expire.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// `cluster.toml`: the cluster to be founded.
@@ -63,12 +63,12 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(300);
 struct Plan {
     #[serde(with = "text")]
     cluster_id: ClusterId,
-    /// Until when it may be founded, in Unix seconds.
+    /// The deadline for founding the cluster, in Unix seconds.
     expires_at: i64,
     founder: Founder,
 }
 
-/// Makes the files of a new cluster. Returns false, and changes nothing, if they are there already.
+/// Creates the files of a new cluster. Returns false, and changes nothing, if they exist already.
 ///
 /// # Errors
 /// Bad input: the directory is not writable or has other files, or `ttl` is too short or too long.
@@ -76,48 +76,56 @@ pub fn make(path: &Path, ttl: Duration) -> Result<bool, Failure> {
     if ttl < Duration::from_secs(1) || ttl > MAX_TTL {
         return Err(Failure::bad_input("--ttl: expected 1s to 366 days"));
     }
+
     let files = Files::new(WHAT, path);
     let fail = |error: io::Error| files.not_writable(&error);
     durable::make_directory(path).map_err(fail)?;
-    // Held until the end, so that two processes do not mix their files.
+    // The lock is held until this function returns, so that two processes do not mix their files.
     let directory = fs::File::open(path).map_err(fail)?;
     directory.lock().map_err(fail)?;
     if files.read(COMPLETE)?.is_some() {
         return Ok(false);
     }
-    let foreign = fs::read_dir(path).map_err(fail)?.flatten().map(|entry| entry.file_name());
-    if let Some(name) = foreign.into_iter().find(|name| !ALLOWED_ENTRIES.iter().any(|own| name == *own)) {
+
+    let mut names = fs::read_dir(path).map_err(fail)?.flatten().map(|entry| entry.file_name());
+    if let Some(name) = names.find(|name| !ALLOWED_ENTRIES.iter().any(|allowed| name == *allowed)) {
         let at = path.display();
         let name = name.display();
         return Err(Failure::bad_input(format!("the {WHAT} {at} is not empty, it holds {name}")));
     }
+
     let cluster_id = ClusterId(Uuid::now_v7().as_u128());
     let expires_at = clock::unix_seconds().saturating_add_unsigned(ttl.as_secs());
     let authority = Authority::create(cluster_id).map_err(broken)?;
     let mut founder = prepare::write_admin(&files, &authority, cluster_id)?;
     files.write("nodes/ca.pem", authority.pem().as_bytes(), durable::PUBLIC)?;
     files.write("nodes/ca.key", authority.key_pem().as_bytes(), durable::SECRET)?;
+
     for (role, uses, name) in
         [(Role::Node, NODE_TOKEN_USES, "nodes/token"), (Role::Agent, AGENT_TOKEN_USES, "agents/token")]
     {
         let token = Token::new(role, authority.hash(), Secret::random());
         let path = files.join(name);
-        let made = path.parent().map_or(Ok(Vec::new()), durable::make_directory);
-        // Without a checksum, so that the text can be given to any command.
+        if let Some(parent) = path.parent() {
+            durable::make_directory(parent).map_err(fail)?;
+        }
+        // The file gets no checksum, so that its content can be passed to any command as a token.
         let text = format!("{}\n", token.reveal());
-        made.and_then(|_| durable::write(&path, text.as_bytes(), durable::SECRET)).map_err(fail)?;
+        durable::write(&path, text.as_bytes(), durable::SECRET).map_err(fail)?;
+
         let id = TokenId(Uuid::now_v7().as_u128());
         let secret = base32::encode(&token.secret_hash());
         founder.tokens.push(FirstToken { id, role, secret, uses, expires_at });
     }
+
     files.write_toml(COMPLETE, &Plan { cluster_id, expires_at, founder })?;
     Ok(true)
 }
 
-/// Prepares a node's data directory with the files for nodes in `from`.
+/// Prepares a node's data directory by founding or joining the cluster. `from` is the bootstrap's `nodes/` directory.
 ///
 /// # Errors
-/// Bad input: files are missing or have expired, or nobody said which nodes there are. Otherwise as for [`prepare::join`].
+/// Bad input if files are missing or have expired, or if `--peer` is not set. Otherwise as for [`prepare::join`].
 #[boxed]
 pub async fn enter(node: &Node, from: &Path) -> Result<Identity, Refused> {
     let files = Files::new(WHAT, from);
@@ -125,31 +133,35 @@ pub async fn enter(node: &Node, from: &Path) -> Result<Identity, Refused> {
     let Some(first) = peers.first() else {
         return Err(Failure::bad_input("--bootstrap needs --peer with the addresses of all nodes").into());
     };
+
     let path = files.join("token");
     let token = fs::read_to_string(&path);
     let token = token.map_err(|error| Failure::bad_input(format!("cannot read {}: {error}", path.display())))?;
     let token: Token = token.parse().map_err(|error| Failure::bad_input(format!("{}: {error}", path.display())))?;
+
     let me = node.reachable(peers, JOIN_TIMEOUT).await?;
     let mut others: Vec<_> = peers.iter().filter(|peer| !peer.eq_ignore_ascii_case(&me)).cloned().collect();
     others.sort();
     others.dedup();
+
     let plan = files.read_toml::<Plan>("cluster.toml")?;
     let left = plan.as_ref().map_or(0, |plan| plan.expires_at.saturating_sub(clock::unix_seconds()));
     let left = Duration::from_secs(u64::try_from(left).unwrap_or(0));
     let founds = first.eq_ignore_ascii_case(&me);
     node.keep_settings()?;
-    // Ends with this function: a node that serves answers for itself.
-    let _waiting = wait_for(first, node, &files, plan.as_ref())?;
+    // The responder stops when this function returns. After that, the node's real server answers on the socket.
+    let _responder = wait_for(first, node, &files, plan.as_ref())?;
+
     if founds {
-        let sought = agreement::seek(&others, first, &token, left).await;
-        match sought {
+        match agreement::seek(&others, first, &token, left).await {
             Ok(Discovery::Cluster) => {}
             Ok(Discovery::Nothing) => return Ok(found(node, &files)?),
-            // The files have expired: this says so.
+            // The files have expired, so founding fails with an error that explains this.
             Err(_) if left.is_zero() => return Ok(found(node, &files)?),
             Err(failure) => return Err(failure.into()),
         }
     }
+
     tracing::info!(nodes = others.join(","), "joining");
     let begin = Instant::now();
     loop {
@@ -157,6 +169,7 @@ pub async fn enter(node: &Node, from: &Path) -> Result<Identity, Refused> {
             Ok(identity) => return Ok(identity),
             Err(refused) => refused,
         };
+
         let is_unreachable = failure.exit == failure::code::UNREACHABLE;
         if is_unreachable && !founds {
             failure.message =
@@ -169,7 +182,8 @@ pub async fn enter(node: &Node, from: &Path) -> Result<Identity, Refused> {
     }
 }
 
-/// Tells the first node that this one has no cluster. Without all files, as after they were taken away, nobody has to know.
+/// Starts to answer the first node that this node has no cluster yet. Returns `None` if some bootstrap files are
+/// missing, for example because they were deleted after the founding: no answer is needed then.
 fn wait_for(first: &str, node: &Node, files: &Files, plan: Option<&Plan>) -> Result<Option<WaitResponder>, Failure> {
     let (Some(plan), Some(certificate), Some(key), Some(sockets)) =
         (plan, files.read_pem("ca.pem")?, files.read_pem("ca.key")?, &node.sockets)
@@ -183,11 +197,11 @@ fn wait_for(first: &str, node: &Node, files: &Files, plan: Option<&Plan>) -> Res
 fn found(node: &Node, files: &Files) -> Result<Identity, Failure> {
     let at = files.path().display();
     let read = |name: &str| {
-        let found = files.read_pem(name)?;
-        found.ok_or_else(|| {
+        files.read_pem(name)?.ok_or_else(|| {
             Failure::bad_input(format!("{at} has no {name}: expected the nodes/ directory that `bootstrap` creates"))
         })
     };
+
     let certificate = read("ca.pem")?;
     let key = read("ca.key")?;
     let plan = files.read_toml::<Plan>("cluster.toml")?;
@@ -198,6 +212,7 @@ fn found(node: &Node, files: &Files) -> Result<Identity, Failure> {
              `hodei-node bootstrap`. If this node has lost its data directory, start the others first"
         )));
     }
+
     let authority = Authority::load(&certificate, &key).map_err(broken)?;
     prepare::found_with(&node.dir, plan.cluster_id, &authority, plan.founder)
 }

@@ -1,4 +1,4 @@
-//! A node that starts on a full disk waits for space, as a running one does. If it exited, its init system would soon give up.
+//! Waits for disk space at startup, as a running node does. If the node exited, its init system would soon give up.
 
 use std::{
     fs::OpenOptions,
@@ -14,7 +14,7 @@ use nix::fcntl::{FallocateFlags, OFlag, fallocate};
 use tokio::time::sleep;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// What a start writes besides a copy of the newest segment of the write-ahead log.
+/// The space that a start needs besides a copy of the newest segment of the write-ahead log.
 const OTHER_BYTES: u64 = 4 << 20;
 
 /// Returns when the data directory has the space that a start needs.
@@ -23,7 +23,8 @@ pub async fn wait(dir: &Path) {
     loop {
         let dir = dir.to_owned();
         let Ok(Some((full, bytes))) = spawn_blocking(move || lacking(&dir)).await else { break };
-        if !std::mem::replace(&mut has_waited, true) {
+        if !has_waited {
+            has_waited = true;
             tracing::error!(
                 "the disk is full: the node starts as soon as {} has {} MiB free",
                 full.display(),
@@ -32,12 +33,14 @@ pub async fn wait(dir: &Path) {
         }
         sleep(POLL_INTERVAL).await;
     }
+
     if has_waited {
         tracing::info!("the disk has space again");
     }
 }
 
-/// A directory that lacks space, and the bytes that it needs. Each may be a mount. Other errors are left to the start.
+/// The first directory that lacks space, and the bytes that it needs. Each directory is tested, because it may be a
+/// separate mount. Other errors are ignored here; the start reports them.
 fn lacking(dir: &Path) -> Option<(PathBuf, u64)> {
     let for_wal = Storage::default().log.wal.segment_bytes + OTHER_BYTES;
     let needs = [(dir.join("wal"), for_wal), (dir.join("db"), OTHER_BYTES), (dir.to_owned(), OTHER_BYTES)];
@@ -45,7 +48,7 @@ fn lacking(dir: &Path) -> Option<(PathBuf, u64)> {
     needs.into_iter().find(|(dir, bytes)| try_to_allocate(dir, *bytes).is_err_and(is_full))
 }
 
-/// Unlike `statvfs`, this knows quotas and the blocks that are reserved for root. The file has no name.
+/// Allocates an unnamed temporary file. Unlike `statvfs`, this accounts for quotas and for blocks reserved for root.
 fn try_to_allocate(dir: &Path, bytes: u64) -> io::Result<()> {
     let file = OpenOptions::new().write(true).custom_flags(OFlag::O_TMPFILE.bits()).open(dir)?;
     Ok(fallocate(&file, FallocateFlags::empty(), 0, bytes.cast_signed())?)

@@ -1,8 +1,8 @@
 //! Which node the log in `wal/` belongs to.
 //!
-//! Neither the segments nor the high-water mark name the node that wrote them. When `wal/` is a mount, it can hold another
-//! log after a restart: that of another machine, or the one that this node had before it was replaced. Such a log opens
-//! without an error, and the node would vote without knowing its own earlier votes. Two files prevent that:
+//! Neither the segments nor the high-water mark name the node that wrote them. If `wal/` is a mount, it can hold a
+//! different log after a restart: another machine's, or the one that this node had before it was replaced. Such a log
+//! opens without an error, and the node would vote without knowing its own earlier votes. Two files prevent that:
 //!
 //! - `wal/owner.toml` names the owner of the log beside it.
 //! - `log-owner.toml` in the data directory says that this node's log has such a file. If neither file exists, an
@@ -23,20 +23,20 @@ const IN_LOG: &str = "wal/owner.toml";
 /// In the data directory, which may be on another disk than the log.
 const BESIDE_LOG: &str = "log-owner.toml";
 
-/// Content of the log's file.
+/// The content of `wal/owner.toml`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Owner {
     cluster_id: String,
     node_id: NodeId,
 }
 
-/// Content of the file beside the log.
+/// The content of `log-owner.toml`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct OwnerRecord {
     #[serde(flatten)]
     owner: Owner,
-    /// The node's start counter when this was written. If the node has started since and the number is still the old one,
-    /// a release has run that does not know these files, and it may have replaced the log.
+    /// The node's start counter when this file was written. If `identity.toml` has a higher one, a release that ignores
+    /// these files has run since, and may have replaced the log.
     #[serde(default)]
     start_counter: u64,
 }
@@ -50,13 +50,14 @@ impl Owner {
 /// Checks that a log in `wal/`, if there is one, is this node's.
 ///
 /// # Errors
-/// What is wrong, with its code. The node must not vote then.
+/// The log may belong to another node, so this node must not vote. The message begins with the error code.
 pub fn check(dir: &DataDir, identity: &Identity) -> Result<(), String> {
     let log = dir.join("wal");
     if !log.join(mark::FILE).exists() {
-        // There is no log. Opening it says what is missing.
+        // There is no log. If there should be one, opening the replica reports that.
         return Ok(());
     }
+
     let me = Owner::new(identity.cluster_id, identity.node_id);
     let refuse = |why: String| Err(format!("{}: {why}", Quarantine::Contradiction.code()));
     match dir.read_toml::<Owner>(IN_LOG) {
@@ -81,7 +82,7 @@ fn permits(noted: Option<&OwnerRecord>, me: &Owner, identity: &Identity) -> bool
     noted.is_none_or(|noted| noted.owner != *me || noted.start_counter < identity.start_counter)
 }
 
-/// Notes that the log in `wal/` is this node's. The log is open, so [`check`] has passed, and this start is counted.
+/// Records that the log in `wal/` is this node's. Call this after [`check`] has passed and this start is counted.
 ///
 /// # Errors
 /// The directory cannot be written.

@@ -1,4 +1,4 @@
-//! From a data directory to a running node: founding, joining and recovery, and [`app`], which builds the node from its parts.
+//! From a data directory to a running node: founding, joining, recovery, and [`app`], which assembles the node.
 
 pub mod app;
 pub mod bootstrap;

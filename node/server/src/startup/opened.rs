@@ -21,17 +21,17 @@ pub struct Node {
     pub dir: DataDir,
     /// Bound before anything is written. Absent if the node will not serve.
     pub sockets: Option<Sockets>,
-    /// What was set for this start.
+    /// The sources of the settings for this start.
     pub sources: Sources,
 }
 
+/// Whether a node binds its sockets, and what it does if the machine does not have their addresses yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Listen {
     Not,
-    /// If its addresses are not there yet, this is an error, unless the node is prepared: then somebody has used it with
-    /// them before.
+    /// Fail on a missing address. A node with a prepared directory waits instead, since its addresses worked before.
     Now,
-    /// It waits for its addresses.
+    /// Wait for missing addresses.
     Later,
 }
 
@@ -47,18 +47,20 @@ impl Node {
     /// Locks the directory and binds the sockets, in this order.
     ///
     /// # Errors
-    /// Bad input. Nothing stays written then.
+    /// Bad input. No new files are left behind.
     #[boxed]
     pub async fn open(config: Config, sources: Sources, listen: Listen) -> Result<Self, Failure> {
         logging::start();
         // From here on, a service ignores SIGHUP.
         hangup::ignore_unless_terminal().map_err(|error| Failure::other(format!("cannot ignore SIGHUP: {error}")))?;
+
         let dir = DataDir::open(&config.data_dir)?;
         let prepared = dir.identity()?.is_some();
         let sockets = match listen {
             Listen::Not => Ok(None),
             _ => Sockets::bind(&config, prepared || listen == Listen::Later).await.map(Some),
         };
+
         match sockets {
             Ok(sockets) => Ok(Self { config, dir, sockets, sources }),
             Err(failure) if prepared => Err(failure),
@@ -80,7 +82,7 @@ impl Node {
         }
     }
 
-    /// The address at which others will reach this node, which is about to be made.
+    /// The address at which others will reach this new node.
     ///
     /// # Errors
     /// See [`Reach::find`].
@@ -89,7 +91,7 @@ impl Node {
         self.reach().find(members, None, Some(timeout)).await
     }
 
-    /// Keeps the settings of a node that is being made, for later starts with its data directory alone.
+    /// Saves the settings of a new node, so that later starts need only its data directory.
     ///
     /// # Errors
     /// The directory cannot be written.
@@ -97,11 +99,10 @@ impl Node {
         self.sources.keep(&self.dir)
     }
 
-    /// Ends with a failure before the directory is prepared. Removes what was written, unless a repetition still needs
-    /// it.
+    /// Aborts the preparation of the directory. Removes the files written so far, unless a retry needs them.
     ///
     /// # Errors
-    /// Always the failure.
+    /// Always returns the given failure.
     pub fn give_up(self, refused: impl Into<Refused>) -> CommandResult {
         let Refused { failure, keep } = refused.into();
         if !keep {

@@ -1,5 +1,5 @@
 //! Prepares a data directory: as the founder of a cluster (`init`), or as a new member of one (`join`). With the files
-//! that `hodei-node bootstrap` makes, a node finds out by itself which of both it is ([`crate::startup::bootstrap`]).
+//! that `hodei-node bootstrap` creates, a node chooses between the two by itself ([`crate::startup::bootstrap`]).
 //!
 //! `identity.toml` is written last. After a crash before that, the directory is not prepared, and the command can be
 //! repeated. `init` then begins anew. `join` repeats the same request, and the cluster answers it with the same id.
@@ -30,7 +30,7 @@ use crate::{
     startup::recovery,
 };
 
-/// Makes a cluster: its id, its authority, node 1 and the first administrator.
+/// Creates a cluster: its id, its CA, node 1 and the first administrator.
 ///
 /// # Errors
 /// Bad input: the directory is not writable.
@@ -41,7 +41,7 @@ pub fn found(dir: &DataDir) -> Result<Identity, Failure> {
     found_with(dir, cluster, &authority, founder)
 }
 
-/// Makes node 1 of a cluster whose authority and first administrator exist already.
+/// Creates node 1 of a cluster whose CA and first administrator exist already.
 ///
 /// # Errors
 /// Bad input: the directory is not writable.
@@ -54,11 +54,13 @@ pub fn found_with(
     recovery::discard(dir)?;
     let node_key = KeyPair::generate().map_err(broken)?;
     let node = authority.issue(credentials::node(cluster, 1), &node_key).map_err(broken)?;
+
     credentials::write_authority(dir, authority)?;
     dir.write("pki/node.key", node_key.serialize_pem().as_bytes(), durable::SECRET)?;
     dir.write("pki/node.pem", node.as_bytes(), durable::PUBLIC)?;
     let secrets = credentials::secrets_key_text(&secrets::new_key());
     dir.write(credentials::SECRETS_KEY, secrets.as_bytes(), durable::SECRET)?;
+
     let identity = Identity {
         cluster_id: cluster,
         node_id: 1,
@@ -71,7 +73,7 @@ pub fn found_with(
     Ok(identity)
 }
 
-/// Writes the identity of the first administrator to `admin/`, and returns what the founder has to know of it.
+/// Writes the identity of the first administrator to `admin/`, and returns the record that the founder needs.
 ///
 /// # Errors
 /// Bad input: the directory is not writable.
@@ -91,7 +93,7 @@ pub(crate) fn new_admin(dir: &Files, authority: &Authority, cluster: ClusterId) 
     Ok((admin, request::key_hash(&key)))
 }
 
-/// Where a joining node keeps its attempt.
+/// The files that let a joining node repeat its request after a crash.
 const FILES: enrol::EnrolmentFiles = enrol::EnrolmentFiles { key: "pki/node.key", memo: "pki/enrolment.toml" };
 
 /// Checks that a prepared directory belongs to the cluster that a token names.
@@ -105,13 +107,14 @@ pub fn check_token(dir: &DataDir, token: &Token) -> Result<(), Failure> {
     if known.iter().any(|authority| hodei_common::sha256(authority) == token.authority) {
         return Ok(());
     }
+
     Err(Failure::bad_input(format!(
         "the data directory {} belongs to another cluster than the token",
         dir.path().display()
     )))
 }
 
-/// Whether an earlier process has begun to join, and may have been let in.
+/// Whether an earlier process has begun to join, and may have been admitted.
 #[must_use]
 pub fn has_begun(dir: &DataDir) -> bool {
     dir.join(FILES.memo).exists()
@@ -136,9 +139,10 @@ pub async fn join(
         let message = format!("the token is for role {}; joining requires a token for role node{tip}", token.role);
         return Err(Failure::not_allowed(message).into());
     }
+
     recovery::discard(dir)?;
     let admitted = enrol::exchange(dir, FILES, addresses, token, advertise, timeout).await?;
-    // The cluster counts this node as a member now. If writing fails, the next try needs the files that are on disk.
+    // The cluster counts this node as a member now. If writing fails, a retry needs the enrollment files, so keep them.
     persist_admission(dir, &admitted).map_err(|failure| Refused { failure, keep: true })
 }
 
@@ -152,15 +156,18 @@ fn persist_admission(dir: &DataDir, admitted: &Admitted) -> Result<Identity, Fai
     };
     let secrets_key = answer.secrets_key.as_slice().try_into();
     let secrets_key = secrets_key.map_err(|_| wrong("invalid secrets key".into()))?;
+
     let cluster_id = admitted.subject.cluster;
     let level = admitted.level;
     let identity = Identity { cluster_id, node_id, start_counter: 0, log_begun: false, level, founder: None };
+
     credentials::write_authority(dir, &authority)?;
     dir.write(credentials::SECRETS_KEY, credentials::secrets_key_text(secrets_key).as_bytes(), durable::SECRET)?;
     dir.write("pki/node.pem", answer.certificate_pem.as_bytes(), durable::PUBLIC)?;
     dir.write_toml("peers.toml", &hodei_client::pki::book::Book::of(&answer.members, node_id))?;
     dir.write_identity(&identity)?;
-    // A leftover does no harm: the directory is prepared.
+
+    // The directory is prepared now, so it does no harm if this file stays.
     let _ = durable::remove(&dir.join(FILES.memo));
     Ok(identity)
 }

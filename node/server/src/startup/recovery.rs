@@ -1,6 +1,6 @@
 //! Recovers a cluster from one node's data, after a majority of the members was lost for good.
 //!
-//! Nobody is left who could say what was committed, so an operator has to decide this
+//! No majority is left to confirm which entries were committed, so an operator must accept a possible loss
 //! (`hodei-node recover --accept-data-loss`). The new replica is first written to `recovering/`, and then marked as
 //! complete. Only after that do its parts replace the old ones, which go to `damaged/`. If this is interrupted, the
 //! next start of the node, or of `recover`, finishes it. A new replica that is not complete is thrown away.
@@ -33,14 +33,14 @@ use crate::{
 pub const RECOVERING: &str = "recovering";
 /// Exists once the whole new replica is on disk.
 pub const COMPLETE: &str = "recovering/complete";
-/// The parts that are replaced. `db/` is only taken away: it is made again from the snapshot. Only a restored backup has
-/// `payloads/`.
+/// The directories that are replaced. `db/` is only moved away, and later rebuilt from the snapshot. The new replica
+/// has `payloads/` only if it comes from a backup.
 const PARTS: [&str; 4] = ["db", "payloads", "wal", "snapshots"];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OtherMember {
     pub node: NodeId,
-    /// Where it was last known to be.
+    /// The member's last known address.
     pub address: String,
 }
 
@@ -55,7 +55,7 @@ pub async fn look(dir: &DataDir) -> Result<SalvagedReplica, Failure> {
     read.map_err(|error| Failure::other(error.to_string()))?.map_err(|error| Failure::other(error.to_string()))
 }
 
-/// The other members, and where they were last known to be.
+/// The other members, with their last known addresses.
 ///
 /// # Errors
 /// `peers.toml` cannot be read.
@@ -67,7 +67,7 @@ pub fn others(dir: &DataDir, remains: &SalvagedReplica, me: NodeId) -> Result<Ve
     Ok(present.map(|member| other(member.id, &member.address)).collect())
 }
 
-/// The members that still answer. If there are any, their cluster still exists, and must not be made a second time.
+/// The members that still answer. If there are any, the cluster still exists, and a recovery would split it in two.
 #[boxed]
 pub async fn alive(others: &[OtherMember], tls: &Arc<ClientConfig>) -> Vec<OtherMember> {
     let asked = others.iter().map(|other| async move {
@@ -79,10 +79,10 @@ pub async fn alive(others: &[OtherMember], tls: &Arc<ClientConfig>) -> Vec<Other
     futures::future::join_all(asked).await.into_iter().flatten().collect()
 }
 
-/// Makes the directory that of a cluster whose only member is this node.
+/// Rewrites the data directory so that this node is the cluster's only member.
 ///
 /// # Errors
-/// The state does not let this member go on, or the disk cannot be written.
+/// The state does not allow this member to continue, or the disk cannot be written.
 #[boxed]
 pub async fn go_on_alone(dir: &DataDir, identity: &Identity, remains: SalvagedReplica) -> Result<(), Failure> {
     let into = dir.join(RECOVERING);
@@ -91,10 +91,12 @@ pub async fn go_on_alone(dir: &DataDir, identity: &Identity, remains: SalvagedRe
     discard(dir)?;
     let written = spawn_blocking(move || remains.write(&into, me, wall)).await;
     written.map_err(|error| Failure::other(error.to_string()))?.map_err(|error| Failure::other(error.to_string()))?;
-    // No other member is left to greet, or to ask for a new id.
+
+    // No other member is left to send Hellos to, or to ask for a new id.
     replacement::forget(dir)?;
     log_owner::forget(dir)?;
     dir.write_toml("peers.toml", &Book::default())?;
+
     dir.write(COMPLETE, b"", durable::PUBLIC)?;
     resume(dir)
 }
@@ -126,12 +128,13 @@ fn install(dir: &DataDir) -> io::Result<()> {
     Ok(())
 }
 
-/// Puts a new part in the place of the old one. If that is a mount point, it still exists after it was emptied and
-/// cannot be replaced, so the files are copied into it.
+/// Moves the directory `new` to `part`. If `part` still exists, it is an emptied mount point that a rename cannot
+/// replace, so the files are copied into it.
 fn put_in_place(new: &Path, part: &Path) -> io::Result<()> {
     if !part.exists() {
         return fs::rename(new, part);
     }
+
     for entry in fs::read_dir(new)? {
         let entry = entry?;
         let copy = part.join(entry.file_name());
@@ -139,11 +142,12 @@ fn put_in_place(new: &Path, part: &Path) -> io::Result<()> {
         File::open(copy)?.sync_all()?;
     }
     durable::sync_directory(part)?;
-    // Remove the source last: until then the copy can be made again.
+
+    // Remove the source last, so that an interrupted copy can be repeated.
     fs::remove_dir_all(new)
 }
 
-/// Throws away what an unfinished recovery has left.
+/// Deletes the files of an unfinished recovery.
 ///
 /// # Errors
 /// The directory cannot be written.

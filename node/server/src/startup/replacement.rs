@@ -2,16 +2,15 @@
 //!
 //! Its old id must never vote again. So the node asks the cluster for a new id, and shows its old certificate. From
 //! then on the old id is void. The new one takes its place in the Raft membership once it has caught up. Without a
-//! quorum nobody can answer, and the node goes on asking.
+//! quorum the cluster cannot answer, and the node keeps retrying.
 //!
-//! This can be interrupted at any point. `pki/replacement.toml` says how far it has come:
+//! A replacement can be interrupted at any point. `pki/replacement.toml` records its progress:
 //!
 //! 1. The key (`pki/replacement.key`) and a nonce are on disk before the request is sent. The same request is sent
 //!    until it is answered, because only that gets the same id again.
 //! 2. The answer is on disk before anything of the old node is changed.
-//! 3. The old replica goes to `damaged/`, for whoever wants to know what happened. Then key, certificate and identity
-//!    are replaced, and the note is removed. The logs of jobs stay: the cluster knows that this node now holds what the
-//!    old one held.
+//! 3. The old replica goes to `damaged/` for later inspection. Then key, certificate and identity are replaced, and the
+//!    progress file is removed. The logs of jobs stay: the cluster knows that the new id holds the logs of the old one.
 
 use std::{fs, io, path::Path, sync::Arc, time::Duration};
 
@@ -45,7 +44,7 @@ const PROGRESS_FILE: &str = "pki/replacement.toml";
 const DAMAGED: &str = "damaged";
 /// The directories that make up a replica.
 const REPLICA: [&str; 4] = ["wal", "db", "snapshots", "payloads"];
-/// How long one round over the members may take.
+/// The timeout of one request, including its attempts at all members.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -61,7 +60,7 @@ struct Progress {
     answer: Option<Answer>,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Answer {
     node_id: NodeId,
@@ -80,11 +79,11 @@ pub fn resume(dir: &DataDir, identity: Identity) -> Result<Identity, Failure> {
     }
 }
 
-/// Asks the members for a new id, for as long as it takes, and makes the directory that of the new node. `why` says
-/// what was lost; `address` is what this node advertises.
+/// Asks the members for a new id, for as long as it takes, and switches the data directory to that id. `why` describes
+/// the lost data, and `address` is this node's advertised address.
 ///
 /// # Errors
-/// The members refuse, there is nobody to ask, or the directory cannot be written.
+/// The members refuse, no member is known, or the directory cannot be written.
 pub async fn obtain(
     dir: &DataDir,
     identity: &Identity,
@@ -94,11 +93,12 @@ pub async fn obtain(
     why: &str,
 ) -> Result<Identity, Failure> {
     let book = dir.read_toml::<Book>("peers.toml")?.unwrap_or_default();
-    let addresses: Vec<_> =
-        book.entries().map(|(_, address, _)| address.to_owned()).chain(seeds.iter().cloned()).collect();
+    let members = book.entries().map(|(_, address, _)| address.to_owned());
+    let addresses: Vec<_> = members.chain(seeds.iter().cloned()).collect();
     if addresses.is_empty() {
         return Err(Failure::other(format!("{why}; no other member is known that could readmit this node")));
     }
+
     let (key, mut note) = begin_or_resume(dir, why)?;
     let mut identity = identity.clone();
     let mut message = ReplaceRequest {
@@ -108,11 +108,11 @@ pub async fn obtain(
         version: env!("CARGO_PKG_VERSION").to_owned(),
         feature_level: identity.level,
     };
+
     tracing::error!(node = identity.node_id, why, "quarantined: asking the cluster for a new id");
     let client = Client::to(addresses, tls, REQUEST_TIMEOUT);
     let answer = loop {
-        let asked = client.write(&message);
-        match asked.await {
+        match client.write(&message).await {
             Ok(answer) => break answer,
             Err(failure) if [code::UNREACHABLE, code::UNKNOWN].contains(&failure.exit) => {
                 tracing::warn!(why = failure.message, "quarantined: no quorum answers yet; waiting");
@@ -131,49 +131,54 @@ pub async fn obtain(
         }
         tokio::time::sleep(RETRY_DELAY).await;
     };
-    // The new replica is empty, so only the CA in use can vouch for the other nodes.
+
+    // Store the CA in use. The new replica knows no member's key, so only that CA can vouch for the other nodes.
     let authority = Authority::load(&answer.ca_bundle_pem, &answer.ca_key_pem);
     let authority = authority.map_err(|error| Failure::other(format!("invalid response from the cluster: {error}")))?;
     let answer = check(&identity, &key, &answer)?;
     credentials::write_authority(dir, &authority)?;
-    note.answer = Some(answer);
+    // Persist the answer before anything of the old node is changed.
+    note.answer = Some(answer.clone());
     dir.write_toml(PROGRESS_FILE, &note)?;
-    note.answer.as_ref().map_or_else(|| Ok(identity.clone()), |answer| adopt_new_identity(dir, &identity, answer))
+    adopt_new_identity(dir, &identity, &answer)
 }
 
-/// Forgets a replacement that is under way.
+/// Deletes the files of a replacement in progress.
 ///
 /// # Errors
 /// The directory cannot be written.
 pub fn forget(dir: &DataDir) -> Result<(), Failure> {
-    // Remove the note first, so that a note on disk always has its key.
+    // Remove the progress file first, so that it never exists without its key.
     for name in [PROGRESS_FILE, KEY] {
         durable::remove(&dir.join(name)).map_err(|error| dir.not_writable(&error))?;
     }
     Ok(())
 }
 
-/// Continues an earlier request, or makes a new key and nonce. Writes the key before the note, so that a note on disk
-/// always has its key.
+/// Resumes an earlier request, or generates a new key and nonce. The key is written first, so that the progress file
+/// never exists without it.
 fn begin_or_resume(dir: &DataDir, why: &str) -> Result<(KeyPair, Progress), Failure> {
     if let (Some(note), Some(pem)) = (dir.read_toml::<Progress>(PROGRESS_FILE)?, dir.read(KEY)?) {
         return Ok((KeyPair::from_pem(&pem).map_err(broken)?, note));
     }
+
     let key = KeyPair::generate().map_err(broken)?;
     let mut nonce = [0; 16];
     rand::rng().fill_bytes(&mut nonce);
     let note = Progress { nonce: base32::encode(&nonce), why: why.to_owned(), answer: None };
+
     dir.write(KEY, key.serialize_pem().as_bytes(), durable::SECRET)?;
     dir.write_toml(PROGRESS_FILE, &note)?;
     Ok((key, note))
 }
 
-/// Checks that the answer is for this node's new key, and returns what is needed of it.
+/// Checks that the response is for this node's new key, and returns the parts to persist.
 fn check(identity: &Identity, key: &KeyPair, answer: &EnrollResponse) -> Result<Answer, Failure> {
     let wrong = |why: &str| Failure::other(format!("invalid response from the cluster: {why}"));
     let chain = tls::certificates("certificate", answer.certificate_pem.as_bytes());
     let chain = chain.map_err(|error| wrong(&error.to_string()))?;
     let certified = Certified::read(&chain[0]).map_err(|error| wrong(&error.to_string()))?;
+
     match certified.subject.caller {
         Caller::Node(node_id)
             if certified.subject.cluster == identity.cluster_id && certified.key == request::key_hash(key) =>
@@ -185,7 +190,7 @@ fn check(identity: &Identity, key: &KeyPair, answer: &EnrollResponse) -> Result<
     }
 }
 
-/// Makes the directory that of the new node. An earlier process may have done some of the steps already.
+/// Switches the data directory to the new id. An earlier process may have done some of the steps already.
 fn adopt_new_identity(dir: &DataDir, old: &Identity, answer: &Answer) -> Result<Identity, Failure> {
     let identity = Identity {
         node_id: answer.node_id,
@@ -195,6 +200,7 @@ fn adopt_new_identity(dir: &DataDir, old: &Identity, answer: &Answer) -> Result<
         cluster_id: old.cluster_id,
         level: old.level,
     };
+
     if old.node_id != answer.node_id {
         let key = new_key(dir, answer)?;
         put_away(dir, &REPLICA).map_err(|error| dir.not_writable(&error))?;
@@ -204,6 +210,7 @@ fn adopt_new_identity(dir: &DataDir, old: &Identity, answer: &Answer) -> Result<
         dir.write_identity(&identity)?;
         tracing::warn!(old = old.node_id, new = identity.node_id, "continuing under a new node id");
     }
+
     forget(dir)?;
     Ok(if old.node_id == answer.node_id { old.clone() } else { identity })
 }
@@ -214,6 +221,7 @@ fn new_key(dir: &DataDir, answer: &Answer) -> Result<String, Failure> {
     let key = KeyPair::from_pem(&pem).map_err(broken)?;
     let chain = tls::certificates("certificate", answer.certificate_pem.as_bytes()).map_err(|_| damaged(dir))?;
     let certified = Certified::read(&chain[0]).map_err(|_| damaged(dir))?;
+
     if certified.key != request::key_hash(&key) {
         let note = dir.join(PROGRESS_FILE);
         let key = dir.join(KEY);
@@ -226,20 +234,21 @@ fn new_key(dir: &DataDir, answer: &Answer) -> Result<String, Failure> {
     Ok(pem)
 }
 
-/// Moves parts of the replica to `damaged/`. They replace the same parts of an earlier replica there; its other parts
-/// stay.
+/// Moves directories of the replica to `damaged/`, where they overwrite earlier ones of the same name.
 ///
 /// # Errors
 /// The disk cannot be written.
 pub fn put_away(dir: &DataDir, parts: &[&str]) -> io::Result<()> {
     let away = dir.join(DAMAGED);
     durable::make_directory(&away)?;
+
     for part in parts {
         let from = dir.join(part);
         let to = away.join(part);
         if !from.exists() {
             continue;
         }
+
         if to.exists() {
             fs::remove_dir_all(&to)?;
         }
@@ -248,6 +257,7 @@ pub fn put_away(dir: &DataDir, parts: &[&str]) -> io::Result<()> {
             renamed => renamed?,
         }
     }
+
     durable::sync_directory(&away)?;
     durable::sync_directory(Path::new(dir.path()))
 }
@@ -260,6 +270,7 @@ fn put_away_inside(mount: &Path) -> io::Result<()> {
         // An earlier process has emptied it.
         return Ok(());
     }
+
     let away = mount.join(DAMAGED);
     if away.exists() {
         fs::remove_dir_all(&away)?;
@@ -268,6 +279,7 @@ fn put_away_inside(mount: &Path) -> io::Result<()> {
     for name in names {
         fs::rename(mount.join(&name), away.join(&name))?;
     }
+
     durable::sync_directory(&away)?;
     durable::sync_directory(mount)
 }

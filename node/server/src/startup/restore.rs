@@ -1,7 +1,7 @@
 //! Restores a cluster from a backup, by creating its first node.
 //!
-//! Everything is first written to `recovering/`, as for `recover` ([`crate::startup::recovery`]), and `identity.toml` last. Until
-//! then the data directory is not prepared, and the next try begins anew.
+//! Everything is first written to `recovering/`, as for `recover` ([`crate::startup::recovery`]). `identity.toml` is
+//! written last. Until then the data directory is not prepared, and a retry starts from scratch.
 
 use std::{collections::BTreeMap, fs, io, path::Path, sync::Arc, time::Duration};
 
@@ -39,13 +39,13 @@ use crate::{
     },
 };
 
-/// Where the opened backup lies, below the directory for restoring.
+/// The subdirectory into which the backup is decrypted.
 const OPENED: &str = "backup";
-/// A cluster counts as alive for this long after it wrote `alive`.
+/// A cluster counts as alive for this long after it wrote its heartbeat to the backup store.
 const LIVENESS_WINDOW_MS: u64 = 180_000;
 /// How far this machine's clock may be behind that of the lost cluster.
 const MAX_CLOCK_SKEW_MS: u64 = 60_000;
-/// The level from which on jobs can be held.
+/// The first feature level that supports held jobs.
 const HOLD_LEVEL: u32 = 2;
 
 pub enum Source {
@@ -53,17 +53,17 @@ pub enum Source {
     Object {
         store: Store,
         name: Name,
-        /// The next older backup of the same cluster, as `restore` takes it.
+        /// The URL of the next older backup of the same cluster, to suggest if this one is damaged.
         older: Option<String>,
     },
 }
 
 impl Source {
-    /// Finds the backup that `from` names: a file, an object, or the newest one of a place. Without `from`, that place is the
-    /// one of the configuration. `settings` override those of the configuration.
+    /// Finds the backup that `from` names: a file, an object, or the newest backup in a store. `from` defaults to the
+    /// `configured` store, and `settings` override that store's settings.
     ///
     /// # Errors
-    /// There is none, or the place has backups of several clusters.
+    /// There is no backup, or the store has backups of several clusters.
     #[boxed]
     pub async fn find(
         from: Option<&str>,
@@ -75,6 +75,8 @@ impl Source {
                 "no backup is named, and the configuration has no [backup]: give s3://BUCKET/PREFIX, a directory or a file",
             ));
         };
+
+        // Normalize `from` to a URL. A file that is not part of a store's layout is used directly.
         let local = from.strip_prefix("file://").or_else(|| (!from.contains("://")).then_some(from));
         let from = match local {
             Some(path) => {
@@ -87,47 +89,38 @@ impl Source {
             }
             None => from.trim_end_matches('/').to_owned(),
         };
+
+        // Open the store. The configured settings apply only to a store of the same kind.
         let (to, wanted) = split(&from).map_or((from, None), |(to, name)| (to, Some(name)));
         let configured = configured.cloned().filter(|place| place.to.starts_with("s3://") == to.starts_with("s3://"));
         let mut place = Place { to: to.clone(), ..configured.unwrap_or_default() };
         place.settings.extend(settings);
         let store = Store::open(&place).map_err(Failure::bad_input)?;
-        let mut listed = Vec::new();
-        let unreachable = |error: hodei_object_store::StoreError| Failure::unreachable(error.to_string());
-        for directory in store.directories().await.map_err(unreachable)? {
-            listed.extend(store.list(&directory).await.map_err(unreachable)?);
-        }
-        let mut found: Vec<_> = names::of(&listed).into_iter().map(|(name, _)| name).collect();
-        found.sort();
+        let found = list_backups(&store).await?;
         let name = match wanted {
             Some(wanted) => wanted,
-            None => {
-                let alive = read_alive(&store, &newest(&found, &to)?.alive()).await?;
-                // A backup from the future was made with a wrong clock, unless the cluster's last clock agrees with it.
-                let present = now().max(Millis(alive.map_or(u64::MAX, |alive| alive.at_ms))).plus(LIVENESS_WINDOW_MS);
-                let plausible = found.iter().rev().find(|name| name.taken_at <= present);
-                plausible.cloned().map_or_else(|| newest(&found, &to), Ok)?
-            }
+            None => newest_plausible(&store, &found, &to).await?,
         };
+
         let older = found.iter().rev().find(|other| other.cluster == name.cluster && **other < name);
         let older = older.map(|older| format!("{to}/{older}"));
         Ok(Self::Object { store, name, older })
     }
 
-    /// Refuses if the cluster of this backup still lives, as far as its store knows.
+    /// Checks that the backup's cluster has written no recent heartbeat to the store.
     ///
     /// # Errors
-    /// It lives, or the store cannot be read.
+    /// The cluster is alive, or the store cannot be read.
     #[boxed]
     pub async fn check_dead(&self) -> Result<(), Failure> {
         let Self::Object { store, name, .. } = self else { return Ok(()) };
         read_alive(store, &name.alive()).await?.map_or(Ok(()), check_silent)
     }
 
-    /// Fetches and opens the backup in `directory`, which must be empty, with the key in a file.
+    /// Fetches the backup and decrypts it into `directory`, which must be empty. `key` is the path of the key file.
     ///
     /// # Errors
-    /// It cannot be read, is damaged, or is for another key or a later release.
+    /// The backup cannot be read, is damaged, or needs another key or a later release.
     #[boxed]
     pub async fn open(&self, key: &Path, directory: &Path) -> Result<OpenedBackup, Failure> {
         let unwritten =
@@ -135,6 +128,7 @@ impl Source {
         let sealed = directory.join("sealed");
         let into = directory.join(OPENED);
         fs::create_dir_all(&into).map_err(unwritten)?;
+
         let file = match self {
             Self::File(path) => path.clone(),
             Self::Object { store, name, .. } => {
@@ -143,6 +137,7 @@ impl Source {
                 sealed.clone()
             }
         };
+
         let key = key.to_owned();
         let opened = spawn_blocking(move || {
             let keys = sealed::open(&file, &key, &into)?;
@@ -150,6 +145,7 @@ impl Source {
         });
         let opened = opened.await.map_err(|error| Failure::other(error.to_string()))?;
         let _ = fs::remove_file(sealed);
+
         opened.map_err(|error| match error.kind() {
             io::ErrorKind::InvalidData => {
                 let older = match self {
@@ -172,17 +168,43 @@ impl std::fmt::Display for Source {
     }
 }
 
+/// All backups in a store, oldest first.
+async fn list_backups(store: &Store) -> Result<Vec<Name>, Failure> {
+    let unreachable = |error: hodei_object_store::StoreError| Failure::unreachable(error.to_string());
+    let mut objects = Vec::new();
+    for directory in store.directories().await.map_err(unreachable)? {
+        objects.extend(store.list(&directory).await.map_err(unreachable)?);
+    }
+
+    let mut found: Vec<_> = names::of(&objects).into_iter().map(|(name, _)| name).collect();
+    found.sort();
+    Ok(found)
+}
+
+/// The newest backup that is not dated in the future, or the newest of all if every backup is.
+async fn newest_plausible(store: &Store, found: &[Name], to: &str) -> Result<Name, Failure> {
+    let newest = newest(found, to)?;
+    let heartbeat = read_alive(store, &newest.alive()).await?;
+
+    // A backup that is ahead of both this machine's clock and the cluster's last heartbeat had a wrong clock.
+    let heartbeat_at = Millis(heartbeat.map_or(u64::MAX, |heartbeat| heartbeat.at_ms));
+    let present = now().max(heartbeat_at).plus(LIVENESS_WINDOW_MS);
+    let plausible = found.iter().rev().find(|name| name.taken_at <= present);
+    Ok(plausible.cloned().unwrap_or(newest))
+}
+
 async fn read_alive(store: &Store, name: &str) -> Result<Option<StoreHeartbeat>, Failure> {
     let text = store.get(name).await.map_err(|error| Failure::unreachable(error.to_string()))?;
     Ok(text.and_then(|text| StoreHeartbeat::read(&text)))
 }
 
-/// Refuses if a cluster has written this lately.
+/// Fails if the heartbeat is recent.
 fn check_silent(alive: StoreHeartbeat) -> Result<(), Failure> {
     let ago = now().0.saturating_sub(alive.at_ms);
     if ago >= LIVENESS_WINDOW_MS {
         return Ok(());
     }
+
     Err(Failure::bad_input(format!(
         "this cluster was alive {} s ago, according to its heartbeat in the backup store. If a node is left, use `recover`. For a \
          rehearsal, use --as-copy. If all nodes are lost, wait {} s, or use --force",
@@ -191,7 +213,7 @@ fn check_silent(alive: StoreHeartbeat) -> Result<(), Failure> {
     )))
 }
 
-/// The place and the name of a backup whose address is given: the name has three parts.
+/// Splits the URL of a backup into the store's URL and the backup's name, which is the last three path segments.
 fn split(address: &str) -> Option<(String, Name)> {
     let at = address.strip_suffix(END)?.rmatch_indices('/').nth(2)?.0;
     Some((address[..at].to_owned(), Name::read(&address[at + 1..])?))
@@ -203,6 +225,7 @@ fn newest(found: &[Name], to: &str) -> Result<Name, Failure> {
             "{to} has no backup below CLUSTER/N/; if the backup files are directly in it, name one"
         ))
     })?;
+
     let mut clusters: Vec<_> = found.iter().map(|name| name.cluster.as_str()).collect();
     clusters.sort_unstable();
     clusters.dedup();
@@ -221,16 +244,17 @@ pub struct OpenedBackup {
     directory: std::path::PathBuf,
     remains: SalvagedReplica,
     authority: Authority,
-    /// The content of the file with the key of the secrets.
+    /// The content of `pki/secrets.key`.
     secrets_key: String,
 }
 
 impl OpenedBackup {
-    /// Reads the files. Blocks.
+    /// Reads and validates the decrypted files. Blocking.
     fn read(directory: std::path::PathBuf, keys: &BTreeMap<std::path::PathBuf, String>) -> io::Result<Self> {
         let damaged = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
         let read =
             |name: &str| fs::read_to_string(directory.join(name)).map_err(|error| damaged(format!("{name}: {error}")));
+
         let about = Manifest::read(read("backup.toml")?.as_bytes())
             .ok_or_else(|| damaged("backup.toml cannot be read".into()))?;
         if about.format > FORMAT || about.feature_level > FEATURE_LEVEL {
@@ -239,9 +263,11 @@ impl OpenedBackup {
                 about.version
             )));
         }
+
         let key = |name: &str| keys.get(Path::new(name)).ok_or_else(|| damaged(format!("{name} is missing")));
         let authority =
             Authority::load(key("pki/ca.pem")?, key("pki/ca.key")?).map_err(|error| damaged(error.to_string()))?;
+
         let remains = SalvagedReplica::of_copy(&directory.join("state.snap"), &directory.join("payloads"));
         let remains = remains.map_err(|error| damaged(error.to_string()))?;
         if remains.state().cluster().is_none_or(|cluster| cluster.id.to_string() != about.cluster) {
@@ -255,7 +281,7 @@ impl OpenedBackup {
         self.remains.state()
     }
 
-    /// How old the backup is. `None`: this machine's clock is behind it, so it cannot be right.
+    /// The age of the backup. `None` if the backup is dated in the future, which means that a clock is wrong.
     #[must_use]
     pub fn age(&self) -> Option<Duration> {
         let now = now().0;
@@ -263,11 +289,11 @@ impl OpenedBackup {
         (now.saturating_add(MAX_CLOCK_SKEW_MS) >= then).then(|| Duration::from_millis(now.saturating_sub(then)))
     }
 
-    /// Refuses if the cluster still writes to the place in which the restored one will keep its backups. A place that cannot
-    /// be read is no obstacle: it may be lost with the nodes.
+    /// Checks that the old cluster no longer writes to the store that the restored one will use for backups. An
+    /// unreadable store passes the check, because it may have been lost with the nodes.
     ///
     /// # Errors
-    /// The cluster lives.
+    /// The cluster is alive.
     #[boxed]
     pub async fn check_dead_in(&self, place: &Place) -> Result<(), Failure> {
         let Ok(store) = Store::open(place) else { return Ok(()) };
@@ -278,7 +304,7 @@ impl OpenedBackup {
     /// The nodes of the cluster that still answer.
     ///
     /// # Errors
-    /// The authority in the backup cannot issue certificates.
+    /// The CA in the backup cannot issue certificates.
     #[boxed]
     pub async fn alive(&self, dir: &DataDir) -> Result<Vec<recovery::OtherMember>, Failure> {
         let others = recovery::others(dir, &self.remains, 0)?;
@@ -286,22 +312,22 @@ impl OpenedBackup {
         Ok(recovery::alive(&others, &self.dialing(first.node)?).await)
     }
 
-    /// How to dial the lost nodes: as one of them, under a key of its own.
+    /// A TLS configuration for probing the lost nodes, with a fresh key and a certificate for `node`.
     fn dialing(&self, node: NodeId) -> Result<Arc<ClientConfig>, Failure> {
-        let other = |error: String| Failure::other(error);
-        let key = KeyPair::generate().map_err(|error| other(error.to_string()))?;
+        let key = KeyPair::generate().map_err(|error| Failure::other(error.to_string()))?;
         let chain = self.authority.issue(credentials::node(self.cluster(), node), &key);
-        let chain = chain.map_err(|error| other(error.to_string()))?;
+        let chain = chain.map_err(|error| Failure::other(error.to_string()))?;
+
         let key = key.serialize_pem();
         let config = tls::client_config(self.authority.pem().as_bytes(), Some((chain.as_bytes(), key.as_bytes())));
-        config.map(Arc::new).map_err(|error| other(error.to_string()))
+        config.map(Arc::new).map_err(|error| Failure::other(error.to_string()))
     }
 
     fn cluster(&self) -> ClusterId {
         self.state().cluster().map_or(ClusterId(0), |cluster| cluster.id)
     }
 
-    /// The member in whose place the new node goes on: the one that had this address, or else the first.
+    /// The member that the new node replaces: the one that had this address, or else the one with the lowest id.
     #[must_use]
     pub fn predecessor(&self, address: &str) -> Option<NodeId> {
         let mut members: Vec<_> = self.state().members().filter(|member| member.removed_at.is_none()).collect();
@@ -309,13 +335,14 @@ impl OpenedBackup {
         members.first().map(|member| member.id)
     }
 
-    /// Makes the directory that of the first node of the restored cluster, which others reach at `address`. A copy gets a
-    /// new id and new keys, so that it and the original reject each other's nodes, agents and users.
+    /// Prepares `dir` for the first node of the restored cluster, which others reach at `address`. With `as_copy`, the
+    /// cluster gets a new id and new keys, so that it and the original reject each other's nodes, agents and users.
     ///
     /// # Errors
     /// The state does not allow it, or the disk cannot be written.
     #[boxed]
     pub async fn write(mut self, dir: &DataDir, address: &str, as_copy: bool) -> Result<Identity, Failure> {
+        // The new node replaces one of the lost members.
         let lost = self.predecessor(address).ok_or_else(|| Failure::other("the backup has no node"))?;
         let key = KeyPair::generate().map_err(|error| Failure::other(error.to_string()))?;
         let mut nonce = [0; 16];
@@ -329,14 +356,18 @@ impl OpenedBackup {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             feature_level: level,
         };
+
         let copy = as_copy.then(|| ClusterId::of_copy(Uuid::now_v7().as_u128()));
         if let Some(copy) = copy {
             self.authority = Authority::create(copy).map_err(|error| Failure::other(error.to_string()))?;
             self.secrets_key = credentials::secrets_key_text(&secrets::new_key()).to_string();
         }
         let cluster_id = copy.unwrap_or_else(|| self.cluster());
+
         let admin = prepare::new_admin(dir, &self.authority, cluster_id)?;
         let backup = Backup { taken_at: Millis(self.about.taken_at_ms), replace, admin, copy };
+
+        // Write the replica, which assigns the new node's id.
         let remains = self.remains;
         let into = dir.join(RECOVERING);
         let opened = self.directory;
@@ -347,6 +378,7 @@ impl OpenedBackup {
             .map_err(|error| Failure::other(error.to_string()))?;
         let chain = self.authority.issue(credentials::node(cluster_id, node_id), &key);
         let chain = chain.map_err(|error| Failure::other(error.to_string()))?;
+
         let moved = || -> io::Result<()> {
             let payloads = opened.join("payloads");
             if payloads.exists() {
@@ -356,6 +388,7 @@ impl OpenedBackup {
             durable::sync_directory(&into)
         };
         moved().map_err(|error| dir.not_writable(&error))?;
+
         hodei_state::failpoint!("restore::before-keys");
         dir.write("pki/ca.key", self.authority.key_pem().as_bytes(), durable::SECRET)?;
         dir.write("pki/ca.pem", self.authority.bundle_pem().as_bytes(), durable::PUBLIC)?;
@@ -364,7 +397,9 @@ impl OpenedBackup {
         dir.write("pki/node.pem", chain.as_bytes(), durable::PUBLIC)?;
         dir.write_toml("peers.toml", &Book::default())?;
         dir.write(COMPLETE, b"", durable::PUBLIC)?;
+
         hodei_state::failpoint!("restore::before-identity");
+        // Write the identity last, because it marks the directory as prepared.
         let identity = Identity { cluster_id, node_id, start_counter: 0, log_begun: true, level, founder: None };
         dir.write_identity(&identity)?;
         Ok(identity)

@@ -72,17 +72,17 @@ pub struct Work {
     pub logs: Logs,
     pub scheduler: Scheduler,
     pub workers: Workers,
-    /// Serves other nodes, as far as jobs are concerned.
+    /// Serves the job-related requests of other nodes.
     pub peer: JobParts,
     pub sources: Sources,
     background: Background,
 }
 
-/// Starts all parts; they run until `stop` is cancelled. They keep logs and bundles in the data directory `dir` and open secrets
-/// with `key_ring`. Needs a tokio runtime.
+/// Starts all parts, which run until `stop` is cancelled. They keep logs and bundles in the data directory `dir`, and
+/// decrypt secrets with `key_ring`. Needs a tokio runtime.
 ///
 /// # Errors
-/// The log directory cannot be made.
+/// The log directory cannot be created.
 pub fn start(
     handle: Handle,
     members: Arc<dyn Members>,
@@ -101,12 +101,15 @@ pub fn start(
         members: members.clone(),
         background: Background::new(stop.clone()),
     };
+
+    // Open the storage for logs and bundles.
     let dialer: Arc<dyn Dialer> = members.clone();
     let background = Background::new(stop.clone());
     let hub = Hub::start(handle.node_id(), &dir.join("logs"), ledger, upstream.clone(), background.clone())?;
     let census = LogCensus { hub: hub.clone(), members, agents: gateway_terminals.clone() };
     let bundles = Bundles::start(&hub, upstream)?;
     bundles.spawn(bundles::repair::run(bundles.clone()));
+
     if let Some(archive) = &archive {
         bundles.use_archive(Arc::new(archive.clone()));
     }
@@ -120,12 +123,15 @@ pub fn start(
     };
     background.spawn(archiver.run(stop.clone()));
     let flusher = Flusher { handle: handle.clone(), dialer: dialer.clone(), archive: archive.clone() };
+
     let leader = LeaderClient::default();
     let (relay, relaying) = Relay::new(&handle, dialer.clone(), leader.clone(), stop.clone());
     let sources = Sources::new(handle.clone(), dialer.clone(), warnings.clone(), dir)?;
     background.spawn(stop.clone().run_until_cancelled_owned(sources.clone().monitor()).map(drop));
     let explainer = Explainer::new(handle.clone(), leader.clone(), dialer);
     background.spawn(relaying);
+
+    // Start the loops that run while this node leads.
     let files = Files::new(handle.clone(), bundles.clone(), archive.clone(), flusher.clone());
     let schedules = Schedules::new(handle.clone(), Pipelines::new(files.clone()));
     background.spawn(schedule_runner::supervise(handle.clone(), schedules, stop.clone()));
@@ -136,10 +142,13 @@ pub fn start(
         warnings.clone(),
         stop.clone(),
     ));
+
+    // Keep a second copy of each log.
     let repairing = stop.run_until_cancelled_owned(repair::run(hub.clone(), warnings.lacking_logs.clone()));
     background.spawn(repairing.map(drop));
     let copies = Copies::start(&hub);
     warnings.follow_backlog(copies.backlog.clone());
+
     let gateway = Gateway {
         handle: handle.clone(),
         hub: hub.clone(),
@@ -155,6 +164,7 @@ pub fn start(
         spread: Spread::default(),
         turnstile: Turnstile::default(),
     };
+
     let summaries = Summaries { explainer: explainer.clone(), terminals: terminals.clone() };
     Ok(Work {
         jobs: Jobs::new(files.clone(), summaries, warnings.clone(), background.clone()),

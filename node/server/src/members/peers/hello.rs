@@ -4,9 +4,9 @@
 //!
 //! - It spreads addresses. If a node starts under another address, the others learn it at once, and a command writes it
 //!   to the state ([`commit`]).
-//! - It shows which nodes live, and which of them are [healthy](Peers::is_healthy).
+//! - It shows which nodes are alive, and which of them are [healthy](Peers::is_healthy).
 //! - It finds the other members again. If all of them have moved, the node asks its seeds.
-//! - It tells the feature level that the node has, and the one that it could have. These decide when an upgrade is
+//! - It reports the node's current feature level and the highest one that it supports. These decide when an upgrade is
 //!   finalized ([`crate::members::upgrade`]).
 
 use std::{
@@ -44,20 +44,21 @@ use crate::{
 /// Interval between Hellos to one member. Several of them fit into two election timeouts.
 const HELLO_INTERVAL: Duration = Duration::from_millis(300);
 const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
-/// So many answers in a row must say that this node is unreachable. After a restart, the first ones are about the time before it.
+/// This node warns once this many consecutive answers call it unreachable. The first answers after a restart still
+/// describe the downtime.
 const UNREACHABLE_ANSWERS: u64 = 10;
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Most Hellos that may wait to be committed. One that finds no room comes again with the next interval.
+/// How many Hellos may wait to be committed. Further ones are dropped; their senders repeat them anyway.
 const INBOX_CAPACITY: usize = 64;
 
-/// Who and where this node is, for this start of the process.
+/// The identity and address of this node.
 #[derive(Clone, Debug)]
 pub struct LocalNode {
     pub cluster: ClusterId,
     /// The founding of the cluster that this node belongs to.
     pub founding: Founding,
     pub node: NodeId,
-    /// What this node tells about its feature level and its address, and its start counter.
+    /// The feature level, address and start counter that this node announces.
     pub own: Arc<Announcer>,
 }
 
@@ -68,11 +69,12 @@ impl LocalNode {
         self.own.said().address
     }
 
-    /// Whether others who look for this node at `address`, since the start with this number, follow another process.
+    /// Whether this address and start counter, which other members have for this node, belong to a process that
+    /// supersedes this one.
     #[must_use]
     pub fn is_overtaken(&self, address: &str, start_counter: u64) -> bool {
-        let said = self.own.said();
-        start_counter > said.start_counter || (start_counter == said.start_counter && address != said.address)
+        let current = self.own.said();
+        start_counter > current.start_counter || (start_counter == current.start_counter && address != current.address)
     }
 
     fn command(&self) -> NodeHello {
@@ -88,7 +90,9 @@ impl LocalNode {
 
     #[must_use]
     pub fn request(&self, peers: &Peers, applied_index: u64) -> HelloRequest {
-        let (hello, Upgraded { speaks, agrees_in_ms }) = (self.command(), self.own.upgraded());
+        let hello = self.command();
+        let Upgraded { speaks, agrees_in_ms } = self.own.upgraded();
+
         HelloRequest {
             cluster_id: self.cluster.to_string(),
             founding: self.founding.0,
@@ -105,13 +109,13 @@ impl LocalNode {
     }
 }
 
-/// What a member has said about upgrades. The release of level 1 says nothing about them.
+/// A member's upgrade status, from the fields of its Hello. The release of feature level 1 leaves these fields empty.
 #[must_use]
 pub fn upgraded(speaks_level: u32, finalize_in_ms: Option<u64>) -> Upgraded {
     Upgraded { speaks: speaks_level.max(FIRST_LEVEL), agrees_in_ms: finalize_in_ms }
 }
 
-/// Takes Hellos that the state does not know yet, to commit them.
+/// Queues Hellos that are newer than the state, so that they are committed.
 pub type Inbox = mpsc::Sender<NodeHello>;
 
 /// The queue of Hellos to commit. Its receiver is for [`commit`].
@@ -134,6 +138,7 @@ pub async fn commit(handle: Handle, mut inbox: mpsc::Receiver<NodeHello>, stop: 
         if !is_news(&handle.view().state, &hello) {
             continue;
         }
+
         let node = hello.node;
         let envelope = Envelope { caller: Caller::Node(node), command: Command::NodeHello(hello) };
         let proposing = handle.propose(envelope, handle.deadline(COMMIT_TIMEOUT));
@@ -144,7 +149,7 @@ pub async fn commit(handle: Handle, mut inbox: mpsc::Receiver<NodeHello>, stop: 
     }
 }
 
-/// The task that says Hello.
+/// The task that sends Hellos.
 pub struct Greeter {
     pub myself: LocalNode,
     pub peers: Arc<Peers>,
@@ -155,9 +160,9 @@ pub struct Greeter {
     pub dir: Arc<DataDir>,
     /// Takes this node's own Hello, to be committed.
     pub inbox: Inbox,
-    /// Cancelled when a member says that this node was removed.
+    /// Cancelled when a member reports that this node was removed.
     pub removed: CancellationToken,
-    /// For each member that cannot reach this node, how many of its answers in a row have said so.
+    /// For each member, how many of its consecutive answers have reported that it cannot reach this node.
     pub deaf: HashMap<NodeId, u64>,
     /// Whether a peer of another founding has answered, so that this is logged once.
     pub met_other_founding: bool,
@@ -172,13 +177,14 @@ enum Recipient {
 }
 
 impl Greeter {
-    /// Says Hello until `stop`.
+    /// Sends Hellos until `stop`.
     pub async fn run(mut self, stop: CancellationToken) {
         let mut ticks = time::interval(HELLO_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut book = self.peers.book();
         let mut under_way = HashSet::new();
         let mut greetings = JoinSet::new();
+
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
@@ -195,17 +201,19 @@ impl Greeter {
         }
     }
 
-    /// Sends a Hello to everybody to whom none is under way.
+    /// Sends a Hello to every member and seed that has none in flight.
     fn greet(&self, under_way: &mut HashSet<Recipient>, greetings: &mut JoinSet<HelloResult>) {
         let view = self.handle.view();
         let raft = self.handle.status();
         self.peers.follow(&view.state, &raft);
         self.peers.check_health(&view.state, &raft);
+
         let own = self.myself.command();
         if is_news(&view.state, &own) {
-            // If there is no room, the next interval tries again.
+            // If the queue is full, the next tick retries.
             let _ = self.inbox.try_send(own);
         }
+
         let members: Vec<_> = self.peers.book().borrow().entries().map(|(node, ..)| Recipient::Member(node)).collect();
         for to in members.into_iter().chain(self.seeds.iter().cloned().map(Recipient::Seed)) {
             let Some(channel) = self.channel(&to) else { continue };
@@ -214,9 +222,10 @@ impl Greeter {
                 let peers = self.peers.clone();
                 let begun = Instant::now();
                 greetings.spawn(async move {
-                    let answer = say(&peers, channel, request).await.inspect(|answer| {
+                    let answer = say(&peers, channel, request).await;
+                    if let Ok(answer) = &answer {
                         peers.round_trips.lock().entry(answer.node_id).or_default().note(begun.elapsed());
-                    });
+                    }
                     (to, answer)
                 });
             }
@@ -227,8 +236,7 @@ impl Greeter {
         match to {
             Recipient::Member(node) => self.peers.channel_to(*node),
             Recipient::Seed(_) if self.peers.is_silent() => None,
-            // Any node will do. Its answer says who it is, and it proves that as soon as it is dialled under its own
-            // name.
+            // Any node may answer at a seed. The id in its answer is verified later, when it is dialled as a member.
             Recipient::Seed(address) => connector::lazy_channel(address, tls::ANY_NODE, self.peers.tls()).ok(),
         }
     }
@@ -236,9 +244,9 @@ impl Greeter {
     fn answered(&mut self, to: &Recipient, answer: Result<HelloResponse, Status>) {
         match answer {
             Ok(answer) => {
-                if let Recipient::Seed(found) = to {
-                    tracing::info!(address = found, node = answer.node_id, "found a member");
-                    self.seeds.retain(|seed| seed != found);
+                if let Recipient::Seed(address) = to {
+                    tracing::info!(address, node = answer.node_id, "found a member");
+                    self.seeds.retain(|seed| seed != address);
                 }
                 self.heard(&answer);
             }
@@ -247,6 +255,7 @@ impl Greeter {
                 if let Recipient::Member(node) = to {
                     self.peers.missed(*node, &status);
                 }
+
                 match error::detail(&status).as_ref().map(|detail| detail.code.as_str()) {
                     Some(error::code::REMOVED) => self.removed.cancel(),
                     Some(error::code::OTHER_FOUNDING) if !self.met_other_founding => {
@@ -261,6 +270,7 @@ impl Greeter {
 
     fn heard(&mut self, answer: &HelloResponse) {
         self.peers.heard(answer);
+
         let in_a_row = self.deaf.entry(answer.node_id).or_default();
         *in_a_row = if answer.unreachable.is_empty() { 0 } else { *in_a_row + 1 };
         if *in_a_row == UNREACHABLE_ANSWERS {
@@ -270,6 +280,7 @@ impl Greeter {
                 "node {node} cannot reach this node at {why}; set --advertise to an address that other nodes can reach"
             );
         }
+
         self.peers.hear_of_self(&self.myself, answer);
         for (node, address) in &answer.members {
             self.peers.learn(*node, address, answer.start_counters.get(node).copied().unwrap_or(0));
@@ -288,8 +299,8 @@ impl Greeter {
     }
 }
 
-/// Greets every member that was heard just now once more, and waits as long again for the answers. A member that
-/// does not answer counts as [`missed`](Peers::missed).
+/// Sends another Hello to every recently heard member, and waits up to [`Peers::just_now`] for the answers. A member
+/// that does not answer counts as [`missed`](Peers::missed).
 pub async fn ask_again(peers: &Peers, myself: &LocalNode, applied_index: u64) {
     let asked = peers.all_heard_within(peers.just_now).into_iter().filter_map(|node| {
         let saying = say(peers, peers.channel_to(node)?, myself.request(peers, applied_index));
@@ -304,15 +315,16 @@ pub async fn ask_again(peers: &Peers, myself: &LocalNode, applied_index: u64) {
     futures::future::join_all(asked).await;
 }
 
-/// Says Hello once.
+/// Sends one Hello.
 ///
 /// # Errors
-/// There is no answer in time, or the other node refuses.
+/// The request times out, or the other node rejects it.
 pub async fn say(peers: &Peers, channel: Channel, request: HelloRequest) -> Result<HelloResponse, Status> {
     let mut request = tonic::Request::new(request);
-    let patience = peers.patience(HELLO_TIMEOUT);
-    request.set_timeout(patience);
-    match time::timeout(patience, PeerServiceClient::new(channel).hello(request)).await {
+    let timeout = peers.patience(HELLO_TIMEOUT);
+    request.set_timeout(timeout);
+
+    match time::timeout(timeout, PeerServiceClient::new(channel).hello(request)).await {
         Ok(answer) => answer.map(tonic::Response::into_inner),
         Err(_) => Err(Status::deadline_exceeded("no answer in time")),
     }

@@ -1,8 +1,8 @@
-//! The other members: their addresses ([`hodei_client::pki::book`]), channels to them ([`Peers`]), and who was heard lately
+//! The other members: their addresses ([`hodei_client::pki::book`]), channels to them ([`Peers`]), and their liveness
 //! ([`hello`]).
 //!
 //! An address only says where to connect. The node that is dialled there has to prove with its certificate that it is
-//! `<id>.node.hodei.internal`. Every address comes with the start counter of the node that told it. The address with
+//! `<id>.node.hodei.internal`. Every address comes with the start counter of its node. The address with
 //! the highest counter is used, whether it comes from the state, from an authenticated Hello or from another member's
 //! answer.
 
@@ -34,19 +34,20 @@ use tonic::transport::Channel;
 
 use self::{outages::Outages, warnings::Warnings};
 
-/// Releases that speak this feature level tell their health.
+/// Releases that support this feature level report their health.
 const HEALTH_LEVEL: u32 = 5;
 
+/// The last contact with a member.
 #[derive(Clone, Debug)]
 pub struct Sighting {
     pub at: Instant,
-    /// Whether it has failed to answer since.
+    /// Whether the member has failed to answer since then.
     pub lost: bool,
-    /// The log index that it had applied.
+    /// The log index that the member had applied.
     pub applied_index: u64,
-    /// The version of its binary.
+    /// The version of the member's binary.
     pub version: String,
-    /// What it said about upgrades.
+    /// The member's upgrade status.
     pub upgraded: Upgraded,
 }
 
@@ -56,7 +57,7 @@ enum Lane {
     Bulk,
 }
 
-/// Knows the members' addresses, and makes channels to them.
+/// Tracks the members' addresses and liveness, and creates channels to them.
 pub struct Peers {
     me: NodeId,
     tls: watch::Receiver<Arc<ClientConfig>>,
@@ -64,16 +65,16 @@ pub struct Peers {
     channels: Mutex<HashMap<(NodeId, Lane), (String, Channel)>>,
     began: Instant,
     sightings: Mutex<HashMap<NodeId, Sighting>>,
-    /// A member counts as present if it was heard within this span.
+    /// A member counts as alive if it was heard within this time.
     pub just_now: Duration,
-    /// What every such span gets on top, because answers come late.
+    /// Added to timeouts and liveness windows when the disk or the network is slow.
     slack: Mutex<Duration>,
     healthy_at: Mutex<HashMap<NodeId, Instant>>,
     round_trips: Mutex<HashMap<NodeId, Samples>>,
     outages: Outages,
     /// Whether messages to other members are held back.
     held_back: AtomicBool,
-    /// Where the others look for this node, and the start counter with which it told them, if that was another start.
+    /// The address and start counter that other members have for this node, if these belong to another process.
     followed: watch::Sender<Option<(String, u64)>>,
     pub warnings: Arc<Warnings>,
 }
@@ -104,7 +105,7 @@ impl Peers {
         self.held_back.store(true, Ordering::SeqCst);
     }
 
-    /// Sends messages again.
+    /// Resumes sending after [`Peers::hold_back`].
     pub fn speak(&self) {
         self.held_back.store(false, Ordering::SeqCst);
     }
@@ -114,7 +115,7 @@ impl Peers {
         self.held_back.load(Ordering::SeqCst)
     }
 
-    /// Reports where the others look for this node if they know of another start than this one.
+    /// Reports the address and start counter that other members have for this node, if these belong to another process.
     #[must_use]
     pub fn followed(&self) -> watch::Receiver<Option<(String, u64)>> {
         self.followed.subscribe()
@@ -125,15 +126,15 @@ impl Peers {
         self.book.subscribe()
     }
 
-    /// Notes that a node was at `address` after its start number `start_counter`.
+    /// Records the address that a node has announced with `start_counter`.
     pub fn learn(&self, node: NodeId, address: &str, start_counter: u64) {
         if node != self.me {
             self.book.send_if_modified(|book| book.learn(node, address, start_counter));
         }
     }
 
-    /// Takes over the members' addresses from the state. A removed member is only forgotten once Raft no longer counts
-    /// it. Until then Raft needs it, even for the change that removes it.
+    /// Copies the members' addresses from the state. A removed member is forgotten only once it has left Raft's
+    /// membership. Until then Raft needs its address, even for the change that removes it.
     pub fn follow(&self, state: &State, raft: &Status) {
         for member in state.members() {
             if member.removed_at.is_some() && !raft.counts_in(member.id) {
@@ -144,7 +145,7 @@ impl Peers {
         }
     }
 
-    /// Notes how this node is, and which members are healthy now.
+    /// Records this node's health, and which members are healthy now.
     pub fn check_health(&self, state: &State, raft: &Status) {
         *self.slack.lock() = raft.slack;
         *self.warnings.own_health.lock() = raft.unhealthy;
@@ -152,26 +153,26 @@ impl Peers {
         self.healthy_at.lock().extend(healthy.into_iter().map(|node| (node, Instant::now())));
     }
 
-    /// Whether a member answers, and [says](hodei_raft::Handle::unhealthy) that it reaches the leader and makes writes durable.
+    /// Whether a member answers, and [reports](hodei_raft::Handle::unhealthy) a reachable leader and a working disk.
     #[must_use]
     pub fn is_healthy(&self, node: NodeId) -> bool {
         self.answers(node) && self.warnings.unhealthy(self.me, node).is_none()
     }
 
-    /// Whether a member is healthy, and of a release that would say so if it had no leader.
+    /// Whether a member is known to reach the leader. False for older releases, which do not report a missing leader.
     #[must_use]
     pub fn reaches_leader(&self, node: NodeId) -> bool {
         let tells = || node == self.me || self.sighting(node).is_some_and(|seen| seen.upgraded.speaks >= HEALTH_LEVEL);
         self.is_healthy(node) && tells()
     }
 
-    /// When a member was last seen healthy, as far as this process can know.
+    /// When a member was last seen healthy, or when this process started if it never was.
     #[must_use]
     pub fn last_healthy(&self, node: NodeId) -> Instant {
         self.healthy_at.lock().get(&node).copied().unwrap_or(self.began)
     }
 
-    /// Whether a member is this node, or was heard just now.
+    /// Whether a member is this node, or was heard recently.
     #[must_use]
     pub fn answers(&self, node: NodeId) -> bool {
         node == self.me || self.heard_within(node, self.just_now)
@@ -186,12 +187,12 @@ impl Peers {
         raft.leader.filter(|&leader| raft.quorum && stands(leader))
     }
 
-    /// A timeout that is `usual` unless answers come late.
+    /// Extends a timeout by the slack for slow disks and networks.
     fn patience(&self, usual: Duration) -> Duration {
         usual + *self.slack.lock()
     }
 
-    /// The member that takes longest to answer, time after time.
+    /// The live member with the highest sustained round-trip time.
     #[must_use]
     pub fn farthest(&self) -> Option<(NodeId, Duration)> {
         let times: Vec<_> = self.round_trips.lock().iter().map(|(node, times)| (*node, times.lasting())).collect();
@@ -215,7 +216,7 @@ impl Peers {
         self.sightings.lock().insert(node, sighting);
     }
 
-    /// Notes a member's answer to a Hello.
+    /// Records a member's answer to a Hello.
     pub fn heard(&self, answer: &HelloResponse) {
         self.outages.reached(answer.node_id);
         let upgraded = hello::upgraded(answer.speaks_level, answer.finalize_in_ms);
@@ -223,7 +224,7 @@ impl Peers {
         self.warnings.heard_node(answer.node_id, answer.warnings.clone());
     }
 
-    /// Notes whether the answer to a Hello shows that the others follow another start of this node.
+    /// Notifies [`Peers::followed`] if the answer shows that another process has superseded this one.
     fn hear_of_self(&self, myself: &hello::LocalNode, answer: &HelloResponse) {
         let address = answer.members.get(&self.me);
         let start = answer.start_counters.get(&self.me);
@@ -234,7 +235,7 @@ impl Peers {
         }
     }
 
-    /// Notes that a member has not answered, and why. It no longer counts as heard, however lately it was.
+    /// Records that a member has failed to answer. It stops counting as alive at once.
     pub fn missed(&self, node: NodeId, why: &tonic::Status) {
         if let Some(address) = self.book.borrow().address(node) {
             self.outages.missed(node, address, why);
@@ -244,7 +245,7 @@ impl Peers {
         }
     }
 
-    /// Why a member cannot be reached at its address. `None`: it can, or has failed to answer only once or twice.
+    /// Why a member is unreachable at its address. `None` if it is reachable, or if the outage has only just begun.
     #[must_use]
     pub fn unreachable(&self, node: NodeId) -> Option<String> {
         self.outages.why(node)
@@ -255,7 +256,7 @@ impl Peers {
         self.sightings.lock().get(&node).cloned()
     }
 
-    /// Since when nothing was heard of a member, as far as this process can know.
+    /// When a member was last heard, or when this process started if it never was.
     #[must_use]
     pub fn silent_since(&self, node: NodeId) -> Instant {
         if node == self.me {
@@ -277,7 +278,7 @@ impl Peers {
         self.upgraded_within(span).into_keys().collect()
     }
 
-    /// The same members, with what they said about upgrades.
+    /// The upgrade status of each member that was heard within `span` and has not failed to answer since.
     #[must_use]
     pub fn upgraded_within(&self, span: Duration) -> Heard {
         let span = self.patience(span);
@@ -292,14 +293,14 @@ impl Peers {
         self.tls.clone()
     }
 
-    /// A channel to a member, which connects by itself; `None` if its address is not known or messages are held back. When
-    /// the address has changed, this makes a new channel.
+    /// A lazily connecting channel to a member, cached until the member's address changes. `None` if the address is
+    /// unknown or messages are held back.
     #[must_use]
     pub fn channel_to(&self, node: NodeId) -> Option<Channel> {
         self.channel_on(node, Lane::Control)
     }
 
-    /// The same for large transfers, which must not hold up Raft.
+    /// Like [`Peers::channel_to`], but on a separate connection, so that large transfers do not hold up Raft.
     #[must_use]
     pub fn bulk_channel_to(&self, node: NodeId) -> Option<Channel> {
         self.channel_on(node, Lane::Bulk)
@@ -326,6 +327,7 @@ impl Peers {
         {
             return Some(channel.clone());
         }
+
         let channel = self.new_channel(node, &address)?;
         channels.insert((node, lane), (address, channel.clone()));
         Some(channel)

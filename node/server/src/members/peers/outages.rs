@@ -1,7 +1,7 @@
 //! Members that do not answer at their address, and why.
 //!
-//! A member that is down is nothing special. But one that told a wrong address, or whose firewall lets nobody in, says Hello
-//! and gets no answer from the cluster: it never votes. So the reason is logged, and told to the member itself.
+//! A member that is down is nothing special. But a member with a wrong advertised address or a closed firewall can send
+//! Hellos while no node can reach it, so it never votes. The reason is therefore logged, and reported to that member.
 
 use std::{
     collections::HashMap,
@@ -28,20 +28,21 @@ struct Outage {
 }
 
 impl Outages {
-    /// Notes that a member has not answered at `address`.
+    /// Records that a member has not answered at `address`.
     pub fn missed(&self, node: NodeId, address: &str, status: &Status) {
-        let mut all = self.0.lock();
-        let missed =
-            all.entry(node).or_insert_with(|| Outage { since: Instant::now(), why: String::new(), logged: false });
-        missed.why = format!("{address}: {}", reason(status));
-        if missed.since.elapsed() >= OUTAGE_GRACE_PERIOD && !missed.logged {
-            missed.logged = true;
-            tracing::warn!("cannot reach node {node} at {}", missed.why);
+        let mut outages = self.0.lock();
+        let outage =
+            outages.entry(node).or_insert_with(|| Outage { since: Instant::now(), why: String::new(), logged: false });
+        outage.why = format!("{address}: {}", reason(status));
+
+        if outage.since.elapsed() >= OUTAGE_GRACE_PERIOD && !outage.logged {
+            outage.logged = true;
+            tracing::warn!("cannot reach node {node} at {}", outage.why);
         }
     }
 
     pub fn reached(&self, node: NodeId) {
-        if self.0.lock().remove(&node).is_some_and(|missed| missed.logged) {
+        if self.0.lock().remove(&node).is_some_and(|outage| outage.logged) {
             tracing::info!("reached node {node} again");
         }
     }
@@ -50,18 +51,19 @@ impl Outages {
         self.0.lock().remove(&node);
     }
 
-    /// The address of a member and why it does not answer there, if that has lasted for a while.
+    /// The member's address and the error, once its outage has outlasted the grace period.
     #[must_use]
     pub fn why(&self, node: NodeId) -> Option<String> {
-        let all = self.0.lock();
-        all.get(&node).filter(|missed| missed.since.elapsed() >= OUTAGE_GRACE_PERIOD).map(|missed| missed.why.clone())
+        let outages = self.0.lock();
+        let outage = outages.get(&node)?;
+        (outage.since.elapsed() >= OUTAGE_GRACE_PERIOD).then(|| outage.why.clone())
     }
 }
 
-/// The cause, without what wraps it.
+/// The root cause of a failed request.
 fn reason(status: &Status) -> String {
     let why = status.source().map_or_else(|| status.message().to_owned(), root_cause);
-    // A certificate for another name.
+    // The certificate is valid, but for another node's name.
     if why.to_ascii_lowercase().contains("not valid for name") || why.contains("NotValidForName") {
         return "another node answers there".to_owned();
     }

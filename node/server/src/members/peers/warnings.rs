@@ -2,7 +2,7 @@
 //!
 //! Nodes and agents renew their certificates every day. In its heartbeats, an agent tells its gateway the age of its
 //! certificate and what it lacks. In every Hello, a node tells the others the age of its own certificate and the
-//! warnings about its agents. So any node can warn of all.
+//! warnings about its agents. So any node can show the warnings of the whole cluster.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -32,59 +32,59 @@ const DAY_SECS: u64 = 24 * 3600;
 const OVERDUE_AGE_SECS: u64 = 3 * DAY_SECS;
 /// Reports are forgotten after this time, because the agent may have moved to another node, or be gone.
 const REPORT_TTL: Duration = Duration::from_secs(30);
-/// A node that has been silent for so long takes no uploads, whatever room it has.
+/// Reports about disk space expire sooner: a node that is silent for this long takes no uploads, even if it has space.
 const PRESSURE_TTL: Duration = Duration::from_secs(10);
-/// Most agents that one node names for each kind of warning.
+/// The maximum number of agents that one node lists for each kind of warning.
 const MAX_AGENTS: usize = 100;
 
-/// Most characters that are kept of what an agent lacks.
+/// An agent's description of what it lacks is truncated to this length.
 const MAX_REPORT_CHARS: usize = 400;
 
 /// Collects the reports of agents and nodes.
 #[derive(Default)]
 pub struct Warnings {
     own: Mutex<Option<Dates>>,
-    /// This node's agents whose certificates are late, with the age in seconds.
+    /// This node's agents that are overdue for renewal, each with the age of its certificate in seconds.
     late: Mutex<Agents<u64>>,
     /// What this node's agents lack.
     lacking: Mutex<Agents<String>>,
-    /// The workers that cannot start what others can, each with such a job. Only the leader knows them.
+    /// The workers that fail to start jobs that other workers can start, each with an example. Set only on the leader.
     defects: Mutex<Agents<JobId>>,
     others: Mutex<HashMap<NodeId, (v1::Warnings, Instant)>>,
-    /// The logs of which this node should have a second copy and has none.
+    /// The logs whose second copy belongs on this node but is missing.
     pub lacking_logs: SharedMissingLogs,
-    /// The logs of this node that its partner lacks.
+    /// The logs that this node has yet to copy to a second node.
     backlog: OnceLock<SharedBacklog>,
     /// Whether this node has an alert command.
     has_alerts: OnceLock<bool>,
-    /// The finding that this command fails.
+    /// Set while the alert command fails.
     pub alerts_fail: Mutex<Option<Finding>>,
     /// How far logs and files exceed this node's space.
     pub pressure: Arc<Mutex<Pressure>>,
-    /// Whether this node's disk is short, and the jobs whose output it holds back.
+    /// Whether this node is short of disk space, and the jobs whose output it holds back.
     held_logs: Mutex<(bool, Vec<JobId>)>,
-    /// Since when this node's archive fails, as its archiver says.
+    /// When this node's archiver began to fail.
     pub archive_fails_since: Mutex<Option<Instant>>,
     /// Why this node is not healthy.
     pub own_health: Mutex<Option<Unhealthy>>,
-    /// What only this node can find about itself.
+    /// The findings of this node's local checks.
     findings: Mutex<Vec<Finding>>,
-    /// The same for what keeps it from taking more jobs, which it checks more often.
+    /// The local findings that keep this node from accepting more jobs. They are refreshed more often than `findings`.
     shortages: Mutex<Vec<Finding>>,
     /// The fingerprint of this node's backup settings.
     backup_settings: OnceLock<u64>,
-    /// That of its archive settings.
+    /// The fingerprint of this node's archive settings.
     archive_settings: OnceLock<u64>,
-    /// The secret sources, each with its error on this node; empty: it works.
+    /// The error of each secret source on this node, or an empty string if the source works.
     secret_sources: Mutex<BTreeMap<String, String>>,
 }
 
-/// Reports about agents, by worker id, with the time when they came.
+/// Reports about agents, by worker id, with their time of arrival.
 #[derive(Default)]
 struct Agents<T>(BTreeMap<String, (T, Instant)>);
 
 impl<T: Clone> Agents<T> {
-    /// Notes a report. `None`: there is nothing to warn of.
+    /// Records a report about an agent. `None` clears the agent's warning.
     fn heard(&mut self, worker: WorkerId, what: Option<T>) {
         let worker = worker.to_string();
         match what {
@@ -103,7 +103,7 @@ impl<T: Clone> Agents<T> {
 }
 
 impl Warnings {
-    /// Notes the dates of the certificate that this node uses now.
+    /// Records the dates of this node's current certificate.
     pub fn renewed(&self, dates: Dates) {
         *self.own.lock() = Some(dates);
     }
@@ -114,14 +114,13 @@ impl Warnings {
         self.own.lock().is_some_and(|dates| dates.not_after <= now)
     }
 
-    /// When this node's certificate ends, in Unix time. `None` until it is read.
+    /// When this node's certificate expires, in Unix time. `None` until the certificate is loaded.
     #[must_use]
     pub fn own_ends(&self) -> Option<i64> {
         self.own.lock().map(|dates| dates.not_after)
     }
 
-    /// Notes what an agent reports: the age of its certificate in seconds (0: unknown), and what it lacks (empty:
-    /// nothing).
+    /// Records an agent's report: its certificate's age in seconds (0 if unknown), and what it lacks (empty if nothing).
     pub fn heard_agent(&self, worker: WorkerId, age: u64, lacks: &str) {
         self.late.lock().heard(worker, (age > OVERDUE_AGE_SECS).then_some(age));
         let lacks = lacks.chars().take(MAX_REPORT_CHARS).collect::<String>();
@@ -131,7 +130,9 @@ impl Warnings {
     pub fn found_defects(&self, found: BTreeMap<WorkerId, JobId>) {
         let mut defects = self.defects.lock();
         defects.0.clear();
-        found.into_iter().for_each(|(worker, job)| defects.heard(worker, Some(job)));
+        for (worker, job) in found {
+            defects.heard(worker, Some(job));
+        }
     }
 
     #[must_use]
@@ -142,20 +143,24 @@ impl Warnings {
     /// What this node reports to the others.
     #[must_use]
     pub fn own(&self) -> v1::Warnings {
-        let own = self.own.lock().map_or(0, |dates| clock::unix_seconds().saturating_sub(dates.not_before));
+        let age = self.own.lock().map_or(0, |dates| clock::unix_seconds().saturating_sub(dates.not_before));
+        let certificate_age_s = u64::try_from(age).unwrap_or(0);
         let late_agents = self.late.lock().fresh();
         let lacking_agents = self.lacking.lock().fresh();
+
         let MissingLogs { looked_at_ms, of: logs_to_copy, keys, complete_before } = self.lacking_logs.lock().clone();
         let backlog = self.backlog.get().map(|backlog| *backlog.lock()).unwrap_or_default();
         let sent_before = if backlog.logs == 0 { backlog.counted_at.plus(1) } else { Millis(0) };
-        let certificate_age_s = u64::try_from(own).unwrap_or(0);
+
         let mut findings = self.findings.lock().clone();
         findings.extend(self.shortages.lock().clone());
         findings.extend(self.alerts_fail.lock().clone());
+
         let Pressure { excess, swept_at, refuses_files } = *self.pressure.lock();
         let backup_settings = self.backup_settings.get().copied();
         let unhealthy = *self.own_health.lock();
         let (disk_is_short, held_logs) = self.held_logs.lock().clone();
+
         v1::Warnings {
             disk_is_short,
             held_logs: held_logs.iter().map(ToString::to_string).collect(),
@@ -190,15 +195,16 @@ impl Warnings {
         self.others.lock().remove(&node);
     }
 
-    /// Why a node says that it is not healthy.
+    /// Why a node is unhealthy, according to its own report.
     #[must_use]
     pub fn unhealthy(&self, me: NodeId, node: NodeId) -> Option<Unhealthy> {
         if node == me {
             return *self.own_health.lock();
         }
+
         let others = self.others.lock();
         let (told, _) = others.get(&node).filter(|(_, heard)| heard.elapsed() < REPORT_TTL)?;
-        // Releases before 0.5.0 have only the finding.
+        // Releases before 0.5.0 send only the finding, not `lacks_leader`.
         let lacks_leader = told.lacks_leader || told.findings.iter().any(|finding| finding.code == CUT_OFF);
         told.disk_hangs.then_some(Unhealthy::DiskHangs).or(lacks_leader.then_some(Unhealthy::NoLeader))
     }
@@ -213,7 +219,7 @@ impl Warnings {
         *self.held_logs.lock() = (disk_is_short, jobs);
     }
 
-    /// Whether another node has said that it has no disk space for the largest logs.
+    /// Whether another node has reported that it has no disk space for the largest logs.
     #[must_use]
     pub fn is_disk_short(&self, node: NodeId) -> bool {
         self.others.lock().get(&node).is_some_and(|(told, _)| told.disk_is_short)
@@ -229,7 +235,7 @@ impl Warnings {
         jobs
     }
 
-    /// What each node that has reported lately says of its space; `None`: it has room.
+    /// The disk pressure of each node that has reported recently; `None` for a node with enough space.
     #[must_use]
     pub fn pressures(&self, me: NodeId) -> BTreeMap<NodeId, Option<Pressure>> {
         let pressure = |told: &v1::Warnings| Pressure {
@@ -237,13 +243,14 @@ impl Warnings {
             swept_at: Millis(told.swept_at_ms),
             refuses_files: told.refuses_files,
         };
+
         let others = self.others.lock();
         let fresh = others.iter().filter(|(_, (_, heard))| heard.elapsed() < PRESSURE_TTL);
         let own = Some(*self.pressure.lock()).filter(|own| own.excess > 0);
         fresh.map(|(node, (told, _))| (*node, told.full_logs.then(|| pressure(told)))).chain([(me, own)]).collect()
     }
 
-    /// How many logs this node should have a second copy of, and lacks.
+    /// The number of logs whose second copy belongs on this node but is missing.
     #[must_use]
     pub fn own_logs_to_copy(&self) -> u64 {
         self.lacking_logs.lock().of.values().sum()
@@ -270,7 +277,7 @@ impl Warnings {
         let _ = self.has_alerts.set(has_command);
     }
 
-    /// Nodes and workers that do not renew their certificates, and what to say of each.
+    /// The nodes and workers that do not renew their certificates, each as `kind/id` with a warning.
     #[must_use]
     pub fn late(&self, me: NodeId) -> Vec<(String, String)> {
         let say =
@@ -283,12 +290,12 @@ impl Warnings {
         self.all(me).into_iter().flat_map(of_one).collect()
     }
 
-    /// Notes what this node has found about itself.
+    /// Records the findings of this node's local checks.
     pub fn found(&self, findings: Vec<Finding>) {
         *self.findings.lock() = findings;
     }
 
-    /// Notes whether this node is short of memory or disk space.
+    /// Records whether this node is short of memory or disk space.
     pub fn found_shortages(&self, findings: Vec<Finding>) {
         *self.shortages.lock() = findings;
     }
@@ -300,34 +307,34 @@ impl Warnings {
         self.all(me).into_iter().filter_map(|(node, told)| Some((node, shortage(told)?))).collect()
     }
 
-    /// Notes the fingerprint of this node's backup settings, or 0 if it has none.
+    /// Records the fingerprint of this node's backup settings, or 0 if it has none.
     pub fn backs_up_to(&self, fingerprint: u64) {
         let _ = self.backup_settings.set(fingerprint);
     }
 
-    /// The fingerprints of the nodes that report one.
+    /// The fingerprint of the backup settings of each node that reports one.
     #[must_use]
     pub fn backup_settings(&self, me: NodeId) -> Vec<(NodeId, u64)> {
         self.all(me).into_iter().filter_map(|(node, told)| Some((node, told.backup_settings?))).collect()
     }
 
-    /// Notes the fingerprint of this node's archive settings, or 0 if it has none.
+    /// Records the fingerprint of this node's archive settings, or 0 if it has none.
     pub fn archives_to(&self, fingerprint: u64) {
         let _ = self.archive_settings.set(fingerprint);
     }
 
-    /// The fingerprints of the nodes that report one.
+    /// The fingerprint of the archive settings of each node that reports one.
     #[must_use]
     pub fn archive_settings(&self, me: NodeId) -> Vec<(NodeId, u64)> {
         self.all(me).into_iter().filter_map(|(node, told)| Some((node, told.archive_settings?))).collect()
     }
 
-    /// Notes the error of each secret source on this node; empty: it works.
+    /// Records the error of each secret source on this node, or an empty string if the source works.
     pub fn checked_sources(&self, errors: BTreeMap<String, String>) {
         *self.secret_sources.lock() = errors;
     }
 
-    /// The same for all nodes, by source.
+    /// The error of each secret source on each node, or an empty string if the source works there.
     #[must_use]
     pub fn secret_sources(&self, me: NodeId) -> BTreeMap<String, BTreeMap<NodeId, String>> {
         let mut sources: BTreeMap<String, BTreeMap<NodeId, String>> = BTreeMap::new();
@@ -339,7 +346,7 @@ impl Warnings {
         sources
     }
 
-    /// What the nodes have found about themselves.
+    /// The findings of all nodes' local checks.
     #[must_use]
     pub fn findings(&self, me: NodeId) -> Vec<Finding> {
         self.all(me).into_values().flat_map(|told| told.findings).collect()
@@ -347,13 +354,13 @@ impl Warnings {
 
     #[must_use]
     pub fn of_agents(&self, me: NodeId) -> Vec<String> {
-        let told = self.all(me).into_values();
         let mut late = BTreeMap::new();
         let mut lacking = BTreeMap::new();
-        for v1::Warnings { late_agents, lacking_agents, .. } in told {
+        for v1::Warnings { late_agents, lacking_agents, .. } in self.all(me).into_values() {
             late.extend(late_agents);
             lacking.extend(lacking_agents);
         }
+
         let late = late.into_iter().map(|(worker, age)| not_renewed(&format!("worker {worker}"), age));
         let lacking =
             lacking.into_iter().map(|(worker, what)| format!("worker {worker} gets no jobs; it lacks {what}"));

@@ -1,4 +1,4 @@
-//! The feature level that this node tells the others, and when it agrees to finalize an upgrade.
+//! The feature level that this node announces, and when it agrees to finalize an upgrade.
 
 use hodei_api_types::clock;
 use hodei_client::{failure::Failure, pki::node_files::note_address};
@@ -14,13 +14,13 @@ use crate::{
     data_dir::{DataDir, Identity},
 };
 
-/// What a node tells about itself in a Hello. The start counter rises with every change, because the state and the other
-/// nodes only accept what comes with a higher one.
+/// What a node announces about itself in a Hello. Every change increments the start counter, because the state and the
+/// other nodes accept only announcements with a higher counter than the last.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Announcement {
     /// The feature level in `identity.toml`.
     pub level: u32,
-    /// The start counter there.
+    /// The start counter in `identity.toml`.
     pub start_counter: u64,
     /// Where others reach this node.
     pub address: String,
@@ -32,20 +32,20 @@ impl Announcement {
     }
 }
 
-/// What this node tells the others, and its part in upgrades.
+/// Holds this node's current [`Announcement`] and its upgrade status.
 #[derive(Debug)]
 pub struct Announcer {
-    /// Random. Tells this process from another one with the same identity.
+    /// A random id that distinguishes this process from another one with the same identity.
     pub process: u64,
     said: watch::Sender<Announcement>,
-    /// When it agrees to finalize the upgrade, in milliseconds since 1970; `None`: never.
+    /// When this node agrees to finalize the upgrade, in Unix milliseconds. `None` means never.
     agrees_at_ms: Option<u64>,
-    /// When this node was upgraded, if that was not finalized at its start.
+    /// When this node was upgraded. `None` if no upgrade was pending when the process started.
     upgraded_at: Option<Millis>,
 }
 
 impl Announcer {
-    /// For a node that has just started and is reached at `address`. `before` is the start counter of its previous start.
+    /// Creates the announcer of a node that has just started. `before` is the counter of the node's previous start.
     ///
     /// # Errors
     /// The directory cannot be written.
@@ -62,12 +62,15 @@ impl Announcer {
             forget(dir)?;
             return Ok(Self { process, said, agrees_at_ms: Some(0), upgraded_at: None });
         }
+
+        // An upgrade is pending. Its time is kept on disk, so that a restart does not reset the `finalize_after` timer.
         let known = dir.read_toml(since::FILE).unwrap_or_else(|failure| {
             tracing::warn!(%failure, "restarting the finalize_after timer");
             None
         });
         let since = UpgradeRecord::at_start(known, FEATURE_LEVEL, before, identity.start_counter, now_ms());
         dir.write_toml(since::FILE, &since)?;
+
         let span = match after {
             FinalizeAfter::Span(span) => Some(u64::try_from(span.as_millis()).unwrap_or(u64::MAX)),
             FinalizeAfter::Never => None,
@@ -76,25 +79,25 @@ impl Announcer {
         Ok(Self { process, said, agrees_at_ms, upgraded_at: Some(Millis(since.upgraded_at_ms)) })
     }
 
-    /// When this node was upgraded, if that was not finalized at its start.
+    /// When this node was upgraded. `None` if no upgrade was pending when the process started.
     #[must_use]
     pub fn upgraded_at(&self) -> Option<Millis> {
         self.upgraded_at
     }
 
-    /// What this node tells the others now.
+    /// The current announcement.
     #[must_use]
     pub fn said(&self) -> Announcement {
         self.said.borrow().clone()
     }
 
-    /// The feature level that this node could have after finalization, and when it agrees to that.
+    /// The highest feature level that this node supports, and when the node agrees to finalize the upgrade.
     #[must_use]
     pub fn upgraded(&self) -> Upgraded {
         Upgraded { speaks: FEATURE_LEVEL, agrees_in_ms: self.agrees_at_ms.map(|at| at.saturating_sub(now_ms())) }
     }
 
-    /// Writes a higher feature level to disk, and then tells it to the others. From then on the previous release does
+    /// Writes a higher feature level to disk, and then announces it. From then on the previous release does
     /// not start in this directory. Blocking.
     ///
     /// # Errors
@@ -106,16 +109,16 @@ impl Announcer {
                 identity.start_counter += 1;
             }
         })?;
-        self.said.send_modify(|said| *said = Announcement::by(&written, &said.address));
+        self.said.send_modify(|current| *current = Announcement::by(&written, &current.address));
         forget(dir)
     }
 
-    /// Tells the others where this node is now. `known` is the highest start counter that others know of. Blocking.
+    /// Announces this node's address with a start counter above `known`, the highest that others have seen. Blocking.
     ///
     /// # Errors
     /// The directory cannot be written.
     pub fn say_again(&self, dir: &DataDir, address: &str, known: u64) -> Result<(), Failure> {
-        // On disk first, as at each start: the next start must have a higher number than any that was told.
+        // Persist the counter first: the next start must use a higher one than any that was announced.
         let written = dir.update_identity(|identity| identity.count_start(known))?;
         note_address(dir, address)?;
         self.said.send_replace(Announcement::by(&written, address));

@@ -4,24 +4,24 @@ use serde::{Deserialize, Serialize};
 
 pub(super) const FILE: &str = "upgrade.toml";
 
-/// The first start of a release that speaks a new feature level.
+/// The first start of a release that supports a new feature level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct UpgradeRecord {
-    /// The feature level that the new release speaks.
+    /// The feature level that the new release supports.
     pub(super) feature_level: u32,
-    /// When it was first started, in milliseconds since 1970.
+    /// When the new release first started, in Unix milliseconds.
     pub(super) upgraded_at_ms: u64,
-    /// The start counter of its newest start. The previous release counts its starts too, but does not write this file.
-    /// So if the numbers differ, the node had returned to the previous release.
+    /// The counter of the new release's latest start. The previous release counts its starts too, but does not write
+    /// this file. So a different counter in `identity.toml` means that the node was downgraded in between.
     pub(super) start_counter: u64,
 }
 
 impl UpgradeRecord {
-    /// What the file says after the start number `start`, if the start before was number `before`.
+    /// The record to store at the start with the counter `start`. `before` is the counter of the previous start.
     pub(super) fn at_start(known: Option<Self>, feature_level: u32, before: u64, start: u64, now_ms: u64) -> Self {
         let known = known.filter(|known| known.feature_level == feature_level && known.start_counter == before);
-        // If the clock was ahead at that time, this must not delay finalization.
+        // A clock that was ahead during the upgrade must not delay finalization.
         let upgraded_at_ms = known.map_or(now_ms, |known| known.upgraded_at_ms.min(now_ms));
         Self { feature_level, upgraded_at_ms, start_counter: start }
     }

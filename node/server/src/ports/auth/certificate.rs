@@ -29,12 +29,12 @@ pub(super) struct ClientCertificate {
     chain: Chain,
 }
 
-/// Why a certificate counts.
+/// Why a certificate is trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Ground {
-    /// The state has its key for the caller. That does not change.
+    /// The state has the certificate's key for the caller. This outlasts a CA rotation.
     KnownKey,
-    /// The CA in use vouches for it, until another CA is used.
+    /// The CA in use vouches for the certificate. This ends with a CA rotation.
     CaInUse,
 }
 
@@ -57,7 +57,7 @@ impl ClientCertificate {
         }
     }
 
-    /// Ends a body with an error once the certificate does not count any more.
+    /// Aborts a body with an error once the certificate is no longer trusted.
     pub(super) fn guard<R: Registry>(&self, registry: &Arc<R>, body: Body) -> Body {
         let certificate = self.clone();
         let registry = registry.clone();
@@ -71,6 +71,7 @@ impl ClientCertificate {
                 }
             }
         };
+
         drain::break_when(refused, body)
     }
 }
@@ -87,6 +88,7 @@ pub(super) async fn decide<R: Registry>(
     if access == Access::Anyone {
         return Ok(None);
     }
+
     let shown = shown.ok_or_else(|| error::unauthenticated("a client certificate is required"))?;
     let certified = shown.certified;
     let caller = certified.subject.caller;
@@ -97,6 +99,7 @@ pub(super) async fn decide<R: Registry>(
     if certified.dates.has_expired(clock::unix_seconds()) {
         return Err(error::expired());
     }
+
     let role = hodei_client::pki::subject::role(caller);
     let allowed = match access {
         Access::Anyone => true,
@@ -106,18 +109,20 @@ pub(super) async fn decide<R: Registry>(
     if !allowed {
         return Err(error::not_allowed(refusal(role, access, path)));
     }
+
     if access != Access::AnyNode {
         check_status(registry, access, caller, by).await?;
     }
     let peer = Peer { caller, key: certified.key };
     let ground = Some(shown.verify(registry)?);
     check_not_replaced(registry, peer)?;
+
     let dates = Some(certified.dates);
     let scope = Scope::widest(caller);
     Ok(Some(AuthorizedCaller { peer, key: None, dates, scope, ground, view_losses: None }))
 }
 
-/// The CA still vouches for the certificate of a replaced key.
+/// Rejects a user's replaced key. This needs its own check, because the CA still vouches for the old certificate.
 pub(super) fn check_not_replaced(registry: &impl Registry, Peer { caller, key }: Peer) -> Result<(), Status> {
     if caller.user().is_some() && registry.is_key_replaced(key) {
         return Err(error::unauthenticated(
@@ -134,6 +139,7 @@ async fn check_status<R: Registry>(registry: &R, access: Access, caller: Caller,
         registry.refresh(by).await?;
         caller_status = registry.caller_status(caller);
     }
+
     let served = match caller_status {
         CallerStatus::Good => true,
         CallerStatus::Unknown => among_nodes,

@@ -1,5 +1,4 @@
-//! Founds a cluster: the founder proposes the first command until it is committed, and then the tokens that were made
-//! before the cluster.
+//! Founds a cluster: the founder commits the `Init` command, and then the tokens that `bootstrap` has created.
 
 use std::time::Duration;
 
@@ -33,6 +32,7 @@ pub async fn complete(
     myself: &LocalNode,
 ) -> Result<(), Failure> {
     let Some(founder) = &identity.founder else { return Ok(()) };
+
     let admin_key = base32::decode(&founder.admin_key)
         .ok_or_else(|| Failure::other(format!("{} is damaged", dir.join("identity.toml").display())))?;
     let init = Init {
@@ -46,6 +46,7 @@ pub async fn complete(
     };
     handle.initialize().await.map_err(|error| refused(&error))?;
     commit(handle, Caller::Node(identity.node_id), Command::Init(init)).await?;
+
     for token in &founder.tokens {
         let secret = base32::decode(&token.secret).ok_or_else(|| refused(&"a token is damaged"))?;
         let left = u64::try_from(token.expires_at - clock::unix_seconds()).unwrap_or_default();
@@ -56,6 +57,7 @@ pub async fn complete(
             commit(handle, Caller::Admin(founder.admin), Command::CreateToken(create)).await?;
         }
     }
+
     // From here on, a missing log means that data was lost, and not that the cluster is still to be founded.
     dir.update_identity(|identity| identity.founder = None).map(drop)
 }

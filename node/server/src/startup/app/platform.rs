@@ -1,4 +1,4 @@
-//! What a node takes from its machine. A simulation brings its own, and replaces [`hodei_common::net`] and
+//! What a node needs from its machine. A simulation supplies its own platform, and replaces [`hodei_common::net`] and
 //! [`hodei_common::blocking`], too.
 
 use std::{io, sync::Arc};
@@ -23,7 +23,7 @@ pub type StartReplica =
 
 pub type OpenStore = dyn Fn(&Place) -> Result<Store, String> + Send + Sync;
 
-/// Begins to listen for the order to stop. The future ends when that has come.
+/// Installs the handlers for stop signals. The returned future resolves when such a signal arrives.
 pub type ListenForStop = Box<dyn FnOnce() -> io::Result<BoxFuture<'static, ()>> + Send>;
 
 pub struct Platform {
@@ -49,6 +49,7 @@ impl Platform {
             grpc: listener::for_crowds(TcpListener::from_std(grpc).map_err(failed)?),
             http: http.map(TcpListener::from_std).transpose().map_err(failed)?,
         };
+
         Ok(Self {
             ports,
             start_replica: Box::new(hodei_raft::start),
@@ -63,6 +64,7 @@ fn signals() -> io::Result<BoxFuture<'static, ()>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let terminal_closed = hangup::terminal_closed()?;
+
     Ok(Box::pin(async move {
         tokio::select! {
             _ = terminate.recv() => {}

@@ -36,13 +36,14 @@ impl Registry for StateRegistry {
         let caller_status = self.handle.inspect(|state| match (state.identity(caller), caller) {
             (None, _) => CallerStatus::Unknown,
             (Some(_), _) if !state.is_revoked(caller) => CallerStatus::Good,
-            // A replaced node has lost what it had promised to Raft. It must have no part in Raft any more, not even to
-            // leave.
+            // A removed node may still vote while it leaves. A replaced node may not, because it has lost what it had
+            // promised to Raft.
             (Some(_), Caller::Node(node)) if state.member(node).is_some_and(|member| member.replaced_by.is_none()) => {
                 CallerStatus::Leaving
             }
             (Some(_), _) => CallerStatus::Revoked,
         });
+
         match (caller_status, caller) {
             (CallerStatus::Leaving, Caller::Node(node)) if !self.handle.status().counts_in(node) => {
                 CallerStatus::Revoked
@@ -76,7 +77,7 @@ impl Registry for StateRegistry {
 
     async fn refresh(&self, deadline: Instant) -> Result<(), Status> {
         self.handle.read(deadline).await.map_err(error::read)?;
-        // A founder has a quorum before its first command is committed. Until then, the state knows nobody.
+        // A founder has a quorum before its first command is committed. Until then, the state knows no caller.
         if self.handle.inspect(|state| state.cluster().is_none()) {
             return Err(error::unavailable("the cluster is not founded yet"));
         }

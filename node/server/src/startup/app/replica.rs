@@ -36,12 +36,14 @@ pub(super) async fn open_or_replace(
     recovery::resume(dir)?;
     let mut identity = replacement::resume(dir, identity)?;
     let mut replaced = false;
+
     loop {
         let credentials = Credentials::load(dir, &identity, Some(advertise))?;
         let tls = credentials.client_config();
         let tls = Arc::new(tls.map_err(|error| Failure::other(format!("{}: {error}", dir.path().display())))?);
         let dialing = watch::Sender::new(tls.clone());
         let founding = credentials.key_ring.founding();
+
         let why = match open(&config.raft, dir, &mut identity, founding, dialing.subscribe(), start).await {
             Ok((_, handle)) if !handle.inspect(|state| credentials.key_ring.fits(state)) => {
                 let path = dir.join(SECRETS_KEY);
@@ -54,6 +56,7 @@ pub(super) async fn open_or_replace(
             Err(OpenError::Lost(why)) => return Err(Failure::other(why)),
             Err(OpenError::Failed(failure)) => return Err(failure),
         };
+
         identity = replacement::obtain(dir, &identity, tls, &config.peers, advertise, &why).await?;
         replaced = true;
     }
@@ -83,10 +86,12 @@ pub(crate) async fn open(
     start: &StartReplica,
 ) -> Result<(Arc<Peers>, Handle), OpenError> {
     log_owner::check(dir, identity).map_err(OpenError::Lost)?;
+
     let book = dir.read_toml::<Book>("peers.toml")?.unwrap_or_default();
     let peers = Arc::new(Peers::new(identity.node_id, tls, book, 2 * Duration::from_millis(timing.election_max_ms)));
-    // Until it is known that no other process has this node's identity.
+    // Stay silent until it is known that no other process has this node's identity.
     peers.hold_back();
+
     let mut raft = hodei_raft::Config::new(identity.node_id, identity.cluster_id, dir.path().to_owned());
     raft.founding = founding;
     // A node that has served must not begin a new log: it would vote without knowing its earlier votes.
@@ -95,11 +100,13 @@ pub(crate) async fn open(
     raft.timing.heartbeat = Duration::from_millis(timing.heartbeat_ms);
     raft.timing.election_min = Duration::from_millis(timing.election_min_ms);
     raft.timing.election_max = Duration::from_millis(timing.election_max_ms);
+
     let handle = match start(raft, peers.clone()).await {
         Ok(handle) => handle,
         Err(error) if error.is_loss() => return Err(OpenError::Lost(error.to_string())),
         Err(error) => return Err(OpenError::Failed(Failure::other(error.to_string()))),
     };
+
     // Write the new start counter to disk before any Hello carries it. Otherwise the next start could use the same
     // number, and the others would ignore its address.
     let known = handle.inspect(|state| state.member(identity.node_id).map_or(0, |member| member.start_counter));

@@ -14,7 +14,8 @@ use tokio_util::sync::CancellationToken;
 pub struct Tasks {
     stop: CancellationToken,
     set: JoinSet<()>,
-    failures: (mpsc::Sender<Failure>, tokio::sync::Mutex<mpsc::Receiver<Failure>>),
+    failure_sender: mpsc::Sender<Failure>,
+    failures: tokio::sync::Mutex<mpsc::Receiver<Failure>>,
 }
 
 impl Tasks {
@@ -22,7 +23,7 @@ impl Tasks {
     #[must_use]
     pub fn new(stop: CancellationToken) -> Self {
         let (sender, receiver) = mpsc::channel(1);
-        Self { stop, set: JoinSet::new(), failures: (sender, tokio::sync::Mutex::new(receiver)) }
+        Self { stop, set: JoinSet::new(), failure_sender: sender, failures: tokio::sync::Mutex::new(receiver) }
     }
 
     /// Starts a task that may fail. An error names the task by `name`.
@@ -32,13 +33,14 @@ impl Tasks {
 
     fn spawn_boxed(&mut self, name: &'static str, task: BoxFuture<'static, Result<(), String>>) {
         let stop = self.stop.clone();
-        let failures = self.failures.0.clone();
+        let failures = self.failure_sender.clone();
         self.set.spawn(async move {
             // A panic is a failure like any other.
             let ended = AssertUnwindSafe(task).catch_unwind().await;
             if stop.is_cancelled() {
                 return;
             }
+
             let why = match ended {
                 Ok(Ok(())) => "exited unexpectedly".to_owned(),
                 Ok(Err(error)) => error,
@@ -56,7 +58,7 @@ impl Tasks {
 
     /// Returns when a task has ended by itself.
     pub async fn failed(&self) -> Failure {
-        match self.failures.1.lock().await.recv().await {
+        match self.failures.lock().await.recv().await {
             Some(failure) => failure,
             // This never happens, because this set holds a sender.
             None => std::future::pending().await,
@@ -68,6 +70,7 @@ impl Tasks {
         let until = Instant::now() + grace_period;
         let mut set = self.set;
         while let Ok(Some(_)) = timeout_at(until, set.join_next()).await {}
+
         if !set.is_empty() {
             tracing::info!(streams = set.len(), "aborting tasks that are still running");
         }

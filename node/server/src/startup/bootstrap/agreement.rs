@@ -1,15 +1,16 @@
 //! How the first node of the list finds out that there is no cluster yet.
 //!
-//! It may have founded one before, and have lost its disk since. After a power cut it may even come back before all others.
-//! So it founds a cluster only when a majority of the listed nodes has said that they have none either. Why this is safe:
-//! whatever a cluster of these nodes has acknowledged is on the disks of a majority, and two majorities share a node. That
-//! node has an identity, and does not say this. The nodes of a small cluster that is still growing may be fewer than a
-//! majority of the list. Therefore the first node also gives those that have said nothing some time, and any node that
-//! serves ends the search: the first node joins its cluster.
+//! The first node may have founded a cluster before and lost its disk since. After a power cut it may even come back
+//! before all others. So it founds a cluster only when a majority of the listed nodes confirms that they have none.
+//! This is safe because anything that a cluster of these nodes has acknowledged is on the disks of a majority, and two
+//! majorities share a node. That node has an identity, so it does not confirm.
 //!
-//! A node that waits for the first one answers with its TLS handshake: it proves a name that is made of the address of the
-//! node that it waits for ([`name`]). The key of the authority is among its files. So a node with another list agrees to
-//! nobody else's cluster. No other client takes a waiting node for a member, because it drops all other connections.
+//! A cluster that is still growing may have fewer nodes than a majority of the list. Therefore silent nodes get a grace
+//! period, and any node that already serves ends the search: the first node joins its cluster.
+//!
+//! A waiting node confirms through a TLS handshake. With the CA's key from its bootstrap files, it issues itself a
+//! certificate for a [`name`] that is derived from the first node's address. So a node whose list has a different first
+//! node confirms nothing. A waiting node drops all other connections, so no client mistakes it for a member.
 
 use std::{net::TcpListener, sync::Arc, time::Duration};
 
@@ -39,7 +40,7 @@ use tokio_rustls::LazyConfigAcceptor;
 /// How long the first node waits for the others once a majority has agreed.
 const STRAGGLER_GRACE_PERIOD: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// How often it says whom it waits for.
+/// How often the first node logs which nodes it is waiting for.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(30);
 const MAX_HANDSHAKES: usize = 64;
 
@@ -51,24 +52,24 @@ pub enum Discovery {
     Nothing,
 }
 
-/// What a node says about clusters.
+/// The result of probing a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Answer {
-    /// It is a member of one.
+    /// The node is a member of a cluster.
     Serves,
-    /// It has none, and waits for the node that asks.
+    /// The node has no cluster, and waits for the probing node to found one.
     Waits,
-    /// It says nothing, or waits for another one.
+    /// The node does not answer, or waits for a different founder.
     Silent,
 }
 
-/// The name that a node proves while it waits for `first`.
+/// The TLS server name under which a node answers while it waits for `first`.
 fn name(first: &str) -> String {
     format!("{}.founder.hodei.internal", base32::encode(&sha256(first.to_ascii_lowercase().as_bytes())))
 }
 
-/// Asks the `others` until one of them serves, or until enough have agreed that `first` founds the cluster. Gives up after
-/// `time_limit`.
+/// Probes the `others` until one of them serves, or until enough have agreed that `first` founds the cluster. Gives up
+/// after `time_limit`.
 ///
 /// # Errors
 /// Unreachable: too few nodes have answered.
@@ -78,6 +79,7 @@ pub async fn seek(others: &[String], first: &str, token: &Token, time_limit: Dur
     let begin = Instant::now();
     let mut majority_since = None;
     let mut reminded = None::<Instant>;
+
     loop {
         let answers = join_all(others.iter().map(|other| ask(other, first, &tls))).await;
         let waited = majority_since.map_or(Duration::ZERO, |since: Instant| since.elapsed());
@@ -85,6 +87,7 @@ pub async fn seek(others: &[String], first: &str, token: &Token, time_limit: Dur
             return Ok(found);
         }
         majority_since = is_majority(&answers).then(|| majority_since.unwrap_or_else(Instant::now));
+
         let silent = others.iter().zip(&answers).filter(|(_, answer)| **answer == Answer::Silent);
         let silent = silent.map(|(other, _)| other.as_str()).collect::<Vec<_>>().join(", ");
         if begin.elapsed() >= time_limit {
@@ -100,13 +103,13 @@ pub async fn seek(others: &[String], first: &str, token: &Token, time_limit: Dur
     }
 }
 
-/// Whether more than half of the nodes agree. The one that asks does.
+/// Whether more than half of the nodes have no cluster, counting this node.
 fn is_majority(answers: &[Answer]) -> bool {
     let agreed = answers.iter().filter(|answer| **answer == Answer::Waits).count() + 1;
     agreed * 2 > answers.len() + 1
 }
 
-/// What the answers of one round mean. `waited`: for how long a majority has agreed.
+/// Evaluates one round of answers; `None` means to keep probing. `waited` is how long a majority has agreed.
 fn judge(answers: &[Answer], waited: Duration) -> Option<Discovery> {
     if answers.contains(&Answer::Serves) {
         return Some(Discovery::Cluster);
@@ -128,17 +131,17 @@ async fn ask(other: &str, first: &str, tls: &Arc<ClientConfig>) -> Answer {
     }
 }
 
-/// Says that this node has no cluster and waits for the first one, as long as it exists. It must not exist any more when
-/// the node opens its log: until then, the node has acknowledged nothing.
+/// Confirms to the first node that this node has no cluster, until it is dropped. It must be dropped before the node
+/// opens its log, because from then on the node may acknowledge entries.
 pub struct WaitResponder {
     _answering: JoinSet<()>,
 }
 
 impl WaitResponder {
-    /// Answers on `listener`, which the node needs itself later.
+    /// Answers on a clone of `listener`, because the node later serves on the same socket.
     ///
     /// # Errors
-    /// The certificate cannot be made, or the listener cannot be used.
+    /// The certificate cannot be issued, or the listener cannot be used.
     pub fn for_first(
         first: &str,
         listener: &TcpListener,
@@ -153,6 +156,7 @@ impl WaitResponder {
         let chain = tls::certificates("certificate", chain.as_bytes()).map_err(broken)?;
         let key = tls::private_key(key.serialize_pem().as_bytes()).map_err(broken)?;
         let config = ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key).map_err(broken)?;
+
         let listener = listener.try_clone().and_then(tokio::net::TcpListener::from_std);
         let listener = listener.map_err(|error| Failure::other(format!("cannot listen: {error}")))?;
         let mut answering = JoinSet::new();
@@ -169,6 +173,7 @@ async fn answer(listener: tokio::net::TcpListener, name: String, config: Arc<Ser
             sleep(RETRY_DELAY).await;
             continue;
         };
+
         while handshakes.try_join_next().is_some() {}
         if handshakes.len() < MAX_HANDSHAKES {
             let name = name.clone();
@@ -183,6 +188,7 @@ async fn agree(tcp: TcpStream, name: &str, config: Arc<ServerConfig>) -> std::io
     if asked.client_hello().server_name() != Some(name) {
         return Ok(());
     }
+
     let mut tls = asked.into_stream(config).await?;
     // The client waits for a first byte, because only that shows that it was accepted.
     tls.write_all(b"no cluster\n").await?;
