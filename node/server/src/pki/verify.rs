@@ -7,7 +7,10 @@
 
 use std::sync::Arc;
 
-use hodei_common::{certificate::Certificate, verify::of_issuer};
+use hodei_common::{
+    certificate::Certificate,
+    verify::{crypto_provider, of_issuer},
+};
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, ServerConfig, SignatureScheme,
     client::danger::HandshakeSignatureValid,
@@ -32,7 +35,10 @@ impl ClientVerifier {
     /// # Errors
     /// `roots` is empty.
     pub fn new(roots: RootCertStore) -> Result<Self, VerifierBuilderError> {
-        WebPkiClientVerifier::builder(Arc::new(roots)).allow_unauthenticated().build().map(Self)
+        WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::new(crypto_provider()))
+            .allow_unauthenticated()
+            .build()
+            .map(Self)
     }
 }
 
@@ -98,8 +104,10 @@ pub fn server_config(
     key: PrivateKeyDer<'static>,
 ) -> Result<ServerConfig, Error> {
     let verifier = ClientVerifier::new(roots).map_err(|error| Error::General(error.to_string()))?;
-    let mut config =
-        ServerConfig::builder().with_client_cert_verifier(Arc::new(verifier)).with_single_cert(chain, key)?;
+    let mut config = ServerConfig::builder_with_provider(Arc::new(crypto_provider()))
+        .with_safe_default_protocol_versions()?
+        .with_client_cert_verifier(Arc::new(verifier))
+        .with_single_cert(chain, key)?;
     config.alpn_protocols = vec![HTTP2.to_vec(), HTTP1.to_vec()];
     Ok(config)
 }

@@ -30,7 +30,9 @@ fn party(authority: &Authority, caller: Caller) -> (String, String) {
 /// A server that shows `cert` without asking who is there.
 fn server(cert: &str, key: &str) -> ServerConfig {
     hodei_client::install_crypto();
-    ServerConfig::builder()
+    ServerConfig::builder_with_provider(Arc::new(hodei_common::verify::crypto_provider()))
+        .with_safe_default_protocol_versions()
+        .unwrap()
         .with_no_client_auth()
         .with_single_cert(
             tls::certificates("test", cert.as_bytes()).unwrap(),
@@ -69,7 +71,11 @@ async fn a_node_is_dialled_by_its_own_name_and_by_the_common_one() {
 fn other_client(authority: &Authority) -> ClientConfig {
     hodei_client::install_crypto();
     let roots = tls::roots(vec![authority.der().clone()]).unwrap();
-    ClientConfig::builder().with_root_certificates(roots).with_no_client_auth()
+    ClientConfig::builder_with_provider(Arc::new(hodei_common::verify::crypto_provider()))
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_root_certificates(roots)
+        .with_no_client_auth()
 }
 
 #[tokio::test]

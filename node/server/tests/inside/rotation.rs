@@ -27,7 +27,11 @@ use crate::api::cluster::renew::bundle_for;
 /// How released agents and command lines verify a node: with plain `rustls`, at the end date of the node's certificate.
 fn release_accepts(ca_pem: &str, node: &Node) -> bool {
     let chain = certificates(&node.dir.read_pem("pki/node.pem").unwrap().unwrap());
-    let verifier = WebPkiServerVerifier::builder(Arc::new(tls::roots(certificates(ca_pem)).unwrap())).build().unwrap();
+    let roots = tls::roots(certificates(ca_pem)).unwrap();
+    let verifier =
+        WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::new(hodei_common::verify::crypto_provider()))
+            .build()
+            .unwrap();
     let (name, end) = (tls::ANY_NODE.try_into().unwrap(), Certificate::read(&chain[0]).unwrap().dates.within());
     verifier.verify_server_cert(&chain[0], &chain[1..], &name, &[], end).is_ok()
 }
@@ -36,7 +40,7 @@ fn release_accepts(ca_pem: &str, node: &Node) -> bool {
 fn agent_starts(ca_pem: &str, chain: &str) -> bool {
     let (roots, chain) = (tls::roots(certificates(ca_pem)).unwrap(), certificates(chain));
     let end = Certificate::read(&chain[0]).unwrap().dates.within();
-    WebPkiClientVerifier::builder(Arc::new(roots))
+    WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::new(hodei_common::verify::crypto_provider()))
         .build()
         .unwrap()
         .verify_client_cert(&chain[0], &chain[1..], end)

@@ -24,7 +24,11 @@ use hodei_client::{
     },
     pki::{ca::Authority, host::Host, subject::Subject},
 };
-use hodei_common::{base32, connection, sha256, token::Token, verify::NodeVerifier};
+use hodei_common::{
+    base32, connection, sha256,
+    token::Token,
+    verify::{NodeVerifier, crypto_provider},
+};
 use hodei_state::ids::{Caller, ClusterId};
 use rcgen::KeyPair;
 use rustls::{ClientConfig, ServerConfig};
@@ -155,7 +159,12 @@ impl WaitResponder {
         let chain = authority.issue_http(nobody, &names, &key).map_err(broken)?;
         let chain = tls::certificates("certificate", chain.as_bytes()).map_err(broken)?;
         let key = tls::private_key(key.serialize_pem().as_bytes()).map_err(broken)?;
-        let config = ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key).map_err(broken)?;
+        let config = ServerConfig::builder_with_provider(Arc::new(crypto_provider()))
+            .with_safe_default_protocol_versions()
+            .map_err(broken)?
+            .with_no_client_auth()
+            .with_single_cert(chain, key)
+            .map_err(broken)?;
 
         let listener = listener.try_clone().and_then(tokio::net::TcpListener::from_std);
         let listener = listener.map_err(|error| Failure::other(format!("cannot listen: {error}")))?;

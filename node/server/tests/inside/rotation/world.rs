@@ -196,7 +196,12 @@ impl Party {
 
     pub fn server_config(&self) -> ServerConfig {
         let key = tls::private_key(self.key.serialize_pem().as_bytes()).unwrap();
-        ServerConfig::builder().with_no_client_auth().with_single_cert(certificates(&self.chain), key).unwrap()
+        ServerConfig::builder_with_provider(Arc::new(hodei_common::verify::crypto_provider()))
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_no_client_auth()
+            .with_single_cert(certificates(&self.chain), key)
+            .unwrap()
     }
 }
 
