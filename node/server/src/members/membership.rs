@@ -37,7 +37,7 @@ const PAIRING_TIMEOUT: Duration = Duration::from_secs(5);
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum MembershipStep {
     Remove(NodeId),
     /// Promote a learner that has caught up, and optionally a second one in the same change.
     Promote(NodeId, Option<NodeId>),
@@ -59,9 +59,9 @@ enum Step {
     /// Wait for a change, or for a learner that is catching up.
     Wait,
     /// Wait for a second learner, so that both become voters at once.
-    Pair,
+    WaitForPair,
     /// The membership matches the state.
-    Rest,
+    Idle,
 }
 
 /// Changes the membership when needed, until `stop`.
@@ -88,8 +88,8 @@ async fn follow(handle: &Handle, peers: &Peers) {
 
         let may_wait_for_pair = pairing_since.is_none_or(|since| since.elapsed() < PAIRING_TIMEOUT);
         let step = next(&state, &raft, may_wait_for_pair);
-        let pause = match step {
-            Step::Rest => {
+        let delay = match step {
+            MembershipStep::Idle => {
                 pairing_since = None;
                 tokio::select! {
                     changed = members.changed() => if changed.is_err() { return },
@@ -97,14 +97,14 @@ async fn follow(handle: &Handle, peers: &Peers) {
                 }
                 continue;
             }
-            Step::Wait => CATCH_UP_POLL_INTERVAL,
-            Step::Pair => {
+            MembershipStep::Wait => CATCH_UP_POLL_INTERVAL,
+            MembershipStep::WaitForPair => {
                 pairing_since.get_or_insert_with(Instant::now);
                 CATCH_UP_POLL_INTERVAL
             }
-            step => match make(handle, step).await {
+            step => match apply_step(handle, step).await {
                 Ok(()) => {
-                    if matches!(step, Step::Promote(..)) {
+                    if matches!(step, MembershipStep::Promote(..)) {
                         pairing_since = None;
                     }
                     continue;
@@ -115,19 +115,21 @@ async fn follow(handle: &Handle, peers: &Peers) {
                 }
             },
         };
-        sleep(pause).await;
+        sleep(delay).await;
     }
 }
 
-async fn make(handle: &Handle, step: Step) -> Result<(), String> {
-    let text = |error: MembershipError| error.to_string();
+async fn apply_step(handle: &Handle, step: MembershipStep) -> Result<(), String> {
+    let describe = |error: MembershipError| error.to_string();
     match step {
-        Step::Add(node) => handle.add_learner(node).await.map_err(text)?,
-        Step::Promote(node, other) => handle.promote([node].into_iter().chain(other)).await.map_err(text)?,
-        Step::Swap { old, new } => handle.swap(old, new).await.map_err(text)?,
-        Step::Finish => handle.finish_change().await.map_err(text)?,
-        Step::Remove(node) => handle.remove_member(node).await.map_err(text)?,
-        Step::Retire { old, new } => {
+        MembershipStep::Add(node) => handle.add_learner(node).await.map_err(describe)?,
+        MembershipStep::Promote(node, other) => {
+            handle.promote([node].into_iter().chain(other)).await.map_err(describe)?
+        }
+        MembershipStep::Swap { old, new } => handle.swap(old, new).await.map_err(describe)?,
+        MembershipStep::Finish => handle.finish_change().await.map_err(describe)?,
+        MembershipStep::Remove(node) => handle.remove_member(node).await.map_err(describe)?,
+        MembershipStep::Retire { old, new } => {
             let retire = RetireNode { node: old, newcomer: new, more: More::default() };
             let envelope = Envelope { caller: Caller::Node(handle.node_id()), command: Command::RetireNode(retire) };
             let reply =
@@ -136,7 +138,7 @@ async fn make(handle: &Handle, step: Step) -> Result<(), String> {
                 return Err(refusal.to_string());
             }
         }
-        Step::Wait | Step::Pair | Step::Rest => return Ok(()),
+        MembershipStep::Wait | MembershipStep::WaitForPair | MembershipStep::Idle => return Ok(()),
     }
 
     tracing::info!(?step, "changed the membership");
@@ -148,26 +150,26 @@ async fn make(handle: &Handle, step: Step) -> Result<(), String> {
 /// Removals come first, so that a removed member does not vote on later changes. The exception is a replaced member: it
 /// stays until its replacement can vote, so that the quorum does not grow. Meanwhile it casts no votes, because it has
 /// forgotten what it had acknowledged.
-fn next(state: &State, raft: &Status, may_wait_for_pair: bool) -> Step {
+fn next(state: &State, raft: &Status, may_wait_for_pair: bool) -> MembershipStep {
     if raft.changing {
         // The loop waits for both steps of its own changes. So a change that is half done here was begun by another
         // leader.
-        return if raft.half_changed { Step::Finish } else { Step::Wait };
+        return if raft.half_changed { MembershipStep::Finish } else { MembershipStep::Wait };
     }
 
     // Silent members leave first, because the majority may need the live ones until then.
     let leaving = state.members().filter(|member| must_leave(state, raft, member));
     if let Some(member) = leaving.min_by_key(|member| is_alive(raft, member.id)) {
-        return Step::Remove(member.id);
+        return MembershipStep::Remove(member.id);
     }
 
     let present: Vec<_> = state.members().filter(|member| member.removed_at.is_none()).collect();
     if let Some(new) = present.iter().find(|member| !raft.counts_in(member.id)) {
-        return Step::Add(new.id);
+        return MembershipStep::Add(new.id);
     }
     let learners: Vec<_> = present.iter().filter(|member| raft.learners.contains(&member.id)).collect();
     if learners.is_empty() {
-        return Step::Rest;
+        return MembershipStep::Idle;
     }
 
     let mut ready = Vec::new();
@@ -178,29 +180,32 @@ fn next(state: &State, raft: &Status, may_wait_for_pair: bool) -> Step {
             if is_alive(raft, old.id) {
                 continue;
             }
-            return Step::Retire { old: old.id, new: learner.id };
+            return MembershipStep::Retire { old: old.id, new: learner.id };
         }
         if let Some((old, _)) = learner.replaces.filter(|(old, _)| raft.voters.contains(old)) {
-            return Step::Swap { old, new: learner.id };
+            return MembershipStep::Swap { old, new: learner.id };
         }
         ready.push(learner.id);
     }
 
     // Keep the number of voters odd if possible.
-    let odd = raft.voters.len() % 2 == 1;
+    let has_odd_voters = raft.voters.len() % 2 == 1;
     match ready[..] {
-        [] => Step::Wait,
-        [one, other, ..] if odd => Step::Promote(one, Some(other)),
-        [_] if odd && may_wait_for_pair && learners.len() > 1 => Step::Pair,
-        [one, ..] => Step::Promote(one, None),
+        [] => MembershipStep::Wait,
+        [one, other, ..] if has_odd_voters => MembershipStep::Promote(one, Some(other)),
+        [_] if has_odd_voters && may_wait_for_pair && learners.len() > 1 => MembershipStep::WaitForPair,
+        [one, ..] => MembershipStep::Promote(one, None),
     }
 }
 
 /// Whether a removed member must now leave Raft. A replaced voter stays until its replacement can vote.
 fn must_leave(state: &State, raft: &Status, member: &Member) -> bool {
-    let heir = member.replaced_by.and_then(|heir| state.member(heir));
-    let awaits_heir = heir.is_some_and(|heir| heir.removed_at.is_none() && !raft.voters.contains(&heir.id));
-    member.removed_at.is_some() && raft.counts_in(member.id) && !(raft.voters.contains(&member.id) && awaits_heir)
+    let replacement = member.replaced_by.and_then(|replacement| state.member(replacement));
+    let awaits_replacement = replacement
+        .is_some_and(|replacement| replacement.removed_at.is_none() && !raft.voters.contains(&replacement.id));
+    member.removed_at.is_some()
+        && raft.counts_in(member.id)
+        && !(raft.voters.contains(&member.id) && awaits_replacement)
 }
 
 /// The voters after all committed removals.
@@ -319,20 +324,20 @@ mod tests {
 
     const NO_SILENCE: Duration = Duration::ZERO;
 
-    fn step(state: &State, raft: &Status) -> Step {
+    fn step(state: &State, raft: &Status) -> MembershipStep {
         next(state, raft, true)
     }
 
     #[test]
     fn members_listen_first_and_vote_once_they_have_caught_up() {
         let state = cluster(3);
-        assert_eq!(step(&state, &raft(&[1], &[], 0, NO_SILENCE)), Step::Add(2));
-        assert_eq!(step(&state, &raft(&[1], &[2], 0, NO_SILENCE)), Step::Add(3));
-        assert_eq!(step(&state, &raft(&[1], &[2, 3], 10, NO_SILENCE)), Step::Wait);
-        assert_eq!(step(&state, &raft(&[1], &[2, 3], 950, Duration::from_secs(5))), Step::Wait);
-        assert_eq!(step(&state, &raft(&[1], &[2, 3], 950, NO_SILENCE)), Step::Promote(2, Some(3)));
-        assert_eq!(step(&state, &raft(&[1, 2], &[3], 950, NO_SILENCE)), Step::Promote(3, None));
-        assert_eq!(step(&state, &raft(&[1, 2, 3], &[], 950, NO_SILENCE)), Step::Rest);
+        assert_eq!(step(&state, &raft(&[1], &[], 0, NO_SILENCE)), MembershipStep::Add(2));
+        assert_eq!(step(&state, &raft(&[1], &[2], 0, NO_SILENCE)), MembershipStep::Add(3));
+        assert_eq!(step(&state, &raft(&[1], &[2, 3], 10, NO_SILENCE)), MembershipStep::Wait);
+        assert_eq!(step(&state, &raft(&[1], &[2, 3], 950, Duration::from_secs(5))), MembershipStep::Wait);
+        assert_eq!(step(&state, &raft(&[1], &[2, 3], 950, NO_SILENCE)), MembershipStep::Promote(2, Some(3)));
+        assert_eq!(step(&state, &raft(&[1, 2], &[3], 950, NO_SILENCE)), MembershipStep::Promote(3, None));
+        assert_eq!(step(&state, &raft(&[1, 2, 3], &[], 950, NO_SILENCE)), MembershipStep::Idle);
     }
 
     #[test]
@@ -340,12 +345,16 @@ mod tests {
         let state = cluster(3);
         let mut one_ready = raft(&[1], &[2, 3], 950, NO_SILENCE);
         one_ready.peers.iter_mut().filter(|peer| peer.node == 3).for_each(|peer| peer.matched_index = 0);
-        assert_eq!(step(&state, &raft(&[1], &[2], 950, NO_SILENCE)), Step::Add(3), "it cannot catch up before");
-        assert_eq!(step(&state, &one_ready), Step::Pair);
-        assert_eq!(next(&state, &one_ready, false), Step::Promote(2, None), "node 3 may never come");
+        assert_eq!(
+            step(&state, &raft(&[1], &[2], 950, NO_SILENCE)),
+            MembershipStep::Add(3),
+            "it cannot catch up before"
+        );
+        assert_eq!(step(&state, &one_ready), MembershipStep::WaitForPair);
+        assert_eq!(next(&state, &one_ready, false), MembershipStep::Promote(2, None), "node 3 may never come");
         assert_eq!(
             step(&cluster(2), &raft(&[1], &[2], 950, NO_SILENCE)),
-            Step::Promote(2, None),
+            MembershipStep::Promote(2, None),
             "nobody else is expected"
         );
     }
@@ -354,9 +363,9 @@ mod tests {
     fn removed_members_leave_before_anything_else() {
         let mut state = cluster(3);
         apply(&mut state, 50, Caller::Admin(ADMIN), Command::RemoveNode { node: 1 });
-        assert_eq!(step(&state, &raft(&[1, 2], &[3], 950, NO_SILENCE)), Step::Remove(1));
-        assert_eq!(step(&state, &raft(&[2], &[3], 950, NO_SILENCE)), Step::Promote(3, None));
-        assert_eq!(step(&state, &raft(&[2, 3], &[], 950, NO_SILENCE)), Step::Rest);
+        assert_eq!(step(&state, &raft(&[1, 2], &[3], 950, NO_SILENCE)), MembershipStep::Remove(1));
+        assert_eq!(step(&state, &raft(&[2], &[3], 950, NO_SILENCE)), MembershipStep::Promote(3, None));
+        assert_eq!(step(&state, &raft(&[2, 3], &[], 950, NO_SILENCE)), MembershipStep::Idle);
     }
 
     #[test]
@@ -370,7 +379,7 @@ mod tests {
         assert!(advice.starts_with("node 2 is removed") && advice.ends_with("remove node 3"), "{advice}");
         raft.peers[1].heard = Some(Duration::from_secs(5));
         apply(&mut state, 51, Caller::Admin(ADMIN), Command::RemoveNode { node: 3 });
-        assert_eq!(step(&state, &raft), Step::Remove(3));
+        assert_eq!(step(&state, &raft), MembershipStep::Remove(3));
     }
 
     #[test]
@@ -385,14 +394,14 @@ mod tests {
             feature_level: RETIRE_LEVEL,
         };
         apply(&mut state, 50, Caller::Node(2), Command::ReplaceNode(replace));
-        assert_eq!(step(&state, &raft(&[1, 2, 3], &[], 950, NO_SILENCE)), Step::Add(4));
-        assert_eq!(step(&state, &raft(&[1, 2, 3], &[4], 10, NO_SILENCE)), Step::Wait);
-        assert_eq!(step(&state, &raft(&[1, 2, 3], &[4], 950, NO_SILENCE)), Step::Swap { old: 2, new: 4 });
-        assert_eq!(step(&state, &raft(&[1, 3, 4], &[], 950, NO_SILENCE)), Step::Rest);
+        assert_eq!(step(&state, &raft(&[1, 2, 3], &[], 950, NO_SILENCE)), MembershipStep::Add(4));
+        assert_eq!(step(&state, &raft(&[1, 2, 3], &[4], 10, NO_SILENCE)), MembershipStep::Wait);
+        assert_eq!(step(&state, &raft(&[1, 2, 3], &[4], 950, NO_SILENCE)), MembershipStep::Swap { old: 2, new: 4 });
+        assert_eq!(step(&state, &raft(&[1, 3, 4], &[], 950, NO_SILENCE)), MembershipStep::Idle);
         // Where the replacement is removed before, both go.
         apply(&mut state, 51, Caller::Admin(ADMIN), Command::RemoveNode { node: 4 });
-        assert_eq!(step(&state, &raft(&[1, 2, 3], &[4], 950, NO_SILENCE)), Step::Remove(2));
-        assert_eq!(step(&state, &raft(&[1, 3], &[4], 950, NO_SILENCE)), Step::Remove(4));
+        assert_eq!(step(&state, &raft(&[1, 2, 3], &[4], 950, NO_SILENCE)), MembershipStep::Remove(2));
+        assert_eq!(step(&state, &raft(&[1, 3], &[4], 950, NO_SILENCE)), MembershipStep::Remove(4));
     }
 
     #[test]
@@ -406,33 +415,37 @@ mod tests {
                 .map(|peer| PeerStatus { heard: peer.heard.filter(|_| peer.node != 3), ..peer.clone() });
             Status { peers: peers.collect(), ..raft }
         };
-        assert_eq!(step(&state, &silent(raft(&[1, 2, 3], &[], 950, NO_SILENCE))), Step::Add(4));
+        assert_eq!(step(&state, &silent(raft(&[1, 2, 3], &[], 950, NO_SILENCE))), MembershipStep::Add(4));
         assert_eq!(
             step(&state, &silent(raft(&[1, 2, 3], &[4], 10, NO_SILENCE))),
-            Step::Wait,
+            MembershipStep::Wait,
             "nobody has reached it there"
         );
         let caught_up = silent(raft(&[1, 2, 3], &[4], 950, NO_SILENCE));
-        assert_eq!(step(&state, &caught_up), Step::Retire { old: 3, new: 4 });
-        assert_eq!(step(&state, &raft(&[1, 2, 3], &[4], 950, NO_SILENCE)), Step::Wait, "node 3 lives, and has moved");
+        assert_eq!(step(&state, &caught_up), MembershipStep::Retire { old: 3, new: 4 });
+        assert_eq!(
+            step(&state, &raft(&[1, 2, 3], &[4], 950, NO_SILENCE)),
+            MembershipStep::Wait,
+            "node 3 lives, and has moved"
+        );
         let led_by_3 = Status { node_id: 3, ..caught_up.clone() };
-        assert_eq!(step(&state, &led_by_3), Step::Wait, "a leader is not its own old self");
+        assert_eq!(step(&state, &led_by_3), MembershipStep::Wait, "a leader is not its own old self");
         // The release of level 2 does not know the command.
         let mut older = cluster_of(2, 3);
         join(&mut older, 4, "n3:1");
-        assert_eq!(step(&older, &caught_up), Step::Promote(4, None));
+        assert_eq!(step(&older, &caught_up), MembershipStep::Promote(4, None));
         let retire = RetireNode { node: 3, newcomer: 4, more: More::default() };
         apply(&mut state, 50, Caller::Node(1), Command::RetireNode(retire));
-        assert_eq!(step(&state, &caught_up), Step::Remove(3));
-        assert_eq!(step(&state, &raft(&[1, 2], &[4], 950, NO_SILENCE)), Step::Promote(4, None));
-        assert_eq!(step(&state, &raft(&[1, 2, 4], &[], 950, NO_SILENCE)), Step::Rest);
+        assert_eq!(step(&state, &caught_up), MembershipStep::Remove(3));
+        assert_eq!(step(&state, &raft(&[1, 2], &[4], 950, NO_SILENCE)), MembershipStep::Promote(4, None));
+        assert_eq!(step(&state, &raft(&[1, 2, 4], &[], 950, NO_SILENCE)), MembershipStep::Idle);
     }
 
     #[test]
     fn one_change_at_a_time() {
         let changing = Status { changing: true, ..raft(&[1], &[], 0, NO_SILENCE) };
-        assert_eq!(step(&cluster(2), &changing), Step::Wait);
+        assert_eq!(step(&cluster(2), &changing), MembershipStep::Wait);
         let half_changed = Status { half_changed: true, ..changing };
-        assert_eq!(step(&cluster(2), &half_changed), Step::Finish, "nobody else will");
+        assert_eq!(step(&cluster(2), &half_changed), MembershipStep::Finish, "nobody else will");
     }
 }

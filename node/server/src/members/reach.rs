@@ -33,9 +33,9 @@ use crate::{
 
 const ADDRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Addresses reserved for documentation (RFC 5737, RFC 3849). The kernel picks the default route for them.
-const FAR_AWAY: [&str; 2] = ["192.0.2.1", "2001:db8::1"];
+const DEFAULT_ROUTE_TARGETS: [&str; 2] = ["192.0.2.1", "2001:db8::1"];
 /// Name prefixes of the host-only interfaces that container engines and hypervisors create.
-const INTERNAL: [&str; 8] = ["docker", "br-", "veth", "virbr", "cni", "podman", "lxc", "lxd"];
+const HOST_ONLY_PREFIXES: [&str; 8] = ["docker", "br-", "veth", "virbr", "cni", "podman", "lxc", "lxd"];
 
 #[derive(Clone, Debug)]
 struct Interface {
@@ -53,7 +53,7 @@ enum LocalAddress {
 
 impl Reach {
     /// Finds the address to advertise. If the machine has several, the routes to `members` decide, and then the node's
-    /// `before` address. If it has none and members are on other machines, this waits for one until `timeout`.
+    /// last address, `before`. If it has none and members are on other machines, this waits for one until `timeout`.
     ///
     /// # Errors
     /// Bad input if the choice between several addresses is ambiguous. Unreachable if the machine has no address.
@@ -65,21 +65,22 @@ impl Reach {
     ) -> Result<String, Failure> {
         let &Self::Any { port, v6 } = self else { return Ok(self.configured()) };
 
-        let begin = Instant::now();
-        let mut told = false;
+        let started = Instant::now();
+        let mut has_warned = false;
         let before = before.and_then(|address| address.parse::<SocketAddr>().ok()).map(|address| address.ip());
 
         loop {
-            let others = addresses_of(members).await;
-            let none_elsewhere = members.is_empty() || (!others.is_empty() && others.iter().all(IpAddr::is_loopback));
+            let member_ips = addresses_of(members).await;
+            let is_single_machine =
+                members.is_empty() || (!member_ips.is_empty() && member_ips.iter().all(IpAddr::is_loopback));
 
-            let ip = match detect(v6, &others) {
+            let ip = match detect(v6, &member_ips) {
                 LocalAddress::One(ip) => ip,
                 LocalAddress::Several(all) => match before.filter(|before| all.contains(before)) {
                     Some(before) => before,
                     None => return Err(ambiguous(&all)),
                 },
-                LocalAddress::Nothing if none_elsewhere => {
+                LocalAddress::Nothing if is_single_machine => {
                     if needs_ipv6(v6) {
                         tracing::warn!("{}", no_address(v6));
                     }
@@ -88,14 +89,14 @@ impl Reach {
                 LocalAddress::Nothing => match before.filter(|before| !before.is_loopback()) {
                     // The machine will probably get the same address again. If not, `follow` notices.
                     Some(before) => before,
-                    None if timeout.is_some_and(|timeout| begin.elapsed() >= timeout) => {
+                    None if timeout.is_some_and(|timeout| started.elapsed() >= timeout) => {
                         return Err(Failure::unreachable(no_address(v6)));
                     }
                     None => {
-                        if !told {
+                        if !has_warned {
                             tracing::warn!("{}; waiting", no_address(v6));
                         }
-                        told = true;
+                        has_warned = true;
                         sleep(ADDRESS_POLL_INTERVAL).await;
                         continue;
                     }
@@ -120,8 +121,8 @@ impl Reach {
 
         while stop.run_until_cancelled(sleep(ADDRESS_POLL_INTERVAL)).await.is_some() {
             let advertised = own.said().address;
-            let known = advertised.parse::<SocketAddr>().ok().map(|address| address.ip());
-            if known.is_some_and(|ip| !ip.is_loopback() && is_local(ip)) {
+            let advertised_ip = advertised.parse::<SocketAddr>().ok().map(|address| address.ip());
+            if advertised_ip.is_some_and(|ip| !ip.is_loopback() && is_local(ip)) {
                 continue;
             }
 
@@ -172,57 +173,64 @@ fn loopback(v6: bool) -> IpAddr {
 
 /// Chooses an address from the machine's current interfaces and routes.
 fn detect(v6: bool, members: &[IpAddr]) -> LocalAddress {
-    let interfaces = getifaddrs().into_iter().flatten().filter(|found| found.flags.contains(InterfaceFlags::IFF_UP));
+    let interfaces =
+        getifaddrs().into_iter().flatten().filter(|interface| interface.flags.contains(InterfaceFlags::IFF_UP));
     let own: Vec<_> = interfaces
-        .filter_map(|found| {
-            let address = found.address?;
+        .filter_map(|interface| {
+            let address = interface.address?;
             let v4 = address.as_sockaddr_in().map(|address| IpAddr::V4(address.ip()));
             let address = v4.or_else(|| address.as_sockaddr_in6().map(|address| IpAddr::V6(address.ip())))?;
-            Some(Interface { name: found.interface_name, address })
+            Some(Interface { name: interface.interface_name, address })
         })
         .collect();
 
-    choose(v6, members, &own, source)
+    choose(v6, members, &own, source_address)
 }
 
 /// The address from which the kernel sends to `target`. Connecting a UDP socket sends no packet.
-fn source(target: IpAddr) -> Option<IpAddr> {
+fn source_address(target: IpAddr) -> Option<IpAddr> {
     let any = if target.is_ipv4() { IpAddr::from([0; 4]) } else { IpAddr::from([0; 16]) };
     let socket = UdpSocket::bind((any, 0)).ok()?;
     socket.connect((target, 9)).ok()?;
     Some(socket.local_addr().ok()?.ip())
 }
 
-fn choose(v6: bool, members: &[IpAddr], own: &[Interface], source: impl Fn(IpAddr) -> Option<IpAddr>) -> LocalAddress {
-    let fits = |ip: &IpAddr| match ip {
+fn choose(
+    v6: bool,
+    members: &[IpAddr],
+    own: &[Interface],
+    source_address: impl Fn(IpAddr) -> Option<IpAddr>,
+) -> LocalAddress {
+    let is_usable = |ip: &IpAddr| match ip {
         IpAddr::V4(ip) => !ip.is_loopback() && !ip.is_unspecified() && !ip.is_link_local(),
         IpAddr::V6(ip) => v6 && !ip.is_loopback() && !ip.is_unspecified() && !ip.is_unicast_link_local(),
     };
 
     // Prefer the source address of the route to a member, and then that of the default route.
     let members = members.iter().copied().filter(|member| !member.is_loopback());
-    let far_away = FAR_AWAY.iter().filter_map(|address| address.parse().ok());
+    let default_route_targets = DEFAULT_ROUTE_TARGETS.iter().filter_map(|address| address.parse().ok());
     // The route to one of the machine's own addresses says nothing about how other machines reach it.
     let is_own = |ip: &IpAddr| own.iter().any(|own| own.address == *ip);
-    let targets = members.filter(|member| !is_own(member)).chain(far_away);
-    if let Some(ip) = targets.filter_map(source).find(|ip| fits(ip)) {
+    let targets = members.filter(|member| !is_own(member)).chain(default_route_targets);
+    if let Some(ip) = targets.filter_map(source_address).find(|ip| is_usable(ip)) {
         return LocalAddress::One(ip);
     }
 
     // There is no usable route, so choose among the interfaces.
-    let is_internal = |own: &&Interface| INTERNAL.iter().any(|prefix| own.name.starts_with(prefix));
-    let (internal, external): (Vec<_>, Vec<_>) = own.iter().filter(|own| fits(&own.address)).partition(is_internal);
+    let is_internal = |own: &&Interface| HOST_ONLY_PREFIXES.iter().any(|prefix| own.name.starts_with(prefix));
+    let (internal, external): (Vec<_>, Vec<_>) =
+        own.iter().filter(|own| is_usable(&own.address)).partition(is_internal);
     let preferred = if external.is_empty() { internal } else { external };
-    let mut left: Vec<_> = preferred.iter().map(|interface| interface.address).collect();
+    let mut candidates: Vec<_> = preferred.iter().map(|interface| interface.address).collect();
     // Prefer IPv4: on most dual-stack machines, the IPv6 addresses change.
-    if left.iter().any(IpAddr::is_ipv4) {
-        left.retain(IpAddr::is_ipv4);
+    if candidates.iter().any(IpAddr::is_ipv4) {
+        candidates.retain(IpAddr::is_ipv4);
     }
 
-    match left[..] {
+    match candidates[..] {
         [] => LocalAddress::Nothing,
         [one] => LocalAddress::One(one),
-        _ => LocalAddress::Several(left),
+        _ => LocalAddress::Several(candidates),
     }
 }
 
@@ -235,13 +243,13 @@ mod tests {
     }
 
     /// `own` are the addresses of the machine's interfaces, `routes` the sources of what it sends: prefix and address.
-    fn found(v6: bool, members: &[&str], own: &[(&str, &str)], routes: &[(&str, &str)]) -> LocalAddress {
+    fn interface(v6: bool, members: &[&str], own: &[(&str, &str)], routes: &[(&str, &str)]) -> LocalAddress {
         let members: Vec<_> = members.iter().map(|member| ip(member)).collect();
         let own: Vec<_> =
             own.iter().map(|(name, address)| Interface { name: (*name).to_owned(), address: ip(address) }).collect();
         choose(v6, &members, &own, |target| {
             let target = target.to_string();
-            routes.iter().find(|(prefix, _)| target.starts_with(prefix)).map(|(_, source)| ip(source))
+            routes.iter().find(|(prefix, _)| target.starts_with(prefix)).map(|(_, source_address)| ip(source_address))
         })
     }
 
@@ -251,30 +259,34 @@ mod tests {
     fn others_are_told_an_address_that_they_can_reach() {
         let one = |address| LocalAddress::One(ip(address));
         let closed = [LO, ("eth0", "10.77.0.2")];
-        assert_eq!(found(false, &[], &closed, &[]), one("10.77.0.2"), "a network without a default route");
-        assert_eq!(found(false, &[], &[LO, ("eth0", "169.254.7.7")], &[]), LocalAddress::Nothing, "no DHCP server yet");
+        assert_eq!(interface(false, &[], &closed, &[]), one("10.77.0.2"), "a network without a default route");
+        assert_eq!(
+            interface(false, &[], &[LO, ("eth0", "169.254.7.7")], &[]),
+            LocalAddress::Nothing,
+            "no DHCP server yet"
+        );
         let two = [LO, ("eth0", "10.0.2.15"), ("eth1", "192.168.56.12")];
         let several = LocalAddress::Several(vec![ip("10.0.2.15"), ip("192.168.56.12")]);
-        assert_eq!(found(false, &[], &two, &[]), several);
+        assert_eq!(interface(false, &[], &two, &[]), several);
         let routes = [("192.168.56.", "192.168.56.12"), ("", "10.0.2.15")];
-        assert_eq!(found(false, &[], &two, &routes), one("10.0.2.15"), "the default route");
-        assert_eq!(found(false, &["192.168.56.11"], &two, &routes), one("192.168.56.12"), "the way to the members");
-        assert_eq!(found(false, &["127.0.0.1"], &two, &routes), one("10.0.2.15"), "joined on the same machine");
+        assert_eq!(interface(false, &[], &two, &routes), one("10.0.2.15"), "the default route");
+        assert_eq!(interface(false, &["192.168.56.11"], &two, &routes), one("192.168.56.12"), "the way to the members");
+        assert_eq!(interface(false, &["127.0.0.1"], &two, &routes), one("10.0.2.15"), "joined on the same machine");
     }
 
     #[test]
     fn addresses_for_this_machine_alone_count_least() {
         let docker = [LO, ("docker0", "172.17.0.1"), ("eth0", "10.77.0.2"), ("br-1a2b", "172.18.0.1")];
-        assert_eq!(found(false, &[], &docker, &[]), LocalAddress::One(ip("10.77.0.2")));
-        assert_eq!(found(false, &[], &docker[..2], &[]), LocalAddress::One(ip("172.17.0.1")));
+        assert_eq!(interface(false, &[], &docker, &[]), LocalAddress::One(ip("10.77.0.2")));
+        assert_eq!(interface(false, &[], &docker[..2], &[]), LocalAddress::One(ip("172.17.0.1")));
     }
 
     #[test]
     fn a_listener_on_ipv4_is_not_reached_by_ipv6() {
         let own = [LO, ("eth0", "fe80::7"), ("eth0", "fd00::7")];
-        assert_eq!(found(false, &["fd00::1"], &own, &[("", "fd00::7")]), LocalAddress::Nothing);
-        assert_eq!(found(true, &["fd00::1"], &own, &[("fd00", "fd00::7")]), LocalAddress::One(ip("fd00::7")));
-        assert_eq!(found(true, &[], &own, &[]), LocalAddress::One(ip("fd00::7")));
+        assert_eq!(interface(false, &["fd00::1"], &own, &[("", "fd00::7")]), LocalAddress::Nothing);
+        assert_eq!(interface(true, &["fd00::1"], &own, &[("fd00", "fd00::7")]), LocalAddress::One(ip("fd00::7")));
+        assert_eq!(interface(true, &[], &own, &[]), LocalAddress::One(ip("fd00::7")));
     }
 
     #[tokio::test]

@@ -38,14 +38,14 @@ const PROBE_ATTEMPTS: usize = 2;
 /// Probes of a machine that is gone always time out. Meanwhile this node is silent, and readers of its job logs wait.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(750);
 
-/// The address to probe for a twin before this process takes part in the cluster. `before` is the address at which the
-/// node last ran, and `now` is its current address.
+/// The address to probe for a twin before this process takes part in the cluster. `previous` is the address at which the
+/// node last ran, and `current` is its current address.
 #[must_use]
-pub fn suspect(before: Option<&str>, now: &str) -> Option<String> {
+pub fn suspect(previous: Option<&str>, current: &str) -> Option<String> {
     // No twin can listen on a local address that this process has bound. Any other address must be probed even if it is
     // unchanged, because a copy on another machine may be configured with the same one.
-    let is_here = || now.parse::<std::net::SocketAddr>().is_ok_and(|now| is_local(now.ip()));
-    before.filter(|before| *before != now || !is_here()).map(str::to_owned)
+    let is_local_address = || current.parse::<std::net::SocketAddr>().is_ok_and(|current| is_local(current.ip()));
+    previous.filter(|previous| *previous != current || !is_local_address()).map(str::to_owned)
 }
 
 /// Looks for another process with this node's identity.
@@ -64,7 +64,7 @@ impl TwinDetector {
         if let Some(address) = suspect
             && self.runs_at(&address).await
         {
-            return self.give_way(address).await;
+            return self.yield_to_twin(address).await;
         }
 
         let dir = self.dir.clone();
@@ -85,15 +85,15 @@ impl TwinDetector {
                 continue;
             }
             if self.runs_at(&address).await {
-                return self.give_way(address).await;
+                return self.yield_to_twin(address).await;
             }
 
             // The other process has exited, or `identity.toml` was restored from an older copy.
             tracing::warn!(address, "other members have a stale address for this node; announcing the current one");
             let own = self.myself.own.clone();
             let dir = self.dir.clone();
-            let now = self.myself.address();
-            if let Ok(Err(failure)) = spawn_blocking(move || own.say_again(&dir, &now, start_counter)).await {
+            let current = self.myself.address();
+            if let Ok(Err(failure)) = spawn_blocking(move || own.say_again(&dir, &current, start_counter)).await {
                 tracing::warn!(%failure, "cannot announce this node's address");
             }
         }
@@ -118,7 +118,7 @@ impl TwinDetector {
         false
     }
 
-    async fn give_way(&self, address: String) -> Failure {
+    async fn yield_to_twin(&self, address: String) -> Failure {
         let dir = self.dir.clone();
         let node = self.myself.node;
         let failure = Failure::not_allowed(format!(

@@ -77,8 +77,8 @@ impl Finalizer {
     ///
     /// # Errors
     /// A member is down or runs an older release, or finalization has begun but is not complete at the deadline.
-    pub async fn finalize(&self, by: Instant) -> Result<u32, Status> {
-        self.handle.read(by).await.map_err(error::read)?;
+    pub async fn finalize(&self, deadline: Instant) -> Result<u32, Status> {
+        self.handle.read(deadline).await.map_err(error::read)?;
 
         loop {
             let blocker = match self.step(Trigger::Administrator).await {
@@ -94,7 +94,7 @@ impl Finalizer {
                 Ok(Step::Say(_) | Step::Raise(_)) => None,
             };
 
-            if timeout_at(by, tokio::time::sleep(FINALIZE_POLL_INTERVAL)).await.is_err() {
+            if timeout_at(deadline, tokio::time::sleep(FINALIZE_POLL_INTERVAL)).await.is_err() {
                 let why = blocker.unwrap_or_else(|| "not every node has answered".to_owned());
                 return Err(error::outcome_unknown(format!(
                     "finalization has started and continues in the background: {why}"

@@ -36,7 +36,7 @@ impl Authorities {
 
     /// The CA in use according to the applied state. It is the same `Arc` until a CA is added, used or removed.
     pub(super) fn follow(&self) -> Result<Arc<Authority>, Failure> {
-        let mut followed = Ok(());
+        let mut result = Ok(());
         // The state is read under the channel's lock, so that an older state never replaces a newer one.
         self.in_use.send_if_modified(|held| match successor(held, &self.handle.view().state, &self.key_ring) {
             Ok(Some(next)) => {
@@ -45,11 +45,11 @@ impl Authorities {
             }
             Ok(None) => false,
             Err(failure) => {
-                followed = Err(failure);
+                result = Err(failure);
                 false
             }
         });
-        followed.map(|()| self.in_use.borrow().clone())
+        result.map(|()| self.in_use.borrow().clone())
     }
 
     /// Reports each change of the CAs.
@@ -73,7 +73,7 @@ pub fn successor(held: &Authority, state: &State, key_ring: &KeyRing) -> Result<
         return Ok(None);
     }
 
-    let failed = |why: &dyn std::fmt::Display| Failure::other(format!("the key of CA {}: {why}", ca.number));
+    let failed = |reason: &dyn std::fmt::Display| Failure::other(format!("the key of CA {}: {reason}", ca.number));
     let sealed = ca.key.as_ref().ok_or_else(|| failed(&"it is missing"))?;
     let key = key_ring.open_ca_key(state, &ca.certificate, sealed).map_err(|error| failed(&error))?;
     let key = std::str::from_utf8(&key).map_err(|error| failed(&error))?;

@@ -50,13 +50,13 @@ impl Credentials {
         let read = |name: &str| {
             dir.read_pem(name)?.ok_or_else(|| Failure::other(format!("{} is missing", dir.join(name).display())))
         };
-        let ca = read("pki/ca.pem")?;
+        let ca_pem = read("pki/ca.pem")?;
         let ca_key = read("pki/ca.key")?;
         let chain = read("pki/node.pem")?;
         let key_pem = read("pki/node.key")?;
 
         let damaged = |error: PkiError| Failure::other(format!("{}: {error}", dir.join("pki").display()));
-        let authority = Authority::load(&ca, &ca_key).map_err(damaged)?;
+        let ca = Authority::load(&ca_pem, &ca_key).map_err(damaged)?;
         let key_pair = KeyPair::from_pem(&key_pem).map_err(|error| damaged(error.into()))?;
         let key = request::key_hash(&key_pair);
 
@@ -76,13 +76,13 @@ impl Credentials {
 
         let key_ring = Arc::new(key_ring(dir, identity)?);
         let host = advertise.and_then(Host::of);
-        let moved = host.as_ref().is_some_and(|host| !host.is_named_by(&leaf));
+        let has_new_host = host.as_ref().is_some_and(|host| !host.is_named_by(&leaf));
         // With a single CA, a different chain is fine: the certificate may have been issued outside of Hodei.
-        let lineage = authority.lineage();
-        let outdated = lineage.chain().count() > 1 && !lineage.chain().eq(&issuers);
+        let lineage = ca.lineage();
+        let has_outdated_chain = lineage.chain().count() > 1 && !lineage.chain().eq(&issuers);
 
-        let loaded = Self { authority: Arc::new(authority), key_ring, key, certified, host, chain, key_pem };
-        if moved || outdated || loaded.is_due() { loaded.renewed(dir) } else { Ok(loaded) }
+        let loaded = Self { authority: Arc::new(ca), key_ring, key, certified, host, chain, key_pem };
+        if has_new_host || has_outdated_chain || loaded.is_due() { loaded.renewed(dir) } else { Ok(loaded) }
     }
 
     /// These credentials with the host of `advertise`, for the next renewal. `None` if the host is unchanged.
@@ -119,13 +119,13 @@ impl Credentials {
         Ok(Self { certified, chain, ..self.clone() })
     }
 
-    /// Writes `authority` to disk, and returns the credentials with a certificate that it has issued. Blocking.
+    /// Writes `ca` to disk, and returns the credentials with a certificate that it has issued. Blocking.
     ///
     /// # Errors
     /// The certificate cannot be issued, or a file cannot be written.
-    pub fn under(&self, authority: Arc<Authority>, dir: &DataDir) -> Result<Self, Failure> {
-        write_authority(dir, &authority)?;
-        Self { authority, ..self.clone() }.renewed(dir)
+    pub fn under(&self, ca: Arc<Authority>, dir: &DataDir) -> Result<Self, Failure> {
+        write_authority(dir, &ca)?;
+        Self { authority: ca, ..self.clone() }.renewed(dir)
     }
 
     /// The TLS configuration with which this node serves.
@@ -151,8 +151,8 @@ impl Credentials {
     /// # Errors
     /// The files do not belong together.
     pub fn client_config(&self) -> Result<ClientConfig, PkiError> {
-        let own = Some((self.chain.as_bytes(), self.key_pem.as_bytes()));
-        Ok(tls::client_config(self.authority.bundle_pem().as_bytes(), own)?)
+        let identity = Some((self.chain.as_bytes(), self.key_pem.as_bytes()));
+        Ok(tls::client_config(self.authority.bundle_pem().as_bytes(), identity)?)
     }
 
     /// The TLS configuration with which this node dials its peers, once it knows their keys from the state.
@@ -171,9 +171,9 @@ impl Credentials {
 ///
 /// # Errors
 /// The directory is not writable.
-pub fn write_authority(dir: &DataDir, authority: &Authority) -> Result<(), Failure> {
-    dir.write("pki/ca.key", authority.key_pem().as_bytes(), durable::SECRET)?;
-    dir.write("pki/ca.pem", authority.bundle_pem().as_bytes(), durable::PUBLIC)
+pub fn write_authority(dir: &DataDir, ca: &Authority) -> Result<(), Failure> {
+    dir.write("pki/ca.key", ca.key_pem().as_bytes(), durable::SECRET)?;
+    dir.write("pki/ca.pem", ca.bundle_pem().as_bytes(), durable::PUBLIC)
 }
 
 /// The content of `pki/secrets.key`: the key in base 32.

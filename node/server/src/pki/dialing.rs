@@ -33,13 +33,13 @@ impl MemberKeys {
 
 pub(super) struct MemberVerifier {
     any_ca: Arc<NodeVerifier>,
-    authority: Arc<Authority>,
+    ca: Arc<Authority>,
     keys: MemberKeys,
 }
 
 impl MemberVerifier {
-    pub(super) fn new(authority: Arc<Authority>, keys: MemberKeys) -> Result<Self, tls::TlsError> {
-        Ok(Self { any_ca: NodeVerifier::trusting(authority.lineage().accepted())?, authority, keys })
+    pub(super) fn new(ca: Arc<Authority>, keys: MemberKeys) -> Result<Self, tls::TlsError> {
+        Ok(Self { any_ca: NodeVerifier::trusting(ca.lineage().accepted())?, ca, keys })
     }
 }
 
@@ -53,14 +53,14 @@ impl ServerCertVerifier for MemberVerifier {
     fn verify_server_cert(
         &self,
         node: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let verified = self.any_ca.verify_server_cert(node, others, name, ocsp, now)?;
-        let is_known = Certificate::read(node).is_ok_and(|shown| self.keys.has(&name.to_str(), shown.key));
-        if is_known || self.authority.vouches_for(node, others) {
+        let verified = self.any_ca.verify_server_cert(node, intermediates, name, ocsp, now)?;
+        let is_known = Certificate::read(node).is_ok_and(|certificate| self.keys.has(&name.to_str(), certificate.key));
+        if is_known || self.ca.vouches_for(node, intermediates) {
             Ok(verified)
         } else {
             Err(CertificateError::UnknownIssuer.into())

@@ -40,7 +40,7 @@ const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Clone)]
 pub struct HttpPort {
     dir: Arc<DataDir>,
-    authority: Arc<Authority>,
+    ca: Arc<Authority>,
     subject: Subject,
     web: Web,
     names: Vec<Host>,
@@ -48,7 +48,7 @@ pub struct HttpPort {
 
 /// Key and certificate chain, both PEM.
 #[derive(Clone, PartialEq, Eq)]
-struct Pair {
+struct PemPair {
     chain: String,
     key: String,
 }
@@ -56,11 +56,11 @@ struct Pair {
 impl HttpPort {
     /// The port of the node `subject`. The certificate names the host of `advertise` and those that `web` names.
     #[must_use]
-    pub fn new(dir: Arc<DataDir>, authority: Arc<Authority>, subject: Subject, advertise: &str, web: &Web) -> Self {
-        let further = web.http_names.iter().filter_map(|name| Host::named(name));
-        let mut names: Vec<_> = Host::of(advertise).into_iter().chain(further).collect();
+    pub fn new(dir: Arc<DataDir>, ca: Arc<Authority>, subject: Subject, advertise: &str, web: &Web) -> Self {
+        let extra_names = web.http_names.iter().filter_map(|name| Host::named(name));
+        let mut names: Vec<_> = Host::of(advertise).into_iter().chain(extra_names).collect();
         names.dedup();
-        Self { dir, authority, subject, web: web.clone(), names }
+        Self { dir, ca, subject, web: web.clone(), names }
     }
 
     /// The TLS configuration with which the port serves. Blocking.
@@ -76,36 +76,36 @@ impl HttpPort {
     pub async fn run(
         mut self,
         config: watch::Sender<Arc<ServerConfig>>,
-        mut authority: watch::Receiver<Arc<Authority>>,
-        own: Arc<Announcer>,
+        mut ca: watch::Receiver<Arc<Authority>>,
+        announcer: Arc<Announcer>,
         stop: CancellationToken,
     ) {
         let mut ticks = interval(RENEWAL_CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut served = None;
-        let mut trouble = None;
+        let mut last_error = None;
 
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
                 _ = ticks.tick() => {}
                 // Rebuild the configuration even if the certificate stays the same, to accept clients of a new CA.
-                Ok(()) = authority.changed() => served = None,
+                Ok(()) = ca.changed() => served = None,
             }
 
-            self.authority = authority.borrow().clone();
-            self.names.extend(Host::of(&own.said().address).filter(|host| !self.names.contains(host)));
+            self.ca = ca.borrow().clone();
+            self.names.extend(Host::of(&announcer.said().address).filter(|host| !self.names.contains(host)));
 
             let port = self.clone();
             let before = served.clone();
-            let looked = spawn_blocking(move || {
+            let reloading = spawn_blocking(move || {
                 let pair = port.pair()?;
                 let is_changed = before.as_ref() != Some(&pair);
                 let new_config = if is_changed { Some(port.config(&pair)?) } else { None };
                 Ok::<_, Failure>((new_config, pair))
             });
 
-            match looked.await.map_err(|error| Failure::other(error.to_string())).flatten() {
+            match reloading.await.map_err(|error| Failure::other(error.to_string())).flatten() {
                 Ok((new_config, pair)) => {
                     if let Some(new_config) = new_config {
                         config.send_replace(Arc::new(new_config));
@@ -114,12 +114,12 @@ impl HttpPort {
                         tracing::info!("renewed the HTTP certificate");
                     }
                     served = Some(pair);
-                    trouble = None;
+                    last_error = None;
                 }
                 // Each reason is logged once, not every minute.
-                Err(failure) if trouble.as_ref() != Some(&failure.message) => {
+                Err(failure) if last_error.as_ref() != Some(&failure.message) => {
                     tracing::warn!(%failure, "cannot renew the HTTP certificate; retrying");
-                    trouble = Some(failure.message);
+                    last_error = Some(failure.message);
                 }
                 Err(_) => {}
             }
@@ -127,38 +127,38 @@ impl HttpPort {
     }
 
     /// The key and chain to serve. Unless the operator has supplied them, this renews the certificate when it is due.
-    fn pair(&self) -> Result<Pair, Failure> {
+    fn pair(&self) -> Result<PemPair, Failure> {
         if let (Some(chain), Some(key)) = (&self.web.http_cert, &self.web.http_key) {
-            return Ok(Pair { chain: read(chain, "http-cert")?, key: read(key, "http-key")? });
+            return Ok(PemPair { chain: read(chain, "http-cert")?, key: read(key, "http-key")? });
         }
 
         // A damaged file is treated as missing.
-        let known = self.dir.read_pem(FILE).ok().flatten();
-        let key = known.filter(|text| self.serves(text)).map_or_else(|| self.make(), Ok)?;
+        let existing = self.dir.read_pem(FILE).ok().flatten();
+        let key = existing.filter(|text| self.is_usable(text)).map_or_else(|| self.issue(), Ok)?;
 
         // The certificate stays when a CA is added or removed, but its chain does not.
         let stored = tls::certificates(FILE, key.as_bytes()).map_err(|error| Failure::other(error.to_string()))?;
-        Ok(Pair { chain: ca::pem(stored.iter().take(1).chain(self.authority.http_chain())), key })
+        Ok(PemPair { chain: ca::pem(stored.iter().take(1).chain(self.ca.http_chain())), key })
     }
 
     /// Whether a certificate belongs to this node, is signed by the CA in use, names all hosts and does not expire soon.
-    fn serves(&self, pem: &str) -> bool {
+    fn is_usable(&self, pem: &str) -> bool {
         let Ok(chain) = tls::certificates(FILE, pem.as_bytes()) else { return false };
         let Ok((_, leaf)) = x509_parser::parse_x509_certificate(&chain[0]) else { return false };
-        let lasts = leaf.validity().not_after.timestamp() - clock::unix_seconds() > RENEWAL_MARGIN_SECS;
+        let is_fresh = leaf.validity().not_after.timestamp() - clock::unix_seconds() > RENEWAL_MARGIN_SECS;
         let is_own = Certified::read(&chain[0]).is_ok_and(|certified| certified.subject == self.subject);
 
-        lasts
+        is_fresh
             && is_own
-            && has_signed(self.authority.der(), &chain[0])
+            && has_signed(self.ca.der(), &chain[0])
             && self.names.iter().all(|name| name.is_named_by(&chain[0]))
     }
 
     /// Issues a certificate for a new key, writes both to [`FILE`], and returns the file's content.
-    fn make(&self) -> Result<String, Failure> {
+    fn issue(&self) -> Result<String, Failure> {
         let failed =
             |error: hodei_client::pki::PkiError| Failure::other(format!("{}: {error}", self.dir.join(FILE).display()));
-        let is_forbidden = |host: &&Host| self.authority.try_out(self.subject.cluster, Some(*host)).is_err();
+        let is_forbidden = |host: &&Host| self.ca.try_out(self.subject.cluster, Some(*host)).is_err();
         for host in self.names.iter().filter(is_forbidden) {
             tracing::warn!(
                 ?host,
@@ -167,21 +167,21 @@ impl HttpPort {
         }
 
         let key = KeyPair::generate().map_err(|error| failed(error.into()))?;
-        let chain = self.authority.issue_http(self.subject, &self.names, &key).map_err(failed)?;
+        let chain = self.ca.issue_http(self.subject, &self.names, &key).map_err(failed)?;
         let text = format!("{}{chain}", key.serialize_pem());
         self.dir.write(FILE, text.as_bytes(), durable::SECRET)?;
         Ok(text)
     }
 
-    fn config(&self, Pair { chain, key }: &Pair) -> Result<ServerConfig, Failure> {
+    fn config(&self, PemPair { chain, key }: &PemPair) -> Result<ServerConfig, Failure> {
         let config = || -> Result<_, TlsError> {
-            let roots = tls::roots(self.authority.lineage().accepted())?;
+            let roots = tls::roots(self.ca.lineage().accepted())?;
             let chain = tls::certificates("the HTTP certificate", chain.as_bytes())?;
             Ok(verify::server_config(roots, chain, tls::private_key(key.as_bytes())?)?)
         };
 
         config().map_err(|error| match &self.web.http_cert {
-            Some(given) => Failure::bad_input(format!("--http-cert: {}: {error}", given.display())),
+            Some(path) => Failure::bad_input(format!("--http-cert: {}: {error}", path.display())),
             None => Failure::other(format!("{}: {error}", self.dir.join(FILE).display())),
         })
     }
@@ -206,10 +206,10 @@ mod tests {
         hodei_client::install_crypto();
         let root = tempfile::tempdir().unwrap();
         let dir = Arc::new(DataDir::open(root.path()).unwrap());
-        let authority = Arc::new(Authority::create(ClusterId(1)).unwrap());
+        let ca = Arc::new(Authority::create(ClusterId(1)).unwrap());
         let port = |names: &[&str]| {
             let web = Web { http_names: names.iter().map(|name| (*name).to_owned()).collect(), ..Web::default() };
-            HttpPort::new(dir.clone(), authority.clone(), NODE, "node-1.example.com:50051", &web)
+            HttpPort::new(dir.clone(), ca.clone(), NODE, "node-1.example.com:50051", &web)
         };
         let first = port(&[]).pair().unwrap();
         assert!(port(&[]).pair().unwrap() == first, "an exception in a browser stays valid");
@@ -230,17 +230,17 @@ mod tests {
         hodei_client::install_crypto();
         let root = tempfile::tempdir().unwrap();
         let dir = Arc::new(DataDir::open(&root.path().join("node")).unwrap());
-        let authority = Arc::new(Authority::create(ClusterId(1)).unwrap());
+        let ca = Arc::new(Authority::create(ClusterId(1)).unwrap());
         let [cert, key] = ["cert.pem", "key.pem"].map(|name| root.path().join(name));
         let web = Web { http_cert: Some(cert.clone()), http_key: Some(key.clone()), ..Web::default() };
-        let port = HttpPort::new(dir.clone(), authority.clone(), NODE, "a:1", &web);
+        let port = HttpPort::new(dir.clone(), ca.clone(), NODE, "a:1", &web);
         let failure = port.load().unwrap_err();
         assert!(failure.exit == 2 && failure.message.contains("--http-cert"), "{failure}");
-        let own = KeyPair::generate().unwrap();
-        fs::write(&cert, authority.issue_http(NODE, &[], &own).unwrap()).unwrap();
+        let announcer = KeyPair::generate().unwrap();
+        fs::write(&cert, ca.issue_http(NODE, &[], &announcer).unwrap()).unwrap();
         fs::write(&key, KeyPair::generate().unwrap().serialize_pem()).unwrap();
         assert_eq!(port.load().unwrap_err().exit, 2, "the key of another certificate");
-        fs::write(&key, own.serialize_pem()).unwrap();
+        fs::write(&key, announcer.serialize_pem()).unwrap();
         port.load().unwrap();
         assert!(!dir.join(FILE).exists());
     }

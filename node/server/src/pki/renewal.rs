@@ -67,27 +67,27 @@ impl Renewal {
 
             let renewed = self.renew().await;
             let is_renewed = matches!(renewed, Ok(true));
-            let updated = self.update_dialing(&mut keys, is_renewed);
-            node_log.note("this node's certificate", updated.and(renewed));
+            let updated = self.update_client_config(&mut keys, is_renewed);
+            node_log.record("this node's certificate", updated.and(renewed));
 
             if is_tick || is_renewed {
-                admin_log.note("the certificate in admin/", self.renew_administrator().await);
+                admin_log.record("the certificate in admin/", self.renew_administrator().await);
             }
         }
     }
 
     /// Renews the node's certificate if it is due, or if the host or the CAs have changed. Returns whether it did.
     async fn renew(&mut self) -> Result<bool, Failure> {
-        let authority = self.authorities.follow()?;
-        let is_other = !Arc::ptr_eq(&authority, &self.credentials.authority);
+        let ca = self.authorities.follow()?;
+        let has_ca_changed = !Arc::ptr_eq(&ca, &self.credentials.authority);
         let moved = self.credentials.reached_at(&self.own.said().address);
-        if !self.credentials.is_due() && moved.is_none() && !is_other {
+        if !self.credentials.is_due() && moved.is_none() && !has_ca_changed {
             return Ok(false);
         }
 
         let dir = self.dir.clone();
         let credentials = moved.unwrap_or_else(|| self.credentials.clone());
-        let renew = move || if is_other { credentials.under(authority, &dir) } else { credentials.renewed(&dir) };
+        let renew = move || if has_ca_changed { credentials.under(ca, &dir) } else { credentials.renewed(&dir) };
         let renewed = spawn_blocking(renew).await.map_err(|error| Failure::other(error.to_string()))??;
 
         self.server.send_replace(Arc::new(renewed.server_config().map_err(|error| unusable(&error))?));
@@ -97,7 +97,7 @@ impl Renewal {
     }
 
     /// Replaces the client configuration if the certificate was renewed, or if the members' keys differ from `known`.
-    fn update_dialing(&self, known: &mut Option<MemberKeys>, is_renewed: bool) -> Result<(), Failure> {
+    fn update_client_config(&self, known: &mut Option<MemberKeys>, is_renewed: bool) -> Result<(), Failure> {
         let keys = self.handle.inspect(MemberKeys::of);
         if is_renewed || known.as_ref() != Some(&keys) {
             let config = self.credentials.member_config(keys.clone()).map_err(|error| unusable(&error))?;
@@ -110,7 +110,7 @@ impl Renewal {
     /// Renews the certificate in `admin/` if it is due, or if the CAs have changed. Returns whether it did.
     async fn renew_administrator(&self) -> Result<bool, Failure> {
         let dir = self.dir.join("admin");
-        let authority = self.credentials.authority.clone();
+        let ca = self.credentials.authority.clone();
         let handle = self.handle.clone();
         let renew = move || {
             if !dir.join("cert.pem").exists() {
@@ -119,12 +119,12 @@ impl Renewal {
 
             let mut admin = Person::read(&dir)?;
             let subject = admin.subject()?;
-            let is_due = admin.is_due() || person_files::read_files(&dir)?.ca != authority.bundle_pem().as_bytes();
+            let is_due = admin.is_due() || person_files::read_files(&dir)?.ca != ca.bundle_pem().as_bytes();
             // An unknown user counts as revoked, so the renewal is put off until this node has caught up.
             if !is_due || handle.inspect(|state| state.is_revoked(subject.caller)) {
                 return Ok(false);
             }
-            admin.renew_with(&authority, subject.cluster).map(|()| true)
+            admin.renew_with(&ca, subject.cluster).map(|()| true)
         };
 
         spawn_blocking(renew).await.map_err(|error| Failure::other(error.to_string()))?
@@ -140,13 +140,13 @@ fn unusable(error: &PkiError) -> Failure {
 struct RenewalLog(Option<String>);
 
 impl RenewalLog {
-    fn note(&mut self, what: &str, done: Result<bool, Failure>) {
-        match done {
-            Ok(true) => tracing::info!("renewed {what}"),
+    fn record(&mut self, certificate: &str, result: Result<bool, Failure>) {
+        match result {
+            Ok(true) => tracing::info!("renewed {certificate}"),
             Ok(false) => {}
             Err(failure) => {
                 if self.0.as_ref() != Some(&failure.message) {
-                    tracing::warn!(%failure, "cannot renew {what}; retrying");
+                    tracing::warn!(%failure, "cannot renew {certificate}; retrying");
                 }
                 self.0 = Some(failure.message);
                 return;

@@ -53,12 +53,12 @@ impl ClientCertVerifier for ClientVerifier {
 
     fn verify_client_cert(
         &self,
-        party: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let dates = Certificate::read(party).map_err(|_| CertificateError::ApplicationVerificationFailure)?.dates;
-        let verified = self.0.verify_client_cert(party, others, dates.within()).map_err(of_issuer)?;
+        let dates = Certificate::read(leaf).map_err(|_| CertificateError::ApplicationVerificationFailure)?.dates;
+        let verified = self.0.verify_client_cert(leaf, intermediates, dates.within()).map_err(of_issuer)?;
         if dates.has_expired(i64::try_from(now.as_secs()).unwrap_or(i64::MAX)) {
             return Err(CertificateError::ExpiredContext { time: now, not_after: dates.within() }.into());
         }

@@ -33,8 +33,8 @@ async fn download(
     request: Request,
 ) -> Result<Response, Failed> {
     let (request, _) = request.into_parts();
-    let shown = request.headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
-    let token = shown.and_then(|token| token.parse::<Token>().ok());
+    let bearer = request.headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
+    let token = bearer.and_then(|token| token.parse::<Token>().ok());
     let token =
         token.ok_or_else(|| error::unauthenticated("expected `Authorization: Bearer TOKEN` with a worker's token"))?;
 
@@ -48,7 +48,7 @@ async fn download(
 
     // Lift the limits of anonymous connections: hundreds of machines may download at once, and slowly.
     if let Some(info) = request.extensions.get::<ConnInfo>() {
-        info.asked.note_key();
+        info.activity.mark_authenticated();
     }
 
     let file = agents.open(&architecture, &sha256).await.map_err(error::internal)?;
@@ -62,6 +62,6 @@ async fn download(
 fn is_awaited(state: &hodei_state::State, token: &Token) -> bool {
     let hash = token.secret_hash();
     let mut tokens =
-        state.made_workers().filter(|made| made.is_coming()).filter_map(|made| state.token(TokenId(made.id.0)));
+        state.made_workers().filter(|worker| worker.is_coming()).filter_map(|worker| state.token(TokenId(worker.id.0)));
     tokens.any(|token| token.secret == hash && token.revoked_at.is_none())
 }

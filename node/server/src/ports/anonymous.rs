@@ -30,7 +30,7 @@ use crate::api::deadline;
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest time from a response to the next request. The end of the response may still be on its way.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-const MOST: usize = 128;
+const MAX_VISITORS: usize = 128;
 
 /// The visitors of a port, oldest first.
 #[derive(Clone, Debug, Default)]
@@ -40,21 +40,21 @@ impl Visitors {
     /// Admits a new connection. At the limit, this evicts the oldest idle visitor, or the oldest one if none is idle.
     #[must_use]
     pub fn enter(&self) -> ConnectionActivity {
-        let asked = ConnectionActivity::default();
-        let mut all = self.0.lock();
-        all.retain(|visit| visit.upgrade().is_some_and(|visit| !visit.now.lock().has_key));
+        let activity = ConnectionActivity::default();
+        let mut visits = self.0.lock();
+        visits.retain(|visit| visit.upgrade().is_some_and(|visit| !visit.state.lock().has_key));
 
-        if all.len() >= MOST {
-            let is_idle = |visit: &Weak<Visit>| visit.upgrade().is_none_or(|visit| visit.now.lock().requests == 0);
-            let victim = all.iter().position(is_idle).unwrap_or_default();
-            if let Some(visit) = all.remove(victim).upgrade() {
-                visit.now.lock().is_over = true;
+        if visits.len() >= MAX_VISITORS {
+            let is_idle = |visit: &Weak<Visit>| visit.upgrade().is_none_or(|visit| visit.state.lock().requests == 0);
+            let victim = visits.iter().position(is_idle).unwrap_or_default();
+            if let Some(visit) = visits.remove(victim).upgrade() {
+                visit.state.lock().is_evicted = true;
                 visit.waker.wake();
             }
         }
 
-        all.push(Arc::downgrade(&asked.0));
-        asked
+        visits.push(Arc::downgrade(&activity.0));
+        activity
     }
 }
 
@@ -64,7 +64,7 @@ pub struct ConnectionActivity(Arc<Visit>);
 
 #[derive(Debug, Default)]
 struct Visit {
-    now: Mutex<ActivityState>,
+    state: Mutex<ActivityState>,
     /// Wakes the connection's reader when its deadline has changed.
     waker: AtomicWaker,
 }
@@ -79,7 +79,7 @@ struct ActivityState {
     /// Whether a request had a valid API key.
     has_key: bool,
     /// Whether a newer visitor has evicted this one.
-    is_over: bool,
+    is_evicted: bool,
 }
 
 impl Default for ActivityState {
@@ -89,7 +89,7 @@ impl Default for ActivityState {
             idle_since: Instant::now(),
             idle_timeout: FIRST_REQUEST_TIMEOUT,
             has_key: false,
-            is_over: false,
+            is_evicted: false,
         }
     }
 }
@@ -98,13 +98,13 @@ impl ConnectionActivity {
     /// Counts a request as in flight until the guard is dropped.
     #[must_use]
     pub fn begin(&self) -> RequestGuard {
-        self.0.now.lock().requests += 1;
+        self.0.state.lock().requests += 1;
         RequestGuard(self.0.clone())
     }
 
     /// Records that a request had a valid API key. The limits for visitors no longer apply to the connection.
-    pub fn note_key(&self) {
-        self.0.now.lock().has_key = true;
+    pub fn mark_authenticated(&self) {
+        self.0.state.lock().has_key = true;
     }
 }
 
@@ -124,7 +124,7 @@ impl RequestGuard {
 
 impl Drop for RequestGuard {
     fn drop(&mut self) {
-        let mut state = self.0.now.lock();
+        let mut state = self.0.state.lock();
         state.requests -= 1;
         state.idle_since = Instant::now();
         state.idle_timeout = IDLE_TIMEOUT;
@@ -167,33 +167,33 @@ pub struct Limited<S> {
 }
 
 struct Limit {
-    asked: ConnectionActivity,
+    activity: ConnectionActivity,
     timer: Pin<Box<Sleep>>,
     /// When the connection is closed even if it is busy, unless it has presented an API key.
     hard_deadline: Instant,
     /// The idle timeout after a request has presented an API key.
-    with_key: Option<Duration>,
+    keyed_idle_timeout: Option<Duration>,
 }
 
 impl<S> Limited<S> {
-    /// `asked` is present only for a visitor.
-    pub fn new(stream: S, asked: Option<ConnectionActivity>) -> Self {
+    /// `activity` is present only for a visitor.
+    pub fn new(stream: S, activity: Option<ConnectionActivity>) -> Self {
         let hard_deadline = Instant::now() + FIRST_REQUEST_TIMEOUT + deadline::MAX_TIMEOUT;
-        let limit = asked.map(|asked| Limit {
-            asked,
+        let limit = activity.map(|activity| Limit {
+            activity,
             timer: Box::pin(sleep(FIRST_REQUEST_TIMEOUT)),
             hard_deadline,
-            with_key: None,
+            keyed_idle_timeout: None,
         });
         Self { stream, limit }
     }
 
-    /// Wraps a visitor's connection for a server that has no idle timeout of its own. `with_key` applies
+    /// Wraps a visitor's connection for a server that has no idle timeout of its own. `keyed_idle_timeout` applies
     /// after the visitor has presented an API key.
-    pub fn idle_for(stream: S, asked: ConnectionActivity, with_key: Duration) -> Self {
-        let mut connection = Self::new(stream, Some(asked));
+    pub fn with_idle_timeout(stream: S, activity: ConnectionActivity, keyed_idle_timeout: Duration) -> Self {
+        let mut connection = Self::new(stream, Some(activity));
         if let Some(limit) = &mut connection.limit {
-            limit.with_key = Some(with_key);
+            limit.keyed_idle_timeout = Some(keyed_idle_timeout);
         }
         connection
     }
@@ -202,16 +202,16 @@ impl<S> Limited<S> {
 impl Limit {
     /// Ready when the connection must be closed.
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        let visit = &self.asked.0;
+        let visit = &self.activity.0;
         visit.waker.register(context.waker());
 
-        let deadline = match *visit.now.lock() {
-            ActivityState { has_key: true, requests: 0, idle_since, .. } => match self.with_key {
+        let deadline = match *visit.state.lock() {
+            ActivityState { has_key: true, requests: 0, idle_since, .. } => match self.keyed_idle_timeout {
                 Some(timeout) => idle_since + timeout,
                 None => return Poll::Pending,
             },
             ActivityState { has_key: true, .. } => return Poll::Pending,
-            ActivityState { is_over: true, .. } => return Poll::Ready(()),
+            ActivityState { is_evicted: true, .. } => return Poll::Ready(()),
             ActivityState { requests: 0, idle_since, idle_timeout, .. } => {
                 self.hard_deadline.min(idle_since + idle_timeout)
             }
@@ -228,8 +228,8 @@ impl Limit {
 impl<S: AsyncRead + Unpin> AsyncRead for Limited<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if self.limit.as_mut().is_some_and(|limit| limit.poll(cx).is_ready()) {
-            let why = "an unauthenticated connection timed out or was evicted";
-            return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, why)));
+            let reason = "an unauthenticated connection timed out or was evicted";
+            return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, reason)));
         }
         Pin::new(&mut self.stream).poll_read(cx, buf)
     }
@@ -279,9 +279,9 @@ mod tests {
     use super::*;
 
     /// A connection, and the client's end of it.
-    fn connect(asked: Option<&ConnectionActivity>) -> (Limited<DuplexStream>, DuplexStream) {
+    fn connect(activity: Option<&ConnectionActivity>) -> (Limited<DuplexStream>, DuplexStream) {
         let (near, far) = duplex(64);
-        (Limited::new(near, asked.cloned()), far)
+        (Limited::new(near, activity.cloned()), far)
     }
 
     /// How many seconds a connection lives whose client says nothing more.
@@ -295,21 +295,21 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_silence_without_a_key_ends_a_connection() {
         assert_eq!(lives(connect(None)).await, 3_600, "it has a certificate");
-        let asked = ConnectionActivity::default();
-        assert_eq!(lives(connect(Some(&asked))).await, 5);
-        let request = asked.begin();
-        let connection = connect(Some(&asked));
+        let activity = ConnectionActivity::default();
+        assert_eq!(lives(connect(Some(&activity))).await, 5);
+        let request = activity.begin();
+        let connection = connect(Some(&activity));
         let living = tokio::spawn(lives(connection));
         sleep(Duration::from_secs(60)).await;
         drop(request);
         assert_eq!(living.await.unwrap(), 70, "the deadline begins anew after each response");
-        let _endless = asked.begin();
-        assert_eq!(lives(connect(Some(&asked))).await, 305);
-        asked.note_key();
-        assert_eq!(lives(connect(Some(&asked))).await, 3_600, "it has an API key");
+        let _endless = activity.begin();
+        assert_eq!(lives(connect(Some(&activity))).await, 305);
+        activity.mark_authenticated();
+        assert_eq!(lives(connect(Some(&activity))).await, 3_600, "it has an API key");
         let (keyed, (near, far)) = (ConnectionActivity::default(), duplex(64));
-        keyed.note_key();
-        assert_eq!(lives((Limited::idle_for(near, keyed, Duration::from_secs(60)), far)).await, 60);
+        keyed.mark_authenticated();
+        assert_eq!(lives((Limited::with_idle_timeout(near, keyed, Duration::from_secs(60)), far)).await, 60);
     }
 
     #[tokio::test(start_paused = true)]
@@ -318,8 +318,8 @@ mod tests {
         let busy = visitors.enter();
         let request = busy.begin();
         let keyed = visitors.enter();
-        keyed.note_key();
-        let idle: Vec<_> = (0..MOST).map(|_| visitors.enter()).collect();
+        keyed.mark_authenticated();
+        let idle: Vec<_> = (0..MAX_VISITORS).map(|_| visitors.enter()).collect();
         assert_eq!(lives(connect(Some(&idle[0]))).await, 0, "it has been idle for the longest time");
         assert_eq!(lives(connect(Some(&idle[1]))).await, 5);
         assert_eq!(lives(connect(Some(&keyed))).await, 3_600);

@@ -5,7 +5,7 @@
 //! request's extensions as [`Peer`], where [`crate::grpc`] finds it.
 //!
 //! A request to the HTTP API may present an API key instead ([`bearer`]). The key's owner is then the caller, and the
-//! key's [`Scope`] limits what the request may do. The scope goes into the extensions too, and into [`SCOPE`].
+//! key's [`Scope`] limits what the request may do. The scope goes into the extensions too, and into [`SCOPE_HEADER`].
 
 mod certificate;
 
@@ -32,7 +32,7 @@ use tokio::time::{self, Instant};
 use tonic::{Status, body::Body};
 use tower::{Layer, Service};
 
-use self::certificate::{ClientCertificate, Ground, check_not_replaced, decide};
+use self::certificate::{ClientCertificate, TrustBasis, authorize_certificate, check_not_replaced};
 use super::{
     bearer,
     cors::{self, Origins},
@@ -55,9 +55,9 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the node checks whether the caller of an open stream, or the API key, was revoked.
 const REVOCATION_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The response header with the caller's scope: `read`, `user` or `admin`. The dashboard hides actions beyond it.
-const SCOPE: &str = "hodei-scope";
+const SCOPE_HEADER: &str = "hodei-scope";
 /// The response header that names the caller, in the format of a job's `submitted_by`.
-const CALLER: &str = "hodei-caller";
+const CALLER_HEADER: &str = "hodei-caller";
 
 /// The authenticated caller, put into the request's extensions by the auth layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -144,13 +144,13 @@ struct AuthorizedCaller {
     /// What the caller may do over HTTP; `None` for nodes and agents.
     scope: Option<Scope>,
     /// Why the certificate is trusted; `None` for a request with an API key.
-    ground: Option<Ground>,
+    trust_basis: Option<TrustBasis>,
     /// [`Registry::view_losses`] at the start of the request. Set only if the response depends on read access.
     view_losses: Option<u64>,
 }
 
 impl AuthorizedCaller {
-    fn calling(self, registry: &impl Registry, operation: &Operation) -> Self {
+    fn for_operation(self, registry: &impl Registry, operation: &Operation) -> Self {
         let is_filtered = operation.shows == Shows::Content && self.scope.is_some_and(|scope| scope < Scope::Admin);
         Self { view_losses: is_filtered.then(|| registry.view_losses(self.peer.caller)), ..self }
     }
@@ -225,14 +225,14 @@ where
             request.extensions_mut().remove::<Scope>();
             request.extensions_mut().remove::<KeyId>();
 
-            let underway = request.extensions().get::<ConnInfo>().map(|info| info.asked.begin());
+            let in_flight = request.extensions().get::<ConnInfo>().map(|info| info.activity.begin());
             let response = if operations::is_rpc(request.uri().path()) {
                 answer_rpc(inner, rules, request).await?
             } else {
-                answer(inner, rules, request).await?
+                answer_http(inner, rules, request).await?
             };
-            Ok(match underway {
-                Some(underway) => underway.until_sent(response),
+            Ok(match in_flight {
+                Some(in_flight) => in_flight.until_sent(response),
                 None => response,
             })
         })
@@ -252,19 +252,19 @@ where
     // Browsers send the user's certificate with the requests of every page.
     let checked = origin::check_origin(request.headers(), request.uri());
     if let Err(failed) = checked.and_then(|()| origin::check_rpc(request.headers())) {
-        return Ok(refused(&rules.log, &request, failed.into_response().map(Body::new)));
+        return Ok(audit_refusal(&rules.log, &request, failed.into_response().map(Body::new)));
     }
 
-    let by = catch_up(&request);
-    let shown = ClientCertificate::of(&request);
-    match rpc(&*rules.registry, request.uri().path(), shown, by).await {
+    let deadline = catch_up_deadline(&request);
+    let certificate = ClientCertificate::of(&request);
+    match authorize_rpc(&*rules.registry, request.uri().path(), certificate, deadline).await {
         Ok(allowed) => serve(inner, rules, request, allowed).await,
-        Err(status) => Ok(refused(&rules.log, &request, status.into_http())),
+        Err(status) => Ok(audit_refusal(&rules.log, &request, status.into_http())),
     }
 }
 
 /// Answers a request to the HTTP API, or for a file of the dashboard.
-async fn answer<S, R>(
+async fn answer_http<S, R>(
     inner: S,
     rules: AuthLayer<R>,
     mut request: http::Request<Body>,
@@ -278,9 +278,9 @@ where
     }
 
     let origin = rules.origins.allowed(request.headers());
-    let mut response = match route(&*rules.registry, &mut request).await {
+    let mut response = match authorize_http(&*rules.registry, &mut request).await {
         Ok(allowed) => serve(inner, rules, request, allowed).await?,
-        Err(failed) => refused(&rules.log, &request, failed.into_response().map(Body::new)),
+        Err(failed) => audit_refusal(&rules.log, &request, failed.into_response().map(Body::new)),
     };
     if let Some(origin) = origin {
         cors::show(response.headers_mut(), origin);
@@ -299,9 +299,9 @@ where
     S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
     R: Registry,
 {
-    let Some(allowed) = allowed else { return follow(&rules.log, inner, request).await };
+    let Some(allowed) = allowed else { return call_audited(&rules.log, inner, request).await };
 
-    let is_trusted_via_ca = allowed.ground == Some(Ground::CaInUse);
+    let is_trusted_via_ca = allowed.trust_basis == Some(TrustBasis::CaInUse);
     let vouched = if is_trusted_via_ca { ClientCertificate::of(&request) } else { None };
     let registry = rules.registry.clone();
     let guard = |body| match &vouched {
@@ -325,75 +325,79 @@ where
 {
     request.extensions_mut().insert(allowed.peer);
     // Nodes and agents have no scope. The rest of this function concerns only users.
-    let Some(scope) = allowed.scope else { return follow(&log, inner, request).await };
+    let Some(scope) = allowed.scope else { return call_audited(&log, inner, request).await };
 
     request.extensions_mut().insert(scope);
-    request.extensions_mut().insert(allowed.ground);
+    request.extensions_mut().insert(allowed.trust_basis);
     let is_rpc = operations::is_rpc(request.uri().path());
     if is_rpc {
         let registry = registry.clone();
-        request.extensions_mut().insert(Rights::new(move || still_allowed(&*registry, allowed)));
+        request.extensions_mut().insert(Rights::new(move || check_still_allowed(&*registry, allowed)));
     }
 
-    let mut response = notes::attach(follow(&log, inner, request)).await?;
+    let mut response = notes::attach(call_audited(&log, inner, request)).await?;
     if let Ok(servers) = registry.servers().parse() {
         response.headers_mut().insert(SERVERS_KEY, servers);
     }
     if !is_rpc {
-        response.headers_mut().insert(SCOPE, HeaderValue::from_static(scope.as_str()));
+        response.headers_mut().insert(SCOPE_HEADER, HeaderValue::from_static(scope.as_str()));
         if let Ok(caller) = allowed.peer.caller.to_string().parse() {
-            response.headers_mut().insert(CALLER, caller);
+            response.headers_mut().insert(CALLER_HEADER, caller);
         }
     }
 
-    Ok(drain::when(revocation(registry, allowed), response))
+    Ok(drain::when(wait_for_revocation(registry, allowed), response))
 }
 
 /// Calls the inner service. The audit log records all refusals, and all changes but those by nodes and agents.
-async fn follow<S>(log: &Log, mut inner: S, request: http::Request<Body>) -> Result<http::Response<Body>, Infallible>
+async fn call_audited<S>(
+    log: &Log,
+    mut inner: S,
+    request: http::Request<Body>,
+) -> Result<http::Response<Body>, Infallible>
 where
     S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
 {
-    let Some((did, is_change)) = Endpoint::of(&request) else { return inner.call(request).await };
+    let Some((endpoint, is_change)) = Endpoint::of(&request) else { return inner.call(request).await };
     let actor = actor(&request);
     let is_internal = request.extensions().get::<Peer>().is_some_and(|peer| peer.caller.user().is_none());
     if is_change && !is_internal {
-        log.follow(actor, did, inner.call(request)).await
+        log.follow(actor, endpoint, inner.call(request)).await
     } else {
-        log.follow_refusal(actor, did, inner.call(request)).await
+        log.follow_refusal(actor, endpoint, inner.call(request)).await
     }
 }
 
-fn refused(log: &Log, request: &http::Request<Body>, answer: http::Response<Body>) -> http::Response<Body> {
+fn audit_refusal(log: &Log, request: &http::Request<Body>, answer: http::Response<Body>) -> http::Response<Body> {
     log.refuse(actor(request), request, &answer);
     answer
 }
 
 /// Authorizes an RPC, and returns its caller. RPCs accept certificates only, not API keys.
-async fn rpc<R: Registry>(
+async fn authorize_rpc<R: Registry>(
     registry: &R,
     path: &str,
-    shown: Option<ClientCertificate>,
-    by: Instant,
+    certificate: Option<ClientCertificate>,
+    deadline: Instant,
 ) -> Result<Option<AuthorizedCaller>, Status> {
     let operation = operations::find_rpc(path).ok_or_else(|| Status::unimplemented("there is no such call"))?;
-    let certified = shown.as_ref().map(|shown| shown.certified);
-    let allowed = decide(registry, operation.access, path, shown, by)
+    let certified = certificate.as_ref().map(|certificate| certificate.certified);
+    let allowed = authorize_certificate(registry, operation.access, path, certificate, deadline)
         .await
-        .inspect_err(|status| note(path, certified, status))?;
-    Ok(allowed.map(|allowed| allowed.calling(registry, operation)))
+        .inspect_err(|status| log_refusal(path, certified, status))?;
+    Ok(allowed.map(|allowed| allowed.for_operation(registry, operation)))
 }
 
 /// Authorizes an HTTP request, and returns its caller, or `None` for the dashboard's public files. An API key takes
 /// precedence over a certificate, because a browser may send a certificate unasked.
-async fn route<R: Registry>(
+async fn authorize_http<R: Registry>(
     registry: &R,
     request: &mut http::Request<Body>,
 ) -> Result<Option<AuthorizedCaller>, Failed> {
     let Some((_, operation)) = operations::find_route(request.method(), request.uri().path())? else { return Ok(None) };
-    let by = catch_up(request);
+    let deadline = catch_up_deadline(request);
     let certified = certified(request);
-    let key = bearer::shown(request, by).await?;
+    let key = bearer::extract_key(request, deadline).await?;
     let path = request.uri().path();
 
     // Without an API key, the client certificate decides.
@@ -403,16 +407,16 @@ async fn route<R: Registry>(
             let needed = "an API key is required, as `Authorization: Bearer KEY`, or a client certificate";
             return Err(error::unauthenticated(needed).into());
         }
-        let shown = ClientCertificate::of(request);
-        let allowed = decide(registry, operation.http_access(), path, shown, by).await;
-        let allowed = allowed.inspect_err(|status| note(path, certified, status))?;
-        return Ok(allowed.map(|allowed| allowed.calling(registry, operation)));
+        let certificate = ClientCertificate::of(request);
+        let allowed = authorize_certificate(registry, operation.http_access(), path, certificate, deadline).await;
+        let allowed = allowed.inspect_err(|status| log_refusal(path, certified, status))?;
+        return Ok(allowed.map(|allowed| allowed.for_operation(registry, operation)));
     };
 
     let KeyIdentity { key, caller, scope } =
-        registry.authenticate(&key, by).await.inspect_err(|status| note(path, None, status))?;
+        registry.authenticate(&key, deadline).await.inspect_err(|status| log_refusal(path, None, status))?;
     if let Some(info) = request.extensions().get::<ConnInfo>() {
-        info.asked.note_key();
+        info.activity.mark_authenticated();
     }
 
     // Record the caller before the scope check, so that the audit log can name it in a refusal.
@@ -422,13 +426,19 @@ async fn route<R: Registry>(
 
     let needed = operation.scope();
     if scope < needed {
-        let why = format!("this API key has scope {}: this takes scope {}", scope.as_str(), needed.as_str());
-        return Err(error::not_allowed(why).into());
+        let reason = format!("this API key has scope {}: this takes scope {}", scope.as_str(), needed.as_str());
+        return Err(error::not_allowed(reason).into());
     }
 
-    let allowed =
-        AuthorizedCaller { peer, key: Some(key), dates: None, scope: Some(scope), ground: None, view_losses: None };
-    Ok(Some(allowed.calling(registry, operation)))
+    let allowed = AuthorizedCaller {
+        peer,
+        key: Some(key),
+        dates: None,
+        scope: Some(scope),
+        trust_basis: None,
+        view_losses: None,
+    };
+    Ok(Some(allowed.for_operation(registry, operation)))
 }
 
 fn certified<T>(request: &http::Request<T>) -> Option<Certified> {
@@ -436,20 +446,20 @@ fn certified<T>(request: &http::Request<T>) -> Option<Certified> {
 }
 
 /// The deadline for bringing this node's state up to date during a request.
-fn catch_up<T>(request: &http::Request<T>) -> Instant {
+fn catch_up_deadline<T>(request: &http::Request<T>) -> Instant {
     deadline::of_headers(request.headers()).min(Instant::now() + CATCH_UP_TIMEOUT)
 }
 
-fn note(path: &str, certified: Option<Certified>, status: &Status) {
+fn log_refusal(path: &str, certified: Option<Certified>, status: &Status) {
     tracing::debug!(path, who = ?certified.map(|c| c.subject.to_string()), reason = status.message(), "request refused");
 }
 
 /// Resolves once the caller or its key is revoked, or the caller loses read access. The status ends its open stream.
-async fn revocation<R: Registry>(registry: Arc<R>, allowed: AuthorizedCaller) -> Status {
+async fn wait_for_revocation<R: Registry>(registry: Arc<R>, allowed: AuthorizedCaller) -> Status {
     loop {
         time::sleep(REVOCATION_CHECK_INTERVAL).await;
-        if let Err(why) = not_revoked(&*registry, allowed) {
-            return why;
+        if let Err(reason) = check_not_revoked(&*registry, allowed) {
+            return reason;
         }
         if allowed.view_losses.is_some_and(|before| registry.view_losses(allowed.peer.caller) > before) {
             // Clients resume after this error, and the handler then applies the new rights.
@@ -458,7 +468,10 @@ async fn revocation<R: Registry>(registry: Arc<R>, allowed: AuthorizedCaller) ->
     }
 }
 
-fn not_revoked<R: Registry>(registry: &R, AuthorizedCaller { peer, key, .. }: AuthorizedCaller) -> Result<(), Status> {
+fn check_not_revoked<R: Registry>(
+    registry: &R,
+    AuthorizedCaller { peer, key, .. }: AuthorizedCaller,
+) -> Result<(), Status> {
     if registry.caller_status(peer.caller) == CallerStatus::Revoked {
         return Err(error::revoked(peer.caller));
     }
@@ -467,11 +480,11 @@ fn not_revoked<R: Registry>(registry: &R, AuthorizedCaller { peer, key, .. }: Au
 
 /// Checks that a caller may send another request on its open stream. The certificate's expiry is checked only here, so
 /// a stream that carries only responses may outlive it.
-fn still_allowed<R: Registry>(registry: &R, allowed: AuthorizedCaller) -> Result<(), Status> {
+fn check_still_allowed<R: Registry>(registry: &R, allowed: AuthorizedCaller) -> Result<(), Status> {
     if allowed.dates.is_some_and(|dates| dates.has_expired(clock::unix_seconds())) {
         return Err(error::expired());
     }
-    not_revoked(registry, allowed)
+    check_not_revoked(registry, allowed)
 }
 
 /// The caller for the audit log, as far as it has been identified.
@@ -481,7 +494,7 @@ fn actor<T>(request: &http::Request<T>) -> Actor {
     Actor {
         who: extensions.get::<Peer>().map(|peer| peer.caller).or(certified),
         key: extensions.get::<KeyId>().copied(),
-        has_unknown_key: extensions.get::<Option<Ground>>() == Some(&Some(Ground::CaInUse)),
+        has_unknown_key: extensions.get::<Option<TrustBasis>>() == Some(&Some(TrustBasis::CaInUse)),
         from: extensions.get::<ConnInfo>().and_then(|info| info.from),
     }
 }

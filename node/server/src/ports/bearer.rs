@@ -9,15 +9,15 @@ use tonic::body::Body;
 use crate::error;
 
 /// The size limit for the form of a download, which contains only the key.
-const FORM: usize = 4_096;
+const MAX_FORM_BYTES: usize = 4_096;
 
 /// The API key of a request, if any. This consumes the body of a download's form.
 ///
 /// # Errors
 /// The `Authorization` header is malformed, or the form is too long or does not arrive in time.
-pub async fn shown(request: &mut http::Request<Body>, by: Instant) -> Result<Option<String>, Failed> {
+pub async fn extract_key(request: &mut http::Request<Body>, deadline: Instant) -> Result<Option<String>, Failed> {
     if let Some(value) = request.headers().get(header::AUTHORIZATION) {
-        let key = value.to_str().ok().and_then(in_header);
+        let key = value.to_str().ok().and_then(key_in_header);
         let key = key.ok_or_else(|| error::unauthenticated("expected `Authorization: Bearer KEY`"))?;
         return Ok(Some(key.to_owned()));
     }
@@ -28,14 +28,15 @@ pub async fn shown(request: &mut http::Request<Body>, by: Instant) -> Result<Opt
     }
 
     let body = std::mem::replace(request.body_mut(), Body::empty());
-    let reading = axum::body::to_bytes(axum::body::Body::new(body), FORM);
-    let bytes = timeout_at(by, reading).await.map_err(|_| error::unavailable("the form did not arrive in time"))?;
+    let reading = axum::body::to_bytes(axum::body::Body::new(body), MAX_FORM_BYTES);
+    let bytes =
+        timeout_at(deadline, reading).await.map_err(|_| error::unavailable("the form did not arrive in time"))?;
     let too_long = || Failed::invalid("body", "a form with the field `key`").with(StatusCode::PAYLOAD_TOO_LARGE);
     let bytes = bytes.map_err(|_| too_long())?;
-    Ok(in_form(&bytes).map(str::to_owned))
+    Ok(key_in_form(&bytes).map(str::to_owned))
 }
 
-fn in_header(value: &str) -> Option<&str> {
+fn key_in_header(value: &str) -> Option<&str> {
     let (scheme, key) = value.split_once(' ')?;
     scheme.eq_ignore_ascii_case("bearer").then(|| key.trim())
 }
@@ -46,7 +47,7 @@ fn is_form(headers: &HeaderMap) -> bool {
 }
 
 /// The `key` field of a form. It needs no decoding, because keys have only URL-safe characters.
-fn in_form(body: &[u8]) -> Option<&str> {
+fn key_in_form(body: &[u8]) -> Option<&str> {
     let fields = std::str::from_utf8(body).ok()?.split('&');
     fields.filter_map(|field| field.strip_prefix("key=")).find(|key| !key.is_empty())
 }
@@ -58,7 +59,7 @@ mod tests {
     async fn ask(path: &str, header: (&str, &str), body: &'static str) -> Result<Option<String>, u16> {
         let body = Body::new(axum::body::Body::from(body));
         let mut request = http::Request::post(path).header(header.0, header.1).body(body).unwrap();
-        let found = shown(&mut request, Instant::now() + std::time::Duration::from_secs(5)).await;
+        let found = extract_key(&mut request, Instant::now() + std::time::Duration::from_secs(5)).await;
         found.map_err(|failed| axum::response::IntoResponse::into_response(failed).status().as_u16())
     }
 

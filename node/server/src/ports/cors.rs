@@ -9,15 +9,15 @@ use std::sync::Arc;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use tonic::body::Body;
 
-const METHODS: HeaderValue = HeaderValue::from_static("GET, POST, PUT, PATCH, DELETE");
-const HEADERS: HeaderValue = HeaderValue::from_static(
+const ALLOWED_METHODS: HeaderValue = HeaderValue::from_static("GET, POST, PUT, PATCH, DELETE");
+const ALLOWED_HEADERS: HeaderValue = HeaderValue::from_static(
     "authorization, content-type, idempotency-key, last-event-id, range, if-range, if-none-match",
 );
 /// The response headers that the dashboard reads, besides those that CORS always exposes.
-const SHOWN: HeaderValue =
+const EXPOSED_HEADERS: HeaderValue =
     HeaderValue::from_static("hodei-scope, hodei-caller, date, retry-after, etag, content-range, content-disposition");
 /// How long a browser may cache a preflight response, in seconds.
-const AGE: HeaderValue = HeaderValue::from_static("600");
+const MAX_AGE: HeaderValue = HeaderValue::from_static("600");
 
 /// The origins whose pages may use the API, such as `https://ci.example.com`.
 #[derive(Clone, Debug, Default)]
@@ -39,16 +39,16 @@ impl Origins {
     /// The response to a CORS preflight from an allowed origin; `None` for any other request.
     #[must_use]
     pub fn preflight(&self, request: &Request<Body>) -> Option<Response<Body>> {
-        let asks = request.method() == Method::OPTIONS
+        let is_preflight = request.method() == Method::OPTIONS
             && request.headers().contains_key(header::ACCESS_CONTROL_REQUEST_METHOD);
-        let origin = self.allowed(request.headers()).filter(|_| asks)?;
+        let origin = self.allowed(request.headers()).filter(|_| is_preflight)?;
 
         let mut response = Response::new(Body::empty());
         *response.status_mut() = StatusCode::NO_CONTENT;
         let headers = response.headers_mut();
-        headers.insert(header::ACCESS_CONTROL_ALLOW_METHODS, METHODS);
-        headers.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, HEADERS);
-        headers.insert(header::ACCESS_CONTROL_MAX_AGE, AGE);
+        headers.insert(header::ACCESS_CONTROL_ALLOW_METHODS, ALLOWED_METHODS);
+        headers.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, ALLOWED_HEADERS);
+        headers.insert(header::ACCESS_CONTROL_MAX_AGE, MAX_AGE);
         show(headers, origin);
         Some(response)
     }
@@ -57,7 +57,7 @@ impl Origins {
 /// Lets pages from `origin` read a response.
 pub fn show(headers: &mut HeaderMap, origin: HeaderValue) {
     headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
-    headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, SHOWN);
+    headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, EXPOSED_HEADERS);
     headers.append(header::VARY, HeaderValue::from_static("origin"));
 }
 

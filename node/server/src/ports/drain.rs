@@ -26,7 +26,7 @@ pub fn until(stop: &CancellationToken, response: http::Response<Body>) -> http::
         stopped.await;
         error::unavailable("the node is stopping")
     };
-    ending(end, Cutoff::WhenIdle, response)
+    wrap_response(end, Cutoff::WhenIdle, response)
 }
 
 /// Ends a response with the status that `end` returns, even if there is more to send.
@@ -35,19 +35,19 @@ pub fn when(
     end: impl Future<Output = Status> + Send + 'static,
     response: http::Response<Body>,
 ) -> http::Response<Body> {
-    ending(end, Cutoff::Immediate, response)
+    wrap_response(end, Cutoff::Immediate, response)
 }
 
 /// Aborts a body with an error as soon as `end` returns a status.
 #[must_use]
-pub fn break_when(end: impl Future<Output = Status> + Send + 'static, inner: Body) -> Body {
+pub fn abort_when(end: impl Future<Output = Status> + Send + 'static, inner: Body) -> Body {
     if inner.is_end_stream() {
         return inner;
     }
-    Body::new(DrainBody { inner, end: Box::pin(end), cutoff: Cutoff::Immediate, breaks: true, ended: false })
+    Body::new(DrainBody { inner, end: Box::pin(end), cutoff: Cutoff::Immediate, aborts: true, ended: false })
 }
 
-fn ending(
+fn wrap_response(
     end: impl Future<Output = Status> + Send + 'static,
     cutoff: Cutoff,
     response: http::Response<Body>,
@@ -57,7 +57,7 @@ fn ending(
     }
 
     let is_download = response.headers().contains_key(http::header::CONTENT_DISPOSITION);
-    response.map(|inner| Body::new(DrainBody { inner, end: Box::pin(end), cutoff, breaks: is_download, ended: false }))
+    response.map(|inner| Body::new(DrainBody { inner, end: Box::pin(end), cutoff, aborts: is_download, ended: false }))
 }
 
 /// When a body ends after its `end` future has resolved.
@@ -74,7 +74,7 @@ struct DrainBody {
     end: Pin<Box<dyn Future<Output = Status> + Send>>,
     cutoff: Cutoff,
     /// Whether to end with an error in place of trailers.
-    breaks: bool,
+    aborts: bool,
     ended: bool,
 }
 
@@ -101,7 +101,7 @@ impl HttpBody for DrainBody {
         }
         let Poll::Ready(status) = end else { return Poll::Pending };
         self.ended = true;
-        if self.breaks {
+        if self.aborts {
             return Poll::Ready(Some(Err(status)));
         }
 

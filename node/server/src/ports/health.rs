@@ -20,7 +20,7 @@ pub type Unready = Arc<dyn Fn() -> Option<&'static str> + Send + Sync>;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Services that can do their work only while the node can take jobs. The empty name is the node as a whole.
-const NEED_READY: &[&str] = &[
+const SERVING_WHEN_READY: &[&str] = &[
     "",
     "hodei.v1.AuditService",
     "hodei.v1.CaService",
@@ -40,7 +40,7 @@ const NEED_READY: &[&str] = &[
     "hodei.v1.WorkerAgentService",
 ];
 /// Services that also answer without a majority: cluster status, metrics, Raft, and other RPCs between nodes.
-const ALWAYS: [&str; 4] =
+const ALWAYS_SERVING: [&str; 4] =
     ["hodei.v1.ClusterService", "hodei.v1.MetricsService", "hodei.v1.PeerService", "hodei.v1.RaftService"];
 
 /// Serves `grpc.health.v1.Health`.
@@ -56,10 +56,10 @@ impl Service {
 }
 
 fn status(service: &str, unready: &Unready) -> ServingStatus {
-    if ALWAYS.contains(&service) {
+    if ALWAYS_SERVING.contains(&service) {
         return ServingStatus::Serving;
     }
-    match NEED_READY.contains(&service) {
+    match SERVING_WHEN_READY.contains(&service) {
         false => ServingStatus::ServiceUnknown,
         true if unready().is_some() => ServingStatus::NotServing,
         true => ServingStatus::Serving,
@@ -85,15 +85,15 @@ impl Health for Service {
         let service = request.into_inner().service;
         let unready = self.unready.clone();
 
-        let mut look = interval(POLL_INTERVAL);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let looks = stream::unfold(look, |mut look| async move {
-            look.tick().await;
-            Some(((), look))
+        let mut timer = interval(POLL_INTERVAL);
+        timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let ticks = stream::unfold(timer, |mut timer| async move {
+            timer.tick().await;
+            Some(((), timer))
         });
 
         let mut last = None;
-        let changes = looks.filter_map(move |()| {
+        let changes = ticks.filter_map(move |()| {
             let now = status(&service, &unready);
             let changed = last.replace(now) != Some(now);
             future::ready(changed.then(|| Ok(HealthCheckResponse { status: now.into() })))
@@ -138,7 +138,7 @@ mod tests {
     fn every_service_has_a_status() {
         let paths = crate::operations::rpcs().filter_map(|(path, _)| path.strip_prefix('/')?.split_once('/'));
         for (service, _) in paths.filter(|(service, _)| service.starts_with("hodei.")) {
-            assert!(NEED_READY.contains(&service) || ALWAYS.contains(&service), "{service}");
+            assert!(SERVING_WHEN_READY.contains(&service) || ALWAYS_SERVING.contains(&service), "{service}");
         }
     }
 }

@@ -37,9 +37,9 @@ use super::{
 /// How long a client may take for its first byte.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The limit for connections that have not sent a byte yet. Further ones wait in the kernel's queue.
-const SILENT: usize = 1_024;
+const MAX_SILENT: usize = 1_024;
 /// The first byte of a TLS handshake.
-const TLS: u8 = 22;
+const TLS_HANDSHAKE_BYTE: u8 = 22;
 
 /// Serves plain HTTP until `stop`, and passes TLS connections on to `tls`. `service` handles all routes but the probes.
 ///
@@ -60,25 +60,27 @@ where
     let readyz = move || async move {
         match unready() {
             None => (StatusCode::OK, "ready\n".to_owned()),
-            Some(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
+            Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
         }
     };
-    let rest = move |ConnectInfo(client): ConnectInfo<Client>, request: Request| local(service, client, request);
-    let app = Router::new().route("/healthz", get(|| async { "ok\n" })).route("/readyz", get(readyz)).fallback(rest);
-    let app = app.layer(middleware::from_fn(note)).into_make_service_with_connect_info::<Client>();
+    let other_routes =
+        move |ConnectInfo(client): ConnectInfo<Client>, request: Request| serve_loopback(service, client, request);
+    let app =
+        Router::new().route("/healthz", get(|| async { "ok\n" })).route("/readyz", get(readyz)).fallback(other_routes);
+    let app = app.layer(middleware::from_fn(track_request)).into_make_service_with_connect_info::<Client>();
 
     let listener = PlainListener { listener, tls, silent: JoinSet::new(), visitors: Visitors::default() };
     axum::serve(listener, app).with_graceful_shutdown(stop.cancelled_owned()).await
 }
 
 /// Counts a request as in flight, so that its connection is not closed as idle.
-async fn note(ConnectInfo(client): ConnectInfo<Client>, request: Request, next: Next) -> Response {
-    let _underway = client.asked.begin();
+async fn track_request(ConnectInfo(client): ConnectInfo<Client>, request: Request, next: Next) -> Response {
+    let _in_flight = client.activity.begin();
     next.run(request).await
 }
 
 /// Serves a request other than a probe, if it comes from loopback.
-async fn local<S>(service: S, client: Client, mut request: Request) -> Response
+async fn serve_loopback<S>(service: S, client: Client, mut request: Request) -> Response
 where
     S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
 {
@@ -91,7 +93,7 @@ where
         certified: None,
         chain: [].into(),
         from: Some(from),
-        asked: client.asked,
+        activity: client.activity,
     });
     match service.oneshot(request.map(Body::new)).await {
         Ok(response) => response.map(axum::body::Body::new),
@@ -102,7 +104,7 @@ where
 #[derive(Clone, Debug)]
 struct Client {
     address: SocketAddr,
-    asked: ConnectionActivity,
+    activity: ConnectionActivity,
 }
 
 impl Connected<IncomingStream<'_, PlainListener>> for Client {
@@ -133,16 +135,16 @@ impl Listener for PlainListener {
     async fn accept(&mut self) -> (Limited<TcpStream>, Client) {
         loop {
             tokio::select! {
-                (stream, client) = Listener::accept(&mut self.listener), if self.silent.len() < SILENT => {
+                (stream, client) = Listener::accept(&mut self.listener), if self.silent.len() < MAX_SILENT => {
                     self.silent.spawn(classify(stream, client));
                 }
                 Some(classified) = self.silent.join_next() => match classified {
                     // If the handshake queue is full, the connection is dropped and the client must retry.
                     Ok(Some(Classified::Tls(stream))) => drop(self.tls.try_send(stream)),
                     Ok(Some(Classified::Plain(stream, address))) => {
-                        let asked = self.visitors.enter();
-                        let connection = Limited::idle_for(stream, asked.clone(), HEADER_READ_TIMEOUT);
-                        return (connection, Client { address, asked });
+                        let activity = self.visitors.enter();
+                        let connection = Limited::with_idle_timeout(stream, activity.clone(), HEADER_READ_TIMEOUT);
+                        return (connection, Client { address, activity });
                     }
                     Ok(None) | Err(_) => {}
                 },
@@ -151,7 +153,7 @@ impl Listener for PlainListener {
     }
 
     fn local_addr(&self) -> std::io::Result<Client> {
-        Ok(Client { address: self.listener.local_addr()?, asked: ConnectionActivity::default() })
+        Ok(Client { address: self.listener.local_addr()?, activity: ConnectionActivity::default() })
     }
 }
 
@@ -162,7 +164,7 @@ async fn classify(stream: TcpStream, client: SocketAddr) -> Option<Classified> {
     if read == 0 {
         return None;
     }
-    Some(if first[0] == TLS { Classified::Tls(stream) } else { Classified::Plain(stream, client) })
+    Some(if first[0] == TLS_HANDSHAKE_BYTE { Classified::Tls(stream) } else { Classified::Plain(stream, client) })
 }
 
 #[cfg(test)]

@@ -49,15 +49,15 @@ where
     let mut server = http1::Builder::new();
     let serving = server.timer(TokioTimer::new()).header_read_timeout(HEADER_READ_TIMEOUT);
     let mut serving = std::pin::pin!(serving.serve_connection(TokioIo::new(connection), service));
-    let ended = tokio::select! {
-        ended = serving.as_mut() => ended,
+    let result = tokio::select! {
+        result = serving.as_mut() => result,
         () = stop.cancelled() => {
             serving.as_mut().graceful_shutdown();
             serving.await
         }
     };
 
-    if let Err(error) = ended {
+    if let Err(error) = result {
         tracing::debug!(%error, "an HTTP/1.1 connection broke");
     }
 }

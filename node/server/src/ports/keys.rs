@@ -39,8 +39,8 @@ pub enum KeyError {
 }
 
 impl From<KeyError> for Status {
-    fn from(why: KeyError) -> Self {
-        match why {
+    fn from(cause: KeyError) -> Self {
+        match cause {
             KeyError::Refused(refusal) => error::unauthenticated(refusal.to_string()),
             KeyError::Unavailable(status) => status,
         }
@@ -48,18 +48,18 @@ impl From<KeyError> for Status {
 }
 
 /// Resolves an API key to its owner and scope. If this node does not know the key, it first brings its state up to
-/// date, which may take until `by`.
+/// date, which may take until `deadline`.
 ///
 /// # Errors
 /// The key is refused, or there is no quorum.
-pub async fn authenticate(handle: &Handle, presented: &str, by: Instant) -> Result<KeyIdentity, KeyError> {
+pub async fn authenticate(handle: &Handle, presented: &str, deadline: Instant) -> Result<KeyIdentity, KeyError> {
     let secret = presented.parse::<ApiKey>().map_err(|_| KeyError::Refused(KeyRefusal::Unknown))?.hash();
     match find(&handle.view().state, &secret, wall_clock()) {
         Err(KeyRefusal::Unknown) => {}
         known => return known.map_err(KeyError::Refused),
     }
 
-    let View { state, .. } = handle.read(by).await.map_err(|why| KeyError::Unavailable(error::read(why)))?;
+    let View { state, .. } = handle.read(deadline).await.map_err(|cause| KeyError::Unavailable(error::read(cause)))?;
     find(&state, &secret, wall_clock()).map_err(KeyError::Refused)
 }
 

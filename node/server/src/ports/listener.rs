@@ -47,7 +47,7 @@ const MAX_CONNECTIONS: usize = 16_384;
 /// inherit the limit: some programs close every possible descriptor.
 const OPEN_FILES: u64 = 32_768;
 /// The connection limit divided by this number is reserved for nodes and users.
-const RESERVED_SHARE: usize = 16;
+const RESERVE_DIVISOR: usize = 16;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The start of the HTTP/2 connection preface. No HTTP/1.1 request begins like this.
@@ -96,12 +96,12 @@ pub struct ConnInfo {
     pub chain: Chain,
     pub from: Option<IpAddr>,
     /// Tracks the connection's requests, for the limits of [`super::anonymous`].
-    pub asked: ConnectionActivity,
+    pub activity: ConnectionActivity,
 }
 
 /// Spawns a task that accepts connections until `stop` is cancelled or [`Http2Connections::of_clients`] is dropped.
 ///
-/// Connections come from `listener`, from the listeners that arrive on `further`, and from `streams`.
+/// Connections come from `listener`, from the listeners that arrive on `extra_listeners`, and from `http_streams`.
 /// The latter belong to the HTTP port, which has its own certificate in `http_config`.
 ///
 /// HTTP/2 connections are returned, and HTTP/1.1 connections go to `http1`. ALPN decides between them: a single server
@@ -109,8 +109,8 @@ pub struct ConnInfo {
 /// client without ALPN has to send first.
 pub fn incoming(
     listener: Box<dyn Listener>,
-    mut further: mpsc::Receiver<TcpListener>,
-    mut streams: mpsc::Receiver<TcpStream>,
+    mut extra_listeners: mpsc::Receiver<TcpListener>,
+    mut http_streams: mpsc::Receiver<TcpStream>,
     http1: mpsc::Sender<Incoming>,
     config: watch::Receiver<Arc<ServerConfig>>,
     http_config: watch::Receiver<Arc<ServerConfig>>,
@@ -120,23 +120,23 @@ pub fn incoming(
     let (internal, internal_receiver) = mpsc::channel(64);
     let limit = connection_limit();
     let connections = Arc::new(Semaphore::new(limit));
-    let accepting = Acceptor { config, http1, internal, limit, connections, visitors: Visitors::default() };
-    let on_http = Acceptor { config: http_config, ..accepting.clone() };
+    let acceptor = Acceptor { config, http1, internal, limit, connections, visitors: Visitors::default() };
+    let http_acceptor = Acceptor { config: http_config, ..acceptor.clone() };
 
     tokio::spawn(async move {
-        let mut all = JoinSet::new();
-        all.spawn(accepting.clone().run(listener, sender.clone()));
+        let mut tasks = JoinSet::new();
+        tasks.spawn(acceptor.clone().run(listener, sender.clone()));
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = sender.closed() => return,
-                Some(listener) = further.recv() => {
-                    all.spawn(accepting.clone().run(for_crowds(listener), sender.clone()));
+                Some(listener) = extra_listeners.recv() => {
+                    tasks.spawn(acceptor.clone().run(for_crowds(listener), sender.clone()));
                 }
-                Some(tcp) = streams.recv() => {
-                    all.spawn(on_http.clone().one(tcp, sender.clone()));
+                Some(tcp) = http_streams.recv() => {
+                    tasks.spawn(http_acceptor.clone().adopt(tcp, sender.clone()));
                 }
-                Some(_) = all.join_next() => {}
+                Some(_) = tasks.join_next() => {}
             }
         }
     });
@@ -183,7 +183,7 @@ impl Acceptor {
                 biased;
                 Some(()) = handshakes.next() => {}
                 Some((tcp, remote, permit)) = self.accept(&*listener) => {
-                    handshakes.push(self.clone().greet(tcp, remote, permit, sender.clone()));
+                    handshakes.push(self.clone().dispatch(tcp, remote, permit, sender.clone()));
                 }
             }
         }
@@ -203,17 +203,17 @@ impl Acceptor {
     }
 
     /// Takes a connection that another listener has accepted.
-    async fn one(self, tcp: TcpStream, sender: mpsc::Sender<io::Result<Incoming>>) {
+    async fn adopt(self, tcp: TcpStream, sender: mpsc::Sender<io::Result<Incoming>>) {
         let (Ok(permit), Ok(remote)) = (self.connections.clone().acquire_owned().await, tcp.peer_addr()) else {
             return;
         };
         if let Ok(tcp) = net::socket(tcp) {
-            self.greet(tcp, remote, permit, sender).await;
+            self.dispatch(tcp, remote, permit, sender).await;
         }
     }
 
     /// Performs the TLS handshake, and hands the connection to its server.
-    async fn greet(
+    async fn dispatch(
         self,
         tcp: Socket,
         remote: SocketAddr,
@@ -248,17 +248,17 @@ impl Acceptor {
         let chain = Chain::from(session.peer_certificates().unwrap_or_default());
         let certified = chain.first().map(|leaf| Certified::read(leaf)).transpose().map_err(io::Error::other)?;
 
-        let is_agent = certified.as_ref().is_some_and(|it| matches!(it.subject.caller, Caller::Agent(_)));
-        if is_agent && self.connections.available_permits() < self.limit / RESERVED_SHARE {
+        let is_agent = certified.as_ref().is_some_and(|certified| matches!(certified.subject.caller, Caller::Agent(_)));
+        if is_agent && self.connections.available_permits() < self.limit / RESERVE_DIVISOR {
             let limit = self.limit;
             return Err(io::Error::other(format!(
                 "too many agents for {limit} connections: add nodes, or raise the limit of open files"
             )));
         }
 
-        let asked = if certified.is_some() { ConnectionActivity::default() } else { self.visitors.enter() };
-        let limited = certified.is_none().then(|| asked.clone());
-        let client = Client { info: ConnInfo { certified, chain, from, asked }, _permit: permit };
+        let activity = if certified.is_some() { ConnectionActivity::default() } else { self.visitors.enter() };
+        let visitor_activity = certified.is_none().then(|| activity.clone());
+        let client = Client { info: ConnInfo { certified, chain, from, activity }, _permit: permit };
         let mut connection = Connection::new(tls, client);
 
         let is_http1 = match alpn {
@@ -266,13 +266,13 @@ impl Acceptor {
             None => !connection.first().await?.starts_with(PREFACE),
         };
         let protocol = if is_http1 { Protocol::Http1 } else { Protocol::Http2 };
-        Ok((Limited::new(connection, limited), protocol))
+        Ok((Limited::new(connection, visitor_activity), protocol))
     }
 }
 
 fn is_internal(connection: &Incoming) -> bool {
     let certified = connection.connect_info().certified;
-    certified.is_some_and(|it| matches!(it.subject.caller, Caller::Node(_) | Caller::Agent(_)))
+    certified.is_some_and(|certified| matches!(certified.subject.caller, Caller::Node(_) | Caller::Agent(_)))
 }
 
 /// Data that is kept as long as a client's connection.

@@ -57,14 +57,14 @@ where
         let from = request.extensions().get::<ConnInfo>().and_then(|info| info.from).map(tracing::field::display);
         let span = tracing::error_span!("request", id = NEXT_ID.fetch_add(1, Ordering::Relaxed), route, from);
 
-        let begun = Instant::now();
+        let started = Instant::now();
         let answering = self.0.call(request);
         Box::pin(async move {
             let response = answering.instrument(span).await?;
             // gRPC always answers with HTTP 200. A non-gRPC request to the path of an RPC has only an HTTP status.
             let is_rpc = is_rpc && response.status() == http::StatusCode::OK;
             let code = if is_rpc { rpc_code(&response) } else { Code::Http(response.status().as_u16()) };
-            instruments().requests.observe(route, code, begun.elapsed().as_secs_f64());
+            instruments().requests.observe(route, code, started.elapsed().as_secs_f64());
             Ok(response)
         })
     }

@@ -135,13 +135,13 @@ pub struct Opened {
 pub async fn serve_on(platform: Platform, node: Opened, ready: Ready, http_api: HttpApi) -> CommandResult {
     let Platform { ports, start_replica, open_archive, listen_for_stop } = platform;
     let (app, tasks) = App::start(node, ports, &start_replica, &open_archive, http_api).await?;
-    let ended = tokio::select! {
-        ended = app.run(ready, listen_for_stop) => ended,
+    let result = tokio::select! {
+        result = app.run(ready, listen_for_stop) => result,
         failure = tasks.failed() => Err(failure),
     };
 
     app.drain(tasks).await;
-    ended
+    result
 }
 
 struct App {
@@ -178,13 +178,14 @@ impl App {
         http_api: HttpApi,
     ) -> Result<(Self, Tasks), Failure> {
         // Open the replica. If it has lost data, the node gets a new identity here.
-        let ran_at = hodei_client::pki::node_files::noted_address(&dir);
-        let advertise = address(&reach, &config, &dir, ran_at.as_deref()).await?;
-        let before = identity.start_counter;
+        let previous_address = hodei_client::pki::node_files::noted_address(&dir);
+        let advertise = address(&reach, &config, &dir, previous_address.as_deref()).await?;
+        let previous_start = identity.start_counter;
         let OpenReplica { mut identity, credentials, dialing, peers, handle } =
             replica::open_or_replace(&config, &dir, identity, &advertise, start_replica).await?;
-        let broken = |error: hodei_client::pki::PkiError| Failure::other(format!("{}: {error}", dir.path().display()));
-        let serving = watch::Sender::new(Arc::new(credentials.server_config().map_err(broken)?));
+        let pki_failure =
+            |error: hodei_client::pki::PkiError| Failure::other(format!("{}: {error}", dir.path().display()));
+        let serving = watch::Sender::new(Arc::new(credentials.server_config().map_err(pki_failure)?));
         if !identity.log_begun {
             identity.log_begun = true;
             dir.write_identity(&identity)?;
@@ -193,17 +194,18 @@ impl App {
         let dir = Arc::new(dir);
         let subject = credentials::node(identity.cluster_id, identity.node_id);
         let http_port = HttpPort::new(dir.clone(), credentials.authority.clone(), subject, &advertise, &config.web);
-        let serving_http = watch::Sender::new(Arc::new(http_port.load()?));
+        let http_tls = watch::Sender::new(Arc::new(http_port.load()?));
 
-        let own = Arc::new(Announcer::start(&dir, &identity, &advertise, before, config.finalize_after)?);
+        let own = Arc::new(Announcer::start(&dir, &identity, &advertise, previous_start, config.finalize_after)?);
         let founding = credentials.key_ring.founding();
         let myself =
             Arc::new(LocalNode { cluster: identity.cluster_id, founding, node: identity.node_id, own: own.clone() });
 
         // Stay silent if a copy of this node may run at its previous address. Earlier releases did not record that
         // address in the data directory, so fall back to the state.
-        let ran_at = ran_at.or_else(|| handle.inspect(|state| Some(state.member(myself.node)?.address.clone())));
-        let suspect = twin::suspect(ran_at.as_deref(), &advertise);
+        let previous_address =
+            previous_address.or_else(|| handle.inspect(|state| Some(state.member(myself.node)?.address.clone())));
+        let suspect = twin::suspect(previous_address.as_deref(), &advertise);
         if suspect.is_none() {
             peers.speak();
         }
@@ -283,10 +285,10 @@ impl App {
         };
 
         // Serve, and keep the certificates fresh.
-        let mut tasks = app.spawn(ports, http_api, serving.subscribe(), serving_http.subscribe())?;
+        let mut tasks = app.spawn(ports, http_api, serving.subscribe(), http_tls.subscribe())?;
         tasks.run(
             "HTTP certificate renewal",
-            http_port.run(serving_http, app.authorities.subscribe(), own.clone(), app.stop.clone()),
+            http_port.run(http_tls, app.authorities.subscribe(), own.clone(), app.stop.clone()),
         );
 
         let renewal = Renewal {
@@ -319,9 +321,9 @@ impl App {
         let unready: health::Unready = Arc::new(move || cluster.unready());
 
         // Provisioning may open additional listeners for its workers.
-        let (listeners, further) = mpsc::channel(4);
+        let (listeners, extra_listeners) = mpsc::channel(4);
         let agents = provisioning::Agents::new(&self.dir.join("providers"));
-        let acting = provisioning::Provisioner {
+        let provisioner = provisioning::Provisioner {
             sources: self.work.sources.clone(),
             handle: self.handle.clone(),
             cluster: self.identity.cluster_id,
@@ -332,20 +334,20 @@ impl App {
             agents: agents.clone(),
             notes: self.work.peer.explainer.notes.clone(),
         };
-        let first = provisioning::wanted()?;
-        tasks.run("worker provisioning", provisioning::run(acting, first, self.stop.clone()));
+        let initial_providers = provisioning::wanted()?;
+        tasks.run("worker provisioning", provisioning::run(provisioner, initial_providers, self.stop.clone()));
 
         let (http1, connections) = mpsc::channel(64);
         let (tls_streams, streams) = mpsc::channel(64);
-        let incoming = listener::incoming(grpc, further, streams, http1, tls, http_tls, self.stop.clone());
+        let incoming = listener::incoming(grpc, extra_listeners, streams, http1, tls, http_tls, self.stop.clone());
 
         // All servers share the same routes and layers.
         let api = http_api(services.clone());
         let rpcs = grpc::routes(&services, &self.handle, unready.clone()).into_axum_router();
         let routes = Routes::from(rpcs.merge(api).merge(ports::agents::routes(self.handle.clone(), agents))).prepare();
-        let ending = self.stop.clone();
-        let ends = MapResponseLayer::new(move |response| drain::until(&ending, response));
-        let known = StateRegistry::new(self.identity.cluster_id, self.handle.clone(), self.authorities.clone());
+        let stop = self.stop.clone();
+        let drain_layer = MapResponseLayer::new(move |response| drain::until(&stop, response));
+        let registry = StateRegistry::new(self.identity.cluster_id, self.handle.clone(), self.authorities.clone());
 
         let (log, lines) = audit::Log::new();
         let directory = self.dir.join(audit::DIRECTORY);
@@ -353,8 +355,8 @@ impl App {
         let writer = audit::Writer { directory, handle: self.handle.clone(), keep, lines };
         tasks.run("audit log", writer.run(self.stop.clone()));
 
-        let auth = AuthLayer::new(Arc::new(known), Origins::new(&self.config.web.http_allow_origins), log);
-        let service = Measure.layer(ends.layer(auth.layer(routes.clone())));
+        let auth = AuthLayer::new(Arc::new(registry), Origins::new(&self.config.web.http_allow_origins), log);
+        let service = Measure.layer(drain_layer.layer(auth.layer(routes.clone())));
 
         if let Some(socket) = http {
             let plain = http::serve(socket, tls_streams, unready, service.clone(), self.stop.clone());
@@ -371,7 +373,7 @@ impl App {
         ] {
             let serving = server
                 .layer(Measure)
-                .layer(ends.clone())
+                .layer(drain_layer.clone())
                 .layer(auth.clone())
                 .add_routes(routes.clone())
                 .serve_with_incoming_shutdown(incoming, self.stop.clone().cancelled_owned());
@@ -468,7 +470,7 @@ impl App {
 
     /// Prints `ready` when the node is ready, then waits for a reason to stop.
     async fn run(&self, ready: Ready, listen_for_stop: ListenForStop) -> CommandResult {
-        let told_to_stop =
+        let stop_signal =
             listen_for_stop().map_err(|error| Failure::other(format!("cannot listen for signals: {error}")))?;
         let myself = self.myself.clone();
         let peers = self.peers.clone();
@@ -476,11 +478,11 @@ impl App {
         let twin = TwinDetector { myself, peers, dir };
         tracing::info!(node = self.myself.node, cluster = %self.myself.cluster, address = self.myself.address(), "serving");
 
-        let becoming = async {
+        let becoming_ready = async {
             founding::complete(&self.handle, &self.dir, &self.identity, &self.credentials, &self.myself).await?;
             self.founded.cancel();
             if ready == Ready::TakesJobs {
-                takes_jobs(&self.handle, self.myself.node).await;
+                wait_until_ready(&self.handle, self.myself.node).await;
                 stdio::line("ready")?;
             }
             std::future::pending::<Result<(), Failure>>().await
@@ -490,21 +492,21 @@ impl App {
         }
 
         tokio::select! {
-            () = told_to_stop => Ok(0),
+            () = stop_signal => Ok(0),
             other = twin.found(self.suspect.clone()) => Err(other),
             fatal = self.handle.fatal() => Err(Failure::other(fatal.to_string())),
-            () = left(&self.handle, self.myself.node, &self.removed) => {
+            () = wait_until_removed(&self.handle, self.myself.node, &self.removed) => {
                 Err(Failure::not_allowed(format!("node {} was removed from the cluster", self.myself.node)))
             }
-            ended = becoming => ended.map(|()| 0),
+            result = becoming_ready => result.map(|()| 0),
         }
     }
 
     /// Hands the leadership over, waits for requests in flight, and stops. Every step has a timeout.
     async fn drain(self, tasks: Tasks) {
         tracing::info!("stopping");
-        let leads = matches!(*self.handle.leadership().borrow(), Leadership::Leading { .. });
-        if leads && self.handle.status().voters.len() > 1 {
+        let is_leader = matches!(*self.handle.leadership().borrow(), Leadership::Leading { .. });
+        if is_leader && self.handle.status().voters.len() > 1 {
             match timeout(LEADER_TRANSFER_TIMEOUT + self.handle.slack(), self.handle.transfer_leader(None)).await {
                 Ok(Ok(_)) => tracing::info!("transferred leadership"),
                 Ok(Err(error)) => tracing::warn!(%error, "cannot transfer leadership"),
@@ -522,11 +524,16 @@ impl App {
 }
 
 /// The address at which others reach this node.
-async fn address(reach: &Reach, config: &Config, dir: &DataDir, ran_at: Option<&str>) -> Result<String, Failure> {
+async fn address(
+    reach: &Reach,
+    config: &Config,
+    dir: &DataDir,
+    previous_address: Option<&str>,
+) -> Result<String, Failure> {
     let book = dir.read_toml::<Book>("peers.toml")?.unwrap_or_default();
     let members: Vec<_> =
         book.entries().map(|(_, address, _)| address.to_owned()).chain(config.peers.iter().cloned()).collect();
-    match reach.find(&members, ran_at, None).await {
+    match reach.find(&members, previous_address, None).await {
         // A single node works without an address that others can reach.
         Err(failure) if members.is_empty() => {
             tracing::warn!("{failure}");
@@ -537,12 +544,12 @@ async fn address(reach: &Reach, config: &Config, dir: &DataDir, ran_at: Option<&
 }
 
 /// Resolves once this node answers linearizable reads and is a voter.
-async fn takes_jobs(handle: &Handle, me: NodeId) {
+async fn wait_until_ready(handle: &Handle, me: NodeId) {
     let mut changes = handle.subscribe(Topic::Any);
     loop {
         let read = handle.read(Instant::now() + Duration::from_secs(1)).await;
-        let voter = handle.status().voters.contains(&me);
-        if voter && read.is_ok_and(|view| view.state.cluster().is_some()) {
+        let is_voter = handle.status().voters.contains(&me);
+        if is_voter && read.is_ok_and(|view| view.state.cluster().is_some()) {
             return;
         }
         // A change of Raft's membership is not a change of the state and causes no notification, so poll as well.
@@ -551,22 +558,22 @@ async fn takes_jobs(handle: &Handle, me: NodeId) {
 }
 
 /// Resolves once this node has left the cluster: its removal is committed, and Raft no longer counts it as a voter or
-/// learner. Until then the others may need its vote, even for the change that removes it. `told` is
+/// learner. Until then the others may need its vote, even for the change that removes it. `removal_reported` is
 /// cancelled when another member reports that the node was removed, which ends the wait at once.
-async fn left(handle: &Handle, me: NodeId, told: &CancellationToken) {
+async fn wait_until_removed(handle: &Handle, me: NodeId, removal_reported: &CancellationToken) {
     let mut members = handle.subscribe(Topic::Members);
     let removed = |state: &State| state.member(me).is_some_and(|member| member.removed_at.is_some());
-    while !told.is_cancelled() && !handle.inspect(removed) {
+    while !removal_reported.is_cancelled() && !handle.inspect(removed) {
         tokio::select! {
-            () = told.cancelled() => {}
+            () = removal_reported.cancelled() => {}
             changed = members.changed() => if changed.is_err() { return std::future::pending().await },
         }
     }
 
-    let out = async {
-        while handle.status().counts_in(me) && !told.is_cancelled() {
+    let leaving = async {
+        while handle.status().counts_in(me) && !removal_reported.is_cancelled() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    let _ = timeout(LEAVE_TIMEOUT, out).await;
+    let _ = timeout(LEAVE_TIMEOUT, leaving).await;
 }

@@ -43,9 +43,9 @@ use crate::{
 };
 
 /// What error messages call the directory.
-const WHAT: &str = "directory";
+const DIRECTORY_LABEL: &str = "directory";
 /// Written last: without it, the files are not complete.
-const COMPLETE: &str = "nodes/cluster.toml";
+const PLAN_FILE: &str = "nodes/cluster.toml";
 /// What the directory may contain.
 const ALLOWED_ENTRIES: [&str; 4] = ["nodes", "agents", "admin", "lost+found"];
 /// The largest cluster has seven nodes. Some may have to join again.
@@ -77,48 +77,48 @@ pub fn make(path: &Path, ttl: Duration) -> Result<bool, Failure> {
         return Err(Failure::bad_input("--ttl: expected 1s to 366 days"));
     }
 
-    let files = Files::new(WHAT, path);
-    let fail = |error: io::Error| files.not_writable(&error);
-    durable::make_directory(path).map_err(fail)?;
+    let files = Files::new(DIRECTORY_LABEL, path);
+    let not_writable = |error: io::Error| files.not_writable(&error);
+    durable::make_directory(path).map_err(not_writable)?;
     // The lock is held until this function returns, so that two processes do not mix their files.
-    let directory = fs::File::open(path).map_err(fail)?;
-    directory.lock().map_err(fail)?;
-    if files.read(COMPLETE)?.is_some() {
+    let directory = fs::File::open(path).map_err(not_writable)?;
+    directory.lock().map_err(not_writable)?;
+    if files.read(PLAN_FILE)?.is_some() {
         return Ok(false);
     }
 
-    let mut names = fs::read_dir(path).map_err(fail)?.flatten().map(|entry| entry.file_name());
+    let mut names = fs::read_dir(path).map_err(not_writable)?.flatten().map(|entry| entry.file_name());
     if let Some(name) = names.find(|name| !ALLOWED_ENTRIES.iter().any(|allowed| name == *allowed)) {
-        let at = path.display();
+        let location = path.display();
         let name = name.display();
-        return Err(Failure::bad_input(format!("the {WHAT} {at} is not empty, it holds {name}")));
+        return Err(Failure::bad_input(format!("the {DIRECTORY_LABEL} {location} is not empty, it holds {name}")));
     }
 
     let cluster_id = ClusterId(Uuid::now_v7().as_u128());
     let expires_at = clock::unix_seconds().saturating_add_unsigned(ttl.as_secs());
-    let authority = Authority::create(cluster_id).map_err(broken)?;
-    let mut founder = prepare::write_admin(&files, &authority, cluster_id)?;
-    files.write("nodes/ca.pem", authority.pem().as_bytes(), durable::PUBLIC)?;
-    files.write("nodes/ca.key", authority.key_pem().as_bytes(), durable::SECRET)?;
+    let ca = Authority::create(cluster_id).map_err(broken)?;
+    let mut founder = prepare::write_admin(&files, &ca, cluster_id)?;
+    files.write("nodes/ca.pem", ca.pem().as_bytes(), durable::PUBLIC)?;
+    files.write("nodes/ca.key", ca.key_pem().as_bytes(), durable::SECRET)?;
 
     for (role, uses, name) in
         [(Role::Node, NODE_TOKEN_USES, "nodes/token"), (Role::Agent, AGENT_TOKEN_USES, "agents/token")]
     {
-        let token = Token::new(role, authority.hash(), Secret::random());
+        let token = Token::new(role, ca.hash(), Secret::random());
         let path = files.join(name);
         if let Some(parent) = path.parent() {
-            durable::make_directory(parent).map_err(fail)?;
+            durable::make_directory(parent).map_err(not_writable)?;
         }
         // The file gets no checksum, so that its content can be passed to any command as a token.
         let text = format!("{}\n", token.reveal());
-        durable::write(&path, text.as_bytes(), durable::SECRET).map_err(fail)?;
+        durable::write(&path, text.as_bytes(), durable::SECRET).map_err(not_writable)?;
 
         let id = TokenId(Uuid::now_v7().as_u128());
         let secret = base32::encode(&token.secret_hash());
         founder.tokens.push(FirstToken { id, role, secret, uses, expires_at });
     }
 
-    files.write_toml(COMPLETE, &Plan { cluster_id, expires_at, founder })?;
+    files.write_toml(PLAN_FILE, &Plan { cluster_id, expires_at, founder })?;
     Ok(true)
 }
 
@@ -128,7 +128,7 @@ pub fn make(path: &Path, ttl: Duration) -> Result<bool, Failure> {
 /// Bad input if files are missing or have expired, or if `--peer` is not set. Otherwise as for [`prepare::join`].
 #[boxed]
 pub async fn enter(node: &Node, from: &Path) -> Result<Identity, Refused> {
-    let files = Files::new(WHAT, from);
+    let files = Files::new(DIRECTORY_LABEL, from);
     let peers = &node.config.peers;
     let Some(first) = peers.first() else {
         return Err(Failure::bad_input("--bootstrap needs --peer with the addresses of all nodes").into());
@@ -139,43 +139,44 @@ pub async fn enter(node: &Node, from: &Path) -> Result<Identity, Refused> {
     let token = token.map_err(|error| Failure::bad_input(format!("cannot read {}: {error}", path.display())))?;
     let token: Token = token.parse().map_err(|error| Failure::bad_input(format!("{}: {error}", path.display())))?;
 
-    let me = node.reachable(peers, JOIN_TIMEOUT).await?;
-    let mut others: Vec<_> = peers.iter().filter(|peer| !peer.eq_ignore_ascii_case(&me)).cloned().collect();
+    let own_address = node.reachable(peers, JOIN_TIMEOUT).await?;
+    let mut others: Vec<_> = peers.iter().filter(|peer| !peer.eq_ignore_ascii_case(&own_address)).cloned().collect();
     others.sort();
     others.dedup();
 
     let plan = files.read_toml::<Plan>("cluster.toml")?;
-    let left = plan.as_ref().map_or(0, |plan| plan.expires_at.saturating_sub(clock::unix_seconds()));
-    let left = Duration::from_secs(u64::try_from(left).unwrap_or(0));
-    let founds = first.eq_ignore_ascii_case(&me);
+    let time_left = plan.as_ref().map_or(0, |plan| plan.expires_at.saturating_sub(clock::unix_seconds()));
+    let time_left = Duration::from_secs(u64::try_from(time_left).unwrap_or(0));
+    let is_founder = first.eq_ignore_ascii_case(&own_address);
     node.keep_settings()?;
     // The responder stops when this function returns. After that, the node's real server answers on the socket.
-    let _responder = wait_for(first, node, &files, plan.as_ref())?;
+    let _responder = start_responder(first, node, &files, plan.as_ref())?;
 
-    if founds {
-        match agreement::seek(&others, first, &token, left).await {
+    if is_founder {
+        match agreement::seek(&others, first, &token, time_left).await {
             Ok(Discovery::Cluster) => {}
             Ok(Discovery::Nothing) => return Ok(found(node, &files)?),
             // The files have expired, so founding fails with an error that explains this.
-            Err(_) if left.is_zero() => return Ok(found(node, &files)?),
+            Err(_) if time_left.is_zero() => return Ok(found(node, &files)?),
             Err(failure) => return Err(failure.into()),
         }
     }
 
     tracing::info!(nodes = others.join(","), "joining");
-    let begin = Instant::now();
+    let started = Instant::now();
     loop {
-        let Refused { mut failure, keep } = match prepare::join(&node.dir, &others, &token, &me, JOIN_TIMEOUT).await {
-            Ok(identity) => return Ok(identity),
-            Err(refused) => refused,
-        };
+        let Refused { mut failure, keep } =
+            match prepare::join(&node.dir, &others, &token, &own_address, JOIN_TIMEOUT).await {
+                Ok(identity) => return Ok(identity),
+                Err(refused) => refused,
+            };
 
         let is_unreachable = failure.exit == failure::code::UNREACHABLE;
-        if is_unreachable && !founds {
+        if is_unreachable && !is_founder {
             failure.message =
                 format!("{}; {first} creates the cluster and must advertise this address", failure.message);
         }
-        if !is_unreachable || begin.elapsed() >= left {
+        if !is_unreachable || started.elapsed() >= time_left {
             return Err(Refused { failure, keep });
         }
         tracing::warn!("{failure}; retrying");
@@ -184,37 +185,44 @@ pub async fn enter(node: &Node, from: &Path) -> Result<Identity, Refused> {
 
 /// Starts to answer the first node that this node has no cluster yet. Returns `None` if some bootstrap files are
 /// missing, for example because they were deleted after the founding: no answer is needed then.
-fn wait_for(first: &str, node: &Node, files: &Files, plan: Option<&Plan>) -> Result<Option<WaitResponder>, Failure> {
+fn start_responder(
+    first: &str,
+    node: &Node,
+    files: &Files,
+    plan: Option<&Plan>,
+) -> Result<Option<WaitResponder>, Failure> {
     let (Some(plan), Some(certificate), Some(key), Some(sockets)) =
         (plan, files.read_pem("ca.pem")?, files.read_pem("ca.key")?, &node.sockets)
     else {
         return Ok(None);
     };
-    let authority = Authority::load(&certificate, &key).map_err(broken)?;
-    WaitResponder::for_first(first, &sockets.grpc, plan.cluster_id, &authority).map(Some)
+    let ca = Authority::load(&certificate, &key).map_err(broken)?;
+    WaitResponder::for_first(first, &sockets.grpc, plan.cluster_id, &ca).map(Some)
 }
 
 fn found(node: &Node, files: &Files) -> Result<Identity, Failure> {
-    let at = files.path().display();
+    let location = files.path().display();
     let read = |name: &str| {
         files.read_pem(name)?.ok_or_else(|| {
-            Failure::bad_input(format!("{at} has no {name}: expected the nodes/ directory that `bootstrap` creates"))
+            Failure::bad_input(format!(
+                "{location} has no {name}: expected the nodes/ directory that `bootstrap` creates"
+            ))
         })
     };
 
     let certificate = read("ca.pem")?;
     let key = read("ca.key")?;
     let plan = files.read_toml::<Plan>("cluster.toml")?;
-    let plan = plan.ok_or_else(|| Failure::bad_input(format!("{at} is incomplete: cluster.toml is missing")))?;
+    let plan = plan.ok_or_else(|| Failure::bad_input(format!("{location} is incomplete: cluster.toml is missing")))?;
     if plan.expires_at <= clock::unix_seconds() {
         return Err(Failure::bad_input(format!(
-            "the files in {at} have expired, and no other node answers. If the cluster is new, create new files with \
+            "the files in {location} have expired, and no other node answers. If the cluster is new, create new files with \
              `hodei-node bootstrap`. If this node has lost its data directory, start the others first"
         )));
     }
 
-    let authority = Authority::load(&certificate, &key).map_err(broken)?;
-    prepare::found_with(&node.dir, plan.cluster_id, &authority, plan.founder)
+    let ca = Authority::load(&certificate, &key).map_err(broken)?;
+    prepare::found_with(&node.dir, plan.cluster_id, &ca, plan.founder)
 }
 
 #[cfg(test)]
@@ -265,7 +273,7 @@ mod tests {
         assert!(!make(&dir, FILES_TTL).unwrap());
         assert_eq!(all_files(&dir), made);
         // What a crash has left is made anew.
-        fs::remove_file(dir.join(COMPLETE)).unwrap();
+        fs::remove_file(dir.join(PLAN_FILE)).unwrap();
         assert!(make(&dir, FILES_TTL).unwrap());
         assert_ne!(all_files(&dir), made);
     }
@@ -291,10 +299,13 @@ mod tests {
         let files = base.path().join("files/nodes");
         let first = node(base.path(), "n1", &["first:50051"]).await;
         let identity = enter(&first, &files).await.unwrap();
-        let plan: Plan = Files::new(WHAT, &files).read_toml("cluster.toml").unwrap().unwrap();
+        let plan: Plan = Files::new(DIRECTORY_LABEL, &files).read_toml("cluster.toml").unwrap().unwrap();
         assert_eq!((identity.node_id, identity.cluster_id), (1, plan.cluster_id));
         assert_eq!(first.dir.identity().unwrap().unwrap().founder, Some(plan.founder));
-        assert_eq!(first.dir.read_pem("pki/ca.pem").unwrap(), Files::new(WHAT, &files).read_pem("ca.pem").unwrap());
+        assert_eq!(
+            first.dir.read_pem("pki/ca.pem").unwrap(),
+            Files::new(DIRECTORY_LABEL, &files).read_pem("ca.pem").unwrap()
+        );
     }
 
     #[tokio::test]
@@ -310,7 +321,7 @@ mod tests {
         };
         assert!(refused(&[], &files).await.contains("--peer"));
         assert!(refused(&["first:50051"], base.path()).await.contains("token: No such file"));
-        let plan = Files::new(WHAT, &files);
+        let plan = Files::new(DIRECTORY_LABEL, &files);
         let expired = Plan { expires_at: 7, ..plan.read_toml("cluster.toml").unwrap().unwrap() };
         plan.write_toml("cluster.toml", &expired).unwrap();
         assert!(refused(&["first:50051"], &files).await.contains("have expired"));

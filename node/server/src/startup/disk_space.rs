@@ -22,7 +22,7 @@ pub async fn wait(dir: &Path) {
     let mut has_waited = false;
     loop {
         let dir = dir.to_owned();
-        let Ok(Some((full, bytes))) = spawn_blocking(move || lacking(&dir)).await else { break };
+        let Ok(Some((full, bytes))) = spawn_blocking(move || find_full_directory(&dir)).await else { break };
         if !has_waited {
             has_waited = true;
             tracing::error!(
@@ -41,11 +41,11 @@ pub async fn wait(dir: &Path) {
 
 /// The first directory that lacks space, and the bytes that it needs. Each directory is tested, because it may be a
 /// separate mount. Other errors are ignored here; the start reports them.
-fn lacking(dir: &Path) -> Option<(PathBuf, u64)> {
+fn find_full_directory(dir: &Path) -> Option<(PathBuf, u64)> {
     let for_wal = Storage::default().log.wal.segment_bytes + OTHER_BYTES;
-    let needs = [(dir.join("wal"), for_wal), (dir.join("db"), OTHER_BYTES), (dir.to_owned(), OTHER_BYTES)];
+    let required = [(dir.join("wal"), for_wal), (dir.join("db"), OTHER_BYTES), (dir.to_owned(), OTHER_BYTES)];
     let is_full = |error: io::Error| matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
-    needs.into_iter().find(|(dir, bytes)| try_to_allocate(dir, *bytes).is_err_and(is_full))
+    required.into_iter().find(|(dir, bytes)| try_to_allocate(dir, *bytes).is_err_and(is_full))
 }
 
 /// Allocates an unnamed temporary file. Unlike `statvfs`, this accounts for quotas and for blocks reserved for root.

@@ -19,9 +19,9 @@ use serde::{Deserialize, Serialize};
 use crate::data_dir::{DataDir, Identity};
 
 /// In the log's directory.
-const IN_LOG: &str = "wal/owner.toml";
+const OWNER_FILE: &str = "wal/owner.toml";
 /// In the data directory, which may be on another disk than the log.
-const BESIDE_LOG: &str = "log-owner.toml";
+const RECORD_FILE: &str = "log-owner.toml";
 
 /// The content of `wal/owner.toml`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,8 +59,8 @@ pub fn check(dir: &DataDir, identity: &Identity) -> Result<(), String> {
     }
 
     let me = Owner::new(identity.cluster_id, identity.node_id);
-    let refuse = |why: String| Err(format!("{}: {why}", Quarantine::Contradiction.code()));
-    match dir.read_toml::<Owner>(IN_LOG) {
+    let refuse = |reason: String| Err(format!("{}: {reason}", Quarantine::Contradiction.code()));
+    match dir.read_toml::<Owner>(OWNER_FILE) {
         Ok(Some(owner)) if owner == me => Ok(()),
         Ok(Some(Owner { cluster_id, node_id })) => refuse(format!(
             "{} is the log of node {node_id} of cluster {cluster_id}, and this is node {}",
@@ -68,18 +68,20 @@ pub fn check(dir: &DataDir, identity: &Identity) -> Result<(), String> {
             me.node_id
         )),
         Ok(None)
-            if dir.read_toml::<OwnerRecord>(BESIDE_LOG).is_ok_and(|noted| permits(noted.as_ref(), &me, identity)) =>
+            if dir
+                .read_toml::<OwnerRecord>(RECORD_FILE)
+                .is_ok_and(|record| may_lack_owner_file(record.as_ref(), &me, identity)) =>
         {
             Ok(())
         }
-        Ok(None) => refuse(format!("{} is missing: the log may be another node's", dir.join(IN_LOG).display())),
+        Ok(None) => refuse(format!("{} is missing: the log may be another node's", dir.join(OWNER_FILE).display())),
         Err(failure) => refuse(format!("{failure}: the log may be another node's")),
     }
 }
 
 /// Whether a log without an owner file may be this node's.
-fn permits(noted: Option<&OwnerRecord>, me: &Owner, identity: &Identity) -> bool {
-    noted.is_none_or(|noted| noted.owner != *me || noted.start_counter < identity.start_counter)
+fn may_lack_owner_file(record: Option<&OwnerRecord>, me: &Owner, identity: &Identity) -> bool {
+    record.is_none_or(|record| record.owner != *me || record.start_counter < identity.start_counter)
 }
 
 /// Records that the log in `wal/` is this node's. Call this after [`check`] has passed and this start is counted.
@@ -89,10 +91,10 @@ fn permits(noted: Option<&OwnerRecord>, me: &Owner, identity: &Identity) -> bool
 pub fn note(dir: &DataDir, identity: &Identity) -> Result<(), Failure> {
     let me = Owner::new(identity.cluster_id, identity.node_id);
     // Write the log's own file first, because the other file says that it exists.
-    if !dir.read_toml(IN_LOG).is_ok_and(|noted| noted.as_ref() == Some(&me)) {
-        dir.write_toml(IN_LOG, &me)?;
+    if !dir.read_toml(OWNER_FILE).is_ok_and(|record| record.as_ref() == Some(&me)) {
+        dir.write_toml(OWNER_FILE, &me)?;
     }
-    dir.write_toml(BESIDE_LOG, &OwnerRecord { owner: me, start_counter: identity.start_counter })
+    dir.write_toml(RECORD_FILE, &OwnerRecord { owner: me, start_counter: identity.start_counter })
 }
 
 /// Allows a log without an owner file, because a new log is about to take its place.
@@ -100,5 +102,5 @@ pub fn note(dir: &DataDir, identity: &Identity) -> Result<(), Failure> {
 /// # Errors
 /// The directory cannot be written.
 pub fn forget(dir: &DataDir) -> Result<(), Failure> {
-    durable::remove(&dir.join(BESIDE_LOG)).map_err(|error| dir.not_writable(&error))
+    durable::remove(&dir.join(RECORD_FILE)).map_err(|error| dir.not_writable(&error))
 }

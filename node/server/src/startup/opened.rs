@@ -113,11 +113,11 @@ impl Node {
 }
 
 impl Sockets {
-    async fn bind(config: &Config, patient: bool) -> Result<Self, Failure> {
-        let grpc = config::bind("listen", &config.listen, patient).await?;
+    async fn bind(config: &Config, wait_for_address: bool) -> Result<Self, Failure> {
+        let grpc = config::bind("listen", &config.listen, wait_for_address).await?;
         let http = match &config.http {
             Http::Off => None,
-            Http::On(address) => Some(config::bind("http", address, patient).await?),
+            Http::On(address) => Some(config::bind("http", address, wait_for_address).await?),
         };
         Ok(Self { grpc, http })
     }

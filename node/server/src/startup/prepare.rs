@@ -36,26 +36,21 @@ use crate::{
 /// Bad input: the directory is not writable.
 pub fn found(dir: &DataDir) -> Result<Identity, Failure> {
     let cluster = ClusterId(Uuid::now_v7().as_u128());
-    let authority = Authority::create(cluster).map_err(broken)?;
-    let founder = write_admin(dir, &authority, cluster)?;
-    found_with(dir, cluster, &authority, founder)
+    let ca = Authority::create(cluster).map_err(broken)?;
+    let founder = write_admin(dir, &ca, cluster)?;
+    found_with(dir, cluster, &ca, founder)
 }
 
 /// Creates node 1 of a cluster whose CA and first administrator exist already.
 ///
 /// # Errors
 /// Bad input: the directory is not writable.
-pub fn found_with(
-    dir: &DataDir,
-    cluster: ClusterId,
-    authority: &Authority,
-    founder: Founder,
-) -> Result<Identity, Failure> {
+pub fn found_with(dir: &DataDir, cluster: ClusterId, ca: &Authority, founder: Founder) -> Result<Identity, Failure> {
     recovery::discard(dir)?;
     let node_key = KeyPair::generate().map_err(broken)?;
-    let node = authority.issue(credentials::node(cluster, 1), &node_key).map_err(broken)?;
+    let node = ca.issue(credentials::node(cluster, 1), &node_key).map_err(broken)?;
 
-    credentials::write_authority(dir, authority)?;
+    credentials::write_authority(dir, ca)?;
     dir.write("pki/node.key", node_key.serialize_pem().as_bytes(), durable::SECRET)?;
     dir.write("pki/node.pem", node.as_bytes(), durable::PUBLIC)?;
     let secrets = credentials::secrets_key_text(&secrets::new_key());
@@ -77,24 +72,25 @@ pub fn found_with(
 ///
 /// # Errors
 /// Bad input: the directory is not writable.
-pub fn write_admin(dir: &Files, authority: &Authority, cluster: ClusterId) -> Result<Founder, Failure> {
-    let (admin, key) = new_admin(dir, authority, cluster)?;
+pub fn write_admin(dir: &Files, ca: &Authority, cluster: ClusterId) -> Result<Founder, Failure> {
+    let (admin, key) = new_admin(dir, ca, cluster)?;
     Ok(Founder { admin, admin_key: base32::encode(&key), tokens: Vec::new() })
 }
 
 /// Writes a new identity to `admin/`, and returns its id and the hash of its key.
-pub(crate) fn new_admin(dir: &Files, authority: &Authority, cluster: ClusterId) -> Result<(UserId, [u8; 32]), Failure> {
+pub(crate) fn new_admin(dir: &Files, ca: &Authority, cluster: ClusterId) -> Result<(UserId, [u8; 32]), Failure> {
     let admin = UserId(Uuid::now_v7().as_u128());
     let key = KeyPair::generate().map_err(broken)?;
-    let certificate = authority.issue(Subject { cluster, caller: Caller::Admin(admin) }, &key).map_err(broken)?;
+    let certificate = ca.issue(Subject { cluster, caller: Caller::Admin(admin) }, &key).map_err(broken)?;
     dir.write("admin/key.pem", key.serialize_pem().as_bytes(), durable::SECRET)?;
     dir.write("admin/cert.pem", certificate.as_bytes(), durable::PUBLIC)?;
-    dir.write("admin/ca.pem", authority.bundle_pem().as_bytes(), durable::PUBLIC)?;
+    dir.write("admin/ca.pem", ca.bundle_pem().as_bytes(), durable::PUBLIC)?;
     Ok((admin, request::key_hash(&key)))
 }
 
 /// The files that let a joining node repeat its request after a crash.
-const FILES: enrol::EnrolmentFiles = enrol::EnrolmentFiles { key: "pki/node.key", memo: "pki/enrolment.toml" };
+const ENROLLMENT_FILES: enrol::EnrolmentFiles =
+    enrol::EnrolmentFiles { key: "pki/node.key", memo: "pki/enrolment.toml" };
 
 /// Checks that a prepared directory belongs to the cluster that a token names.
 ///
@@ -104,7 +100,7 @@ pub fn check_token(dir: &DataDir, token: &Token) -> Result<(), Failure> {
     // The node's chain also has the CAs that were removed.
     let pem = dir.read("pki/ca.pem")?.unwrap_or_default() + "\n" + &dir.read_pem("pki/node.pem")?.unwrap_or_default();
     let known = tls::certificates("ca.pem", pem.as_bytes()).map_err(|error| Failure::other(error.to_string()))?;
-    if known.iter().any(|authority| hodei_common::sha256(authority) == token.authority) {
+    if known.iter().any(|ca| hodei_common::sha256(ca) == token.authority) {
         return Ok(());
     }
 
@@ -117,7 +113,7 @@ pub fn check_token(dir: &DataDir, token: &Token) -> Result<(), Failure> {
 /// Whether an earlier process has begun to join, and may have been admitted.
 #[must_use]
 pub fn has_begun(dir: &DataDir) -> bool {
-    dir.join(FILES.memo).exists()
+    dir.join(ENROLLMENT_FILES.memo).exists()
 }
 
 /// Becomes a member of the token's cluster.
@@ -134,40 +130,39 @@ pub async fn join(
     timeout: Duration,
 ) -> Result<Identity, Refused> {
     if token.role != Role::Node {
-        let is_person = matches!(token.role, Role::User | Role::Admin);
-        let tip = if is_person { ". To use the cluster with this token, run `hodei-node enroll`" } else { "" };
-        let message = format!("the token is for role {}; joining requires a token for role node{tip}", token.role);
+        let is_user = matches!(token.role, Role::User | Role::Admin);
+        let hint = if is_user { ". To use the cluster with this token, run `hodei-node enroll`" } else { "" };
+        let message = format!("the token is for role {}; joining requires a token for role node{hint}", token.role);
         return Err(Failure::not_allowed(message).into());
     }
 
     recovery::discard(dir)?;
-    let admitted = enrol::exchange(dir, FILES, addresses, token, advertise, timeout).await?;
+    let admitted = enrol::exchange(dir, ENROLLMENT_FILES, addresses, token, advertise, timeout).await?;
     // The cluster counts this node as a member now. If writing fails, a retry needs the enrollment files, so keep them.
     persist_admission(dir, &admitted).map_err(|failure| Refused { failure, keep: true })
 }
 
 fn persist_admission(dir: &DataDir, admitted: &Admitted) -> Result<Identity, Failure> {
-    let wrong = |why: String| Failure::other(format!("invalid response from the cluster: {why}"));
+    let invalid = |reason: String| Failure::other(format!("invalid response from the cluster: {reason}"));
     let answer = &admitted.answer;
-    let authority =
-        Authority::load(&answer.ca_bundle_pem, &answer.ca_key_pem).map_err(|error| wrong(error.to_string()))?;
+    let ca = Authority::load(&answer.ca_bundle_pem, &answer.ca_key_pem).map_err(|error| invalid(error.to_string()))?;
     let Caller::Node(node_id) = admitted.subject.caller else {
-        return Err(wrong("the certificate is not a node certificate".into()));
+        return Err(invalid("the certificate is not a node certificate".into()));
     };
     let secrets_key = answer.secrets_key.as_slice().try_into();
-    let secrets_key = secrets_key.map_err(|_| wrong("invalid secrets key".into()))?;
+    let secrets_key = secrets_key.map_err(|_| invalid("invalid secrets key".into()))?;
 
     let cluster_id = admitted.subject.cluster;
     let level = admitted.level;
     let identity = Identity { cluster_id, node_id, start_counter: 0, log_begun: false, level, founder: None };
 
-    credentials::write_authority(dir, &authority)?;
+    credentials::write_authority(dir, &ca)?;
     dir.write(credentials::SECRETS_KEY, credentials::secrets_key_text(secrets_key).as_bytes(), durable::SECRET)?;
     dir.write("pki/node.pem", answer.certificate_pem.as_bytes(), durable::PUBLIC)?;
     dir.write_toml("peers.toml", &hodei_client::pki::book::Book::of(&answer.members, node_id))?;
     dir.write_identity(&identity)?;
 
     // The directory is prepared now, so it does no harm if this file stays.
-    let _ = durable::remove(&dir.join(FILES.memo));
+    let _ = durable::remove(&dir.join(ENROLLMENT_FILES.memo));
     Ok(identity)
 }

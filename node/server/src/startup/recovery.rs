@@ -59,9 +59,9 @@ pub async fn look(dir: &DataDir) -> Result<SalvagedReplica, Failure> {
 ///
 /// # Errors
 /// `peers.toml` cannot be read.
-pub fn others(dir: &DataDir, remains: &SalvagedReplica, me: NodeId) -> Result<Vec<OtherMember>, Failure> {
+pub fn others(dir: &DataDir, salvaged: &SalvagedReplica, me: NodeId) -> Result<Vec<OtherMember>, Failure> {
     let book = dir.read_toml::<Book>("peers.toml")?.unwrap_or_default();
-    let present = remains.state().members().filter(|member| member.id != me && member.removed_at.is_none());
+    let present = salvaged.state().members().filter(|member| member.id != me && member.removed_at.is_none());
     let other =
         |id: NodeId, address: &str| OtherMember { node: id, address: book.address(id).unwrap_or(address).to_owned() };
     Ok(present.map(|member| other(member.id, &member.address)).collect())
@@ -70,13 +70,13 @@ pub fn others(dir: &DataDir, remains: &SalvagedReplica, me: NodeId) -> Result<Ve
 /// The members that still answer. If there are any, the cluster still exists, and a recovery would split it in two.
 #[boxed]
 pub async fn alive(others: &[OtherMember], tls: &Arc<ClientConfig>) -> Vec<OtherMember> {
-    let asked = others.iter().map(|other| async move {
+    let probes = others.iter().map(|other| async move {
         // The node at that address may have another id by now.
         let answer = connector::connect(&other.address, hodei_common::verify::ANY_NODE, tls.clone()).await;
         // A node that refuses this node's certificate is alive as well.
         matches!(answer, Ok(_) | Err(ConnectError::Identity(_))).then(|| other.clone())
     });
-    futures::future::join_all(asked).await.into_iter().flatten().collect()
+    futures::future::join_all(probes).await.into_iter().flatten().collect()
 }
 
 /// Rewrites the data directory so that this node is the cluster's only member.
@@ -84,12 +84,12 @@ pub async fn alive(others: &[OtherMember], tls: &Arc<ClientConfig>) -> Vec<Other
 /// # Errors
 /// The state does not allow this member to continue, or the disk cannot be written.
 #[boxed]
-pub async fn go_on_alone(dir: &DataDir, identity: &Identity, remains: SalvagedReplica) -> Result<(), Failure> {
-    let into = dir.join(RECOVERING);
+pub async fn go_on_alone(dir: &DataDir, identity: &Identity, salvaged: SalvagedReplica) -> Result<(), Failure> {
+    let staging_dir = dir.join(RECOVERING);
     let me = identity.node_id;
     let wall = backup::now();
     discard(dir)?;
-    let written = spawn_blocking(move || remains.write(&into, me, wall)).await;
+    let written = spawn_blocking(move || salvaged.write(&staging_dir, me, wall)).await;
     written.map_err(|error| Failure::other(error.to_string()))?.map_err(|error| Failure::other(error.to_string()))?;
 
     // No other member is left to send Hellos to, or to ask for a new id.

@@ -38,12 +38,12 @@ use crate::{
     pki::credentials,
 };
 
-const KEY: &str = "pki/replacement.key";
+const KEY_FILE: &str = "pki/replacement.key";
 const PROGRESS_FILE: &str = "pki/replacement.toml";
 /// Holds the last damaged replica.
 const DAMAGED: &str = "damaged";
 /// The directories that make up a replica.
-const REPLICA: [&str; 4] = ["wal", "db", "snapshots", "payloads"];
+const REPLICA_DIRS: [&str; 4] = ["wal", "db", "snapshots", "payloads"];
 /// The timeout of one request, including its attempts at all members.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -57,12 +57,12 @@ struct Progress {
     why: String,
     /// Present once the cluster has answered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    answer: Option<Answer>,
+    answer: Option<Admission>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Answer {
+struct Admission {
     node_id: NodeId,
     certificate_pem: String,
     members: Book,
@@ -99,10 +99,10 @@ pub async fn obtain(
         return Err(Failure::other(format!("{why}; no other member is known that could readmit this node")));
     }
 
-    let (key, mut note) = begin_or_resume(dir, why)?;
+    let (key, mut progress) = begin_or_resume(dir, why)?;
     let mut identity = identity.clone();
     let mut message = ReplaceRequest {
-        nonce: base32::decode::<16>(&note.nonce).ok_or_else(|| damaged(dir))?.to_vec(),
+        nonce: base32::decode::<16>(&progress.nonce).ok_or_else(|| damaged(dir))?.to_vec(),
         csr_der: request::create(&key).map_err(broken)?,
         address: address.to_owned(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -133,13 +133,13 @@ pub async fn obtain(
     };
 
     // Store the CA in use. The new replica knows no member's key, so only that CA can vouch for the other nodes.
-    let authority = Authority::load(&answer.ca_bundle_pem, &answer.ca_key_pem);
-    let authority = authority.map_err(|error| Failure::other(format!("invalid response from the cluster: {error}")))?;
-    let answer = check(&identity, &key, &answer)?;
-    credentials::write_authority(dir, &authority)?;
+    let ca = Authority::load(&answer.ca_bundle_pem, &answer.ca_key_pem);
+    let ca = ca.map_err(|error| Failure::other(format!("invalid response from the cluster: {error}")))?;
+    let answer = check_response(&identity, &key, &answer)?;
+    credentials::write_authority(dir, &ca)?;
     // Persist the answer before anything of the old node is changed.
-    note.answer = Some(answer.clone());
-    dir.write_toml(PROGRESS_FILE, &note)?;
+    progress.answer = Some(answer.clone());
+    dir.write_toml(PROGRESS_FILE, &progress)?;
     adopt_new_identity(dir, &identity, &answer)
 }
 
@@ -149,7 +149,7 @@ pub async fn obtain(
 /// The directory cannot be written.
 pub fn forget(dir: &DataDir) -> Result<(), Failure> {
     // Remove the progress file first, so that it never exists without its key.
-    for name in [PROGRESS_FILE, KEY] {
+    for name in [PROGRESS_FILE, KEY_FILE] {
         durable::remove(&dir.join(name)).map_err(|error| dir.not_writable(&error))?;
     }
     Ok(())
@@ -158,40 +158,40 @@ pub fn forget(dir: &DataDir) -> Result<(), Failure> {
 /// Resumes an earlier request, or generates a new key and nonce. The key is written first, so that the progress file
 /// never exists without it.
 fn begin_or_resume(dir: &DataDir, why: &str) -> Result<(KeyPair, Progress), Failure> {
-    if let (Some(note), Some(pem)) = (dir.read_toml::<Progress>(PROGRESS_FILE)?, dir.read(KEY)?) {
-        return Ok((KeyPair::from_pem(&pem).map_err(broken)?, note));
+    if let (Some(progress), Some(pem)) = (dir.read_toml::<Progress>(PROGRESS_FILE)?, dir.read(KEY_FILE)?) {
+        return Ok((KeyPair::from_pem(&pem).map_err(broken)?, progress));
     }
 
     let key = KeyPair::generate().map_err(broken)?;
     let mut nonce = [0; 16];
     rand::rng().fill_bytes(&mut nonce);
-    let note = Progress { nonce: base32::encode(&nonce), why: why.to_owned(), answer: None };
+    let progress = Progress { nonce: base32::encode(&nonce), why: why.to_owned(), answer: None };
 
-    dir.write(KEY, key.serialize_pem().as_bytes(), durable::SECRET)?;
-    dir.write_toml(PROGRESS_FILE, &note)?;
-    Ok((key, note))
+    dir.write(KEY_FILE, key.serialize_pem().as_bytes(), durable::SECRET)?;
+    dir.write_toml(PROGRESS_FILE, &progress)?;
+    Ok((key, progress))
 }
 
 /// Checks that the response is for this node's new key, and returns the parts to persist.
-fn check(identity: &Identity, key: &KeyPair, answer: &EnrollResponse) -> Result<Answer, Failure> {
-    let wrong = |why: &str| Failure::other(format!("invalid response from the cluster: {why}"));
+fn check_response(identity: &Identity, key: &KeyPair, answer: &EnrollResponse) -> Result<Admission, Failure> {
+    let invalid = |why: &str| Failure::other(format!("invalid response from the cluster: {why}"));
     let chain = tls::certificates("certificate", answer.certificate_pem.as_bytes());
-    let chain = chain.map_err(|error| wrong(&error.to_string()))?;
-    let certified = Certified::read(&chain[0]).map_err(|error| wrong(&error.to_string()))?;
+    let chain = chain.map_err(|error| invalid(&error.to_string()))?;
+    let certified = Certified::read(&chain[0]).map_err(|error| invalid(&error.to_string()))?;
 
     match certified.subject.caller {
         Caller::Node(node_id)
             if certified.subject.cluster == identity.cluster_id && certified.key == request::key_hash(key) =>
         {
             let members = Book::of(&answer.members, node_id);
-            Ok(Answer { node_id, certificate_pem: answer.certificate_pem.clone(), members })
+            Ok(Admission { node_id, certificate_pem: answer.certificate_pem.clone(), members })
         }
-        _ => Err(wrong("the certificate is not for this node's new key")),
+        _ => Err(invalid("the certificate is not for this node's new key")),
     }
 }
 
 /// Switches the data directory to the new id. An earlier process may have done some of the steps already.
-fn adopt_new_identity(dir: &DataDir, old: &Identity, answer: &Answer) -> Result<Identity, Failure> {
+fn adopt_new_identity(dir: &DataDir, old: &Identity, answer: &Admission) -> Result<Identity, Failure> {
     let identity = Identity {
         node_id: answer.node_id,
         start_counter: 0,
@@ -202,8 +202,8 @@ fn adopt_new_identity(dir: &DataDir, old: &Identity, answer: &Answer) -> Result<
     };
 
     if old.node_id != answer.node_id {
-        let key = new_key(dir, answer)?;
-        put_away(dir, &REPLICA).map_err(|error| dir.not_writable(&error))?;
+        let key = read_new_key(dir, answer)?;
+        put_away(dir, &REPLICA_DIRS).map_err(|error| dir.not_writable(&error))?;
         dir.write("pki/node.key", key.as_bytes(), durable::SECRET)?;
         dir.write("pki/node.pem", answer.certificate_pem.as_bytes(), durable::PUBLIC)?;
         dir.write_toml("peers.toml", &answer.members)?;
@@ -216,19 +216,20 @@ fn adopt_new_identity(dir: &DataDir, old: &Identity, answer: &Answer) -> Result<
 }
 
 /// Reads the key that the new certificate is for. This is checked before anything of the old node is changed.
-fn new_key(dir: &DataDir, answer: &Answer) -> Result<String, Failure> {
-    let pem = dir.read(KEY)?.ok_or_else(|| Failure::other(format!("{} is missing", dir.join(KEY).display())))?;
+fn read_new_key(dir: &DataDir, answer: &Admission) -> Result<String, Failure> {
+    let pem =
+        dir.read(KEY_FILE)?.ok_or_else(|| Failure::other(format!("{} is missing", dir.join(KEY_FILE).display())))?;
     let key = KeyPair::from_pem(&pem).map_err(broken)?;
     let chain = tls::certificates("certificate", answer.certificate_pem.as_bytes()).map_err(|_| damaged(dir))?;
     let certified = Certified::read(&chain[0]).map_err(|_| damaged(dir))?;
 
     if certified.key != request::key_hash(&key) {
-        let note = dir.join(PROGRESS_FILE);
-        let key = dir.join(KEY);
+        let progress = dir.join(PROGRESS_FILE);
+        let key = dir.join(KEY_FILE);
         return Err(Failure::other(format!(
             "{} does not match the certificate in {}; restore the right key, or empty the data directory and join again",
             key.display(),
-            note.display()
+            progress.display()
         )));
     }
     Ok(pem)
@@ -239,12 +240,12 @@ fn new_key(dir: &DataDir, answer: &Answer) -> Result<String, Failure> {
 /// # Errors
 /// The disk cannot be written.
 pub fn put_away(dir: &DataDir, parts: &[&str]) -> io::Result<()> {
-    let away = dir.join(DAMAGED);
-    durable::make_directory(&away)?;
+    let damaged_dir = dir.join(DAMAGED);
+    durable::make_directory(&damaged_dir)?;
 
     for part in parts {
         let from = dir.join(part);
-        let to = away.join(part);
+        let to = damaged_dir.join(part);
         if !from.exists() {
             continue;
         }
@@ -253,17 +254,17 @@ pub fn put_away(dir: &DataDir, parts: &[&str]) -> io::Result<()> {
             fs::remove_dir_all(&to)?;
         }
         match fs::rename(&from, &to) {
-            Err(error) if error.kind() == io::ErrorKind::ResourceBusy => put_away_inside(&from)?,
+            Err(error) if error.kind() == io::ErrorKind::ResourceBusy => empty_mount_point(&from)?,
             renamed => renamed?,
         }
     }
 
-    durable::sync_directory(&away)?;
+    durable::sync_directory(&damaged_dir)?;
     durable::sync_directory(Path::new(dir.path()))
 }
 
 /// Empties a mount point, which cannot be renamed. Its files go to a directory `damaged/` on the same file system.
-fn put_away_inside(mount: &Path) -> io::Result<()> {
+fn empty_mount_point(mount: &Path) -> io::Result<()> {
     let names = fs::read_dir(mount)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>()?;
     let names: Vec<_> = names.into_iter().filter(|name| name != DAMAGED && name != "lost+found").collect();
     if names.is_empty() {
@@ -271,16 +272,16 @@ fn put_away_inside(mount: &Path) -> io::Result<()> {
         return Ok(());
     }
 
-    let away = mount.join(DAMAGED);
-    if away.exists() {
-        fs::remove_dir_all(&away)?;
+    let damaged_dir = mount.join(DAMAGED);
+    if damaged_dir.exists() {
+        fs::remove_dir_all(&damaged_dir)?;
     }
-    fs::create_dir(&away)?;
+    fs::create_dir(&damaged_dir)?;
     for name in names {
-        fs::rename(mount.join(&name), away.join(&name))?;
+        fs::rename(mount.join(&name), damaged_dir.join(&name))?;
     }
 
-    durable::sync_directory(&away)?;
+    durable::sync_directory(&damaged_dir)?;
     durable::sync_directory(mount)
 }
 
@@ -295,8 +296,8 @@ pub mod tests {
 
     /// Checks what an interrupted replacement has left, and leaves it as it is.
     pub fn check_left(dir: &DataDir) -> Result<(), Failure> {
-        match dir.read_toml::<Progress>(PROGRESS_FILE)?.and_then(|note| note.answer) {
-            Some(answer) => new_key(dir, &answer).map(drop),
+        match dir.read_toml::<Progress>(PROGRESS_FILE)?.and_then(|progress| progress.answer) {
+            Some(answer) => read_new_key(dir, &answer).map(drop),
             None => Ok(()),
         }
     }
@@ -305,15 +306,15 @@ pub mod tests {
     fn a_mount_point_is_emptied_once() {
         let mount = tempfile::tempdir().unwrap();
         let segment = mount.path().join("1.wal");
-        let away = mount.path().join(DAMAGED);
+        let damaged_dir = mount.path().join(DAMAGED);
         fs::create_dir(mount.path().join("lost+found")).unwrap();
         for content in ["old", "new"] {
             fs::write(&segment, content).unwrap();
             // An interrupted replacement does it again.
-            put_away_inside(mount.path()).unwrap();
-            put_away_inside(mount.path()).unwrap();
+            empty_mount_point(mount.path()).unwrap();
+            empty_mount_point(mount.path()).unwrap();
             assert!(!segment.exists());
-            assert_eq!(fs::read_to_string(away.join("1.wal")).unwrap(), content);
+            assert_eq!(fs::read_to_string(damaged_dir.join("1.wal")).unwrap(), content);
         }
         assert!(mount.path().join("lost+found").exists());
     }

@@ -40,7 +40,7 @@ use crate::{
 };
 
 /// The subdirectory into which the backup is decrypted.
-const OPENED: &str = "backup";
+const DECRYPTED_DIR: &str = "backup";
 /// A cluster counts as alive for this long after it wrote its heartbeat to the backup store.
 const LIVENESS_WINDOW_MS: u64 = 180_000;
 /// How far this machine's clock may be behind that of the lost cluster.
@@ -96,13 +96,13 @@ impl Source {
         let mut place = Place { to: to.clone(), ..configured.unwrap_or_default() };
         place.settings.extend(settings);
         let store = Store::open(&place).map_err(Failure::bad_input)?;
-        let found = list_backups(&store).await?;
+        let backups = list_backups(&store).await?;
         let name = match wanted {
             Some(wanted) => wanted,
-            None => newest_plausible(&store, &found, &to).await?,
+            None => newest_plausible(&store, &backups, &to).await?,
         };
 
-        let older = found.iter().rev().find(|other| other.cluster == name.cluster && **other < name);
+        let older = backups.iter().rev().find(|other| other.cluster == name.cluster && **other < name);
         let older = older.map(|older| format!("{to}/{older}"));
         Ok(Self::Object { store, name, older })
     }
@@ -114,7 +114,7 @@ impl Source {
     #[boxed]
     pub async fn check_dead(&self) -> Result<(), Failure> {
         let Self::Object { store, name, .. } = self else { return Ok(()) };
-        read_alive(store, &name.alive()).await?.map_or(Ok(()), check_silent)
+        read_heartbeat(store, &name.alive()).await?.map_or(Ok(()), check_heartbeat_expired)
     }
 
     /// Fetches the backup and decrypts it into `directory`, which must be empty. `key` is the path of the key file.
@@ -123,11 +123,11 @@ impl Source {
     /// The backup cannot be read, is damaged, or needs another key or a later release.
     #[boxed]
     pub async fn open(&self, key: &Path, directory: &Path) -> Result<OpenedBackup, Failure> {
-        let unwritten =
+        let not_writable =
             |error: io::Error| Failure::bad_input(format!("cannot write to {}: {error}", directory.display()));
         let sealed = directory.join("sealed");
-        let into = directory.join(OPENED);
-        fs::create_dir_all(&into).map_err(unwritten)?;
+        let into = directory.join(DECRYPTED_DIR);
+        fs::create_dir_all(&into).map_err(not_writable)?;
 
         let file = match self {
             Self::File(path) => path.clone(),
@@ -176,40 +176,40 @@ async fn list_backups(store: &Store) -> Result<Vec<Name>, Failure> {
         objects.extend(store.list(&directory).await.map_err(unreachable)?);
     }
 
-    let mut found: Vec<_> = names::of(&objects).into_iter().map(|(name, _)| name).collect();
-    found.sort();
-    Ok(found)
+    let mut backups: Vec<_> = names::of(&objects).into_iter().map(|(name, _)| name).collect();
+    backups.sort();
+    Ok(backups)
 }
 
 /// The newest backup that is not dated in the future, or the newest of all if every backup is.
-async fn newest_plausible(store: &Store, found: &[Name], to: &str) -> Result<Name, Failure> {
-    let newest = newest(found, to)?;
-    let heartbeat = read_alive(store, &newest.alive()).await?;
+async fn newest_plausible(store: &Store, backups: &[Name], to: &str) -> Result<Name, Failure> {
+    let newest = newest(backups, to)?;
+    let heartbeat = read_heartbeat(store, &newest.alive()).await?;
 
     // A backup that is ahead of both this machine's clock and the cluster's last heartbeat had a wrong clock.
     let heartbeat_at = Millis(heartbeat.map_or(u64::MAX, |heartbeat| heartbeat.at_ms));
     let present = now().max(heartbeat_at).plus(LIVENESS_WINDOW_MS);
-    let plausible = found.iter().rev().find(|name| name.taken_at <= present);
+    let plausible = backups.iter().rev().find(|name| name.taken_at <= present);
     Ok(plausible.cloned().unwrap_or(newest))
 }
 
-async fn read_alive(store: &Store, name: &str) -> Result<Option<StoreHeartbeat>, Failure> {
+async fn read_heartbeat(store: &Store, name: &str) -> Result<Option<StoreHeartbeat>, Failure> {
     let text = store.get(name).await.map_err(|error| Failure::unreachable(error.to_string()))?;
     Ok(text.and_then(|text| StoreHeartbeat::read(&text)))
 }
 
 /// Fails if the heartbeat is recent.
-fn check_silent(alive: StoreHeartbeat) -> Result<(), Failure> {
-    let ago = now().0.saturating_sub(alive.at_ms);
-    if ago >= LIVENESS_WINDOW_MS {
+fn check_heartbeat_expired(alive: StoreHeartbeat) -> Result<(), Failure> {
+    let age_ms = now().0.saturating_sub(alive.at_ms);
+    if age_ms >= LIVENESS_WINDOW_MS {
         return Ok(());
     }
 
     Err(Failure::bad_input(format!(
         "this cluster was alive {} s ago, according to its heartbeat in the backup store. If a node is left, use `recover`. For a \
          rehearsal, use --as-copy. If all nodes are lost, wait {} s, or use --force",
-        ago / 1_000,
-        (LIVENESS_WINDOW_MS - ago).div_ceil(1_000)
+        age_ms / 1_000,
+        (LIVENESS_WINDOW_MS - age_ms).div_ceil(1_000)
     )))
 }
 
@@ -219,14 +219,14 @@ fn split(address: &str) -> Option<(String, Name)> {
     Some((address[..at].to_owned(), Name::read(&address[at + 1..])?))
 }
 
-fn newest(found: &[Name], to: &str) -> Result<Name, Failure> {
-    let newest = found.last().ok_or_else(|| {
+fn newest(backups: &[Name], to: &str) -> Result<Name, Failure> {
+    let newest = backups.last().ok_or_else(|| {
         Failure::bad_input(format!(
             "{to} has no backup below CLUSTER/N/; if the backup files are directly in it, name one"
         ))
     })?;
 
-    let mut clusters: Vec<_> = found.iter().map(|name| name.cluster.as_str()).collect();
+    let mut clusters: Vec<_> = backups.iter().map(|name| name.cluster.as_str()).collect();
     clusters.sort_unstable();
     clusters.dedup();
     if clusters.len() > 1 {
@@ -242,8 +242,8 @@ fn newest(found: &[Name], to: &str) -> Result<Name, Failure> {
 pub struct OpenedBackup {
     pub about: Manifest,
     directory: std::path::PathBuf,
-    remains: SalvagedReplica,
-    authority: Authority,
+    replica: SalvagedReplica,
+    ca: Authority,
     /// The content of `pki/secrets.key`.
     secrets_key: String,
 }
@@ -251,7 +251,7 @@ pub struct OpenedBackup {
 impl OpenedBackup {
     /// Reads and validates the decrypted files. Blocking.
     fn read(directory: std::path::PathBuf, keys: &BTreeMap<std::path::PathBuf, String>) -> io::Result<Self> {
-        let damaged = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
+        let damaged = |reason: String| io::Error::new(io::ErrorKind::InvalidData, reason);
         let read =
             |name: &str| fs::read_to_string(directory.join(name)).map_err(|error| damaged(format!("{name}: {error}")));
 
@@ -265,20 +265,19 @@ impl OpenedBackup {
         }
 
         let key = |name: &str| keys.get(Path::new(name)).ok_or_else(|| damaged(format!("{name} is missing")));
-        let authority =
-            Authority::load(key("pki/ca.pem")?, key("pki/ca.key")?).map_err(|error| damaged(error.to_string()))?;
+        let ca = Authority::load(key("pki/ca.pem")?, key("pki/ca.key")?).map_err(|error| damaged(error.to_string()))?;
 
-        let remains = SalvagedReplica::of_copy(&directory.join("state.snap"), &directory.join("payloads"));
-        let remains = remains.map_err(|error| damaged(error.to_string()))?;
-        if remains.state().cluster().is_none_or(|cluster| cluster.id.to_string() != about.cluster) {
+        let replica = SalvagedReplica::of_copy(&directory.join("state.snap"), &directory.join("payloads"));
+        let replica = replica.map_err(|error| damaged(error.to_string()))?;
+        if replica.state().cluster().is_none_or(|cluster| cluster.id.to_string() != about.cluster) {
             return Err(damaged("the state belongs to another cluster".into()));
         }
-        Ok(Self { about, directory, remains, authority, secrets_key: key(SECRETS_KEY)?.clone() })
+        Ok(Self { about, directory, replica, ca, secrets_key: key(SECRETS_KEY)?.clone() })
     }
 
     #[must_use]
     pub fn state(&self) -> &State {
-        self.remains.state()
+        self.replica.state()
     }
 
     /// The age of the backup. `None` if the backup is dated in the future, which means that a clock is wrong.
@@ -297,8 +296,8 @@ impl OpenedBackup {
     #[boxed]
     pub async fn check_dead_in(&self, place: &Place) -> Result<(), Failure> {
         let Ok(store) = Store::open(place) else { return Ok(()) };
-        let alive = read_alive(&store, &format!("{}/{ALIVE}", self.about.cluster)).await;
-        alive.ok().flatten().map_or(Ok(()), check_silent)
+        let alive = read_heartbeat(&store, &format!("{}/{ALIVE}", self.about.cluster)).await;
+        alive.ok().flatten().map_or(Ok(()), check_heartbeat_expired)
     }
 
     /// The nodes of the cluster that still answer.
@@ -307,19 +306,19 @@ impl OpenedBackup {
     /// The CA in the backup cannot issue certificates.
     #[boxed]
     pub async fn alive(&self, dir: &DataDir) -> Result<Vec<recovery::OtherMember>, Failure> {
-        let others = recovery::others(dir, &self.remains, 0)?;
+        let others = recovery::others(dir, &self.replica, 0)?;
         let Some(first) = others.first() else { return Ok(Vec::new()) };
-        Ok(recovery::alive(&others, &self.dialing(first.node)?).await)
+        Ok(recovery::alive(&others, &self.probe_tls_config(first.node)?).await)
     }
 
     /// A TLS configuration for probing the lost nodes, with a fresh key and a certificate for `node`.
-    fn dialing(&self, node: NodeId) -> Result<Arc<ClientConfig>, Failure> {
+    fn probe_tls_config(&self, node: NodeId) -> Result<Arc<ClientConfig>, Failure> {
         let key = KeyPair::generate().map_err(|error| Failure::other(error.to_string()))?;
-        let chain = self.authority.issue(credentials::node(self.cluster(), node), &key);
+        let chain = self.ca.issue(credentials::node(self.cluster(), node), &key);
         let chain = chain.map_err(|error| Failure::other(error.to_string()))?;
 
         let key = key.serialize_pem();
-        let config = tls::client_config(self.authority.pem().as_bytes(), Some((chain.as_bytes(), key.as_bytes())));
+        let config = tls::client_config(self.ca.pem().as_bytes(), Some((chain.as_bytes(), key.as_bytes())));
         config.map(Arc::new).map_err(|error| Failure::other(error.to_string()))
     }
 
@@ -359,27 +358,27 @@ impl OpenedBackup {
 
         let copy = as_copy.then(|| ClusterId::of_copy(Uuid::now_v7().as_u128()));
         if let Some(copy) = copy {
-            self.authority = Authority::create(copy).map_err(|error| Failure::other(error.to_string()))?;
+            self.ca = Authority::create(copy).map_err(|error| Failure::other(error.to_string()))?;
             self.secrets_key = credentials::secrets_key_text(&secrets::new_key()).to_string();
         }
         let cluster_id = copy.unwrap_or_else(|| self.cluster());
 
-        let admin = prepare::new_admin(dir, &self.authority, cluster_id)?;
+        let admin = prepare::new_admin(dir, &self.ca, cluster_id)?;
         let backup = Backup { taken_at: Millis(self.about.taken_at_ms), replace, admin, copy };
 
         // Write the replica, which assigns the new node's id.
-        let remains = self.remains;
+        let replica = self.replica;
         let into = dir.join(RECOVERING);
         let opened = self.directory;
         let restoring = into.clone();
-        let written = spawn_blocking(move || remains.write_restored(&restoring, &backup, now())).await;
+        let written = spawn_blocking(move || replica.write_restored(&restoring, &backup, now())).await;
         let node_id = written
             .map_err(|error| Failure::other(error.to_string()))?
             .map_err(|error| Failure::other(error.to_string()))?;
-        let chain = self.authority.issue(credentials::node(cluster_id, node_id), &key);
+        let chain = self.ca.issue(credentials::node(cluster_id, node_id), &key);
         let chain = chain.map_err(|error| Failure::other(error.to_string()))?;
 
-        let moved = || -> io::Result<()> {
+        let move_payloads = || -> io::Result<()> {
             let payloads = opened.join("payloads");
             if payloads.exists() {
                 fs::rename(payloads, into.join("payloads"))?;
@@ -387,11 +386,11 @@ impl OpenedBackup {
             fs::remove_dir_all(&opened)?;
             durable::sync_directory(&into)
         };
-        moved().map_err(|error| dir.not_writable(&error))?;
+        move_payloads().map_err(|error| dir.not_writable(&error))?;
 
         hodei_state::failpoint!("restore::before-keys");
-        dir.write("pki/ca.key", self.authority.key_pem().as_bytes(), durable::SECRET)?;
-        dir.write("pki/ca.pem", self.authority.bundle_pem().as_bytes(), durable::PUBLIC)?;
+        dir.write("pki/ca.key", self.ca.key_pem().as_bytes(), durable::SECRET)?;
+        dir.write("pki/ca.pem", self.ca.bundle_pem().as_bytes(), durable::PUBLIC)?;
         dir.write(SECRETS_KEY, self.secrets_key.as_bytes(), durable::SECRET)?;
         dir.write("pki/node.key", key.serialize_pem().as_bytes(), durable::SECRET)?;
         dir.write("pki/node.pem", chain.as_bytes(), durable::PUBLIC)?;
@@ -418,8 +417,9 @@ mod tests {
             let place = place.clone();
             async move { Source::find(from.as_deref(), Some(&place), BTreeMap::new()).await }
         };
-        let why = |found: Result<Source, Failure>| found.err().map(|failure| failure.message).unwrap_or_default();
-        assert!(why(find(None).await).contains("has no backup"));
+        let reason =
+            |backups: Result<Source, Failure>| backups.err().map(|failure| failure.message).unwrap_or_default();
+        assert!(reason(find(None).await).contains("has no backup"));
         let store = Store::open(&place).unwrap();
         let [old, new] = ["c1/0/2020-12-21T09-30-00Z", "c1/9/2020-12-20T09-30-00Z"].map(|name| format!("{name}{END}"));
         for name in [&old, &new, &format!(".snapshot/{old}"), &format!("lost+found/{old}")] {
@@ -439,9 +439,9 @@ mod tests {
             assert_eq!(&named(&find(None).await.unwrap()).0, expected, "the cluster's last clock decides");
         }
         store.put(&format!("c2/0/2026-12-21T09-30-00Z{END}"), vec![1].into()).await.unwrap();
-        assert!(why(find(None).await).contains("name one"));
+        assert!(reason(find(None).await).contains("name one"));
         let of_one = find(Some(dir.path().join("c1").display().to_string())).await.unwrap();
         assert_eq!(named(&of_one).0, new.trim_start_matches("c1/"));
-        assert!(why(Source::find(None, None, BTreeMap::new()).await).contains("no [backup]"));
+        assert!(reason(Source::find(None, None, BTreeMap::new()).await).contains("no [backup]"));
     }
 }

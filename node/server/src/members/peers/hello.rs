@@ -182,17 +182,17 @@ impl Greeter {
         let mut ticks = time::interval(HELLO_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut book = self.peers.book();
-        let mut under_way = HashSet::new();
-        let mut greetings = JoinSet::new();
+        let mut in_flight = HashSet::new();
+        let mut hellos = JoinSet::new();
 
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                _ = ticks.tick() => self.greet(&mut under_way, &mut greetings),
-                Some(done) = greetings.join_next() => match done {
+                _ = ticks.tick() => self.send_hellos(&mut in_flight, &mut hellos),
+                Some(joined) = hellos.join_next() => match joined {
                     Ok((to, answer)) => {
-                        under_way.remove(&to);
-                        self.answered(&to, answer);
+                        in_flight.remove(&to);
+                        self.handle_result(&to, answer);
                     }
                     Err(error) => tracing::error!(%error, "a Hello task failed"),
                 },
@@ -202,7 +202,7 @@ impl Greeter {
     }
 
     /// Sends a Hello to every member and seed that has none in flight.
-    fn greet(&self, under_way: &mut HashSet<Recipient>, greetings: &mut JoinSet<HelloResult>) {
+    fn send_hellos(&self, in_flight: &mut HashSet<Recipient>, hellos: &mut JoinSet<HelloResult>) {
         let view = self.handle.view();
         let raft = self.handle.status();
         self.peers.follow(&view.state, &raft);
@@ -217,14 +217,14 @@ impl Greeter {
         let members: Vec<_> = self.peers.book().borrow().entries().map(|(node, ..)| Recipient::Member(node)).collect();
         for to in members.into_iter().chain(self.seeds.iter().cloned().map(Recipient::Seed)) {
             let Some(channel) = self.channel(&to) else { continue };
-            if under_way.insert(to.clone()) {
+            if in_flight.insert(to.clone()) {
                 let request = self.myself.request(&self.peers, view.position.index);
                 let peers = self.peers.clone();
-                let begun = Instant::now();
-                greetings.spawn(async move {
+                let sent_at = Instant::now();
+                hellos.spawn(async move {
                     let answer = say(&peers, channel, request).await;
                     if let Ok(answer) = &answer {
-                        peers.round_trips.lock().entry(answer.node_id).or_default().note(begun.elapsed());
+                        peers.round_trips.lock().entry(answer.node_id).or_default().note(sent_at.elapsed());
                     }
                     (to, answer)
                 });
@@ -241,7 +241,7 @@ impl Greeter {
         }
     }
 
-    fn answered(&mut self, to: &Recipient, answer: Result<HelloResponse, Status>) {
+    fn handle_result(&mut self, to: &Recipient, answer: Result<HelloResponse, Status>) {
         match answer {
             Ok(answer) => {
                 if let Recipient::Seed(address) = to {
@@ -271,17 +271,17 @@ impl Greeter {
     fn heard(&mut self, answer: &HelloResponse) {
         self.peers.heard(answer);
 
-        let in_a_row = self.deaf.entry(answer.node_id).or_default();
-        *in_a_row = if answer.unreachable.is_empty() { 0 } else { *in_a_row + 1 };
-        if *in_a_row == UNREACHABLE_ANSWERS {
+        let consecutive = self.deaf.entry(answer.node_id).or_default();
+        *consecutive = if answer.unreachable.is_empty() { 0 } else { *consecutive + 1 };
+        if *consecutive == UNREACHABLE_ANSWERS {
             let node = answer.node_id;
-            let why = &answer.unreachable;
+            let reason = &answer.unreachable;
             tracing::warn!(
-                "node {node} cannot reach this node at {why}; set --advertise to an address that other nodes can reach"
+                "node {node} cannot reach this node at {reason}; set --advertise to an address that other nodes can reach"
             );
         }
 
-        self.peers.hear_of_self(&self.myself, answer);
+        self.peers.check_superseded(&self.myself, answer);
         for (node, address) in &answer.members {
             self.peers.learn(*node, address, answer.start_counters.get(node).copied().unwrap_or(0));
         }
@@ -302,17 +302,17 @@ impl Greeter {
 /// Sends another Hello to every recently heard member, and waits up to [`Peers::just_now`] for the answers. A member
 /// that does not answer counts as [`missed`](Peers::missed).
 pub async fn ask_again(peers: &Peers, myself: &LocalNode, applied_index: u64) {
-    let asked = peers.all_heard_within(peers.just_now).into_iter().filter_map(|node| {
-        let saying = say(peers, peers.channel_to(node)?, myself.request(peers, applied_index));
+    let hellos = peers.all_heard_within(peers.just_now).into_iter().filter_map(|node| {
+        let hello = say(peers, peers.channel_to(node)?, myself.request(peers, applied_index));
         Some(async move {
-            match time::timeout(peers.patience(peers.just_now), saying).await {
+            match time::timeout(peers.with_slack(peers.just_now), hello).await {
                 Ok(Ok(answer)) => peers.heard(&answer),
                 Ok(Err(status)) => peers.missed(node, &status),
                 Err(_) => peers.missed(node, &Status::deadline_exceeded("no answer in time")),
             }
         })
     });
-    futures::future::join_all(asked).await;
+    futures::future::join_all(hellos).await;
 }
 
 /// Sends one Hello.
@@ -321,7 +321,7 @@ pub async fn ask_again(peers: &Peers, myself: &LocalNode, applied_index: u64) {
 /// The request times out, or the other node rejects it.
 pub async fn say(peers: &Peers, channel: Channel, request: HelloRequest) -> Result<HelloResponse, Status> {
     let mut request = tonic::Request::new(request);
-    let timeout = peers.patience(HELLO_TIMEOUT);
+    let timeout = peers.with_slack(HELLO_TIMEOUT);
     request.set_timeout(timeout);
 
     match time::timeout(timeout, PeerServiceClient::new(channel).hello(request)).await {

@@ -52,7 +52,7 @@ pub struct Sighting {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Lane {
+enum ChannelKind {
     Control,
     Bulk,
 }
@@ -62,8 +62,8 @@ pub struct Peers {
     me: NodeId,
     tls: watch::Receiver<Arc<ClientConfig>>,
     book: watch::Sender<Book>,
-    channels: Mutex<HashMap<(NodeId, Lane), (String, Channel)>>,
-    began: Instant,
+    channels: Mutex<HashMap<(NodeId, ChannelKind), (String, Channel)>>,
+    started_at: Instant,
     sightings: Mutex<HashMap<NodeId, Sighting>>,
     /// A member counts as alive if it was heard within this time.
     pub just_now: Duration,
@@ -87,7 +87,7 @@ impl Peers {
             tls,
             book: watch::channel(book).0,
             channels: Mutex::default(),
-            began: Instant::now(),
+            started_at: Instant::now(),
             sightings: Mutex::default(),
             just_now,
             slack: Mutex::default(),
@@ -162,14 +162,15 @@ impl Peers {
     /// Whether a member is known to reach the leader. False for older releases, which do not report a missing leader.
     #[must_use]
     pub fn reaches_leader(&self, node: NodeId) -> bool {
-        let tells = || node == self.me || self.sighting(node).is_some_and(|seen| seen.upgraded.speaks >= HEALTH_LEVEL);
-        self.is_healthy(node) && tells()
+        let reports_health =
+            || node == self.me || self.sighting(node).is_some_and(|seen| seen.upgraded.speaks >= HEALTH_LEVEL);
+        self.is_healthy(node) && reports_health()
     }
 
     /// When a member was last seen healthy, or when this process started if it never was.
     #[must_use]
     pub fn last_healthy(&self, node: NodeId) -> Instant {
-        self.healthy_at.lock().get(&node).copied().unwrap_or(self.began)
+        self.healthy_at.lock().get(&node).copied().unwrap_or(self.started_at)
     }
 
     /// Whether a member is this node, or was heard recently.
@@ -183,13 +184,13 @@ impl Peers {
     #[must_use]
     pub fn leader(&self, raft: &Status) -> Option<NodeId> {
         let majority = || raft.voters.iter().filter(|&&voter| self.answers(voter)).count() * 2 > raft.voters.len();
-        let stands = |leader| self.answers(leader) && (leader != self.me || majority());
-        raft.leader.filter(|&leader| raft.quorum && stands(leader))
+        let is_confirmed = |leader| self.answers(leader) && (leader != self.me || majority());
+        raft.leader.filter(|&leader| raft.quorum && is_confirmed(leader))
     }
 
     /// Extends a timeout by the slack for slow disks and networks.
-    fn patience(&self, usual: Duration) -> Duration {
-        usual + *self.slack.lock()
+    fn with_slack(&self, timeout: Duration) -> Duration {
+        timeout + *self.slack.lock()
     }
 
     /// The live member with the highest sustained round-trip time.
@@ -225,7 +226,7 @@ impl Peers {
     }
 
     /// Notifies [`Peers::followed`] if the answer shows that another process has superseded this one.
-    fn hear_of_self(&self, myself: &hello::LocalNode, answer: &HelloResponse) {
+    fn check_superseded(&self, myself: &hello::LocalNode, answer: &HelloResponse) {
         let address = answer.members.get(&self.me);
         let start = answer.start_counters.get(&self.me);
         if let (Some(address), Some(&start)) = (address, start)
@@ -262,28 +263,28 @@ impl Peers {
         if node == self.me {
             return Instant::now();
         }
-        self.sightings.lock().get(&node).map_or(self.began, |sighting| sighting.at)
+        self.sightings.lock().get(&node).map_or(self.started_at, |sighting| sighting.at)
     }
 
-    /// Whether a member was heard within `span`, and has not failed to answer since.
+    /// Whether a member was heard within `window`, and has not failed to answer since.
     #[must_use]
-    pub fn heard_within(&self, node: NodeId, span: Duration) -> bool {
-        let span = self.patience(span);
-        self.sightings.lock().get(&node).is_some_and(|sighting| !sighting.lost && sighting.at.elapsed() <= span)
+    pub fn heard_within(&self, node: NodeId, window: Duration) -> bool {
+        let window = self.with_slack(window);
+        self.sightings.lock().get(&node).is_some_and(|sighting| !sighting.lost && sighting.at.elapsed() <= window)
     }
 
-    /// The members that were heard within `span`, and have not failed to answer since.
+    /// The members that were heard within `window`, and have not failed to answer since.
     #[must_use]
-    pub fn all_heard_within(&self, span: Duration) -> Vec<NodeId> {
-        self.upgraded_within(span).into_keys().collect()
+    pub fn all_heard_within(&self, window: Duration) -> Vec<NodeId> {
+        self.upgraded_within(window).into_keys().collect()
     }
 
-    /// The upgrade status of each member that was heard within `span` and has not failed to answer since.
+    /// The upgrade status of each member that was heard within `window` and has not failed to answer since.
     #[must_use]
-    pub fn upgraded_within(&self, span: Duration) -> Heard {
-        let span = self.patience(span);
+    pub fn upgraded_within(&self, window: Duration) -> Heard {
+        let window = self.with_slack(window);
         let sightings = self.sightings.lock();
-        let heard = sightings.iter().filter(|(_, sighting)| !sighting.lost && sighting.at.elapsed() <= span);
+        let heard = sightings.iter().filter(|(_, sighting)| !sighting.lost && sighting.at.elapsed() <= window);
         heard.map(|(&node, sighting)| (node, sighting.upgraded)).collect()
     }
 
@@ -297,13 +298,13 @@ impl Peers {
     /// unknown or messages are held back.
     #[must_use]
     pub fn channel_to(&self, node: NodeId) -> Option<Channel> {
-        self.channel_on(node, Lane::Control)
+        self.cached_channel(node, ChannelKind::Control)
     }
 
     /// Like [`Peers::channel_to`], but on a separate connection, so that large transfers do not hold up Raft.
     #[must_use]
     pub fn bulk_channel_to(&self, node: NodeId) -> Option<Channel> {
-        self.channel_on(node, Lane::Bulk)
+        self.cached_channel(node, ChannelKind::Bulk)
     }
 
     /// A new channel, which shares its connection with no other.
@@ -319,17 +320,17 @@ impl Peers {
         self.book.borrow().address(node).map(str::to_owned)
     }
 
-    fn channel_on(&self, node: NodeId, lane: Lane) -> Option<Channel> {
+    fn cached_channel(&self, node: NodeId, kind: ChannelKind) -> Option<Channel> {
         let address = self.address_to_dial(node)?;
         let mut channels = self.channels.lock();
-        if let Some((known, channel)) = channels.get(&(node, lane))
-            && *known == address
+        if let Some((cached_address, channel)) = channels.get(&(node, kind))
+            && *cached_address == address
         {
             return Some(channel.clone());
         }
 
         let channel = self.new_channel(node, &address)?;
-        channels.insert((node, lane), (address, channel.clone()));
+        channels.insert((node, kind), (address, channel.clone()));
         Some(channel)
     }
 

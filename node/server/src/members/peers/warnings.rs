@@ -45,11 +45,11 @@ const MAX_REPORT_CHARS: usize = 400;
 pub struct Warnings {
     own: Mutex<Option<Dates>>,
     /// This node's agents that are overdue for renewal, each with the age of its certificate in seconds.
-    late: Mutex<Agents<u64>>,
+    late: Mutex<AgentReports<u64>>,
     /// What this node's agents lack.
-    lacking: Mutex<Agents<String>>,
+    lacking: Mutex<AgentReports<String>>,
     /// The workers that fail to start jobs that other workers can start, each with an example. Set only on the leader.
-    defects: Mutex<Agents<JobId>>,
+    defects: Mutex<AgentReports<JobId>>,
     others: Mutex<HashMap<NodeId, (v1::Warnings, Instant)>>,
     /// The logs whose second copy belongs on this node but is missing.
     pub lacking_logs: SharedMissingLogs,
@@ -81,16 +81,16 @@ pub struct Warnings {
 
 /// Reports about agents, by worker id, with their time of arrival.
 #[derive(Default)]
-struct Agents<T>(BTreeMap<String, (T, Instant)>);
+struct AgentReports<T>(BTreeMap<String, (T, Instant)>);
 
-impl<T: Clone> Agents<T> {
+impl<T: Clone> AgentReports<T> {
     /// Records a report about an agent. `None` clears the agent's warning.
-    fn heard(&mut self, worker: WorkerId, what: Option<T>) {
+    fn heard(&mut self, worker: WorkerId, warning: Option<T>) {
         let worker = worker.to_string();
-        match what {
+        match warning {
             None => drop(self.0.remove(&worker)),
-            Some(what) if self.0.len() < MAX_AGENTS || self.0.contains_key(&worker) => {
-                self.0.insert(worker, (what, Instant::now()));
+            Some(warning) if self.0.len() < MAX_AGENTS || self.0.contains_key(&worker) => {
+                self.0.insert(worker, (warning, Instant::now()));
             }
             Some(_) => {}
         }
@@ -98,7 +98,7 @@ impl<T: Clone> Agents<T> {
 
     fn fresh(&mut self) -> BTreeMap<String, T> {
         self.0.retain(|_, (_, heard)| heard.elapsed() < REPORT_TTL);
-        self.0.iter().map(|(worker, (what, _))| (worker.clone(), what.clone())).collect()
+        self.0.iter().map(|(worker, (warning, _))| (worker.clone(), warning.clone())).collect()
     }
 }
 
@@ -203,16 +203,16 @@ impl Warnings {
         }
 
         let others = self.others.lock();
-        let (told, _) = others.get(&node).filter(|(_, heard)| heard.elapsed() < REPORT_TTL)?;
+        let (report, _) = others.get(&node).filter(|(_, heard)| heard.elapsed() < REPORT_TTL)?;
         // Releases before 0.5.0 send only the finding, not `lacks_leader`.
-        let lacks_leader = told.lacks_leader || told.findings.iter().any(|finding| finding.code == CUT_OFF);
-        told.disk_hangs.then_some(Unhealthy::DiskHangs).or(lacks_leader.then_some(Unhealthy::NoLeader))
+        let lacks_leader = report.lacks_leader || report.findings.iter().any(|finding| finding.code == CUT_OFF);
+        report.disk_hangs.then_some(Unhealthy::DiskHangs).or(lacks_leader.then_some(Unhealthy::NoLeader))
     }
 
     /// Whether logs take too much of a node's disk.
     #[must_use]
     pub fn has_full_logs(&self, me: NodeId, node: NodeId) -> bool {
-        self.all(me).get(&node).is_some_and(|told| told.full_logs)
+        self.all(me).get(&node).is_some_and(|report| report.full_logs)
     }
 
     pub fn holds_back(&self, disk_is_short: bool, jobs: Vec<JobId>) {
@@ -222,15 +222,15 @@ impl Warnings {
     /// Whether another node has reported that it has no disk space for the largest logs.
     #[must_use]
     pub fn is_disk_short(&self, node: NodeId) -> bool {
-        self.others.lock().get(&node).is_some_and(|(told, _)| told.disk_is_short)
+        self.others.lock().get(&node).is_some_and(|(report, _)| report.disk_is_short)
     }
 
     /// The jobs whose output any node holds back.
     #[must_use]
     pub fn held_logs(&self) -> Vec<JobId> {
         let mut jobs = self.held_logs.lock().1.clone();
-        for (told, _) in self.others.lock().values().filter(|(_, heard)| heard.elapsed() < PRESSURE_TTL) {
-            jobs.extend(told.held_logs.iter().filter_map(|job| job.parse::<JobId>().ok()));
+        for (report, _) in self.others.lock().values().filter(|(_, heard)| heard.elapsed() < PRESSURE_TTL) {
+            jobs.extend(report.held_logs.iter().filter_map(|job| job.parse::<JobId>().ok()));
         }
         jobs
     }
@@ -238,16 +238,19 @@ impl Warnings {
     /// The disk pressure of each node that has reported recently; `None` for a node with enough space.
     #[must_use]
     pub fn pressures(&self, me: NodeId) -> BTreeMap<NodeId, Option<Pressure>> {
-        let pressure = |told: &v1::Warnings| Pressure {
-            excess: told.excess_bytes,
-            swept_at: Millis(told.swept_at_ms),
-            refuses_files: told.refuses_files,
+        let pressure = |report: &v1::Warnings| Pressure {
+            excess: report.excess_bytes,
+            swept_at: Millis(report.swept_at_ms),
+            refuses_files: report.refuses_files,
         };
 
         let others = self.others.lock();
         let fresh = others.iter().filter(|(_, (_, heard))| heard.elapsed() < PRESSURE_TTL);
         let own = Some(*self.pressure.lock()).filter(|own| own.excess > 0);
-        fresh.map(|(node, (told, _))| (*node, told.full_logs.then(|| pressure(told)))).chain([(me, own)]).collect()
+        fresh
+            .map(|(node, (report, _))| (*node, report.full_logs.then(|| pressure(report))))
+            .chain([(me, own)])
+            .collect()
     }
 
     /// The number of logs whose second copy belongs on this node but is missing.
@@ -259,14 +262,14 @@ impl Warnings {
     /// A warning about nodes whose logs take too much of the disk.
     #[must_use]
     pub fn of_space(&self, me: NodeId) -> Option<String> {
-        let full = self.all(me).into_iter().filter(|(_, told)| told.full_logs);
+        let full = self.all(me).into_iter().filter(|(_, report)| report.full_logs);
         let full: Vec<_> = full.map(|(node, _)| node.to_string()).collect();
         let (nodes, have) = if full.len() == 1 { ("node", "has") } else { ("nodes", "have") };
-        let what = format!(
+        let warning = format!(
             "{nodes} {} {have} no more room for logs; if too few have, the oldest jobs are removed",
             full.join(", ")
         );
-        (!full.is_empty()).then_some(what)
+        (!full.is_empty()).then_some(warning)
     }
 
     pub fn follow_backlog(&self, backlog: SharedBacklog) {
@@ -280,14 +283,15 @@ impl Warnings {
     /// The nodes and workers that do not renew their certificates, each as `kind/id` with a warning.
     #[must_use]
     pub fn late(&self, me: NodeId) -> Vec<(String, String)> {
-        let say =
+        let overdue =
             |kind: &str, id: String, age: u64| (format!("{kind}/{id}"), not_renewed(&format!("{kind} {id}"), age));
-        let of_one = |(node, told): (NodeId, v1::Warnings)| {
-            let own = (told.certificate_age_s > OVERDUE_AGE_SECS)
-                .then(|| say("node", node.to_string(), told.certificate_age_s));
-            own.into_iter().chain(told.late_agents.into_iter().map(move |(worker, age)| say("worker", worker, age)))
+        let warnings_of_node = |(node, report): (NodeId, v1::Warnings)| {
+            let own = (report.certificate_age_s > OVERDUE_AGE_SECS)
+                .then(|| overdue("node", node.to_string(), report.certificate_age_s));
+            own.into_iter()
+                .chain(report.late_agents.into_iter().map(move |(worker, age)| overdue("worker", worker, age)))
         };
-        self.all(me).into_iter().flat_map(of_one).collect()
+        self.all(me).into_iter().flat_map(warnings_of_node).collect()
     }
 
     /// Records the findings of this node's local checks.
@@ -303,8 +307,8 @@ impl Warnings {
     /// The findings of the nodes that have the shortage with this code.
     #[must_use]
     pub fn short_of(&self, me: NodeId, code: &str) -> BTreeMap<NodeId, Finding> {
-        let shortage = |told: v1::Warnings| told.findings.into_iter().find(|found| found.code == code);
-        self.all(me).into_iter().filter_map(|(node, told)| Some((node, shortage(told)?))).collect()
+        let shortage = |report: v1::Warnings| report.findings.into_iter().find(|found| found.code == code);
+        self.all(me).into_iter().filter_map(|(node, report)| Some((node, shortage(report)?))).collect()
     }
 
     /// Records the fingerprint of this node's backup settings, or 0 if it has none.
@@ -315,7 +319,7 @@ impl Warnings {
     /// The fingerprint of the backup settings of each node that reports one.
     #[must_use]
     pub fn backup_settings(&self, me: NodeId) -> Vec<(NodeId, u64)> {
-        self.all(me).into_iter().filter_map(|(node, told)| Some((node, told.backup_settings?))).collect()
+        self.all(me).into_iter().filter_map(|(node, report)| Some((node, report.backup_settings?))).collect()
     }
 
     /// Records the fingerprint of this node's archive settings, or 0 if it has none.
@@ -326,7 +330,7 @@ impl Warnings {
     /// The fingerprint of the archive settings of each node that reports one.
     #[must_use]
     pub fn archive_settings(&self, me: NodeId) -> Vec<(NodeId, u64)> {
-        self.all(me).into_iter().filter_map(|(node, told)| Some((node, told.archive_settings?))).collect()
+        self.all(me).into_iter().filter_map(|(node, report)| Some((node, report.archive_settings?))).collect()
     }
 
     /// Records the error of each secret source on this node, or an empty string if the source works.
@@ -338,8 +342,8 @@ impl Warnings {
     #[must_use]
     pub fn secret_sources(&self, me: NodeId) -> BTreeMap<String, BTreeMap<NodeId, String>> {
         let mut sources: BTreeMap<String, BTreeMap<NodeId, String>> = BTreeMap::new();
-        for (node, told) in self.all(me) {
-            for (source, error) in told.secret_sources {
+        for (node, report) in self.all(me) {
+            for (source, error) in report.secret_sources {
                 sources.entry(source).or_default().insert(node, error);
             }
         }
@@ -349,7 +353,7 @@ impl Warnings {
     /// The findings of all nodes' local checks.
     #[must_use]
     pub fn findings(&self, me: NodeId) -> Vec<Finding> {
-        self.all(me).into_values().flat_map(|told| told.findings).collect()
+        self.all(me).into_values().flat_map(|report| report.findings).collect()
     }
 
     #[must_use]
@@ -363,7 +367,7 @@ impl Warnings {
 
         let late = late.into_iter().map(|(worker, age)| not_renewed(&format!("worker {worker}"), age));
         let lacking =
-            lacking.into_iter().map(|(worker, what)| format!("worker {worker} gets no jobs; it lacks {what}"));
+            lacking.into_iter().map(|(worker, warning)| format!("worker {worker} gets no jobs; it lacks {warning}"));
         late.chain(lacking).collect()
     }
 
@@ -372,12 +376,12 @@ impl Warnings {
     pub fn all(&self, me: NodeId) -> BTreeMap<NodeId, v1::Warnings> {
         let others = self.others.lock();
         let fresh = others.iter().filter(|(_, (_, heard))| heard.elapsed() < REPORT_TTL);
-        fresh.map(|(node, (told, _))| (*node, told.clone())).chain([(me, self.own())]).collect()
+        fresh.map(|(node, (report, _))| (*node, report.clone())).chain([(me, self.own())]).collect()
     }
 }
 
-fn not_renewed(who: &str, age: u64) -> String {
-    format!("{who} has not renewed its certificate for {} days; its log says why", age / DAY_SECS)
+fn not_renewed(holder: &str, age: u64) -> String {
+    format!("{holder} has not renewed its certificate for {} days; its log says why", age / DAY_SECS)
 }
 
 #[cfg(test)]

@@ -27,7 +27,7 @@ pub struct Announcement {
 }
 
 impl Announcement {
-    fn by(identity: &Identity, address: &str) -> Self {
+    fn new(identity: &Identity, address: &str) -> Self {
         Self { level: identity.level, start_counter: identity.start_counter, address: address.to_owned() }
     }
 }
@@ -45,7 +45,7 @@ pub struct Announcer {
 }
 
 impl Announcer {
-    /// Creates the announcer of a node that has just started. `before` is the counter of the node's previous start.
+    /// Creates the announcer of a node that has just started. `previous_start` is the counter of the node's previous start.
     ///
     /// # Errors
     /// The directory cannot be written.
@@ -53,13 +53,13 @@ impl Announcer {
         dir: &DataDir,
         identity: &Identity,
         address: &str,
-        before: u64,
-        after: FinalizeAfter,
+        previous_start: u64,
+        finalize_after: FinalizeAfter,
     ) -> Result<Self, Failure> {
         let process = rand::rng().next_u64().max(1);
-        let said = watch::Sender::new(Announcement::by(identity, address));
+        let said = watch::Sender::new(Announcement::new(identity, address));
         if identity.level >= FEATURE_LEVEL {
-            forget(dir)?;
+            remove_upgrade_record(dir)?;
             return Ok(Self { process, said, agrees_at_ms: Some(0), upgraded_at: None });
         }
 
@@ -68,14 +68,14 @@ impl Announcer {
             tracing::warn!(%failure, "restarting the finalize_after timer");
             None
         });
-        let since = UpgradeRecord::at_start(known, FEATURE_LEVEL, before, identity.start_counter, now_ms());
+        let since = UpgradeRecord::at_start(known, FEATURE_LEVEL, previous_start, identity.start_counter, now_ms());
         dir.write_toml(since::FILE, &since)?;
 
-        let span = match after {
-            FinalizeAfter::Span(span) => Some(u64::try_from(span.as_millis()).unwrap_or(u64::MAX)),
+        let delay = match finalize_after {
+            FinalizeAfter::Span(delay) => Some(u64::try_from(delay.as_millis()).unwrap_or(u64::MAX)),
             FinalizeAfter::Never => None,
         };
-        let agrees_at_ms = span.map(|span| since.upgraded_at_ms.saturating_add(span));
+        let agrees_at_ms = delay.map(|delay| since.upgraded_at_ms.saturating_add(delay));
         Ok(Self { process, said, agrees_at_ms, upgraded_at: Some(Millis(since.upgraded_at_ms)) })
     }
 
@@ -109,8 +109,8 @@ impl Announcer {
                 identity.start_counter += 1;
             }
         })?;
-        self.said.send_modify(|current| *current = Announcement::by(&written, &current.address));
-        forget(dir)
+        self.said.send_modify(|current| *current = Announcement::new(&written, &current.address));
+        remove_upgrade_record(dir)
     }
 
     /// Announces this node's address with a start counter above `known`, the highest that others have seen. Blocking.
@@ -121,12 +121,12 @@ impl Announcer {
         // Persist the counter first: the next start must use a higher one than any that was announced.
         let written = dir.update_identity(|identity| identity.count_start(known))?;
         note_address(dir, address)?;
-        self.said.send_replace(Announcement::by(&written, address));
+        self.said.send_replace(Announcement::new(&written, address));
         Ok(())
     }
 }
 
-fn forget(dir: &DataDir) -> Result<(), Failure> {
+fn remove_upgrade_record(dir: &DataDir) -> Result<(), Failure> {
     durable::remove(&dir.join(since::FILE)).map_err(|error| dir.not_writable(&error))
 }
 

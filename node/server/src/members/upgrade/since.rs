@@ -18,11 +18,18 @@ pub(super) struct UpgradeRecord {
 }
 
 impl UpgradeRecord {
-    /// The record to store at the start with the counter `start`. `before` is the counter of the previous start.
-    pub(super) fn at_start(known: Option<Self>, feature_level: u32, before: u64, start: u64, now_ms: u64) -> Self {
-        let known = known.filter(|known| known.feature_level == feature_level && known.start_counter == before);
+    /// The record to store at the start with the counter `start`. `previous_start` is the counter of the previous start.
+    pub(super) fn at_start(
+        stored: Option<Self>,
+        feature_level: u32,
+        previous_start: u64,
+        start: u64,
+        now_ms: u64,
+    ) -> Self {
+        let stored =
+            stored.filter(|stored| stored.feature_level == feature_level && stored.start_counter == previous_start);
         // A clock that was ahead during the upgrade must not delay finalization.
-        let upgraded_at_ms = known.map_or(now_ms, |known| known.upgraded_at_ms.min(now_ms));
+        let upgraded_at_ms = stored.map_or(now_ms, |stored| stored.upgraded_at_ms.min(now_ms));
         Self { feature_level, upgraded_at_ms, start_counter: start }
     }
 }
@@ -34,14 +41,14 @@ mod tests {
     #[test]
     fn the_time_of_the_upgrade_stays_unless_the_node_returned_to_the_previous_release() {
         let since = |upgraded_at_ms, start_counter| UpgradeRecord { feature_level: 2, upgraded_at_ms, start_counter };
-        for (case, known, before, expected) in [
+        for (case, stored, previous_start, expected) in [
             ("the first start", None, 6, since(500, 7)),
             ("a restart", Some(since(100, 6)), 6, since(100, 7)),
             ("the previous release ran in between", Some(since(100, 4)), 6, since(500, 7)),
             ("the clock was ahead", Some(since(900, 6)), 6, since(500, 7)),
             ("an earlier upgrade", Some(UpgradeRecord { feature_level: 1, ..since(100, 6) }), 6, since(500, 7)),
         ] {
-            assert_eq!(UpgradeRecord::at_start(known, 2, before, 7, 500), expected, "{case}");
+            assert_eq!(UpgradeRecord::at_start(stored, 2, previous_start, 7, 500), expected, "{case}");
         }
     }
 }

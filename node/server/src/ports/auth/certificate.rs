@@ -31,7 +31,7 @@ pub(super) struct ClientCertificate {
 
 /// Why a certificate is trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Ground {
+pub(super) enum TrustBasis {
     /// The state has the certificate's key for the caller. This outlasts a CA rotation.
     KnownKey,
     /// The CA in use vouches for the certificate. This ends with a CA rotation.
@@ -44,12 +44,12 @@ impl ClientCertificate {
         Some(Self { certified: info.certified?, chain: info.chain.clone() })
     }
 
-    fn verify(&self, registry: &impl Registry) -> Result<Ground, Status> {
+    fn verify(&self, registry: &impl Registry) -> Result<TrustBasis, Status> {
         let caller = self.certified.subject.caller;
         if registry.has_key(caller, self.certified.key) {
-            Ok(Ground::KnownKey)
+            Ok(TrustBasis::KnownKey)
         } else if registry.vouches_for(&self.chain) {
-            Ok(Ground::CaInUse)
+            Ok(TrustBasis::CaInUse)
         } else {
             Err(error::unauthenticated(format!(
                 "the certificate is of a CA that is not in use, and its key is not the key of {caller}"
@@ -65,32 +65,32 @@ impl ClientCertificate {
             loop {
                 time::sleep(REVOCATION_CHECK_INTERVAL).await;
                 match certificate.verify(&*registry) {
-                    Ok(Ground::KnownKey) => return std::future::pending().await,
-                    Ok(Ground::CaInUse) => {}
-                    Err(why) => return why,
+                    Ok(TrustBasis::KnownKey) => return std::future::pending().await,
+                    Ok(TrustBasis::CaInUse) => {}
+                    Err(status) => return status,
                 }
             }
         };
 
-        drain::break_when(refused, body)
+        drain::abort_when(refused, body)
     }
 }
 
 /// Decides whether a request may pass, and returns its caller. If this node does not know the caller, the node first
-/// brings its state up to date, and waits for that until `by` at the latest.
-pub(super) async fn decide<R: Registry>(
+/// brings its state up to date, and waits for that until `deadline` at the latest.
+pub(super) async fn authorize_certificate<R: Registry>(
     registry: &R,
     access: Access,
     path: &str,
-    shown: Option<ClientCertificate>,
-    by: Instant,
+    certificate: Option<ClientCertificate>,
+    deadline: Instant,
 ) -> Result<Option<AuthorizedCaller>, Status> {
     if access == Access::Anyone {
         return Ok(None);
     }
 
-    let shown = shown.ok_or_else(|| error::unauthenticated("a client certificate is required"))?;
-    let certified = shown.certified;
+    let certificate = certificate.ok_or_else(|| error::unauthenticated("a client certificate is required"))?;
+    let certified = certificate.certified;
     let caller = certified.subject.caller;
     if certified.subject.cluster != registry.cluster() {
         return Err(error::unauthenticated("the certificate belongs to another cluster"));
@@ -107,19 +107,19 @@ pub(super) async fn decide<R: Registry>(
         Access::Peers | Access::Members | Access::AnyNode => matches!(caller, Caller::Node(_)),
     };
     if !allowed {
-        return Err(error::not_allowed(refusal(role, access, path)));
+        return Err(error::not_allowed(refusal_message(role, access, path)));
     }
 
     if access != Access::AnyNode {
-        check_status(registry, access, caller, by).await?;
+        check_status(registry, access, caller, deadline).await?;
     }
     let peer = Peer { caller, key: certified.key };
-    let ground = Some(shown.verify(registry)?);
+    let trust_basis = Some(certificate.verify(registry)?);
     check_not_replaced(registry, peer)?;
 
     let dates = Some(certified.dates);
     let scope = Scope::widest(caller);
-    Ok(Some(AuthorizedCaller { peer, key: None, dates, scope, ground, view_losses: None }))
+    Ok(Some(AuthorizedCaller { peer, key: None, dates, scope, trust_basis, view_losses: None }))
 }
 
 /// Rejects a user's replaced key. This needs its own check, because the CA still vouches for the old certificate.
@@ -132,25 +132,30 @@ pub(super) fn check_not_replaced(registry: &impl Registry, Peer { caller, key }:
     Ok(())
 }
 
-async fn check_status<R: Registry>(registry: &R, access: Access, caller: Caller, by: Instant) -> Result<(), Status> {
+async fn check_status<R: Registry>(
+    registry: &R,
+    access: Access,
+    caller: Caller,
+    deadline: Instant,
+) -> Result<(), Status> {
     let among_nodes = matches!(access, Access::Peers | Access::Members);
     let mut caller_status = registry.caller_status(caller);
     if caller_status == CallerStatus::Unknown && !among_nodes {
-        registry.refresh(by).await?;
+        registry.refresh(deadline).await?;
         caller_status = registry.caller_status(caller);
     }
 
-    let served = match caller_status {
+    let is_allowed = match caller_status {
         CallerStatus::Good => true,
         CallerStatus::Unknown => among_nodes,
         CallerStatus::Leaving => access == Access::Members,
         CallerStatus::Revoked => hodei_state::armed!("bug::revoked-served"),
     };
-    if served { Ok(()) } else { Err(error::revoked(caller)) }
+    if is_allowed { Ok(()) } else { Err(error::revoked(caller)) }
 }
 
 /// Says what the role may not do and which role may, in words that users of the command line understand.
-fn refusal(role: Role, access: Access, path: &str) -> String {
+fn refusal_message(role: Role, access: Access, path: &str) -> String {
     let action = operations::find_rpc(path).and_then(|operation| operation.action);
     let action = action.map_or_else(|| format!("call {path}"), str::to_owned);
     let allowed: Vec<_> = match access {

@@ -98,7 +98,7 @@ async fn send(known: Known, mut request: http::Request<Body>, shown: Shown, body
         certified,
         chain: [].into(),
         from: None,
-        asked: ConnectionActivity::default(),
+        activity: ConnectionActivity::default(),
     });
     let origins = Origins::new(&["https://ci.example.com".to_owned()]);
     AuthLayer::new(Arc::new(known), origins, Log::new().0).layer(inner).call(request).await.unwrap()
@@ -202,7 +202,7 @@ async fn an_open_stream_ends_with_its_key() {
     let revoked = known.revoked.clone();
     let request = http::Request::get("/api/v1/events/stream").body(Body::empty()).unwrap();
     let response = send(known, request, Shown::Key("read"), endless).await;
-    assert_eq!(response.headers()[SCOPE], "read");
+    assert_eq!(response.headers()[SCOPE_HEADER], "read");
     let mut reading = Box::pin(axum::body::to_bytes(axum::body::Body::new(response.into_body()), 1_000));
     assert!(time::timeout(Duration::from_secs(60), &mut reading).await.is_err(), "it stays open");
     revoked.store(true, Ordering::Relaxed);

@@ -80,7 +80,7 @@ async fn send(known: Known, path: &str, shown: Option<Certified>) -> Result<Opti
         certified: shown,
         chain: [].into(),
         from: None,
-        asked: ConnectionActivity::default(),
+        activity: ConnectionActivity::default(),
     });
     // A caller cannot bring its own.
     request.extensions_mut().insert(Peer { caller: Caller::Node(99), key: [9; 32] });
@@ -368,7 +368,7 @@ fn an_open_stream_takes_nothing_more_from_who_may_nothing_more() {
             key: None,
             dates: Some(dates),
             scope: Scope::widest(user),
-            ground: None,
+            trust_basis: None,
             view_losses: None,
         };
         still_allowed(&known, allowed).map_err(|status| error::detail(&status).unwrap().code)

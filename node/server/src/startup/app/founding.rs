@@ -49,9 +49,9 @@ pub async fn complete(
 
     for token in &founder.tokens {
         let secret = base32::decode(&token.secret).ok_or_else(|| refused(&"a token is damaged"))?;
-        let left = u64::try_from(token.expires_at - clock::unix_seconds()).unwrap_or_default();
-        if left > 0 {
-            let ttl_ms = left.saturating_mul(1_000);
+        let seconds_left = u64::try_from(token.expires_at - clock::unix_seconds()).unwrap_or_default();
+        if seconds_left > 0 {
+            let ttl_ms = seconds_left.saturating_mul(1_000);
             let uses = token.uses;
             let create = CreateToken { token: token.id, role: token.role, secret, ttl_ms, uses };
             commit(handle, Caller::Admin(founder.admin), Command::CreateToken(create)).await?;
@@ -76,6 +76,6 @@ async fn commit(handle: &Handle, caller: Caller, command: Command) -> Result<(),
     }
 }
 
-fn refused(why: &dyn std::fmt::Display) -> Failure {
-    Failure::other(format!("the cluster cannot be founded: {why}"))
+fn refused(reason: &dyn std::fmt::Display) -> Failure {
+    Failure::other(format!("the cluster cannot be founded: {reason}"))
 }

@@ -65,7 +65,9 @@ impl Registry for StateRegistry {
     }
 
     fn vouches_for(&self, chain: &Chain) -> bool {
-        chain.split_first().is_some_and(|(own, others)| self.authorities.current().vouches_for(own, others))
+        chain
+            .split_first()
+            .is_some_and(|(leaf, intermediates)| self.authorities.current().vouches_for(leaf, intermediates))
     }
 
     fn servers(&self) -> String {

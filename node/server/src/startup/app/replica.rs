@@ -44,7 +44,7 @@ pub(super) async fn open_or_replace(
         let dialing = watch::Sender::new(tls.clone());
         let founding = credentials.key_ring.founding();
 
-        let why = match open(&config.raft, dir, &mut identity, founding, dialing.subscribe(), start).await {
+        let reason = match open(&config.raft, dir, &mut identity, founding, dialing.subscribe(), start).await {
             Ok((_, handle)) if !handle.inspect(|state| credentials.key_ring.fits(state)) => {
                 let path = dir.join(SECRETS_KEY);
                 return Err(Failure::other(format!("{} is not this cluster's secrets key", path.display())));
@@ -52,12 +52,12 @@ pub(super) async fn open_or_replace(
             Ok((peers, handle)) => return Ok(OpenReplica { identity, credentials, dialing, peers, handle }),
             // Replace the replica at most once per start: if the new one is lost too, the next one would be as well. A
             // founder whose cluster has not committed its first command has nobody to ask for a new id.
-            Err(OpenError::Lost(why)) if !replaced && identity.founder.is_none() => why,
-            Err(OpenError::Lost(why)) => return Err(Failure::other(why)),
+            Err(OpenError::Lost(reason)) if !replaced && identity.founder.is_none() => reason,
+            Err(OpenError::Lost(reason)) => return Err(Failure::other(reason)),
             Err(OpenError::Failed(failure)) => return Err(failure),
         };
 
-        identity = replacement::obtain(dir, &identity, tls, &config.peers, advertise, &why).await?;
+        identity = replacement::obtain(dir, &identity, tls, &config.peers, advertise, &reason).await?;
         replaced = true;
     }
 }
@@ -109,8 +109,9 @@ pub(crate) async fn open(
 
     // Write the new start counter to disk before any Hello carries it. Otherwise the next start could use the same
     // number, and the others would ignore its address.
-    let known = handle.inspect(|state| state.member(identity.node_id).map_or(0, |member| member.start_counter));
-    identity.count_start(known);
+    let committed_counter =
+        handle.inspect(|state| state.member(identity.node_id).map_or(0, |member| member.start_counter));
+    identity.count_start(committed_counter);
     dir.write_identity(identity)?;
     log_owner::note(dir, identity)?;
     Ok((peers, handle))

@@ -36,18 +36,18 @@ impl Tasks {
         let failures = self.failure_sender.clone();
         self.set.spawn(async move {
             // A panic is a failure like any other.
-            let ended = AssertUnwindSafe(task).catch_unwind().await;
+            let result = AssertUnwindSafe(task).catch_unwind().await;
             if stop.is_cancelled() {
                 return;
             }
 
-            let why = match ended {
+            let reason = match result {
                 Ok(Ok(())) => "exited unexpectedly".to_owned(),
                 Ok(Err(error)) => error,
                 Err(_) => "panicked".to_owned(),
             };
             // One failure is enough to end the node.
-            let _ = failures.try_send(Failure::other(format!("{name}: {why}")));
+            let _ = failures.try_send(Failure::other(format!("{name}: {reason}")));
         });
     }
 
@@ -67,9 +67,9 @@ impl Tasks {
 
     /// Waits for all tasks, and aborts those that have not ended within `grace_period`.
     pub async fn end(self, grace_period: Duration) {
-        let until = Instant::now() + grace_period;
+        let deadline = Instant::now() + grace_period;
         let mut set = self.set;
-        while let Ok(Some(_)) = timeout_at(until, set.join_next()).await {}
+        while let Ok(Some(_)) = timeout_at(deadline, set.join_next()).await {}
 
         if !set.is_empty() {
             tracing::info!(streams = set.len(), "aborting tasks that are still running");

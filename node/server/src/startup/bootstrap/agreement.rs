@@ -58,7 +58,7 @@ pub enum Discovery {
 
 /// The result of probing a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Answer {
+enum ProbeResult {
     /// The node is a member of a cluster.
     Serves,
     /// The node has no cluster, and waits for the probing node to found one.
@@ -80,27 +80,27 @@ fn name(first: &str) -> String {
 pub async fn seek(others: &[String], first: &str, token: &Token, time_limit: Duration) -> Result<Discovery, Failure> {
     let tls = NodeVerifier::pinned(token.authority).client_config(None).map(Arc::new);
     let tls = tls.map_err(|error| Failure::other(error.to_string()))?;
-    let begin = Instant::now();
+    let started = Instant::now();
     let mut majority_since = None;
-    let mut reminded = None::<Instant>;
+    let mut reminded_at = None::<Instant>;
 
     loop {
-        let answers = join_all(others.iter().map(|other| ask(other, first, &tls))).await;
+        let answers = join_all(others.iter().map(|other| probe(other, first, &tls))).await;
         let waited = majority_since.map_or(Duration::ZERO, |since: Instant| since.elapsed());
-        if let Some(found) = judge(&answers, waited) {
-            return Ok(found);
+        if let Some(discovery) = evaluate(&answers, waited) {
+            return Ok(discovery);
         }
         majority_since = is_majority(&answers).then(|| majority_since.unwrap_or_else(Instant::now));
 
-        let silent = others.iter().zip(&answers).filter(|(_, answer)| **answer == Answer::Silent);
+        let silent = others.iter().zip(&answers).filter(|(_, answer)| **answer == ProbeResult::Silent);
         let silent = silent.map(|(other, _)| other.as_str()).collect::<Vec<_>>().join(", ");
-        if begin.elapsed() >= time_limit {
+        if started.elapsed() >= time_limit {
             return Err(Failure::unreachable(format!(
                 "a new cluster needs a majority of its nodes, and these do not answer: {silent}"
             )));
         }
-        if reminded.is_none_or(|at| at.elapsed() >= REMINDER_INTERVAL) {
-            reminded = Some(Instant::now());
+        if reminded_at.is_none_or(|at| at.elapsed() >= REMINDER_INTERVAL) {
+            reminded_at = Some(Instant::now());
             tracing::info!("waiting for {silent}: a majority of the nodes must confirm that no cluster exists yet");
         }
         sleep(RETRY_DELAY).await;
@@ -108,30 +108,30 @@ pub async fn seek(others: &[String], first: &str, token: &Token, time_limit: Dur
 }
 
 /// Whether more than half of the nodes have no cluster, counting this node.
-fn is_majority(answers: &[Answer]) -> bool {
-    let agreed = answers.iter().filter(|answer| **answer == Answer::Waits).count() + 1;
+fn is_majority(answers: &[ProbeResult]) -> bool {
+    let agreed = answers.iter().filter(|answer| **answer == ProbeResult::Waits).count() + 1;
     agreed * 2 > answers.len() + 1
 }
 
 /// Evaluates one round of answers; `None` means to keep probing. `waited` is how long a majority has agreed.
-fn judge(answers: &[Answer], waited: Duration) -> Option<Discovery> {
-    if answers.contains(&Answer::Serves) {
+fn evaluate(answers: &[ProbeResult], waited: Duration) -> Option<Discovery> {
+    if answers.contains(&ProbeResult::Serves) {
         return Some(Discovery::Cluster);
     }
-    let all = answers.iter().all(|answer| *answer == Answer::Waits);
+    let all = answers.iter().all(|answer| *answer == ProbeResult::Waits);
     (all || (is_majority(answers) && waited >= STRAGGLER_GRACE_PERIOD)).then_some(Discovery::Nothing)
 }
 
-async fn ask(other: &str, first: &str, tls: &Arc<ClientConfig>) -> Answer {
-    let Ok(waiting) = ServerName::try_from(name(first)) else { return Answer::Silent };
+async fn probe(other: &str, first: &str, tls: &Arc<ClientConfig>) -> ProbeResult {
+    let Ok(waiting) = ServerName::try_from(name(first)) else { return ProbeResult::Silent };
     let (serves, waits) = tokio::join!(
         connector::connect(other, tls::ANY_NODE, tls.clone()),
         connection::dial(other, waiting, tls.clone(), REACH_TIMEOUT, CONNECT_TIMEOUT)
     );
     match (serves, waits) {
-        (Ok(_), _) => Answer::Serves,
-        (_, Ok(_)) => Answer::Waits,
-        _ => Answer::Silent,
+        (Ok(_), _) => ProbeResult::Serves,
+        (_, Ok(_)) => ProbeResult::Waits,
+        _ => ProbeResult::Silent,
     }
 }
 
@@ -146,17 +146,12 @@ impl WaitResponder {
     ///
     /// # Errors
     /// The certificate cannot be issued, or the listener cannot be used.
-    pub fn for_first(
-        first: &str,
-        listener: &TcpListener,
-        cluster: ClusterId,
-        authority: &Authority,
-    ) -> Result<Self, Failure> {
+    pub fn for_first(first: &str, listener: &TcpListener, cluster: ClusterId, ca: &Authority) -> Result<Self, Failure> {
         // No node has the id 0, so this certificate is good for nothing else.
-        let nobody = Subject { cluster, caller: Caller::Node(0) };
+        let placeholder = Subject { cluster, caller: Caller::Node(0) };
         let key = KeyPair::generate().map_err(broken)?;
         let names: Vec<_> = Host::named(&name(first)).into_iter().collect();
-        let chain = authority.issue_http(nobody, &names, &key).map_err(broken)?;
+        let chain = ca.issue_http(placeholder, &names, &key).map_err(broken)?;
         let chain = tls::certificates("certificate", chain.as_bytes()).map_err(broken)?;
         let key = tls::private_key(key.serialize_pem().as_bytes()).map_err(broken)?;
         let config = ServerConfig::builder_with_provider(Arc::new(crypto_provider()))
@@ -187,18 +182,19 @@ async fn answer(listener: tokio::net::TcpListener, name: String, config: Arc<Ser
         if handshakes.len() < MAX_HANDSHAKES {
             let name = name.clone();
             let config = config.clone();
-            handshakes.spawn(async move { drop(timeout(CONNECT_TIMEOUT, agree(tcp, &name, config)).await) });
+            handshakes
+                .spawn(async move { drop(timeout(CONNECT_TIMEOUT, confirm_no_cluster(tcp, &name, config)).await) });
         }
     }
 }
 
-async fn agree(tcp: TcpStream, name: &str, config: Arc<ServerConfig>) -> std::io::Result<()> {
-    let asked = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), tcp).await?;
-    if asked.client_hello().server_name() != Some(name) {
+async fn confirm_no_cluster(tcp: TcpStream, name: &str, config: Arc<ServerConfig>) -> std::io::Result<()> {
+    let handshake = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), tcp).await?;
+    if handshake.client_hello().server_name() != Some(name) {
         return Ok(());
     }
 
-    let mut tls = asked.into_stream(config).await?;
+    let mut tls = handshake.into_stream(config).await?;
     // The client waits for a first byte, because only that shows that it was accepted.
     tls.write_all(b"no cluster\n").await?;
     tls.shutdown().await
@@ -210,12 +206,12 @@ mod tests {
 
     #[test]
     fn a_cluster_is_founded_by_a_majority_that_has_none() {
-        use Answer::{Serves, Silent, Waits};
-        let later = |answers: &[Answer]| judge(answers, STRAGGLER_GRACE_PERIOD);
-        assert_eq!(judge(&[], Duration::ZERO), Some(Discovery::Nothing), "a cluster of one node");
-        assert_eq!(judge(&[Waits, Waits], Duration::ZERO), Some(Discovery::Nothing));
+        use ProbeResult::{Serves, Silent, Waits};
+        let later = |answers: &[ProbeResult]| evaluate(answers, STRAGGLER_GRACE_PERIOD);
+        assert_eq!(evaluate(&[], Duration::ZERO), Some(Discovery::Nothing), "a cluster of one node");
+        assert_eq!(evaluate(&[Waits, Waits], Duration::ZERO), Some(Discovery::Nothing));
         assert_eq!(
-            (judge(&[Waits, Silent], Duration::ZERO), later(&[Waits, Silent])),
+            (evaluate(&[Waits, Silent], Duration::ZERO), later(&[Waits, Silent])),
             (None, Some(Discovery::Nothing))
         );
         for few in [&[Silent, Silent][..], &[Silent], &[Waits, Silent, Silent], &[Waits, Silent, Silent, Silent]] {
@@ -223,25 +219,24 @@ mod tests {
         }
         // One is enough: a cluster exists.
         assert_eq!(later(&[Serves, Waits]), Some(Discovery::Cluster));
-        assert_eq!(judge(&[Silent, Silent, Serves, Waits], Duration::ZERO), Some(Discovery::Cluster));
+        assert_eq!(evaluate(&[Silent, Silent, Serves, Waits], Duration::ZERO), Some(Discovery::Cluster));
     }
 
     #[tokio::test]
     async fn a_waiting_node_agrees_to_one_founder_only() {
         hodei_client::install_crypto();
         let cluster = ClusterId(5);
-        let authority = Authority::create(cluster).unwrap();
+        let ca = Authority::create(cluster).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         listener.set_nonblocking(true).unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let tls =
-            |authority: &Authority| NodeVerifier::pinned(authority.hash()).client_config(None).map(Arc::new).unwrap();
-        let waiting = WaitResponder::for_first("A:1", &listener, cluster, &authority).unwrap();
-        assert_eq!(ask(&address, "a:1", &tls(&authority)).await, Answer::Waits);
-        assert_eq!(ask(&address, "b:1", &tls(&authority)).await, Answer::Silent);
+        let tls = |ca: &Authority| NodeVerifier::pinned(ca.hash()).client_config(None).map(Arc::new).unwrap();
+        let waiting = WaitResponder::for_first("A:1", &listener, cluster, &ca).unwrap();
+        assert_eq!(probe(&address, "a:1", &tls(&ca)).await, ProbeResult::Waits);
+        assert_eq!(probe(&address, "b:1", &tls(&ca)).await, ProbeResult::Silent);
         let other = Authority::create(cluster).unwrap();
-        assert_eq!(ask(&address, "a:1", &tls(&other)).await, Answer::Silent, "a node of other files");
+        assert_eq!(probe(&address, "a:1", &tls(&other)).await, ProbeResult::Silent, "a node of other files");
         drop(waiting);
-        assert_eq!(ask(&address, "a:1", &tls(&authority)).await, Answer::Silent);
+        assert_eq!(probe(&address, "a:1", &tls(&ca)).await, ProbeResult::Silent);
     }
 }
