@@ -38,8 +38,8 @@ const PROBE_ATTEMPTS: usize = 2;
 /// Probes of a machine that is gone always time out. Meanwhile this node is silent, and readers of its job logs wait.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(750);
 
-/// The address to probe for a twin before this process takes part in the cluster. `previous` is the address at which the
-/// node last ran, and `current` is its current address.
+/// The address to probe for a twin before this process takes part in the cluster. `previous` is the address at which
+/// the node last ran, and `current` is its current address.
 #[must_use]
 pub fn suspect(previous: Option<&str>, current: &str) -> Option<String> {
     // No twin can listen on a local address that this process has bound. Any other address must be probed even if it is

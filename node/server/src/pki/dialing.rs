@@ -1,5 +1,6 @@
 //! Verifies the nodes that a node dials, by the same rule as for clients ([`super::verify`]). A certificate from any of
-//! the cluster's CAs is accepted if the state has its key for the dialled node. Otherwise the CA in use must vouch for it.
+//! the cluster's CAs is accepted if the state has its key for the dialled node. Otherwise the CA in use must vouch for
+//! it.
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 

@@ -71,8 +71,8 @@ impl HttpPort {
         self.config(&self.pair()?)
     }
 
-    /// Replaces the TLS configuration whenever the certificate or the CAs change, until `stop`. If the node's advertised
-    /// host changes, the new host is added to the certificate.
+    /// Replaces the TLS configuration whenever the certificate or the CAs change, until `stop`. If the node's
+    /// advertised host changes, the new host is added to the certificate.
     pub async fn run(
         mut self,
         config: watch::Sender<Arc<ServerConfig>>,
@@ -141,7 +141,8 @@ impl HttpPort {
         Ok(PemPair { chain: ca::pem(stored.iter().take(1).chain(self.ca.http_chain())), key })
     }
 
-    /// Whether a certificate belongs to this node, is signed by the CA in use, names all hosts and does not expire soon.
+    /// Whether a certificate belongs to this node, is signed by the CA in use, names all hosts and does not expire
+    /// soon.
     fn is_usable(&self, pem: &str) -> bool {
         let Ok(chain) = tls::certificates(FILE, pem.as_bytes()) else { return false };
         let Ok((_, leaf)) = x509_parser::parse_x509_certificate(&chain[0]) else { return false };

@@ -1,7 +1,7 @@
 //! The servers of a node: gRPC and the HTTP API over TLS, and plain HTTP for probes.
 //!
-//! A request passes these modules in turn. [`listener`] accepts the TLS connection, and [`anonymous`] limits its time if
-//! the client has no certificate. [`measure`] opens its span. [`auth`] checks in [`crate::operations`] whether the
+//! A request passes these modules in turn. [`listener`] accepts the TLS connection, and [`anonymous`] limits its time
+//! if the client has no certificate. [`measure`] opens its span. [`auth`] checks in [`crate::operations`] whether the
 //! caller may make the request. [`bearer`] extracts the API key, and [`keys`] resolves it to its owner. [`origin`]
 //! rejects cross-origin requests, unless [`cors`] allows them. [`drain`] ends open streams. Behind them,
 //! [`crate::grpc`] and `hodei-http` call the handlers.

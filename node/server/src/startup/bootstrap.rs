@@ -9,8 +9,8 @@
 //! ```
 //!
 //! Every node starts with the same files and the same list of nodes (`run --bootstrap DIR --peer A,B,C`). If its data
-//! directory is not prepared, [`enter`] decides what the node is: the first node of the list founds the cluster, and the
-//! others join it with the token.
+//! directory is not prepared, [`enter`] decides what the node is: the first node of the list founds the cluster, and
+//! the others join it with the token.
 //!
 //! The first node must not found a second cluster after it has lost its data directory. So it first asks the others
 //! ([`agreement`]), and joins if one of them serves. The files also expire, after which they cannot found a cluster.

@@ -120,7 +120,8 @@ impl Warnings {
         self.own.lock().map(|dates| dates.not_after)
     }
 
-    /// Records an agent's report: its certificate's age in seconds (0 if unknown), and what it lacks (empty if nothing).
+    /// Records an agent's report: its certificate's age in seconds (0 if unknown), and what it lacks (empty if
+    /// nothing).
     pub fn heard_agent(&self, worker: WorkerId, age: u64, lacks: &str) {
         self.late.lock().heard(worker, (age > OVERDUE_AGE_SECS).then_some(age));
         let lacks = lacks.chars().take(MAX_REPORT_CHARS).collect::<String>();

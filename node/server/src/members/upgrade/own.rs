@@ -45,7 +45,7 @@ pub struct Announcer {
 }
 
 impl Announcer {
-    /// Creates the announcer of a node that has just started. `previous_start` is the counter of the node's previous start.
+    /// Creates the announcer of a node that has just started. `previous_start` is its last start counter.
     ///
     /// # Errors
     /// The directory cannot be written.

@@ -18,7 +18,7 @@ pub(super) struct UpgradeRecord {
 }
 
 impl UpgradeRecord {
-    /// The record to store at the start with the counter `start`. `previous_start` is the counter of the previous start.
+    /// The record to store at startup, given the counters of the previous start and of this one.
     pub(super) fn at_start(
         stored: Option<Self>,
         feature_level: u32,

@@ -1,7 +1,7 @@
 //! Decides whether the holder of a certificate may make a request.
 //!
-//! The second verification of the certificate ([`crate::pki::verify`]) is made for each request, because a connection can
-//! outlive the CA that was in use at its handshake. It checks no signature if the state has the caller's key.
+//! The second verification of the certificate ([`crate::pki::verify`]) is made for each request, because a connection
+//! can outlive the CA that was in use at its handshake. It checks no signature if the state has the caller's key.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! Walks all routes of the HTTP API with each kind of identity, each kind of API key, and with neither, through the layer
-//! itself.
+//! Walks all routes of the HTTP API with each kind of identity, each kind of API key, and with neither, through the
+//! layer itself.
 
 use std::sync::{
     Mutex,
