@@ -426,7 +426,8 @@ async fn authorize_http<R: Registry>(
 
     let needed = operation.scope();
     if scope < needed {
-        let reason = format!("this API key has scope {}: this takes scope {}", scope.as_str(), needed.as_str());
+        let reason =
+            format!("this API key has scope {}: this request requires scope {}", scope.as_str(), needed.as_str());
         return Err(error::not_allowed(reason).into());
     }
 

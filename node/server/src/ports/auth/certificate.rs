@@ -52,7 +52,7 @@ impl ClientCertificate {
             Ok(TrustBasis::CaInUse)
         } else {
             Err(error::unauthenticated(format!(
-                "the certificate is of a CA that is not in use, and its key is not the key of {caller}"
+                "the certificate was issued by a CA that is not in use, and its key is not the key of {caller}"
             )))
         }
     }
@@ -163,5 +163,5 @@ fn refusal_message(role: Role, access: Access, path: &str) -> String {
         Access::Roles(roles) => roles.iter().map(|role| role.as_str()).collect(),
         Access::Peers | Access::Members | Access::AnyNode => vec![Role::Node.as_str()],
     };
-    format!("role {role} may not {action}: that takes role {}", allowed.join(" or "))
+    format!("role {role} may not {action}: this requires role {}", allowed.join(" or "))
 }

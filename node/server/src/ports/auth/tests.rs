@@ -422,7 +422,7 @@ async fn a_refusal_says_what_one_may_not_do_and_which_role_may() {
         let refused = send(good(), path, Some(user)).await.unwrap_err();
         let said = refused.message();
         assert!(
-            said.starts_with("role user may not ") && said.contains("takes role") && said.contains("admin"),
+            said.starts_with("role user may not ") && said.contains("requires role") && said.contains("admin"),
             "{said}"
         );
         assert!(!said.contains("hodei.v1"), "{said}: name its action in the table");
