@@ -124,7 +124,7 @@ async fn apply_step(handle: &Handle, step: MembershipStep) -> Result<(), String>
     match step {
         MembershipStep::Add(node) => handle.add_learner(node).await.map_err(describe)?,
         MembershipStep::Promote(node, other) => {
-            handle.promote([node].into_iter().chain(other)).await.map_err(describe)?
+            handle.promote([node].into_iter().chain(other)).await.map_err(describe)?;
         }
         MembershipStep::Swap { old, new } => handle.swap(old, new).await.map_err(describe)?,
         MembershipStep::Finish => handle.finish_change().await.map_err(describe)?,

@@ -371,7 +371,7 @@ fn an_open_stream_takes_nothing_more_from_who_may_nothing_more() {
             trust_basis: None,
             view_losses: None,
         };
-        still_allowed(&known, allowed).map_err(|status| error::detail(&status).unwrap().code)
+        check_still_allowed(&known, allowed).map_err(|status| error::detail(&status).unwrap().code)
     };
     assert_eq!(code(good(), shown), Ok(()));
     let expired = Certified { dates: Dates { not_after: 1, ..shown.dates }, ..shown };
