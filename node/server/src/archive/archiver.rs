@@ -183,7 +183,8 @@ impl<'a> Term<'a> {
 
     async fn step(&mut self) -> Result<(), Interruption> {
         let handle = &self.archiver.handle;
-        let (state, now) = (handle.view().state, handle.next_stamp().unwrap_or_default());
+        let state = handle.view().state;
+        let now = handle.next_stamp().unwrap_or_default();
         if state.feature_level() < FILES_LEVEL {
             sleep(POLL_INTERVAL).await;
             return Ok(());
@@ -282,7 +283,10 @@ impl<'a> Term<'a> {
         let mut logs = recording::prefetch(batch.hub, &batch.state, &ids).await;
         let writes: Vec<_> = ids.iter().map(|job| batch.job(*job, logs.remove(job)).boxed()).collect();
         let mut written = stream::iter(writes).buffered(PARALLEL_JOBS).boxed();
-        let (mut members, mut bytes, mut through, mut losses) = (Members::new(), 0, None, 0);
+        let mut members = Members::new();
+        let mut bytes = 0;
+        let mut through = None;
+        let mut losses = 0;
         for position in jobs {
             match written.next().await {
                 Some(Ok(Some((array, member)))) => {

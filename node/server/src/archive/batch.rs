@@ -143,7 +143,8 @@ impl Batch<'_> {
         }
         let is_large = record.len() > MAX_MEMBER_BYTES;
         if is_large || of_array.is_none() {
-            let (first, has_more) = (Bytes::from(std::mem::take(&mut record)), !recording.is_over());
+            let first = Bytes::from(std::mem::take(&mut record));
+            let has_more = !recording.is_over();
             self.write(&self.archive.keys().job(id), frames(first, &mut recording), has_more).await?;
         }
         task.is_whole &= recording.incomplete == 0;
@@ -182,7 +183,8 @@ impl Batch<'_> {
 
     /// Whether the archive has a bundle. If so, this renews its marker. A bundle without one may never have been read back.
     async fn reuse(&self, key: &str, expected: Sum) -> Result<bool, Status> {
-        let (_turn, store) = (self.turn(false).await, self.archive.store()?);
+        let _turn = self.turn(false).await;
+        let store = self.archive.store()?;
         if store.size(key).await.map_err(unusable)? != Some(expected.bytes) {
             return Ok(false);
         }

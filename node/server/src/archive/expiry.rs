@@ -87,7 +87,8 @@ impl Sweep<'_> {
     async fn jobs(&mut self) -> Result<(), Status> {
         let mut expired = Vec::new();
         for shard in 0..=u8::MAX {
-            let (objects, state) = (self.list(JOBS, shard).await?, (self.state)());
+            let objects = self.list(JOBS, shard).await?;
+            let state = (self.state)();
             let (markers, jobs): (Vec<_>, Vec<_>) = objects.iter().partition(|object| object.name.ends_with(USED));
             let (stale, fresh): (Vec<_>, Vec<_>) = markers.into_iter().partition(|marker| self.is_stale(marker));
             let used: HashSet<_> = fresh.into_iter().map(|marker| stem(&marker.name)).collect();
@@ -117,8 +118,10 @@ impl Sweep<'_> {
 
     /// Tasks stay as long as their array.
     async fn packs(&mut self, shard: u8) -> Result<(), Status> {
-        let (objects, state) = (self.list(TASKS, shard).await?, (self.state)());
-        let (mut stays, mut expired) = (HashMap::new(), Vec::new());
+        let objects = self.list(TASKS, shard).await?;
+        let state = (self.state)();
+        let mut stays = HashMap::new();
+        let mut expired = Vec::new();
         let old: Vec<_> =
             objects.iter().filter(|it| it.modified_ms < self.cutoff_ms).filter_map(PackObject::of).collect();
         for object in old {
@@ -142,7 +145,8 @@ impl Sweep<'_> {
     }
 
     async fn bundles(&self, shard: u8) -> Result<(), Status> {
-        let (objects, state) = (self.list(BUNDLES, shard).await?, (self.state)());
+        let objects = self.list(BUNDLES, shard).await?;
+        let state = (self.state)();
         let used: HashSet<_> = objects.iter().filter(|it| !self.is_stale(it)).map(|it| stem(&it.name)).collect();
         let is_expired = |object: &&Object| {
             let name = stem(&object.name);

@@ -158,7 +158,8 @@ impl Archive {
     /// # Errors
     /// As [`Archive::job`].
     pub async fn task_page(&self, array: &ArchivedJob, from: u32, most: usize) -> Result<Vec<(u32, v1::Job)>, Status> {
-        let (mut tasks, mut jobs) = (self.tasks(array.id, array.retry_of(), from..=u32::MAX).await?, Vec::new());
+        let mut tasks = self.tasks(array.id, array.retry_of(), from..=u32::MAX).await?;
+        let mut jobs = Vec::new();
         while jobs.len() < most
             && let Some(task) = tasks.next().await?
         {
@@ -174,7 +175,8 @@ impl Archive {
         retry_of: Option<JobId>,
         numbers: RangeInclusive<u32>,
     ) -> Result<Tasks, Status> {
-        let (arrays, mut packs) = (self.lineage(array, retry_of).await?, Vec::new());
+        let arrays = self.lineage(array, retry_of).await?;
+        let mut packs = Vec::new();
         for array in &arrays {
             packs.extend(self.packs_near(*array).await?.into_iter().filter(|pack| pack.name.array == *array));
         }

@@ -56,7 +56,8 @@ pub struct Member {
 /// The name and the content of a pack of at least one task.
 pub fn encode(array: JobId, mut members: Vec<Member>) -> (PackName, Bytes) {
     members.sort_by_key(|member| member.task.number);
-    let (mut tasks, mut body) = (Vec::new(), Vec::new());
+    let mut tasks = Vec::new();
+    let mut body = Vec::new();
     for Member { mut task, record, outputs } in members {
         (task.record_offset, task.record_bytes) = (body.len() as u64, record.len() as u64);
         body.extend_from_slice(&record);

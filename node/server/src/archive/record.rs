@@ -179,7 +179,8 @@ pub fn encode(header: Option<&Header>, items: &[Item]) -> io::Result<Bytes> {
         text.push(b'\n');
         Ok(())
     }
-    let (mut frames, mut text) = (Vec::new(), Vec::new());
+    let mut frames = Vec::new();
+    let mut text = Vec::new();
     if let Some(header) = header {
         frames = skippable(&compress(&header.encode_to_vec())?);
         let outputs = header.outputs.as_ref().map(|bundle| bundle.digest.as_str());
@@ -208,7 +209,8 @@ pub fn decode_header(frame: &[u8]) -> io::Result<Header> {
 /// Reads a further frame. Blocks.
 pub fn decode(frame: &[u8]) -> io::Result<Vec<Item>> {
     let text = zstd::decode_all(frame)?;
-    let (mut items, mut open) = (Vec::new(), OpenBatch::default());
+    let mut items = Vec::new();
+    let mut open = OpenBatch::default();
     for line in serde_json::Deserializer::from_slice(&text).into_iter::<Line<'_>>() {
         let mut line = line?;
         let attempt = line.attempt;

@@ -100,10 +100,12 @@ impl<'a> Recording<'a> {
         if self.is_over() {
             return Ok(None);
         }
-        let (mut items, mut weight) = (Vec::new(), 0);
+        let mut items = Vec::new();
+        let mut weight = 0;
         while let Some(&attempt) = self.attempts.front().filter(|_| weight < FRAME_WEIGHT) {
             let request = SubscribeLogsRequest { attempt, ..SubscribeLogsRequest::default() };
-            let (hub, job) = (self.batch.hub, self.job);
+            let hub = self.batch.hub;
+            let job = self.job;
             let subscribe = || ReceiverStream::new(subscribe::serve(hub, job, &request, Filter::default())).boxed();
             let event = self.events.get_or_insert_with(subscribe).next().await;
             let end =

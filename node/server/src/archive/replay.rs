@@ -56,12 +56,14 @@ impl Archive {
         retry_of: Option<JobId>,
         skips: impl Fn(JobId) -> bool + Send + 'static,
     ) -> BoxStream<'static, Result<ArchivedJob, Status>> {
-        let (listing, opening) = (self.clone(), self.clone());
+        let listing = self.clone();
+        let opening = self.clone();
         let next = |mut tasks: Tasks| async move { tasks.next().await.map(|task| task.map(|task| (task, tasks))) };
         let tasks = stream::once(async move { listing.tasks(array, retry_of, 0..=u32::MAX).await });
         let tasks = tasks.map_ok(move |tasks| stream::try_unfold(tasks, next)).try_flatten();
         let jobs = tasks.try_filter_map(move |task| {
-            let (archive, is_skipped) = (opening.clone(), skips(task.id()));
+            let archive = opening.clone();
+            let is_skipped = skips(task.id());
             async move { if is_skipped { Ok(None) } else { task.open(&archive).await } }
         });
         jobs.boxed()

@@ -60,7 +60,8 @@ fn array(id: JobId, retry_of: Option<JobId>) -> Header {
 fn encoded(header: &Header, attempts: &[&[&str]]) -> Bytes {
     let mut frames = record::encode(Some(header), &[]).unwrap().to_vec();
     for (texts, attempt) in attempts.iter().zip(1..) {
-        let (batch, mut tally) = (lines(1, texts), Tally::default());
+        let batch = lines(1, texts);
+        let mut tally = Tally::default();
         tally.add(&batch);
         let items = [Item::Batch(attempt, batch), Item::End(attempt, End::of(&tally, true, Vec::new()))];
         frames.extend(record::encode(None, &items).unwrap());
@@ -143,7 +144,9 @@ async fn an_archived_log_answers_requests_as_a_kept_one_and_damage_is_an_error()
 
 #[tokio::test]
 async fn a_retried_array_has_each_task_once_and_a_task_is_found_by_its_id() {
-    let (fixture, first, retry) = (Fixture::new(), id(1), id(2));
+    let fixture = Fixture::new();
+    let first = id(1);
+    let retry = id(2);
     fixture.put_job(&array(first, None), 0);
     fixture.put_job(&array(retry, Some(first)), 0);
     let key = fixture.put_pack(first, &[(700, "late"), (1, "cut"), (3, "bad")], 0);

@@ -160,7 +160,8 @@ impl Scan<'_> {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
             file => BufReader::new(file?),
         };
-        let (mut text, mut offset) = (Vec::new(), 0);
+        let mut text = Vec::new();
+        let mut offset = 0;
         while file.by_ref().take(MAX_LINE).read_until(b'\n', &mut text)? > 0 {
             self.consider(&text, offset);
             offset += text.len() as u64;

@@ -42,8 +42,10 @@ impl Writer {
             sleep(STOP_GRACE_PERIOD).await;
         };
         let mut over = std::pin::pin!(over);
-        let (mut fold, mut minute) = (Fold::default(), Instant::now() + FOLD_WINDOW);
-        let (mut last_date, mut works) = (String::new(), true);
+        let mut fold = Fold::default();
+        let mut minute = Instant::now() + FOLD_WINDOW;
+        let mut last_date = String::new();
+        let mut works = true;
         loop {
             let mut taken = Vec::new();
             let ends = tokio::select! {
@@ -58,7 +60,8 @@ impl Writer {
             }
             let days = self.days(&lines);
             let newest = days.keys().next_back().filter(|date| **date > last_date).cloned();
-            let (directory, keep) = (self.directory.clone(), newest.is_some().then_some(self.keep));
+            let directory = self.directory.clone();
+            let keep = newest.is_some().then_some(self.keep);
             last_date = newest.unwrap_or(last_date);
             if !days.is_empty() {
                 let written = spawn_blocking(move || write(&directory, &days, keep)).await;

@@ -73,7 +73,8 @@ impl Backups {
 
     async fn make_in(&self, work: &Path, config: &Backup, store: &Store) -> Result<(Name, u64), String> {
         let failed = |error: std::io::Error| format!("cannot write the backup to {}: {error}", work.display());
-        let (copy, sealed) = (work.join("state.snap"), work.join("sealed"));
+        let copy = work.join("state.snap");
+        let sealed = work.join("sealed");
         super::tidy(&self.dir);
         fs::create_dir(work).map_err(failed)?;
         let taken_at = self.now().await;
@@ -81,9 +82,11 @@ impl Backups {
         let authority = self.authorities.current();
         let copied = self.handle.copy_to(copy.clone()).await.map_err(failed)?;
         let about = Manifest::of(&copied.state, taken_at).ok_or("the cluster is not founded yet")?;
-        let (cluster, recovered_at) = (self.cluster.to_string(), Millis(about.recovered_at_ms));
+        let cluster = self.cluster.to_string();
+        let recovered_at = Millis(about.recovered_at_ms);
         let name = Name { recovered_at, taken_at: Millis(taken_at.0 / 1_000 * 1_000), cluster };
-        let (dir, recipients) = (self.dir.clone(), config.recipients.clone());
+        let dir = self.dir.clone();
+        let recipients = config.recipients.clone();
         let into = sealed.clone();
         let sealing = hodei_raft::os::at_leisure(move || {
             let recipients = Recipients::read(&recipients)?;

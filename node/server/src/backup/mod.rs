@@ -99,7 +99,8 @@ impl Backups {
         background: Background,
     ) -> Self {
         let config = config.filter(|_| !cluster.is_copy());
-        let (known, making) = (Mutex::default(), tokio::sync::Mutex::default());
+        let known = Mutex::default();
+        let making = tokio::sync::Mutex::default();
         Self { handle, cluster, dir, authorities, config, background, known, making }
     }
 
@@ -192,7 +193,8 @@ impl Backups {
     /// Opens the store, unless it is a directory that has lost the cluster's backups. That is what a mount point looks like
     /// while its share is not mounted, and backups there would be on the node's own disk.
     async fn store(&self, config: &Backup) -> Result<Store, String> {
-        let (store, to) = (Store::open(&config.place)?, &config.place.to);
+        let store = Store::open(&config.place)?;
+        let to = &config.place.to;
         let is_seen = self.dir.read_toml(SEEN).ok().flatten() == Some(SeenStore { to: to.clone() });
         if is_seen && store.lacks_directory(&self.cluster.to_string()).await.map_err(|error| error.to_string())? {
             let path = format!("{}/{}", to.trim_start_matches("file://").trim_end_matches('/'), self.cluster);
@@ -206,7 +208,8 @@ impl Backups {
     /// Notes that the configured directory has backups of this cluster.
     async fn note_seen(&self) {
         let Some(to) = self.config.as_ref().map(|config| config.place.to.clone()) else { return };
-        let (dir, seen) = (self.dir.clone(), SeenStore { to });
+        let dir = self.dir.clone();
+        let seen = SeenStore { to };
         if seen.to.starts_with("file://") && dir.read_toml(SEEN).ok().flatten().as_ref() != Some(&seen) {
             // If this fails, the next look at the store tries again.
             let _ = spawn_blocking(move || dir.write_toml(SEEN, &seen)).await;

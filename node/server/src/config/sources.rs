@@ -170,7 +170,8 @@ impl Settings {
         let absolute = |path: &Option<PathBuf>| {
             path.as_ref().map(|path| std::path::absolute(path).unwrap_or_else(|_| path.clone()))
         };
-        let (http_cert, http_key) = (absolute(&self.http_cert), absolute(&self.http_key));
+        let http_cert = absolute(&self.http_cert);
+        let http_key = absolute(&self.http_key);
         let audit = AuditSettings::default();
         Self {
             data_dir: None,
@@ -194,7 +195,8 @@ fn read(path: &Path) -> Result<Settings, Failure> {
     let deserializer = toml::Deserializer::parse(&text)
         .map_err(|error| Failure::bad_input(format!("{at}: {}", tell(&text, &error))))?;
     serde_path_to_error::deserialize(deserializer).map_err(|error| {
-        let (place, why) = (error.path().to_string(), tell(&text, error.inner()));
+        let place = error.path().to_string();
+        let why = tell(&text, error.inner());
         Failure::bad_input(if place == "." { format!("{at}: {why}") } else { format!("{at}: {place}: {why}") })
     })
 }

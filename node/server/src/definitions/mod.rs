@@ -134,8 +134,10 @@ impl Source {
         let version = chosen.version;
         let held_back = (version != named.version).then(|| format!("stays on {name}@{version}: {untrusted}"));
         let file = templates::text(handle, chosen).await?;
-        let (owner, author) = (Some(owner), templates::author(chosen, &template));
-        let (template, has_current_dialect) = (Some((name.to_owned(), version)), chosen.current_dialect().is_some());
+        let owner = Some(owner);
+        let author = templates::author(chosen, &template);
+        let template = Some((name.to_owned(), version));
+        let has_current_dialect = chosen.current_dialect().is_some();
         Ok(Self { file, params, bundles, template, held_back, owner, author, has_current_dialect })
     }
 }
@@ -220,7 +222,8 @@ async fn check_as(state: &State, source: Source, is_stored: bool) -> Result<Miss
 }
 
 fn check_now(state: &State, source: &Source, is_stored: bool) -> Result<Missing, Status> {
-    let (mut needed, mut missing) = (0, Missing::default());
+    let mut needed = 0;
+    let mut missing = Missing::default();
     let jobs = if source.is_pipeline() {
         let parse =
             if is_stored && !source.has_current_dialect { pipelinefile::parse_stored } else { pipelinefile::parse };

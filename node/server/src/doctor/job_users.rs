@@ -106,10 +106,12 @@ mod tests {
     use hodei_test_support::fixture::{ADMIN, ON, Replica};
 
     fn enrol_user(replica: &Replica) {
-        let (secret, role) = ([0xee; 32], Role::User);
+        let secret = [0xee; 32];
+        let role = Role::User;
         let token = CreateToken { token: TokenId(0xee), role, secret, ttl_ms: 60_000, uses: 1 };
         replica.done(Caller::Admin(ADMIN), Command::CreateToken(token));
-        let (address, version) = (String::new(), String::new());
+        let address = String::new();
+        let version = String::new();
         let used = UseToken { secret, role, nonce: [9; 16], key: [99; 32], id: 99, address, version, feature_level: 1 };
         replica.done(Caller::Node(1), Command::UseToken(used));
     }

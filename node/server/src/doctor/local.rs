@@ -80,7 +80,8 @@ impl LocalChecks {
             let command = format!("df -h {}", dir.display());
             found.push(finding("disk", severity, about.clone(), message, &command));
         }
-        let (every, known) = (backups.config().map(|config| config.every), backups.known());
+        let every = backups.config().map(|config| config.every);
+        let known = backups.known();
         if leads && !backups.is_copy() {
             found.extend(backup(&about, every, &known, median.map_or_else(now, |at| Millis(at.0))));
         }
@@ -170,7 +171,8 @@ mod tests {
 
     #[test]
     fn a_wrong_clock_outlasts_one_check_that_misses_it() {
-        let (mut checks, wrong) = (LocalChecks::default(), clock_is_wrong("node/1", WallTime(0), WallTime(60_000)));
+        let mut checks = LocalChecks::default();
+        let wrong = clock_is_wrong("node/1", WallTime(0), WallTime(60_000));
         let found = [wrong.clone(), None, wrong, None, None].map(|found| checks.hold_clock_finding(found).is_some());
         assert_eq!(found, [true, true, true, true, false]);
     }

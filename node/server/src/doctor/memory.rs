@@ -34,11 +34,12 @@ const WAITING_JOBS: &str = "hodei-node job list --state pending";
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub async fn watch(handle: &Handle, peers: &Peers, logs: &Hub) {
-    let (me, mut is_short) = (handle.node_id(), false);
+    let me = handle.node_id();
+    let mut is_short = false;
     loop {
         let now = Millis(clock::unix_seconds().unsigned_abs() * 1_000);
-        let (usage, jobs) =
-            (bytes("/proc/self/status", "RssAnon:").zip(limit()), handle.inspect(|state| state.bytes_of_jobs(now)));
+        let usage = bytes("/proc/self/status", "RssAnon:").zip(limit());
+        let jobs = handle.inspect(|state| state.bytes_of_jobs(now));
         let own = usage.and_then(|(used, limit)| examine(me, used, limit, jobs, is_short));
         is_short = own.is_some();
         let disk = logs.is_disk_used_up().then(|| {
@@ -71,7 +72,8 @@ fn examine(node: NodeId, used: u64, limit: u64, jobs: u64, was_short: bool) -> O
     let has_used = |percent| used >= limit / 100 * percent;
     let (in_all, for_jobs) = if was_short { (ROOM_BELOW, JOBS_ROOM_BELOW) } else { (SHORT_FROM, JOBS_SHORT_FROM) };
     (has_used(in_all) && jobs >= limit / 100 * for_jobs).then(|| {
-        let (used, limit) = (used >> 20, limit >> 20);
+        let used = used >> 20;
+        let limit = limit >> 20;
         let message =
             format!("node {node} uses {used} of its {limit} MiB of memory: give it more, or cancel waiting jobs");
         let severity = if has_used(CRITICAL_FROM) { Severity::Critical } else { Severity::Warning };

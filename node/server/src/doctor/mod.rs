@@ -144,8 +144,10 @@ impl Doctor {
     /// All findings, the most important first.
     #[must_use]
     pub fn findings(&self) -> Vec<Finding> {
-        let (view, raft) = (self.handle.view(), self.handle.status());
-        let (peers, me) = (&self.finalizer.peers, self.finalizer.myself.node);
+        let view = self.handle.view();
+        let raft = self.handle.status();
+        let peers = &self.finalizer.peers;
+        let me = self.finalizer.myself.node;
         let reported = peers.warnings.findings(me);
         let led = raft.voters.iter().copied().find(|node| peers.reaches_leader(*node));
         let facts = Facts {
@@ -227,7 +229,8 @@ impl Doctor {
     /// `ca use` checks only the members of its time. A node may join or move later.
     fn examine_host(&self) -> Option<Finding> {
         let myself = &self.finalizer.myself;
-        let (node, address) = (myself.node, myself.address());
+        let node = myself.node;
+        let address = myself.address();
         let is_external = self.handle.inspect(|state| state.ca_in_use().is_some_and(|ca| ca.external));
         let is_refused = || self.authorities.current().try_out(myself.cluster, Host::of(&address).as_ref()).is_err();
         (is_external && is_refused()).then(|| {

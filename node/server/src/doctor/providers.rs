@@ -10,7 +10,8 @@ use super::{Severity::Warning, finding};
 pub fn orphaned_providers(state: &State) -> Vec<Finding> {
     let orphaned = state.providers().filter_map(|provider| {
         let node = provider.node.filter(|node| !state.is_member(state.data_holder(*node)))?;
-        let (name, kind) = (&provider.name, &provider.kind);
+        let name = &provider.name;
+        let kind = &provider.kind;
         let message = format!(
             "provider {name} creates no workers, because its node {node} is removed: add it again with its settings and another --node, \
              or remove it"

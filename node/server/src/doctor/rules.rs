@@ -69,7 +69,8 @@ pub fn examine(facts: &Facts<'_>) -> Vec<Finding> {
         found.push(finding("authority_ends", Warning, String::new(), message, command));
     }
     for key in facts.state.api_keys() {
-        let (left, life) = (key.expires_at.0.saturating_sub(now.0), key.expires_at.0.saturating_sub(key.created_at.0));
+        let left = key.expires_at.0.saturating_sub(now.0);
+        let life = key.expires_at.0.saturating_sub(key.created_at.0);
         let is_valid = key.revoked_at.is_none() && left > 0 && !facts.state.is_revoked(key.owner);
         if is_valid && life > LONG_KEY_LIFETIME_MS && left < 30 * DAY_MS {
             let message = format!(
@@ -136,7 +137,9 @@ fn bundles(facts: &Facts<'_>) -> Vec<Finding> {
     let with = |copies| facts.state.count_bundles_held(|holders| holders.iter().filter(is_living).count() == copies);
     let have =
         |count| if count == 1 { "1 bundle of files has".to_owned() } else { format!("{count} bundles of files have") };
-    let (lost, single, mut found) = (with(0), with(1), Vec::new());
+    let lost = with(0);
+    let single = with(1);
+    let mut found = Vec::new();
     if lost > 0 && facts.state.archive_mark().is_some() {
         let message =
             format!("{} no copy on any node that answers; readers get those that the archive has", have(lost));
@@ -224,12 +227,17 @@ mod tests {
 
     #[test]
     fn a_hundred_absent_workers_are_named_and_all_are_counted() {
-        let (replica, secret, role) = (Replica::new(), [0xee; 32], Role::Agent);
+        let replica = Replica::new();
+        let secret = [0xee; 32];
+        let role = Role::Agent;
         let token = CreateToken { token: TokenId(0xee), role, secret, ttl_ms: DAY_MS, uses: 101 };
         replica.done(Caller::Admin(ADMIN), Command::CreateToken(token));
         for number in 1..=101_u8 {
-            let (id, nonce, key) = (0x1000 + u128::from(number), [number; 16], [100 + number; 32]);
-            let (address, version) = (String::new(), String::new());
+            let id = 0x1000 + u128::from(number);
+            let nonce = [number; 16];
+            let key = [100 + number; 32];
+            let address = String::new();
+            let version = String::new();
             let used = UseToken { secret, role, nonce, key, id, address, version, feature_level: 1 };
             replica.done(Caller::Node(1), Command::UseToken(used));
             let on = SessionRef { worker: WorkerId(id), session: SessionId(1) };

@@ -102,7 +102,8 @@ pub async fn last_lines(handle: &Handle, hub: &Hub, finding: &Finding) -> Option
         handle.inspect(|state| Some(state.failed_job(name, state.outcomes(state.schedule(name)?).failure?)?.id))?;
     let request = SubscribeLogsRequest { tail: TAIL_LINES, ..SubscribeLogsRequest::default() };
     let mut output = Output::read(hub, job, request, Filter::default());
-    let (mut bytes, deadline) = (Vec::new(), Instant::now() + TAIL_TIMEOUT);
+    let mut bytes = Vec::new();
+    let deadline = Instant::now() + TAIL_TIMEOUT;
     while let Ok(Ok(Some(batch))) = timeout_at(deadline, output.next()).await {
         let lines = log_entries::entries(&batch).filter(|entry| entry.kind != log_entries::GAP);
         bytes.extend(lines.flat_map(|entry| entry.data));

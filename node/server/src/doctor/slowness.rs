@@ -40,7 +40,8 @@ pub fn examine(me: NodeId, farthest: Option<(NodeId, Duration)>, write_time: Dur
 
 /// Others make this finding from the node's Hello, because its own checks may wait for the disk. `led` is a node that reaches a leader.
 pub fn unhealthy(node: NodeId, why: Unhealthy, led: Option<NodeId>) -> Option<Finding> {
-    let (about, message) = (format!("node/{node}"), format!("node {node} is not healthy: {why}"));
+    let about = format!("node/{node}");
+    let message = format!("node {node} is not healthy: {why}");
     if why == Unhealthy::DiskHangs {
         return Some(finding("disk_hangs", Critical, about, message, DISK_COMMAND));
     }

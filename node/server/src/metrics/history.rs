@@ -133,7 +133,8 @@ impl Ring {
             _ => {}
         }
         self.now.resize(values.len(), Value::default());
-        let (mut changes, mut next) = (Vec::new(), 0);
+        let mut changes = Vec::new();
+        let mut next = 0;
         for (number, (old, new)) in self.now.iter_mut().zip(values).enumerate() {
             let new = Value { number: new.unwrap_or(old.number), is_there: new.is_some() };
             if *old != new {
@@ -223,7 +224,8 @@ fn write_number(out: &mut Vec<u8>, mut number: u64) {
 }
 
 fn read_number(bytes: &mut &[u8]) -> Option<u64> {
-    let (mut number, mut shift) = (0, 0);
+    let mut number = 0;
+    let mut shift = 0;
     loop {
         let (&byte, rest) = bytes.split_first()?;
         *bytes = rest;

@@ -58,7 +58,8 @@ impl Metrics {
     /// `leader` is the leader's task, if this node leads.
     #[must_use]
     pub fn new(sources: Sources, leader: LeaderClient) -> Self {
-        let (mut node_registry, mut leader_registry) = (Registry::with_prefix(PREFIX), Registry::with_prefix(PREFIX));
+        let mut node_registry = Registry::with_prefix(PREFIX);
+        let mut leader_registry = Registry::with_prefix(PREFIX);
         Self {
             sources,
             leader,
@@ -96,7 +97,8 @@ impl Metrics {
 
     /// The newest values of these metrics, or of all if there is none. Histograms have only their sums and counts.
     pub async fn values(&self, wanted: &[&Metric]) -> Vec<MetricValue> {
-        let (text, node) = (self.text().await, self.node());
+        let text = self.text().await;
+        let node = self.node();
         let is_wanted = |name: &str| {
             let is_of = |metric: &&Metric| match name.strip_prefix(&metric.full_name()) {
                 Some("_sum" | "_count") => metric.kind == Kind::Histogram,

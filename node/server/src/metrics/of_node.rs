@@ -61,7 +61,8 @@ impl NodeGauges {
             findings: Family::default(),
             found: Mutex::new([("no_quorum", "critical"), ("no_backup", "warning")].map(|of| (labels(of), 0)).into()),
         };
-        let (written, logs) = (instruments(), hodei_logs::instruments::instruments());
+        let written = instruments();
+        let logs = hodei_logs::instruments::instruments();
         let mut to = Registration { registry, table: table::OF_NODE };
         to.add("raft_leader", this.leader.clone());
         to.add("raft_applied_index", this.applied.clone());

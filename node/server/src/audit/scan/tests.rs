@@ -37,12 +37,16 @@ fn pages_of_unsorted_files_are_complete_and_in_order() {
                     .unwrap();
             }
         }
-        let (since, until_ms) = (FIRST_DAY + random.random_range(-1..2), time(&mut random) + DAY_MS);
-        let (limit, budget, only) = (random.random_range(1..8), random.random_range(1..2_000), random.random_bool(0.5));
+        let since = FIRST_DAY + random.random_range(-1..2);
+        let until_ms = time(&mut random) + DAY_MS;
+        let limit = random.random_range(1..8);
+        let budget = random.random_range(1..2_000);
+        let only = random.random_bool(0.5);
         written.retain(|(at, _, _, user)| (since..until_ms).contains(at) && (!only || *user == 1));
         written.sort_unstable();
 
-        let (mut read, mut next) = (Vec::new(), Some(Cursor::at(since)));
+        let mut read = Vec::new();
+        let mut next = Some(Cursor::at(since));
         while let Some(start) = next {
             let who = if only { UserId(1).to_string() } else { String::new() };
             let request = ScanAuditRequest { start: Some(start.into()), until_ms, on: Vec::new(), who, limit };

@@ -89,7 +89,8 @@ fn within(part: &MetricPart, percentile: f64) -> Option<f64> {
     let mut buckets: Vec<_> = part.buckets.iter().map(|bucket| (bucket.up_to, bucket.count)).collect();
     buckets.sort_by(|one, other| one.0.total_cmp(&other.0));
     let rank = percentile / 100.0 * part.count;
-    let (mut from, mut below) = (0.0, 0.0);
+    let mut from = 0.0;
+    let mut below = 0.0;
     for (up_to, count) in buckets {
         if count >= rank && count > below {
             let share = (rank - below) / (count - below);

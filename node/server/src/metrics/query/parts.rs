@@ -51,7 +51,8 @@ struct Step {
 
 impl Step {
     fn finish(mut self, groups: &BTreeMap<Labels, usize>) -> Vec<MetricPart> {
-        let (step, covered_ms) = (self.number, self.covered_ms);
+        let step = self.number;
+        let covered_ms = self.covered_ms;
         let found = groups.iter().filter_map(|(labels, group)| Some((labels.clone(), self.parts[*group].take()?)));
         found.map(|(labels, part)| MetricPart { labels, step, covered_ms, ..part }).collect()
     }

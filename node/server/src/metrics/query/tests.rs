@@ -69,7 +69,8 @@ fn a_new_leader_takes_over_without_counting_twice() {
 #[test]
 fn gauges_of_all_nodes_can_be_added_or_compared() {
     let free = |bytes| node(move |_| Some(format!("hodei_disk_free_bytes {bytes}\n")));
-    let (one, other) = (free(100), free(300));
+    let one = free(100);
+    let other = free(300);
     let ask = |aggregation| ask(query("hodei_disk_free_bytes", aggregation, &[]), &[&one, &other]);
     assert_eq!(ask(Aggregation::Sum), [": 400 400 400"]);
     assert_eq!(ask(Aggregation::Average), [": 200 200 200"]);
