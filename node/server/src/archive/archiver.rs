@@ -1,6 +1,7 @@
-//! The leader's loop that archives ended jobs in batches, and the uploads that unended work refers to.
+//! The leader's loop that archives ended jobs in batches, along with the uploads of unfinished work.
 //!
-//! The mark in the state moves only over jobs whose objects were read back. So a new leader repeats at most a part of a batch.
+//! The archive mark in the state advances only past jobs whose objects were verified by reading them back. So a new
+//! leader repeats at most part of a batch.
 
 use std::{
     collections::HashSet,
@@ -33,22 +34,22 @@ use crate::{error, leader::while_leading, members::peers::warnings::Warnings};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_secs(15);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often followers try the store, and the leader looks for new uploads.
+/// How often followers check the store, and the leader scans for new uploads.
 const STORE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a log or a bundle that cannot be read holds up the archive.
 const UNREADABLE_TIMEOUT: Duration = Duration::from_secs(3_600);
-/// How often the markers of what jobs refer to are written again. Well within [`expiry::REFERENCE_GRACE_PERIOD_MS`].
+/// How often `.used` markers are renewed. Well within [`expiry::REFERENCE_GRACE_PERIOD_MS`].
 const MARKER_INTERVAL: Duration = Duration::from_secs(12 * 3_600);
 /// How long the tasks of a running array wait for others to share their pack.
 const GATHER_DELAY_MS: u64 = 300_000;
 const MAX_BATCH_JOBS: usize = 1_024;
 const PARALLEL_JOBS: usize = 16;
-/// Packs are written once so many bytes wait for them.
+/// Packs are written once this many bytes are buffered for them.
 const MAX_UNPACKED_BYTES: usize = 3 << 20;
-/// The most uploads of unended work between two batches.
+/// The maximum number of uploads of unfinished work that one batch writes.
 const MAX_BATCH_UPLOADS: usize = 16;
 
-/// The end and the id of a job: its place in the order of archiving.
+/// A job's end time and id. Jobs are archived in this order.
 type Position = (Millis, JobId);
 const START: Position = (Millis(0), JobId(0));
 
@@ -67,6 +68,7 @@ impl Archiver {
         let Some(archive) = &self.archive else {
             return while_leading(&self.handle, &stop, |term| self.release(term), || ()).await;
         };
+
         let resign = || archive.0.status.lock().undeleted = None;
         let leading = while_leading(&self.handle, &stop, |term| self.lead(archive, term).boxed(), resign);
         tokio::join!(leading, stop.run_until_cancelled(self.watch(archive)));
@@ -87,7 +89,7 @@ impl Archiver {
         tokio::join!(term.run(), expiry::run(archive, &self.handle));
     }
 
-    /// A follower must be able to read the archive, and to take over.
+    /// Checks the store periodically, because a follower must be able to read the archive and to take over as leader.
     async fn watch(&self, archive: &Archive) {
         loop {
             sleep(STORE_CHECK_INTERVAL).await;
@@ -99,10 +101,10 @@ impl Archiver {
         }
     }
 
-    /// Deletes the mark once no node has an archive, so that retention goes on.
+    /// Deletes the archive mark once no node has an archive configured, so that retention stops waiting for it.
     async fn release(&self, term: u64) {
         loop {
-            // Also the time to hear the other nodes.
+            // Sleeping first gives the other nodes time to report their settings.
             sleep(STORE_CHECK_INTERVAL).await;
             let is_unused = self.warnings.archive_settings(self.handle.node_id()).iter().all(|(_, hash)| *hash == 0);
             if is_unused
@@ -124,33 +126,34 @@ impl Archiver {
     }
 }
 
-/// How far this archive has come; `None` if the state knows none, or another one.
+/// The position of the last archived job; `None` if the state has no mark, or the mark is for a different store.
 fn archived_through(state: &State, archive: &Archive) -> Option<Position> {
     state.archive_mark().filter(|mark| mark.place == archive.0.config.place_id()).map(|mark| mark.through)
 }
 
-/// The jobs of the next batch, unless the tasks among them should wait for more.
+/// The jobs of the next batch. Empty while it is worth waiting for more tasks of a running array to share their pack.
 fn due(state: &State, through: Position, now: Millis, hurries: bool) -> Vec<Position> {
     let ended = state.ended_after(through).take(MAX_BATCH_JOBS);
     let jobs: Vec<_> = ended.filter_map(|job| Some((job.finished_at?, job.id))).collect();
+
     let runs = |array: JobId| state.job(array).is_some_and(|array| !array.state.is_terminal());
     let may_grow = jobs.len() < MAX_BATCH_JOBS && jobs.first().is_some_and(|(end, _)| now < end.plus(GATHER_DELAY_MS));
     let gathers = may_grow && jobs.iter().any(|(_, job)| state.task(*job).is_some_and(|(array, _)| runs(array)));
     if gathers && !hurries { Vec::new() } else { jobs }
 }
 
-/// What a leader remembers.
+/// The archiver's state for one term of leadership.
 struct Term<'a> {
     archiver: &'a Archiver,
     archive: &'a Archive,
     term: u64,
-    /// Since when no batch got through without something that could not be read.
+    /// Since when every batch has hit an unreadable log or bundle.
     unreadable_since: Option<Instant>,
-    /// Since when the two sets are filled.
+    /// When `marked_uploads` and `marked_jobs` were last cleared, which causes their markers to be renewed.
     marked_since: Instant,
     marked_uploads: HashSet<Digest>,
     marked_jobs: HashSet<JobId>,
-    /// Those of unended work that are still to be written.
+    /// Uploads of unfinished work that are still to be written.
     uploads: Vec<BundleInfo>,
     next_upload_scan: Instant,
 }
@@ -181,48 +184,60 @@ impl<'a> Term<'a> {
         }
     }
 
+    /// Writes the next batch if one is due, and then sleeps unless there is a backlog.
     async fn step(&mut self) -> Result<(), Interruption> {
         let handle = &self.archiver.handle;
         let state = handle.view().state;
         let now = handle.next_stamp().unwrap_or_default();
+
         if state.feature_level() < FILES_LEVEL {
             sleep(POLL_INTERVAL).await;
             return Ok(());
         }
-        // From this mark on, retention waits, even if the store has never answered.
+
+        // Set the initial mark before using the store, so that retention waits even if the store never answers.
         let Some(through) = archived_through(&state, self.archive) else { return Ok(self.mark(START).await?) };
+
         if self.marked_since.elapsed() > MARKER_INTERVAL {
-            (self.marked_since, self.marked_uploads, self.marked_jobs) =
-                (Instant::now(), HashSet::new(), HashSet::new());
+            self.marked_since = Instant::now();
+            self.marked_uploads = HashSet::new();
+            self.marked_jobs = HashSet::new();
         }
-        // Removal waits for the archive.
+
+        // Jobs are removed only after they are archived, so do not delay if a user or a shortage calls for removal.
         let hurries = self.archive.0.flushes.pending().is_some()
             || handle.full().is_some()
             || self.archiver.warnings.pressures(handle.node_id()).values().any(Option::is_some);
         let mut jobs = due(&state, through, now, hurries);
         let is_full = jobs.len() == MAX_BATCH_JOBS;
-        // Another job may still end in the millisecond of the newest stamp, and would then lie behind the mark.
+
+        // Leave out jobs that ended at the current stamp. Another job may still end in the same millisecond, and the
+        // mark could skip it.
         let has_newest = jobs.last().is_some_and(|(end, _)| *end >= state.stamp());
         jobs.retain(|(end, _)| *end < state.stamp());
+
         let is_scan_due = self.uploads.is_empty() && self.next_upload_scan <= Instant::now();
         if is_scan_due || !jobs.is_empty() || !self.uploads.is_empty() {
             self.archive.update_ledger(through > START, |_| ()).await?;
             if state.is_private() {
                 self.archive.close().await?;
             }
+
             let batch = self.batch(state, now);
             if is_scan_due {
                 let new = batch.state.used_uploads().filter(|info| !self.marked_uploads.contains(&info.digest));
-                (self.uploads, self.next_upload_scan) = (new.collect(), Instant::now() + STORE_CHECK_INTERVAL);
+                self.uploads = new.collect();
+                self.next_upload_scan = Instant::now() + STORE_CHECK_INTERVAL;
             }
             self.write_uploads(&batch).await?;
             self.write_jobs(&batch, &jobs).await?;
         }
+
         if !is_full || jobs.is_empty() {
             self.archive.0.flushes.sleep(POLL_INTERVAL).await;
         }
         if has_newest && jobs.is_empty() {
-            // Any entry moves the stamp on.
+            // Any log entry advances the stamp, which makes the jobs that were left out eligible.
             self.mark(through).await?;
         }
         Ok(())
@@ -234,15 +249,19 @@ impl<'a> Term<'a> {
         Batch { archive: self.archive, handle, hub, bundles, state, now, gives_up, progress: Progress::default() }
     }
 
-    /// One that cannot be read holds up nothing: the next scan finds it again, and so does the end of its job.
+    /// Writes some of the pending uploads. An unreadable upload is skipped and not counted as lost, because it is
+    /// retried by the next scan and when its job ends.
     async fn write_uploads(&mut self, batch: &Batch<'_>) -> Result<(), Status> {
         for info in self.uploads.split_off(self.uploads.len().saturating_sub(MAX_BATCH_UPLOADS)) {
             match batch.bundle(info).await {
-                Ok(true) => drop(self.marked_uploads.insert(info.digest)),
+                Ok(true) => {
+                    self.marked_uploads.insert(info.digest);
+                }
                 Err(Interruption::Failed(status)) => return Err(status),
                 Ok(false) | Err(_) => {}
             }
         }
+
         batch.progress.losses.store(0, Relaxed);
         Ok(())
     }
@@ -261,6 +280,7 @@ impl<'a> Term<'a> {
                     self.marked_uploads.insert(*digest);
                 }
             }
+
             let retried = state.array(owner).and_then(|_| state.job(owner)?.retry_of.as_deref().copied());
             let earlier: Vec<_> = files.inputs.iter().map(|input| input.job).chain(retried).collect();
             for job in earlier {
@@ -273,16 +293,19 @@ impl<'a> Term<'a> {
         Ok(())
     }
 
-    /// Moves the mark up to the first job that cannot be written.
+    /// Writes the jobs, and advances the mark up to the first job that cannot be written.
     async fn write_jobs(&mut self, batch: &Batch<'_>, jobs: &[Position]) -> Result<(), Interruption> {
         if jobs.is_empty() {
             return Ok(());
         }
+
         let ids: Vec<_> = jobs.iter().map(|(_, job)| *job).collect();
         self.write_references(batch, &ids).await?;
         let mut logs = recording::prefetch(batch.hub, &batch.state, &ids).await;
         let writes: Vec<_> = ids.iter().map(|job| batch.job(*job, logs.remove(job)).boxed()).collect();
         let mut written = stream::iter(writes).buffered(PARALLEL_JOBS).boxed();
+
+        // Results arrive in the order of `jobs`, so the mark never passes an unwritten job.
         let mut members = Members::new();
         let mut bytes = 0;
         let mut through = None;
@@ -300,20 +323,24 @@ impl<'a> Term<'a> {
                     return Err(interruption);
                 }
             }
+
             through = Some(*position);
             if bytes >= MAX_UNPACKED_BYTES {
                 bytes = 0;
                 losses += self.commit(batch, std::mem::take(&mut members), through.take()).await?;
             }
         }
-        // While nodes stay away, later batches do not wait for them again.
-        if losses + self.commit(batch, members, through).await? == 0 || !batch.gives_up {
+
+        losses += self.commit(batch, members, through).await?;
+
+        // Keep the expired timer while losses continue, so that later batches do not wait for the same dead nodes.
+        if losses == 0 || !batch.gives_up {
             self.unreadable_since = None;
         }
         Ok(())
     }
 
-    /// Writes the packs, and moves the mark. Returns how many losses it has noted.
+    /// Writes the packs and advances the mark. Returns the number of losses added to the ledger.
     async fn commit(
         &self,
         batch: &Batch<'_>,
@@ -322,8 +349,9 @@ impl<'a> Term<'a> {
     ) -> Result<u64, Interruption> {
         let Some(through) = through else { return Ok(0) };
         batch.packs(members).await?;
+
         let losses = batch.progress.losses.swap(0, Relaxed);
-        // This also shows that the store was mounted all the time.
+        // Finding the ledger also confirms that the store is still mounted.
         self.archive.update_ledger(true, |ledger| ledger.incomplete += losses).await?;
         self.mark(through).await?;
         Ok(losses)

@@ -1,4 +1,4 @@
-//! Writes the objects for some ended jobs. Each is read back, and writing it again does no harm.
+//! Writes the objects for a batch of ended jobs. Writes are idempotent, and are verified by reading the object back.
 
 use std::{
     collections::BTreeMap,
@@ -16,7 +16,7 @@ use hodei_logs::{
     hub::Hub,
 };
 use hodei_object_store::Sum;
-use hodei_proto::v1::{JobState, LogEvent};
+use hodei_proto::v1::{Job, JobState, LogEvent};
 use hodei_raft::Handle;
 use hodei_state::{
     State,
@@ -40,7 +40,7 @@ use crate::{describe, error};
 const MAX_MEMBER_BYTES: usize = 256 << 10;
 /// Objects beyond this size are written one at a time, which bounds the memory for them.
 const MAX_SMALL_OBJECT_BYTES: u64 = 4 << 20;
-/// Leaves most of the store's calls to readers and backups.
+/// Low enough to leave most of the store's concurrency limit to readers and backups.
 const PARALLEL_OBJECTS: usize = 6;
 const WRONG_DIGEST: &str = "it does not match its digest";
 
@@ -50,7 +50,7 @@ pub enum Interruption {
     Failed(Status),
     /// A log or a bundle cannot be read now.
     Unreadable(String),
-    /// The archive has a record under this id that is worth more: one from before a restore, or another user's.
+    /// The archive has a record with this id that must not be overwritten: from before a restore, or of another user.
     AlreadyArchived,
 }
 
@@ -67,12 +67,12 @@ pub struct Batch<'a> {
     pub bundles: &'a Bundles,
     pub state: State,
     pub now: Millis,
-    /// What cannot be read now counts as lost.
+    /// Whether unreadable logs and bundles count as lost instead of interrupting the batch.
     pub gives_up: bool,
     pub progress: Progress,
 }
 
-/// What the jobs of a batch share while they are written.
+/// State shared by the concurrent writes of a batch.
 pub struct Progress {
     /// How many logs and bundles were lost, and are not in the ledger yet.
     pub losses: AtomicU64,
@@ -90,32 +90,19 @@ impl Default for Progress {
 pub type Members = BTreeMap<JobId, Vec<Member>>;
 
 impl Batch<'_> {
-    /// Writes a job and its outputs. Of a task, it returns what belongs into a pack of its array.
+    /// Writes a job and its outputs. For a task, returns its array and the parts that the caller must write to a pack.
     pub async fn job(&self, id: JobId, logs: Option<Vec<LogEvent>>) -> Result<Option<(JobId, Member)>, Interruption> {
         let state = &self.state;
         let job = describe::job_with_entry(self.handle, state, id, None).await;
         let job = job.ok_or_else(|| error::internal("an ended job is missing from the state"))?;
-        // The job may have run after the backup from which the cluster was restored. Its cancellation must not erase that.
-        let restored_at = state.cluster().and_then(|cluster| cluster.recovered_at);
-        let has_no_result = job.attempts.last().is_none_or(|attempt| attempt.log.is_none());
-        if has_no_result
-            && state.job(id).map(|job| job.submitted_at) <= restored_at
-            && self.archive.job(id).await?.is_some()
-        {
-            return Err(Interruption::AlreadyArchived);
-        }
+        self.check_may_overwrite(id, &job).await?;
+
         let of_array = state.task(id);
-        let submitted = state.job(of_array.map_or(id, |(array, _)| array)).map(|job| (job.id, job.submitted_at));
-        if let Some((whole, at)) = submitted
-            && self.archive.is_taken(&job, [id, whole], at).await?
-        {
-            tracing::warn!(%id, "a job is not archived, because the archive has another user's job under its id");
-            return Err(Interruption::AlreadyArchived);
-        }
         let outputs = state.array(id).is_none().then(|| state.outputs(id, None).next()).flatten();
         let outputs = outputs.filter(|output| output.task != Some(2) || !hodei_state::armed!("bug::task-not-archived"));
         let uploads = state.job_files(id).map(|files| files.bundles).unwrap_or_default();
         let uploads = uploads.iter().filter_map(|digest| Some(files::bundle(&state.bundle(digest)?.info))).collect();
+
         let mut task = Task {
             number: of_array.map_or(0, |(_, number)| number),
             has_succeeded: job.state() == JobState::Succeeded,
@@ -124,6 +111,8 @@ impl Batch<'_> {
             is_whole: true,
             ..Task::default()
         };
+
+        // A task's small outputs go into the pack. All other outputs become separate objects.
         let mut packed_outputs = None;
         if let Some(info) = outputs.map(|output| output.bundle) {
             if of_array.is_some() && info.size <= MAX_MEMBER_BYTES as u64 {
@@ -133,6 +122,8 @@ impl Batch<'_> {
                 task.is_whole = self.bundle(info).await?;
             }
         }
+
+        // Buffer the record until it is complete or too large for a pack.
         let header = Header { job, uploads, outputs: task.outputs.clone() };
         let mut recording = Recording::new(self, id, header, logs);
         let mut record = Vec::new();
@@ -141,17 +132,46 @@ impl Batch<'_> {
         {
             record.extend_from_slice(&frames);
         }
+
+        // A record that does not go into a pack is streamed to a separate object.
         let is_large = record.len() > MAX_MEMBER_BYTES;
         if is_large || of_array.is_none() {
             let first = Bytes::from(std::mem::take(&mut record));
             let has_more = !recording.is_over();
             self.write(&self.archive.keys().job(id), frames(first, &mut recording), has_more).await?;
         }
+
         task.is_whole &= recording.incomplete == 0;
         Ok(of_array.map(|(array, _)| (array, Member { task, record: record.into(), outputs: packed_outputs })))
     }
 
-    /// Writes a pack for each array. It takes no turn among the other objects, whose writers wait for it.
+    /// Fails with [`Interruption::AlreadyArchived`] if the archive has a record with this id that must be kept.
+    async fn check_may_overwrite(&self, id: JobId, job: &Job) -> Result<(), Interruption> {
+        let state = &self.state;
+
+        // The job may have run after the backup from which the cluster was restored. Cancelling it in the restored
+        // cluster must not erase the record of that run.
+        let restored_at = state.cluster().and_then(|cluster| cluster.recovered_at);
+        let has_no_result = job.attempts.last().is_none_or(|attempt| attempt.log.is_none());
+        if has_no_result
+            && state.job(id).map(|job| job.submitted_at) <= restored_at
+            && self.archive.job(id).await?.is_some()
+        {
+            return Err(Interruption::AlreadyArchived);
+        }
+
+        let job_or_array = state.task(id).map_or(id, |(array, _)| array);
+        if let Some(submitted_at) = state.job(job_or_array).map(|job| job.submitted_at)
+            && self.archive.is_taken(job, [id, job_or_array], submitted_at).await?
+        {
+            tracing::warn!(%id, "a job is not archived, because the archive has another user's job under its id");
+            return Err(Interruption::AlreadyArchived);
+        }
+        Ok(())
+    }
+
+    /// Writes a pack for each array. This acquires no permit, because the writes that hold the permits are not polled
+    /// until it returns.
     pub async fn packs(&self, members: Members) -> Result<(), Interruption> {
         for (array, members) in members {
             let (name, content) = pack::encode(array, members);
@@ -167,27 +187,34 @@ impl Batch<'_> {
         if self.reuse(&key, expected).await? {
             return Ok(true);
         }
+
         let pieces = self.bundles.read(vec![Span::whole(info, None)]).map_err(Interruption::Failed);
         let _turn = self.turn(info.size > MAX_SMALL_OBJECT_BYTES).await;
         let store = self.archive.store()?;
         let unreadable = match self.upload(&key, pieces.boxed()).await? {
             Ok(sent) if sent == expected => {
-                return Ok(store.read_back(&key, sent).await.map(|()| true).map_err(unusable)?);
+                store.read_back(&key, sent).await.map_err(unusable)?;
+                return Ok(true);
             }
-            Ok(_) => store.delete(&key).await.map(|()| error::unavailable(WRONG_DIGEST)).map_err(unusable)?,
+            Ok(_) => {
+                store.delete(&key).await.map_err(unusable)?;
+                error::unavailable(WRONG_DIGEST)
+            }
             Err(Interruption::Failed(status)) => status,
             Err(other) => return Err(other),
         };
         self.lose_bundle(info, &unreadable).map(|()| false)
     }
 
-    /// Whether the archive has a bundle. If so, this renews its marker. A bundle without one may never have been read back.
+    /// Returns whether the archive already has a bundle, and if so renews its marker.
     async fn reuse(&self, key: &str, expected: Sum) -> Result<bool, Status> {
         let _turn = self.turn(false).await;
         let store = self.archive.store()?;
         if store.size(key).await.map_err(unusable)? != Some(expected.bytes) {
             return Ok(false);
         }
+
+        // A bundle without a marker may never have been verified.
         if store.size(&format!("{key}{USED}")).await.map_err(unusable)?.is_none() {
             store.read_back(key, expected).await.map_err(unusable)?;
         }
@@ -199,7 +226,7 @@ impl Batch<'_> {
         self.archive.store()?.put(&format!("{key}{USED}"), Bytes::new()).await.map_err(unusable)
     }
 
-    /// `None`: it is lost. After a restore it comes from the archive.
+    /// Reads a small bundle into memory; `None` if it is lost. After a restore, the bundle is read from the archive.
     async fn small_bundle(&self, info: BundleInfo, task: JobId) -> Result<Option<Bytes>, Interruption> {
         let pieces: Result<Vec<Bytes>, _> = self.bundles.read(vec![Span::whole(info, Some(task))]).try_collect().await;
         match pieces.map(|pieces| pieces.concat()) {
@@ -214,16 +241,18 @@ impl Batch<'_> {
         self.accept_loss(&what, status.code() == Code::NotFound)
     }
 
-    /// Counts a loss, unless waiting may help.
+    /// Counts a loss, or interrupts the batch if the data may still become readable.
     pub fn accept_loss(&self, what: &str, is_lasting: bool) -> Result<(), Interruption> {
         if !is_lasting && !self.gives_up {
             return Err(Interruption::Unreadable(format!("cannot read {what}")));
         }
+
         tracing::warn!(what, "the archive lacks something that was lost");
         self.progress.losses.fetch_add(1, Relaxed);
         Ok(())
     }
 
+    /// Waits until another object may be written. The permit lasts until the result is dropped.
     async fn turn(&self, is_large: bool) -> impl Send {
         let large = if is_large { Some(self.progress.large_object.lock().await) } else { None };
         (large, self.progress.objects.acquire().await)
@@ -239,7 +268,7 @@ impl Batch<'_> {
         Ok(self.archive.store()?.read_back(key, sent).await.map_err(unusable)?)
     }
 
-    /// The outer error is the store's, and the inner one that of the content.
+    /// The outer error comes from the store, and the inner error from reading `content`.
     async fn upload(&self, key: &str, content: Content<'_>) -> Result<Result<Sum, Interruption>, Status> {
         let mut interruption = None;
         let pieces = content.map_err(|why| {
@@ -247,13 +276,16 @@ impl Batch<'_> {
             "the content cannot be read".to_owned()
         });
         let sent = self.archive.store()?.put_stream(key, pieces.boxed()).await;
-        interruption.map_or_else(|| sent.map(Ok).map_err(unusable), |why| Ok(Err(why)))
+        match interruption {
+            Some(interruption) => Ok(Err(interruption)),
+            None => sent.map(Ok).map_err(unusable),
+        }
     }
 }
 
 type Content<'a> = BoxStream<'a, Result<Bytes, Interruption>>;
 
-/// The first frames of a record, and all that follow.
+/// Streams a record: the buffered frames in `first`, then the rest of the recording.
 fn frames<'a>(first: Bytes, recording: &'a mut Recording<'_>) -> Content<'a> {
     let rest = stream::try_unfold(recording, |recording| async move {
         recording.next().await.map(|frames| frames.map(|frames| (frames, recording)))

@@ -20,8 +20,8 @@ fn placed(bundle: &v1::Bundle, owner: JobId, folder: String) -> PlacedBundle {
 }
 
 impl Archive {
-    /// The bundles that came out of a job or an array, or with `inputs` those that went in, in the order of unpacking.
-    /// `may_take` says whether the job gets the outputs of another.
+    /// The output bundles of a job or an array or, if `inputs` is set, its input bundles, in unpacking order.
+    /// `may_take` says whether this job may use the outputs of another job.
     ///
     /// # Errors
     /// The store cannot be read, or an object is damaged.
@@ -34,6 +34,7 @@ impl Archive {
         if !inputs {
             return self.outputs(found, &may_take).await;
         }
+
         let mut all: Vec<_> = found.uploads.iter().map(|upload| placed(upload, found.id, String::new())).collect();
         let files = found.job.spec.as_ref().and_then(|spec| spec.files.as_ref());
         for (input, position) in files.map_or(&[][..], |files| &files.inputs).iter().zip(0..) {
@@ -54,9 +55,10 @@ impl Archive {
     ) -> Result<Vec<PlacedBundle>, Status> {
         let mut all: Vec<_> = found.outputs.iter().map(|bundle| placed(bundle, found.id, String::new())).collect();
         if found.job.array.is_some() {
-            // The array that was retried may have had the id of another user's.
+            // The archive may have another user's array under the id of the retried array.
             let retried = OptionFuture::from(found.retry_of().map(|id| self.own_object(id))).await.transpose()?;
             let retry_of = retried.flatten().filter(|retried| may_take(&retried.job)).map(|retried| retried.id);
+
             let mut tasks = self.tasks(found.id, retry_of, 0..=u32::MAX).await?;
             while let Some(task) = tasks.next().await? {
                 let entry = task.entry();
@@ -66,20 +68,24 @@ impl Archive {
         Ok(all)
     }
 
-    /// `owner` is the job, task or array that the bundle belongs to.
+    /// Finds a bundle, as a separate object or inside a pack. `owner` is the job, task or array that it belongs to.
     async fn locate(&self, owner: JobId, digest: String) -> Result<Option<Extent>, Status> {
         let cached = || self.0.bundles.get(&digest).or_else(|| self.0.packs.find(|_, pack| pack.bundle(&digest)));
         if let Some(extent) = cached() {
             return Ok(Some(extent));
         }
+
+        // A concurrent search may fill the cache while this one waits for the lock.
         let _one_at_a_time = self.0.searching.lock().await;
         if let Some(extent) = cached() {
             return Ok(Some(extent));
         }
+
         if let Some(extent) = self.object(self.keys().bundle(&digest)).await? {
             self.0.bundles.put(digest, extent.clone(), 1);
             return Ok(Some(extent));
         }
+
         let mut packs = self.packs_near(owner).await?;
         // Outputs are mostly read in the order of their tasks, so the search begins at the pack that was used last.
         let last_used = self.0.packs.find(|key, _| packs.iter().position(|pack| pack.key == *key));
@@ -99,6 +105,7 @@ impl BundleArchive for Archive {
             let Some(mut extent) = self.locate(job, hex(&digest)).await? else { return Ok(None) };
             let [start, end] = [range.start, range.end].map(|offset| extent.range.start + offset.min(extent.len()));
             extent.range = start..end;
+
             let mut bytes = Vec::new();
             while !extent.range.is_empty() {
                 bytes.extend_from_slice(&self.take(&mut extent).await?);

@@ -1,10 +1,11 @@
-//! Deletes what is older than `keep`, once a day.
+//! Deletes objects that are older than `keep`, once a day.
 //!
-//! The age of an object counts from when it was written. A job that refers to an older upload or to an older job's outputs writes
-//! a marker beside these, which keeps them as long as itself. What the state refers to stays, too.
+//! An object's age counts from when it was written. If a job refers to an older upload or to an older job's outputs,
+//! a marker is written beside them, which keeps them as long as the job. Objects that the state refers to are kept too.
 //!
-//! The clock of the cluster may jump. So expiry has a clock of its own in the [ledger](super::ledger), which follows the majority's
-//! at twice the speed of real time at most: a clock that is years ahead for a day deletes one day too much.
+//! The cluster's clock may jump. So expiry has its own clock in the [ledger](super::ledger), which follows the
+//! majority's clock at no more than twice the speed of real time. A clock that is years ahead for a day thus deletes
+//! only one extra day of objects.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -28,7 +29,7 @@ use super::{
 const CLOCK_INTERVAL: Duration = Duration::from_secs(600);
 const MAX_CLOCK_STEP_MS: u64 = 2 * 1_000 * CLOCK_INTERVAL.as_secs();
 const SWEEP_INTERVAL_MS: u64 = 86_400_000;
-/// Bundles and markers stay so much longer, because they are written before the jobs that refer to them.
+/// Bundles and markers are kept this much longer, because they are written before the jobs that refer to them.
 pub const REFERENCE_GRACE_PERIOD_MS: u64 = 2 * 86_400_000;
 
 /// Runs for as long as this node leads.
@@ -36,15 +37,18 @@ pub async fn run(archive: &Archive, handle: &Handle) {
     loop {
         sleep(CLOCK_INTERVAL).await;
         let undeleted = step(archive, handle).await.err().map(|status| status.message().to_owned());
-        undeleted.iter().for_each(|why| tracing::warn!(why, "cannot delete expired objects of the archive"));
+        if let Some(why) = &undeleted {
+            tracing::warn!(why, "cannot delete expired objects of the archive");
+        }
         archive.0.status.lock().undeleted = undeleted;
     }
 }
 
 async fn step(archive: &Archive, handle: &Handle) -> Result<(), Status> {
     let Some(keep) = archive.0.config.keep else { return Ok(()) };
-    // The archiver reports a store that cannot be read.
+    // An unreadable store is not an error here, because the archiver already reports it.
     let (Some(now), Ok(Some(_))) = (handle.majority_clock().await, archive.ledger(false).await) else { return Ok(()) };
+
     let ledger = archive.update_ledger(true, |ledger| ledger.clock_ms = advance(ledger.clock_ms, now.0)).await?;
     let clock_ms = ledger.clock_ms.min(now.0);
     if clock_ms.abs_diff(ledger.swept_ms) >= SWEEP_INTERVAL_MS {
@@ -55,12 +59,13 @@ async fn step(archive: &Archive, handle: &Handle) -> Result<(), Status> {
     Ok(())
 }
 
-/// The clock of expiry after one more interval.
+/// The expiry clock after one more interval.
 pub fn advance(clock_ms: u64, now_ms: u64) -> u64 {
     if clock_ms == 0 { now_ms } else { now_ms.clamp(clock_ms, clock_ms.saturating_add(MAX_CLOCK_STEP_MS)) }
 }
 
-/// Deletes what was written before `cutoff_ms` and is not referred to. What refers goes before what it refers to.
+/// Deletes unreferenced objects written before `cutoff_ms`. Jobs are deleted first, then packs, then bundles, so that
+/// an interrupted sweep leaves no dangling reference.
 pub async fn sweep(archive: &Archive, state: &(dyn Fn() -> State + Sync), cutoff_ms: u64) -> Result<(), Status> {
     let mut sweep = Sweep { archive, state, cutoff_ms, spared_jobs: HashSet::new(), spared_bundles: HashSet::new() };
     sweep.jobs().await?;
@@ -77,9 +82,9 @@ struct Sweep<'a> {
     archive: &'a Archive,
     state: &'a (dyn Fn() -> State + Sync),
     cutoff_ms: u64,
-    /// Old jobs that stay.
+    /// Jobs that are past the cutoff but still referenced.
     spared_jobs: HashSet<JobId>,
-    /// The digests of their bundles.
+    /// The digests of the bundles that spared jobs and packs refer to.
     spared_bundles: HashSet<String>,
 }
 
@@ -92,16 +97,20 @@ impl Sweep<'_> {
             let (markers, jobs): (Vec<_>, Vec<_>) = objects.iter().partition(|object| object.name.ends_with(USED));
             let (stale, fresh): (Vec<_>, Vec<_>) = markers.into_iter().partition(|marker| self.is_stale(marker));
             let used: HashSet<_> = fresh.into_iter().map(|marker| stem(&marker.name)).collect();
+
             for object in jobs {
                 let name = stem(&object.name);
                 match name.parse() {
                     Ok(_) if object.modified_ms >= self.cutoff_ms => {}
                     Ok(id) if used.contains(name) || is_needed(&state, id) => self.spare(id).await?,
-                    id => expired.extend(id.ok()),
+                    Ok(id) => expired.push(id),
+                    Err(_) => {}
                 }
             }
             self.archive.delete(stale.into_iter().map(|marker| marker.name.clone()).collect()).await?;
         }
+
+        // Delete only after scanning all shards, because sparing an array also spares the arrays that it retried.
         expired.retain(|id| !self.spared_jobs.contains(id));
         for ids in expired.chunks(1_000) {
             self.archive.delete(ids.iter().map(|id| self.archive.keys().job(*id)).collect()).await?;
@@ -116,10 +125,11 @@ impl Sweep<'_> {
         Ok(())
     }
 
-    /// Tasks stay as long as their array.
+    /// Deletes the expired packs of a shard. A pack is kept as long as its array.
     async fn packs(&mut self, shard: u8) -> Result<(), Status> {
         let objects = self.list(TASKS, shard).await?;
         let state = (self.state)();
+
         let mut stays = HashMap::new();
         let mut expired = Vec::new();
         let old: Vec<_> =
@@ -133,6 +143,7 @@ impl Sweep<'_> {
                 }
             };
             stays.insert(array, is_kept);
+
             if is_kept {
                 let pack = self.archive.pack(&object).await?;
                 let large = pack.tasks.iter().filter(|task| task.outputs_offset.is_none());
@@ -153,11 +164,12 @@ impl Sweep<'_> {
             let is_unknown = files::digest(name, "digest").is_ok_and(|digest| state.bundle(&digest).is_none());
             is_unknown && !used.contains(name) && !self.spared_bundles.contains(name)
         };
+
         let expired: Vec<_> = objects.iter().filter(is_expired).map(|object| object.name.clone()).collect();
         self.archive.delete(expired).await
     }
 
-    /// Whether a bundle or a marker is old.
+    /// Whether a bundle or a marker is past the cutoff, including the grace period.
     fn is_stale(&self, object: &Object) -> bool {
         object.modified_ms.saturating_add(REFERENCE_GRACE_PERIOD_MS) < self.cutoff_ms
     }

@@ -28,11 +28,12 @@ use super::{
 
 /// No frame that a node writes is larger.
 const MAX_FRAME_BYTES: usize = 64 << 20;
-/// The most retries of one array that are followed.
+/// The maximum length of a chain of array retries that is followed.
 const MAX_LINEAGE: usize = 1_000;
 /// The weight of a small pack in the cache.
 const MIN_PACK_WEIGHT: usize = 256;
-/// An id whose time is so close to its submission is no earlier job's: the state would still have that job's tombstone.
+/// An id whose timestamp is this close to its submission cannot have been used before, because the state would still
+/// have the earlier job's tombstone.
 const NEW_ID_MS: u64 = 600_000;
 
 /// A job as it was when it was archived.
@@ -46,13 +47,13 @@ pub struct ArchivedJob {
 }
 
 impl ArchivedJob {
-    /// The job that this one has tried once more.
+    /// The job that this job is a retry of.
     #[must_use]
     pub fn retry_of(&self) -> Option<JobId> {
         self.job.retry_of.parse().ok()
     }
 
-    /// Whether files went into the job, or may have come out.
+    /// Whether the job has uploads or may have outputs.
     #[must_use]
     pub fn has_files(&self) -> bool {
         !self.uploads.is_empty() || self.job.outputs.is_some()
@@ -78,6 +79,7 @@ impl Frames {
             if self.unread.range.is_empty() || self.buffer.len() > MAX_FRAME_BYTES {
                 return Err(damaged(&self.unread.key, "a frame has no end"));
             }
+
             let more = self.archive.take(&mut self.unread).await?;
             self.buffer = if self.buffer.is_empty() { more } else { [&self.buffer[..], &more[..]].concat().into() };
         }
@@ -99,6 +101,7 @@ impl Archive {
         if let Some(job) = self.own_object(id).await? {
             return Ok(Some(job));
         }
+
         let packs = self.packs_near(id).await?;
         let task = packs.iter().find_map(|pack| Some((pack.name.array, pack.name.number_of(id)?)));
         let Some((array, number)) = task else { return Ok(None) };
@@ -117,21 +120,23 @@ impl Archive {
         Tasks::of(self, &[id], packs, 0..=u32::MAX).next_job().await
     }
 
-    /// The record of a job that ran after the backup from which the cluster was restored. The state knows nothing of that run.
-    /// If the archive does not answer, the state's job counts.
+    /// The record of a run that the state does not know, because it happened after the restored backup was taken.
+    /// Also `None` if the archive does not answer, so that the caller falls back to the state.
     pub async fn unseen_run(&self, state: &State, id: JobId) -> Option<ArchivedJob> {
         let owner = state.job(id).filter(|_| state.may_have_run_unseen(id))?.owner.user()?;
         let restored_at = state.cluster()?.recovered_at?;
         let found = timeout(OPTIONAL_READ_TIMEOUT, self.job(id)).await.ok()?.ok()??;
+
         let is_same = found.job.submitted_by.as_ref().is_some_and(|by| by.id == owner.to_string());
         (is_same && found.job.finished_at_ms.unsigned_abs() <= restored_at.0).then_some(found)
     }
 
-    /// Whether the archive has another user's job under one of these ids, which `job` and its array got at `submitted_at`.
-    /// Clients choose ids, and the state forgets those of removed jobs.
+    /// Whether the archive has another user's job under one of `ids`, the ids of `job` and its array. This can happen
+    /// because clients choose ids, and the state forgets the ids of removed jobs.
     pub(super) async fn is_taken(&self, job: &v1::Job, ids: [JobId; 2], submitted_at: Millis) -> Result<bool, Status> {
         let owner = |job: &v1::Job| job.submitted_by.as_ref().map(|by| by.id.clone());
         let is_new = |id: &JobId| submitted_at.0.abs_diff((id.0 >> 80) as u64) < NEW_ID_MS;
+
         for id in BTreeSet::from(ids).into_iter().filter(|id| !is_new(id)) {
             if self.job(id).await?.is_some_and(|found| owner(&found.job) != owner(job)) {
                 return Ok(true);
@@ -140,7 +145,7 @@ impl Archive {
         Ok(false)
     }
 
-    /// The task of an array, which is a retry of `retry_of`.
+    /// Finds a task by its number. `retry_of` is the array that `array` retries, if any.
     ///
     /// # Errors
     /// As [`Archive::job`].
@@ -153,7 +158,7 @@ impl Archive {
         self.tasks(array, retry_of, number..=number).await?.next_job().await
     }
 
-    /// The first tasks of an archived array from a number on, at most `most`. Tasks that never started have no record.
+    /// Up to `most` tasks of an archived array, starting at number `from`. Tasks that never started have no record.
     ///
     /// # Errors
     /// As [`Archive::job`].
@@ -168,7 +173,7 @@ impl Archive {
         Ok(jobs)
     }
 
-    /// The tasks of an array, with those that had succeeded before it was retried.
+    /// The tasks of an array, including the successful tasks of the earlier arrays that it retries.
     pub(super) async fn tasks(
         &self,
         array: JobId,
@@ -183,7 +188,7 @@ impl Archive {
         Ok(Tasks::of(self, &arrays, packs, numbers))
     }
 
-    /// An array, and the earlier ones whose successes it has taken over, newest first.
+    /// An array and the earlier arrays whose successful tasks it inherits, newest first.
     pub(super) async fn lineage(&self, array: JobId, mut retry_of: Option<JobId>) -> Result<Vec<JobId>, Status> {
         let mut arrays = vec![array];
         while let Some(id) = retry_of.filter(|_| arrays.len() < MAX_LINEAGE) {
@@ -197,6 +202,7 @@ impl Archive {
         Ok(arrays)
     }
 
+    /// Opens a job whose record is a separate object rather than part of a pack.
     pub(super) async fn own_object(&self, id: JobId) -> Result<Option<ArchivedJob>, Status> {
         match self.object(self.keys().job(id)).await? {
             Some(extent) => self.open(id, extent).await.map(Some),
@@ -214,7 +220,7 @@ impl Archive {
         Ok(ArchivedJob { id, job, uploads, outputs, logs })
     }
 
-    /// The packs of all arrays whose ids have the time of this one, in the order of their first tasks.
+    /// The packs of all arrays whose ids have the same timestamp as `id`, ordered by their first task.
     pub(super) async fn packs_near(&self, id: JobId) -> Result<Vec<PackObject>, Status> {
         let listed = self.store()?.list(&self.keys().packs(id)).await.map_err(unusable)?;
         let mut packs: Vec<_> = listed.iter().filter_map(PackObject::of).collect();
@@ -226,6 +232,7 @@ impl Archive {
         if let Some(pack) = self.0.packs.get(&object.key) {
             return Ok(pack);
         }
+
         let index = self.store()?.get_range(&object.key, 0..object.name.index_bytes).await.map_err(unusable)?;
         let pack = Arc::new(Pack::decode(object.clone(), &index).map_err(|why| damaged(&object.key, why))?);
         self.0.packs.put(object.key.clone(), pack.clone(), pack.tasks.len().max(MIN_PACK_WEIGHT));
@@ -237,7 +244,7 @@ impl Archive {
 pub(super) struct PackedTask {
     pack: Arc<Pack>,
     position: usize,
-    /// How many retries lie between its array and the one that is read.
+    /// The position of the task's array in the lineage: 0 for the requested array, 1 for the array that it retries.
     age: usize,
 }
 
@@ -254,7 +261,7 @@ impl PackedTask {
         task_id(self.array(), self.entry().number)
     }
 
-    /// `None`: its record was an object of its own, and has expired.
+    /// Opens the task's record; `None` if the record was a separate object and has expired.
     pub async fn open(&self, archive: &Archive) -> Result<Option<ArchivedJob>, Status> {
         match self.pack.record(self.entry()) {
             Some(extent) => archive.open(self.id(), extent).await.map(Some),
@@ -262,17 +269,18 @@ impl PackedTask {
         }
     }
 
-    /// A task is in several packs if a leader has repeated a batch, or if it ran again after a restore. The highest rank counts.
+    /// Chooses among duplicates: the highest value wins. A task is in several packs if a leader repeated a batch, or if
+    /// the task ran again after a restore.
     fn rank(&self) -> (Reverse<usize>, u64, bool) {
         (Reverse(self.age), self.entry().finished_at_ms, self.entry().is_whole)
     }
 }
 
-/// Merges the indexes of packs, to give each task once, in the order of the numbers.
+/// Merges the indexes of packs to yield each task once, ordered by number.
 pub(super) struct Tasks {
     archive: Archive,
     numbers: RangeInclusive<u32>,
-    /// With the ages of their arrays, in the order of their first tasks.
+    /// The packs still to be read, each with its [`PackedTask::age`], ordered by their first task.
     unread: VecDeque<(PackObject, usize)>,
     pending: BTreeMap<u32, PackedTask>,
 }
@@ -288,10 +296,12 @@ impl Tasks {
 
     pub async fn next(&mut self) -> Result<Option<PackedTask>, Status> {
         loop {
+            // Yield the lowest pending task only once no unread pack can contain the same or a lower number.
             let lowest = self.pending.first_key_value().map_or(u32::MAX, |(number, _)| *number);
             let Some((object, age)) = self.unread.pop_front_if(|(pack, _)| pack.name.first <= lowest) else {
                 return Ok(self.pending.pop_first().map(|(_, task)| task));
             };
+
             let pack = self.archive.pack(&object).await?;
             for (position, entry) in pack.tasks.iter().enumerate() {
                 let task = PackedTask { pack: pack.clone(), position, age };

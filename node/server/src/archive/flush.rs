@@ -18,7 +18,7 @@ use crate::error;
 /// How long a failing archive gets to show that it works again.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Numbers the flushes that were requested of this node's archiver. One batch serves all that came before it.
+/// Numbers the flush requests to this node's archiver. A batch serves all requests that arrived before it started.
 #[derive(Default)]
 pub(super) struct Flushes {
     requested: watch::Sender<u64>,
@@ -59,7 +59,7 @@ pub struct Flusher {
 }
 
 impl Flusher {
-    /// Has the leader write one batch.
+    /// Asks the leader to write one batch, and waits for it.
     ///
     /// # Errors
     /// No leader has finished it in time. `Unimplemented`: the leader runs a release before 0.7.0.

@@ -10,7 +10,7 @@ use hodei_state::{
 pub const JOBS: &str = "jobs";
 pub const TASKS: &str = "tasks";
 pub const BUNDLES: &str = "bundles";
-/// Follows the key of an object in the key of its marker.
+/// The suffix that turns an object's key into the key of its marker.
 pub const USED: &str = ".used";
 const RECORDS: &str = ".jsonl.zst";
 
@@ -35,7 +35,7 @@ impl Keys {
         format!("{}/{BUNDLES}/{}/{digest}.tar.zst", self.0, digest.get(..2).unwrap_or_default())
     }
 
-    /// The directory of an array's packs. It is named by the time in the id, which the ids of the array's tasks share.
+    /// The directory of an array's packs. It is named after the timestamp that the ids of an array and its tasks share.
     pub fn packs(self, array_or_task: JobId) -> String {
         let time = array_or_task.0 >> 80;
         format!("{}/{time:012x}", self.shard(TASKS, time as u8))
@@ -51,14 +51,14 @@ pub fn stem(key: &str) -> &str {
     key.rsplit('/').next().and_then(|name| name.split('.').next()).unwrap_or_default()
 }
 
-/// `ARRAY_FIRST_LAST_INDEX_HASH.jsonl.zst`. Packs with other content have other names, so no pack is ever changed.
+/// `ARRAY_FIRST_LAST_INDEX_HASH.jsonl.zst`. The name includes a hash of the content, so packs are immutable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PackName {
     pub array: JobId,
-    /// The lowest and the highest number of its tasks. Other packs may have numbers between them.
+    /// The lowest and highest task numbers in the pack. Tasks in between may be in other packs.
     pub first: u32,
     pub last: u32,
-    /// The size of the index at its beginning.
+    /// The size of the index at the start of the pack.
     pub index_bytes: u64,
     pub hash: u64,
 }

@@ -13,15 +13,15 @@ use crate::error;
 pub struct Ledger {
     /// The clock by which objects [expire](super::expiry); 0: it was not set yet.
     pub clock_ms: u64,
-    /// That clock when expired objects were last deleted.
+    /// The value of `clock_ms` when expired objects were last deleted.
     pub swept_ms: u64,
     /// How many logs and bundles were lost before they could be archived.
     pub incomplete: u64,
 }
 
 impl Archive {
-    /// `must_exist`: the cluster has archived something here. A mount point without its share has no ledger, and what is
-    /// written there would be on the node's own disk.
+    /// Reads the ledger. Set `must_exist` once the cluster has archived to this store: a missing ledger then suggests
+    /// an unmounted share, and writes would end up on the node's own disk.
     pub(super) async fn ledger(&self, must_exist: bool) -> Result<Option<Ledger>, Status> {
         let key = self.keys().ledger();
         let Some(text) = self.store()?.get(&key).await.map_err(unusable)? else {
@@ -29,16 +29,17 @@ impl Archive {
             let why = "is the store mounted, and do all nodes share it? To start anew, configure another location";
             return if must_exist { Err(unusable(format!("{to}/{key} has disappeared; {why}"))) } else { Ok(None) };
         };
+
         let ledger: Ledger =
             toml::from_str(&String::from_utf8_lossy(&text)).map_err(|why| damaged(&key, why.message()))?;
         self.0.status.lock().incomplete = ledger.incomplete;
         Ok(Some(ledger))
     }
 
-    /// Checks that this node sees the store to which the cluster has archived, before it says that the archive lacks something.
+    /// Checks that this node sees the store that the cluster has archived to. Call this before reporting "not found".
     ///
     /// # Errors
-    /// It does not.
+    /// The ledger is missing or unreadable.
     pub async fn check_presence(&self, state: &State) -> Result<(), Status> {
         self.ledger(state.archive_mark().is_some()).await.map(drop)
     }
@@ -53,6 +54,7 @@ impl Archive {
         let before = self.ledger(must_exist).await?;
         let mut ledger = before.unwrap_or_default();
         change(&mut ledger);
+
         if before != Some(ledger) {
             let text = toml::to_string(&ledger).map_err(error::internal)?;
             self.store()?.put(&self.keys().ledger(), text.into()).await.map_err(unusable)?;

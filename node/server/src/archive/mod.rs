@@ -1,11 +1,11 @@
-//! Keeps the logs and files of ended jobs in a bucket or a directory, and reads them when the cluster has them no more.
+//! Keeps the logs and files of ended jobs in a bucket or a directory, and serves them once the nodes have removed them.
 //!
-//! The leader archives jobs in the order of their ends ([`archiver`]), and notes in the state how far it has come. Retention
-//! removes nothing beyond that mark unless disks are full. Every node reads ([`find`], [`replay`], [`bundles`]). A key follows
-//! from the ids alone ([`keys`]), so a restored cluster needs no catalogue.
+//! The leader archives jobs in the order in which they ended ([`archiver`]), and records its progress in the state as
+//! the archive mark. Retention removes nothing beyond the mark unless disks are full. Any node can read the archive
+//! ([`find`], [`replay`], [`bundles`]). Keys derive from ids alone ([`keys`]), so a restored cluster needs no catalogue.
 //!
 //! ```text
-//! CLUSTER/archive.toml                        the archive's own notes ([`ledger`])
+//! CLUSTER/archive.toml                        the archive's metadata ([`ledger`])
 //! CLUSTER/jobs/7f/JOB.jsonl.zst               a job and its logs ([`record`])
 //! CLUSTER/tasks/c3/TIME/ARRAY_1_900_….zst     the records and small outputs of many tasks ([`pack`])
 //! CLUSTER/bundles/9a/DIGEST.tar.zst           an upload, or outputs
@@ -47,7 +47,7 @@ pub use self::{archiver::Archiver, find::ArchivedJob, flush::Flusher};
 use self::{flush::Flushes, keys::Keys, pack::Pack, recent::Recent};
 use crate::{config::archive::ArchiveConfig, error};
 
-/// How long the archive may take before a job that the cluster still knows is read from the nodes.
+/// How long to wait for the archive before falling back to the nodes, for a job that is still in the state.
 const OPTIONAL_READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// Objects are read and cached in blocks of this size.
 const BLOCK_BYTES: u64 = 4 << 20;
@@ -57,7 +57,7 @@ const MIN_BLOCK_WEIGHT: usize = 64 << 10;
 const MAX_CACHED_TASKS: usize = 200_000;
 const MAX_CACHED_BUNDLES: usize = 64;
 
-/// The archive of one cluster. A cheap handle.
+/// The archive of one cluster. Cheap to clone.
 #[derive(Clone)]
 pub struct Archive(Arc<Inner>);
 
@@ -66,12 +66,12 @@ struct Inner {
     keys: Keys,
     /// Wrong credentials fail each use of the archive, not the node's start.
     store: Result<Store, String>,
-    /// By the key and size of the object, and the block's offset. Readers of one block share its request.
+    /// Cached blocks by object key, object size and block offset. Concurrent readers of a block share one request.
     blocks: Recent<(String, u64, u64), Arc<OnceCell<Bytes>>>,
     packs: Recent<String, Arc<Pack>>,
-    /// By digest.
+    /// Cached locations of bundles, by digest.
     bundles: Recent<String, Extent>,
-    /// Held while a bundle is searched, so that parallel reads of one pack list it once.
+    /// Held while searching for a bundle, so that parallel reads of one pack list the store only once.
     searching: tokio::sync::Mutex<()>,
     status: Mutex<ArchiveStatus>,
     flushes: Flushes,
@@ -82,7 +82,7 @@ struct Inner {
 /// What a node knows of the archive's health.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ArchiveStatus {
-    /// Why the last try to archive or to reach the store failed, and since when all tries have.
+    /// The latest error from archiving or checking the store, and when the consecutive failures began.
     pub trouble: Option<(String, Instant)>,
     /// Why expired objects could not be deleted.
     pub undeleted: Option<String>,
@@ -90,7 +90,7 @@ pub struct ArchiveStatus {
     pub incomplete: u64,
 }
 
-/// Some bytes of an object.
+/// A byte range of an object.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Extent {
     key: String,
@@ -109,8 +109,8 @@ impl Extent {
 }
 
 impl Archive {
-    /// `None` without settings, and for a copy of a cluster, which must not touch the original's store. This asks neither the
-    /// network nor the disk.
+    /// Returns `None` if no archive is configured, or if the cluster is a copy, which must not touch the original's
+    /// store. Performs no I/O.
     #[must_use]
     pub fn new(
         cluster: ClusterId,
@@ -144,7 +144,10 @@ impl Archive {
     }
 
     fn note_trouble(&self, trouble: Option<String>) {
-        trouble.iter().for_each(|why| tracing::warn!(why, "the archive is failing"));
+        if let Some(why) = &trouble {
+            tracing::warn!(why, "the archive is failing");
+        }
+
         let mut status = self.0.status.lock();
         let since = status.trouble.as_ref().map_or_else(Instant::now, |(_, since)| *since);
         status.trouble = trouble.map(|why| (why, since));
@@ -158,22 +161,23 @@ impl Archive {
         self.0.store.as_ref().map_err(unusable)
     }
 
-    /// Keeps jobs from reading an archive in a directory that their machines have, too.
+    /// Restricts the permissions of a directory store, so that jobs on machines that also mount it cannot read it.
     async fn close(&self) -> Result<(), Status> {
         self.store()?.close_directory(&self.keys().0.to_string()).await.map_err(unusable)
     }
 
-    /// A whole object; `None` if there is none.
+    /// The extent of a whole object; `None` if the object does not exist.
     async fn object(&self, key: String) -> Result<Option<Extent>, Status> {
         let size = self.store()?.size(&key).await.map_err(unusable)?;
         Ok(size.map(|bytes| Extent::whole(key, bytes)))
     }
 
-    /// Takes the next bytes of an extent that is not empty, up to the end of their block.
+    /// Reads from a non-empty extent up to the next block boundary, and advances the extent past those bytes.
     async fn take(&self, extent: &mut Extent) -> Result<Bytes, Status> {
         if extent.range.end > extent.object_bytes {
             return Err(damaged(&extent.key, "it is too short"));
         }
+
         let start = extent.range.start / BLOCK_BYTES * BLOCK_BYTES;
         let end = extent.object_bytes.min(start + BLOCK_BYTES);
         let name = (extent.key.clone(), extent.object_bytes, start);
@@ -181,6 +185,7 @@ impl Archive {
         self.0.blocks.put(name, block.clone(), MIN_BLOCK_WEIGHT.max((end - start) as usize));
         let store = self.store()?;
         let block = block.get_or_try_init(|| store.get_range(&extent.key, start..end)).await.map_err(unusable)?;
+
         let until = extent.range.end.min(end);
         let from = std::mem::replace(&mut extent.range.start, until);
         Ok(block.slice((from - start) as usize..(until - start) as usize))

@@ -1,7 +1,7 @@
 //! The format of a pack: one object for the tasks of an array that were archived together.
 //!
-//! It begins with its [`Index`]. The [records](super::record) of the tasks follow, each with its outputs if those are small.
-//! The index and the outputs are in skippable frames, so `zstd -dc` gives the JSON lines of one task after the other.
+//! A pack begins with its [`Index`]. The tasks' [records](super::record) follow, each with its outputs if they are
+//! small. The index and the outputs are in skippable frames, so `zstd -dc` prints only the tasks' JSON lines.
 
 use std::io;
 
@@ -22,7 +22,7 @@ struct Index {
     tasks: Vec<Task>,
 }
 
-/// Offsets count from the end of the index.
+/// A task's entry in the index. Offsets count from the end of the index.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Task {
     #[prost(uint32, tag = "1")]
@@ -31,17 +31,17 @@ pub struct Task {
     pub has_succeeded: bool,
     #[prost(uint64, tag = "3")]
     pub finished_at_ms: u64,
-    /// Nothing of it was lost before it was archived.
+    /// Whether the task's logs and outputs were archived without loss.
     #[prost(bool, tag = "4")]
     pub is_whole: bool,
     #[prost(uint64, tag = "5")]
     pub record_offset: u64,
-    /// 0: the record is large, and an object of its own.
+    /// 0 if the record is large and stored as a separate object.
     #[prost(uint64, tag = "6")]
     pub record_bytes: u64,
     #[prost(message, optional, tag = "7")]
     pub outputs: Option<v1::Bundle>,
-    /// Absent: the outputs are large, and an object of their own.
+    /// `None` if the outputs are large and stored as a separate object.
     #[prost(uint64, optional, tag = "8")]
     pub outputs_offset: Option<u64>,
 }
@@ -59,7 +59,8 @@ pub fn encode(array: JobId, mut members: Vec<Member>) -> (PackName, Bytes) {
     let mut tasks = Vec::new();
     let mut body = Vec::new();
     for Member { mut task, record, outputs } in members {
-        (task.record_offset, task.record_bytes) = (body.len() as u64, record.len() as u64);
+        task.record_offset = body.len() as u64;
+        task.record_bytes = record.len() as u64;
         body.extend_from_slice(&record);
         if let Some(outputs) = outputs {
             task.outputs_offset = Some((body.len() + SKIPPABLE_PREFIX) as u64);
@@ -67,10 +68,12 @@ pub fn encode(array: JobId, mut members: Vec<Member>) -> (PackName, Bytes) {
         }
         tasks.push(task);
     }
+
     let [first, last] = [tasks.first(), tasks.last()].map(|task| task.map_or(0, |task| task.number));
     let index = skippable(&Index { tasks }.encode_to_vec());
     let index_bytes = index.len() as u64;
     let content = [index, body].concat();
+
     let [a, b, c, d, e, f, g, h, ..] = hodei_common::sha256(&content);
     (PackName { array, first, last, index_bytes, hash: u64::from_be_bytes([a, b, c, d, e, f, g, h]) }, content.into())
 }

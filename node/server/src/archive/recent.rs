@@ -1,4 +1,4 @@
-//! A small cache that drops what was used least recently.
+//! A small LRU cache, bounded by the total weight of its entries.
 
 use std::collections::VecDeque;
 
@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 
 pub struct Recent<K, V> {
     max_weight: usize,
-    /// With their weights, the last used first.
+    /// Keys, values and weights, most recently used first.
     entries: Mutex<VecDeque<(K, V, usize)>>,
 }
 
@@ -19,7 +19,7 @@ impl<K: PartialEq, V: Clone> Recent<K, V> {
         self.find(|other, value| (other == key).then(|| value.clone()))
     }
 
-    /// The first answer of `look`, which sees the last used entry first.
+    /// Returns the first `Some` from `look`, trying recently used entries first, and marks that entry as used.
     pub fn find<T>(&self, mut look: impl FnMut(&K, &V) -> Option<T>) -> Option<T> {
         let mut entries = self.entries.lock();
         let (at, found) = entries.iter().enumerate().find_map(|(at, (key, value, _))| Some((at, look(key, value)?)))?;
@@ -32,6 +32,7 @@ impl<K: PartialEq, V: Clone> Recent<K, V> {
         let mut entries = self.entries.lock();
         entries.retain(|(other, ..)| *other != key);
         entries.push_front((key, value, weight));
+
         let mut total = 0;
         entries.retain(|(.., weight)| {
             total += weight;

@@ -7,8 +7,8 @@
 //! {"attempt":1,"end":{"complete":true,"last_sequence":2,"lines":1,"bytes":6,"checksum":305419896}}
 //! ```
 //!
-//! A line that is not UTF-8 also has its bytes in `hex`. The first frame is a skippable one, which `zstd` ignores. It has the
-//! [`Header`], from which nodes read the job. Later releases may add fields.
+//! A line that is not UTF-8 also has its bytes in `hex`. The first frame is skippable, so `zstd` ignores it. It holds
+//! the [`Header`], from which nodes read the job. Later releases may add fields.
 
 use std::{borrow::Cow, io};
 
@@ -26,19 +26,19 @@ use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 const SKIPPABLE_MAGIC: [u8; 4] = 0x184d_2a50_u32.to_le_bytes();
 /// The bytes of a skippable frame before its content.
 pub const SKIPPABLE_PREFIX: usize = 8;
-/// A batch that is read takes no further entry once it has this weight.
+/// Decoding starts a new batch once the current batch reaches this [`weight`].
 const MAX_BATCH_WEIGHT: usize = 256 << 10;
-/// About the bytes of JSON around a line.
+/// The approximate size of the JSON around a log line, in bytes.
 const LINE_OVERHEAD: usize = 100;
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Header {
     #[prost(message, required, tag = "1")]
     pub job: v1::Job,
-    /// The uploads that the job got.
+    /// The uploaded bundles that the job received.
     #[prost(message, repeated, tag = "2")]
     pub uploads: Vec<v1::Bundle>,
-    /// Those of an array are with its tasks.
+    /// `None` for an array, whose outputs are stored with its tasks.
     #[prost(message, optional, tag = "3")]
     pub outputs: Option<v1::Bundle>,
 }
@@ -53,13 +53,13 @@ pub enum Item {
 /// The last line of an attempt. The figures are those of the archived lines, and are defined as in `LogEnd`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct End {
-    /// Whether these are all lines that the agent has read.
+    /// Whether the archive has every line that the agent read.
     pub complete: bool,
     pub last_sequence: u64,
     pub lines: u64,
     pub bytes: u64,
     pub checksum: u32,
-    /// The nodes that had more.
+    /// The nodes that held the missing lines.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing_nodes: Vec<String>,
 }
@@ -78,7 +78,7 @@ struct JobLine<'a> {
     outputs: Option<&'a str>,
 }
 
-/// Any line but the first, which reads as one of attempt 0. An entry without a stream is a gap.
+/// A log entry or the end of an attempt. An entry without a stream is a gap. A [`JobLine`] parses as attempt 0.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Line<'a> {
@@ -114,6 +114,7 @@ impl<'a> Line<'a> {
         if entry.kind == GAP {
             return Self { lost: Some(entry.lost()), ..line };
         }
+
         let whole = entry.data.strip_suffix(b"\n");
         let bytes = whole.unwrap_or(entry.data);
         let text = String::from_utf8_lossy(bytes);
@@ -132,11 +133,13 @@ impl<'a> Line<'a> {
             }
             None => 0,
         };
+
         let kind = match self.stream {
             Some(Stream::Stdout) => STDOUT,
             Some(Stream::Stderr) => STDERR,
             None => return Some((self.sequence?, at_ms, GAP, self.lost?.to_le_bytes().to_vec())),
         };
+
         let mut data = match self.hex {
             Some(hex) => {
                 let byte = |at: usize| u8::from_str_radix(hex.get(at..at + 2)?, 16).ok();
@@ -144,12 +147,14 @@ impl<'a> Line<'a> {
             }
             None => self.line?.into_owned().into_bytes(),
         };
-        data.extend((!self.partial).then_some(b'\n'));
+        if !self.partial {
+            data.push(b'\n');
+        }
         Some((self.sequence?, at_ms, kind, data))
     }
 }
 
-/// About the size of a batch as JSON.
+/// The approximate size of a batch as JSON.
 pub fn weight(batch: &LogBatch) -> usize {
     batch.data.len() + batch.lens.len() * LINE_OVERHEAD
 }
@@ -160,7 +165,7 @@ pub fn skippable(content: &[u8]) -> Vec<u8> {
     [&SKIPPABLE_MAGIC[..], &len.to_le_bytes(), content].concat()
 }
 
-/// The content of a frame that [`skippable`] has made.
+/// The content of a frame created by [`skippable`].
 pub fn skipped(frame: &[u8]) -> io::Result<&[u8]> {
     let content = frame.get(SKIPPABLE_PREFIX..).filter(|_| frame.starts_with(&SKIPPABLE_MAGIC));
     content.ok_or_else(|| io::Error::other("it has an unknown format"))
@@ -172,13 +177,14 @@ fn compress(content: &[u8]) -> io::Result<Vec<u8>> {
     compressor.compress(content)
 }
 
-/// The frames for some items. The first call for a job has its header. Blocks.
+/// Encodes items as frames. Pass the header in the first call for a job. Blocks.
 pub fn encode(header: Option<&Header>, items: &[Item]) -> io::Result<Bytes> {
     fn add(text: &mut Vec<u8>, line: &impl Serialize) -> io::Result<()> {
         serde_json::to_writer(&mut *text, line)?;
         text.push(b'\n');
         Ok(())
     }
+
     let mut frames = Vec::new();
     let mut text = Vec::new();
     if let Some(header) = header {
@@ -186,17 +192,20 @@ pub fn encode(header: Option<&Header>, items: &[Item]) -> io::Result<Bytes> {
         let outputs = header.outputs.as_ref().map(|bundle| bundle.digest.as_str());
         add(&mut text, &JobLine { job: json::Job::from(&header.job), outputs })?;
     }
+
     for item in items {
         match item {
             Item::Batch(attempt, batch) => {
-                log_entries::timed(batch)
-                    .try_for_each(|(at_ms, entry)| add(&mut text, &Line::of(*attempt, at_ms, entry)))?;
+                for (at_ms, entry) in log_entries::timed(batch) {
+                    add(&mut text, &Line::of(*attempt, at_ms, entry))?;
+                }
             }
             Item::End(attempt, end) => {
                 add(&mut text, &Line { attempt: *attempt, end: Some(end.clone()), ..Line::default() })?;
             }
         }
     }
+
     frames.extend(compress(&text)?);
     Ok(frames.into())
 }
@@ -206,7 +215,7 @@ pub fn decode_header(frame: &[u8]) -> io::Result<Header> {
     Header::decode(&zstd::decode_all(skipped(frame)?)?[..]).map_err(io::Error::other)
 }
 
-/// Reads a further frame. Blocks.
+/// Decodes any frame after the header. Blocks.
 pub fn decode(frame: &[u8]) -> io::Result<Vec<Item>> {
     let text = zstd::decode_all(frame)?;
     let mut items = Vec::new();
@@ -221,19 +230,23 @@ pub fn decode(frame: &[u8]) -> io::Result<Vec<Item>> {
             let (sequence, at_ms, kind, data) = line.entry().ok_or_else(|| io::Error::other("a line is malformed"))?;
             if !open.takes(attempt, sequence) {
                 items.extend(open.close());
-                (open.attempt, open.batch.first_sequence) = (attempt, sequence);
+                open.attempt = attempt;
+                open.batch.first_sequence = sequence;
             }
+
             open.batch.kinds.push(kind);
             open.batch.lens.push(u32::try_from(data.len()).map_err(io::Error::other)?);
-            open.batch.times_ms.push(at_ms - std::mem::replace(&mut open.last_ms, at_ms));
+            open.batch.times_ms.push(at_ms - open.last_ms);
+            open.last_ms = at_ms;
             open.data.extend(data);
         }
     }
+
     items.extend(open.close());
     Ok(items)
 }
 
-/// Consecutive entries while they are read.
+/// Collects consecutive decoded entries into a batch.
 #[derive(Default)]
 struct OpenBatch {
     attempt: u32,

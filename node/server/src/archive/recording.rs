@@ -1,4 +1,4 @@
-//! Reads the logs of an ended job from the cluster, and makes the frames of its [record].
+//! Reads the logs of an ended job from the cluster, and encodes the frames of its [record].
 
 use std::collections::{HashMap, VecDeque};
 
@@ -27,14 +27,14 @@ use super::{
 };
 use crate::error;
 
-/// About the bytes of JSON in a frame.
+/// The approximate size of the JSON in a frame, in bytes.
 const FRAME_WEIGHT: usize = 512 << 10;
-/// Logs up to this weight are read ahead, many with one request.
+/// Logs up to this size are prefetched together in one request.
 const MAX_PREFETCHED_BYTES: u64 = 16 << 10;
 /// How long after a job's end its agent may still deliver output.
 const LATE_OUTPUT_WINDOW_MS: u64 = 120_000;
 
-/// The events of the small logs among these jobs, as far as they are complete.
+/// Fetches the first attempt's log of each job in one request. Omits logs that are large or incomplete.
 pub async fn prefetch(hub: &Hub, state: &State, jobs: &[JobId]) -> HashMap<JobId, Vec<LogEvent>> {
     let is_small = |job: &JobId| {
         let log = state.attempt(*job, 1).and_then(|attempt| attempt.end.as_ref()?.log.as_ref());
@@ -50,12 +50,15 @@ pub async fn prefetch(hub: &Hub, state: &State, jobs: &[JobId]) -> HashMap<JobId
         filter: Filter::default(),
         without_job_ends: true,
     };
-    let (mut merged, mut logs) = (merge::serve(hub, request), HashMap::<JobId, Vec<LogEvent>>::new());
+
+    let mut merged = merge::serve(hub, request);
+    let mut logs = HashMap::<JobId, Vec<LogEvent>>::new();
     while let Some(Ok(log)) = merged.recv().await {
         if let Ok(job) = log.job_id.parse() {
             logs.entry(job).or_default().extend(log.event);
         }
     }
+
     logs.retain(
         |_, events| matches!(events.last(), Some(LogEvent { kind: Some(Kind::AttemptEnd(end)) }) if end.complete),
     );
@@ -65,14 +68,14 @@ pub async fn prefetch(hub: &Hub, state: &State, jobs: &[JobId]) -> HashMap<JobId
 pub struct Recording<'a> {
     batch: &'a Batch<'a>,
     job: JobId,
-    /// Until the first frame is made.
+    /// Taken when the first frame is encoded.
     header: Option<Header>,
     finished_at_ms: i64,
-    /// Those that are still to be read; the first one is being read.
+    /// The attempts whose logs remain to be read, starting with the current attempt.
     attempts: VecDeque<u32>,
     events: Option<BoxStream<'static, Result<LogEvent, Status>>>,
     tally: Tally,
-    /// How many logs lack something that the cluster once had.
+    /// The number of logs that have lost lines which the cluster once had.
     pub incomplete: u64,
 }
 
@@ -100,35 +103,41 @@ impl<'a> Recording<'a> {
         if self.is_over() {
             return Ok(None);
         }
+
         let mut items = Vec::new();
         let mut weight = 0;
         while let Some(&attempt) = self.attempts.front().filter(|_| weight < FRAME_WEIGHT) {
-            let request = SubscribeLogsRequest { attempt, ..SubscribeLogsRequest::default() };
-            let hub = self.batch.hub;
-            let job = self.job;
-            let subscribe = || ReceiverStream::new(subscribe::serve(hub, job, &request, Filter::default())).boxed();
-            let event = self.events.get_or_insert_with(subscribe).next().await;
-            let end =
-                match event.unwrap_or_else(|| Err(error::unavailable("the log has no end"))).map(|event| event.kind) {
-                    Ok(Some(Kind::Batch(batch))) => {
-                        self.tally.add(&batch);
-                        weight += record::weight(&batch);
-                        items.push(Item::Batch(attempt, batch));
-                        continue;
-                    }
-                    Ok(Some(Kind::AttemptEnd(end))) => Ok(end),
-                    Ok(_) => continue,
-                    Err(status) => Err(status),
-                };
+            let end = match self.next_event(attempt).await.map(|event| event.kind) {
+                Ok(Some(Kind::Batch(batch))) => {
+                    self.tally.add(&batch);
+                    weight += record::weight(&batch);
+                    items.push(Item::Batch(attempt, batch));
+                    continue;
+                }
+                Ok(Some(Kind::AttemptEnd(end))) => Ok(end),
+                Ok(_) => continue,
+                Err(status) => Err(status),
+            };
             items.push(Item::End(attempt, self.end_attempt(attempt, end).await?));
         }
+
         let header = self.header.take();
         let frames = spawn_blocking(move || record::encode(header.as_ref(), &items)).await.map_err(error::internal)?;
         Ok(Some(frames.map_err(error::internal)?))
     }
 
+    /// The next event of an attempt's log. Subscribes to the log on first use, unless it was prefetched.
+    async fn next_event(&mut self, attempt: u32) -> Result<LogEvent, Status> {
+        let events = self.events.get_or_insert_with(|| {
+            let request = SubscribeLogsRequest { attempt, ..SubscribeLogsRequest::default() };
+            ReceiverStream::new(subscribe::serve(self.batch.hub, self.job, &request, Filter::default())).boxed()
+        });
+        events.next().await.unwrap_or_else(|| Err(error::unavailable("the log has no end")))
+    }
+
     async fn end_attempt(&mut self, attempt: u32, end: Result<AttemptLogEnd, Status>) -> Result<End, Interruption> {
         if let Some((why, is_lasting)) = self.lack(&end) {
+            // Do not overwrite a record of the same attempts with an incomplete record.
             let archived = self.batch.archive.job(self.job).await?;
             if archived.is_some_and(|archived| Some(&archived.job.attempt) >= self.attempts.back()) {
                 return Err(Interruption::AlreadyArchived);
@@ -136,24 +145,27 @@ impl<'a> Recording<'a> {
             self.batch.accept_loss(&format!("the log of job {}, attempt {attempt}: {why}", self.job), is_lasting)?;
             self.incomplete += 1;
         }
+
         self.attempts.pop_front();
         self.events = None;
         let end = end.unwrap_or_default();
         Ok(End::of(&std::mem::take(&mut self.tally), end.complete, end.missing_holders))
     }
 
-    /// Why a log lacks something, and whether waiting cannot help. Of an attempt that was lost with its worker, the nodes never
-    /// had more than they give.
+    /// Why a log is incomplete, and whether the loss is permanent. Lines that were lost with their worker do not count,
+    /// because no node ever had them.
     fn lack(&self, end: &Result<AttemptLogEnd, Status>) -> Option<(String, bool)> {
         let end = match end {
             Ok(end) => end,
             Err(status) => return Some((status.message().to_owned(), status.code() == Code::NotFound)),
         };
+
         let mut unreached = Unreached::default();
         unreached.note(end);
         if let Some(status) = unreached.why(self.attempts.back().copied().unwrap_or_default()) {
             return Some((status.message().to_owned(), false));
         }
+
         let is_late = self.batch.now.0.saturating_sub(self.finished_at_ms.unsigned_abs()) > LATE_OUTPUT_WINDOW_MS;
         let is_cut = !end.complete && (end.log.is_some() || end.gone);
         is_cut.then(|| ("no node has all of it".to_owned(), is_late))

@@ -9,7 +9,8 @@ use super::{Archive, keys::USED, unusable};
 const PARALLEL_DELETIONS: usize = 4;
 
 impl Archive {
-    /// Deletes a job, or an array with its tasks. What refers to an object goes after it, so a repetition finds what is left.
+    /// Deletes a job, or an array with its tasks. An object is deleted before the object that refers to it, so that a
+    /// retry can still find the rest.
     ///
     /// # Errors
     /// The store cannot be read or changed.
@@ -20,6 +21,7 @@ impl Archive {
             self.delete(large.map(|task| self.keys().job(task_id(id, task.number))).collect()).await?;
             self.delete(vec![object.key]).await?;
         }
+
         let key = self.keys().job(id);
         self.delete(vec![format!("{key}{USED}"), key]).await
     }

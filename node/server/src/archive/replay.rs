@@ -30,6 +30,7 @@ impl Archive {
         if let Some(found) = self.unseen_run(state, job).await {
             return Some(found);
         }
+
         let end = state.job(job)?.finished_at.filter(|_| Self::may_lack_logs(state, job))?;
         let found = timeout(OPTIONAL_READ_TIMEOUT, self.job(job)).await.ok()?.ok()??;
         // A job that ran again after a restore is archived again.
@@ -49,7 +50,7 @@ impl Archive {
         state.cluster().is_some_and(|cluster| cluster.recovered_at >= Some(end)) || (1..=newest).any(has_left)
     }
 
-    /// The tasks of an array in the order of their numbers, without those for which `skips` holds.
+    /// The tasks of an array, ordered by number, except those for which `skips` returns true.
     pub fn task_jobs(
         &self,
         array: JobId,
@@ -61,6 +62,7 @@ impl Archive {
         let next = |mut tasks: Tasks| async move { tasks.next().await.map(|task| task.map(|task| (task, tasks))) };
         let tasks = stream::once(async move { listing.tasks(array, retry_of, 0..=u32::MAX).await });
         let tasks = tasks.map_ok(move |tasks| stream::try_unfold(tasks, next)).try_flatten();
+
         let jobs = tasks.try_filter_map(move |task| {
             let archive = opening.clone();
             let is_skipped = skips(task.id());
@@ -79,11 +81,13 @@ impl ArchivedJob {
         filter: Filter,
     ) -> BoxStream<'static, Result<LogEvent, Status>> {
         let newest = self.job.attempt;
+        // Attempt 0 selects the default: all attempts when following from the start, otherwise the newest.
         let attempt = match request.attempt {
             0 if request.follow && request.tail == 0 => 1,
             0 => newest.max(1),
             asked => asked,
         };
+
         let replay = Replay {
             found: self,
             attempt,
@@ -96,6 +100,7 @@ impl ArchivedJob {
             ready: VecDeque::new(),
             is_over: false,
         };
+
         let next = |mut replay: Replay| async move {
             replay.next().await.map(|kind| kind.map(|kind| (LogEvent { kind: Some(kind) }, replay)))
         };
@@ -105,7 +110,7 @@ impl ArchivedJob {
 
 struct Replay {
     found: ArchivedJob,
-    /// The attempt that is read.
+    /// The attempt that is being replayed.
     attempt: u32,
     last_attempt: u32,
     from_sequence: u64,
@@ -125,6 +130,7 @@ impl Replay {
                 let job = Some(std::mem::take(&mut self.found.job));
                 return Ok(Some(Kind::JobEnd(Box::new(JobEnd { job, position: None }))));
             }
+
             let frame = self.found.logs.next().await?.ok_or_else(|| self.damaged("it ends within a log"))?;
             let items = spawn_blocking(move || record::decode(&frame)).await.map_err(error::internal)?;
             for item in items.map_err(|why| self.damaged(&why.to_string()))? {
@@ -141,20 +147,26 @@ impl Replay {
 
     fn add(&mut self, batch: LogBatch) {
         self.tally.add(&batch);
-        let batch =
-            log_entries::from_sequence(LogBatch { attempt: Some(self.attempt_ref()), ..batch }, self.from_sequence);
-        let batch =
-            if self.since_ms > 0 { batch.and_then(|batch| log_entries::since(batch, self.since_ms)) } else { batch };
-        if let Some(batch) = batch {
-            self.since_ms = 0;
-            let lines = self.sieve.lines(batch);
-            self.pass(lines);
+        let batch = LogBatch { attempt: Some(self.attempt_ref()), ..batch };
+        let mut batch = log_entries::from_sequence(batch, self.from_sequence);
+        if self.since_ms > 0 {
+            batch = batch.and_then(|batch| log_entries::since(batch, self.since_ms));
         }
+        let Some(batch) = batch else { return };
+
+        // `since_ms` only selects the first line. Later lines pass whatever their time.
+        self.since_ms = 0;
+        let lines = self.sieve.lines(batch);
+        self.pass(lines);
     }
 
     fn pass(&mut self, lines: Vec<LogBatch>) {
         match &mut self.last {
-            Some(last) => lines.into_iter().for_each(|part| last.push(part)),
+            Some(last) => {
+                for batch in lines {
+                    last.push(batch);
+                }
+            }
             None => self.ready.extend(lines.into_iter().map(Kind::Batch)),
         }
     }
@@ -164,9 +176,12 @@ impl Replay {
         if (tally.last_sequence, tally.checksum) != (end.last_sequence, end.checksum) {
             return Err(self.damaged("a log does not match its checksum"));
         }
+
+        // Flush the lines that the filter and the tail buffer still hold.
         let unfinished = self.sieve.finish();
         self.pass(unfinished);
         self.ready.extend(self.last.take().into_iter().flat_map(Last::take).map(Kind::Batch));
+
         let attempt = self.found.job.attempts.iter().find(|attempt| attempt.number == self.attempt);
         let log = attempt.and_then(|attempt| attempt.log);
         let lost = log.map_or(0, |log| log.last_sequence.saturating_sub(end.last_sequence));
@@ -179,7 +194,9 @@ impl Replay {
             missing_holders: end.missing_nodes,
             lost,
         }));
-        (self.attempt, self.from_sequence) = (self.attempt + 1, 0);
+
+        self.attempt += 1;
+        self.from_sequence = 0;
         Ok(())
     }
 

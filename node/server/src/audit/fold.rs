@@ -1,6 +1,6 @@
-//! Keeps submissions, uploads and refused requests from filling the disk. There can be thousands a second, and each job says itself
-//! who submitted it. After [`FULL`] lines a minute of one caller about the same, the rest of the minute is one line with
-//! their number.
+//! Keeps submissions, uploads and refused requests from filling the disk. There can be thousands a second, and each job
+//! records its submitter anyway. After [`FULL`] lines in a minute with the same caller, endpoint and result,
+//! the rest of that minute is folded into one line with a count.
 
 use std::collections::HashMap;
 
@@ -8,10 +8,10 @@ use super::line::{Actor, Endpoint, Line};
 
 /// How many lines each caller gets in a minute before they are folded.
 pub const FULL: u32 = 10;
-/// The most callers that are told apart in a minute.
+/// The maximum number of callers tracked in a minute. Further callers share one anonymous entry.
 const CALLERS: usize = 10_000;
 
-/// The lines of one minute that may be very many.
+/// Counts one minute's foldable lines by caller, endpoint and result.
 #[derive(Debug, Default)]
 pub struct Fold(HashMap<(Actor, Endpoint, String), Seen>);
 
@@ -27,16 +27,19 @@ impl Fold {
         if !line.many {
             return Some(line);
         }
+
         let mut key = (line.by, line.did, line.result.clone());
         if self.0.len() >= CALLERS && !self.0.contains_key(&key) {
             line.by = Actor::default();
             key.0 = line.by;
         }
+
         let seen = self.0.entry(key).or_default();
         if seen.lines < FULL {
             seen.lines += 1;
             return Some(line);
         }
+
         match &mut seen.folded {
             Some(folded) => {
                 folded.requests += line.requests;
@@ -47,7 +50,7 @@ impl Fold {
         None
     }
 
-    /// Ends the minute. Returns the lines that stand for many.
+    /// Ends the minute and returns its folded lines.
     pub fn end(&mut self) -> Vec<Line> {
         let mut folded: Vec<_> = self.0.drain().filter_map(|(_, seen)| seen.folded).collect();
         folded.sort_by_key(|line| line.at);

@@ -12,32 +12,33 @@ use serde::{Deserialize, Serialize};
 
 use crate::operations;
 
-/// A refused request may name an object of any length. Its line keeps so many bytes of the name.
+/// Object names are truncated to this many bytes, because a refused request may contain a name of any length.
 const MAX_OBJECT: usize = 1_024;
 
 /// Who made a request, as far as that is known.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Actor {
-    /// From the certificate, or the owner of the API key.
+    /// The subject of the certificate, or the owner of the API key.
     pub who: Option<Caller>,
-    /// The API key, if the request showed one.
+    /// The API key, if the request presented one.
     pub key: Option<KeyId>,
-    /// Whether the certificate is for another key than the user's. Then whoever has the CA's key has chosen the user.
+    /// Whether the certificate's key is not registered for the user. If so, a holder of the CA's key has issued the
+    /// certificate in the user's name.
     pub has_unknown_key: bool,
     pub from: Option<IpAddr>,
 }
 
-/// What a request asks for.
+/// The RPC or HTTP route that a request calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Endpoint {
     /// The RPC with this path.
     Rpc(&'static str),
-    /// This method of this path of the HTTP API.
+    /// The method and path of a route of the HTTP API.
     Route(&'static str, &'static str),
 }
 
 impl Endpoint {
-    /// What a request asks for, and whether that is a change. `None` if there is no such operation.
+    /// A request's endpoint, and whether its operation is always audited. `None` if there is no such operation.
     #[must_use]
     pub fn of<T>(request: &http::Request<T>) -> Option<(Self, bool)> {
         let path = request.uri().path();
@@ -48,6 +49,7 @@ impl Endpoint {
         if path.starts_with(operations::AGENTS) {
             return Some((Self::Route("GET", operations::AGENTS), false));
         }
+
         let (route, operation) = operations::find_route(request.method(), path).ok()??;
         Some((Self::Route(route.method, route.path), operation.is_audited))
     }
@@ -60,29 +62,29 @@ impl Endpoint {
     }
 }
 
-/// What is written about a request.
+/// The audit record of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Line {
-    /// When the request came, in milliseconds since 1970.
+    /// When the request arrived, in Unix milliseconds.
     pub at: i64,
     pub by: Actor,
     pub did: Endpoint,
-    /// Which of the things that it can ask for.
+    /// The requested action, if the endpoint has several.
     pub action: Option<&'static str>,
-    /// The object that it was about.
+    /// The object that the request acted on.
     pub on: Option<String>,
     /// `done`, or the code of the error.
     pub result: String,
-    /// How many jobs it submitted.
+    /// How many jobs the request submitted.
     pub submitted: u64,
     /// How many requests this line stands for.
     pub requests: u64,
-    /// Whether there may be very many of its kind.
+    /// Whether such lines can be so frequent that they are [folded](super::fold).
     pub many: bool,
 }
 
 impl Line {
-    /// A request that has just come, and that nobody has answered yet.
+    /// A line for a request that has just arrived and is still unanswered.
     #[must_use]
     pub fn new(by: Actor, did: Endpoint) -> Self {
         let at = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
@@ -100,21 +102,22 @@ impl Line {
         }
     }
 
-    /// The date of the line's file, and its text. `name` is that of the caller.
+    /// Returns the date of the line's file, and the line as JSON. `name` is the caller's name.
     #[must_use]
     pub fn write(&self, node: NodeId, name: Option<&str>) -> (String, String) {
         let at = json::time(self.at).unwrap_or_default();
         let date = at.get(..10).unwrap_or("1970-01-01").to_owned();
+
+        let credential = match self.by.key {
+            Some(key) => Some(format!("api_key/{key}")),
+            None => self.by.has_unknown_key.then(|| "ca_key".to_owned()),
+        };
         let written = JsonLine {
             at,
             node,
             who: self.by.who.map(|who| who.to_string()),
             name: name.map(str::to_owned),
-            by: self
-                .by
-                .key
-                .map(|key| format!("api_key/{key}"))
-                .or_else(|| self.by.has_unknown_key.then(|| "ca_key".to_owned())),
+            by: credential,
             from: self.by.from,
             did: self.did.text(),
             action: self.action.map(str::to_owned),

@@ -1,13 +1,13 @@
-//! The audit log: a line for each change that somebody asked this node for, and for each request that was refused.
+//! The audit log: a line for each change requested from this node, and for each refused request.
 //!
 //! ```text
-//! ports::auth ─ follow: who, from where, what ─ api::Call: about what ─ the answer: the result ─┐
-//!       └─ refuse ──────────────────────────────────────────────────────────────────────────────┴─ fold ─ writer ─ DATE.jsonl
+//! ports::auth ─ follow: caller, address, endpoint ─ api::Call: object ─ response: result ─┐
+//!       └─ refuse ────────────────────────────────────────────────────────────────────────┴─ fold ─ writer ─ DATE.jsonl
 //! ```
 //!
-//! The entry of a request belongs to the request's task, so that no handler has to pass it on. Its line is written when the
-//! answer begins. Only an upload and a stream of submissions have their line at their end, the latter with their number. No
-//! line has a value, an argument or a variable. Requests never wait for the log: lines that it cannot take are counted.
+//! A request's entry is task-local, so that no handler has to pass it on. Its line is written when the response begins.
+//! Only uploads and streams of submissions are logged at their end, the latter with the number of jobs. No line contains
+//! a value, an argument or a variable. Requests never wait for the log: if its queue is full, lines are dropped and counted.
 //!
 //! Reads, and the calls of agents and nodes, have an entry too, but their line is written only if they are refused.
 //!
@@ -46,18 +46,18 @@ use crate::operations::EndsByItself;
 
 /// The directory of the files, below the data directory.
 pub const DIRECTORY: &str = "audit";
-/// The errors that say who may not make a request.
+/// The error codes of failed authentication or authorization.
 const REFUSALS: [&str; 4] =
     [error::code::NOT_ALLOWED, error::code::UNAUTHENTICATED, error::code::EXPIRED, error::code::REVOKED];
-/// The most lines that wait to be written.
+/// The maximum number of lines waiting to be written.
 const WAITING: usize = 8_192;
 
 tokio::task_local! {
-    /// The entry of the request that the present task answers.
+    /// The entry of the request that the current task is handling.
     static CURRENT: Arc<Entry>;
 }
 
-/// Takes the lines. Cheap to clone.
+/// Queues lines for the [`Writer`]. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Log {
     lines: mpsc::Sender<Line>,
@@ -72,7 +72,7 @@ impl Log {
         (Self { lines, missed: missed.clone() }, Lines { taken, missed })
     }
 
-    /// Notes that a request has reached no handler, if that is because of who made it.
+    /// Logs a request that was rejected before reaching a handler, if authentication or authorization was the cause.
     pub fn refuse<T>(&self, by: Actor, request: &http::Request<T>, answer: &http::Response<Body>) {
         if let (Some((did, _)), Some(why)) = (Endpoint::of(request), failure(answer))
             && REFUSALS.contains(&why.as_str())
@@ -102,7 +102,7 @@ impl Log {
         })
     }
 
-    /// Answers a request that changes something, and notes what became of it.
+    /// Answers a request that changes something, and logs its result.
     ///
     /// # Errors
     /// Never.
@@ -115,6 +115,7 @@ impl Log {
         let entry = self.entry(Line::new(by, did), Recorded::Always);
         let response = CURRENT.scope(entry.clone(), answering).await?;
         let failure = failure(&response);
+
         // Over gRPC, the answer to an upload begins before the bytes have arrived.
         let is_open = failure.is_none() && matches!(did, Endpoint::Rpc(_)) && entry.is_upload.load(Ordering::Relaxed);
         if !is_open {
@@ -143,7 +144,7 @@ pub struct Lines {
     missed: Arc<AtomicU64>,
 }
 
-/// The line of a request that is being answered. It is written when the last part of the answer is gone.
+/// The line of a request in progress. It is queued for writing when the entry is dropped.
 struct Entry {
     log: Log,
     line: Mutex<Option<Line>>,
@@ -181,7 +182,7 @@ impl Drop for Entry {
     }
 }
 
-/// Notes what the present request is about, unless that is noted already. Without a request, this does nothing.
+/// Records the object of the current request, unless it is already set. Does nothing outside of a request.
 pub fn about(object: impl FnOnce() -> Option<String>) {
     let _ = CURRENT.try_with(|entry| {
         entry.change(|line| {
@@ -192,12 +193,13 @@ pub fn about(object: impl FnOnce() -> Option<String>) {
     });
 }
 
-/// Notes that one request of the present stream has failed, while the stream continues. A refusal gets a line of its own.
+/// Records that one item of the current stream has failed while the stream continues. A refusal gets its own line.
 pub fn item_failed(status: &Status) {
     let result = error_code(status);
     if !REFUSALS.contains(&result.as_str()) {
         return;
     }
+
     let _ = CURRENT.try_with(|entry| {
         if let Some(stream) = entry.line.lock().as_ref() {
             entry.log.put(Line { result, many: true, ..Line::new(stream.by, stream.did) });
@@ -205,21 +207,24 @@ pub fn item_failed(status: &Status) {
     });
 }
 
-/// The present request gets no line.
+/// Omits the current request from the audit log.
 pub fn omit() {
     let _ = CURRENT.try_with(|entry| entry.line.lock().take());
 }
 
-/// Notes that the present request uploads the bundle with this digest. There may be an upload for each submission.
+/// Records that the current request uploads a bundle. The line is foldable, as each submission may have an upload.
 pub fn uploads(digest: impl std::fmt::Display) {
     let _ = CURRENT.try_with(|entry| {
         entry.is_upload.store(true, Ordering::Relaxed);
-        entry.change(|line| (line.on, line.many) = (Some(digest.to_string()), true));
+        entry.change(|line| {
+            line.on = Some(digest.to_string());
+            line.many = true;
+        });
     });
 }
 
-/// Notes what a command of the present request is about. Call this before the command, because later the state may no
-/// longer know the object.
+/// Records the object and action of a command of the current request. Call this before proposing the command, which
+/// may remove the object from the state.
 pub fn asks(handle: &Handle, command: &Command) {
     about(|| handle.inspect(|state| object::of(state, command)));
     if let Some(action) = object::action(command) {
@@ -227,7 +232,7 @@ pub fn asks(handle: &Handle, command: &Command) {
     }
 }
 
-/// Notes what a command of the present request has made.
+/// Records the job or identity that a command of the current request has created.
 pub fn made(outcome: &Outcome) {
     let _ = CURRENT.try_with(|entry| {
         entry.change(|line| match outcome {
@@ -242,7 +247,7 @@ pub fn made(outcome: &Outcome) {
     });
 }
 
-/// Notes the job or pipeline that the present request has created from its object, as a retry or the run of a schedule.
+/// Records the job or pipeline that the current request has created from its object, such as a retry or a schedule's run.
 pub fn created(id: &str) {
     let _ = CURRENT.try_with(|entry| {
         entry.change(|line| {
@@ -253,8 +258,8 @@ pub fn created(id: &str) {
     });
 }
 
-/// A body whose trailers have the request's result. The answers to a stream of submissions are made while they are read, so they
-/// need the request's entry.
+/// A response body that records the result in its trailers. It also sets [`CURRENT`] while it is polled, because a
+/// stream of submissions is handled as its responses are read.
 struct AuditedBody {
     inner: Body,
     entry: Arc<Entry>,
@@ -292,7 +297,7 @@ fn failure(response: &http::Response<Body>) -> Option<String> {
     response.extensions().get::<ErrorCode>().map(|code| code.0.clone()).or_else(|| status(response.headers()))
 }
 
-/// The same for what gRPC says in headers or trailers.
+/// The error code of the gRPC status in headers or trailers; `None` on success.
 fn status(headers: &http::HeaderMap) -> Option<String> {
     let status = Status::from_header_map(headers).filter(|status| status.code() != tonic::Code::Ok)?;
     Some(error_code(&status))

@@ -1,19 +1,18 @@
 //! Names the object and the action of a command for the audit log.
 
 use hodei_api_types::convert::users;
-use hodei_state::command::{CaChange, RetentionCommand};
-use hodei_state::{State, command::Command, provider::ProviderState};
-
 use hodei_state::{
+    State,
     access::TokenBinding,
-    command::{AccessCommand, UsersChange},
+    command::{AccessCommand, CaChange, Command, RetentionCommand, UsersChange},
     ids::UserId,
+    provider::ProviderState,
 };
 
-/// Stands between an object and the one that the request creates from it.
+/// Separates an object from the object that the request creates from it.
 pub const CREATED_AS: &str = ", as ";
 
-/// The name or the id of the object that a person's command changes. `None` if the outcome says it.
+/// The name or id of the object that a user's command changes. `None` if there is none, or only the outcome names it.
 pub fn of(state: &State, command: &Command) -> Option<String> {
     Some(match command {
         Command::RemoveNode { node } => format!("node/{node}"),
@@ -71,6 +70,7 @@ fn of_access(state: &State, command: &AccessCommand) -> String {
     let names = |users: &[UserId]| {
         if users.is_empty() { "nobody".to_owned() } else { users.iter().map(name).collect::<Vec<_>>().join(" ") }
     };
+
     match command {
         AccessCommand::CreateNamedToken { token, name, .. } => {
             format!("{}, for {name} with role {}", token.token, token.role.as_str())

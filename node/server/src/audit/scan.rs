@@ -1,7 +1,8 @@
 //! Reads the files of this node for a page of `hodei-node audit`.
 //!
-//! A file is not sorted: a line has the time of its request, but is written after the answer, and clocks go back. So a scan reads
-//! whole days and keeps the earliest lines. It stops after the day that fills the page or uses up [`SCAN_BUDGET`].
+//! A file is not sorted: a line has the time of its request but is written after the response, and clocks can go back.
+//! So a scan reads whole days and keeps the earliest lines. It stops after the day that fills the page or uses up
+//! [`SCAN_BUDGET`].
 
 use std::{
     collections::BTreeMap,
@@ -19,13 +20,13 @@ use uuid::Uuid;
 use super::line::JsonLine;
 use crate::size;
 
-/// After so many bytes, a scan starts no further day.
+/// A scan opens no further file once it has read this many bytes.
 const SCAN_BUDGET: u64 = 32 << 20;
-/// Longer lines are damaged.
+/// A line with more bytes than this is treated as corrupt.
 const MAX_LINE: u64 = 64 << 10;
 const DAY_MS: i64 = 86_400_000;
 
-/// The place of a line among those of all nodes.
+/// The position of a line in the merged log of all nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Cursor {
     pub at_ms: i64,
@@ -34,7 +35,7 @@ pub struct Cursor {
 }
 
 impl Cursor {
-    /// Comes before all lines of this time.
+    /// The cursor before all lines with this timestamp.
     #[must_use]
     pub fn at(at_ms: i64) -> Self {
         Self { at_ms, ..Self::default() }
@@ -53,7 +54,7 @@ impl From<Cursor> for AuditCursor {
     }
 }
 
-/// The earliest lines of a stretch of the log.
+/// The earliest lines in a range of the log.
 #[derive(Debug, Default)]
 pub struct Excerpt {
     pub lines: BTreeMap<Cursor, AuditLine>,
@@ -62,7 +63,7 @@ pub struct Excerpt {
 }
 
 impl Excerpt {
-    /// Adds the lines of another node, as far as both are complete.
+    /// Merges in the lines of another node, and truncates the result to the range that both sides cover completely.
     pub fn merge(&mut self, ScanAuditResponse { lines, next }: ScanAuditResponse) {
         self.lines.extend(lines.into_iter().filter_map(|scanned| Some((scanned.cursor?.into(), scanned.line?))));
         if let Some(next) = self.next.into_iter().chain(next.map(Cursor::from)).min() {
@@ -72,8 +73,9 @@ impl Excerpt {
 
     /// Keeps at most `limit` lines, and no more than fit in a message.
     pub fn truncate(&mut self, limit: usize) {
-        /// The cursor of a line, and the tags and lengths around both.
+        /// The encoded size of a line's cursor, plus protobuf tags and lengths.
         const OVERHEAD: usize = 64;
+
         let mut bytes = 0;
         let beyond = self.lines.iter().enumerate().find(|(count, (_, line))| {
             bytes += line.encoded_len() + OVERHEAD;
@@ -110,6 +112,7 @@ fn scan_within(directory: &Path, node: NodeId, request: &ScanAuditRequest, budge
     let start = Cursor::from(request.start.unwrap_or_default());
     let mut scan = Scan { node, request, start, found: Excerpt::default() };
     let mut bytes = 0;
+
     for (day, path) in days(directory)? {
         if day + DAY_MS <= start.at_ms {
             continue;
@@ -121,9 +124,11 @@ fn scan_within(directory: &Path, node: NodeId, request: &ScanAuditRequest, budge
             scan.found.next = Some(Cursor::at(day));
             break;
         }
+
         bytes +=
             scan.read(&path).map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
     }
+
     scan.found.truncate(request.limit as usize);
     Ok(scan.found)
 }
@@ -134,6 +139,7 @@ fn days(directory: &Path) -> io::Result<BTreeMap<i64, PathBuf>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
         entries => entries?,
     };
+
     let mut days = BTreeMap::new();
     for entry in entries {
         let path = entry?.path();
@@ -153,13 +159,14 @@ struct Scan<'a> {
 }
 
 impl Scan<'_> {
-    /// Returns the length of the file.
+    /// Scans a file and returns its length.
     fn read(&mut self, path: &Path) -> io::Result<u64> {
         let mut file = match File::open(path) {
-            // The writer has just removed an old day.
+            // The writer has just removed this expired file.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
             file => BufReader::new(file?),
         };
+
         let mut text = Vec::new();
         let mut offset = 0;
         while file.by_ref().take(MAX_LINE).read_until(b'\n', &mut text)? > 0 {
@@ -170,18 +177,21 @@ impl Scan<'_> {
         Ok(offset)
     }
 
-    /// Skips what a crash or a full disk has left of a line. Only lines that could be on the page are parsed.
+    /// Adds a line to the page if it matches. Skips lines torn by a crash or a full disk.
     fn consider(&mut self, text: &[u8], offset: u64) {
+        // Check the timestamp first, to parse only lines that could be on the page.
         let Some(at_ms) = time_of(text) else { return };
         let cursor = Cursor { at_ms, node: self.node, offset };
         if cursor < self.start || at_ms >= self.request.until_ms || self.found.next.is_some_and(|next| cursor >= next) {
             return;
         }
+
         let Ok(line) = serde_json::from_slice::<JsonLine>(text) else { return };
         let line = line.into_proto(at_ms);
         let ScanAuditRequest { on, who, limit, .. } = self.request;
-        let is_about = on.is_empty() || on.iter().any(|wanted| refers_to(&line.on, wanted));
-        if is_about && (who.is_empty() || refers_to(&line.who, who) || refers_to(&line.by, who)) {
+        let matches_object = on.is_empty() || on.iter().any(|wanted| refers_to(&line.on, wanted));
+        let matches_caller = || who.is_empty() || refers_to(&line.who, who) || refers_to(&line.by, who);
+        if matches_object && matches_caller() {
             self.found.lines.insert(cursor, line);
             if self.found.lines.len() > *limit as usize {
                 self.found.next = self.found.lines.pop_last().map(|(cursor, _)| cursor);
@@ -190,13 +200,13 @@ impl Scan<'_> {
     }
 }
 
-/// The first field of a line.
+/// Parses only the timestamp, which is the first field of a line.
 fn time_of(text: &[u8]) -> Option<i64> {
     let at = text.strip_prefix(br#"{"at":""#)?.split(|byte| *byte == b'"').next()?;
     str::from_utf8(at).ok()?.parse().ok().map(|Instant(at_ms)| at_ms)
 }
 
-/// Whether a field is about the object with this name, id or end of an id. The object comes first in a field, as in
+/// Whether a field refers to the object with this name, id or id suffix. The object comes first in a field, as in
 /// `ID on HOST: make`, `ID[7]` and `user/ID`. `OLD, as NEW` is about two objects.
 fn refers_to(field: &str, wanted: &str) -> bool {
     field.split(super::object::CREATED_AS).any(|part| begins_with(part, wanted))
@@ -210,7 +220,7 @@ fn begins_with(field: &str, wanted: &str) -> bool {
         || id().zip(hex_digits(wanted)).is_some_and(|(id, digits)| id.simple().to_string().ends_with(&digits))
 }
 
-/// The digits of an id, or at least four of its last ones, in lower case.
+/// Normalizes an id, or a suffix of at least four digits, to lowercase hex without hyphens.
 #[must_use]
 pub fn hex_digits(text: &str) -> Option<String> {
     let digits = text.replace('-', "").to_ascii_lowercase();

@@ -18,13 +18,13 @@ use tokio_util::sync::CancellationToken;
 use super::{Lines, fold::Fold, line::Line};
 use crate::config::AuditRetention;
 
-/// The most lines that are written at once.
+/// The maximum number of lines written at once.
 const AT_ONCE: usize = 1_024;
-/// How long lines may wait for others. The queue holds far more than come in this time.
+/// The delay between two writes. The queue holds far more lines than arrive in this time.
 const BATCH_DELAY: Duration = Duration::from_millis(50);
 /// How long equal lines are folded into one.
 const FOLD_WINDOW: Duration = Duration::from_secs(60);
-/// How long the requests under way may still bring lines once the node stops.
+/// How long in-flight requests may still add lines after the node begins to stop.
 const STOP_GRACE_PERIOD: Duration = Duration::from_millis(2_500);
 
 pub struct Writer {
@@ -35,17 +35,19 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Writes until nobody brings lines any more, which is soon after `stop`.
+    /// Writes lines until all senders are dropped, or until the grace period after `stop` ends.
     pub async fn run(mut self, stop: CancellationToken) {
         let over = async {
             stop.cancelled().await;
             sleep(STOP_GRACE_PERIOD).await;
         };
         let mut over = std::pin::pin!(over);
+
         let mut fold = Fold::default();
         let mut minute = Instant::now() + FOLD_WINDOW;
         let mut last_date = String::new();
         let mut works = true;
+
         loop {
             let mut taken = Vec::new();
             let ends = tokio::select! {
@@ -53,11 +55,14 @@ impl Writer {
                 () = sleep_until(minute) => false,
                 () = &mut over => true,
             };
+
             let mut lines: Vec<_> = taken.into_iter().filter_map(|line| fold.take(line)).collect();
             if ends || Instant::now() >= minute {
                 lines.extend(fold.end());
                 minute = Instant::now() + FOLD_WINDOW;
             }
+
+            // Expired files are removed only with the first write of each day.
             let days = self.days(&lines);
             let newest = days.keys().next_back().filter(|date| **date > last_date).cloned();
             let directory = self.directory.clone();
@@ -66,18 +71,16 @@ impl Writer {
             if !days.is_empty() {
                 let written = spawn_blocking(move || write(&directory, &days, keep)).await;
                 let written = written.unwrap_or_else(|error| Err(io::Error::other(error)));
-                match &written {
-                    Err(error) if works => {
-                        tracing::warn!(%error, "cannot write the audit log; requests are still served");
-                    }
-                    _ => {}
+                if works && let Err(error) = &written {
+                    tracing::warn!(%error, "cannot write the audit log; requests are still served");
                 }
                 works = written.is_ok();
             }
+
             if ends {
                 return;
             }
-            // Lines come together, so that not each request wakes this task.
+            // Let lines accumulate, so that this task does not wake for every request.
             sleep(BATCH_DELAY).await;
         }
     }
@@ -105,13 +108,14 @@ fn write(directory: &Path, days: &BTreeMap<String, String>, keep: Option<AuditRe
     for (date, text) in days {
         append(&directory.join(format!("{date}.jsonl")), text)?;
     }
-    keep.map_or(Ok(()), |AuditRetention(span)| {
-        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(span);
-        remove_before(directory, &json::time(i64::try_from(since.as_millis()).unwrap_or(0)).unwrap_or_default())
-    })
+
+    let Some(AuditRetention(retention)) = keep else { return Ok(()) };
+    let cutoff = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(retention);
+    let cutoff_ms = i64::try_from(cutoff.as_millis()).unwrap_or(0);
+    remove_before(directory, &json::time(cutoff_ms).unwrap_or_default())
 }
 
-/// Appends whole lines. What a full disk or a lost machine has left of a line ends there.
+/// Appends whole lines. If a full disk or a crash has left a torn last line, first terminates it with a newline.
 fn append(path: &Path, text: &str) -> io::Result<()> {
     let mut file = OpenOptions::new().read(true).append(true).create(true).open(path)?;
     let length = file.seek(SeekFrom::End(0))?;
@@ -123,7 +127,12 @@ fn append(path: &Path, text: &str) -> io::Result<()> {
             file.write_all(b"\n")?;
         }
     }
-    file.write_all(text.as_bytes()).inspect_err(|_| drop(file.set_len(length)))
+
+    let written = file.write_all(text.as_bytes());
+    if written.is_err() {
+        let _ = file.set_len(length);
+    }
+    written
 }
 
 /// Removes the files of the days before this time.

@@ -6,7 +6,7 @@ use hodei_state::{
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-/// The format of backups that this release makes, and the highest that it reads.
+/// The backup format that this release writes, and the highest that it reads.
 pub const FORMAT: u32 = 1;
 
 /// `backup.toml` in a backup. Later releases may add fields.
@@ -14,12 +14,12 @@ pub const FORMAT: u32 = 1;
 pub struct Manifest {
     pub format: u32,
     pub cluster: String,
-    /// When it was made, in Unix milliseconds.
+    /// When the backup was taken, in Unix milliseconds.
     pub taken_at_ms: u64,
-    /// When the cluster was last recovered or restored before; 0: never.
+    /// When the cluster was last recovered or restored; 0 if never.
     pub recovered_at_ms: u64,
     pub feature_level: u32,
-    /// The release that made it.
+    /// The release that created the backup.
     pub version: String,
     #[serde(default)]
     pub members: Vec<Member>,
@@ -59,12 +59,12 @@ impl Manifest {
     }
 }
 
-/// The object `alive`.
+/// The content of the object `alive`, by which a leader shows that its cluster is running.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreHeartbeat {
     /// When the cluster that wrote this was recovered or restored; 0: never.
     pub recovered_at_ms: u64,
-    /// When it wrote this.
+    /// When the heartbeat was written.
     pub at_ms: u64,
 }
 

@@ -1,6 +1,7 @@
-//! Backup schedule and retention. A backup is due after the configured interval, and soon after a change of access rights.
+//! Backup schedule and retention. A backup is due after the configured interval, and soon after access rights change.
 //!
-//! The clock may be wrong, now or when a backup was made. So backups from the future do not count, and expiry is slow.
+//! The clock may be wrong, now or when a backup was taken. So backups dated in the future are ignored, and only a few
+//! backups expire at a time.
 
 use std::time::Duration;
 
@@ -11,14 +12,14 @@ use hodei_state::{
 
 use super::names::Name;
 
-/// How long to wait for further changes of the same kind.
+/// How long a backup waits after a change of access rights, so that it also covers further changes.
 const CHANGE_DEBOUNCE_MS: u64 = 60_000;
-/// The shortest time between two backups because of such changes.
+/// The minimum time between a backup and the next one that a change of access rights triggers.
 const MIN_INTERVAL_MS: u64 = 600_000;
 const MAX_CLOCK_SKEW_MS: u64 = 60_000;
-/// So many backups stay, however old they seem.
+/// This many backups are kept, however old they seem.
 const MIN_KEPT: usize = 5;
-/// The most backups that are deleted after a new one.
+/// The maximum number of backups deleted after each new backup.
 const MAX_DELETED: usize = 10;
 
 /// The latest of these times that is not in the future.
@@ -26,7 +27,7 @@ pub fn newest(times: impl Iterator<Item = Millis>, now: Millis) -> Option<Millis
     times.filter(|at| *at <= now.plus(MAX_CLOCK_SKEW_MS)).max()
 }
 
-/// The backups to delete after the one of `now`, oldest first.
+/// The backups to delete after a backup was taken at `now`, oldest first.
 pub fn expired(names: &[Name], now: Millis, keep: Duration) -> Vec<&Name> {
     let keep = u64::try_from(keep.as_millis()).unwrap_or(u64::MAX);
     let mut past: Vec<_> = names.iter().filter(|name| name.taken_at <= now).collect();
@@ -36,7 +37,7 @@ pub fn expired(names: &[Name], now: Millis, keep: Duration) -> Vec<&Name> {
     past
 }
 
-/// Whether a backup is due. `changed`: since when the newest one lacks a change of who may do what.
+/// Whether a backup is due. `changed` is the time of the first change of access rights since the newest backup.
 pub fn is_due(now: Millis, newest: Option<Millis>, every: Duration, changed: Option<Millis>) -> bool {
     let Some(newest) = newest else { return true };
     let since = |then: Millis| now.0.saturating_sub(then.0);
@@ -44,7 +45,7 @@ pub fn is_due(now: Millis, newest: Option<Millis>, every: Duration, changed: Opt
         || (since(newest) >= MIN_INTERVAL_MS && changed.is_some_and(|changed| since(changed) >= CHANGE_DEBOUNCE_MS))
 }
 
-/// Follows who may do what: members, agents, people, tokens, API keys, secrets and CAs.
+/// Detects changes of access rights: members, agents, users, tokens, API keys, secrets and CAs.
 #[derive(Debug, Default)]
 pub struct Changes {
     last: Option<u64>,
@@ -55,24 +56,24 @@ impl Changes {
     /// Compares the state with that of the last call.
     pub fn look(&mut self, state: &State, now: Millis) {
         let access_hash = access_hash(state);
-        // A new leader does not know what the newest backup has.
+        // The first call counts as a change, because a new leader does not know what the newest backup contains.
         if self.last.replace(access_hash) != Some(access_hash) {
             self.since.get_or_insert(now);
         }
     }
 
-    /// Since when the newest backup lacks something.
+    /// The time of the first change that is not backed up yet.
     pub fn since(&self) -> Option<Millis> {
         self.since
     }
 
-    /// A backup was made.
+    /// Records that a backup covers all changes so far.
     pub fn done(&mut self) {
         self.since = None;
     }
 }
 
-/// A number that changes with who may do what. Workers that the cluster makes by itself do not count.
+/// A hash of all access rights. Provisioned workers are left out.
 fn access_hash(state: &State) -> u64 {
     let is_made = |id: u128| state.made_worker(hodei_state::ids::WorkerId(id)).is_some();
     let identities = state.identities().filter(|identity| match identity.who {
@@ -88,9 +89,11 @@ fn access_hash(state: &State) -> u64 {
         (id, None)
     });
     let all = identities.chain(tokens).chain(keys).chain(secrets);
+
     let cas = state.cas().map(|ca| ca.changed_at.0.wrapping_add(ca.state as u64)).fold(0, u64::wrapping_add);
-    // The order of the rows does not matter.
     let rights = u64::try_from(state.rights_hash() >> 64).unwrap_or_default();
+
+    // A sum makes the hash independent of the order of the rows.
     all.fold(cas ^ rights, |sum, (key, revoked_at)| {
         let first = u64::from_be_bytes(key[..8].try_into().expect("eight bytes"));
         let last = u64::from_be_bytes(key[8..16].try_into().expect("eight bytes"));

@@ -1,4 +1,4 @@
-//! Makes one backup.
+//! Creates one backup.
 
 use std::{fs, path::Path, sync::Arc, time::Duration};
 
@@ -17,13 +17,13 @@ use crate::{
     pki::credentials::SECRETS_KEY,
 };
 
-/// Where a backup is put together.
+/// The directory in which a backup is assembled.
 pub const WORK: &str = MAKING;
 /// How long a quorum may take to confirm the state.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Backups {
-    /// Makes a backup now, and answers with its name, size and address. It goes on if nobody waits for the answer.
+    /// Starts a backup, and replies with its name, size and URL. The backup continues if the receiver is dropped.
     #[must_use]
     pub fn make_now(self: &Arc<Self>) -> oneshot::Receiver<Result<(Name, u64, String), String>> {
         let (answer, answered) = oneshot::channel();
@@ -41,6 +41,7 @@ impl Backups {
         answered
     }
 
+    /// Creates a backup and deletes expired backups. Returns the new backup's name and size.
     pub(super) async fn make(&self, config: &Backup) -> Result<(Name, u64), String> {
         let _one_at_a_time = self.making.lock().await;
         let read = self.handle.read(self.handle.deadline(READ_TIMEOUT)).await.map_err(|error| error.to_string())?;
@@ -49,16 +50,19 @@ impl Backups {
         if self.is_replaced(&store, recovered_at.unwrap_or_default()).await? {
             return Err("this cluster was restored elsewhere, and makes no more backups".to_owned());
         }
+
         let work = self.dir.join(WORK);
         let made = self.make_in(&work, config, &store).await;
-        // What stays is removed before the next backup, or at the next start.
+        // If this fails, leftovers are removed before the next backup or at the next start.
         let _ = hodei_raft::os::at_leisure(move || remove_gently(&work)).await;
         let (name, bytes) = made?;
+
         let names: Vec<_> = self.names(&store).await?.into_iter().map(|(name, _)| name).collect();
         if !names.contains(&name) {
             return Err(format!("the store has taken the backup {name}, but does not list it"));
         }
         tracing::info!(%name, bytes, "created a backup");
+
         let mut undeleted = None;
         for old in due::expired(&names, name.taken_at, config.keep) {
             if let Err(error) = store.delete(&old.to_string()).await {
@@ -66,25 +70,32 @@ impl Backups {
                 break;
             }
         }
+
         let mut known = self.known.lock();
-        (known.newest, known.trouble, known.undeleted) = (Some(name.taken_at), None, undeleted);
+        known.newest = Some(name.taken_at);
+        known.trouble = None;
+        known.undeleted = undeleted;
         Ok((name, bytes))
     }
 
+    /// Copies the state into `work`, encrypts the copy, uploads it and verifies the upload.
     async fn make_in(&self, work: &Path, config: &Backup, store: &Store) -> Result<(Name, u64), String> {
         let failed = |error: std::io::Error| format!("cannot write the backup to {}: {error}", work.display());
         let copy = work.join("state.snap");
         let sealed = work.join("sealed");
         super::tidy(&self.dir);
         fs::create_dir(work).map_err(failed)?;
+
         let taken_at = self.now().await;
-        // A restored node follows the state from the CA of its files, so the files must not be newer than the state.
+        // Read the CA before copying the state. A restored node starts with the CA in its files and catches up with
+        // the state, so the files must not be newer than the state.
         let authority = self.authorities.current();
         let copied = self.handle.copy_to(copy.clone()).await.map_err(failed)?;
         let about = Manifest::of(&copied.state, taken_at).ok_or("the cluster is not founded yet")?;
         let cluster = self.cluster.to_string();
         let recovered_at = Millis(about.recovered_at_ms);
         let name = Name { recovered_at, taken_at: Millis(taken_at.0 / 1_000 * 1_000), cluster };
+
         let dir = self.dir.clone();
         let recipients = config.recipients.clone();
         let into = sealed.clone();
@@ -94,11 +105,12 @@ impl Backups {
             seal(&into, &recipients, &about, &copy, &copied, &dir, &keys)
         });
         sealing.await.map_err(|error| error.to_string())??;
+
         hodei_state::failpoint!("backup::before-upload");
         let object = name.to_string();
         let sent = store.put_file(&object, &sealed).await.map_err(|error| error.to_string())?;
         if let Err(why) = store.read_back(&object, sent).await {
-            // Best effort: it must not look like a good one.
+            // Try to delete the object, so that it is not mistaken for a valid backup.
             let _ = store.delete(&object).await;
             return Err(format!("the new backup cannot be read again: {why}"));
         }
@@ -106,17 +118,21 @@ impl Backups {
     }
 }
 
-/// Removes a directory with large files. Each is shortened step by step, because the log's syncs would wait while the file
-/// system frees all of it at once.
+/// Removes a directory with large files. Each file is truncated in steps, because freeing all of its blocks at once
+/// would stall the fsyncs of the WAL.
 fn remove_gently(work: &Path) -> std::io::Result<()> {
     const STEP: u64 = 2 << 20;
     for entry in fs::read_dir(work)? {
         let file = fs::File::options().write(true).open(entry?.path())?;
-        (1..file.metadata()?.len().div_ceil(STEP)).rev().try_for_each(|steps| file.set_len(steps * STEP))?;
+        let steps = file.metadata()?.len().div_ceil(STEP);
+        for remaining in (1..steps).rev() {
+            file.set_len(remaining * STEP)?;
+        }
     }
     fs::remove_dir_all(work)
 }
 
+/// Writes the manifest, the keys and the copied state into one encrypted file.
 fn seal(
     into: &Path,
     recipients: &Recipients,

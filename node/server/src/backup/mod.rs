@@ -1,19 +1,19 @@
 //! Backups of the cluster's state to a bucket or a directory.
 //!
-//! The leader makes a backup when one is due ([`due`]), and any node makes one when it is asked. It copies the state, seals the
-//! copy for keys that the cluster does not have, sends it, and reads it again. A backup is complete or absent, because stores show
-//! only whole objects.
+//! The leader creates a backup when one is due ([`due`]), and any node creates one on request. The node copies the
+//! state, encrypts the copy for recipients whose private keys the cluster does not have, uploads it, and reads it back.
+//! A backup is either complete or absent, because stores show only whole objects.
 //!
 //! ```text
-//! CLUSTER/alive                                     the cluster writes it each minute
+//! CLUSTER/alive                                     a heartbeat that the leader writes each minute
 //! CLUSTER/RECOVERED_AT/2026-12-21T09-30-00Z.tar.zst.age
-//!   backup.toml                                     what it is ([`about`])
+//!   backup.toml                                     the manifest ([`about`])
 //!   state.snap  payloads/                           as in a data directory
 //!   pki/ca.pem  pki/ca.key  pki/secrets.key
 //! ```
 //!
-//! [`crate::startup::restore`] restores one. A restored cluster has a later `RECOVERED_AT`. So if the old cluster comes back, it sees in
-//! `alive` that it was replaced.
+//! [`crate::startup::restore`] restores a backup. A restored cluster has a later `RECOVERED_AT`. So if the old cluster
+//! comes back, it sees in `alive` that it was replaced.
 
 pub mod about;
 mod due;
@@ -45,27 +45,27 @@ use self::{
 use crate::{config::backup::Backup, data_dir::DataDir, pki::authorities::Authorities};
 
 const FOUNDING_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How often a node looks at the store. The leader also says that the cluster lives, and makes a backup if one is due.
+/// How often a node checks the store. The leader also writes its heartbeat, and creates a backup if one is due.
 const STORE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// A leader that uses the same store has written to it within this time.
+/// If the heartbeat is older than this, a follower concludes that the leader does not write to the same store.
 const LIVENESS_WINDOW_MS: u64 = 180_000;
 /// A smaller object cannot even hold the keys of a cluster.
 const MIN_BACKUP_BYTES: u64 = 512;
-/// The file in which a node notes the directory in which it has seen backups of its cluster.
+/// The file in the data directory that records in which directory store this node has seen backups of its cluster.
 const SEEN: &str = "backup.toml";
 
-/// What a node knows of the backups. Followers look, too, so that a new leader begins with the same findings.
+/// A node's view of the backups. Followers check the store too, so that a new leader starts with the same findings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BackupStatus {
-    /// When the newest good backup was made.
+    /// When the newest valid backup was taken.
     pub newest: Option<Millis>,
-    /// Why the last try to use the store failed, and since when all tries have.
+    /// The latest error from using the store, and when the consecutive failures began.
     pub trouble: Option<(String, Instant)>,
     /// Why old backups could not be deleted after the last backup.
     pub undeleted: Option<String>,
     /// The cluster was restored elsewhere, and this one must stop.
     pub replaced: bool,
-    /// Since when this node looks at the backups.
+    /// When this node started checking the store.
     pub since: Option<Instant>,
 }
 
@@ -83,12 +83,12 @@ pub struct Backups {
     config: Option<Backup>,
     background: Background,
     known: Mutex<BackupStatus>,
-    /// Held while one is made.
+    /// Held while a backup is being created.
     making: tokio::sync::Mutex<()>,
 }
 
 impl Backups {
-    /// The backups of this node's cluster. `config`: where they go; `None`: nobody has said so.
+    /// `config` is `None` if backups are not configured.
     #[must_use]
     pub fn new(
         handle: Handle,
@@ -110,7 +110,7 @@ impl Backups {
         self.config.as_ref()
     }
 
-    /// Whether the cluster is a copy, which makes no backups.
+    /// Whether the cluster is a copy of another cluster. A copy creates no backups.
     #[must_use]
     pub fn is_copy(&self) -> bool {
         self.cluster.is_copy()
@@ -121,10 +121,11 @@ impl Backups {
         self.known.lock().clone()
     }
 
-    /// Looks at the store, and makes backups while this node leads, until `stop`.
+    /// Checks the store, and creates backups while this node leads, until `stop`.
     pub async fn run(self: Arc<Self>, stop: CancellationToken) {
         let Some(config) = self.config.clone() else { return stop.cancelled().await };
         self.known.lock().since = Some(Instant::now());
+
         let mut leadership = self.handle.leadership();
         loop {
             let leads = matches!(*leadership.borrow_and_update(), Leadership::Leading { .. });
@@ -136,25 +137,30 @@ impl Backups {
         }
     }
 
-    /// Does not end by itself; the caller drops it when the leadership changes.
+    /// Checks the store periodically. Never returns; the caller drops the future when the leadership changes.
     async fn look_after(&self, config: &Backup, leads: bool) {
-        // Until the cluster is founded, there is nothing to keep.
+        // Until the cluster is founded, there is nothing to back up.
         while self.handle.inspect(|state| state.cluster().is_none()) {
             sleep(FOUNDING_POLL_INTERVAL).await;
         }
+
         let mut ticks = interval(STORE_CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut changes = Changes::default();
         loop {
             ticks.tick().await;
             let trouble = self.step(config, leads, &mut changes).await.err();
-            trouble.iter().for_each(|why| tracing::warn!(why, "backups are failing"));
+            if let Some(why) = &trouble {
+                tracing::warn!(why, "backups are failing");
+            }
+
             let mut known = self.known.lock();
             let since = known.trouble.as_ref().map_or_else(Instant::now, |(_, since)| *since);
             known.trouble = trouble.map(|why| (why, since));
-            // Only the leader finds out whether this is still so.
+            // Only the leader refreshes these fields, so they would go stale on a follower.
             if !leads {
-                (known.undeleted, known.replaced) = (None, false);
+                known.undeleted = None;
+                known.replaced = false;
             }
         }
     }
@@ -166,19 +172,23 @@ impl Backups {
         if leads && !self.say_alive(&store, recovered_at).await? {
             return Ok(());
         }
-        // Another node may have made one, and somebody may have deleted one.
+
+        // List the backups each time, because another node may have created one, or a user may have deleted one.
         let names = self.names(&store).await?;
         let now = self.now().await;
-        // What the cluster had before it was restored or recovered is not its present state.
+        // Backups from before a restore or a recovery do not reflect the current state.
         let good = names.iter().filter(|(name, bytes)| name.recovered_at >= recovered_at && *bytes >= MIN_BACKUP_BYTES);
         let newest = due::newest(good.map(|(name, _)| name.taken_at), now);
         self.known.lock().newest = newest;
+
+        // A follower that has a leader expects to see a recent heartbeat.
         if !leads
             && self.handle.status().quorum
             && self.alive(&store).await?.is_none_or(|alive| Millis(alive.at_ms).plus(LIVENESS_WINDOW_MS) < now)
         {
             return Err("the leader does not write to it; do all nodes share it?".to_owned());
         }
+
         changes.look(&state, now);
         if leads && due::is_due(now, newest, config.every, changes.since()) {
             tokio::select! {
@@ -190,8 +200,8 @@ impl Backups {
         Ok(())
     }
 
-    /// Opens the store, unless it is a directory that has lost the cluster's backups. That is what a mount point looks like
-    /// while its share is not mounted, and backups there would be on the node's own disk.
+    /// Opens the store. Fails for a directory from which the cluster's backups have disappeared: it is probably an
+    /// unmounted share, and new backups would end up on the node's own disk.
     async fn store(&self, config: &Backup) -> Result<Store, String> {
         let store = Store::open(&config.place)?;
         let to = &config.place.to;
@@ -211,17 +221,18 @@ impl Backups {
         let dir = self.dir.clone();
         let seen = SeenStore { to };
         if seen.to.starts_with("file://") && dir.read_toml(SEEN).ok().flatten().as_ref() != Some(&seen) {
-            // If this fails, the next look at the store tries again.
+            // If this fails, the next check of the store retries.
             let _ = spawn_blocking(move || dir.write_toml(SEEN, &seen)).await;
         }
     }
 
-    /// The present time. The members' clocks together are wrong more rarely than this node's.
+    /// The current time. Prefers the majority's clock, which is less likely to be wrong than this node's.
     async fn now(&self) -> Millis {
         self.handle.majority_clock().await.map_or_else(now, |at| Millis(at.0))
     }
 
-    /// Keeps saying that the cluster lives, so that nobody restores it during a slow upload. Returns if somebody has.
+    /// Keeps writing heartbeats, so that the cluster does not seem dead during a slow upload. Returns only if the
+    /// cluster was restored elsewhere.
     async fn stay_alive(&self, store: &Store, recovered_at: Millis) {
         loop {
             sleep(STORE_CHECK_INTERVAL).await;
@@ -231,19 +242,20 @@ impl Backups {
         }
     }
 
-    /// Writes that the cluster lives. Returns false if it was restored elsewhere: then that one writes.
+    /// Writes the heartbeat. If the cluster was restored elsewhere, writes nothing and returns false.
     async fn say_alive(&self, store: &Store, recovered_at: Millis) -> Result<bool, String> {
         let replaced = self.is_replaced(store, recovered_at).await?;
         self.known.lock().replaced = replaced;
         if replaced {
             return Ok(false);
         }
+
         let name = format!("{}/{ALIVE}", self.cluster);
         let text = StoreHeartbeat { recovered_at_ms: recovered_at.0, at_ms: self.now().await.0 }.text();
         store.put(&name, text.into()).await.map_err(|error| error.to_string()).map(|()| true)
     }
 
-    /// What a leader has written last.
+    /// Reads the latest heartbeat.
     async fn alive(&self, store: &Store) -> Result<Option<StoreHeartbeat>, String> {
         let found = store.get(&format!("{}/{ALIVE}", self.cluster)).await.map_err(|error| error.to_string())?;
         Ok(found.and_then(|text| StoreHeartbeat::read(&text)))
@@ -289,7 +301,7 @@ impl Backups {
     }
 }
 
-/// Removes what a process left that died while it made a backup.
+/// Removes the leftovers of a process that died while creating a backup.
 pub fn tidy(dir: &DataDir) {
     let work = dir.join(make::WORK);
     if work.exists()
@@ -299,8 +311,8 @@ pub fn tidy(dir: &DataDir) {
     }
 }
 
-/// The present time by this machine's clock. It must not be rounded down: jobs of a lost cluster count as such only if they ended
-/// before its recovery.
+/// The current time by this machine's clock. It must not be rounded down: a job is attributed to the lost cluster only
+/// if it ended before the time of the recovery.
 pub(crate) fn now() -> Millis {
     SystemClock::default().wall()
 }

@@ -1,4 +1,4 @@
-//! The names of backups: `CLUSTER/RECOVERED_AT/TIME.tar.zst.age`. They tell which is the newest.
+//! The names of backups: `CLUSTER/RECOVERED_AT/TIME.tar.zst.age`. The names alone determine which backup is newest.
 
 use std::fmt;
 
@@ -6,20 +6,20 @@ use hodei_object_store::Object;
 use hodei_state::ids::Millis;
 use time::{OffsetDateTime, PrimitiveDateTime, format_description::FormatItem, macros::format_description};
 
-/// The object that a living cluster writes.
+/// The name of the heartbeat object.
 pub const ALIVE: &str = "alive";
 pub const END: &str = ".tar.zst.age";
 
 const TIME: &[FormatItem<'_>] = format_description!("[year]-[month]-[day]T[hour]-[minute]-[second]Z");
 
-/// The name of a backup. Later ones are greater.
+/// The name of a backup. Names sort from oldest to newest.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Name {
-    /// When the cluster was recovered or restored before; 0: never.
+    /// When the cluster was last recovered or restored; 0 if never.
     pub recovered_at: Millis,
-    /// When it was made, in whole seconds.
+    /// When the backup was taken, in whole seconds.
     pub taken_at: Millis,
-    /// What stands before: the cluster, and perhaps more.
+    /// The leading part of the name: the cluster id, possibly after a path prefix.
     pub cluster: String,
 }
 
@@ -33,7 +33,7 @@ impl Name {
         Some(Self { recovered_at, taken_at: Millis(u64::try_from(taken_at).ok()?.saturating_mul(1_000)), cluster })
     }
 
-    /// The name of the object that its cluster writes while it lives.
+    /// The name of the heartbeat object of this backup's cluster.
     #[must_use]
     pub fn alive(&self) -> String {
         beside(&self.cluster, ALIVE)

@@ -25,7 +25,7 @@ pub struct ArchiveSettings {
     pub settings: BTreeMap<String, Setting>,
 }
 
-/// The same, checked.
+/// Validated [`ArchiveSettings`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(into = "ArchiveSettings")]
 pub struct ArchiveConfig {
@@ -35,7 +35,7 @@ pub struct ArchiveConfig {
 }
 
 impl ArchiveConfig {
-    /// Checks the settings. This asks neither the network nor the disk.
+    /// Validates the settings without any I/O.
     ///
     /// # Errors
     /// The first setting that is wrong, and what was expected.
@@ -46,7 +46,7 @@ impl ArchiveConfig {
         Ok(Self { place, keep: keep.transpose()? })
     }
 
-    /// Refuses an archive among the backups: each search for a backup would list all of it.
+    /// Rejects an archive inside the backup location, because listing the backups would then list the whole archive.
     pub(super) fn check_outside(&self, backups: &Place) -> Result<(), String> {
         let [inner, outer] = [&self.place, backups].map(|place| format!("{}/", place.to.trim_end_matches('/')));
         if inner.starts_with(&outer) && self.place.settings.get("endpoint") == backups.settings.get("endpoint") {
@@ -55,13 +55,13 @@ impl ArchiveConfig {
         Ok(())
     }
 
-    /// A hash of the place. Never 0.
+    /// A hash of the location. Never 0.
     #[must_use]
     pub fn place_id(&self) -> u64 {
         fingerprint(&self.place, [])
     }
 
-    /// A hash of what must be equal on all nodes: the place and `keep`. Never 0.
+    /// A hash of the settings that must be equal on all nodes: the location and `keep`. Never 0.
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
         fingerprint(&self.place, self.keep.map(|keep| keep.as_secs().to_string()).as_deref())

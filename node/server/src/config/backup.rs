@@ -19,7 +19,7 @@ const DEFAULT_RETENTION: Duration = Duration::from_secs(30 * 86_400);
 pub struct BackupSettings {
     /// `s3://BUCKET/PREFIX` or `file:///DIRECTORY`.
     pub to: String,
-    /// Who can open the backups.
+    /// The public keys for which backups are encrypted.
     pub recipients: Vec<String>,
     /// Time between two backups.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -34,12 +34,12 @@ pub struct BackupSettings {
     pub settings: BTreeMap<String, Setting>,
 }
 
-/// The same, checked.
+/// Validated [`BackupSettings`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(into = "BackupSettings")]
 pub struct Backup {
     pub place: Place,
-    /// Who can open them.
+    /// The public keys for which backups are encrypted.
     pub recipients: Vec<String>,
     /// Time between two backups.
     pub every: Duration,
@@ -48,7 +48,7 @@ pub struct Backup {
 }
 
 impl Backup {
-    /// Checks the settings. Whether the place can be reached is seen with the first backup.
+    /// Validates the settings. Does not check that the store is reachable.
     ///
     /// # Errors
     /// The first setting that is wrong, and what was expected.
@@ -57,15 +57,17 @@ impl Backup {
         let span = |field: &str, text: Option<String>, default: Duration, least: Duration| {
             text.map_or(Ok(default), |text| at_least(&text, least).map_err(|why| format!("backup.{field}: {why}")))
         };
+
         let place = Place { to, settings, credentials };
         place.check().map_err(|why| format!("backup.{why}"))?;
         Recipients::read(&recipients).map_err(|why| format!("backup.recipients: {why}"))?;
+
         let every = span("every", every, DEFAULT_INTERVAL, Duration::from_secs(60))?;
         let keep = span("keep", keep, DEFAULT_RETENTION, every)?;
         Ok(Self { place, recipients, every, keep })
     }
 
-    /// A hash of what must be equal on all nodes: the place and the recipients. Never 0.
+    /// A hash of the settings that must be equal on all nodes: the location and the recipients. Never 0.
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
         let recipients: BTreeSet<_> = self.recipients.iter().map(|recipient| recipient.trim()).collect();

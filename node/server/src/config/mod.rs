@@ -28,7 +28,7 @@ mod periods;
 pub mod sources;
 pub mod web;
 
-/// How often a node tries to listen on an address that is not there yet.
+/// The delay between tries to bind an address that the machine does not have yet.
 const BIND_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,12 +64,12 @@ pub struct Config {
     pub data_dir: PathBuf,
     /// Address and port for peers, agents and clients.
     pub listen: String,
-    /// Where others reach this node. `None`: at the address that it listens on.
+    /// The address at which others reach this node. Defaults to the listen address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub advertise: Option<String>,
     #[serde(serialize_with = "as_text")]
     pub http: Http,
-    /// How the port for HTTP appears to browsers.
+    /// TLS and CORS settings of the HTTP port.
     #[serde(flatten)]
     pub web: Web,
     /// Seed addresses: where to look for members if all of them have moved.
@@ -78,7 +78,7 @@ pub struct Config {
     /// does not know this key.
     #[serde(serialize_with = "as_text", skip_serializing_if = "is_default")]
     pub finalize_after: FinalizeAfter,
-    /// How much of the disk logs may take, in MiB. Earlier releases do not know this key.
+    /// The disk space that logs may use, in MiB. Earlier releases do not know this key.
     #[serde(serialize_with = "as_mebibytes", skip_serializing_if = "Option::is_none")]
     pub log_space: Option<u64>,
     pub raft: Raft,
@@ -91,7 +91,7 @@ pub struct Config {
     /// The archive of logs and files. Earlier releases do not know this key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub archive: Option<ArchiveConfig>,
-    /// What is run when somebody has to act. Earlier releases do not know this key.
+    /// The command that delivers alerts. Earlier releases do not know this key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub alerts: Option<Alerts>,
 }
@@ -100,13 +100,13 @@ pub struct Config {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Alerts {
-    /// An executable. It gets a JSON object on standard input.
+    /// An executable that receives each alert as a JSON object on stdin.
     pub command: PathBuf,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Audit {
-    /// How long its files are kept.
+    /// How long the files of the audit log are kept.
     #[serde(serialize_with = "as_text")]
     pub keep: AuditRetention,
 }
@@ -139,7 +139,7 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// A hash of a place and further settings, by which nodes compare them. Never 0.
+/// A hash of a store's location and further settings, by which nodes compare their configurations. Never 0.
 fn fingerprint<'a>(place: &'a Place, more: impl IntoIterator<Item = &'a str>) -> u64 {
     let parts: Vec<_> = [place.to.trim_end_matches('/')].into_iter().chain(more).collect();
     let [a, b, c, d, e, f, g, h, ..] = hodei_common::sha256(parts.join("\n").as_bytes());
@@ -147,11 +147,11 @@ fn fingerprint<'a>(place: &'a Place, more: impl IntoIterator<Item = &'a str>) ->
 }
 
 impl Config {
-    /// Merges the sources and checks the result. `flags` are what the command line and the variables say, and `file` is the
-    /// configuration file. Also returns what was set now, by its source.
+    /// Merges the sources and validates the result. `flags` come from the command line and environment variables, and
+    /// `file` is the configuration file. Also returns these two sources unmerged.
     ///
     /// # Errors
-    /// Bad input. The message names the place of the mistake.
+    /// A setting is invalid. The message names it.
     pub fn load(flags: Settings, file: Option<&Path>) -> Result<(Self, Sources), Failure> {
         let sources = Sources::read(flags, file)?;
         let data_dir = sources.data_dir().unwrap_or_else(|| default_data_dir(hodei_common::machine_dir::find));
@@ -176,6 +176,7 @@ impl Config {
             Some(text) => text.parse().map_err(|error| format!("audit.keep: {error}"))?,
             None => AuditRetention::default(),
         };
+
         let defaults = Raft::default();
         Ok(Self {
             data_dir,
@@ -211,6 +212,7 @@ impl Config {
                 return Err(format!("advertise: {advertise:?}: expected an address that others can connect to"));
             }
         }
+
         self.web.check()?;
         if let Some(Alerts { command }) = self.alerts.as_ref().filter(|alerts| !alerts.command.is_absolute()) {
             return Err(format!("alerts.command: {}: expected an absolute path", command.display()));
@@ -221,6 +223,7 @@ impl Config {
         for peer in &self.peers {
             address_and_port(peer).map_err(|error| format!("peer: {error}"))?;
         }
+
         let Raft { heartbeat_ms, election_min_ms, election_max_ms } = self.raft;
         if heartbeat_ms == 0 || election_min_ms <= heartbeat_ms || election_max_ms <= election_min_ms {
             return Err("raft: expected 0 < heartbeat_ms < election_min_ms < election_max_ms".into());
@@ -255,10 +258,10 @@ impl Config {
     }
 }
 
-/// What is known of a node's address before the machine's network is looked at.
+/// A node's address as far as the configuration determines it, without inspecting the network interfaces.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reach {
-    /// The node was told its address, or listens on one only.
+    /// The node has a configured `advertise` address, or listens on a single address.
     At(String),
     /// The node listens on all addresses of the machine.
     Any {
@@ -268,11 +271,11 @@ pub enum Reach {
     },
 }
 
-/// Binds a listening socket. If `patient`, waits until this machine has the address: after a reboot, that of a VPN or of a
-/// slow DHCP server comes later than the node, and so do the names of hosts.
+/// Binds a listening socket. With `patient`, retries until this machine has the address: after a reboot, a
+/// VPN, a slow DHCP server or DNS may come up later than the node.
 ///
 /// # Errors
-/// Bad input, in one line.
+/// The address cannot be bound.
 pub async fn bind(what: &str, address: &str, patient: bool) -> Result<TcpListener, Failure> {
     let mut told = false;
     loop {
@@ -280,16 +283,19 @@ pub async fn bind(what: &str, address: &str, patient: bool) -> Result<TcpListene
             Ok(bound) => return Ok(bound),
             Err(error) => error,
         };
+
         let why = match error.kind() {
             io::ErrorKind::AddrInUse => "the port is in use".to_owned(),
             _ => error.to_string(),
         };
         let failure = Failure::bad_input(format!("cannot listen on {address} (--{what}): {why}"));
-        // The error for a host name that is not known has no number.
+
+        // A failed DNS lookup has no OS error code.
         let comes_later = error.kind() == io::ErrorKind::AddrNotAvailable || error.raw_os_error().is_none();
         if !patient || !comes_later {
             return Err(failure);
         }
+
         if !told {
             tracing::warn!("{failure}; retrying until this machine has the address");
         }
@@ -298,11 +304,12 @@ pub async fn bind(what: &str, address: &str, patient: bool) -> Result<TcpListene
     }
 }
 
-/// The data directory if none is named. `of_this_machine` chooses it within a home directory, which machines may share.
+/// The default data directory. Machines may share a home directory, so `of_this_machine` picks this machine's path in it.
 pub fn default_data_dir(of_this_machine: fn(&Path) -> PathBuf) -> PathBuf {
     if nix::unistd::geteuid().is_root() {
         return "/var/lib/hodei".into();
     }
+
     let absolute = |name| env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
     absolute("XDG_DATA_HOME")
         .or_else(|| absolute("HOME").map(|home| home.join(".local/share")))

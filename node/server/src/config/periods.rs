@@ -6,7 +6,7 @@ use hodei_api_types::jobfile::units;
 
 pub(super) const ONE_DAY: Duration = Duration::from_secs(86_400);
 
-/// Reads a period that must not be shorter than `least`.
+/// Parses a duration that must not be shorter than `least`.
 pub(super) fn at_least(text: &str, least: Duration) -> Result<Duration, String> {
     let span = units::duration_ms(text).ok().map(Duration::from_millis).filter(|span| *span >= least);
     span.ok_or_else(|| format!("{text:?}: expected {} or more", humantime::format_duration(least)))

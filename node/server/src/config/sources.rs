@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Alerts, archive::ArchiveSettings, backup::BackupSettings};
 
-/// What the node was made with, in its data directory.
+/// The file in the data directory with the settings that the node was created with.
 pub const KEPT: &str = "settings.toml";
 
 /// Settings, as the configuration file has them. Every key is optional, and an unknown key is an error.
@@ -30,7 +30,7 @@ pub struct Settings {
     /// Address and port for HTTP, or `off`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub http: Option<String>,
-    /// Further hosts that the node's HTTP certificate names.
+    /// Additional host names for the node's HTTP certificate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub http_names: Option<Vec<String>>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -40,13 +40,13 @@ pub struct Settings {
     /// Origins whose pages may use the HTTP API.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub http_allow_origins: Option<Vec<String>>,
-    /// Members to ask first.
+    /// Seed addresses of members to contact first.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peers: Option<Vec<String>>,
     /// Time until this node agrees to finalize an upgrade, or `never`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub finalize_after: Option<String>,
-    /// How much of the disk logs may take.
+    /// The disk space that logs may use.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub log_space: Option<String>,
     #[serde(default)]
@@ -57,7 +57,7 @@ pub struct Settings {
     pub backup: Option<BackupSettings>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub archive: Option<ArchiveSettings>,
-    /// What is run when somebody has to act.
+    /// The command that delivers alerts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub alerts: Option<Alerts>,
 }
@@ -65,7 +65,7 @@ pub struct Settings {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AuditSettings {
-    /// How long its files are kept.
+    /// How long the files of the audit log are kept.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keep: Option<String>,
 }
@@ -88,11 +88,11 @@ pub struct RaftSettings {
     pub election_max_ms: Option<u64>,
 }
 
-/// The settings of one start of a node by their source. `settings.toml` has those with which it was made.
+/// The settings given at one start of a node, by source. Those of the first start are saved in `settings.toml`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Sources {
-    /// Flags and variables.
+    /// Command-line flags and environment variables.
     #[serde(default)]
     pub flags: Settings,
     #[serde(default)]
@@ -105,30 +105,32 @@ impl Sources {
         Ok(Self { flags, file: file.map(read).transpose()?.unwrap_or_default() })
     }
 
-    /// The data directory, if somebody has named it.
+    /// The data directory, if it is set explicitly.
     pub fn data_dir(&self) -> Option<PathBuf> {
         self.flags.data_dir.clone().or_else(|| self.file.data_dir.clone())
     }
 
-    /// All settings, with those with which the node in `dir` was made. Of these, the ones from a file count only if there
-    /// is no file now: what somebody has taken out of the file is no longer set.
+    /// Merges these settings over the settings saved in `dir`. Saved settings that came from a configuration file apply
+    /// only if no file is given now, so that removing a key from the file unsets it.
     pub fn with_kept(&self, dir: &Path, has_file: bool) -> Result<Settings, Failure> {
         let files = Files::new("data directory", dir);
         let given = self.flags.clone().over(self.file.clone());
-        // A leftover of an attempt to make a node says nothing, and what may not be read is for the node's own user.
+
+        // Ignore saved settings if the node's creation never finished, or if the current OS user may not read them.
         if !files.join("identity.toml").exists() || fs::File::open(files.join(KEPT)).is_err() {
             return Ok(given);
         }
+
         let Self { flags, file } = files.read_toml(KEPT)?.unwrap_or_default();
         let mut kept = if has_file { flags } else { flags.over(file) };
         if given.listen.is_some() && given.listen != kept.listen {
-            // Whoever moves a node to another address does not want the old one to be told.
+            // A node that moves to another address must not keep advertising the old one.
             kept.advertise = None;
         }
         Ok(given.over(kept))
     }
 
-    /// Keeps these settings in the data directory of a node that is being made.
+    /// Saves these settings in the data directory of a new node.
     ///
     /// # Errors
     /// The directory cannot be written.
@@ -138,7 +140,7 @@ impl Sources {
 }
 
 impl Settings {
-    /// These settings, and for each that is not set that of `below`.
+    /// Fills each unset setting from `below`.
     fn over(self, below: Self) -> Self {
         let raft = RaftSettings {
             heartbeat_ms: self.raft.heartbeat_ms.or(below.raft.heartbeat_ms),
@@ -165,7 +167,8 @@ impl Settings {
         }
     }
 
-    /// What also holds for later starts. The other members are in `peers.toml`. Earlier releases do not know the tables.
+    /// The settings to save for later starts. Omits the peers, which are saved in `peers.toml`, and the keys that
+    /// earlier releases do not know.
     fn lasting(&self) -> Self {
         let absolute = |path: &Option<PathBuf>| {
             path.as_ref().map(|path| std::path::absolute(path).unwrap_or_else(|_| path.clone()))
@@ -173,6 +176,7 @@ impl Settings {
         let http_cert = absolute(&self.http_cert);
         let http_key = absolute(&self.http_key);
         let audit = AuditSettings::default();
+
         Self {
             data_dir: None,
             peers: None,
@@ -192,6 +196,7 @@ fn read(path: &Path) -> Result<Settings, Failure> {
     let at = path.display();
     let text =
         bounded::read_settings(path).map_err(|error| Failure::bad_input(format!("cannot read {at}: {error}")))?;
+
     let deserializer = toml::Deserializer::parse(&text)
         .map_err(|error| Failure::bad_input(format!("{at}: {}", tell(&text, &error))))?;
     serde_path_to_error::deserialize(deserializer).map_err(|error| {

@@ -8,7 +8,7 @@ use serde::Serialize;
 /// Unset keys are not written, because earlier releases do not know these keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Web {
-    /// Further hosts that its certificate names.
+    /// Additional host names for the HTTP certificate.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub http_names: Vec<String>,
     /// The certificate chain; `None`: the cluster issues one.
@@ -25,7 +25,7 @@ impl Web {
     /// Checks the settings.
     ///
     /// # Errors
-    /// The first that is wrong, and what was expected.
+    /// The first invalid setting, and what was expected.
     pub fn check(&self) -> Result<(), String> {
         if let Some(name) = self.http_names.iter().find(|name| Host::named(name).is_none()) {
             return Err(format!("http_names: {name:?}: expected a host name or IP address, without a port"));
@@ -42,7 +42,7 @@ impl Web {
     }
 }
 
-/// Whether a text is an origin as browsers write it: scheme, host, and the port if it is not the scheme's own.
+/// Whether a string is an origin as browsers send it: scheme, host, and the port unless it is the scheme's default.
 fn is_origin(text: &str) -> bool {
     let Some((scheme, host)) = text.split_once("://") else { return false };
     let own_port = if scheme == "https" { ":443" } else { ":80" };

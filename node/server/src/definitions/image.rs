@@ -1,4 +1,4 @@
-//! Names of images are checked when they arrive: an engine would refuse them much later.
+//! Validates image names on submission, because an engine would reject them only much later.
 
 use hodei_providers::check_image;
 use hodei_state::{State, spec::JobSpec};
@@ -18,7 +18,7 @@ pub fn check_pool(state: &State, providers: &[String], image: Option<&str>) -> R
 }
 
 fn check<'a>(mut kinds: impl Iterator<Item = &'a str>, image: Option<&str>) -> Result<(), Status> {
-    // Their images may have names of another form.
+    // These providers may use image names that are not container image references.
     let any_name = kinds.any(|kind| matches!(kind, "custom" | "firecracker"));
     match image.filter(|_| !any_name).map(check_image) {
         Some(Err(expected)) => Err(error::invalid("image", expected)),

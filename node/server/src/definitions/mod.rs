@@ -1,7 +1,7 @@
 //! Validates the definitions that the cluster stores and runs later: schedules and templates.
 //!
-//! [`check`] finds the mistakes that a submission would find. `schedule put` and `template put` call it for new input.
-//! [`inspect`] calls it for everything that is stored. `doctor` shows the result, and [`warnings`] compares the results
+//! [`check`] finds the errors that a submission would find. `schedule put` and `template put` call it for new input.
+//! [`inspect`] calls it for all stored definitions. `doctor` shows the result, and [`warnings`] compares the results
 //! before and after a change, so that the caller learns what depends on a template, a secret, a pool or a user.
 
 use std::{
@@ -48,7 +48,7 @@ const MAX_WARNINGS: usize = 100;
 /// Values of parameters, or environment variables.
 pub type Values = BTreeMap<String, String>;
 
-/// What a schedule starts, with its template looked up.
+/// The work that a schedule starts, with its template resolved.
 #[derive(Clone, Default)]
 pub struct Source {
     /// The job file or pipeline file.
@@ -58,13 +58,13 @@ pub struct Source {
     pub bundles: Vec<String>,
     /// The template and version that the file is from.
     pub template: Option<(String, u32)>,
-    /// Why that is not the newest version, although none is pinned.
+    /// Why an older version of the template is used although no version is pinned.
     pub held_back: Option<String>,
-    /// For whom it runs; `None`: for anybody, as a template does.
+    /// The user that the work runs as; `None` for a template, which any user may run.
     pub owner: Option<Caller>,
     /// See [`templates::author`].
     pub author: Option<Caller>,
-    /// Whether the file is never read by the rules of release 0.3.0.
+    /// If false, a stored file may fall back to the parsing rules of release 0.3.0.
     pub has_current_dialect: bool,
 }
 
@@ -77,7 +77,7 @@ impl Source {
     /// The uploads that a schedule has to keep for its runs: its own, and those that its job file names.
     ///
     /// # Errors
-    /// The first mistake in the file or in a digest.
+    /// The file or a digest is invalid.
     pub fn uploads(&self) -> Result<Vec<Digest>, Status> {
         if self.is_pipeline() {
             return Ok(digests(&self.bundles)?);
@@ -85,7 +85,7 @@ impl Source {
         Ok(job(JobId(1), "", self, &Values::new())?.files.unwrap_or_default().bundles)
     }
 
-    /// The source of a schedule that `owner` puts now.
+    /// The source of a schedule that `owner` is creating or replacing.
     ///
     /// # Errors
     /// Bad input, or the template has no version that may run for the owner.
@@ -105,6 +105,7 @@ impl Source {
         Ok(source)
     }
 
+    /// Resolves the work's template, if any. `choose` picks a trusted version, given the name and the pinned version.
     async fn resolve<'a>(
         handle: &Handle,
         state: &'a State,
@@ -118,6 +119,7 @@ impl Source {
             (false, true) => return Ok(Self { file, params, bundles, owner: Some(owner), ..Self::default() }),
             (true, false) => {}
         }
+
         let (name, pinned) = template_and_version(&template)?;
         let named = templates::find(state, &template)?;
         let trusted = if matches!(owner, Caller::Admin(_)) {
@@ -131,6 +133,7 @@ impl Source {
             state.shown(named.by)
         );
         let Some(chosen) = choose(name, pinned) else { return Err(error::failed_precondition(untrusted)) };
+
         let version = chosen.version;
         let held_back = (version != named.version).then(|| format!("stays on {name}@{version}: {untrusted}"));
         let file = templates::text(handle, chosen).await?;
@@ -142,21 +145,21 @@ impl Source {
     }
 }
 
-/// What a schedule starts, as it was put.
+/// The stored work of a schedule, with its template unresolved.
 ///
 /// # Errors
-/// It cannot be read.
+/// The work cannot be read.
 pub async fn work(handle: &Handle, state: &State, schedule: &str) -> Result<ScheduledWork, Status> {
     let body = state.scheduled_work(schedule).ok_or_else(|| error::internal("a schedule without work"))?;
     let bytes = handle.body(body).await.map_err(error::internal)?;
     ScheduledWork::decode(bytes).map_err(error::internal)
 }
 
-/// The submission of a scheduled job file. A job without a name gets that of its schedule. The file's idempotency key
+/// The submission of a scheduled job file. The job's name defaults to the schedule's name. The file's idempotency key
 /// is not used, because it would make all runs one job.
 ///
 /// # Errors
-/// The first mistake in the file.
+/// The file is invalid.
 pub fn job(id: JobId, schedule: &str, source: &Source, env: &Values) -> Result<Submission, Status> {
     let parse = if source.has_current_dialect { jobfile::parse } else { jobfile::parse_stored };
     let mut spec = parse(&source.file).map_err(bad_file)?.into_spec();
@@ -166,28 +169,30 @@ pub fn job(id: JobId, schedule: &str, source: &Source, env: &Values) -> Result<S
             "no such key here, because others may read a schedule's file: use secrets",
         ));
     }
+
     if spec.name.is_empty() {
         schedule.clone_into(&mut spec.name);
     }
     add_env(&mut spec, env);
     add_bundles(&mut spec, &source.bundles);
+
     let job = QueueJobRequest { id: id.to_string(), spec: Some(spec), ..QueueJobRequest::default() };
     let request = SubmitJobRequest { job: Some(job), ..SubmitJobRequest::default() };
     Ok(hodei_api_types::convert::submissions::submission(request, None)?)
 }
 
-/// What a valid file names and the cluster does not have.
+/// The secrets and pools that a valid file needs but the cluster lacks, and warnings about the file.
 #[derive(Debug, Default)]
 pub struct Missing {
     /// Without these secrets, a run is refused.
     pub secrets: BTreeSet<String>,
     /// Without these pools, a run waits.
     pub pools: BTreeSet<String>,
-    /// What is probably not meant as it is written.
+    /// Constructs that are valid but probably unintended.
     pub warnings: Vec<String>,
 }
 
-/// What is said of a schedule or a template after its name.
+/// A remark without its subject, such as "needs the pool gpu, which does not exist".
 pub type Phrase = (RemarkKind, String);
 
 impl Missing {
@@ -202,52 +207,83 @@ impl Missing {
 /// Validates a file as its submission would.
 ///
 /// # Errors
-/// The first mistake in the file.
+/// The file is invalid.
 pub async fn check(state: &State, source: Source) -> Result<Missing, Status> {
-    check_as(state, source, false).await
+    check_as(state, source, Rules::Current).await
 }
 
 /// As [`check`], but accepts what an earlier release has stored.
 ///
 /// # Errors
-/// The first mistake in the file.
+/// The file is invalid.
 pub async fn check_stored(state: &State, source: Source) -> Result<Missing, Status> {
-    check_as(state, source, true).await
+    check_as(state, source, Rules::Stored).await
 }
 
-async fn check_as(state: &State, source: Source, is_stored: bool) -> Result<Missing, Status> {
+/// The rules by which a file is validated.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Rules {
+    Current,
+    /// Also accepts files that an earlier release has stored.
+    Stored,
+}
+
+async fn check_as(state: &State, source: Source, rules: Rules) -> Result<Missing, Status> {
     let state = state.clone();
-    // A pipeline may have 100,000 jobs.
-    spawn_blocking(move || check_now(&state, &source, is_stored)).await.map_err(error::internal)?
+    // Validation can take long, because a pipeline may have 100,000 jobs.
+    spawn_blocking(move || check_now(&state, &source, rules)).await.map_err(error::internal)?
 }
 
-fn check_now(state: &State, source: &Source, is_stored: bool) -> Result<Missing, Status> {
-    let mut needed = 0;
-    let mut missing = Missing::default();
-    let jobs = if source.is_pipeline() {
-        let parse =
-            if is_stored && !source.has_current_dialect { pipelinefile::parse_stored } else { pipelinefile::parse };
-        let plan = parse(&source.file, &source.params).map_err(bad_file)?;
-        let bundles = source.bundles.clone();
-        let run = Run::new(plan, PipelineSource { bundles, ..PipelineSource::default() }).map_err(bad_file)?;
-        // Any node may start a run, also one of the previous release.
-        needed = run.plan.feature_level();
-        missing.warnings.clone_from(&run.plan.warnings);
-        if !run.plan.limits.is_empty() || (run.plan.has_compound_condition && !is_stored) {
-            needed = needed.max(ANCESTRY_LEVEL);
+/// The jobs that a run of a file would submit.
+struct ParsedFile {
+    jobs: Vec<Submission>,
+    /// The feature level needed to parse the file. Any node may start a run, even a node of the previous release.
+    feature_level: u32,
+    warnings: Vec<String>,
+}
+
+fn parse_pipeline_file(state: &State, source: &Source, rules: Rules) -> Result<ParsedFile, Status> {
+    let may_be_legacy = rules == Rules::Stored && !source.has_current_dialect;
+    let parse = if may_be_legacy { pipelinefile::parse_stored } else { pipelinefile::parse };
+    let plan = parse(&source.file, &source.params).map_err(bad_file)?;
+    let bundles = source.bundles.clone();
+    let run = Run::new(plan, PipelineSource { bundles, ..PipelineSource::default() }).map_err(bad_file)?;
+
+    let mut feature_level = run.plan.feature_level();
+    if !run.plan.limits.is_empty() || (run.plan.has_compound_condition && rules == Rules::Current) {
+        feature_level = feature_level.max(ANCESTRY_LEVEL);
+    }
+
+    let warnings = run.plan.warnings.clone();
+    let jobs = run.submissions(PipelineId(1), state.feature_level())?;
+    Ok(ParsedFile { jobs, feature_level, warnings })
+}
+
+fn parse_job_file(source: &Source, rules: Rules) -> Result<ParsedFile, Status> {
+    let mut feature_level = 0;
+    let mut warnings = Vec::new();
+    if rules == Rules::Current {
+        if !source.params.is_empty() {
+            return Err(error::invalid("params", "none for a job file; pipeline files have parameters"));
         }
-        run.submissions(PipelineId(1), state.feature_level())?
-    } else if source.params.is_empty() || is_stored {
-        if !is_stored {
-            let file = jobfile::parse(&source.file).map_err(bad_file)?;
-            (needed, missing.warnings) = (file.feature_level(), pattern_warnings(&file.into_spec()));
-        }
-        vec![job(JobId(1), "", source, &Values::new())?]
-    } else {
-        return Err(error::invalid("params", "none for a job file; pipeline files have parameters"));
-    };
-    check_level(state, jobs.iter().map(|job| job.clone().into_command().feature_level()).fold(needed, u32::max))?;
+        let file = jobfile::parse(&source.file).map_err(bad_file)?;
+        feature_level = file.feature_level();
+        warnings = pattern_warnings(&file.into_spec());
+    }
+
+    let jobs = vec![job(JobId(1), "", source, &Values::new())?];
+    Ok(ParsedFile { jobs, feature_level, warnings })
+}
+
+fn check_now(state: &State, source: &Source, rules: Rules) -> Result<Missing, Status> {
+    let ParsedFile { jobs, feature_level, warnings } =
+        if source.is_pipeline() { parse_pipeline_file(state, source, rules)? } else { parse_job_file(source, rules)? };
+
+    let job_levels = jobs.iter().map(|job| job.clone().into_command().feature_level());
+    check_level(state, job_levels.fold(feature_level, u32::max))?;
     check_available(state, jobs.iter().filter_map(|job| job.files.clone()))?;
+
+    let mut missing = Missing { warnings, ..Missing::default() };
     for spec in jobs.iter().map(|submission| &submission.job.spec) {
         image::check_job(state, spec)?;
         if let Some(owner) = source.owner {
@@ -260,7 +296,7 @@ fn check_now(state: &State, source: &Source, is_stored: bool) -> Result<Missing,
     Ok(missing)
 }
 
-/// Refuses what needs a higher feature level than the cluster has, in the words of a refused command.
+/// Checks that the cluster has the `needed` feature level. The error message matches that of a rejected command.
 ///
 /// # Errors
 /// The level is too low.
@@ -272,25 +308,29 @@ pub fn check_level(state: &State, needed: u32) -> Result<(), Status> {
     Ok(())
 }
 
-/// Validates a template, and returns phrases for what may keep it from running.
+/// Validates a template, and returns the problems that may keep it from running.
 ///
-/// Parameters without a default get sample values. A mistake that changes with these values may be theirs and is
-/// ignored. One that stays the same is only a warning, because other values may still be right.
+/// Parameters without a default are tried with several sample values. An error that varies between samples may be
+/// caused by them and is ignored. An error common to all samples is only a warning, because other values may work.
 ///
 /// # Errors
-/// The first mistake, if all parameters have known values.
+/// The file is invalid, and no sample values were needed to find that out.
 pub async fn check_template(state: &State, file: &str, may_be_legacy: bool) -> Result<Vec<Phrase>, Status> {
+    let rules = if may_be_legacy { Rules::Stored } else { Rules::Current };
     let params = pipelinefile::params(file).map_err(bad_file)?;
     let known = |param: &TemplateParam| param.default.clone().or_else(|| param.one_of.first().cloned());
     let check_with = async |string: &str| {
         let value = |param: &TemplateParam| known(param).unwrap_or_else(|| sample(&param.r#type, string).to_owned());
         let params = params.iter().map(|param| (param.name.clone(), value(param))).collect();
         let template = Some(Default::default());
-        check_as(state, Source { file: file.to_owned(), params, template, ..Source::default() }, may_be_legacy).await
+        check_as(state, Source { file: file.to_owned(), params, template, ..Source::default() }, rules).await
     };
+
     if params.iter().all(|param| known(param).is_some()) {
         return Ok(check_with("").await?.phrases().collect());
     }
+
+    // Keep the advice from any sample, but only the errors that occur with every sample.
     let mut common: Option<BTreeSet<Phrase>> = None;
     let mut advice = BTreeSet::new();
     for string in ["x", "1", "1s", "1GiB", "/x"] {
@@ -301,9 +341,13 @@ pub async fn check_template(state: &State, file: &str, may_be_legacy: bool) -> R
                 [(RemarkKind::Invalid, phrase)].into()
             }
         };
+
         let (advised, found): (BTreeSet<_>, _) = found.into_iter().partition(|(kind, _)| *kind == RemarkKind::Advice);
         advice.extend(advised);
-        common = Some(common.map_or_else(|| found.clone(), |common| &common & &found));
+        common = Some(match common {
+            Some(common) => &common & &found,
+            None => found,
+        });
         if common.as_ref().is_some_and(BTreeSet::is_empty) {
             break;
         }
@@ -311,7 +355,7 @@ pub async fn check_template(state: &State, file: &str, may_be_legacy: bool) -> R
     Ok(common.into_iter().flatten().chain(advice).collect())
 }
 
-/// A value of a parameter's type.
+/// A sample value for a parameter of type `kind`. String parameters get `string`.
 fn sample<'a>(kind: &str, string: &'a str) -> &'a str {
     match kind {
         "int" => "1",
@@ -335,13 +379,13 @@ pub struct Remark {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RemarkKind {
-    /// It would be refused now, or it names something that does not exist.
+    /// The definition would be rejected now, or refers to something that does not exist.
     Invalid,
-    /// It runs, but probably not as it is meant.
+    /// The definition runs, but probably not as intended.
     Advice,
     /// A schedule does not follow the newest version of its template.
     HeldBack,
-    /// Only a change of this is worth telling.
+    /// Information that is reported only when it changes, such as the template version in use.
     Fact,
 }
 
@@ -351,6 +395,7 @@ pub async fn inspect(handle: &Handle, state: &State) -> BTreeSet<Remark> {
     let mut add = |noun, name: &str, (kind, phrase): Phrase| {
         remarks.insert(Remark { noun, name: name.to_owned(), kind, message: format!("{noun} {name} {phrase}") });
     };
+
     for schedule in state.schedules().collect::<Vec<_>>() {
         for phrase in schedule_phrases(handle, state, schedule).await {
             add("schedule", &schedule.name, phrase);
@@ -370,11 +415,14 @@ async fn template_phrases(handle: &Handle, state: &State, name: &str) -> Vec<Phr
             async { check_template(state, &templates::file(handle, state, name).await?, may_be_legacy).await };
         checked.await.unwrap_or_else(|status| vec![refused(&status)])
     };
+
     let phrases = check(false).await;
     let is_refused = phrases.iter().any(|(kind, _)| *kind == RemarkKind::Invalid);
     if !is_refused || templates::find(state, name).is_ok_and(|version| version.current_dialect().is_some()) {
         return phrases;
     }
+
+    // A template stored by an earlier release may still be valid under that release's rules.
     let by_old_rules = check(true).await;
     phrases.into_iter().map(|phrase| if by_old_rules.contains(&phrase) { phrase } else { legacy(phrase) }).collect()
 }
@@ -383,12 +431,12 @@ fn refused(status: &Status) -> Phrase {
     (RemarkKind::Invalid, format!("would be refused: {}", status.message()))
 }
 
-/// The phrase for a file that only the fallback reads.
+/// Rewords an error for a file that is valid only under the rules of release 0.3.0.
 fn legacy((kind, refusal): Phrase) -> Phrase {
     (kind, format!("is read by the rules of release 0.3.0; correct it and put it again, because today it {refusal}"))
 }
 
-/// What keeps a stored schedule from running as it was put.
+/// The problems that keep a stored schedule from running as defined.
 pub async fn schedule_warnings(handle: &Handle, state: &State, schedule: &Schedule) -> Vec<String> {
     let phrases = schedule_phrases(handle, state, schedule).await.into_iter();
     let warnings = phrases.filter(|(kind, _)| *kind != RemarkKind::Fact);
@@ -424,10 +472,15 @@ async fn inspect_schedule(
     {
         phrases.push((RemarkKind::Invalid, format!("would be refused: its owner is not a member of team {name}")));
     }
+
     let source = Source::stored(handle, state, schedule).await?;
-    phrases
-        .extend(source.template.iter().map(|(name, version)| (RemarkKind::Fact, format!("now runs {name}@{version}"))));
-    phrases.extend(source.held_back.clone().map(|phrase| (RemarkKind::HeldBack, phrase)));
+    if let Some((name, version)) = &source.template {
+        phrases.push((RemarkKind::Fact, format!("now runs {name}@{version}")));
+    }
+    if let Some(reason) = &source.held_back {
+        phrases.push((RemarkKind::HeldBack, reason.clone()));
+    }
+
     match check(state, source.clone()).await {
         Ok(missing) => phrases.extend(missing.phrases()),
         Err(status) if !source.has_current_dialect && check_stored(state, source).await.is_ok() => {
@@ -435,16 +488,17 @@ async fn inspect_schedule(
         }
         Err(status) => return Err(status),
     }
+
     Times::checked(&schedule.timing.cron, &schedule.timing.timezone)?;
     Ok(())
 }
 
-/// What the change at `position` means for schedules and templates. `before` is a state without that change.
+/// The remarks on schedules and templates that the change at `position` has caused. `before` is a state without it.
 pub async fn warnings(handle: &Handle, before: &State, position: &Position) -> Vec<String> {
     warnings_about(handle, before, position, |_| true).await
 }
 
-/// As [`warnings`], for a caller who may not see all of them.
+/// As [`warnings`], but only the remarks that `is_shown` allows the caller to see.
 pub async fn warnings_about(
     handle: &Handle,
     before: &State,
@@ -460,12 +514,13 @@ pub async fn warnings_about(
     let Ok(Some(mut new)) = compared.await else {
         return vec!["schedules and templates were not checked in time; run `hodei-node doctor`".to_owned()];
     };
+
     new.retain(is_shown);
-    let rest = new.len().checked_sub(MAX_WARNINGS).filter(|rest| *rest > 0).map(|rest| format!("and {rest} more"));
+    let rest = (new.len() > MAX_WARNINGS).then(|| format!("and {} more", new.len() - MAX_WARNINGS));
     new.into_iter().take(MAX_WARNINGS).map(|remark| remark.message).chain(rest).collect()
 }
 
-/// The error about a pipeline file or a job file.
+/// Converts a parse error of a pipeline file or a job file to an API error.
 #[must_use]
 pub fn bad_file(bad: BadJobFile) -> Status {
     match bad {

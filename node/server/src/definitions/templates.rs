@@ -13,7 +13,7 @@ use tonic::Status;
 
 use crate::error;
 
-/// The version of a template that a text names: `NAME`, or `NAME@VERSION`.
+/// Finds a template version by a reference: `NAME` for the newest version, or `NAME@VERSION`.
 ///
 /// # Errors
 /// There is no such template or version.
@@ -24,10 +24,10 @@ pub fn find<'a>(state: &'a State, text: &str) -> Result<&'a TemplateVersion, Sta
     found.ok_or_else(|| error::not_found(error::code::UNKNOWN_TEMPLATE, format!("no template {text}")))
 }
 
-/// Checks that the viewer may read the template that a text names.
+/// Checks that the viewer may read the referenced template.
 ///
 /// # Errors
-/// It is private to a team.
+/// The template is private to a team.
 pub fn check_read(state: &State, viewer: Viewer, text: &str) -> Result<(), Status> {
     let (name, _) = templates::template_and_version(text)?;
     match state.template(name).and_then(Template::team).filter(|_| !state.may_read_template(viewer, name)) {
@@ -36,7 +36,7 @@ pub fn check_read(state: &State, viewer: Viewer, text: &str) -> Result<(), Statu
     }
 }
 
-/// The team of a run of the template that a text names, if any: the template's, or else `named`. Empty: none.
+/// The team for a run of the referenced template: the template's team, or else `named`. Empty means no team.
 ///
 /// # Errors
 /// The viewer may not read the template, or has named another team.
@@ -49,27 +49,30 @@ pub fn team_of_run(state: &State, viewer: Viewer, text: &str, named: String) -> 
     }
 }
 
-/// The user who wrote what runs for a caller who has not named a version; `None` if the caller has, or an administrator wrote it.
+/// The author whose rights also limit a run of this version. `None` if the reference pins the version, or if an
+/// administrator wrote it.
 #[must_use]
 pub fn author(version: &TemplateVersion, text: &str) -> Option<Caller> {
     Some(version.by).filter(|by| matches!(by, Caller::User(_)) && !text.contains('@'))
 }
 
-/// Checks that a job's owner may use its secrets, and also its template's [`author`]. Otherwise a user could add a version that
-/// reads the secrets of whoever runs the template next.
+/// Checks that both a job's owner and its template's [`author`] may use the job's secrets. Otherwise a user could add a
+/// version that reads the secrets of the next user who runs the template.
 ///
 /// # Errors
-/// One of them may not use a secret.
+/// The owner or the author may not use a secret.
 pub fn check_secret_users(state: &State, spec: &JobSpec, owner: Caller, author: Option<Caller>) -> Result<(), Status> {
     state.check_secret_users(spec, owner).map_err(|refusal| error::refusal(&refusal))?;
-    author.map_or(Ok(()), |author| state.check_secret_users(spec, author)).map_err(|refusal| {
+
+    let Some(author) = author else { return Ok(()) };
+    state.check_secret_users(spec, author).map_err(|refusal| {
         error::not_allowed(format!(
             "{refusal}, but put this version of the template; review it, and name it as NAME@VERSION"
         ))
     })
 }
 
-/// The file of the version that a text names.
+/// The file of the referenced template version.
 ///
 /// # Errors
 /// There is no such template or version.
@@ -80,7 +83,7 @@ pub async fn file(handle: &Handle, state: &State, text: &str) -> Result<String, 
 /// The file of a version.
 ///
 /// # Errors
-/// It cannot be read.
+/// The file cannot be read.
 pub async fn text(handle: &Handle, version: &TemplateVersion) -> Result<String, Status> {
     let bytes = handle.body(&version.file).await.map_err(error::internal)?;
     String::from_utf8(bytes.to_vec()).map_err(error::internal)

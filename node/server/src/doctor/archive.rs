@@ -1,4 +1,4 @@
-//! Checks the archive: whether this node can use its store, and on the leader what waits and what was lost.
+//! Checks whether this node can use the archive's store. The leader also reports the backlog and lost data.
 
 use std::time::Duration;
 
@@ -15,9 +15,9 @@ use crate::{
     describe::early_removal,
 };
 
-/// How long the archive may fail without a finding, unless jobs must go for lack of space.
+/// How long the archive may fail without a finding, unless jobs are being removed for lack of space.
 const TROUBLE_GRACE_PERIOD: Duration = Duration::from_secs(150);
-/// How long a job may wait without a finding.
+/// How long a job may wait to be archived without a finding.
 const WAIT_GRACE_PERIOD_MS: u64 = 900_000;
 const MAX_COUNTED_JOBS: usize = 10_000;
 const CHECK_COMMAND: &str = "hodei-node store check --config /etc/hodei/node.toml";
@@ -27,6 +27,7 @@ pub fn examine(archive: Option<&Archive>, handle: &Handle, leads: bool, is_full:
     let has_lost = handle.inspect(|state| early_removal(state, state.stamp()).is_some());
     let grace_period = if is_full || has_lost { Duration::ZERO } else { TROUBLE_GRACE_PERIOD };
     let mut found: Vec<_> = store(handle.node_id(), &status, grace_period).into_iter().collect();
+
     if let Some(now) = handle.next_stamp().filter(|_| leads) {
         let state = handle.view().state;
         let removed = state.archive_mark().map_or(0, |mark| mark.lost);
@@ -51,9 +52,11 @@ fn waiting(state: &State, now: Millis, status: &ArchiveStatus) -> Option<Finding
         let message = "nothing is archived until the upgrade is finalized".to_owned();
         return Some(finding("archive_waits", Warning, String::new(), message, "hodei-node cluster upgrade finalize"));
     }
+
     let mut jobs = state.ended_after(state.archive_mark()?.through);
     let oldest = jobs.next()?.finished_at.filter(|end| end.plus(WAIT_GRACE_PERIOD_MS) < now)?;
     let count = 1 + jobs.take(MAX_COUNTED_JOBS - 1).count();
+
     let why = status.trouble.as_ref().map_or("it is catching up", |(why, _)| why);
     let message = format!(
         "{}{count} ended jobs wait for the archive, the oldest for {} minutes: {why}. They are not removed unless disks are full",
@@ -64,7 +67,7 @@ fn waiting(state: &State, now: Millis, status: &ArchiveStatus) -> Option<Finding
     Some(finding("archive_waits", severity, String::new(), message, CHECK_COMMAND))
 }
 
-/// A notice, because nothing brings them back. The causes have findings of their own.
+/// Reports lost data. This is only a notice, because the data cannot be recovered and the causes have their own findings.
 fn lost(removed: u64, incomplete: u64) -> Option<Finding> {
     let parts = [
         (removed > 0).then(|| format!("{removed} jobs that were removed while disks were full")),

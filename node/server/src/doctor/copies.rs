@@ -1,8 +1,9 @@
 //! The finding that output may have only one copy.
 //!
-//! The state does not name second copies, so each node reports the time before which it has made and fetched all of its own. That
-//! time must lie after the last event that can have left a log with one copy: a change of the members, or a node that gave up sending
-//! one. Later output is safe, because its agent keeps it until two nodes have it.
+//! The state does not track second copies. Instead, each node reports the time up to which it has sent and fetched all
+//! copies that it is responsible for. That time must be later than the last event that may have left a log with one
+//! copy: a membership change, or a node giving up on sending a copy. Later output is safe, because its agent keeps it
+//! until two nodes have it.
 
 use std::collections::BTreeMap;
 
@@ -25,9 +26,12 @@ fn describe(members_changed_at: u64, reports: &BTreeMap<NodeId, Warnings>) -> Op
     let unsafe_until = reports.values().map(|report| report.gave_up_at_ms).fold(members_changed_at, u64::max);
     let behind: BTreeMap<_, _> = reports.iter().filter(|(_, report)| copied_before(report) <= unsafe_until).collect();
     let nodes: Vec<_> = behind.keys().map(|node| **node).collect();
+    if nodes.is_empty() {
+        return None;
+    }
+
     let missing = behind.values().map(|report| report.logs_to_send + report.logs_to_copy.values().sum::<u64>());
     let what = match missing.sum::<u64>() {
-        _ if nodes.is_empty() => return None,
         0 => "the output of some jobs may have only one copy; nodes are checking".to_owned(),
         1 => "the output of 1 attempt has only one copy; nodes are making the second one".to_owned(),
         count => format!("the output of {count} attempts has only one copy; nodes are making the second one"),

@@ -1,4 +1,4 @@
-//! The notices that the jobs of plain users can run as root, or can read a node's keys. Either makes every user an administrator.
+//! Notices that ordinary users' jobs can run as root or read a node's keys. Either makes every user an administrator.
 
 use std::{fs, sync::LazyLock};
 
@@ -22,9 +22,9 @@ struct UnixUser<Name> {
     name: Name,
 }
 
-/// Where a node runs, and as whom.
+/// The machine and the OS user that a node runs as.
 pub struct Machine {
-    /// Containers have the boot id of their host, but their own name.
+    /// Containers share their host's boot id, so the host name is needed to tell them apart.
     boot_id: String,
     hostname: String,
     user: UnixUser<String>,
@@ -41,6 +41,7 @@ pub fn examine_root(state: &State) -> Option<Finding> {
     let accounts = accounts(state)?;
     let open: Vec<_> = workers(state).filter(|worker| offers(worker, &ROOT, &accounts)).collect();
     let command = remedy(open.first()?);
+
     let names: Vec<_> = open.iter().take(MAX_WORKERS_NAMED).map(|worker| worker.hostname.as_str()).collect();
     let more = Some(open.len() - names.len()).filter(|more| *more > 0).map(|more| format!(" and {more} more"));
     let message =
@@ -48,12 +49,13 @@ pub fn examine_root(state: &State) -> Option<Finding> {
     Some(finding("jobs_as_root", Notice, String::new(), message, command))
 }
 
-/// Only a node itself knows its machine.
+/// Checks whether users' jobs can read this node's keys. Each node checks itself, since only it knows its machine.
 pub fn examine_keys(state: &State, node: NodeId, machine: &Machine) -> Option<Finding> {
     let accounts = accounts(state)?;
     let is_here = |worker: &&Worker| worker.boot_id == machine.boot_id && worker.hostname == machine.hostname;
     let reads = |worker: &&Worker| offers(worker, &ROOT, &accounts) || offers(worker, &machine.user, &accounts);
-    // Its workers run as the node's user, and exist only while they are needed.
+
+    // The workers of a process provider run as the node's user. Check the provider, because they exist only on demand.
     let provider = state.providers().find(|it| it.kind == "process" && it.node.is_none_or(|at| at == node));
     let (place, command) = match provider.filter(|_| !state.is_private()) {
         Some(provider) => (
@@ -65,11 +67,12 @@ pub fn examine_keys(state: &State, node: NodeId, machine: &Machine) -> Option<Fi
             (format!("worker {}", worker.hostname), remedy(worker).to_owned())
         }
     };
+
     let message = format!("users' jobs on {place} may read the keys of node {node}, and so take over the cluster");
     Some(finding(KEYS, Notice, format!("node/{node}"), message, &command))
 }
 
-/// The accounts of plain users; `None` if there are only administrators.
+/// The OS accounts of ordinary users; `None` if there are only administrators.
 fn accounts(state: &State) -> Option<Vec<&str>> {
     let users = state.people().filter(|person| person.revoked_at.is_none() && matches!(person.who, Caller::User(_)));
     let mut users = users.peekable();
@@ -81,7 +84,8 @@ fn workers(state: &State) -> impl Iterator<Item = &Worker> {
     state.known_workers().filter(|worker| state.is_open_to_users(worker))
 }
 
-/// Whether a plain user's job can run as `user`. Agents of earlier releases list no uids, and names only with `--job-user`.
+/// Whether an ordinary user's job can run as `user` on this worker. Agents of earlier releases list no uids, and list
+/// names only with `--job-user`. Without either list, the answer is yes.
 fn offers(worker: &Worker, user: &UnixUser<impl AsRef<str>>, accounts: &[&str]) -> bool {
     let has = |label, item: &str| worker.labels.get(label).map(|list| list.split(',').any(|listed| listed == item));
     if worker.isolates() {

@@ -24,7 +24,7 @@ const MAX_CLOCK_SKEW_MS: u64 = 5_000;
 const DISK_SCAN_INTERVAL: Duration = Duration::from_secs(300);
 /// How long the first backup may take, and how long a store may fail without a finding.
 const BACKUP_GRACE_PERIOD: Duration = Duration::from_secs(150);
-/// The most files that are looked at to find the largest directory.
+/// The maximum number of files scanned to find the largest directory.
 const MAX_SCANNED_FILES: usize = 200_000;
 
 /// Caches the expensive directory scan between checks.
@@ -37,8 +37,8 @@ pub struct LocalChecks {
 }
 
 impl LocalChecks {
-    /// Keeps the finding for one more check. If a peer misses a probe, nobody knows which clock is wrong, and a
-    /// finding that comes and goes is never sent as an alert.
+    /// Keeps a clock finding for one extra check. If a peer misses a probe, the wrong clock cannot be identified. The
+    /// finding would then flap, and a flapping finding is never sent as an alert.
     fn hold_clock_finding(&mut self, current: Option<Finding>) -> Option<Finding> {
         let previous = std::mem::replace(&mut self.clock, current.clone());
         current.or(previous)
@@ -57,29 +57,12 @@ impl LocalChecks {
         if seldom {
             self.looked = Some(Instant::now());
         }
+
         let median = handle.certain_clock().await;
         let clock = median.and_then(|median| clock_is_wrong(&about, WallTime(now().0), median));
         let mut found: Vec<_> = self.hold_clock_finding(clock).into_iter().collect();
-        let path = dir.to_owned();
-        if let Ok(Ok(Disk { free, size })) = spawn_blocking(move || Disk::of(&path)).await
-            && (free < size / 10 || !logs.held_logs().is_empty())
-        {
-            if seldom || self.largest.is_empty() {
-                let path = dir.to_owned();
-                self.largest = spawn_blocking(move || largest(&path)).await.unwrap_or_default();
-            }
-            let held = if logs.held_logs().is_empty() { "" } else { ", and holds back the largest logs" };
-            let message = format!(
-                "{} has {} % of its disk left{held}; the most is in {}{}. Free some space, or lower log_space",
-                about.replace('/', " "),
-                (free * 100).checked_div(size).unwrap_or_default(),
-                self.largest,
-                space::largest_job(logs)
-            );
-            let severity = if free < size / 20 { Critical } else { Warning };
-            let command = format!("df -h {}", dir.display());
-            found.push(finding("disk", severity, about.clone(), message, &command));
-        }
+        found.extend(self.check_disk(&about, dir, logs, seldom).await);
+
         let every = backups.config().map(|config| config.every);
         let known = backups.known();
         if leads && !backups.is_copy() {
@@ -87,6 +70,32 @@ impl LocalChecks {
         }
         found.extend(store(&about, &known));
         found
+    }
+
+    /// Reports a disk that has less than 10 % free, or that is so full that logs are held back.
+    async fn check_disk(&mut self, about: &str, dir: &Path, logs: &Hub, seldom: bool) -> Option<Finding> {
+        let path = dir.to_owned();
+        let Disk { free, size } = spawn_blocking(move || Disk::of(&path)).await.ok()?.ok()?;
+        if free >= size / 10 && logs.held_logs().is_empty() {
+            return None;
+        }
+
+        if seldom || self.largest.is_empty() {
+            let path = dir.to_owned();
+            self.largest = spawn_blocking(move || largest(&path)).await.unwrap_or_default();
+        }
+
+        let held = if logs.held_logs().is_empty() { "" } else { ", and holds back the largest logs" };
+        let message = format!(
+            "{} has {} % of its disk left{held}; the most is in {}{}. Free some space, or lower log_space",
+            about.replace('/', " "),
+            (free * 100).checked_div(size).unwrap_or_default(),
+            self.largest,
+            space::largest_job(logs)
+        );
+        let severity = if free < size / 20 { Critical } else { Warning };
+        let command = format!("df -h {}", dir.display());
+        Some(finding("disk", severity, about.to_owned(), message, &command))
     }
 }
 
@@ -97,12 +106,13 @@ fn clock_is_wrong(about: &str, own: WallTime, median: WallTime) -> Option<Findin
     (by > MAX_CLOCK_SKEW_MS).then(|| finding("clock", Warning, about.to_owned(), message, "timedatectl set-ntp true"))
 }
 
-/// `every`: the configured time between backups; `None`: this node makes none.
+/// Reports a replaced cluster, or missing or overdue backups. `every` is the backup interval, if one is configured.
 fn backup(about: &str, every: Option<Duration>, known: &BackupStatus, now: Millis) -> Option<Finding> {
     if known.replaced {
         let message = "this cluster was restored elsewhere, and goes on there: stop the nodes of this one".to_owned();
         return Some(finding("replaced", Critical, String::new(), message, "systemctl stop hodei-node"));
     }
+
     let Some(every) = every else {
         let message = format!(
             "backups are not configured: {} leads, and its configuration has no [backup]",
@@ -110,12 +120,14 @@ fn backup(about: &str, every: Option<Duration>, known: &BackupStatus, now: Milli
         );
         return Some(finding("no_backup", Notice, String::new(), message, "hodei-node backup keygen operator.key"));
     };
+
     let age = known.newest.map(|newest| Duration::from_millis(now.0.saturating_sub(newest.0)));
     let is_late = age.is_none_or(|age| age > every * 2);
     let is_first_try = known.trouble.is_none() && known.since.is_none_or(|since| since.elapsed() < BACKUP_GRACE_PERIOD);
     if !is_late || is_first_try {
         return None;
     }
+
     let why = known.trouble.as_ref().map(|(why, _)| format!(": {why}")).unwrap_or_default();
     let message = match age {
         Some(age) if age.as_secs() < 7_200 => format!("the newest backup is {} minutes old{why}", age.as_secs() / 60),
@@ -126,7 +138,7 @@ fn backup(about: &str, every: Option<Duration>, known: &BackupStatus, now: Milli
     Some(finding("no_backup", Warning, String::new(), message, "hodei-node backup now"))
 }
 
-/// What keeps this node from using the store, however new the last backup is.
+/// Reports that this node cannot use the backup store, even if the last backup is recent.
 fn store(about: &str, known: &BackupStatus) -> Option<Finding> {
     let node = about.replace('/', " ");
     let (message, command) = match (&known.trouble, &known.undeleted) {
@@ -154,10 +166,11 @@ fn largest(dir: &Path) -> String {
 }
 
 fn size(path: &Path, left: &mut usize) -> u64 {
-    let Ok(found) = path.symlink_metadata() else { return 0 };
-    if !found.is_dir() || *left == 0 {
-        return found.len();
+    let Ok(metadata) = path.symlink_metadata() else { return 0 };
+    if !metadata.is_dir() || *left == 0 {
+        return metadata.len();
     }
+
     let entries = fs::read_dir(path).into_iter().flatten().flatten();
     entries.fold(0, |sum, entry| {
         *left = left.saturating_sub(1);

@@ -1,9 +1,10 @@
 //! Keeps the cluster from taking more jobs than its nodes can hold.
 //!
-//! Each node compares its memory with its limit, and tells the others by a finding. While a majority of the voters has room, the cluster
-//! survives the loss of the rest. Otherwise it is full, and nodes refuse [new work](hodei_state::State::adds_work).
-//! Accepted jobs grow when they start, so in a critical shortage the leader also [caps the attempts](hodei_scheduler::Liveness::cap_attempts).
-//! Disks that have [room only for Raft](hodei_logs::space) make the cluster full in the same way.
+//! Each node compares its memory usage with its limit, and reports a shortage to the others as a finding. While a
+//! majority of the voters has enough memory, the cluster survives the loss of the rest. Otherwise the cluster is full,
+//! and nodes reject [new work](hodei_state::State::adds_work). Accepted jobs need more memory once they start, so in a
+//! critical shortage the leader also [caps the attempts](hodei_scheduler::Liveness::cap_attempts). Disks that have
+//! [space left only for Raft](hodei_logs::space) make the cluster full in the same way.
 
 use std::{collections::BTreeMap, fs, path::Path, time::Duration};
 
@@ -17,26 +18,33 @@ use tokio::time::sleep;
 use super::{Severity, finding, space};
 use crate::members::peers::Peers;
 
-/// Submissions fill about 5 MB in this time.
+/// Submissions can consume about 5 MB between two samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
-/// A node is short of memory from this percentage of its limit on. The rest is for the jobs that start, and for snapshots.
+/// A shortage begins at this percentage of the memory limit. The rest is reserved for starting jobs and for snapshots.
 const SHORT_FROM: u64 = 75;
-/// It has room again below this one.
+/// A shortage ends below this percentage of the memory limit.
 const ROOM_BELOW: u64 = 70;
-/// The same two percentages for its jobs alone. The allocator keeps the memory of removed jobs, so without these, a cluster that has
-/// worked off its queue could stay full for ever.
+/// A shortage also requires that jobs account for this percentage of the limit. The allocator keeps the memory of
+/// removed jobs, so a cluster that has drained its queue could otherwise stay full forever.
 const JOBS_SHORT_FROM: u64 = 10;
 const JOBS_ROOM_BELOW: u64 = 9;
-/// The shortage is critical from this percentage of the limit on.
+/// A shortage becomes critical at this percentage of the memory limit.
 const CRITICAL_FROM: u64 = 85;
 const WAITING_JOBS: &str = "hodei-node job list --state pending";
-/// A voter that was silent for so long is not counted on.
+/// A voter that has been silent for this long does not count towards the majority.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Resource {
+    Memory,
+    DiskSpace,
+}
 
 pub async fn watch(handle: &Handle, peers: &Peers, logs: &Hub) {
     let me = handle.node_id();
     let mut is_short = false;
     loop {
+        // Publish this node's shortages.
         let now = Millis(clock::unix_seconds().unsigned_abs() * 1_000);
         let usage = bytes("/proc/self/status", "RssAnon:").zip(limit());
         let jobs = handle.inspect(|state| state.bytes_of_jobs(now));
@@ -49,13 +57,16 @@ pub async fn watch(handle: &Handle, peers: &Peers, logs: &Hub) {
         });
         peers.warnings.found_shortages(own.into_iter().chain(disk).collect());
         peers.warnings.holds_back(logs.is_disk_short(), logs.held_logs());
+
+        // Decide from all nodes' shortages whether the cluster is full.
         let short = |code| {
             peers.warnings.short_of(me, code).into_iter().map(|(node, found)| (node, Severity::of(&found))).collect()
         };
         let answers = |node| node == me || peers.heard_within(node, SILENCE_TIMEOUT);
         let voters = handle.status().voters;
-        let full = judge(&voters, &short("memory"), answers, true)
-            .or_else(|| judge(&voters, &short("disk_full"), answers, false));
+        let full = judge(&voters, &short("memory"), answers, Resource::Memory)
+            .or_else(|| judge(&voters, &short("disk_full"), answers, Resource::DiskSpace));
+
         if full != handle.full() {
             match &full {
                 Some(Full { why, is_critical, .. }) => tracing::warn!(is_critical, "the cluster is full: {why}"),
@@ -63,11 +74,12 @@ pub async fn watch(handle: &Handle, peers: &Peers, logs: &Hub) {
             }
             handle.set_full(full);
         }
+
         sleep(SAMPLE_INTERVAL).await;
     }
 }
 
-/// All amounts are bytes.
+/// Reports a node's memory shortage. All amounts are in bytes.
 fn examine(node: NodeId, used: u64, limit: u64, jobs: u64, was_short: bool) -> Option<Finding> {
     let has_used = |percent| used >= limit / 100 * percent;
     let (in_all, for_jobs) = if was_short { (ROOM_BELOW, JOBS_ROOM_BELOW) } else { (SHORT_FROM, JOBS_SHORT_FROM) };
@@ -88,19 +100,23 @@ pub fn examine_cluster(handle: &Handle) -> Option<Finding> {
     Some(finding("cluster_full", Severity::Critical, String::new(), message, WAITING_JOBS))
 }
 
-/// The cluster is full if a voter is short of memory, or else of disk space, and the others that answer are no majority.
+/// The cluster is full if some voter is short of `resource`, and the remaining responsive voters are not a majority.
 fn judge(
     voters: &[NodeId],
     short: &BTreeMap<NodeId, Severity>,
     answers: impl Fn(NodeId) -> bool,
-    of_memory: bool,
+    resource: Resource,
 ) -> Option<Full> {
+    let of_memory = resource == Resource::Memory;
     let what = if of_memory { "memory" } else { "disk space" };
+
+    // Returns the voters with a shortage of at least this severity and the silent voters, if the rest is no majority.
     let lacks_majority = |from: Severity| {
         let (short, others): (Vec<NodeId>, Vec<_>) = voters.iter().partition(|node| short.get(node) >= Some(&from));
         let (with_room, silent): (Vec<NodeId>, Vec<_>) = others.into_iter().partition(|node| answers(*node));
         (!short.is_empty() && with_room.len() <= voters.len() / 2).then_some((short, silent))
     };
+
     let names = |nodes: &[NodeId]| nodes.iter().map(|node| format!("node {node}")).collect::<Vec<_>>().join(", ");
     let why = match lacks_majority(Severity::Warning)? {
         (short, silent) if silent.is_empty() => format!("{what} is short on {}", names(&short)),
@@ -121,7 +137,7 @@ fn fit(storage: &mut Storage, limit: u64) {
     storage.log.cache_bytes = storage.log.cache_bytes.min(usize::try_from(limit / 64).unwrap_or(usize::MAX));
 }
 
-/// How many bytes this process may have in memory.
+/// This process's memory limit in bytes: the machine's memory, or the cgroup limit if that is lower.
 fn limit() -> Option<u64> {
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let machine = bytes("/proc/meminfo", "MemTotal:");
@@ -174,7 +190,7 @@ mod tests {
         let judged = |voters: &[NodeId], percents: &[u64], silent| {
             let examined = |(node, used)| Some((node, Severity::of(&examine(node, used, 100, 50, false)?)));
             let short = (1..).zip(percents.iter().copied()).filter_map(examined).collect();
-            judge(voters, &short, |node| node != silent, true).map(|full| (full.why, full.is_critical))
+            judge(voters, &short, |node| node != silent, Resource::Memory).map(|full| (full.why, full.is_critical))
         };
         let full = |nodes, is_critical| Some((format!("memory is short on {nodes}"), is_critical));
         assert_eq!(judged(&[1, 2, 3], &[0, 99, 0], 0), None);

@@ -1,12 +1,12 @@
 //! Health checks. A finding names a problem of the cluster and the command that addresses it.
 //!
-//! Some checks are local: a node checks its own disk, memory and clock, and the leader checks the backups. It sends those findings
-//! with each Hello ([`local`]). All others follow from the state and from who was heard, so any node can make them ([`rules`]). So each
-//! node has the whole list: for `doctor`, `cluster status`, the metric and the dashboard, which have no warnings of their own. One
-//! node, the leader if there is one, runs the command for [`alerts`].
+//! Some checks are [`local`]: a node checks its own disk, memory and clock, and the leader checks the backups. Nodes
+//! send these findings with each Hello. All other findings follow from the state and from the peers' liveness, so any
+//! node can compute them ([`rules`]). Each node thus has the whole list. It feeds `doctor`, `cluster status`, the metric
+//! and the dashboard, which have no warnings of their own. The leader, if there is one, sends [`alerts`].
 //!
-//! With three or more voters and only notices, any one node may be wiped: [`nodes`] finds a member that is down or does not vote,
-//! [`copies`] finds output with one copy, and [`rules`] finds such files.
+//! With three or more voters and only notices, any one node may be wiped: [`nodes`] reports a member that is down or
+//! does not vote, [`copies`] reports logs with only one copy, and [`rules`] reports bundles with only one copy.
 
 pub mod alerts;
 mod archive;
@@ -26,6 +26,7 @@ mod space;
 mod unfit_workers;
 
 use std::{
+    cmp::Reverse,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -50,7 +51,7 @@ use crate::{
     pki::authorities::Authorities,
 };
 
-/// How often a node looks at itself, and whether there is something to tell.
+/// How often a node runs its local checks and sends due alerts.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long a request for the findings waits for the validation of schedules and templates.
@@ -58,16 +59,16 @@ const INSPECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
-    /// Good to know; nobody has to act.
+    /// No action is needed.
     Notice,
-    /// Somebody has to act some day soon.
+    /// An operator must act soon.
     Warning,
-    /// Somebody has to act now.
+    /// An operator must act now.
     Critical,
 }
 
 impl Severity {
-    /// As the API says it.
+    /// The name used in the API.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -77,7 +78,7 @@ impl Severity {
         }
     }
 
-    /// How much a finding matters that another node may have made.
+    /// Parses a finding's severity. The finding may come from another node, so an unknown name counts as a notice.
     #[must_use]
     pub fn of(finding: &Finding) -> Self {
         match finding.severity.as_str() {
@@ -88,7 +89,7 @@ impl Severity {
     }
 }
 
-/// Makes a finding. `about`: the node, worker or key that it is about; empty: the cluster.
+/// Creates a finding. `about` names the affected node, worker or key, and is empty for the whole cluster.
 fn finding(code: &str, severity: Severity, about: String, message: String, command: &str) -> Finding {
     Finding { code: code.to_owned(), severity: severity.name().to_owned(), about, message, command: command.to_owned() }
 }
@@ -98,7 +99,7 @@ pub struct Doctor {
     finalizer: Finalizer,
     backups: Arc<Backups>,
     authorities: Authorities,
-    /// Since when this node knows of no leader.
+    /// When this node lost its leader; `None` while it has one.
     leaderless: Mutex<Option<Instant>>,
     courier: Option<Courier>,
     /// Reads the output of failed runs for alerts.
@@ -123,6 +124,7 @@ impl Doctor {
         let warnings = &finalizer.peers.warnings;
         warnings.sends_alerts(alerts.is_some());
         let courier = alerts.map(|alerts| Courier::new(alerts.command, handle.node_id(), warnings.clone()));
+
         Self {
             handle,
             finalizer,
@@ -136,7 +138,7 @@ impl Doctor {
         }
     }
 
-    /// Validates stored schedules and templates if they have changed. Until that is done, the earlier findings stand.
+    /// Validates stored schedules and templates if they have changed. On a timeout, the previous findings remain.
     pub async fn inspect_definitions(&self) {
         let _ = timeout(INSPECT_TIMEOUT, self.definitions.refresh(&self.handle)).await;
     }
@@ -150,6 +152,8 @@ impl Doctor {
         let me = self.finalizer.myself.node;
         let reported = peers.warnings.findings(me);
         let led = raft.voters.iter().copied().find(|node| peers.reaches_leader(*node));
+
+        // Findings that follow from the state and the peers' liveness.
         let facts = Facts {
             state: &view.state,
             now: Millis(u64::try_from(clock::unix_seconds()).unwrap_or_default().saturating_mul(1_000)),
@@ -170,6 +174,8 @@ impl Doctor {
             silent: &|node| if node == me { Duration::ZERO } else { peers.silent_since(node).elapsed() },
         };
         let mut findings = rules::examine(&facts);
+
+        // Findings that compare the reports of all members.
         let mut reports = peers.warnings.all(me);
         reports.retain(|node, _| view.state.is_member(*node));
         findings.extend(copies::examine(&view.state, &reports));
@@ -178,25 +184,25 @@ impl Doctor {
         findings.extend(peers.warnings.of_space(me).map(|message| {
             finding("logs_space", Severity::Warning, String::new(), message, "hodei-node cluster retention")
         }));
+
         findings.extend(job_users::examine_root(&view.state));
-        // What this node has reported of itself may be some seconds old.
+        // Add the nodes' local findings. Recompute this node's finding about keys, as its report may be seconds old.
         let own = format!("node/{me}");
         findings.extend(reported.into_iter().filter(|found| found.code != job_users::KEYS || found.about != own));
         findings.extend(job_users::examine_keys(&view.state, me, &THIS_MACHINE));
         findings.extend(memory::examine_cluster(&self.handle));
-        findings.extend(
-            view.state.members().filter_map(|it| slowness::unhealthy(it.id, peers.warnings.unhealthy(me, it.id)?, led)),
-        );
+
+        for member in view.state.members() {
+            if let Some(reason) = peers.warnings.unhealthy(me, member.id) {
+                findings.extend(slowness::unhealthy(member.id, reason, led));
+            }
+        }
         findings.extend(orphaned_providers(&view.state));
         findings.extend(secret_sources::examine(&peers.warnings, me));
         findings.extend(self.definitions.findings());
-        findings.sort_by(|one, other| {
-            let by = |finding: &Finding| {
-                (std::cmp::Reverse(Severity::of(finding)), finding.code.clone(), finding.about.clone())
-            };
-            by(one).cmp(&by(other))
-        });
-        // A node of 0.4.0 reports this itself.
+
+        findings.sort_by_key(|finding| (Reverse(Severity::of(finding)), finding.code.clone(), finding.about.clone()));
+        // A node of release 0.4.0 also reports itself as cut off, which duplicates the finding computed above.
         findings.dedup_by(|one, other| one.code == CUT_OFF && other.code == CUT_OFF && one.about == other.about);
         findings
     }
@@ -214,7 +220,7 @@ impl Doctor {
         }
     }
 
-    /// Looks at this node, and runs the command for alerts, until `stop`.
+    /// Runs the local checks and sends alerts, until `stop`.
     pub async fn run(self: Arc<Self>, stop: CancellationToken) {
         let inspect = async {
             loop {
@@ -226,7 +232,8 @@ impl Doctor {
         stop.run_until_cancelled(async { tokio::join!(self.check(), alerts::run(&self), inspect, memory) }).await;
     }
 
-    /// `ca use` checks only the members of its time. A node may join or move later.
+    /// Checks this node's host against the name constraints of an external CA. `ca use` checks all members, but a node
+    /// may join or move later.
     fn examine_host(&self) -> Option<Finding> {
         let myself = &self.finalizer.myself;
         let node = myself.node;
@@ -242,33 +249,38 @@ impl Doctor {
         })
     }
 
+    fn update_leaderless(&self) {
+        let mut leaderless = self.leaderless.lock();
+        if self.handle.status().quorum {
+            *leaderless = None;
+        } else {
+            leaderless.get_or_insert_with(Instant::now);
+        }
+    }
+
+    /// Runs the local checks periodically, and publishes their findings to the peers.
     async fn check(&self) {
+        let node = self.handle.node_id();
+        let peers = &self.finalizer.peers;
         let mut ticks = interval(CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut own = LocalChecks::default();
         loop {
             ticks.tick().await;
-            {
-                let mut leaderless = self.leaderless.lock();
-                *leaderless =
-                    if self.handle.status().quorum { None } else { leaderless.or_else(|| Some(Instant::now())) };
-            }
+            self.update_leaderless();
+
             let leads = matches!(*self.handle.leadership().borrow(), Leadership::Leading { .. });
             let mut found = own.check(&self.handle, self.finalizer.dir.path(), &self.backups, &self.logs, leads).await;
             found.extend(archive::examine(self.archive.as_ref(), &self.handle, leads, self.logs.is_full()));
             found.extend(self.examine_host());
-            found.extend(slowness::examine(
-                self.handle.node_id(),
-                self.finalizer.peers.farthest(),
-                self.handle.write_time(),
-            ));
-            found.extend(job_users::examine_keys(&self.handle.view().state, self.handle.node_id(), &THIS_MACHINE));
+            found.extend(slowness::examine(node, peers.farthest(), self.handle.write_time()));
+            found.extend(job_users::examine_keys(&self.handle.view().state, node, &THIS_MACHINE));
             if leads {
-                found
-                    .extend(unfit_workers::examine(&self.handle.view().state, self.finalizer.peers.warnings.defects()));
+                found.extend(unfit_workers::examine(&self.handle.view().state, peers.warnings.defects()));
             }
             found.extend(space::examine(&self.logs));
-            self.finalizer.peers.warnings.found(found);
+
+            peers.warnings.found(found);
         }
     }
 }

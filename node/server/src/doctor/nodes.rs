@@ -15,7 +15,7 @@ pub const NO_QUORUM: &str = "no_quorum";
 pub const NO_LEADER: &str = "no_leader";
 pub const NODE_DOWN: &str = "node_down";
 pub const LEADERLESS_GRACE_PERIOD: Duration = Duration::from_secs(60);
-/// Longer than any restart.
+/// A node that is silent for this long counts as offline. No restart takes as long.
 pub const NODE_OFFLINE_THRESHOLD: Duration = Duration::from_secs(3_600);
 /// A node that was heard within this time is running.
 const RECENTLY_HEARD: Duration = Duration::from_secs(5);
@@ -28,15 +28,18 @@ pub fn examine(facts: &Facts<'_>) -> Vec<Finding> {
         let message = format!("no quorum: this is the local view of node {}", facts.me);
         found.push(finding(NO_LEADER, Warning, format!("node/{}", facts.me), message, STATUS_COMMAND));
     }
+
     let members = || facts.state.members().filter(|member| member.removed_at.is_none());
     let voters = members().filter(|member| facts.voters.contains(&member.id)).count();
     if voters > 0 && voters % 2 == 0 {
         let command = "hodei-node token create --role node";
         found.push(finding("even_voters", Warning, String::new(), even("voters", voters), command));
     }
+
     found.extend(members().filter_map(|member| down(facts, member)));
     found.extend(members().filter_map(|member| off(facts, member)));
-    // A new node replays the log. Until it has come to its own enrolment, it sees the cluster as it was before.
+
+    // A new node is missing from its own state until it has replayed the log up to its enrollment.
     let unlisted = facts.state.member(facts.me).is_none().then_some(facts.me);
     let joining = members().map(|member| member.id).chain(unlisted).filter(|node| !facts.voters.contains(node));
     let joining = joining.map(|node| (node, format!("node {node} has joined, but does not vote yet")));
@@ -66,6 +69,7 @@ fn quorum(facts: &Facts<'_>) -> Vec<Finding> {
     let needed = voters / 2 + 1;
     let except = if failed.is_empty() { String::new() } else { format!(" (not {})", named(&failed)) };
     let working = format!("{well} of {voters} nodes work{except}");
+
     let why = match facts.leaderless.filter(|since| *since >= LEADERLESS_GRACE_PERIOD) {
         _ if facts.is_led_elsewhere => None,
         Some(since) => Some(format!("no node has led for {} minutes{}", since.as_secs() / 60, silent(facts))),
@@ -77,6 +81,7 @@ fn quorum(facts: &Facts<'_>) -> Vec<Finding> {
         );
         finding(NO_QUORUM, Critical, String::new(), message, START_COMMAND)
     });
+
     let no_spare = (voters > 1 && well == needed).then(|| {
         let message =
             format!("{working}: if one more fails, nothing can be changed. Start a node, or let another machine join");
@@ -85,7 +90,7 @@ fn quorum(facts: &Facts<'_>) -> Vec<Finding> {
     lost.into_iter().chain(no_spare).collect()
 }
 
-/// Without a leader no node is healthy, so only those are to blame that do not answer.
+/// A clause that names the voters that do not answer. Health says nothing here, as no node is healthy without a leader.
 fn silent(facts: &Facts<'_>) -> String {
     let silent: Vec<_> = facts.voters.iter().copied().filter(|node| !(facts.answers)(*node)).collect();
     if silent.is_empty() { String::new() } else { format!(", and there is no answer from {}", named(&silent)) }
@@ -94,7 +99,7 @@ fn silent(facts: &Facts<'_>) -> String {
 fn down(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
     let node = member.id;
     let (message, command) = match (facts.unreachable)(node) {
-        // A member that speaks, and does not hear, has told a wrong address.
+        // A member that contacts this node but cannot be reached advertises a wrong address.
         Some(why) if (facts.silent)(node) < RECENTLY_HEARD => {
             (format!("node {node} cannot be reached at {why}"), STATUS_COMMAND)
         }

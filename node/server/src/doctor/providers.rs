@@ -5,7 +5,7 @@ use hodei_state::State;
 
 use super::{Severity::Warning, finding};
 
-/// The providers whose node is removed. No other node acts for them, or reports their trouble.
+/// Reports providers whose node was removed. No other node runs them or reports their errors.
 #[must_use]
 pub fn orphaned_providers(state: &State) -> Vec<Finding> {
     let orphaned = state.providers().filter_map(|provider| {

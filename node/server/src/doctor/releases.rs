@@ -1,4 +1,5 @@
-//! Notices about an upgrade under way. They are no warnings, because an operator waits for `doctor` between two nodes.
+//! Findings about an upgrade in progress. They are only notices, because an operator waits until `doctor` has no
+//! warnings before upgrading the next node.
 
 use std::collections::BTreeSet;
 
@@ -18,11 +19,13 @@ pub fn examine(finalizer: &Finalizer, state: &State) -> Vec<Finding> {
         let message = format!("the nodes run different releases: {}", Vec::from_iter(versions).join(", "));
         finding("mixed_releases", Notice, String::new(), message, "hodei-node cluster status")
     });
+
     let pending = finalizer.pending().map(to_proto::pending_upgrade).map(|upgrade| {
         let manual = || format!("only an administrator finalizes it on {}", named(&upgrade.never));
         let why = waits_for(&upgrade.off, &upgrade.old).or_else(|| (!upgrade.never.is_empty()).then(manual));
         let message = format!("an upgrade is not finalized{}", why.map(|why| format!(": {why}")).unwrap_or_default());
         finding("upgrade_pending", Notice, String::new(), message, "hodei-node cluster upgrade finalize")
     });
+
     mixed.into_iter().chain(pending).collect()
 }

@@ -13,10 +13,11 @@ use super::{
     finding,
 };
 
-/// Among how many of the newest pipelines a held rollback is looked for.
+/// How many of the newest pipelines are searched for a held rollback.
 const MAX_PIPELINES_SEARCHED: usize = 10_000;
 
-/// Administrators may change everything anyway, so shared rights matter only if a user works beside another person.
+/// Reports shared rights. Administrators may change everything anyway, so shared rights matter only if the cluster has
+/// an ordinary user and at least one other user.
 pub fn examine(state: &State) -> Option<Finding> {
     let people = || state.people().filter(|person| person.revoked_at.is_none());
     let matters = people().any(|person| matches!(person.who, Caller::User(_))) && people().nth(1).is_some();
@@ -26,7 +27,8 @@ pub fn examine(state: &State) -> Option<Finding> {
     })
 }
 
-/// A revocation also holds rollbacks, and a broken release stays live until an administrator decides.
+/// Reports rollbacks that are held because their owner was revoked. The broken deployment stays live until an
+/// administrator acts.
 pub fn held_rollbacks(state: &State) -> impl Iterator<Item = Finding> {
     let is_stuck = |pipeline: &&Pipeline| {
         !pipeline.is_at_rest()
@@ -34,6 +36,7 @@ pub fn held_rollbacks(state: &State) -> impl Iterator<Item = Finding> {
             && state.is_handling_failure(pipeline)
             && state.pipeline_jobs(pipeline.id, None).any(|job| state.hold(job).is_some())
     };
+
     state.pipelines_newest_first(None).take(MAX_PIPELINES_SEARCHED).filter(is_stuck).map(|Pipeline { id, name, .. }| {
         let message = format!(
             "pipeline {name} has failed, and its rollback is held because its owner is revoked: release all its held jobs, or cancel \

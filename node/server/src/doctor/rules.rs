@@ -1,4 +1,4 @@
-//! The findings that follow from the state and from who was heard. Pure functions over plain data.
+//! The findings that follow from the state and from the peers' liveness. Pure functions over plain data.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use super::{
 const DAY_MS: u64 = 86_400_000;
 /// Keys with a shorter lifetime are meant to expire, so they cause no finding.
 const LONG_KEY_LIFETIME_MS: u64 = 60 * DAY_MS;
-/// The most workers that are away and get a finding of their own.
+/// The maximum number of offline workers that get a finding of their own.
 const MAX_AGENTS_NAMED: usize = 100;
 
 pub struct Facts<'a> {
@@ -28,100 +28,115 @@ pub struct Facts<'a> {
     pub me: NodeId,
     /// Whether this node follows a leader at this moment, or leads a majority.
     pub has_leader: bool,
-    /// For how long this node knows of no leader.
+    /// How long this node has been without a leader.
     pub leaderless: Option<Duration>,
     /// Whether another node says that it reaches a leader.
     pub is_led_elsewhere: bool,
-    /// When the authority's certificate ends, in Unix seconds.
+    /// When the CA certificate expires, in Unix seconds.
     pub authority_ends: i64,
     /// When this node was upgraded, if the upgrade is not finalized.
     pub upgrade: Option<Millis>,
-    /// Nodes and workers that do not renew their certificates, with what to say.
+    /// Nodes and workers whose certificate renewal is overdue, each with the message for its finding.
     pub late: Vec<(String, String)>,
-    /// A hash of each node's backup settings; 0: it has none.
+    /// A hash of each node's backup settings; 0 if it has none.
     pub backup_settings: Vec<(NodeId, u64)>,
-    /// The same for the archive.
+    /// A hash of each node's archive settings; 0 if it has none.
     pub archive_settings: Vec<(NodeId, u64)>,
     pub healthy: &'a dyn Fn(NodeId) -> bool,
     pub answers: &'a dyn Fn(NodeId) -> bool,
-    /// Where and why a node cannot be reached, time after time.
+    /// The address and the error, if connections to a node fail repeatedly.
     pub unreachable: &'a dyn Fn(NodeId) -> Option<String>,
-    /// What to do about a removed voter that cannot leave.
+    /// Advice for the operator, if a removed voter cannot leave.
     pub blocked_removal: Option<String>,
-    /// For how long nothing was heard of a node.
+    /// How long a node has been silent.
     pub silent: &'a dyn Fn(NodeId) -> Duration,
 }
 
 pub fn examine(facts: &Facts<'_>) -> Vec<Finding> {
     let mut found = super::nodes::examine(facts);
-    let now = facts.now;
-    for (who, message) in &facts.late {
-        let unit = if who.starts_with("node/") { "hodei-node" } else { "hodei-agent" };
-        let command = format!("systemctl restart {unit}");
-        found.push(finding("not_renewed", Warning, who.clone(), message.clone(), &command));
-    }
-    let seconds = facts.authority_ends.saturating_sub((now.0 / 1_000).cast_signed());
-    if seconds < 90 * 86_400 {
-        let when = if seconds < 0 { "has ended".to_owned() } else { format!("ends in {} days", seconds / 86_400) };
-        let message = format!("the CA in use {when}; clients that check this date will refuse the nodes");
-        let is_external = facts.state.ca_in_use().is_some_and(|ca| ca.external);
-        let command = if is_external { "hodei-node ca add --request" } else { "hodei-node ca add" };
-        found.push(finding("authority_ends", Warning, String::new(), message, command));
-    }
-    for key in facts.state.api_keys() {
-        let left = key.expires_at.0.saturating_sub(now.0);
-        let life = key.expires_at.0.saturating_sub(key.created_at.0);
-        let is_valid = key.revoked_at.is_none() && left > 0 && !facts.state.is_revoked(key.owner);
-        if is_valid && life > LONG_KEY_LIFETIME_MS && left < 30 * DAY_MS {
-            let message = format!(
-                "the API key {:?} of {} ends in {} days",
-                key.name,
-                facts.state.shown(key.owner),
-                left / DAY_MS
-            );
-            let command = format!(
-                "hodei-node key create --name '{}' --scope {}",
-                key.name.replace('\'', "'\\''"),
-                key.scope.as_str()
-            );
-            found.push(finding("api_key_ends", Warning, format!("key/{}", key.id), message, &command));
-        }
-    }
-    if let Some(since) = facts.upgrade.filter(|since| since.0.saturating_add(30 * DAY_MS) < now.0) {
-        let message = format!("an upgrade has not been finalized for {} days", (now.0 - since.0) / DAY_MS);
-        found.push(finding("upgrade_waits", Warning, String::new(), message, "hodei-node cluster upgrade finalize"));
-    }
+    found.extend(facts.late.iter().map(|(about, message)| overdue_renewal(about, message)));
+    found.extend(expiring_ca(facts));
+    found.extend(expiring_api_keys(facts));
+    found.extend(stalled_upgrade(facts));
     found.extend(agents(facts));
     found.extend(super::rights::examine(facts.state));
     found.extend(super::rights::held_rollbacks(facts.state));
     found.extend(backup_settings(&facts.backup_settings));
     found.extend(differing(&facts.archive_settings, "archive", "another place or another keep"));
     found.extend(bundles(facts));
-    if let Some(message) = crate::describe::early_removal(facts.state, now) {
-        let severity = if facts.state.archive_mark().is_some_and(|mark| mark.lost == 0) { Notice } else { Warning };
-        let message = format!("{message}: give the nodes more, or keep fewer jobs");
-        found.push(finding("removed_early", severity, String::new(), message, "hodei-node cluster retention"));
+    found.extend(removed_early(facts));
+    found.extend(held_since_restore(facts.state));
+    for schedule in facts.state.schedules() {
+        found.extend(super::schedules::examine(facts.state, schedule, WallTime(facts.now.0)));
     }
-    let held = facts.state.count_held_since_restore();
-    if held > 0 {
-        let message = format!("{held} jobs are held since the restore; cancel those that must not run again");
-        found.push(finding("held_since_restore", Warning, String::new(), message, "hodei-node job release --restored"));
-    }
-    found.extend(
-        facts
-            .state
-            .schedules()
-            .filter_map(|schedule| super::schedules::examine(facts.state, schedule, WallTime(now.0))),
-    );
     found
 }
 
-/// Backups must not depend on which node leads.
+fn overdue_renewal(about: &str, message: &str) -> Finding {
+    let unit = if about.starts_with("node/") { "hodei-node" } else { "hodei-agent" };
+    let command = format!("systemctl restart {unit}");
+    finding("not_renewed", Warning, about.to_owned(), message.to_owned(), &command)
+}
+
+fn expiring_ca(facts: &Facts<'_>) -> Option<Finding> {
+    let seconds = facts.authority_ends.saturating_sub((facts.now.0 / 1_000).cast_signed());
+    if seconds >= 90 * 86_400 {
+        return None;
+    }
+
+    let when = if seconds < 0 { "has ended".to_owned() } else { format!("ends in {} days", seconds / 86_400) };
+    let message = format!("the CA in use {when}; clients that check this date will refuse the nodes");
+    let is_external = facts.state.ca_in_use().is_some_and(|ca| ca.external);
+    let command = if is_external { "hodei-node ca add --request" } else { "hodei-node ca add" };
+    Some(finding("authority_ends", Warning, String::new(), message, command))
+}
+
+fn expiring_api_keys(facts: &Facts<'_>) -> Vec<Finding> {
+    let mut found = Vec::new();
+    for key in facts.state.api_keys() {
+        let remaining_ms = key.expires_at.0.saturating_sub(facts.now.0);
+        let lifetime_ms = key.expires_at.0.saturating_sub(key.created_at.0);
+        let is_valid = key.revoked_at.is_none() && remaining_ms > 0 && !facts.state.is_revoked(key.owner);
+
+        if is_valid && lifetime_ms > LONG_KEY_LIFETIME_MS && remaining_ms < 30 * DAY_MS {
+            let owner = facts.state.shown(key.owner);
+            let message = format!("the API key {:?} of {owner} ends in {} days", key.name, remaining_ms / DAY_MS);
+            let escaped_name = key.name.replace('\'', "'\\''");
+            let command = format!("hodei-node key create --name '{escaped_name}' --scope {}", key.scope.as_str());
+            found.push(finding("api_key_ends", Warning, format!("key/{}", key.id), message, &command));
+        }
+    }
+    found
+}
+
+fn stalled_upgrade(facts: &Facts<'_>) -> Option<Finding> {
+    let since = facts.upgrade.filter(|since| since.0.saturating_add(30 * DAY_MS) < facts.now.0)?;
+    let message = format!("an upgrade has not been finalized for {} days", (facts.now.0 - since.0) / DAY_MS);
+    Some(finding("upgrade_waits", Warning, String::new(), message, "hodei-node cluster upgrade finalize"))
+}
+
+fn removed_early(facts: &Facts<'_>) -> Option<Finding> {
+    let message = crate::describe::early_removal(facts.state, facts.now)?;
+    let is_all_archived = facts.state.archive_mark().is_some_and(|mark| mark.lost == 0);
+    let severity = if is_all_archived { Notice } else { Warning };
+    let message = format!("{message}: give the nodes more, or keep fewer jobs");
+    Some(finding("removed_early", severity, String::new(), message, "hodei-node cluster retention"))
+}
+
+fn held_since_restore(state: &State) -> Option<Finding> {
+    let held = state.count_held_since_restore();
+    (held > 0).then(|| {
+        let message = format!("{held} jobs are held since the restore; cancel those that must not run again");
+        finding("held_since_restore", Warning, String::new(), message, "hodei-node job release --restored")
+    })
+}
+
+/// Reports backup settings that differ between nodes, because backups must not depend on which node leads.
 fn backup_settings(settings: &[(NodeId, u64)]) -> Option<Finding> {
     differing(settings, "backup", "another place or other recipients")
 }
 
-/// Compares the hashes of a table of the configuration. `other`: what a different hash means.
+/// Compares the nodes' hashes of a configuration table. `other` describes a mismatch in the message.
 fn differing(settings: &[(NodeId, u64)], table: &str, other: &str) -> Option<Finding> {
     let (first, wanted) = settings.iter().find(|(_, hash)| *hash != 0)?;
     let (node, hash) = settings.iter().find(|(_, hash)| hash != wanted)?;
@@ -131,7 +146,7 @@ fn differing(settings: &[(NodeId, u64)], table: &str, other: &str) -> Option<Fin
     Some(finding(&format!("{table}_settings"), Warning, String::new(), message, "systemctl restart hodei-node"))
 }
 
-/// Bundles with too few copies. A silent holder counts until the others replace its copies.
+/// Reports bundles with too few copies. A silent holder's copies count until the other nodes start to replace them.
 fn bundles(facts: &Facts<'_>) -> Vec<Finding> {
     let is_living = |node: &&NodeId| (facts.silent)(**node) <= MEMBER_SILENCE_TIMEOUT;
     let with = |copies| facts.state.count_bundles_held(|holders| holders.iter().filter(is_living).count() == copies);
@@ -139,6 +154,7 @@ fn bundles(facts: &Facts<'_>) -> Vec<Finding> {
         |count| if count == 1 { "1 bundle of files has".to_owned() } else { format!("{count} bundles of files have") };
     let lost = with(0);
     let single = with(1);
+
     let mut found = Vec::new();
     if lost > 0 && facts.state.archive_mark().is_some() {
         let message =
@@ -151,6 +167,7 @@ fn bundles(facts: &Facts<'_>) -> Vec<Finding> {
         );
         found.push(finding("files_lost", Warning, String::new(), message, "hodei-node cluster status"));
     }
+
     if single > 0 && facts.state.members().filter(|member| member.removed_at.is_none()).count() > 1 {
         let message = format!(
             "{} only one copy; the second one needs another node that answers and has disk space",
@@ -161,8 +178,8 @@ fn bundles(facts: &Facts<'_>) -> Vec<Finding> {
     found
 }
 
-/// Agents that have gone and that nobody has removed. The state does not say since when they are away, only since when they had
-/// been there.
+/// Reports workers that are offline but were never removed. The state does not record when a worker disconnected, so
+/// this uses the start of its last session.
 fn agents(facts: &Facts<'_>) -> Vec<Finding> {
     let is_off = |worker: &&hodei_state::registry::Worker| {
         worker.gateway.is_none()
@@ -177,6 +194,7 @@ fn agents(facts: &Facts<'_>) -> Vec<Finding> {
         finding("agent_off", Notice, format!("worker/{}", worker.id), message, &command)
     });
     let mut found: Vec<_> = named.collect();
+
     let more = off.count();
     if more > 0 {
         let message = format!("{} workers are away, and were last started over 30 days ago", found.len() + more);

@@ -24,7 +24,7 @@ const FAILED: &str = "schedule_failed";
 /// How many lines of a failed run an alert carries.
 const TAIL_LINES: u64 = 20;
 const TAIL_BYTES: usize = 4_096;
-/// How long an alert waits for them.
+/// How long an alert waits for the output of a failed run.
 const TAIL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The finding about the runs of a schedule, if it has one.
@@ -51,10 +51,11 @@ pub fn examine(state: &State, schedule: &Schedule, now: WallTime) -> Option<Find
             ("schedule_overdue", format!("has had no success within {within}"), get)
         }
     };
+
     Some(finding(code, Warning, format!("schedule/{name}"), format!("schedule {name} {what}"), &command))
 }
 
-/// The findings about stored definitions. They are kept until the state changes in a way that matters to them.
+/// Caches the findings about stored schedules and templates until a relevant part of the state changes.
 #[derive(Default)]
 pub struct Definitions {
     /// The `definitions_hash` of the inspected state. The lock lets one inspection run at a time.
@@ -76,11 +77,13 @@ impl Definitions {
         if *inspected == hash {
             return;
         }
+
         let mut findings: Vec<_> =
             definitions::inspect(handle, &state).await.into_iter().filter_map(of_remark).collect();
-        // Alerts tell findings apart by their code and object.
+        // Alerts identify a finding by its code and object, so keep only one finding for each pair.
         findings.dedup_by(|next, first| (&next.code, &next.about) == (&first.code, &first.about));
-        (*inspected, *self.findings.lock()) = (hash, findings);
+        *inspected = hash;
+        *self.findings.lock() = findings;
     }
 }
 
@@ -89,7 +92,7 @@ fn of_remark(Remark { noun, name, kind, message }: Remark) -> Option<Finding> {
         (RemarkKind::Fact | RemarkKind::Advice, _) => return None,
         (RemarkKind::HeldBack, _) => ("schedule_held_back", Notice),
         (RemarkKind::Invalid, "schedule") => ("schedule_invalid", Warning),
-        // If a schedule needs the template, that schedule has a warning.
+        // A notice suffices, because any schedule that uses the template gets its own warning.
         (RemarkKind::Invalid, _) => ("template_invalid", Notice),
     };
     Some(finding(code, severity, format!("{noun}/{name}"), message, &format!("hodei-node {noun} get {name}")))
@@ -98,8 +101,11 @@ fn of_remark(Remark { noun, name, kind, message }: Remark) -> Option<Finding> {
 /// The last lines of the failed run that a finding is about; `None` for other findings, or if the job is gone.
 pub async fn last_lines(handle: &Handle, hub: &Hub, finding: &Finding) -> Option<String> {
     let name = finding.about.strip_prefix("schedule/").filter(|_| finding.code == FAILED)?;
-    let job =
-        handle.inspect(|state| Some(state.failed_job(name, state.outcomes(state.schedule(name)?).failure?)?.id))?;
+    let job = handle.inspect(|state| {
+        let failed_run = state.outcomes(state.schedule(name)?).failure?;
+        Some(state.failed_job(name, failed_run)?.id)
+    })?;
+
     let request = SubscribeLogsRequest { tail: TAIL_LINES, ..SubscribeLogsRequest::default() };
     let mut output = Output::read(hub, job, request, Filter::default());
     let mut bytes = Vec::new();

@@ -28,6 +28,7 @@ pub fn examine(warnings: &Warnings, me: NodeId) -> Vec<Finding> {
                 "hodei-node queue",
             ));
         }
+
         let failing = errors.iter().filter(|(_, error)| !error.is_empty());
         let failing: Vec<_> = failing.map(|(node, error)| format!("node {node}: {error}")).collect();
         let message = format!("secret source {source} works on only some nodes; {}", failing.join("; "));

@@ -1,4 +1,4 @@
-//! Long round trips and slow disks, for which every write waits, and nodes that are not healthy.
+//! Findings about unhealthy nodes, and about long round trips and slow disks, which delay every write.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use super::{
 use crate::members::peers::warnings::CUT_OFF;
 
 const LONG_ROUND_TRIP: Duration = Duration::from_millis(100);
-/// Up to here, the distance may be intended.
+/// A round trip up to this length is only a notice, because the nodes may be far apart on purpose.
 const TESTED_ROUND_TRIP: Duration = Duration::from_millis(350);
 const SLOW_WRITE: Duration = Duration::from_millis(100);
 const DISK_COMMAND: &str = "iostat -x 1";
@@ -28,6 +28,7 @@ pub fn examine(me: NodeId, farthest: Option<(NodeId, Duration)>, write_time: Dur
         let severity = if time > TESTED_ROUND_TRIP { Warning } else { Notice };
         finding("long_round_trip", severity, about(), message, "hodei-node cluster status")
     });
+
     let slow = (write_time >= SLOW_WRITE).then(|| {
         let message = format!(
             "node {me} takes {} ms to sync a write: give its data directory a faster disk",
@@ -35,16 +36,19 @@ pub fn examine(me: NodeId, farthest: Option<(NodeId, Duration)>, write_time: Dur
         );
         finding("slow_disk", Warning, about(), message, DISK_COMMAND)
     });
+
     far.into_iter().chain(slow).collect()
 }
 
-/// Others make this finding from the node's Hello, because its own checks may wait for the disk. `led` is a node that reaches a leader.
+/// Reports an unhealthy node. Its peers derive this from its Hello, because its own checks may be blocked on the disk.
+/// `led` is any node that reaches a leader.
 pub fn unhealthy(node: NodeId, why: Unhealthy, led: Option<NodeId>) -> Option<Finding> {
     let about = format!("node/{node}");
     let message = format!("node {node} is not healthy: {why}");
     if why == Unhealthy::DiskHangs {
         return Some(finding("disk_hangs", Critical, about, message, DISK_COMMAND));
     }
+
     let led = led?;
     let message = format!(
         "{message}, unlike node {led}; its log says why. If it has missed a rotation of the CA, let a node lead that it knows"

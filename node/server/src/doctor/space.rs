@@ -1,4 +1,4 @@
-//! Findings about this node's space for logs and files. Each names the job that takes the most.
+//! Findings about this node's space for logs and files. Each names the job that uses the most space.
 
 use hodei_logs::{hub::Hub, space::Usage};
 use hodei_proto::v1::Finding;
@@ -6,7 +6,7 @@ use hodei_state::State;
 
 use super::{Severity, finding};
 
-/// What to append to a message about a lack of space. Empty if no job takes a mebibyte.
+/// A clause that names the largest job, to append to a message. Empty if no job uses at least 1 MiB.
 pub fn largest_job(logs: &Hub) -> String {
     name_largest(&logs.ledger().state(), logs.usage())
 }
@@ -20,7 +20,8 @@ fn name_largest(state: &State, usage: Usage) -> String {
 pub fn examine(logs: &Hub) -> Option<Finding> {
     let node = logs.node();
     let usage = logs.usage();
-    // The logs of ended jobs alone fill their space in normal operation, and retention then removes old jobs.
+
+    // Full space alone is no problem: the logs of ended jobs normally fill it, and retention then removes old jobs.
     let (problem, remedy) = if logs.is_space_used_up() && logs.ledger().state().bundles().next().is_some() {
         (format!("node {node} rejects files, because its log_space is used up"), "remove jobs")
     } else if usage.running > usage.limit {
@@ -28,6 +29,7 @@ pub fn examine(logs: &Hub) -> Option<Finding> {
     } else {
         return None;
     };
+
     let message = format!("{problem}: {remedy}, or raise log_space{}", largest_job(logs));
     Some(finding("files_space", Severity::Warning, format!("node/{node}"), message, "hodei-node cluster status"))
 }

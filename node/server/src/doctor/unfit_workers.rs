@@ -1,4 +1,4 @@
-//! Findings about workers that decline what others run.
+//! Findings about workers that decline jobs which other workers can run.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use hodei_state::{State, ids::JobId};
 
 use super::{Severity::Warning, finding};
 
-/// A finding is public, so it names the job, and not what the job needs.
+/// All users can read findings, so the message names only the job, and not its directory, account or program.
 pub fn examine(state: &State, defects: BTreeMap<String, JobId>) -> Vec<Finding> {
     let findings = defects.into_iter().filter_map(|(id, job)| {
         let host = &state.worker(id.parse().ok()?).filter(|worker| worker.gateway.is_some())?.hostname;

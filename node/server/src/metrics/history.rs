@@ -1,8 +1,7 @@
 //! The samples that a node keeps in memory: one each 10 seconds for an hour, and one each minute for a day.
 //!
-//! Most values do not change between two samples. So a [`Frame`] has only those that did, and [`Ring::replay`] computes
-//! the values of each time from the frame before. Dropping the oldest frame adds its changes to the values before all
-//! frames.
+//! Most values do not change between two samples. So a [`Frame`] stores only the changes, and [`Ring::replay`] applies
+//! the frames in order to a set of base values. When the oldest frame is dropped, its changes are merged into the base.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -15,15 +14,16 @@ use super::series::{Series, samples};
 pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 /// The time between two samples of the last day.
 const COARSE_SAMPLE_INTERVAL: Duration = Duration::from_secs(60);
-/// Most series, including those that no longer exist.
+/// The maximum number of series, including those that are no longer exported.
 const MOST_SERIES: usize = 2_000;
-/// Most bytes of the frames of the last hour, and of the last day. Names and values need up to 2 MiB more, so that all is
-/// within 8 MiB.
-const MOST_BYTES: (usize, usize) = (2 << 20, 4 << 20);
-/// If the wall clock is set back by more than this, the samples after it are dropped.
+/// Size limits for the frames of the last hour and of the last day. Names and values need up to 2 MiB more, which
+/// makes 8 MiB in total.
+const MAX_FINE_BYTES: usize = 2 << 20;
+const MAX_COARSE_BYTES: usize = 4 << 20;
+/// If the wall clock is set back by this much or more, the stored samples are dropped.
 const CLOCK_SETBACK_THRESHOLD_MS: i64 = 60_000;
 
-/// The newest value of a series. It remains when the series is no longer exported, so that counters go on from it.
+/// The newest value of a series. It is kept when the series is no longer exported, so that counters continue from it.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Value {
     pub number: f64,
@@ -43,14 +43,14 @@ impl Default for History {
         Self {
             names: Vec::new(),
             numbers: HashMap::new(),
-            fine: Ring::new(Duration::from_secs(3_600), SAMPLE_INTERVAL, MOST_BYTES.0),
-            coarse: Ring::new(Duration::from_secs(86_400), COARSE_SAMPLE_INTERVAL, MOST_BYTES.1),
+            fine: Ring::new(Duration::from_secs(3_600), SAMPLE_INTERVAL, MAX_FINE_BYTES),
+            coarse: Ring::new(Duration::from_secs(86_400), COARSE_SAMPLE_INTERVAL, MAX_COARSE_BYTES),
         }
     }
 }
 
 impl History {
-    /// Adds the samples of an exported text.
+    /// Adds the samples in `text`, which is in Prometheus' text format.
     pub fn add(&mut self, at_ms: i64, text: &str) {
         let mut values = vec![None; self.names.len()];
         for (series, value) in samples(text) {
@@ -66,6 +66,7 @@ impl History {
             };
             values[number] = Some(value);
         }
+
         self.fine.add(at_ms, &values);
         let due =
             self.coarse.newest().is_none_or(|newest| at_ms >= newest + ms(COARSE_SAMPLE_INTERVAL) || at_ms < newest);
@@ -74,13 +75,13 @@ impl History {
         }
     }
 
-    /// The series. Their positions are those of the values in [`History::replay`].
+    /// All series, in the same order as the values in [`History::replay`].
     #[must_use]
     pub fn series(&self) -> &[Series] {
         &self.names
     }
 
-    /// Shows the values of all times, the oldest first. The first call has the values before all samples, and no time.
+    /// Calls `show` with the time and values of each sample, oldest first. The first call has the base values and no time.
     pub fn replay(&self, mut show: impl FnMut(Option<i64>, &[Value])) {
         let hour = self.fine.frames.front().map_or(i64::MAX, |frame| frame.at_ms);
         self.coarse.replay(|at, values| {
@@ -96,7 +97,7 @@ impl History {
     }
 }
 
-/// The changes since the frame before.
+/// The changes since the previous frame.
 struct Frame {
     at_ms: i64,
     changes: Box<[u8]>,
@@ -124,14 +125,17 @@ impl Ring {
     }
 
     fn add(&mut self, at_ms: i64, values: &[Option<f64>]) {
+        // Keep the frames in order if the clock goes back: start over after a large step, otherwise skip the sample.
         match self.newest() {
             Some(newest) if at_ms <= newest - CLOCK_SETBACK_THRESHOLD_MS => {
                 self.frames.clear();
-                (self.bytes, self.before) = (0, self.now.clone());
+                self.bytes = 0;
+                self.before = self.now.clone();
             }
             Some(newest) if at_ms <= newest => return,
             _ => {}
         }
+
         self.now.resize(values.len(), Value::default());
         let mut changes = Vec::new();
         let mut next = 0;
@@ -139,11 +143,15 @@ impl Ring {
             let new = Value { number: new.unwrap_or(old.number), is_there: new.is_some() };
             if *old != new {
                 write(&mut changes, (number - next) as u64, *old, new);
-                (*old, next) = (new, number + 1);
+                *old = new;
+                next = number + 1;
             }
         }
+
         self.bytes += size_of::<Frame>() + changes.len();
         self.frames.push_back(Frame { at_ms, changes: changes.into() });
+
+        // Evict the oldest frames by merging them into the base values.
         while self.frames.len() > self.most || self.bytes > self.most_bytes {
             let Some(oldest) = self.frames.pop_front() else { break };
             self.bytes -= size_of::<Frame>() + oldest.changes.len();
@@ -162,16 +170,16 @@ impl Ring {
     }
 }
 
-/// The series is no longer exported.
+/// Tag of a change: the series is no longer exported.
 const GONE: u64 = 0;
-/// The difference to the number before follows.
+/// Tag of a change: the difference from the previous value follows, as a varint.
 const DIFFERENCE: u64 = 1;
-/// The eight bytes of the number follow.
+/// Tag of a change: the new value follows, as an `f64`.
 const NUMBER: u64 = 2;
 /// Whole numbers up to this size are exact as `f64`.
 const EXACT: f64 = 9e15;
 
-/// Writes a change: how many series are skipped and the kind of change in one number, then the value.
+/// Encodes a change: a varint with the number of skipped series and the tag in its low two bits, then the value.
 fn write(out: &mut Vec<u8>, skipped: u64, old: Value, new: Value) {
     let is_whole = |number: f64| number.fract() == 0.0 && number.abs() < EXACT;
     if !new.is_there {
@@ -179,7 +187,7 @@ fn write(out: &mut Vec<u8>, skipped: u64, old: Value, new: Value) {
     } else if is_whole(old.number) && is_whole(new.number) {
         let difference = new.number as i64 - old.number as i64;
         write_number(out, (skipped << 2) | DIFFERENCE);
-        // Small differences of either sign become small numbers.
+        // Zigzag encoding keeps small negative differences short.
         write_number(out, ((difference << 1) ^ (difference >> 63)).cast_unsigned());
     } else {
         write_number(out, (skipped << 2) | NUMBER);
@@ -187,7 +195,7 @@ fn write(out: &mut Vec<u8>, skipped: u64, old: Value, new: Value) {
     }
 }
 
-/// Applies what [`write()`] has written.
+/// Applies changes encoded by [`write()`].
 fn apply(mut changes: &[u8], values: &mut Vec<Value>) {
     let mut next = 0;
     while let Some(head) = read_number(&mut changes) {
@@ -195,6 +203,7 @@ fn apply(mut changes: &[u8], values: &mut Vec<Value>) {
         if values.len() <= at {
             values.resize(at + 1, Value::default());
         }
+
         let value = &mut values[at];
         value.is_there = head & 3 != GONE;
         match head & 3 {
@@ -205,7 +214,8 @@ fn apply(mut changes: &[u8], values: &mut Vec<Value>) {
             }
             NUMBER => {
                 if let Some((bytes, rest)) = changes.split_first_chunk() {
-                    (value.number, changes) = (f64::from_le_bytes(*bytes), rest);
+                    value.number = f64::from_le_bytes(*bytes);
+                    changes = rest;
                 }
             }
             _ => {}
@@ -214,7 +224,7 @@ fn apply(mut changes: &[u8], values: &mut Vec<Value>) {
     }
 }
 
-/// Writes a number in as many groups of seven bits as it needs.
+/// Writes an unsigned LEB128 varint.
 fn write_number(out: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         out.push(number as u8 | 0x80);
@@ -237,7 +247,7 @@ fn read_number(bytes: &mut &[u8]) -> Option<u64> {
     }
 }
 
-/// A span in milliseconds.
+/// A duration in milliseconds.
 #[must_use]
 pub fn ms(span: Duration) -> i64 {
     i64::try_from(span.as_millis()).unwrap_or(i64::MAX)
@@ -298,7 +308,7 @@ mod tests {
             let text: String = (0..1_500).map(|n| format!("a{n} {}.5\n", n * step)).collect();
             history.add(step * MINUTE, &text);
         }
-        assert!(history.fine.bytes <= MOST_BYTES.0 && history.coarse.bytes <= MOST_BYTES.1);
+        assert!(history.fine.bytes <= MAX_FINE_BYTES && history.coarse.bytes <= MAX_COARSE_BYTES);
         assert_eq!(all(&history).last().unwrap().1[1_499], there(1_499.0 * 500.0 + 0.5));
     }
 

@@ -1,4 +1,4 @@
-//! What a node measures, and the samples that it keeps of that.
+//! A node's Prometheus metrics and their in-memory history.
 //!
 //! ```text
 //! other modules ─ instruments ─┐
@@ -40,7 +40,7 @@ use self::{
 };
 use crate::leader::client::LeaderClient;
 
-/// A text that is younger than this is not made anew.
+/// How long the encoded metrics are cached.
 const TEXT_CACHE_TTL: Duration = Duration::from_millis(900);
 
 pub struct Metrics {
@@ -55,7 +55,7 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// `leader` is the leader's task, if this node leads.
+    /// `leader` reaches the leader's loop while this node leads.
     #[must_use]
     pub fn new(sources: Sources, leader: LeaderClient) -> Self {
         let mut node_registry = Registry::with_prefix(PREFIX);
@@ -77,12 +77,13 @@ impl Metrics {
         self.sources.handle.node_id()
     }
 
-    /// All metrics in Prometheus' text format. The gauges of the leader are only there if this node leads.
+    /// All metrics in Prometheus' text format. The leader's gauges are included only if this node leads.
     pub async fn text(&self) -> Arc<str> {
         let mut newest = self.newest.lock().await;
         if let Some((_, text)) = newest.as_ref().filter(|(at, _)| at.elapsed() < TEXT_CACHE_TTL) {
             return text.clone();
         }
+
         self.of_node.refresh(&self.sources).await;
         let leads = self.of_leader.refresh(&self.sources.handle, &self.leader).await;
         let mut text = String::new();
@@ -90,12 +91,13 @@ impl Metrics {
         if leads {
             encode(&mut text, &self.leader_registry).expect("writing to a string cannot fail");
         }
+
         let text = Arc::<str>::from(text);
         *newest = Some((Instant::now(), text.clone()));
         text
     }
 
-    /// The newest values of these metrics, or of all if there is none. Histograms have only their sums and counts.
+    /// The newest values of the `wanted` metrics, or of all if it is empty. Histograms have only their sums and counts.
     pub async fn values(&self, wanted: &[&Metric]) -> Vec<MetricValue> {
         let text = self.text().await;
         let node = self.node();
@@ -106,24 +108,25 @@ impl Metrics {
             };
             !name.ends_with("_bucket") && (wanted.is_empty() || wanted.iter().any(is_of))
         };
+
         let values = samples(&text).map(|(series, value)| (Series::parse(series), value));
         let wanted = values.filter(|(series, _)| is_wanted(&series.name));
         wanted.map(|(Series { name: metric, labels }, value)| MetricValue { metric, labels, node, value }).collect()
     }
 
-    /// What this node's samples add to an answer.
+    /// This node's partial result for a query.
     #[must_use]
     pub fn parts(&self, query: &Query) -> Vec<MetricPart> {
         query::parts(&self.history.lock(), self.node(), query)
     }
 
-    /// Counts events and keeps samples, until `stop`.
+    /// Counts events and records samples, until `stop`.
     pub async fn run(self: Arc<Self>, stop: CancellationToken) {
         let counting = self.of_leader.clone().follow(self.sources.handle.clone(), stop.clone());
         tokio::join!(counting, stop.run_until_cancelled(self.sample()));
     }
 
-    /// Keeps a sample at each full ten seconds, so that the samples of all nodes have the same times.
+    /// Records a sample at each multiple of ten seconds, so that the samples of all nodes have the same timestamps.
     async fn sample(&self) {
         loop {
             let now = unix_ms();
@@ -145,7 +148,7 @@ pub fn unix_ms() -> i64 {
     ms(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default())
 }
 
-/// Registers metrics with the texts of their table.
+/// Registers metrics with their help strings from [`table`].
 struct Registration<'a> {
     registry: &'a mut Registry,
     table: &'static [Metric],

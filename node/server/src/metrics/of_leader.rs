@@ -1,9 +1,8 @@
 //! The metrics of the leader: jobs, workers, the queue and the capacity.
 //!
-//! Gauges are computed from the state whenever somebody reads them, and only the leader exports them. Counters and
-//! histograms follow the events of the state. A node counts only events that come while it leads, so that the counters of
-//! all nodes together are right. Every node exports its own from the start: of a series that is new, Prometheus does not
-//! know by how much it has grown.
+//! Gauges are computed from the state on each read, and only the leader exports them. Counters and histograms follow
+//! the state's events. A node counts events only while it leads, so that the sum over all nodes is correct. Every node
+//! exports its counters from the start, because Prometheus misses the first increase of a series that appears later.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -33,13 +32,13 @@ use tokio_util::sync::CancellationToken;
 use super::{Registration, table};
 use crate::leader::client::LeaderClient;
 
-/// How often new events are looked for. The state keeps at least 20,000 of them.
+/// How often new events are polled. The state keeps at least 20,000 events.
 const EVENT_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Most released jobs whose release is remembered until they start.
+/// The maximum number of released jobs whose release time is tracked until they start.
 const RELEASED: usize = 10_000;
-/// The blocker of jobs that nothing blocks.
+/// The `blocker` label of jobs that are not blocked.
 const NOTHING: &str = "none";
-/// The healths of schedules. Those that no schedule has are exported, too.
+/// The values of the `health` label. Each is exported even if no schedule has it.
 const HEALTHS: [&str; 6] = ["ok", "failed", "refused", "overdue", "paused", "owner_revoked"];
 /// How jobs can end: the state and the reason.
 const ENDS: &[(&str, &str)] = &[
@@ -61,7 +60,7 @@ const ENDS: &[(&str, &str)] = &[
 type One = [(&'static str, &'static str); 1];
 type Two = [(&'static str, &'static str); 2];
 
-/// See the module. Cheap to clone.
+/// The metrics that the leader updates. Cheap to clone.
 #[derive(Clone)]
 pub struct LeaderMetrics {
     jobs: Family<One, Gauge>,
@@ -71,7 +70,7 @@ pub struct LeaderMetrics {
     job_wait: Histogram,
     job_run: Histogram,
     blocked: Family<One, Gauge>,
-    /// The jobs of each blocker that there has been. Those that are gone have none, and are still exported.
+    /// The number of jobs for each blocker seen so far. A blocker that no longer occurs is exported as 0.
     blockers: Arc<Mutex<BTreeMap<&'static str, u64>>>,
     oldest: Gauge,
     capacity: Family<One, Gauge>,
@@ -100,13 +99,17 @@ impl LeaderMetrics {
             capacity: Family::default(),
             used: Family::default(),
         };
+
+        // Create each series now, so that it is exported as 0.
         for (state, reason) in ENDS {
             drop(this.jobs_ended.get_or_create(&[("state", state), ("reason", reason)]));
         }
+
         let mut to = Registration { registry: of_all, table: table::OF_LEADER };
         to.add("jobs_ended", this.jobs_ended.clone());
         to.add("job_wait_seconds", this.job_wait.clone());
         to.add("job_run_seconds", this.job_run.clone());
+
         let mut to = Registration { registry: of_leader, table: table::OF_LEADER };
         to.add("jobs", this.jobs.clone());
         to.add("workers", this.workers.clone());
@@ -124,10 +127,12 @@ impl LeaderMetrics {
             return false;
         }
         let Some((memory, now)) = leader.heard().await else { return false };
+
         let state = handle.view().state;
         let judged = state.clone();
         let Ok(found) = spawn_blocking(move || backlog(&judged, Some(&memory), now)).await else { return false };
         self.set(&found, now.stamp);
+
         let mut schedules = BTreeMap::from(HEALTHS.map(|health| (health, 0)));
         let wall = WallTime(u64::try_from(super::unix_ms()).unwrap_or_default());
         for schedule in state.schedules() {
@@ -155,12 +160,16 @@ impl LeaderMetrics {
                 ("absent", workers.absent),
             ],
         );
+
         let waits = oldest.map_or(0, |oldest| now.0.saturating_sub(oldest.0) / 1_000);
         self.oldest.set(integer(waits));
         set(&self.capacity, "resource", &resources(capacity));
         set(&self.used, "resource", &resources(used));
+
         let mut all = self.blockers.lock();
-        all.values_mut().for_each(|jobs| *jobs = 0);
+        for jobs in all.values_mut() {
+            *jobs = 0;
+        }
         all.extend(blocked.iter().map(|(blocker, jobs)| (blocker.map_or(NOTHING, explanation::blocker), *jobs)));
         set(&self.blocked, "blocker", &all.iter().map(|(blocker, jobs)| (*blocker, *jobs)).collect::<Vec<_>>());
     }
@@ -175,6 +184,7 @@ impl LeaderMetrics {
             if handle.inspect(State::newest_event) == after {
                 continue;
             }
+
             let state = handle.view().state;
             if leads(&handle) {
                 self.count(&state, after, &mut released);
@@ -193,13 +203,14 @@ impl LeaderMetrics {
                 return;
             }
         };
+
         for Occurred { at, event, .. } in events {
             match event {
                 Event::JobReleased { job, .. } if released.len() < RELEASED => {
                     released.insert(job, at);
                 }
                 Event::JobStarted { job, .. } => {
-                    // Only the first process of a job ends its wait.
+                    // Measure the wait only at a job's first start, not at retries.
                     if let Some(job) = state.job(job).filter(|job| job.started_at == Some(at)) {
                         let since = released.remove(&job.id).unwrap_or(job.submitted_at);
                         self.job_wait.observe(seconds(since, at));
@@ -228,7 +239,7 @@ fn integer(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 
-/// The capacity by the names that it has in the API.
+/// The resources of a capacity, with their names in the API.
 fn resources(capacity: &Capacity) -> [(&'static str, u64); 5] {
     let Capacity { slots, cpu_millis, memory_mb, storage_mb, gpu } = *capacity;
     [
@@ -244,7 +255,7 @@ fn seconds(from: Millis, to: Millis) -> f64 {
     Duration::from_millis(to.0.saturating_sub(from.0)).as_secs_f64()
 }
 
-/// The states by the names that they have in the HTTP API, in lower case.
+/// A job state's name in the HTTP API, in lower case.
 fn name(state: JobState) -> &'static str {
     match state {
         JobState::Pending => "pending",

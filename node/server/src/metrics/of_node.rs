@@ -24,14 +24,14 @@ use crate::{
 
 pub struct Sources {
     pub handle: Handle,
-    /// Has the dates of the node's certificate.
+    /// Provides the expiry date of the node's certificate.
     pub warnings: Arc<Warnings>,
     pub dir: PathBuf,
     pub authorities: Authorities,
     pub doctor: Arc<Doctor>,
 }
 
-/// The gauges that are set whenever somebody reads the metrics.
+/// The gauges that are refreshed whenever the metrics are read.
 pub struct NodeGauges {
     leader: Gauge,
     applied: Gauge<u64, AtomicU64>,
@@ -42,12 +42,13 @@ pub struct NodeGauges {
     fill_ratio: Gauge<f64, AtomicU64>,
     expiry: Family<[(&'static str, &'static str); 1], Gauge>,
     findings: Family<[(&'static str, String); 2], Gauge>,
-    /// All series of findings so far. One that ended would look as if it was not scraped.
+    /// The count for each kind of finding seen so far. A resolved finding is exported as 0, because a missing series
+    /// would look like a failed scrape.
     found: Mutex<BTreeMap<[(&'static str, String); 2], i64>>,
 }
 
 impl NodeGauges {
-    /// Registers the metrics, also those that other modules write to.
+    /// Registers the metrics, including those that other modules update.
     pub fn new(registry: &mut Registry) -> Self {
         let this = Self {
             leader: Gauge::default(),
@@ -61,6 +62,7 @@ impl NodeGauges {
             findings: Family::default(),
             found: Mutex::new([("no_quorum", "critical"), ("no_backup", "warning")].map(|of| (labels(of), 0)).into()),
         };
+
         let written = instruments();
         let logs = hodei_logs::instruments::instruments();
         let mut to = Registration { registry, table: table::OF_NODE };
@@ -89,10 +91,13 @@ impl NodeGauges {
 
     fn count(&self, findings: &[Finding]) {
         let mut found = self.found.lock();
-        found.values_mut().for_each(|count| *count = 0);
+        for count in found.values_mut() {
+            *count = 0;
+        }
         for finding in findings {
             *found.entry(labels((&finding.code, &finding.severity))).or_default() += 1;
         }
+
         for (labels, count) in &*found {
             self.findings.get_or_create(labels).set(*count);
         }
@@ -101,16 +106,20 @@ impl NodeGauges {
     pub async fn refresh(&self, sources: &Sources) {
         self.leader.set(leads(&sources.handle).into());
         self.applied.set(sources.handle.view().position.index);
+
         let dir = sources.dir.clone();
         if let Ok(Some((free, size))) = spawn_blocking(move || disk(&dir)).await {
             self.disk_free.set(free);
             self.disk_size.set(size);
         }
+
         let (free, places) = instruments().agents.fullest().unwrap_or((QUEUE, QUEUE));
         self.channel_capacity.set(i64::try_from(free).unwrap_or(i64::MAX));
         self.fill_ratio.set((places - free) as f64 / places as f64);
+
         self.logs_to_copy.set(sources.warnings.own_logs_to_copy());
         self.count(&sources.doctor.findings());
+
         let now = clock::unix_seconds();
         let own = sources.warnings.own_ends();
         for (kind, ends) in [("node", own), ("authority", Some(sources.authorities.current().not_after()))] {
@@ -125,7 +134,7 @@ fn labels((code, severity): (&str, &str)) -> [(&'static str, String); 2] {
     [("code", code.to_owned()), ("severity", severity.to_owned())]
 }
 
-/// The places of an agent's queue, which are all free if there is no agent.
+/// The capacity of an agent's outgoing queue. A node without agents reports an empty queue of this size.
 const QUEUE: usize = crate::gateway::session::OUT_QUEUE;
 
 /// The free space for unprivileged processes, and the size of the file system, in bytes.

@@ -21,24 +21,24 @@ use super::{
 };
 use crate::error;
 
-/// Most steps of an answer.
+/// The maximum number of steps in a result.
 const MOST_STEPS: i64 = 1_500;
-/// The steps of an answer if the question does not say how long they are.
+/// The number of steps if the query has no step length.
 const STEPS: i64 = 60;
-/// The span of an answer if the question does not name its begin.
+/// The length of the time range if the query has no start time.
 const DEFAULT_SPAN_MS: i64 = 3_600_000;
-/// The label with the node's number, which every series has here.
+/// The label with the node's id, which queries treat as present on every series.
 const NODE: &str = "node";
-/// In place of labels: none stays apart.
+/// The value of `by` that aggregates all series into one group.
 const NONE: &str = "none";
 
-/// A question that was checked.
+/// A validated query.
 #[derive(Clone, Debug)]
 pub struct Query {
     pub metric: &'static Metric,
     only: BTreeMap<String, String>,
     by: Vec<String>,
-    /// The begin of the first step.
+    /// The start of the first step.
     pub since_ms: i64,
     until_ms: i64,
     pub step_ms: i64,
@@ -48,10 +48,10 @@ pub struct Query {
 }
 
 impl Query {
-    /// Checks a question about each step of a span.
+    /// Validates a query that returns one value for each step of its time range.
     ///
     /// # Errors
-    /// Bad input.
+    /// The query or the step length is invalid.
     pub fn with_steps(query: Option<MetricQuery>, step_ms: u64, now_ms: i64) -> Result<Self, Status> {
         let query = Self::whole(query, now_ms)?;
         let span = query.until_ms - query.since_ms;
@@ -60,6 +60,7 @@ impl Query {
             step if step < ms(SAMPLE_INTERVAL) => return Err(error::invalid("step", "at least 10 seconds")),
             step => step,
         };
+
         // The last step may be cut short, but not to less than the time between two samples.
         let steps = ceil(span - ms(SAMPLE_INTERVAL) + 1, step_ms);
         if steps > MOST_STEPS {
@@ -69,20 +70,23 @@ impl Query {
         Ok(Self { step_ms, steps: usize::try_from(steps).unwrap_or(usize::MAX), ..query })
     }
 
-    /// Checks a question about a whole span, which is one step.
+    /// Validates a query that aggregates its whole time range as a single step.
     ///
     /// # Errors
-    /// Bad input.
+    /// The query is invalid.
     pub fn whole(query: Option<MetricQuery>, now_ms: i64) -> Result<Self, Status> {
         let query = query.unwrap_or_default();
         let aggregation = query.aggregation();
         let MetricQuery { metric, r#where: only, by, since_ms, until_ms, percentile, .. } = query;
         let metric = find(&metric, "metric")?;
+
         let until_ms = if until_ms == 0 { now_ms } else { until_ms };
         let since_ms = if since_ms == 0 { until_ms.saturating_sub(DEFAULT_SPAN_MS) } else { since_ms };
         if since_ms < 0 || until_ms.saturating_sub(since_ms) < ms(SAMPLE_INTERVAL) {
             return Err(error::invalid("since", "a time at least 10 seconds before `until`"));
         }
+
+        // By default, group by the metric's first label.
         let by = match by.as_slice() {
             [] => metric.labels.iter().take(1).map(|label| (*label).to_owned()).collect(),
             [none] if none == NONE => Vec::new(),
@@ -94,16 +98,21 @@ impl Query {
                 return Err(error::invalid(field, format!("a label of {}: {}", metric.full_name(), labels.join(", "))));
             }
         }
+
         let aggregation = checked(metric.kind, aggregation)?;
-        let is_percentile = aggregation == Aggregation::Percentile;
-        if is_percentile != (percentile > 0.0 && percentile <= 100.0) || (!is_percentile && percentile != 0.0) {
+        let is_percentile_valid = match aggregation {
+            Aggregation::Percentile => percentile > 0.0 && percentile <= 100.0,
+            _ => percentile == 0.0,
+        };
+        if !is_percentile_valid {
             return Err(error::invalid("percentile", "a number above 0, at most 100, with aggregation `percentile`"));
         }
+
         let step_ms = until_ms - since_ms;
         Ok(Self { metric, only, by, since_ms, until_ms, step_ms, steps: 1, aggregation, percentile })
     }
 
-    /// The same question for another node, with all times.
+    /// This query as a request to another node, with all defaults resolved.
     #[must_use]
     pub fn to_proto(&self) -> GetTimeSeriesMetricsRequest {
         let query = MetricQuery {
@@ -126,13 +135,13 @@ fn ceil(number: i64, by: i64) -> i64 {
 /// The metric with this name.
 ///
 /// # Errors
-/// There is none. `field` is where the name stands.
+/// There is no such metric. The error names `field` as the invalid request field.
 pub fn find(name: &str, field: &str) -> Result<&'static Metric, Status> {
     let names = || OF_LEADER.iter().chain(OF_NODE).map(Metric::full_name).collect::<Vec<_>>().join(", ");
     table::find(name).ok_or_else(|| error::invalid(field, format!("one of {}", names())))
 }
 
-/// The aggregation, or the usual one for this kind of metric.
+/// Validates the aggregation for this kind of metric, or picks the default if it is unspecified.
 fn checked(kind: Kind, aggregation: Aggregation) -> Result<Aggregation, Status> {
     use Aggregation::{Average, Percentile, Sum, Unspecified};
     match (kind, aggregation) {

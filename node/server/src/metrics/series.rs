@@ -1,4 +1,4 @@
-//! Reads the text that a node exports. So the samples that a node keeps are always those that Prometheus would get.
+//! Parses a node's exported metrics. The history is built this way so that it always matches what Prometheus scrapes.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ pub struct Series {
     pub labels: BTreeMap<String, String>,
 }
 
-/// The samples of a text: what names the series, and the value.
+/// The samples in Prometheus' text format, each as its unparsed series and its value.
 pub fn samples(text: &str) -> impl Iterator<Item = (&str, f64)> {
     let lines = text.lines().filter(|line| !line.starts_with('#'));
     lines.filter_map(|line| {
@@ -20,7 +20,7 @@ pub fn samples(text: &str) -> impl Iterator<Item = (&str, f64)> {
 }
 
 impl Series {
-    /// Reads the name and the labels of a sample. No label's value has a quotation mark.
+    /// Parses the name and labels of a sample. Assumes that no label value contains a quotation mark.
     #[must_use]
     pub fn parse(text: &str) -> Self {
         let (name, labels) = text.split_once('{').unwrap_or((text, ""));

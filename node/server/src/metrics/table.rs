@@ -2,14 +2,14 @@
 
 pub const PREFIX: &str = "hodei";
 
-/// How a metric's values are to be read.
+/// The Prometheus metric type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// A value that goes up and down.
     Gauge,
     /// A number that only grows while the process lives.
     Counter,
-    /// How often a measured value was at most as large as each of some limits.
+    /// Counts of observations in cumulative buckets.
     Histogram,
 }
 
@@ -19,7 +19,7 @@ pub struct Metric {
     pub name: &'static str,
     pub kind: Kind,
     pub labels: &'static [&'static str],
-    /// What it says, for people.
+    /// The description in the `# HELP` line.
     pub help: &'static str,
 }
 
@@ -35,8 +35,8 @@ const fn histogram(name: &'static str, labels: &'static [&'static str], help: &'
     Metric { name, kind: Kind::Histogram, labels, help }
 }
 
-/// The metrics of the leader. The others do not export its gauges, and have counted nothing, so sums over all nodes are
-/// right.
+/// The leader's metrics. Followers neither export these gauges nor increment these counters, so sums over all nodes
+/// are correct.
 pub const OF_LEADER: &[Metric] = &[
     gauge("jobs", &["state"], "Jobs that have not ended"),
     gauge("workers", &["state"], "Workers by whether they take jobs"),

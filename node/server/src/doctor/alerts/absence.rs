@@ -1,5 +1,5 @@
-//! Decides whether a finding that is gone is also resolved. It also goes when a worse one takes its place, or when the node that has
-//! reported it dies.
+//! Decides whether a finding that has disappeared is resolved. A finding also disappears when a worse one replaces it,
+//! or when the node that reported it dies.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::doctor::{
     nodes::{NO_LEADER, NO_QUORUM, NODE_DOWN},
 };
 
-/// Findings about the whole cluster that rest on the reports of all nodes.
+/// Cluster-wide findings that depend on the reports of all nodes.
 const FROM_REPORTS: &[&str] = &[
     "alerts_settings",
     "archive_settings",
@@ -25,9 +25,9 @@ const FROM_REPORTS: &[&str] = &[
     "secret_source",
     "secret_source_down",
 ];
-/// Findings that a node makes only some time after its start or its election.
+/// Findings that a node reports only some time after its start or its election.
 const SLOW: &[&str] = &["archive_store", "archive_waits", "backup_store", "no_backup", "worker_declines"];
-/// Longer than the grace periods of those checks.
+/// How long a finding in [`SLOW`] may take to reappear. Longer than the grace periods of the checks.
 const REDISCOVERY_PERIOD: Duration = Duration::from_secs(160);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,13 +35,13 @@ pub enum Absence {
     Resolved,
     /// The alert stays open.
     Unknown,
-    /// What it has warned of has happened, and nothing can end the alert.
+    /// The predicted event has happened, such as a key's expiry. The alert is dropped without an `ended` event.
     Moot,
 }
 
 pub struct Evidence<'a> {
     pub state: &'a State,
-    /// The present findings.
+    /// The current findings.
     pub findings: &'a [Finding],
     /// The time since a node last started or was elected.
     pub since_start: Duration,
@@ -53,7 +53,9 @@ impl Evidence<'_> {
         if is_slow || self.findings.iter().any(|present| hides(present, gone)) {
             return Absence::Unknown;
         }
+
         let state = self.state;
+        // Pausing a schedule, losing a worker or letting a key expire removes a finding without solving the problem.
         match gone.about.split_once('/') {
             Some(("schedule", name)) if gone.code != "schedule_invalid" => {
                 let is_paused = state.schedule(name).is_some_and(|schedule| schedule.paused.is_some());
@@ -82,7 +84,7 @@ fn hides(present: &Finding, gone: &Finding) -> bool {
         NODE_DOWN => is_about_same || FROM_REPORTS.contains(&gone.code.as_str()),
         "disk_hangs" | "secret_source_down" => is_about_same,
         "files_lost" => gone.code == "files_one_copy",
-        // A schedule has one health.
+        // A schedule has one health status at a time, so a new problem hides the previous one.
         _ => is_about_same && gone.about.starts_with("schedule/") && Severity::of(present) > Severity::Notice,
     }
 }

@@ -40,7 +40,7 @@ pub struct Courier {
 
 #[derive(Default)]
 struct Trouble {
-    /// Why the file cannot be run. Followers run nothing, so they would otherwise notice only when they lead.
+    /// Why the command is not executable. Without this check, a follower would notice only once it becomes leader.
     of_file: Option<String>,
     /// Why the last delivery has failed.
     of_delivery: Option<String>,
@@ -52,6 +52,8 @@ impl Courier {
         Self { command, node, warnings, trouble: Mutex::default() }
     }
 
+    /// Sends a test alert.
+    ///
     /// # Errors
     /// Why the alert was not delivered, with the start of the command's stderr.
     pub async fn test(&self) -> Result<(), String> {
@@ -69,7 +71,7 @@ impl Courier {
         self.report(|trouble| trouble.of_file = error.map(|error| error.to_string()));
     }
 
-    /// `output` has the last lines of a failed run.
+    /// Runs the command for one alert. `output` holds the last lines of a failed run.
     pub(super) async fn deliver(&self, alert: &Alert, output: Option<String>) -> Result<(), String> {
         let Finding { code, severity, about, message, command } = &alert.finding;
         let mut text = json!({
@@ -79,14 +81,16 @@ impl Courier {
         if let Some(output) = output {
             text["output"] = output.into();
         }
+
         let (why, stderr) = match timeout(COMMAND_TIMEOUT, run(&self.command, format!("{text}\n"))).await {
             Ok(Ok((status, _))) if status.success() => return Ok(()),
             Ok(Ok((status, stderr))) => (status.to_string(), stderr),
             Ok(Err(error)) => (error.to_string(), String::new()),
             Err(_) => (format!("no exit within {} s", COMMAND_TIMEOUT.as_secs()), String::new()),
         };
+
         tracing::warn!(command = %self.command.display(), why, stderr, code, "the alert command failed; retrying");
-        // All users see findings, and stderr may have the secret address of a webhook.
+        // Keep stderr out of the finding: all users see findings, and stderr may contain a secret webhook URL.
         self.report(|trouble| trouble.of_delivery = Some(why.clone()));
         Err(if stderr.is_empty() { why } else { format!("{why}: {stderr}") })
     }
@@ -127,12 +131,14 @@ async fn run(command: &Path, input: String) -> io::Result<(ExitStatus, String)> 
         .stderr(Stdio::piped())
         .kill_on_drop(true)
         .spawn()?;
+
     // The reader outlives the command for a while, so that a child in the background gets no SIGPIPE.
     let reading = tokio::spawn(timeout(COMMAND_TIMEOUT, read_start(child.stderr.take())));
     if let Some(mut stdin) = child.stdin.take() {
-        // The command need not read it.
+        // Ignore errors, because the command need not read its input.
         let _ = stdin.write_all(input.as_bytes()).await;
     }
+
     let status = child.wait().await?;
     if status.success() {
         return Ok((status, String::new()));

@@ -1,7 +1,7 @@
 //! The alerts that this node has delivered, and those that are due.
 //!
-//! A node knows only its own deliveries. So a node that becomes responsible repeats all open alerts, and each node sends the end of
-//! those that it has delivered, also as a follower or after a restart.
+//! A node knows only its own deliveries. So a node that becomes responsible for alerts repeats all open ones. Each node
+//! also sends `ended` for the alerts that it has delivered, even as a follower or after a restart.
 
 use std::{
     collections::BTreeMap,
@@ -18,10 +18,10 @@ use crate::doctor::{Severity, nodes::NO_LEADER};
 
 /// A finding must be present, or absent, for this long before an alert is sent.
 const DEBOUNCE_PERIOD: Duration = Duration::from_secs(20);
-/// How long a node that has just started needs to find everything.
+/// How long a restarted node needs to rediscover all findings.
 const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
-/// A finding by its code and by what it is about.
+/// Identifies a finding by its `code` and `about` fields.
 pub type Key = (String, String);
 
 #[derive(Debug, Default)]
@@ -33,12 +33,12 @@ pub struct AlertHistory {
 #[derive(Debug)]
 struct Entry {
     finding: Finding,
-    /// Since when it stands or, if it is gone, since when.
+    /// When the finding appeared or, if it is gone, when it was resolved.
     since: Instant,
     is_gone: bool,
-    /// With which severity this node has delivered it.
+    /// The severity at which this node last delivered the alert, if it has.
     told: Option<Severity>,
-    /// Whether that was before this node last became responsible. Another node may have sent its end since.
+    /// Whether the delivery was before this node last became responsible. Another node may have sent `ended` since.
     is_outdated: bool,
 }
 
@@ -53,7 +53,7 @@ fn key(finding: &Finding) -> Key {
 }
 
 impl AlertHistory {
-    /// What an earlier process has [saved](AlertHistory::saved) in this file, if anything.
+    /// Loads the alerts that an earlier process has [saved](AlertHistory::saved). Ignores a missing or invalid file.
     pub fn read(file: &Path, now: Instant) -> Self {
         let saved: Vec<[String; 5]> = serde_json::from_slice(&fs::read(file).unwrap_or_default()).unwrap_or_default();
         let entry = |[code, severity, about, message, command]: [String; 5]| {
@@ -64,27 +64,28 @@ impl AlertHistory {
         Self { entries: saved.into_iter().map(entry).collect(), is_responsible: false }
     }
 
-    /// The findings that were told and whose end was not.
+    /// The keys of the open alerts: delivered, but not ended yet.
     pub fn keys(&self) -> Vec<Key> {
         self.entries.iter().filter(|(_, entry)| entry.told.is_some()).map(|(key, _)| key.clone()).collect()
     }
 
-    /// The same, as the content of the file.
+    /// Serializes the open alerts for [`AlertHistory::read`].
     pub fn saved(&self) -> String {
         let told = self.entries.values().filter(|entry| entry.told.is_some()).map(|entry| &entry.finding);
         json!(told.map(|it| [&it.code, &it.severity, &it.about, &it.message, &it.command]).collect::<Vec<_>>())
             .to_string()
     }
 
-    /// Notes the present findings. `explain` says why an earlier one is absent.
+    /// Records the current findings. `explain` says why an earlier finding is absent.
     pub fn update(&mut self, findings: &[Finding], explain: impl Fn(&Finding) -> Absence, now: Instant) {
-        // If a node lacks a leader for long, `no_quorum` or `node_cut_off` says so.
+        // `no_leader` needs no alert: if it lasts, `no_quorum` or `node_cut_off` appears.
         let is_alerted = |finding: &&Finding| Severity::of(finding) > Severity::Notice && finding.code != NO_LEADER;
         let present: BTreeMap<Key, &Finding> = findings.iter().filter(is_alerted).map(|it| (key(it), it)).collect();
         for (key, finding) in &present {
             let entry = self.entries.entry(key.clone()).or_insert_with(|| Entry::new((*finding).clone(), now));
             entry.finding = (*finding).clone();
         }
+
         self.entries.retain(|key, entry| {
             let is_gone = !present.contains_key(key);
             if is_gone != entry.is_gone {
@@ -94,6 +95,9 @@ impl AlertHistory {
             if !is_gone {
                 return true;
             }
+
+            // Keep an absent finding only to send `ended` later. Its debounce period restarts until it is known to be
+            // resolved.
             match explain(&entry.finding) {
                 Absence::Resolved => {}
                 Absence::Unknown => entry.since = entry.since.max(now),
@@ -106,9 +110,12 @@ impl AlertHistory {
     /// The alerts to deliver now. They stay due until they are [marked](AlertHistory::mark_sent).
     pub fn due(&mut self, is_responsible: bool, now: Instant) -> Vec<Alert> {
         if is_responsible && !self.is_responsible {
-            self.entries.values_mut().for_each(|entry| entry.is_outdated = true);
+            for entry in self.entries.values_mut() {
+                entry.is_outdated = true;
+            }
         }
         self.is_responsible = is_responsible;
+
         let is_steady = |entry: &&Entry| now.saturating_duration_since(entry.since) >= DEBOUNCE_PERIOD;
         let alert = |entry: &Entry| {
             let event = match entry.told.filter(|_| !entry.is_outdated) {

@@ -6,7 +6,7 @@
 //!             absence: is a finding that is gone also resolved?
 //! ```
 //!
-//! The leader is responsible, or each node if nobody leads. An alert may arrive twice.
+//! The leader is responsible for sending alerts. If there is no leader, every node is. An alert may arrive twice.
 
 mod absence;
 mod courier;
@@ -40,7 +40,7 @@ struct Alert {
     finding: Finding,
 }
 
-/// Alerts must not depend on which node leads.
+/// Reports nodes without `[alerts]`, because alerts must not depend on which node leads.
 pub(super) fn examine_settings(reports: &BTreeMap<NodeId, Warnings>) -> Option<Finding> {
     let lacking = reports.iter().filter(|(_, report)| report.has_alerts == Some(false));
     let lacking: Vec<_> = lacking.map(|(node, _)| *node).collect();
@@ -48,6 +48,7 @@ pub(super) fn examine_settings(reports: &BTreeMap<NodeId, Warnings>) -> Option<F
         let message = "alerts are not configured: no node's configuration has [alerts]".to_owned();
         return Some(finding("no_alerts", Notice, String::new(), message, ""));
     }
+
     let is_wanted = reports.values().any(|report| report.has_alerts == Some(true));
     (is_wanted && !lacking.is_empty()).then(|| {
         let message = format!(
@@ -58,23 +59,29 @@ pub(super) fn examine_settings(reports: &BTreeMap<NodeId, Warnings>) -> Option<F
     })
 }
 
-/// Sends alerts until it is dropped. A command that hangs delays no check.
+/// Sends alerts until the future is dropped. It runs beside the checks, so that a hanging command does not delay them.
 pub(super) async fn run(doctor: &Doctor) {
     let Some(courier) = &doctor.courier else { return };
     let file = doctor.finalizer.dir.path().join(FILE);
     let mut history = AlertHistory::read(&file, Instant::now());
     let mut saved = history.keys();
-    let mut starts = (starts_so_far(doctor), Instant::now());
+    let mut starts = starts_so_far(doctor);
+    let mut last_start = Instant::now();
+
     let mut ticks = interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
         courier.inspect().await;
-        if starts.0 != starts_so_far(doctor) {
-            starts = (starts_so_far(doctor), Instant::now());
+        if starts != starts_so_far(doctor) {
+            starts = starts_so_far(doctor);
+            last_start = Instant::now();
         }
-        let due = due(doctor, &mut history, starts.1);
+
+        let due = due(doctor, &mut history, last_start);
         deliver(doctor, courier, &mut history, due).await;
+
+        // Persist the open alerts, so that this node can end them after a restart.
         if saved != history.keys() {
             let file = file.clone();
             let text = history.saved();
@@ -86,7 +93,7 @@ pub(super) async fn run(doctor: &Doctor) {
     }
 }
 
-/// Changes when a leader is elected or a node starts.
+/// A counter that changes whenever a leader is elected or a node starts.
 fn starts_so_far(doctor: &Doctor) -> u64 {
     let of_nodes: u64 = doctor.handle.inspect(|state| state.members().map(|member| member.start_counter).sum());
     of_nodes + doctor.handle.status().term
@@ -97,6 +104,7 @@ fn due(doctor: &Doctor, history: &mut AlertHistory, last_start: Instant) -> Vec<
     let evidence =
         Evidence { state: &doctor.handle.view().state, findings: &findings, since_start: last_start.elapsed() };
     history.update(&findings, |gone| evidence.explain(gone), Instant::now());
+
     let leads = matches!(*doctor.handle.leadership().borrow(), Leadership::Leading { .. });
     let is_leaderless = doctor.leaderless.lock().is_some_and(|since| since.elapsed() > LEADERLESS_GRACE_PERIOD);
     history.due(leads || is_leaderless, Instant::now())
@@ -104,10 +112,11 @@ fn due(doctor: &Doctor, history: &mut AlertHistory, last_start: Instant) -> Vec<
 
 async fn deliver(doctor: &Doctor, courier: &Courier, history: &mut AlertHistory, mut due: Vec<Alert>) {
     if due.is_empty() {
-        // Only a delivery shows that the command works again, so a node that has nothing else to send reports its own failure.
+        // Only a delivery shows that the command works again. With nothing else to send, alert about the last failure.
         let Some(finding) = courier.last_failure() else { return };
         due.push(Alert { event: "begun", finding });
     }
+
     let mut has_failed = false;
     for alert in due {
         let output = schedules::last_lines(&doctor.handle, &doctor.logs, &alert.finding).await;
@@ -117,6 +126,7 @@ async fn deliver(doctor: &Doctor, courier: &Courier, history: &mut AlertHistory,
             has_failed = true;
         }
     }
+
     if !has_failed {
         courier.clear_failure();
     }

@@ -10,7 +10,7 @@ use crate::metrics::table::Kind;
 /// The values of all steps, by labels.
 pub type Values = BTreeMap<BTreeMap<String, String>, Vec<Option<f64>>>;
 
-/// The values of all steps by labels. Steps without samples have none.
+/// Merges the partial results and computes each step's value. A step without samples is `None`.
 #[must_use]
 pub fn combine(query: &Query, parts: impl IntoIterator<Item = MetricPart>) -> Values {
     let mut merged: BTreeMap<BTreeMap<String, String>, BTreeMap<usize, MetricPart>> = BTreeMap::new();
@@ -22,16 +22,18 @@ pub fn combine(query: &Query, parts: impl IntoIterator<Item = MetricPart>) -> Va
         let steps = merged.entry(std::mem::take(&mut part.labels)).or_default();
         match steps.get_mut(&step) {
             Some(known) => merge(known, part),
-            None => drop(steps.insert(step, part)),
+            None => {
+                steps.insert(step, part);
+            }
         }
     }
+
+    let sums_increases = query.aggregation == Aggregation::Sum && query.metric.kind != Kind::Gauge;
     let values = |steps: BTreeMap<usize, MetricPart>| {
         let value = |(step, &is_covered): (usize, &bool)| match steps.get(&step) {
             Some(part) => query.value(part),
-            // Other series of the metric have samples of this step, so nothing was counted for this one.
-            None => {
-                (is_covered && query.aggregation == Aggregation::Sum && query.metric.kind != Kind::Gauge).then_some(0.0)
-            }
+            // If other series have samples in this step, this series' increase is zero rather than unknown.
+            None => (is_covered && sums_increases).then_some(0.0),
         };
         is_covered.iter().enumerate().map(value).collect()
     };
@@ -44,11 +46,13 @@ fn merge(known: &mut MetricPart, part: MetricPart) {
         known.minimum = if has_none { part.minimum } else { known.minimum.min(part.minimum) };
         known.maximum = if has_none { part.maximum } else { known.maximum.max(part.maximum) };
     }
+
     known.covered_ms = known.covered_ms.max(part.covered_ms);
     known.weight_ms += part.weight_ms;
     known.sum += part.sum;
     known.count += part.count;
     known.values.extend(part.values);
+
     for bucket in part.buckets {
         match known.buckets.iter_mut().find(|known| known.up_to == bucket.up_to) {
             Some(known) => known.count += bucket.count,
@@ -83,11 +87,12 @@ fn rank(values: &[f64], percentile: f64) -> Option<f64> {
     sorted.get(rank.saturating_sub(1)).copied()
 }
 
-/// The same for a histogram. Within a bucket, the values are taken to be spread evenly. Above the highest limit nothing
-/// is known, so that limit is the answer.
+/// Estimates a percentile of a histogram by linear interpolation within its bucket. If the percentile is above the
+/// highest finite bound, returns that bound.
 fn within(part: &MetricPart, percentile: f64) -> Option<f64> {
     let mut buckets: Vec<_> = part.buckets.iter().map(|bucket| (bucket.up_to, bucket.count)).collect();
     buckets.sort_by(|one, other| one.0.total_cmp(&other.0));
+
     let rank = percentile / 100.0 * part.count;
     let mut from = 0.0;
     let mut below = 0.0;
@@ -96,7 +101,8 @@ fn within(part: &MetricPart, percentile: f64) -> Option<f64> {
             let share = (rank - below) / (count - below);
             return Some(if up_to.is_finite() { from + (up_to - from) * share } else { from });
         }
-        (from, below) = (up_to, count);
+        from = up_to;
+        below = count;
     }
     None
 }

@@ -12,40 +12,40 @@ use crate::metrics::{
     table::Kind,
 };
 
-/// Samples that are further apart have a gap between them.
+/// A longer time between two samples counts as a gap in the history.
 const MAX_SAMPLE_GAP_MS: i64 = 120_000;
 
-/// What a series says of its metric.
+/// The part of its metric that a series holds.
 #[derive(Clone, Copy)]
 enum Role {
     Gauge,
     /// A counter, or the sum of a histogram.
     Sum,
-    /// How often something was measured.
+    /// The number of observations of a histogram.
     Count,
-    /// How often it was at most this much.
+    /// The number of observations up to this bound.
     Bucket(f64),
 }
 
-/// Labels that stay apart, with their values.
+/// The labels that a query groups by, with their values.
 type Labels = BTreeMap<String, String>;
 
-/// A series that the question is about.
+/// A series that matches the query.
 struct SelectedSeries {
-    /// Its position among the values.
+    /// The index of the series among the history's values.
     at: usize,
     role: Role,
-    /// The position of its labels among those that stay apart.
+    /// The index of the series' group.
     group: usize,
-    /// The number before the sample that is looked at.
+    /// The series' value in the previous sample.
     before: f64,
 }
 
-/// The parts of one step.
+/// The partial results for one time step.
 struct Step {
     number: u32,
     covered_ms: u64,
-    /// By group. `None`: no sample.
+    /// Indexed by group. `None` if the group has no sample in this step.
     parts: Vec<Option<MetricPart>>,
 }
 
@@ -58,22 +58,25 @@ impl Step {
     }
 }
 
-/// The parts of the answer that `node` has samples for.
+/// Computes the partial results of `node`: one for each step and group that has samples.
 #[must_use]
 pub fn parts(history: &History, node: NodeId, query: &Query) -> Vec<MetricPart> {
     let node = node.to_string();
     let mut groups = BTreeMap::new();
     let series = history.series().iter().enumerate();
-    let mut wanted: Vec<_> = series.filter_map(|(at, series)| wanted(query, &node, at, series, &mut groups)).collect();
+    let mut selected: Vec<_> =
+        series.filter_map(|(at, series)| select(query, &node, at, series, &mut groups)).collect();
     let keep = query.aggregation == Aggregation::Percentile;
+
     let mut steps: Vec<Step> = Vec::new();
     let mut last = None;
     history.replay(|at, values| {
         let number = at.and_then(|at| query.step(at));
-        // A sample stands for the time since the one before.
+        // A sample covers the time since the previous sample, unless there is a gap.
         let since = at.zip(last).map(|(at, last)| at - last).filter(|since| *since <= MAX_SAMPLE_GAP_MS);
         let span = since.unwrap_or(ms(SAMPLE_INTERVAL)).unsigned_abs();
         last = at.or(last);
+
         // Times only grow, so the sample belongs to the last step or begins a new one.
         if let Some(number) = number.filter(|number| steps.last().is_none_or(|step| step.number != *number)) {
             steps.push(Step { number, covered_ms: 0, parts: vec![None; groups.len()] });
@@ -82,19 +85,23 @@ pub fn parts(history: &History, node: NodeId, query: &Query) -> Vec<MetricPart> 
         if let Some(step) = &mut step {
             step.covered_ms += span;
         }
-        for wanted in &mut wanted {
-            let value = values.get(wanted.at).copied().unwrap_or_default();
-            if let Some(step) = step.as_mut().filter(|_| value.is_there) {
-                wanted.add(step.parts[wanted.group].get_or_insert_default(), value.number, span, keep);
+
+        for series in &mut selected {
+            let value = values.get(series.at).copied().unwrap_or_default();
+            if value.is_there
+                && let Some(step) = &mut step
+            {
+                series.add(step.parts[series.group].get_or_insert_default(), value.number, span, keep);
             }
-            wanted.before = value.number;
+            series.before = value.number;
         }
     });
+
     steps.into_iter().flat_map(|step| step.finish(&groups)).collect()
 }
 
-/// Whether the question is about a series, and what the series says. New labels are added to `groups`.
-fn wanted(
+/// Selects a series if it matches the query, and adds its group to `groups` if that is new.
+fn select(
     query: &Query,
     node: &str,
     at: usize,
@@ -109,10 +116,12 @@ fn wanted(
         (Kind::Histogram, "_bucket") => Role::Bucket(series.labels.get("le")?.parse().ok()?),
         _ => return None,
     };
+
     let label = |name: &str| if name == NODE { Some(node) } else { series.labels.get(name).map(String::as_str) };
     if !query.only.iter().all(|(name, value)| label(name) == Some(value.as_str())) {
         return None;
     }
+
     let labels = query.by.iter().map(|name| (name.clone(), label(name).unwrap_or_default().to_owned())).collect();
     let next = groups.len();
     Some(SelectedSeries { at, role, group: *groups.entry(labels).or_insert(next), before: 0.0 })
@@ -120,7 +129,7 @@ fn wanted(
 
 impl SelectedSeries {
     fn add(&self, part: &mut MetricPart, number: f64, span: u64, keep: bool) {
-        // A counter never falls while its process lives, and its samples live no longer.
+        // Counter resets need no handling, because a restart also clears the history.
         let increase = (number - self.before).max(0.0);
         match self.role {
             Role::Sum => part.sum += increase,
@@ -144,7 +153,7 @@ impl SelectedSeries {
 }
 
 impl Query {
-    /// The step that a sample belongs to. The sample stands for the time before it.
+    /// The step that a sample belongs to. A sample covers the time before it, so steps include their end, not their start.
     fn step(&self, at_ms: i64) -> Option<u32> {
         let is_asked = at_ms > self.since_ms && at_ms <= self.until_ms;
         is_asked.then(|| u32::try_from((at_ms - self.since_ms - 1) / self.step_ms).ok())?
