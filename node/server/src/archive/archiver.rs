@@ -26,7 +26,7 @@ use tonic::Status;
 
 use super::{
     Archive,
-    batch::{Batch, Interruption, Members, Progress},
+    batch::{Batch, Interruption, MembersByArray, SharedProgress},
     expiry, recording,
 };
 use crate::{error, leader::while_leading, members::peers::warnings::Warnings};
@@ -66,16 +66,16 @@ impl Archiver {
     /// Archives while this node leads, and watches the store while it does not, until `stop`.
     pub async fn run(self, stop: CancellationToken) {
         let Some(archive) = &self.archive else {
-            return while_leading(&self.handle, &stop, |term| self.release(term), || ()).await;
+            return while_leading(&self.handle, &stop, |term| self.clear_unused_mark(term), || ()).await;
         };
 
-        let resign = || archive.0.status.lock().undeleted = None;
+        let resign = || archive.0.status.lock().delete_error = None;
         let leading = while_leading(&self.handle, &stop, |term| self.lead(archive, term).boxed(), resign);
-        tokio::join!(leading, stop.run_until_cancelled(self.watch(archive)));
+        tokio::join!(leading, stop.run_until_cancelled(self.watch_store(archive)));
     }
 
     async fn lead(&self, archive: &Archive, term: u64) {
-        let term = Term {
+        let term = LeaderTerm {
             archiver: self,
             archive,
             term,
@@ -90,19 +90,19 @@ impl Archiver {
     }
 
     /// Checks the store periodically, because a follower must be able to read the archive and to take over as leader.
-    async fn watch(&self, archive: &Archive) {
+    async fn watch_store(&self, archive: &Archive) {
         loop {
             sleep(STORE_CHECK_INTERVAL).await;
             let through = self.handle.inspect(|state| archived_through(state, archive));
             let read = archive.ledger(through > Some(START)).await;
             if !matches!(*self.handle.leadership().borrow(), Leadership::Leading { .. }) {
-                archive.note_trouble(read.err().map(|status| status.message().to_owned()));
+                archive.record_failure(read.err().map(|status| status.message().to_owned()));
             }
         }
     }
 
     /// Deletes the archive mark once no node has an archive configured, so that retention stops waiting for it.
-    async fn release(&self, term: u64) {
+    async fn clear_unused_mark(&self, term: u64) {
         loop {
             // Sleeping first gives the other nodes time to report their settings.
             sleep(STORE_CHECK_INTERVAL).await;
@@ -132,18 +132,19 @@ fn archived_through(state: &State, archive: &Archive) -> Option<Position> {
 }
 
 /// The jobs of the next batch. Empty while it is worth waiting for more tasks of a running array to share their pack.
-fn due(state: &State, through: Position, now: Millis, hurries: bool) -> Vec<Position> {
+fn due_jobs(state: &State, through: Position, now: Millis, is_urgent: bool) -> Vec<Position> {
     let ended = state.ended_after(through).take(MAX_BATCH_JOBS);
     let jobs: Vec<_> = ended.filter_map(|job| Some((job.finished_at?, job.id))).collect();
 
-    let runs = |array: JobId| state.job(array).is_some_and(|array| !array.state.is_terminal());
+    let is_running = |array: JobId| state.job(array).is_some_and(|array| !array.state.is_terminal());
     let may_grow = jobs.len() < MAX_BATCH_JOBS && jobs.first().is_some_and(|(end, _)| now < end.plus(GATHER_DELAY_MS));
-    let gathers = may_grow && jobs.iter().any(|(_, job)| state.task(*job).is_some_and(|(array, _)| runs(array)));
-    if gathers && !hurries { Vec::new() } else { jobs }
+    let awaits_more_tasks =
+        may_grow && jobs.iter().any(|(_, job)| state.task(*job).is_some_and(|(array, _)| is_running(array)));
+    if awaits_more_tasks && !is_urgent { Vec::new() } else { jobs }
 }
 
 /// The archiver's state for one term of leadership.
-struct Term<'a> {
+struct LeaderTerm<'a> {
     archiver: &'a Archiver,
     archive: &'a Archive,
     term: u64,
@@ -158,22 +159,22 @@ struct Term<'a> {
     next_upload_scan: Instant,
 }
 
-impl<'a> Term<'a> {
+impl<'a> LeaderTerm<'a> {
     async fn run(mut self) {
         let flushes = &self.archive.0.flushes;
         loop {
             let flush = flushes.pending();
-            let trouble = match self.step().await {
+            let failure = match self.step().await {
                 Ok(()) | Err(Interruption::AlreadyArchived) => None,
                 Err(Interruption::Failed(status)) => Some(status.message().to_owned()),
-                Err(Interruption::Unreadable(why)) => {
+                Err(Interruption::Unreadable(reason)) => {
                     self.unreadable_since.get_or_insert_with(Instant::now);
-                    Some(why)
+                    Some(reason)
                 }
             };
-            let has_failed = trouble.is_some();
-            self.archive.note_trouble(trouble);
-            *self.archiver.warnings.archive_fails_since.lock() = self.archive.status().trouble.map(|(_, since)| since);
+            let has_failed = failure.is_some();
+            self.archive.record_failure(failure);
+            *self.archiver.warnings.archive_fails_since.lock() = self.archive.status().failure.map(|(_, since)| since);
 
             if let Some(number) = flush {
                 flushes.mark_served(number);
@@ -205,15 +206,15 @@ impl<'a> Term<'a> {
         }
 
         // Jobs are removed only after they are archived, so do not delay if a user or a shortage calls for removal.
-        let hurries = self.archive.0.flushes.pending().is_some()
+        let is_urgent = self.archive.0.flushes.pending().is_some()
             || handle.full().is_some()
             || self.archiver.warnings.pressures(handle.node_id()).values().any(Option::is_some);
-        let mut jobs = due(&state, through, now, hurries);
+        let mut jobs = due_jobs(&state, through, now, is_urgent);
         let is_full = jobs.len() == MAX_BATCH_JOBS;
 
         // Leave out jobs that ended at the current stamp. Another job may still end in the same millisecond, and the
         // mark could skip it.
-        let has_newest = jobs.last().is_some_and(|(end, _)| *end >= state.stamp());
+        let has_deferred_jobs = jobs.last().is_some_and(|(end, _)| *end >= state.stamp());
         jobs.retain(|(end, _)| *end < state.stamp());
 
         let is_scan_due = self.uploads.is_empty() && self.next_upload_scan <= Instant::now();
@@ -236,7 +237,7 @@ impl<'a> Term<'a> {
         if !is_full || jobs.is_empty() {
             self.archive.0.flushes.sleep(POLL_INTERVAL).await;
         }
-        if has_newest && jobs.is_empty() {
+        if has_deferred_jobs && jobs.is_empty() {
             // Any log entry advances the stamp, which makes the jobs that were left out eligible.
             self.mark(through).await?;
         }
@@ -245,8 +246,17 @@ impl<'a> Term<'a> {
 
     fn batch(&self, state: State, now: Millis) -> Batch<'a> {
         let Archiver { handle, hub, bundles, .. } = self.archiver;
-        let gives_up = self.unreadable_since.is_some_and(|since| since.elapsed() > UNREADABLE_TIMEOUT);
-        Batch { archive: self.archive, handle, hub, bundles, state, now, gives_up, progress: Progress::default() }
+        let accepts_losses = self.unreadable_since.is_some_and(|since| since.elapsed() > UNREADABLE_TIMEOUT);
+        Batch {
+            archive: self.archive,
+            handle,
+            hub,
+            bundles,
+            state,
+            now,
+            accepts_losses,
+            progress: SharedProgress::default(),
+        }
     }
 
     /// Writes some of the pending uploads. An unreadable upload is skipped and not counted as lost, because it is
@@ -306,7 +316,7 @@ impl<'a> Term<'a> {
         let mut written = stream::iter(writes).buffered(PARALLEL_JOBS).boxed();
 
         // Results arrive in the order of `jobs`, so the mark never passes an unwritten job.
-        let mut members = Members::new();
+        let mut members = MembersByArray::new();
         let mut bytes = 0;
         let mut through = None;
         let mut losses = 0;
@@ -334,7 +344,7 @@ impl<'a> Term<'a> {
         losses += self.commit(batch, members, through).await?;
 
         // Keep the expired timer while losses continue, so that later batches do not wait for the same dead nodes.
-        if losses == 0 || !batch.gives_up {
+        if losses == 0 || !batch.accepts_losses {
             self.unreadable_since = None;
         }
         Ok(())
@@ -344,7 +354,7 @@ impl<'a> Term<'a> {
     async fn commit(
         &self,
         batch: &Batch<'_>,
-        members: Members,
+        members: MembersByArray,
         through: Option<Position>,
     ) -> Result<u64, Interruption> {
         let Some(through) = through else { return Ok(0) };

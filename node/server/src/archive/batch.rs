@@ -28,11 +28,11 @@ use tonic::{Code, Status};
 
 use super::{
     Archive,
-    keys::USED,
+    keys::MARKER_SUFFIX,
     pack::{self, Member, Task},
     record::Header,
     recording::Recording,
-    unusable,
+    store_error,
 };
 use crate::{describe, error};
 
@@ -68,26 +68,26 @@ pub struct Batch<'a> {
     pub state: State,
     pub now: Millis,
     /// Whether unreadable logs and bundles count as lost instead of interrupting the batch.
-    pub gives_up: bool,
-    pub progress: Progress,
+    pub accepts_losses: bool,
+    pub progress: SharedProgress,
 }
 
 /// State shared by the concurrent writes of a batch.
-pub struct Progress {
+pub struct SharedProgress {
     /// How many logs and bundles were lost, and are not in the ledger yet.
     pub losses: AtomicU64,
     objects: Semaphore,
     large_object: Mutex<()>,
 }
 
-impl Default for Progress {
+impl Default for SharedProgress {
     fn default() -> Self {
         Self { losses: AtomicU64::new(0), objects: Semaphore::new(PARALLEL_OBJECTS), large_object: Mutex::new(()) }
     }
 }
 
 /// Tasks that wait for their packs, by array.
-pub type Members = BTreeMap<JobId, Vec<Member>>;
+pub type MembersByArray = BTreeMap<JobId, Vec<Member>>;
 
 impl Batch<'_> {
     /// Writes a job and its outputs. For a task, returns its array and the parts that the caller must write to a pack.
@@ -97,29 +97,29 @@ impl Batch<'_> {
         let job = job.ok_or_else(|| error::internal("an ended job is missing from the state"))?;
         self.check_may_overwrite(id, &job).await?;
 
-        let of_array = state.task(id);
+        let array_and_number = state.task(id);
         let outputs = state.array(id).is_none().then(|| state.outputs(id, None).next()).flatten();
         let outputs = outputs.filter(|output| output.task != Some(2) || !hodei_state::armed!("bug::task-not-archived"));
         let uploads = state.job_files(id).map(|files| files.bundles).unwrap_or_default();
         let uploads = uploads.iter().filter_map(|digest| Some(files::bundle(&state.bundle(digest)?.info))).collect();
 
         let mut task = Task {
-            number: of_array.map_or(0, |(_, number)| number),
+            number: array_and_number.map_or(0, |(_, number)| number),
             has_succeeded: job.state() == JobState::Succeeded,
             finished_at_ms: job.finished_at_ms.unsigned_abs(),
             outputs: outputs.map(|output| files::bundle(&output.bundle)),
-            is_whole: true,
+            is_complete: true,
             ..Task::default()
         };
 
         // A task's small outputs go into the pack. All other outputs become separate objects.
         let mut packed_outputs = None;
         if let Some(info) = outputs.map(|output| output.bundle) {
-            if of_array.is_some() && info.size <= MAX_MEMBER_BYTES as u64 {
-                packed_outputs = self.small_bundle(info, id).await?;
-                task.is_whole = packed_outputs.is_some();
+            if array_and_number.is_some() && info.size <= MAX_MEMBER_BYTES as u64 {
+                packed_outputs = self.read_small_bundle(info, id).await?;
+                task.is_complete = packed_outputs.is_some();
             } else {
-                task.is_whole = self.bundle(info).await?;
+                task.is_complete = self.bundle(info).await?;
             }
         }
 
@@ -135,14 +135,14 @@ impl Batch<'_> {
 
         // A record that does not go into a pack is streamed to a separate object.
         let is_large = record.len() > MAX_MEMBER_BYTES;
-        if is_large || of_array.is_none() {
+        if is_large || array_and_number.is_none() {
             let first = Bytes::from(std::mem::take(&mut record));
-            let has_more = !recording.is_over();
+            let has_more = !recording.is_finished();
             self.write(&self.archive.keys().job(id), frames(first, &mut recording), has_more).await?;
         }
 
-        task.is_whole &= recording.incomplete == 0;
-        Ok(of_array.map(|(array, _)| (array, Member { task, record: record.into(), outputs: packed_outputs })))
+        task.is_complete &= recording.incomplete == 0;
+        Ok(array_and_number.map(|(array, _)| (array, Member { task, record: record.into(), outputs: packed_outputs })))
     }
 
     /// Fails with [`Interruption::AlreadyArchived`] if the archive has a record with this id that must be kept.
@@ -162,7 +162,7 @@ impl Batch<'_> {
 
         let job_or_array = state.task(id).map_or(id, |(array, _)| array);
         if let Some(submitted_at) = state.job(job_or_array).map(|job| job.submitted_at)
-            && self.archive.is_taken(job, [id, job_or_array], submitted_at).await?
+            && self.archive.belongs_to_other_user(job, [id, job_or_array], submitted_at).await?
         {
             tracing::warn!(%id, "a job is not archived, because the archive has another user's job under its id");
             return Err(Interruption::AlreadyArchived);
@@ -172,10 +172,10 @@ impl Batch<'_> {
 
     /// Writes a pack for each array. This acquires no permit, because the writes that hold the permits are not polled
     /// until it returns.
-    pub async fn packs(&self, members: Members) -> Result<(), Interruption> {
+    pub async fn packs(&self, members: MembersByArray) -> Result<(), Interruption> {
         for (array, members) in members {
             let (name, content) = pack::encode(array, members);
-            self.write_now(&self.archive.keys().pack(&name), stream::iter([Ok(content)]).boxed()).await?;
+            self.write_without_permit(&self.archive.keys().pack(&name), stream::iter([Ok(content)]).boxed()).await?;
         }
         Ok(())
     }
@@ -189,15 +189,15 @@ impl Batch<'_> {
         }
 
         let pieces = self.bundles.read(vec![Span::whole(info, None)]).map_err(Interruption::Failed);
-        let _turn = self.turn(info.size > MAX_SMALL_OBJECT_BYTES).await;
+        let _permit = self.acquire_permit(info.size > MAX_SMALL_OBJECT_BYTES).await;
         let store = self.archive.store()?;
         let unreadable = match self.upload(&key, pieces.boxed()).await? {
             Ok(sent) if sent == expected => {
-                store.read_back(&key, sent).await.map_err(unusable)?;
+                store.read_back(&key, sent).await.map_err(store_error)?;
                 return Ok(true);
             }
             Ok(_) => {
-                store.delete(&key).await.map_err(unusable)?;
+                store.delete(&key).await.map_err(store_error)?;
                 error::unavailable(WRONG_DIGEST)
             }
             Err(Interruption::Failed(status)) => status,
@@ -208,26 +208,26 @@ impl Batch<'_> {
 
     /// Returns whether the archive already has a bundle, and if so renews its marker.
     async fn reuse(&self, key: &str, expected: Sum) -> Result<bool, Status> {
-        let _turn = self.turn(false).await;
+        let _permit = self.acquire_permit(false).await;
         let store = self.archive.store()?;
-        if store.size(key).await.map_err(unusable)? != Some(expected.bytes) {
+        if store.size(key).await.map_err(store_error)? != Some(expected.bytes) {
             return Ok(false);
         }
 
         // A bundle without a marker may never have been verified.
-        if store.size(&format!("{key}{USED}")).await.map_err(unusable)?.is_none() {
-            store.read_back(key, expected).await.map_err(unusable)?;
+        if store.size(&format!("{key}{MARKER_SUFFIX}")).await.map_err(store_error)?.is_none() {
+            store.read_back(key, expected).await.map_err(store_error)?;
         }
         self.mark_used(key).await.map(|()| true)
     }
 
     /// Keeps an object from expiring before the jobs of this batch.
     pub async fn mark_used(&self, key: &str) -> Result<(), Status> {
-        self.archive.store()?.put(&format!("{key}{USED}"), Bytes::new()).await.map_err(unusable)
+        self.archive.store()?.put(&format!("{key}{MARKER_SUFFIX}"), Bytes::new()).await.map_err(store_error)
     }
 
     /// Reads a small bundle into memory; `None` if it is lost. After a restore, the bundle is read from the archive.
-    async fn small_bundle(&self, info: BundleInfo, task: JobId) -> Result<Option<Bytes>, Interruption> {
+    async fn read_small_bundle(&self, info: BundleInfo, task: JobId) -> Result<Option<Bytes>, Interruption> {
         let pieces: Result<Vec<Bytes>, _> = self.bundles.read(vec![Span::whole(info, Some(task))]).try_collect().await;
         match pieces.map(|pieces| pieces.concat()) {
             Ok(bytes) if hodei_common::sha256(&bytes) == info.digest => Ok(Some(bytes.into())),
@@ -242,8 +242,8 @@ impl Batch<'_> {
     }
 
     /// Counts a loss, or interrupts the batch if the data may still become readable.
-    pub fn accept_loss(&self, what: &str, is_lasting: bool) -> Result<(), Interruption> {
-        if !is_lasting && !self.gives_up {
+    pub fn accept_loss(&self, what: &str, is_permanent: bool) -> Result<(), Interruption> {
+        if !is_permanent && !self.accepts_losses {
             return Err(Interruption::Unreadable(format!("cannot read {what}")));
         }
 
@@ -253,32 +253,32 @@ impl Batch<'_> {
     }
 
     /// Waits until another object may be written. The permit lasts until the result is dropped.
-    async fn turn(&self, is_large: bool) -> impl Send {
+    async fn acquire_permit(&self, is_large: bool) -> impl Send {
         let large = if is_large { Some(self.progress.large_object.lock().await) } else { None };
         (large, self.progress.objects.acquire().await)
     }
 
     async fn write(&self, key: &str, content: Content<'_>, is_large: bool) -> Result<(), Interruption> {
-        let _turn = self.turn(is_large).await;
-        self.write_now(key, content).await
+        let _permit = self.acquire_permit(is_large).await;
+        self.write_without_permit(key, content).await
     }
 
-    async fn write_now(&self, key: &str, content: Content<'_>) -> Result<(), Interruption> {
+    async fn write_without_permit(&self, key: &str, content: Content<'_>) -> Result<(), Interruption> {
         let sent = self.upload(key, content).await??;
-        Ok(self.archive.store()?.read_back(key, sent).await.map_err(unusable)?)
+        Ok(self.archive.store()?.read_back(key, sent).await.map_err(store_error)?)
     }
 
     /// The outer error comes from the store, and the inner error from reading `content`.
     async fn upload(&self, key: &str, content: Content<'_>) -> Result<Result<Sum, Interruption>, Status> {
         let mut interruption = None;
-        let pieces = content.map_err(|why| {
-            interruption = Some(why);
+        let pieces = content.map_err(|reason| {
+            interruption = Some(reason);
             "the content cannot be read".to_owned()
         });
         let sent = self.archive.store()?.put_stream(key, pieces.boxed()).await;
         match interruption {
             Some(interruption) => Ok(Err(interruption)),
-            None => sent.map(Ok).map_err(unusable),
+            None => sent.map(Ok).map_err(store_error),
         }
     }
 }

@@ -21,51 +21,55 @@ fn placed(bundle: &v1::Bundle, owner: JobId, folder: String) -> PlacedBundle {
 
 impl Archive {
     /// The output bundles of a job or an array or, if `inputs` is set, its input bundles, in unpacking order.
-    /// `may_take` says whether this job may use the outputs of another job.
+    /// `may_use` says whether this job may use the outputs of another job.
     ///
     /// # Errors
     /// The store cannot be read, or an object is damaged.
     pub async fn bundles_of(
         &self,
-        found: &ArchivedJob,
+        archived: &ArchivedJob,
         inputs: bool,
-        may_take: impl Fn(&v1::Job) -> bool,
+        may_use: impl Fn(&v1::Job) -> bool,
     ) -> Result<Vec<PlacedBundle>, Status> {
         if !inputs {
-            return self.outputs(found, &may_take).await;
+            return self.outputs(archived, &may_use).await;
         }
 
-        let mut all: Vec<_> = found.uploads.iter().map(|upload| placed(upload, found.id, String::new())).collect();
-        let files = found.job.spec.as_ref().and_then(|spec| spec.files.as_ref());
+        let mut bundles: Vec<_> =
+            archived.uploads.iter().map(|upload| placed(upload, archived.id, String::new())).collect();
+        let files = archived.job.spec.as_ref().and_then(|spec| spec.files.as_ref());
         for (input, position) in files.map_or(&[][..], |files| &files.inputs).iter().zip(0..) {
             let Ok(id) = input.job_id.parse() else { continue };
-            let Some(upstream) = self.job(id).await?.filter(|upstream| may_take(&upstream.job)) else { continue };
-            for output in self.outputs(&upstream, &may_take).await? {
+            let Some(upstream) = self.job(id).await?.filter(|upstream| may_use(&upstream.job)) else { continue };
+            for output in self.outputs(&upstream, &may_use).await? {
                 let folder = format!("{}/{}", input.to, output.folder).trim_matches('/').to_owned();
-                all.push(PlacedBundle { folder, pattern: input.path.clone(), input: Some(position), ..output });
+                bundles.push(PlacedBundle { folder, pattern: input.path.clone(), input: Some(position), ..output });
             }
         }
-        Ok(all)
+        Ok(bundles)
     }
 
     async fn outputs(
         &self,
-        found: &ArchivedJob,
-        may_take: &impl Fn(&v1::Job) -> bool,
+        archived: &ArchivedJob,
+        may_use: &impl Fn(&v1::Job) -> bool,
     ) -> Result<Vec<PlacedBundle>, Status> {
-        let mut all: Vec<_> = found.outputs.iter().map(|bundle| placed(bundle, found.id, String::new())).collect();
-        if found.job.array.is_some() {
+        let mut bundles: Vec<_> =
+            archived.outputs.iter().map(|bundle| placed(bundle, archived.id, String::new())).collect();
+        if archived.job.array.is_some() {
             // The archive may have another user's array under the id of the retried array.
-            let retried = OptionFuture::from(found.retry_of().map(|id| self.own_object(id))).await.transpose()?;
-            let retry_of = retried.flatten().filter(|retried| may_take(&retried.job)).map(|retried| retried.id);
+            let retried =
+                OptionFuture::from(archived.retry_of().map(|id| self.open_standalone(id))).await.transpose()?;
+            let retry_of = retried.flatten().filter(|retried| may_use(&retried.job)).map(|retried| retried.id);
 
-            let mut tasks = self.tasks(found.id, retry_of, 0..=u32::MAX).await?;
+            let mut tasks = self.tasks(archived.id, retry_of, 0..=u32::MAX).await?;
             while let Some(task) = tasks.next().await? {
                 let entry = task.entry();
-                all.extend(entry.outputs.iter().map(|bundle| placed(bundle, task.array(), entry.number.to_string())));
+                bundles
+                    .extend(entry.outputs.iter().map(|bundle| placed(bundle, task.array(), entry.number.to_string())));
             }
         }
-        Ok(all)
+        Ok(bundles)
     }
 
     /// Finds a bundle, as a separate object or inside a pack. `owner` is the job, task or array that it belongs to.
@@ -76,7 +80,7 @@ impl Archive {
         }
 
         // A concurrent search may fill the cache while this one waits for the lock.
-        let _one_at_a_time = self.0.searching.lock().await;
+        let _one_at_a_time = self.0.search_lock.lock().await;
         if let Some(extent) = cached() {
             return Ok(Some(extent));
         }

@@ -21,9 +21,9 @@ use tonic::Status;
 
 use super::{
     Archive,
-    keys::{BUNDLES, JOBS, TASKS, USED, stem},
+    keys::{BUNDLES, JOBS, MARKER_SUFFIX, TASKS, stem},
     pack::PackObject,
-    unusable,
+    store_error,
 };
 
 const CLOCK_INTERVAL: Duration = Duration::from_secs(600);
@@ -36,11 +36,11 @@ pub const REFERENCE_GRACE_PERIOD_MS: u64 = 2 * 86_400_000;
 pub async fn run(archive: &Archive, handle: &Handle) {
     loop {
         sleep(CLOCK_INTERVAL).await;
-        let undeleted = step(archive, handle).await.err().map(|status| status.message().to_owned());
-        if let Some(why) = &undeleted {
-            tracing::warn!(why, "cannot delete expired objects of the archive");
+        let delete_error = step(archive, handle).await.err().map(|status| status.message().to_owned());
+        if let Some(reason) = &delete_error {
+            tracing::warn!(why = reason, "cannot delete expired objects of the archive");
         }
-        archive.0.status.lock().undeleted = undeleted;
+        archive.0.status.lock().delete_error = delete_error;
     }
 }
 
@@ -94,7 +94,8 @@ impl Sweep<'_> {
         for shard in 0..=u8::MAX {
             let objects = self.list(JOBS, shard).await?;
             let state = (self.state)();
-            let (markers, jobs): (Vec<_>, Vec<_>) = objects.iter().partition(|object| object.name.ends_with(USED));
+            let (markers, jobs): (Vec<_>, Vec<_>) =
+                objects.iter().partition(|object| object.name.ends_with(MARKER_SUFFIX));
             let (stale, fresh): (Vec<_>, Vec<_>) = markers.into_iter().partition(|marker| self.is_stale(marker));
             let used: HashSet<_> = fresh.into_iter().map(|marker| stem(&marker.name)).collect();
 
@@ -119,7 +120,7 @@ impl Sweep<'_> {
     }
 
     async fn spare(&mut self, id: JobId) -> Result<(), Status> {
-        let Some(job) = self.archive.own_object(id).await? else { return Ok(()) };
+        let Some(job) = self.archive.open_standalone(id).await? else { return Ok(()) };
         self.spared_jobs.extend(self.archive.lineage(id, job.retry_of()).await?);
         self.spared_bundles.extend(job.uploads.into_iter().chain(job.outputs).map(|bundle| bundle.digest));
         Ok(())
@@ -130,19 +131,19 @@ impl Sweep<'_> {
         let objects = self.list(TASKS, shard).await?;
         let state = (self.state)();
 
-        let mut stays = HashMap::new();
+        let mut kept_arrays = HashMap::new();
         let mut expired = Vec::new();
         let old: Vec<_> =
-            objects.iter().filter(|it| it.modified_ms < self.cutoff_ms).filter_map(PackObject::of).collect();
+            objects.iter().filter(|object| object.modified_ms < self.cutoff_ms).filter_map(PackObject::of).collect();
         for object in old {
             let array = object.name.array;
-            let is_kept = match stays.get(&array) {
+            let is_kept = match kept_arrays.get(&array) {
                 Some(is_kept) => *is_kept,
                 None => {
                     is_needed(&state, array) || self.archive.object(self.archive.keys().job(array)).await?.is_some()
                 }
             };
-            stays.insert(array, is_kept);
+            kept_arrays.insert(array, is_kept);
 
             if is_kept {
                 let pack = self.archive.pack(&object).await?;
@@ -158,7 +159,8 @@ impl Sweep<'_> {
     async fn bundles(&self, shard: u8) -> Result<(), Status> {
         let objects = self.list(BUNDLES, shard).await?;
         let state = (self.state)();
-        let used: HashSet<_> = objects.iter().filter(|it| !self.is_stale(it)).map(|it| stem(&it.name)).collect();
+        let used: HashSet<_> =
+            objects.iter().filter(|object| !self.is_stale(object)).map(|object| stem(&object.name)).collect();
         let is_expired = |object: &&Object| {
             let name = stem(&object.name);
             let is_unknown = files::digest(name, "digest").is_ok_and(|digest| state.bundle(&digest).is_none());
@@ -175,7 +177,7 @@ impl Sweep<'_> {
     }
 
     async fn list(&self, kind: &str, shard: u8) -> Result<Vec<Object>, Status> {
-        self.archive.store()?.list(&self.archive.keys().shard(kind, shard)).await.map_err(unusable)
+        self.archive.store()?.list(&self.archive.keys().shard(kind, shard)).await.map_err(store_error)
     }
 }
 

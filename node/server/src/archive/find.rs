@@ -23,7 +23,7 @@ use super::{
     keys::PackName,
     pack::{Pack, PackObject, Task},
     record::{self, Header},
-    unusable,
+    store_error,
 };
 
 /// No frame that a node writes is larger.
@@ -34,7 +34,7 @@ const MAX_LINEAGE: usize = 1_000;
 const MIN_PACK_WEIGHT: usize = 256;
 /// An id whose timestamp is this close to its submission cannot have been used before, because the state would still
 /// have the earlier job's tombstone.
-const NEW_ID_MS: u64 = 600_000;
+const FRESH_ID_WINDOW_MS: u64 = 600_000;
 
 /// A job as it was when it was archived.
 pub struct ArchivedJob {
@@ -98,7 +98,7 @@ impl Archive {
     /// # Errors
     /// The store cannot be read, or the object is damaged.
     pub async fn job(&self, id: JobId) -> Result<Option<ArchivedJob>, Status> {
-        if let Some(job) = self.own_object(id).await? {
+        if let Some(job) = self.open_standalone(id).await? {
             return Ok(Some(job));
         }
 
@@ -125,20 +125,25 @@ impl Archive {
     pub async fn unseen_run(&self, state: &State, id: JobId) -> Option<ArchivedJob> {
         let owner = state.job(id).filter(|_| state.may_have_run_unseen(id))?.owner.user()?;
         let restored_at = state.cluster()?.recovered_at?;
-        let found = timeout(OPTIONAL_READ_TIMEOUT, self.job(id)).await.ok()?.ok()??;
+        let archived = timeout(OPTIONAL_READ_TIMEOUT, self.job(id)).await.ok()?.ok()??;
 
-        let is_same = found.job.submitted_by.as_ref().is_some_and(|by| by.id == owner.to_string());
-        (is_same && found.job.finished_at_ms.unsigned_abs() <= restored_at.0).then_some(found)
+        let is_same = archived.job.submitted_by.as_ref().is_some_and(|by| by.id == owner.to_string());
+        (is_same && archived.job.finished_at_ms.unsigned_abs() <= restored_at.0).then_some(archived)
     }
 
     /// Whether the archive has another user's job under one of `ids`, the ids of `job` and its array. This can happen
     /// because clients choose ids, and the state forgets the ids of removed jobs.
-    pub(super) async fn is_taken(&self, job: &v1::Job, ids: [JobId; 2], submitted_at: Millis) -> Result<bool, Status> {
+    pub(super) async fn belongs_to_other_user(
+        &self,
+        job: &v1::Job,
+        ids: [JobId; 2],
+        submitted_at: Millis,
+    ) -> Result<bool, Status> {
         let owner = |job: &v1::Job| job.submitted_by.as_ref().map(|by| by.id.clone());
-        let is_new = |id: &JobId| submitted_at.0.abs_diff((id.0 >> 80) as u64) < NEW_ID_MS;
+        let is_new = |id: &JobId| submitted_at.0.abs_diff((id.0 >> 80) as u64) < FRESH_ID_WINDOW_MS;
 
         for id in BTreeSet::from(ids).into_iter().filter(|id| !is_new(id)) {
-            if self.job(id).await?.is_some_and(|found| owner(&found.job) != owner(job)) {
+            if self.job(id).await?.is_some_and(|archived| owner(&archived.job) != owner(job)) {
                 return Ok(true);
             }
         }
@@ -158,17 +163,17 @@ impl Archive {
         self.tasks(array, retry_of, number..=number).await?.next_job().await
     }
 
-    /// Up to `most` tasks of an archived array, starting at number `from`. Tasks that never started have no record.
+    /// Up to `limit` tasks of an archived array, starting at number `from`. Tasks that never started have no record.
     ///
     /// # Errors
     /// As [`Archive::job`].
-    pub async fn task_page(&self, array: &ArchivedJob, from: u32, most: usize) -> Result<Vec<(u32, v1::Job)>, Status> {
+    pub async fn task_page(&self, array: &ArchivedJob, from: u32, limit: usize) -> Result<Vec<(u32, v1::Job)>, Status> {
         let mut tasks = self.tasks(array.id, array.retry_of(), from..=u32::MAX).await?;
         let mut jobs = Vec::new();
-        while jobs.len() < most
+        while jobs.len() < limit
             && let Some(task) = tasks.next().await?
         {
-            jobs.extend(task.open(self).await?.map(|found| (task.entry().number, found.job)));
+            jobs.extend(task.open(self).await?.map(|archived| (task.entry().number, archived.job)));
         }
         Ok(jobs)
     }
@@ -192,9 +197,10 @@ impl Archive {
     pub(super) async fn lineage(&self, array: JobId, mut retry_of: Option<JobId>) -> Result<Vec<JobId>, Status> {
         let mut arrays = vec![array];
         while let Some(id) = retry_of.filter(|_| arrays.len() < MAX_LINEAGE) {
-            let earlier = self.own_object(id).await?;
+            let earlier = self.open_standalone(id).await?;
             // If all tasks have succeeded, a retry runs all of them again.
-            let has_failures = |earlier: &ArchivedJob| earlier.job.array.iter().any(|it| it.succeeded < it.tasks);
+            let has_failures =
+                |earlier: &ArchivedJob| earlier.job.array.iter().any(|array| array.succeeded < array.tasks);
             let Some(earlier) = earlier.filter(has_failures) else { break };
             arrays.push(id);
             retry_of = earlier.retry_of();
@@ -203,7 +209,7 @@ impl Archive {
     }
 
     /// Opens a job whose record is a separate object rather than part of a pack.
-    pub(super) async fn own_object(&self, id: JobId) -> Result<Option<ArchivedJob>, Status> {
+    pub(super) async fn open_standalone(&self, id: JobId) -> Result<Option<ArchivedJob>, Status> {
         match self.object(self.keys().job(id)).await? {
             Some(extent) => self.open(id, extent).await.map(Some),
             None => Ok(None),
@@ -213,7 +219,7 @@ impl Archive {
     async fn open(&self, id: JobId, unread: Extent) -> Result<ArchivedJob, Status> {
         let mut logs = Frames { archive: self.clone(), unread, buffer: Bytes::new() };
         let header = record::decode_header(&logs.next().await?.unwrap_or_default());
-        let Header { job, uploads, outputs } = header.map_err(|why| damaged(&logs.unread.key, why))?;
+        let Header { job, uploads, outputs } = header.map_err(|reason| damaged(&logs.unread.key, reason))?;
         if job.id != id.to_string() {
             return Err(damaged(&logs.unread.key, format!("it has job {} in place of {id}", job.id)));
         }
@@ -222,7 +228,7 @@ impl Archive {
 
     /// The packs of all arrays whose ids have the same timestamp as `id`, ordered by their first task.
     pub(super) async fn packs_near(&self, id: JobId) -> Result<Vec<PackObject>, Status> {
-        let listed = self.store()?.list(&self.keys().packs(id)).await.map_err(unusable)?;
+        let listed = self.store()?.list(&self.keys().packs(id)).await.map_err(store_error)?;
         let mut packs: Vec<_> = listed.iter().filter_map(PackObject::of).collect();
         packs.sort_by_key(|pack| pack.name.first);
         Ok(packs)
@@ -233,8 +239,8 @@ impl Archive {
             return Ok(pack);
         }
 
-        let index = self.store()?.get_range(&object.key, 0..object.name.index_bytes).await.map_err(unusable)?;
-        let pack = Arc::new(Pack::decode(object.clone(), &index).map_err(|why| damaged(&object.key, why))?);
+        let index = self.store()?.get_range(&object.key, 0..object.name.index_bytes).await.map_err(store_error)?;
+        let pack = Arc::new(Pack::decode(object.clone(), &index).map_err(|reason| damaged(&object.key, reason))?);
         self.0.packs.put(object.key.clone(), pack.clone(), pack.tasks.len().max(MIN_PACK_WEIGHT));
         Ok(pack)
     }
@@ -265,14 +271,14 @@ impl PackedTask {
     pub async fn open(&self, archive: &Archive) -> Result<Option<ArchivedJob>, Status> {
         match self.pack.record(self.entry()) {
             Some(extent) => archive.open(self.id(), extent).await.map(Some),
-            None => archive.own_object(self.id()).await,
+            None => archive.open_standalone(self.id()).await,
         }
     }
 
     /// Chooses among duplicates: the highest value wins. A task is in several packs if a leader repeated a batch, or if
     /// the task ran again after a restore.
-    fn rank(&self) -> (Reverse<usize>, u64, bool) {
-        (Reverse(self.age), self.entry().finished_at_ms, self.entry().is_whole)
+    fn precedence(&self) -> (Reverse<usize>, u64, bool) {
+        (Reverse(self.age), self.entry().finished_at_ms, self.entry().is_complete)
     }
 }
 
@@ -305,8 +311,10 @@ impl Tasks {
             let pack = self.archive.pack(&object).await?;
             for (position, entry) in pack.tasks.iter().enumerate() {
                 let task = PackedTask { pack: pack.clone(), position, age };
-                let counts = self.numbers.contains(&entry.number) && (age == 0 || entry.has_succeeded);
-                if counts && self.pending.get(&entry.number).is_none_or(|other| other.rank() < task.rank()) {
+                let is_eligible = self.numbers.contains(&entry.number) && (age == 0 || entry.has_succeeded);
+                if is_eligible
+                    && self.pending.get(&entry.number).is_none_or(|other| other.precedence() < task.precedence())
+                {
                     self.pending.insert(entry.number, task);
                 }
             }

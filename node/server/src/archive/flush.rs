@@ -63,26 +63,30 @@ impl Flusher {
     ///
     /// # Errors
     /// No leader has finished it in time. `Unimplemented`: the leader runs a release before 0.7.0.
-    pub async fn flush(&self, request: FlushArchiveRequest, by: Instant) -> Result<FlushArchiveResponse, Status> {
+    pub async fn flush(&self, request: FlushArchiveRequest, deadline: Instant) -> Result<FlushArchiveResponse, Status> {
         let leadership = *self.handle.leadership().borrow();
         let Leadership::Following { leader: Some(leader) } = leadership else {
-            return self.flush_here(request, by).await;
+            return self.flush_here(request, deadline).await;
         };
 
         let channel = self.dialer.channel(leader).ok_or_else(|| error::unavailable("cannot reach the leader"))?;
         let mut request = tonic::Request::new(request);
-        request.set_timeout(by.saturating_duration_since(Instant::now()));
+        request.set_timeout(deadline.saturating_duration_since(Instant::now()));
 
         let mut client = PeerServiceClient::new(channel);
-        let answer = timeout_at(by, client.flush_archive(request)).await.map_err(|_| timed_out())?;
-        Ok(answer?.into_inner())
+        let response = timeout_at(deadline, client.flush_archive(request)).await.map_err(|_| timed_out())?;
+        Ok(response?.into_inner())
     }
 
     /// The leader's part of [`Flusher::flush`].
     ///
     /// # Errors
     /// This node does not lead, or the batch takes too long.
-    pub async fn flush_here(&self, request: FlushArchiveRequest, by: Instant) -> Result<FlushArchiveResponse, Status> {
+    pub async fn flush_here(
+        &self,
+        request: FlushArchiveRequest,
+        deadline: Instant,
+    ) -> Result<FlushArchiveResponse, Status> {
         if !matches!(*self.handle.leadership().borrow(), Leadership::Leading { .. }) {
             return Err(error::unavailable("this node is not the leader"));
         }
@@ -91,14 +95,14 @@ impl Flusher {
         };
 
         let flush = archive.0.flushes.request();
-        if request.fail_fast && archive.status().trouble.is_some() {
+        if request.fail_fast && archive.status().failure.is_some() {
             // Leave the caller time to continue without the archive.
-            let time_left = by.saturating_duration_since(Instant::now());
+            let time_left = deadline.saturating_duration_since(Instant::now());
             let _ = timeout(RECOVERY_TIMEOUT.min(time_left / 2), flush).await;
         } else {
-            timeout_at(by, flush).await.map_err(|_| timed_out())?;
+            timeout_at(deadline, flush).await.map_err(|_| timed_out())?;
         }
-        Ok(FlushArchiveResponse { error: archive.status().trouble.map(|(why, _)| why) })
+        Ok(FlushArchiveResponse { error: archive.status().failure.map(|(reason, _)| reason) })
     }
 }
 

@@ -11,8 +11,8 @@ pub const JOBS: &str = "jobs";
 pub const TASKS: &str = "tasks";
 pub const BUNDLES: &str = "bundles";
 /// The suffix that turns an object's key into the key of its marker.
-pub const USED: &str = ".used";
-const RECORDS: &str = ".jsonl.zst";
+pub const MARKER_SUFFIX: &str = ".used";
+const RECORD_SUFFIX: &str = ".jsonl.zst";
 
 #[derive(Clone, Copy)]
 pub struct Keys(pub ClusterId);
@@ -27,7 +27,7 @@ impl Keys {
     }
 
     pub fn job(self, job: JobId) -> String {
-        format!("{}/{job}{RECORDS}", self.shard(JOBS, job.0 as u8))
+        format!("{}/{job}{RECORD_SUFFIX}", self.shard(JOBS, job.0 as u8))
     }
 
     /// `digest` is in hex.
@@ -67,7 +67,7 @@ impl PackName {
     pub fn read(key: &str) -> Option<Self> {
         let parts: Vec<_> = stem(key).split('_').collect();
         let [array, first, last, index_bytes, hash] = parts[..] else { return None };
-        key.ends_with(RECORDS).then_some(Self {
+        key.ends_with(RECORD_SUFFIX).then_some(Self {
             array: array.parse().ok()?,
             first: first.parse().ok()?,
             last: last.parse().ok()?,
@@ -88,7 +88,7 @@ impl PackName {
 impl fmt::Display for PackName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { array, first, last, index_bytes, hash } = self;
-        write!(f, "{array}_{first}_{last}_{index_bytes}_{hash:016x}{RECORDS}")
+        write!(f, "{array}_{first}_{last}_{index_bytes}_{hash:016x}{RECORD_SUFFIX}")
     }
 }
 

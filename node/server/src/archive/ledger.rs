@@ -4,7 +4,7 @@ use hodei_state::State;
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
-use super::{Archive, damaged, unusable};
+use super::{Archive, damaged, store_error};
 use crate::error;
 
 /// Times are Unix milliseconds.
@@ -24,14 +24,18 @@ impl Archive {
     /// an unmounted share, and writes would end up on the node's own disk.
     pub(super) async fn ledger(&self, must_exist: bool) -> Result<Option<Ledger>, Status> {
         let key = self.keys().ledger();
-        let Some(text) = self.store()?.get(&key).await.map_err(unusable)? else {
+        let Some(text) = self.store()?.get(&key).await.map_err(store_error)? else {
             let to = self.0.config.place.to.trim_end_matches('/');
-            let why = "is the store mounted, and do all nodes share it? To start anew, configure another location";
-            return if must_exist { Err(unusable(format!("{to}/{key} has disappeared; {why}"))) } else { Ok(None) };
+            let reason = "is the store mounted, and do all nodes share it? To start anew, configure another location";
+            return if must_exist {
+                Err(store_error(format!("{to}/{key} has disappeared; {reason}")))
+            } else {
+                Ok(None)
+            };
         };
 
         let ledger: Ledger =
-            toml::from_str(&String::from_utf8_lossy(&text)).map_err(|why| damaged(&key, why.message()))?;
+            toml::from_str(&String::from_utf8_lossy(&text)).map_err(|reason| damaged(&key, reason.message()))?;
         self.0.status.lock().incomplete = ledger.incomplete;
         Ok(Some(ledger))
     }
@@ -57,7 +61,7 @@ impl Archive {
 
         if before != Some(ledger) {
             let text = toml::to_string(&ledger).map_err(error::internal)?;
-            self.store()?.put(&self.keys().ledger(), text.into()).await.map_err(unusable)?;
+            self.store()?.put(&self.keys().ledger(), text.into()).await.map_err(store_error)?;
             self.0.status.lock().incomplete = ledger.incomplete;
         }
         Ok(ledger)

@@ -44,7 +44,7 @@ use tokio::sync::OnceCell;
 use tonic::Status;
 
 pub use self::{archiver::Archiver, find::ArchivedJob, flush::Flusher};
-use self::{flush::Flushes, keys::Keys, pack::Pack, recent::Recent};
+use self::{flush::Flushes, keys::Keys, pack::Pack, recent::LruCache};
 use crate::{config::archive::ArchiveConfig, error};
 
 /// How long to wait for the archive before falling back to the nodes, for a job that is still in the state.
@@ -67,12 +67,12 @@ struct Inner {
     /// Wrong credentials fail each use of the archive, not the node's start.
     store: Result<Store, String>,
     /// Cached blocks by object key, object size and block offset. Concurrent readers of a block share one request.
-    blocks: Recent<(String, u64, u64), Arc<OnceCell<Bytes>>>,
-    packs: Recent<String, Arc<Pack>>,
+    blocks: LruCache<(String, u64, u64), Arc<OnceCell<Bytes>>>,
+    packs: LruCache<String, Arc<Pack>>,
     /// Cached locations of bundles, by digest.
-    bundles: Recent<String, Extent>,
+    bundles: LruCache<String, Extent>,
     /// Held while searching for a bundle, so that parallel reads of one pack list the store only once.
-    searching: tokio::sync::Mutex<()>,
+    search_lock: tokio::sync::Mutex<()>,
     status: Mutex<ArchiveStatus>,
     flushes: Flushes,
     /// Held while the ledger is changed.
@@ -83,9 +83,9 @@ struct Inner {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ArchiveStatus {
     /// The latest error from archiving or checking the store, and when the consecutive failures began.
-    pub trouble: Option<(String, Instant)>,
+    pub failure: Option<(String, Instant)>,
     /// Why expired objects could not be deleted.
-    pub undeleted: Option<String>,
+    pub delete_error: Option<String>,
     /// How many logs and bundles were lost before they could be archived.
     pub incomplete: u64,
 }
@@ -122,10 +122,10 @@ impl Archive {
             store: open(&config.place),
             config,
             keys: Keys(cluster),
-            blocks: Recent::new(MAX_CACHED_BYTES),
-            packs: Recent::new(MAX_CACHED_TASKS),
-            bundles: Recent::new(MAX_CACHED_BUNDLES),
-            searching: tokio::sync::Mutex::default(),
+            blocks: LruCache::new(MAX_CACHED_BYTES),
+            packs: LruCache::new(MAX_CACHED_TASKS),
+            bundles: LruCache::new(MAX_CACHED_BUNDLES),
+            search_lock: tokio::sync::Mutex::default(),
             status: Mutex::default(),
             flushes: Flushes::default(),
             ledger: tokio::sync::Mutex::default(),
@@ -143,14 +143,14 @@ impl Archive {
         self.0.status.lock().clone()
     }
 
-    fn note_trouble(&self, trouble: Option<String>) {
-        if let Some(why) = &trouble {
-            tracing::warn!(why, "the archive is failing");
+    fn record_failure(&self, failure: Option<String>) {
+        if let Some(reason) = &failure {
+            tracing::warn!(why = reason, "the archive is failing");
         }
 
         let mut status = self.0.status.lock();
-        let since = status.trouble.as_ref().map_or_else(Instant::now, |(_, since)| *since);
-        status.trouble = trouble.map(|why| (why, since));
+        let since = status.failure.as_ref().map_or_else(Instant::now, |(_, since)| *since);
+        status.failure = failure.map(|reason| (reason, since));
     }
 
     fn keys(&self) -> Keys {
@@ -158,17 +158,17 @@ impl Archive {
     }
 
     fn store(&self) -> Result<&Store, Status> {
-        self.0.store.as_ref().map_err(unusable)
+        self.0.store.as_ref().map_err(store_error)
     }
 
     /// Restricts the permissions of a directory store, so that jobs on machines that also mount it cannot read it.
     async fn close(&self) -> Result<(), Status> {
-        self.store()?.close_directory(&self.keys().0.to_string()).await.map_err(unusable)
+        self.store()?.close_directory(&self.keys().0.to_string()).await.map_err(store_error)
     }
 
     /// The extent of a whole object; `None` if the object does not exist.
     async fn object(&self, key: String) -> Result<Option<Extent>, Status> {
-        let size = self.store()?.size(&key).await.map_err(unusable)?;
+        let size = self.store()?.size(&key).await.map_err(store_error)?;
         Ok(size.map(|bytes| Extent::whole(key, bytes)))
     }
 
@@ -184,7 +184,7 @@ impl Archive {
         let block = self.0.blocks.get(&name).unwrap_or_default();
         self.0.blocks.put(name, block.clone(), MIN_BLOCK_WEIGHT.max((end - start) as usize));
         let store = self.store()?;
-        let block = block.get_or_try_init(|| store.get_range(&extent.key, start..end)).await.map_err(unusable)?;
+        let block = block.get_or_try_init(|| store.get_range(&extent.key, start..end)).await.map_err(store_error)?;
 
         let until = extent.range.end.min(end);
         let from = std::mem::replace(&mut extent.range.start, until);
@@ -192,10 +192,10 @@ impl Archive {
     }
 }
 
-fn unusable(why: impl Display) -> Status {
-    error::unavailable(format!("cannot use the archive: {why}"))
+fn store_error(reason: impl Display) -> Status {
+    error::unavailable(format!("cannot use the archive: {reason}"))
 }
 
-fn damaged(key: &str, why: impl Display) -> Status {
-    error::failed_precondition(format!("the object {key} in the archive is damaged: {why}"))
+fn damaged(key: &str, reason: impl Display) -> Status {
+    error::failed_precondition(format!("the object {key} in the archive is damaged: {reason}"))
 }

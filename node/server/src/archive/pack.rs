@@ -13,7 +13,7 @@ use prost::Message as _;
 use super::{
     Extent,
     keys::PackName,
-    record::{SKIPPABLE_PREFIX, skippable, skipped},
+    record::{SKIPPABLE_HEADER_BYTES, skippable, skippable_content},
 };
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -33,7 +33,7 @@ pub struct Task {
     pub finished_at_ms: u64,
     /// Whether the task's logs and outputs were archived without loss.
     #[prost(bool, tag = "4")]
-    pub is_whole: bool,
+    pub is_complete: bool,
     #[prost(uint64, tag = "5")]
     pub record_offset: u64,
     /// 0 if the record is large and stored as a separate object.
@@ -63,7 +63,7 @@ pub fn encode(array: JobId, mut members: Vec<Member>) -> (PackName, Bytes) {
         task.record_bytes = record.len() as u64;
         body.extend_from_slice(&record);
         if let Some(outputs) = outputs {
-            task.outputs_offset = Some((body.len() + SKIPPABLE_PREFIX) as u64);
+            task.outputs_offset = Some((body.len() + SKIPPABLE_HEADER_BYTES) as u64);
             body.extend(skippable(&outputs));
         }
         tasks.push(task);
@@ -94,7 +94,7 @@ pub struct Pack {
 
 impl Pack {
     pub fn decode(object: PackObject, index: &[u8]) -> io::Result<Self> {
-        Ok(Self { object, tasks: Index::decode(skipped(index)?).map_err(io::Error::other)?.tasks })
+        Ok(Self { object, tasks: Index::decode(skippable_content(index)?).map_err(io::Error::other)?.tasks })
     }
 
     /// Where a task's record is, if it is in the pack.

@@ -4,13 +4,13 @@ use std::collections::VecDeque;
 
 use parking_lot::Mutex;
 
-pub struct Recent<K, V> {
+pub struct LruCache<K, V> {
     max_weight: usize,
     /// Keys, values and weights, most recently used first.
     entries: Mutex<VecDeque<(K, V, usize)>>,
 }
 
-impl<K: PartialEq, V: Clone> Recent<K, V> {
+impl<K: PartialEq, V: Clone> LruCache<K, V> {
     pub fn new(max_weight: usize) -> Self {
         Self { max_weight, entries: Mutex::default() }
     }
@@ -19,11 +19,12 @@ impl<K: PartialEq, V: Clone> Recent<K, V> {
         self.find(|other, value| (other == key).then(|| value.clone()))
     }
 
-    /// Returns the first `Some` from `look`, trying recently used entries first, and marks that entry as used.
-    pub fn find<T>(&self, mut look: impl FnMut(&K, &V) -> Option<T>) -> Option<T> {
+    /// Returns the first `Some` from `select`, trying recently used entries first, and marks that entry as used.
+    pub fn find<T>(&self, mut select: impl FnMut(&K, &V) -> Option<T>) -> Option<T> {
         let mut entries = self.entries.lock();
-        let (at, found) = entries.iter().enumerate().find_map(|(at, (key, value, _))| Some((at, look(key, value)?)))?;
-        let entry = entries.remove(at)?;
+        let (index, found) =
+            entries.iter().enumerate().find_map(|(index, (key, value, _))| Some((index, select(key, value)?)))?;
+        let entry = entries.remove(index)?;
         entries.push_front(entry);
         Some(found)
     }

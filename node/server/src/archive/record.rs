@@ -25,7 +25,7 @@ use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 const SKIPPABLE_MAGIC: [u8; 4] = 0x184d_2a50_u32.to_le_bytes();
 /// The bytes of a skippable frame before its content.
-pub const SKIPPABLE_PREFIX: usize = 8;
+pub const SKIPPABLE_HEADER_BYTES: usize = 8;
 /// Decoding starts a new batch once the current batch reaches this [`weight`].
 const MAX_BATCH_WEIGHT: usize = 256 << 10;
 /// The approximate size of the JSON around a log line, in bytes.
@@ -166,8 +166,8 @@ pub fn skippable(content: &[u8]) -> Vec<u8> {
 }
 
 /// The content of a frame created by [`skippable`].
-pub fn skipped(frame: &[u8]) -> io::Result<&[u8]> {
-    let content = frame.get(SKIPPABLE_PREFIX..).filter(|_| frame.starts_with(&SKIPPABLE_MAGIC));
+pub fn skippable_content(frame: &[u8]) -> io::Result<&[u8]> {
+    let content = frame.get(SKIPPABLE_HEADER_BYTES..).filter(|_| frame.starts_with(&SKIPPABLE_MAGIC));
     content.ok_or_else(|| io::Error::other("it has an unknown format"))
 }
 
@@ -212,7 +212,7 @@ pub fn encode(header: Option<&Header>, items: &[Item]) -> io::Result<Bytes> {
 
 /// Reads the first frame of a job.
 pub fn decode_header(frame: &[u8]) -> io::Result<Header> {
-    Header::decode(&zstd::decode_all(skipped(frame)?)?[..]).map_err(io::Error::other)
+    Header::decode(&zstd::decode_all(skippable_content(frame)?)?[..]).map_err(io::Error::other)
 }
 
 /// Decodes any frame after the header. Blocks.
@@ -228,7 +228,7 @@ pub fn decode(frame: &[u8]) -> io::Result<Vec<Item>> {
             items.push(Item::End(attempt, end));
         } else if attempt > 0 {
             let (sequence, at_ms, kind, data) = line.entry().ok_or_else(|| io::Error::other("a line is malformed"))?;
-            if !open.takes(attempt, sequence) {
+            if !open.accepts(attempt, sequence) {
                 items.extend(open.close());
                 open.attempt = attempt;
                 open.batch.first_sequence = sequence;
@@ -256,7 +256,7 @@ struct OpenBatch {
 }
 
 impl OpenBatch {
-    fn takes(&self, attempt: u32, sequence: u64) -> bool {
+    fn accepts(&self, attempt: u32, sequence: u64) -> bool {
         let is_next = sequence.checked_sub(self.batch.first_sequence) == Some(self.batch.lens.len() as u64);
         attempt == self.attempt && is_next && weight(&self.batch) + self.data.len() < MAX_BATCH_WEIGHT
     }

@@ -94,13 +94,13 @@ impl<'a> Recording<'a> {
         }
     }
 
-    pub fn is_over(&self) -> bool {
+    pub fn is_finished(&self) -> bool {
         self.header.is_none() && self.attempts.is_empty()
     }
 
     /// The next frames; `None` at the end.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Interruption> {
-        if self.is_over() {
+        if self.is_finished() {
             return Ok(None);
         }
 
@@ -136,13 +136,14 @@ impl<'a> Recording<'a> {
     }
 
     async fn end_attempt(&mut self, attempt: u32, end: Result<AttemptLogEnd, Status>) -> Result<End, Interruption> {
-        if let Some((why, is_lasting)) = self.lack(&end) {
+        if let Some((reason, is_permanent)) = self.loss_reason(&end) {
             // Do not overwrite a record of the same attempts with an incomplete record.
             let archived = self.batch.archive.job(self.job).await?;
             if archived.is_some_and(|archived| Some(&archived.job.attempt) >= self.attempts.back()) {
                 return Err(Interruption::AlreadyArchived);
             }
-            self.batch.accept_loss(&format!("the log of job {}, attempt {attempt}: {why}", self.job), is_lasting)?;
+            self.batch
+                .accept_loss(&format!("the log of job {}, attempt {attempt}: {reason}", self.job), is_permanent)?;
             self.incomplete += 1;
         }
 
@@ -154,7 +155,7 @@ impl<'a> Recording<'a> {
 
     /// Why a log is incomplete, and whether the loss is permanent. Lines that were lost with their worker do not count,
     /// because no node ever had them.
-    fn lack(&self, end: &Result<AttemptLogEnd, Status>) -> Option<(String, bool)> {
+    fn loss_reason(&self, end: &Result<AttemptLogEnd, Status>) -> Option<(String, bool)> {
         let end = match end {
             Ok(end) => end,
             Err(status) => return Some((status.message().to_owned(), status.code() == Code::NotFound)),
@@ -167,7 +168,7 @@ impl<'a> Recording<'a> {
         }
 
         let is_late = self.batch.now.0.saturating_sub(self.finished_at_ms.unsigned_abs()) > LATE_OUTPUT_WINDOW_MS;
-        let is_cut = !end.complete && (end.log.is_some() || end.gone);
-        is_cut.then(|| ("no node has all of it".to_owned(), is_late))
+        let is_truncated = !end.complete && (end.log.is_some() || end.gone);
+        is_truncated.then(|| ("no node has all of it".to_owned(), is_late))
     }
 }

@@ -4,7 +4,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use hodei_state::{array::task_id, ids::JobId};
 use tonic::Status;
 
-use super::{Archive, keys::USED, unusable};
+use super::{Archive, keys::MARKER_SUFFIX, store_error};
 
 const PARALLEL_DELETIONS: usize = 4;
 
@@ -23,13 +23,13 @@ impl Archive {
         }
 
         let key = self.keys().job(id);
-        self.delete(vec![format!("{key}{USED}"), key]).await
+        self.delete(vec![format!("{key}{MARKER_SUFFIX}"), key]).await
     }
 
     pub(super) async fn delete(&self, keys: Vec<String>) -> Result<(), Status> {
         let store = self.store()?;
         let deletions: Vec<_> = keys.iter().map(|key| store.delete(key)).collect();
-        stream::iter(deletions).buffer_unordered(PARALLEL_DELETIONS).boxed().try_collect().await.map_err(unusable)
+        stream::iter(deletions).buffer_unordered(PARALLEL_DELETIONS).boxed().try_collect().await.map_err(store_error)
     }
 
     /// Says how long the files of removed jobs stay.

@@ -27,14 +27,14 @@ use crate::error;
 impl Archive {
     /// The archived form of a job that the cluster still knows, if that is the safer source of its logs.
     pub async fn preferred(&self, state: &State, job: JobId) -> Option<ArchivedJob> {
-        if let Some(found) = self.unseen_run(state, job).await {
-            return Some(found);
+        if let Some(archived) = self.unseen_run(state, job).await {
+            return Some(archived);
         }
 
         let end = state.job(job)?.finished_at.filter(|_| Self::may_lack_logs(state, job))?;
-        let found = timeout(OPTIONAL_READ_TIMEOUT, self.job(job)).await.ok()?.ok()??;
+        let archived = timeout(OPTIONAL_READ_TIMEOUT, self.job(job)).await.ok()?.ok()??;
         // A job that ran again after a restore is archived again.
-        (found.job.finished_at_ms.unsigned_abs() == end.0).then_some(found)
+        (archived.job.finished_at_ms.unsigned_abs() == end.0).then_some(archived)
     }
 
     /// Whether [`Archive::preferred`] may find something. This does not ask the store.
@@ -50,12 +50,12 @@ impl Archive {
         state.cluster().is_some_and(|cluster| cluster.recovered_at >= Some(end)) || (1..=newest).any(has_left)
     }
 
-    /// The tasks of an array, ordered by number, except those for which `skips` returns true.
+    /// The tasks of an array, ordered by number, except those for which `should_skip` returns true.
     pub fn task_jobs(
         &self,
         array: JobId,
         retry_of: Option<JobId>,
-        skips: impl Fn(JobId) -> bool + Send + 'static,
+        should_skip: impl Fn(JobId) -> bool + Send + 'static,
     ) -> BoxStream<'static, Result<ArchivedJob, Status>> {
         let listing = self.clone();
         let opening = self.clone();
@@ -65,7 +65,7 @@ impl Archive {
 
         let jobs = tasks.try_filter_map(move |task| {
             let archive = opening.clone();
-            let is_skipped = skips(task.id());
+            let is_skipped = should_skip(task.id());
             async move { if is_skipped { Ok(None) } else { task.open(&archive).await } }
         });
         jobs.boxed()
@@ -85,11 +85,11 @@ impl ArchivedJob {
         let attempt = match request.attempt {
             0 if request.follow && request.tail == 0 => 1,
             0 => newest.max(1),
-            asked => asked,
+            requested => requested,
         };
 
         let replay = Replay {
-            found: self,
+            archived: self,
             attempt,
             last_attempt: if request.follow { newest } else { attempt.min(newest) },
             from_sequence: request.from_sequence,
@@ -98,7 +98,7 @@ impl ArchivedJob {
             sieve: Sieve::new(filter),
             tally: Tally::default(),
             ready: VecDeque::new(),
-            is_over: false,
+            is_finished: false,
         };
 
         let next = |mut replay: Replay| async move {
@@ -109,7 +109,7 @@ impl ArchivedJob {
 }
 
 struct Replay {
-    found: ArchivedJob,
+    archived: ArchivedJob,
     /// The attempt that is being replayed.
     attempt: u32,
     last_attempt: u32,
@@ -119,21 +119,21 @@ struct Replay {
     sieve: Sieve,
     tally: Tally,
     ready: VecDeque<Kind>,
-    is_over: bool,
+    is_finished: bool,
 }
 
 impl Replay {
     async fn next(&mut self) -> Result<Option<Kind>, Status> {
-        while self.ready.is_empty() && !self.is_over {
+        while self.ready.is_empty() && !self.is_finished {
             if self.attempt > self.last_attempt {
-                self.is_over = true;
-                let job = Some(std::mem::take(&mut self.found.job));
+                self.is_finished = true;
+                let job = Some(std::mem::take(&mut self.archived.job));
                 return Ok(Some(Kind::JobEnd(Box::new(JobEnd { job, position: None }))));
             }
 
-            let frame = self.found.logs.next().await?.ok_or_else(|| self.damaged("it ends within a log"))?;
+            let frame = self.archived.logs.next().await?.ok_or_else(|| self.damaged("it ends within a log"))?;
             let items = spawn_blocking(move || record::decode(&frame)).await.map_err(error::internal)?;
-            for item in items.map_err(|why| self.damaged(&why.to_string()))? {
+            for item in items.map_err(|reason| self.damaged(&reason.to_string()))? {
                 match item {
                     _ if self.attempt > self.last_attempt => break,
                     Item::Batch(attempt, batch) if attempt == self.attempt => self.add(batch),
@@ -157,10 +157,10 @@ impl Replay {
         // `since_ms` only selects the first line. Later lines pass whatever their time.
         self.since_ms = 0;
         let lines = self.sieve.lines(batch);
-        self.pass(lines);
+        self.emit(lines);
     }
 
-    fn pass(&mut self, lines: Vec<LogBatch>) {
+    fn emit(&mut self, lines: Vec<LogBatch>) {
         match &mut self.last {
             Some(last) => {
                 for batch in lines {
@@ -179,10 +179,10 @@ impl Replay {
 
         // Flush the lines that the filter and the tail buffer still hold.
         let unfinished = self.sieve.finish();
-        self.pass(unfinished);
+        self.emit(unfinished);
         self.ready.extend(self.last.take().into_iter().flat_map(Last::take).map(Kind::Batch));
 
-        let attempt = self.found.job.attempts.iter().find(|attempt| attempt.number == self.attempt);
+        let attempt = self.archived.job.attempts.iter().find(|attempt| attempt.number == self.attempt);
         let log = attempt.and_then(|attempt| attempt.log);
         let lost = log.map_or(0, |log| log.last_sequence.saturating_sub(end.last_sequence));
         self.ready.push_back(Kind::AttemptEnd(AttemptLogEnd {
@@ -201,13 +201,13 @@ impl Replay {
     }
 
     fn attempt_ref(&self) -> AttemptRef {
-        let job = &self.found.job;
+        let job = &self.archived.job;
         let fence =
             job.attempts.iter().find(|attempt| attempt.number == self.attempt).map_or(0, |attempt| attempt.fence);
         AttemptRef { job_id: job.id.clone(), attempt: self.attempt, fence }
     }
 
-    fn damaged(&self, why: &str) -> Status {
-        damaged(&self.found.logs.unread.key, why)
+    fn damaged(&self, reason: &str) -> Status {
+        damaged(&self.archived.logs.unread.key, reason)
     }
 }

@@ -20,7 +20,7 @@ use tempfile::TempDir;
 
 use super::{
     Archive, ArchivedJob, expiry,
-    keys::USED,
+    keys::MARKER_SUFFIX,
     pack::{self, Member, Task},
     record::{self, End, Header, Item},
 };
@@ -106,7 +106,7 @@ impl Fixture {
         let members = tasks.iter().map(|&(number, text)| {
             let outputs = Some(bundle(text));
             let task =
-                Task { number, has_succeeded: text != "bad", is_whole: text != "cut", outputs, ..Task::default() };
+                Task { number, has_succeeded: text != "bad", is_complete: text != "cut", outputs, ..Task::default() };
             let record = encoded(&header(task_id(array, number), 1), &[&[text]]);
             Member { task, record, outputs: Some(Bytes::copy_from_slice(text.as_bytes())) }
         });
@@ -181,18 +181,18 @@ async fn expiry_spares_what_a_job_that_stays_refers_to() {
         put_bundle("old"),
         fixture.put_job(&array(id(2), None), 1),
         fixture.put_pack(id(2), &[(1, "one")], 1),
-        fixture.put(keys.job(id(2)) + USED, b"", 2),
+        fixture.put(keys.job(id(2)) + MARKER_SUFFIX, b"", 2),
     ];
     let kept = [
         fixture.put_job(&with_outputs(id(3), "input"), 1),
-        fixture.put(keys.job(id(3)) + USED, b"", 9),
+        fixture.put(keys.job(id(3)) + MARKER_SUFFIX, b"", 9),
         put_bundle("input"),
         put_bundle("upload"),
-        fixture.put(keys.bundle(&bundle("upload").digest) + USED, b"", 20),
+        fixture.put(keys.bundle(&bundle("upload").digest) + MARKER_SUFFIX, b"", 20),
         fixture.put_job(&array(id(4), None), 1),
         fixture.put_pack(id(4), &[(1, "one")], 1),
         fixture.put_job(&array(id(5), Some(id(4))), 1),
-        fixture.put(keys.job(id(5)) + USED, b"", 20),
+        fixture.put(keys.job(id(5)) + MARKER_SUFFIX, b"", 20),
         fixture.put_job(&header(id(6), 0), 10),
         fixture.put(super::Keys(ClusterId(2)).job(id(1)), b"another cluster's", 1),
     ];
@@ -229,7 +229,7 @@ async fn an_old_id_is_taken_if_the_archive_has_another_users_job_or_task_under_i
     fixture.put_job(&of("ana", array(id(1), None)), 0);
     fixture.put_pack(id(1), &[(1, "private")], 0);
     let [first, second] = [1, 2].map(|number| task_id(id(1), number));
-    for (user, ids, is_taken) in [
+    for (user, ids, belongs_to_other_user) in [
         ("bob", [id(1), id(1)], true),
         ("bob", [first, first], true),
         ("bob", [second, id(1)], true),
@@ -237,12 +237,16 @@ async fn an_old_id_is_taken_if_the_archive_has_another_users_job_or_task_under_i
         ("ana", [id(1), id(1)], false),
     ] {
         let job = of(user, header(ids[0], 1)).job;
-        assert_eq!(fixture.archive.is_taken(&job, ids, Millis(DAY_MS)).await.unwrap(), is_taken, "{user}: {ids:?}");
+        assert_eq!(
+            fixture.archive.belongs_to_other_user(&job, ids, Millis(DAY_MS)).await.unwrap(),
+            belongs_to_other_user,
+            "{user}: {ids:?}"
+        );
     }
 
     fixture.put_job(&of("bob", array(id(3), Some(id(1)))), 0);
     let retry = fixture.job(id(3)).await;
-    for may_take in [true, false] {
-        assert_eq!(fixture.archive.bundles_of(&retry, false, |_| may_take).await.unwrap().len(), usize::from(may_take));
+    for may_use in [true, false] {
+        assert_eq!(fixture.archive.bundles_of(&retry, false, |_| may_use).await.unwrap().len(), usize::from(may_use));
     }
 }

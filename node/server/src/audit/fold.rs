@@ -1,5 +1,5 @@
 //! Keeps submissions, uploads and refused requests from filling the disk. There can be thousands a second, and each job
-//! records its submitter anyway. After [`FULL`] lines in a minute with the same caller, endpoint and result,
+//! records its submitter anyway. After [`MAX_UNFOLDED_LINES`] lines in a minute with the same caller, endpoint and result,
 //! the rest of that minute is folded into one line with a count.
 
 use std::collections::HashMap;
@@ -7,16 +7,16 @@ use std::collections::HashMap;
 use super::line::{Actor, Endpoint, Line};
 
 /// How many lines each caller gets in a minute before they are folded.
-pub const FULL: u32 = 10;
+pub const MAX_UNFOLDED_LINES: u32 = 10;
 /// The maximum number of callers tracked in a minute. Further callers share one anonymous entry.
-const CALLERS: usize = 10_000;
+const MAX_CALLERS: usize = 10_000;
 
 /// Counts one minute's foldable lines by caller, endpoint and result.
 #[derive(Debug, Default)]
-pub struct Fold(HashMap<(Actor, Endpoint, String), Seen>);
+pub struct Fold(HashMap<(Actor, Endpoint, String), LineGroup>);
 
 #[derive(Debug, Default)]
-struct Seen {
+struct LineGroup {
     lines: u32,
     folded: Option<Line>,
 }
@@ -29,30 +29,30 @@ impl Fold {
         }
 
         let mut key = (line.by, line.did, line.result.clone());
-        if self.0.len() >= CALLERS && !self.0.contains_key(&key) {
+        if self.0.len() >= MAX_CALLERS && !self.0.contains_key(&key) {
             line.by = Actor::default();
             key.0 = line.by;
         }
 
-        let seen = self.0.entry(key).or_default();
-        if seen.lines < FULL {
-            seen.lines += 1;
+        let group = self.0.entry(key).or_default();
+        if group.lines < MAX_UNFOLDED_LINES {
+            group.lines += 1;
             return Some(line);
         }
 
-        match &mut seen.folded {
+        match &mut group.folded {
             Some(folded) => {
                 folded.requests += line.requests;
                 folded.submitted += line.submitted;
             }
-            None => seen.folded = Some(Line { on: None, ..line }),
+            None => group.folded = Some(Line { on: None, ..line }),
         }
         None
     }
 
     /// Ends the minute and returns its folded lines.
     pub fn end(&mut self) -> Vec<Line> {
-        let mut folded: Vec<_> = self.0.drain().filter_map(|(_, seen)| seen.folded).collect();
+        let mut folded: Vec<_> = self.0.drain().filter_map(|(_, group)| group.folded).collect();
         folded.sort_by_key(|line| line.at);
         folded
     }
@@ -94,12 +94,12 @@ mod tests {
     #[test]
     fn very_many_callers_share_their_lines() {
         let mut fold = Fold::default();
-        for caller in 0..CALLERS + 100 {
+        for caller in 0..MAX_CALLERS + 100 {
             let [.., a, b, c] = u32::try_from(caller).unwrap().to_be_bytes();
             let from = Some(IpAddr::V4(Ipv4Addr::new(10, a, b, c)));
             fold.take(Line { many: true, ..Line::new(Actor { from, ..Actor::default() }, SUBMIT) });
         }
-        assert_eq!(fold.0.len(), CALLERS + 1);
+        assert_eq!(fold.0.len(), MAX_CALLERS + 1);
         assert_eq!(fold.end().iter().map(|line| line.requests).sum::<u64>(), 90);
     }
 }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::operations;
 
 /// Object names are truncated to this many bytes, because a refused request may contain a name of any length.
-const MAX_OBJECT: usize = 1_024;
+const MAX_OBJECT_BYTES: usize = 1_024;
 
 /// Who made a request, as far as that is known.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -121,7 +121,7 @@ impl Line {
             from: self.by.from,
             did: self.did.text(),
             action: self.action.map(str::to_owned),
-            on: self.on.as_ref().map(|on| on[..on.floor_char_boundary(MAX_OBJECT)].to_owned()),
+            on: self.on.as_ref().map(|on| on[..on.floor_char_boundary(MAX_OBJECT_BYTES)].to_owned()),
             jobs: Some(self.submitted).filter(|jobs| *jobs > 1),
             requests: Some(self.requests).filter(|requests| *requests > 1),
             result: self.result.clone(),

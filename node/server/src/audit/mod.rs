@@ -47,14 +47,14 @@ use crate::operations::EndsByItself;
 /// The directory of the files, below the data directory.
 pub const DIRECTORY: &str = "audit";
 /// The error codes of failed authentication or authorization.
-const REFUSALS: [&str; 4] =
+const REFUSAL_CODES: [&str; 4] =
     [error::code::NOT_ALLOWED, error::code::UNAUTHENTICATED, error::code::EXPIRED, error::code::REVOKED];
 /// The maximum number of lines waiting to be written.
-const WAITING: usize = 8_192;
+const QUEUE_CAPACITY: usize = 8_192;
 
 tokio::task_local! {
     /// The entry of the request that the current task is handling.
-    static CURRENT: Arc<Entry>;
+    static CURRENT_ENTRY: Arc<Entry>;
 }
 
 /// Queues lines for the [`Writer`]. Cheap to clone.
@@ -67,17 +67,17 @@ pub struct Log {
 impl Log {
     #[must_use]
     pub fn new() -> (Self, Lines) {
-        let (lines, taken) = mpsc::channel(WAITING);
+        let (lines, receiver) = mpsc::channel(QUEUE_CAPACITY);
         let missed = Arc::<AtomicU64>::default();
-        (Self { lines, missed: missed.clone() }, Lines { taken, missed })
+        (Self { lines, missed: missed.clone() }, Lines { receiver, missed })
     }
 
     /// Logs a request that was rejected before reaching a handler, if authentication or authorization was the cause.
     pub fn refuse<T>(&self, by: Actor, request: &http::Request<T>, answer: &http::Response<Body>) {
-        if let (Some((did, _)), Some(why)) = (Endpoint::of(request), failure(answer))
-            && REFUSALS.contains(&why.as_str())
+        if let (Some((did, _)), Some(reason)) = (Endpoint::of(request), failure(answer))
+            && REFUSAL_CODES.contains(&reason.as_str())
         {
-            self.put(Line { result: why, many: true, ..Line::new(by, did) });
+            self.put(Line { result: reason, many: true, ..Line::new(by, did) });
         }
     }
 
@@ -89,10 +89,10 @@ impl Log {
         &self,
         by: Actor,
         did: Endpoint,
-        answering: impl Future<Output = Result<http::Response<Body>, Infallible>>,
+        handler: impl Future<Output = Result<http::Response<Body>, Infallible>>,
     ) -> Result<http::Response<Body>, Infallible> {
         let entry = self.entry(Line::new(by, did), Recorded::IfRefused);
-        let response = CURRENT.scope(entry.clone(), answering).await?;
+        let response = CURRENT_ENTRY.scope(entry.clone(), handler).await?;
         entry.end(failure(&response));
 
         Ok(match did {
@@ -110,10 +110,10 @@ impl Log {
         &self,
         by: Actor,
         did: Endpoint,
-        answering: impl Future<Output = Result<http::Response<Body>, Infallible>>,
+        handler: impl Future<Output = Result<http::Response<Body>, Infallible>>,
     ) -> Result<http::Response<Body>, Infallible> {
         let entry = self.entry(Line::new(by, did), Recorded::Always);
-        let response = CURRENT.scope(entry.clone(), answering).await?;
+        let response = CURRENT_ENTRY.scope(entry.clone(), handler).await?;
         let failure = failure(&response);
 
         // Over gRPC, the answer to an upload begins before the bytes have arrived.
@@ -140,7 +140,7 @@ impl Log {
 
 /// The lines of a [`Log`] that are not written yet.
 pub struct Lines {
-    taken: mpsc::Receiver<Line>,
+    receiver: mpsc::Receiver<Line>,
     missed: Arc<AtomicU64>,
 }
 
@@ -174,7 +174,7 @@ impl Entry {
 impl Drop for Entry {
     fn drop(&mut self) {
         let Some(line) = self.line.lock().take() else { return };
-        if REFUSALS.contains(&line.result.as_str()) {
+        if REFUSAL_CODES.contains(&line.result.as_str()) {
             self.log.put(Line { many: true, ..line });
         } else if self.recorded == Recorded::Always {
             self.log.put(line);
@@ -184,7 +184,7 @@ impl Drop for Entry {
 
 /// Records the object of the current request, unless it is already set. Does nothing outside of a request.
 pub fn about(object: impl FnOnce() -> Option<String>) {
-    let _ = CURRENT.try_with(|entry| {
+    let _ = CURRENT_ENTRY.try_with(|entry| {
         entry.change(|line| {
             if line.on.is_none() {
                 line.on = object();
@@ -196,11 +196,11 @@ pub fn about(object: impl FnOnce() -> Option<String>) {
 /// Records that one item of the current stream has failed while the stream continues. A refusal gets its own line.
 pub fn item_failed(status: &Status) {
     let result = error_code(status);
-    if !REFUSALS.contains(&result.as_str()) {
+    if !REFUSAL_CODES.contains(&result.as_str()) {
         return;
     }
 
-    let _ = CURRENT.try_with(|entry| {
+    let _ = CURRENT_ENTRY.try_with(|entry| {
         if let Some(stream) = entry.line.lock().as_ref() {
             entry.log.put(Line { result, many: true, ..Line::new(stream.by, stream.did) });
         }
@@ -209,12 +209,12 @@ pub fn item_failed(status: &Status) {
 
 /// Omits the current request from the audit log.
 pub fn omit() {
-    let _ = CURRENT.try_with(|entry| entry.line.lock().take());
+    let _ = CURRENT_ENTRY.try_with(|entry| entry.line.lock().take());
 }
 
 /// Records that the current request uploads a bundle. The line is foldable, as each submission may have an upload.
 pub fn uploads(digest: impl std::fmt::Display) {
-    let _ = CURRENT.try_with(|entry| {
+    let _ = CURRENT_ENTRY.try_with(|entry| {
         entry.is_upload.store(true, Ordering::Relaxed);
         entry.change(|line| {
             line.on = Some(digest.to_string());
@@ -228,13 +228,13 @@ pub fn uploads(digest: impl std::fmt::Display) {
 pub fn asks(handle: &Handle, command: &Command) {
     about(|| handle.inspect(|state| object::of(state, command)));
     if let Some(action) = object::action(command) {
-        let _ = CURRENT.try_with(|entry| entry.change(|line| line.action = Some(action)));
+        let _ = CURRENT_ENTRY.try_with(|entry| entry.change(|line| line.action = Some(action)));
     }
 }
 
 /// Records the job or identity that a command of the current request has created.
 pub fn made(outcome: &Outcome) {
-    let _ = CURRENT.try_with(|entry| {
+    let _ = CURRENT_ENTRY.try_with(|entry| {
         entry.change(|line| match outcome {
             Outcome::Submitted { job, .. } => {
                 line.many = true;
@@ -249,7 +249,7 @@ pub fn made(outcome: &Outcome) {
 
 /// Records the job or pipeline that the current request has created from its object, such as a retry or a schedule's run.
 pub fn created(id: &str) {
-    let _ = CURRENT.try_with(|entry| {
+    let _ = CURRENT_ENTRY.try_with(|entry| {
         entry.change(|line| {
             if let Some(on) = line.on.as_mut().filter(|on| !id.is_empty() && on.as_str() != id) {
                 *on = [on.as_str(), object::CREATED_AS, id].concat();
@@ -258,7 +258,7 @@ pub fn created(id: &str) {
     });
 }
 
-/// A response body that records the result in its trailers. It also sets [`CURRENT`] while it is polled, because a
+/// A response body that records the result in its trailers. It also sets [`CURRENT_ENTRY`] while it is polled, because a
 /// stream of submissions is handled as its responses are read.
 struct AuditedBody {
     inner: Body,
@@ -274,7 +274,7 @@ impl HttpBody for AuditedBody {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Self::Data>, Self::Error>>> {
         let entry = self.entry.clone();
-        let frame = CURRENT.sync_scope(entry.clone(), || Pin::new(&mut self.inner).poll_frame(context));
+        let frame = CURRENT_ENTRY.sync_scope(entry.clone(), || Pin::new(&mut self.inner).poll_frame(context));
         if let Poll::Ready(Some(Ok(frame))) = &frame
             && let Some(trailers) = frame.trailers_ref()
         {

@@ -2,7 +2,7 @@
 //!
 //! A file is not sorted: a line has the time of its request but is written after the response, and clocks can go back.
 //! So a scan reads whole days and keeps the earliest lines. It stops after the day that fills the page or uses up
-//! [`SCAN_BUDGET`].
+//! [`SCAN_BUDGET_BYTES`].
 
 use std::{
     collections::BTreeMap,
@@ -21,9 +21,9 @@ use super::line::JsonLine;
 use crate::size;
 
 /// A scan opens no further file once it has read this many bytes.
-const SCAN_BUDGET: u64 = 32 << 20;
+const SCAN_BUDGET_BYTES: u64 = 32 << 20;
 /// A line with more bytes than this is treated as corrupt.
-const MAX_LINE: u64 = 64 << 10;
+const MAX_LINE_BYTES: u64 = 64 << 10;
 const DAY_MS: i64 = 86_400_000;
 
 /// The position of a line in the merged log of all nodes.
@@ -77,11 +77,11 @@ impl Excerpt {
         const OVERHEAD: usize = 64;
 
         let mut bytes = 0;
-        let beyond = self.lines.iter().enumerate().find(|(count, (_, line))| {
+        let first_excess = self.lines.iter().enumerate().find(|(count, (_, line))| {
             bytes += line.encoded_len() + OVERHEAD;
             *count == limit || bytes > size::MOST
         });
-        if let Some((_, (&cursor, _))) = beyond {
+        if let Some((_, (&cursor, _))) = first_excess {
             self.end_at(cursor);
         }
     }
@@ -105,23 +105,23 @@ impl From<Excerpt> for ScanAuditResponse {
 /// # Errors
 /// The directory or one of its files cannot be read.
 pub fn scan(directory: &Path, node: NodeId, request: &ScanAuditRequest) -> io::Result<Excerpt> {
-    scan_within(directory, node, request, SCAN_BUDGET)
+    scan_within(directory, node, request, SCAN_BUDGET_BYTES)
 }
 
 fn scan_within(directory: &Path, node: NodeId, request: &ScanAuditRequest, budget: u64) -> io::Result<Excerpt> {
     let start = Cursor::from(request.start.unwrap_or_default());
-    let mut scan = Scan { node, request, start, found: Excerpt::default() };
+    let mut scan = Scan { node, request, start, excerpt: Excerpt::default() };
     let mut bytes = 0;
 
     for (day, path) in days(directory)? {
         if day + DAY_MS <= start.at_ms {
             continue;
         }
-        if day >= request.until_ms || scan.found.next.is_some() {
+        if day >= request.until_ms || scan.excerpt.next.is_some() {
             break;
         }
         if bytes >= budget {
-            scan.found.next = Some(Cursor::at(day));
+            scan.excerpt.next = Some(Cursor::at(day));
             break;
         }
 
@@ -129,8 +129,8 @@ fn scan_within(directory: &Path, node: NodeId, request: &ScanAuditRequest, budge
             scan.read(&path).map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
     }
 
-    scan.found.truncate(request.limit as usize);
-    Ok(scan.found)
+    scan.excerpt.truncate(request.limit as usize);
+    Ok(scan.excerpt)
 }
 
 /// The files by the start of their day.
@@ -155,7 +155,7 @@ struct Scan<'a> {
     node: NodeId,
     request: &'a ScanAuditRequest,
     start: Cursor,
-    found: Excerpt,
+    excerpt: Excerpt,
 }
 
 impl Scan<'_> {
@@ -169,7 +169,7 @@ impl Scan<'_> {
 
         let mut text = Vec::new();
         let mut offset = 0;
-        while file.by_ref().take(MAX_LINE).read_until(b'\n', &mut text)? > 0 {
+        while file.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut text)? > 0 {
             self.consider(&text, offset);
             offset += text.len() as u64;
             text.clear();
@@ -182,7 +182,8 @@ impl Scan<'_> {
         // Check the timestamp first, to parse only lines that could be on the page.
         let Some(at_ms) = time_of(text) else { return };
         let cursor = Cursor { at_ms, node: self.node, offset };
-        if cursor < self.start || at_ms >= self.request.until_ms || self.found.next.is_some_and(|next| cursor >= next) {
+        if cursor < self.start || at_ms >= self.request.until_ms || self.excerpt.next.is_some_and(|next| cursor >= next)
+        {
             return;
         }
 
@@ -192,9 +193,9 @@ impl Scan<'_> {
         let matches_object = on.is_empty() || on.iter().any(|wanted| refers_to(&line.on, wanted));
         let matches_caller = || who.is_empty() || refers_to(&line.who, who) || refers_to(&line.by, who);
         if matches_object && matches_caller() {
-            self.found.lines.insert(cursor, line);
-            if self.found.lines.len() > *limit as usize {
-                self.found.next = self.found.lines.pop_last().map(|(cursor, _)| cursor);
+            self.excerpt.lines.insert(cursor, line);
+            if self.excerpt.lines.len() > *limit as usize {
+                self.excerpt.next = self.excerpt.lines.pop_last().map(|(cursor, _)| cursor);
             }
         }
     }

@@ -20,8 +20,8 @@ fn admin() -> Actor {
 async fn line(handler: impl FnOnce() -> http::Response<Body>) -> Line {
     let (log, mut lines) = Log::new();
     log.follow(admin(), SECRET, async { Ok(handler()) }).await.unwrap();
-    let line = lines.taken.try_recv().expect("a line");
-    assert!(lines.taken.try_recv().is_err(), "one line");
+    let line = lines.receiver.try_recv().expect("a line");
+    assert!(lines.receiver.try_recv().is_err(), "one line");
     line
 }
 
@@ -74,20 +74,20 @@ async fn a_failed_change_has_the_code_that_the_client_gets() {
 #[tokio::test]
 async fn a_request_that_nobody_waits_for_has_a_line_too() {
     let (log, mut lines) = Log::new();
-    let answering = log.follow(admin(), SECRET, std::future::pending());
-    assert!(tokio::time::timeout(std::time::Duration::from_millis(1), answering).await.is_err());
-    assert_eq!(lines.taken.try_recv().unwrap().result, "unanswered");
+    let handler = log.follow(admin(), SECRET, std::future::pending());
+    assert!(tokio::time::timeout(std::time::Duration::from_millis(1), handler).await.is_err());
+    assert_eq!(lines.receiver.try_recv().unwrap().result, "unanswered");
 }
 
 #[tokio::test]
 async fn an_omitted_request_has_no_line() {
     let (log, mut lines) = Log::new();
-    let answering = async {
+    let handler = async {
         omit();
         Ok(Status::aborted("try again").into_http())
     };
-    log.follow(admin(), SECRET, answering).await.unwrap();
-    assert!(lines.taken.try_recv().is_err());
+    log.follow(admin(), SECRET, handler).await.unwrap();
+    assert!(lines.receiver.try_recv().is_err());
 }
 
 #[tokio::test]
@@ -100,9 +100,9 @@ async fn a_stream_of_submissions_is_one_line_with_their_number() {
     let mut response = http::Response::new(Body::new(axum::body::Body::from_stream(answers)));
     response.extensions_mut().insert(EndsByItself);
     let response = log.follow(admin(), SUBMIT, async { Ok(response) }).await.unwrap();
-    assert!(lines.taken.try_recv().is_err(), "the stream goes on");
+    assert!(lines.receiver.try_recv().is_err(), "the stream goes on");
     axum::body::to_bytes(axum::body::Body::new(response.into_body()), 100).await.unwrap();
-    let line = lines.taken.try_recv().unwrap();
+    let line = lines.receiver.try_recv().unwrap();
     assert_eq!((line.submitted, line.on, line.result), (3, Some(JobId(1).to_string()), "done".to_owned()));
 }
 
@@ -119,7 +119,7 @@ async fn an_upload_that_breaks_off_is_not_done() {
 #[tokio::test]
 async fn requests_never_wait_for_the_log() {
     let (log, lines) = Log::new();
-    for _ in 0..WAITING + 5 {
+    for _ in 0..QUEUE_CAPACITY + 5 {
         log.put(Line::new(admin(), SECRET));
     }
     assert_eq!(lines.missed.load(Ordering::Relaxed), 5);
@@ -153,14 +153,14 @@ async fn a_read_has_a_line_only_if_it_is_refused() {
         (in_trailers(error::not_allowed("private")), true),
     ] {
         let (log, mut lines) = Log::new();
-        let answering = async {
+        let handler = async {
             about(|| Some("job".to_owned()));
             Ok(response)
         };
-        let body = log.follow_refusal(admin(), LOGS, answering).await.unwrap().into_body();
+        let body = log.follow_refusal(admin(), LOGS, handler).await.unwrap().into_body();
         axum::body::to_bytes(axum::body::Body::new(body), 100).await.unwrap();
 
-        let line = lines.taken.try_recv().ok();
+        let line = lines.receiver.try_recv().ok();
         let found = line.as_ref().map(|line| (line.on.as_deref(), line.result.as_str(), line.many));
         assert_eq!(found, has_line.then_some((Some("job"), "not_allowed", true)));
     }
@@ -174,13 +174,13 @@ async fn refused_changes_are_folded() {
 #[tokio::test]
 async fn a_refused_submission_of_a_stream_has_its_own_line() {
     let (log, mut lines) = Log::new();
-    let answering = async {
+    let handler = async {
         item_failed(&Status::invalid_argument("no command"));
         item_failed(&error::not_allowed("not your secret"));
         Ok(http::Response::new(Body::empty()))
     };
-    log.follow(admin(), SUBMIT, answering).await.unwrap();
+    log.follow(admin(), SUBMIT, handler).await.unwrap();
 
-    assert_eq!(lines.taken.try_recv().unwrap().result, "not_allowed");
-    assert_eq!(lines.taken.try_recv().unwrap().result, "done");
+    assert_eq!(lines.receiver.try_recv().unwrap().result, "not_allowed");
+    assert_eq!(lines.receiver.try_recv().unwrap().result, "done");
 }

@@ -19,7 +19,7 @@ use super::{Lines, fold::Fold, line::Line};
 use crate::config::AuditRetention;
 
 /// The maximum number of lines written at once.
-const AT_ONCE: usize = 1_024;
+const MAX_BATCH_LINES: usize = 1_024;
 /// The delay between two writes. The queue holds far more lines than arrive in this time.
 const BATCH_DELAY: Duration = Duration::from_millis(50);
 /// How long equal lines are folded into one.
@@ -37,29 +37,29 @@ pub struct Writer {
 impl Writer {
     /// Writes lines until all senders are dropped, or until the grace period after `stop` ends.
     pub async fn run(mut self, stop: CancellationToken) {
-        let over = async {
+        let shutdown = async {
             stop.cancelled().await;
             sleep(STOP_GRACE_PERIOD).await;
         };
-        let mut over = std::pin::pin!(over);
+        let mut shutdown = std::pin::pin!(shutdown);
 
         let mut fold = Fold::default();
-        let mut minute = Instant::now() + FOLD_WINDOW;
+        let mut window_end = Instant::now() + FOLD_WINDOW;
         let mut last_date = String::new();
-        let mut works = true;
+        let mut last_write_succeeded = true;
 
         loop {
-            let mut taken = Vec::new();
-            let ends = tokio::select! {
-                count = self.lines.taken.recv_many(&mut taken, AT_ONCE) => count == 0,
-                () = sleep_until(minute) => false,
-                () = &mut over => true,
+            let mut received = Vec::new();
+            let is_stopping = tokio::select! {
+                count = self.lines.receiver.recv_many(&mut received, MAX_BATCH_LINES) => count == 0,
+                () = sleep_until(window_end) => false,
+                () = &mut shutdown => true,
             };
 
-            let mut lines: Vec<_> = taken.into_iter().filter_map(|line| fold.take(line)).collect();
-            if ends || Instant::now() >= minute {
+            let mut lines: Vec<_> = received.into_iter().filter_map(|line| fold.take(line)).collect();
+            if is_stopping || Instant::now() >= window_end {
                 lines.extend(fold.end());
-                minute = Instant::now() + FOLD_WINDOW;
+                window_end = Instant::now() + FOLD_WINDOW;
             }
 
             // Expired files are removed only with the first write of each day.
@@ -71,13 +71,13 @@ impl Writer {
             if !days.is_empty() {
                 let written = spawn_blocking(move || write(&directory, &days, keep)).await;
                 let written = written.unwrap_or_else(|error| Err(io::Error::other(error)));
-                if works && let Err(error) = &written {
+                if last_write_succeeded && let Err(error) = &written {
                     tracing::warn!(%error, "cannot write the audit log; requests are still served");
                 }
-                works = written.is_ok();
+                last_write_succeeded = written.is_ok();
             }
 
-            if ends {
+            if is_stopping {
                 return;
             }
             // Let lines accumulate, so that this task does not wake for every request.

@@ -47,14 +47,14 @@ pub fn is_due(now: Millis, newest: Option<Millis>, every: Duration, changed: Opt
 
 /// Detects changes of access rights: members, agents, users, tokens, API keys, secrets and CAs.
 #[derive(Debug, Default)]
-pub struct Changes {
+pub struct AccessChanges {
     last: Option<u64>,
     since: Option<Millis>,
 }
 
-impl Changes {
+impl AccessChanges {
     /// Compares the state with that of the last call.
-    pub fn look(&mut self, state: &State, now: Millis) {
+    pub fn observe(&mut self, state: &State, now: Millis) {
         let access_hash = access_hash(state);
         // The first call counts as a change, because a new leader does not know what the newest backup contains.
         if self.last.replace(access_hash) != Some(access_hash) {
@@ -68,20 +68,21 @@ impl Changes {
     }
 
     /// Records that a backup covers all changes so far.
-    pub fn done(&mut self) {
+    pub fn mark_backed_up(&mut self) {
         self.since = None;
     }
 }
 
 /// A hash of all access rights. Provisioned workers are left out.
 fn access_hash(state: &State) -> u64 {
-    let is_made = |id: u128| state.made_worker(hodei_state::ids::WorkerId(id)).is_some();
+    let is_provisioned = |id: u128| state.made_worker(hodei_state::ids::WorkerId(id)).is_some();
     let identities = state.identities().filter(|identity| match identity.who {
-        Caller::Agent(worker) => !is_made(worker.0),
+        Caller::Agent(worker) => !is_provisioned(worker.0),
         _ => true,
     });
     let identities = identities.map(|identity| (identity.key, identity.revoked_at));
-    let tokens = state.tokens().filter(|token| !is_made(token.id.0)).map(|token| (token.secret, token.revoked_at));
+    let tokens =
+        state.tokens().filter(|token| !is_provisioned(token.id.0)).map(|token| (token.secret, token.revoked_at));
     let keys = state.api_keys().map(|key| (key.secret, key.revoked_at));
     let secrets = state.secrets().map(|secret| {
         let mut id = [0; 32];
@@ -147,23 +148,23 @@ mod tests {
     #[test]
     fn only_changes_of_access_count() {
         let replica = Replica::new();
-        let mut changes = Changes::default();
-        changes.look(&replica.state(), Millis(1));
+        let mut changes = AccessChanges::default();
+        changes.observe(&replica.state(), Millis(1));
         assert_eq!(changes.since(), Some(Millis(1)), "a new leader knows nothing");
-        changes.done();
-        changes.look(&replica.state(), Millis(2));
+        changes.mark_backed_up();
+        changes.observe(&replica.state(), Millis(2));
         assert_eq!(changes.since(), None);
         let create = CreateToken { token: TokenId(7), role: Role::User, secret: [7; 32], ttl_ms: 9_000, uses: 1 };
         replica.done(Caller::Admin(ADMIN), Command::CreateToken(create));
-        changes.look(&replica.state(), Millis(3));
+        changes.observe(&replica.state(), Millis(3));
         assert_eq!(changes.since(), Some(Millis(3)));
-        changes.done();
+        changes.mark_backed_up();
         replica.done(Caller::Admin(ADMIN), Command::RevokeToken { token: TokenId(7) });
-        changes.look(&replica.state(), Millis(4));
+        changes.observe(&replica.state(), Millis(4));
         assert_eq!(changes.since(), Some(Millis(4)));
         let create = CreateToken { token: TokenId(8), role: Role::User, secret: [8; 32], ttl_ms: 9_000, uses: 1 };
         replica.done(Caller::Admin(ADMIN), Command::CreateToken(create));
-        changes.look(&replica.state(), Millis(5));
+        changes.observe(&replica.state(), Millis(5));
         assert_eq!(changes.since(), Some(Millis(4)), "further changes do not put the backup off");
     }
 }

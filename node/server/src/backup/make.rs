@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// The directory in which a backup is assembled.
-pub const WORK: &str = MAKING;
+pub const WORK_DIR: &str = MAKING;
 /// How long a quorum may take to confirm the state.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -26,24 +26,24 @@ impl Backups {
     /// Starts a backup, and replies with its name, size and URL. The backup continues if the receiver is dropped.
     #[must_use]
     pub fn make_now(self: &Arc<Self>) -> oneshot::Receiver<Result<(Name, u64, String), String>> {
-        let (answer, answered) = oneshot::channel();
+        let (reply, receiver) = oneshot::channel();
         let this = self.clone();
         self.background.spawn(async move {
-            let making = async {
+            let creating = async {
                 let config = this.configured()?;
                 let (name, bytes) = this.make(config).await?;
                 let address = format!("{}/{name}", config.place.to.trim_end_matches('/'));
                 Ok((name, bytes, address))
             };
-            let made = this.background.stop().run_until_cancelled(making).await;
-            let _ = answer.send(made.unwrap_or_else(|| Err("the node is stopping".to_owned())));
+            let created = this.background.stop().run_until_cancelled(creating).await;
+            let _ = reply.send(created.unwrap_or_else(|| Err("the node is stopping".to_owned())));
         });
-        answered
+        receiver
     }
 
     /// Creates a backup and deletes expired backups. Returns the new backup's name and size.
     pub(super) async fn make(&self, config: &Backup) -> Result<(Name, u64), String> {
-        let _one_at_a_time = self.making.lock().await;
+        let _one_at_a_time = self.creating.lock().await;
         let read = self.handle.read(self.handle.deadline(READ_TIMEOUT)).await.map_err(|error| error.to_string())?;
         let recovered_at = read.state.cluster().ok_or("the cluster is not founded yet")?.recovered_at;
         let store = self.store(config).await?;
@@ -51,11 +51,11 @@ impl Backups {
             return Err("this cluster was restored elsewhere, and makes no more backups".to_owned());
         }
 
-        let work = self.dir.join(WORK);
-        let made = self.make_in(&work, config, &store).await;
+        let work = self.dir.join(WORK_DIR);
+        let created = self.create_in(&work, config, &store).await;
         // If this fails, leftovers are removed before the next backup or at the next start.
-        let _ = hodei_raft::os::at_leisure(move || remove_gently(&work)).await;
-        let (name, bytes) = made?;
+        let _ = hodei_raft::os::at_leisure(move || remove_gradually(&work)).await;
+        let (name, bytes) = created?;
 
         let names: Vec<_> = self.names(&store).await?.into_iter().map(|(name, _)| name).collect();
         if !names.contains(&name) {
@@ -63,23 +63,23 @@ impl Backups {
         }
         tracing::info!(%name, bytes, "created a backup");
 
-        let mut undeleted = None;
+        let mut delete_error = None;
         for old in due::expired(&names, name.taken_at, config.keep) {
             if let Err(error) = store.delete(&old.to_string()).await {
-                undeleted = Some(error.to_string());
+                delete_error = Some(error.to_string());
                 break;
             }
         }
 
         let mut known = self.known.lock();
         known.newest = Some(name.taken_at);
-        known.trouble = None;
-        known.undeleted = undeleted;
+        known.failure = None;
+        known.delete_error = delete_error;
         Ok((name, bytes))
     }
 
     /// Copies the state into `work`, encrypts the copy, uploads it and verifies the upload.
-    async fn make_in(&self, work: &Path, config: &Backup, store: &Store) -> Result<(Name, u64), String> {
+    async fn create_in(&self, work: &Path, config: &Backup, store: &Store) -> Result<(Name, u64), String> {
         let failed = |error: std::io::Error| format!("cannot write the backup to {}: {error}", work.display());
         let copy = work.join("state.snap");
         let sealed = work.join("sealed");
@@ -89,7 +89,7 @@ impl Backups {
         let taken_at = self.now().await;
         // Read the CA before copying the state. A restored node starts with the CA in its files and catches up with
         // the state, so the files must not be newer than the state.
-        let authority = self.authorities.current();
+        let ca = self.authorities.current();
         let copied = self.handle.copy_to(copy.clone()).await.map_err(failed)?;
         let about = Manifest::of(&copied.state, taken_at).ok_or("the cluster is not founded yet")?;
         let cluster = self.cluster.to_string();
@@ -101,7 +101,7 @@ impl Backups {
         let into = sealed.clone();
         let sealing = hodei_raft::os::at_leisure(move || {
             let recipients = Recipients::read(&recipients)?;
-            let keys = [("pki/ca.pem", authority.bundle_pem()), ("pki/ca.key", authority.key_pem())];
+            let keys = [("pki/ca.pem", ca.bundle_pem()), ("pki/ca.key", ca.key_pem())];
             seal(&into, &recipients, &about, &copy, &copied, &dir, &keys)
         });
         sealing.await.map_err(|error| error.to_string())??;
@@ -109,10 +109,10 @@ impl Backups {
         hodei_state::failpoint!("backup::before-upload");
         let object = name.to_string();
         let sent = store.put_file(&object, &sealed).await.map_err(|error| error.to_string())?;
-        if let Err(why) = store.read_back(&object, sent).await {
+        if let Err(reason) = store.read_back(&object, sent).await {
             // Try to delete the object, so that it is not mistaken for a valid backup.
             let _ = store.delete(&object).await;
-            return Err(format!("the new backup cannot be read again: {why}"));
+            return Err(format!("the new backup cannot be read again: {reason}"));
         }
         Ok((name, sent.bytes))
     }
@@ -120,13 +120,13 @@ impl Backups {
 
 /// Removes a directory with large files. Each file is truncated in steps, because freeing all of its blocks at once
 /// would stall the fsyncs of the WAL.
-fn remove_gently(work: &Path) -> std::io::Result<()> {
-    const STEP: u64 = 2 << 20;
+fn remove_gradually(work: &Path) -> std::io::Result<()> {
+    const STEP_BYTES: u64 = 2 << 20;
     for entry in fs::read_dir(work)? {
         let file = fs::File::options().write(true).open(entry?.path())?;
-        let steps = file.metadata()?.len().div_ceil(STEP);
+        let steps = file.metadata()?.len().div_ceil(STEP_BYTES);
         for remaining in (1..steps).rev() {
-            file.set_len(remaining * STEP)?;
+            file.set_len(remaining * STEP_BYTES)?;
         }
     }
     fs::remove_dir_all(work)

@@ -39,7 +39,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::{
     about::StoreHeartbeat,
-    due::Changes,
+    due::AccessChanges,
     names::{ALIVE, Name},
 };
 use crate::{config::backup::Backup, data_dir::DataDir, pki::authorities::Authorities};
@@ -52,7 +52,7 @@ const LIVENESS_WINDOW_MS: u64 = 180_000;
 /// A smaller object cannot even hold the keys of a cluster.
 const MIN_BACKUP_BYTES: u64 = 512;
 /// The file in the data directory that records in which directory store this node has seen backups of its cluster.
-const SEEN: &str = "backup.toml";
+const SEEN_STORE_FILE: &str = "backup.toml";
 
 /// A node's view of the backups. Followers check the store too, so that a new leader starts with the same findings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -60,16 +60,16 @@ pub struct BackupStatus {
     /// When the newest valid backup was taken.
     pub newest: Option<Millis>,
     /// The latest error from using the store, and when the consecutive failures began.
-    pub trouble: Option<(String, Instant)>,
+    pub failure: Option<(String, Instant)>,
     /// Why old backups could not be deleted after the last backup.
-    pub undeleted: Option<String>,
+    pub delete_error: Option<String>,
     /// The cluster was restored elsewhere, and this one must stop.
     pub replaced: bool,
     /// When this node started checking the store.
     pub since: Option<Instant>,
 }
 
-/// The content of [`SEEN`].
+/// The content of [`SEEN_STORE_FILE`].
 #[derive(PartialEq, Serialize, Deserialize)]
 struct SeenStore {
     to: String,
@@ -84,7 +84,7 @@ pub struct Backups {
     background: Background,
     known: Mutex<BackupStatus>,
     /// Held while a backup is being created.
-    making: tokio::sync::Mutex<()>,
+    creating: tokio::sync::Mutex<()>,
 }
 
 impl Backups {
@@ -100,8 +100,8 @@ impl Backups {
     ) -> Self {
         let config = config.filter(|_| !cluster.is_copy());
         let known = Mutex::default();
-        let making = tokio::sync::Mutex::default();
-        Self { handle, cluster, dir, authorities, config, background, known, making }
+        let creating = tokio::sync::Mutex::default();
+        Self { handle, cluster, dir, authorities, config, background, known, creating }
     }
 
     /// The settings, if backups are set up on this node.
@@ -128,17 +128,17 @@ impl Backups {
 
         let mut leadership = self.handle.leadership();
         loop {
-            let leads = matches!(*leadership.borrow_and_update(), Leadership::Leading { .. });
+            let is_leader = matches!(*leadership.borrow_and_update(), Leadership::Leading { .. });
             tokio::select! {
                 () = stop.cancelled() => return,
                 changed = leadership.changed() => if changed.is_err() { return },
-                () = self.look_after(&config, leads) => {}
+                () = self.monitor(&config, is_leader) => {}
             }
         }
     }
 
     /// Checks the store periodically. Never returns; the caller drops the future when the leadership changes.
-    async fn look_after(&self, config: &Backup, leads: bool) {
+    async fn monitor(&self, config: &Backup, is_leader: bool) {
         // Until the cluster is founded, there is nothing to back up.
         while self.handle.inspect(|state| state.cluster().is_none()) {
             sleep(FOUNDING_POLL_INTERVAL).await;
@@ -146,30 +146,30 @@ impl Backups {
 
         let mut ticks = interval(STORE_CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut changes = Changes::default();
+        let mut changes = AccessChanges::default();
         loop {
             ticks.tick().await;
-            let trouble = self.step(config, leads, &mut changes).await.err();
-            if let Some(why) = &trouble {
-                tracing::warn!(why, "backups are failing");
+            let failure = self.step(config, is_leader, &mut changes).await.err();
+            if let Some(reason) = &failure {
+                tracing::warn!(why = reason, "backups are failing");
             }
 
             let mut known = self.known.lock();
-            let since = known.trouble.as_ref().map_or_else(Instant::now, |(_, since)| *since);
-            known.trouble = trouble.map(|why| (why, since));
+            let since = known.failure.as_ref().map_or_else(Instant::now, |(_, since)| *since);
+            known.failure = failure.map(|reason| (reason, since));
             // Only the leader refreshes these fields, so they would go stale on a follower.
-            if !leads {
-                known.undeleted = None;
+            if !is_leader {
+                known.delete_error = None;
                 known.replaced = false;
             }
         }
     }
 
-    async fn step(&self, config: &Backup, leads: bool, changes: &mut Changes) -> Result<(), String> {
+    async fn step(&self, config: &Backup, is_leader: bool, changes: &mut AccessChanges) -> Result<(), String> {
         let state = self.handle.view().state;
         let recovered_at = state.cluster().and_then(|cluster| cluster.recovered_at).unwrap_or_default();
         let store = self.store(config).await?;
-        if leads && !self.say_alive(&store, recovered_at).await? {
+        if is_leader && !self.write_heartbeat(&store, recovered_at).await? {
             return Ok(());
         }
 
@@ -177,25 +177,26 @@ impl Backups {
         let names = self.names(&store).await?;
         let now = self.now().await;
         // Backups from before a restore or a recovery do not reflect the current state.
-        let good = names.iter().filter(|(name, bytes)| name.recovered_at >= recovered_at && *bytes >= MIN_BACKUP_BYTES);
-        let newest = due::newest(good.map(|(name, _)| name.taken_at), now);
+        let valid =
+            names.iter().filter(|(name, bytes)| name.recovered_at >= recovered_at && *bytes >= MIN_BACKUP_BYTES);
+        let newest = due::newest(valid.map(|(name, _)| name.taken_at), now);
         self.known.lock().newest = newest;
 
         // A follower that has a leader expects to see a recent heartbeat.
-        if !leads
+        if !is_leader
             && self.handle.status().quorum
             && self.alive(&store).await?.is_none_or(|alive| Millis(alive.at_ms).plus(LIVENESS_WINDOW_MS) < now)
         {
             return Err("the leader does not write to it; do all nodes share it?".to_owned());
         }
 
-        changes.look(&state, now);
-        if leads && due::is_due(now, newest, config.every, changes.since()) {
+        changes.observe(&state, now);
+        if is_leader && due::is_due(now, newest, config.every, changes.since()) {
             tokio::select! {
-                made = self.make(config) => drop(made?),
-                () = self.stay_alive(&store, recovered_at) => {}
+                created = self.make(config) => drop(created?),
+                () = self.keep_writing_heartbeats(&store, recovered_at) => {}
             }
-            changes.done();
+            changes.mark_backed_up();
         }
         Ok(())
     }
@@ -205,7 +206,7 @@ impl Backups {
     async fn store(&self, config: &Backup) -> Result<Store, String> {
         let store = Store::open(&config.place)?;
         let to = &config.place.to;
-        let is_seen = self.dir.read_toml(SEEN).ok().flatten() == Some(SeenStore { to: to.clone() });
+        let is_seen = self.dir.read_toml(SEEN_STORE_FILE).ok().flatten() == Some(SeenStore { to: to.clone() });
         if is_seen && store.lacks_directory(&self.cluster.to_string()).await.map_err(|error| error.to_string())? {
             let path = format!("{}/{}", to.trim_start_matches("file://").trim_end_matches('/'), self.cluster);
             return Err(format!(
@@ -216,13 +217,13 @@ impl Backups {
     }
 
     /// Notes that the configured directory has backups of this cluster.
-    async fn note_seen(&self) {
+    async fn remember_store(&self) {
         let Some(to) = self.config.as_ref().map(|config| config.place.to.clone()) else { return };
         let dir = self.dir.clone();
         let seen = SeenStore { to };
-        if seen.to.starts_with("file://") && dir.read_toml(SEEN).ok().flatten().as_ref() != Some(&seen) {
+        if seen.to.starts_with("file://") && dir.read_toml(SEEN_STORE_FILE).ok().flatten().as_ref() != Some(&seen) {
             // If this fails, the next check of the store retries.
-            let _ = spawn_blocking(move || dir.write_toml(SEEN, &seen)).await;
+            let _ = spawn_blocking(move || dir.write_toml(SEEN_STORE_FILE, &seen)).await;
         }
     }
 
@@ -233,17 +234,17 @@ impl Backups {
 
     /// Keeps writing heartbeats, so that the cluster does not seem dead during a slow upload. Returns only if the
     /// cluster was restored elsewhere.
-    async fn stay_alive(&self, store: &Store, recovered_at: Millis) {
+    async fn keep_writing_heartbeats(&self, store: &Store, recovered_at: Millis) {
         loop {
             sleep(STORE_CHECK_INTERVAL).await;
-            if self.say_alive(store, recovered_at).await == Ok(false) {
+            if self.write_heartbeat(store, recovered_at).await == Ok(false) {
                 return;
             }
         }
     }
 
     /// Writes the heartbeat. If the cluster was restored elsewhere, writes nothing and returns false.
-    async fn say_alive(&self, store: &Store, recovered_at: Millis) -> Result<bool, String> {
+    async fn write_heartbeat(&self, store: &Store, recovered_at: Millis) -> Result<bool, String> {
         let replaced = self.is_replaced(store, recovered_at).await?;
         self.known.lock().replaced = replaced;
         if replaced {
@@ -275,7 +276,7 @@ impl Backups {
         let mut names = names::of(&listed.map_err(|error| error.to_string())?);
         names.sort();
         if !names.is_empty() {
-            self.note_seen().await;
+            self.remember_store().await;
         }
         Ok(names)
     }
@@ -292,18 +293,18 @@ impl Backups {
     }
 
     fn configured(&self) -> Result<&Backup, String> {
-        let why = if self.is_copy() {
+        let reason = if self.is_copy() {
             "a copy of a cluster makes no backups"
         } else {
             "this node's configuration has no [backup]"
         };
-        self.config.as_ref().ok_or_else(|| why.to_owned())
+        self.config.as_ref().ok_or_else(|| reason.to_owned())
     }
 }
 
 /// Removes the leftovers of a process that died while creating a backup.
 pub fn tidy(dir: &DataDir) {
-    let work = dir.join(make::WORK);
+    let work = dir.join(make::WORK_DIR);
     if work.exists()
         && let Err(error) = std::fs::remove_dir_all(&work).and_then(|()| durable::sync_directory(dir.path()))
     {

@@ -1,4 +1,4 @@
-//! The names of backups: `CLUSTER/RECOVERED_AT/TIME.tar.zst.age`. The names alone determine which backup is newest.
+//! The names of backups: `CLUSTER/RECOVERED_AT/TIME_FORMAT.tar.zst.age`. The names alone determine which backup is newest.
 
 use std::fmt;
 
@@ -10,7 +10,7 @@ use time::{OffsetDateTime, PrimitiveDateTime, format_description::FormatItem, ma
 pub const ALIVE: &str = "alive";
 pub const END: &str = ".tar.zst.age";
 
-const TIME: &[FormatItem<'_>] = format_description!("[year]-[month]-[day]T[hour]-[minute]-[second]Z");
+const TIME_FORMAT: &[FormatItem<'_>] = format_description!("[year]-[month]-[day]T[hour]-[minute]-[second]Z");
 
 /// The name of a backup. Names sort from oldest to newest.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,7 +27,7 @@ impl Name {
     #[must_use]
     pub fn read(text: &str) -> Option<Self> {
         let mut parts = text.strip_suffix(END)?.rsplitn(3, '/');
-        let taken_at = PrimitiveDateTime::parse(parts.next()?, TIME).ok()?.assume_utc().unix_timestamp();
+        let taken_at = PrimitiveDateTime::parse(parts.next()?, TIME_FORMAT).ok()?.assume_utc().unix_timestamp();
         let recovered_at = Millis(parts.next()?.parse().ok()?);
         let cluster = parts.next().unwrap_or_default().to_owned();
         Some(Self { recovered_at, taken_at: Millis(u64::try_from(taken_at).ok()?.saturating_mul(1_000)), cluster })
@@ -36,7 +36,7 @@ impl Name {
     /// The name of the heartbeat object of this backup's cluster.
     #[must_use]
     pub fn alive(&self) -> String {
-        beside(&self.cluster, ALIVE)
+        with_prefix(&self.cluster, ALIVE)
     }
 }
 
@@ -44,12 +44,12 @@ impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let seconds = i64::try_from(self.taken_at.0 / 1_000).map_err(|_| fmt::Error)?;
         let at = OffsetDateTime::from_unix_timestamp(seconds).map_err(|_| fmt::Error)?;
-        let name = format!("{}/{}{END}", self.recovered_at.0, at.format(TIME).map_err(|_| fmt::Error)?);
-        f.write_str(&beside(&self.cluster, &name))
+        let name = format!("{}/{}{END}", self.recovered_at.0, at.format(TIME_FORMAT).map_err(|_| fmt::Error)?);
+        f.write_str(&with_prefix(&self.cluster, &name))
     }
 }
 
-fn beside(cluster: &str, name: &str) -> String {
+fn with_prefix(cluster: &str, name: &str) -> String {
     if cluster.is_empty() { name.to_owned() } else { format!("{cluster}/{name}") }
 }
 

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     fingerprint,
-    periods::{ONE_DAY, at_least},
+    periods::{ONE_DAY, parse_at_least},
 };
 
 /// `[archive]` in the configuration file.
@@ -41,8 +41,8 @@ impl ArchiveConfig {
     /// The first setting that is wrong, and what was expected.
     pub fn read(ArchiveSettings { to, keep, credentials, settings }: ArchiveSettings) -> Result<Self, String> {
         let place = Place { to, settings, credentials };
-        place.check().map_err(|why| format!("archive.{why}"))?;
-        let keep = keep.map(|text| at_least(&text, ONE_DAY).map_err(|why| format!("archive.keep: {why}")));
+        place.check().map_err(|reason| format!("archive.{reason}"))?;
+        let keep = keep.map(|text| parse_at_least(&text, ONE_DAY).map_err(|reason| format!("archive.keep: {reason}")));
         Ok(Self { place, keep: keep.transpose()? })
     }
 

@@ -8,7 +8,7 @@ use std::{
 use hodei_object_store::{Credentials, Place, Setting, sealed::Recipients};
 use serde::{Deserialize, Serialize};
 
-use super::{fingerprint, periods::at_least};
+use super::{fingerprint, periods::parse_at_least};
 
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(3_600);
 const DEFAULT_RETENTION: Duration = Duration::from_secs(30 * 86_400);
@@ -54,16 +54,18 @@ impl Backup {
     /// The first setting that is wrong, and what was expected.
     pub fn read(settings: BackupSettings) -> Result<Self, String> {
         let BackupSettings { to, recipients, every, keep, credentials, settings } = settings;
-        let span = |field: &str, text: Option<String>, default: Duration, least: Duration| {
-            text.map_or(Ok(default), |text| at_least(&text, least).map_err(|why| format!("backup.{field}: {why}")))
+        let duration = |field: &str, text: Option<String>, default: Duration, minimum: Duration| {
+            text.map_or(Ok(default), |text| {
+                parse_at_least(&text, minimum).map_err(|reason| format!("backup.{field}: {reason}"))
+            })
         };
 
         let place = Place { to, settings, credentials };
-        place.check().map_err(|why| format!("backup.{why}"))?;
-        Recipients::read(&recipients).map_err(|why| format!("backup.recipients: {why}"))?;
+        place.check().map_err(|reason| format!("backup.{reason}"))?;
+        Recipients::read(&recipients).map_err(|reason| format!("backup.recipients: {reason}"))?;
 
-        let every = span("every", every, DEFAULT_INTERVAL, Duration::from_secs(60))?;
-        let keep = span("keep", keep, DEFAULT_RETENTION, every)?;
+        let every = duration("every", every, DEFAULT_INTERVAL, Duration::from_secs(60))?;
+        let keep = duration("keep", keep, DEFAULT_RETENTION, every)?;
         Ok(Self { place, recipients, every, keep })
     }
 
@@ -78,7 +80,7 @@ impl Backup {
 impl From<Backup> for BackupSettings {
     fn from(Backup { place, recipients, every, keep }: Backup) -> Self {
         let Place { to, settings, credentials } = place;
-        let span = |span: Duration| Some(format!("{}s", span.as_secs()));
-        Self { to, recipients, every: span(every), keep: span(keep), credentials, settings }
+        let duration = |duration: Duration| Some(format!("{}s", duration.as_secs()));
+        Self { to, recipients, every: duration(every), keep: duration(keep), credentials, settings }
     }
 }

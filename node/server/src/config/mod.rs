@@ -44,7 +44,7 @@ impl FromStr for Http {
     fn from_str(text: &str) -> Result<Self, String> {
         match text {
             "off" => Ok(Self::Off),
-            address => address_and_port(address).map(|()| Self::On(address.to_owned())),
+            address => check_host_port(address).map(|()| Self::On(address.to_owned())),
         }
     }
 }
@@ -155,7 +155,7 @@ impl Config {
     pub fn load(flags: Settings, file: Option<&Path>) -> Result<(Self, Sources), Failure> {
         let sources = Sources::read(flags, file)?;
         let data_dir = sources.data_dir().unwrap_or_else(|| default_data_dir(hodei_common::machine_dir::find));
-        let given = sources.with_kept(&data_dir, file.is_some())?;
+        let given = sources.with_saved(&data_dir, file.is_some())?;
         let config = Self::merge(given, data_dir).map_err(Failure::bad_input)?;
         config.check().map_err(Failure::bad_input)?;
         Ok((config, sources))
@@ -205,10 +205,10 @@ impl Config {
     }
 
     fn check(&self) -> Result<(), String> {
-        address_and_port(&self.listen).map_err(|error| format!("listen: {error}"))?;
+        check_host_port(&self.listen).map_err(|error| format!("listen: {error}"))?;
         if let Some(advertise) = &self.advertise {
-            address_and_port(advertise).map_err(|error| format!("advertise: {error}"))?;
-            if port(advertise) == Some(0) || unspecified(advertise) {
+            check_host_port(advertise).map_err(|error| format!("advertise: {error}"))?;
+            if port(advertise) == Some(0) || is_unspecified(advertise) {
                 return Err(format!("advertise: {advertise:?}: expected an address that others can connect to"));
             }
         }
@@ -221,7 +221,7 @@ impl Config {
             archive.check_outside(&backup.place)?;
         }
         for peer in &self.peers {
-            address_and_port(peer).map_err(|error| format!("peer: {error}"))?;
+            check_host_port(peer).map_err(|error| format!("peer: {error}"))?;
         }
 
         let Raft { heartbeat_ms, election_min_ms, election_max_ms } = self.raft;
@@ -271,35 +271,35 @@ pub enum Reach {
     },
 }
 
-/// Binds a listening socket. With `patient`, retries until this machine has the address: after a reboot, a
+/// Binds a listening socket. With `wait_for_address`, retries until this machine has the address: after a reboot, a
 /// VPN, a slow DHCP server or DNS may come up later than the node.
 ///
 /// # Errors
 /// The address cannot be bound.
-pub async fn bind(what: &str, address: &str, patient: bool) -> Result<TcpListener, Failure> {
-    let mut told = false;
+pub async fn bind(flag: &str, address: &str, wait_for_address: bool) -> Result<TcpListener, Failure> {
+    let mut has_warned = false;
     loop {
         let error = match TcpListener::bind(address).and_then(|bound| bound.set_nonblocking(true).map(|()| bound)) {
             Ok(bound) => return Ok(bound),
             Err(error) => error,
         };
 
-        let why = match error.kind() {
+        let reason = match error.kind() {
             io::ErrorKind::AddrInUse => "the port is in use".to_owned(),
             _ => error.to_string(),
         };
-        let failure = Failure::bad_input(format!("cannot listen on {address} (--{what}): {why}"));
+        let failure = Failure::bad_input(format!("cannot listen on {address} (--{flag}): {reason}"));
 
         // A failed DNS lookup has no OS error code.
-        let comes_later = error.kind() == io::ErrorKind::AddrNotAvailable || error.raw_os_error().is_none();
-        if !patient || !comes_later {
+        let may_appear_later = error.kind() == io::ErrorKind::AddrNotAvailable || error.raw_os_error().is_none();
+        if !wait_for_address || !may_appear_later {
             return Err(failure);
         }
 
-        if !told {
+        if !has_warned {
             tracing::warn!("{failure}; retrying until this machine has the address");
         }
-        told = true;
+        has_warned = true;
         sleep(BIND_RETRY_DELAY).await;
     }
 }
@@ -317,7 +317,7 @@ pub fn default_data_dir(of_this_machine: fn(&Path) -> PathBuf) -> PathBuf {
 }
 
 /// Checks the form `host:port`.
-fn address_and_port(text: &str) -> Result<(), String> {
+fn check_host_port(text: &str) -> Result<(), String> {
     let bad = || format!("{text:?}: expected ADDRESS:PORT, for example 10.0.0.1:50051");
     port(text).ok_or_else(bad)?;
     let host = host(text);
@@ -336,8 +336,8 @@ fn host(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host)
 }
 
-fn unspecified(address: &str) -> bool {
-    address.to_socket_addrs().is_ok_and(|mut found| found.any(|address| address.ip().is_unspecified()))
+fn is_unspecified(address: &str) -> bool {
+    address.to_socket_addrs().is_ok_and(|mut addresses| addresses.any(|address| address.ip().is_unspecified()))
 }
 
 #[cfg(test)]
@@ -425,15 +425,15 @@ mod tests {
     #[test]
     fn what_others_are_told() {
         let bound: SocketAddr = "127.0.0.1:7000".parse().unwrap();
-        let told = |listen: &str, advertise: Option<&str>, bound| {
+        let reach = |listen: &str, advertise: Option<&str>, bound| {
             let args = Settings { listen: Some(listen.into()), advertise: advertise.map(Into::into), ..args() };
             Config::load(args, None).unwrap().0.reach(bound)
         };
-        assert_eq!(told("localhost:0", None, bound), Reach::At("localhost:7000".into()));
-        assert_eq!(told("127.0.0.1:0", Some("n1.example:99"), bound), Reach::At("n1.example:99".into()));
+        assert_eq!(reach("localhost:0", None, bound), Reach::At("localhost:7000".into()));
+        assert_eq!(reach("127.0.0.1:0", Some("n1.example:99"), bound), Reach::At("n1.example:99".into()));
         let all = "[::]:7".parse().unwrap();
-        assert_eq!(told("[::]:7", None, all), Reach::Any { port: 7, v6: true });
-        assert_eq!(told("[::]:7", Some("n1.example:99"), all), Reach::At("n1.example:99".into()));
+        assert_eq!(reach("[::]:7", None, all), Reach::Any { port: 7, v6: true });
+        assert_eq!(reach("[::]:7", Some("n1.example:99"), all), Reach::At("n1.example:99".into()));
     }
 
     #[test]

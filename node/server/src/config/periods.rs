@@ -6,10 +6,10 @@ use hodei_api_types::jobfile::units;
 
 pub(super) const ONE_DAY: Duration = Duration::from_secs(86_400);
 
-/// Parses a duration that must not be shorter than `least`.
-pub(super) fn at_least(text: &str, least: Duration) -> Result<Duration, String> {
-    let span = units::duration_ms(text).ok().map(Duration::from_millis).filter(|span| *span >= least);
-    span.ok_or_else(|| format!("{text:?}: expected {} or more", humantime::format_duration(least)))
+/// Parses a duration that must not be shorter than `minimum`.
+pub(super) fn parse_at_least(text: &str, minimum: Duration) -> Result<Duration, String> {
+    let duration = units::duration_ms(text).ok().map(Duration::from_millis).filter(|duration| *duration >= minimum);
+    duration.ok_or_else(|| format!("{text:?}: expected {} or more", humantime::format_duration(minimum)))
 }
 
 /// How long the files of the audit log are kept.
@@ -26,8 +26,8 @@ impl FromStr for AuditRetention {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let span = units::duration_ms(text).ok().map(Duration::from_millis).filter(|span| *span >= ONE_DAY);
-        span.map(Self).ok_or_else(|| format!("{text:?}: expected a day or more, for example 400d"))
+        let duration = units::duration_ms(text).ok().map(Duration::from_millis).filter(|duration| *duration >= ONE_DAY);
+        duration.map(Self).ok_or_else(|| format!("{text:?}: expected a day or more, for example 400d"))
     }
 }
 
@@ -58,15 +58,15 @@ impl FromStr for FinalizeAfter {
         if text == "never" {
             return Ok(Self::Never);
         }
-        let span = units::duration_ms(text).map(|ms| Self::Span(Duration::from_millis(ms)));
-        span.map_err(|_| format!("{text:?}: expected `never` or {}", units::DURATION))
+        let duration = units::duration_ms(text).map(|ms| Self::Span(Duration::from_millis(ms)));
+        duration.map_err(|_| format!("{text:?}: expected `never` or {}", units::DURATION))
     }
 }
 
 impl fmt::Display for FinalizeAfter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self::Span(span) = self else { return f.write_str("never") };
-        let ms = span.as_millis();
+        let Self::Span(duration) = self else { return f.write_str("never") };
+        let ms = duration.as_millis();
         let units = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
         let (unit, length) = units.into_iter().find(|(_, length)| ms.is_multiple_of(*length)).unwrap_or(("ms", 1));
         write!(f, "{}{unit}", ms / length)

@@ -112,9 +112,9 @@ impl Sources {
 
     /// Merges these settings over the settings saved in `dir`. Saved settings that came from a configuration file apply
     /// only if no file is given now, so that removing a key from the file unsets it.
-    pub fn with_kept(&self, dir: &Path, has_file: bool) -> Result<Settings, Failure> {
+    pub fn with_saved(&self, dir: &Path, has_file: bool) -> Result<Settings, Failure> {
         let files = Files::new("data directory", dir);
-        let given = self.flags.clone().over(self.file.clone());
+        let given = self.flags.clone().or(self.file.clone());
 
         // Ignore saved settings if the node's creation never finished, or if the current OS user may not read them.
         if !files.join("identity.toml").exists() || fs::File::open(files.join(KEPT)).is_err() {
@@ -122,12 +122,12 @@ impl Sources {
         }
 
         let Self { flags, file } = files.read_toml(KEPT)?.unwrap_or_default();
-        let mut kept = if has_file { flags } else { flags.over(file) };
-        if given.listen.is_some() && given.listen != kept.listen {
+        let mut saved = if has_file { flags } else { flags.or(file) };
+        if given.listen.is_some() && given.listen != saved.listen {
             // A node that moves to another address must not keep advertising the old one.
-            kept.advertise = None;
+            saved.advertise = None;
         }
-        Ok(given.over(kept))
+        Ok(given.or(saved))
     }
 
     /// Saves these settings in the data directory of a new node.
@@ -135,41 +135,41 @@ impl Sources {
     /// # Errors
     /// The directory cannot be written.
     pub fn keep(&self, dir: &Files) -> Result<(), Failure> {
-        dir.write_toml(KEPT, &Self { flags: self.flags.lasting(), file: self.file.lasting() })
+        dir.write_toml(KEPT, &Self { flags: self.flags.persistent(), file: self.file.persistent() })
     }
 }
 
 impl Settings {
-    /// Fills each unset setting from `below`.
-    fn over(self, below: Self) -> Self {
+    /// Fills each unset setting from `fallback`.
+    fn or(self, fallback: Self) -> Self {
         let raft = RaftSettings {
-            heartbeat_ms: self.raft.heartbeat_ms.or(below.raft.heartbeat_ms),
-            election_min_ms: self.raft.election_min_ms.or(below.raft.election_min_ms),
-            election_max_ms: self.raft.election_max_ms.or(below.raft.election_max_ms),
+            heartbeat_ms: self.raft.heartbeat_ms.or(fallback.raft.heartbeat_ms),
+            election_min_ms: self.raft.election_min_ms.or(fallback.raft.election_min_ms),
+            election_max_ms: self.raft.election_max_ms.or(fallback.raft.election_max_ms),
         };
         Self {
-            data_dir: self.data_dir.or(below.data_dir),
-            listen: self.listen.or(below.listen),
-            advertise: self.advertise.or(below.advertise),
-            http: self.http.or(below.http),
-            http_names: self.http_names.or(below.http_names),
-            http_cert: self.http_cert.or(below.http_cert),
-            http_key: self.http_key.or(below.http_key),
-            http_allow_origins: self.http_allow_origins.or(below.http_allow_origins),
-            peers: self.peers.or(below.peers),
-            finalize_after: self.finalize_after.or(below.finalize_after),
-            log_space: self.log_space.or(below.log_space),
+            data_dir: self.data_dir.or(fallback.data_dir),
+            listen: self.listen.or(fallback.listen),
+            advertise: self.advertise.or(fallback.advertise),
+            http: self.http.or(fallback.http),
+            http_names: self.http_names.or(fallback.http_names),
+            http_cert: self.http_cert.or(fallback.http_cert),
+            http_key: self.http_key.or(fallback.http_key),
+            http_allow_origins: self.http_allow_origins.or(fallback.http_allow_origins),
+            peers: self.peers.or(fallback.peers),
+            finalize_after: self.finalize_after.or(fallback.finalize_after),
+            log_space: self.log_space.or(fallback.log_space),
             raft,
-            audit: AuditSettings { keep: self.audit.keep.or(below.audit.keep) },
-            backup: self.backup.or(below.backup),
-            archive: self.archive.or(below.archive),
-            alerts: self.alerts.or(below.alerts),
+            audit: AuditSettings { keep: self.audit.keep.or(fallback.audit.keep) },
+            backup: self.backup.or(fallback.backup),
+            archive: self.archive.or(fallback.archive),
+            alerts: self.alerts.or(fallback.alerts),
         }
     }
 
     /// The settings to save for later starts. Omits the peers, which are saved in `peers.toml`, and the keys that
     /// earlier releases do not know.
-    fn lasting(&self) -> Self {
+    fn persistent(&self) -> Self {
         let absolute = |path: &Option<PathBuf>| {
             path.as_ref().map(|path| std::path::absolute(path).unwrap_or_else(|_| path.clone()))
         };
@@ -201,7 +201,7 @@ fn read(path: &Path) -> Result<Settings, Failure> {
         .map_err(|error| Failure::bad_input(format!("{at}: {}", tell(&text, &error))))?;
     serde_path_to_error::deserialize(deserializer).map_err(|error| {
         let place = error.path().to_string();
-        let why = tell(&text, error.inner());
-        Failure::bad_input(if place == "." { format!("{at}: {why}") } else { format!("{at}: {place}: {why}") })
+        let reason = tell(&text, error.inner());
+        Failure::bad_input(if place == "." { format!("{at}: {reason}") } else { format!("{at}: {place}: {reason}") })
     })
 }

@@ -45,10 +45,10 @@ impl Web {
 /// Whether a string is an origin as browsers send it: scheme, host, and the port unless it is the scheme's default.
 fn is_origin(text: &str) -> bool {
     let Some((scheme, host)) = text.split_once("://") else { return false };
-    let own_port = if scheme == "https" { ":443" } else { ":80" };
+    let default_port = if scheme == "https" { ":443" } else { ":80" };
     matches!(scheme, "http" | "https")
         && host.parse::<http::uri::Authority>().is_ok_and(|authority| !authority.as_str().contains('@'))
-        && !host.ends_with(own_port)
+        && !host.ends_with(default_port)
         && !text.bytes().any(|byte| byte.is_ascii_uppercase())
 }
 

@@ -19,8 +19,8 @@ pub fn check_pool(state: &State, providers: &[String], image: Option<&str>) -> R
 
 fn check<'a>(mut kinds: impl Iterator<Item = &'a str>, image: Option<&str>) -> Result<(), Status> {
     // These providers may use image names that are not container image references.
-    let any_name = kinds.any(|kind| matches!(kind, "custom" | "firecracker"));
-    match image.filter(|_| !any_name).map(check_image) {
+    let allows_any_name = kinds.any(|kind| matches!(kind, "custom" | "firecracker"));
+    match image.filter(|_| !allows_any_name).map(check_image) {
         Some(Err(expected)) => Err(error::invalid("image", expected)),
         _ => Ok(()),
     }

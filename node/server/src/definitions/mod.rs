@@ -231,7 +231,7 @@ enum Rules {
 async fn check_as(state: &State, source: Source, rules: Rules) -> Result<Missing, Status> {
     let state = state.clone();
     // Validation can take long, because a pipeline may have 100,000 jobs.
-    spawn_blocking(move || check_now(&state, &source, rules)).await.map_err(error::internal)?
+    spawn_blocking(move || check_blocking(&state, &source, rules)).await.map_err(error::internal)?
 }
 
 /// The jobs that a run of a file would submit.
@@ -275,7 +275,7 @@ fn parse_job_file(source: &Source, rules: Rules) -> Result<ParsedFile, Status> {
     Ok(ParsedFile { jobs, feature_level, warnings })
 }
 
-fn check_now(state: &State, source: &Source, rules: Rules) -> Result<Missing, Status> {
+fn check_blocking(state: &State, source: &Source, rules: Rules) -> Result<Missing, Status> {
     let ParsedFile { jobs, feature_level, warnings } =
         if source.is_pipeline() { parse_pipeline_file(state, source, rules)? } else { parse_job_file(source, rules)? };
 
@@ -318,15 +318,16 @@ pub fn check_level(state: &State, needed: u32) -> Result<(), Status> {
 pub async fn check_template(state: &State, file: &str, may_be_legacy: bool) -> Result<Vec<Phrase>, Status> {
     let rules = if may_be_legacy { Rules::Stored } else { Rules::Current };
     let params = pipelinefile::params(file).map_err(bad_file)?;
-    let known = |param: &TemplateParam| param.default.clone().or_else(|| param.one_of.first().cloned());
+    let known_value = |param: &TemplateParam| param.default.clone().or_else(|| param.one_of.first().cloned());
     let check_with = async |string: &str| {
-        let value = |param: &TemplateParam| known(param).unwrap_or_else(|| sample(&param.r#type, string).to_owned());
+        let value =
+            |param: &TemplateParam| known_value(param).unwrap_or_else(|| sample(&param.r#type, string).to_owned());
         let params = params.iter().map(|param| (param.name.clone(), value(param))).collect();
         let template = Some(Default::default());
         check_as(state, Source { file: file.to_owned(), params, template, ..Source::default() }, rules).await
     };
 
-    if params.iter().all(|param| known(param).is_some()) {
+    if params.iter().all(|param| known_value(param).is_some()) {
         return Ok(check_with("").await?.phrases().collect());
     }
 
@@ -334,7 +335,7 @@ pub async fn check_template(state: &State, file: &str, may_be_legacy: bool) -> R
     let mut common: Option<BTreeSet<Phrase>> = None;
     let mut advice = BTreeSet::new();
     for string in ["x", "1", "1s", "1GiB", "/x"] {
-        let found: BTreeSet<_> = match check_with(string).await {
+        let phrases: BTreeSet<_> = match check_with(string).await {
             Ok(missing) => missing.phrases().collect(),
             Err(status) => {
                 let phrase = format!("is refused with sample values for its parameters: {}", status.message());
@@ -342,11 +343,12 @@ pub async fn check_template(state: &State, file: &str, may_be_legacy: bool) -> R
             }
         };
 
-        let (advised, found): (BTreeSet<_>, _) = found.into_iter().partition(|(kind, _)| *kind == RemarkKind::Advice);
+        let (advised, phrases): (BTreeSet<_>, _) =
+            phrases.into_iter().partition(|(kind, _)| *kind == RemarkKind::Advice);
         advice.extend(advised);
         common = Some(match common {
-            Some(common) => &common & &found,
-            None => found,
+            Some(common) => &common & &phrases,
+            None => phrases,
         });
         if common.as_ref().is_some_and(BTreeSet::is_empty) {
             break;
@@ -505,9 +507,9 @@ pub async fn warnings_about(
     position: &Position,
     is_shown: impl Fn(&Remark) -> bool,
 ) -> Vec<String> {
-    let by = Instant::now() + WARNINGS_TIMEOUT;
-    let compared = timeout_at(by, async {
-        handle.wait_applied(position.index, by).await.ok()?;
+    let deadline = Instant::now() + WARNINGS_TIMEOUT;
+    let compared = timeout_at(deadline, async {
+        handle.wait_applied(position.index, deadline).await.ok()?;
         let after = inspect(handle, &handle.view().state).await;
         Some(if after.is_empty() { after } else { &after - &inspect(handle, before).await })
     });

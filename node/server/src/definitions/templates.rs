@@ -17,19 +17,19 @@ use crate::error;
 ///
 /// # Errors
 /// There is no such template or version.
-pub fn find<'a>(state: &'a State, text: &str) -> Result<&'a TemplateVersion, Status> {
-    let (name, version) = templates::template_and_version(text)?;
+pub fn find<'a>(state: &'a State, reference: &str) -> Result<&'a TemplateVersion, Status> {
+    let (name, version) = templates::template_and_version(reference)?;
     let mut versions = state.template_versions(name).rev();
-    let found = versions.find(|one| version.is_none_or(|version| version == one.version));
-    found.ok_or_else(|| error::not_found(error::code::UNKNOWN_TEMPLATE, format!("no template {text}")))
+    let found = versions.find(|stored| version.is_none_or(|version| version == stored.version));
+    found.ok_or_else(|| error::not_found(error::code::UNKNOWN_TEMPLATE, format!("no template {reference}")))
 }
 
 /// Checks that the viewer may read the referenced template.
 ///
 /// # Errors
 /// The template is private to a team.
-pub fn check_read(state: &State, viewer: Viewer, text: &str) -> Result<(), Status> {
-    let (name, _) = templates::template_and_version(text)?;
+pub fn check_read(state: &State, viewer: Viewer, reference: &str) -> Result<(), Status> {
+    let (name, _) = templates::template_and_version(reference)?;
     match state.template(name).and_then(Template::team).filter(|_| !state.may_read_template(viewer, name)) {
         Some(team) => Err(error::not_allowed(format!("template {name} is private to team {team}"))),
         None => Ok(()),
@@ -40,9 +40,9 @@ pub fn check_read(state: &State, viewer: Viewer, text: &str) -> Result<(), Statu
 ///
 /// # Errors
 /// The viewer may not read the template, or has named another team.
-pub fn team_of_run(state: &State, viewer: Viewer, text: &str, named: String) -> Result<String, Status> {
-    check_read(state, viewer, text)?;
-    match state.template(templates::template_and_version(text)?.0).and_then(Template::team) {
+pub fn team_of_run(state: &State, viewer: Viewer, reference: &str, named: String) -> Result<String, Status> {
+    check_read(state, viewer, reference)?;
+    match state.template(templates::template_and_version(reference)?.0).and_then(Template::team) {
         Some(team) if named.is_empty() || named == team => Ok(team),
         Some(team) => Err(error::invalid("team", format!("{team:?}, the team of the template"))),
         None => Ok(named),
@@ -52,8 +52,8 @@ pub fn team_of_run(state: &State, viewer: Viewer, text: &str, named: String) -> 
 /// The author whose rights also limit a run of this version. `None` if the reference pins the version, or if an
 /// administrator wrote it.
 #[must_use]
-pub fn author(version: &TemplateVersion, text: &str) -> Option<Caller> {
-    Some(version.by).filter(|by| matches!(by, Caller::User(_)) && !text.contains('@'))
+pub fn author(version: &TemplateVersion, reference: &str) -> Option<Caller> {
+    Some(version.by).filter(|by| matches!(by, Caller::User(_)) && !reference.contains('@'))
 }
 
 /// Checks that both a job's owner and its template's [`author`] may use the job's secrets. Otherwise a user could add a
@@ -76,8 +76,8 @@ pub fn check_secret_users(state: &State, spec: &JobSpec, owner: Caller, author: 
 ///
 /// # Errors
 /// There is no such template or version.
-pub async fn file(handle: &Handle, state: &State, text: &str) -> Result<String, Status> {
-    self::text(handle, find(state, text)?).await
+pub async fn file(handle: &Handle, state: &State, reference: &str) -> Result<String, Status> {
+    self::text(handle, find(state, reference)?).await
 }
 
 /// The file of a version.

@@ -11,7 +11,7 @@ use hodei_logs::copies::members_changed_at;
 use hodei_proto::v1::{Finding, Warnings};
 use hodei_state::{State, ids::NodeId};
 
-use super::{Severity::Warning, finding, nodes::named};
+use super::{Severity::Warning, finding, nodes::node_list};
 
 pub fn examine(state: &State, reports: &BTreeMap<NodeId, Warnings>) -> Option<Finding> {
     let is_alone = state.members().filter(|member| member.removed_at.is_none()).count() < 2;
@@ -31,12 +31,12 @@ fn describe(members_changed_at: u64, reports: &BTreeMap<NodeId, Warnings>) -> Op
     }
 
     let missing = behind.values().map(|report| report.logs_to_send + report.logs_to_copy.values().sum::<u64>());
-    let what = match missing.sum::<u64>() {
+    let problem = match missing.sum::<u64>() {
         0 => "the output of some jobs may have only one copy; nodes are checking".to_owned(),
         1 => "the output of 1 attempt has only one copy; nodes are making the second one".to_owned(),
         count => format!("the output of {count} attempts has only one copy; nodes are making the second one"),
     };
-    Some(format!("{what} ({}). Wipe no node until they are done", named(&nodes)))
+    Some(format!("{problem} ({}). Wipe no node until they are done", node_list(&nodes)))
 }
 
 fn copied_before(report: &Warnings) -> u64 {

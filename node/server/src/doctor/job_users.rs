@@ -13,7 +13,7 @@ use nix::unistd::{User, geteuid};
 use super::{Severity::Notice, finding};
 
 /// The code of the notice about keys.
-pub const KEYS: &str = "jobs_read_keys";
+pub const JOBS_READ_KEYS: &str = "jobs_read_keys";
 const ROOT: UnixUser<&str> = UnixUser { uid: 0, name: "root" };
 const MAX_WORKERS_NAMED: usize = 3;
 
@@ -39,7 +39,7 @@ pub static THIS_MACHINE: LazyLock<Machine> = LazyLock::new(|| {
 
 pub fn examine_root(state: &State) -> Option<Finding> {
     let accounts = accounts(state)?;
-    let open: Vec<_> = workers(state).filter(|worker| offers(worker, &ROOT, &accounts)).collect();
+    let open: Vec<_> = workers(state).filter(|worker| can_run_as(worker, &ROOT, &accounts)).collect();
     let command = remedy(open.first()?);
 
     let names: Vec<_> = open.iter().take(MAX_WORKERS_NAMED).map(|worker| worker.hostname.as_str()).collect();
@@ -53,28 +53,30 @@ pub fn examine_root(state: &State) -> Option<Finding> {
 pub fn examine_keys(state: &State, node: NodeId, machine: &Machine) -> Option<Finding> {
     let accounts = accounts(state)?;
     let is_here = |worker: &&Worker| worker.boot_id == machine.boot_id && worker.hostname == machine.hostname;
-    let reads = |worker: &&Worker| offers(worker, &ROOT, &accounts) || offers(worker, &machine.user, &accounts);
+    let exposes_keys =
+        |worker: &&Worker| can_run_as(worker, &ROOT, &accounts) || can_run_as(worker, &machine.user, &accounts);
 
     // The workers of a process provider run as the node's user. Check the provider, because they exist only on demand.
-    let provider = state.providers().find(|it| it.kind == "process" && it.node.is_none_or(|at| at == node));
+    let provider =
+        state.providers().find(|provider| provider.kind == "process" && provider.node.is_none_or(|at| at == node));
     let (place, command) = match provider.filter(|_| !state.is_private()) {
         Some(provider) => (
             format!("the workers of provider {}", provider.name),
             format!("hodei-node provider remove {}", provider.name),
         ),
         None => {
-            let worker = workers(state).filter(is_here).find(reads)?;
+            let worker = workers(state).filter(is_here).find(exposes_keys)?;
             (format!("worker {}", worker.hostname), remedy(worker).to_owned())
         }
     };
 
     let message = format!("users' jobs on {place} may read the keys of node {node}, and so take over the cluster");
-    Some(finding(KEYS, Notice, format!("node/{node}"), message, &command))
+    Some(finding(JOBS_READ_KEYS, Notice, format!("node/{node}"), message, &command))
 }
 
 /// The OS accounts of ordinary users; `None` if there are only administrators.
 fn accounts(state: &State) -> Option<Vec<&str>> {
-    let users = state.people().filter(|person| person.revoked_at.is_none() && matches!(person.who, Caller::User(_)));
+    let users = state.people().filter(|user| user.revoked_at.is_none() && matches!(user.who, Caller::User(_)));
     let mut users = users.peekable();
     users.peek()?;
     Some(users.filter_map(|user| state.account_of(user.who)).collect())
@@ -86,7 +88,7 @@ fn workers(state: &State) -> impl Iterator<Item = &Worker> {
 
 /// Whether an ordinary user's job can run as `user` on this worker. Agents of earlier releases list no uids, and list
 /// names only with `--job-user`. Without either list, the answer is yes.
-fn offers(worker: &Worker, user: &UnixUser<impl AsRef<str>>, accounts: &[&str]) -> bool {
+fn can_run_as(worker: &Worker, user: &UnixUser<impl AsRef<str>>, accounts: &[&str]) -> bool {
     let has = |label, item: &str| worker.labels.get(label).map(|list| list.split(',').any(|listed| listed == item));
     if worker.isolates() {
         return accounts.contains(&user.name.as_ref());

@@ -30,8 +30,8 @@ const MAX_SCANNED_FILES: usize = 200_000;
 /// Caches the expensive directory scan between checks.
 #[derive(Default)]
 pub struct LocalChecks {
-    looked: Option<Instant>,
-    largest: String,
+    last_scan: Option<Instant>,
+    largest_dirs: String,
     /// What the previous check found about the clock.
     clock: Option<Finding>,
 }
@@ -50,39 +50,39 @@ impl LocalChecks {
         dir: &Path,
         backups: &Backups,
         logs: &Hub,
-        leads: bool,
+        is_leader: bool,
     ) -> Vec<Finding> {
         let about = format!("node/{}", handle.node_id());
-        let seldom = self.looked.is_none_or(|looked| looked.elapsed() >= DISK_SCAN_INTERVAL);
-        if seldom {
-            self.looked = Some(Instant::now());
+        let is_scan_due = self.last_scan.is_none_or(|last_scan| last_scan.elapsed() >= DISK_SCAN_INTERVAL);
+        if is_scan_due {
+            self.last_scan = Some(Instant::now());
         }
 
         let median = handle.certain_clock().await;
         let clock = median.and_then(|median| clock_is_wrong(&about, WallTime(now().0), median));
-        let mut found: Vec<_> = self.hold_clock_finding(clock).into_iter().collect();
-        found.extend(self.check_disk(&about, dir, logs, seldom).await);
+        let mut findings: Vec<_> = self.hold_clock_finding(clock).into_iter().collect();
+        findings.extend(self.check_disk(&about, dir, logs, is_scan_due).await);
 
         let every = backups.config().map(|config| config.every);
-        let known = backups.known();
-        if leads && !backups.is_copy() {
-            found.extend(backup(&about, every, &known, median.map_or_else(now, |at| Millis(at.0))));
+        let status = backups.known();
+        if is_leader && !backups.is_copy() {
+            findings.extend(backup(&about, every, &status, median.map_or_else(now, |at| Millis(at.0))));
         }
-        found.extend(store(&about, &known));
-        found
+        findings.extend(store(&about, &status));
+        findings
     }
 
     /// Reports a disk that has less than 10 % free, or that is so full that logs are held back.
-    async fn check_disk(&mut self, about: &str, dir: &Path, logs: &Hub, seldom: bool) -> Option<Finding> {
+    async fn check_disk(&mut self, about: &str, dir: &Path, logs: &Hub, is_scan_due: bool) -> Option<Finding> {
         let path = dir.to_owned();
         let Disk { free, size } = spawn_blocking(move || Disk::of(&path)).await.ok()?.ok()?;
         if free >= size / 10 && logs.held_logs().is_empty() {
             return None;
         }
 
-        if seldom || self.largest.is_empty() {
+        if is_scan_due || self.largest_dirs.is_empty() {
             let path = dir.to_owned();
-            self.largest = spawn_blocking(move || largest(&path)).await.unwrap_or_default();
+            self.largest_dirs = spawn_blocking(move || largest_dirs(&path)).await.unwrap_or_default();
         }
 
         let held = if logs.held_logs().is_empty() { "" } else { ", and holds back the largest logs" };
@@ -90,7 +90,7 @@ impl LocalChecks {
             "{} has {} % of its disk left{held}; the most is in {}{}. Free some space, or lower log_space",
             about.replace('/', " "),
             (free * 100).checked_div(size).unwrap_or_default(),
-            self.largest,
+            self.largest_dirs,
             space::largest_job(logs)
         );
         let severity = if free < size / 20 { Critical } else { Warning };
@@ -100,15 +100,17 @@ impl LocalChecks {
 }
 
 fn clock_is_wrong(about: &str, own: WallTime, median: WallTime) -> Option<Finding> {
-    let by = own.0.abs_diff(median.0);
-    let way = if own > median { "ahead of" } else { "behind" };
-    let message = format!("the clock of {} is {} s {way} that of the others", about.replace('/', " "), by / 1_000);
-    (by > MAX_CLOCK_SKEW_MS).then(|| finding("clock", Warning, about.to_owned(), message, "timedatectl set-ntp true"))
+    let skew_ms = own.0.abs_diff(median.0);
+    let direction = if own > median { "ahead of" } else { "behind" };
+    let message =
+        format!("the clock of {} is {} s {direction} that of the others", about.replace('/', " "), skew_ms / 1_000);
+    (skew_ms > MAX_CLOCK_SKEW_MS)
+        .then(|| finding("clock", Warning, about.to_owned(), message, "timedatectl set-ntp true"))
 }
 
 /// Reports a replaced cluster, or missing or overdue backups. `every` is the backup interval, if one is configured.
-fn backup(about: &str, every: Option<Duration>, known: &BackupStatus, now: Millis) -> Option<Finding> {
-    if known.replaced {
+fn backup(about: &str, every: Option<Duration>, status: &BackupStatus, now: Millis) -> Option<Finding> {
+    if status.replaced {
         let message = "this cluster was restored elsewhere, and goes on there: stop the nodes of this one".to_owned();
         return Some(finding("replaced", Critical, String::new(), message, "systemctl stop hodei-node"));
     }
@@ -121,31 +123,34 @@ fn backup(about: &str, every: Option<Duration>, known: &BackupStatus, now: Milli
         return Some(finding("no_backup", Notice, String::new(), message, "hodei-node backup keygen operator.key"));
     };
 
-    let age = known.newest.map(|newest| Duration::from_millis(now.0.saturating_sub(newest.0)));
+    let age = status.newest.map(|newest| Duration::from_millis(now.0.saturating_sub(newest.0)));
     let is_late = age.is_none_or(|age| age > every * 2);
-    let is_first_try = known.trouble.is_none() && known.since.is_none_or(|since| since.elapsed() < BACKUP_GRACE_PERIOD);
+    let is_first_try =
+        status.failure.is_none() && status.since.is_none_or(|since| since.elapsed() < BACKUP_GRACE_PERIOD);
     if !is_late || is_first_try {
         return None;
     }
 
-    let why = known.trouble.as_ref().map(|(why, _)| format!(": {why}")).unwrap_or_default();
+    let reason = status.failure.as_ref().map(|(reason, _)| format!(": {reason}")).unwrap_or_default();
     let message = match age {
-        Some(age) if age.as_secs() < 7_200 => format!("the newest backup is {} minutes old{why}", age.as_secs() / 60),
-        Some(age) => format!("the newest backup is {} hours old{why}", age.as_secs() / 3_600),
-        None if known.trouble.is_some() => format!("no backup is known{why}"),
+        Some(age) if age.as_secs() < 7_200 => {
+            format!("the newest backup is {} minutes old{reason}", age.as_secs() / 60)
+        }
+        Some(age) => format!("the newest backup is {} hours old{reason}", age.as_secs() / 3_600),
+        None if status.failure.is_some() => format!("no backup is known{reason}"),
         None => "there is no backup".to_owned(),
     };
     Some(finding("no_backup", Warning, String::new(), message, "hodei-node backup now"))
 }
 
 /// Reports that this node cannot use the backup store, even if the last backup is recent.
-fn store(about: &str, known: &BackupStatus) -> Option<Finding> {
+fn store(about: &str, status: &BackupStatus) -> Option<Finding> {
     let node = about.replace('/', " ");
-    let (message, command) = match (&known.trouble, &known.undeleted) {
-        (Some((why, since)), _) if since.elapsed() >= BACKUP_GRACE_PERIOD => {
-            (format!("{node} cannot use the backup store: {why}"), "hodei-node backup now")
+    let (message, command) = match (&status.failure, &status.delete_error) {
+        (Some((reason, since)), _) if since.elapsed() >= BACKUP_GRACE_PERIOD => {
+            (format!("{node} cannot use the backup store: {reason}"), "hodei-node backup now")
         }
-        (_, Some(why)) => (format!("{node} cannot delete old backups: {why}"), "hodei-node backup list"),
+        (_, Some(reason)) => (format!("{node} cannot delete old backups: {reason}"), "hodei-node backup list"),
         _ => return None,
     };
     Some(finding("backup_store", Warning, about.to_owned(), message, command))
@@ -156,25 +161,26 @@ fn now() -> Millis {
 }
 
 /// The largest directories of the data directory, with their sizes.
-fn largest(dir: &Path) -> String {
-    let mut left = MAX_SCANNED_FILES;
+fn largest_dirs(dir: &Path) -> String {
+    let mut budget = MAX_SCANNED_FILES;
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let mut sizes: Vec<(u64, PathBuf)> = entries.map(|entry| (size(&entry.path(), &mut left), entry.path())).collect();
+    let mut sizes: Vec<(u64, PathBuf)> =
+        entries.map(|entry| (size(&entry.path(), &mut budget), entry.path())).collect();
     sizes.sort_unstable_by(|one, other| other.cmp(one));
     let named = sizes.iter().take(2).map(|(size, path)| format!("{} ({} MiB)", path.display(), size >> 20));
     named.collect::<Vec<_>>().join(" and ")
 }
 
-fn size(path: &Path, left: &mut usize) -> u64 {
+fn size(path: &Path, budget: &mut usize) -> u64 {
     let Ok(metadata) = path.symlink_metadata() else { return 0 };
-    if !metadata.is_dir() || *left == 0 {
+    if !metadata.is_dir() || *budget == 0 {
         return metadata.len();
     }
 
     let entries = fs::read_dir(path).into_iter().flatten().flatten();
     entries.fold(0, |sum, entry| {
-        *left = left.saturating_sub(1);
-        if *left == 0 { sum } else { sum + size(&entry.path(), left) }
+        *budget = budget.saturating_sub(1);
+        if *budget == 0 { sum } else { sum + size(&entry.path(), budget) }
     })
 }
 
@@ -204,29 +210,30 @@ mod tests {
         let hour = Duration::from_secs(3_600);
         let long_ago = Instant::now().checked_sub(BACKUP_GRACE_PERIOD);
         let now = Millis(10 * 3_600_000);
-        let code =
-            |every, known: &BackupStatus| backup("node/1", every, known, now).map(|found| (found.code, found.severity));
+        let code = |every, status: &BackupStatus| {
+            backup("node/1", every, status, now).map(|found| (found.code, found.severity))
+        };
         let told = |code: &str, severity: &str| Some((code.to_owned(), severity.to_owned()));
-        let known = BackupStatus { newest: Some(Millis(8 * 3_600_000)), since: long_ago, ..BackupStatus::default() };
-        assert_eq!(code(Some(hour), &known), None);
-        assert_eq!(code(Some(hour / 2), &known), told("no_backup", "warning"));
-        assert_eq!(code(Some(hour), &BackupStatus { newest: None, ..known.clone() }), told("no_backup", "warning"));
+        let status = BackupStatus { newest: Some(Millis(8 * 3_600_000)), since: long_ago, ..BackupStatus::default() };
+        assert_eq!(code(Some(hour), &status), None);
+        assert_eq!(code(Some(hour / 2), &status), told("no_backup", "warning"));
+        assert_eq!(code(Some(hour), &BackupStatus { newest: None, ..status.clone() }), told("no_backup", "warning"));
         assert_eq!(
-            code(Some(hour), &BackupStatus { since: Some(Instant::now()), newest: None, ..known.clone() }),
+            code(Some(hour), &BackupStatus { since: Some(Instant::now()), newest: None, ..status.clone() }),
             None,
             "it still looks"
         );
-        let trouble = Some(("access denied".to_owned(), Instant::now()));
-        let restarted = BackupStatus { since: Some(Instant::now()), trouble, ..BackupStatus::default() };
+        let failure = Some(("access denied".to_owned(), Instant::now()));
+        let restarted = BackupStatus { since: Some(Instant::now()), failure, ..BackupStatus::default() };
         assert_eq!(code(Some(hour), &restarted), told("no_backup", "warning"));
         assert_eq!(store("node/1", &restarted), None, "one failure is no finding");
         let lasting =
-            BackupStatus { trouble: long_ago.map(|since| ("access denied".to_owned(), since)), ..known.clone() };
+            BackupStatus { failure: long_ago.map(|since| ("access denied".to_owned(), since)), ..status.clone() };
         assert_eq!(store("node/1", &lasting).unwrap().message, "node 1 cannot use the backup store: access denied");
-        let locked = BackupStatus { undeleted: Some("it is locked".to_owned()), ..known.clone() };
+        let locked = BackupStatus { delete_error: Some("it is locked".to_owned()), ..status.clone() };
         assert_eq!(store("node/1", &locked).unwrap().message, "node 1 cannot delete old backups: it is locked");
-        assert_eq!(code(None, &known), told("no_backup", "notice"));
-        assert_eq!(code(Some(hour), &BackupStatus { replaced: true, ..known }), told("replaced", "critical"));
+        assert_eq!(code(None, &status), told("no_backup", "notice"));
+        assert_eq!(code(Some(hour), &BackupStatus { replaced: true, ..status }), told("replaced", "critical"));
     }
 
     #[test]
@@ -237,7 +244,7 @@ mod tests {
             fs::create_dir_all(&path).unwrap();
             fs::write(path.join("file"), vec![0; size]).unwrap();
         }
-        let named = largest(dir.path());
+        let named = largest_dirs(dir.path());
         assert!(named.contains("logs (6 MiB) and ") && named.ends_with("wal (2 MiB)"), "{named}");
     }
 }

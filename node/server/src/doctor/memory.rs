@@ -21,16 +21,16 @@ use crate::members::peers::Peers;
 /// Submissions can consume about 5 MB between two samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// A shortage begins at this percentage of the memory limit. The rest is reserved for starting jobs and for snapshots.
-const SHORT_FROM: u64 = 75;
+const SHORTAGE_START_PERCENT: u64 = 75;
 /// A shortage ends below this percentage of the memory limit.
-const ROOM_BELOW: u64 = 70;
+const SHORTAGE_END_PERCENT: u64 = 70;
 /// A shortage also requires that jobs account for this percentage of the limit. The allocator keeps the memory of
 /// removed jobs, so a cluster that has drained its queue could otherwise stay full forever.
-const JOBS_SHORT_FROM: u64 = 10;
-const JOBS_ROOM_BELOW: u64 = 9;
+const JOBS_SHORTAGE_START_PERCENT: u64 = 10;
+const JOBS_SHORTAGE_END_PERCENT: u64 = 9;
 /// A shortage becomes critical at this percentage of the memory limit.
-const CRITICAL_FROM: u64 = 85;
-const WAITING_JOBS: &str = "hodei-node job list --state pending";
+const CRITICAL_PERCENT: u64 = 85;
+const LIST_PENDING_COMMAND: &str = "hodei-node job list --state pending";
 /// A voter that has been silent for this long does not count towards the majority.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -46,7 +46,7 @@ pub async fn watch(handle: &Handle, peers: &Peers, logs: &Hub) {
     loop {
         // Publish this node's shortages.
         let now = Millis(clock::unix_seconds().unsigned_abs() * 1_000);
-        let usage = bytes("/proc/self/status", "RssAnon:").zip(limit());
+        let usage = read_proc_bytes("/proc/self/status", "RssAnon:").zip(limit());
         let jobs = handle.inspect(|state| state.bytes_of_jobs(now));
         let own = usage.and_then(|(used, limit)| examine(me, used, limit, jobs, is_short));
         is_short = own.is_some();
@@ -64,8 +64,8 @@ pub async fn watch(handle: &Handle, peers: &Peers, logs: &Hub) {
         };
         let answers = |node| node == me || peers.heard_within(node, SILENCE_TIMEOUT);
         let voters = handle.status().voters;
-        let full = judge(&voters, &short("memory"), answers, Resource::Memory)
-            .or_else(|| judge(&voters, &short("disk_full"), answers, Resource::DiskSpace));
+        let full = check_cluster_full(&voters, &short("memory"), answers, Resource::Memory)
+            .or_else(|| check_cluster_full(&voters, &short("disk_full"), answers, Resource::DiskSpace));
 
         if full != handle.full() {
             match &full {
@@ -82,14 +82,18 @@ pub async fn watch(handle: &Handle, peers: &Peers, logs: &Hub) {
 /// Reports a node's memory shortage. All amounts are in bytes.
 fn examine(node: NodeId, used: u64, limit: u64, jobs: u64, was_short: bool) -> Option<Finding> {
     let has_used = |percent| used >= limit / 100 * percent;
-    let (in_all, for_jobs) = if was_short { (ROOM_BELOW, JOBS_ROOM_BELOW) } else { (SHORT_FROM, JOBS_SHORT_FROM) };
-    (has_used(in_all) && jobs >= limit / 100 * for_jobs).then(|| {
+    let (total_percent, jobs_percent) = if was_short {
+        (SHORTAGE_END_PERCENT, JOBS_SHORTAGE_END_PERCENT)
+    } else {
+        (SHORTAGE_START_PERCENT, JOBS_SHORTAGE_START_PERCENT)
+    };
+    (has_used(total_percent) && jobs >= limit / 100 * jobs_percent).then(|| {
         let used = used >> 20;
         let limit = limit >> 20;
         let message =
             format!("node {node} uses {used} of its {limit} MiB of memory: give it more, or cancel waiting jobs");
-        let severity = if has_used(CRITICAL_FROM) { Severity::Critical } else { Severity::Warning };
-        finding("memory", severity, format!("node/{node}"), message, WAITING_JOBS)
+        let severity = if has_used(CRITICAL_PERCENT) { Severity::Critical } else { Severity::Warning };
+        finding("memory", severity, format!("node/{node}"), message, LIST_PENDING_COMMAND)
     })
 }
 
@@ -97,31 +101,31 @@ pub fn examine_cluster(handle: &Handle) -> Option<Finding> {
     let Full { why, is_critical, .. } = handle.full()?;
     let starts = if is_critical { ", and starts waiting jobs only as others end" } else { "" };
     let message = format!("the cluster is full, because {why}: it refuses new jobs{starts}");
-    Some(finding("cluster_full", Severity::Critical, String::new(), message, WAITING_JOBS))
+    Some(finding("cluster_full", Severity::Critical, String::new(), message, LIST_PENDING_COMMAND))
 }
 
 /// The cluster is full if some voter is short of `resource`, and the remaining responsive voters are not a majority.
-fn judge(
+fn check_cluster_full(
     voters: &[NodeId],
     short: &BTreeMap<NodeId, Severity>,
     answers: impl Fn(NodeId) -> bool,
     resource: Resource,
 ) -> Option<Full> {
     let of_memory = resource == Resource::Memory;
-    let what = if of_memory { "memory" } else { "disk space" };
+    let resource_name = if of_memory { "memory" } else { "disk space" };
 
     // Returns the voters with a shortage of at least this severity and the silent voters, if the rest is no majority.
     let lacks_majority = |from: Severity| {
         let (short, others): (Vec<NodeId>, Vec<_>) = voters.iter().partition(|node| short.get(node) >= Some(&from));
-        let (with_room, silent): (Vec<NodeId>, Vec<_>) = others.into_iter().partition(|node| answers(*node));
-        (!short.is_empty() && with_room.len() <= voters.len() / 2).then_some((short, silent))
+        let (available, silent): (Vec<NodeId>, Vec<_>) = others.into_iter().partition(|node| answers(*node));
+        (!short.is_empty() && available.len() <= voters.len() / 2).then_some((short, silent))
     };
 
     let names = |nodes: &[NodeId]| nodes.iter().map(|node| format!("node {node}")).collect::<Vec<_>>().join(", ");
     let why = match lacks_majority(Severity::Warning)? {
-        (short, silent) if silent.is_empty() => format!("{what} is short on {}", names(&short)),
+        (short, silent) if silent.is_empty() => format!("{resource_name} is short on {}", names(&short)),
         (short, silent) => {
-            format!("{what} is short on {}, and there is no answer from {}", names(&short), names(&silent))
+            format!("{resource_name} is short on {}, and there is no answer from {}", names(&short), names(&silent))
         }
     };
     Some(Full { why, is_critical: of_memory && lacks_majority(Severity::Critical).is_some(), of_memory })
@@ -139,20 +143,20 @@ fn fit(storage: &mut Storage, limit: u64) {
 
 /// This process's memory limit in bytes: the machine's memory, or the cgroup limit if that is lower.
 fn limit() -> Option<u64> {
-    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let machine = bytes("/proc/meminfo", "MemTotal:");
-    group_limit(Path::new("/sys/fs/cgroup"), &groups).into_iter().chain(machine).min()
+    let cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let machine = read_proc_bytes("/proc/meminfo", "MemTotal:");
+    cgroup_limit(Path::new("/sys/fs/cgroup"), &cgroups).into_iter().chain(machine).min()
 }
 
-fn bytes(file: &str, field: &str) -> Option<u64> {
+fn read_proc_bytes(file: &str, field: &str) -> Option<u64> {
     let text = fs::read_to_string(file).ok()?;
     let kib: u64 = text.lines().find_map(|line| line.strip_prefix(field))?.split_whitespace().next()?.parse().ok()?;
     Some(kib << 10)
 }
 
 /// The lowest limit of a process's cgroups and their ancestors. A container may see its own cgroup as the root.
-fn group_limit(root: &Path, groups: &str) -> Option<u64> {
-    let of_group = |line: &str| {
+fn cgroup_limit(root: &Path, cgroups: &str) -> Option<u64> {
+    let limit_of_line = |line: &str| {
         let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
         let (hierarchy, files): (_, &[_]) = match controllers {
             "" => (root.to_owned(), &["memory.max", "memory.high"]),
@@ -162,7 +166,7 @@ fn group_limit(root: &Path, groups: &str) -> Option<u64> {
         let files = Path::new(group).ancestors().flat_map(|dir| files.iter().map(move |file| dir.join(file)));
         files.filter_map(|file| fs::read_to_string(hierarchy.join(file)).ok()?.trim().parse().ok()).min()
     };
-    groups.lines().filter_map(of_group).min()
+    cgroups.lines().filter_map(limit_of_line).min()
 }
 
 #[cfg(test)]
@@ -190,7 +194,8 @@ mod tests {
         let judged = |voters: &[NodeId], percents: &[u64], silent| {
             let examined = |(node, used)| Some((node, Severity::of(&examine(node, used, 100, 50, false)?)));
             let short = (1..).zip(percents.iter().copied()).filter_map(examined).collect();
-            judge(voters, &short, |node| node != silent, Resource::Memory).map(|full| (full.why, full.is_critical))
+            check_cluster_full(voters, &short, |node| node != silent, Resource::Memory)
+                .map(|full| (full.why, full.is_critical))
         };
         let full = |nodes, is_critical| Some((format!("memory is short on {nodes}"), is_critical));
         assert_eq!(judged(&[1, 2, 3], &[0, 99, 0], 0), None);
@@ -227,13 +232,13 @@ mod tests {
             fs::create_dir_all(file.parent().unwrap()).unwrap();
             fs::write(file, limit).unwrap();
         }
-        for (groups, limit) in [
+        for (cgroups, limit) in [
             ("0::/a.slice/b.service\n", Some(300)),
             ("0::/a.slice/c.service\n", Some(200)),
             ("0::/\n", None),
             ("5:cpu:/a.slice\n4:memory:/docker/unseen\n0::/\n", Some(100)),
         ] {
-            assert_eq!(group_limit(root.path(), groups), limit, "{groups}");
+            assert_eq!(cgroup_limit(root.path(), cgroups), limit, "{cgroups}");
         }
     }
 }

@@ -41,7 +41,7 @@ use parking_lot::Mutex;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use self::{alerts::Courier, job_users::THIS_MACHINE, local::LocalChecks, rules::Facts, schedules::Definitions};
+use self::{alerts::AlertSender, job_users::THIS_MACHINE, local::LocalChecks, rules::Facts, schedules::Definitions};
 pub use self::{nodes::even, providers::orphaned_providers};
 use crate::{
     archive::Archive,
@@ -101,7 +101,7 @@ pub struct Doctor {
     authorities: Authorities,
     /// When this node lost its leader; `None` while it has one.
     leaderless: Mutex<Option<Instant>>,
-    courier: Option<Courier>,
+    courier: Option<AlertSender>,
     /// Reads the output of failed runs for alerts.
     logs: Hub,
     archive: Option<Archive>,
@@ -123,7 +123,7 @@ impl Doctor {
         let alerts = alerts.filter(|_| !backups.is_copy());
         let warnings = &finalizer.peers.warnings;
         warnings.sends_alerts(alerts.is_some());
-        let courier = alerts.map(|alerts| Courier::new(alerts.command, handle.node_id(), warnings.clone()));
+        let courier = alerts.map(|alerts| AlertSender::new(alerts.command, handle.node_id(), warnings.clone()));
 
         Self {
             handle,
@@ -151,7 +151,7 @@ impl Doctor {
         let peers = &self.finalizer.peers;
         let me = self.finalizer.myself.node;
         let reported = peers.warnings.findings(me);
-        let led = raft.voters.iter().copied().find(|node| peers.reaches_leader(*node));
+        let node_with_leader = raft.voters.iter().copied().find(|node| peers.reaches_leader(*node));
 
         // Findings that follow from the state and the peers' liveness.
         let facts = Facts {
@@ -162,7 +162,7 @@ impl Doctor {
             has_leader: peers.leader(&raft).is_some(),
             leaderless: self.leaderless.lock().map(|since| since.elapsed()),
             is_led_elsewhere: raft.voters.iter().any(|node| *node != me && peers.reaches_leader(*node)),
-            authority_ends: self.authorities.current().not_after(),
+            ca_expires_at: self.authorities.current().not_after(),
             upgrade: self.finalizer.pending().and(self.finalizer.myself.own.upgraded_at()),
             late: peers.warnings.late(me),
             backup_settings: peers.warnings.backup_settings(me),
@@ -188,13 +188,14 @@ impl Doctor {
         findings.extend(job_users::examine_root(&view.state));
         // Add the nodes' local findings. Recompute this node's finding about keys, as its report may be seconds old.
         let own = format!("node/{me}");
-        findings.extend(reported.into_iter().filter(|found| found.code != job_users::KEYS || found.about != own));
+        findings
+            .extend(reported.into_iter().filter(|found| found.code != job_users::JOBS_READ_KEYS || found.about != own));
         findings.extend(job_users::examine_keys(&view.state, me, &THIS_MACHINE));
         findings.extend(memory::examine_cluster(&self.handle));
 
         for member in view.state.members() {
             if let Some(reason) = peers.warnings.unhealthy(me, member.id) {
-                findings.extend(slowness::unhealthy(member.id, reason, led));
+                findings.extend(slowness::unhealthy(member.id, reason, node_with_leader));
             }
         }
         findings.extend(orphaned_providers(&view.state));
@@ -269,13 +270,14 @@ impl Doctor {
             ticks.tick().await;
             self.update_leaderless();
 
-            let leads = matches!(*self.handle.leadership().borrow(), Leadership::Leading { .. });
-            let mut found = own.check(&self.handle, self.finalizer.dir.path(), &self.backups, &self.logs, leads).await;
-            found.extend(archive::examine(self.archive.as_ref(), &self.handle, leads, self.logs.is_full()));
+            let is_leader = matches!(*self.handle.leadership().borrow(), Leadership::Leading { .. });
+            let mut found =
+                own.check(&self.handle, self.finalizer.dir.path(), &self.backups, &self.logs, is_leader).await;
+            found.extend(archive::examine(self.archive.as_ref(), &self.handle, is_leader, self.logs.is_full()));
             found.extend(self.examine_host());
             found.extend(slowness::examine(node, peers.farthest(), self.handle.write_time()));
             found.extend(job_users::examine_keys(&self.handle.view().state, node, &THIS_MACHINE));
-            if leads {
+            if is_leader {
                 found.extend(unfit_workers::examine(&self.handle.view().state, peers.warnings.defects()));
             }
             found.extend(space::examine(&self.logs));

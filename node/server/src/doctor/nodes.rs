@@ -23,21 +23,21 @@ const START_COMMAND: &str = "systemctl start hodei-node";
 const STATUS_COMMAND: &str = "hodei-node cluster status";
 
 pub fn examine(facts: &Facts<'_>) -> Vec<Finding> {
-    let mut found = quorum(facts);
+    let mut findings = quorum(facts);
     if !facts.has_leader {
         let message = format!("no quorum: this is the local view of node {}", facts.me);
-        found.push(finding(NO_LEADER, Warning, format!("node/{}", facts.me), message, STATUS_COMMAND));
+        findings.push(finding(NO_LEADER, Warning, format!("node/{}", facts.me), message, STATUS_COMMAND));
     }
 
     let members = || facts.state.members().filter(|member| member.removed_at.is_none());
     let voters = members().filter(|member| facts.voters.contains(&member.id)).count();
     if voters > 0 && voters % 2 == 0 {
         let command = "hodei-node token create --role node";
-        found.push(finding("even_voters", Warning, String::new(), even("voters", voters), command));
+        findings.push(finding("even_voters", Warning, String::new(), even("voters", voters), command));
     }
 
-    found.extend(members().filter_map(|member| down(facts, member)));
-    found.extend(members().filter_map(|member| off(facts, member)));
+    findings.extend(members().filter_map(|member| down(facts, member)));
+    findings.extend(members().filter_map(|member| offline(facts, member)));
 
     // A new node is missing from its own state until it has replayed the log up to its enrollment.
     let unlisted = facts.state.member(facts.me).is_none().then_some(facts.me);
@@ -48,9 +48,9 @@ pub fn examine(facts: &Facts<'_>) -> Vec<Finding> {
         (*node, message.unwrap_or_else(|| format!("node {node} is removed, but still has a vote")))
     });
     for (node, message) in joining.chain(leaving) {
-        found.push(finding("members_change", Warning, format!("node/{node}"), message, STATUS_COMMAND));
+        findings.push(finding("members_change", Warning, format!("node/{node}"), message, STATUS_COMMAND));
     }
-    found
+    findings
 }
 
 #[must_use]
@@ -58,31 +58,31 @@ pub fn even(what: &str, count: usize) -> String {
     format!("an even number of {what}: {count} survive no more failures than {}", count - 1)
 }
 
-pub fn named(nodes: &[NodeId]) -> String {
+pub fn node_list(nodes: &[NodeId]) -> String {
     nodes.iter().map(|node| format!("node {node}")).collect::<Vec<_>>().join(", ")
 }
 
 fn quorum(facts: &Facts<'_>) -> Vec<Finding> {
     let voters = facts.voters.len();
     let failed: Vec<_> = facts.voters.iter().copied().filter(|node| !(facts.healthy)(*node)).collect();
-    let well = voters - failed.len();
+    let healthy_count = voters - failed.len();
     let needed = voters / 2 + 1;
-    let except = if failed.is_empty() { String::new() } else { format!(" (not {})", named(&failed)) };
-    let working = format!("{well} of {voters} nodes work{except}");
+    let except = if failed.is_empty() { String::new() } else { format!(" (not {})", node_list(&failed)) };
+    let working = format!("{healthy_count} of {voters} nodes work{except}");
 
-    let why = match facts.leaderless.filter(|since| *since >= LEADERLESS_GRACE_PERIOD) {
+    let reason = match facts.leaderless.filter(|since| *since >= LEADERLESS_GRACE_PERIOD) {
         _ if facts.is_led_elsewhere => None,
         Some(since) => Some(format!("no node has led for {} minutes{}", since.as_secs() / 60, silent(facts))),
-        None => (voters > 1 && well < needed).then(|| working.clone()),
+        None => (voters > 1 && healthy_count < needed).then(|| working.clone()),
     };
-    let lost = why.map(|why| {
+    let lost = reason.map(|reason| {
         let message = format!(
-            "{why}: nothing can be changed. Start the nodes that are off; if they are lost, see docs/lost-majority.md"
+            "{reason}: nothing can be changed. Start the nodes that are off; if they are lost, see docs/lost-majority.md"
         );
         finding(NO_QUORUM, Critical, String::new(), message, START_COMMAND)
     });
 
-    let no_spare = (voters > 1 && well == needed).then(|| {
+    let no_spare = (voters > 1 && healthy_count == needed).then(|| {
         let message =
             format!("{working}: if one more fails, nothing can be changed. Start a node, or let another machine join");
         finding("no_spare", Warning, String::new(), message, START_COMMAND)
@@ -93,15 +93,15 @@ fn quorum(facts: &Facts<'_>) -> Vec<Finding> {
 /// A clause that names the voters that do not answer. Health says nothing here, as no node is healthy without a leader.
 fn silent(facts: &Facts<'_>) -> String {
     let silent: Vec<_> = facts.voters.iter().copied().filter(|node| !(facts.answers)(*node)).collect();
-    if silent.is_empty() { String::new() } else { format!(", and there is no answer from {}", named(&silent)) }
+    if silent.is_empty() { String::new() } else { format!(", and there is no answer from {}", node_list(&silent)) }
 }
 
 fn down(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
     let node = member.id;
     let (message, command) = match (facts.unreachable)(node) {
         // A member that contacts this node but cannot be reached advertises a wrong address.
-        Some(why) if (facts.silent)(node) < RECENTLY_HEARD => {
-            (format!("node {node} cannot be reached at {why}"), STATUS_COMMAND)
+        Some(reason) if (facts.silent)(node) < RECENTLY_HEARD => {
+            (format!("node {node} cannot be reached at {reason}"), STATUS_COMMAND)
         }
         _ if (facts.answers)(node) => return None,
         _ => (format!("node {node} at {} does not answer", member.address), START_COMMAND),
@@ -109,7 +109,7 @@ fn down(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
     Some(finding(NODE_DOWN, Warning, format!("node/{node}"), message, command))
 }
 
-fn off(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
+fn offline(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
     let node = member.id;
     let silent = (facts.silent)(node);
     (silent >= NODE_OFFLINE_THRESHOLD).then(|| {

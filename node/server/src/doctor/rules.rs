@@ -33,7 +33,7 @@ pub struct Facts<'a> {
     /// Whether another node says that it reaches a leader.
     pub is_led_elsewhere: bool,
     /// When the CA certificate expires, in Unix seconds.
-    pub authority_ends: i64,
+    pub ca_expires_at: i64,
     /// When this node was upgraded, if the upgrade is not finalized.
     pub upgrade: Option<Millis>,
     /// Nodes and workers whose certificate renewal is overdue, each with the message for its finding.
@@ -53,23 +53,23 @@ pub struct Facts<'a> {
 }
 
 pub fn examine(facts: &Facts<'_>) -> Vec<Finding> {
-    let mut found = super::nodes::examine(facts);
-    found.extend(facts.late.iter().map(|(about, message)| overdue_renewal(about, message)));
-    found.extend(expiring_ca(facts));
-    found.extend(expiring_api_keys(facts));
-    found.extend(stalled_upgrade(facts));
-    found.extend(agents(facts));
-    found.extend(super::rights::examine(facts.state));
-    found.extend(super::rights::held_rollbacks(facts.state));
-    found.extend(backup_settings(&facts.backup_settings));
-    found.extend(differing(&facts.archive_settings, "archive", "another place or another keep"));
-    found.extend(bundles(facts));
-    found.extend(removed_early(facts));
-    found.extend(held_since_restore(facts.state));
+    let mut findings = super::nodes::examine(facts);
+    findings.extend(facts.late.iter().map(|(about, message)| overdue_renewal(about, message)));
+    findings.extend(expiring_ca(facts));
+    findings.extend(expiring_api_keys(facts));
+    findings.extend(stalled_upgrade(facts));
+    findings.extend(offline_workers(facts));
+    findings.extend(super::rights::examine(facts.state));
+    findings.extend(super::rights::held_rollbacks(facts.state));
+    findings.extend(backup_settings(&facts.backup_settings));
+    findings.extend(differing_settings(&facts.archive_settings, "archive", "another place or another keep"));
+    findings.extend(bundles(facts));
+    findings.extend(removed_early(facts));
+    findings.extend(held_since_restore(facts.state));
     for schedule in facts.state.schedules() {
-        found.extend(super::schedules::examine(facts.state, schedule, WallTime(facts.now.0)));
+        findings.extend(super::schedules::examine(facts.state, schedule, WallTime(facts.now.0)));
     }
-    found
+    findings
 }
 
 fn overdue_renewal(about: &str, message: &str) -> Finding {
@@ -79,7 +79,7 @@ fn overdue_renewal(about: &str, message: &str) -> Finding {
 }
 
 fn expiring_ca(facts: &Facts<'_>) -> Option<Finding> {
-    let seconds = facts.authority_ends.saturating_sub((facts.now.0 / 1_000).cast_signed());
+    let seconds = facts.ca_expires_at.saturating_sub((facts.now.0 / 1_000).cast_signed());
     if seconds >= 90 * 86_400 {
         return None;
     }
@@ -92,7 +92,7 @@ fn expiring_ca(facts: &Facts<'_>) -> Option<Finding> {
 }
 
 fn expiring_api_keys(facts: &Facts<'_>) -> Vec<Finding> {
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     for key in facts.state.api_keys() {
         let remaining_ms = key.expires_at.0.saturating_sub(facts.now.0);
         let lifetime_ms = key.expires_at.0.saturating_sub(key.created_at.0);
@@ -103,10 +103,10 @@ fn expiring_api_keys(facts: &Facts<'_>) -> Vec<Finding> {
             let message = format!("the API key {:?} of {owner} ends in {} days", key.name, remaining_ms / DAY_MS);
             let escaped_name = key.name.replace('\'', "'\\''");
             let command = format!("hodei-node key create --name '{escaped_name}' --scope {}", key.scope.as_str());
-            found.push(finding("api_key_ends", Warning, format!("key/{}", key.id), message, &command));
+            findings.push(finding("api_key_ends", Warning, format!("key/{}", key.id), message, &command));
         }
     }
-    found
+    findings
 }
 
 fn stalled_upgrade(facts: &Facts<'_>) -> Option<Finding> {
@@ -133,39 +133,40 @@ fn held_since_restore(state: &State) -> Option<Finding> {
 
 /// Reports backup settings that differ between nodes, because backups must not depend on which node leads.
 fn backup_settings(settings: &[(NodeId, u64)]) -> Option<Finding> {
-    differing(settings, "backup", "another place or other recipients")
+    differing_settings(settings, "backup", "another place or other recipients")
 }
 
 /// Compares the nodes' hashes of a configuration table. `other` describes a mismatch in the message.
-fn differing(settings: &[(NodeId, u64)], table: &str, other: &str) -> Option<Finding> {
+fn differing_settings(settings: &[(NodeId, u64)], table: &str, other: &str) -> Option<Finding> {
     let (first, wanted) = settings.iter().find(|(_, hash)| *hash != 0)?;
     let (node, hash) = settings.iter().find(|(_, hash)| hash != wanted)?;
-    let what = if *hash == 0 { format!("no [{table}]") } else { format!("{other} in [{table}]") };
+    let difference = if *hash == 0 { format!("no [{table}]") } else { format!("{other} in [{table}]") };
     let message =
-        format!("node {node} has {what}, unlike node {first}: give all nodes the same table, and restart them");
+        format!("node {node} has {difference}, unlike node {first}: give all nodes the same table, and restart them");
     Some(finding(&format!("{table}_settings"), Warning, String::new(), message, "systemctl restart hodei-node"))
 }
 
 /// Reports bundles with too few copies. A silent holder's copies count until the other nodes start to replace them.
 fn bundles(facts: &Facts<'_>) -> Vec<Finding> {
-    let is_living = |node: &&NodeId| (facts.silent)(**node) <= MEMBER_SILENCE_TIMEOUT;
-    let with = |copies| facts.state.count_bundles_held(|holders| holders.iter().filter(is_living).count() == copies);
+    let is_alive = |node: &&NodeId| (facts.silent)(**node) <= MEMBER_SILENCE_TIMEOUT;
+    let count_with_copies =
+        |copies| facts.state.count_bundles_held(|holders| holders.iter().filter(is_alive).count() == copies);
     let have =
         |count| if count == 1 { "1 bundle of files has".to_owned() } else { format!("{count} bundles of files have") };
-    let lost = with(0);
-    let single = with(1);
+    let lost = count_with_copies(0);
+    let single = count_with_copies(1);
 
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     if lost > 0 && facts.state.archive_mark().is_some() {
         let message =
             format!("{} no copy on any node that answers; readers get those that the archive has", have(lost));
-        found.push(finding("files_lost", Notice, String::new(), message, "hodei-node cluster status"));
+        findings.push(finding("files_lost", Notice, String::new(), message, "hodei-node cluster status"));
     } else if lost > 0 {
         let message = format!(
             "{} no copy on any node that answers: start the nodes that are off, or upload the files again",
             have(lost)
         );
-        found.push(finding("files_lost", Warning, String::new(), message, "hodei-node cluster status"));
+        findings.push(finding("files_lost", Warning, String::new(), message, "hodei-node cluster status"));
     }
 
     if single > 0 && facts.state.members().filter(|member| member.removed_at.is_none()).count() > 1 {
@@ -173,34 +174,34 @@ fn bundles(facts: &Facts<'_>) -> Vec<Finding> {
             "{} only one copy; the second one needs another node that answers and has disk space",
             have(single)
         );
-        found.push(finding("files_one_copy", Warning, String::new(), message, "hodei-node cluster status"));
+        findings.push(finding("files_one_copy", Warning, String::new(), message, "hodei-node cluster status"));
     }
-    found
+    findings
 }
 
 /// Reports workers that are offline but were never removed. The state does not record when a worker disconnected, so
 /// this uses the start of its last session.
-fn agents(facts: &Facts<'_>) -> Vec<Finding> {
-    let is_off = |worker: &&hodei_state::registry::Worker| {
+fn offline_workers(facts: &Facts<'_>) -> Vec<Finding> {
+    let is_offline = |worker: &&hodei_state::registry::Worker| {
         worker.gateway.is_none()
             && worker.provider.is_none()
             && worker.opened_at.0.saturating_add(30 * DAY_MS) < facts.now.0
     };
-    let mut off = facts.state.known_workers().filter(is_off);
-    let named = off.by_ref().take(MAX_AGENTS_NAMED).map(|worker| {
+    let mut offline = facts.state.known_workers().filter(is_offline);
+    let named = offline.by_ref().take(MAX_AGENTS_NAMED).map(|worker| {
         let days = (facts.now.0 - worker.opened_at.0) / DAY_MS;
         let message = format!("worker {} is away, and was last started {days} days ago", worker.hostname);
         let command = format!("hodei-node worker remove {}", worker.id);
         finding("agent_off", Notice, format!("worker/{}", worker.id), message, &command)
     });
-    let mut found: Vec<_> = named.collect();
+    let mut findings: Vec<_> = named.collect();
 
-    let more = off.count();
+    let more = offline.count();
     if more > 0 {
-        let message = format!("{} workers are away, and were last started over 30 days ago", found.len() + more);
-        found.push(finding("agent_off", Notice, String::new(), message, "hodei-node worker list"));
+        let message = format!("{} workers are away, and were last started over 30 days ago", findings.len() + more);
+        findings.push(finding("agent_off", Notice, String::new(), message, "hodei-node worker list"));
     }
-    found
+    findings
 }
 
 #[cfg(test)]
@@ -230,7 +231,7 @@ mod tests {
             has_leader: true,
             leaderless: None,
             is_led_elsewhere: false,
-            authority_ends: i64::MAX,
+            ca_expires_at: i64::MAX,
             upgrade: None,
             late: Vec::new(),
             backup_settings: vec![(1, 7), (2, 7)],
@@ -263,7 +264,7 @@ mod tests {
             let open = OpenSession { on, previous: None, info, adopted: Vec::new(), dead: Vec::new() };
             replica.done(Caller::Agent(on.worker), Command::OpenSession(Box::new(open)));
             let state = replica.state();
-            let found = agents(&Facts { now: state.stamp().plus(31 * DAY_MS), ..healthy(&state) });
+            let found = offline_workers(&Facts { now: state.stamp().plus(31 * DAY_MS), ..healthy(&state) });
             let (sums, named): (Vec<_>, Vec<_>) = found.iter().partition(|found| found.about.is_empty());
             assert_eq!((named.len(), sums.len()), (usize::from(number.min(100)), usize::from(number > 100)));
             assert!(sums.iter().all(|sum| sum.message.starts_with("101 workers are away")), "{sums:?}");
@@ -333,7 +334,7 @@ mod tests {
             }),
             ["node_off"]
         );
-        assert_eq!(codes(&Facts { authority_ends: (start.0 / 1_000).cast_signed(), ..quiet() }), ["authority_ends"]);
+        assert_eq!(codes(&Facts { ca_expires_at: (start.0 / 1_000).cast_signed(), ..quiet() }), ["authority_ends"]);
         assert_eq!(
             codes(&Facts { upgrade: Some(Millis(0)), now: Millis(start.0.max(31 * DAY_MS)), ..quiet() }),
             ["upgrade_waits"]

@@ -20,7 +20,7 @@ use super::{
 use crate::definitions::{self, Remark, RemarkKind};
 
 /// The code of a schedule whose last run failed.
-const FAILED: &str = "schedule_failed";
+const SCHEDULE_FAILED: &str = "schedule_failed";
 /// How many lines of a failed run an alert carries.
 const TAIL_LINES: u64 = 20;
 const TAIL_BYTES: usize = 4_096;
@@ -32,19 +32,19 @@ pub fn examine(state: &State, schedule: &Schedule, now: WallTime) -> Option<Find
     let name = &schedule.name;
     let health = state.schedule_health(schedule, now);
     let get = format!("hodei-node schedule get {name}");
-    let (code, what, command) = match health {
+    let (code, problem, command) = match health {
         Health::Ok | Health::Paused => return None,
         Health::OwnerRevoked => {
-            let what =
+            let problem =
                 format!("does not run, because its owner {} is revoked; put it again to take it over", schedule.owner);
-            ("schedule_owner_revoked", what, get)
+            ("schedule_owner_revoked", problem, get)
         }
         Health::Refused => {
             ("schedule_refused", format!("could not start its last run: {}", schedule.problem.as_deref()?), get)
         }
         Health::Failed(run) => {
             let logs = state.failed_job(name, run).map(|job| format!("hodei-node job logs {}", job.id));
-            (FAILED, format!("failed: {}", schedules::failure(state, name, run)), logs.unwrap_or(get))
+            (SCHEDULE_FAILED, format!("failed: {}", schedules::failure(state, name, run)), logs.unwrap_or(get))
         }
         Health::Overdue => {
             let within = DurationText(schedule.expectation()?.within_ms);
@@ -52,7 +52,7 @@ pub fn examine(state: &State, schedule: &Schedule, now: WallTime) -> Option<Find
         }
     };
 
-    Some(finding(code, Warning, format!("schedule/{name}"), format!("schedule {name} {what}"), &command))
+    Some(finding(code, Warning, format!("schedule/{name}"), format!("schedule {name} {problem}"), &command))
 }
 
 /// Caches the findings about stored schedules and templates until a relevant part of the state changes.
@@ -79,7 +79,7 @@ impl Definitions {
         }
 
         let mut findings: Vec<_> =
-            definitions::inspect(handle, &state).await.into_iter().filter_map(of_remark).collect();
+            definitions::inspect(handle, &state).await.into_iter().filter_map(finding_for_remark).collect();
         // Alerts identify a finding by its code and object, so keep only one finding for each pair.
         findings.dedup_by(|next, first| (&next.code, &next.about) == (&first.code, &first.about));
         *inspected = hash;
@@ -87,7 +87,7 @@ impl Definitions {
     }
 }
 
-fn of_remark(Remark { noun, name, kind, message }: Remark) -> Option<Finding> {
+fn finding_for_remark(Remark { noun, name, kind, message }: Remark) -> Option<Finding> {
     let (code, severity) = match (kind, noun) {
         (RemarkKind::Fact | RemarkKind::Advice, _) => return None,
         (RemarkKind::HeldBack, _) => ("schedule_held_back", Notice),
@@ -100,7 +100,7 @@ fn of_remark(Remark { noun, name, kind, message }: Remark) -> Option<Finding> {
 
 /// The last lines of the failed run that a finding is about; `None` for other findings, or if the job is gone.
 pub async fn last_lines(handle: &Handle, hub: &Hub, finding: &Finding) -> Option<String> {
-    let name = finding.about.strip_prefix("schedule/").filter(|_| finding.code == FAILED)?;
+    let name = finding.about.strip_prefix("schedule/").filter(|_| finding.code == SCHEDULE_FAILED)?;
     let job = handle.inspect(|state| {
         let failed_run = state.outcomes(state.schedule(name)?).failure?;
         Some(state.failed_job(name, failed_run)?.id)

@@ -41,19 +41,19 @@ pub fn examine(me: NodeId, farthest: Option<(NodeId, Duration)>, write_time: Dur
 }
 
 /// Reports an unhealthy node. Its peers derive this from its Hello, because its own checks may be blocked on the disk.
-/// `led` is any node that reaches a leader.
-pub fn unhealthy(node: NodeId, why: Unhealthy, led: Option<NodeId>) -> Option<Finding> {
+/// `node_with_leader` is any node that reaches a leader.
+pub fn unhealthy(node: NodeId, reason: Unhealthy, node_with_leader: Option<NodeId>) -> Option<Finding> {
     let about = format!("node/{node}");
-    let message = format!("node {node} is not healthy: {why}");
-    if why == Unhealthy::DiskHangs {
+    let message = format!("node {node} is not healthy: {reason}");
+    if reason == Unhealthy::DiskHangs {
         return Some(finding("disk_hangs", Critical, about, message, DISK_COMMAND));
     }
 
-    let led = led?;
+    let node_with_leader = node_with_leader?;
     let message = format!(
-        "{message}, unlike node {led}; its log says why. If it has missed a rotation of the CA, let a node lead that it knows"
+        "{message}, unlike node {node_with_leader}; its log says why. If it has missed a rotation of the CA, let a node lead that it knows"
     );
-    Some(finding(CUT_OFF, Warning, about, message, &format!("hodei-node cluster transfer-leader {led}")))
+    Some(finding(CUT_OFF, Warning, about, message, &format!("hodei-node cluster transfer-leader {node_with_leader}")))
 }
 
 #[cfg(test)]
@@ -73,7 +73,8 @@ mod tests {
 
     #[test]
     fn a_node_is_cut_off_only_while_another_one_reaches_a_leader() {
-        let command = |led| unhealthy(3, Unhealthy::NoLeader, led).map(|finding| finding.command);
+        let command =
+            |node_with_leader| unhealthy(3, Unhealthy::NoLeader, node_with_leader).map(|finding| finding.command);
         assert_eq!([command(Some(2)), command(None)], [Some("hodei-node cluster transfer-leader 2".to_owned()), None]);
     }
 }

@@ -15,7 +15,7 @@ pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 /// The time between two samples of the last day.
 const COARSE_SAMPLE_INTERVAL: Duration = Duration::from_secs(60);
 /// The maximum number of series, including those that are no longer exported.
-const MOST_SERIES: usize = 2_000;
+const MAX_SERIES: usize = 2_000;
 /// Size limits for the frames of the last hour and of the last day. Names and values need up to 2 MiB more, which
 /// makes 8 MiB in total.
 const MAX_FINE_BYTES: usize = 2 << 20;
@@ -28,12 +28,12 @@ const CLOCK_SETBACK_THRESHOLD_MS: i64 = 60_000;
 pub struct Value {
     pub number: f64,
     /// Whether the series was exported.
-    pub is_there: bool,
+    pub is_present: bool,
 }
 
 pub struct History {
     names: Vec<Series>,
-    numbers: HashMap<String, usize>,
+    indexes: HashMap<String, usize>,
     fine: Ring,
     coarse: Ring,
 }
@@ -42,7 +42,7 @@ impl Default for History {
     fn default() -> Self {
         Self {
             names: Vec::new(),
-            numbers: HashMap::new(),
+            indexes: HashMap::new(),
             fine: Ring::new(Duration::from_secs(3_600), SAMPLE_INTERVAL, MAX_FINE_BYTES),
             coarse: Ring::new(Duration::from_secs(86_400), COARSE_SAMPLE_INTERVAL, MAX_COARSE_BYTES),
         }
@@ -54,11 +54,11 @@ impl History {
     pub fn add(&mut self, at_ms: i64, text: &str) {
         let mut values = vec![None; self.names.len()];
         for (series, value) in samples(text) {
-            let number = match self.numbers.get(series) {
+            let number = match self.indexes.get(series) {
                 Some(&number) => number,
-                None if self.names.len() < MOST_SERIES => {
+                None if self.names.len() < MAX_SERIES => {
                     self.names.push(Series::parse(series));
-                    self.numbers.insert(series.to_owned(), self.names.len() - 1);
+                    self.indexes.insert(series.to_owned(), self.names.len() - 1);
                     values.push(None);
                     self.names.len() - 1
                 }
@@ -81,17 +81,17 @@ impl History {
         &self.names
     }
 
-    /// Calls `show` with the time and values of each sample, oldest first. The first call has the base values and no time.
-    pub fn replay(&self, mut show: impl FnMut(Option<i64>, &[Value])) {
-        let hour = self.fine.frames.front().map_or(i64::MAX, |frame| frame.at_ms);
+    /// Calls `visit` with the time and values of each sample, oldest first. The first call has the base values and no time.
+    pub fn replay(&self, mut visit: impl FnMut(Option<i64>, &[Value])) {
+        let fine_start_ms = self.fine.frames.front().map_or(i64::MAX, |frame| frame.at_ms);
         self.coarse.replay(|at, values| {
-            if at.is_none_or(|at| at < hour) {
-                show(at, values);
+            if at.is_none_or(|at| at < fine_start_ms) {
+                visit(at, values);
             }
         });
         self.fine.replay(|at, values| {
             if at.is_some() {
-                show(at, values);
+                visit(at, values);
             }
         });
     }
@@ -104,20 +104,20 @@ struct Frame {
 }
 
 struct Ring {
-    most: usize,
-    most_bytes: usize,
+    max_frames: usize,
+    max_bytes: usize,
     bytes: usize,
     frames: VecDeque<Frame>,
     /// The values before the first frame.
-    before: Vec<Value>,
+    base: Vec<Value>,
     /// The values after the last frame.
-    now: Vec<Value>,
+    latest: Vec<Value>,
 }
 
 impl Ring {
-    fn new(span: Duration, step: Duration, most_bytes: usize) -> Self {
-        let most = usize::try_from(span.as_secs() / step.as_secs()).unwrap_or(usize::MAX);
-        Self { most, most_bytes, bytes: 0, frames: VecDeque::new(), before: Vec::new(), now: Vec::new() }
+    fn new(span: Duration, step: Duration, max_bytes: usize) -> Self {
+        let max_frames = usize::try_from(span.as_secs() / step.as_secs()).unwrap_or(usize::MAX);
+        Self { max_frames, max_bytes, bytes: 0, frames: VecDeque::new(), base: Vec::new(), latest: Vec::new() }
     }
 
     fn newest(&self) -> Option<i64> {
@@ -130,17 +130,17 @@ impl Ring {
             Some(newest) if at_ms <= newest - CLOCK_SETBACK_THRESHOLD_MS => {
                 self.frames.clear();
                 self.bytes = 0;
-                self.before = self.now.clone();
+                self.base = self.latest.clone();
             }
             Some(newest) if at_ms <= newest => return,
             _ => {}
         }
 
-        self.now.resize(values.len(), Value::default());
+        self.latest.resize(values.len(), Value::default());
         let mut changes = Vec::new();
         let mut next = 0;
-        for (number, (old, new)) in self.now.iter_mut().zip(values).enumerate() {
-            let new = Value { number: new.unwrap_or(old.number), is_there: new.is_some() };
+        for (number, (old, new)) in self.latest.iter_mut().zip(values).enumerate() {
+            let new = Value { number: new.unwrap_or(old.number), is_present: new.is_some() };
             if *old != new {
                 write(&mut changes, (number - next) as u64, *old, new);
                 *old = new;
@@ -152,45 +152,45 @@ impl Ring {
         self.frames.push_back(Frame { at_ms, changes: changes.into() });
 
         // Evict the oldest frames by merging them into the base values.
-        while self.frames.len() > self.most || self.bytes > self.most_bytes {
+        while self.frames.len() > self.max_frames || self.bytes > self.max_bytes {
             let Some(oldest) = self.frames.pop_front() else { break };
             self.bytes -= size_of::<Frame>() + oldest.changes.len();
-            apply(&oldest.changes, &mut self.before);
+            apply(&oldest.changes, &mut self.base);
         }
     }
 
-    fn replay(&self, mut show: impl FnMut(Option<i64>, &[Value])) {
-        let mut values = self.before.clone();
-        values.resize(self.now.len(), Value::default());
-        show(None, &values);
+    fn replay(&self, mut visit: impl FnMut(Option<i64>, &[Value])) {
+        let mut values = self.base.clone();
+        values.resize(self.latest.len(), Value::default());
+        visit(None, &values);
         for frame in &self.frames {
             apply(&frame.changes, &mut values);
-            show(Some(frame.at_ms), &values);
+            visit(Some(frame.at_ms), &values);
         }
     }
 }
 
 /// Tag of a change: the series is no longer exported.
-const GONE: u64 = 0;
+const TAG_GONE: u64 = 0;
 /// Tag of a change: the difference from the previous value follows, as a varint.
-const DIFFERENCE: u64 = 1;
+const TAG_DELTA: u64 = 1;
 /// Tag of a change: the new value follows, as an `f64`.
-const NUMBER: u64 = 2;
+const TAG_FLOAT: u64 = 2;
 /// Whole numbers up to this size are exact as `f64`.
-const EXACT: f64 = 9e15;
+const MAX_EXACT_INTEGER: f64 = 9e15;
 
 /// Encodes a change: a varint with the number of skipped series and the tag in its low two bits, then the value.
 fn write(out: &mut Vec<u8>, skipped: u64, old: Value, new: Value) {
-    let is_whole = |number: f64| number.fract() == 0.0 && number.abs() < EXACT;
-    if !new.is_there {
-        write_number(out, (skipped << 2) | GONE);
+    let is_whole = |number: f64| number.fract() == 0.0 && number.abs() < MAX_EXACT_INTEGER;
+    if !new.is_present {
+        write_varint(out, (skipped << 2) | TAG_GONE);
     } else if is_whole(old.number) && is_whole(new.number) {
         let difference = new.number as i64 - old.number as i64;
-        write_number(out, (skipped << 2) | DIFFERENCE);
+        write_varint(out, (skipped << 2) | TAG_DELTA);
         // Zigzag encoding keeps small negative differences short.
-        write_number(out, ((difference << 1) ^ (difference >> 63)).cast_unsigned());
+        write_varint(out, ((difference << 1) ^ (difference >> 63)).cast_unsigned());
     } else {
-        write_number(out, (skipped << 2) | NUMBER);
+        write_varint(out, (skipped << 2) | TAG_FLOAT);
         out.extend_from_slice(&new.number.to_le_bytes());
     }
 }
@@ -198,21 +198,21 @@ fn write(out: &mut Vec<u8>, skipped: u64, old: Value, new: Value) {
 /// Applies changes encoded by [`write()`].
 fn apply(mut changes: &[u8], values: &mut Vec<Value>) {
     let mut next = 0;
-    while let Some(head) = read_number(&mut changes) {
+    while let Some(head) = read_varint(&mut changes) {
         let at = next + usize::try_from(head >> 2).unwrap_or(usize::MAX);
         if values.len() <= at {
             values.resize(at + 1, Value::default());
         }
 
         let value = &mut values[at];
-        value.is_there = head & 3 != GONE;
+        value.is_present = head & 3 != TAG_GONE;
         match head & 3 {
-            DIFFERENCE => {
-                let coded = read_number(&mut changes).unwrap_or_default();
+            TAG_DELTA => {
+                let coded = read_varint(&mut changes).unwrap_or_default();
                 let difference = (coded >> 1).cast_signed() ^ -(coded & 1).cast_signed();
                 value.number = (value.number as i64 + difference) as f64;
             }
-            NUMBER => {
+            TAG_FLOAT => {
                 if let Some((bytes, rest)) = changes.split_first_chunk() {
                     value.number = f64::from_le_bytes(*bytes);
                     changes = rest;
@@ -225,7 +225,7 @@ fn apply(mut changes: &[u8], values: &mut Vec<Value>) {
 }
 
 /// Writes an unsigned LEB128 varint.
-fn write_number(out: &mut Vec<u8>, mut number: u64) {
+fn write_varint(out: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         out.push(number as u8 | 0x80);
         number >>= 7;
@@ -233,7 +233,7 @@ fn write_number(out: &mut Vec<u8>, mut number: u64) {
     out.push(number as u8);
 }
 
-fn read_number(bytes: &mut &[u8]) -> Option<u64> {
+fn read_varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut number = 0;
     let mut shift = 0;
     loop {
@@ -266,7 +266,7 @@ mod tests {
     }
 
     fn there(number: f64) -> Value {
-        Value { number, is_there: true }
+        Value { number, is_present: true }
     }
 
     #[test]
@@ -276,7 +276,7 @@ mod tests {
         history.add(20_000, "a 3\nb 0.5\nc 12345678901\n");
         history.add(30_000, "c -7\na 3\n");
         let seen = all(&history);
-        let gone = Value { number: 0.5, is_there: false };
+        let gone = Value { number: 0.5, is_present: false };
         assert_eq!(seen[0].0, None);
         assert_eq!(seen[1], (Some(10_000), vec![there(5.0), there(0.25), Value::default()]));
         assert_eq!(seen[2], (Some(20_000), vec![there(3.0), there(0.5), there(12_345_678_901.0)]));
@@ -293,10 +293,10 @@ mod tests {
         }
         let seen = all(&history);
         let times: Vec<i64> = seen.iter().filter_map(|(at, _)| *at).collect();
-        let hour = 8_700 * 10_000 - 60 * MINUTE;
+        let fine_start_ms = 8_700 * 10_000 - 60 * MINUTE;
         assert!(times.is_sorted());
-        assert_eq!(times.iter().filter(|&&at| at > hour).count(), 360);
-        assert!(times.iter().filter(|&&at| at <= hour).count() >= 1_379, "{}", times.len());
+        assert_eq!(times.iter().filter(|&&at| at > fine_start_ms).count(), 360);
+        assert!(times.iter().filter(|&&at| at <= fine_start_ms).count() >= 1_379, "{}", times.len());
         assert!(times[0] >= 10 * MINUTE, "what is older than a day is dropped");
         assert!(seen.iter().all(|(at, values)| at.is_none_or(|at| values[0] == there((at / 10_000) as f64))));
     }

@@ -50,7 +50,7 @@ pub struct Metrics {
     of_leader: LeaderMetrics,
     node_registry: Registry,
     leader_registry: Registry,
-    newest: tokio::sync::Mutex<Option<(Instant, Arc<str>)>>,
+    cached_text: tokio::sync::Mutex<Option<(Instant, Arc<str>)>>,
     history: Mutex<History>,
 }
 
@@ -67,7 +67,7 @@ impl Metrics {
             of_leader: LeaderMetrics::new(&mut leader_registry, &mut node_registry),
             node_registry,
             leader_registry,
-            newest: tokio::sync::Mutex::default(),
+            cached_text: tokio::sync::Mutex::default(),
             history: Mutex::default(),
         }
     }
@@ -79,8 +79,8 @@ impl Metrics {
 
     /// All metrics in Prometheus' text format. The leader's gauges are included only if this node leads.
     pub async fn text(&self) -> Arc<str> {
-        let mut newest = self.newest.lock().await;
-        if let Some((_, text)) = newest.as_ref().filter(|(at, _)| at.elapsed() < TEXT_CACHE_TTL) {
+        let mut cached_text = self.cached_text.lock().await;
+        if let Some((_, text)) = cached_text.as_ref().filter(|(at, _)| at.elapsed() < TEXT_CACHE_TTL) {
             return text.clone();
         }
 
@@ -93,7 +93,7 @@ impl Metrics {
         }
 
         let text = Arc::<str>::from(text);
-        *newest = Some((Instant::now(), text.clone()));
+        *cached_text = Some((Instant::now(), text.clone()));
         text
     }
 

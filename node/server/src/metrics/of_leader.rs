@@ -35,9 +35,9 @@ use crate::leader::client::LeaderClient;
 /// How often new events are polled. The state keeps at least 20,000 events.
 const EVENT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The maximum number of released jobs whose release time is tracked until they start.
-const RELEASED: usize = 10_000;
+const MAX_TRACKED_RELEASES: usize = 10_000;
 /// The `blocker` label of jobs that are not blocked.
-const NOTHING: &str = "none";
+const NO_BLOCKER: &str = "none";
 /// The values of the `health` label. Each is exported even if no schedule has it.
 const HEALTHS: [&str; 6] = ["ok", "failed", "refused", "overdue", "paused", "owner_revoked"];
 /// How jobs can end: the state and the reason.
@@ -57,24 +57,24 @@ const ENDS: &[(&str, &str)] = &[
     ("timeout", "timeout"),
 ];
 
-type One = [(&'static str, &'static str); 1];
-type Two = [(&'static str, &'static str); 2];
+type OneLabel = [(&'static str, &'static str); 1];
+type TwoLabels = [(&'static str, &'static str); 2];
 
 /// The metrics that the leader updates. Cheap to clone.
 #[derive(Clone)]
 pub struct LeaderMetrics {
-    jobs: Family<One, Gauge>,
-    workers: Family<One, Gauge>,
-    schedules: Family<One, Gauge>,
-    jobs_ended: Family<Two, Counter>,
+    jobs: Family<OneLabel, Gauge>,
+    workers: Family<OneLabel, Gauge>,
+    schedules: Family<OneLabel, Gauge>,
+    jobs_ended: Family<TwoLabels, Counter>,
     job_wait: Histogram,
     job_run: Histogram,
-    blocked: Family<One, Gauge>,
+    blocked: Family<OneLabel, Gauge>,
     /// The number of jobs for each blocker seen so far. A blocker that no longer occurs is exported as 0.
     blockers: Arc<Mutex<BTreeMap<&'static str, u64>>>,
     oldest: Gauge,
-    capacity: Family<One, Gauge>,
-    used: Family<One, Gauge>,
+    capacity: Family<OneLabel, Gauge>,
+    used: Family<OneLabel, Gauge>,
 }
 
 #[must_use]
@@ -84,7 +84,7 @@ pub fn leads(handle: &Handle) -> bool {
 
 impl LeaderMetrics {
     /// Registers the metrics: those that only the leader exports, and those that every node exports.
-    pub fn new(of_leader: &mut Registry, of_all: &mut Registry) -> Self {
+    pub fn new(leader_registry: &mut Registry, node_registry: &mut Registry) -> Self {
         let seconds = || Histogram::new([0.1, 0.5, 1.0, 5.0, 15.0, 60.0, 300.0, 900.0, 3_600.0, 14_400.0, 86_400.0]);
         let this = Self {
             jobs: Family::default(),
@@ -94,7 +94,7 @@ impl LeaderMetrics {
             job_wait: seconds(),
             job_run: seconds(),
             blocked: Family::default(),
-            blockers: Arc::new(Mutex::new(BTreeMap::from([(NOTHING, 0)]))),
+            blockers: Arc::new(Mutex::new(BTreeMap::from([(NO_BLOCKER, 0)]))),
             oldest: Gauge::default(),
             capacity: Family::default(),
             used: Family::default(),
@@ -105,19 +105,19 @@ impl LeaderMetrics {
             drop(this.jobs_ended.get_or_create(&[("state", state), ("reason", reason)]));
         }
 
-        let mut to = Registration { registry: of_all, table: table::OF_LEADER };
-        to.add("jobs_ended", this.jobs_ended.clone());
-        to.add("job_wait_seconds", this.job_wait.clone());
-        to.add("job_run_seconds", this.job_run.clone());
+        let mut registration = Registration { registry: node_registry, table: table::OF_LEADER };
+        registration.add("jobs_ended", this.jobs_ended.clone());
+        registration.add("job_wait_seconds", this.job_wait.clone());
+        registration.add("job_run_seconds", this.job_run.clone());
 
-        let mut to = Registration { registry: of_leader, table: table::OF_LEADER };
-        to.add("jobs", this.jobs.clone());
-        to.add("workers", this.workers.clone());
-        to.add("schedules", this.schedules.clone());
-        to.add("queue_blocked", this.blocked.clone());
-        to.add("queue_oldest_seconds", this.oldest.clone());
-        to.add("capacity", this.capacity.clone());
-        to.add("capacity_used", this.used.clone());
+        let mut registration = Registration { registry: leader_registry, table: table::OF_LEADER };
+        registration.add("jobs", this.jobs.clone());
+        registration.add("workers", this.workers.clone());
+        registration.add("schedules", this.schedules.clone());
+        registration.add("queue_blocked", this.blocked.clone());
+        registration.add("queue_oldest_seconds", this.oldest.clone());
+        registration.add("capacity", this.capacity.clone());
+        registration.add("capacity_used", this.used.clone());
         this
     }
 
@@ -129,9 +129,9 @@ impl LeaderMetrics {
         let Some((memory, now)) = leader.heard().await else { return false };
 
         let state = handle.view().state;
-        let judged = state.clone();
-        let Ok(found) = spawn_blocking(move || backlog(&judged, Some(&memory), now)).await else { return false };
-        self.set(&found, now.stamp);
+        let snapshot = state.clone();
+        let Ok(summary) = spawn_blocking(move || backlog(&snapshot, Some(&memory), now)).await else { return false };
+        self.set(&summary, now.stamp);
 
         let mut schedules = BTreeMap::from(HEALTHS.map(|health| (health, 0)));
         let wall = WallTime(u64::try_from(super::unix_ms()).unwrap_or_default());
@@ -142,8 +142,8 @@ impl LeaderMetrics {
         true
     }
 
-    fn set(&self, found: &Backlog, now: Millis) {
-        let Backlog { counts, oldest, blocked, capacity, used, workers, .. } = found;
+    fn set(&self, summary: &Backlog, now: Millis) {
+        let Backlog { counts, oldest, blocked, capacity, used, workers, .. } = summary;
         set(
             &self.jobs,
             "state",
@@ -161,26 +161,27 @@ impl LeaderMetrics {
             ],
         );
 
-        let waits = oldest.map_or(0, |oldest| now.0.saturating_sub(oldest.0) / 1_000);
-        self.oldest.set(integer(waits));
+        let wait_seconds = oldest.map_or(0, |oldest| now.0.saturating_sub(oldest.0) / 1_000);
+        self.oldest.set(integer(wait_seconds));
         set(&self.capacity, "resource", &resources(capacity));
         set(&self.used, "resource", &resources(used));
 
-        let mut all = self.blockers.lock();
-        for jobs in all.values_mut() {
+        let mut blockers = self.blockers.lock();
+        for jobs in blockers.values_mut() {
             *jobs = 0;
         }
-        all.extend(blocked.iter().map(|(blocker, jobs)| (blocker.map_or(NOTHING, explanation::blocker), *jobs)));
-        set(&self.blocked, "blocker", &all.iter().map(|(blocker, jobs)| (*blocker, *jobs)).collect::<Vec<_>>());
+        blockers
+            .extend(blocked.iter().map(|(blocker, jobs)| (blocker.map_or(NO_BLOCKER, explanation::blocker), *jobs)));
+        set(&self.blocked, "blocker", &blockers.iter().map(|(blocker, jobs)| (*blocker, *jobs)).collect::<Vec<_>>());
     }
 
     /// Counts jobs that start and end, until `stop`.
     pub async fn follow(self, handle: Handle, stop: CancellationToken) {
-        let mut look = interval(EVENT_POLL_INTERVAL);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticks = interval(EVENT_POLL_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut after = handle.inspect(State::newest_event);
         let mut released = HashMap::new();
-        while stop.run_until_cancelled(look.tick()).await.is_some() {
+        while stop.run_until_cancelled(ticks.tick()).await.is_some() {
             if handle.inspect(State::newest_event) == after {
                 continue;
             }
@@ -206,7 +207,7 @@ impl LeaderMetrics {
 
         for Occurred { at, event, .. } in events {
             match event {
-                Event::JobReleased { job, .. } if released.len() < RELEASED => {
+                Event::JobReleased { job, .. } if released.len() < MAX_TRACKED_RELEASES => {
                     released.insert(job, at);
                 }
                 Event::JobStarted { job, .. } => {
@@ -229,7 +230,7 @@ impl LeaderMetrics {
     }
 }
 
-fn set(family: &Family<One, Gauge>, label: &'static str, values: &[(&'static str, u64)]) {
+fn set(family: &Family<OneLabel, Gauge>, label: &'static str, values: &[(&'static str, u64)]) {
     for &(value, number) in values {
         family.get_or_create(&[(label, value)]).set(integer(number));
     }

@@ -44,7 +44,7 @@ pub struct NodeGauges {
     findings: Family<[(&'static str, String); 2], Gauge>,
     /// The count for each kind of finding seen so far. A resolved finding is exported as 0, because a missing series
     /// would look like a failed scrape.
-    found: Mutex<BTreeMap<[(&'static str, String); 2], i64>>,
+    finding_counts: Mutex<BTreeMap<[(&'static str, String); 2], i64>>,
 }
 
 impl NodeGauges {
@@ -60,45 +60,47 @@ impl NodeGauges {
             fill_ratio: Gauge::default(),
             expiry: Family::default(),
             findings: Family::default(),
-            found: Mutex::new([("no_quorum", "critical"), ("no_backup", "warning")].map(|of| (labels(of), 0)).into()),
+            finding_counts: Mutex::new(
+                [("no_quorum", "critical"), ("no_backup", "warning")].map(|of| (labels(of), 0)).into(),
+            ),
         };
 
-        let written = instruments();
+        let shared = instruments();
         let logs = hodei_logs::instruments::instruments();
-        let mut to = Registration { registry, table: table::OF_NODE };
-        to.add("raft_leader", this.leader.clone());
-        to.add("raft_applied_index", this.applied.clone());
-        to.add("disk_free_bytes", this.disk_free.clone());
-        to.add("disk_size_bytes", this.disk_size.clone());
-        to.add("log_followers", logs.log_followers.clone());
-        to.add("logs_to_copy", this.logs_to_copy.clone());
-        to.add("log_copy_lag_bytes", logs.log_copy_lag.clone());
-        to.add("bundle_bytes", logs.bundle_bytes.clone());
-        to.add("commit_seconds", hodei_raft::measured::commits().clone());
-        to.add("fsync_seconds", hodei_raft::measured::fsyncs().clone());
-        to.add("request_seconds", written.requests.family.clone());
-        to.add("requests", written.requests.answered.clone());
-        to.add("log_lines", logs.log_lines.clone());
-        to.add("log_lost_lines", logs.log_lost_lines.clone());
-        to.add("dropped_messages", written.dropped_messages.clone());
-        to.add("late_heartbeats", written.late_heartbeats.clone());
-        to.add("channel_capacity", this.channel_capacity.clone());
-        to.add("buffer_fill_ratio", this.fill_ratio.clone());
-        to.add("findings", this.findings.clone());
-        to.add("certificate_expiry_seconds", this.expiry.clone());
+        let mut registration = Registration { registry, table: table::OF_NODE };
+        registration.add("raft_leader", this.leader.clone());
+        registration.add("raft_applied_index", this.applied.clone());
+        registration.add("disk_free_bytes", this.disk_free.clone());
+        registration.add("disk_size_bytes", this.disk_size.clone());
+        registration.add("log_followers", logs.log_followers.clone());
+        registration.add("logs_to_copy", this.logs_to_copy.clone());
+        registration.add("log_copy_lag_bytes", logs.log_copy_lag.clone());
+        registration.add("bundle_bytes", logs.bundle_bytes.clone());
+        registration.add("commit_seconds", hodei_raft::measured::commits().clone());
+        registration.add("fsync_seconds", hodei_raft::measured::fsyncs().clone());
+        registration.add("request_seconds", shared.requests.family.clone());
+        registration.add("requests", shared.requests.answered.clone());
+        registration.add("log_lines", logs.log_lines.clone());
+        registration.add("log_lost_lines", logs.log_lost_lines.clone());
+        registration.add("dropped_messages", shared.dropped_messages.clone());
+        registration.add("late_heartbeats", shared.late_heartbeats.clone());
+        registration.add("channel_capacity", this.channel_capacity.clone());
+        registration.add("buffer_fill_ratio", this.fill_ratio.clone());
+        registration.add("findings", this.findings.clone());
+        registration.add("certificate_expiry_seconds", this.expiry.clone());
         this
     }
 
     fn count(&self, findings: &[Finding]) {
-        let mut found = self.found.lock();
-        for count in found.values_mut() {
+        let mut finding_counts = self.finding_counts.lock();
+        for count in finding_counts.values_mut() {
             *count = 0;
         }
         for finding in findings {
-            *found.entry(labels((&finding.code, &finding.severity))).or_default() += 1;
+            *finding_counts.entry(labels((&finding.code, &finding.severity))).or_default() += 1;
         }
 
-        for (labels, count) in &*found {
+        for (labels, count) in &*finding_counts {
             self.findings.get_or_create(labels).set(*count);
         }
     }
@@ -113,18 +115,18 @@ impl NodeGauges {
             self.disk_size.set(size);
         }
 
-        let (free, places) = instruments().agents.fullest().unwrap_or((QUEUE, QUEUE));
+        let (free, capacity) = instruments().agents.fullest().unwrap_or((AGENT_QUEUE_CAPACITY, AGENT_QUEUE_CAPACITY));
         self.channel_capacity.set(i64::try_from(free).unwrap_or(i64::MAX));
-        self.fill_ratio.set((places - free) as f64 / places as f64);
+        self.fill_ratio.set((capacity - free) as f64 / capacity as f64);
 
         self.logs_to_copy.set(sources.warnings.own_logs_to_copy());
         self.count(&sources.doctor.findings());
 
         let now = clock::unix_seconds();
         let own = sources.warnings.own_ends();
-        for (kind, ends) in [("node", own), ("authority", Some(sources.authorities.current().not_after()))] {
-            if let Some(ends) = ends {
-                self.expiry.get_or_create(&[("kind", kind)]).set(ends.saturating_sub(now));
+        for (kind, expires_at) in [("node", own), ("authority", Some(sources.authorities.current().not_after()))] {
+            if let Some(expires_at) = expires_at {
+                self.expiry.get_or_create(&[("kind", kind)]).set(expires_at.saturating_sub(now));
             }
         }
     }
@@ -135,7 +137,7 @@ fn labels((code, severity): (&str, &str)) -> [(&'static str, String); 2] {
 }
 
 /// The capacity of an agent's outgoing queue. A node without agents reports an empty queue of this size.
-const QUEUE: usize = crate::gateway::session::OUT_QUEUE;
+const AGENT_QUEUE_CAPACITY: usize = crate::gateway::session::OUT_QUEUE;
 
 /// The free space for unprivileged processes, and the size of the file system, in bytes.
 fn disk(dir: &Path) -> Option<(u64, u64)> {

@@ -22,21 +22,21 @@ use super::{
 use crate::error;
 
 /// The maximum number of steps in a result.
-const MOST_STEPS: i64 = 1_500;
+const MAX_STEPS: i64 = 1_500;
 /// The number of steps if the query has no step length.
-const STEPS: i64 = 60;
+const DEFAULT_STEPS: i64 = 60;
 /// The length of the time range if the query has no start time.
 const DEFAULT_SPAN_MS: i64 = 3_600_000;
 /// The label with the node's id, which queries treat as present on every series.
-const NODE: &str = "node";
+const NODE_LABEL: &str = "node";
 /// The value of `by` that aggregates all series into one group.
-const NONE: &str = "none";
+const NO_GROUPING: &str = "none";
 
 /// A validated query.
 #[derive(Clone, Debug)]
 pub struct Query {
     pub metric: &'static Metric,
-    only: BTreeMap<String, String>,
+    filters: BTreeMap<String, String>,
     by: Vec<String>,
     /// The start of the first step.
     pub since_ms: i64,
@@ -56,16 +56,16 @@ impl Query {
         let query = Self::whole(query, now_ms)?;
         let span = query.until_ms - query.since_ms;
         let step_ms = match i64::try_from(step_ms).unwrap_or(i64::MAX) {
-            0 => ceil(span, STEPS).max(ms(SAMPLE_INTERVAL)),
+            0 => div_ceil(span, DEFAULT_STEPS).max(ms(SAMPLE_INTERVAL)),
             step if step < ms(SAMPLE_INTERVAL) => return Err(error::invalid("step", "at least 10 seconds")),
             step => step,
         };
 
         // The last step may be cut short, but not to less than the time between two samples.
-        let steps = ceil(span - ms(SAMPLE_INTERVAL) + 1, step_ms);
-        if steps > MOST_STEPS {
-            let least = ceil(ceil(span, MOST_STEPS), 1_000);
-            return Err(error::invalid("step", format!("at least {least} seconds for this span")));
+        let steps = div_ceil(span - ms(SAMPLE_INTERVAL) + 1, step_ms);
+        if steps > MAX_STEPS {
+            let min_seconds = div_ceil(div_ceil(span, MAX_STEPS), 1_000);
+            return Err(error::invalid("step", format!("at least {min_seconds} seconds for this span")));
         }
         Ok(Self { step_ms, steps: usize::try_from(steps).unwrap_or(usize::MAX), ..query })
     }
@@ -77,7 +77,7 @@ impl Query {
     pub fn whole(query: Option<MetricQuery>, now_ms: i64) -> Result<Self, Status> {
         let query = query.unwrap_or_default();
         let aggregation = query.aggregation();
-        let MetricQuery { metric, r#where: only, by, since_ms, until_ms, percentile, .. } = query;
+        let MetricQuery { metric, r#where: filters, by, since_ms, until_ms, percentile, .. } = query;
         let metric = find(&metric, "metric")?;
 
         let until_ms = if until_ms == 0 { now_ms } else { until_ms };
@@ -89,17 +89,17 @@ impl Query {
         // By default, group by the metric's first label.
         let by = match by.as_slice() {
             [] => metric.labels.iter().take(1).map(|label| (*label).to_owned()).collect(),
-            [none] if none == NONE => Vec::new(),
+            [none] if none == NO_GROUPING => Vec::new(),
             _ => by,
         };
-        for (field, label) in only.keys().map(|label| ("where", label)).chain(by.iter().map(|label| ("by", label))) {
-            if label != NODE && !metric.labels.contains(&label.as_str()) {
-                let labels: Vec<_> = metric.labels.iter().copied().chain([NODE]).collect();
+        for (field, label) in filters.keys().map(|label| ("where", label)).chain(by.iter().map(|label| ("by", label))) {
+            if label != NODE_LABEL && !metric.labels.contains(&label.as_str()) {
+                let labels: Vec<_> = metric.labels.iter().copied().chain([NODE_LABEL]).collect();
                 return Err(error::invalid(field, format!("a label of {}: {}", metric.full_name(), labels.join(", "))));
             }
         }
 
-        let aggregation = checked(metric.kind, aggregation)?;
+        let aggregation = resolve_aggregation(metric.kind, aggregation)?;
         let is_percentile_valid = match aggregation {
             Aggregation::Percentile => percentile > 0.0 && percentile <= 100.0,
             _ => percentile == 0.0,
@@ -109,7 +109,7 @@ impl Query {
         }
 
         let step_ms = until_ms - since_ms;
-        Ok(Self { metric, only, by, since_ms, until_ms, step_ms, steps: 1, aggregation, percentile })
+        Ok(Self { metric, filters, by, since_ms, until_ms, step_ms, steps: 1, aggregation, percentile })
     }
 
     /// This query as a request to another node, with all defaults resolved.
@@ -117,8 +117,8 @@ impl Query {
     pub fn to_proto(&self) -> GetTimeSeriesMetricsRequest {
         let query = MetricQuery {
             metric: self.metric.full_name(),
-            r#where: self.only.clone(),
-            by: if self.by.is_empty() { vec![NONE.to_owned()] } else { self.by.clone() },
+            r#where: self.filters.clone(),
+            by: if self.by.is_empty() { vec![NO_GROUPING.to_owned()] } else { self.by.clone() },
             since_ms: self.since_ms,
             until_ms: self.until_ms,
             aggregation: self.aggregation.into(),
@@ -128,7 +128,7 @@ impl Query {
     }
 }
 
-fn ceil(number: i64, by: i64) -> i64 {
+fn div_ceil(number: i64, by: i64) -> i64 {
     number / by + i64::from(number % by > 0)
 }
 
@@ -142,7 +142,7 @@ pub fn find(name: &str, field: &str) -> Result<&'static Metric, Status> {
 }
 
 /// Validates the aggregation for this kind of metric, or picks the default if it is unspecified.
-fn checked(kind: Kind, aggregation: Aggregation) -> Result<Aggregation, Status> {
+fn resolve_aggregation(kind: Kind, aggregation: Aggregation) -> Result<Aggregation, Status> {
     use Aggregation::{Average, Percentile, Sum, Unspecified};
     match (kind, aggregation) {
         (Kind::Counter, Unspecified) => Ok(Sum),

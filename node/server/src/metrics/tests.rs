@@ -5,7 +5,7 @@ use crate::{
 };
 
 /// The most series that a node may export.
-const MOST_SERIES: usize = 1_500;
+const MAX_SERIES: usize = 1_500;
 
 fn registries() -> String {
     let [mut node, mut leader] = [Registry::with_prefix(PREFIX), Registry::with_prefix(PREFIX)];
@@ -28,5 +28,5 @@ fn no_number_of_routes_and_codes_makes_too_many_series() {
     }
     let series = samples(&registries()).count();
     // Of the leader's gauges, most labels are only there once they occur: 18 blockers, 18 others.
-    assert!(series + 36 <= MOST_SERIES, "{series}");
+    assert!(series + 36 <= MAX_SERIES, "{series}");
 }

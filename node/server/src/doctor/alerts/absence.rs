@@ -12,7 +12,7 @@ use crate::doctor::{
 };
 
 /// Cluster-wide findings that depend on the reports of all nodes.
-const FROM_REPORTS: &[&str] = &[
+const REPORT_BASED_CODES: &[&str] = &[
     "alerts_settings",
     "archive_settings",
     "backup_settings",
@@ -26,8 +26,8 @@ const FROM_REPORTS: &[&str] = &[
     "secret_source_down",
 ];
 /// Findings that a node reports only some time after its start or its election.
-const SLOW: &[&str] = &["archive_store", "archive_waits", "backup_store", "no_backup", "worker_declines"];
-/// How long a finding in [`SLOW`] may take to reappear. Longer than the grace periods of the checks.
+const DELAYED_CODES: &[&str] = &["archive_store", "archive_waits", "backup_store", "no_backup", "worker_declines"];
+/// How long a finding in [`DELAYED_CODES`] may take to reappear. Longer than the grace periods of the checks.
 const REDISCOVERY_PERIOD: Duration = Duration::from_secs(160);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub enum Absence {
     /// The alert stays open.
     Unknown,
     /// The predicted event has happened, such as a key's expiry. The alert is dropped without an `ended` event.
-    Moot,
+    Obsolete,
 }
 
 pub struct Evidence<'a> {
@@ -49,7 +49,7 @@ pub struct Evidence<'a> {
 
 impl Evidence<'_> {
     pub fn explain(&self, gone: &Finding) -> Absence {
-        let is_slow = SLOW.contains(&gone.code.as_str()) && self.since_start < REDISCOVERY_PERIOD;
+        let is_slow = DELAYED_CODES.contains(&gone.code.as_str()) && self.since_start < REDISCOVERY_PERIOD;
         if is_slow || self.findings.iter().any(|present| hides(present, gone)) {
             return Absence::Unknown;
         }
@@ -69,7 +69,7 @@ impl Evidence<'_> {
             Some(("key", id)) => {
                 let key = id.parse().ok().and_then(|id| state.api_key(id));
                 let is_revoked = key.is_some_and(|key| key.revoked_at.is_some() || state.is_revoked(key.owner));
-                if is_revoked { Absence::Resolved } else { Absence::Moot }
+                if is_revoked { Absence::Resolved } else { Absence::Obsolete }
             }
             _ => Absence::Resolved,
         }
@@ -81,7 +81,7 @@ fn hides(present: &Finding, gone: &Finding) -> bool {
     let is_about_same = present.about == gone.about;
     match present.code.as_str() {
         NO_QUORUM | NO_LEADER => true,
-        NODE_DOWN => is_about_same || FROM_REPORTS.contains(&gone.code.as_str()),
+        NODE_DOWN => is_about_same || REPORT_BASED_CODES.contains(&gone.code.as_str()),
         "disk_hangs" | "secret_source_down" => is_about_same,
         "files_lost" => gone.code == "files_one_copy",
         // A schedule has one health status at a time, so a new problem hides the previous one.
@@ -123,7 +123,7 @@ mod tests {
             ("secret_source_down source/a", "secret_source source/a", Resolved),
             ("schedule_failed schedule/a", "schedule_refused schedule/a", Unknown),
             ("schedule_failed schedule/a", "schedule_refused schedule/b", Resolved),
-            (expired.as_str(), "clock node/1", Moot),
+            (expired.as_str(), "clock node/1", Obsolete),
         ] {
             let evidence = Evidence { state: &state, findings: &[warning(present)], since_start: REDISCOVERY_PERIOD };
             assert_eq!(evidence.explain(&warning(gone)), expected, "{gone} beside {present}");

@@ -31,25 +31,25 @@ pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 const STDERR_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_STDERR_BYTES: u64 = 1_000;
 
-pub struct Courier {
+pub struct AlertSender {
     command: PathBuf,
     node: NodeId,
     warnings: Arc<Warnings>,
-    trouble: Mutex<Trouble>,
+    errors: Mutex<CommandErrors>,
 }
 
 #[derive(Default)]
-struct Trouble {
+struct CommandErrors {
     /// Why the command is not executable. Without this check, a follower would notice only once it becomes leader.
-    of_file: Option<String>,
+    executable: Option<String>,
     /// Why the last delivery has failed.
-    of_delivery: Option<String>,
+    delivery: Option<String>,
 }
 
-impl Courier {
+impl AlertSender {
     #[must_use]
     pub fn new(command: PathBuf, node: NodeId, warnings: Arc<Warnings>) -> Self {
-        Self { command, node, warnings, trouble: Mutex::default() }
+        Self { command, node, warnings, errors: Mutex::default() }
     }
 
     /// Sends a test alert.
@@ -68,7 +68,7 @@ impl Courier {
     pub(super) async fn inspect(&self) {
         let command = self.command.clone();
         let error = spawn_blocking(move || check_executable(&command)).await.ok().and_then(Result::err);
-        self.report(|trouble| trouble.of_file = error.map(|error| error.to_string()));
+        self.report(|errors| errors.executable = error.map(|error| error.to_string()));
     }
 
     /// Runs the command for one alert. `output` holds the last lines of a failed run.
@@ -82,36 +82,36 @@ impl Courier {
             text["output"] = output.into();
         }
 
-        let (why, stderr) = match timeout(COMMAND_TIMEOUT, run(&self.command, format!("{text}\n"))).await {
+        let (reason, stderr) = match timeout(COMMAND_TIMEOUT, run(&self.command, format!("{text}\n"))).await {
             Ok(Ok((status, _))) if status.success() => return Ok(()),
             Ok(Ok((status, stderr))) => (status.to_string(), stderr),
             Ok(Err(error)) => (error.to_string(), String::new()),
             Err(_) => (format!("no exit within {} s", COMMAND_TIMEOUT.as_secs()), String::new()),
         };
 
-        tracing::warn!(command = %self.command.display(), why, stderr, code, "the alert command failed; retrying");
+        tracing::warn!(command = %self.command.display(), why = reason, stderr, code, "the alert command failed; retrying");
         // Keep stderr out of the finding: all users see findings, and stderr may contain a secret webhook URL.
-        self.report(|trouble| trouble.of_delivery = Some(why.clone()));
-        Err(if stderr.is_empty() { why } else { format!("{why}: {stderr}") })
+        self.report(|errors| errors.delivery = Some(reason.clone()));
+        Err(if stderr.is_empty() { reason } else { format!("{reason}: {stderr}") })
     }
 
     pub(super) fn last_failure(&self) -> Option<Finding> {
-        self.trouble.lock().of_delivery.as_deref().map(|why| self.finding(why))
+        self.errors.lock().delivery.as_deref().map(|reason| self.finding(reason))
     }
 
     pub(super) fn clear_failure(&self) {
-        self.report(|trouble| *trouble = Trouble::default());
+        self.report(|errors| *errors = CommandErrors::default());
     }
 
-    fn report(&self, change: impl FnOnce(&mut Trouble)) {
-        let mut trouble = self.trouble.lock();
-        change(&mut trouble);
-        let why = trouble.of_file.as_deref().or(trouble.of_delivery.as_deref());
-        *self.warnings.alerts_fail.lock() = why.map(|why| self.finding(why));
+    fn report(&self, change: impl FnOnce(&mut CommandErrors)) {
+        let mut errors = self.errors.lock();
+        change(&mut errors);
+        let reason = errors.executable.as_deref().or(errors.delivery.as_deref());
+        *self.warnings.alerts_fail.lock() = reason.map(|reason| self.finding(reason));
     }
 
-    fn finding(&self, why: &str) -> Finding {
-        let message = format!("the alert command {} fails on node {}: {why}", self.command.display(), self.node);
+    fn finding(&self, reason: &str) -> Finding {
+        let message = format!("the alert command {} fails on node {}: {reason}", self.command.display(), self.node);
         finding("alerts_fail", Warning, format!("node/{}", self.node), message, "hodei-node cluster test-alert")
     }
 }
@@ -133,7 +133,7 @@ async fn run(command: &Path, input: String) -> io::Result<(ExitStatus, String)> 
         .spawn()?;
 
     // The reader outlives the command for a while, so that a child in the background gets no SIGPIPE.
-    let reading = tokio::spawn(timeout(COMMAND_TIMEOUT, read_start(child.stderr.take())));
+    let reading = tokio::spawn(timeout(COMMAND_TIMEOUT, read_stderr_prefix(child.stderr.take())));
     if let Some(mut stdin) = child.stdin.take() {
         // Ignore errors, because the command need not read its input.
         let _ = stdin.write_all(input.as_bytes()).await;
@@ -147,7 +147,7 @@ async fn run(command: &Path, input: String) -> io::Result<(ExitStatus, String)> 
     Ok((status, String::from_utf8_lossy(&stderr).split_whitespace().collect::<Vec<_>>().join(" ")))
 }
 
-async fn read_start(stderr: Option<ChildStderr>) -> Vec<u8> {
+async fn read_stderr_prefix(stderr: Option<ChildStderr>) -> Vec<u8> {
     let mut start = Vec::new();
     if let Some(mut stderr) = stderr {
         let _ = (&mut stderr).take(MAX_STDERR_BYTES).read_to_end(&mut start).await;
@@ -167,7 +167,7 @@ mod tests {
         fs::set_permissions(path, fs::Permissions::from_mode(0o700)).unwrap();
     }
 
-    fn reported(courier: &Courier) -> Option<String> {
+    fn reported(courier: &AlertSender) -> Option<String> {
         courier.warnings.findings(2).pop().map(|finding| finding.message)
     }
 
@@ -175,7 +175,7 @@ mod tests {
     async fn unless_busy(run: impl AsyncFn() -> Result<(), String>) -> Result<(), String> {
         loop {
             match run().await {
-                Err(why) if why.contains("busy") => {}
+                Err(reason) if reason.contains("busy") => {}
                 result => return result,
             }
         }
@@ -186,7 +186,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let [command, got] = ["alert", "got"].map(|name| dir.path().join(name));
         write_script(&command, &format!("cat > {}", got.display()));
-        let courier = Courier::new(command, 2, Arc::default());
+        let courier = AlertSender::new(command, 2, Arc::default());
         let alert = Alert { event: "begun", finding: finding("disk", Warning, String::new(), String::new(), "") };
         unless_busy(async || courier.deliver(&alert, Some("disk full\n".to_owned())).await).await.unwrap();
         let got: serde_json::Value = serde_json::from_slice(&fs::read(got).unwrap()).unwrap();
@@ -198,7 +198,7 @@ mod tests {
     async fn a_command_that_is_missing_or_fails_is_a_finding_until_it_delivers() {
         let dir = tempfile::tempdir().unwrap();
         let command = dir.path().join("alert");
-        let courier = Courier::new(command.clone(), 2, Arc::default());
+        let courier = AlertSender::new(command.clone(), 2, Arc::default());
         courier.inspect().await;
         assert!(reported(&courier).unwrap().contains("fails on node 2: No such file"));
 

@@ -37,14 +37,14 @@ struct Entry {
     since: Instant,
     is_gone: bool,
     /// The severity at which this node last delivered the alert, if it has.
-    told: Option<Severity>,
+    delivered: Option<Severity>,
     /// Whether the delivery was before this node last became responsible. Another node may have sent `ended` since.
     is_outdated: bool,
 }
 
 impl Entry {
     fn new(finding: Finding, since: Instant) -> Self {
-        Self { finding, since, is_gone: false, told: None, is_outdated: false }
+        Self { finding, since, is_gone: false, delivered: None, is_outdated: false }
     }
 }
 
@@ -58,29 +58,34 @@ impl AlertHistory {
         let saved: Vec<[String; 5]> = serde_json::from_slice(&fs::read(file).unwrap_or_default()).unwrap_or_default();
         let entry = |[code, severity, about, message, command]: [String; 5]| {
             let finding = Finding { code, severity, about, message, command };
-            let told = Some(Severity::of(&finding));
-            (key(&finding), Entry { told, is_gone: true, ..Entry::new(finding, now + STARTUP_GRACE_PERIOD) })
+            let delivered = Some(Severity::of(&finding));
+            (key(&finding), Entry { delivered, is_gone: true, ..Entry::new(finding, now + STARTUP_GRACE_PERIOD) })
         };
         Self { entries: saved.into_iter().map(entry).collect(), is_responsible: false }
     }
 
     /// The keys of the open alerts: delivered, but not ended yet.
     pub fn keys(&self) -> Vec<Key> {
-        self.entries.iter().filter(|(_, entry)| entry.told.is_some()).map(|(key, _)| key.clone()).collect()
+        self.entries.iter().filter(|(_, entry)| entry.delivered.is_some()).map(|(key, _)| key.clone()).collect()
     }
 
     /// Serializes the open alerts for [`AlertHistory::read`].
     pub fn saved(&self) -> String {
-        let told = self.entries.values().filter(|entry| entry.told.is_some()).map(|entry| &entry.finding);
-        json!(told.map(|it| [&it.code, &it.severity, &it.about, &it.message, &it.command]).collect::<Vec<_>>())
-            .to_string()
+        let delivered = self.entries.values().filter(|entry| entry.delivered.is_some()).map(|entry| &entry.finding);
+        json!(
+            delivered
+                .map(|finding| [&finding.code, &finding.severity, &finding.about, &finding.message, &finding.command])
+                .collect::<Vec<_>>()
+        )
+        .to_string()
     }
 
     /// Records the current findings. `explain` says why an earlier finding is absent.
     pub fn update(&mut self, findings: &[Finding], explain: impl Fn(&Finding) -> Absence, now: Instant) {
         // `no_leader` needs no alert: if it lasts, `no_quorum` or `node_cut_off` appears.
         let is_alerted = |finding: &&Finding| Severity::of(finding) > Severity::Notice && finding.code != NO_LEADER;
-        let present: BTreeMap<Key, &Finding> = findings.iter().filter(is_alerted).map(|it| (key(it), it)).collect();
+        let present: BTreeMap<Key, &Finding> =
+            findings.iter().filter(is_alerted).map(|finding| (key(finding), finding)).collect();
         for (key, finding) in &present {
             let entry = self.entries.entry(key.clone()).or_insert_with(|| Entry::new((*finding).clone(), now));
             entry.finding = (*finding).clone();
@@ -101,9 +106,9 @@ impl AlertHistory {
             match explain(&entry.finding) {
                 Absence::Resolved => {}
                 Absence::Unknown => entry.since = entry.since.max(now),
-                Absence::Moot => return false,
+                Absence::Obsolete => return false,
             }
-            entry.told.is_some()
+            entry.delivered.is_some()
         });
     }
 
@@ -118,11 +123,11 @@ impl AlertHistory {
 
         let is_steady = |entry: &&Entry| now.saturating_duration_since(entry.since) >= DEBOUNCE_PERIOD;
         let alert = |entry: &Entry| {
-            let event = match entry.told.filter(|_| !entry.is_outdated) {
+            let event = match entry.delivered.filter(|_| !entry.is_outdated) {
                 _ if entry.is_gone => "ended",
                 _ if !is_responsible => return None,
                 None => "begun",
-                Some(told) if told < Severity::of(&entry.finding) => "worsened",
+                Some(delivered) if delivered < Severity::of(&entry.finding) => "worsened",
                 Some(_) => return None,
             };
             Some(Alert { event, finding: entry.finding.clone() })
@@ -136,7 +141,7 @@ impl AlertHistory {
             return;
         }
         let entry = self.entries.entry(key(finding)).or_insert_with(|| Entry::new(finding.clone(), now));
-        entry.told = Some(Severity::of(finding));
+        entry.delivered = Some(Severity::of(finding));
         entry.is_outdated = false;
     }
 }
@@ -155,7 +160,7 @@ mod tests {
     struct Node {
         history: AlertHistory,
         start: Instant,
-        leads: bool,
+        is_leader: bool,
         delivers: bool,
         absence: Absence,
     }
@@ -163,14 +168,14 @@ mod tests {
     impl Node {
         fn leader() -> Self {
             let history = AlertHistory::default();
-            Self { history, start: Instant::now(), leads: true, delivers: true, absence: Absence::Resolved }
+            Self { history, start: Instant::now(), is_leader: true, delivers: true, absence: Absence::Resolved }
         }
 
         /// The events for which the command runs at this second.
         fn at(&mut self, second: u64, findings: &[Finding]) -> Vec<&'static str> {
             let now = self.start + Duration::from_secs(second);
             self.history.update(findings, |_| self.absence, now);
-            let due = self.history.due(self.leads, now);
+            let due = self.history.due(self.is_leader, now);
             for alert in due.iter().filter(|_| self.delivers) {
                 self.history.mark_sent(alert, now);
             }
@@ -209,12 +214,12 @@ mod tests {
     #[test]
     fn a_new_leader_repeats_open_alerts() {
         let warning = found(Severity::Warning);
-        let mut node = Node { leads: false, ..Node::leader() };
+        let mut node = Node { is_leader: false, ..Node::leader() };
         node.at(0, &warning);
         for second in [900, 1_800] {
-            node.leads = false;
+            node.is_leader = false;
             assert_eq!(node.at(second, &warning), NONE);
-            node.leads = true;
+            node.is_leader = true;
             assert_eq!(node.at(second + 10, &warning), ["begun"]);
             assert_eq!(node.at(second + 20, &warning), NONE);
         }
@@ -229,7 +234,7 @@ mod tests {
         assert_eq!(node.at(910, &[]), NONE);
         assert_eq!(node.at(920, &[]), ["ended"]);
 
-        let mut node = Node { absence: Absence::Moot, ..Node::with_open_alert() };
+        let mut node = Node { absence: Absence::Obsolete, ..Node::with_open_alert() };
         assert_eq!(node.at(30, &[]), NONE);
         assert!(node.history.keys().is_empty());
     }
@@ -238,7 +243,7 @@ mod tests {
     fn a_node_ends_its_own_alerts_as_a_follower_after_a_restart() {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(&file, Node::with_open_alert().history.saved()).unwrap();
-        let mut node = Node { leads: false, ..Node::leader() };
+        let mut node = Node { is_leader: false, ..Node::leader() };
         node.history = AlertHistory::read(file.path(), node.start);
         assert_eq!(node.at(30, &[]), NONE, "it may not be found yet");
         assert_eq!(node.at(50, &[]), ["ended"]);

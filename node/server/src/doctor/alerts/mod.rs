@@ -20,18 +20,18 @@ use hodei_raft::Leadership;
 use hodei_state::ids::NodeId;
 use tokio::time::{MissedTickBehavior, interval};
 
-pub use self::courier::{COMMAND_TIMEOUT, Courier};
+pub use self::courier::{AlertSender, COMMAND_TIMEOUT};
 use self::{absence::Evidence, history::AlertHistory};
 use super::{
     CHECK_INTERVAL, Doctor,
     Severity::{Notice, Warning},
     finding,
-    nodes::{LEADERLESS_GRACE_PERIOD, named},
+    nodes::{LEADERLESS_GRACE_PERIOD, node_list},
     schedules,
 };
 
 /// The file in the data directory with the open alerts that this node has delivered.
-const FILE: &str = "alerts";
+const HISTORY_FILE: &str = "alerts";
 
 #[derive(Clone, Debug, PartialEq)]
 struct Alert {
@@ -53,7 +53,7 @@ pub(super) fn examine_settings(reports: &BTreeMap<NodeId, Warnings>) -> Option<F
     (is_wanted && !lacking.is_empty()).then(|| {
         let message = format!(
             "[alerts] is missing on {}, and only the leader sends alerts: give all nodes the table, and restart them",
-            named(&lacking)
+            node_list(&lacking)
         );
         finding("alerts_settings", Warning, String::new(), message, "systemctl restart hodei-node")
     })
@@ -62,10 +62,10 @@ pub(super) fn examine_settings(reports: &BTreeMap<NodeId, Warnings>) -> Option<F
 /// Sends alerts until the future is dropped. It runs beside the checks, so that a hanging command does not delay them.
 pub(super) async fn run(doctor: &Doctor) {
     let Some(courier) = &doctor.courier else { return };
-    let file = doctor.finalizer.dir.path().join(FILE);
+    let file = doctor.finalizer.dir.path().join(HISTORY_FILE);
     let mut history = AlertHistory::read(&file, Instant::now());
     let mut saved = history.keys();
-    let mut starts = starts_so_far(doctor);
+    let mut starts = start_count(doctor);
     let mut last_start = Instant::now();
 
     let mut ticks = interval(CHECK_INTERVAL);
@@ -73,8 +73,8 @@ pub(super) async fn run(doctor: &Doctor) {
     loop {
         ticks.tick().await;
         courier.inspect().await;
-        if starts != starts_so_far(doctor) {
-            starts = starts_so_far(doctor);
+        if starts != start_count(doctor) {
+            starts = start_count(doctor);
             last_start = Instant::now();
         }
 
@@ -94,7 +94,7 @@ pub(super) async fn run(doctor: &Doctor) {
 }
 
 /// A counter that changes whenever a leader is elected or a node starts.
-fn starts_so_far(doctor: &Doctor) -> u64 {
+fn start_count(doctor: &Doctor) -> u64 {
     let of_nodes: u64 = doctor.handle.inspect(|state| state.members().map(|member| member.start_counter).sum());
     of_nodes + doctor.handle.status().term
 }
@@ -105,12 +105,12 @@ fn due(doctor: &Doctor, history: &mut AlertHistory, last_start: Instant) -> Vec<
         Evidence { state: &doctor.handle.view().state, findings: &findings, since_start: last_start.elapsed() };
     history.update(&findings, |gone| evidence.explain(gone), Instant::now());
 
-    let leads = matches!(*doctor.handle.leadership().borrow(), Leadership::Leading { .. });
+    let is_leader = matches!(*doctor.handle.leadership().borrow(), Leadership::Leading { .. });
     let is_leaderless = doctor.leaderless.lock().is_some_and(|since| since.elapsed() > LEADERLESS_GRACE_PERIOD);
-    history.due(leads || is_leaderless, Instant::now())
+    history.due(is_leader || is_leaderless, Instant::now())
 }
 
-async fn deliver(doctor: &Doctor, courier: &Courier, history: &mut AlertHistory, mut due: Vec<Alert>) {
+async fn deliver(doctor: &Doctor, courier: &AlertSender, history: &mut AlertHistory, mut due: Vec<Alert>) {
     if due.is_empty() {
         // Only a delivery shows that the command works again. With nothing else to send, alert about the last failure.
         let Some(finding) = courier.last_failure() else { return };

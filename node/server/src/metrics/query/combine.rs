@@ -21,7 +21,7 @@ pub fn combine(query: &Query, parts: impl IntoIterator<Item = MetricPart>) -> Va
         *covered = true;
         let steps = merged.entry(std::mem::take(&mut part.labels)).or_default();
         match steps.get_mut(&step) {
-            Some(known) => merge(known, part),
+            Some(total) => merge(total, part),
             None => {
                 steps.insert(step, part);
             }
@@ -40,47 +40,47 @@ pub fn combine(query: &Query, parts: impl IntoIterator<Item = MetricPart>) -> Va
     merged.into_iter().map(|(labels, steps)| (labels, values(steps))).collect()
 }
 
-fn merge(known: &mut MetricPart, part: MetricPart) {
-    let has_none = known.weight_ms == 0;
+fn merge(total: &mut MetricPart, part: MetricPart) {
+    let has_none = total.weight_ms == 0;
     if part.weight_ms > 0 {
-        known.minimum = if has_none { part.minimum } else { known.minimum.min(part.minimum) };
-        known.maximum = if has_none { part.maximum } else { known.maximum.max(part.maximum) };
+        total.minimum = if has_none { part.minimum } else { total.minimum.min(part.minimum) };
+        total.maximum = if has_none { part.maximum } else { total.maximum.max(part.maximum) };
     }
 
-    known.covered_ms = known.covered_ms.max(part.covered_ms);
-    known.weight_ms += part.weight_ms;
-    known.sum += part.sum;
-    known.count += part.count;
-    known.values.extend(part.values);
+    total.covered_ms = total.covered_ms.max(part.covered_ms);
+    total.weight_ms += part.weight_ms;
+    total.sum += part.sum;
+    total.count += part.count;
+    total.values.extend(part.values);
 
     for bucket in part.buckets {
-        match known.buckets.iter_mut().find(|known| known.up_to == bucket.up_to) {
-            Some(known) => known.count += bucket.count,
-            None => known.buckets.push(bucket),
+        match total.buckets.iter_mut().find(|total| total.up_to == bucket.up_to) {
+            Some(total) => total.count += bucket.count,
+            None => total.buckets.push(bucket),
         }
     }
 }
 
 impl Query {
     fn value(&self, part: &MetricPart) -> Option<f64> {
-        let share = |sum: f64, of: f64| (of > 0.0).then(|| sum / of);
+        let ratio = |sum: f64, of: f64| (of > 0.0).then(|| sum / of);
         let covered = part.covered_ms as f64;
         match (self.metric.kind, self.aggregation) {
-            (Kind::Gauge, Aggregation::Sum) => share(part.sum, covered),
+            (Kind::Gauge, Aggregation::Sum) => ratio(part.sum, covered),
             (Kind::Gauge, Aggregation::Minimum) => Some(part.minimum),
             (Kind::Gauge, Aggregation::Maximum) => Some(part.maximum),
-            (Kind::Gauge, Aggregation::Percentile) => rank(&part.values, self.percentile),
-            (Kind::Gauge, _) => share(part.sum, part.weight_ms as f64),
-            (Kind::Counter, Aggregation::Average) => share(part.sum, covered / 1_000.0),
-            (Kind::Histogram, Aggregation::Average) => share(part.sum, part.count),
-            (Kind::Histogram, Aggregation::Percentile) => within(part, self.percentile),
+            (Kind::Gauge, Aggregation::Percentile) => nearest_rank(&part.values, self.percentile),
+            (Kind::Gauge, _) => ratio(part.sum, part.weight_ms as f64),
+            (Kind::Counter, Aggregation::Average) => ratio(part.sum, covered / 1_000.0),
+            (Kind::Histogram, Aggregation::Average) => ratio(part.sum, part.count),
+            (Kind::Histogram, Aggregation::Percentile) => histogram_percentile(part, self.percentile),
             (Kind::Counter | Kind::Histogram, _) => Some(part.sum),
         }
     }
 }
 
 /// The value that `percentile` percent of the values do not exceed.
-fn rank(values: &[f64], percentile: f64) -> Option<f64> {
+fn nearest_rank(values: &[f64], percentile: f64) -> Option<f64> {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
     let rank = (percentile / 100.0 * sorted.len() as f64).ceil() as usize;
@@ -89,7 +89,7 @@ fn rank(values: &[f64], percentile: f64) -> Option<f64> {
 
 /// Estimates a percentile of a histogram by linear interpolation within its bucket. If the percentile is above the
 /// highest finite bound, returns that bound.
-fn within(part: &MetricPart, percentile: f64) -> Option<f64> {
+fn histogram_percentile(part: &MetricPart, percentile: f64) -> Option<f64> {
     let mut buckets: Vec<_> = part.buckets.iter().map(|bucket| (bucket.up_to, bucket.count)).collect();
     buckets.sort_by(|one, other| one.0.total_cmp(&other.0));
 
@@ -98,8 +98,8 @@ fn within(part: &MetricPart, percentile: f64) -> Option<f64> {
     let mut below = 0.0;
     for (up_to, count) in buckets {
         if count >= rank && count > below {
-            let share = (rank - below) / (count - below);
-            return Some(if up_to.is_finite() { from + (up_to - from) * share } else { from });
+            let ratio = (rank - below) / (count - below);
+            return Some(if up_to.is_finite() { from + (up_to - from) * ratio } else { from });
         }
         from = up_to;
         below = count;

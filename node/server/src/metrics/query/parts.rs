@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use hodei_proto::v1::{MetricAggregation as Aggregation, MetricBucket, MetricPart};
 use hodei_state::ids::NodeId;
 
-use super::{NODE, Query};
+use super::{NODE_LABEL, Query};
 use crate::metrics::{
     history::{History, SAMPLE_INTERVAL, ms},
     series::Series,
@@ -38,23 +38,23 @@ struct SelectedSeries {
     /// The index of the series' group.
     group: usize,
     /// The series' value in the previous sample.
-    before: f64,
+    previous: f64,
 }
 
 /// The partial results for one time step.
-struct Step {
+struct StepParts {
     number: u32,
     covered_ms: u64,
     /// Indexed by group. `None` if the group has no sample in this step.
     parts: Vec<Option<MetricPart>>,
 }
 
-impl Step {
+impl StepParts {
     fn finish(mut self, groups: &BTreeMap<Labels, usize>) -> Vec<MetricPart> {
         let step = self.number;
         let covered_ms = self.covered_ms;
-        let found = groups.iter().filter_map(|(labels, group)| Some((labels.clone(), self.parts[*group].take()?)));
-        found.map(|(labels, part)| MetricPart { labels, step, covered_ms, ..part }).collect()
+        let sampled = groups.iter().filter_map(|(labels, group)| Some((labels.clone(), self.parts[*group].take()?)));
+        sampled.map(|(labels, part)| MetricPart { labels, step, covered_ms, ..part }).collect()
     }
 }
 
@@ -66,34 +66,34 @@ pub fn parts(history: &History, node: NodeId, query: &Query) -> Vec<MetricPart> 
     let series = history.series().iter().enumerate();
     let mut selected: Vec<_> =
         series.filter_map(|(at, series)| select(query, &node, at, series, &mut groups)).collect();
-    let keep = query.aggregation == Aggregation::Percentile;
+    let keeps_values = query.aggregation == Aggregation::Percentile;
 
-    let mut steps: Vec<Step> = Vec::new();
+    let mut steps: Vec<StepParts> = Vec::new();
     let mut last = None;
     history.replay(|at, values| {
         let number = at.and_then(|at| query.step(at));
         // A sample covers the time since the previous sample, unless there is a gap.
         let since = at.zip(last).map(|(at, last)| at - last).filter(|since| *since <= MAX_SAMPLE_GAP_MS);
-        let span = since.unwrap_or(ms(SAMPLE_INTERVAL)).unsigned_abs();
+        let span_ms = since.unwrap_or(ms(SAMPLE_INTERVAL)).unsigned_abs();
         last = at.or(last);
 
         // Times only grow, so the sample belongs to the last step or begins a new one.
         if let Some(number) = number.filter(|number| steps.last().is_none_or(|step| step.number != *number)) {
-            steps.push(Step { number, covered_ms: 0, parts: vec![None; groups.len()] });
+            steps.push(StepParts { number, covered_ms: 0, parts: vec![None; groups.len()] });
         }
         let mut step = steps.last_mut().filter(|_| number.is_some());
         if let Some(step) = &mut step {
-            step.covered_ms += span;
+            step.covered_ms += span_ms;
         }
 
         for series in &mut selected {
             let value = values.get(series.at).copied().unwrap_or_default();
-            if value.is_there
+            if value.is_present
                 && let Some(step) = &mut step
             {
-                series.add(step.parts[series.group].get_or_insert_default(), value.number, span, keep);
+                series.add(step.parts[series.group].get_or_insert_default(), value.number, span_ms, keeps_values);
             }
-            series.before = value.number;
+            series.previous = value.number;
         }
     });
 
@@ -108,8 +108,8 @@ fn select(
     series: &Series,
     groups: &mut BTreeMap<Labels, usize>,
 ) -> Option<SelectedSeries> {
-    let end = series.name.strip_prefix(&query.metric.full_name())?;
-    let role = match (query.metric.kind, end) {
+    let suffix = series.name.strip_prefix(&query.metric.full_name())?;
+    let role = match (query.metric.kind, suffix) {
         (Kind::Gauge, "") => Role::Gauge,
         (Kind::Counter, "") | (Kind::Histogram, "_sum") => Role::Sum,
         (Kind::Histogram, "_count") => Role::Count,
@@ -117,20 +117,20 @@ fn select(
         _ => return None,
     };
 
-    let label = |name: &str| if name == NODE { Some(node) } else { series.labels.get(name).map(String::as_str) };
-    if !query.only.iter().all(|(name, value)| label(name) == Some(value.as_str())) {
+    let label = |name: &str| if name == NODE_LABEL { Some(node) } else { series.labels.get(name).map(String::as_str) };
+    if !query.filters.iter().all(|(name, value)| label(name) == Some(value.as_str())) {
         return None;
     }
 
     let labels = query.by.iter().map(|name| (name.clone(), label(name).unwrap_or_default().to_owned())).collect();
     let next = groups.len();
-    Some(SelectedSeries { at, role, group: *groups.entry(labels).or_insert(next), before: 0.0 })
+    Some(SelectedSeries { at, role, group: *groups.entry(labels).or_insert(next), previous: 0.0 })
 }
 
 impl SelectedSeries {
-    fn add(&self, part: &mut MetricPart, number: f64, span: u64, keep: bool) {
+    fn add(&self, part: &mut MetricPart, number: f64, span_ms: u64, keeps_values: bool) {
         // Counter resets need no handling, because a restart also clears the history.
-        let increase = (number - self.before).max(0.0);
+        let increase = (number - self.previous).max(0.0);
         match self.role {
             Role::Sum => part.sum += increase,
             Role::Count => part.count += increase,
@@ -142,9 +142,9 @@ impl SelectedSeries {
                 let is_first = part.weight_ms == 0;
                 part.minimum = if is_first { number } else { part.minimum.min(number) };
                 part.maximum = if is_first { number } else { part.maximum.max(number) };
-                part.weight_ms += span;
-                part.sum += number * span as f64;
-                if keep {
+                part.weight_ms += span_ms;
+                part.sum += number * span_ms as f64;
+                if keeps_values {
                     part.values.push(number);
                 }
             }
