@@ -247,7 +247,7 @@ impl Batch<'_> {
             return Err(Interruption::Unreadable(format!("cannot read {what}")));
         }
 
-        tracing::warn!(what, "the archive lacks something that was lost");
+        tracing::warn!(what, "a log or bundle was lost before it could be archived");
         self.progress.losses.fetch_add(1, Relaxed);
         Ok(())
     }

@@ -77,7 +77,7 @@ impl Frames {
                 return Ok(None);
             }
             if self.unread.range.is_empty() || self.buffer.len() > MAX_FRAME_BYTES {
-                return Err(damaged(&self.unread.key, "a frame has no end"));
+                return Err(damaged(&self.unread.key, "a frame is truncated"));
             }
 
             let more = self.archive.take(&mut self.unread).await?;

@@ -59,7 +59,7 @@ impl Backups {
 
         let names: Vec<_> = self.names(&store).await?.into_iter().map(|(name, _)| name).collect();
         if !names.contains(&name) {
-            return Err(format!("the store has taken the backup {name}, but does not list it"));
+            return Err(format!("the store accepted the backup {name}, but does not list it"));
         }
         tracing::info!(%name, bytes, "created a backup");
 
@@ -112,7 +112,7 @@ impl Backups {
         if let Err(reason) = store.read_back(&object, sent).await {
             // Try to delete the object, so that it is not mistaken for a valid backup.
             let _ = store.delete(&object).await;
-            return Err(format!("the new backup cannot be read again: {reason}"));
+            return Err(format!("the new backup cannot be read back: {reason}"));
         }
         Ok((name, sent.bytes))
     }

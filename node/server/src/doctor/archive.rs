@@ -71,7 +71,7 @@ fn waiting(state: &State, now: Millis, status: &ArchiveStatus) -> Option<Finding
 fn lost(removed: u64, incomplete: u64) -> Option<Finding> {
     let parts = [
         (removed > 0).then(|| format!("{removed} jobs that were removed while disks were full")),
-        (incomplete > 0).then(|| format!("all or a part of {incomplete} logs or bundles that no node could give")),
+        (incomplete > 0).then(|| format!("all or a part of {incomplete} logs or bundles that no node could provide")),
     ];
     let parts: Vec<_> = parts.into_iter().flatten().collect();
     let message = format!("the archive lacks {}", parts.join(", and "));

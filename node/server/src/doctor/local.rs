@@ -111,7 +111,7 @@ fn clock_is_wrong(about: &str, own: WallTime, median: WallTime) -> Option<Findin
 /// Reports a replaced cluster, or missing or overdue backups. `every` is the backup interval, if one is configured.
 fn backup(about: &str, every: Option<Duration>, status: &BackupStatus, now: Millis) -> Option<Finding> {
     if status.replaced {
-        let message = "this cluster was restored elsewhere, and goes on there: stop the nodes of this one".to_owned();
+        let message = "this cluster was restored elsewhere, and now runs there: stop the nodes of this one".to_owned();
         return Some(finding("replaced", Critical, String::new(), message, "systemctl stop hodei-node"));
     }
 

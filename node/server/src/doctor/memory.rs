@@ -70,7 +70,7 @@ pub async fn watch(handle: &Handle, peers: &Peers, logs: &Hub) {
         if full != handle.full() {
             match &full {
                 Some(Full { why, is_critical, .. }) => tracing::warn!(is_critical, "the cluster is full: {why}"),
-                None => tracing::info!("the cluster has room for jobs again"),
+                None => tracing::info!("the cluster accepts jobs again"),
             }
             handle.set_full(full);
         }

@@ -51,7 +51,7 @@ pub fn unhealthy(node: NodeId, reason: Unhealthy, node_with_leader: Option<NodeI
 
     let node_with_leader = node_with_leader?;
     let message = format!(
-        "{message}, unlike node {node_with_leader}; its log says why. If it has missed a rotation of the CA, let a node lead that it knows"
+        "{message}, unlike node {node_with_leader}; its log says why. If it has missed a rotation of the CA, transfer leadership to a node that it trusts"
     );
     Some(finding(CUT_OFF, Warning, about, message, &format!("hodei-node cluster transfer-leader {node_with_leader}")))
 }

@@ -46,7 +46,7 @@ pub const OF_LEADER: &[Metric] = &[
     gauge("queue_blocked", &["blocker"], "Pending jobs by what keeps them waiting"),
     gauge("queue_oldest_seconds", &[], "Age of the oldest pending job that is not held"),
     gauge("schedules", &["health"], "Schedules by whether they need attention"),
-    gauge("capacity", &["resource"], "What the workers that take jobs have together"),
+    gauge("capacity", &["resource"], "Total resources of the workers that accept jobs"),
     gauge("capacity_used", &["resource"], "The part of the capacity that jobs hold"),
 ];
 
@@ -62,20 +62,16 @@ pub const OF_NODE: &[Metric] = &[
     gauge("bundle_bytes", &[], "Size of the bundles of files that this node holds"),
     histogram("commit_seconds", &[], "Time from the proposal of a log entry by this node to its result"),
     histogram("fsync_seconds", &[], "Time of an fdatasync of the Raft log"),
-    histogram("request_seconds", &["route", "code"], "Time from a request to the head of its response"),
+    histogram("request_seconds", &["route", "code"], "Time from a request to its response headers"),
     counter("requests", &["code"], "Requests that were answered"),
     counter("log_lines", &[], "Lines of job output that this node has written"),
     counter("log_lost_lines", &[], "Lines of job output that were lost before they reached this node"),
     counter("dropped_messages", &[], "Messages between agents and leader that this node dropped; they are repeated"),
     counter("late_heartbeats", &[], "Heartbeats that this node, as leader, answered after more than a second or never"),
-    gauge("channel_capacity", &[], "Free places in the queue of messages to the agent whose queue is fullest"),
-    gauge("buffer_fill_ratio", &[], "The used share of the same queue"),
-    gauge(
-        "findings",
-        &["code", "severity"],
-        "What somebody should do about the cluster, as `hodei-node doctor` lists it",
-    ),
-    gauge("certificate_expiry_seconds", &["kind"], "Time until a certificate ends"),
+    gauge("channel_capacity", &[], "Free slots in the fullest queue of messages to an agent"),
+    gauge("buffer_fill_ratio", &[], "Used fraction of the fullest queue of messages to an agent"),
+    gauge("findings", &["code", "severity"], "Findings that `hodei-node doctor` reports"),
+    gauge("certificate_expiry_seconds", &["kind"], "Time until a certificate expires"),
 ];
 
 impl Metric {
