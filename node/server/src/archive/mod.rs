@@ -2,7 +2,8 @@
 //!
 //! The leader archives jobs in the order in which they ended ([`archiver`]), and records its progress in the state as
 //! the archive mark. Retention removes nothing beyond the mark unless disks are full. Any node can read the archive
-//! ([`find`], [`replay`], [`bundles`]). Keys derive from ids alone ([`keys`]), so a restored cluster needs no catalogue.
+//! ([`find`], [`replay`], [`bundles`]). Keys derive from ids alone ([`keys`]), so a restored cluster needs no
+//! catalogue.
 //!
 //! ```text
 //! CLUSTER/archive.toml                        the archive's metadata ([`ledger`])

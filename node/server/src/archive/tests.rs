@@ -101,7 +101,8 @@ impl Fixture {
         self.put(self.archive.keys().job(header.job.id.parse().unwrap()), &encoded(header, &[]), day)
     }
 
-    /// Each task prints its text and has it as its outputs. It has failed if that is `bad`, and lacks something if that is `cut`.
+    /// Each task prints its text and has it as its outputs. It has failed if that is `bad`, and lacks something if that
+    /// is `cut`.
     fn put_pack(&self, array: JobId, tasks: &[(u32, &str)], day: u64) -> String {
         let members = tasks.iter().map(|&(number, text)| {
             let outputs = Some(bundle(text));

@@ -1,6 +1,6 @@
 //! Keeps submissions, uploads and refused requests from filling the disk. There can be thousands a second, and each job
-//! records its submitter anyway. After [`MAX_UNFOLDED_LINES`] lines in a minute with the same caller, endpoint and result,
-//! the rest of that minute is folded into one line with a count.
+//! records its submitter anyway. After [`MAX_UNFOLDED_LINES`] lines in a minute with the same caller, endpoint and
+//! result, the rest of that minute is folded into one line with a count.
 
 use std::collections::HashMap;
 

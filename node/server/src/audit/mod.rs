@@ -1,13 +1,14 @@
 //! The audit log: a line for each change requested from this node, and for each refused request.
 //!
 //! ```text
-//! ports::auth ─ follow: caller, address, endpoint ─ api::Call: object ─ response: result ─┐
-//!       └─ refuse ────────────────────────────────────────────────────────────────────────┴─ fold ─ writer ─ DATE.jsonl
+//! ports::auth ─ audit: caller, endpoint ─ api::Call: object ─ response: result ─┐
+//!       └─ record_refusal ──────────────────────────────────────────────────────┴─ fold ─ writer ─ DATE.jsonl
 //! ```
 //!
 //! A request's entry is task-local, so that no handler has to pass it on. Its line is written when the response begins.
-//! Only uploads and streams of submissions are logged at their end, the latter with the number of jobs. No line contains
-//! a value, an argument or a variable. Requests never wait for the log: if its queue is full, lines are dropped and counted.
+//! Only uploads and streams of submissions are logged at their end, the latter with the number of jobs. No line
+//! contains a value, an argument or a variable. Requests never wait for the log: if its queue is full, lines are
+//! dropped and counted.
 //!
 //! Reads, and the calls of agents and nodes, have an entry too, but their line is written only if they are refused.
 //!
@@ -247,7 +248,8 @@ pub fn made(outcome: &Outcome) {
     });
 }
 
-/// Records the job or pipeline that the current request has created from its object, such as a retry or a schedule's run.
+/// Records the job or pipeline that the current request has created from its object, such as a retry or a schedule's
+/// run.
 pub fn created(id: &str) {
     let _ = CURRENT_ENTRY.try_with(|entry| {
         entry.change(|line| {
@@ -258,8 +260,8 @@ pub fn created(id: &str) {
     });
 }
 
-/// A response body that records the result in its trailers. It also sets [`CURRENT_ENTRY`] while it is polled, because a
-/// stream of submissions is handled as its responses are read.
+/// A response body that records the result in its trailers. It also sets [`CURRENT_ENTRY`] while it is polled, because
+/// a stream of submissions is handled as its responses are read.
 struct AuditedBody {
     inner: Body,
     entry: Arc<Entry>,

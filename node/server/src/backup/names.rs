@@ -1,4 +1,4 @@
-//! The names of backups: `CLUSTER/RECOVERED_AT/TIME_FORMAT.tar.zst.age`. The names alone determine which backup is newest.
+//! The names of backups: `CLUSTER/RECOVERED_AT/TIME.tar.zst.age`. The names alone determine which backup is newest.
 
 use std::fmt;
 

@@ -304,7 +304,8 @@ pub async fn bind(flag: &str, address: &str, wait_for_address: bool) -> Result<T
     }
 }
 
-/// The default data directory. Machines may share a home directory, so `of_this_machine` picks this machine's path in it.
+/// The default data directory. Machines may share a home directory, so `of_this_machine` picks this machine's path in
+/// it.
 pub fn default_data_dir(of_this_machine: fn(&Path) -> PathBuf) -> PathBuf {
     if nix::unistd::geteuid().is_root() {
         return "/var/lib/hodei".into();

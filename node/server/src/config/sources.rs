@@ -1,5 +1,5 @@
-//! A node's settings by source: flags and `HODEI_*` variables, the configuration file, and the settings that were saved in
-//! the data directory when the node was created. Each source overrides those after it.
+//! A node's settings by source: flags and `HODEI_*` variables, the configuration file, and the settings that were saved
+//! in the data directory when the node was created. Each source overrides those after it.
 
 use std::{
     fs,

@@ -67,7 +67,8 @@ fn waiting(state: &State, now: Millis, status: &ArchiveStatus) -> Option<Finding
     Some(finding("archive_waits", severity, String::new(), message, CHECK_COMMAND))
 }
 
-/// Reports lost data. This is only a notice, because the data cannot be recovered and the causes have their own findings.
+/// Reports lost data. This is only a notice, because the data cannot be recovered and the causes have their own
+/// findings.
 fn lost(removed: u64, incomplete: u64) -> Option<Finding> {
     let parts = [
         (removed > 0).then(|| format!("{removed} jobs that were removed while disks were full")),

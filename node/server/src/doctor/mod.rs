@@ -2,8 +2,8 @@
 //!
 //! Some checks are [`local`]: a node checks its own disk, memory and clock, and the leader checks the backups. Nodes
 //! send these findings with each Hello. All other findings follow from the state and from the peers' liveness, so any
-//! node can compute them ([`rules`]). Each node thus has the whole list. It feeds `doctor`, `cluster status`, the metric
-//! and the dashboard, which have no warnings of their own. The leader, if there is one, sends [`alerts`].
+//! node can compute them ([`rules`]). Each node thus has the whole list. It feeds `doctor`, `cluster status`, the
+//! metric and the dashboard, which have no warnings of their own. The leader, if there is one, sends [`alerts`].
 //!
 //! With three or more voters and only notices, any one node may be wiped: [`nodes`] reports a member that is down or
 //! does not vote, [`copies`] reports logs with only one copy, and [`rules`] reports bundles with only one copy.

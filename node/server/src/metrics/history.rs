@@ -81,7 +81,8 @@ impl History {
         &self.names
     }
 
-    /// Calls `visit` with the time and values of each sample, oldest first. The first call has the base values and no time.
+    /// Calls `visit` with the time and values of each sample, oldest first. The first call has the base values and no
+    /// time.
     pub fn replay(&self, mut visit: impl FnMut(Option<i64>, &[Value])) {
         let fine_start_ms = self.fine.frames.front().map_or(i64::MAX, |frame| frame.at_ms);
         self.coarse.replay(|at, values| {

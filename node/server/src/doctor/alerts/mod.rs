@@ -1,7 +1,7 @@
 //! Runs a command when a finding begins, worsens or ends.
 //!
 //! ```text
-//! findings ─► history ─ due alerts ─► Courier ─► the command
+//! findings ─► history ─ due alerts ─► AlertSender ─► the command
 //!                ▲                       └─ a failure is the finding `alerts_fail`
 //!             absence: is a finding that is gone also resolved?
 //! ```

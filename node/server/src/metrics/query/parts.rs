@@ -153,7 +153,8 @@ impl SelectedSeries {
 }
 
 impl Query {
-    /// The step that a sample belongs to. A sample covers the time before it, so steps include their end, not their start.
+    /// The step that a sample belongs to. A sample covers the time before it, so steps include their end, not their
+    /// start.
     fn step(&self, at_ms: i64) -> Option<u32> {
         let is_asked = at_ms > self.since_ms && at_ms <= self.until_ms;
         is_asked.then(|| u32::try_from((at_ms - self.since_ms - 1) / self.step_ms).ok())?
