@@ -68,7 +68,8 @@ impl Audit {
         let members = state.members().filter(|member| member.removed_at.is_none()).map(|member| member.id);
         let members: BTreeSet<_> = members.chain([self.handle.node_id()]).collect();
         let asked = members.into_iter().map(|node| {
-            let (scan, is_skipped) = (scan.clone(), skipped.contains(&node));
+            let scan = scan.clone();
+            let is_skipped = skipped.contains(&node);
             async move {
                 (
                     node,
@@ -80,7 +81,8 @@ impl Audit {
                 )
             }
         });
-        let (mut page, mut silent_nodes) = (Excerpt::default(), Vec::new());
+        let mut page = Excerpt::default();
+        let mut silent_nodes = Vec::new();
         for (node, answer) in join_all(asked).await {
             match answer {
                 Ok(answer) => page.merge(answer),
@@ -104,7 +106,8 @@ impl Audit {
     /// The files cannot be read.
     pub async fn scan_audit(&self, _: Call, request: ScanAuditRequest) -> Result<ScanAuditResponse, Status> {
         let request = ScanAuditRequest { limit: request.limit.clamp(1, MAX_LIMIT), ..request };
-        let (directory, node) = (self.directory.clone(), self.handle.node_id());
+        let directory = self.directory.clone();
+        let node = self.handle.node_id();
         let found = spawn_blocking(move || scan::scan(&directory, node, &request)).await.map_err(error::internal)?;
         found.map(Into::into).map_err(|why| error::failed_precondition(format!("cannot read its audit log: {why}")))
     }
@@ -173,7 +176,8 @@ fn scan_request(
             return Err(error::invalid(field, expected));
         }
     }
-    let (on, who) = (objects(state, caller, &request.on), actor(state, &request.who)?);
+    let on = objects(state, caller, &request.on);
+    let who = actor(state, &request.who)?;
     Ok(ScanAuditRequest { start: Some(start.into()), until_ms, on, who, limit })
 }
 

@@ -108,7 +108,8 @@ impl Cas {
     /// The CA is unknown, removed or expired; no quorum.
     #[boxed]
     pub async fn use_ca(&self, call: Call, request: UseCaRequest) -> Result<UseCaResponse, Status> {
-        let (ca, state) = (request.number, call.view(&self.handle, false).await?.state);
+        let ca = request.number;
+        let state = call.view(&self.handle, false).await?.state;
         if let Some(stored) = state.ca(ca).filter(|stored| stored.state != CaState::InUse) {
             self.check_usable(&state, stored)?;
         }
@@ -170,7 +171,8 @@ impl Cas {
 
     fn addition(&self, new: &Authority, csr: Option<String>) -> Result<AddCa, Status> {
         // In this order, the state has the signer's row if there is one.
-        let (signer, state) = (self.authorities.current(), self.handle.view().state);
+        let signer = self.authorities.current();
+        let state = self.handle.view().state;
         let seal = |authority: &Authority| self.seal(&state, authority.der(), authority.bare_key_pem());
         let (signed_by, first) = match with_certificate(&state, signer.der()) {
             Some(stored) => (stored.number, None),

@@ -61,7 +61,8 @@ impl Files {
     ) -> Result<Answers<UploadResponse>, Status> {
         let first =
             timeout(CLIENT_IDLE_TIMEOUT, requests.next()).await.map_err(|_| error::unavailable("no request came"))?;
-        let (first, call) = (first.transpose()?.unwrap_or_default(), call.again());
+        let first = first.transpose()?.unwrap_or_default();
+        let call = call.again();
         let info = bundles::named_bundle(&first)?;
         audit::uploads(hodei_bundle::Digest(info.digest));
         self.check_level(call).await?;
@@ -138,12 +139,14 @@ impl Files {
     /// Checks that a user may read the bundles of these ranges. For one that only the archive has, the range's job decides.
     async fn check_ranges(&self, call: Call, ranges: &[BundleRange], digests: &[Digest]) -> Result<(), Status> {
         let private = call.private_bundles(&self.handle, digests.to_vec()).await?;
-        let (mut archived, mut jobs) = (BTreeSet::new(), BTreeSet::new());
+        let mut archived = BTreeSet::new();
+        let mut jobs = BTreeSet::new();
         for (range, digest) in ranges.iter().zip(digests).filter(|(_, digest)| private.contains(digest)) {
             if let Some(archive) =
                 self.archive.as_ref().filter(|_| !range.job_id.is_empty() && jobs.insert(&range.job_id))
             {
-                let (state, selector) = (self.handle.view().state, JobSelector { text: range.job_id.clone() });
+                let state = self.handle.view().state;
+                let selector = JobSelector { text: range.job_id.clone() };
                 if let find::Found::Archived(job) =
                     find::readable_job(&state, Some(&selector), call, Some(archive)).await?
                 {

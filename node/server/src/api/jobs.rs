@@ -276,7 +276,8 @@ impl Jobs {
             (Outcome::CancelAccepted { job, state }, position) => {
                 // An array is pending until it ends. If it has not ended yet, its tasks run.
                 let state = if is_array && state == JobState::Pending { JobState::Running } else { state };
-                let (id, state) = (job.to_string(), to_proto::state(state).into());
+                let id = job.to_string();
+                let state = to_proto::state(state).into();
                 Ok(CancelJobResponse { id, state, position: Some(position) })
             }
             (other, _) => Err(error::internal(format!("unexpected outcome of a cancellation: {other:?}"))),
@@ -307,7 +308,8 @@ impl Jobs {
         };
         match call.commit(&self.handle, command).await? {
             (Outcome::Submitted { job, existing }, position) => {
-                let (id, retry_of) = (job.to_string(), of.to_string());
+                let id = job.to_string();
+                let retry_of = of.to_string();
                 audit::created(&id);
                 Ok(RetryJobResponse { id, retry_of, existing, position: Some(position), memory_mb })
             }
@@ -329,7 +331,9 @@ impl Jobs {
         }
         spec.resources.memory_mb = memory_mb;
         spec.body = Body::Inline(self.handle.body(&spec.body).await.map_err(error::internal)?.to_vec());
-        let (spec, constraints, more) = (Some(spec), Vec::new(), More::default());
+        let spec = Some(spec);
+        let constraints = Vec::new();
+        let more = More::default();
         Ok(Command::StartJob(Box::new(StartJob { job: of, request: id, again: true, spec, constraints, more })))
     }
 

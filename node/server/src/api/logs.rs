@@ -128,7 +128,8 @@ impl Logs {
             return Err(error::invalid("jobs", "a job, a label or a pipeline"));
         }
         let View { state, .. } = call.view(&self.handle, false).await?;
-        let (selectors, mut jobs) = (jobs, Vec::new());
+        let selectors = jobs;
+        let mut jobs = Vec::new();
         for selector in &selectors {
             jobs.push(match find::readable_job(&state, Some(selector), call, self.archive.as_ref()).await? {
                 Found::Kept(job) => wanted(&state, job),
@@ -214,7 +215,8 @@ impl Logs {
         let GetLogsRequest { job, attempt, from_sequence, .. } = request;
         let wanted = SubscribeLogsRequest { job, attempt, from_sequence, ..Default::default() };
         let mut output = self.read(call, wanted, Filter::default()).await?;
-        let (mut page, mut bytes) = (GetLogsResponse::default(), 0);
+        let mut page = GetLogsResponse::default();
+        let mut bytes = 0;
         loop {
             let late = || Err(error::unavailable("the log cannot be read in time"));
             let batch = match timeout_at(call.by, output.next()).await.unwrap_or_else(|_| late()) {

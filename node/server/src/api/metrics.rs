@@ -80,7 +80,8 @@ impl Metrics {
             return Err(error::invalid("interval", "at least one second"));
         }
         let (answers, receiver) = mpsc::channel(1);
-        let (this, stop) = (self.clone(), self.background.stop().clone());
+        let this = self.clone();
+        let stop = self.background.stop().clone();
         self.background.spawn(async move {
             let mut every = interval(Duration::from_millis(every));
             every.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -188,7 +189,8 @@ impl Metrics {
                 })
             }
         });
-        let (mut answers, mut silent) = (Vec::new(), Vec::new());
+        let mut answers = Vec::new();
+        let mut silent = Vec::new();
         for answer in join_all(asked).await {
             match answer {
                 Ok(answer) => answers.push(answer),

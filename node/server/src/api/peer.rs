@@ -297,7 +297,8 @@ impl Peer {
         if caller != Caller::Node(hello.node_id) {
             return Err(error::not_allowed(format!("{caller} claims to be node {}", hello.node_id)));
         }
-        let (node, view) = (hello.node_id, self.handle.view());
+        let node = hello.node_id;
+        let view = self.handle.view();
         // Another process with this node's identity asks who is here: that says nothing about where this node is.
         if node != self.myself.node {
             self.note(&view.state, hello);
@@ -343,7 +344,8 @@ impl Peer {
     /// The addresses of all members, and the start counters with which they told them. The caller's own are those in the
     /// state, which are the same for all nodes: they decide between two processes with one identity.
     fn members(&self, state: &State, caller: NodeId) -> (BTreeMap<u64, String>, BTreeMap<u64, u64>) {
-        let (me, said) = (self.myself.node, self.myself.own.said());
+        let me = self.myself.node;
+        let said = self.myself.own.said();
         let mut members = BTreeMap::from([(me, said.address)]);
         let mut counters = BTreeMap::from([(me, said.start_counter)]);
         for (node, address, counter) in self.peers.book().borrow().entries() {

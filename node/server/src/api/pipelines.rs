@@ -73,7 +73,8 @@ impl Pipelines {
     /// Bad input, no such pipeline, no quorum.
     #[boxed]
     pub async fn get_pipeline(&self, call: Call, request: GetPipelineRequest) -> Result<GetPipelineResponse, Status> {
-        let (limit, before) = (limit(request.limit)?, before(&request.page_token)?);
+        let limit = limit(request.limit)?;
+        let before = before(&request.page_token)?;
         let View { state, position } = call.view(&self.handle, false).await?;
         let pipeline = find::pipeline(&state, &request.pipeline, call.caller)?;
         let token = |job: &&Job| format!("{}.{}", job.submitted_index, job.submitted_offset);

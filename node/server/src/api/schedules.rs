@@ -184,7 +184,8 @@ impl Schedules {
     pub async fn run_schedule(&self, call: Call, request: RunScheduleRequest) -> Result<RunScheduleResponse, Status> {
         let View { state, .. } = call.view(&self.handle, false).await?;
         let schedule = find(&state, &request.name)?;
-        let (name, owner) = (schedule.name.clone(), schedule.owner);
+        let name = schedule.name.clone();
+        let owner = schedule.owner;
         audit::about(|| Some(name.clone()));
         call.check_owner(&state, Owned::TeamSchedule(&name))?;
         if schedule.is_transferred() {
@@ -257,7 +258,8 @@ impl Schedules {
         (name, at): (&str, WallTime),
         is_rehearsal: bool,
     ) -> Result<RunResult, Status> {
-        let (id, schedule) = (run_id(name, at), find(state, name)?);
+        let id = run_id(name, at);
+        let schedule = find(state, name)?;
         let source = Source::stored(&self.handle, state, schedule).await?;
         let due = i64::try_from(at.0).ok().and_then(json::time).unwrap_or_default();
         let env = Values::from([

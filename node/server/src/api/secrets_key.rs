@@ -74,7 +74,8 @@ impl SecretsKeys {
 
     /// May decrypt all secrets, which are up to 16 MiB.
     async fn status(&self, view: View) -> Result<SecretsKeyStatus, Status> {
-        let (key_ring, position) = (self.key_ring.clone(), describe::position(view.position));
+        let key_ring = self.key_ring.clone();
+        let position = describe::position(view.position);
         let status = spawn_blocking(move || status(&key_ring, &view.state)).await.map_err(error::internal)?;
         Ok(SecretsKeyStatus { position: Some(position), ..status })
     }

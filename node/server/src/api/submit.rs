@@ -66,7 +66,8 @@ pub(super) fn submit_with(
         Ok::<_, Status>((warnings, seems_to_fit_nothing(state, call.caller, &submission)))
     });
     // The future holds the command, which is much smaller than the submission: thousands may wait at once.
-    let (key, entries) = (idempotency_key.clone(), std::mem::take(&mut submission.entries));
+    let key = idempotency_key.clone();
+    let entries = std::mem::take(&mut submission.entries);
     let mut uploads = submission.files.as_ref().map(|files| files.bundles.clone());
     let mut command = submission.into_command();
     if let Some((uploads, brought)) = uploads.as_mut().zip(brought) {
@@ -155,7 +156,8 @@ pub(super) async fn rehearse(
     jobs: &[Submission],
 ) -> Result<(), Status> {
     let on = async |view| {
-        let (create, jobs) = (create.cloned(), jobs.to_vec());
+        let create = create.cloned();
+        let jobs = jobs.to_vec();
         spawn_blocking(move || apply_to_copy(view, call.caller, create, jobs)).await.map_err(error::internal)?
     };
     if on(handle.view()).await.is_ok() {
@@ -171,7 +173,9 @@ fn apply_to_copy(
     create: Option<CreatePipeline>,
     jobs: Vec<Submission>,
 ) -> Result<(), Status> {
-    let (level, has_pipeline, mut index) = (state.feature_level(), create.is_some(), position.index);
+    let level = state.feature_level();
+    let has_pipeline = create.is_some();
+    let mut index = position.index;
     let mut apply = |mut command: Command| {
         check_level(&state, command.feature_level())?;
         if let Some(body) = command.body_mut()
@@ -192,7 +196,8 @@ fn apply_to_copy(
     }
     for mut submission in jobs {
         submission.drop_hints_above(level);
-        let (id, entries) = (submission.job.job, std::mem::take(&mut submission.entries));
+        let id = submission.job.job;
+        let entries = std::mem::take(&mut submission.entries);
         let name = submission.job.spec.name.clone().filter(|_| has_pipeline);
         let mut commands = [submission.into_command()].into_iter().chain(entry_commands(id, 0, &entries));
         if let Err(status) = commands.try_for_each(|command| apply(command).map(drop)) {

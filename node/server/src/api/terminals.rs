@@ -102,7 +102,8 @@ impl Terminals {
             )));
         }
         if !worker.labels.contains_key("hodei.agent") {
-            let (host, version) = (&worker.hostname, &worker.version);
+            let host = &worker.hostname;
+            let version = &worker.version;
             return Err(error::failed_precondition(format!("not supported: worker {host} runs hodei-agent {version}")));
         }
         let gateway = worker.gateway.ok_or_else(|| error::unavailable("the job's worker is not connected now"))?;

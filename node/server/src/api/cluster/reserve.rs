@@ -29,7 +29,8 @@ impl Cluster {
     /// As [`Cluster::create_token`].
     #[boxed]
     pub async fn issue_token(&self, call: Call, request: CreateTokenRequest) -> Result<IssuedToken, Status> {
-        let (id, secret) = (TokenId(Uuid::now_v7().as_u128()), Secret::random());
+        let id = TokenId(Uuid::now_v7().as_u128());
+        let secret = Secret::random();
         let request = CreateTokenRequest { id: id.to_string(), secret_sha256: secret.hash().to_vec(), ..request };
         let created = self.create_token(call, request).await?;
         let role = match created.user.map(|user| user.role()) {
@@ -55,7 +56,8 @@ impl Cluster {
 
     /// The id that an agent gets if it asks for none: that of its token, if the token lets in only this agent.
     pub(super) fn reserved(&self, token: &Token) -> Option<u128> {
-        let (state, secret) = (self.handle.view().state, token.secret_hash());
+        let state = self.handle.view().state;
+        let secret = token.secret_hash();
         let known = state.tokens().find(|known| known.secret == secret)?;
         (known.role == Role::Agent && known.uses == 1).then_some(known.id.0)
     }

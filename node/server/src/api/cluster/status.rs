@@ -34,7 +34,8 @@ impl Cluster {
     #[boxed]
     pub async fn status(&self, call: Call, _: StatusRequest) -> Result<StatusResponse, Status> {
         self.ask_again().await;
-        let (view, raft) = (self.handle.view(), self.handle.status());
+        let view = self.handle.view();
+        let raft = self.handle.status();
         let nodes = self.nodes(&view.state);
         let cluster = view.state.cluster();
         let leader = self.peers.leader(&raft);

@@ -140,7 +140,8 @@ impl Cluster {
         request: TransferWorkRequest,
     ) -> Result<TransferWorkResponse, Status> {
         let state = call.view(&self.handle, false).await?.state;
-        let (from, to) = (find::user(&state, &request.from, "from")?, find::user(&state, &request.to, "to")?);
+        let from = find::user(&state, &request.from, "from")?;
+        let to = find::user(&state, &request.to, "to")?;
         let (_, position) =
             self.commit(call, AccessCommand::TransferWork { from, to, more: More::default() }.into()).await?;
         let owner = state.person(from);
@@ -175,7 +176,8 @@ fn excluded(state: &State) -> Vec<String> {
     const MAX_NAMED: usize = 20;
     let (workers, pools) = state.excluded_by_private();
     let named = workers.iter().take(MAX_NAMED).filter_map(|id| state.worker(*id)).map(|worker| {
-        let (id, host) = (worker.id, &worker.hostname);
+        let id = worker.id;
+        let host = &worker.hostname;
         format!("worker {id} ({host}) runs only administrators' jobs: start its agent with --isolate")
     });
     let more = workers.len().saturating_sub(MAX_NAMED);

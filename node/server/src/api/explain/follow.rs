@@ -37,7 +37,8 @@ impl Explainer {
         // A name can come to mean another job.
         request.job = request.job.map(|_| JobSelector { text: first.job_id.clone() });
         let (answers, receiver) = mpsc::channel(QUEUE);
-        let (explainer, stop) = (self.clone(), background.stop().clone());
+        let explainer = self.clone();
+        let stop = background.stop().clone();
         background.spawn(async move {
             let told = tokio::select! {
                 () = stop.cancelled() => Err(error::unavailable("the node is stopping")),

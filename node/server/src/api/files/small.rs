@@ -105,7 +105,10 @@ impl Files {
         state: &State,
         wanted: &[(JobId, &WantedFile)],
     ) -> Vec<TaskFile> {
-        let (mut places, mut spans, mut looks, mut bytes) = (Vec::new(), Vec::new(), MAX_OUTPUT_FILES, 0);
+        let mut places = Vec::new();
+        let mut spans = Vec::new();
+        let mut looks = MAX_OUTPUT_FILES;
+        let mut bytes = 0;
         for &(job, file) in wanted.iter().filter(|(job, _)| state.may_read_job(call.viewer(), *job)) {
             for tasks in &file.tasks {
                 let outputs =
@@ -134,7 +137,8 @@ impl Files {
 
 /// Blocks.
 fn content(bundle: Bytes, path: &Path) -> Option<Vec<u8>> {
-    let (mut reader, mut content) = (Reader::new(Cursor::new(bundle)).ok()?, Vec::new());
+    let mut reader = Reader::new(Cursor::new(bundle)).ok()?;
+    let mut content = Vec::new();
     let entry = reader.index().find(path).filter(|entry| entry.kind == Kind::File)?.clone();
     reader.copy(&entry, 0..entry.size, &mut content).ok().map(|()| content)
 }

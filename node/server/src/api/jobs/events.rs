@@ -110,7 +110,9 @@ impl Query {
     /// The next answer, and whether there may be more.
     fn page(&self, state: &State, after: EventPosition) -> Result<(ExecutionEventStreamResponse, bool), Status> {
         let all = state.events_after(after).map_err(|compacted| error::compacted(&compacted))?;
-        let (mut through, mut looks, mut page) = (after, 0, Vec::new());
+        let mut through = after;
+        let mut looks = 0;
+        let mut page = Vec::new();
         let mut more = false;
         for occurred in all {
             if looks == LOOKS || page.len() == PAGE {
@@ -155,7 +157,8 @@ pub fn serve(
     // If events are missing, the call itself fails and not only the stream.
     query.page(&state, query.after)?;
     let (answers, receiver) = mpsc::channel(QUEUE + 1);
-    let (handle, stop) = (handle.clone(), background.stop().clone());
+    let handle = handle.clone();
+    let stop = background.stop().clone();
     background.spawn(async move {
         let told = tokio::select! {
             () = stop.cancelled() => Err(error::unavailable("the node is stopping")),
@@ -174,7 +177,8 @@ type Sender = mpsc::Sender<Result<ExecutionEventStreamResponse, Status>>;
 /// early.
 async fn tell(handle: &Handle, state: State, query: Query, answers: &Sender) -> Result<(), Status> {
     let mut changes = handle.subscribe(Topic::Events);
-    let (mut after, mut kept) = (query.after, (!query.follow).then_some(state));
+    let mut after = query.after;
+    let mut kept = (!query.follow).then_some(state);
     loop {
         changes.borrow_and_update();
         let (answer, more) = match &kept {

@@ -82,7 +82,8 @@ impl Future for PendingSubmission {
 impl<R> Submissions<R> {
     /// Submits what `requests` brings for the caller of `call`, as long as it has the `rights`.
     pub(super) fn new(jobs: Jobs, call: Call, rights: Rights, requests: R) -> Self {
-        let (handle, stop) = (jobs.handle.clone(), jobs.background.stop().clone());
+        let handle = jobs.handle.clone();
+        let stop = jobs.background.stop().clone();
         let submit: Submit = Box::new(move |call, request| {
             let jobs = jobs.clone();
             async move { jobs.queue_job(call, request).await }.boxed()

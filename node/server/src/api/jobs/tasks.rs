@@ -41,8 +41,10 @@ pub async fn page(
     let (from, limit) = bounds(request)?;
     let tasks = state.array(array).ok_or_else(|| error::invalid("array", "a job with tasks"))?;
     let until = tasks.tasks.all.min(from.saturating_add(LOOKS));
-    let (mut page, mut next) = (Vec::new(), from);
-    let (mut entries, mut bytes) = (EntryReader::default(), 0);
+    let mut page = Vec::new();
+    let mut next = from;
+    let mut entries = EntryReader::default();
+    let mut bytes = 0;
     while next < until && page.len() < limit && bytes < MAX_PAGE_BYTES {
         let mut task = task(&state, tasks, next);
         if states.is_empty() || states.iter().any(|wanted| to_proto::state(*wanted) == task.state()) {
@@ -86,7 +88,8 @@ pub async fn archived_page(
     let most = if states.is_empty() { limit } else { MAX_LIMIT as usize };
     let jobs = timeout_at(call.by, archive.task_page(array, from, most + 1)).await;
     let jobs = jobs.map_err(|_| error::unavailable("the archive does not answer in time"))??;
-    let (mut page, mut bytes) = (ListTasksResponse::default(), 0);
+    let mut page = ListTasksResponse::default();
+    let mut bytes = 0;
     for (looked, (number, job)) in jobs.into_iter().enumerate() {
         if looked == most || page.tasks.len() == limit || bytes >= MAX_PAGE_BYTES {
             page.next_page_token = number.to_string();

@@ -124,7 +124,8 @@ impl Awaited {
 
 impl EndedTasks {
     fn of(state: &State, array: &Array) -> Self {
-        let (mut ended, mut previous) = (Self::default(), None);
+        let mut ended = Self::default();
+        let mut previous = None;
         let numbers = array.numbers.iter().flat_map(|range| (0..range.count).map(|at| range.first + at * range.step));
         for (position, number) in (0..).zip(numbers) {
             let before = previous.replace(number);

@@ -20,7 +20,8 @@ const QUEUE: usize = 16;
 #[must_use]
 pub fn serve(handle: &Handle, background: &Background, call: Call, jobs: Vec<JobId>) -> Answers<WatchJobsResponse> {
     let (answers, receiver) = mpsc::channel(QUEUE);
-    let (handle, stop) = (handle.clone(), background.stop().clone());
+    let handle = handle.clone();
+    let stop = background.stop().clone();
     background.spawn(async move {
         let mut watches: FuturesUnordered<_> =
             jobs.into_iter().map(|job| watch(&handle, call, job, &answers)).collect();

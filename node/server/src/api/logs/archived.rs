@@ -85,7 +85,8 @@ impl Logs {
         if let Some(job) = self.preferred(state, id).await {
             return Ok((whole(archive, Some(job)), true));
         }
-        let (retry_of, state) = (kept.retry_of.as_deref().copied(), state.clone());
+        let retry_of = kept.retry_of.as_deref().copied();
+        let state = state.clone();
         let lacking = spawn_blocking(move || has_removed_tasks(&state, id).then_some(state)).await;
         Ok(match lacking.map_err(error::internal)? {
             Some(state) => (archive.task_jobs(id, retry_of, move |task| state.job(task).is_some()), false),

@@ -27,7 +27,8 @@ impl Pipelines {
         call: Call,
         request: ListPipelinesRequest,
     ) -> Result<ListPipelinesResponse, Status> {
-        let (limit, before) = (limit(request.limit)?, before(&request.page_token)?);
+        let limit = limit(request.limit)?;
+        let before = before(&request.page_token)?;
         let View { state, position } = call.view(&self.handle, false).await?;
         let ListPipelinesRequest { name, states, labels, owner, team, .. } = &request;
         let owner = (!owner.is_empty()).then(|| find::user(&state, owner, "owner")).transpose()?;
@@ -45,7 +46,8 @@ impl Pipelines {
         };
         let describe = |pipeline: &&Pipeline| call.filter(&state, pipelines::pipeline(&state, pipeline));
         let token = |pipeline: &&Pipeline| format!("{}.{}", pipeline.created_index, pipeline.created_offset);
-        let (mut all, mut last) = (state.pipelines_newest_first(before), None);
+        let mut all = state.pipelines_newest_first(before);
+        let mut last = None;
         let searched = all.by_ref().take(MAX_SEARCHED).inspect(|pipeline| last = Some(*pipeline));
         let (pipelines, mut next_page_token) = size::page(searched.filter(is_wanted), limit, describe, token);
         if let Some(last) = last.filter(|_| next_page_token.is_empty() && all.next().is_some()) {

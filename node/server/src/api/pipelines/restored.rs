@@ -51,7 +51,8 @@ impl Pipelines {
         let held: Vec<JobId> = state.held_since_restore().filter(|job| may(job.owner)).map(|job| job.id).collect();
         note_delay(&state, &held);
         drop(state);
-        let (all, until) = (held.len(), call.by.checked_sub(DEADLINE_MARGIN).unwrap_or(call.by));
+        let all = held.len();
+        let until = call.by.checked_sub(DEADLINE_MARGIN).unwrap_or(call.by);
         let starts = stream::iter(held).take_while(|_| std::future::ready(Instant::now() < until)).map(|job| {
             let start = StartJob {
                 job,
@@ -64,7 +65,8 @@ impl Pipelines {
             call.propose(&self.handle, Command::StartJob(Box::new(start)))
         });
         let mut starts = std::pin::pin!(starts.buffer_unordered(AT_ONCE));
-        let (mut started, mut done) = (0, 0);
+        let mut started = 0;
+        let mut done = 0;
         while let Some(answer) = starts.next().await {
             done += 1;
             match answer? {

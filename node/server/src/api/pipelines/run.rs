@@ -215,7 +215,8 @@ impl Pipelines {
                     || state.retry_of_pipeline(retry).is_some()
                     || has_work());
             if retry.id == id || !is_spent {
-                let (id, position) = (retry.id.to_string(), Some(describe::position(position)));
+                let id = retry.id.to_string();
+                let position = Some(describe::position(position));
                 return Ok(RunPipelineResponse {
                     id,
                     existing: true,

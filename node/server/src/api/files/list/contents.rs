@@ -112,7 +112,8 @@ pub struct Contents {
 
 impl Contents {
     pub(super) fn new(listing: Listing, bundles: Bundles) -> Self {
-        let (batch, small) = (VecDeque::new(), stream::empty().boxed());
+        let batch = VecDeque::new();
+        let small = stream::empty().boxed();
         Self {
             listing,
             bundles,
@@ -184,7 +185,8 @@ impl Contents {
 
     fn read_page(&mut self, most: usize) -> Result<Vec<File>, Status> {
         let until = Instant::now() + MAX_PAGE_DURATION;
-        let (mut files, mut bytes) = (Vec::new(), 0);
+        let mut files = Vec::new();
+        let mut bytes = 0;
         loop {
             if self.current.is_none() {
                 let Some((OpenBundle { filter, position, .. }, index)) = self.next_bundle()? else { return Ok(files) };

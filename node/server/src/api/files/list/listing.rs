@@ -90,7 +90,8 @@ impl Listing {
                 Some((array, number)) => task_outputs(&state, array, number),
                 None => vec![Part { job, bundle: None, placement: Placement::default() }],
             };
-            let (unsuccessful, incomplete) = (unsuccessful(&state, job), incomplete(&state, job));
+            let unsuccessful = unsuccessful(&state, job);
+            let incomplete = incomplete(&state, job);
             let stopping = unfinished > 0 && is_stopping(&state, job);
             return Ok(Self { unsuccessful, incomplete, stopping, ..Self::new(state, parts, unfinished) });
         }
@@ -134,7 +135,10 @@ impl Listing {
         mut archived: ArchivedOutputs,
     ) -> Result<Self, Status> {
         let jobs = state.pipeline_jobs(pipeline, None).filter_map(|job| Some((job.id, state.job_files(job.id)?)));
-        let (mut parts, mut open, mut failed, mut gaps) = (Vec::new(), 0_u32, 0_u32, 0_u32);
+        let mut parts = Vec::new();
+        let mut open = 0_u32;
+        let mut failed = 0_u32;
+        let mut gaps = 0_u32;
         let mut stopping = false;
         if inputs {
             let mut known = BTreeSet::new();

@@ -100,7 +100,8 @@ async fn only_so_many_are_taken_at_once() {
     let taken = Arc::new(AtomicUsize::new(0));
     let count = taken.clone();
     let endless = |size: usize| {
-        let (count, spec) = (count.clone(), JobSpec { name: "x".repeat(size), ..JobSpec::default() });
+        let count = count.clone();
+        let spec = JobSpec { name: "x".repeat(size), ..JobSpec::default() };
         let requests = stream::repeat_with(move || {
             count.fetch_add(1, Ordering::Relaxed);
             let job =
