@@ -1,4 +1,4 @@
-//! Streams of answers that never look complete unless they are. A stream that just ends means success to the client.
+//! Response streams that end with an error if they are cut short. A client takes any other end for success.
 
 use futures::{FutureExt as _, future::BoxFuture};
 use tokio::sync::mpsc::{self, OwnedPermit};
@@ -9,8 +9,8 @@ use crate::error;
 
 pub type Sender<T> = mpsc::Sender<Result<T, Status>>;
 
-/// Answers of which at most `queue` wait for the reader, and the work that makes them with `send`. If that fails, or the work is
-/// dropped before its end, the last answer is an error, even if the queue is full.
+/// Returns a stream that buffers `queue` responses, and the future that fills it by running `send`. If the future fails
+/// or is dropped early, the stream ends with an error, even if the buffer is full.
 pub fn produce<T, F>(queue: usize, send: impl FnOnce(Sender<T>) -> F) -> (Answers<T>, BoxFuture<'static, ()>)
 where
     T: Send + 'static,
@@ -21,7 +21,7 @@ where
     (receiver, send(sender).map(move |outcome| last.end(outcome)).boxed())
 }
 
-/// The place in the queue that is kept for an error.
+/// The channel slot that is reserved for a final error.
 struct LastAnswer<T>(Option<OwnedPermit<Result<T, Status>>>);
 
 impl<T> LastAnswer<T> {

@@ -1,7 +1,7 @@
 //! `AuditService`: the audit logs of all nodes, merged by time.
 //!
-//! For each page, the asked node has every member scan its files from the same cursor on. The page ends where the first of their
-//! answers ends, and its token is the cursor of that place. So any node can serve the next page.
+//! For each page, every member scans its files from the same cursor. The page ends at the earliest point where a scan
+//! stopped, and the page token holds that cursor. So any node can serve the next page.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,7 +28,7 @@ use hodei_state::{
 use tokio::time::{Instant, timeout};
 use tonic::{Code, Status};
 
-use super::{Call, find};
+use super::{Call, find, log_census::member_ids, paging};
 use crate::{
     audit::scan::{self, Cursor, Excerpt},
     error,
@@ -38,7 +38,7 @@ const DEFAULT_LIMIT: u32 = 1_000;
 const MAX_LIMIT: u32 = 10_000;
 /// Maximum length of `on` and `who`, in bytes.
 const MAX_FILTER: usize = 1_024;
-/// How long a request waits for the newest state. Then the node's own will do: the log must be readable without a quorum.
+/// How long to wait for a linearizable read before using the local state. The audit log must not need a quorum.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
@@ -49,7 +49,7 @@ pub struct Audit {
 }
 
 impl Audit {
-    /// `directory` has the files of this node. `dialer` reaches the others.
+    /// `directory` holds this node's audit files.
     #[must_use]
     pub fn new(handle: Handle, dialer: Arc<dyn Dialer>, directory: PathBuf) -> Self {
         Self { handle, dialer, directory }
@@ -65,22 +65,19 @@ impl Audit {
         let view = self.handle.read(call.by.min(self.handle.deadline(QUORUM_TIMEOUT))).await;
         let state = view.unwrap_or_else(|_| self.handle.view()).state;
         let scan = scan_request(&state, call.caller, &request, start)?;
-        let members = state.members().filter(|member| member.removed_at.is_none()).map(|member| member.id);
-        let members: BTreeSet<_> = members.chain([self.handle.node_id()]).collect();
+
+        let members: BTreeSet<_> = member_ids(&state).into_iter().chain([self.handle.node_id()]).collect();
         let asked = members.into_iter().map(|node| {
             let scan = scan.clone();
             let is_skipped = skipped.contains(&node);
             async move {
-                (
-                    node,
-                    if is_skipped {
-                        Err("it failed on an earlier page".to_owned())
-                    } else {
-                        self.ask(node, call, scan).await
-                    },
-                )
+                if is_skipped {
+                    return (node, Err("it failed on an earlier page".to_owned()));
+                }
+                (node, self.ask(node, call, scan).await)
             }
         });
+
         let mut page = Excerpt::default();
         let mut silent_nodes = Vec::new();
         for (node, answer) in join_all(asked).await {
@@ -89,6 +86,7 @@ impl Audit {
                 Err(reason) => silent_nodes.push(SilentNode { node, reason }),
             }
         }
+
         use_present_names(&state, &mut page);
         page.truncate(scan.limit as usize);
         let skipped = silent_nodes.iter().map(|silent| silent.node).collect();
@@ -100,7 +98,7 @@ impl Audit {
         })
     }
 
-    /// The lines of this node.
+    /// Scans this node's audit files.
     ///
     /// # Errors
     /// The files cannot be read.
@@ -122,8 +120,10 @@ impl Audit {
             let mut peer = AuditServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE);
             peer.scan_audit(request).await.map(tonic::Response::into_inner)
         };
-        let answer = timeout(call.by.saturating_duration_since(Instant::now()) / 2, asking).await;
-        answer.map_err(|_| "it did not answer in time".to_owned())?.map_err(|status| match status.code() {
+
+        let time_left = call.by.saturating_duration_since(Instant::now());
+        let answer = timeout(time_left / 2, asking).await.map_err(|_| "it did not answer in time".to_owned())?;
+        answer.map_err(|status| match status.code() {
             Code::Unimplemented => "it runs an older release".to_owned(),
             Code::Unavailable | Code::Unknown => format!("it is unreachable ({})", status.message()),
             _ => status.message().to_owned(),
@@ -131,7 +131,7 @@ impl Audit {
     }
 }
 
-/// Where a page starts. It skips the members that failed before, so that a hanging one delays only one page.
+/// Where a page starts. Members that failed on an earlier page are skipped, so a hung member delays only one page.
 struct PageToken {
     start: Cursor,
     skipped: Vec<NodeId>,
@@ -139,10 +139,8 @@ struct PageToken {
 
 impl PageToken {
     fn of(request: &ReadAuditRequest) -> Result<Self, Status> {
-        if request.page_token.is_empty() {
-            return Ok(Self { start: Cursor::at(request.since_ms), skipped: Vec::new() });
-        }
-        Self::parse(&request.page_token).ok_or_else(|| error::invalid("page_token", "a token from a previous response"))
+        let token = paging::parse_token_with(&request.page_token, Self::parse)?;
+        Ok(token.unwrap_or_else(|| Self { start: Cursor::at(request.since_ms), skipped: Vec::new() }))
     }
 
     fn parse(text: &str) -> Option<Self> {
@@ -176,24 +174,27 @@ fn scan_request(
             return Err(error::invalid(field, expected));
         }
     }
+
     let on = objects(state, caller, &request.on);
     let who = actor(state, &request.who)?;
     Ok(ScanAuditRequest { start: Some(start.into()), until_ms, on, who, limit })
 }
 
-/// What the lines about an object call it. The text itself always counts: the log outlives the objects in the state.
+/// All identifiers under which audit lines may refer to the object that `text` selects. They always include `text`
+/// itself, because the audit log outlives the objects in the state.
 fn objects(state: &State, caller: Caller, text: &str) -> Vec<String> {
     if text.is_empty() {
         return Vec::new();
     }
     let job = find::selected(state, text, caller);
-    // Here, `last` is a job.
+    // The selector `last` means the last job, not the last pipeline.
     let pipeline = find::pipeline(state, text, caller).ok().filter(|pipeline| text != "last" || pipeline.name == text);
     let task = match &job {
         Ok(job) => state.task(*job),
         Err(SelectError::NoJob { array, number, .. }) => Some((*array, *number)),
         Err(_) => None,
     };
+
     let unprefixed = ["job_", "exec_", "pipe_", "worker_"].iter().find_map(|prefix| text.strip_prefix(prefix));
     let names = [
         Some(text.to_owned()),
@@ -209,7 +210,7 @@ fn objects(state: &State, caller: Caller, text: &str) -> Vec<String> {
     names.into_iter().flatten().collect()
 }
 
-/// The id of the user that a text names. Ids need not be in the state: they may be of an API key, or of a user whom a restore has lost.
+/// Resolves the `who` filter to an id. Unknown ids pass: they may belong to an API key, or to a user lost in a restore.
 fn actor(state: &State, text: &str) -> Result<String, Status> {
     if text.is_empty() {
         return Ok(String::new());
@@ -218,10 +219,11 @@ fn actor(state: &State, text: &str) -> Result<String, Status> {
     find::user(state, text, "who").map(|user| user.to_string()).or_else(|unknown| id.ok_or(unknown))
 }
 
-/// One user has one name in all lines, also in those from before the user got it.
+/// Puts each user's current name into all lines, including those written before a rename.
 fn use_present_names(state: &State, page: &mut Excerpt) {
     let named = state.people().filter_map(|person| Some((person.who.to_string(), state.name_of(person.who)?)));
     let names: BTreeMap<_, _> = named.collect();
+
     for line in page.lines.values_mut() {
         if let Some(name) = names.get(&line.who) {
             (*name).clone_into(&mut line.name);

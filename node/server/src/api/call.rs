@@ -25,11 +25,11 @@ pub struct Call {
     pub caller: Caller,
     /// The time by which the request must be answered.
     pub by: Instant,
-    /// The scope of the request's API key, if it gives the caller less than its role does.
+    /// The scope of the request's API key, if it is narrower than the caller's role.
     pub limited_to: Option<Scope>,
 }
 
-/// The time for a further step of a request that may take any time, such as a stream.
+/// The timeout for each later step of a long-lived request, such as a stream.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Call {
@@ -39,7 +39,7 @@ impl Call {
         Self { caller, by, limited_to: None }
     }
 
-    /// The same caller with a new deadline, for a further step of a stream.
+    /// Renews the deadline, for the next step of a long-lived request.
     #[must_use]
     pub fn again(self) -> Self {
         Self { by: Instant::now() + STEP_TIMEOUT, ..self }
@@ -56,14 +56,14 @@ impl Call {
         Viewer { caller: self.caller, is_admin: self.is_admin() }
     }
 
-    /// The user whose captured values the answer may have. A key of scope `read` gets none: a captured token could give its
-    /// holder more than read access.
+    /// The user whose captured environment the response may include. An API key of scope `read` sees none, because a
+    /// captured token could grant more than read access.
     #[must_use]
     pub fn env_reader(self) -> Option<Caller> {
         (self.limited_to != Some(Scope::Read)).then_some(self.caller)
     }
 
-    /// The same request for the owner of what it runs again.
+    /// Acts as `owner`, to rerun that user's pipeline or schedule.
     #[must_use]
     pub fn on_behalf_of(self, owner: Caller) -> Self {
         if owner == self.caller { self } else { Self::new(owner, self.by) }
@@ -72,7 +72,7 @@ impl Call {
     /// Checks that the caller may change an object.
     ///
     /// # Errors
-    /// It belongs to another user, and the caller does not act as an administrator.
+    /// The object belongs to another user, and the caller does not act as an administrator.
     pub fn check_owner(self, state: &State, object: Owned<'_>) -> Result<(), Status> {
         if self.is_admin() {
             return Ok(());
@@ -80,7 +80,7 @@ impl Call {
         state.check_owner(self.caller, object).map_err(|refusal| error::refusal(&refusal))
     }
 
-    /// The newest state. If `stale`, the state as this node has it, which may be behind.
+    /// Reads the state linearizably. If `stale`, returns the local state instead, which may lag.
     ///
     /// # Errors
     /// No quorum, unless `stale`.
@@ -91,7 +91,7 @@ impl Call {
     /// Commits a command for the caller. The outcome may be a refusal.
     ///
     /// # Errors
-    /// The command was not committed, or it is not known whether it was. A full cluster takes no new work.
+    /// The command was not committed, or its outcome is unknown. A full cluster rejects new work.
     pub fn propose(
         self,
         handle: &Handle,
@@ -100,17 +100,21 @@ impl Call {
         audit::asks(handle, &command);
         let envelope = Envelope { caller: self.caller, command };
         let propose = move |envelope| handle.propose(envelope, self.by).map_err(error::propose);
-        // The log does not say that an API key limits an administrator, so `apply` would let the command change anything.
+
+        // A log entry does not carry the API key's scope, so `apply` would grant an administrator's key full rights.
+        // Check ownership here instead.
         let checks_owner = self.limited_to.is_some()
             && (!matches!(envelope.command, Command::SubmitJob(_)) || handle.inspect(State::is_private));
         let full = handle.full().filter(|_| handle.inspect(|state| state.adds_work(&envelope)));
+
         let reply = if checks_owner || full.is_some() {
             let checked = async move {
                 let state = self.view(handle, false).await?.state;
                 if checks_owner {
                     state.check_user(self.viewer(), &envelope.command).map_err(|refusal| error::refusal(&refusal))?;
                 }
-                // This node may not have known yet that the request is a repetition.
+
+                // Recheck on the latest state, which may show that the request is a retry and adds no work.
                 if let Some(full) = full.filter(|_| state.adds_work(&envelope)) {
                     return Err(error::full(&full));
                 }
@@ -121,6 +125,7 @@ impl Call {
         } else {
             propose(envelope).right_future()
         };
+
         reply.map(|reply| {
             let reply = reply?;
             audit::made(&reply.outcome);
@@ -131,7 +136,7 @@ impl Call {
     /// As [`Call::propose`], but a refusal is an error.
     ///
     /// # Errors
-    /// As [`Call::propose`], or why the state refuses the command.
+    /// As [`Call::propose`], or the command is refused.
     pub async fn commit(self, handle: &Handle, command: Command) -> Result<(Outcome, Position), Status> {
         match self.propose(handle, command).await? {
             (Outcome::Refused(refusal), _) => Err(error::refusal(&refusal)),
@@ -140,13 +145,13 @@ impl Call {
     }
 }
 
-/// Says whether the caller of an open stream may still use it. A handler that takes requests from a stream asks for each
-/// of them, because the caller was checked only when the stream began. In the request's extensions.
+/// A request extension that rechecks the caller of an open stream. The port authorizes only the start of a stream, so
+/// the handler calls [`Rights::check`] for each message.
 #[derive(Clone)]
 pub struct Rights(Arc<dyn Fn() -> Result<(), Status> + Send + Sync>);
 
 impl Rights {
-    /// `check` returns why the caller may do nothing more.
+    /// `check` fails once the caller has lost access.
     pub fn new(check: impl Fn() -> Result<(), Status> + Send + Sync + 'static) -> Self {
         Self(Arc::new(check))
     }

@@ -1,6 +1,6 @@
 //! `CaService`: adds, uses and removes the cluster's CAs.
 //!
-//! The handlers create keys and certificates and put them into the state. [`Authorities`] makes every node follow it.
+//! The handlers create keys and certificates and commit them. On every node, [`Authorities`] picks up the change.
 
 use std::sync::Arc;
 
@@ -40,7 +40,7 @@ pub struct Cas {
     key_ring: Arc<KeyRing>,
 }
 
-/// A committed change, and a state that has it.
+/// A committed change, and a state in which it is applied.
 struct Committed {
     is_new: bool,
     state: State,
@@ -74,13 +74,16 @@ impl Cas {
             None => (Authority::create(self.cluster).map_err(error::internal)?, None),
             Some(chain) => match (self.signed(&view.state, chain), added_from(&view.state, chain)) {
                 (Ok((new, csr)), _) => (new, Some(csr)),
+                // A retry: the first request has consumed the CSR.
                 (Err(_), Some(added)) => return added_response(added, false, Some(describe::position(view.position))),
                 (Err(status), None) => return Err(status),
             },
         };
+
         let add = self.addition(&new, csr)?;
         let secrets_key = add.key.key;
         let Committed { is_new, state, position } = self.commit(call, CaChange::Add(add)).await?;
+
         let added = with_certificate(&state, new.der()).or_else(|| state.spare_ca(secrets_key));
         let added = added.ok_or_else(|| error::failed_precondition("the unused CA was used or removed just now"))?;
         added_response(added, is_new, position)
@@ -95,6 +98,7 @@ impl Cas {
         let state = call.view(&self.handle, false).await?.state;
         let (csr, key_pem) = Authority::request(self.cluster).map_err(error::internal)?;
         let key = self.seal(&state, csr.as_bytes(), &key_pem)?;
+
         let request = CaRequest { csr, key, more: More::default() };
         let Committed { state, position, .. } = self.commit(call, CaChange::Request(request)).await?;
         let waiting =
@@ -102,7 +106,7 @@ impl Cas {
         Ok(RequestCaResponse { csr_pem: waiting.csr.clone(), position })
     }
 
-    /// Makes the nodes issue and show certificates of a CA.
+    /// Switches the nodes to issuing and presenting certificates of the given CA.
     ///
     /// # Errors
     /// The CA is unknown, removed or expired; no quorum.
@@ -113,12 +117,13 @@ impl Cas {
         if let Some(stored) = state.ca(ca).filter(|stored| stored.state != CaState::InUse) {
             self.check_usable(&state, stored)?;
         }
+
         let Committed { state, position, .. } = self.commit(call, CaChange::Use { ca, more: More::default() }).await?;
         let went_back = state.cas().any(|other| other.number > ca && other.state == CaState::Retired);
         Ok(UseCaResponse { ca: self.one(&state, ca)?, went_back, position })
     }
 
-    /// Deletes the key of a CA, and takes its certificate out of those that agents and users get.
+    /// Deletes a CA's key, and drops its certificate from the trust bundle of agents and users.
     ///
     /// # Errors
     /// The CA is unknown or in use, agents of earlier releases may need it, no quorum.
@@ -132,23 +137,25 @@ impl Cas {
 
     async fn commit(&self, call: Call, change: CaChange) -> Result<Committed, Status> {
         let (outcome, position) = call.commit(&self.handle, Command::ChangeCa(Box::new(change))).await?;
-        // The change is committed, so the caller must not hear that nothing was done.
+        // The change is committed, so an error must not claim that nothing happened.
         self.handle.wait_applied(position.index, call.by).await.map_err(error::outcome_unknown)?;
         Ok(Committed { is_new: outcome == Outcome::Done, state: self.handle.view().state, position: Some(position) })
     }
 
-    /// The intermediate CA that `chain` certifies, and the request that it answers.
+    /// Loads the intermediate CA that `chain` certifies. Also returns the pending CSR that `chain` answers.
     fn signed(&self, state: &State, chain: &str) -> Result<(Authority, String), Status> {
         let no_request =
             "no signing request is waiting for a certificate: create one with `hodei-node ca add --request`";
         let request = state.ca_request().ok_or_else(|| error::failed_precondition(no_request))?;
-        // The secrets key is rotated after a theft, and the thief has the keys that it had sealed.
+
+        // The secrets key may have been rotated because it was stolen. Then the thief also has the CSR's private key.
         if state.newest_secrets_key().is_some_and(|newest| newest.link.new_id() != request.key.key) {
             return Err(error::failed_precondition(
                 "the signing request is older than the secrets key, so the old key opens its private key: \
                  create a new one with `hodei-node ca add --request`",
             ));
         }
+
         let key_pem = self.open(state, request.csr.as_bytes(), &request.key)?;
         let signed = Authority::signed(self.cluster, chain, &key_pem)
             .map_err(|why| error::invalid("signed_pem", format!("a CA certificate for the signing request ({why})")))?;
@@ -170,7 +177,7 @@ impl Cas {
     }
 
     fn addition(&self, new: &Authority, csr: Option<String>) -> Result<AddCa, Status> {
-        // In this order, the state has the signer's row if there is one.
+        // Read the signer first, so that the state is recent enough to contain the signer's row, if it has one.
         let signer = self.authorities.current();
         let state = self.handle.view().state;
         let seal = |authority: &Authority| self.seal(&state, authority.der(), authority.bare_key_pem());
@@ -178,6 +185,7 @@ impl Cas {
             Some(stored) => (stored.number, None),
             None => (FIRST_CA, Some((signer.der().to_vec(), seal(&signer)?))),
         };
+
         Ok(AddCa {
             first,
             certificate: new.der().to_vec(),
@@ -195,6 +203,7 @@ impl Cas {
         let Some(key) = &stored.key else { return Ok(()) };
         let key_pem = self.open(state, &stored.certificate, key)?;
         let authority = Authority::load(&ca::pem([&stored.certificate]), &key_pem).map_err(error::internal)?;
+
         if authority.not_after() <= clock::unix_seconds() {
             return Err(error::failed_precondition(format!("CA {} has expired: add another one", stored.number)));
         }

@@ -1,4 +1,4 @@
-//! `ClusterService`: enrolment, tokens, certificates, users, teams, members, status. Each file has the handlers of its subject.
+//! `ClusterService`: enrollment, tokens, certificates, users, teams, members and status, with a module for each topic.
 
 mod backups;
 mod doctor;
@@ -39,10 +39,10 @@ use crate::{
     secrets::KeyRing,
 };
 
-/// The most enrolments at once. There is a limit because anybody may try to enrol.
+/// Bounds concurrent enrollments, because `Enroll` needs no client certificate.
 const ENROLMENTS: usize = 32;
 
-/// The parts of this node that the service speaks for.
+/// The components of this node that the handlers use.
 pub struct NodeParts {
     pub backups: Arc<Backups>,
     pub census: LogCensus,
@@ -52,7 +52,7 @@ pub struct NodeParts {
     pub settings: String,
 }
 
-/// Lets parties into the cluster, and shows and changes who belongs to it.
+/// Enrolls nodes, agents and users, and manages the cluster's membership.
 pub struct Cluster {
     myself: Arc<LocalNode>,
     handle: Handle,
@@ -60,11 +60,11 @@ pub struct Cluster {
     authorities: Authorities,
     key_ring: Arc<KeyRing>,
     enrolments: Semaphore,
-    /// Held from the checks of a removal to its commit, so that the next removal counts without that member.
+    /// Serializes member removals from their checks to their commit, so each one sees the result of the previous one.
     removal: Semaphore,
     finalizer: Finalizer,
     this: NodeParts,
-    /// Cancelled once the cluster has everything that it is founded with.
+    /// Cancelled once the cluster's bootstrap is complete.
     founded: CancellationToken,
 }
 
@@ -92,16 +92,18 @@ impl Cluster {
             // Hodei's own programs accept a node whose certificate has expired; other gRPC clients refuse it.
             return Some("the node's certificate has expired");
         }
+
         let raft = self.handle.status();
         if raft.unhealthy == Some(hodei_raft::Unhealthy::DiskHangs) {
             return Some("the node's disk hangs");
         }
+
         let leader = self.peers.leader(&raft);
         let founded = self.handle.view().state.cluster().is_some();
         (leader.is_none() || !founded).then_some("no quorum")
     }
 
-    /// Lets the cluster use what its newest version can do.
+    /// Raises the feature level after all nodes have been upgraded.
     ///
     /// # Errors
     /// A node still runs an older version, or there is no quorum.
@@ -115,11 +117,11 @@ impl Cluster {
         Ok(FinalizeUpgradeResponse { feature_level })
     }
 
-    /// Commits a command. If the state refuses the command, the error says why.
+    /// Commits a command, and turns a refusal into an error.
     async fn commit(&self, call: Call, command: Command) -> Result<(Outcome, Position), Status> {
         match call.propose(&self.handle, command).await? {
-            // For an enrolment, this node is the command's caller. The client may not know which node it has asked, so
-            // an error about this node's id would not help it.
+            // An enrollment is proposed with this node as its caller. The client may not know which node it
+            // reached, so "node N is revoked" would only confuse it.
             (Outcome::Refused(Refusal::CallerRevoked { caller: Caller::Node(node) }), _)
                 if node == self.myself.node =>
             {

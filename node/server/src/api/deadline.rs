@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 /// The timeout of a request without `grpc-timeout`.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The longest timeout. A longer one in a request is cut to this.
+/// Longer timeouts are capped to this.
 pub const MAX_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The time by which a request must be answered.
@@ -22,7 +22,7 @@ pub fn of_headers(headers: &HeaderMap) -> Instant {
     after(timeout(headers))
 }
 
-/// The time by which a request must be answered whose client begins to wait now, for so long.
+/// The handler's deadline for a client that starts waiting now with the given timeout.
 #[must_use]
 pub fn after(timeout: Option<Duration>) -> Instant {
     let timeout = timeout.unwrap_or(DEFAULT_TIMEOUT).min(MAX_TIMEOUT);

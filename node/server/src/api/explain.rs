@@ -40,7 +40,7 @@ use crate::{describe, error, leader::client::LeaderClient, provisioning::Notes};
 
 /// How long the leader may take to answer. After that, this node answers from the state alone.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
-/// The most answers that are computed at once. Each looks at all workers.
+/// Bounds concurrent computations, because each one scans all workers.
 const AT_ONCE: usize = 2;
 
 /// Answers questions about scheduling. Cheap to clone.
@@ -50,15 +50,47 @@ pub struct Explainer {
     leader: LeaderClient,
     dialer: Arc<dyn Dialer>,
     computing: Arc<Semaphore>,
-    /// What the workers wait for that this node creates.
+    /// Progress notes about the workers that this node is provisioning.
     pub notes: Notes,
 }
 
-/// What a question is about, after the checks.
+/// The validated subject of an explanation.
 enum CheckedRequest {
     Job(JobId),
-    /// With its owner, if that matters, its teams, its machines, and whether it is exclusive.
-    Spec(Box<JobSpec>, Option<Caller>, Teams, u32, bool),
+    Spec(CheckedSpec),
+}
+
+/// A job that has not been submitted.
+struct CheckedSpec {
+    spec: Box<JobSpec>,
+    /// Set only if private rights restrict the workers that the owner may use.
+    owner: Option<Caller>,
+    teams: Teams,
+    machines: u32,
+    is_exclusive: bool,
+}
+
+impl CheckedSpec {
+    fn parse(request: &GetSchedulingDecisionRequest, owner: Option<Caller>) -> Result<Self, Status> {
+        Ok(Self {
+            spec: Box::new(checked(request)?),
+            owner,
+            teams: teams(request),
+            machines: machines(request),
+            is_exclusive: is_exclusive(request),
+        })
+    }
+
+    fn subject(&self) -> Subject<'_> {
+        Subject::Spec {
+            spec: &self.spec,
+            owner: self.owner,
+            team: self.teams.shared.as_deref(),
+            charged_team: self.teams.charged.as_deref(),
+            machines: self.machines,
+            is_exclusive: self.is_exclusive,
+        }
+    }
 }
 
 struct Teams {
@@ -67,13 +99,13 @@ struct Teams {
 }
 
 impl Explainer {
-    /// `leader` knows what this node has heard from workers if it leads. `dialer` reaches another leader.
+    /// `leader` provides the workers' heartbeats while this node leads. `dialer` reaches a remote leader.
     #[must_use]
     pub fn new(handle: Handle, leader: LeaderClient, dialer: Arc<dyn Dialer>) -> Self {
         Self { notes: Notes::default(), handle, leader, dialer, computing: Arc::new(Semaphore::new(AT_ONCE)) }
     }
 
-    /// Answers a user's question.
+    /// Explains a job or a spec to a user.
     ///
     /// # Errors
     /// Bad input, an unknown job, no quorum.
@@ -82,12 +114,15 @@ impl Explainer {
         request: GetSchedulingDecisionRequest,
         call: Call,
     ) -> Result<GetSchedulingDecisionResponse, Status> {
-        // The state's form of a spec has no start time.
+        // The core's `JobSpec` has no start time, so a future start is handled here.
         let now_ms = hodei_api_types::clock::unix_seconds().saturating_mul(1_000);
         let start_at_ms = request.spec.as_ref().map(|spec| spec.start_at_ms).filter(|at| *at > now_ms);
+
         let answer = self.answer_for_now(request.clone(), call).await?;
         let state = self.handle.view().state;
-        // The explanation of a spec leaves out its owner's limits. Other jobs may have ended by a start time.
+
+        // The scheduler ignores limits when it explains a spec, so add them. With a future start, report only a
+        // limit that the job can never meet, because other jobs may have ended by then.
         let limit =
             awaited_limit(&state, call.caller, &request)?.filter(|full| start_at_ms.is_none() || full.never_fits());
         let answer = match (limit, start_at_ms) {
@@ -114,53 +149,61 @@ impl Explainer {
         if let Some(spec) = &mut request.spec {
             spec.charged_team = charged_team.unwrap_or_default();
         }
+
         let asked = match (&request.job, &request.spec) {
             (Some(job), None) => CheckedRequest::Job(match find::open_task(&view.state, Some(job), caller) {
                 // A task waits for whatever its array waits for.
                 Some((array, _)) => array,
                 None => find::job(&view.state, Some(job), caller)?,
             }),
-            (None, Some(_)) => {
-                let spec = checked(&request)?;
-                // `apply` would refuse such a job.
-                let check_team = |team: String| {
-                    view.state.check_team_exists(&team).and(view.state.check_member(call.viewer(), &team))
-                };
-                let accepted =
-                    teams(&request).shared.map_or(Ok(()), check_team).and(view.state.check_secrets(&spec, caller));
-                accepted.map_err(|refusal| error::refusal(&refusal))?;
-                self.handle.full().map_or(Ok(()), |full| Err(error::full(&full)))?;
-                let is_confined = view.state.rights() == Rights::Private && matches!(caller, Caller::User(_));
-                CheckedRequest::Spec(
-                    Box::new(spec),
-                    is_confined.then_some(caller),
-                    teams(&request),
-                    machines(&request),
-                    is_exclusive(&request),
-                )
-            }
+            (None, Some(_)) => CheckedRequest::Spec(self.check_submission(&view.state, call, &request)?),
             _ => return Err(error::invalid("job", "either a job or a spec")),
         };
+
+        // Prefer the leader's answer, which takes heartbeats into account.
         let leadership = *self.handle.leadership().borrow();
         if let Leadership::Following { leader: Some(leader) } = leadership {
             let (job, owner) = match &asked {
                 CheckedRequest::Job(id) => (Some(JobSelector { text: id.to_string() }), None),
-                CheckedRequest::Spec(_, owner, ..) => (None, owner.and_then(Caller::user)),
+                CheckedRequest::Spec(spec) => (None, spec.owner.and_then(Caller::user)),
             };
             let request = GetSchedulingDecisionRequest { job, ..request };
-            if let Ok(Some(answer)) = timeout(
-                (LEADER_TIMEOUT + self.handle.slack()).min(by.saturating_duration_since(Instant::now())),
-                self.ask(leader, request, owner),
-            )
-            .await
-            {
+            if let Ok(Some(answer)) = timeout(self.leader_timeout(by), self.ask(leader, request, owner)).await {
                 return Ok(answer);
             }
         }
+
         self.explain(view, asked).await
     }
 
-    /// Answers another node, if this one leads. `owner` is that of a spec, if private rights restrict its workers.
+    /// Parses the request's spec, and rejects it if a real submission would be rejected.
+    fn check_submission(
+        &self,
+        state: &State,
+        call: Call,
+        request: &GetSchedulingDecisionRequest,
+    ) -> Result<CheckedSpec, Status> {
+        let is_confined = state.rights() == Rights::Private && matches!(call.caller, Caller::User(_));
+        let job = CheckedSpec::parse(request, is_confined.then_some(call.caller))?;
+
+        let refused = |refusal| error::refusal(&refusal);
+        if let Some(team) = &job.teams.shared {
+            state.check_team_exists(team).map_err(refused)?;
+            state.check_member(call.viewer(), team).map_err(refused)?;
+        }
+        state.check_secrets(&job.spec, call.caller).map_err(refused)?;
+
+        if let Some(full) = self.handle.full() {
+            return Err(error::full(&full));
+        }
+        Ok(job)
+    }
+
+    fn leader_timeout(&self, by: Instant) -> Duration {
+        (LEADER_TIMEOUT + self.handle.slack()).min(by.saturating_duration_since(Instant::now()))
+    }
+
+    /// Answers a request that a follower has forwarded. `owner` is set if private rights restrict the spec's workers.
     ///
     /// # Errors
     /// This node does not lead; an unknown job.
@@ -171,16 +214,12 @@ impl Explainer {
         by: Instant,
     ) -> Result<GetSchedulingDecisionResponse, Status> {
         self.check_leading()?;
+
         let asked = match &request.job {
             Some(job) => CheckedRequest::Job(from_proto::id(&job.text, "job")?),
-            None => CheckedRequest::Spec(
-                Box::new(checked(&request)?),
-                owner,
-                teams(&request),
-                machines(&request),
-                is_exclusive(&request),
-            ),
+            None => CheckedRequest::Spec(CheckedSpec::parse(&request, owner)?),
         };
+
         let view = self.handle.read(by).await.map_err(error::read)?;
         self.explain(view, asked).await
     }
@@ -193,22 +232,23 @@ impl Explainer {
         if request.stale {
             return self.backlog(self.handle.view()).await;
         }
+
         let view = self.handle.read(by).await.map_err(error::read)?;
         let leadership = *self.handle.leadership().borrow();
         if let Leadership::Following { leader: Some(leader) } = leadership
             && let Some(channel) = self.dialer.channel(leader)
         {
-            let within = (LEADER_TIMEOUT + self.handle.slack()).min(by.saturating_duration_since(Instant::now()));
-            match timeout(within, PeerServiceClient::new(channel).queue_status(request)).await {
+            match timeout(self.leader_timeout(by), PeerServiceClient::new(channel).queue_status(request)).await {
                 Ok(Ok(answer)) => return Ok(answer.into_inner()),
                 Ok(Err(status)) => tracing::debug!(leader, %status, "the leader returned no queue status"),
                 Err(_) => tracing::debug!(leader, "the leader does not answer"),
             }
         }
+
         self.backlog(view).await
     }
 
-    /// Answers another node what the whole queue waits for, if this node leads.
+    /// Returns the queue status to a follower.
     ///
     /// # Errors
     /// This node does not lead.
@@ -227,7 +267,7 @@ impl Explainer {
         .await
     }
 
-    /// Computes an answer apart from the runtime.
+    /// Runs `answer` on a blocking thread, once a permit is free.
     async fn compute<T: Send + 'static>(&self, answer: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
         let turn = self.computing.clone().acquire_owned().await.map_err(error::internal)?;
         spawn_blocking(move || {
@@ -238,11 +278,11 @@ impl Explainer {
         .map_err(error::internal)
     }
 
-    /// If this node leads: what it has heard from workers, and its clocks.
+    /// The leader's in-memory view of the workers (`None` on a follower), and the current time.
     async fn heard(&self, view: &View) -> (Option<LeaderMemory>, Now) {
         match self.leader.heard().await {
             Some((memory, now)) => (Some(memory), now),
-            // The leader's clocks are not known here. The newest time stamp in the state is now or a little earlier.
+            // A follower lacks the leader's clocks. The state's latest stamp is a close lower bound.
             None => (None, Now { mono: Mono(0), stamp: view.state.stamp() }),
         }
     }
@@ -269,6 +309,7 @@ impl Explainer {
             }
             None => peer.explain(request).await,
         };
+
         answer
             .inspect_err(|status| tracing::debug!(leader, %status, "the leader returned no explanation"))
             .ok()
@@ -281,27 +322,15 @@ impl Explainer {
         let answer = self.compute(move || {
             let (subject, id) = match &asked {
                 CheckedRequest::Job(id) => (Subject::Job(*id), Some(*id)),
-                CheckedRequest::Spec(spec, owner, teams, machines, is_exclusive) => {
-                    let team = teams.shared.as_deref();
-                    let charged_team = teams.charged.as_deref();
-                    (
-                        Subject::Spec {
-                            spec,
-                            owner: *owner,
-                            team,
-                            charged_team,
-                            machines: *machines,
-                            is_exclusive: *is_exclusive,
-                        },
-                        None,
-                    )
-                }
+                CheckedRequest::Spec(spec) => (spec.subject(), None),
             };
             let found = explain(&view.state, memory.as_ref(), now, subject)?;
+
             let mut response = explanation::response(&view.state, describe::position(view.position), id, &found);
-            if let (Some(made), Some(words)) = (&mut response.making, found.making.and_then(|worker| notes.of(worker)))
+            if let Some(provisioned) = &mut response.making
+                && let Some(note) = found.making.and_then(|worker| notes.of(worker))
             {
-                made.message = words;
+                provisioned.message = note;
             }
             Some(response)
         });
@@ -344,12 +373,14 @@ fn checked(request: &GetSchedulingDecisionRequest) -> Result<JobSpec, Status> {
     convert::attended::prepare(&mut spec)?;
     spec.files.iter().try_for_each(files::check_paths)?;
     files::check_directory(&spec)?;
+
     let has_files = files::of_spec(&spec).is_some();
     let machines = spec.machines;
     let mut spec = from_proto::spec(spec)?;
     validate::supported(&spec).map_err(from_proto::Bad::from)?;
+
+    // Add the constraints that the core would add on submission.
     if has_files {
-        // As the core would at the submission.
         agent::require(&mut spec.extras.get_or_insert_default().constraints, agent::FILES);
     }
     if machines > 0 {

@@ -1,5 +1,5 @@
-//! `FileService`: the files that go into jobs and come out of them. Users read the bundles of the jobs that they may read, agents only
-//! the inputs of their attempts.
+//! `FileService`: the input and output files of jobs. Users can read the bundles of the jobs that they may read. Agents
+//! can read only the inputs of their own attempts.
 
 mod list;
 mod repeated;
@@ -33,7 +33,6 @@ use crate::{
     audit, error,
 };
 
-/// The most ranges in a request.
 const MAX_RANGES: usize = 1_000;
 
 #[derive(Clone)]
@@ -53,7 +52,7 @@ impl Files {
     /// Stores a bundle.
     ///
     /// # Errors
-    /// Bad input, a feature level below 4, an agent without a live attempt that has outputs. Later ones are the last answer.
+    /// Bad input, a feature level below 4, an agent without a live attempt with outputs. Later errors end the stream.
     pub async fn upload(
         &self,
         call: Call,
@@ -62,14 +61,18 @@ impl Files {
         let first =
             timeout(CLIENT_IDLE_TIMEOUT, requests.next()).await.map_err(|_| error::unavailable("no request came"))?;
         let first = first.transpose()?.unwrap_or_default();
+
         let call = call.again();
         let info = bundles::named_bundle(&first)?;
         audit::uploads(hodei_bundle::Digest(info.digest));
         self.check_level(call).await?;
+
         if matches!(call.caller, Caller::Agent(_)) {
             let has_outputs = |state: &State, job| state.job_files(job).is_some_and(|files| !files.outputs.is_empty());
             self.live_attempt(call, first.attempt.as_ref(), has_outputs).await?;
         }
+
+        // Knowing the digest of a private bundle must not grant access: the user has to prove having its content.
         let must_prove =
             call.caller.user().is_some() && !call.private_bundles(&self.handle, vec![info.digest]).await?.is_empty();
         Ok(self.bundles.upload(info, Uploader { user: call.caller.user(), must_prove }, first.data, requests))
@@ -93,7 +96,7 @@ impl Files {
     /// Sends ranges of bundles.
     ///
     /// # Errors
-    /// Bad input, an unknown bundle, an agent that asks for other bundles than its inputs. Later ones are the last answer.
+    /// Bad input, an unknown bundle, an agent requests a bundle that is not its input. Later errors end the stream.
     pub async fn read_bundles(
         &self,
         call: Call,
@@ -104,6 +107,7 @@ impl Files {
         }
         let digest = |range: &BundleRange| files::digest(&range.digest, "ranges.digest");
         let digests = request.ranges.iter().map(digest).collect::<Result<Vec<_>, _>>()?;
+
         let mut state = if matches!(call.caller, Caller::Agent(_)) {
             let are_inputs = |state: &State, job| digests.iter().all(|digest| state.is_input_of(job, digest));
             self.live_attempt(call, request.attempt.as_ref(), are_inputs).await?.0
@@ -112,22 +116,15 @@ impl Files {
             self.handle.view().state
         };
         if digests.iter().any(|digest| state.bundle(digest).is_none()) {
+            // The local state may lag behind a recent upload.
             state = call.view(&self.handle, false).await?.state;
         }
+
         let mut spans = Vec::new();
-        for (BundleRange { job_id, offset, length, .. }, digest) in request.ranges.into_iter().zip(digests) {
-            let job = (!job_id.is_empty()).then(|| from_proto::id::<JobId>(&job_id, "ranges.job_id")).transpose()?;
-            let size = match state.bundle(&digest) {
-                Some(bundle) => bundle.info.size,
-                None if length > 0 => hodei_bundle::MAX_SIZE,
-                None => self.bundles.archived_size(job, digest).await?,
-            };
-            let end = if length == 0 { size } else { offset.saturating_add(length) };
-            if offset > end || end > size {
-                return Err(error::invalid("ranges", format!("a range within {size} bytes")));
-            }
-            spans.push(Span { job, digest, range: offset..end });
+        for (range, digest) in request.ranges.into_iter().zip(digests) {
+            spans.push(self.resolve_range(&state, range, digest).await?);
         }
+
         Ok(self.send(self.bundles.read(spans).enumerate().map(|(sent, chunk)| {
             if sent > 0 {
                 hodei_state::failpoint!("bundle::chunk-sent");
@@ -136,14 +133,34 @@ impl Files {
         })))
     }
 
-    /// Checks that a user may read the bundles of these ranges. For one that only the archive has, the range's job decides.
+    /// Checks a range against its bundle's size. A length of 0 means the rest of the bundle.
+    async fn resolve_range(&self, state: &State, range: BundleRange, digest: Digest) -> Result<Span, Status> {
+        let BundleRange { job_id, offset, length, .. } = range;
+        let job = (!job_id.is_empty()).then(|| from_proto::id::<JobId>(&job_id, "ranges.job_id")).transpose()?;
+        let size = match state.bundle(&digest) {
+            Some(bundle) => bundle.info.size,
+            None if length > 0 => hodei_bundle::MAX_SIZE,
+            None => self.bundles.archived_size(job, digest).await?,
+        };
+
+        let end = if length == 0 { size } else { offset.saturating_add(length) };
+        if offset > end || end > size {
+            return Err(error::invalid("ranges", format!("a range within {size} bytes")));
+        }
+        Ok(Span { job, digest, range: offset..end })
+    }
+
+    /// Checks that a user may read the bundles of these ranges. A bundle that is only in the archive is readable if it
+    /// belongs to the range's job, and the user may read that job.
     async fn check_ranges(&self, call: Call, ranges: &[BundleRange], digests: &[Digest]) -> Result<(), Status> {
         let private = call.private_bundles(&self.handle, digests.to_vec()).await?;
         let mut archived = BTreeSet::new();
         let mut jobs = BTreeSet::new();
         for (range, digest) in ranges.iter().zip(digests).filter(|(_, digest)| private.contains(digest)) {
-            if let Some(archive) =
-                self.archive.as_ref().filter(|_| !range.job_id.is_empty() && jobs.insert(&range.job_id))
+            // Collect the bundles of each archived job once.
+            if let Some(archive) = &self.archive
+                && !range.job_id.is_empty()
+                && jobs.insert(&range.job_id)
             {
                 let state = self.handle.view().state;
                 let selector = JobSelector { text: range.job_id.clone() };
@@ -156,6 +173,7 @@ impl Files {
                     }
                 }
             }
+
             let digest = files::hex(digest);
             if !archived.contains(&digest) {
                 return Err(error::not_allowed(format!("bundle {digest} belongs to no job that you may read")));
@@ -164,7 +182,7 @@ impl Files {
         Ok(())
     }
 
-    /// Makes answers as fast as the reader takes them, up to the first error.
+    /// Forwards a stream to the client with backpressure, up to the first error.
     fn send<T: Send + 'static>(&self, answers: impl Stream<Item = Result<T, Status>> + Send + 'static) -> Answers<T> {
         let (receiver, sending) = produce(1, |sender| async move {
             let mut answers = std::pin::pin!(answers);
@@ -182,7 +200,7 @@ impl Files {
     /// Checks that the cluster can keep files.
     ///
     /// # Errors
-    /// Its feature level is too low; no quorum.
+    /// The feature level is too low; no quorum.
     #[boxed]
     pub async fn check_level(&self, call: Call) -> Result<(), Status> {
         if self.handle.inspect(State::feature_level) >= FILES_LEVEL {
@@ -197,7 +215,8 @@ impl Files {
         }
     }
 
-    /// The job of a live attempt of the calling agent, and a state in which `is_allowed` holds for that job.
+    /// Checks that `attempt` is live on the calling agent, and that `is_allowed` accepts its job. Returns the state in
+    /// which the check passed, and the job.
     async fn live_attempt(
         &self,
         call: Call,
@@ -206,6 +225,7 @@ impl Files {
     ) -> Result<(State, JobId), Status> {
         let Caller::Agent(worker) = call.caller else { return Err(error::not_allowed("only agents name an attempt")) };
         let id = from_proto::attempt(attempt)?;
+
         let check = |state: State| match state.attempt(id.job, id.attempt) {
             Some(attempt) if attempt.worker != worker => {
                 Err(error::not_allowed("the attempt belongs to another worker"))
@@ -219,6 +239,7 @@ impl Files {
             }
             _ => Err(error::failed_precondition(format!("attempt {} of job {} is not live", id.attempt, id.job))),
         };
+
         // The agent may have heard of its attempt from a node that is ahead of this one.
         match check(self.handle.view().state) {
             Err(_) => check(call.view(&self.handle, false).await?.state),

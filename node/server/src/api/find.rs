@@ -62,10 +62,11 @@ pub fn job(state: &State, selector: Option<&JobSelector>, caller: Caller) -> Res
     })
 }
 
-/// [`State::find_job`], with a note if a name means another user's job, or passes over one or over a live job of the caller.
+/// As [`State::find_job`], but adds a note if a name may not select the job that the caller expects: the job is another
+/// user's, another user has a newer one, or the caller has other live jobs of that name.
 ///
 /// # Errors
-/// As that function.
+/// As [`State::find_job`].
 pub fn selected(state: &State, text: &str, caller: Caller) -> Result<JobId, SelectError> {
     let found = state.find_job(text, caller);
     let (name, whole) = match &found {
@@ -73,6 +74,7 @@ pub fn selected(state: &State, text: &str, caller: Caller) -> Result<JobId, Sele
         Err(SelectError::NoJob { array, .. }) => (array_part(text), *array),
         Err(_) => return found,
     };
+
     if let Some((newest, chosen)) = state.newest_named(name).zip(state.job(whole))
         && state.spec(whole).is_some_and(|spec| spec.name.as_deref() == Some(name))
     {
@@ -87,7 +89,7 @@ fn array_part(selector: &str) -> &str {
     selector.rsplit_once('[').map_or(selector, |(array, _)| array)
 }
 
-/// Tells the caller who owns the object that a name means, or the newest one with that name, unless the caller owns both.
+/// Adds a note if the chosen object is not the caller's, or if another user has a newer object of the same name.
 fn note_owner(state: &State, (noun, name): (&str, &str), caller: Caller, chosen: Caller, newest: Caller) {
     let name = name.escape_default();
     if chosen != caller {
@@ -102,12 +104,13 @@ fn note_owner(state: &State, (noun, name): (&str, &str), caller: Caller, chosen:
     }
 }
 
-/// Tells the caller which other objects a name could have meant. `live` has the caller's with that name that have not ended.
+/// Adds a note that lists the other objects in `live`, the caller's unfinished objects of this name.
 fn note_namesakes((noun, name): (&str, &str), chosen: u128, live: impl Iterator<Item = u128>) {
     let short = |id: u128| format!("{:08x}", id & 0xffff_ffff);
     let mut others = live.filter(|id| *id != chosen).map(short);
     let mut listed: Vec<_> = others.by_ref().take(MAX_NOTED_IDS).collect();
     listed.extend(others.next().map(|_| "and more".to_owned()));
+
     let which = match listed.len() {
         0 => return,
         1 => "another one of that name has",
@@ -121,7 +124,7 @@ fn note_namesakes((noun, name): (&str, &str), chosen: u128, live: impl Iterator<
     ));
 }
 
-/// The message for a text that selects nothing. `namesake` has a private object of that name.
+/// The message for a selector that matches nothing. `namesake` is the owner of a private object of that name.
 fn unknown(state: &State, noun: &str, text: &str, namesake: Option<Caller>) -> String {
     let hint = |owner| format!(" of yours or of your teams; to name that of {}, use its id", state.shown(owner));
     format!("no {noun} {text:?}{}", namesake.map_or_else(|| early(state), hint))
@@ -131,56 +134,68 @@ fn early(state: &State) -> String {
     describe::early_removal(state, state.stamp()).map(|why| format!("; note that {why}")).unwrap_or_default()
 }
 
-/// The pipeline that a text names: by its id, by its name as [`State::find_job`] reads one, by `last`, or by at least four of
-/// its last hex digits. A pipeline that is named `last` comes first.
+/// Finds a pipeline by id, by name (with the rules of [`State::find_job`]), by `last`, or by at least four trailing hex
+/// digits, in that order.
 ///
 /// # Errors
-/// The text names no pipeline, or several.
+/// The selector matches no pipeline, or several.
 pub fn pipeline<'a>(state: &'a State, text: &str, caller: Caller) -> Result<&'a Pipeline, Status> {
     let unknown =
         |namesake| error::not_found(error::code::UNKNOWN_PIPELINE, unknown(state, "pipeline", text, namesake));
     if let Ok(id) = text.strip_prefix("pipe_").unwrap_or(text).parse() {
         return state.pipeline(id).ok_or_else(|| unknown(None));
     }
-    // One that was refused or given up before its start has never run, and takes the name from no other.
+
+    // An abandoned pipeline never ran, so it must not shadow another pipeline of the same name.
     let namesakes = || state.pipelines_newest_first(None).filter(|pipeline| pipeline.name == text);
     let named = || namesakes().filter(|pipeline| !pipeline.is_abandoned());
     let is_of_team =
         |pipeline: &Pipeline| pipeline.team().and_then(|name| state.team(&name)).is_some_and(|team| team.has(caller));
     let newest = named().next().map(|pipeline| pipeline.owner);
-    let own = named().find(|pipeline| pipeline.owner == caller);
-    let chosen = own.or_else(|| named().find(|pipeline| !state.is_private() || is_of_team(pipeline)));
-    if let Some(chosen) = chosen.or_else(|| namesakes().find(|pipeline| pipeline.owner == caller)) {
+
+    // Prefer the caller's own pipeline, then a shared one, then the caller's abandoned one.
+    let chosen = named()
+        .find(|pipeline| pipeline.owner == caller)
+        .or_else(|| named().find(|pipeline| !state.is_private() || is_of_team(pipeline)))
+        .or_else(|| namesakes().find(|pipeline| pipeline.owner == caller));
+    if let Some(chosen) = chosen {
         note_owner(state, ("pipeline", text), caller, chosen.owner, newest.unwrap_or(chosen.owner));
         let live = named().filter(|pipeline| pipeline.owner == caller && !pipeline.is_at_rest());
         note_namesakes(("pipeline", text), chosen.id.0, live.map(|pipeline| pipeline.id.0));
         return Ok(chosen);
     }
+
     if text == "last" {
         return state.last_pipeline(caller).ok_or_else(|| unknown(newest));
     }
+
+    pipeline_by_suffix(state, text)?.ok_or_else(|| unknown(newest))
+}
+
+fn pipeline_by_suffix<'a>(state: &'a State, text: &str) -> Result<Option<&'a Pipeline>, Status> {
     let digits = text.to_ascii_lowercase();
     let is_suffix = (4..=32).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     let fits = |pipeline: &&Pipeline| is_suffix && format!("{:032x}", pipeline.id.0).ends_with(&digits);
+
     let mut fitting = state.pipelines_newest_first(None).filter(fits);
     match (fitting.next(), fitting.next()) {
-        (Some(one), None) => Ok(one),
+        (Some(one), None) => Ok(Some(one)),
         (Some(one), Some(other)) => {
             let candidates = [one, other].into_iter().chain(fitting.take(18)).map(|pipeline| pipeline.id.to_string());
             Err(error::ambiguous(format!("several pipelines end in {text:?}"), candidates.collect()))
         }
-        (None, _) => Err(unknown(newest)),
+        (None, _) => Ok(None),
     }
 }
 
-/// Where a job is.
+/// Whether a job was found in the state or in the archive.
 pub enum Found {
     Kept(JobId),
     Archived(Box<ArchivedJob>),
 }
 
-/// As [`job`], but a full id or a task of an array may also name a job that only the archive has. The archive also counts for a
-/// job that ran after the backup from which the cluster was restored.
+/// As [`job`], but looks up full ids and array tasks in the archive if the state lacks them. After a restore, the
+/// archive also takes precedence for jobs that ran after the backup.
 ///
 /// # Errors
 /// As [`job`], or the archive cannot be read.
@@ -200,14 +215,17 @@ pub async fn job_or_archived(
         }
         (found, ..) => return found.map(Found::Kept),
     };
+
     let searching = async {
         match archived(state, &selector.text, call.caller, archive).await? {
+            // Do not report a full id as unknown if the archive itself is missing.
             None if selector.text.split('[').next().is_some_and(|id| id.parse::<JobId>().is_ok()) => {
                 archive.check_presence(state).await.map(|()| None)
             }
             found => Ok(found),
         }
     };
+
     let found = timeout_at(call.by, searching).await;
     let found = found.map_err(|_| error::unavailable("the archive does not answer in time"))??;
     found.map(|job| Found::Archived(Box::new(job))).ok_or(unknown)
@@ -216,7 +234,7 @@ pub async fn job_or_archived(
 /// As [`job_or_archived`], for a job whose content the caller wants to read.
 ///
 /// # Errors
-/// Also if the job is private to others.
+/// As [`job_or_archived`], or the job is private to other users.
 pub async fn readable_job(
     state: &State,
     selector: Option<&JobSelector>,
@@ -226,8 +244,8 @@ pub async fn readable_job(
     let found = job_or_archived(state, selector, call, archive).await?;
     match &found {
         Found::Kept(job) => call.check_read_job(state, *job)?,
-        Found::Archived(it) => {
-            call.check_read(state, "job", it.id, privacy::ownership(state, &it.job))?;
+        Found::Archived(job) => {
+            call.check_read(state, "job", job.id, privacy::ownership(state, &job.job))?;
         }
     }
     Ok(found)
@@ -237,11 +255,15 @@ async fn archived(state: &State, text: &str, caller: Caller, archive: &Archive) 
     if let Ok(id) = text.parse() {
         return archive.job(id).await;
     }
+
+    // A task of an array that is still in the state.
     if let Err(SelectError::NoJob { array, number, state: task }) = state.find_job(text, caller) {
         let retry_of = state.job(array).and_then(|array| array.retry_of.as_deref().copied());
         let may_have_ended = task.is_some_and(|task| task != TaskState::Open || state.may_have_run_unseen(array));
         return if may_have_ended { archive.task(array, retry_of, number).await } else { Ok(None) };
     }
+
+    // `ARRAY[NUMBER]`, of an array that is only in the archive.
     let task = text.strip_suffix(']').and_then(|text| text.split_once('['));
     let Some((Ok(array), Ok(number))) = task.map(|(array, number)| (array.parse(), number.parse())) else {
         return Ok(None);
@@ -258,10 +280,10 @@ pub fn open_task(state: &State, selector: Option<&JobSelector>, caller: Caller) 
     }
 }
 
-/// The worker that a text names.
+/// Finds a worker by id, trailing hex digits or host name.
 ///
 /// # Errors
-/// The text is malformed, or it names no worker or several.
+/// The selector is malformed, or matches no worker or several.
 pub fn worker<'a>(state: &'a State, text: &str) -> Result<&'a Worker, Status> {
     let found = state.find_worker(text).map_err(|why| match why {
         SelectWorkerError::Unknown => error::not_found(error::code::UNKNOWN_WORKER, format!("no worker {text:?}")),
@@ -274,22 +296,24 @@ pub fn worker<'a>(state: &'a State, text: &str) -> Result<&'a Worker, Status> {
     state.worker(found).ok_or_else(|| error::internal("the matched worker is missing from the state"))
 }
 
-/// The user or administrator that a text names: a present or former name, an id or its last digits. The role may stand
-/// in front. A user who has a token with a name counts, even before the enrolment.
+/// Finds a user or administrator by current or former name, id, or trailing hex digits, with an optional role prefix.
+/// A user with a named token is found even before enrolling.
 ///
 /// # Errors
-/// The text of this `field` is empty, or names no user or several.
+/// The selector is empty, or matches no user or several.
 pub fn user(state: &State, text: &str, field: &str) -> Result<UserId, Status> {
     let typed = text.strip_prefix("user/").or_else(|| text.strip_prefix("admin/")).unwrap_or(text);
     if typed.is_empty() {
         return Err(error::invalid(field, EXPECTED_USER));
     }
+
     let invited = || typed.parse().ok().filter(|id| state.name_of(Caller::User(*id)).is_some());
     let digits = typed.replace('-', "").to_ascii_lowercase();
     let fits = |id: &UserId| digits.len() >= 4 && format!("{:032x}", id.0).ends_with(&digits);
     let by_digits = state.people().filter_map(|person| person.who.user()).filter(fits);
     // A name may look like the last digits of another user's id.
     let fitting: BTreeSet<_> = by_digits.chain(state.user_named(typed).or_else(invited)).collect();
+
     match fitting.first() {
         None => Err(error::not_found(error::code::UNKNOWN_USER, format!("no user or administrator {text}"))),
         Some(only) if fitting.len() == 1 => Ok(*only),
@@ -300,14 +324,15 @@ pub fn user(state: &State, text: &str, field: &str) -> Result<UserId, Status> {
     }
 }
 
-/// The users, and the teams as `team:NAME`, that a list names.
+/// Resolves a list of user selectors and `team:NAME` entries.
 ///
 /// # Errors
-/// As [`user`], or the list is longer than that of any secret.
+/// As [`user`], or the list exceeds [`MAX_SECRET_USERS`].
 pub fn users(state: &State, texts: &[String], field: &str) -> Result<Vec<UserId>, Status> {
     if texts.len() > MAX_SECRET_USERS {
         return Err(error::invalid(field, format!("at most {MAX_SECRET_USERS} users")));
     }
+
     let one = |text: &String| match text.strip_prefix(team::PREFIX) {
         Some(name) => state.check_team_exists(name).map(|()| team_id(name)).map_err(|refusal| error::refusal(&refusal)),
         None => user(state, text, field),

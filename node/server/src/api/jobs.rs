@@ -59,24 +59,23 @@ pub struct Jobs {
 }
 
 impl Jobs {
-    /// `handle` reads and changes the state. `background` owns the tasks that write to streams. `archive` has jobs that
-    /// were removed.
+    /// `background` owns the tasks that write to response streams.
     #[must_use]
     pub fn new(files: Files, summaries: Summaries, warnings: Arc<Warnings>, background: Background) -> Self {
         let summaries = Arc::new(summaries);
         Self { handle: files.handle.clone(), background, archive: files.archive.clone(), files, summaries, warnings }
     }
 
-    /// Submits a job. The client has made the job's id, so a repeated request submits nothing new.
+    /// Submits a job. The client chooses the job's id, so the request is idempotent.
     ///
     /// # Errors
-    /// Bad input, a refusal of the state, no quorum.
+    /// Bad input, a refused command, no quorum.
     pub fn queue_job(
         &self,
         call: Call,
         request: QueueJobRequest,
     ) -> impl Future<Output = Result<QueueJobResponse, Status>> + Send {
-        // The future has only what it needs: thousands of them may wait at once.
+        // Not an `async fn`, to keep the future small: thousands may be pending at once.
         let request = SubmitJobRequest { job: Some(request), ..SubmitJobRequest::default() };
         match convert::submissions::submission(request, None) {
             Ok(submission) => submit(&self.handle, call, submission).left_future(),
@@ -84,7 +83,7 @@ impl Jobs {
         }
     }
 
-    /// Submits a job that uses what earlier releases would ignore.
+    /// Submits a job with features that earlier releases would silently ignore in `QueueJob`.
     ///
     /// # Errors
     /// A feature that this node does not know; otherwise as for other submissions.
@@ -95,10 +94,8 @@ impl Jobs {
             let message = format!("this node does not know the feature {unknown}: it runs an earlier release");
             return Err(error::failed_precondition(message));
         }
-        let pipeline_id = match pipeline.as_str() {
-            "" => None,
-            named => Some(pipeline_of(&self.handle, call, named).await?),
-        };
+
+        let pipeline_id = pipeline_of(&self.handle, call, &pipeline).await?;
         Box::pin(self.files.reuse_uploads_of_job(call, job.as_mut())).await?;
         let request = SubmitJobRequest { job, pipeline, description, hold };
         submit(&self.handle, call, convert::submissions::submission(request, pipeline_id)?).await
@@ -112,13 +109,14 @@ impl Jobs {
     pub async fn set_priority(&self, call: Call, request: SetPriorityRequest) -> Result<SetPriorityResponse, Status> {
         let View { state, .. } = call.view(&self.handle, false).await?;
         let job = find::job(&state, request.job.as_ref(), call.caller)?;
+
         let set = SetPriority { job, priority: request.priority, more: More::default() };
         let (outcome, position) = call.commit(&self.handle, Command::SetPriority(set)).await?;
         let changed = outcome != Outcome::Unchanged;
         Ok(SetPriorityResponse { id: job.to_string(), changed, position: Some(position) })
     }
 
-    /// Submits each job that comes on a stream.
+    /// Submits each job of a request stream.
     pub fn queue_jobs<R>(&self, call: Call, rights: Rights, requests: R) -> Submissions<R> {
         Submissions::new(self.clone(), call, rights, requests)
     }
@@ -134,16 +132,18 @@ impl Jobs {
             describe::open_task(&self.handle, &state, array, number, call.env_reader()).await
         } else {
             let found = match find::job_or_archived(&state, request.job.as_ref(), call, self.archive.as_ref()).await? {
-                // It may run again, so the caller must see that it is held.
-                find::Found::Archived(it) if state.job(it.id).is_some_and(|job| !job.state.is_terminal()) => {
-                    find::Found::Kept(it.id)
+                // A job that ended after the backup is held in the restored state, and may run again. Show that.
+                find::Found::Archived(archived)
+                    if state.job(archived.id).is_some_and(|job| !job.state.is_terminal()) =>
+                {
+                    find::Found::Kept(archived.id)
                 }
                 found => found,
             };
             match found {
                 find::Found::Kept(id) if request.brief => describe::brief_job(&state, id),
                 find::Found::Kept(id) => describe::job_with_entry(&self.handle, &state, id, call.env_reader()).await,
-                // A node that lags does not know the job yet. Its answer must not be newer than its position.
+                // A stale read must not return data that is newer than the log position that it reports.
                 find::Found::Archived(found)
                     if request.stale
                         && found.job.finished_at_ms.unsigned_abs() >= state.stamp().0
@@ -155,8 +155,11 @@ impl Jobs {
                 find::Found::Archived(found) => Some(found.job),
             }
         };
+
         let mut job = call.filter(&state, job);
-        job.iter_mut().for_each(|job| job.log_held_back = self.is_held_back(&state, job));
+        if let Some(job) = &mut job {
+            job.log_held_back = self.is_held_back(&state, job);
+        }
         if request.summary {
             let options = SummaryOptions { stale: request.stale, live: request.live };
             self.summaries.add(&View { state, position }, job.as_mut_slice(), options).await;
@@ -170,11 +173,11 @@ impl Jobs {
         self.warnings.held_logs().into_iter().any(is_its)
     }
 
-    /// Shows a job as this node has it when it has applied the log up to `since`, which an answer to the same caller gave.
-    /// That needs no word with other nodes.
+    /// Reads a job locally, once this node has applied the log index `since`. With the index of the caller's last
+    /// response, this gives read-your-writes without contacting other nodes.
     ///
     /// # Errors
-    /// No such job; this node does not come that far in time.
+    /// No such job; this node does not catch up in time.
     #[boxed]
     pub async fn get_job_since(&self, call: Call, id: &str, since: u64) -> Result<v1::Job, Status> {
         self.handle.wait_applied(since, call.by).await.map_err(error::read)?;
@@ -192,7 +195,7 @@ impl Jobs {
         self.page(call, list::Query::parse(request)?).await
     }
 
-    /// Lists a page of the jobs that pass a further filter, newest first.
+    /// As [`Jobs::list_jobs`], with an additional filter and a fixed page size.
     ///
     /// # Errors
     /// Bad input, no quorum.
@@ -210,6 +213,7 @@ impl Jobs {
         let view = call.view(&self.handle, query.stale).await?;
         let options = query.wants_summaries.then_some(SummaryOptions { stale: query.stale, live: false });
         let mut page = list::page(&self.handle, call, view.clone(), query).await?;
+
         if let Some(options) = options {
             self.summaries.add(&view, &mut page.jobs, options).await;
         }
@@ -240,10 +244,11 @@ impl Jobs {
                 (tasks::page(&self.handle, view, array, &request).await?, state.job_ownership(array))
             }
         };
+
         Ok(call.filter(&state, page).0)
     }
 
-    /// Brings entries of an array.
+    /// Adds entries to an array.
     ///
     /// # Errors
     /// Bad input, no such array, no quorum.
@@ -254,10 +259,10 @@ impl Jobs {
         Ok(AddEntriesResponse { missing, position: Some(position) })
     }
 
-    /// Asks for the end of a job.
+    /// Cancels a job, an array or a task.
     ///
     /// # Errors
-    /// No such job, a refusal of the state, no quorum.
+    /// No such job, a refused command, no quorum.
     #[boxed]
     pub async fn cancel_job(&self, call: Call, request: CancelJobRequest) -> Result<CancelJobResponse, Status> {
         let View { state, .. } = call.view(&self.handle, false).await?;
@@ -267,14 +272,13 @@ impl Jobs {
                 (Command::CancelTasks { array, more }, state.machines(array) > 1)
             } else {
                 let job = find::job(&state, request.job.as_ref(), call.caller)?;
-                (
-                    Command::CancelJob { job, reason: request.reason },
-                    state.array(job).is_some() || state.gang_of(job).is_some(),
-                )
+                let is_array = state.array(job).is_some() || state.gang_of(job).is_some();
+                (Command::CancelJob { job, reason: request.reason }, is_array)
             };
+
         match call.commit(&self.handle, command).await? {
             (Outcome::CancelAccepted { job, state }, position) => {
-                // An array is pending until it ends. If it has not ended yet, its tasks run.
+                // An array's row stays pending until it ends. If cancelling did not end it, tasks are still running.
                 let state = if is_array && state == JobState::Pending { JobState::Running } else { state };
                 let id = job.to_string();
                 let state = to_proto::state(state).into();
@@ -293,7 +297,7 @@ impl Jobs {
     /// Submits a job again as a new one.
     ///
     /// # Errors
-    /// Bad input, no such job, a refusal of the state, no quorum.
+    /// Bad input, no such job, a refused command, no quorum.
     #[boxed]
     pub async fn retry_job(&self, call: Call, request: RetryJobRequest) -> Result<RetryJobResponse, Status> {
         let job: JobId = from_proto::id(&request.id, "id")?;
@@ -301,6 +305,7 @@ impl Jobs {
         let of = find::job(&state, request.job.as_ref(), call.caller)?;
         check_dependency(&state, job, of)?;
         check_retry(&state, job, of)?;
+
         let memory_mb = request.memory_mb;
         let command = match memory_mb {
             Some(memory_mb) => self.retry_with_memory(&state, job, of, memory_mb).await?,
@@ -322,25 +327,32 @@ impl Jobs {
         let (Some(old), Some(mut spec)) = (state.job(of), state.spec(of)) else {
             return Err(error::refusal(&Refusal::UnknownJob { job: of }));
         };
-        // `StartJob` takes any job. A terminal state never changes, so this check holds when it is applied.
+
+        // `StartJob` does not check the job's state. Checking here is safe, because a terminal state never changes.
         if !old.state.is_terminal() || old.state == JobState::Succeeded {
             return Err(error::refusal(&Refusal::NothingToRetry { job: of, state: old.state }));
         }
         if memory_mb == 0 {
             return Err(error::invalid("memory_mb", "more than zero"));
         }
+
         spec.resources.memory_mb = memory_mb;
         spec.body = Body::Inline(self.handle.body(&spec.body).await.map_err(error::internal)?.to_vec());
-        let spec = Some(spec);
-        let constraints = Vec::new();
-        let more = More::default();
-        Ok(Command::StartJob(Box::new(StartJob { job: of, request: id, again: true, spec, constraints, more })))
+        let start = StartJob {
+            job: of,
+            request: id,
+            again: true,
+            spec: Some(spec),
+            constraints: Vec::new(),
+            more: More::default(),
+        };
+        Ok(Command::StartJob(Box::new(start)))
     }
 
-    /// Sends events: those of the past from a position on, and with `follow` new ones as they happen.
+    /// Streams past events from a position and, with `follow`, new events as they happen.
     ///
     /// # Errors
-    /// Bad input, events that are not kept any more, no quorum.
+    /// Bad input, compacted events, no quorum.
     #[boxed]
     pub async fn execution_event_stream(
         &self,
@@ -353,7 +365,7 @@ impl Jobs {
         events::serve(&self.handle, &self.background, state, query)
     }
 
-    /// The newest events, newest first: those before a position, or the newest of all.
+    /// Up to `limit` events, newest first. With `before`, only events before that position.
     ///
     /// # Errors
     /// Bad input, no quorum.
@@ -371,7 +383,7 @@ impl Jobs {
         Ok(events::newest(&state, &query, before, limit))
     }
 
-    /// Sends each of some jobs at once and whenever it changes, until all of them have ended.
+    /// Sends each job immediately and after every change, until all of them have ended.
     ///
     /// # Errors
     /// Bad input, no such job, no quorum.
@@ -385,6 +397,7 @@ impl Jobs {
         if selectors.is_empty() || selectors.len() > watch::MAX_JOBS {
             return Err(error::invalid("jobs", "1 to 1,000 jobs"));
         }
+
         let View { state, .. } = call.view(&self.handle, false).await?;
         let jobs = selectors.iter().map(|selector| find::job(&state, Some(selector), call.caller));
         let jobs = jobs.collect::<Result<_, _>>()?;
@@ -392,11 +405,13 @@ impl Jobs {
     }
 }
 
-/// Below level 4, a retry forgets its dependencies. So it is refused as long as the one that stopped the job has not succeeded.
+/// Below feature level 4, a retry loses the job's dependencies. So reject the retry of a skipped job until the upstream
+/// job that caused the skip has succeeded.
 fn check_dependency(state: &State, id: JobId, of: JobId) -> Result<(), Status> {
     let forgets = state.feature_level() < ANCESTRY_LEVEL && state.job(id).is_none();
     let is_single = state.planned(state.terms(of).and_then(|terms| terms.pipeline)).is_none();
     let failed = state.skipped_for(of).filter(|_| forgets && is_single).and_then(|failed| state.job(failed));
+
     match failed.filter(|failed| failed.state != JobState::Succeeded) {
         Some(Job { id: failed, .. }) => Err(error::failed_precondition(format!(
             "job {of} depends on job {failed}, which has not succeeded; retry that one first and wait for it"

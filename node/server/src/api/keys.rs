@@ -1,4 +1,4 @@
-//! `KeyService`: API keys, by which programs without a client certificate act for a person.
+//! `KeyService`: API keys, which let programs without a client certificate act for a user.
 
 use async_recursion::async_recursion as boxed;
 use hodei_api_types::convert::{from_proto, keys, to_proto};
@@ -15,7 +15,7 @@ use hodei_state::{
 };
 use tonic::Status;
 
-use super::Call;
+use super::{Call, paging};
 use crate::{describe, error, size};
 
 #[derive(Clone)]
@@ -32,13 +32,13 @@ impl Keys {
     /// Creates a key that acts for a caller with a certificate.
     ///
     /// # Errors
-    /// Bad input, a refusal of the state, no quorum.
+    /// Bad input, a refused command, no quorum.
     pub async fn create_key(&self, call: Call, request: CreateKeyRequest) -> Result<CreateKeyResponse, Status> {
         self.create_key_by(call, None, request).await
     }
 
-    /// The same for a caller that may have shown the key `parent`. First check that the new key's scope is not wider than that of
-    /// the shown one.
+    /// Creates a key for a caller that may have authenticated with the API key `parent`. The calling code must have
+    /// checked that the new key's scope is no wider than the parent's.
     ///
     /// # Errors
     /// As [`Keys::create_key`].
@@ -55,6 +55,7 @@ impl Keys {
         {
             create.more = create.more.with(CreateKey::PARENT, &parent);
         }
+
         let id = create.key.to_string();
         match call.commit(&self.handle, Command::CreateKey(Box::new(create))).await? {
             (Outcome::KeyCreated { expires_at }, position) => {
@@ -64,17 +65,15 @@ impl Keys {
         }
     }
 
-    /// Lists the caller's keys, or all keys if the caller is an administrator. Keys that have ended are listed for a week.
+    /// Lists the caller's keys, or all keys for an administrator. Expired and revoked keys stay listed for a week.
     ///
     /// # Errors
     /// Bad input, no quorum.
     #[boxed]
     pub async fn list_keys(&self, call: Call, request: ListKeysRequest) -> Result<ListKeysResponse, Status> {
-        let after: Option<KeyId> = match request.page_token.as_str() {
-            "" => None,
-            token => Some(token.parse().map_err(|_| error::invalid("page_token", "a token from a previous response"))?),
-        };
+        let after: Option<KeyId> = paging::parse_token(&request.page_token)?;
         let View { state, position } = call.view(&self.handle, false).await?;
+
         let shown = state.api_keys().filter(|key| call.is_admin() || key.owner == call.caller);
         let shown = shown.filter(|key| after.is_none_or(|after| key.id > after));
         let (keys, next_page_token) =
@@ -82,7 +81,7 @@ impl Keys {
         Ok(ListKeysResponse { keys, position: Some(describe::position(position)), next_page_token })
     }
 
-    /// Revokes a key of the caller, or any key if the caller is an administrator. Names its descendants.
+    /// Revokes one of the caller's keys, or any key for an administrator. The response lists the key's descendants.
     ///
     /// # Errors
     /// Bad input, no such key, a key of a wider scope than the caller's, no quorum.
@@ -91,15 +90,18 @@ impl Keys {
         let id: KeyId = from_proto::id(&request.id, "id")?;
         let before = call.view(&self.handle, false).await?.state;
         if !call.is_admin() {
-            // The log does not say that an API key limits an administrator, so `apply` cannot check this.
+            // A log entry does not carry the scope of the caller's API key, so `apply` cannot check this.
             let own = before.api_key(id).filter(|key| key.owner == call.caller);
-            if own.ok_or_else(|| error::refusal(&Refusal::UnknownKey { key: id }))?.scope == Scope::Admin {
+            let own = own.ok_or_else(|| error::refusal(&Refusal::UnknownKey { key: id }))?;
+            if own.scope == Scope::Admin {
                 return Err(error::not_allowed("scope user cannot revoke a key with scope admin"));
             }
         }
+
         let more = if request.descendants { More::default().with(Command::DESCENDANTS, &()) } else { More::default() };
         let (_, position) = call.commit(&self.handle, Command::RevokeKey { key: id, more }).await?;
         self.handle.wait_applied(position.index, call.by).await.map_err(error::outcome_unknown)?;
+
         let after = self.handle.view().state;
         let was_valid =
             |key: &&ApiKey| before.api_key(key.id).is_none_or(|old| before.check_key_use(old, after.stamp()).is_ok());

@@ -43,7 +43,7 @@ impl Limits {
         self.put_resource_limit(call, PutResourceLimitRequest { limit: Some(request), ..Default::default() }).await
     }
 
-    /// The same with resources.
+    /// Sets or changes a limit that may include resource quotas.
     ///
     /// # Errors
     /// As [`Self::put_limit`], or the cluster's upgrade is not finalized.
@@ -57,6 +57,7 @@ impl Limits {
         let name = self.row_names(call, name).await?.pop().unwrap_or_default();
         let put = limits::put_limit(name.clone(), request, self.handle.inspect(State::feature_level));
         let (_, position) = call.commit(&self.handle, Command::PutLimit(Box::new(put))).await?;
+
         self.handle.wait_applied(position.index, call.by).await.map_err(error::read)?;
         let limit = self.handle.inspect(|state| state.limit(&name).map(|limit| limits::limit(state, limit)));
         Ok(PutLimitResponse { limit, position: Some(position) })
@@ -74,7 +75,7 @@ impl Limits {
         Ok(ListLimitsResponse { limits, position: Some(describe::position(view.position)) })
     }
 
-    /// Removes what was set of a limit.
+    /// Removes a configured limit.
     ///
     /// # Errors
     /// No such limit, the caller may not change it, no quorum.
@@ -88,7 +89,7 @@ impl Limits {
         Ok(RemoveLimitResponse { position })
     }
 
-    /// Sums the usage of some days.
+    /// Sums the usage over a range of days.
     ///
     /// # Errors
     /// Bad input, the cluster's upgrade is not finalized, no quorum.
@@ -100,20 +101,23 @@ impl Limits {
             .majority_clock()
             .await
             .unwrap_or_else(|| WallTime(clock::unix_seconds().unsigned_abs() * 1_000));
+
         let position = Some(describe::position(view.position));
         let report = spawn_blocking(move || usage::report(&view.state, call.viewer(), &request, now));
         Ok(GetUsageResponse { position, ..report.await.map_err(error::internal)?? })
     }
 
-    /// The names of the rows that a request means: at least one, and the last one counts. An existing row keeps its
-    /// spelling, because replicas below feature level 4 diverge over a second row for one user.
+    /// The names of the rows that store this limit. There is at least one, and the last is in effect. An existing row
+    /// keeps its spelling, because replicas below feature level 4 diverge if a user gets a second row.
     async fn row_names(&self, call: Call, name: &str) -> Result<Vec<String>, Status> {
         let Some(typed) = name.strip_prefix("user:").filter(|_| name != EACH_USER) else {
             return Ok(vec![limits::stored_name(name)]);
         };
+
         let state = call.view(&self.handle, false).await?.state;
-        // Whom the text names makes no difference for the rights.
+        // The permission is the same for every user's limit, so check it with a placeholder id.
         call.check_owner(&state, Owned::Limit(&format!("user:{}", UserId::default())))?;
+
         let user = match typed.parse() {
             Ok(user) if !state.limits_of_user(user).is_empty() => user,
             _ => find::user(&state, typed, "name").map_err(|status| match status.code() {
@@ -121,6 +125,7 @@ impl Limits {
                 _ => status,
             })?,
         };
+
         let names = state.limits_of_user(user);
         Ok(if names.is_empty() { vec![format!("user:{user}")] } else { names })
     }

@@ -1,6 +1,6 @@
 //! Asks the nodes which logs they have, before a node or a worker leaves.
 //!
-//! The state cannot tell: it names no second copies, and an attempt's result is committed before its last lines arrive.
+//! The state is not enough: it omits second copies, and an attempt's result is committed before its last lines arrive.
 
 use std::{sync::Arc, time::Duration};
 
@@ -31,10 +31,10 @@ use crate::{
     members::Members,
 };
 
-/// How long a removal waits for output that is on its way, before it refuses.
+/// How long a removal waits for output in transit before it fails.
 pub(super) const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a node may take to answer. One that has been silent for longer is not asked.
+/// How long a node may take to answer. A node that has been silent for longer is skipped.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_LOGS_PER_REQUEST: usize = 256;
 /// How many of a disconnected worker's newest logs are looked for on the nodes.
@@ -46,11 +46,11 @@ const MAX_NAMED_LOGS: usize = 3;
 pub struct LogCensus {
     pub hub: Hub,
     pub members: Arc<dyn Members>,
-    /// The agents of this node.
+    /// The agents connected to this node.
     pub agents: Terminals,
 }
 
-/// What some nodes have of some logs.
+/// The result of measuring a list of logs on several nodes.
 pub(super) struct LongestCopies {
     /// For each log, the last sequence of its longest copy; 0 if there is none.
     pub last_sequences: Vec<u64>,
@@ -107,7 +107,7 @@ impl LogCensus {
         Ok(MeasureLogsResponse { last_sequences })
     }
 
-    /// The attempts with a result whose output is partly on this worker alone.
+    /// The ended attempts whose output this worker has not fully delivered to any node.
     pub(super) async fn undelivered(
         &self,
         state: &State,
@@ -131,11 +131,11 @@ impl LogCensus {
         timeout_at(by, search).await.map_err(|_| timed_out())?
     }
 
-    /// Those of the logs that have a final length, which no node's copy reaches.
+    /// Keeps the finished logs of which no node has a complete copy.
     async fn incomplete(&self, state: &State, logs: Vec<LogKey>) -> Vec<LogKey> {
         let copies = self.longest_copies(&member_ids(state), &logs).await;
         if copies.has_old_node {
-            // That node may have all of them.
+            // The old node cannot be asked, and may hold all of the logs.
             return Vec::new();
         }
 
@@ -179,7 +179,7 @@ impl LogCensus {
     }
 }
 
-/// The newest ended logs of a worker, without those that went with a removed node or predate a recovery.
+/// The newest ended logs of a worker, except those that were lost with a removed node or predate a recovery.
 fn newest_logs(state: &State, worker: WorkerId) -> Vec<LogKey> {
     let recovered_at = state.cluster().and_then(|cluster| cluster.recovered_at);
     let mut logs = Vec::new();

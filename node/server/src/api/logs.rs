@@ -32,15 +32,13 @@ use super::{
 };
 use crate::{archive::Archive, error, members::peers::warnings::Warnings};
 
-/// The most entries on a page.
 const MOST: u32 = 1_000;
-/// The most jobs whose output is merged.
 const MOST_JOBS: usize = 10_000;
-/// Among how many of the newest jobs a label is looked for.
+/// How many of the newest jobs are searched for a label.
 const MOST_LOOKED_AT: usize = 10_000;
-/// The most output on a page, in bytes, unless its only entry has more.
+/// A page exceeds this size only if it has a single entry.
 const PAGE: usize = 1 << 20;
-/// How long a node that has output may refuse to answer before a client is told. It may only have broken a connection.
+/// How long a log's holder may be unreachable before the client gets an error. The holder may just be reconnecting.
 const HOLDER_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
 #[derive(Clone)]
@@ -65,7 +63,7 @@ impl Logs {
         Self { handle, hub, archive, warnings, background }
     }
 
-    /// Sends the output of a job: what there is, and with `follow` also what is still to come.
+    /// Streams a job's output so far and, with `follow`, new output as it arrives.
     ///
     /// # Errors
     /// No such job or attempt, no quorum.
@@ -76,8 +74,8 @@ impl Logs {
         request: SubscribeLogsRequest,
     ) -> Result<Answers<LogEvent>, Status> {
         if request.follow {
-            // A client that follows a log will ask another node after an error. If there is no majority here, it gains
-            // nothing by waiting longer than an election takes.
+            // A following client fails over to another node after an error. So without a quorum, wait no longer
+            // than an election takes.
             call.by = call.by.min(self.handle.deadline(subscribe::NO_QUORUM_TIMEOUT));
         }
         self.events(call, &request, Filter::default()).await
@@ -101,11 +99,12 @@ impl Logs {
                 }
             }
         };
+
         exists(archived.id, archived.job.attempt, request)?;
         Ok(self.serve(archived.events(request, filter)))
     }
 
-    /// Tells a reader that the nodes lack output of the jobs or arrays that it reads.
+    /// Adds a note for each requested job whose output is held back on its worker.
     fn note_held_back(&self, state: &State, is_read: impl Fn(JobId) -> bool) {
         let concerns_reader = |job: &JobId| is_read(*job) || state.task(*job).is_some_and(|(array, _)| is_read(array));
         for job in self.warnings.held_logs().into_iter().filter(concerns_reader) {
@@ -127,6 +126,7 @@ impl Logs {
         if jobs.is_empty() && label.is_empty() && pipeline.is_empty() {
             return Err(error::invalid("jobs", "a job, a label or a pipeline"));
         }
+
         let View { state, .. } = call.view(&self.handle, false).await?;
         let selectors = jobs;
         let mut jobs = Vec::new();
@@ -136,35 +136,30 @@ impl Logs {
                 Found::Archived(found) => named(found.id, Some(found.job.name).filter(|name| !name.is_empty())),
             });
         }
+
         if !pipeline.is_empty() {
-            let pipeline = find::pipeline(&state, &pipeline, call.caller)?;
-            call.check_read(&state, "pipeline", pipeline.id, Some(pipeline.ownership()))?;
-            let of_pipeline = state.pipeline_jobs(pipeline.id, None).chain(state.jobs_before_retry(pipeline));
-            let of_pipeline: Vec<_> = of_pipeline
-                .map(|job| job.id)
-                .filter(|job| state.may_read_job(call.viewer(), *job))
-                .take(MOST_JOBS + 1)
-                .collect();
-            jobs.extend(of_pipeline.into_iter().rev().map(|job| wanted(&state, job)));
+            jobs.extend(readable_pipeline_jobs(&state, call, &pipeline)?);
         }
+
         let mut labelled = (!label.is_empty()).then(|| with_label(label, call.viewer()));
-        jobs.extend(labelled.iter_mut().flat_map(|select| select(&state)));
-        // A job may be named, and be of the pipeline, too.
+        if let Some(select) = &mut labelled {
+            jobs.extend(select(&state));
+        }
+
+        // Selectors, pipeline and label may match the same job.
         let mut known = HashSet::new();
         jobs.retain(|wanted| known.insert(wanted.job));
         if jobs.len() > MOST_JOBS {
             return Err(error::invalid("jobs", "at most 10,000 jobs"));
         }
+
         self.note_held_back(&state, |held| known.contains(&held));
         let to_come = labelled.filter(|_| follow);
-        Ok(self.merge(
-            state,
-            call.viewer(),
-            merge::Request { jobs, follow, to_come, since_ms, tail, attempt, filter, without_job_ends },
-        ))
+        let request = merge::Request { jobs, follow, to_come, since_ms, tail, attempt, filter, without_job_ends };
+        Ok(self.merge(state, call.viewer(), request))
     }
 
-    /// The output of one attempt, as far as it is there.
+    /// The output of one attempt so far.
     ///
     /// # Errors
     /// As [`Logs::subscribe_logs`].
@@ -174,8 +169,8 @@ impl Logs {
         Ok(Output::of(self.events(call, &request, filter).await?, request.from_sequence))
     }
 
-    /// Waits until it is clear that nothing of an attempt's output can be read here, because nodes that have it do not
-    /// answer. Readers of the log itself wait longer, because such a node may come back. Returns what to tell the client.
+    /// Resolves to an error once none of an attempt's output can be read, because its holders are unreachable. This
+    /// fails sooner than a log reader, which keeps waiting for a holder to return.
     #[boxed]
     pub async fn unreached(&self, job: JobId, attempt: u32) -> Status {
         let state = self.handle.view().state;
@@ -183,12 +178,14 @@ impl Logs {
             return std::future::pending().await;
         }
         drop(state);
+
         let source = source::of(&self.hub, LogKey { job, attempt });
         let mut feed = source.feed();
         let is_unreached = |feed: &Feed| {
             let state = self.hub.ledger().state();
             feed.asked_all && feed.file.is_none() && feed.missing.iter().any(|node| state.is_member(*node))
         };
+
         loop {
             if feed.wait_for(is_unreached).await.is_err() {
                 return error::unavailable("the node is stopping");
@@ -202,7 +199,7 @@ impl Logs {
         }
     }
 
-    /// Some entries of an attempt's output.
+    /// Returns a page of an attempt's output.
     ///
     /// # Errors
     /// Bad input, no such job or attempt, no quorum, a log that cannot be read from `from_sequence` on.
@@ -212,9 +209,11 @@ impl Logs {
             limit @ 1..=MOST => limit as usize,
             _ => return Err(error::invalid("limit", "1 to 1,000")),
         };
+
         let GetLogsRequest { job, attempt, from_sequence, .. } = request;
-        let wanted = SubscribeLogsRequest { job, attempt, from_sequence, ..Default::default() };
-        let mut output = self.read(call, wanted, Filter::default()).await?;
+        let request = SubscribeLogsRequest { job, attempt, from_sequence, ..Default::default() };
+        let mut output = self.read(call, request, Filter::default()).await?;
+
         let mut page = GetLogsResponse::default();
         let mut bytes = 0;
         loop {
@@ -223,15 +222,17 @@ impl Logs {
                 Ok(Some(batch)) => batch,
                 Ok(None) => return Ok(page),
                 Err(status) if page.entries.is_empty() => return Err(status),
-                // The next request says why there is no more.
+                // Return the partial page. The next request reports the error.
                 Err(_) => return Ok(GetLogsResponse { next_sequence: output.position(), ..page }),
             };
+
             for (at_ms, entry) in log_entries::timed(&batch) {
                 bytes += entry.data.len();
                 if page.entries.len() == limit || (bytes > PAGE && !page.entries.is_empty()) {
                     page.next_sequence = entry.sequence;
                     return Ok(page);
                 }
+
                 let lost = entry.lost();
                 let data = if entry.kind == GAP { Bytes::new() } else { batch.data.slice_ref(entry.data) };
                 page.entries.push(LogEntry { sequence: entry.sequence, at_ms, kind: entry.kind, data, lost });
@@ -240,7 +241,18 @@ impl Logs {
     }
 }
 
-/// A job with the name of its lines.
+/// The jobs of a pipeline that the caller may read, oldest first. Stops just above the limit of merged jobs.
+fn readable_pipeline_jobs(state: &State, call: Call, selector: &str) -> Result<Vec<NamedJob>, Status> {
+    let pipeline = find::pipeline(state, selector, call.caller)?;
+    call.check_read(state, "pipeline", pipeline.id, Some(pipeline.ownership()))?;
+
+    let jobs = state.pipeline_jobs(pipeline.id, None).chain(state.jobs_before_retry(pipeline));
+    let readable = jobs.map(|job| job.id).filter(|job| state.may_read_job(call.viewer(), *job));
+    let newest: Vec<_> = readable.take(MOST_JOBS + 1).collect();
+    Ok(newest.into_iter().rev().map(|job| wanted(state, job)).collect())
+}
+
+/// Pairs a job with the name that prefixes its lines in a merged log.
 fn wanted(state: &State, job: JobId) -> NamedJob {
     named(job, state.spec(job).and_then(|spec| spec.name))
 }
@@ -249,7 +261,7 @@ fn named(job: JobId, name: Option<String>) -> NamedJob {
     NamedJob { job, name: name.unwrap_or_else(|| job.to_string()) }
 }
 
-/// Finds the newest jobs with a label that the viewer may read, oldest first.
+/// Selects the readable jobs with a label, oldest first. Each call returns the jobs submitted since the previous call.
 fn with_label(label: String, viewer: Viewer) -> Selection {
     let mut seen = None;
     Box::new(move |state| {
@@ -259,6 +271,7 @@ fn with_label(label: String, viewer: Viewer) -> Selection {
             let found = state.spec(job.id).and_then(|spec| spec.labels.get(name).cloned());
             found.is_some_and(|found| value.is_none_or(|value| value == found)) && state.may_read_job(viewer, job.id)
         };
+
         let new = state.jobs_newest_first(None).take_while(|job| Some(job.id) != before);
         let newest = new.take(MOST_LOOKED_AT).filter(has_label).take(MOST_JOBS);
         let newest: Vec<_> = newest.map(|job| wanted(state, job.id)).collect();
@@ -267,11 +280,12 @@ fn with_label(label: String, viewer: Viewer) -> Selection {
 }
 
 /// Checks that the requested attempt exists. A client that follows the log may also ask for the attempt after the
-/// newest one, even if the job has ended: that is how it goes on after the end of the newest attempt.
+/// newest one, even if the job has ended: the client resumes that way after it has read the newest attempt to its end.
 fn exists(job: JobId, newest: u32, request: &SubscribeLogsRequest) -> Result<(), Status> {
     if request.attempt <= newest + u32::from(request.follow) {
         return Ok(());
     }
+
     let newest = match newest {
         0 => "it has not been started".to_owned(),
         newest => format!("its newest is {newest}"),

@@ -1,5 +1,5 @@
-//! `MetricsService`: the metrics of all nodes. Any node can be asked. It asks the others for what they have, and names
-//! those that do not answer.
+//! `MetricsService`: the metrics of all nodes. The node that gets a request queries the other members, and reports
+//! which of them did not answer.
 
 use std::{sync::Arc, time::Duration};
 
@@ -34,7 +34,6 @@ use crate::{
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time between two messages of a stream.
 const DEFAULT_INTERVAL_MS: u64 = 10_000;
-/// The shortest such time.
 const MIN_INTERVAL_MS: u64 = 1_000;
 
 /// Answers questions about the metrics of all nodes.
@@ -64,7 +63,7 @@ impl Metrics {
         self.own.text().await
     }
 
-    /// Sends the newest values of chosen metrics until the client is gone.
+    /// Streams the current values of the requested metrics until the client disconnects.
     ///
     /// # Errors
     /// An unknown metric, or too short an interval.
@@ -79,15 +78,16 @@ impl Metrics {
         if every < MIN_INTERVAL_MS {
             return Err(error::invalid("interval", "at least one second"));
         }
+
         let (answers, receiver) = mpsc::channel(1);
         let this = self.clone();
         let stop = self.background.stop().clone();
         self.background.spawn(async move {
-            let mut every = interval(Duration::from_millis(every));
-            every.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            let mut ticker = interval(Duration::from_millis(every));
+            ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
             let sending = async {
                 loop {
-                    every.tick().await;
+                    ticker.tick().await;
                     if answers.send(this.current(&request).await).await.is_err() {
                         return;
                     }
@@ -108,13 +108,14 @@ impl Metrics {
             let request = request.clone();
             async move { Ok(peer.current_metrics(request).await?.into_inner()) }
         };
+
         let (answers, silent_nodes) = self.ask_others(self.handle.deadline(PEER_TIMEOUT), ask).await;
         let mut values = self.own.values(&find(request)?).await;
         values.extend(answers.into_iter().flat_map(|answer| answer.values));
         Ok(StreamMetricsResponse { at_ms: unix_ms(), values, silent_nodes })
     }
 
-    /// One value for a span of time and all nodes.
+    /// Aggregates a metric over a time range and all nodes.
     ///
     /// # Errors
     /// Bad input.
@@ -126,13 +127,14 @@ impl Metrics {
     ) -> Result<GetAggregatedMetricsResponse, Status> {
         let query = Query::whole(request.query, unix_ms())?;
         let (parts, silent_nodes) = self.parts(&query, call.by).await;
+
         let items = combine(&query, parts).into_iter();
         let items =
             items.map(|(labels, values)| AggregatedMetric { labels, value: values.into_iter().next().flatten() });
         Ok(GetAggregatedMetricsResponse { items: items.collect(), silent_nodes })
     }
 
-    /// One value for each step of a span of time.
+    /// Aggregates a metric over all nodes, for each step of a time range.
     ///
     /// # Errors
     /// Bad input.
@@ -144,6 +146,7 @@ impl Metrics {
     ) -> Result<GetTimeSeriesMetricsResponse, Status> {
         let query = Query::with_steps(request.query, request.step_ms, unix_ms())?;
         let (parts, silent_nodes) = self.parts(&query, call.by).await;
+
         let items = combine(&query, parts).into_iter().map(|(labels, values)| {
             let points = values.into_iter().zip(0..);
             let point = |(value, step)| MetricPoint { at_ms: query.since_ms + step * query.step_ms, value };
@@ -152,20 +155,21 @@ impl Metrics {
         Ok(GetTimeSeriesMetricsResponse { items: items.collect(), silent_nodes })
     }
 
-    /// The parts of all nodes, and the nodes that did not answer.
+    /// The partial aggregates of all nodes, and the nodes that did not answer.
     async fn parts(&self, query: &Query, by: Instant) -> (Vec<MetricPart>, Vec<NodeId>) {
         let request = query.to_proto();
         let ask = |mut peer: Peer| {
             let request = request.clone();
             async move { Ok(peer.metric_parts(request).await?.into_inner()) }
         };
+
         let (answers, silent) = self.ask_others(by.min(self.handle.deadline(PEER_TIMEOUT)), ask).await;
         let mut parts = self.own.parts(query);
         parts.extend(answers.into_iter().flat_map(|answer: MetricPartsResponse| answer.parts));
         (parts, silent)
     }
 
-    /// Asks all other members at the same time.
+    /// Queries all other members concurrently. Returns their answers, and the members that did not answer.
     async fn ask_others<T, F>(&self, by: Instant, ask: impl Fn(Peer) -> F) -> (Vec<T>, Vec<NodeId>)
     where
         F: Future<Output = Result<T, Status>>,
@@ -175,6 +179,7 @@ impl Metrics {
             let members = state.members().filter(|member| member.removed_at.is_none() && member.id != me);
             members.map(|member| member.id).collect::<Vec<_>>()
         });
+
         let asked = members.into_iter().map(|node| {
             let peer = self.dialer.channel(node).map(PeerServiceClient::new);
             let answer = peer.map(|peer| timeout_at(by, ask(peer.max_decoding_message_size(MAX_MESSAGE))));
@@ -189,6 +194,7 @@ impl Metrics {
                 })
             }
         });
+
         let mut answers = Vec::new();
         let mut silent = Vec::new();
         for answer in join_all(asked).await {
@@ -206,7 +212,7 @@ type Peer = PeerServiceClient<Channel>;
 /// The metrics that a request names.
 ///
 /// # Errors
-/// One of them does not exist.
+/// An unknown metric.
 pub fn find(request: &StreamMetricsRequest) -> Result<Vec<&'static Metric>, Status> {
     request.metrics.iter().map(|name| query::find(name, "metrics")).collect()
 }

@@ -1,11 +1,11 @@
-//! What a node does for its callers: a struct for each service, with a function for each request.
+//! The request handlers: a struct for each service, with a method for each request.
 //!
 //! A handler gets a [`Call`] and a message. It reads the state or proposes a command, and returns a message or a stream
-//! of messages. Handlers know nothing of HTTP or gRPC: [`crate::grpc`] and `hodei-http` call them, after [`crate::ports`] has checked
-//! that the caller may make the request.
+//! of messages. Handlers know nothing of HTTP or gRPC: [`crate::grpc`] and `hodei-http` call them, after
+//! [`crate::ports`] has authorized the request.
 //!
-//! The services do not use each other. What several of them need is in [`call`], [`find`], [`privacy`], [`submit`], [`explain`]
-//! and [`log_census`].
+//! The services do not use each other. Shared code is in [`call`], [`find`], [`paging`], [`privacy`], [`submit`],
+//! [`explain`] and [`log_census`].
 //!
 //! A handler that the HTTP API calls is `#[boxed]`. Otherwise that crate would compile its body a second time.
 
@@ -25,6 +25,7 @@ pub mod log_census;
 pub mod logs;
 pub mod metrics;
 pub mod notes;
+mod paging;
 pub mod peer;
 pub mod pipelines;
 mod privacy;
@@ -46,7 +47,7 @@ use tonic::Status;
 
 pub use self::call::{Call, Rights};
 
-/// The messages that answer a request, one after the other. An error is the last of them.
+/// A stream of responses. An error ends it.
 pub type Answers<T> = mpsc::Receiver<Result<T, Status>>;
 
 pub struct Services {
@@ -68,6 +69,5 @@ pub struct Services {
     pub secrets_keys: secrets_key::SecretsKeys,
     pub terminals: terminals::Terminals,
     pub templates: templates::Templates,
-    /// Calls of agents, and the workers themselves.
     pub workers: workers::Workers,
 }

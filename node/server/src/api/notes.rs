@@ -1,18 +1,18 @@
-//! Notes for the caller, such as whose job a name means. They travel in headers, so every answer can have them.
+//! Notes for the caller, such as whose job a name has selected. They travel in headers, so any response can carry them.
 
 use std::cell::RefCell;
 
 use hodei_client::net::NOTE_KEY;
 use http::{HeaderValue, Response};
 
-/// The most notes in one answer, whose headers are limited in size.
+/// Keeps a response's headers within their size limit.
 const MAX_NOTES: usize = 4;
 
 tokio::task_local! {
     static NOTES: RefCell<Vec<HeaderValue>>;
 }
 
-/// Adds a note in ASCII to the answer to the present request.
+/// Adds an ASCII note to the response to the current request.
 pub fn add(note: &str) {
     let Ok(note) = HeaderValue::from_str(note) else { return };
     // The leader's loops call handlers outside of any request.
@@ -24,10 +24,10 @@ pub fn add(note: &str) {
     });
 }
 
-/// Awaits an answer, and gives it the notes of its handler.
+/// Runs a handler, and adds its notes to the response's headers.
 ///
 /// # Errors
-/// That of `answering`.
+/// The handler's error.
 pub async fn attach<B, E>(answering: impl Future<Output = Result<Response<B>, E>>) -> Result<Response<B>, E> {
     let noting = async {
         let mut response = answering.await?;

@@ -52,14 +52,14 @@ pub struct Peer {
     inspector: Inspector,
 }
 
-/// What [`Peer`] needs for the calls that are about jobs.
+/// The components that serve job-related calls.
 #[derive(Clone)]
 pub struct JobParts {
     pub hub: Hub,
     pub bundles: Bundles,
     pub census: LogCensus,
     pub flusher: Flusher,
-    /// Takes heartbeats if this node leads.
+    /// Receives heartbeats while this node leads.
     pub leader: LeaderClient,
     pub explainer: Explainer,
     pub terminals: Terminals,
@@ -67,7 +67,7 @@ pub struct JobParts {
 }
 
 impl Peer {
-    /// `inbox` takes each `Hello` that should change the state.
+    /// `inbox` receives each `Hello` that should change the state.
     #[must_use]
     pub fn new(
         myself: Arc<LocalNode>,
@@ -84,7 +84,7 @@ impl Peer {
     /// Passes the heartbeats of the calling gateway's workers to the leader's loop, and its answers back.
     ///
     /// # Errors
-    /// The caller is no node, or this node does not lead.
+    /// The caller is not a node, or this node does not lead.
     pub async fn liveness(
         &self,
         call: Call,
@@ -119,7 +119,7 @@ impl Peer {
         self.jobs.explainer.answer_peer(request.unwrap_or_default(), Some(owner), call.by).await
     }
 
-    /// Tells another node what the whole queue waits for.
+    /// Returns the queue status to a follower.
     ///
     /// # Errors
     /// This node does not lead.
@@ -127,7 +127,7 @@ impl Peer {
         self.jobs.explainer.queue_for_peer(call.by).await
     }
 
-    /// Tells another node why jobs wait.
+    /// Returns the wait reasons of jobs to a follower.
     ///
     /// # Errors
     /// This node does not lead.
@@ -155,7 +155,7 @@ impl Peer {
         bulk::serve(&self.jobs.hub, request).await
     }
 
-    /// Tells how much this node has of some logs.
+    /// Reports the length of this node's copy of each log.
     ///
     /// # Errors
     /// Bad input.
@@ -163,7 +163,7 @@ impl Peer {
         self.jobs.census.measure_here(request).await
     }
 
-    /// Tells which logs a worker has yet to deliver.
+    /// Reports which logs a worker has yet to deliver.
     ///
     /// # Errors
     /// The worker is not connected to this node.
@@ -187,7 +187,7 @@ impl Peer {
         self.jobs.flusher.flush_here(request, call.by).await
     }
 
-    /// Runs a command inside a job of this node's agents.
+    /// Opens a terminal in a job whose agent is connected to this node.
     ///
     /// # Errors
     /// The worker is not connected to this node.
@@ -199,7 +199,7 @@ impl Peer {
         self.jobs.terminals.open_for_peer(inputs).await
     }
 
-    /// Keeps second copies of the calling node's logs.
+    /// Stores second copies of the calling node's logs.
     ///
     /// # Errors
     /// None.
@@ -211,10 +211,10 @@ impl Peer {
         Ok(receive::serve(&self.jobs.hub, requests))
     }
 
-    /// Keeps a copy of a large bundle.
+    /// Stores a copy of a large bundle.
     ///
     /// # Errors
-    /// None but in the last answer.
+    /// Errors are reported on the response stream.
     pub async fn copy_bundle(
         &self,
         _: Call,
@@ -223,7 +223,7 @@ impl Peer {
         Ok(self.jobs.bundles.keep(requests))
     }
 
-    /// Keeps copies of small bundles.
+    /// Stores copies of small bundles.
     ///
     /// # Errors
     /// Bad input, no disk space.
@@ -256,7 +256,7 @@ impl Peer {
         Ok(StreamMetricsResponse { at_ms: unix_ms(), values, silent_nodes: Vec::new() })
     }
 
-    /// What this node's samples add to a time series.
+    /// This node's partial aggregates for a time series.
     ///
     /// # Errors
     /// Bad input.
@@ -269,7 +269,7 @@ impl Peer {
         Ok(MetricPartsResponse { parts: self.metrics.parts(&query) })
     }
 
-    /// Asks the engine of a provider on this node's machine.
+    /// Probes a provider's engine on this node's machine.
     ///
     /// # Errors
     /// No quorum.
@@ -282,7 +282,7 @@ impl Peer {
         Ok(self.inspector.ask(&view.state, &request.name).await.unwrap_or_default())
     }
 
-    /// Notes the calling member's address, and answers with the addresses of all members.
+    /// Records the calling member's address, and answers with the addresses of all members.
     ///
     /// # Errors
     /// The caller belongs to another cluster, or uses another node's id.
@@ -297,12 +297,14 @@ impl Peer {
         if caller != Caller::Node(hello.node_id) {
             return Err(error::not_allowed(format!("{caller} claims to be node {}", hello.node_id)));
         }
+
         let node = hello.node_id;
         let view = self.handle.view();
-        // Another process with this node's identity asks who is here: that says nothing about where this node is.
+        // A second process with this node's identity must not overwrite this node's address.
         if node != self.myself.node {
             self.note(&view.state, hello);
         }
+
         let status = self.handle.status();
         let (members, start_counters) = self.members(&view.state, node);
         let own = self.myself.own.upgraded();
@@ -322,12 +324,13 @@ impl Peer {
         })
     }
 
-    /// Notes what another member says of itself.
+    /// Records another member's address, version and warnings.
     fn note(&self, state: &State, hello: HelloRequest) {
         self.peers.learn(hello.node_id, &hello.address, hello.start_counter);
         let upgraded = hello::upgraded(hello.speaks_level, hello.finalize_in_ms);
         self.peers.saw(hello.node_id, hello.applied_index, &hello.version, upgraded);
         self.peers.warnings.heard_node(hello.node_id, hello.warnings);
+
         let hello = NodeHello {
             node: hello.node_id,
             address: hello.address,
@@ -336,22 +339,24 @@ impl Peer {
             feature_level: hello.feature_level,
         };
         if hello::is_news(state, &hello) {
-            // If the inbox is full, the next `Hello` tells the same again.
+            // If the inbox is full, the next `Hello` repeats the information.
             let _ = self.inbox.try_send(hello);
         }
     }
 
-    /// The addresses of all members, and the start counters with which they told them. The caller's own are those in the
-    /// state, which are the same for all nodes: they decide between two processes with one identity.
+    /// The address and start counter of each member. The caller's entry comes from the state, so that all nodes give
+    /// the same answer when two processes claim one identity.
     fn members(&self, state: &State, caller: NodeId) -> (BTreeMap<u64, String>, BTreeMap<u64, u64>) {
         let me = self.myself.node;
-        let said = self.myself.own.said();
-        let mut members = BTreeMap::from([(me, said.address)]);
-        let mut counters = BTreeMap::from([(me, said.start_counter)]);
+        let own = self.myself.own.said();
+        let mut members = BTreeMap::from([(me, own.address)]);
+        let mut counters = BTreeMap::from([(me, own.start_counter)]);
+
         for (node, address, counter) in self.peers.book().borrow().entries() {
             members.insert(node, address.to_owned());
             counters.insert(node, counter);
         }
+
         if let Some(member) = state.member(caller).filter(|_| caller != me) {
             members.insert(caller, member.address.clone());
             counters.insert(caller, member.start_counter);

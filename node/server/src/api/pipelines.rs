@@ -28,13 +28,11 @@ use hodei_state::{
 use tonic::Status;
 
 pub use self::run::Stored;
-use super::{Call, files::Files, find, submit::submit};
+use super::{Call, files::Files, find, paging, submit::submit};
 use crate::{audit, definitions::image, describe, error, size};
 
-/// The most jobs of a pipeline whose dependencies are shown.
+/// A pipeline with more jobs is shown without dependencies, because its graph would be unreadable.
 const MAX_GRAPH: u32 = 1_000;
-const DEFAULT_LIMIT: usize = 100;
-const MAX_LIMIT: u32 = 1_000;
 
 #[derive(Clone)]
 pub struct Pipelines {
@@ -48,10 +46,10 @@ impl Pipelines {
         Self { handle: files.handle.clone(), files }
     }
 
-    /// Creates a pipeline without jobs. The client has made the id, so a repeated request creates nothing new.
+    /// Creates a pipeline without jobs. The client chooses the id, so the request is idempotent.
     ///
     /// # Errors
-    /// Bad input, a refusal of the state, no quorum.
+    /// Bad input, a refused command, no quorum.
     #[boxed]
     pub async fn create_pipeline(
         &self,
@@ -73,13 +71,14 @@ impl Pipelines {
     /// Bad input, no such pipeline, no quorum.
     #[boxed]
     pub async fn get_pipeline(&self, call: Call, request: GetPipelineRequest) -> Result<GetPipelineResponse, Status> {
-        let limit = limit(request.limit)?;
-        let before = before(&request.page_token)?;
+        let limit = paging::parse_limit(request.limit)?;
+        let before = paging::parse_log_position(&request.page_token)?;
         let View { state, position } = call.view(&self.handle, false).await?;
         let pipeline = find::pipeline(&state, &request.pipeline, call.caller)?;
+
         let token = |job: &&Job| format!("{}.{}", job.submitted_index, job.submitted_offset);
         let rows = state.pipeline_jobs(pipeline.id, before);
-        // A graph of more jobs could not be read. Who wants one job asks for the numbers.
+        // A client that requests a single job only wants the pipeline's counters.
         let is_wanted = pipeline.jobs.all <= MAX_GRAPH && limit > 1;
         let graph = if is_wanted { run::graph(&self.handle, &state, pipeline).await? } else { BTreeMap::new() };
         let describe = |job: &&Job| {
@@ -87,14 +86,18 @@ impl Pipelines {
             call.filter(&state, PipelineJob { depends_on, ..pipelines::job(&state, job) })
         };
         let (jobs, next_page_token) = size::page(rows, limit, describe, token);
+
         let mut shown = pipelines::pipeline(&state, pipeline);
         if pipeline.has_ended() {
             state.pipeline_result(pipeline).name().clone_into(&mut shown.result);
         }
         if let Ok(Some(mut source)) = run::source(&self.handle, &state, pipeline.id).await {
             shown.schedule = source.env.remove(hodei_state::schedule::NAME_VARIABLE).unwrap_or_default();
-            (shown.params, shown.template, shown.bundles) = (source.params, source.template, source.bundles);
+            shown.params = source.params;
+            shown.template = source.template;
+            shown.bundles = source.bundles;
         }
+
         Ok(GetPipelineResponse {
             pipeline: Some(call.filter(&state, shown)),
             jobs,
@@ -126,11 +129,13 @@ impl Pipelines {
         let View { state, position } = call.view(&self.handle, false).await?;
         let found = find::pipeline(&state, &request.pipeline, call.caller)?;
         let pipeline = found.id;
+
         let answer = |position, had_ended| CancelPipelineResponse { id: pipeline.to_string(), position, had_ended };
         let has_ended = |found: &Pipeline| found.is_complete() && found.state != PipelineState::Cancelled;
         if has_ended(found) {
             return Ok(answer(Some(describe::position(position)), true));
         }
+
         let mut begun = false;
         loop {
             // Each command cancels a part of the jobs, until nothing is left to do.
@@ -139,7 +144,7 @@ impl Pipelines {
             match call.commit(&self.handle, command).await {
                 Ok((Outcome::Unchanged, position)) => {
                     if !begun {
-                        // It may have ended in the meantime.
+                        // The pipeline may have ended since the read above.
                         self.handle.wait_applied(position.index, call.by).await.map_err(error::read)?;
                     }
                     let had_ended =
@@ -153,24 +158,21 @@ impl Pipelines {
         }
     }
 
-    /// Submits a job that belongs to a pipeline or is held, or a plain one. A repeated request submits nothing new.
+    /// Submits a job, optionally held or as part of a pipeline. The request is idempotent.
     ///
     /// # Errors
-    /// Bad input, no such pipeline, a refusal of the state, no quorum.
+    /// Bad input, no such pipeline, a refused command, no quorum.
     #[boxed]
     pub async fn submit_job(&self, call: Call, mut request: SubmitJobRequest) -> Result<QueueJobResponse, Status> {
         Box::pin(self.files.reuse_uploads_of_job(call, request.job.as_mut())).await?;
-        let pipeline = match request.pipeline.as_str() {
-            "" => None,
-            named => Some(pipeline_of(&self.handle, call, named).await?),
-        };
+        let pipeline = pipeline_of(&self.handle, call, &request.pipeline).await?;
         submit(&self.handle, call, submissions::submission(request, pipeline)?).await
     }
 
     /// [`Pipelines::submit_job`] with the paths and contents of small files, which become the job's last upload.
     ///
     /// # Errors
-    /// As that function, and as an upload.
+    /// As [`Pipelines::submit_job`], or the files cannot be stored.
     #[boxed]
     pub async fn submit_job_with_files(
         &self,
@@ -178,10 +180,7 @@ impl Pipelines {
         mut request: SubmitJobRequest,
         files: Vec<(String, Vec<u8>)>,
     ) -> Result<QueueJobResponse, Status> {
-        let pipeline = match request.pipeline.as_str() {
-            "" => None,
-            named => Some(pipeline_of(&self.handle, call, named).await?),
-        };
+        let pipeline = pipeline_of(&self.handle, call, &request.pipeline).await?;
         let packed = self.files.add_small_files(call, request.job.get_or_insert_default(), files).await?;
         self.files.submit_with_bundle(call, submissions::submission(request, pipeline)?, packed).await
     }
@@ -210,15 +209,19 @@ impl Pipelines {
             && let Some(old) = state.job(job).and_then(|job| state.submission(job))
         {
             call.check_read_job(&state, job)?;
-            // `apply` accepts an unchanged body from others, which would confirm a guess of the values.
+            // `apply` lets other users resend an unchanged body, so they could test guesses of captured values.
             state.check_env(call.caller, job).map_err(|refusal| error::refusal(&refusal))?;
             submissions::check_kept(spec, old)?;
         }
+
         let start = pipelines::start(request, job)?;
         if start.again {
             check_retry(&state, start.request, job)?;
         }
-        start.spec.iter().try_for_each(|spec| image::check_job(&state, spec))?;
+        if let Some(spec) = &start.spec {
+            image::check_job(&state, spec)?;
+        }
+
         match call.commit(&self.handle, Command::StartJob(Box::new(start))).await? {
             (Outcome::Submitted { job, .. }, position) => {
                 restored::note_delay(&state, &[job]);
@@ -231,33 +234,21 @@ impl Pipelines {
     }
 }
 
-/// The pipeline that a submission names. A full id is not looked up here: the pipeline of a repeated submission may be gone.
+/// Resolves a submission's pipeline, if it names one. A full id is not looked up, because the pipeline may be gone by
+/// the time a submission is retried.
 ///
 /// # Errors
 /// No such pipeline, no quorum.
-pub async fn pipeline_of(handle: &Handle, call: Call, named: &str) -> Result<PipelineId, Status> {
-    if let Ok(id) = named.parse() {
-        return Ok(id);
-    }
-    let View { state, .. } = call.view(handle, false).await?;
-    find::pipeline(&state, named, call.caller).map(|pipeline| pipeline.id)
-}
-
-fn limit(limit: u32) -> Result<usize, Status> {
-    match limit {
-        0 => Ok(DEFAULT_LIMIT),
-        1..=MAX_LIMIT => Ok(limit as usize),
-        _ => Err(error::invalid("limit", "at most 1,000")),
-    }
-}
-
-/// The position in a page token.
-fn before(token: &str) -> Result<Option<(u64, u32)>, Status> {
-    if token.is_empty() {
+pub async fn pipeline_of(handle: &Handle, call: Call, selector: &str) -> Result<Option<PipelineId>, Status> {
+    if selector.is_empty() {
         return Ok(None);
     }
-    let position = token.split_once('.').and_then(|(index, offset)| Some((index.parse().ok()?, offset.parse().ok()?)));
-    position.map(Some).ok_or_else(|| error::invalid("page_token", "a token from a previous response"))
+    if let Ok(id) = selector.parse() {
+        return Ok(Some(id));
+    }
+
+    let View { state, .. } = call.view(handle, false).await?;
+    Ok(Some(find::pipeline(&state, selector, call.caller)?.id))
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
-//! The filter of private rights: what a caller sees of an object that it does not share ([`State::may_read`]).
+//! Enforces private rights: redacts objects whose content the caller may not read ([`State::may_read`]).
 //!
-//! Each read declares what it [shows](crate::operations::Shows). The handler of a summary passes its answer through
-//! [`Call::filter`]. The handler of content calls [`Call::check_read`] first. A [`Redact`] lists the fields that stay, so a new
-//! field of a job, a pipeline or a schedule is private until it is listed.
+//! Each read operation declares what it [shows](crate::operations::Shows). A handler that returns a summary passes it
+//! through [`Call::filter`]. A handler that returns content calls [`Call::check_read`] first. [`Redact`] uses
+//! allowlists, so a new field of a job, a pipeline or a schedule is private until it is listed.
 
 use std::{fmt::Display, mem::take};
 
@@ -22,7 +22,7 @@ use super::Call;
 use crate::{audit, error};
 
 impl Call {
-    /// An answer without what the caller may not read.
+    /// Redacts the parts of a response that the caller may not read.
     #[must_use]
     pub fn filter<T: Redact>(self, state: &State, mut answer: T) -> T {
         if !state.may_read_all(self.viewer()) {
@@ -72,6 +72,7 @@ impl Call {
         if digests.is_empty() {
             return Ok(digests);
         }
+
         let state = self.view(handle, false).await?.state;
         let private = move || digests.into_iter().filter(|digest| !state.may_use_bundle(viewer, digest)).collect();
         spawn_blocking(private).await.map_err(error::internal)
@@ -80,18 +81,22 @@ impl Call {
     /// Checks that the caller may give these uploads to a job.
     ///
     /// # Errors
-    /// The caller only knows the digest of one; no quorum.
+    /// The caller has no access to one of the bundles; no quorum.
     pub async fn check_uploads(self, handle: &Handle, digests: Vec<Digest>) -> Result<(), Status> {
-        self.private_bundles(handle, digests).await?.first().map_or(Ok(()), |digest| {
-            Err(error::invalid("bundles", format!("a bundle that you have uploaded, unlike {}", hex(digest))))
-        })
+        if let Some(digest) = self.private_bundles(handle, digests).await?.first() {
+            return Err(error::invalid("bundles", format!("a bundle that you have uploaded, unlike {}", hex(digest))));
+        }
+        Ok(())
     }
 }
 
-/// Whom a described job belongs to. The archive has no more than this, and a job in the state may have taken its id.
+/// Derives a job's ownership from its message, which is all that the archive stores. The state is used only if it has
+/// the same owner, because another user's job may have reused the id.
 pub fn ownership(state: &State, job: &v1::Job) -> Option<Ownership> {
-    let by = job.submitted_by.as_ref()?;
-    let owner = if by.role() == v1::Role::Admin { Caller::Admin } else { Caller::User }(by.id.parse().ok()?);
+    let submitter = job.submitted_by.as_ref()?;
+    let user = submitter.id.parse().ok()?;
+    let owner = if submitter.role() == v1::Role::Admin { Caller::Admin(user) } else { Caller::User(user) };
+
     let kept = job.id.parse().ok().and_then(|id| state.job_ownership(id)).filter(|kept| kept.owner == owner);
     let team = job.spec.as_ref().map(|spec| spec.team.clone()).filter(|team| !team.is_empty());
     Some(Ownership { owner, team, since: kept.map_or(Millis(job.submitted_at_ms.unsigned_abs()), |kept| kept.since) })
@@ -103,7 +108,7 @@ pub fn may_take(state: &State, job: &v1::Job, upstream: &v1::Job) -> bool {
         || ownership(state, job).is_some_and(|it| state.may_read(it.owner.into(), || ownership(state, upstream)))
 }
 
-/// Whether the viewer may read what is said about a `schedule` or a `template`. What is said about other nouns is public.
+/// Whether the viewer may read warnings about an object. Only those about a `schedule` or a `template` can be private.
 pub fn may_read_about(state: &State, viewer: Viewer, noun: &str, name: &str) -> bool {
     match noun {
         "schedule" => state.may_read(viewer, || Some(state.schedule(name)?.ownership())),
@@ -122,7 +127,7 @@ pub trait Redact {
     fn redact(&mut self, state: &State, viewer: Viewer);
 }
 
-/// Resets all fields of a message but these.
+/// Resets all fields of a message except the listed ones.
 macro_rules! keep {
     ($message:expr, $type:ident { $($field:ident),+ $(,)? }) => {{
         let message: &mut v1::$type = $message;
@@ -132,18 +137,24 @@ macro_rules! keep {
 
 impl<T: Redact> Redact for Option<T> {
     fn redact(&mut self, state: &State, viewer: Viewer) {
-        self.iter_mut().for_each(|item| item.redact(state, viewer));
+        if let Some(item) = self {
+            item.redact(state, viewer);
+        }
     }
 }
 
 impl<T: Redact> Redact for Vec<T> {
     fn redact(&mut self, state: &State, viewer: Viewer) {
-        self.iter_mut().for_each(|item| item.redact(state, viewer));
+        for item in self {
+            item.redact(state, viewer);
+        }
     }
 }
 
 fn hide_message(reason: &mut Option<v1::Reason>) {
-    reason.iter_mut().for_each(|reason| reason.message.clear());
+    if let Some(reason) = reason {
+        reason.message.clear();
+    }
 }
 
 impl Redact for v1::Job {
@@ -151,6 +162,7 @@ impl Redact for v1::Job {
         if state.may_read(viewer, || ownership(state, self)) {
             return;
         }
+
         #[rustfmt::skip]
         keep!(self, Job {
             id, name, state, reason, attempt, exit_code, worker_id, submitted_at_ms, started_at_ms, finished_at_ms, spec,
@@ -164,23 +176,29 @@ impl Redact for v1::Job {
                 start_within_ms, machines, charged_team, exclusive,
             });
         }
+
         hide_message(&mut self.reason);
         for attempt in &mut self.attempts {
             hide_message(&mut attempt.reason);
             attempt.log = None;
         }
-        self.cancel.iter_mut().for_each(|cancel| cancel.reason.clear());
-        self.task.iter_mut().for_each(|task| task.entry = None);
+        if let Some(cancel) = &mut self.cancel {
+            cancel.reason.clear();
+        }
+        if let Some(task) = &mut self.task {
+            task.entry = None;
+        }
         self.redacted = true;
     }
 }
 
-/// The tasks of an array, with whom the array belongs to.
+/// A page of tasks, and the ownership of their array.
 impl Redact for (v1::ListTasksResponse, Option<Ownership>) {
     fn redact(&mut self, state: &State, viewer: Viewer) {
         if state.may_read(viewer, || self.1.clone()) {
             return;
         }
+
         for task in &mut self.0.tasks {
             #[rustfmt::skip]
             keep!(task, Task {
@@ -188,7 +206,9 @@ impl Redact for (v1::ListTasksResponse, Option<Ownership>) {
                 cancel_requested, held,
             });
             hide_message(&mut task.reason);
-            task.last_attempt.iter_mut().for_each(|attempt| hide_message(&mut attempt.reason));
+            if let Some(attempt) = &mut task.last_attempt {
+                hide_message(&mut attempt.reason);
+            }
         }
     }
 }
@@ -199,6 +219,7 @@ impl Redact for v1::Pipeline {
         if state.may_read(viewer, || Some(state.pipeline(self.id.parse().ok()?)?.ownership())) {
             return;
         }
+
         #[rustfmt::skip]
         keep!(self, Pipeline {
             id, name, state, created_by, team, created_at_ms, updated_at_ms, started_at_ms, ended_at_ms, jobs, jobs_ended,
@@ -239,11 +260,13 @@ impl Redact for v1::GetSchedulingDecisionResponse {
         if self.job_id.is_empty() || may_read_job(state, viewer, &self.job_id) {
             return;
         }
+
         #[rustfmt::skip]
         keep!(self, GetSchedulingDecisionResponse {
             position, job_id, standing, attempt, state, reason, ended_at_ms, ahead, blocker, backoff_until_ms, chosen_worker_id,
             start, start_at_ms, heard, open,
         });
+
         hide_message(&mut self.reason);
         if let Some(attempt) = &mut self.attempt {
             hide_message(&mut attempt.reason);
@@ -264,7 +287,9 @@ impl Redact for v1::GetQueueStatusResponse {
 /// An engine's messages may name the image of any user's job.
 impl Redact for v1::Provider {
     fn redact(&mut self, _: &State, _: Viewer) {
-        self.trouble.iter_mut().for_each(|trouble| trouble.message.clear());
+        if let Some(error) = &mut self.trouble {
+            error.message.clear();
+        }
     }
 }
 

@@ -38,16 +38,15 @@ pub struct Providers {
 }
 
 impl Providers {
-    /// `handle` reads and changes the state. `inspector` asks engines.
     #[must_use]
     pub fn new(handle: Handle, inspector: Inspector) -> Self {
         Self { handle, inspector }
     }
 
-    /// Adds a provider, or replaces its settings. Then it asks the engine: if that fails, the provider has trouble from the start.
+    /// Adds a provider or replaces its settings, then probes its engine. A failed probe becomes the provider's error.
     ///
     /// # Errors
-    /// Bad input, a refusal of the state, no quorum.
+    /// Bad input, a refused command, no quorum.
     #[boxed]
     pub async fn register_provider(
         &self,
@@ -57,25 +56,28 @@ impl Providers {
         let put = providers::put_provider(self.complete(request)?);
         let name = put.name.clone();
         let (_, position) = call.commit(&self.handle, Command::PutProvider(Box::new(put))).await?;
+
         let is_applied = self.handle.wait_applied(position.index, call.by).await.is_ok();
-        let mut response = if is_applied { self.inspector.inspect(&name).await } else { None }.unwrap_or_default();
+        let probed = if is_applied { self.inspector.inspect(&name).await } else { None };
+        let mut response = probed.unwrap_or_default();
         response.position.get_or_insert(position);
         Ok(response)
     }
 
-    /// Checks the kind and the names of the settings. An engine on a machine of the cluster is on this node's unless the request
-    /// says otherwise.
+    /// Validates the kind and the setting names. A node-local engine defaults to this node.
     fn complete(&self, mut request: RegisterProviderRequest) -> Result<RegisterProviderRequest, Status> {
         let Some(kind) = Kind::named(&request.kind) else {
             let known: Vec<_> = KINDS.iter().map(|kind| kind.name).collect();
             return Err(error::invalid("kind", known.join(", ")));
         };
+
         if let Some(unknown) = kind.unknown(request.settings.keys()) {
             let known: Vec<_> = kind.settings.iter().map(|setting| setting.name).collect();
             let known =
                 if known.is_empty() { format!("none for a provider of kind {}", kind.name) } else { known.join(", ") };
             return Err(error::invalid(format!("settings.{unknown}"), known));
         }
+
         let settings = Settings { plain: request.settings.clone().into_iter().collect(), ..Settings::default() };
         match ((kind.is_local)(&settings), request.node_id) {
             (true, 0) => request.node_id = self.handle.node_id(),
@@ -115,6 +117,7 @@ impl Providers {
         let Some(provider) = view.state.provider(&request.name) else {
             return Err(error::not_found(error::code::UNKNOWN_PROVIDER, format!("no provider {}", request.name)));
         };
+
         let workers = view.state.made_workers().rev().filter(|made| made.provider == provider.name);
         Ok(GetProviderHealthResponse {
             provider: Some(call.filter(&view.state, providers::provider(&view.state, provider))),
@@ -123,7 +126,7 @@ impl Providers {
         })
     }
 
-    /// Says whether a provider may make workers.
+    /// Sets a provider's state, which decides whether it may provision workers.
     ///
     /// # Errors
     /// Bad input, no such provider, no quorum.
@@ -158,19 +161,21 @@ impl Providers {
     /// Adds a pool, or changes it.
     ///
     /// # Errors
-    /// Bad input, a refusal of the state, no quorum.
+    /// Bad input, a refused command, no quorum.
     #[boxed]
     pub async fn set_pool(&self, call: Call, request: SetPoolRequest) -> Result<SetPoolResponse, Status> {
         let pool: v1::Pool = request.pool.ok_or_else(|| error::invalid("pool", "a pool"))?;
         let put = pool::put(pool);
         validate::pool_labels(&put).map_err(|invalid| error::invalid(invalid.field, invalid.expected))?;
         image::check_pool(&self.handle.view().state, &put.providers, put.image.as_deref())?;
+
         let is_finalized = self.handle.view().state.feature_level() >= COST_CONTROL_LEVEL;
         let old =
             if is_finalized { None } else { call.view(&self.handle, false).await?.state.pool(&put.name).cloned() };
         let (_, position) = call.commit(&self.handle, Command::PutPool(Box::new(put))).await?;
+
         if let Some(old) = old {
-            // A repeated request would find no change, so clients must not repeat it.
+            // Return a non-retryable error: a retry would find the pool unchanged, and leave the old workers running.
             self.replace_outdated(call.again(), &old).await.map_err(|status| {
                 error::failed_precondition(format!(
                     "pool {} is set, but its old workers may still take jobs: drain them with `worker drain` ({})",
@@ -182,22 +187,25 @@ impl Providers {
         Ok(SetPoolResponse { position: Some(position) })
     }
 
-    /// Ends the workers that a pool has ordered with its `old` settings. Until an upgrade is finalized, the state cannot mark them.
+    /// Releases or drains the workers that were provisioned with a pool's `old` settings. Needed until the upgrade is
+    /// finalized, because the state cannot mark workers as outdated before then.
     async fn replace_outdated(&self, call: Call, old: &Pool) -> Result<(), Status> {
         let outdated: Vec<_> = {
             let state = call.view(&self.handle, false).await?.state;
             let outdated = state.pool(&old.name).into_iter().flat_map(|new| state.outdated_workers(old, new));
             outdated.map(|made| made.id).collect()
         };
+
         let ended = stream::iter(outdated).map(|worker| self.release_or_drain(call.again(), worker));
         ended.buffer_unordered(MAX_DRAINS).collect::<Vec<_>>().await.into_iter().collect()
     }
 
-    /// Any other refusal than that of a busy worker means that the worker has ended.
+    /// Releases a worker, or drains it if it is busy. Any other refusal means that the worker is already gone.
     async fn release_or_drain(&self, call: Call, worker: WorkerId) -> Result<(), Status> {
         let propose = |caller, command| self.handle.propose(Envelope { caller, command }, call.by);
         let release = Command::ReleaseWorker { worker, more: More::default() };
         let released = propose(Caller::Node(self.handle.node_id()), release).await.map_err(error::propose)?;
+
         if matches!(released.outcome, Outcome::Refused(Refusal::WorkerBusy { .. })) {
             let drain = DrainWorker { worker, nonce: worker.0, deadline_ms: None, requeue: false, session: None };
             propose(call.caller, Command::DrainWorker(drain)).await.map_err(error::propose)?;

@@ -1,7 +1,7 @@
-//! Removes ended jobs and pipelines on request, also from the archive, and sets how long the others are kept.
+//! Removes ended jobs and pipelines on request, optionally from the archive too, and configures retention.
 //!
-//! A removal first has the leader archive its jobs. If the archive fails, the jobs are removed all the same, because they may fill the
-//! disks. Either way, a note says what the archive has.
+//! A removal first asks the leader to archive the jobs. If archiving fails, the jobs are removed anyway, because they
+//! may be filling the disks. In both cases, a note tells the caller what the archive holds.
 
 use std::time::Duration;
 
@@ -29,15 +29,15 @@ use crate::{archive::ArchivedJob, audit, error};
 const ARCHIVE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a completed removal looks for the archive's copy.
 const ARCHIVE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
-/// A removal does not wait for an archive that is this far behind its jobs.
+/// A removal does not wait for an archiver that lags by more than this.
 const MAX_ARCHIVE_LAG_MS: u64 = 3_600_000;
-/// The most ids in a suggested command. Notes travel in headers.
+/// Bounds the ids in a suggested command, because notes travel in headers.
 const MAX_SUGGESTED_IDS: usize = 50;
 
 /// Whether the archiver is done with the jobs of a removal.
 enum Archiving {
     Done,
-    /// It is not, for this reason, and waiting would not help.
+    /// The jobs are not archived, and waiting would not help. Holds the reason.
     Stalled(&'static str),
 }
 
@@ -108,7 +108,7 @@ pub async fn remove_pipeline(
     Ok(RemovePipelineResponse { from_archive })
 }
 
-/// Removes a job or a pipeline that the state has. `jobs` are the jobs that `command` removes.
+/// Removes a job or a pipeline that is in the state. `jobs` are the jobs that `command` removes.
 async fn remove_kept(
     files: &Files,
     call: Call,
@@ -116,13 +116,13 @@ async fn remove_kept(
     jobs: &[JobId],
     from_archive: bool,
 ) -> Result<(), Status> {
-    // Before the wait, or a job that ends during it would be removed without its copy.
+    // Reject live jobs before waiting. A job that ended during the wait would be removed without being archived.
     if files.handle.inspect(|state| jobs.iter().filter_map(|job| state.job(*job)).any(|job| !job.state.is_terminal())) {
         check_removable(files, &command)?;
     }
     let archiving = await_archiving(files, call, jobs, from_archive).await?;
 
-    // The archive comes first, so that the jobs' names still mean them if it fails.
+    // Delete from the archive first. If that fails, the user can still retry with the jobs' names.
     if from_archive {
         check_removable(files, &command)?;
         remove_archived(files, call, jobs).await?;
@@ -147,7 +147,7 @@ fn check_removable(files: &Files, command: &RetentionCommand) -> Result<(), Stat
     checked.map_err(|refusal| error::refusal(&refusal))
 }
 
-/// Has the leader archive these jobs now, and waits for as long as the archive works.
+/// Asks the leader to archive these jobs now, and waits until archiving completes or stalls.
 async fn await_archiving(files: &Files, call: Call, jobs: &[JobId], from_archive: bool) -> Result<Archiving, Status> {
     let mut stall = None;
     loop {
@@ -161,7 +161,7 @@ async fn await_archiving(files: &Files, call: Call, jobs: &[JobId], from_archive
         stall = match files.flusher.flush(FlushArchiveRequest { fail_fast: true }, call.by).await {
             Ok(answer) if answer.error.is_some() => Some("the archive is failing; see `hodei-node doctor`"),
             Ok(_) if lag_ms > MAX_ARCHIVE_LAG_MS => Some("the archive is more than an hour behind"),
-            // Such a leader cannot tell whether it is writing the jobs, so a deletion has to wait for them.
+            // An older leader cannot report whether it is writing these jobs, so `from_archive` must keep waiting.
             Err(status) if status.code() == Code::Unimplemented && !from_archive => {
                 Some("the leader runs an earlier release")
             }
@@ -171,7 +171,7 @@ async fn await_archiving(files: &Files, call: Call, jobs: &[JobId], from_archive
     }
 }
 
-/// How long after the oldest unarchived job the last of these jobs has ended; `None` if none of them awaits the archive.
+/// The time from the end of the oldest unarchived job to the latest end among `jobs`; `None` if none awaits archiving.
 fn archive_lag_ms(state: &State, jobs: &[JobId]) -> Option<u64> {
     let awaited = jobs.iter().filter(|job| state.awaits_archive(**job));
     let newest = awaited.filter_map(|job| state.job(*job)?.finished_at).max()?;
@@ -197,7 +197,7 @@ async fn wait_to_retry(call: Call) -> Result<(), Status> {
     Ok(())
 }
 
-/// Deletes what the leader has archived of these jobs while they were being removed.
+/// Deletes the copies that the leader archived while these jobs were being removed.
 async fn remove_late_copies(files: &Files, call: Call, jobs: &[JobId]) -> Result<(), Status> {
     let unfinished = |status: Status| {
         error::done_otherwise(format!(
@@ -226,7 +226,7 @@ async fn remove_from_state(files: &Files, call: Call, command: RetentionCommand)
     Ok(())
 }
 
-/// Says that the archive keeps removed jobs, after a look: its copy may have expired.
+/// Adds a note if the archive still has the removed jobs. This needs a lookup, because the copy may have expired.
 async fn note_archived_copy(files: &Files, call: Call, jobs: &[JobId]) {
     let call = Call { by: call.by.min(Instant::now() + ARCHIVE_LOOKUP_TIMEOUT), ..call };
     if let Some(job) = jobs.first()
@@ -236,7 +236,7 @@ async fn note_archived_copy(files: &Files, call: Call, jobs: &[JobId]) {
     }
 }
 
-/// The command that deletes removed jobs in the archive. It needs their full ids, because a name now means an older job.
+/// The command that deletes removed jobs from the archive. It uses full ids, because a name now selects an older job.
 fn deletion_command(jobs: &[JobId]) -> String {
     if jobs.len() > MAX_SUGGESTED_IDS {
         return "`hodei-node job remove --from-archive` with the full id of each job".to_owned();
@@ -256,6 +256,7 @@ async fn remove_archived(files: &Files, call: Call, jobs: &[JobId]) -> Result<bo
         let has_archive = files.handle.inspect(|state| state.archive_mark().is_some());
         return if has_archive { Err(error::unavailable("this node has no [archive] table")) } else { Ok(false) };
     };
+
     let removing = async {
         archive.check_presence(&files.handle.view().state).await?;
         let mut had_any = false;
@@ -270,15 +271,17 @@ async fn remove_archived(files: &Files, call: Call, jobs: &[JobId]) -> Result<bo
         }
         Ok(had_any)
     };
+
     let late = |_| error::unavailable("timed out deleting in the archive; try again");
     timeout_at(call.by, removing).await.map_err(late)?
 }
 
-/// Checks the record itself, because the archive may have another user's job under an id of the state.
+/// Checks that the caller may delete an archived record. Its owner may differ from that of the state's job of this id.
 fn check_archived(state: &State, call: Call, job: JobId, found: &ArchivedJob) -> Result<(), Status> {
     if found.id == job && found.job.task.is_some() {
         return Err(error::invalid("job", "a whole array, not one of its tasks"));
     }
+
     let owner = privacy::ownership(state, &found.job).map(|it| it.owner);
     if call.is_admin() || owner == Some(call.caller) {
         return Ok(());

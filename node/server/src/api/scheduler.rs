@@ -18,10 +18,10 @@ use hodei_state::{
 };
 use tonic::Status;
 
-use super::{Answers, Call, explain::Explainer, find, log_census::LogCensus};
+use super::{Answers, Call, explain::Explainer, find, log_census::LogCensus, paging};
 use crate::{describe, error, members::peers::warnings::Warnings, size};
 
-/// The most attempts that are listed for one worker.
+/// Maximum number of attempts listed for one worker.
 const MAX_ATTEMPTS: usize = 10_000;
 
 /// Shows the queue and the workers, and explains and configures the choice of workers.
@@ -35,7 +35,6 @@ pub struct Scheduler {
 }
 
 impl Scheduler {
-    /// `handle` reads and changes the state, and `explainer` answers questions about scheduling.
     #[must_use]
     pub fn new(
         handle: Handle,
@@ -61,7 +60,7 @@ impl Scheduler {
         Ok(call.filter(&self.handle.view().state, status))
     }
 
-    /// Says why a job stands where it stands, and again when that changes, until the job has ended.
+    /// Streams a job's scheduling explanation whenever it changes, until the job has ended.
     ///
     /// # Errors
     /// Bad input, no such job, no quorum.
@@ -83,16 +82,14 @@ impl Scheduler {
         call: Call,
         request: GetAvailableWorkersRequest,
     ) -> Result<GetAvailableWorkersResponse, Status> {
-        let after: Option<WorkerId> = match request.page_token.as_str() {
-            "" => None,
-            token => Some(token.parse().map_err(|_| error::invalid("page_token", "a token from a previous response"))?),
-        };
+        let after: Option<WorkerId> = paging::parse_token(&request.page_token)?;
         let View { state, position } = call.view(&self.handle, request.stale).await?;
+
         let mut next_page_token = String::new();
         let mut undelivered_logs = Vec::new();
         let workers = if request.worker.is_empty() {
-            let shown = |worker: &&Worker| request.all || worker.state != WorkerState::Terminated;
-            let shown = state.workers().filter(shown).filter(|worker| after.is_none_or(|after| worker.id > after));
+            let is_listed = |worker: &&Worker| request.all || worker.state != WorkerState::Terminated;
+            let shown = state.workers().filter(is_listed).filter(|worker| after.is_none_or(|after| worker.id > after));
             if request.limit == 0 {
                 shown.map(|worker| describe(&state, worker)).collect()
             } else {
@@ -109,6 +106,7 @@ impl Scheduler {
             }
             vec![hodei_proto::v1::Worker { attempts: attempts(&state, worker.id), ..describe(&state, worker) }]
         };
+
         Ok(GetAvailableWorkersResponse {
             workers,
             position: Some(describe::position(position)),
@@ -131,7 +129,7 @@ impl Scheduler {
         self.explainer.answer(request, call).await
     }
 
-    /// Shows how workers are chosen.
+    /// Returns the scheduler's settings.
     ///
     /// # Errors
     /// No quorum, unless `stale`.
@@ -150,10 +148,10 @@ impl Scheduler {
         })
     }
 
-    /// Changes how workers are chosen.
+    /// Changes the scheduler's settings.
     ///
     /// # Errors
-    /// A refusal of the state, no quorum.
+    /// A refused command, no quorum.
     pub async fn configure_scheduler(
         &self,
         call: Call,
@@ -177,7 +175,8 @@ fn describe(state: &State, worker: &Worker) -> hodei_proto::v1::Worker {
     if let Some((shown, drain)) = shown.drain.as_mut().zip(worker.drain) {
         shown.by = Some(to_proto::named(state, &drain.by));
     }
-    // Any other live attempt takes one slot.
+
+    // An exclusive attempt occupies all slots. Otherwise, each used slot is one attempt.
     let running = if state.is_held_exclusively(worker.id) { 1 } else { worker.used.slots };
     hodei_proto::v1::Worker { running, ..shown }
 }

@@ -1,5 +1,4 @@
-//! `ScheduleService`: recurring jobs and pipelines. [`Schedules::start`] starts a run, for a person or for
-//! the leader's loop.
+//! `ScheduleService`: recurring jobs and pipelines. [`Schedules::start`] starts a run, for a user or the leader's loop.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -39,8 +38,15 @@ use crate::{
     describe, error,
 };
 
-/// The most times that a test shows.
+/// Maximum number of due times that `TestSchedule` returns.
 const MOST_TIMES: u32 = 100;
+
+/// Whether a run is submitted, or only checked.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RunMode {
+    Submit,
+    DryRun,
+}
 
 #[derive(Clone)]
 pub struct Schedules {
@@ -65,29 +71,31 @@ fn owner_is_revoked(name: &str) -> Status {
 }
 
 impl Schedules {
-    /// `handle` reads and changes the state. `pipelines` starts those that schedules name.
     #[must_use]
     pub fn new(handle: Handle, pipelines: Pipelines) -> Self {
         Self { handle, pipelines }
     }
 
-    /// Adds a schedule, or replaces it. What it starts is checked now, with the values that it gives.
+    /// Adds or replaces a schedule. Its job or pipeline is validated now, with the schedule's parameter values.
     ///
     /// # Errors
-    /// Bad input, a refusal of the state, no quorum.
+    /// Bad input, a refused command, no quorum.
     #[boxed]
     pub async fn put_schedule(&self, call: Call, request: PutScheduleRequest) -> Result<GetScheduleResponse, Status> {
         let PutScheduleRequest { name, cron, timezone, missed, overlap, work, expect_success_within_ms, team } =
             request;
         let times = Times::checked(&cron, &timezone)?;
         let work = work.ok_or_else(|| error::invalid("work", "a file or a template"))?;
+
         let View { state, .. } = call.view(&self.handle, false).await?;
         let of_runs = team_of_run(&state, call.viewer(), &work.template, team.clone())?;
         let team = if state.schedule(&name).is_some() { team } else { of_runs };
+
         let source = Source::new(&self.handle, &state, call.caller, work.clone()).await?;
         check(&state, source.clone()).await?;
         let uploads = source.uploads()?;
         call.check_uploads(&self.handle, uploads.clone()).await?;
+
         let (now, more) = self.wall_clock(&state, PutSchedule::NOW).await;
         let mut more = with_team(more, PutSchedule::TEAM, &team)?;
         if state.feature_level() >= DIALECT_LEVEL {
@@ -100,6 +108,7 @@ impl Schedules {
         if expect_success_within_ms > 0 {
             more = more.with(PutSchedule::EXPECT_SUCCESS_WITHIN, &expect_success_within_ms);
         }
+
         let put = PutSchedule {
             name: name.clone(),
             timing: Timing {
@@ -113,7 +122,8 @@ impl Schedules {
             more,
         };
         let mut command = Command::PutSchedule(Box::new(put));
-        // Below this level, the put lifts every pause.
+
+        // Below this feature level, `PutSchedule` always resumes the schedule, so pause it again.
         if state.feature_level() < TRACKING_LEVEL && state.schedule(&name).is_some_and(|old| state.keeps_pause(old)) {
             call.commit(&self.handle, command).await?;
             command =
@@ -122,7 +132,7 @@ impl Schedules {
         self.change(call, &name, command).await
     }
 
-    /// The wall clock of a majority, and the field that carries it in a command if the cluster's level has that field.
+    /// The majority's wall time, and extension fields that carry it in `field` if the feature level allows.
     async fn wall_clock<F: Fields>(&self, state: &State, field: Field<F, WallTime>) -> (WallTime, More<F>) {
         let now = self.handle.majority_clock().await.unwrap_or_else(now);
         let more = More::default();
@@ -145,6 +155,7 @@ impl Schedules {
         let mut shown = schedules::schedule(&state, schedule, now());
         shown.work = Some(definitions::work(&self.handle, &state, name).await?);
         shown.warnings = definitions::schedule_warnings(&self.handle, &state, schedule).await;
+
         Ok(GetScheduleResponse {
             schedule: Some(call.filter(&state, shown)),
             position: Some(describe::position(position)),
@@ -166,7 +177,7 @@ impl Schedules {
         Ok(ListSchedulesResponse { schedules, position: Some(describe::position(position)) })
     }
 
-    /// A schedule with what it starts.
+    /// Returns a schedule with its job or pipeline definition.
     ///
     /// # Errors
     /// No such schedule, no quorum.
@@ -175,8 +186,8 @@ impl Schedules {
         self.shown(call, call.view(&self.handle, false).await?, &request.name).await
     }
 
-    /// Starts a run now, for the caller. What a user has put runs for that user, also if an administrator asks.
-    /// Under private rights, every run is the owner's.
+    /// Starts a run now, as the caller. The run belongs to the schedule's owner instead if rights are private, or if an
+    /// administrator starts a user's schedule.
     ///
     /// # Errors
     /// No such schedule, its job or pipeline is refused, no quorum.
@@ -187,12 +198,14 @@ impl Schedules {
         let name = schedule.name.clone();
         let owner = schedule.owner;
         audit::about(|| Some(name.clone()));
+
         call.check_owner(&state, Owned::TeamSchedule(&name))?;
         if schedule.is_transferred() {
             return Err(error::failed_precondition(format!(
                 "schedule {name} has a new owner, who must resume it before it runs"
             )));
         }
+
         let keeps_owner = state.is_private() || matches!((call.caller, owner), (Caller::Admin(_), Caller::User(_)));
         if keeps_owner && state.is_revoked(owner) {
             return Err(owner_is_revoked(&name));
@@ -201,11 +214,13 @@ impl Schedules {
             state.check_rerun(call.viewer(), &schedule.ownership()).map_err(|refusal| error::refusal(&refusal))?;
         }
         let call = if keeps_owner { call.on_behalf_of(owner) } else { call };
-        // The owner wrote what runs, and must not get at the caller's secrets that way.
+
+        // The owner wrote the code, and must not gain the caller's secrets through this run.
         if call.caller != owner && matches!(owner, Caller::User(_)) && state.has_restricted_secrets() {
             let source = Source::stored(&self.handle, &state, find(&state, &name)?).await?;
             definitions::check_stored(&state, source).await?;
         }
+
         let at = u64::try_from(request.at_ms).ok().filter(|at| *at > 0).map_or_else(now, WallTime);
         let result = self.start(call, &state, &name, at).await?;
         let position = self.note(call, &name, Run { at, result }, None).await?;
@@ -214,7 +229,7 @@ impl Schedules {
         Ok(RunScheduleResponse { run: Some(run), position: Some(position) })
     }
 
-    /// Notes what became of a run.
+    /// Records the result of starting a run.
     ///
     /// # Errors
     /// The schedule is gone, no quorum.
@@ -235,7 +250,7 @@ impl Schedules {
         }
     }
 
-    /// Submits the run of a schedule for a time. If it was submitted before, this only adds what is missing.
+    /// Submits the run that is due at `at`. If the run was partly submitted before, this adds only the missing parts.
     ///
     /// # Errors
     /// As for the submission of a job or a pipeline.
@@ -248,16 +263,19 @@ impl Schedules {
         if state.planned(Some(PipelineId(id))).is_some_and(|planned| planned.started) {
             return Ok(RunResult::Pipeline);
         }
-        self.submit(call, state, (name, at), false).await
+
+        self.submit(call, state, name, at, RunMode::Submit).await
     }
 
     async fn submit(
         &self,
         call: Call,
         state: &State,
-        (name, at): (&str, WallTime),
-        is_rehearsal: bool,
+        name: &str,
+        at: WallTime,
+        mode: RunMode,
     ) -> Result<RunResult, Status> {
+        let is_rehearsal = mode == RunMode::DryRun;
         let id = run_id(name, at);
         let schedule = find(state, name)?;
         let source = Source::stored(&self.handle, state, schedule).await?;
@@ -266,6 +284,7 @@ impl Schedules {
             (hodei_state::schedule::NAME_VARIABLE.to_owned(), name.to_owned()),
             ("HODEI_DUE_TIME".to_owned(), due),
         ]);
+
         if !source.is_pipeline() {
             let mut request = definitions::job(JobId(id), name, &source, &env)?;
             request.team = schedule.team().or(request.team);
@@ -276,6 +295,7 @@ impl Schedules {
             }
             return submit(&self.handle, call, request).await.map(|_| RunResult::Job);
         }
+
         let Source { file, params, bundles, template, author, has_current_dialect, .. } = source;
         let template = template.map(|(name, version)| format!("{name}@{version}")).unwrap_or_default();
         let request = RunPipelineRequest {
@@ -293,12 +313,12 @@ impl Schedules {
             .map(|_| RunResult::Pipeline)
     }
 
-    /// Checks that the run of a schedule for a time would be accepted now.
+    /// Checks that the run that is due at `at` would be accepted now.
     ///
     /// # Errors
     /// As for [`Schedules::start`].
     pub async fn check_run(&self, call: Call, state: &State, name: &str, at: WallTime) -> Result<(), Status> {
-        self.submit(call, state, (name, at), true).await.map(drop)
+        self.submit(call, state, name, at, RunMode::DryRun).await.map(drop)
     }
 
     /// Cancels a run, unless it is rolling back.
@@ -307,11 +327,13 @@ impl Schedules {
     /// No quorum.
     pub async fn cancel(&self, call: Call, name: &str, run: Run) -> Result<(), Status> {
         let id = self.handle.inspect(|state| state.newest_of_run(name, run));
+
         // The run may belong to an earlier owner of the schedule, or to an administrator who has retried it.
         let object =
             if run.result == RunResult::Pipeline { Owned::Pipeline(PipelineId(id)) } else { Owned::Job(JobId(id)) };
         let is_own = self.handle.inspect(|state| call.check_owner(state, object).is_ok());
         let call = if is_own { call } else { Call { caller: Caller::Node(self.handle.node_id()), ..call } };
+
         let reason = format!("replaced by the next run of schedule {name}");
         if run.result == RunResult::Pipeline {
             return self.pipelines.cancel_replaced(call, PipelineId(id), reason).await;
@@ -319,7 +341,7 @@ impl Schedules {
         call.commit(&self.handle, Command::CancelJob { job: JobId(id), reason }).await.map(drop)
     }
 
-    /// Pauses a schedule, or lets it go on.
+    /// Pauses or resumes a schedule.
     ///
     /// # Errors
     /// No such schedule, no quorum.
@@ -335,13 +357,14 @@ impl Schedules {
         if !paused && state.is_revoked(schedule.owner) {
             return Err(owner_is_revoked(&name));
         }
+
         let (now, more) = self.wall_clock(&state, PauseSchedule::NOW).await;
         let next = Times::new(&schedule.timing.cron, &schedule.timing.timezone)?.after(now);
         let pause = PauseSchedule { name: name.clone(), paused, next, more };
         self.change(call, &name, Command::PauseSchedule(pause)).await
     }
 
-    /// Removes a schedule. What it has started goes on.
+    /// Removes a schedule. Runs that have started continue.
     ///
     /// # Errors
     /// No such schedule, no quorum.
@@ -360,7 +383,7 @@ impl Schedules {
     ///
     /// # Errors
     /// Bad input.
-    #[allow(clippy::unused_async, reason = "all handlers are")]
+    #[allow(clippy::unused_async, reason = "all handlers are async")]
     #[boxed]
     pub async fn test_schedule(&self, _: Call, request: TestScheduleRequest) -> Result<TestScheduleResponse, Status> {
         let TestScheduleRequest { cron, timezone, from_ms, count } = request;
@@ -368,13 +391,14 @@ impl Schedules {
         if count > MOST_TIMES {
             return Err(error::invalid("count", "at most 100"));
         }
+
         let from = u64::try_from(from_ms).ok().filter(|from| *from > 0).map_or_else(now, WallTime);
         let count = if count == 0 { 5 } else { count };
         Ok(TestScheduleResponse { times: times.next(from, count as usize) })
     }
 }
 
-/// Refuses what a schedule could not run.
+/// Rejects a definition that a schedule could not run.
 async fn check(state: &State, source: Source) -> Result<(), Status> {
     if !source.is_pipeline() && jobfile::parse(&source.file).is_ok_and(|file| file.idempotency_key.is_some()) {
         return Err(error::invalid("idempotency_key", "none in a schedule, because each run is a new job"));

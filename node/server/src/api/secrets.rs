@@ -25,13 +25,13 @@ use hodei_state::{
 use tonic::Status;
 use zeroize::Zeroizing;
 
-use super::Call;
+use super::{Call, paging};
 use crate::{audit, describe, error, provisioning::secret_settings, secret_sources::Sources, secrets::KeyRing, size};
 
 /// How many uses are listed if the request has no limit.
 const LISTED: u32 = 100;
 
-/// Keeps the secrets that jobs are given.
+/// Manages the secrets of jobs.
 #[derive(Clone)]
 pub struct Secrets {
     handle: Handle,
@@ -48,7 +48,7 @@ impl Secrets {
     /// Gives a secret a new value.
     ///
     /// # Errors
-    /// Bad input, a refusal of the state, no quorum.
+    /// Bad input, a refused command, no quorum.
     pub async fn put_secret(&self, call: Call, request: PutSecretRequest) -> Result<PutSecretResponse, Status> {
         let put = self.sealed(call, request).await?;
         self.commit_put(call, Command::PutSecret(Box::new(put))).await
@@ -57,8 +57,9 @@ impl Secrets {
     async fn sealed(&self, call: Call, request: PutSecretRequest) -> Result<PutSecret, Status> {
         let value = Zeroizing::new(request.value);
         let secret = from_proto::id(&request.id, "id")?;
-        name(&request.name)?;
+        check_name(&request.name)?;
         hodei_api_types::convert::secrets::check_value(&value)?;
+
         let state = call.view(&self.handle, false).await?.state;
         let sealed = self.key_ring.seal(&state, &request.name, secret, &value).map_err(error::internal)?;
         Ok(PutSecret { secret, name: request.name, key: sealed.key, sealed: sealed.bytes })
@@ -97,27 +98,28 @@ impl Secrets {
     /// Removes a secret.
     ///
     /// # Errors
-    /// No such secret, a refusal of the state, no quorum.
+    /// No such secret, a refused command, no quorum.
     pub async fn remove_secret(
         &self,
         call: Call,
         request: RemoveSecretRequest,
     ) -> Result<RemoveSecretResponse, Status> {
         let wanted = request.name;
-        name(&wanted)?;
+        check_name(&wanted)?;
         audit::about(|| Some(wanted.clone()));
+
         let view = call.view(&self.handle, false).await?;
         let Some(secret) = view.state.secret_named(&wanted) else {
             return Err(error::not_found(error::code::UNKNOWN_SECRET, format!("no secret {wanted}")));
         };
         let (_, position) = call.commit(&self.handle, Command::RemoveSecret { secret: secret.id }).await?;
+
         let mut warnings = crate::definitions::warnings(&self.handle, &view.state, &position).await;
-        let needing =
-            view.state.providers().filter(|provider| secret_settings(provider).any(|(_, name)| name == wanted));
-        warnings.extend(
-            needing
-                .map(|provider| format!("provider {} needs the secret {wanted}, which does not exist", provider.name)),
-        );
+        for provider in view.state.providers() {
+            if secret_settings(provider).any(|(_, name)| name == wanted) {
+                warnings.push(format!("provider {} needs the secret {wanted}, which does not exist", provider.name));
+            }
+        }
         Ok(RemoveSecretResponse { position: Some(position), warnings })
     }
 
@@ -134,12 +136,8 @@ impl Secrets {
         if limit as usize > MAX_USES {
             return Err(error::invalid("limit", "at most 100,000"));
         }
-        let after = match request.page_token.as_str() {
-            "" => None,
-            token => Some(
-                UseAt::parse(token).ok_or_else(|| error::invalid("page_token", "a token from a previous response"))?,
-            ),
-        };
+        let after = paging::parse_token_with(&request.page_token, UseAt::parse)?;
+
         let view = call.view(&self.handle, false).await?;
         let uses =
             uses(&view.state, &request.name).skip_while(|(at, _)| after.is_some_and(|after| !at.is_after(after)));
@@ -149,11 +147,11 @@ impl Secrets {
     }
 }
 
-fn name(name: &str) -> Result<(), Status> {
+fn check_name(name: &str) -> Result<(), Status> {
     validate::secret_name(name, "name").map_err(|invalid| Bad::from(invalid).into())
 }
 
-/// The place of a use in the list, which has the newest first: the use is the `nth` of those with this fence.
+/// A cursor into the newest-first list of secret uses: the `nth` use by the attempt with this fence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct UseAt {
     fence: u64,
@@ -177,6 +175,7 @@ fn uses<'a>(state: &'a State, name: &'a str) -> impl Iterator<Item = (UseAt, Sec
         let given = used.secrets.iter().filter(move |(given, _)| name.is_empty() || given == name);
         given.map(move |(name, version)| (used, name, *version))
     });
+
     given.scan(UseAt { fence: 0, nth: 0 }, move |at, (used, name, version)| {
         let fence = used.attempt.fence;
         *at = UseAt { fence, nth: if at.fence == fence { at.nth + 1 } else { 1 } };

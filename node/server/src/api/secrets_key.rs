@@ -1,4 +1,5 @@
-//! `SecretsKeyService`, for administrators. A rotation only adds the key; the leader does the rest ([`crate::secrets::reseal`]).
+//! `SecretsKeyService`, for administrators. A rotation only adds the key. The leader then re-encrypts the secrets
+//! ([`crate::secrets::reseal`]).
 
 use std::sync::Arc;
 
@@ -34,7 +35,7 @@ impl SecretsKeys {
         Self { handle, key_ring }
     }
 
-    /// Adds a key, unless this request has done so before.
+    /// Adds a new secrets key. The request's id makes this idempotent.
     ///
     /// # Errors
     /// Bad input, an upgrade that is not finalized, no quorum.
@@ -46,15 +47,17 @@ impl SecretsKeys {
     ) -> Result<SecretsKeyStatus, Status> {
         audit::about(|| Some("secrets-key".to_owned()));
         let SecretId(request) = from_proto::id(&request.id, "id")?;
+
         let mut view = call.view(&self.handle, false).await?;
         loop {
             let link = self.key_ring.next_key(&view.state).map_err(error::internal)?;
             let add = AddSecretsKey { request, link, more: More::default() };
             let added = call.commit(&self.handle, Command::AddSecretsKey(Box::new(add))).await;
+
             let before = number(&view.state);
             view = match (added, call.view(&self.handle, false).await) {
                 (Ok(_), Ok(view)) => return self.status(view).await,
-                // The key is there, so the client must not be told that nothing was done. It repeats the request.
+                // The key is committed, so the error must not claim that nothing happened. The client will retry.
                 (Ok(_), Err(status)) => return Err(error::outcome_unknown(status.message())),
                 // Another rotation came first.
                 (Err(_), Ok(view)) if number(&view.state) > before => view,
@@ -72,7 +75,7 @@ impl SecretsKeys {
         self.status(call.view(&self.handle, false).await?).await
     }
 
-    /// May decrypt all secrets, which are up to 16 MiB.
+    /// Uses a blocking thread, because it may decrypt up to 16 MiB of secrets.
     async fn status(&self, view: View) -> Result<SecretsKeyStatus, Status> {
         let key_ring = self.key_ring.clone();
         let position = describe::position(view.position);
@@ -93,6 +96,7 @@ fn status(key_ring: &KeyRing, state: &State) -> SecretsKeyStatus {
         rotated_by: newest.map(|key| to_proto::named(state, &key.added_by)),
         ..SecretsKeyStatus::default()
     };
+
     for (item, key) in state.seals() {
         let is_current = newest.is_none_or(|newest| newest.link.new_id() == key);
         match item {

@@ -33,13 +33,13 @@ use crate::{
     describe, error,
 };
 
-/// How long the answer to a submission waits for this node's state, for the sake of a warning.
+/// How long a submission waits to be applied locally, in order to compute a warning.
 const APPLY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Commits a submission. A repeated one submits nothing new, and brings the entries that are still missing.
+/// Commits a submission. A retry creates no second job, but adds any array entries that are still missing.
 ///
 /// # Errors
-/// A refusal of the state, no quorum.
+/// A refused command, no quorum.
 pub fn submit(
     handle: &Handle,
     call: Call,
@@ -48,7 +48,7 @@ pub fn submit(
     submit_with(handle, call, submission, None)
 }
 
-/// [`submit`] with one of the uploads, which came with the request.
+/// As [`submit`], and also commits `brought`, a bundle that arrived with the request.
 pub(super) fn submit_with(
     handle: &Handle,
     call: Call,
@@ -65,6 +65,7 @@ pub(super) fn submit_with(
         let warnings: Vec<_> = warnings.into_iter().flatten().collect();
         Ok::<_, Status>((warnings, seems_to_fit_nothing(state, call.caller, &submission)))
     });
+
     // The future holds the command, which is much smaller than the submission: thousands may wait at once.
     let key = idempotency_key.clone();
     let entries = std::mem::take(&mut submission.entries);
@@ -74,17 +75,20 @@ pub(super) fn submit_with(
         uploads.retain(|digest| *digest != brought.info.digest);
         command = command.with_bundle(&brought);
     }
+
     async move {
         let (mut warnings, seems_to_fit_nothing) = checked?;
         if let Some(uploads) = uploads {
             Box::pin(call.check_uploads(handle, uploads)).await?;
         }
+
         hodei_state::failpoint!("submit::before-commit");
         let (outcome, position) = call.propose(handle, command).await?;
         hodei_state::failpoint!("submit::before-answer");
+
         match outcome {
             Outcome::Submitted { job, existing } => {
-                // Boxed, because few submissions have entries, and all others would carry the room for this.
+                // Boxed, so that the many submissions without entries keep a small future.
                 if !entries.is_empty()
                     && let Err(status) = Box::pin(add_entries(handle, call, job, 0, &entries)).await
                 {
@@ -124,6 +128,7 @@ fn seems_to_fit_nothing(state: &hodei_state::State, owner: Caller, submission: &
     let Submission { job, team, charged_team, machines, pipeline, is_exclusive, .. } = submission;
     let team = team.clone().or_else(|| state.pipeline((*pipeline)?)?.team());
     let charged_team = state.team_to_charge(owner, charged_team.clone(), *pipeline);
+
     let subject = Subject::Spec {
         spec: &job.spec,
         owner: Some(owner),
@@ -132,11 +137,11 @@ fn seems_to_fit_nothing(state: &hodei_state::State, owner: Caller, submission: &
         machines: 1,
         is_exclusive: *is_exclusive,
     };
-    // The core adds constraints to a gang, and gangs are few.
+    // Gangs always get the full check: the core adds constraints to them, and they are rare.
     machines.is_some() || fits_nothing(state, subject)
 }
 
-/// A warning if a submitted job fits no worker or pool. Until this node has applied the submission, it may not know all of them.
+/// A warning if a job fits no worker or pool. Waits until the job is applied, since a lagging state may lack workers.
 async fn fit_warning(handle: &Handle, job: JobId, submitted: Position) -> Option<String> {
     handle.wait_applied(submitted.index, Instant::now() + APPLY_TIMEOUT).await.ok()?;
     let state = handle.view().state;
@@ -144,8 +149,8 @@ async fn fit_warning(handle: &Handle, job: JobId, submitted: Position) -> Option
     misfit(&state, Subject::Job(job)).as_ref().map(misfit_warning)
 }
 
-/// Applies submissions, and before them the creation of their pipeline, to a copy of the state. So a caller learns of a refusal
-/// before it writes or cancels anything.
+/// Applies `create` and then `jobs` to a copy of the state, to detect a refusal before anything is written or
+/// cancelled.
 ///
 /// # Errors
 /// The first refusal; no quorum.
@@ -160,6 +165,7 @@ pub(super) async fn rehearse(
         let jobs = jobs.to_vec();
         spawn_blocking(move || apply_to_copy(view, call.caller, create, jobs)).await.map_err(error::internal)?
     };
+
     if on(handle.view()).await.is_ok() {
         return Ok(());
     }
@@ -176,29 +182,35 @@ fn apply_to_copy(
     let level = state.feature_level();
     let has_pipeline = create.is_some();
     let mut index = position.index;
+
     let mut apply = |mut command: Command| {
         check_level(&state, command.feature_level())?;
+        // As in a real proposal, a large body is replaced by a reference to a payload.
         if let Some(body) = command.body_mut()
             && let Body::Inline(bytes) = body
             && bytes.len() > MAX_INLINE_BODY
         {
             *body = Body::Payload { digest: Sha256::digest(&bytes).into(), len: bytes.len() as u64 };
         }
+
         index += 1;
         match state.apply(index, 0, state.stamp(), &Envelope { caller, command }) {
             Outcome::Refused(refusal) => Err(error::refusal(&refusal)),
             outcome => Ok(outcome),
         }
     };
+
     let created = create.map(|create| apply(Command::CreatePipeline(Box::new(create)))).transpose()?;
     if matches!(created, Some(Outcome::PipelineCreated { existing: true, .. })) {
         return Ok(());
     }
+
     for mut submission in jobs {
         submission.drop_hints_above(level);
         let id = submission.job.job;
         let entries = std::mem::take(&mut submission.entries);
         let name = submission.job.spec.name.clone().filter(|_| has_pipeline);
+
         let mut commands = [submission.into_command()].into_iter().chain(entry_commands(id, 0, &entries));
         if let Err(status) = commands.try_for_each(|command| apply(command).map(drop)) {
             return Err(name.map(|name| error::of_part(&format!("jobs.{name}"), &status)).unwrap_or(status));
@@ -207,7 +219,7 @@ fn apply_to_copy(
     Ok(())
 }
 
-/// Refuses an id that the cluster derives, as long as `apply` does not.
+/// Rejects a job id that is reserved for derived ids. From [`DERIVED_IDS_LEVEL`] on, `apply` checks this itself.
 fn check_id(state: &hodei_state::State, submission: &Submission) -> Result<(), Status> {
     if state.feature_level() >= DERIVED_IDS_LEVEL || state.planned(submission.pipeline).is_some() {
         return Ok(());
@@ -215,11 +227,12 @@ fn check_id(state: &hodei_state::State, submission: &Submission) -> Result<(), S
     Ok(state.check_not_derived(submission.job.job).map_err(Bad::from)?)
 }
 
-/// The error of an array that lacks entries. If they were refused, it can never start and is cancelled.
+/// Handles a failure to add an array's entries. If the failure is permanent, cancels the array, which can never start.
 async fn incomplete(handle: &Handle, call: Call, job: JobId, status: Status) -> Status {
     if !error::is_lasting(&status) {
         return error::outcome_unknown(format!("some entries are missing: {}", status.message()));
     }
+
     let cancel = Command::CancelJob { job, reason: "its entries were refused".to_owned() };
     if let Err(error) = call.commit(handle, cancel).await {
         tracing::warn!(%job, %error, "an array without all of its entries is not cancelled yet");
@@ -227,10 +240,10 @@ async fn incomplete(handle: &Handle, call: Call, job: JobId, status: Status) -> 
     status
 }
 
-/// Adds entries to an array: those from the position `first` on. Returns how many are still missing.
+/// Adds entries to an array, starting at position `first`. Returns how many are still missing.
 ///
 /// # Errors
-/// Bad input, a refusal of the state, no quorum.
+/// Bad input, a refused command, no quorum.
 pub async fn add_entries(
     handle: &Handle,
     call: Call,
@@ -240,13 +253,15 @@ pub async fn add_entries(
 ) -> Result<(u32, Position), Status> {
     check_entries(entries, first as usize)?;
     let View { state, position } = call.view(handle, false).await?;
-    let come =
-        |state: &hodei_state::State| state.array(array).and_then(|array| array.entries).unwrap_or_default().count;
-    let known = (come(&state).saturating_sub(first) as usize).min(entries.len());
+
+    // Skip the entries that an earlier request has stored.
+    let stored = state.array(array).and_then(|array| array.entries).unwrap_or_default().count;
+    let known = (stored.saturating_sub(first) as usize).min(entries.len());
     let mut position = describe::position(position);
     for command in entry_commands(array, first as usize + known, &entries[known..]) {
         position = call.commit(handle, command).await?.1;
     }
+
     handle.wait_applied(position.index, call.by).await.map_err(error::read)?;
     let missing = handle.inspect(|state| state.array(array).map_or(0, hodei_state::array::Array::missing_entries));
     Ok((missing, position))
@@ -257,14 +272,16 @@ fn entry_commands(array: JobId, mut at: usize, mut entries: &[String]) -> impl I
     std::iter::from_fn(move || {
         let part = part(entries)?;
         let [first, count] = [at, part.len()].map(|number| u32::try_from(number).unwrap_or(u32::MAX));
-        (at, entries) = (at + part.len(), &entries[part.len()..]);
+        at += part.len();
+        entries = &entries[part.len()..];
+
         let body = Body::Inline(join_entries(part.iter().map(String::as_str)));
         let entries = Entries { first, count, body, more: More::default() };
         Some(Command::AddEntries(Box::new(AddEntries { array, entries })))
     })
 }
 
-/// As many of the first entries as fit into one command; `None` if there are none.
+/// The longest prefix of `entries` that fits into one command; `None` if that prefix is empty.
 fn part(entries: &[String]) -> Option<&[String]> {
     let mut bytes = 0;
     let fits = |entry: &&String| {

@@ -44,15 +44,16 @@ impl Templates {
         Self { handle }
     }
 
-    /// Adds a version of a template. The file is checked as far as that is possible without values for its parameters.
+    /// Adds a version of a template. The file is validated as far as possible without parameter values.
     ///
     /// # Errors
-    /// Bad input, a refusal of the state, no quorum.
+    /// Bad input, a refused command, no quorum.
     #[boxed]
     pub async fn put_template(&self, call: Call, request: PutTemplateRequest) -> Result<PutTemplateResponse, Status> {
         let PutTemplateRequest { name, file, team } = request;
         let View { state, .. } = call.view(&self.handle, false).await?;
         let own = definitions::check_template(&state, &file, false).await?;
+
         let mut more = with_team(More::default(), PutTemplate::TEAM, &team)?;
         if state.feature_level() >= DIALECT_LEVEL {
             more = more.with(PutTemplate::CURRENT_DIALECT, &());
@@ -60,6 +61,7 @@ impl Templates {
         let own: Vec<_> = own.iter().map(|(_, phrase)| format!("template {name} {phrase}")).collect();
         let put =
             PutTemplate { name, digest: Sha256::digest(&file).into(), file: Body::Inline(file.into_bytes()), more };
+
         match call.commit(&self.handle, Command::PutTemplate(Box::new(put))).await? {
             (Outcome::TemplatePut { version, existing }, position) => {
                 let changes = self.warnings(call, &state, &position).await;
@@ -98,6 +100,7 @@ impl Templates {
         let (name, _) = templates::template_and_version(&request.name)?;
         audit::about(|| Some(name.to_owned()));
         check_read(&state, call.viewer(), name)?;
+
         let template = templates::template(&state, name, find(&state, &request.name)?);
         let file = file(&self.handle, &state, &request.name).await?;
         Ok(GetTemplateResponse {

@@ -1,4 +1,4 @@
-//! `TerminalService`: commands inside running jobs, input for jobs, forwarded ports, and links between the members of a gang.
+//! `TerminalService`: commands inside running jobs, stdin for jobs, forwarded ports, and links between gang members.
 
 use std::sync::Arc;
 
@@ -17,6 +17,7 @@ use hodei_state::{
     ids::{JobId, NodeId, WorkerId},
     job::JobState,
     pipeline::Terms,
+    registry::Worker,
 };
 use tokio::{
     sync::mpsc,
@@ -34,23 +35,23 @@ use crate::{
 };
 
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a client waits for the start of its job. Then it asks again.
+/// How long a request waits for its job to start. After that, the client retries.
 const JOB_START_TIMEOUT: Duration = Duration::from_secs(30);
-/// The most arguments, and the most bytes in them.
-const LARGEST: (usize, usize) = (1_000, 100_000);
+const MAX_ARGUMENTS: usize = 1_000;
+const MAX_COMMAND_BYTES: usize = 100_000;
 
 #[derive(Clone)]
 pub struct Terminals {
     pub handle: Handle,
-    /// The agents of this node.
+    /// The agents connected to this node.
     pub gateway: Gateway,
     pub members: Arc<dyn Members>,
     pub background: Background,
 }
 
 impl Terminals {
-    /// Runs a command inside a running job, brings it input, or connects to one of its ports. Its owner may do that, and
-    /// administrators unless the job has a captured environment.
+    /// Runs a command inside a running job, attaches to its stdin, or connects to one of its ports. Allowed for the
+    /// job's owner, and for administrators unless the job has a captured environment.
     ///
     /// # Errors
     /// Bad input, no such job, the job does not run or takes no input, the caller may not enter it, no quorum.
@@ -59,12 +60,13 @@ impl Terminals {
         call: Call,
         inputs: impl Stream<Item = Result<TerminalInput, Status>> + Send + 'static,
     ) -> Result<Answers<TerminalOutput>, Status> {
-        let (open, inputs) = first(inputs.boxed()).await?;
+        let (open, inputs) = receive_open(inputs.boxed()).await?;
         validate(&open)?;
+
         let state = call.view(&self.handle, false).await?.state;
         let id = find::job(&state, open.job.as_ref(), call.caller)?;
         let opened = self.open_in(call, state, id, open, inputs).await;
-        // If the request was refused before its worker was known.
+        // Fallback for the audit log, in case `open_in` failed before it recorded the job and its worker.
         audit::about(|| Some(id.to_string()));
         opened
     }
@@ -81,6 +83,7 @@ impl Terminals {
         state.job(id).ok_or_else(unknown)?;
         call.check_owner(&state, Owned::Terminal(id))?;
         state.check_env(call.caller, id).map_err(|refusal| error::refusal(&refusal))?;
+
         let state = if open.attach { self.started(id).await? } else { state };
         let job = state.job(id).ok_or_else(unknown)?;
         if open.attach && job.state.is_terminal() {
@@ -89,48 +92,42 @@ impl Terminals {
                 sender.try_send(Ok(TerminalOutput { kind: Some(terminal_output::Kind::End(TerminalEnd::default())) }));
             return Ok(answers);
         }
+
         let live = state.attempt(id, job.attempt).filter(|attempt| attempt.end.is_none());
         let Some(attempt) = live.filter(|attempt| attempt.started_at.is_some()) else {
             let hint = if state.array(id).is_some() { "; name one of its tasks" } else { "" };
             return Err(error::failed_precondition(format!("job {id} is not running{hint}")));
         };
         let worker = state.worker(attempt.worker).ok_or_else(|| error::internal("an attempt without a worker"))?;
-        if open.port.is_some() && agent::version(&worker.labels) < agent::PORTS {
-            return Err(error::failed_precondition(format!(
-                "worker {} runs hodei-agent {}, which cannot forward ports: upgrade it",
-                worker.hostname, worker.version
-            )));
-        }
-        if !worker.labels.contains_key("hodei.agent") {
-            let host = &worker.hostname;
-            let version = &worker.version;
-            return Err(error::failed_precondition(format!("not supported: worker {host} runs hodei-agent {version}")));
-        }
+        check_agent_support(worker, &open)?;
         let gateway = worker.gateway.ok_or_else(|| error::unavailable("the job's worker is not connected now"))?;
-        // Arguments may be secret.
+
+        // Audit only the program's name, because its arguments may contain secrets.
         let what = match open.port {
             Some(port) => format!("port {}", port.number),
             None => open.command.first().map_or("its input", String::as_str).to_owned(),
         };
         audit::about(|| Some(format!("{id} on {}: {what}", worker.hostname)));
+
         let attempt = Some(to_proto::attempt_ref(&attempt.id));
         let open = OpenTerminal { job: Some(JobSelector { text: id.to_string() }), attempt, measure: false, ..open };
         let inputs = if state.team_of(id).is_some() { self.while_allowed(call, id, inputs) } else { inputs };
         self.pass_on(gateway, worker.id, open, inputs).await
     }
 
-    /// Attaches a member of a gang to rank 0 of its round, for the member's agent. This node's state may be behind, but the agent of
-    /// rank 0 admits only the attempt that is named to it. So a link needs no quorum.
+    /// Connects a gang member's agent to rank 0 of its round. This needs no quorum: a stale local state is safe,
+    /// because the agent of rank 0 accepts the link only for the exact attempt in the request.
     ///
     /// # Errors
-    /// The attempt is no member on the caller's worker, the round is over, or rank 0 cannot be reached now.
+    /// The attempt is not a gang member on the caller's worker, the round is over, or rank 0 is unreachable.
     pub async fn attach_to_round(
         &self,
         call: Call,
         inputs: impl Stream<Item = Result<TerminalInput, Status>> + Send + 'static,
     ) -> Result<Answers<TerminalOutput>, Status> {
-        let (open, inputs) = first(inputs.boxed()).await?;
+        let (open, inputs) = receive_open(inputs.boxed()).await?;
         let member = from_proto::attempt(open.attempt.as_ref())?;
+
         let (target, worker, gateway) = self.handle.inspect(|state| {
             let target = state.first_rank_for(call.caller, member).map_err(|why| match why {
                 NoAccess::Unknown => error::unavailable("this node does not know the attempt"),
@@ -139,6 +136,7 @@ impl Terminals {
             })?;
             Ok::<_, Status>((target.id, target.worker, state.worker(target.worker).and_then(|worker| worker.gateway)))
         })?;
+
         let gateway = gateway.ok_or_else(|| error::unavailable("the worker of rank 0 is not connected now"))?;
         let open =
             OpenTerminal { attach: true, attempt: Some(to_proto::attempt_ref(&target)), ..OpenTerminal::default() };
@@ -151,7 +149,7 @@ impl Terminals {
         inputs.map(move |input| handle.inspect(|state| call.check_owner(state, Owned::Terminal(id))).and(input)).boxed()
     }
 
-    /// Waits until a job runs that takes input.
+    /// Waits until an interactive job is running or has ended.
     async fn started(&self, id: JobId) -> Result<State, Status> {
         let mut changes = self.handle.subscribe(Topic::Job(id));
         let starting = async {
@@ -169,11 +167,12 @@ impl Terminals {
                 changes.changed().await.map_err(|_| error::unavailable("the node is stopping"))?;
             }
         };
+
         let waits = || error::unavailable(format!("job {id} has not started yet"));
         timeout(JOB_START_TIMEOUT, starting).await.unwrap_or_else(|_| Err(waits()))
     }
 
-    /// The same for another node, which has checked everything.
+    /// Opens a terminal for another node, which has already validated and authorized the request.
     ///
     /// # Errors
     /// The worker is not connected to this node.
@@ -181,14 +180,16 @@ impl Terminals {
         &self,
         inputs: impl Stream<Item = Result<TerminalInput, Status>> + Send + 'static,
     ) -> Result<Answers<TerminalOutput>, Status> {
-        let (open, inputs) = first(inputs.boxed()).await?;
+        let (open, inputs) = receive_open(inputs.boxed()).await?;
         let id = from_proto::attempt(open.attempt.as_ref())?;
+
         let state = self.handle.view().state;
         let worker = state.attempt(id.job, id.attempt).map(|attempt| attempt.worker);
         let worker = worker.ok_or_else(|| error::unavailable("this node does not know the job yet"))?;
         self.gateway.open(&self.background, worker, open, inputs)
     }
 
+    /// Relays a terminal to a worker's agent, through its gateway if that is another node.
     pub(super) async fn pass_on(
         &self,
         gateway: NodeId,
@@ -199,13 +200,16 @@ impl Terminals {
         if gateway == self.handle.node_id() {
             return self.gateway.open(&self.background, worker, open, inputs);
         }
+
         let (to_gateway, messages) = mpsc::channel(64);
         let _ = to_gateway.try_send(TerminalInput { kind: Some(Kind::Open(open)) });
         self.background.spawn(feed(self.background.stop().clone(), inputs, to_gateway));
+
         let unknown = || error::unavailable(format!("the address of node {gateway} is not known"));
         let channel = self.members.own_channel(gateway).ok_or_else(unknown)?;
         let mut client = hodei_proto::v1::peer_service_client::PeerServiceClient::new(channel);
         let mut outputs = client.open_terminal(ReceiverStream::new(messages)).await?.into_inner();
+
         let (to_client, answers) = mpsc::channel(64);
         let stop = self.background.stop().clone();
         self.background.spawn(async move {
@@ -229,6 +233,19 @@ impl Terminals {
     }
 }
 
+fn check_agent_support(worker: &Worker, open: &OpenTerminal) -> Result<(), Status> {
+    let Worker { hostname: host, version, labels, .. } = worker;
+    if open.port.is_some() && agent::version(labels) < agent::PORTS {
+        return Err(error::failed_precondition(format!(
+            "worker {host} runs hodei-agent {version}, which cannot forward ports: upgrade it"
+        )));
+    }
+    if !labels.contains_key("hodei.agent") {
+        return Err(error::failed_precondition(format!("not supported: worker {host} runs hodei-agent {version}")));
+    }
+    Ok(())
+}
+
 fn validate(open: &OpenTerminal) -> Result<(), Status> {
     if let Some(port) = open.port {
         let is_valid = u16::try_from(port.number).is_ok_and(|number| number > 0);
@@ -237,15 +254,16 @@ fn validate(open: &OpenTerminal) -> Result<(), Status> {
         }
         return Ok(());
     }
+
     let bytes: usize = open.command.iter().map(String::len).sum();
     let is_command = open.command.first().is_some_and(|program| !program.is_empty());
-    if is_command == open.attach || open.command.len() > LARGEST.0 || bytes > LARGEST.1 {
+    if is_command == open.attach || open.command.len() > MAX_ARGUMENTS || bytes > MAX_COMMAND_BYTES {
         return Err(error::invalid("command", "a program, with up to 1,000 arguments of 100,000 bytes in all"));
     }
     Ok(())
 }
 
-/// Passes the messages of a client on until it is gone.
+/// Forwards a client's messages until it disconnects.
 async fn feed(stop: CancellationToken, mut inputs: Inputs, to: mpsc::Sender<TerminalInput>) {
     loop {
         let input = tokio::select! {
@@ -260,8 +278,8 @@ async fn feed(stop: CancellationToken, mut inputs: Inputs, to: mpsc::Sender<Term
     }
 }
 
-/// The first message, and the others.
-async fn first(mut inputs: Inputs) -> Result<(OpenTerminal, Inputs), Status> {
+/// Receives the initial `Open` message, and returns it with the rest of the stream.
+async fn receive_open(mut inputs: Inputs) -> Result<(OpenTerminal, Inputs), Status> {
     match timeout(FIRST_MESSAGE_TIMEOUT, inputs.next()).await {
         Ok(Some(Ok(TerminalInput { kind: Some(Kind::Open(open)) }))) => Ok((open, inputs)),
         Ok(Some(Err(status))) => Err(status),

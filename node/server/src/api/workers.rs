@@ -37,7 +37,7 @@ impl Workers {
     /// Opens a session of the calling agent.
     ///
     /// # Errors
-    /// The caller is no agent; bad input, a refusal of the state, no quorum.
+    /// The caller is not an agent; bad input, a refused command, no quorum.
     pub async fn register(&self, call: Call, request: RegisterRequest) -> Result<RegisterResponse, Status> {
         let worker = worker(call.caller)?;
         let open = from_proto::session(request, worker)?;
@@ -45,13 +45,15 @@ impl Workers {
             Some(_) => call.view(&self.gateway.handle, false).await?.state.never_started(&open),
             None => Vec::new(),
         };
+
         hodei_state::failpoint!("session::before-open");
         let command = Command::OpenSession(Box::new(open));
         let (_, position) = call.commit(&self.gateway.handle, command).await?;
         hodei_state::failpoint!("session::after-open");
-        let never_started =
-            join_all(never_started.into_iter().map(|decline| call.propose(&self.gateway.handle, decline))).await;
-        if let Some(error) = never_started.into_iter().find_map(Result::err) {
+
+        // Decline the attempts that the previous session never started, so they need not wait for their leases.
+        let declines = never_started.into_iter().map(|decline| call.propose(&self.gateway.handle, decline));
+        if let Some(error) = join_all(declines).await.into_iter().find_map(Result::err) {
             tracing::info!(%worker, %error, "jobs that were on their way to a killed agent wait for the end of their leases");
         }
         Ok(RegisterResponse { worker_id: worker.to_string(), position: Some(position) })
@@ -60,7 +62,7 @@ impl Workers {
     /// Exchanges messages with the calling agent until either side ends the stream.
     ///
     /// # Errors
-    /// The caller is no agent.
+    /// The caller is not an agent.
     pub async fn worker_stream(
         &self,
         call: Call,
@@ -72,7 +74,7 @@ impl Workers {
     /// Serves a command that a client runs inside a job of the calling agent.
     ///
     /// # Errors
-    /// The caller is no agent.
+    /// The caller is not an agent.
     pub async fn terminal(
         &self,
         call: Call,
@@ -82,10 +84,10 @@ impl Workers {
         Ok(terminals.serve(background, worker(call.caller)?, outputs.boxed()))
     }
 
-    /// Drains a worker, or takes that back.
+    /// Starts or cancels the drain of a worker.
     ///
     /// # Errors
-    /// Bad input, a refusal of the state, no quorum.
+    /// Bad input, a refused command, no quorum.
     #[boxed]
     pub async fn update_worker_status(
         &self,
@@ -97,10 +99,10 @@ impl Workers {
         Ok(UpdateWorkerStatusResponse { worker_id: worker.to_string(), position: Some(position) })
     }
 
-    /// Closes the session of the calling agent, or removes the worker that a person names.
+    /// Closes the session of the calling agent, or removes the worker that a user names.
     ///
     /// # Errors
-    /// Bad input, a refusal of the state, no quorum.
+    /// Bad input, a refused command, no quorum.
     pub async fn unregister_worker(
         &self,
         call: Call,
@@ -119,11 +121,12 @@ impl Workers {
                 Command::RemoveWorker { worker, force: request.force }
             }
         };
+
         let (_, position) = call.commit(&self.gateway.handle, command).await?;
         Ok(UnregisterWorkerResponse { position: Some(position) })
     }
 
-    /// Waits a moment for the output that only this worker has, and then refuses.
+    /// Waits briefly for the worker to deliver its remaining output, and fails if it does not.
     async fn await_logs(&self, call: Call, worker: WorkerId) -> Result<(), Status> {
         let deadline = Instant::now() + SETTLE_TIMEOUT;
         loop {

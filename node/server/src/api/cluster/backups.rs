@@ -8,16 +8,17 @@ use super::Cluster;
 use crate::{api::Call, audit, backup::names::Name, error};
 
 impl Cluster {
-    /// Makes a backup, and returns once it was read again. It goes on if the caller does not wait.
+    /// Creates a backup, and returns once it is verified. The backup continues if the caller stops waiting.
     ///
     /// # Errors
-    /// Backups are not set up here, no quorum, or the store fails.
+    /// Backups are not configured, no quorum, or the object store fails.
     pub async fn back_up(&self, call: Call, _: BackUpRequest) -> Result<BackUpResponse, Status> {
         let Ok(made) = timeout_at(call.by, self.this.backups.make_now()).await else {
             return Err(error::outcome_unknown(
                 "the backup is still in progress; `hodei-node backup list` shows it when it is done",
             ));
         };
+
         let made = made.map_err(error::internal)?;
         let (name, bytes, address) = made.map_err(error::failed_precondition)?;
         audit::about(|| Some(format!("backup/{name}")));
@@ -27,7 +28,7 @@ impl Cluster {
     /// Lists the backups in the store.
     ///
     /// # Errors
-    /// Backups are not set up here, or the store fails.
+    /// Backups are not configured, or the object store fails.
     pub async fn list_backups(&self, _: Call, _: ListBackupsRequest) -> Result<ListBackupsResponse, Status> {
         let listed = self.this.backups.list().await.map_err(error::failed_precondition)?;
         let backups = listed.into_iter().map(|(name, bytes, address)| backup(&name, bytes, address)).collect();

@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 
 use super::Cluster;
 use crate::{
-    api::{Call, privacy::Findings},
+    api::{Call, log_census::member_ids, privacy::Findings},
     doctor::alerts::COMMAND_TIMEOUT,
     logging,
 };
@@ -31,15 +31,13 @@ impl Cluster {
         Ok(ListFindingsResponse { findings, answered_by: self.myself.node })
     }
 
-    /// Lets every member run its alert command, because any of them may lead next. This needs no quorum.
+    /// Runs the alert command on every member, because any of them may become the leader. This needs no quorum.
     ///
     /// # Errors
     /// Never.
     pub async fn test_alerts(&self, _: Call, _: TestAlertsRequest) -> Result<TestAlertsResponse, Status> {
         self.ask_again().await;
-        let members: Vec<_> = self.handle.inspect(|state| {
-            state.members().filter(|member| member.removed_at.is_none()).map(|member| member.id).collect()
-        });
+        let members = self.handle.inspect(member_ids);
         let nodes = join_all(members.into_iter().map(|node| self.test_alert_on(node))).await;
         Ok(TestAlertsResponse { nodes })
     }
@@ -48,14 +46,16 @@ impl Cluster {
         if node == self.myself.node {
             return self.this.doctor.test_alert().await;
         }
+
         let failed = |error: &str| AlertDelivery { node_id: node, delivered: false, error: error.to_owned() };
         let Some(channel) = self.peers.channel_to(node).filter(|_| self.peers.answers(node)) else {
             return failed("the node does not answer");
         };
+
         let mut client = ClusterServiceClient::new(channel);
         match timeout(TEST_ALERT_TIMEOUT, client.deliver_test_alert(DeliverTestAlertRequest {})).await {
             Ok(Ok(delivery)) => delivery.into_inner(),
-            // A node refuses the calls that it does not know.
+            // An older node may answer an unknown RPC with `PermissionDenied`.
             Ok(Err(status)) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {
                 failed("the node runs an earlier release, which has no test alerts")
             }
@@ -63,7 +63,7 @@ impl Cluster {
         }
     }
 
-    /// Runs this node's alert command for the node that an administrator has asked.
+    /// Runs this node's alert command, on behalf of the node that handles `TestAlerts`.
     ///
     /// # Errors
     /// Never.

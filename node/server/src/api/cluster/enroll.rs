@@ -1,4 +1,4 @@
-//! Enrolment: the exchange of a token for a certificate.
+//! Enrollment: the exchange of a token for a certificate.
 
 use std::collections::BTreeMap;
 
@@ -19,23 +19,24 @@ use super::Cluster;
 use crate::{api::Call, audit, error, pki::request::Request};
 
 impl Cluster {
-    /// Enrols the holder of a token by `by`. If the same request (token, nonce, key) is repeated, it succeeds again with
-    /// the same id.
+    /// Enrolls the holder of a token. A retry with the same token, nonce and key succeeds again, with the same id.
     ///
     /// # Errors
     /// Bad input, a token that is not valid, no quorum.
     pub async fn enroll(&self, by: Instant, request: EnrollRequest) -> Result<EnrollResponse, Status> {
         let busy = || error::unavailable("too many concurrent enrolments");
         let _permit = timeout_at(by, self.enrolments.acquire()).await.map_err(|_| busy())?.map_err(|_| busy())?;
+
         let has_wish = !request.worker_id.is_empty();
         let (token, csr, mut command) = self.understand(request)?;
         self.check_known(&token, by).await?;
         if let Some(reserved) = self.reserved(&token).filter(|_| !has_wish) {
             command.id = reserved;
         }
+
         let call = Call::new(Caller::Node(self.myself.node), by);
         self.admit(call, Command::UseToken(command), &csr).await.inspect_err(|status| {
-            // Not a refusal: a node offers one level after the other until it has found that of the cluster.
+            // Not worth an audit line: a joining node tries feature levels in turn until it finds the cluster's.
             if error::detail(status).is_some_and(|detail| detail.code == error::code::FEATURE_LEVEL) {
                 audit::omit();
             }
@@ -45,7 +46,7 @@ impl Cluster {
     /// Gives a node a new id. Only the node itself can ask for this.
     ///
     /// # Errors
-    /// The caller is no node; bad input, a refusal of the state, no quorum.
+    /// The caller is not a node; bad input, a refused command, no quorum.
     pub async fn replace(&self, call: Call, request: ReplaceRequest) -> Result<EnrollResponse, Status> {
         let Caller::Node(node) = call.caller else { return Err(error::not_allowed("only a node can be replaced")) };
         let csr = understand_csr(&request.csr_der)?;
@@ -60,8 +61,8 @@ impl Cluster {
         self.admit(call, Command::ReplaceNode(command), &csr).await
     }
 
-    /// Commits the command that issues an identity, and answers with the certificate. A node also gets the keys of the
-    /// cluster's CA and of the secrets.
+    /// Commits the command that issues an identity, and returns its certificate. A node also gets the CA's private key
+    /// and the secrets key.
     async fn admit(&self, call: Call, command: Command, csr: &Request) -> Result<EnrollResponse, Status> {
         hodei_state::failpoint!("token::before-use");
         let (outcome, position) = self.commit(call, command).await?;
@@ -69,6 +70,7 @@ impl Cluster {
         let Outcome::Enrolled { issued, cluster } = outcome else {
             return Err(error::internal(format_args!("unexpected outcome of an enrolment: {outcome:?}")));
         };
+
         let authority = self.authorities.current();
         let certificate = authority.issue(Subject { cluster, caller: issued }, &csr.public_key);
         let mut answer = EnrollResponse {
@@ -85,6 +87,7 @@ impl Cluster {
             authority.key_pem().clone_into(&mut answer.ca_key_pem);
             answer.secrets_key = self.key_ring.key().to_vec();
         }
+
         hodei_state::failpoint!("token::before-answer");
         tracing::info!(who = %issued, "enrolled");
         Ok(answer)
@@ -96,10 +99,11 @@ impl Cluster {
         let nonce = understand_nonce(request.nonce)?;
         let id = match request.worker_id.as_str() {
             "" => Uuid::now_v7().as_u128(),
-            // A user who chose the id of another one would get that one's secrets.
+            // Only agents may choose their id. A user could otherwise take another user's id and secrets.
             _ if token.role != hodei_state::ids::Role::Agent => Uuid::now_v7().as_u128(),
             text => text.parse::<WorkerId>().map_err(|error| error::invalid("worker_id", expected(&error)))?.0,
         };
+
         let command = UseToken {
             secret: token.secret_hash(),
             role: token.role,
@@ -113,21 +117,24 @@ impl Cluster {
         Ok((token, csr, command))
     }
 
-    /// Refuses an unknown token before anything is written to the log, because anybody may call `Enroll`.
+    /// Rejects an unknown token before anything is written to the log, because `Enroll` is unauthenticated.
     async fn check_known(&self, token: &Token, by: Instant) -> Result<(), Status> {
         let secret = token.secret_hash();
         let known = |view: &hodei_raft::View| view.state.tokens().any(|token| token.secret == secret);
         let trusted = || check_ca(self.authorities.current().lineage(), token);
-        // To accept a token, an old view is enough: if the token has been removed since, the state refuses the command.
+
+        // A stale view is enough to accept a token: if it has been removed since, `apply` refuses the command.
         if known(&self.handle.view()) && trusted().is_ok() {
             return Ok(());
         }
-        // To refuse one, it is not: the token or its CA may be newer.
+
+        // Rejecting a token needs a linearizable read, because the token or its CA may have just been created.
         let view = self.handle.read(by).await.map_err(error::read)?;
         trusted()?;
         if known(&view) {
             return Ok(());
         }
+
         if !self.founded.is_cancelled() {
             return Err(error::unavailable("the cluster is being bootstrapped"));
         }
@@ -142,7 +149,7 @@ impl Cluster {
     }
 }
 
-/// A party trusts the CA that its token names, so the CA must not be removed.
+/// Checks that the CA that a token pins is still trusted, because the token's holder will rely on that CA.
 fn check_ca(lineage: &Lineage, token: &Token) -> Result<(), Status> {
     if lineage.trusted().iter().any(|ca| sha256(ca) == token.authority) {
         Ok(())

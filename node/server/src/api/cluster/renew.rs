@@ -1,7 +1,7 @@
 //! Renews the certificate of an agent, a user or an administrator.
 //!
 //! Three keys must be equal: the key in the request, the key of the connection and the key in the state. So a recorded
-//! request is useless to anybody who does not have the key. A renewal writes nothing to the log. Every node can
+//! request cannot be replayed without the private key. A renewal writes nothing to the log. Every node can
 //! therefore answer it, and a lost answer does no harm.
 
 use hodei_client::pki::{
@@ -18,10 +18,10 @@ use super::{Cluster, enroll::understand_csr};
 use crate::{api::Call, error, pki::verify::Chain};
 
 impl Cluster {
-    /// Renews the caller's certificate. `key` is the SHA-256 of the key of the certificate in use, which is the first in `chain`.
+    /// Renews the caller's certificate, which is the first in `chain`. `key` is the SHA-256 of its public key.
     ///
     /// # Errors
-    /// Another key, a revoked caller, no quorum.
+    /// The keys do not match, the caller is revoked, no quorum.
     pub async fn renew(
         &self,
         call: Call,
@@ -34,11 +34,13 @@ impl Cluster {
         if csr.key != key {
             return Err(error::invalid("csr_der", "a request for the key of the certificate in use"));
         }
+
         // This node may not have heard yet that the caller was revoked.
         let view = call.view(&self.handle, false).await?;
         if view.state.is_revoked(caller) || !view.state.has_key(caller, &key) {
             return Err(error::revoked(caller));
         }
+
         let authority = self.authorities.current();
         let certificate = authority.issue(Subject { cluster: self.myself.cluster, caller }, &csr.public_key);
         tracing::info!(who = %caller, "renewed a certificate");
@@ -49,8 +51,8 @@ impl Cluster {
     }
 }
 
-/// The CAs that a caller is to trust. An agent does not start if its `ca.pem` lacks the CA of its `cert.pem`, and may crash
-/// between writing the two. So it keeps the CA of its present certificate until the next renewal, even a removed one.
+/// The caller's trust bundle. An agent does not start if its `ca.pem` lacks the CA of its `cert.pem`, and may crash
+/// between writing the two. So its bundle includes the CA of its current certificate, even if that CA was removed.
 pub(crate) fn bundle_for(caller: Caller, present: &[CertificateDer<'_>], authority: &Authority) -> String {
     let own = present.first().filter(|_| matches!(caller, Caller::Agent(_)));
     let signer = own.and_then(|own| authority.lineage().removed().find(|ca| has_signed(ca, own)));

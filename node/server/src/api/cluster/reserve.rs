@@ -1,7 +1,7 @@
-//! Issues tokens over HTTP, and reserves the id of a worker for an agent that is still to be started.
+//! Issues tokens over HTTP, and reserves worker ids for agents that have not started yet.
 //!
-//! A reservation is a token that lets in one agent: the worker's id is the token's id. So whoever reserves a worker
-//! knows it before its agent has enrolled.
+//! A reservation is a single-use agent token, whose id becomes the worker's id. So the caller knows the worker's id
+//! before the agent enrolls.
 
 use async_recursion::async_recursion as boxed;
 use hodei_common::token::{Secret, Token};
@@ -13,7 +13,7 @@ use uuid::Uuid;
 use super::Cluster;
 use crate::api::Call;
 
-/// A token whose secret this node has made.
+/// A token whose secret this node has generated.
 pub struct IssuedToken {
     pub id: TokenId,
     pub token: Token,
@@ -23,7 +23,7 @@ pub struct IssuedToken {
 }
 
 impl Cluster {
-    /// Creates a token for an agent or a user, for a client that makes no id and no secret. Only the answer has the secret.
+    /// Creates an agent or user token, and generates its id and secret for the client. The secret is not stored.
     ///
     /// # Errors
     /// As [`Cluster::create_token`].
@@ -33,6 +33,7 @@ impl Cluster {
         let secret = Secret::random();
         let request = CreateTokenRequest { id: id.to_string(), secret_sha256: secret.hash().to_vec(), ..request };
         let created = self.create_token(call, request).await?;
+
         let role = match created.user.map(|user| user.role()) {
             Some(v1::Role::Admin) => Role::Admin,
             Some(_) => Role::User,
@@ -54,7 +55,7 @@ impl Cluster {
             .is_some_and(|token| token.revoked_at.is_none() && (token.used > 0 || token.expires_at > state.stamp())))
     }
 
-    /// The id that an agent gets if it asks for none: that of its token, if the token lets in only this agent.
+    /// The worker id that a single-use agent token reserves. The agent gets it unless it requests another.
     pub(super) fn reserved(&self, token: &Token) -> Option<u128> {
         let state = self.handle.view().state;
         let secret = token.secret_hash();

@@ -1,7 +1,7 @@
 //! Refuses the removal of a node that has the only copy of a log or a bundle.
 //!
-//! The state says who holds each bundle. For logs, the nodes' periodic reports of what they lack ([`RepairReport`]) clear nearly all.
-//! The rest are measured on every node ([`log_census`]).
+//! The state records the holders of each bundle. Most logs are known to have a second copy from the nodes' periodic
+//! reports of missing logs ([`RepairReport`]). The remaining logs are measured on every node ([`log_census`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,11 +20,11 @@ use crate::{
     error,
 };
 
-/// Which of the logs that belong on a node it lacked when it last looked.
+/// The logs that a node should store but lacked at its last scan.
 struct RepairReport {
     looked_at: Millis,
     counts_by_holder: BTreeMap<NodeId, u64>,
-    /// Empty if the node has only counted them.
+    /// Empty if the node has reported only counts.
     missing: BTreeSet<LogKey>,
 }
 
@@ -45,12 +45,12 @@ struct Candidate {
     key: LogKey,
     /// The log counts as at risk if the leaving node cannot say how much it has.
     is_presumed_here: bool,
-    /// Its attempt runs, and no report misses it. Nodes before 0.7.0 can tell no more.
+    /// The attempt is running, and no report lists its log as missing. Used if a node before 0.7.0 cannot measure it.
     is_presumed_copied: bool,
 }
 
 impl Cluster {
-    /// Refuses unless other members have all logs and bundles of `node`. The refusal names everything that `--lose-logs` would lose.
+    /// Fails unless other members have all logs and bundles of `node`. The error lists what `--lose-logs` would lose.
     pub(super) async fn check_sole_copies(&self, state: &State, node: NodeId) -> Result<(), Status> {
         let logs = self.sole_logs(state, node).await;
         let mut losses = Vec::new();
@@ -77,7 +77,8 @@ impl Cluster {
         )))
     }
 
-    /// A copy on a silent member does not replace one that can be read.
+    /// Counts the bundles that only `node` holds. A copy on an unresponsive member counts only if `node` is
+    /// unresponsive too, and that member is not yet considered gone.
     fn count_sole_bundles(&self, state: &State, node: NodeId) -> usize {
         let is_readable = self.peers.answers(node);
         let mut keepers = log_census::member_ids(state);
@@ -92,7 +93,7 @@ impl Cluster {
         let keys: Vec<_> = candidates.iter().map(|candidate| candidate.key).collect();
         let own = self.this.census.longest_copies(&[node], &keys).await;
 
-        // Fix the sequence that another member must reach, because the copy of a growing log always lags.
+        // Freeze the target sequence now. The copy of a growing log always lags, and would never catch up.
         let mut pending = Vec::new();
         for (candidate, last_sequence) in candidates.into_iter().zip(own.last_sequences) {
             if own.has_all_answers {
@@ -103,6 +104,7 @@ impl Cluster {
             }
         }
 
+        // Wait briefly for the other members to reach the targets.
         let mut others = log_census::member_ids(state);
         others.retain(|other| *other != node);
         let deadline = Instant::now() + SETTLE_TIMEOUT;
@@ -153,7 +155,8 @@ impl Cluster {
         candidates
     }
 
-    /// The reports of the members that answer. One from before a change of the members is about other logs.
+    /// The reports of responsive members. Reports from before the last membership change are ignored, because the
+    /// change reassigned the logs.
     fn repair_reports(&self, state: &State) -> BTreeMap<NodeId, RepairReport> {
         let changed_at = copies::members_changed_at(state).0.max(1);
         let mut reports = self.peers.warnings.all(self.myself.node);
@@ -161,7 +164,8 @@ impl Cluster {
         reports.into_iter().map(|(node, report)| (node, RepairReport::new(report))).collect()
     }
 
-    /// Whether an attempt runs, and its agent is connected to another live node. The agent sends each gateway what it lacks.
+    /// Whether an attempt is running and its agent is connected to another live node. The agent resends whatever output
+    /// its new gateway lacks.
     fn is_delivered_elsewhere(&self, key: LogKey, node: NodeId) -> bool {
         let gateway = self.handle.inspect(|state| {
             state.attempt(key.job, key.attempt).filter(|attempt| attempt.end.is_none())?;

@@ -39,9 +39,11 @@ impl Cluster {
         let nodes = self.nodes(&view.state);
         let cluster = view.state.cluster();
         let leader = self.peers.leader(&raft);
+
         let Findings(findings) = call.filter(&view.state, Findings(self.this.doctor.findings()));
         let to_do = findings.iter().filter(|finding| Severity::of(finding) > Severity::Notice);
         let warnings = to_do.map(|finding| finding.message.clone()).collect();
+
         Ok(StatusResponse {
             cluster_id: cluster.map(|cluster| cluster.id.to_string()).unwrap_or_default(),
             leader,
@@ -79,8 +81,8 @@ impl Cluster {
         Ok(MembersResponse { nodes: self.nodes(&view.state), position: Some(describe::position(view.position)) })
     }
 
-    /// Asks the members again that were heard lately. Otherwise, a member that has died since would be shown as healthy
-    /// or as the leader.
+    /// Probes the recently seen members. Otherwise, a member that has just died would be shown as healthy, or as the
+    /// leader.
     pub(super) async fn ask_again(&self) {
         let applied = self.handle.status().applied.index;
         hello::ask_again(&self.peers, &self.myself, applied).await;
@@ -98,6 +100,7 @@ impl Cluster {
         let seen = self.peers.sighting(member.id);
         let version = seen.as_ref().map_or(&member.version, |seen| &seen.version);
         let has_full_disk = self.peers.warnings.short_of(self.myself.node, "disk_full").contains_key(&member.id);
+
         NodeStatus {
             id: member.id,
             address: self.address(member),
@@ -113,8 +116,7 @@ impl Cluster {
         }
     }
 
-    /// The newest address that this node knows. A member tells a new address in a `Hello`, before the address is
-    /// committed.
+    /// A member's latest known address. A `Hello` announces a new address before it is committed.
     fn address(&self, member: &Member) -> String {
         if member.id == self.myself.node {
             return self.myself.address();
@@ -122,38 +124,54 @@ impl Cluster {
         self.peers.book().borrow().address(member.id).unwrap_or(&member.address).to_owned()
     }
 
-    /// Removes a member for good. The loop in `membership` then takes the member out of Raft. This returns only after
-    /// that: until then the member's vote may be needed, and the administrator will probably stop the node next.
+    /// Removes a member permanently, and waits until the `membership` loop has taken it out of Raft. Until then its
+    /// vote may be needed, and the administrator will probably stop the node as soon as this returns.
     ///
     /// # Errors
-    /// The other voters would have no majority; the node has the only copy of some output or files; a refusal of the state, no quorum.
+    /// The other voters would have no majority; the node has the only copy of a log or bundle; a refusal; no quorum.
     pub async fn remove(&self, call: Call, request: RemoveRequest) -> Result<RemoveResponse, Status> {
         let node = request.node_id;
-        let turn =
-            timeout_at(call.by, self.removal.acquire()).await.map_err(|_| membership(MembershipError::InProgress))?;
+        let turn = timeout_at(call.by, self.removal.acquire())
+            .await
+            .map_err(|_| membership_error(MembershipError::InProgress))?;
+
         let state = call.view(&self.handle, false).await?.state;
-        let mut voters = remaining_voters(&state, &self.handle.status());
-        // The leader checks this too, but by then the node's identity is revoked. The state itself keeps its last member.
-        if state.is_member(node)
-            && voters.remove(&node)
-            && state.members().any(|other| other.id != node && other.removed_at.is_none())
-        {
-            let is_unhealthy = |voter: &NodeId| self.peers.warnings.unhealthy(self.myself.node, *voter).is_some();
-            let unhealthy = voters.iter().copied().filter(is_unhealthy).collect();
-            let asked = timeout_at(call.by, self.handle.require_majority_of(voters, unhealthy)).await;
-            asked.map_err(|_| error::no_quorum("the remaining voters have not answered"))?.map_err(membership)?;
-        }
+        self.check_remaining_majority(call, &state, node).await?;
         if !request.lose_logs && state.is_member(node) {
             timeout_at(call.by, self.check_sole_copies(&state, node)).await.map_err(|_| log_census::timed_out())??;
         }
         drop(state);
+
         let (_, position) = self.commit(call, Command::RemoveNode { node }).await?;
         drop(turn);
+
         timeout_at(call.by, self.votes_no_more(node)).await.map_err(|_| {
             error::outcome_unknown(self.blocked_removal().unwrap_or_else(|| {
                 format!("node {node} is removed, but still has a vote: keep it running, and repeat this command")
             }))
         })?;
+        Ok(RemoveResponse { warnings: self.removal_warnings(node), position: Some(position) })
+    }
+
+    /// Checks that the voters keep a healthy majority without `node`. The leader checks this too, but only after the
+    /// node's identity has been revoked.
+    async fn check_remaining_majority(&self, call: Call, state: &State, node: NodeId) -> Result<(), Status> {
+        let mut voters = remaining_voters(state, &self.handle.status());
+        let is_voter = state.is_member(node) && voters.remove(&node);
+        // `apply` itself refuses to remove the last member.
+        let has_other_members = state.members().any(|other| other.id != node && other.removed_at.is_none());
+        if !is_voter || !has_other_members {
+            return Ok(());
+        }
+
+        let is_unhealthy = |voter: &NodeId| self.peers.warnings.unhealthy(self.myself.node, *voter).is_some();
+        let unhealthy = voters.iter().copied().filter(is_unhealthy).collect();
+        let checked = timeout_at(call.by, self.handle.require_majority_of(voters, unhealthy)).await;
+        checked.map_err(|_| error::no_quorum("the remaining voters have not answered"))?.map_err(membership_error)?;
+        Ok(())
+    }
+
+    fn removal_warnings(&self, node: NodeId) -> Vec<String> {
         let mut warnings = vec![format!(
             "node {node} has the cluster's CA key: delete its data directory, because anyone who reads it gains full access"
         )];
@@ -162,14 +180,14 @@ impl Cluster {
             warnings.push(even("members", left));
         }
         warnings.extend(orphaned_providers(&self.handle.view().state).into_iter().map(|finding| finding.message));
-        Ok(RemoveResponse { warnings, position: Some(position) })
+        warnings
     }
 
     fn blocked_removal(&self) -> Option<String> {
         blocked_removal(&self.handle.view().state, &self.handle.status(), |node| self.peers.answers(node))
     }
 
-    /// Returns once Raft goes on without a node. If that is this node, it can only see that the change has begun.
+    /// Waits until `node` has left Raft's configuration. A node that removes itself only sees the change begin.
     async fn votes_no_more(&self, node: NodeId) {
         loop {
             let now = self.handle.status();
@@ -190,23 +208,25 @@ impl Cluster {
         request: TransferLeaderRequest,
     ) -> Result<TransferLeaderResponse, Status> {
         let to = Some(request.to).filter(|&to| to != 0);
-        // Otherwise this node may take a deposed leader for the present one.
+
+        // Confirm the leader first, or this node could act on a deposed one.
         call.view(&self.handle, false).await?;
         if let Some(to) = to
             && !self.handle.status().voters.contains(&to)
         {
             return Err(error::not_found(error::code::UNKNOWN_NODE, format!("node {to} is not a voter")));
         }
+
         audit::about(|| to.map(|to| format!("node/{to}")));
         let transferred = timeout_at(call.by, self.handle.transfer_leader(to)).await;
-        let led =
-            transferred.map_err(|_| error::outcome_unknown("no other leader is known yet"))?.map_err(membership)?;
+        let led = transferred
+            .map_err(|_| error::outcome_unknown("no other leader is known yet"))?
+            .map_err(membership_error)?;
         Ok(TransferLeaderResponse { leader: led.leader, term: led.term })
     }
 }
 
-/// The error for a change of the membership or of the leader that failed.
-fn membership(error: MembershipError) -> Status {
+fn membership_error(error: MembershipError) -> Status {
     match error {
         MembershipError::NoQuorum(why) => error::no_quorum(why),
         MembershipError::NotLeader { .. } => error::no_quorum(error),

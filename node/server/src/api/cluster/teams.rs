@@ -1,4 +1,4 @@
-//! Puts, lists and removes teams.
+//! Creates, changes, lists and removes teams.
 
 use async_recursion::async_recursion as boxed;
 use hodei_api_types::convert::users;
@@ -26,13 +26,14 @@ impl Cluster {
         if members.iter().any(|member| member.starts_with(PREFIX)) {
             return Err(error::invalid("members", "users, not teams"));
         }
+
         let before = call.view(&self.handle, false).await?.state;
         let members = find::users(&before, &members, "members")?;
         let command = AccessCommand::PutTeam { name: name.clone(), members, more: More::default() };
         self.change_team(call, &before, &name, command).await
     }
 
-    /// Adds a user to a team, or drops one.
+    /// Adds a user to a team, or removes the user from it.
     ///
     /// # Errors
     /// No such team or user, no quorum.
@@ -54,6 +55,7 @@ impl Cluster {
     ) -> Result<PutTeamResponse, Status> {
         let (_, position) = self.commit(call, command.into()).await?;
         self.handle.wait_applied(position.index, call.by).await.map_err(error::read)?;
+
         let team = self.handle.inspect(|state| state.team(name).map(|team| users::team(state, team)));
         let warnings = definitions::warnings(&self.handle, before, &position).await;
         Ok(PutTeamResponse { team, position: Some(position), warnings })

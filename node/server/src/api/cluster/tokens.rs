@@ -1,4 +1,4 @@
-//! Enrolment tokens. The client makes the secret and keeps it; the cluster gets only its hash.
+//! Enrollment tokens. The client generates and keeps the secret; the cluster gets only its hash.
 
 use hodei_api_types::convert::to_proto;
 use hodei_common::base32;
@@ -19,7 +19,7 @@ use tonic::Status;
 
 use super::Cluster;
 use crate::{
-    api::{Call, find},
+    api::{Call, find, paging},
     describe, error, size,
 };
 
@@ -30,20 +30,21 @@ impl Cluster {
     /// Creates a token.
     ///
     /// # Errors
-    /// Bad input, a refusal of the state, no quorum.
+    /// Bad input, a refused command, no quorum.
     pub async fn create_token(&self, call: Call, request: CreateTokenRequest) -> Result<CreateTokenResponse, Status> {
         let (binding, user) = self.binding(call, &request).await?;
-        let role = match user
-            .as_ref()
-            .filter(|_| request.role() == WireRole::Unspecified)
-            .map_or(request.role(), Identity::role)
-        {
+        let requested_role = match (request.role(), &user) {
+            (WireRole::Unspecified, Some(user)) => user.role(),
+            (role, _) => role,
+        };
+        let role = match requested_role {
             WireRole::Node => Role::Node,
             WireRole::Agent => Role::Agent,
             WireRole::User => Role::User,
             WireRole::Admin => Role::Admin,
             WireRole::Unspecified => return Err(error::invalid("role", "node, agent, user or admin")),
         };
+
         let secret = request.secret_sha256.try_into().map_err(|_| error::invalid("secret_sha256", "32 bytes"))?;
         let token = CreateToken {
             token: token_id(&request.id)?,
@@ -71,7 +72,7 @@ impl Cluster {
 
         let mut warnings = Vec::new();
         if let Some(user) = replaced_user {
-            // The old keys could put definitions until this command.
+            // The old keys could store schedules and templates until this command, so wait until it is applied.
             self.handle.wait_applied(position.index, call.by).await.map_err(error::outcome_unknown)?;
             warnings = remaining_definitions(&self.handle.view().state, user);
         }
@@ -87,7 +88,7 @@ impl Cluster {
         })
     }
 
-    /// What a new token is bound to, and the user if it is one.
+    /// The user or team that a new token is bound to. For a user, also returns the identity.
     async fn binding(
         &self,
         call: Call,
@@ -114,12 +115,10 @@ impl Cluster {
     /// # Errors
     /// Bad input, no quorum.
     pub async fn list_tokens(&self, call: Call, request: ListTokensRequest) -> Result<ListTokensResponse, Status> {
-        let after: Option<TokenId> = match request.page_token.as_str() {
-            "" => None,
-            token => Some(token.parse().map_err(|_| error::invalid("page_token", "a token from a previous response"))?),
-        };
+        let after: Option<TokenId> = paging::parse_token(&request.page_token)?;
         let view = call.view(&self.handle, false).await?;
-        // Workers that the cluster makes have tokens of their own, which nobody has to manage.
+
+        // Hide the tokens of provisioned workers, which the cluster manages itself.
         let managed = |token: &&registry::Token| view.state.made_worker(WorkerId(token.id.0)).is_none();
         let tokens = view.state.tokens().filter(|token| after.is_none_or(|after| token.id > after)).filter(managed);
         let shown = |token: &&registry::Token| describe(&view.state, token);
@@ -130,7 +129,7 @@ impl Cluster {
     /// Revokes a token.
     ///
     /// # Errors
-    /// Bad input, a refusal of the state, no quorum.
+    /// Bad input, a refused command, no quorum.
     pub async fn revoke_token(&self, call: Call, request: RevokeTokenRequest) -> Result<RevokeTokenResponse, Status> {
         let command = Command::RevokeToken { token: token_id(&request.id)? };
         let (_, position) = self.commit(call, command).await?;
@@ -138,7 +137,7 @@ impl Cluster {
     }
 }
 
-/// A warning for each schedule and template that a thief may have put with one of the user's keys.
+/// A warning for each schedule and template that an attacker could have stored with a stolen key of the user.
 fn remaining_definitions(state: &State, user: UserId) -> Vec<String> {
     const ADVICE: &str = "if a key was stolen, review or remove it";
     let Some(user) = state.person(user) else { return Vec::new() };
@@ -176,6 +175,7 @@ fn describe(state: &State, token: &registry::Token) -> Token {
         Some(TokenBinding::Team(team)) => (None, team),
         None => (state.user_of_token(token.id).map(|user| user.name.as_str()), String::new()),
     };
+
     Token {
         id: token.id.to_string(),
         role: to_proto::role(token.role).into(),

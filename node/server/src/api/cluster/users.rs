@@ -25,7 +25,7 @@ use tonic::{Code, Status};
 
 use super::Cluster;
 use crate::{
-    api::{Call, find},
+    api::{Call, find, paging},
     definitions, describe, error, size,
 };
 
@@ -36,51 +36,48 @@ impl Cluster {
     /// Bad input, no quorum.
     #[boxed]
     pub async fn list_users(&self, call: Call, request: ListUsersRequest) -> Result<ListUsersResponse, Status> {
-        let after = match request.page_token.as_str() {
-            "" => None,
-            token => {
-                Some(caller(token).ok_or_else(|| error::invalid("page_token", "a token from a previous response"))?)
-            }
-        };
+        let after = paging::parse_token_with(&request.page_token, parse_caller)?;
         let view = call.view(&self.handle, false).await?;
-        let people = view.state.people().filter(|person| after.is_none_or(|after| person.who > after));
+
+        let identities = view.state.people().filter(|user| after.is_none_or(|after| user.who > after));
         let (users, next_page_token) =
-            size::page(people, usize::MAX, |person| user(&view.state, person), |person| person.who.to_string());
+            size::page(identities, usize::MAX, |user| describe_user(&view.state, user), |user| user.who.to_string());
         Ok(ListUsersResponse { users, position: Some(describe::position(view.position)), next_page_token })
     }
 
     /// Revokes a user or an administrator.
     ///
     /// # Errors
-    /// Bad input, a refusal of the state, no quorum.
+    /// Bad input, a refused command, no quorum.
     pub async fn revoke_user(&self, call: Call, request: RevokeUserRequest) -> Result<RevokeUserResponse, Status> {
         let before = call.view(&self.handle, false).await?.state;
-        let person = find::user(&before, &request.id, "id").map_err(|status| match status.code() {
+        let user = find::user(&before, &request.id, "id").map_err(|status| match status.code() {
             Code::NotFound if id_digits(&request.id).is_none() => {
                 error::invalid("id", format!("a name or an id from `user list`, not {:?}", request.id))
             }
             _ => status,
         })?;
-        if before.person(person).is_none() {
+        if before.person(user).is_none() {
             let why = format!("{} has not enrolled; revoke the token with `hodei-node token revoke`", request.id);
             return Err(error::failed_precondition(why));
         }
-        let command = Command::RevokePerson { person, more: More::default() };
+
+        let command = Command::RevokePerson { person: user, more: More::default() };
         let (_, position) = self.commit(call, command).await?;
+
         let mut warnings = definitions::warnings(&self.handle, &before, &position).await;
         let state = before.clone();
-        let has_jobs = move || {
-            state.jobs_newest_first(None).any(|job| job.owner.user() == Some(person) && !job.state.is_terminal())
-        };
+        let has_jobs =
+            move || state.jobs_newest_first(None).any(|job| job.owner.user() == Some(user) && !job.state.is_terminal());
         if spawn_blocking(has_jobs).await.unwrap_or(true) {
             let fate = if before.feature_level() >= HANDOVER_LEVEL {
                 "running jobs continue, and waiting ones are held until you release or cancel them"
             } else {
                 "jobs continue, but no further attempt gets a secret"
             };
-            warnings.push(format!("the user's {fate}: see `hodei-node job list --user {person}`"));
+            warnings.push(format!("the user's {fate}: see `hodei-node job list --user {user}`"));
         }
-        Ok(RevokeUserResponse { position: Some(position), warnings, user: Some(users::user(&before, person)) })
+        Ok(RevokeUserResponse { position: Some(position), warnings, user: Some(users::user(&before, user)) })
     }
 
     /// Gives a user or an administrator a name.
@@ -97,7 +94,7 @@ impl Cluster {
         Ok(RenameUserResponse { user: Some(user), position: Some(position) })
     }
 
-    /// Binds a user to a Unix account, or to none.
+    /// Sets or clears a user's Unix account.
     ///
     /// # Errors
     /// No such user, bad input, no quorum.
@@ -129,7 +126,7 @@ impl Cluster {
         Ok(SetDefaultTeamResponse { user: Some(users::user(&state, user)), position: Some(position) })
     }
 
-    /// Gives what a user owns to another one.
+    /// Transfers the objects that one user owns to another user.
     ///
     /// # Errors
     /// No such user, no quorum.
@@ -144,18 +141,18 @@ impl Cluster {
         let to = find::user(&state, &request.to, "to")?;
         let (_, position) =
             self.commit(call, AccessCommand::TransferWork { from, to, more: More::default() }.into()).await?;
+
         let owner = state.person(from);
-        let schedules = state.schedules().filter(|it| Some(it.owner) == owner).map(|it| it.name.clone());
-        let templates =
-            state.templates().filter(|it| state.template_owner(&it.name) == owner).map(|it| it.name.clone());
+        let schedules = state.schedules().filter(|schedule| Some(schedule.owner) == owner);
+        let templates = state.templates().filter(|template| state.template_owner(&template.name) == owner);
         Ok(TransferWorkResponse {
-            schedules: sorted(schedules),
-            templates: sorted(templates),
+            schedules: sorted(schedules.map(|schedule| schedule.name.clone())),
+            templates: sorted(templates.map(|template| template.name.clone())),
             position: Some(position),
         })
     }
 
-    /// Says who may read and change jobs, pipelines, schedules, templates and limits.
+    /// Sets the rights mode, which decides who may read and change jobs, pipelines, schedules, templates and limits.
     ///
     /// # Errors
     /// Bad input, no quorum.
@@ -165,13 +162,14 @@ impl Cluster {
         let before = call.view(&self.handle, false).await?.state;
         let (_, position) =
             self.commit(call, AccessCommand::SetRights { rights, more: More::default() }.into()).await?;
+
         let mut warnings = definitions::warnings(&self.handle, &before, &position).await;
         warnings.extend(excluded(&call.view(&self.handle, false).await?.state));
         Ok(SetRightsResponse { position: Some(position), warnings })
     }
 }
 
-/// Warnings about the workers and pools that private rights keep from the jobs of users.
+/// Warnings about the workers and pools that may run only administrators' jobs under private rights.
 fn excluded(state: &State) -> Vec<String> {
     const MAX_NAMED: usize = 20;
     let (workers, pools) = state.excluded_by_private();
@@ -180,6 +178,7 @@ fn excluded(state: &State) -> Vec<String> {
         let host = &worker.hostname;
         format!("worker {id} ({host}) runs only administrators' jobs: start its agent with --isolate")
     });
+
     let more = workers.len().saturating_sub(MAX_NAMED);
     let more = (more > 0).then(|| format!("{more} further workers run only administrators' jobs"));
     let pools = pools.into_iter().map(|pool| {
@@ -191,7 +190,7 @@ fn excluded(state: &State) -> Vec<String> {
 }
 
 /// Parses `user/ID` or `admin/ID`.
-fn caller(text: &str) -> Option<Caller> {
+fn parse_caller(text: &str) -> Option<Caller> {
     let (role, id) = text.split_once('/')?;
     let id = id.parse().ok()?;
     match role {
@@ -201,19 +200,16 @@ fn caller(text: &str) -> Option<Caller> {
     }
 }
 
-fn user(state: &State, person: &Identity) -> User {
+fn describe_user(state: &State, user: &Identity) -> User {
+    let keys = if user.revoked_at.is_some() { 0 } else { state.keys_of(user.who).count() };
     User {
-        identity: Some(to_proto::named(state, &person.who)),
-        enrolled_at_ms: to_proto::ms(person.issued_at),
-        revoked_at_ms: person.revoked_at.map_or(0, to_proto::ms),
-        account: state.account_of(person.who).unwrap_or_default().to_owned(),
-        teams: sorted(state.teams().filter(|team| team.has(person.who)).map(|team| team.name.clone())),
-        default_team: state.default_team(person.who).unwrap_or_default(),
-        keys: if person.revoked_at.is_some() {
-            0
-        } else {
-            state.keys_of(person.who).count().try_into().unwrap_or(u32::MAX)
-        },
+        identity: Some(to_proto::named(state, &user.who)),
+        enrolled_at_ms: to_proto::ms(user.issued_at),
+        revoked_at_ms: user.revoked_at.map_or(0, to_proto::ms),
+        account: state.account_of(user.who).unwrap_or_default().to_owned(),
+        teams: sorted(state.teams().filter(|team| team.has(user.who)).map(|team| team.name.clone())),
+        default_team: state.default_team(user.who).unwrap_or_default(),
+        keys: keys.try_into().unwrap_or(u32::MAX),
     }
 }
 

@@ -17,13 +17,12 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// An expected start is sent again when it has moved into another interval of this length.
+/// Expected start times are compared at this granularity, so that a small drift does not count as a change.
 const EXPECTED_START_STEP_MS: i64 = 600_000;
-/// The most answers that may wait for the client.
 const QUEUE: usize = 4;
 
 impl Explainer {
-    /// Answers a user's question at once and again when the answer changes, until the job has ended.
+    /// Sends a job's explanation immediately and after every change, until the job has ended.
     ///
     /// # Errors
     /// As [`Explainer::answer`].
@@ -34,8 +33,9 @@ impl Explainer {
         background: &Background,
     ) -> Result<Answers<GetSchedulingDecisionResponse>, Status> {
         let first = self.answer(request.clone(), call).await?;
-        // A name can come to mean another job.
+        // Pin the job's id, because its name could later select a newer job.
         request.job = request.job.map(|_| JobSelector { text: first.job_id.clone() });
+
         let (answers, receiver) = mpsc::channel(QUEUE);
         let explainer = self.clone();
         let stop = background.stop().clone();
@@ -61,23 +61,25 @@ impl Explainer {
     ) -> Result<(), Status> {
         let mut look = interval(POLL_INTERVAL);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         let mut sent = None;
         loop {
-            let told = gist(&answer);
-            if sent.as_ref() != Some(&told) {
+            let current = gist(&answer);
+            if sent.as_ref() != Some(&current) {
                 let has_ended = answer.standing == "ended";
                 if answers.send(Ok(answer)).await.is_err() || has_ended {
                     return Ok(());
                 }
-                sent = Some(told);
+                sent = Some(current);
             }
+
             look.tick().await;
             answer = self.answer(request.clone(), call.again()).await?;
         }
     }
 }
 
-/// An explanation without what changes all the time.
+/// Normalizes the fields that change constantly, so that two explanations can be compared.
 fn gist(answer: &GetSchedulingDecisionResponse) -> GetSchedulingDecisionResponse {
     let mut gist = GetSchedulingDecisionResponse { position: None, ..answer.clone() };
     // The backfill timeout shrinks as time passes, and an expected start drifts while jobs without a timeout run.
@@ -85,8 +87,10 @@ fn gist(answer: &GetSchedulingDecisionResponse) -> GetSchedulingDecisionResponse
     if gist.start == "expected" {
         gist.start_at_ms /= EXPECTED_START_STEP_MS;
     }
+
     for worker in &mut gist.workers {
-        (worker.score, worker.heard_ms_ago) = (None, None);
+        worker.score = None;
+        worker.heard_ms_ago = None;
     }
     gist
 }

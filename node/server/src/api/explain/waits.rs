@@ -1,4 +1,4 @@
-//! Why the jobs of a list wait.
+//! The wait reasons that job lists show.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use tonic::Status;
 
 use super::Explainer;
 
-/// A list is of use without the leader's knowledge, so it waits less than an explanation.
+/// Shorter than the timeout for an explanation, because a list is still useful without the leader's answer.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Explainer {
@@ -20,6 +20,7 @@ impl Explainer {
         if request.job_ids.is_empty() {
             return WaitsResponse::default();
         }
+
         let leadership = *self.handle.leadership().borrow();
         if !stale
             && let Leadership::Following { leader: Some(leader) } = leadership
@@ -29,10 +30,11 @@ impl Explainer {
         {
             return answer.into_inner();
         }
+
         self.own_waits(view.clone(), request).await.unwrap_or_default()
     }
 
-    /// Answers another node, if this one leads.
+    /// Answers a request that a follower has forwarded.
     ///
     /// # Errors
     /// This node does not lead.

@@ -1,7 +1,7 @@
-//! `ListBundles` and `ListFiles`: what went into a job or a pipeline, and what came out.
+//! `ListBundles` and `ListFiles`: the inputs and outputs of a job or a pipeline.
 //!
 //! ```text
-//! FileSelector ─ Listing: bundles with their folders, from the state ─ Contents: their files, from the bundles' indexes
+//! FileSelector ─ Listing: bundles and their folders, from the state ─ Contents: files, from the bundles' indexes
 //! ```
 //!
 //! Both are read in pages from one snapshot of the state, so an array of any size takes the memory of a page.
@@ -25,7 +25,7 @@ use hodei_state::{
 use tonic::Status;
 
 pub use self::contents::{Contents, FilePosition, OpenBundle, bundle_error, parse_patterns};
-use self::listing::{ArchivedOutputs, Listing};
+use self::listing::{ArchivedOutputs, Direction, Listing};
 use super::Files;
 use crate::{
     api::{
@@ -36,7 +36,7 @@ use crate::{
     error,
 };
 
-/// The most bundles in an answer. With the longest folders and patterns, they still fit into a message.
+/// Small enough that a response fits into a message, even with the longest folders and patterns.
 const BUNDLES_PER_ANSWER: usize = 500;
 const FILES_PER_ANSWER: usize = 5_000;
 
@@ -57,15 +57,16 @@ impl Files {
             if !listing.is_done() {
                 return Some((Ok(ListBundlesResponse { bundles, ..ListBundlesResponse::default() }), Some(listing)));
             }
+
             let Listing { unfinished, unsuccessful, incomplete, stopping, .. } = listing;
             Some((Ok(ListBundlesResponse { bundles, unfinished, unsuccessful, incomplete, stopping }), None))
         })))
     }
 
-    /// Sends the files in these bundles.
+    /// Streams the list of files of a job, an array or a pipeline.
     ///
     /// # Errors
-    /// As [`Files::list_bundles`]. The last answer is an error if a bundle cannot be read.
+    /// As [`Files::list_bundles`]. The stream ends with an error if a bundle cannot be read.
     pub async fn list_files(
         &self,
         call: Call,
@@ -77,6 +78,7 @@ impl Files {
             if is_done {
                 return contents.check_gone().map(|()| None);
             }
+
             let (files, contents) = contents.page(FILES_PER_ANSWER, call.again().by).await?;
             let is_last = contents.position().is_none();
             let unfinished = if is_last { contents.unfinished() } else { 0 };
@@ -84,7 +86,7 @@ impl Files {
         })))
     }
 
-    /// The files that a selector names. No bundle has been read yet.
+    /// The files that a selector names. Their bundles are read lazily.
     ///
     /// # Errors
     /// As [`Files::list_bundles`].
@@ -103,6 +105,7 @@ impl Files {
         let mut outputs = BTreeMap::new();
         let was_restored = state.cluster().is_some_and(|cluster| cluster.recovered_at.is_some());
         let Some(archive) = self.archive.as_ref().filter(|_| was_restored) else { return Ok(outputs) };
+
         let jobs: Vec<_> = state.pipeline_jobs(pipeline, None).map(|job| job.id).collect();
         for job in jobs {
             if let Some(found) = archive.unseen_run(state, job).await {
@@ -114,27 +117,30 @@ impl Files {
 
     async fn listing(&self, call: Call, selector: Option<FileSelector>) -> Result<Listing, Status> {
         let FileSelector { of, inputs } = selector.unwrap_or_default();
+        let direction = if inputs { Direction::Inputs } else { Direction::Outputs };
+
         match of {
             Some(Of::Attempt(attempt)) => {
-                // The inputs were complete when the attempt was assigned, so every state that has the attempt has them all.
+                // Inputs are complete before an attempt is assigned, so any state with the attempt has all of them.
                 let (state, job) = self.live_attempt(call, Some(&attempt), |_, _| true).await?;
-                Listing::of_job(state, job, true)
+                Listing::of_job(state, job, Direction::Inputs)
             }
             _ if matches!(call.caller, Caller::Agent(_)) => {
                 Err(error::not_allowed("an agent may list only the inputs of its own live attempts"))
             }
             Some(Of::Job(selector)) => {
                 let View { state, .. } = call.view(&self.handle, false).await?;
-                // A task has files although its job is not there yet, or was removed.
+                // A task can have files even if its job has not been created yet, or was removed.
                 if let Err(SelectError::NoJob { array, number, state: Some(task) }) =
                     find::selected(&state, &selector.text, call.caller)
                     && !self.has_unseen_run(&state, array).await
                 {
                     call.check_read_job(&state, array)?;
-                    return Listing::of_task(state, array, number, task, inputs);
+                    return Listing::of_task(state, array, number, task, direction);
                 }
+
                 match (find::readable_job(&state, Some(&selector), call, self.archive.as_ref()).await?, &self.archive) {
-                    (Found::Kept(job), _) => Listing::of_job(state, job, inputs),
+                    (Found::Kept(job), _) => Listing::of_job(state, job, direction),
                     (Found::Archived(job), Some(archive)) => {
                         let bundles = archive.bundles_of(&job, inputs, |it| may_take(&state, &job.job, it)).await?;
                         Listing::of_bundles(state, bundles)
@@ -147,11 +153,15 @@ impl Files {
                 let found = find::pipeline(&state, &text, call.caller)?;
                 let pipeline = found.id;
                 call.check_read(&state, "pipeline", pipeline, Some(found.ownership()))?;
+
                 let archived = if inputs { BTreeMap::new() } else { self.unseen_outputs(&state, pipeline).await? };
-                // This decodes the spec of each job.
+                // Use a blocking thread, because this decodes the spec of every job.
                 spawn_blocking(move || {
                     state.pipeline_jobs(pipeline, None).try_for_each(|job| call.check_read_job(&state, job.id))?;
-                    Listing::of_pipeline(state, pipeline, inputs, archived)
+                    match direction {
+                        Direction::Inputs => Listing::of_pipeline_inputs(state, pipeline),
+                        Direction::Outputs => Listing::of_pipeline_outputs(state, pipeline, archived),
+                    }
                 })
                 .await
                 .map_err(error::internal)?

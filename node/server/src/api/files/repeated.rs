@@ -1,4 +1,5 @@
-//! Lets a submission be repeated from a new checkout. Its files have new modification times, and so their upload has another digest.
+//! Keeps a submission idempotent when it is repeated from a fresh checkout. The files then have new modification times,
+//! which change the digest of their bundle.
 
 use hodei_api_types::convert::files::{digests, hex};
 use hodei_bundle::Reader;
@@ -15,25 +16,30 @@ impl Files {
     /// [`Files::reuse_uploads`] for a job whose idempotency key is known.
     ///
     /// # Errors
-    /// As that function.
+    /// As [`Files::reuse_uploads`].
     pub async fn reuse_uploads_of_job(&self, call: Call, job: Option<&mut QueueJobRequest>) -> Result<(), Status> {
         let Some(QueueJobRequest { spec: Some(spec), idempotency_key: key, .. }) = job else { return Ok(()) };
         let Some(files) = spec.files.as_mut().filter(|files| !files.bundles.is_empty() && !key.is_empty()) else {
             return Ok(());
         };
+
         let state = call.view(&self.handle, false).await?.state;
         let known = state.job_with_key(call.caller, key).and_then(|job| state.job_files(job)).unwrap_or_default();
         self.reuse_uploads(call, &mut files.bundles, &known.bundles).await
     }
 
-    /// Replaces each upload by that of the first submission, if they differ only in modification times.
+    /// Replaces each digest in `sent` with the first submission's, if the bundles differ only in modification times.
     ///
     /// # Errors
     /// The bundles cannot be read in time.
     pub async fn reuse_uploads(&self, call: Call, sent: &mut [String], known: &[Digest]) -> Result<(), Status> {
         let new = digests(sent)?;
-        for ((text, new), known) in sent.iter_mut().zip(new).zip(known).filter(|((_, new), known)| new != *known) {
+        for ((text, new), known) in sent.iter_mut().zip(new).zip(known) {
+            if new == *known {
+                continue;
+            }
             call.check_uploads(&self.handle, vec![new]).await?;
+
             let info = |digest| self.handle.inspect(|state| Some(state.bundle(digest)?.info));
             if let Some((new, known)) = info(&new).zip(info(known))
                 && (new.files, new.unpacked) == (known.files, known.unpacked)

@@ -24,7 +24,7 @@ use crate::{
     error,
 };
 
-/// The limits of the files in a submission. Paths count as bytes.
+/// Limits for the files in a submission. Paths count toward the byte limit.
 const MAX_INPUT_FILES: usize = 100;
 const MAX_INPUT_BYTES: usize = 32 << 10;
 /// The limits of the outputs in an answer.
@@ -33,7 +33,7 @@ const MAX_OUTPUT_BYTES: u64 = 4 << 20;
 /// How long an answer waits for outputs.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A file of the outputs of some tasks. A job without tasks has the number 0.
+/// An output file to fetch from the given tasks. A job that is not an array counts as task 0.
 #[derive(Clone, Debug)]
 pub struct WantedFile {
     pub path: String,
@@ -48,7 +48,7 @@ pub struct TaskFile {
 }
 
 impl Files {
-    /// Packs files, and names their bundle as the last upload of a job.
+    /// Packs files into a bundle, and appends it to the job's uploads.
     pub(in crate::api) async fn add_small_files(
         &self,
         call: Call,
@@ -62,6 +62,7 @@ impl Files {
             return Err(too_large());
         }
         self.check_level(call).await?;
+
         let packing = spawn_blocking(move || {
             let mut bytes = Vec::new();
             hodei_bundle::from_contents(&files, &mut bytes).map(|summary| (packed(summary), Bytes::from(bytes)))
@@ -71,17 +72,20 @@ impl Files {
         if info.size > SMALL_BYTES {
             return Err(too_large());
         }
+
+        // If this repeats a submission, reuse the uploads of the first one.
         let spec = job.spec.get_or_insert_default();
         let first =
             self.handle.inspect(|state| state.job_files(state.job_with_key(call.caller, &job.idempotency_key)?));
         if let Some((files, first)) = spec.files.as_mut().zip(first) {
             self.reuse_uploads(call, &mut files.bundles, &first.bundles).await?;
         }
+
         add_bundles(spec, &[hex(&info.digest)]);
         Ok((info, bytes))
     }
 
-    /// Stores that bundle, and commits it with the submission.
+    /// Stores the bundle from [`Files::add_small_files`], and commits it with the submission.
     pub(in crate::api) async fn submit_with_bundle(
         &self,
         call: Call,
@@ -90,6 +94,7 @@ impl Files {
     ) -> Result<QueueJobResponse, Status> {
         let late = |_| error::unavailable("the files were not stored in time");
         let stored = tokio::time::timeout_at(call.by, self.bundles.store_small(info, bytes)).await.map_err(late)??;
+
         if self.handle.inspect(State::feature_level) >= STORED_BUNDLE_LEVEL {
             return submit_with(&self.handle, call, submission, Some(stored)).await;
         }
@@ -97,14 +102,15 @@ impl Files {
         submit_with(&self.handle, call, submission, None).await
     }
 
-    /// The wanted files, as far as the caller may read them, their bundles are small and can be read now, and an answer has room.
-    /// A download gives the others, or says why not.
+    /// Reads the requested outputs on a best-effort basis. Skips files that are private, in large or unavailable
+    /// bundles, or beyond the response's limits. The client downloads those separately, and gets any error then.
     pub(in crate::api) async fn small_outputs(
         &self,
         call: Call,
         state: &State,
         wanted: &[(JobId, &WantedFile)],
     ) -> Vec<TaskFile> {
+        // Select the bundles that fit into the response.
         let mut places = Vec::new();
         let mut spans = Vec::new();
         let mut looks = MAX_OUTPUT_FILES;
@@ -127,6 +133,7 @@ impl Files {
         if spans.is_empty() {
             return Vec::new();
         }
+
         let bundles: Vec<_> = self.bundles.read(spans).take_until(sleep(READ_TIMEOUT)).collect().await;
         let read = |((job, task, path), bundle): ((_, _, String), Result<_, _>)| {
             Some(TaskFile { job, task, content: content(bundle.ok()?, Path::new(&path))? })
@@ -135,7 +142,7 @@ impl Files {
     }
 }
 
-/// Blocks.
+/// Extracts one file from a bundle. Blocks the thread.
 fn content(bundle: Bytes, path: &Path) -> Option<Vec<u8>> {
     let mut reader = Reader::new(Cursor::new(bundle)).ok()?;
     let mut content = Vec::new();

@@ -1,8 +1,8 @@
 //! `ExecutionEventStream`: the events so far, and then new events as they happen.
 //!
-//! Nothing is queued for a reader. Each page is read from the present state, from the reader's position on. If events
-//! are dropped before a slow reader has come to them, the reader gets the same error as a client that resumes too late.
-//! A reader that takes nothing at all is disconnected.
+//! There is no backlog per reader: each page is read from the current state, starting at the reader's position. If
+//! events are compacted before a slow reader reaches them, it gets the same error as a client that resumes too late.
+//! A client that stops reading is disconnected.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -24,15 +24,15 @@ use crate::{
     error,
 };
 
-/// The most answers that may wait for the client. There is one more place for the error that ends the stream.
+/// The channel has one more slot than this, for the error that ends the stream.
 const QUEUE: usize = 4;
-/// The most events that are examined for one answer.
+/// Maximum number of events examined for one response.
 const LOOKS: usize = 1_000;
 const PAGE: usize = 250;
-/// A reader that takes nothing for this long is disconnected.
+/// A client that reads nothing for this long is disconnected.
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A request after the checks.
+/// A validated request.
 pub struct Query {
     call: Call,
     after: EventPosition,
@@ -73,6 +73,7 @@ impl Query {
                 ));
             }
         }
+
         // An event may be kept longer than its job and its worker, so a full id is not looked up.
         let job = match &request.job {
             None => None,
@@ -88,6 +89,7 @@ impl Query {
                 Err(_) => find::worker(state, text)?.id,
             }),
         };
+
         let after = match request.after {
             _ if request.now => state.newest_event(),
             Some(after) => EventPosition { index: after.index, offset: after.offset },
@@ -107,9 +109,10 @@ impl Query {
             && (self.kinds.is_empty() || self.kinds.iter().any(|wanted| is_of(kind, wanted)))
     }
 
-    /// The next answer, and whether there may be more.
+    /// The next page, and whether more events follow it.
     fn page(&self, state: &State, after: EventPosition) -> Result<(ExecutionEventStreamResponse, bool), Status> {
         let all = state.events_after(after).map_err(|compacted| error::compacted(&compacted))?;
+
         let mut through = after;
         let mut looks = 0;
         let mut page = Vec::new();
@@ -125,11 +128,12 @@ impl Query {
                 page.push(with_names(state, events::event(&occurred)));
             }
         }
+
         Ok((ExecutionEventStreamResponse { events: page, through: Some(events::position(through)) }, more))
     }
 }
 
-/// The newest events that a request selects, newest first. `before` is the position after the newest of them.
+/// The newest events that a query selects, newest first. `before` is an exclusive upper bound.
 #[must_use]
 pub fn newest(state: &State, query: &Query, before: Option<EventPosition>, limit: usize) -> Vec<ExecutionEvent> {
     let mut page = VecDeque::new();
@@ -147,15 +151,16 @@ pub fn newest(state: &State, query: &Query, before: Option<EventPosition>, limit
 /// Begins a stream. Without `follow` it ends with the newest event of `state`.
 ///
 /// # Errors
-/// Some of the requested events are not kept any more.
+/// Some of the requested events have been compacted.
 pub fn serve(
     handle: &Handle,
     background: &Background,
     state: State,
     query: Query,
 ) -> Result<Answers<ExecutionEventStreamResponse>, Status> {
-    // If events are missing, the call itself fails and not only the stream.
+    // Read the first page now, so that compacted events fail the call itself instead of the stream.
     query.page(&state, query.after)?;
+
     let (answers, receiver) = mpsc::channel(QUEUE + 1);
     let handle = handle.clone();
     let stop = background.stop().clone();
@@ -178,7 +183,9 @@ type Sender = mpsc::Sender<Result<ExecutionEventStreamResponse, Status>>;
 async fn tell(handle: &Handle, state: State, query: Query, answers: &Sender) -> Result<(), Status> {
     let mut changes = handle.subscribe(Topic::Events);
     let mut after = query.after;
+    // Without `follow`, all pages come from one snapshot, so the stream has a fixed end.
     let mut kept = (!query.follow).then_some(state);
+
     loop {
         changes.borrow_and_update();
         let (answer, more) = match &kept {
@@ -193,17 +200,20 @@ async fn tell(handle: &Handle, state: State, query: Query, answers: &Sender) -> 
         };
         let through = answer.through.unwrap_or_default();
         after = EventPosition { index: through.index, offset: through.offset };
-        // After many examined events, an answer tells the position even if it has no events. So a client that resumes
-        // does not have the same events examined again.
+
+        // Send an empty page too if more follow. It advances the client's position, so a client that resumes does not
+        // scan the same events again.
         if (!answer.events.is_empty() || more) && !send(answers, answer).await? {
             return Ok(());
         }
+
         if more {
             continue;
         }
         if kept.take().is_some() {
             return Ok(());
         }
+
         tokio::select! {
             () = answers.closed() => return Ok(()),
             changed = changes.changed() => changed.map_err(|_| error::unavailable("the node is stopping"))?,
@@ -211,8 +221,7 @@ async fn tell(handle: &Handle, state: State, query: Query, answers: &Sender) -> 
     }
 }
 
-/// Sends an answer, and always leaves one place for the error that ends the stream. Returns false if the reader is
-/// gone.
+/// Sends a response, leaving one slot free for a final error. Returns false if the client has disconnected.
 async fn send(answers: &Sender, answer: ExecutionEventStreamResponse) -> Result<bool, Status> {
     match timeout(SEND_TIMEOUT, answers.reserve_many(2)).await {
         Ok(Ok(mut places)) => {

@@ -15,19 +15,19 @@ use tokio::task::coop::consume_budget;
 use tonic::Status;
 
 use crate::{
-    api::{Call, find},
+    api::{Call, find, paging},
     describe, error,
 };
 
 const DEFAULT_LIMIT: u32 = 100;
 const MAX_LIMIT: u32 = 1_000_000;
-/// The most jobs and bytes in one answer. The client then asks for the next page.
+/// A page ends at this many jobs or at [`PAGE_BYTES`], whichever comes first.
 const PAGE_JOBS: usize = 1_000;
 const PAGE_BYTES: usize = 2 << 20;
-/// The most jobs that are examined for one page, so that a filter that selects few jobs does not block the node.
+/// Maximum number of jobs examined for one page, so that a very selective filter does not block the node.
 const PAGE_LOOKS: usize = 100_000;
 
-/// Which jobs to list, beside the filters of [`ListJobsRequest`].
+/// Filters in addition to those of [`ListJobsRequest`].
 #[derive(Clone, Debug, Default)]
 pub struct Filter {
     /// The exact name.
@@ -35,26 +35,26 @@ pub struct Filter {
     /// The worker of the newest attempt, or of a running task.
     pub worker: Option<WorkerId>,
     pub pipeline: Option<PipelineId>,
-    /// Of the pending jobs only the held ones, or only the others.
+    /// Whether a pending job must be held, or must not be. Does not affect jobs in other states.
     pub held: Option<bool>,
     /// Submitted at this time or later.
     pub since: Option<Millis>,
     /// Submitted before this time.
     pub until: Option<Millis>,
-    /// The most jobs to examine, if not [`PAGE_LOOKS`].
+    /// Overrides [`PAGE_LOOKS`].
     pub looks: Option<usize>,
-    /// The most jobs on a page. Then the answer says where the next page begins, however many jobs the request wants.
+    /// Maximum number of jobs on a page, regardless of the request's limit.
     pub page: usize,
 }
 
-/// A request after the checks.
+/// A validated request.
 pub struct Query {
     /// Whether this node may answer from its own state, which may be behind.
     pub stale: bool,
     pub wants_summaries: bool,
     states: Vec<JobState>,
     labels: BTreeMap<String, String>,
-    /// As the request names the user; empty: all users.
+    /// A user selector, or empty for all users.
     user: String,
     is_brief: bool,
     ended_since: Millis,
@@ -73,12 +73,8 @@ impl Query {
             return Err(error::invalid("limit", "at most 1,000,000"));
         }
         let limit = if request.limit == 0 { DEFAULT_LIMIT } else { request.limit };
-        let before = match request.page_token.as_str() {
-            "" => None,
-            token => Some(
-                parse_token(token).ok_or_else(|| error::invalid("page_token", "a token from a previous response"))?,
-            ),
-        };
+        let before = paging::parse_log_position(&request.page_token)?;
+
         Ok(Self {
             stale: request.stale,
             wants_summaries: request.summary,
@@ -93,13 +89,13 @@ impl Query {
         })
     }
 
-    /// The same for pages of a fixed size, with further filters.
+    /// Adds a filter, whose page size replaces the request's limit.
     #[must_use]
     pub fn paged(self, filter: Filter) -> Self {
         Self { limit: usize::MAX, filter, ..self }
     }
 
-    /// The jobs to examine, newest first, from the smallest index that has all selected ones.
+    /// The jobs to examine, newest first, from the narrowest index that covers the query.
     fn candidates<'a>(&self, state: &'a State) -> Box<dyn Iterator<Item = &'a Row> + Send + 'a> {
         let is_placed = |wanted: &JobState| matches!(wanted, JobState::Scheduled | JobState::Running);
         let only_placed = !self.states.is_empty() && self.states.iter().all(is_placed);
@@ -113,6 +109,12 @@ impl Query {
     fn selects(&self, state: &State, job: &Row) -> bool {
         let Filter { name, worker, held, since, until, .. } = &self.filter;
         let by_state = self.states.is_empty() || self.states.contains(&state.shown_state(job));
+        let has_labels = || {
+            state
+                .spec(job.id)
+                .is_some_and(|spec| self.labels.iter().all(|(key, value)| spec.labels.get(key) == Some(value)))
+        };
+
         by_state
             && job.finished_at.is_none_or(|end| end >= self.ended_since)
             && since.is_none_or(|since| job.submitted_at >= since)
@@ -120,10 +122,7 @@ impl Query {
             && held.is_none_or(|held| job.state != JobState::Pending || state.hold(job).is_some() == held)
             && worker.is_none_or(|worker| is_on(state, job, worker))
             && (name.is_none() || state.spec(job.id).is_some_and(|spec| spec.name == *name))
-            && (self.labels.is_empty()
-                || state
-                    .spec(job.id)
-                    .is_some_and(|spec| self.labels.iter().all(|(key, value)| spec.labels.get(key) == Some(value))))
+            && (self.labels.is_empty() || has_labels())
     }
 }
 
@@ -135,13 +134,15 @@ fn is_on(state: &State, job: &Row, worker: WorkerId) -> bool {
     !job.state.is_terminal() && state.live_attempts(worker).any(is_task)
 }
 
-/// One page.
+/// Returns one page of jobs.
 ///
 /// # Errors
-/// The request names no user that exists.
+/// The request's user does not exist.
 pub async fn page(handle: &Handle, call: Call, view: View, query: Query) -> Result<ListJobsResponse, Status> {
     let View { state, position } = view;
     let user = (!query.user.is_empty()).then(|| find::user(&state, &query.user, "user")).transpose()?;
+
+    // Select jobs until the page is full or the scan limit is reached.
     let mut rows = Vec::new();
     let mut last_looked_at = None;
     let mut more = false;
@@ -151,13 +152,16 @@ pub async fn page(handle: &Handle, call: Call, view: View, query: Query) -> Resu
             more = rows.len() < query.limit;
             break;
         }
-        // A match would tell the labels of a private job.
+
+        // Filtering by label would reveal the labels of a private job.
         let may_match = query.labels.is_empty() || state.may_read_job(call.viewer(), job.id);
         if (user.is_none() || job.owner.user() == user) && may_match && query.selects(&state, job) {
             rows.push(job.id);
         }
         last_looked_at = Some((job.submitted_index, job.submitted_offset));
     }
+
+    // Describe the jobs. If they exceed the byte limit, the page ends after the last one that fits.
     let mut jobs: Vec<Job> = Vec::with_capacity(rows.len());
     let mut bytes = 0;
     for id in rows {
@@ -179,15 +183,11 @@ pub async fn page(handle: &Handle, call: Call, view: View, query: Query) -> Resu
         }
         jobs.push(job);
     }
+
     let next_page_token = match last_looked_at {
         Some((index, offset)) if more => format!("{index}.{offset}"),
         _ => String::new(),
     };
     let user_id = user.map(|user| user.to_string()).unwrap_or_default();
     Ok(ListJobsResponse { jobs, position: Some(describe::position(position)), next_page_token, user_id })
-}
-
-fn parse_token(token: &str) -> Option<(u64, u32)> {
-    let (index, offset) = token.split_once('.')?;
-    Some((index.parse().ok()?, offset.parse().ok()?))
 }

@@ -1,13 +1,13 @@
-//! `QueueJobs`: submits each job that comes on a stream, and answers it when it is committed.
+//! `QueueJobs`: submits each job of a request stream, and responds once the job is committed.
 //!
 //! ```text
-//! requests ─ take: may the caller still? ─ Jobs::queue_job, up to MOST and MOST_BYTES at once ─ answers, in any order
+//! requests ─ recheck the caller's rights ─ Jobs::queue_job, with bounded concurrency ─ responses, in any order
 //! ```
 //!
-//! [`Submissions`] is the stream of answers, and works only while it is polled. HTTP/2 polls it only while the client has
-//! room for answers, so a client that reads no answers soon finds that nobody reads its requests.
+//! [`Submissions`] is the response stream, and makes progress only while it is polled. HTTP/2 polls it only while the
+//! client's flow control window is open. This gives backpressure: if a client reads no responses, its requests stall.
 //!
-//! When the node stops, the stream takes nothing more, answers what it took, and ends.
+//! When the node stops, the stream accepts no more requests, answers those in flight, and ends.
 
 use std::{
     pin::Pin,
@@ -34,12 +34,12 @@ use crate::{
     audit, error,
 };
 
-/// The most submissions of one stream that are under way. A log entry has room for as many.
+/// Maximum number of in-flight submissions of one stream. This many fit into one log entry.
 const MOST: usize = 1_024;
-/// No further submission is taken while those under way have more bytes than this.
+/// No request is read while the in-flight submissions have at least this many bytes.
 const MOST_BYTES: usize = 8 << 20;
-/// How long the submissions under way may take once the node stops. The rest of it must be quicker than the node's own
-/// limit for streams.
+/// How long in-flight submissions may take once the node stops. Must leave time to send the remaining responses before
+/// the node's own shutdown timeout for streams.
 const STOP_GRACE_PERIOD: Duration = Duration::from_millis(1_500);
 
 /// Commits one submission.
@@ -47,7 +47,7 @@ type Submit = Box<dyn Fn(Call, QueueJobRequest) -> BoxFuture<'static, Result<Que
 
 /// The answers to a stream of submissions.
 pub struct Submissions<R> {
-    /// `None` once no more is taken.
+    /// `None` once the stream accepts no more requests.
     requests: Option<R>,
     /// Why the stream ends, if the client did not end it.
     end: Option<Status>,
@@ -58,9 +58,9 @@ pub struct Submissions<R> {
     under_way: FuturesUnordered<PendingSubmission>,
     bytes: usize,
     stopping: BoxFuture<'static, ()>,
-    /// Runs once the node stops.
+    /// The grace period, which starts when the node stops.
     stop_timer: Option<Pin<Box<Sleep>>>,
-    /// What was still under way when that time was over.
+    /// The numbers of the submissions that were still in flight when the grace period ended.
     given_up: Vec<u64>,
 }
 
@@ -80,7 +80,7 @@ impl Future for PendingSubmission {
 }
 
 impl<R> Submissions<R> {
-    /// Submits what `requests` brings for the caller of `call`, as long as it has the `rights`.
+    /// Submits `requests` as the caller of `call`, and rechecks `rights` for each one.
     pub(super) fn new(jobs: Jobs, call: Call, rights: Rights, requests: R) -> Self {
         let handle = jobs.handle.clone();
         let stop = jobs.background.stop().clone();
@@ -88,6 +88,7 @@ impl<R> Submissions<R> {
             let jobs = jobs.clone();
             async move { jobs.queue_job(call, request).await }.boxed()
         });
+
         Self {
             requests: Some(requests),
             end: None,
@@ -107,16 +108,18 @@ impl<R> Submissions<R> {
         self.under_way.len() >= MOST || self.bytes >= MOST_BYTES
     }
 
-    /// Begins a submission, unless its caller may submit nothing more.
-    fn take(&mut self, QueueJobsRequest { number, job, timeout_ms }: QueueJobsRequest) -> Result<(), Status> {
+    /// Starts a submission, unless its caller has lost access.
+    fn start_submission(&mut self, request: QueueJobsRequest) -> Result<(), Status> {
+        let QueueJobsRequest { number, job, timeout_ms } = request;
         self.rights.check()?;
         let job = job.ok_or_else(|| error::invalid("job", "a job"))?;
         let timeout = (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms));
         let call = Call { by: deadline::after(timeout), ..self.call };
         let bytes = job.encoded_len();
         self.bytes += bytes;
-        // All submissions share one task. If that task had used up tokio's budget for a turn, the others would be polled in
-        // vain, again and again, and the oldest might wait for seconds.
+
+        // All submissions share one task. Once tokio's cooperative budget ran out, the remaining ones would be polled
+        // repeatedly without progress, and the oldest could starve for seconds.
         let outcome = unconstrained((self.submit)(call, job)).boxed();
         self.under_way.push(PendingSubmission { number, bytes, outcome });
         Ok(())
@@ -133,13 +136,14 @@ impl<R> Submissions<R> {
         QueueJobsResponse { number, result: Some(result), leader: (self.leader)() }
     }
 
-    /// Takes nothing more if the node stops, and gives up what takes too long then.
+    /// Stops accepting requests when the node stops, and abandons in-flight submissions after the grace period.
     fn look_for_stop(&mut self, context: &mut Context<'_>) {
         if self.stop_timer.is_none() && self.stopping.poll_unpin(context).is_ready() {
             self.requests = None;
             self.end = Some(error::unavailable("the node is stopping"));
             self.stop_timer = Some(Box::pin(sleep(STOP_GRACE_PERIOD)));
         }
+
         if !self.under_way.is_empty()
             && self.stop_timer.as_mut().is_some_and(|stop_timer| stop_timer.poll_unpin(context).is_ready())
         {
@@ -149,7 +153,7 @@ impl<R> Submissions<R> {
 }
 
 impl<R: Stream<Item = Result<QueueJobsRequest, Status>> + Unpin> Submissions<R> {
-    /// Takes all requests that are there. Returns the answer to one that cannot be begun.
+    /// Starts all requests that are ready. Returns early with the error response to one that cannot start.
     fn take_all(&mut self, context: &mut Context<'_>) -> Option<QueueJobsResponse> {
         while !self.is_full()
             && let Some(requests) = &mut self.requests
@@ -158,11 +162,14 @@ impl<R: Stream<Item = Result<QueueJobsRequest, Status>> + Unpin> Submissions<R> 
             match next {
                 Some(Ok(request)) => {
                     let number = request.number;
-                    if let Err(status) = self.take(request) {
+                    if let Err(status) = self.start_submission(request) {
                         return Some(self.answer(number, Err(status)));
                     }
                 }
-                Some(Err(status)) => (self.requests, self.end) = (None, Some(status)),
+                Some(Err(status)) => {
+                    self.requests = None;
+                    self.end = Some(status);
+                }
                 None => self.requests = None,
             }
         }
@@ -179,6 +186,7 @@ impl<R: Stream<Item = Result<QueueJobsRequest, Status>> + Unpin> Stream for Subm
         if let Some(refusal) = this.take_all(context) {
             return Poll::Ready(Some(Ok(refusal)));
         }
+
         if let Poll::Ready(Some((number, bytes, outcome))) = this.under_way.poll_next_unpin(context) {
             this.bytes -= bytes;
             return Poll::Ready(Some(Ok(this.answer(number, outcome))));
@@ -187,6 +195,7 @@ impl<R: Stream<Item = Result<QueueJobsRequest, Status>> + Unpin> Stream for Subm
             let unknown = error::outcome_unknown("the node stopped before it knew the outcome");
             return Poll::Ready(Some(Ok(this.answer(number, Err(unknown)))));
         }
+
         if this.requests.is_some() || !this.under_way.is_empty() {
             return Poll::Pending;
         }

@@ -1,4 +1,5 @@
-//! Gathers what the [summary](hodei_api_types::summary) of a job needs: its wait from the leader, and its usage from its agent.
+//! Gathers the inputs of a job's [summary](hodei_api_types::summary): the wait reason from the leader, and the live
+//! resource usage from the agent.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use tokio::time::timeout;
 
 use crate::api::{explain::Explainer, terminals::Terminals};
 
-/// How long an agent may take to say what a job uses.
+/// How long an agent may take to report a job's resource usage.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone)]
@@ -25,20 +26,22 @@ pub struct Summaries {
     pub terminals: Terminals,
 }
 
-/// What a request asks for besides the summaries.
 #[derive(Clone, Copy)]
 pub(super) struct SummaryOptions {
+    /// Do not contact the leader.
     pub stale: bool,
+    /// Ask the agents for live resource usage.
     pub live: bool,
 }
 
 impl Summaries {
-    /// Adds the summary to jobs that have passed the filter of private rights.
+    /// Adds a summary to each job. The jobs must already be redacted for the caller.
     pub(super) async fn add(&self, view: &View, jobs: &mut [Job], SummaryOptions { stale, live }: SummaryOptions) {
         let state = &view.state;
         let pending = jobs.iter().filter(|job| job.state() == JobState::Pending);
         let request = WaitsRequest { job_ids: pending.map(|job| queued_id(job).to_owned()).collect() };
         let mut waits = self.explainer.waits(view, request, stale).await.waits;
+
         let now_ms = clock::unix_seconds().saturating_mul(1_000).max(state.stamp().0.cast_signed());
         for job in jobs {
             let worker = job.worker_id.parse().ok().and_then(|id| state.worker(id));
@@ -60,6 +63,7 @@ impl Summaries {
         let is_understood =
             state.feature_level() >= agent::LIVE_USAGE_LEVEL && agent::version(&worker.labels) >= agent::LIVE_USAGE;
         let gateway = worker.gateway.filter(|_| is_running && is_understood)?;
+
         let order =
             OpenTerminal { measure: true, attempt: Some(to_proto::attempt_ref(&attempt.id)), ..Default::default() };
         let asking = async {

@@ -14,14 +14,15 @@ use tokio::time::timeout_at;
 use tonic::Status;
 
 use crate::{
-    api::Call,
+    api::{
+        Call,
+        paging::{self, MAX_LIMIT},
+    },
     archive::{Archive, ArchivedJob},
     describe, error,
 };
 
-const DEFAULT_LIMIT: usize = 100;
-const MAX_LIMIT: u32 = 1_000;
-/// The most tasks to look at for one page.
+/// Maximum number of tasks examined for one page.
 const LOOKS: u32 = 100_000;
 /// A page ends once it has this many bytes, because entries can be long.
 const MAX_PAGE_BYTES: usize = 1 << 20;
@@ -29,7 +30,7 @@ const MAX_PAGE_BYTES: usize = 1 << 20;
 /// One page of an array's tasks.
 ///
 /// # Errors
-/// Bad input, or the job is no array.
+/// Bad input, or the job is not an array.
 pub async fn page(
     handle: &Handle,
     view: View,
@@ -40,6 +41,7 @@ pub async fn page(
     let states = from_proto::states(&request.states)?;
     let (from, limit) = bounds(request)?;
     let tasks = state.array(array).ok_or_else(|| error::invalid("array", "a job with tasks"))?;
+
     let until = tasks.tasks.all.min(from.saturating_add(LOOKS));
     let mut page = Vec::new();
     let mut next = from;
@@ -60,11 +62,12 @@ pub async fn page(
         }
         next += 1;
     }
+
     let next_page_token = if next < tasks.tasks.all { next.to_string() } else { String::new() };
     Ok(ListTasksResponse { tasks: page, position: Some(describe::position(position)), next_page_token })
 }
 
-/// Adds what saves a client that polls from asking for the task's job.
+/// Adds details of the task's job, so that a polling client needs no request for each task.
 fn add_progress(task: &mut v1::Task, state: &State, job: &Job) {
     let usage = describe::usage(state, job.id, job.attempt);
     let attempt = state.attempt(job.id, job.attempt).map(to_proto::attempt);
@@ -73,21 +76,25 @@ fn add_progress(task: &mut v1::Task, state: &State, job: &Job) {
     task.held = state.hold(job).is_some();
 }
 
-/// The same for an array that only the archive has. Its page tokens are numbers of tasks, not positions.
+/// As [`page`], for an array that is only in the archive. Its page tokens are task numbers, not positions.
 ///
 /// # Errors
-/// Bad input, the job is no array, or the archive cannot be read.
+/// Bad input, the job is not an array, or the archive cannot be read.
 pub async fn archived_page(
     archive: &Archive,
     array: &ArchivedJob,
     call: Call,
     request: &ListTasksRequest,
 ) -> Result<ListTasksResponse, Status> {
-    let ((from, limit), states) = (bounds(request)?, from_proto::states(&request.states)?);
+    let (from, limit) = bounds(request)?;
+    let states = from_proto::states(&request.states)?;
     array.job.array.as_ref().ok_or_else(|| error::invalid("array", "a job with tasks"))?;
+
+    // Fetch one extra task, whose number becomes the next page token.
     let most = if states.is_empty() { limit } else { MAX_LIMIT as usize };
     let jobs = timeout_at(call.by, archive.task_page(array, from, most + 1)).await;
     let jobs = jobs.map_err(|_| error::unavailable("the archive does not answer in time"))??;
+
     let mut page = ListTasksResponse::default();
     let mut bytes = 0;
     for (looked, (number, job)) in jobs.into_iter().enumerate() {
@@ -96,34 +103,7 @@ pub async fn archived_page(
             break;
         }
         if states.is_empty() || states.iter().any(|wanted| to_proto::state(*wanted) == job.state()) {
-            let v1::Job {
-                id,
-                state,
-                attempt,
-                exit_code,
-                reason,
-                worker_id,
-                started_at_ms,
-                finished_at_ms,
-                values,
-                task,
-                ..
-            } = job;
-            let entry = task.and_then(|task| task.entry);
-            let task = v1::Task {
-                number,
-                state,
-                job_id: id,
-                attempt,
-                exit_code,
-                reason,
-                worker_id,
-                started_at_ms,
-                finished_at_ms,
-                entry,
-                values,
-                ..v1::Task::default()
-            };
+            let task = archived_task(number, job);
             bytes += task.encoded_len();
             page.tasks.push(task);
         }
@@ -131,21 +111,31 @@ pub async fn archived_page(
     Ok(page)
 }
 
-/// Where a page begins, and the most tasks on it.
+fn archived_task(number: u32, job: v1::Job) -> v1::Task {
+    v1::Task {
+        number,
+        state: job.state,
+        job_id: job.id,
+        attempt: job.attempt,
+        exit_code: job.exit_code,
+        reason: job.reason,
+        worker_id: job.worker_id,
+        started_at_ms: job.started_at_ms,
+        finished_at_ms: job.finished_at_ms,
+        entry: job.task.and_then(|task| task.entry),
+        values: job.values,
+        ..v1::Task::default()
+    }
+}
+
+/// The start and the maximum length of the requested page.
 fn bounds(request: &ListTasksRequest) -> Result<(u32, usize), Status> {
-    let limit = match request.limit {
-        0 => DEFAULT_LIMIT,
-        limit @ 1..=MAX_LIMIT => limit as usize,
-        _ => return Err(error::invalid("limit", "at most 1,000")),
-    };
-    let from: u32 = match request.page_token.as_str() {
-        "" => 0,
-        token => token.parse().map_err(|_| error::invalid("page_token", "a token from a previous response"))?,
-    };
+    let limit = paging::parse_limit(request.limit)?;
+    let from = paging::parse_token(&request.page_token)?.unwrap_or(0);
     Ok((from, limit))
 }
 
-/// Reads the entries of an array. It keeps the last stored part, which also has the neighbours of an entry.
+/// Reads the entries of an array. Caches the last part that it has loaded, because entries are read in order.
 #[derive(Default)]
 struct EntryReader {
     first: Option<u32>,
@@ -181,9 +171,11 @@ fn task(state: &State, array: &Array, position: u32) -> v1::Task {
         TaskState::Cancelled => JobState::Cancelled,
         TaskState::Timeout => JobState::Timeout,
     };
+
     let Some(job) = state.task_job(array.job, number) else {
         return v1::Task { number, state: to_proto::state(noted).into(), ..v1::Task::default() };
     };
+
     let Job { id, attempt, ref reason, started_at, finished_at, .. } = *job;
     let newest = state.attempt(id, attempt);
     v1::Task {

@@ -1,4 +1,4 @@
-//! Waits until one of some jobs has ended, or more tasks of an array have. This is `WatchJobs` for clients that poll.
+//! Long polling, as an alternative to `WatchJobs`: waits until a job, or another task of an array, has ended.
 
 use std::ops::RangeInclusive;
 
@@ -27,7 +27,7 @@ use crate::{
 /// The tasks of a larger array are listed on a blocking thread.
 const MAX_TASKS_LISTED_AT_ONCE: u32 = 1_000;
 
-/// A job, and how many of its tasks the caller knows to have ended. Without that number, only the job's end counts.
+/// A job to wait for. With `ended_tasks`, the wait also ends once more than that many tasks have ended.
 #[derive(Clone, Debug)]
 pub struct Awaited {
     pub job: JobId,
@@ -35,18 +35,18 @@ pub struct Awaited {
     pub file: Option<WantedFile>,
 }
 
-/// A job that has come further than the caller knew.
+/// A job that has progressed beyond what the caller knew.
 #[derive(Debug)]
 pub struct Advance {
     pub id: JobId,
     /// `None`: there is no such job.
     pub job: Option<v1::Job>,
-    /// `None`: it is no array, or only the archive has it.
+    /// `None` if the job is not an array, or is only in the archive.
     pub tasks: Option<EndedTasks>,
     pub files: Vec<TaskFile>,
 }
 
-/// Ranges of task numbers. A range also spans the numbers that no task has.
+/// Ranges of task numbers. A range may include numbers that the array does not use.
 #[derive(Debug, Default)]
 pub struct EndedTasks {
     pub succeeded: Vec<RangeInclusive<u32>>,
@@ -54,8 +54,8 @@ pub struct EndedTasks {
 }
 
 impl Jobs {
-    /// The jobs that have advanced, as soon as there is one. Nothing if there is none `until` then. After a million tasks,
-    /// the other jobs are left for the next request.
+    /// Waits until at least one job has progressed, and returns those that have. Returns none if `until` passes first.
+    /// Once the response covers a million tasks, the remaining jobs are left for the next request.
     ///
     /// # Errors
     /// Bad input, no quorum, or the archive cannot be read.
@@ -64,6 +64,8 @@ impl Jobs {
         if awaited.is_empty() || awaited.len() > MAX_JOBS {
             return Err(error::invalid("jobs", "1 to 1,000 jobs"));
         }
+
+        // Catch up first, so that a job that was just submitted does not count as removed.
         call.view(&self.handle, false).await?;
         let mut waits: FuturesUnordered<_> = awaited.iter().map(|awaited| awaited.advance(&self.handle)).collect();
         let waiting = self.background.stop().run_until_cancelled(timeout_at(until, waits.next()));
@@ -71,20 +73,17 @@ impl Jobs {
             return Err(error::unavailable("the node is stopping"));
         }
 
-        let (View { state, .. }, mut advances, mut listed) = (self.handle.view(), Vec::new(), 0);
+        let View { state, .. } = self.handle.view();
+        let mut advances = Vec::new();
+        let mut listed = 0;
         let by = call.again().by;
         let mut wanted = Vec::new();
         for awaited in awaited.iter().filter(|awaited| awaited.has_advanced(&state)) {
             let id = awaited.job;
             wanted.extend(awaited.file.as_ref().map(|file| (id, file)));
-            let job = match (describe::job(&self.handle, &state, id, call.env_reader()).await, &self.archive) {
-                (None, Some(archive)) => {
-                    let archived = timeout_at(by, archive.job(id)).await;
-                    archived.map_err(|_| error::unavailable("the archive does not answer in time"))??.map(|it| it.job)
-                }
-                (job, _) => job,
-            };
+            let job = self.describe_or_archived(call, &state, id, by).await?;
             let job = call.filter(&state, job);
+
             let count = state.array(id).map_or(0, |array| array.tasks.all);
             listed += count;
             let list = move |state: &State| Some(EndedTasks::of(state, state.array(id)?));
@@ -94,17 +93,34 @@ impl Jobs {
                 let state = state.clone();
                 spawn_blocking(move || list(&state)).await.map_err(error::internal)?
             };
+
             advances.push(Advance { id, job, tasks, files: Vec::new() });
             if listed >= MAX_TASKS {
                 break;
             }
         }
+
         for file in self.files.small_outputs(call, &state, &wanted).await {
             if let Some(advance) = advances.iter_mut().find(|advance| advance.id == file.job) {
                 advance.files.push(file);
             }
         }
         Ok(advances)
+    }
+
+    async fn describe_or_archived(
+        &self,
+        call: Call,
+        state: &State,
+        id: JobId,
+        by: Instant,
+    ) -> Result<Option<v1::Job>, Status> {
+        let job = describe::job(&self.handle, state, id, call.env_reader()).await;
+        let (None, Some(archive)) = (&job, &self.archive) else { return Ok(job) };
+
+        let lookup = timeout_at(by, archive.job(id)).await;
+        let archived = lookup.map_err(|_| error::unavailable("the archive does not answer in time"))??;
+        Ok(archived.map(|archived| archived.job))
     }
 }
 
@@ -134,6 +150,8 @@ impl EndedTasks {
                 TaskState::Succeeded => &mut ended.succeeded,
                 TaskState::Failed | TaskState::Cancelled | TaskState::Timeout => &mut ended.unsuccessful,
             };
+
+            // Extend the last range if it ends with the previous task.
             let first = ranges.pop_if(|last| Some(*last.end()) == before).map_or(number, |last| *last.start());
             ranges.push(first..=number);
         }

@@ -1,4 +1,4 @@
-//! `WatchJobs`: sends each named job at once and again whenever it changes, until all of them have ended.
+//! `WatchJobs`: sends each job immediately and after every change, until all of them have ended.
 
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use hodei_common::background::Background;
@@ -14,7 +14,6 @@ use crate::{
 };
 
 pub const MAX_JOBS: usize = 1_000;
-/// The most answers that may wait for the client.
 const QUEUE: usize = 16;
 
 #[must_use]
@@ -22,6 +21,7 @@ pub fn serve(handle: &Handle, background: &Background, call: Call, jobs: Vec<Job
     let (answers, receiver) = mpsc::channel(QUEUE);
     let handle = handle.clone();
     let stop = background.stop().clone();
+
     background.spawn(async move {
         let mut watches: FuturesUnordered<_> =
             jobs.into_iter().map(|job| watch(&handle, call, job, &answers)).collect();
@@ -39,7 +39,7 @@ pub fn serve(handle: &Handle, background: &Background, call: Call, jobs: Vec<Job
     receiver
 }
 
-/// The client went away, or was sent an error.
+/// The client has disconnected, or was sent an error.
 struct StreamClosed;
 
 async fn watch(
@@ -57,12 +57,14 @@ async fn watch(
             let _ = answers.send(Err(error::not_found(error::code::UNKNOWN_JOB, format!("no job {job}")))).await;
             return Err(StreamClosed);
         };
+
         if sent.as_ref() != Some(row) {
             let job = call.filter(&state, describe::job(handle, &state, job, call.env_reader()).await);
             let position = Some(describe::position(position));
             answers.send(Ok(WatchJobsResponse { job, position })).await.map_err(|_| StreamClosed)?;
             sent = Some(row.clone());
         }
+
         if row.state.is_terminal() {
             return Ok(());
         }

@@ -22,13 +22,12 @@ use crate::{
     error,
 };
 
-/// The most events that wait for a slow client.
 const QUEUE: usize = 4;
 
 type Events<T> = BoxStream<'static, Result<T, Status>>;
 
 impl Logs {
-    /// The archived form of a job that the cluster still knows, if that is the safer source.
+    /// The archived copy of a job that is still in the state, if the nodes may have lost its log.
     pub(super) async fn preferred(&self, state: &State, job: JobId) -> Option<ArchivedJob> {
         self.archive.as_ref()?.preferred(state, job).await
     }
@@ -37,7 +36,7 @@ impl Logs {
         self.spawn(|sender| async move { forward(events, &sender).await })
     }
 
-    /// Archived logs come first, one job after the other. The logs on the nodes follow in the order of time.
+    /// Merges the logs of several jobs. Archived logs come first, job by job. The logs on the nodes follow, by time.
     pub(super) fn merge(&self, state: State, viewer: Viewer, mut request: merge::Request) -> Answers<MergedLog> {
         let is_on_nodes = |wanted: &NamedJob| {
             let job = wanted.job;
@@ -46,6 +45,7 @@ impl Logs {
         let Some(archive) = self.archive.clone().filter(|_| !request.jobs.iter().all(is_on_nodes)) else {
             return merge::serve(&self.hub, request);
         };
+
         let this = self.clone();
         self.spawn(|sender| async move {
             let is_alone = request.jobs.len() == 1 && request.to_come.is_none();
@@ -53,10 +53,11 @@ impl Logs {
             for wanted in request.jobs.clone() {
                 let (mut jobs, is_all) = this.archived(&archive, &state, wanted.job).await?;
                 while let Some(job) = jobs.try_next().await? {
-                    // Clients choose ids, so the archive may have another user's job under this one.
+                    // Clients choose ids, so the archive may have another user's job with the same id.
                     if !state.may_read(viewer, || ownership(&state, &job.job)) {
                         continue;
                     }
+
                     let number = job.job.task.as_ref().filter(|_| job.id != wanted.job).map(|task| task.number);
                     let name = match number {
                         Some(number) if is_alone => number.to_string(),
@@ -65,16 +66,18 @@ impl Logs {
                     };
                     forward(merged(job, name, &request), &sender).await?;
                 }
-                // The job stays in the list even if it has no log on the nodes, because the names of tasks depend on its length.
+
+                // Keep a placeholder for a fully archived job, because task names depend on the number of jobs.
                 on_nodes.push(if is_all { NamedJob { job: JobId(0), ..wanted } } else { wanted });
             }
+
             drop(state);
             request.jobs = on_nodes;
             forward(ReceiverStream::new(merge::serve(&this.hub, request)).boxed(), &sender).await
         })
     }
 
-    /// What to read from the archive of a job or an array, and whether that is all of it.
+    /// The archived jobs to read for a job or an array, and whether they cover all of its logs.
     async fn archived(
         &self,
         archive: &Archive,
@@ -85,6 +88,7 @@ impl Logs {
         if let Some(job) = self.preferred(state, id).await {
             return Ok((whole(archive, Some(job)), true));
         }
+
         let retry_of = kept.retry_of.as_deref().copied();
         let state = state.clone();
         let lacking = spawn_blocking(move || has_removed_tasks(&state, id).then_some(state)).await;
@@ -108,9 +112,10 @@ impl Logs {
                 }
             }
         });
+
         let stop = self.background.stop().clone();
         self.background.spawn(async move {
-            // The stop comes first, because it also ends the streams that are passed on.
+            // Check for a stop first: it also ends the forwarded streams, which would otherwise look complete.
             tokio::select! {
                 biased;
                 () = stop.cancelled() => {}
@@ -140,6 +145,7 @@ fn merged(job: ArchivedJob, name: String, request: &merge::Request) -> Events<Me
     let merge::Request { follow, since_ms, tail, attempt, without_job_ends, .. } = *request;
     let each = SubscribeLogsRequest { follow, since_ms, tail, attempt, ..SubscribeLogsRequest::default() };
     let job_id = job.id.to_string();
+
     job.events(&each, request.filter.clone())
         .try_filter(move |event| future::ready(!(without_job_ends && matches!(event.kind, Some(Kind::JobEnd(_))))))
         .map_ok(move |event| MergedLog {
@@ -151,7 +157,7 @@ fn merged(job: ArchivedJob, name: String, request: &merge::Request) -> Events<Me
         .boxed()
 }
 
-/// Whether retention has removed the job of a task that ran. This looks at all tasks.
+/// Whether retention has removed the job of a task that ran. This scans all tasks.
 fn has_removed_tasks(state: &State, id: JobId) -> bool {
     let Some(array) = state.array(id) else { return false };
     (0..array.tasks.all).any(|position| {

@@ -7,13 +7,13 @@ use hodei_raft::View;
 use hodei_state::{condition::matches, pipeline::Pipeline};
 use tonic::Status;
 
-use super::{Pipelines, before, limit};
+use super::Pipelines;
 use crate::{
-    api::{Call, find},
+    api::{Call, find, paging},
     describe, size,
 };
 
-/// The most pipelines that are looked at for one page.
+/// Maximum number of pipelines examined for one page.
 const MAX_SEARCHED: usize = 10_000;
 
 impl Pipelines {
@@ -27,9 +27,10 @@ impl Pipelines {
         call: Call,
         request: ListPipelinesRequest,
     ) -> Result<ListPipelinesResponse, Status> {
-        let limit = limit(request.limit)?;
-        let before = before(&request.page_token)?;
+        let limit = paging::parse_limit(request.limit)?;
+        let before = paging::parse_log_position(&request.page_token)?;
         let View { state, position } = call.view(&self.handle, false).await?;
+
         let ListPipelinesRequest { name, states, labels, owner, team, .. } = &request;
         let owner = (!owner.is_empty()).then(|| find::user(&state, owner, "owner")).transpose()?;
         let has_labels = |pipeline: &Pipeline| {
@@ -44,13 +45,19 @@ impl Pipelines {
                 && (labels.is_empty() || has_labels(pipeline))
                 && (states.is_empty() || states.contains(&pipelines::state(&state, pipeline).into()))
         };
+
         let describe = |pipeline: &&Pipeline| call.filter(&state, pipelines::pipeline(&state, pipeline));
         let token = |pipeline: &&Pipeline| format!("{}.{}", pipeline.created_index, pipeline.created_offset);
         let mut all = state.pipelines_newest_first(before);
         let mut last = None;
         let searched = all.by_ref().take(MAX_SEARCHED).inspect(|pipeline| last = Some(*pipeline));
         let (pipelines, mut next_page_token) = size::page(searched.filter(is_wanted), limit, describe, token);
-        if let Some(last) = last.filter(|_| next_page_token.is_empty() && all.next().is_some()) {
+
+        // If the scan limit ended the page, continue after the last pipeline examined.
+        if let Some(last) = last
+            && next_page_token.is_empty()
+            && all.next().is_some()
+        {
             next_page_token = token(&last);
         }
         Ok(ListPipelinesResponse { pipelines, position: Some(describe::position(position)), next_page_token })

@@ -21,11 +21,10 @@ use crate::{
     backup, error,
 };
 
-/// How many jobs are started at once.
 const AT_ONCE: usize = 512;
-/// How many jobs the note about their delay considers.
+/// Maximum number of jobs that [`note_delay`] examines.
 const MAX_LOOKED_AT: usize = 1_000;
-/// What is left of the time when no further job is started.
+/// No more jobs are started this close to the request's deadline.
 const DEADLINE_MARGIN: Duration = Duration::from_secs(2);
 
 /// Tells the caller how long a recovery still holds back these jobs.
@@ -41,7 +40,7 @@ pub(super) fn note_delay(state: &State, jobs: &[JobId]) {
 }
 
 impl Pipelines {
-    /// Starts as many jobs as the time allows, the oldest first. Administrators start all jobs, others their own.
+    /// Starts as many jobs as the deadline allows, oldest first. Administrators start all jobs, users their own.
     ///
     /// # Errors
     /// No quorum.
@@ -51,6 +50,7 @@ impl Pipelines {
         let held: Vec<JobId> = state.held_since_restore().filter(|job| may(job.owner)).map(|job| job.id).collect();
         note_delay(&state, &held);
         drop(state);
+
         let all = held.len();
         let until = call.by.checked_sub(DEADLINE_MARGIN).unwrap_or(call.by);
         let starts = stream::iter(held).take_while(|_| std::future::ready(Instant::now() < until)).map(|job| {
@@ -64,6 +64,7 @@ impl Pipelines {
             };
             call.propose(&self.handle, Command::StartJob(Box::new(start)))
         });
+
         let mut starts = std::pin::pin!(starts.buffer_unordered(AT_ONCE));
         let mut started = 0;
         let mut done = 0;
@@ -71,11 +72,12 @@ impl Pipelines {
             done += 1;
             match answer? {
                 (Outcome::Submitted { .. }, _) => started += 1,
-                // It was cancelled or removed in the meantime, or its pipeline was.
+                // The job or its pipeline was cancelled or removed in the meantime.
                 (Outcome::Refused(_), _) => {}
                 (other, _) => return Err(error::internal(format!("unexpected outcome of starting a job: {other:?}"))),
             }
         }
+
         let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
         Ok(StartRestoredResponse { started: count(started), left: count(all - done) })
     }

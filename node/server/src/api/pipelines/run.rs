@@ -4,8 +4,8 @@
 //! file ─ pipelinefile::parse ─ CreatePipeline ─ SubmitOnTerms for each job, many at once ─ StartPipeline
 //! ```
 //!
-//! Nothing runs before the last command. All ids follow from that of the pipeline and the names of its jobs, so a repeated
-//! request goes on where the last one ended. The file is kept with the pipeline, for the graph and for another run.
+//! Nothing runs before the last command. Job ids are derived from the pipeline's id and the jobs' names, so a repeated
+//! request resumes an interrupted one. The file is stored with the pipeline, to show its graph and to retry it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -52,36 +52,41 @@ use crate::{
     describe, error,
 };
 
-/// The size limit of a file, in bytes.
 const LONGEST_FILE: usize = 1 << 20;
-/// The size limit of what is kept of it, with parameters and values. It has to fit into one command.
+/// Limits the stored source, which is the file with its parameters and values. It must fit into one command.
 const LONGEST_SOURCE: usize = 3 << 19;
-/// The most submissions under way.
 const AT_ONCE: usize = 512;
-/// The most jobs that are rehearsed before a pipeline is created. A refusal of a later one cancels the pipeline.
+/// How many jobs get a dry run before a pipeline is created. If a later job is refused, the pipeline is cancelled.
 const MAX_REHEARSED: usize = 1_000;
-/// The most jobs about which an answer warns.
 const MAX_WARNINGS: usize = 10;
-/// The most handlers that a retry names.
+/// Maximum number of failure handlers that a retry warns about.
 const MAX_HANDLERS_NAMED: usize = 100;
 
-/// What is known of a file that a template or a schedule holds.
+/// Options for running a file that is stored in a template or a schedule.
 #[derive(Clone, Copy)]
 pub struct Stored {
     /// See [`templates::author`].
     pub author: Option<Caller>,
-    /// Whether it is never read by the rules of release 0.3.0.
+    /// If false, the file may be parsed by the rules of release 0.3.0.
     pub has_current_dialect: bool,
-    /// Whether the run is only rehearsed: it is refused as it would be, and nothing is written.
+    /// Only check whether the run would be accepted, and write nothing.
     pub is_rehearsal: bool,
+}
+
+/// The attributes of a new pipeline that do not come from its file. An empty team name means none.
+struct NewPipeline<'a> {
+    id: PipelineId,
+    idempotency_key: Option<String>,
+    team: &'a str,
+    charged_team: &'a str,
 }
 
 impl Pipelines {
     /// Runs a pipeline file, or only checks it.
     ///
     /// # Errors
-    /// Bad input, a refusal of the state, no quorum. If only some of the jobs are submitted, the outcome counts as unknown:
-    /// the same request goes on.
+    /// Bad input, a refused command, no quorum. If only some jobs were submitted, the outcome is unknown, and
+    /// repeating the request resumes the submission.
     #[boxed]
     pub async fn run_pipeline(&self, call: Call, request: RunPipelineRequest) -> Result<RunPipelineResponse, Status> {
         self.run(call, request, BTreeMap::new(), None).await
@@ -122,6 +127,8 @@ impl Pipelines {
             labels,
             replace,
         } = request;
+
+        // Validate the digests. If this repeats a request, reuse the uploads of the first one.
         digests(&bundles)?;
         if !bundles.is_empty() && !idempotency_key.is_empty() {
             let View { state, .. } = call.view(&self.handle, false).await?;
@@ -131,7 +138,8 @@ impl Pipelines {
                 self.files.reuse_uploads(call, &mut bundles, &digests(&known.bundles)?).await?;
             }
         }
-        // A schedule has chosen the version already.
+
+        // Load the template, unless a schedule has already done so.
         if !template.is_empty() && stored.is_none() {
             if !file.is_empty() {
                 return Err(error::invalid("template", "either a file or a template"));
@@ -145,6 +153,7 @@ impl Pipelines {
             stored = Some(Stored { author, has_current_dialect, is_rehearsal: false });
             template = format!("{}@{}", template.split('@').next().unwrap_or_default(), version.version);
         }
+
         if file.len() > LONGEST_FILE {
             return Err(error::invalid("file", "at most 1 MiB"));
         }
@@ -155,30 +164,30 @@ impl Pipelines {
         let source =
             PipelineSource { file, params, env, template, bundles, labels, replace, ..PipelineSource::default() };
         let run = Run::new(plan, source).map_err(bad_file)?;
+
         if check_only {
-            // The file was checked without them.
-            if !run.source.bundles.is_empty() {
-                run.submissions(PipelineId(1), FILES_LEVEL)?;
-            }
-            validate::pipeline(&run.creation(PipelineId(1), None, [0; 32], FILES_LEVEL))
-                .map_err(from_proto::Bad::from)?;
-            return Ok(RunPipelineResponse {
-                jobs: count(run.plan.jobs.len()),
-                warnings,
-                ..RunPipelineResponse::default()
-            });
+            check_run(&run)?;
+            let jobs = count(run.plan.jobs.len());
+            return Ok(RunPipelineResponse { jobs, warnings, ..RunPipelineResponse::default() });
         }
-        let id = from_proto::id(&id, "id")?;
-        let key = Some(idempotency_key).filter(|key| !key.is_empty());
-        let answer = self.start(call, (id, key), (&team, &charged_team), run, stored).await?;
+
+        let new = NewPipeline {
+            id: from_proto::id(&id, "id")?,
+            idempotency_key: Some(idempotency_key).filter(|key| !key.is_empty()),
+            team: &team,
+            charged_team: &charged_team,
+        };
+        let answer = self.start(call, new, run, stored).await?;
         Ok(RunPipelineResponse { warnings: [warnings, answer.warnings].concat(), ..answer })
     }
 
-    /// Runs what did not succeed in a pipeline, or all of it, as a new pipeline. Answers with an earlier retry that runs or leaves
-    /// nothing to do, and continues from any other.
+    /// Reruns a pipeline's unsuccessful jobs, or all of its jobs, as a new pipeline.
+    ///
+    /// If an earlier retry is still running or has left nothing to do, this returns that retry. Otherwise the new
+    /// pipeline continues from the latest retry.
     ///
     /// # Errors
-    /// No such pipeline, it has no file or has not ended, nothing is left to do; otherwise as [`Pipelines::run_pipeline`].
+    /// The pipeline is unknown, has no file, has not ended or has nothing to rerun; or as [`Pipelines::run_pipeline`].
     #[boxed]
     pub async fn retry_pipeline(
         &self,
@@ -189,8 +198,9 @@ impl Pipelines {
         let View { state, position } = call.view(&self.handle, false).await?;
         let mut old = find::pipeline(&state, &request.pipeline, call.caller)?;
         audit::about(|| Some(old.id.to_string()));
+
         if state.is_private() {
-            // The code runs under no other account than its owner's.
+            // The retry runs as the pipeline's owner, so the owner's code never runs under the caller's account.
             call.check_read(&state, "pipeline", old.id, Some(old.ownership()))?;
             if state.is_revoked(old.owner) {
                 return Err(error::failed_precondition(format!("the owner of pipeline {} is revoked", old.id)));
@@ -198,23 +208,17 @@ impl Pipelines {
             state.check_rerun(call.viewer(), &old.ownership()).map_err(|refusal| error::refusal(&refusal))?;
             call = call.on_behalf_of(old.owner);
         }
+
+        // Follow the chain of earlier retries.
         while let Some(retry) = state.retry_of_pipeline(old) {
             if retry.planned().is_some_and(|planned| !planned.started) && retry.owner == call.caller {
-                // Its submission was interrupted, and goes on.
+                // This retry's submission was interrupted, so resume it.
                 id = retry.id;
                 break;
             }
-            let has_work = || {
-                let own = state.pipeline_jobs(retry.id, None).map(|job| job.id);
-                let mut jobs = own.chain(state.taken_over(retry.id).map(|(job, _)| job));
-                state.lacks_bundles() && jobs.any(|job| state.outputs_to_remake(job).next().is_some())
-            };
-            let is_spent = retry.is_complete()
-                && (request.all
-                    || state.pipeline_state(retry) != PipelineState::Succeeded
-                    || state.retry_of_pipeline(retry).is_some()
-                    || has_work());
-            if retry.id == id || !is_spent {
+
+            let can_retry_again = retry.is_complete() && (request.all || has_work_left(&state, retry));
+            if retry.id == id || !can_retry_again {
                 let id = retry.id.to_string();
                 let position = Some(describe::position(position));
                 return Ok(RunPipelineResponse {
@@ -227,6 +231,7 @@ impl Pipelines {
             }
             old = retry;
         }
+
         let Some(source) = source(&self.handle, &state, old.id).await? else {
             let why = if old.planned().is_some() { "has not started" } else { "was not run from a file" };
             return Err(error::failed_precondition(format!("pipeline {} {why}", old.id)));
@@ -234,6 +239,7 @@ impl Pipelines {
         if !old.is_at_rest() {
             return Err(error::failed_precondition(format!("pipeline {} has not ended", old.id)));
         }
+
         let plan = pipelinefile::parse_source(&source).map_err(bad_file)?;
         let run = if request.all {
             Run::retry_all(&state, old.id, plan, source)
@@ -250,20 +256,23 @@ impl Pipelines {
         if !request.force {
             check_group(&state, call.caller, old)?;
         }
+
         let warnings = handler_warnings(&run);
-        let answer =
-            self.start(call, (id, None), ("", ""), run, None).await.inspect(|retry| audit::created(&retry.id))?;
+        let new = NewPipeline { id, idempotency_key: None, team: "", charged_team: "" };
+        let answer = self.start(call, new, run, None).await?;
+        audit::created(&answer.id);
         Ok(RunPipelineResponse { warnings: [warnings, answer.warnings].concat(), ..answer })
     }
 
-    /// Cancels a pipeline for the sake of the next run of its schedule, as `--replace` would.
+    /// Cancels a pipeline that the next run of its schedule replaces, as `--replace` would. A rollback is left running.
     ///
     /// # Errors
-    /// Its file cannot be read now, no quorum.
+    /// The pipeline's file cannot be read now, no quorum.
     pub async fn cancel_replaced(&self, call: Call, id: PipelineId, reason: String) -> Result<(), Status> {
         let state = self.handle.view().state;
         let pipeline = state.pipeline(id);
-        let is_handling_failure = pipeline.is_some_and(|it| state.is_handling_failure(it));
+        let is_handling_failure = pipeline.is_some_and(|pipeline| state.is_handling_failure(pipeline));
+
         if pipeline.is_some_and(Pipeline::has_rollback_rules) {
             if !is_handling_failure {
                 let more = More::default().with(Command::AS_REPLACED, &());
@@ -271,40 +280,33 @@ impl Pipelines {
             }
             return Ok(());
         }
+
+        // For a pipeline that predates rollback rules, the version of its file decides.
         if is_handling_failure {
-            let plan = source(&self.handle, &state, id).await?.and_then(|it| pipelinefile::parse_graph(&it).ok());
+            let source = source(&self.handle, &state, id).await?;
+            let plan = source.and_then(|source| pipelinefile::parse_graph(&source).ok());
             if plan.is_some_and(|plan| plan.version == Version::Second) {
                 return Ok(());
             }
         }
+
         let request = CancelPipelineRequest { pipeline: id.to_string(), reason, all: false };
         self.cancel_pipeline(call, request).await.map(drop)
     }
 
+    /// Creates a pipeline, submits its jobs and starts it.
     async fn start(
         &self,
         call: Call,
-        (id, key): (PipelineId, Option<String>),
-        (team, charged_team): (&str, &str),
+        new: NewPipeline<'_>,
         run: Run,
         stored: Option<Stored>,
     ) -> Result<RunPipelineResponse, Status> {
+        let NewPipeline { id, idempotency_key, team, charged_team } = new;
+
         // Check everything before anything is written.
         call.check_uploads(&self.handle, digests(&run.source.bundles)?).await?;
-        let mut state = self.handle.view().state;
-        if run.plan.jobs.iter().any(|job| of_spec(&job.spec).is_some()) {
-            // Another node may have taken the upload a moment ago.
-            state = call.view(&self.handle, false).await?.state;
-            check_level(&state, FILES_LEVEL)?;
-        }
-        if run.plan.feature_level() > state.feature_level() {
-            state = call.view(&self.handle, false).await?.state;
-            check_level(&state, run.plan.feature_level())?;
-        }
-        if state.has_restricted_secrets() {
-            // Another node may have allowed a secret a moment ago.
-            state = call.view(&self.handle, false).await?.state;
-        }
+        let state = self.state_for_checks(call, &run).await?;
         let level = state.feature_level();
         let jobs = run.submissions(id, level)?;
         check_available(&state, jobs.iter().filter_map(|job| job.files.clone()))?;
@@ -313,24 +315,18 @@ impl Pipelines {
             image::check_job(&state, spec)?;
             templates::check_secret_users(&state, spec, call.caller, stored.and_then(|stored| stored.author))?;
         }
-        // Earlier releases store neither dialect nor template, and a repetition after an upgrade must have the same digest.
-        let mut source = PipelineSource { is_current_dialect: false, template: String::new(), ..run.source.clone() };
-        let digest = Sha256::new().chain_update(source.encode_to_vec()).chain_update(team).finalize().into();
-        source.is_current_dialect = run.plan.dialect == Dialect::Current;
-        source.template.clone_from(&run.source.template);
-        let file = source.encode_to_vec();
-        if file.len() > LONGEST_SOURCE {
-            let why = "expected less than 1.5 MiB of file, parameters, and values of jobs that have succeeded";
-            return Err(error::failed_precondition(why));
-        }
-        let mut create = run.creation(id, key, digest, level);
+
+        let (file, digest) = encode_source(&run, team)?;
+        let mut create = run.creation(id, idempotency_key, digest, level);
         create.more = with_team(create.more, CreatePipeline::TEAM, team)?;
         create.more = with_charged_team(create.more, charged_team)?;
         validate::pipeline(&create).map_err(from_proto::Bad::from)?;
+
         if stored.is_some_and(|stored| stored.is_rehearsal) {
             return rehearse(&self.handle, call, Some(&create), &jobs).await.map(|()| RunPipelineResponse::default());
         }
         rehearse(&self.handle, call, Some(&create), &jobs[..jobs.len().min(MAX_REHEARSED)]).await?;
+
         let (outcome, position) = call.commit(&self.handle, Command::CreatePipeline(Box::new(create))).await?;
         let Outcome::PipelineCreated { pipeline, existing } = outcome else {
             return Err(error::internal(format!("unexpected outcome of creating a pipeline: {outcome:?}")));
@@ -343,46 +339,30 @@ impl Pipelines {
             position: Some(position),
             warnings,
         };
-        let mut own_level = level;
-        // The limits of its team count for the warnings about its jobs.
+
+        // Catch up to see an existing pipeline, or the new pipeline's team, whose limits affect the jobs' warnings.
         if existing || state.limits().next().is_some() {
             self.handle.wait_applied(position.index, call.by).await.map_err(error::read)?;
         }
-        if existing {
+
+        // For a repeated request, resume the submission if it was interrupted.
+        let jobs = if existing {
             let is_unfinished = |known: &Pipeline| {
                 known.owner == call.caller && known.planned().is_some_and(|planned| !planned.started)
             };
             if !self.handle.inspect(|state| state.pipeline(pipeline).is_some_and(is_unfinished)) {
                 return Ok(answer(position, Vec::new()));
             }
-            // Its jobs follow the rules by which it was created.
-            own_level = self.handle.inspect(|state| match state.pipeline(pipeline) {
-                Some(known) if known.has_rollback_rules() => level.max(ROLLBACK_LEVEL),
-                Some(known) if known.shares_needs() => level.min(ROLLBACK_LEVEL - 1),
-                _ => level.min(SHARED_NEEDS_LEVEL - 1),
-            });
-        }
-        let jobs = if existing { run.submissions(pipeline, own_level)? } else { jobs };
-        let one = async |submission: Submission| {
-            let part = format!("jobs.{}", submission.job.spec.name.as_deref().unwrap_or_default());
-            let answer =
-                submit(&self.handle, call, submission).await.map_err(|status| error::of_part(&part, &status))?;
-            Ok(answer.warnings.first().map(|warning| format!("{part}: {warning}")))
+            run.submissions(pipeline, self.handle.inspect(|state| level_at_creation(state, pipeline, level)))?
+        } else {
+            jobs
         };
-        let submitted = stream::iter(jobs).map(one).buffer_unordered(AT_ONCE);
-        let warnings = match submitted.try_filter_map(async |warning| Ok(warning)).try_collect::<BTreeSet<_>>().await {
-            Ok(warnings) => warnings.into_iter().take(MAX_WARNINGS).collect(),
+
+        let warnings = match self.submit_jobs(call, pipeline, &run, jobs).await {
+            Ok(warnings) => warnings,
             Err(status) => return Err(self.not_started(call, pipeline, status).await),
         };
-        for name in &run.held {
-            // A job that has ended already refuses this, and will not run.
-            if let Err(status) = call
-                .propose(&self.handle, Command::HoldJob { job: planned_job(pipeline, name), more: More::default() })
-                .await
-            {
-                return Err(self.not_started(call, pipeline, status).await);
-            }
-        }
+
         let start = StartPipeline { pipeline, jobs: all, file: Body::Inline(file), more: More::default() };
         match call.propose(&self.handle, Command::StartPipeline(Box::new(start))).await {
             Ok((Outcome::Done | Outcome::Unchanged, position)) => Ok(answer(position, warnings)),
@@ -392,19 +372,112 @@ impl Pipelines {
         }
     }
 
-    /// The error of a pipeline that has not started. If it never can, it is cancelled.
+    /// Returns a state that is recent enough to validate `run`, and checks its feature level.
+    async fn state_for_checks(&self, call: Call, run: &Run) -> Result<State, Status> {
+        let mut state = self.handle.view().state;
+        if run.plan.jobs.iter().any(|job| of_spec(&job.spec).is_some()) {
+            // Another node may have just received the upload.
+            state = call.view(&self.handle, false).await?.state;
+            check_level(&state, FILES_LEVEL)?;
+        }
+
+        if run.plan.feature_level() > state.feature_level() {
+            state = call.view(&self.handle, false).await?.state;
+            check_level(&state, run.plan.feature_level())?;
+        }
+
+        if state.has_restricted_secrets() {
+            // Access to a secret may have just been granted through another node.
+            state = call.view(&self.handle, false).await?.state;
+        }
+        Ok(state)
+    }
+
+    /// Submits the jobs of a pipeline, and holds those in `run.held`. Returns warnings about the jobs.
+    async fn submit_jobs(
+        &self,
+        call: Call,
+        pipeline: PipelineId,
+        run: &Run,
+        jobs: Vec<Submission>,
+    ) -> Result<Vec<String>, Status> {
+        let submit_one = async |submission: Submission| {
+            let part = format!("jobs.{}", submission.job.spec.name.as_deref().unwrap_or_default());
+            let answer =
+                submit(&self.handle, call, submission).await.map_err(|status| error::of_part(&part, &status))?;
+            Ok::<_, Status>(answer.warnings.first().map(|warning| format!("{part}: {warning}")))
+        };
+        let submitted = stream::iter(jobs).map(submit_one).buffer_unordered(AT_ONCE);
+        let warnings: BTreeSet<_> = submitted.try_filter_map(async |warning| Ok(warning)).try_collect().await?;
+
+        for name in &run.held {
+            // A refusal is harmless: the job has already ended, and will not run.
+            let hold = Command::HoldJob { job: planned_job(pipeline, name), more: More::default() };
+            call.propose(&self.handle, hold).await?;
+        }
+        Ok(warnings.into_iter().take(MAX_WARNINGS).collect())
+    }
+
+    /// Handles a failure between a pipeline's creation and its start. If it is permanent, cancels the pipeline.
     async fn not_started(&self, call: Call, pipeline: PipelineId, status: Status) -> Status {
         if !error::is_lasting(&status) {
             let why =
                 format!("pipeline {pipeline} has not started: {}; repeat the request to resume", status.message());
             return error::outcome_unknown(why);
         }
+
         let reason = "one of its jobs was refused".to_owned();
         let request = CancelPipelineRequest { pipeline: pipeline.to_string(), reason, all: true };
         if let Err(error) = self.cancel_pipeline(call, request).await {
             tracing::warn!(%pipeline, %error, "a pipeline that cannot start is not cancelled yet");
         }
         status
+    }
+}
+
+/// Validates a run without the state, using placeholders for its id and digest.
+fn check_run(run: &Run) -> Result<(), Status> {
+    // Parsing has checked the jobs, but without the uploads.
+    if !run.source.bundles.is_empty() {
+        run.submissions(PipelineId(1), FILES_LEVEL)?;
+    }
+    validate::pipeline(&run.creation(PipelineId(1), None, [0; 32], FILES_LEVEL)).map_err(from_proto::Bad::from)?;
+    Ok(())
+}
+
+/// Whether a completed retry is not the final result: it did not succeed, was itself retried, or has lost outputs.
+fn has_work_left(state: &State, retry: &Pipeline) -> bool {
+    if state.pipeline_state(retry) != PipelineState::Succeeded || state.retry_of_pipeline(retry).is_some() {
+        return true;
+    }
+
+    let own_jobs = state.pipeline_jobs(retry.id, None).map(|job| job.id);
+    let mut jobs = own_jobs.chain(state.taken_over(retry.id).map(|(job, _)| job));
+    state.lacks_bundles() && jobs.any(|job| state.outputs_to_remake(job).next().is_some())
+}
+
+/// Returns the source to store with a pipeline, and the digest that identifies a repeated request.
+fn encode_source(run: &Run, team: &str) -> Result<(Vec<u8>, [u8; 32]), Status> {
+    // The digest omits dialect and template, which earlier releases do not store, so it is stable across an upgrade.
+    let mut source = PipelineSource { is_current_dialect: false, template: String::new(), ..run.source.clone() };
+    let digest = Sha256::new().chain_update(source.encode_to_vec()).chain_update(team).finalize().into();
+
+    source.is_current_dialect = run.plan.dialect == Dialect::Current;
+    source.template.clone_from(&run.source.template);
+    let encoded = source.encode_to_vec();
+    if encoded.len() > LONGEST_SOURCE {
+        let why = "expected less than 1.5 MiB of file, parameters, and values of jobs that have succeeded";
+        return Err(error::failed_precondition(why));
+    }
+    Ok((encoded, digest))
+}
+
+/// Clamps `level` to the rules under which a pipeline was created. Jobs that are submitted later must follow them too.
+fn level_at_creation(state: &State, pipeline: PipelineId, level: u32) -> u32 {
+    match state.pipeline(pipeline) {
+        Some(pipeline) if pipeline.has_rollback_rules() => level.max(ROLLBACK_LEVEL),
+        Some(pipeline) if pipeline.shares_needs() => level.min(ROLLBACK_LEVEL - 1),
+        _ => level.min(SHARED_NEEDS_LEVEL - 1),
     }
 }
 
@@ -423,7 +496,7 @@ pub(super) async fn source(
     PipelineSource::decode(bytes).map(Some).map_err(error::internal)
 }
 
-/// For each job of a pipeline with a file: the names of the jobs that have to end first.
+/// Maps each job of a pipeline to the names of its upstream jobs. Empty if the pipeline has no file.
 pub(super) async fn graph(
     handle: &Handle,
     state: &State,
@@ -432,16 +505,21 @@ pub(super) async fn graph(
     let Some(source) = source(handle, state, pipeline.id).await? else { return Ok(BTreeMap::new()) };
     let plan = pipelinefile::parse_graph(&source).map_err(bad_file)?;
     let plan = Run::new(plan, source).map_err(bad_file)?.plan;
+
     let rest: Vec<_> = plan.jobs.iter().filter(|job| !job.after_rest).map(|job| job.name.clone()).collect();
     let names = |job: &PlannedJob| {
-        let needs = job.needs.iter().filter_map(|at| plan.jobs.get(*at as usize)).map(|job| job.name.clone());
-        let all: BTreeSet<_> = needs.chain(rest.iter().filter(|_| job.after_rest).cloned()).collect();
+        let upstream = job.needs.iter().filter_map(|at| plan.jobs.get(*at as usize));
+        let mut all: BTreeSet<_> = upstream.map(|job| job.name.clone()).collect();
+        if job.after_rest {
+            all.extend(rest.iter().cloned());
+        }
         all.into_iter().collect()
     };
     Ok(plan.jobs.iter().map(|job| (planned_job(pipeline.id, &job.name), names(job))).collect())
 }
 
-/// Refuses a retry that could overwrite the work of other runs of its `--replace` group, or of its schedule if they replace each other.
+/// Rejects a retry that could overwrite the work of another run of its `--replace` group, or of a schedule whose runs
+/// replace each other.
 fn check_group(state: &State, caller: Caller, old: &Pipeline) -> Result<(), Status> {
     let refuse = |why: String| Err(error::failed_precondition(format!("{why}; --force retries anyway")));
     if let Some(later) = state.replacement_of(old) {
@@ -462,7 +540,7 @@ fn check_group(state: &State, caller: Caller, old: &Pipeline) -> Result<(), Stat
     Ok(())
 }
 
-/// Names the handlers of which only the user knows whether they undid work that a retry keeps.
+/// Warns about failure handlers that ran without `undoes`. They may have undone a job that the retry does not repeat.
 fn handler_warnings(run: &Run) -> Vec<String> {
     let version = if run.plan.version == Version::Second { "" } else { ", and the file `version = 2`" };
     let warning = |handler| {

@@ -18,28 +18,30 @@ use hodei_state::{
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::{Call, Secrets, name};
+use super::{Call, Secrets, check_name};
 use crate::{api::find, error, secret_sources::SourceError};
 
-/// How long the trial read of a new link may take, unless the call has less than twice that time left.
+/// The timeout for the test read of a link. It is capped at half of the call's remaining time.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(4);
 
 impl Secrets {
-    /// Reads a link once on trial, and stores it. If nothing that works is lost, a failure of the trial is only a warning: the source
-    /// may be installed later.
+    /// Tests a link by reading it once, and stores it. A failed test is only a warning, because the source may be
+    /// installed later. It is an error if the link would replace a working secret.
     ///
     /// # Errors
-    /// Bad input, a link that fails in place of a secret that works, a refusal of the state, no quorum.
+    /// Bad input, a failing link would replace a working secret, a refused command, no quorum.
     #[boxed]
     pub async fn link_secret(&self, call: Call, request: LinkSecretRequest) -> Result<LinkSecretResponse, Status> {
         let secret = from_proto::id(&request.id, "id")?;
-        name(&request.name)?;
+        check_name(&request.name)?;
         let SecretLink { source, reference } = checked(request.link.as_ref())?;
         let state = call.view(&self.handle, false).await?.state;
         let users = (!request.users.is_empty()).then(|| find::users(&state, &request.users, "users")).transpose()?;
+
         let link =
             secret_link::SecretLink { source: source.clone(), reference: reference.clone(), more: More::default() };
         let command = LinkSecret { secret, name: request.name, source, reference, users, more: More::default() };
+
         let trial = self.try_out(call, &link).await;
         if let Err(why @ (SourceError::Refused(_) | SourceError::Unavailable(_))) = &trial
             && !request.force
@@ -50,6 +52,7 @@ impl Secrets {
                 command.name
             )));
         }
+
         let put = self.commit_put(call, Command::LinkSecret(Box::new(command))).await?;
         let warning = trial.err().map(|error| match error {
             SourceError::Refused(why) => format!("jobs that use this secret will fail: {why}"),
@@ -64,15 +67,14 @@ impl Secrets {
         self.sources.try_out(link, now + TRIAL_TIMEOUT.min(call.by.saturating_duration_since(now) / 2)).await
     }
 
-    /// Whether the command replaces a stored value, or another link that is not known to fail. A repeated command replaces nothing.
+    /// Whether the command replaces a stored value, or another link that may work. A retried command replaces nothing.
     async fn would_lose_value(&self, call: Call, state: &State, command: &LinkSecret) -> bool {
         let old = state.secret_named(&command.name).filter(|old| !old.past.contains(&command.secret));
-        match old.map(|old| state.secret_link(old.id)) {
-            None => false,
-            Some(None) => true,
-            Some(Some(old)) if old.source == command.source && old.reference == command.reference => false,
-            Some(Some(old)) => matches!(self.try_out(call, old).await, Ok(()) | Err(SourceError::Busy(_))),
-        }
+        let Some(old) = old else { return false };
+        let Some(old_link) = state.secret_link(old.id) else { return true };
+
+        let is_unchanged = old_link.source == command.source && old_link.reference == command.reference;
+        !is_unchanged && matches!(self.try_out(call, old_link).await, Ok(()) | Err(SourceError::Busy(_)))
     }
 
     /// Calls a source on this node for another node.
@@ -85,6 +87,7 @@ impl Secrets {
         request: FetchLinkedSecretRequest,
     ) -> Result<FetchLinkedSecretResponse, Status> {
         checked(request.link.as_ref())?;
+
         let sent =
             |name, value: Secret| SecretValue { name, value: value.reveal().to_owned(), ..SecretValue::default() };
         let (result, others) = match self.sources.read_for_peer(&request, call.by).await {

@@ -13,7 +13,7 @@ use hodei_state::{
 };
 use tonic::Status;
 
-use super::{Secrets, name};
+use super::{Secrets, check_name};
 use crate::{
     api::{Call, find},
     definitions, error,
@@ -23,7 +23,7 @@ impl Secrets {
     /// Gives a secret a new value, and replaces its users.
     ///
     /// # Errors
-    /// Bad input, an unknown user, a refusal of the state, no quorum.
+    /// Bad input, an unknown user, a refused command, no quorum.
     #[boxed]
     pub async fn put_restricted_secret(
         &self,
@@ -32,13 +32,14 @@ impl Secrets {
     ) -> Result<PutSecretResponse, Status> {
         let secret = request.secret.ok_or_else(|| error::invalid("secret", "an id, a name and a value"))?;
         let put = self.sealed(call, secret).await?;
+
         let state = call.view(&self.handle, false).await?.state;
         definitions::check_level(&state, ACCESS_LEVEL)?;
         let users = find::users(&state, &request.users, "users")?;
         self.commit_put(call, AccessCommand::PutRestrictedSecret { put, users, more: More::default() }.into()).await
     }
 
-    /// Changes whose jobs get a secret.
+    /// Changes which users' jobs may use a secret.
     ///
     /// # Errors
     /// Bad input, an unknown secret or user, no quorum.
@@ -48,9 +49,10 @@ impl Secrets {
         call: Call,
         request: SetSecretUsersRequest,
     ) -> Result<SetSecretUsersResponse, Status> {
-        name(&request.name)?;
+        check_name(&request.name)?;
         let before = call.view(&self.handle, false).await?.state;
         definitions::check_level(&before, ACCESS_LEVEL)?;
+
         let named = find::users(&before, &request.users, "users")?;
         let change = match (request.change(), named.is_empty()) {
             (Change::Allow, false) => UsersChange::Allow(named),
@@ -61,9 +63,11 @@ impl Secrets {
             (Change::Everybody, false) => return Err(error::invalid("users", "none, if the secret is for everybody")),
             (Change::Unspecified, _) => return Err(error::invalid("change", "allow, deny, only or everybody")),
         };
+
         let command = AccessCommand::SetSecretUsers { name: request.name.clone(), change, more: More::default() };
         let (_, position) = call.commit(&self.handle, command.into()).await?;
         self.handle.wait_applied(position.index, call.by).await.map_err(error::read)?;
+
         let users = self.handle.inspect(|state| users::of_secret(state, &request.name));
         let warnings = definitions::warnings(&self.handle, &before, &position).await;
         Ok(SetSecretUsersResponse { users, position: Some(position), warnings })

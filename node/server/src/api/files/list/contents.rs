@@ -39,7 +39,7 @@ const MAX_PAGE_BYTES: usize = 1 << 20;
 /// After this time a page ends with its bundle, even if no file has matched yet.
 const MAX_PAGE_DURATION: Duration = Duration::from_secs(2);
 
-/// Bounds the indexes that are read at once, and so their threads. Like the pool of threads, it belongs to the process.
+/// Bounds concurrent index reads, and so their threads. Process-wide, like the blocking thread pool.
 static INDEX_READERS: Semaphore = Semaphore::const_new(16);
 
 /// The bytes of a bundle.
@@ -55,7 +55,7 @@ pub struct OpenBundle {
     position: Position,
 }
 
-/// Which files of a bundle are meant, and where they belong.
+/// Selects files of a bundle, and gives their destination folder.
 pub struct Filter {
     pub folder: PathBuf,
     of_input: Option<Pattern>,
@@ -71,7 +71,7 @@ impl Filter {
     }
 }
 
-/// Where a list of files continues. As text, it is a cursor.
+/// The position at which a file list continues. Its string form is the page cursor.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FilePosition {
     bundle: Position,
@@ -102,31 +102,29 @@ pub struct Contents {
     batch: VecDeque<Placed>,
     /// The bytes of the small bundles of the batch, one chunk for each.
     small: BoxStream<'static, Result<Bytes, Status>>,
-    /// The names of the bundles that were passed over, because they are gone.
+    /// The names of the bundles that were skipped because they no longer exist.
     gone: Vec<String>,
     /// The bundle in which the last page has ended.
     current: Option<(Position, Filter, Index)>,
-    /// The first entry that no page has had. It applies only to its own bundle.
+    /// The first entry that has not been returned. All other bundles start at entry 0.
     next: FilePosition,
 }
 
 impl Contents {
     pub(super) fn new(listing: Listing, bundles: Bundles) -> Self {
-        let batch = VecDeque::new();
-        let small = stream::empty().boxed();
         Self {
             listing,
             bundles,
             patterns: Arc::default(),
-            batch,
-            small,
+            batch: VecDeque::new(),
+            small: stream::empty().boxed(),
             gone: Vec::new(),
             current: None,
             next: FilePosition::default(),
         }
     }
 
-    /// Only the files whose path, with or without its folder, matches one of the patterns. Without patterns, all.
+    /// Keeps only the files whose path, with or without its folder, matches a pattern. An empty list keeps all files.
     #[must_use]
     pub fn matching(self, patterns: Vec<Pattern>) -> Self {
         Self { patterns: patterns.into(), ..self }
@@ -151,20 +149,20 @@ impl Contents {
         self.listing.unsuccessful
     }
 
-    /// Those of them that leave a gap.
+    /// The unsuccessful jobs and tasks whose outputs may be missing.
     #[must_use]
     pub fn incomplete(&self) -> u32 {
         self.listing.incomplete
     }
 
     /// # Errors
-    /// Bundles were passed over so far, because they are gone.
+    /// A bundle was skipped because it no longer exists.
     pub fn check_gone(&self) -> Result<(), Status> {
         let incomplete = |why| error::not_found(error::code::UNKNOWN_BUNDLE, format!("files are missing: {why}"));
         describe_gone(&self.gone).map(incomplete).map_or(Ok(()), Err)
     }
 
-    /// Where the next page begins. `None`: there is none.
+    /// Where the next page begins, or `None` after the last page.
     #[must_use]
     pub fn position(&self) -> Option<FilePosition> {
         if self.current.is_some() {
@@ -177,7 +175,7 @@ impl Contents {
     /// The next files. A page with fewer than `most`, even an empty one, need not be the last.
     ///
     /// # Errors
-    /// A bundle cannot be read, or other requests keep the node busy until `by`.
+    /// A bundle cannot be read, or no index reader becomes free before the deadline.
     #[boxed]
     pub async fn page(mut self, most: usize, by: Instant) -> Result<(Vec<File>, Self), Status> {
         read_indexes(by, move || Ok((self.read_page(most)?, self))).await
@@ -187,16 +185,17 @@ impl Contents {
         let until = Instant::now() + MAX_PAGE_DURATION;
         let mut files = Vec::new();
         let mut bytes = 0;
+
         loop {
             if self.current.is_none() {
                 let Some((OpenBundle { filter, position, .. }, index)) = self.next_bundle()? else { return Ok(files) };
                 self.current = Some((position, filter, index));
             }
+
             let Some((bundle, filter, index)) = &self.current else { continue };
             let first = if self.next.bundle == *bundle { self.next.entry } else { 0 };
-            for (at, entry) in
-                index.entries().iter().enumerate().skip(first).filter(|(_, entry)| filter.selects(&entry.path))
-            {
+            let entries = index.entries().iter().enumerate().skip(first);
+            for (at, entry) in entries.filter(|(_, entry)| filter.selects(&entry.path)) {
                 if files.len() == most || bytes > MAX_PAGE_BYTES {
                     self.next = FilePosition { bundle: *bundle, entry: at };
                     return Ok(files);
@@ -205,6 +204,7 @@ impl Contents {
                 bytes += file.encoded_len();
                 files.push(file);
             }
+
             self.current = None;
             if Instant::now() >= until {
                 return Ok(files);
@@ -212,7 +212,7 @@ impl Contents {
         }
     }
 
-    /// The entry with this path, folder included. Of several, that which unpacking would leave.
+    /// Finds an entry by its path, including the folder. If several bundles have it, the last wins, as in unpacking.
     ///
     /// # Errors
     /// As [`Contents::page`].
@@ -224,6 +224,7 @@ impl Contents {
                 let batch = self.listing.take(BATCH).into_iter();
                 candidates.extend(batch.filter(|placed| path.starts_with(&placed.placement.folder)));
             }
+
             for placed in candidates.into_iter().rev() {
                 let mut open = self.open(&placed, None)?;
                 let index = Index::read(&mut open.source).map_err(bundle_error)?;
@@ -240,7 +241,7 @@ impl Contents {
     /// Opens the next bundle that is not gone. Call this on a blocking thread of the runtime.
     ///
     /// # Errors
-    /// It cannot be read now.
+    /// The bundle cannot be read now.
     pub fn next_bundle(&mut self) -> Result<Option<(OpenBundle, Index)>, Status> {
         while let Some((placed, bytes)) = self.next_placed()? {
             let mut open = self.open(&placed, bytes)?;
@@ -254,7 +255,7 @@ impl Contents {
         Ok(None)
     }
 
-    /// The next bundle, with its bytes if they have come with those of others.
+    /// The next bundle, with its bytes if it was prefetched with the other small bundles of its batch.
     fn next_placed(&mut self) -> Result<Option<(Placed, Option<Bytes>)>, Status> {
         let is_small = |placed: &Placed| placed.bundle.size <= MAX_SMALL_BUNDLE;
         if self.batch.is_empty() {
@@ -262,10 +263,14 @@ impl Contents {
             let small = self.batch.iter().filter(|placed| is_small(placed));
             self.small = self.bundles.read(small.map(|placed| Span::whole(placed.bundle, Some(placed.job))).collect());
         }
+
         let Some(placed) = self.batch.pop_front() else { return Ok(None) };
-        match is_small(&placed).then(|| block_on(&runtime::Handle::current(), self.small.next())).flatten().transpose()
-        {
-            // It may be any bundle of the batch, so the rest is read one by one.
+        if !is_small(&placed) {
+            return Ok(Some((placed, None)));
+        }
+
+        match block_on(&runtime::Handle::current(), self.small.next()).transpose() {
+            // The error does not say which bundle is missing, so read the rest of the batch one by one.
             Err(status) if status.code() == Code::NotFound => {
                 self.small = stream::empty().boxed();
                 Ok(Some((placed, None)))
@@ -279,6 +284,7 @@ impl Contents {
         let of_input = (!pattern.is_empty()).then(|| Pattern::parse(pattern)).transpose().map_err(error::internal)?;
         let filter =
             Filter { folder: PathBuf::from(&placed.placement.folder), of_input, of_request: self.patterns.clone() };
+
         let source: Box<dyn Source> = match bytes {
             Some(bytes) => Box::new(Cursor::new(bytes)),
             None => Box::new(self.bundles.open(placed.bundle, Some(placed.job))),
@@ -317,10 +323,10 @@ fn describe(folder: &Path, entry: &Entry) -> File {
     }
 }
 
-/// Reads the patterns of a request.
+/// Parses the patterns of a request.
 ///
 /// # Errors
-/// One is malformed, or they are too long.
+/// A pattern is malformed, or the patterns are too long in total.
 pub fn parse_patterns(field: &str, texts: &[String]) -> Result<Vec<Pattern>, Status> {
     if texts.iter().map(String::len).sum::<usize>() > MAX_PATTERN_BYTES {
         return Err(error::invalid(field, "at most 2 KiB"));
@@ -329,7 +335,7 @@ pub fn parse_patterns(field: &str, texts: &[String]) -> Result<Vec<Pattern>, Sta
     texts.iter().map(parse).collect()
 }
 
-/// Why a stored bundle cannot be read.
+/// Converts an error from reading a stored bundle.
 #[must_use]
 pub fn bundle_error(why: hodei_bundle::Error) -> Status {
     match why {

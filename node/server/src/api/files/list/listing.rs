@@ -1,4 +1,4 @@
-//! Which bundles belong to a job, a task, an array or a pipeline, and in which folders their files arrive.
+//! Lists the bundles of a job, a task, an array or a pipeline, each with the folder that it is unpacked into.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,7 +21,13 @@ use crate::error;
 /// The outputs of jobs whose results only the archive has.
 pub type ArchivedOutputs = BTreeMap<JobId, Vec<PlacedBundle>>;
 
-/// Bundles in the order in which to unpack them. The outputs of an array are looked up only when they are taken.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Direction {
+    Inputs,
+    Outputs,
+}
+
+/// Bundles in unpacking order. The outputs of an array are looked up lazily, in [`Listing::take`].
 pub struct Listing {
     state: State,
     parts: Vec<Part>,
@@ -29,15 +35,15 @@ pub struct Listing {
     pub next: Position,
     /// The jobs and tasks that declare outputs and have not ended.
     pub unfinished: u32,
-    /// Those that have ended without success.
+    /// The jobs and tasks that have ended without success.
     pub unsuccessful: u32,
-    /// Those of them that leave a gap: tasks of an array, and jobs that lack a required output.
+    /// Unsuccessful array tasks, and unsuccessful jobs that lack a required output.
     pub incomplete: u32,
-    /// Whether one of the unfinished is being cancelled.
+    /// Whether an unfinished job is being cancelled.
     pub stopping: bool,
 }
 
-/// A bundle in a listing. Tasks that end later do not shift it.
+/// A bundle's position in a listing. It stays valid when more tasks end.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Position {
     pub part: usize,
@@ -82,20 +88,32 @@ impl Listing {
     ///
     /// # Errors
     /// An upload that the job names is gone, or its owner may no longer read an input.
-    pub fn of_job(state: State, job: JobId, inputs: bool) -> Result<Self, Status> {
-        let files = state.job_files(job).unwrap_or_default();
-        if !inputs {
-            let unfinished = if files.outputs.is_empty() { 0 } else { unfinished(&state, job) };
-            let parts = match state.task(job) {
-                Some((array, number)) => task_outputs(&state, array, number),
-                None => vec![Part { job, bundle: None, placement: Placement::default() }],
-            };
-            let unsuccessful = unsuccessful(&state, job);
-            let incomplete = incomplete(&state, job);
-            let stopping = unfinished > 0 && is_stopping(&state, job);
-            return Ok(Self { unsuccessful, incomplete, stopping, ..Self::new(state, parts, unfinished) });
+    pub fn of_job(state: State, job: JobId, direction: Direction) -> Result<Self, Status> {
+        match direction {
+            Direction::Inputs => Self::of_job_inputs(state, job),
+            Direction::Outputs => Ok(Self::of_job_outputs(state, job)),
         }
+    }
+
+    fn of_job_outputs(state: State, job: JobId) -> Self {
+        let files = state.job_files(job).unwrap_or_default();
+        let unfinished = if files.outputs.is_empty() { 0 } else { unfinished(&state, job) };
+        let parts = match state.task(job) {
+            Some((array, number)) => task_outputs(&state, array, number),
+            None => vec![Part { job, bundle: None, placement: Placement::default() }],
+        };
+
+        let unsuccessful = unsuccessful(&state, job);
+        let incomplete = incomplete(&state, job);
+        let stopping = unfinished > 0 && is_stopping(&state, job);
+        Self { unsuccessful, incomplete, stopping, ..Self::new(state, parts, unfinished) }
+    }
+
+    /// The job's uploads, followed by the outputs that it takes from upstream jobs.
+    fn of_job_inputs(state: State, job: JobId) -> Result<Self, Status> {
+        let files = state.job_files(job).unwrap_or_default();
         state.check_inputs(job).map_err(|refusal| error::refusal(&refusal))?;
+
         let owner = state.task(job).map_or(job, |(array, _)| array);
         let mut parts =
             files.bundles.iter().map(|digest| sent(&state, owner, digest)).collect::<Result<Vec<_>, _>>()?;
@@ -105,76 +123,95 @@ impl Listing {
             bundle: None,
             placement: Placement { folder: input.to, pattern: input.path, input: Some(position) },
         }));
+
         let unfinished = upstream.into_iter().map(|job| unfinished(&state, job)).fold(0, u32::saturating_add);
         Ok(Self::new(state, parts, unfinished))
     }
 
-    /// The same for a task that has no job.
+    /// The inputs or the outputs of a task whose job is not in the state.
     ///
     /// # Errors
     /// As [`Listing::of_job`].
-    pub fn of_task(state: State, array: JobId, number: u32, task: TaskState, inputs: bool) -> Result<Self, Status> {
-        let mut listing = Self::of_job(state, array, inputs)?;
-        if !inputs {
+    pub fn of_task(
+        state: State,
+        array: JobId,
+        number: u32,
+        task: TaskState,
+        direction: Direction,
+    ) -> Result<Self, Status> {
+        let mut listing = Self::of_job(state, array, direction)?;
+        if direction == Direction::Outputs {
             listing.parts = task_outputs(&listing.state, array, number);
-            (listing.unsuccessful, listing.incomplete) = (0, 0);
+            listing.unsuccessful = 0;
+            listing.incomplete = 0;
             listing.unfinished = u32::from(listing.unfinished > 0 && task == TaskState::Open);
             listing.stopping = false;
         }
         Ok(listing)
     }
 
-    /// The uploads that the jobs of a pipeline get, or their outputs with a folder for each job.
+    /// The uploads of a pipeline's jobs, without duplicates.
     ///
     /// # Errors
     /// As [`Listing::of_job`].
-    pub fn of_pipeline(
+    pub fn of_pipeline_inputs(state: State, pipeline: PipelineId) -> Result<Self, Status> {
+        let mut parts = Vec::new();
+        let mut seen = BTreeSet::new();
+        for job in state.pipeline_jobs(pipeline, None) {
+            let Some(files) = state.job_files(job.id) else { continue };
+            for digest in files.bundles.iter().filter(|digest| seen.insert(**digest)) {
+                parts.push(sent(&state, job.id, digest)?);
+            }
+        }
+        Ok(Self::new(state, parts, 0))
+    }
+
+    /// The outputs of a pipeline's jobs, with a folder for each job.
+    ///
+    /// # Errors
+    /// An archived bundle is malformed.
+    pub fn of_pipeline_outputs(
         state: State,
         pipeline: PipelineId,
-        inputs: bool,
         mut archived: ArchivedOutputs,
     ) -> Result<Self, Status> {
-        let jobs = state.pipeline_jobs(pipeline, None).filter_map(|job| Some((job.id, state.job_files(job.id)?)));
+        let has_outputs = |job| state.job_files(job).is_some_and(|files| !files.outputs.is_empty());
+        let own_jobs: Vec<_> = state
+            .pipeline_jobs(pipeline, None)
+            .filter(|job| has_outputs(job.id) && state.is_current_in_pipeline(job.id))
+            .map(|job| (job.id, state.spec(job.id).and_then(|spec| spec.name).unwrap_or_default()))
+            .collect();
+
         let mut parts = Vec::new();
         let mut open = 0_u32;
         let mut failed = 0_u32;
         let mut gaps = 0_u32;
         let mut stopping = false;
-        if inputs {
-            let mut known = BTreeSet::new();
-            for (job, files) in jobs {
-                for digest in files.bundles.iter().filter(|digest| known.insert(**digest)) {
-                    parts.push(sent(&state, job, digest)?);
-                }
+        let mut folders = BTreeSet::new();
+
+        // Oldest first, so that a job that joins the pipeline later shifts no position and renames no folder.
+        for (job, name) in state.taken_over(pipeline).chain(own_jobs.into_iter().rev()) {
+            // A job without a name, or whose folder is taken, gets its id as the folder.
+            let folder = (!name.is_empty()).then(|| folder_of(&name)).filter(|folder| folders.insert(folder.clone()));
+            let placement = Placement { folder: folder.unwrap_or_else(|| job.to_string()), ..Placement::default() };
+            if let Some(bundles) = archived.remove(&job) {
+                parts.extend(archived_parts(bundles, &placement.folder)?);
+                continue;
             }
-        } else {
-            let named = |job: JobId| (job, state.spec(job).and_then(|spec| spec.name).unwrap_or_default());
-            let own = jobs.filter(|(job, files)| !files.outputs.is_empty() && state.is_current_in_pipeline(*job));
-            let own: Vec<_> = own.map(|(job, _)| named(job)).collect();
-            let mut folders = BTreeSet::new();
-            // Oldest first, so that a job that joins the pipeline later shifts no position and renames no folder.
-            for (job, name) in state.taken_over(pipeline).chain(own.into_iter().rev()) {
-                let folder =
-                    (!name.is_empty()).then(|| folder_of(&name)).filter(|folder| folders.insert(folder.clone()));
-                let placement = Placement { folder: folder.unwrap_or_else(|| job.to_string()), ..Placement::default() };
-                if let Some(bundles) = archived.remove(&job) {
-                    parts.extend(archived_parts(bundles, &placement.folder)?);
-                    continue;
-                }
-                parts.push(Part { job, bundle: None, placement });
-                open = open.saturating_add(unfinished(&state, job));
-                failed = failed.saturating_add(unsuccessful(&state, job));
-                gaps = gaps.saturating_add(incomplete(&state, job));
-                stopping |= is_stopping(&state, job);
-            }
+
+            parts.push(Part { job, bundle: None, placement });
+            open = open.saturating_add(unfinished(&state, job));
+            failed = failed.saturating_add(unsuccessful(&state, job));
+            gaps = gaps.saturating_add(incomplete(&state, job));
+            stopping |= is_stopping(&state, job);
         }
         Ok(Self { unsuccessful: failed, incomplete: gaps, stopping, ..Self::new(state, parts, open) })
     }
 
-    /// Bundles that the archive has named.
+    /// Lists the bundles of an archived job.
     ///
     /// # Errors
-    /// One of them is malformed.
+    /// A bundle is malformed.
     pub fn of_bundles(state: State, bundles: Vec<PlacedBundle>) -> Result<Self, Status> {
         Ok(Self::new(state, archived_parts(bundles, "")?, 0))
     }
@@ -188,15 +225,19 @@ impl Listing {
         let mut taken = Vec::new();
         while let Some(Part { job, bundle, placement }) = self.parts.get(self.next.part) {
             let Position { part, task: first } = self.next;
+            // A part is either one fixed bundle, or all outputs of its job from the task `first` on.
             let outputs =
                 bundle.is_none().then(|| self.state.outputs(*job, first.checked_sub(1))).into_iter().flatten();
             let outputs = outputs.map(|output| (output.task, output.owner, output.bundle));
-            for (task, job, bundle) in bundle.map(|bundle| (None, *job, bundle)).into_iter().chain(outputs) {
+            let fixed = bundle.map(|bundle| (None, *job, bundle));
+
+            for (task, job, bundle) in fixed.into_iter().chain(outputs) {
                 let position = Position { part, task: task.unwrap_or(0) };
                 if taken.len() == most {
                     self.next = position;
                     return taken;
                 }
+
                 let mut placement = placement.clone();
                 if let Some(task) = task {
                     placement.folder = Path::new(&placement.folder).join(task.to_string()).display().to_string();
@@ -209,7 +250,7 @@ impl Listing {
     }
 }
 
-/// Bundles that the archive has named, below a folder.
+/// Converts archived bundles into parts inside the folder `below`.
 fn archived_parts(bundles: Vec<PlacedBundle>, below: &str) -> Result<Vec<Part>, Status> {
     let parts = bundles.into_iter().map(|PlacedBundle { bundle, job_id, folder, pattern, input }| {
         let bundle = Some(convert::bundle_info(&bundle?, "bundle").ok()?);
@@ -225,7 +266,6 @@ fn task_outputs(state: &State, array: JobId, number: u32) -> Vec<Part> {
     own.map(|own| Part { job: own.owner, bundle: Some(own.bundle), placement: Placement::default() }).collect()
 }
 
-/// An upload that a job gets.
 fn sent(state: &State, job: JobId, digest: &Digest) -> Result<Part, Status> {
     let gone = || {
         let message = format!("the upload {} of job {job} is gone", convert::hex(digest));
@@ -246,6 +286,7 @@ fn incomplete(state: &State, job: JobId) -> u32 {
         state.job(job).is_some_and(|it| matches!(it.reason.as_deref(), Some(Reason::OutputsMissing { .. })));
     let requires = || state.job_files(job).is_some_and(|files| files.outputs.iter().any(|output| !output.optional));
     let is_array = state.array(job).is_some_and(|array| !array.is_gang());
+
     let has_gap = is_reported || is_array || (state.output_totals(job).is_none() && requires());
     if has_gap { unsuccessful(state, job) } else { 0 }
 }
@@ -261,9 +302,7 @@ fn unfinished(state: &State, job: JobId) -> u32 {
     if state.job(job).is_none_or(|job| job.state.is_terminal()) {
         return 0;
     }
-    let open = state
-        .array(job)
-        .map(|array| array.tasks)
-        .map(|tasks| tasks.all - tasks.succeeded - tasks.failed - tasks.cancelled);
+    let tasks = state.array(job).map(|array| array.tasks);
+    let open = tasks.map(|tasks| tasks.all - tasks.succeeded - tasks.failed - tasks.cancelled);
     open.unwrap_or(0).max(1)
 }
