@@ -9,30 +9,30 @@ use crate::error;
 
 pub type Sender<T> = mpsc::Sender<Result<T, Status>>;
 
-/// Returns a stream that buffers `queue` responses, and the future that fills it by running `send`. If the future fails
+/// Returns a stream that buffers `capacity` responses, and the future that fills it by running `send`. If the future fails
 /// or is dropped early, the stream ends with an error, even if the buffer is full.
-pub fn produce<T, F>(queue: usize, send: impl FnOnce(Sender<T>) -> F) -> (Answers<T>, BoxFuture<'static, ()>)
+pub fn produce<T, F>(capacity: usize, send: impl FnOnce(Sender<T>) -> F) -> (Answers<T>, BoxFuture<'static, ()>)
 where
     T: Send + 'static,
     F: Future<Output = Result<(), Status>> + Send + 'static,
 {
-    let (sender, receiver) = mpsc::channel(queue + 1);
-    let mut last = LastAnswer(sender.clone().try_reserve_owned().ok());
-    (receiver, send(sender).map(move |outcome| last.end(outcome)).boxed())
+    let (sender, receiver) = mpsc::channel(capacity + 1);
+    let mut error_slot = ErrorSlot(sender.clone().try_reserve_owned().ok());
+    (receiver, send(sender).map(move |outcome| error_slot.end(outcome)).boxed())
 }
 
 /// The channel slot that is reserved for a final error.
-struct LastAnswer<T>(Option<OwnedPermit<Result<T, Status>>>);
+struct ErrorSlot<T>(Option<OwnedPermit<Result<T, Status>>>);
 
-impl<T> LastAnswer<T> {
+impl<T> ErrorSlot<T> {
     fn end(&mut self, outcome: Result<(), Status>) {
-        if let (Some(place), Err(status)) = (self.0.take(), outcome) {
-            place.send(Err(status));
+        if let (Some(permit), Err(status)) = (self.0.take(), outcome) {
+            permit.send(Err(status));
         }
     }
 }
 
-impl<T> Drop for LastAnswer<T> {
+impl<T> Drop for ErrorSlot<T> {
     fn drop(&mut self) {
         if self.0.is_some() {
             self.end(Err(error::unavailable("the node is stopping")));

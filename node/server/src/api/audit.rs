@@ -37,7 +37,7 @@ use crate::{
 const DEFAULT_LIMIT: u32 = 1_000;
 const MAX_LIMIT: u32 = 10_000;
 /// Maximum length of `on` and `who`, in bytes.
-const MAX_FILTER: usize = 1_024;
+const MAX_FILTER_BYTES: usize = 1_024;
 /// How long to wait for a linearizable read before using the local state. The audit log must not need a quorum.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -67,27 +67,27 @@ impl Audit {
         let scan = scan_request(&state, call.caller, &request, start)?;
 
         let members: BTreeSet<_> = member_ids(&state).into_iter().chain([self.handle.node_id()]).collect();
-        let asked = members.into_iter().map(|node| {
+        let scans = members.into_iter().map(|node| {
             let scan = scan.clone();
             let is_skipped = skipped.contains(&node);
             async move {
                 if is_skipped {
                     return (node, Err("it failed on an earlier page".to_owned()));
                 }
-                (node, self.ask(node, call, scan).await)
+                (node, self.scan_member(node, call, scan).await)
             }
         });
 
         let mut page = Excerpt::default();
         let mut silent_nodes = Vec::new();
-        for (node, answer) in join_all(asked).await {
+        for (node, answer) in join_all(scans).await {
             match answer {
                 Ok(answer) => page.merge(answer),
                 Err(reason) => silent_nodes.push(SilentNode { node, reason }),
             }
         }
 
-        use_present_names(&state, &mut page);
+        use_current_names(&state, &mut page);
         page.truncate(scan.limit as usize);
         let skipped = silent_nodes.iter().map(|silent| silent.node).collect();
         Ok(ReadAuditResponse {
@@ -106,13 +106,20 @@ impl Audit {
         let request = ScanAuditRequest { limit: request.limit.clamp(1, MAX_LIMIT), ..request };
         let directory = self.directory.clone();
         let node = self.handle.node_id();
-        let found = spawn_blocking(move || scan::scan(&directory, node, &request)).await.map_err(error::internal)?;
-        found.map(Into::into).map_err(|why| error::failed_precondition(format!("cannot read its audit log: {why}")))
+        let excerpt = spawn_blocking(move || scan::scan(&directory, node, &request)).await.map_err(error::internal)?;
+        excerpt
+            .map(Into::into)
+            .map_err(|error| error::failed_precondition(format!("cannot read its audit log: {error}")))
     }
 
     /// The lines of one member, or why they are missing. The member gets half of the time that is left.
-    async fn ask(&self, node: NodeId, call: Call, request: ScanAuditRequest) -> Result<ScanAuditResponse, String> {
-        let asking = async {
+    async fn scan_member(
+        &self,
+        node: NodeId,
+        call: Call,
+        request: ScanAuditRequest,
+    ) -> Result<ScanAuditResponse, String> {
+        let scanning = async {
             if node == self.handle.node_id() {
                 return self.scan_audit(call, request).await;
             }
@@ -122,7 +129,7 @@ impl Audit {
         };
 
         let time_left = call.by.saturating_duration_since(Instant::now());
-        let answer = timeout(time_left / 2, asking).await.map_err(|_| "it did not answer in time".to_owned())?;
+        let answer = timeout(time_left / 2, scanning).await.map_err(|_| "it did not answer in time".to_owned())?;
         answer.map_err(|status| match status.code() {
             Code::Unimplemented => "it runs an older release".to_owned(),
             Code::Unavailable | Code::Unknown => format!("it is unreachable ({})", status.message()),
@@ -164,25 +171,25 @@ fn scan_request(
 ) -> Result<ScanAuditRequest, Status> {
     let limit = if request.limit == 0 { DEFAULT_LIMIT } else { request.limit };
     let until_ms = if request.until_ms == 0 { i64::MAX } else { request.until_ms };
-    for (holds, field, expected) in [
+    for (is_valid, field, expected) in [
         (limit <= MAX_LIMIT, "limit", "at most 10,000"),
         (until_ms > request.since_ms, "until", "a time after `since`"),
-        (request.on.len() <= MAX_FILTER, "on", "at most 1,024 bytes"),
-        (request.who.len() <= MAX_FILTER, "who", "at most 1,024 bytes"),
+        (request.on.len() <= MAX_FILTER_BYTES, "on", "at most 1,024 bytes"),
+        (request.who.len() <= MAX_FILTER_BYTES, "who", "at most 1,024 bytes"),
     ] {
-        if !holds {
+        if !is_valid {
             return Err(error::invalid(field, expected));
         }
     }
 
-    let on = objects(state, caller, &request.on);
-    let who = actor(state, &request.who)?;
+    let on = object_identifiers(state, caller, &request.on);
+    let who = actor_id(state, &request.who)?;
     Ok(ScanAuditRequest { start: Some(start.into()), until_ms, on, who, limit })
 }
 
 /// All identifiers under which audit lines may refer to the object that `text` selects. They always include `text`
 /// itself, because the audit log outlives the objects in the state.
-fn objects(state: &State, caller: Caller, text: &str) -> Vec<String> {
+fn object_identifiers(state: &State, caller: Caller, text: &str) -> Vec<String> {
     if text.is_empty() {
         return Vec::new();
     }
@@ -211,7 +218,7 @@ fn objects(state: &State, caller: Caller, text: &str) -> Vec<String> {
 }
 
 /// Resolves the `who` filter to an id. Unknown ids pass: they may belong to an API key, or to a user lost in a restore.
-fn actor(state: &State, text: &str) -> Result<String, Status> {
+fn actor_id(state: &State, text: &str) -> Result<String, Status> {
     if text.is_empty() {
         return Ok(String::new());
     }
@@ -220,8 +227,8 @@ fn actor(state: &State, text: &str) -> Result<String, Status> {
 }
 
 /// Puts each user's current name into all lines, including those written before a rename.
-fn use_present_names(state: &State, page: &mut Excerpt) {
-    let named = state.people().filter_map(|person| Some((person.who.to_string(), state.name_of(person.who)?)));
+fn use_current_names(state: &State, page: &mut Excerpt) {
+    let named = state.people().filter_map(|user| Some((user.who.to_string(), state.name_of(user.who)?)));
     let names: BTreeMap<_, _> = named.collect();
 
     for line in page.lines.values_mut() {

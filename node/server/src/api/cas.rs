@@ -60,7 +60,7 @@ impl Cas {
     #[boxed]
     pub async fn list_cas(&self, call: Call, _: ListCasRequest) -> Result<ListCasResponse, Status> {
         let view = call.view(&self.handle, false).await?;
-        Ok(ListCasResponse { cas: self.all(&view.state)?, position: Some(describe::position(view.position)) })
+        Ok(ListCasResponse { cas: self.describe_all(&view.state)?, position: Some(describe::position(view.position)) })
     }
 
     /// Creates a CA, or adds the intermediate CA that an external CA has signed.
@@ -72,7 +72,7 @@ impl Cas {
         let view = call.view(&self.handle, false).await?;
         let (new, csr) = match &request.signed_pem {
             None => (Authority::create(self.cluster).map_err(error::internal)?, None),
-            Some(chain) => match (self.signed(&view.state, chain), added_from(&view.state, chain)) {
+            Some(chain) => match (self.signed(&view.state, chain), find_by_chain(&view.state, chain)) {
                 (Ok((new, csr)), _) => (new, Some(csr)),
                 // A retry: the first request has consumed the CSR.
                 (Err(_), Some(added)) => return added_response(added, false, Some(describe::position(view.position))),
@@ -80,11 +80,11 @@ impl Cas {
             },
         };
 
-        let add = self.addition(&new, csr)?;
+        let add = self.add_command(&new, csr)?;
         let secrets_key = add.key.key;
         let Committed { is_new, state, position } = self.commit(call, CaChange::Add(add)).await?;
 
-        let added = with_certificate(&state, new.der()).or_else(|| state.spare_ca(secrets_key));
+        let added = find_by_certificate(&state, new.der()).or_else(|| state.spare_ca(secrets_key));
         let added = added.ok_or_else(|| error::failed_precondition("the unused CA was used or removed just now"))?;
         added_response(added, is_new, position)
     }
@@ -101,9 +101,9 @@ impl Cas {
 
         let request = CaRequest { csr, key, more: More::default() };
         let Committed { state, position, .. } = self.commit(call, CaChange::Request(request)).await?;
-        let waiting =
+        let pending =
             state.ca_request().ok_or_else(|| error::failed_precondition("the request was answered just now"))?;
-        Ok(RequestCaResponse { csr_pem: waiting.csr.clone(), position })
+        Ok(RequestCaResponse { csr_pem: pending.csr.clone(), position })
     }
 
     /// Switches the nodes to issuing and presenting certificates of the given CA.
@@ -120,7 +120,7 @@ impl Cas {
 
         let Committed { state, position, .. } = self.commit(call, CaChange::Use { ca, more: More::default() }).await?;
         let went_back = state.cas().any(|other| other.number > ca && other.state == CaState::Retired);
-        Ok(UseCaResponse { ca: self.one(&state, ca)?, went_back, position })
+        Ok(UseCaResponse { ca: self.describe_one(&state, ca)?, went_back, position })
     }
 
     /// Deletes a CA's key, and drops its certificate from the trust bundle of agents and users.
@@ -132,7 +132,7 @@ impl Cas {
         let RemoveCaRequest { number: ca, force } = request;
         let Committed { state, position, .. } =
             self.commit(call, CaChange::Remove { ca, force, more: More::default() }).await?;
-        Ok(RemoveCaResponse { ca: self.one(&state, ca)?, position })
+        Ok(RemoveCaResponse { ca: self.describe_one(&state, ca)?, position })
     }
 
     async fn commit(&self, call: Call, change: CaChange) -> Result<Committed, Status> {
@@ -157,16 +157,17 @@ impl Cas {
         }
 
         let key_pem = self.open(state, request.csr.as_bytes(), &request.key)?;
-        let signed = Authority::signed(self.cluster, chain, &key_pem)
-            .map_err(|why| error::invalid("signed_pem", format!("a CA certificate for the signing request ({why})")))?;
+        let signed = Authority::signed(self.cluster, chain, &key_pem).map_err(|error| {
+            error::invalid("signed_pem", format!("a CA certificate for the signing request ({error})"))
+        })?;
         self.check_hosts(state, &signed)?;
         Ok((signed, request.csr.clone()))
     }
 
     /// Checks that a CA's name constraints permit the hosts that the nodes' certificates name.
-    fn check_hosts(&self, state: &State, authority: &Authority) -> Result<(), Status> {
+    fn check_hosts(&self, state: &State, signing_ca: &Authority) -> Result<(), Status> {
         for member in state.members().filter(|member| member.removed_at.is_none()) {
-            if let Err(PkiError::Trial(_)) = authority.try_out(self.cluster, Host::of(&member.address).as_ref()) {
+            if let Err(PkiError::Trial(_)) = signing_ca.try_out(self.cluster, Host::of(&member.address).as_ref()) {
                 return Err(error::failed_precondition(format!(
                     "the CA's name constraints do not permit the host of node {} ({}): have it signed with wider ones",
                     member.id, member.address
@@ -176,12 +177,12 @@ impl Cas {
         Ok(())
     }
 
-    fn addition(&self, new: &Authority, csr: Option<String>) -> Result<AddCa, Status> {
+    fn add_command(&self, new: &Authority, csr: Option<String>) -> Result<AddCa, Status> {
         // Read the signer first, so that the state is recent enough to contain the signer's row, if it has one.
         let signer = self.authorities.current();
         let state = self.handle.view().state;
-        let seal = |authority: &Authority| self.seal(&state, authority.der(), authority.bare_key_pem());
-        let (signed_by, first) = match with_certificate(&state, signer.der()) {
+        let seal = |signing_ca: &Authority| self.seal(&state, signing_ca.der(), signing_ca.bare_key_pem());
+        let (signed_by, first) = match find_by_certificate(&state, signer.der()) {
             Some(stored) => (stored.number, None),
             None => (FIRST_CA, Some((signer.der().to_vec(), seal(&signer)?))),
         };
@@ -202,58 +203,58 @@ impl Cas {
         // The core refuses a removed CA.
         let Some(key) = &stored.key else { return Ok(()) };
         let key_pem = self.open(state, &stored.certificate, key)?;
-        let authority = Authority::load(&ca::pem([&stored.certificate]), &key_pem).map_err(error::internal)?;
+        let signing_ca = Authority::load(&ca::pem([&stored.certificate]), &key_pem).map_err(error::internal)?;
 
-        if authority.not_after() <= clock::unix_seconds() {
+        if signing_ca.not_after() <= clock::unix_seconds() {
             return Err(error::failed_precondition(format!("CA {} has expired: add another one", stored.number)));
         }
-        self.check_hosts(state, &authority)
+        self.check_hosts(state, &signing_ca)
     }
 
     fn seal(&self, state: &State, certificate: &[u8], key_pem: &str) -> Result<Sealed, Status> {
         let sealed = self.key_ring.seal_ca_key(state, certificate, key_pem.as_bytes());
-        sealed.map_err(|why| error::internal(format!("cannot seal the CA's key: {why}")))
+        sealed.map_err(|error| error::internal(format!("cannot seal the CA's key: {error}")))
     }
 
     fn open(&self, state: &State, certificate: &[u8], key: &Sealed) -> Result<Zeroizing<String>, Status> {
         let opened = self.key_ring.open_ca_key(state, certificate, key);
-        let opened = opened.map_err(|why| error::internal(format!("cannot open the CA's key: {why}")))?;
+        let opened = opened.map_err(|error| error::internal(format!("cannot open the CA's key: {error}")))?;
         Ok(Zeroizing::new(String::from_utf8_lossy(&opened).into_owned()))
     }
 
-    fn all(&self, state: &State) -> Result<Vec<v1::Ca>, Status> {
+    fn describe_all(&self, state: &State) -> Result<Vec<v1::Ca>, Status> {
         if state.ca_in_use().is_none() {
-            return Ok(vec![message(FIRST_CA, self.authorities.current().der(), CaState::InUse, Millis(0))?]);
+            return Ok(vec![describe_ca(FIRST_CA, self.authorities.current().der(), CaState::InUse, Millis(0))?]);
         }
-        state.cas().map(stored_message).collect()
+        state.cas().map(describe_stored).collect()
     }
 
-    fn one(&self, state: &State, number: CaNumber) -> Result<Option<v1::Ca>, Status> {
-        Ok(self.all(state)?.into_iter().find(|ca| ca.number == number))
+    fn describe_one(&self, state: &State, number: CaNumber) -> Result<Option<v1::Ca>, Status> {
+        Ok(self.describe_all(state)?.into_iter().find(|ca| ca.number == number))
     }
 }
 
-fn with_certificate<'a>(state: &'a State, certificate: &[u8]) -> Option<&'a ClusterCa> {
+fn find_by_certificate<'a>(state: &'a State, certificate: &[u8]) -> Option<&'a ClusterCa> {
     state.cas().find(|ca| ca.certificate == certificate)
 }
 
 /// The intermediate CA that an earlier request with this chain has added.
-fn added_from<'a>(state: &'a State, chain: &str) -> Option<&'a ClusterCa> {
+fn find_by_chain<'a>(state: &'a State, chain: &str) -> Option<&'a ClusterCa> {
     let certificates = pem::certificates("signed_pem", chain.as_bytes()).ok()?;
-    let mut known = certificates.iter().filter_map(|certificate| with_certificate(state, certificate));
+    let mut known = certificates.iter().filter_map(|certificate| find_by_certificate(state, certificate));
     known.find(|ca| ca.external && ca.state != CaState::Removed)
 }
 
 fn added_response(added: &ClusterCa, is_new: bool, position: Option<Position>) -> Result<AddCaResponse, Status> {
     audit::about(|| Some(format!("ca/{}", added.number)));
-    Ok(AddCaResponse { ca: Some(stored_message(added)?), existing: !is_new, position })
+    Ok(AddCaResponse { ca: Some(describe_stored(added)?), existing: !is_new, position })
 }
 
-fn stored_message(ca: &ClusterCa) -> Result<v1::Ca, Status> {
-    message(ca.number, &ca.certificate, ca.state, ca.changed_at)
+fn describe_stored(ca: &ClusterCa) -> Result<v1::Ca, Status> {
+    describe_ca(ca.number, &ca.certificate, ca.state, ca.changed_at)
 }
 
-fn message(number: CaNumber, certificate: &[u8], state: CaState, changed_at: Millis) -> Result<v1::Ca, Status> {
+fn describe_ca(number: CaNumber, certificate: &[u8], state: CaState, changed_at: Millis) -> Result<v1::Ca, Status> {
     let (_, parsed) = x509_parser::parse_x509_certificate(certificate).map_err(error::internal)?;
     let state = match state {
         CaState::Unused => v1::CaState::Unused,

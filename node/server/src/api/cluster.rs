@@ -40,7 +40,7 @@ use crate::{
 };
 
 /// Bounds concurrent enrollments, because `Enroll` needs no client certificate.
-const ENROLMENTS: usize = 32;
+const MAX_CONCURRENT_ENROLLMENTS: usize = 32;
 
 /// The components of this node that the handlers use.
 pub struct NodeParts {
@@ -59,11 +59,11 @@ pub struct Cluster {
     peers: Arc<Peers>,
     authorities: Authorities,
     key_ring: Arc<KeyRing>,
-    enrolments: Semaphore,
+    enrollments: Semaphore,
     /// Serializes member removals from their checks to their commit, so each one sees the result of the previous one.
     removal: Semaphore,
     finalizer: Finalizer,
-    this: NodeParts,
+    parts: NodeParts,
     /// Cancelled once the cluster's bootstrap is complete.
     founded: CancellationToken,
 }
@@ -75,14 +75,14 @@ impl Cluster {
         finalizer: Finalizer,
         credentials: &Credentials,
         authorities: Authorities,
-        this: NodeParts,
+        parts: NodeParts,
         founded: CancellationToken,
     ) -> Self {
-        let enrolments = Semaphore::new(ENROLMENTS);
+        let enrollments = Semaphore::new(MAX_CONCURRENT_ENROLLMENTS);
         let removal = Semaphore::new(1);
         let key_ring = credentials.key_ring.clone();
         let Finalizer { myself, handle, peers, .. } = finalizer.clone();
-        Self { myself, handle, peers, authorities, key_ring, enrolments, removal, finalizer, this, founded }
+        Self { myself, handle, peers, authorities, key_ring, enrollments, removal, finalizer, parts, founded }
     }
 
     /// Why this node cannot commit jobs at present, as far as it knows. `None` if it can.
@@ -112,7 +112,7 @@ impl Cluster {
         call: Call,
         _: FinalizeUpgradeRequest,
     ) -> Result<FinalizeUpgradeResponse, Status> {
-        self.ask_again().await;
+        self.probe_members().await;
         let feature_level = self.finalizer.finalize(call.by).await?;
         Ok(FinalizeUpgradeResponse { feature_level })
     }

@@ -41,7 +41,7 @@ use crate::{describe, error, leader::client::LeaderClient, provisioning::Notes};
 /// How long the leader may take to answer. After that, this node answers from the state alone.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Bounds concurrent computations, because each one scans all workers.
-const AT_ONCE: usize = 2;
+const MAX_CONCURRENT_COMPUTATIONS: usize = 2;
 
 /// Answers questions about scheduling. Cheap to clone.
 #[derive(Clone)]
@@ -73,7 +73,7 @@ struct CheckedSpec {
 impl CheckedSpec {
     fn parse(request: &GetSchedulingDecisionRequest, owner: Option<Caller>) -> Result<Self, Status> {
         Ok(Self {
-            spec: Box::new(checked(request)?),
+            spec: Box::new(parse_spec(request)?),
             owner,
             teams: teams(request),
             machines: machines(request),
@@ -102,7 +102,13 @@ impl Explainer {
     /// `leader` provides the workers' heartbeats while this node leads. `dialer` reaches a remote leader.
     #[must_use]
     pub fn new(handle: Handle, leader: LeaderClient, dialer: Arc<dyn Dialer>) -> Self {
-        Self { notes: Notes::default(), handle, leader, dialer, computing: Arc::new(Semaphore::new(AT_ONCE)) }
+        Self {
+            notes: Notes::default(),
+            handle,
+            leader,
+            dialer,
+            computing: Arc::new(Semaphore::new(MAX_CONCURRENT_COMPUTATIONS)),
+        }
     }
 
     /// Explains a job or a spec to a user.
@@ -118,13 +124,13 @@ impl Explainer {
         let now_ms = hodei_api_types::clock::unix_seconds().saturating_mul(1_000);
         let start_at_ms = request.spec.as_ref().map(|spec| spec.start_at_ms).filter(|at| *at > now_ms);
 
-        let answer = self.answer_for_now(request.clone(), call).await?;
+        let answer = self.explain_current_state(request.clone(), call).await?;
         let state = self.handle.view().state;
 
         // The scheduler ignores limits when it explains a spec, so add them. With a future start, report only a
         // limit that the job can never meet, because other jobs may have ended by then.
         let limit =
-            awaited_limit(&state, call.caller, &request)?.filter(|full| start_at_ms.is_none() || full.never_fits());
+            blocking_limit(&state, call.caller, &request)?.filter(|full| start_at_ms.is_none() || full.never_fits());
         let answer = match (limit, start_at_ms) {
             (Some(full), _) => explanation::behind_limit(&state, &full, answer),
             (None, Some(start_at_ms)) => GetSchedulingDecisionResponse {
@@ -138,7 +144,7 @@ impl Explainer {
         Ok(call.filter(&state, answer))
     }
 
-    async fn answer_for_now(
+    async fn explain_current_state(
         &self,
         mut request: GetSchedulingDecisionRequest,
         call: Call,
@@ -150,7 +156,7 @@ impl Explainer {
             spec.charged_team = charged_team.unwrap_or_default();
         }
 
-        let asked = match (&request.job, &request.spec) {
+        let target = match (&request.job, &request.spec) {
             (Some(job), None) => CheckedRequest::Job(match find::open_task(&view.state, Some(job), caller) {
                 // A task waits for whatever its array waits for.
                 Some((array, _)) => array,
@@ -163,17 +169,17 @@ impl Explainer {
         // Prefer the leader's answer, which takes heartbeats into account.
         let leadership = *self.handle.leadership().borrow();
         if let Leadership::Following { leader: Some(leader) } = leadership {
-            let (job, owner) = match &asked {
+            let (job, owner) = match &target {
                 CheckedRequest::Job(id) => (Some(JobSelector { text: id.to_string() }), None),
                 CheckedRequest::Spec(spec) => (None, spec.owner.and_then(Caller::user)),
             };
             let request = GetSchedulingDecisionRequest { job, ..request };
-            if let Ok(Some(answer)) = timeout(self.leader_timeout(by), self.ask(leader, request, owner)).await {
+            if let Ok(Some(answer)) = timeout(self.leader_timeout(by), self.ask_leader(leader, request, owner)).await {
                 return Ok(answer);
             }
         }
 
-        self.explain(view, asked).await
+        self.explain(view, target).await
     }
 
     /// Parses the request's spec, and rejects it if a real submission would be rejected.
@@ -215,13 +221,13 @@ impl Explainer {
     ) -> Result<GetSchedulingDecisionResponse, Status> {
         self.check_leading()?;
 
-        let asked = match &request.job {
+        let target = match &request.job {
             Some(job) => CheckedRequest::Job(from_proto::id(&job.text, "job")?),
             None => CheckedRequest::Spec(CheckedSpec::parse(&request, owner)?),
         };
 
         let view = self.handle.read(by).await.map_err(error::read)?;
-        self.explain(view, asked).await
+        self.explain(view, target).await
     }
 
     /// What the whole queue waits for.
@@ -259,7 +265,7 @@ impl Explainer {
     }
 
     async fn backlog(&self, view: View) -> Result<GetQueueStatusResponse, Status> {
-        let (memory, now) = self.heard(&view).await;
+        let (memory, now) = self.leader_memory(&view).await;
         self.compute(move || {
             let found = backlog(&view.state, memory.as_ref(), now);
             convert::backlog::response(&view.state, describe::position(view.position), &found, now)
@@ -269,9 +275,9 @@ impl Explainer {
 
     /// Runs `answer` on a blocking thread, once a permit is free.
     async fn compute<T: Send + 'static>(&self, answer: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
-        let turn = self.computing.clone().acquire_owned().await.map_err(error::internal)?;
+        let permit = self.computing.clone().acquire_owned().await.map_err(error::internal)?;
         spawn_blocking(move || {
-            let _turn = turn;
+            let _permit = permit;
             answer()
         })
         .await
@@ -279,7 +285,7 @@ impl Explainer {
     }
 
     /// The leader's in-memory view of the workers (`None` on a follower), and the current time.
-    async fn heard(&self, view: &View) -> (Option<LeaderMemory>, Now) {
+    async fn leader_memory(&self, view: &View) -> (Option<LeaderMemory>, Now) {
         match self.leader.heard().await {
             Some((memory, now)) => (Some(memory), now),
             // A follower lacks the leader's clocks. The state's latest stamp is a close lower bound.
@@ -294,7 +300,7 @@ impl Explainer {
         }
     }
 
-    async fn ask(
+    async fn ask_leader(
         &self,
         leader: NodeId,
         request: GetSchedulingDecisionRequest,
@@ -316,11 +322,11 @@ impl Explainer {
             .map(tonic::Response::into_inner)
     }
 
-    async fn explain(&self, view: View, asked: CheckedRequest) -> Result<GetSchedulingDecisionResponse, Status> {
-        let (memory, now) = self.heard(&view).await;
+    async fn explain(&self, view: View, target: CheckedRequest) -> Result<GetSchedulingDecisionResponse, Status> {
+        let (memory, now) = self.leader_memory(&view).await;
         let notes = self.notes.clone();
         let answer = self.compute(move || {
-            let (subject, id) = match &asked {
+            let (subject, id) = match &target {
                 CheckedRequest::Job(id) => (Subject::Job(*id), Some(*id)),
                 CheckedRequest::Spec(spec) => (spec.subject(), None),
             };
@@ -339,14 +345,14 @@ impl Explainer {
 }
 
 /// The limit that the request's spec would wait for as a job of this owner.
-fn awaited_limit(
+fn blocking_limit(
     state: &State,
     owner: Caller,
     request: &GetSchedulingDecisionRequest,
 ) -> Result<Option<FullLimit>, Status> {
     let Some(spec) = &request.spec else { return Ok(None) };
     let queuing = &submissions::queuing(spec)?;
-    let resources = &checked(request)?.resources;
+    let resources = &parse_spec(request)?.resources;
     let Teams { shared, charged } = teams(request);
     let team = shared.or_else(|| state.team_to_charge(owner, charged, None));
     Ok(state.limit_for(NewJob { owner, queuing, team: team.as_ref(), machines: Some(machines(request)), resources }))
@@ -368,7 +374,7 @@ fn is_exclusive(request: &GetSchedulingDecisionRequest) -> bool {
     request.spec.as_ref().is_some_and(|spec| spec.exclusive)
 }
 
-fn checked(request: &GetSchedulingDecisionRequest) -> Result<JobSpec, Status> {
+fn parse_spec(request: &GetSchedulingDecisionRequest) -> Result<JobSpec, Status> {
     let mut spec = request.spec.clone().unwrap_or_default();
     convert::attended::prepare(&mut spec)?;
     spec.files.iter().try_for_each(files::check_paths)?;

@@ -27,13 +27,13 @@ pub use self::{
     list::*,
     small::{TaskFile, WantedFile},
 };
-use super::{Answers, Call, answers::produce, find, privacy::may_take};
+use super::{Answers, Call, answers::produce, find, privacy::may_use_outputs};
 use crate::{
     archive::{Archive, Flusher},
     audit, error,
 };
 
-const MAX_RANGES: usize = 1_000;
+const MAX_RANGES_PER_REQUEST: usize = 1_000;
 
 #[derive(Clone)]
 pub struct Files {
@@ -102,7 +102,7 @@ impl Files {
         call: Call,
         request: ReadBundlesRequest,
     ) -> Result<Answers<ReadBundlesResponse>, Status> {
-        if request.ranges.len() > MAX_RANGES {
+        if request.ranges.len() > MAX_RANGES_PER_REQUEST {
             return Err(error::invalid("ranges", "at most 1,000"));
         }
         let digest = |range: &BundleRange| files::digest(&range.digest, "ranges.digest");
@@ -168,7 +168,9 @@ impl Files {
                     find::readable_job(&state, Some(&selector), call, Some(archive)).await?
                 {
                     for inputs in [false, true] {
-                        let bundles = archive.bundles_of(&job, inputs, |it| may_take(&state, &job.job, it)).await?;
+                        let bundles = archive
+                            .bundles_of(&job, inputs, |upstream| may_use_outputs(&state, &job.job, upstream))
+                            .await?;
                         archived.extend(bundles.into_iter().filter_map(|placed| Some(placed.bundle?.digest)));
                     }
                 }

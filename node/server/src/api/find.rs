@@ -35,25 +35,26 @@ const EXPECTED_USER: &str = "a user's name or id, or at least four of its last h
 /// The selector is malformed, or it names no job or several.
 pub fn job(state: &State, selector: Option<&JobSelector>, caller: Caller) -> Result<JobId, Status> {
     let text = selector.map_or("", |selector| selector.text.as_str());
-    selected(state, text, caller).map_err(|why| match why {
-        SelectError::Unknown if array_part(text).parse().is_ok_and(|id| state.was_removed(id)) => {
-            error::not_found(error::code::UNKNOWN_JOB, format!("no job {text:?}: it was removed{}", early(state)))
-        }
+    selected(state, text, caller).map_err(|reason| match reason {
+        SelectError::Unknown if array_part(text).parse().is_ok_and(|id| state.was_removed(id)) => error::not_found(
+            error::code::UNKNOWN_JOB,
+            format!("no job {text:?}: it was removed{}", early_removal_hint(state)),
+        ),
         SelectError::Unknown => error::not_found(
             error::code::UNKNOWN_JOB,
             unknown(state, "job", text, state.newest_named(text).map(|job| job.owner)),
         ),
         SelectError::Malformed => error::invalid("job", EXPECTED_JOB),
         SelectError::NoJob { array, number, state: task } => {
-            let why = match task {
+            let reason = match task {
                 None => format!("array {array} has no task {number}"),
                 Some(TaskState::Open) => format!("task {number} of array {array} has not started"),
                 Some(task) => format!(
                     "task {number} of array {array} has ended ({task:?}), and its job was removed{}",
-                    early(state)
+                    early_removal_hint(state)
                 ),
             };
-            error::not_found(error::code::UNKNOWN_JOB, why)
+            error::not_found(error::code::UNKNOWN_JOB, reason)
         }
         SelectError::Ambiguous(candidates) => {
             let candidates = candidates.iter().map(ToString::to_string).collect();
@@ -69,18 +70,18 @@ pub fn job(state: &State, selector: Option<&JobSelector>, caller: Caller) -> Res
 /// As [`State::find_job`].
 pub fn selected(state: &State, text: &str, caller: Caller) -> Result<JobId, SelectError> {
     let found = state.find_job(text, caller);
-    let (name, whole) = match &found {
+    let (name, job_or_array) = match &found {
         Ok(job) => state.task(*job).map_or((text, *job), |(array, _)| (array_part(text), array)),
         Err(SelectError::NoJob { array, .. }) => (array_part(text), *array),
         Err(_) => return found,
     };
 
-    if let Some((newest, chosen)) = state.newest_named(name).zip(state.job(whole))
-        && state.spec(whole).is_some_and(|spec| spec.name.as_deref() == Some(name))
+    if let Some((newest, chosen)) = state.newest_named(name).zip(state.job(job_or_array))
+        && state.spec(job_or_array).is_some_and(|spec| spec.name.as_deref() == Some(name))
     {
         note_owner(state, ("job", name), caller, chosen.owner, newest.owner);
         let live = state.live_named(name, caller).map(|job| job.id.0);
-        note_namesakes(("job", name), whole.0, live);
+        note_same_name(("job", name), job_or_array.0, live);
     }
     found
 }
@@ -105,7 +106,7 @@ fn note_owner(state: &State, (noun, name): (&str, &str), caller: Caller, chosen:
 }
 
 /// Adds a note that lists the other objects in `live`, the caller's unfinished objects of this name.
-fn note_namesakes((noun, name): (&str, &str), chosen: u128, live: impl Iterator<Item = u128>) {
+fn note_same_name((noun, name): (&str, &str), chosen: u128, live: impl Iterator<Item = u128>) {
     let short = |id: u128| format!("{:08x}", id & 0xffff_ffff);
     let mut others = live.filter(|id| *id != chosen).map(short);
     let mut listed: Vec<_> = others.by_ref().take(MAX_NOTED_IDS).collect();
@@ -124,14 +125,14 @@ fn note_namesakes((noun, name): (&str, &str), chosen: u128, live: impl Iterator<
     ));
 }
 
-/// The message for a selector that matches nothing. `namesake` is the owner of a private object of that name.
-fn unknown(state: &State, noun: &str, text: &str, namesake: Option<Caller>) -> String {
+/// The message for a selector that matches nothing. `other_owner` is the owner of a private object of that name.
+fn unknown(state: &State, noun: &str, text: &str, other_owner: Option<Caller>) -> String {
     let hint = |owner| format!(" of yours or of your teams; to name that of {}, use its id", state.shown(owner));
-    format!("no {noun} {text:?}{}", namesake.map_or_else(|| early(state), hint))
+    format!("no {noun} {text:?}{}", other_owner.map_or_else(|| early_removal_hint(state), hint))
 }
 
-fn early(state: &State) -> String {
-    describe::early_removal(state, state.stamp()).map(|why| format!("; note that {why}")).unwrap_or_default()
+fn early_removal_hint(state: &State) -> String {
+    describe::early_removal(state, state.stamp()).map(|reason| format!("; note that {reason}")).unwrap_or_default()
 }
 
 /// Finds a pipeline by id, by name (with the rules of [`State::find_job`]), by `last`, or by at least four trailing hex
@@ -141,14 +142,14 @@ fn early(state: &State) -> String {
 /// The selector matches no pipeline, or several.
 pub fn pipeline<'a>(state: &'a State, text: &str, caller: Caller) -> Result<&'a Pipeline, Status> {
     let unknown =
-        |namesake| error::not_found(error::code::UNKNOWN_PIPELINE, unknown(state, "pipeline", text, namesake));
+        |other_owner| error::not_found(error::code::UNKNOWN_PIPELINE, unknown(state, "pipeline", text, other_owner));
     if let Ok(id) = text.strip_prefix("pipe_").unwrap_or(text).parse() {
         return state.pipeline(id).ok_or_else(|| unknown(None));
     }
 
     // An abandoned pipeline never ran, so it must not shadow another pipeline of the same name.
-    let namesakes = || state.pipelines_newest_first(None).filter(|pipeline| pipeline.name == text);
-    let named = || namesakes().filter(|pipeline| !pipeline.is_abandoned());
+    let same_name = || state.pipelines_newest_first(None).filter(|pipeline| pipeline.name == text);
+    let named = || same_name().filter(|pipeline| !pipeline.is_abandoned());
     let is_of_team =
         |pipeline: &Pipeline| pipeline.team().and_then(|name| state.team(&name)).is_some_and(|team| team.has(caller));
     let newest = named().next().map(|pipeline| pipeline.owner);
@@ -157,11 +158,11 @@ pub fn pipeline<'a>(state: &'a State, text: &str, caller: Caller) -> Result<&'a 
     let chosen = named()
         .find(|pipeline| pipeline.owner == caller)
         .or_else(|| named().find(|pipeline| !state.is_private() || is_of_team(pipeline)))
-        .or_else(|| namesakes().find(|pipeline| pipeline.owner == caller));
+        .or_else(|| same_name().find(|pipeline| pipeline.owner == caller));
     if let Some(chosen) = chosen {
         note_owner(state, ("pipeline", text), caller, chosen.owner, newest.unwrap_or(chosen.owner));
         let live = named().filter(|pipeline| pipeline.owner == caller && !pipeline.is_at_rest());
-        note_namesakes(("pipeline", text), chosen.id.0, live.map(|pipeline| pipeline.id.0));
+        note_same_name(("pipeline", text), chosen.id.0, live.map(|pipeline| pipeline.id.0));
         return Ok(chosen);
     }
 
@@ -175,13 +176,13 @@ pub fn pipeline<'a>(state: &'a State, text: &str, caller: Caller) -> Result<&'a 
 fn pipeline_by_suffix<'a>(state: &'a State, text: &str) -> Result<Option<&'a Pipeline>, Status> {
     let digits = text.to_ascii_lowercase();
     let is_suffix = (4..=32).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let fits = |pipeline: &&Pipeline| is_suffix && format!("{:032x}", pipeline.id.0).ends_with(&digits);
+    let is_match = |pipeline: &&Pipeline| is_suffix && format!("{:032x}", pipeline.id.0).ends_with(&digits);
 
-    let mut fitting = state.pipelines_newest_first(None).filter(fits);
-    match (fitting.next(), fitting.next()) {
+    let mut matching = state.pipelines_newest_first(None).filter(is_match);
+    match (matching.next(), matching.next()) {
         (Some(one), None) => Ok(Some(one)),
         (Some(one), Some(other)) => {
-            let candidates = [one, other].into_iter().chain(fitting.take(18)).map(|pipeline| pipeline.id.to_string());
+            let candidates = [one, other].into_iter().chain(matching.take(18)).map(|pipeline| pipeline.id.to_string());
             Err(error::ambiguous(format!("several pipelines end in {text:?}"), candidates.collect()))
         }
         (None, _) => Ok(None),
@@ -217,7 +218,7 @@ pub async fn job_or_archived(
     };
 
     let searching = async {
-        match archived(state, &selector.text, call.caller, archive).await? {
+        match find_in_archive(state, &selector.text, call.caller, archive).await? {
             // Do not report a full id as unknown if the archive itself is missing.
             None if selector.text.split('[').next().is_some_and(|id| id.parse::<JobId>().is_ok()) => {
                 archive.check_presence(state).await.map(|()| None)
@@ -251,7 +252,12 @@ pub async fn readable_job(
     Ok(found)
 }
 
-async fn archived(state: &State, text: &str, caller: Caller, archive: &Archive) -> Result<Option<ArchivedJob>, Status> {
+async fn find_in_archive(
+    state: &State,
+    text: &str,
+    caller: Caller,
+    archive: &Archive,
+) -> Result<Option<ArchivedJob>, Status> {
     if let Ok(id) = text.parse() {
         return archive.job(id).await;
     }
@@ -285,7 +291,7 @@ pub fn open_task(state: &State, selector: Option<&JobSelector>, caller: Caller) 
 /// # Errors
 /// The selector is malformed, or matches no worker or several.
 pub fn worker<'a>(state: &'a State, text: &str) -> Result<&'a Worker, Status> {
-    let found = state.find_worker(text).map_err(|why| match why {
+    let found = state.find_worker(text).map_err(|reason| match reason {
         SelectWorkerError::Unknown => error::not_found(error::code::UNKNOWN_WORKER, format!("no worker {text:?}")),
         SelectWorkerError::Malformed => error::invalid("worker", EXPECTED_WORKER),
         SelectWorkerError::Ambiguous(candidates) => {
@@ -302,24 +308,24 @@ pub fn worker<'a>(state: &'a State, text: &str) -> Result<&'a Worker, Status> {
 /// # Errors
 /// The selector is empty, or matches no user or several.
 pub fn user(state: &State, text: &str, field: &str) -> Result<UserId, Status> {
-    let typed = text.strip_prefix("user/").or_else(|| text.strip_prefix("admin/")).unwrap_or(text);
-    if typed.is_empty() {
+    let name_or_id = text.strip_prefix("user/").or_else(|| text.strip_prefix("admin/")).unwrap_or(text);
+    if name_or_id.is_empty() {
         return Err(error::invalid(field, EXPECTED_USER));
     }
 
-    let invited = || typed.parse().ok().filter(|id| state.name_of(Caller::User(*id)).is_some());
-    let digits = typed.replace('-', "").to_ascii_lowercase();
-    let fits = |id: &UserId| digits.len() >= 4 && format!("{:032x}", id.0).ends_with(&digits);
-    let by_digits = state.people().filter_map(|person| person.who.user()).filter(fits);
+    let invited = || name_or_id.parse().ok().filter(|id| state.name_of(Caller::User(*id)).is_some());
+    let digits = name_or_id.replace('-', "").to_ascii_lowercase();
+    let is_match = |id: &UserId| digits.len() >= 4 && format!("{:032x}", id.0).ends_with(&digits);
+    let by_digits = state.people().filter_map(|user| user.who.user()).filter(is_match);
     // A name may look like the last digits of another user's id.
-    let fitting: BTreeSet<_> = by_digits.chain(state.user_named(typed).or_else(invited)).collect();
+    let matching: BTreeSet<_> = by_digits.chain(state.user_named(name_or_id).or_else(invited)).collect();
 
-    match fitting.first() {
+    match matching.first() {
         None => Err(error::not_found(error::code::UNKNOWN_USER, format!("no user or administrator {text}"))),
-        Some(only) if fitting.len() == 1 => Ok(*only),
+        Some(only) if matching.len() == 1 => Ok(*only),
         Some(_) => Err(error::ambiguous(
             format!("{text:?} matches several users"),
-            fitting.iter().map(ToString::to_string).collect(),
+            matching.iter().map(ToString::to_string).collect(),
         )),
     }
 }

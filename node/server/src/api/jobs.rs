@@ -42,7 +42,7 @@ pub use self::{list::Filter, submissions::Submissions, summaries::Summaries};
 use super::files::Files;
 use super::{
     Answers, Call, find,
-    pipelines::pipeline_of,
+    pipelines::resolve_pipeline,
     privacy,
     submit::{add_entries, submit},
 };
@@ -95,7 +95,7 @@ impl Jobs {
             return Err(error::failed_precondition(message));
         }
 
-        let pipeline_id = pipeline_of(&self.handle, call, &pipeline).await?;
+        let pipeline_id = resolve_pipeline(&self.handle, call, &pipeline).await?;
         Box::pin(self.files.reuse_uploads_of_job(call, job.as_mut())).await?;
         let request = SubmitJobRequest { job, pipeline, description, hold };
         submit(&self.handle, call, convert::submissions::submission(request, pipeline_id)?).await
@@ -169,8 +169,8 @@ impl Jobs {
 
     fn is_held_back(&self, state: &State, job: &v1::Job) -> bool {
         let Ok(id) = job.id.parse::<JobId>() else { return false };
-        let is_its = |held: JobId| held == id || state.task(held).is_some_and(|(array, _)| array == id);
-        self.warnings.held_logs().into_iter().any(is_its)
+        let belongs_to_job = |held: JobId| held == id || state.task(held).is_some_and(|(array, _)| array == id);
+        self.warnings.held_logs().into_iter().any(belongs_to_job)
     }
 
     /// Reads a job locally, once this node has applied the log index `since`. With the index of the caller's last
@@ -360,7 +360,7 @@ impl Jobs {
         request: ExecutionEventStreamRequest,
     ) -> Result<Answers<ExecutionEventStreamResponse>, Status> {
         let View { state, position } = call.view(&self.handle, false).await?;
-        events::has_come(&request, position.index)?;
+        events::check_position(&request, position.index)?;
         let query = events::Query::parse(&state, request, call)?;
         events::serve(&self.handle, &self.background, state, query)
     }
@@ -408,9 +408,10 @@ impl Jobs {
 /// Below feature level 4, a retry loses the job's dependencies. So reject the retry of a skipped job until the upstream
 /// job that caused the skip has succeeded.
 fn check_dependency(state: &State, id: JobId, of: JobId) -> Result<(), Status> {
-    let forgets = state.feature_level() < ANCESTRY_LEVEL && state.job(id).is_none();
-    let is_single = state.planned(state.terms(of).and_then(|terms| terms.pipeline)).is_none();
-    let failed = state.skipped_for(of).filter(|_| forgets && is_single).and_then(|failed| state.job(failed));
+    let loses_dependencies = state.feature_level() < ANCESTRY_LEVEL && state.job(id).is_none();
+    let is_standalone = state.planned(state.terms(of).and_then(|terms| terms.pipeline)).is_none();
+    let failed =
+        state.skipped_for(of).filter(|_| loses_dependencies && is_standalone).and_then(|failed| state.job(failed));
 
     match failed.filter(|failed| failed.state != JobState::Succeeded) {
         Some(Job { id: failed, .. }) => Err(error::failed_precondition(format!(

@@ -32,12 +32,12 @@ use super::{
 };
 use crate::{archive::Archive, error, members::peers::warnings::Warnings};
 
-const MOST: u32 = 1_000;
-const MOST_JOBS: usize = 10_000;
+const MAX_PAGE_ENTRIES: u32 = 1_000;
+const MAX_MERGED_JOBS: usize = 10_000;
 /// How many of the newest jobs are searched for a label.
-const MOST_LOOKED_AT: usize = 10_000;
+const MAX_SCANNED_JOBS: usize = 10_000;
 /// A page exceeds this size only if it has a single entry.
-const PAGE: usize = 1 << 20;
+const MAX_PAGE_BYTES: usize = 1 << 20;
 /// How long a log's holder may be unreachable before the client gets an error. The holder may just be reconnecting.
 const HOLDER_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
@@ -91,7 +91,7 @@ impl Logs {
         let archived = match find::readable_job(&state, request.job.as_ref(), call, self.archive.as_ref()).await? {
             Found::Archived(archived) => *archived,
             Found::Kept(job) => {
-                exists(job, state.job(job).map_or(0, |job| job.attempt), request)?;
+                check_attempt_exists(job, state.job(job).map_or(0, |job| job.attempt), request)?;
                 self.note_held_back(&state, |held| held == job);
                 match self.preferred(&state, job).await {
                     Some(archived) => archived,
@@ -100,13 +100,14 @@ impl Logs {
             }
         };
 
-        exists(archived.id, archived.job.attempt, request)?;
+        check_attempt_exists(archived.id, archived.job.attempt, request)?;
         Ok(self.serve(archived.events(request, filter)))
     }
 
     /// Adds a note for each requested job whose output is held back on its worker.
-    fn note_held_back(&self, state: &State, is_read: impl Fn(JobId) -> bool) {
-        let concerns_reader = |job: &JobId| is_read(*job) || state.task(*job).is_some_and(|(array, _)| is_read(array));
+    fn note_held_back(&self, state: &State, is_requested: impl Fn(JobId) -> bool) {
+        let concerns_reader =
+            |job: &JobId| is_requested(*job) || state.task(*job).is_some_and(|(array, _)| is_requested(array));
         for job in self.warnings.held_logs().into_iter().filter(concerns_reader) {
             notes::add(&format!(
                 "the output of job {job} is incomplete: the rest is held back on its worker until the nodes have disk space"
@@ -132,8 +133,8 @@ impl Logs {
         let mut jobs = Vec::new();
         for selector in &selectors {
             jobs.push(match find::readable_job(&state, Some(selector), call, self.archive.as_ref()).await? {
-                Found::Kept(job) => wanted(&state, job),
-                Found::Archived(found) => named(found.id, Some(found.job.name).filter(|name| !name.is_empty())),
+                Found::Kept(job) => named_job(&state, job),
+                Found::Archived(found) => with_name(found.id, Some(found.job.name).filter(|name| !name.is_empty())),
             });
         }
 
@@ -148,8 +149,8 @@ impl Logs {
 
         // Selectors, pipeline and label may match the same job.
         let mut known = HashSet::new();
-        jobs.retain(|wanted| known.insert(wanted.job));
-        if jobs.len() > MOST_JOBS {
+        jobs.retain(|named_job| known.insert(named_job.job));
+        if jobs.len() > MAX_MERGED_JOBS {
             return Err(error::invalid("jobs", "at most 10,000 jobs"));
         }
 
@@ -206,7 +207,7 @@ impl Logs {
     pub async fn get_logs(&self, call: Call, request: GetLogsRequest) -> Result<GetLogsResponse, Status> {
         let limit = match request.limit {
             0 => 100,
-            limit @ 1..=MOST => limit as usize,
+            limit @ 1..=MAX_PAGE_ENTRIES => limit as usize,
             _ => return Err(error::invalid("limit", "1 to 1,000")),
         };
 
@@ -217,8 +218,8 @@ impl Logs {
         let mut page = GetLogsResponse::default();
         let mut bytes = 0;
         loop {
-            let late = || Err(error::unavailable("the log cannot be read in time"));
-            let batch = match timeout_at(call.by, output.next()).await.unwrap_or_else(|_| late()) {
+            let timed_out = || Err(error::unavailable("the log cannot be read in time"));
+            let batch = match timeout_at(call.by, output.next()).await.unwrap_or_else(|_| timed_out()) {
                 Ok(Some(batch)) => batch,
                 Ok(None) => return Ok(page),
                 Err(status) if page.entries.is_empty() => return Err(status),
@@ -228,7 +229,7 @@ impl Logs {
 
             for (at_ms, entry) in log_entries::timed(&batch) {
                 bytes += entry.data.len();
-                if page.entries.len() == limit || (bytes > PAGE && !page.entries.is_empty()) {
+                if page.entries.len() == limit || (bytes > MAX_PAGE_BYTES && !page.entries.is_empty()) {
                     page.next_sequence = entry.sequence;
                     return Ok(page);
                 }
@@ -248,16 +249,16 @@ fn readable_pipeline_jobs(state: &State, call: Call, selector: &str) -> Result<V
 
     let jobs = state.pipeline_jobs(pipeline.id, None).chain(state.jobs_before_retry(pipeline));
     let readable = jobs.map(|job| job.id).filter(|job| state.may_read_job(call.viewer(), *job));
-    let newest: Vec<_> = readable.take(MOST_JOBS + 1).collect();
-    Ok(newest.into_iter().rev().map(|job| wanted(state, job)).collect())
+    let newest: Vec<_> = readable.take(MAX_MERGED_JOBS + 1).collect();
+    Ok(newest.into_iter().rev().map(|job| named_job(state, job)).collect())
 }
 
 /// Pairs a job with the name that prefixes its lines in a merged log.
-fn wanted(state: &State, job: JobId) -> NamedJob {
-    named(job, state.spec(job).and_then(|spec| spec.name))
+fn named_job(state: &State, job: JobId) -> NamedJob {
+    with_name(job, state.spec(job).and_then(|spec| spec.name))
 }
 
-fn named(job: JobId, name: Option<String>) -> NamedJob {
+fn with_name(job: JobId, name: Option<String>) -> NamedJob {
     NamedJob { job, name: name.unwrap_or_else(|| job.to_string()) }
 }
 
@@ -273,15 +274,15 @@ fn with_label(label: String, viewer: Viewer) -> Selection {
         };
 
         let new = state.jobs_newest_first(None).take_while(|job| Some(job.id) != before);
-        let newest = new.take(MOST_LOOKED_AT).filter(has_label).take(MOST_JOBS);
-        let newest: Vec<_> = newest.map(|job| wanted(state, job.id)).collect();
+        let newest = new.take(MAX_SCANNED_JOBS).filter(has_label).take(MAX_MERGED_JOBS);
+        let newest: Vec<_> = newest.map(|job| named_job(state, job.id)).collect();
         newest.into_iter().rev().collect()
     })
 }
 
 /// Checks that the requested attempt exists. A client that follows the log may also ask for the attempt after the
 /// newest one, even if the job has ended: the client resumes that way after it has read the newest attempt to its end.
-fn exists(job: JobId, newest: u32, request: &SubscribeLogsRequest) -> Result<(), Status> {
+fn check_attempt_exists(job: JobId, newest: u32, request: &SubscribeLogsRequest) -> Result<(), Status> {
     if request.attempt <= newest + u32::from(request.follow) {
         return Ok(());
     }

@@ -74,8 +74,8 @@ impl Metrics {
         request: StreamMetricsRequest,
     ) -> Result<Answers<StreamMetricsResponse>, Status> {
         find(&request)?;
-        let every = if request.interval_ms == 0 { DEFAULT_INTERVAL_MS } else { request.interval_ms };
-        if every < MIN_INTERVAL_MS {
+        let interval_ms = if request.interval_ms == 0 { DEFAULT_INTERVAL_MS } else { request.interval_ms };
+        if interval_ms < MIN_INTERVAL_MS {
             return Err(error::invalid("interval", "at least one second"));
         }
 
@@ -83,7 +83,7 @@ impl Metrics {
         let this = self.clone();
         let stop = self.background.stop().clone();
         self.background.spawn(async move {
-            let mut ticker = interval(Duration::from_millis(every));
+            let mut ticker = interval(Duration::from_millis(interval_ms));
             ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
             let sending = async {
                 loop {
@@ -109,7 +109,7 @@ impl Metrics {
             async move { Ok(peer.current_metrics(request).await?.into_inner()) }
         };
 
-        let (answers, silent_nodes) = self.ask_others(self.handle.deadline(PEER_TIMEOUT), ask).await;
+        let (answers, silent_nodes) = self.query_peers(self.handle.deadline(PEER_TIMEOUT), ask).await;
         let mut values = self.own.values(&find(request)?).await;
         values.extend(answers.into_iter().flat_map(|answer| answer.values));
         Ok(StreamMetricsResponse { at_ms: unix_ms(), values, silent_nodes })
@@ -163,14 +163,14 @@ impl Metrics {
             async move { Ok(peer.metric_parts(request).await?.into_inner()) }
         };
 
-        let (answers, silent) = self.ask_others(by.min(self.handle.deadline(PEER_TIMEOUT)), ask).await;
+        let (answers, silent) = self.query_peers(by.min(self.handle.deadline(PEER_TIMEOUT)), ask).await;
         let mut parts = self.own.parts(query);
         parts.extend(answers.into_iter().flat_map(|answer: MetricPartsResponse| answer.parts));
         (parts, silent)
     }
 
     /// Queries all other members concurrently. Returns their answers, and the members that did not answer.
-    async fn ask_others<T, F>(&self, by: Instant, ask: impl Fn(Peer) -> F) -> (Vec<T>, Vec<NodeId>)
+    async fn query_peers<T, F>(&self, by: Instant, ask: impl Fn(Peer) -> F) -> (Vec<T>, Vec<NodeId>)
     where
         F: Future<Output = Result<T, Status>>,
     {
@@ -180,7 +180,7 @@ impl Metrics {
             members.map(|member| member.id).collect::<Vec<_>>()
         });
 
-        let asked = members.into_iter().map(|node| {
+        let requests = members.into_iter().map(|node| {
             let peer = self.dialer.channel(node).map(PeerServiceClient::new);
             let answer = peer.map(|peer| timeout_at(by, ask(peer.max_decoding_message_size(MAX_MESSAGE))));
             async move {
@@ -197,7 +197,7 @@ impl Metrics {
 
         let mut answers = Vec::new();
         let mut silent = Vec::new();
-        for answer in join_all(asked).await {
+        for answer in join_all(requests).await {
             match answer {
                 Ok(answer) => answers.push(answer),
                 Err(node) => silent.push(node),

@@ -302,7 +302,7 @@ impl Peer {
         let view = self.handle.view();
         // A second process with this node's identity must not overwrite this node's address.
         if node != self.myself.node {
-            self.note(&view.state, hello);
+            self.record_hello(&view.state, hello);
         }
 
         let status = self.handle.status();
@@ -325,7 +325,7 @@ impl Peer {
     }
 
     /// Records another member's address, version and warnings.
-    fn note(&self, state: &State, hello: HelloRequest) {
+    fn record_hello(&self, state: &State, hello: HelloRequest) {
         self.peers.learn(hello.node_id, &hello.address, hello.start_counter);
         let upgraded = hello::upgraded(hello.speaks_level, hello.finalize_in_ms);
         self.peers.saw(hello.node_id, hello.applied_index, &hello.version, upgraded);

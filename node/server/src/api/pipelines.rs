@@ -27,12 +27,12 @@ use hodei_state::{
 };
 use tonic::Status;
 
-pub use self::run::Stored;
+pub use self::run::StoredFileOptions;
 use super::{Call, files::Files, find, paging, submit::submit};
 use crate::{audit, definitions::image, describe, error, size};
 
 /// A pipeline with more jobs is shown without dependencies, because its graph would be unreadable.
-const MAX_GRAPH: u32 = 1_000;
+const MAX_GRAPH_JOBS: u32 = 1_000;
 
 #[derive(Clone)]
 pub struct Pipelines {
@@ -79,8 +79,8 @@ impl Pipelines {
         let token = |job: &&Job| format!("{}.{}", job.submitted_index, job.submitted_offset);
         let rows = state.pipeline_jobs(pipeline.id, before);
         // A client that requests a single job only wants the pipeline's counters.
-        let is_wanted = pipeline.jobs.all <= MAX_GRAPH && limit > 1;
-        let graph = if is_wanted { run::graph(&self.handle, &state, pipeline).await? } else { BTreeMap::new() };
+        let wants_graph = pipeline.jobs.all <= MAX_GRAPH_JOBS && limit > 1;
+        let graph = if wants_graph { run::graph(&self.handle, &state, pipeline).await? } else { BTreeMap::new() };
         let describe = |job: &&Job| {
             let depends_on = graph.get(&job.id).cloned().unwrap_or_default();
             call.filter(&state, PipelineJob { depends_on, ..pipelines::job(&state, job) })
@@ -136,23 +136,23 @@ impl Pipelines {
             return Ok(answer(Some(describe::position(position)), true));
         }
 
-        let mut begun = false;
+        let mut has_begun = false;
         loop {
             // Each command cancels a part of the jobs, until nothing is left to do.
             let more = if request.all { More::default().with(Command::CANCEL_ALL, &true) } else { More::default() };
             let command = Command::CancelPipeline { pipeline, reason: request.reason.clone(), more };
             match call.commit(&self.handle, command).await {
                 Ok((Outcome::Unchanged, position)) => {
-                    if !begun {
+                    if !has_begun {
                         // The pipeline may have ended since the read above.
                         self.handle.wait_applied(position.index, call.by).await.map_err(error::read)?;
                     }
                     let had_ended =
-                        !begun && self.handle.inspect(|state| state.pipeline(pipeline).is_some_and(has_ended));
+                        !has_begun && self.handle.inspect(|state| state.pipeline(pipeline).is_some_and(has_ended));
                     return Ok(answer(Some(position), had_ended));
                 }
-                Ok(_) => begun = true,
-                Err(status) if begun => return Err(error::outcome_unknown(status.message())),
+                Ok(_) => has_begun = true,
+                Err(status) if has_begun => return Err(error::outcome_unknown(status.message())),
                 Err(status) => return Err(status),
             }
         }
@@ -165,7 +165,7 @@ impl Pipelines {
     #[boxed]
     pub async fn submit_job(&self, call: Call, mut request: SubmitJobRequest) -> Result<QueueJobResponse, Status> {
         Box::pin(self.files.reuse_uploads_of_job(call, request.job.as_mut())).await?;
-        let pipeline = pipeline_of(&self.handle, call, &request.pipeline).await?;
+        let pipeline = resolve_pipeline(&self.handle, call, &request.pipeline).await?;
         submit(&self.handle, call, submissions::submission(request, pipeline)?).await
     }
 
@@ -180,7 +180,7 @@ impl Pipelines {
         mut request: SubmitJobRequest,
         files: Vec<(String, Vec<u8>)>,
     ) -> Result<QueueJobResponse, Status> {
-        let pipeline = pipeline_of(&self.handle, call, &request.pipeline).await?;
+        let pipeline = resolve_pipeline(&self.handle, call, &request.pipeline).await?;
         let packed = self.files.add_small_files(call, request.job.get_or_insert_default(), files).await?;
         self.files.submit_with_bundle(call, submissions::submission(request, pipeline)?, packed).await
     }
@@ -239,7 +239,7 @@ impl Pipelines {
 ///
 /// # Errors
 /// No such pipeline, no quorum.
-pub async fn pipeline_of(handle: &Handle, call: Call, selector: &str) -> Result<Option<PipelineId>, Status> {
+pub async fn resolve_pipeline(handle: &Handle, call: Call, selector: &str) -> Result<Option<PipelineId>, Status> {
     if selector.is_empty() {
         return Ok(None);
     }

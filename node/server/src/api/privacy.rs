@@ -47,8 +47,8 @@ impl Call {
         }
 
         audit::about(|| Some(id.to_string()));
-        let owner = ownership.as_ref().map_or_else(|| "its owner".to_owned(), |it| state.shown(it.owner));
-        let team = ownership.and_then(|it| it.team).map(|team| format!(" and team {team}")).unwrap_or_default();
+        let owner = ownership.as_ref().map_or_else(|| "its owner".to_owned(), |object| state.shown(object.owner));
+        let team = ownership.and_then(|object| object.team).map(|team| format!(" and team {team}")).unwrap_or_default();
         Err(error::not_allowed(format!("{noun} {id} is private to {owner}{team}")))
     }
 
@@ -97,15 +97,20 @@ pub fn ownership(state: &State, job: &v1::Job) -> Option<Ownership> {
     let user = submitter.id.parse().ok()?;
     let owner = if submitter.role() == v1::Role::Admin { Caller::Admin(user) } else { Caller::User(user) };
 
-    let kept = job.id.parse().ok().and_then(|id| state.job_ownership(id)).filter(|kept| kept.owner == owner);
+    let stored = job.id.parse().ok().and_then(|id| state.job_ownership(id)).filter(|stored| stored.owner == owner);
     let team = job.spec.as_ref().map(|spec| spec.team.clone()).filter(|team| !team.is_empty());
-    Some(Ownership { owner, team, since: kept.map_or(Millis(job.submitted_at_ms.unsigned_abs()), |kept| kept.since) })
+    Some(Ownership {
+        owner,
+        team,
+        since: stored.map_or(Millis(job.submitted_at_ms.unsigned_abs()), |stored| stored.since),
+    })
 }
 
 /// As [`State::check_inputs`], for archived jobs.
-pub fn may_take(state: &State, job: &v1::Job, upstream: &v1::Job) -> bool {
+pub fn may_use_outputs(state: &State, job: &v1::Job, upstream: &v1::Job) -> bool {
     !state.is_private()
-        || ownership(state, job).is_some_and(|it| state.may_read(it.owner.into(), || ownership(state, upstream)))
+        || ownership(state, job)
+            .is_some_and(|reader| state.may_read(reader.owner.into(), || ownership(state, upstream)))
 }
 
 /// Whether the viewer may read warnings about an object. Only those about a `schedule` or a `template` can be private.

@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// How many workers of a changed pool are drained at once.
-const MAX_DRAINS: usize = 64;
+const MAX_CONCURRENT_DRAINS: usize = 64;
 
 #[derive(Clone)]
 pub struct Providers {
@@ -53,7 +53,7 @@ impl Providers {
         call: Call,
         request: RegisterProviderRequest,
     ) -> Result<RegisterProviderResponse, Status> {
-        let put = providers::put_provider(self.complete(request)?);
+        let put = providers::put_provider(self.validate_provider(request)?);
         let name = put.name.clone();
         let (_, position) = call.commit(&self.handle, Command::PutProvider(Box::new(put))).await?;
 
@@ -65,7 +65,7 @@ impl Providers {
     }
 
     /// Validates the kind and the setting names. A node-local engine defaults to this node.
-    fn complete(&self, mut request: RegisterProviderRequest) -> Result<RegisterProviderRequest, Status> {
+    fn validate_provider(&self, mut request: RegisterProviderRequest) -> Result<RegisterProviderRequest, Status> {
         let Some(kind) = Kind::named(&request.kind) else {
             let known: Vec<_> = KINDS.iter().map(|kind| kind.name).collect();
             return Err(error::invalid("kind", known.join(", ")));
@@ -118,7 +118,7 @@ impl Providers {
             return Err(error::not_found(error::code::UNKNOWN_PROVIDER, format!("no provider {}", request.name)));
         };
 
-        let workers = view.state.made_workers().rev().filter(|made| made.provider == provider.name);
+        let workers = view.state.made_workers().rev().filter(|worker| worker.provider == provider.name);
         Ok(GetProviderHealthResponse {
             provider: Some(call.filter(&view.state, providers::provider(&view.state, provider))),
             workers: call.filter(&view.state, workers.take(1_000).map(providers::made_worker).collect()),
@@ -193,11 +193,11 @@ impl Providers {
         let outdated: Vec<_> = {
             let state = call.view(&self.handle, false).await?.state;
             let outdated = state.pool(&old.name).into_iter().flat_map(|new| state.outdated_workers(old, new));
-            outdated.map(|made| made.id).collect()
+            outdated.map(|worker| worker.id).collect()
         };
 
         let ended = stream::iter(outdated).map(|worker| self.release_or_drain(call.again(), worker));
-        ended.buffer_unordered(MAX_DRAINS).collect::<Vec<_>>().await.into_iter().collect()
+        ended.buffer_unordered(MAX_CONCURRENT_DRAINS).collect::<Vec<_>>().await.into_iter().collect()
     }
 
     /// Releases a worker, or drains it if it is busy. Any other refusal means that the worker is already gone.

@@ -36,7 +36,7 @@ const MAX_SUGGESTED_IDS: usize = 50;
 
 /// Whether the archiver is done with the jobs of a removal.
 enum Archiving {
-    Done,
+    Complete,
     /// The jobs are not archived, and waiting would not help. Holds the reason.
     Stalled(&'static str),
 }
@@ -52,16 +52,16 @@ pub async fn remove_job(files: &Files, call: Call, request: RemoveJobRequest) ->
     }
 
     let state = call.view(&files.handle, false).await?.state;
-    let is_kept = state.job(job).is_some();
+    let is_in_state = state.job(job).is_some();
     let was_removed = state.was_removed(job);
-    if is_kept {
+    if is_in_state {
         call.check_owner(&state, Owned::JobRecord(job))?;
     }
     drop(state);
 
     let command = RetentionCommand::RemoveJob { job, more: More::default() };
-    if is_kept {
-        remove_kept(files, call, command, &[job], from_archive).await?;
+    if is_in_state {
+        archive_and_remove(files, call, command, &[job], from_archive).await?;
     } else if from_archive {
         if was_removed {
             await_running_batch(files, call).await?;
@@ -104,12 +104,12 @@ pub async fn remove_pipeline(
     drop(state);
 
     let command = RetentionCommand::RemovePipeline { pipeline, more: More::default() };
-    remove_kept(files, call, command, &jobs, from_archive).await?;
+    archive_and_remove(files, call, command, &jobs, from_archive).await?;
     Ok(RemovePipelineResponse { from_archive })
 }
 
 /// Removes a job or a pipeline that is in the state. `jobs` are the jobs that `command` removes.
-async fn remove_kept(
+async fn archive_and_remove(
     files: &Files,
     call: Call,
     command: RetentionCommand,
@@ -130,10 +130,10 @@ async fn remove_kept(
     remove_from_state(files, call, command).await?;
 
     match archiving {
-        Archiving::Done if from_archive => {}
-        Archiving::Done => note_archived_copy(files, call, jobs).await,
+        Archiving::Complete if from_archive => {}
+        Archiving::Complete => note_archived_copy(files, call, jobs).await,
         Archiving::Stalled(_) if from_archive => remove_late_copies(files, call, jobs).await?,
-        Archiving::Stalled(why) => notes::add(&format!("removed before it was archived, because {why}")),
+        Archiving::Stalled(reason) => notes::add(&format!("removed before it was archived, because {reason}")),
     }
     Ok(())
 }
@@ -152,10 +152,10 @@ async fn await_archiving(files: &Files, call: Call, jobs: &[JobId], from_archive
     let mut stall = None;
     loop {
         let Some(lag_ms) = files.handle.inspect(|state| archive_lag_ms(state, jobs)) else {
-            return Ok(Archiving::Done);
+            return Ok(Archiving::Complete);
         };
-        if let Some(why) = stall {
-            return Ok(Archiving::Stalled(why));
+        if let Some(reason) = stall {
+            return Ok(Archiving::Stalled(reason));
         }
 
         stall = match files.flusher.flush(FlushArchiveRequest { fail_fast: true }, call.by).await {
@@ -214,13 +214,13 @@ async fn remove_late_copies(files: &Files, call: Call, jobs: &[JobId]) -> Result
 
 /// Repeats a removal until nothing is left.
 async fn remove_from_state(files: &Files, call: Call, command: RetentionCommand) -> Result<(), Status> {
-    let mut is_begun = false;
+    let mut has_begun = false;
     loop {
         match call.propose(&files.handle, command.clone().into()).await?.0 {
             Outcome::Unchanged | Outcome::Refused(Refusal::JobRemoved { .. }) => break,
-            Outcome::Refused(Refusal::UnknownPipeline { .. }) if is_begun => break,
+            Outcome::Refused(Refusal::UnknownPipeline { .. }) if has_begun => break,
             Outcome::Refused(refusal) => return Err(error::refusal(&refusal)),
-            _ => is_begun = true,
+            _ => has_begun = true,
         }
     }
     Ok(())
@@ -272,8 +272,8 @@ async fn remove_archived(files: &Files, call: Call, jobs: &[JobId]) -> Result<bo
         Ok(had_any)
     };
 
-    let late = |_| error::unavailable("timed out deleting in the archive; try again");
-    timeout_at(call.by, removing).await.map_err(late)?
+    let timed_out = |_| error::unavailable("timed out deleting in the archive; try again");
+    timeout_at(call.by, removing).await.map_err(timed_out)?
 }
 
 /// Checks that the caller may delete an archived record. Its owner may differ from that of the state's job of this id.
@@ -282,7 +282,7 @@ fn check_archived(state: &State, call: Call, job: JobId, found: &ArchivedJob) ->
         return Err(error::invalid("job", "a whole array, not one of its tasks"));
     }
 
-    let owner = privacy::ownership(state, &found.job).map(|it| it.owner);
+    let owner = privacy::ownership(state, &found.job).map(|ownership| ownership.owner);
     if call.is_admin() || owner == Some(call.caller) {
         return Ok(());
     }

@@ -29,8 +29,8 @@ use tonic::Status;
 
 use super::{
     Call,
-    pipelines::{Pipelines, Stored},
-    submit::{rehearse, submit},
+    pipelines::{Pipelines, StoredFileOptions},
+    submit::{dry_run, submit},
 };
 use crate::{
     audit,
@@ -39,7 +39,7 @@ use crate::{
 };
 
 /// Maximum number of due times that `TestSchedule` returns.
-const MOST_TIMES: u32 = 100;
+const MAX_TEST_TIMES: u32 = 100;
 
 /// Whether a run is submitted, or only checked.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -88,8 +88,8 @@ impl Schedules {
         let work = work.ok_or_else(|| error::invalid("work", "a file or a template"))?;
 
         let View { state, .. } = call.view(&self.handle, false).await?;
-        let of_runs = team_of_run(&state, call.viewer(), &work.template, team.clone())?;
-        let team = if state.schedule(&name).is_some() { team } else { of_runs };
+        let run_team = team_of_run(&state, call.viewer(), &work.template, team.clone())?;
+        let team = if state.schedule(&name).is_some() { team } else { run_team };
 
         let source = Source::new(&self.handle, &state, call.caller, work.clone()).await?;
         check(&state, source.clone()).await?;
@@ -129,7 +129,7 @@ impl Schedules {
             command =
                 Command::PauseSchedule(PauseSchedule { name: name.clone(), paused: true, next, more: More::default() });
         }
-        self.change(call, &name, command).await
+        self.commit_change(call, &name, command).await
     }
 
     /// The majority's wall time, and extension fields that carry it in `field` if the feature level allows.
@@ -139,13 +139,13 @@ impl Schedules {
         (now, if state.feature_level() >= TRACKING_LEVEL { more.with(field, &now) } else { more })
     }
 
-    async fn change(&self, call: Call, name: &str, command: Command) -> Result<GetScheduleResponse, Status> {
+    async fn commit_change(&self, call: Call, name: &str, command: Command) -> Result<GetScheduleResponse, Status> {
         let (_, position) = call.commit(&self.handle, command).await?;
         self.handle.wait_applied(position.index, call.by).await.map_err(error::read)?;
-        self.shown(call, self.handle.view(), name).await
+        self.describe(call, self.handle.view(), name).await
     }
 
-    async fn shown(
+    async fn describe(
         &self,
         call: Call,
         View { state, position }: View,
@@ -183,7 +183,7 @@ impl Schedules {
     /// No such schedule, no quorum.
     #[boxed]
     pub async fn get_schedule(&self, call: Call, request: GetScheduleRequest) -> Result<GetScheduleResponse, Status> {
-        self.shown(call, call.view(&self.handle, false).await?, &request.name).await
+        self.describe(call, call.view(&self.handle, false).await?, &request.name).await
     }
 
     /// Starts a run now, as the caller. The run belongs to the schedule's owner instead if rights are private, or if an
@@ -275,7 +275,7 @@ impl Schedules {
         at: WallTime,
         mode: RunMode,
     ) -> Result<RunResult, Status> {
-        let is_rehearsal = mode == RunMode::DryRun;
+        let is_dry_run = mode == RunMode::DryRun;
         let id = run_id(name, at);
         let schedule = find(state, name)?;
         let source = Source::stored(&self.handle, state, schedule).await?;
@@ -288,10 +288,10 @@ impl Schedules {
         if !source.is_pipeline() {
             let mut request = definitions::job(JobId(id), name, &source, &env)?;
             request.team = schedule.team().or(request.team);
-            if is_rehearsal {
-                has_secrets(&definitions::check_stored(state, source).await?)?;
+            if is_dry_run {
+                check_no_missing_secrets(&definitions::check_stored(state, source).await?)?;
                 call.check_uploads(&self.handle, request.files.clone().unwrap_or_default().bundles).await?;
-                return rehearse(&self.handle, call, None, &[request]).await.map(|()| RunResult::Job);
+                return dry_run(&self.handle, call, None, &[request]).await.map(|()| RunResult::Job);
             }
             return submit(&self.handle, call, request).await.map(|_| RunResult::Job);
         }
@@ -308,7 +308,7 @@ impl Schedules {
             ..RunPipelineRequest::default()
         };
         self.pipelines
-            .run_scheduled(call, request, env, Stored { author, has_current_dialect, is_rehearsal })
+            .run_scheduled(call, request, env, StoredFileOptions { author, has_current_dialect, is_dry_run })
             .await
             .map(|_| RunResult::Pipeline)
     }
@@ -361,7 +361,7 @@ impl Schedules {
         let (now, more) = self.wall_clock(&state, PauseSchedule::NOW).await;
         let next = Times::new(&schedule.timing.cron, &schedule.timing.timezone)?.after(now);
         let pause = PauseSchedule { name: name.clone(), paused, next, more };
-        self.change(call, &name, Command::PauseSchedule(pause)).await
+        self.commit_change(call, &name, Command::PauseSchedule(pause)).await
     }
 
     /// Removes a schedule. Runs that have started continue.
@@ -388,7 +388,7 @@ impl Schedules {
     pub async fn test_schedule(&self, _: Call, request: TestScheduleRequest) -> Result<TestScheduleResponse, Status> {
         let TestScheduleRequest { cron, timezone, from_ms, count } = request;
         let times = Times::checked(&cron, &timezone)?;
-        if count > MOST_TIMES {
+        if count > MAX_TEST_TIMES {
             return Err(error::invalid("count", "at most 100"));
         }
 
@@ -403,10 +403,10 @@ async fn check(state: &State, source: Source) -> Result<(), Status> {
     if !source.is_pipeline() && jobfile::parse(&source.file).is_ok_and(|file| file.idempotency_key.is_some()) {
         return Err(error::invalid("idempotency_key", "none in a schedule, because each run is a new job"));
     }
-    has_secrets(&definitions::check(state, source).await?)
+    check_no_missing_secrets(&definitions::check(state, source).await?)
 }
 
-fn has_secrets(missing: &Missing) -> Result<(), Status> {
+fn check_no_missing_secrets(missing: &Missing) -> Result<(), Status> {
     match missing.secrets.first() {
         Some(name) => Err(error::invalid("secrets", format!("the name of a secret, and there is none named {name:?}"))),
         None => Ok(()),

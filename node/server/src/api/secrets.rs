@@ -29,7 +29,7 @@ use super::{Call, paging};
 use crate::{audit, describe, error, provisioning::secret_settings, secret_sources::Sources, secrets::KeyRing, size};
 
 /// How many uses are listed if the request has no limit.
-const LISTED: u32 = 100;
+const DEFAULT_USES_LIMIT: u32 = 100;
 
 /// Manages the secrets of jobs.
 #[derive(Clone)]
@@ -50,11 +50,11 @@ impl Secrets {
     /// # Errors
     /// Bad input, a refused command, no quorum.
     pub async fn put_secret(&self, call: Call, request: PutSecretRequest) -> Result<PutSecretResponse, Status> {
-        let put = self.sealed(call, request).await?;
+        let put = self.seal_value(call, request).await?;
         self.commit_put(call, Command::PutSecret(Box::new(put))).await
     }
 
-    async fn sealed(&self, call: Call, request: PutSecretRequest) -> Result<PutSecret, Status> {
+    async fn seal_value(&self, call: Call, request: PutSecretRequest) -> Result<PutSecret, Status> {
         let value = Zeroizing::new(request.value);
         let secret = from_proto::id(&request.id, "id")?;
         check_name(&request.name)?;
@@ -104,20 +104,21 @@ impl Secrets {
         call: Call,
         request: RemoveSecretRequest,
     ) -> Result<RemoveSecretResponse, Status> {
-        let wanted = request.name;
-        check_name(&wanted)?;
-        audit::about(|| Some(wanted.clone()));
+        let secret_name = request.name;
+        check_name(&secret_name)?;
+        audit::about(|| Some(secret_name.clone()));
 
         let view = call.view(&self.handle, false).await?;
-        let Some(secret) = view.state.secret_named(&wanted) else {
-            return Err(error::not_found(error::code::UNKNOWN_SECRET, format!("no secret {wanted}")));
+        let Some(secret) = view.state.secret_named(&secret_name) else {
+            return Err(error::not_found(error::code::UNKNOWN_SECRET, format!("no secret {secret_name}")));
         };
         let (_, position) = call.commit(&self.handle, Command::RemoveSecret { secret: secret.id }).await?;
 
         let mut warnings = crate::definitions::warnings(&self.handle, &view.state, &position).await;
         for provider in view.state.providers() {
-            if secret_settings(provider).any(|(_, name)| name == wanted) {
-                warnings.push(format!("provider {} needs the secret {wanted}, which does not exist", provider.name));
+            if secret_settings(provider).any(|(_, name)| name == secret_name) {
+                warnings
+                    .push(format!("provider {} needs the secret {secret_name}, which does not exist", provider.name));
             }
         }
         Ok(RemoveSecretResponse { position: Some(position), warnings })
@@ -132,11 +133,11 @@ impl Secrets {
         call: Call,
         request: ListSecretUsesRequest,
     ) -> Result<ListSecretUsesResponse, Status> {
-        let limit = if request.limit == 0 { LISTED } else { request.limit };
+        let limit = if request.limit == 0 { DEFAULT_USES_LIMIT } else { request.limit };
         if limit as usize > MAX_USES {
             return Err(error::invalid("limit", "at most 100,000"));
         }
-        let after = paging::parse_token_with(&request.page_token, UseAt::parse)?;
+        let after = paging::parse_token_with(&request.page_token, UseCursor::parse)?;
 
         let view = call.view(&self.handle, false).await?;
         let uses =
@@ -153,12 +154,12 @@ fn check_name(name: &str) -> Result<(), Status> {
 
 /// A cursor into the newest-first list of secret uses: the `nth` use by the attempt with this fence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct UseAt {
+struct UseCursor {
     fence: u64,
     nth: u64,
 }
 
-impl UseAt {
+impl UseCursor {
     fn parse(token: &str) -> Option<Self> {
         let (fence, nth) = token.split_once('.')?;
         Some(Self { fence: fence.parse().ok()?, nth: nth.parse().ok()? })
@@ -170,15 +171,15 @@ impl UseAt {
 }
 
 /// The uses of one secret, or of all if `name` is empty, newest first.
-fn uses<'a>(state: &'a State, name: &'a str) -> impl Iterator<Item = (UseAt, SecretUse)> + 'a {
+fn uses<'a>(state: &'a State, name: &'a str) -> impl Iterator<Item = (UseCursor, SecretUse)> + 'a {
     let given = state.secret_uses().flat_map(move |used| {
         let given = used.secrets.iter().filter(move |(given, _)| name.is_empty() || given == name);
         given.map(move |(name, version)| (used, name, *version))
     });
 
-    given.scan(UseAt { fence: 0, nth: 0 }, move |at, (used, name, version)| {
+    given.scan(UseCursor { fence: 0, nth: 0 }, move |at, (used, name, version)| {
         let fence = used.attempt.fence;
-        *at = UseAt { fence, nth: if at.fence == fence { at.nth + 1 } else { 1 } };
+        *at = UseCursor { fence, nth: if at.fence == fence { at.nth + 1 } else { 1 } };
         let listed = SecretUse {
             name: name.clone(),
             version,

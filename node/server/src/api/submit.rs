@@ -48,12 +48,12 @@ pub fn submit(
     submit_with(handle, call, submission, None)
 }
 
-/// As [`submit`], and also commits `brought`, a bundle that arrived with the request.
+/// As [`submit`], and also commits `inline_bundle`, a bundle that arrived with the request.
 pub(super) fn submit_with(
     handle: &Handle,
     call: Call,
     mut submission: Submission,
-    brought: Option<StoredBundle>,
+    inline_bundle: Option<StoredBundle>,
 ) -> impl Future<Output = Result<QueueJobResponse, Status>> + Send {
     submission.drop_hints_above(handle.inspect(hodei_state::State::feature_level));
     let SubmitJob { job: id, ref spec, ref idempotency_key, .. } = submission.job;
@@ -71,9 +71,9 @@ pub(super) fn submit_with(
     let entries = std::mem::take(&mut submission.entries);
     let mut uploads = submission.files.as_ref().map(|files| files.bundles.clone());
     let mut command = submission.into_command();
-    if let Some((uploads, brought)) = uploads.as_mut().zip(brought) {
-        uploads.retain(|digest| *digest != brought.info.digest);
-        command = command.with_bundle(&brought);
+    if let Some((uploads, inline_bundle)) = uploads.as_mut().zip(inline_bundle) {
+        uploads.retain(|digest| *digest != inline_bundle.info.digest);
+        command = command.with_bundle(&inline_bundle);
     }
 
     async move {
@@ -92,7 +92,7 @@ pub(super) fn submit_with(
                 if !entries.is_empty()
                     && let Err(status) = Box::pin(add_entries(handle, call, job, 0, &entries)).await
                 {
-                    return Err(Box::pin(incomplete(handle, call, job, status)).await);
+                    return Err(Box::pin(abort_incomplete_array(handle, call, job, status)).await);
                 }
                 if seems_to_fit_nothing {
                     warnings.extend(Box::pin(fit_warning(handle, job, position)).await);
@@ -154,23 +154,23 @@ async fn fit_warning(handle: &Handle, job: JobId, submitted: Position) -> Option
 ///
 /// # Errors
 /// The first refusal; no quorum.
-pub(super) async fn rehearse(
+pub(super) async fn dry_run(
     handle: &Handle,
     call: Call,
     create: Option<&CreatePipeline>,
     jobs: &[Submission],
 ) -> Result<(), Status> {
-    let on = async |view| {
+    let apply_on = async |view| {
         let create = create.cloned();
         let jobs = jobs.to_vec();
         spawn_blocking(move || apply_to_copy(view, call.caller, create, jobs)).await.map_err(error::internal)?
     };
 
-    if on(handle.view()).await.is_ok() {
+    if apply_on(handle.view()).await.is_ok() {
         return Ok(());
     }
     // This node may be behind.
-    on(call.view(handle, false).await?).await
+    apply_on(call.view(handle, false).await?).await
 }
 
 fn apply_to_copy(
@@ -228,7 +228,7 @@ fn check_id(state: &hodei_state::State, submission: &Submission) -> Result<(), S
 }
 
 /// Handles a failure to add an array's entries. If the failure is permanent, cancels the array, which can never start.
-async fn incomplete(handle: &Handle, call: Call, job: JobId, status: Status) -> Status {
+async fn abort_incomplete_array(handle: &Handle, call: Call, job: JobId, status: Status) -> Status {
     if !error::is_lasting(&status) {
         return error::outcome_unknown(format!("some entries are missing: {}", status.message()));
     }

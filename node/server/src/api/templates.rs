@@ -52,20 +52,21 @@ impl Templates {
     pub async fn put_template(&self, call: Call, request: PutTemplateRequest) -> Result<PutTemplateResponse, Status> {
         let PutTemplateRequest { name, file, team } = request;
         let View { state, .. } = call.view(&self.handle, false).await?;
-        let own = definitions::check_template(&state, &file, false).await?;
+        let file_warnings = definitions::check_template(&state, &file, false).await?;
 
         let mut more = with_team(More::default(), PutTemplate::TEAM, &team)?;
         if state.feature_level() >= DIALECT_LEVEL {
             more = more.with(PutTemplate::CURRENT_DIALECT, &());
         }
-        let own: Vec<_> = own.iter().map(|(_, phrase)| format!("template {name} {phrase}")).collect();
+        let file_warnings: Vec<_> =
+            file_warnings.iter().map(|(_, phrase)| format!("template {name} {phrase}")).collect();
         let put =
             PutTemplate { name, digest: Sha256::digest(&file).into(), file: Body::Inline(file.into_bytes()), more };
 
         match call.commit(&self.handle, Command::PutTemplate(Box::new(put))).await? {
             (Outcome::TemplatePut { version, existing }, position) => {
                 let changes = self.warnings(call, &state, &position).await;
-                let warnings = changes.into_iter().chain(own).collect::<BTreeSet<_>>().into_iter().collect();
+                let warnings = changes.into_iter().chain(file_warnings).collect::<BTreeSet<_>>().into_iter().collect();
                 Ok(PutTemplateResponse { version, existing, position: Some(position), warnings })
             }
             (other, _) => Err(error::internal(format!("unexpected outcome of storing a template: {other:?}"))),

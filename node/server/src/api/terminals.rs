@@ -84,7 +84,7 @@ impl Terminals {
         call.check_owner(&state, Owned::Terminal(id))?;
         state.check_env(call.caller, id).map_err(|refusal| error::refusal(&refusal))?;
 
-        let state = if open.attach { self.started(id).await? } else { state };
+        let state = if open.attach { self.wait_until_started(id).await? } else { state };
         let job = state.job(id).ok_or_else(unknown)?;
         if open.attach && job.state.is_terminal() {
             let (sender, answers) = mpsc::channel(1);
@@ -103,16 +103,16 @@ impl Terminals {
         let gateway = worker.gateway.ok_or_else(|| error::unavailable("the job's worker is not connected now"))?;
 
         // Audit only the program's name, because its arguments may contain secrets.
-        let what = match open.port {
+        let target = match open.port {
             Some(port) => format!("port {}", port.number),
             None => open.command.first().map_or("its input", String::as_str).to_owned(),
         };
-        audit::about(|| Some(format!("{id} on {}: {what}", worker.hostname)));
+        audit::about(|| Some(format!("{id} on {}: {target}", worker.hostname)));
 
         let attempt = Some(to_proto::attempt_ref(&attempt.id));
         let open = OpenTerminal { job: Some(JobSelector { text: id.to_string() }), attempt, measure: false, ..open };
         let inputs = if state.team_of(id).is_some() { self.while_allowed(call, id, inputs) } else { inputs };
-        self.pass_on(gateway, worker.id, open, inputs).await
+        self.relay(gateway, worker.id, open, inputs).await
     }
 
     /// Connects a gang member's agent to rank 0 of its round. This needs no quorum: a stale local state is safe,
@@ -129,7 +129,7 @@ impl Terminals {
         let member = from_proto::attempt(open.attempt.as_ref())?;
 
         let (target, worker, gateway) = self.handle.inspect(|state| {
-            let target = state.first_rank_for(call.caller, member).map_err(|why| match why {
+            let target = state.first_rank_for(call.caller, member).map_err(|reason| match reason {
                 NoAccess::Unknown => error::unavailable("this node does not know the attempt"),
                 NoAccess::Foreign => error::not_allowed("the attempt is no member of a gang on this worker"),
                 NoAccess::Ended => error::failed_precondition("the round is over"),
@@ -140,7 +140,7 @@ impl Terminals {
         let gateway = gateway.ok_or_else(|| error::unavailable("the worker of rank 0 is not connected now"))?;
         let open =
             OpenTerminal { attach: true, attempt: Some(to_proto::attempt_ref(&target)), ..OpenTerminal::default() };
-        self.pass_on(gateway, worker, open, inputs).await
+        self.relay(gateway, worker, open, inputs).await
     }
 
     /// Hangs up once the caller has left the job's team.
@@ -150,16 +150,16 @@ impl Terminals {
     }
 
     /// Waits until an interactive job is running or has ended.
-    async fn started(&self, id: JobId) -> Result<State, Status> {
+    async fn wait_until_started(&self, id: JobId) -> Result<State, Status> {
         let mut changes = self.handle.subscribe(Topic::Job(id));
         let starting = async {
             loop {
                 changes.borrow_and_update();
                 let state = self.handle.view().state;
-                let attended = state.terms(id).and_then(Terms::attended);
-                if attended.is_none_or(|attended| !attended.input && attended.terminal.is_none()) {
-                    let why = format!("job {id} takes no input; `hodei-node job logs -f {id}` follows its output");
-                    return Err(error::failed_precondition(why));
+                let interactive = state.terms(id).and_then(Terms::attended);
+                if interactive.is_none_or(|options| !options.input && options.terminal.is_none()) {
+                    let reason = format!("job {id} takes no input; `hodei-node job logs -f {id}` follows its output");
+                    return Err(error::failed_precondition(reason));
                 }
                 if state.job(id).is_none_or(|job| matches!(job.state, JobState::Running) || job.state.is_terminal()) {
                     return Ok(state);
@@ -168,8 +168,8 @@ impl Terminals {
             }
         };
 
-        let waits = || error::unavailable(format!("job {id} has not started yet"));
-        timeout(JOB_START_TIMEOUT, starting).await.unwrap_or_else(|_| Err(waits()))
+        let timed_out = || error::unavailable(format!("job {id} has not started yet"));
+        timeout(JOB_START_TIMEOUT, starting).await.unwrap_or_else(|_| Err(timed_out()))
     }
 
     /// Opens a terminal for another node, which has already validated and authorized the request.
@@ -190,7 +190,7 @@ impl Terminals {
     }
 
     /// Relays a terminal to a worker's agent, through its gateway if that is another node.
-    pub(super) async fn pass_on(
+    pub(super) async fn relay(
         &self,
         gateway: NodeId,
         worker: WorkerId,
@@ -203,7 +203,7 @@ impl Terminals {
 
         let (to_gateway, messages) = mpsc::channel(64);
         let _ = to_gateway.try_send(TerminalInput { kind: Some(Kind::Open(open)) });
-        self.background.spawn(feed(self.background.stop().clone(), inputs, to_gateway));
+        self.background.spawn(forward_inputs(self.background.stop().clone(), inputs, to_gateway));
 
         let unknown = || error::unavailable(format!("the address of node {gateway} is not known"));
         let channel = self.members.own_channel(gateway).ok_or_else(unknown)?;
@@ -213,7 +213,7 @@ impl Terminals {
         let (to_client, answers) = mpsc::channel(64);
         let stop = self.background.stop().clone();
         self.background.spawn(async move {
-            let passing = async {
+            let forwarding = async {
                 loop {
                     let output = outputs.message().await;
                     let is_last = output.is_err();
@@ -226,7 +226,7 @@ impl Terminals {
             tokio::select! {
                 () = stop.cancelled() => {}
                 () = to_client.closed() => {}
-                () = passing => {}
+                () = forwarding => {}
             }
         });
         Ok(answers)
@@ -264,7 +264,7 @@ fn validate(open: &OpenTerminal) -> Result<(), Status> {
 }
 
 /// Forwards a client's messages until it disconnects.
-async fn feed(stop: CancellationToken, mut inputs: Inputs, to: mpsc::Sender<TerminalInput>) {
+async fn forward_inputs(stop: CancellationToken, mut inputs: Inputs, to: mpsc::Sender<TerminalInput>) {
     loop {
         let input = tokio::select! {
             () = stop.cancelled() => return,

@@ -13,14 +13,14 @@ impl Cluster {
     /// # Errors
     /// Backups are not configured, no quorum, or the object store fails.
     pub async fn back_up(&self, call: Call, _: BackUpRequest) -> Result<BackUpResponse, Status> {
-        let Ok(made) = timeout_at(call.by, self.this.backups.make_now()).await else {
+        let Ok(created) = timeout_at(call.by, self.parts.backups.make_now()).await else {
             return Err(error::outcome_unknown(
                 "the backup is still in progress; `hodei-node backup list` shows it when it is done",
             ));
         };
 
-        let made = made.map_err(error::internal)?;
-        let (name, bytes, address) = made.map_err(error::failed_precondition)?;
+        let created = created.map_err(error::internal)?;
+        let (name, bytes, address) = created.map_err(error::failed_precondition)?;
         audit::about(|| Some(format!("backup/{name}")));
         Ok(BackUpResponse { backup: Some(backup(&name, bytes, address)) })
     }
@@ -30,7 +30,7 @@ impl Cluster {
     /// # Errors
     /// Backups are not configured, or the object store fails.
     pub async fn list_backups(&self, _: Call, _: ListBackupsRequest) -> Result<ListBackupsResponse, Status> {
-        let listed = self.this.backups.list().await.map_err(error::failed_precondition)?;
+        let listed = self.parts.backups.list().await.map_err(error::failed_precondition)?;
         let backups = listed.into_iter().map(|(name, bytes, address)| backup(&name, bytes, address)).collect();
         Ok(ListBackupsResponse { backups })
     }

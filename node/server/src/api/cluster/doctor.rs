@@ -26,8 +26,8 @@ impl Cluster {
     /// # Errors
     /// Never.
     pub async fn list_findings(&self, call: Call, _: ListFindingsRequest) -> Result<ListFindingsResponse, Status> {
-        tokio::join!(self.ask_again(), self.this.doctor.inspect_definitions());
-        let Findings(findings) = call.filter(&self.handle.view().state, Findings(self.this.doctor.findings()));
+        tokio::join!(self.probe_members(), self.parts.doctor.inspect_definitions());
+        let Findings(findings) = call.filter(&self.handle.view().state, Findings(self.parts.doctor.findings()));
         Ok(ListFindingsResponse { findings, answered_by: self.myself.node })
     }
 
@@ -36,7 +36,7 @@ impl Cluster {
     /// # Errors
     /// Never.
     pub async fn test_alerts(&self, _: Call, _: TestAlertsRequest) -> Result<TestAlertsResponse, Status> {
-        self.ask_again().await;
+        self.probe_members().await;
         let members = self.handle.inspect(member_ids);
         let nodes = join_all(members.into_iter().map(|node| self.test_alert_on(node))).await;
         Ok(TestAlertsResponse { nodes })
@@ -44,7 +44,7 @@ impl Cluster {
 
     async fn test_alert_on(&self, node: NodeId) -> AlertDelivery {
         if node == self.myself.node {
-            return self.this.doctor.test_alert().await;
+            return self.parts.doctor.test_alert().await;
         }
 
         let failed = |error: &str| AlertDelivery { node_id: node, delivered: false, error: error.to_owned() };
@@ -68,7 +68,7 @@ impl Cluster {
     /// # Errors
     /// Never.
     pub async fn deliver_test_alert(&self, _: Call, _: DeliverTestAlertRequest) -> Result<AlertDelivery, Status> {
-        Ok(self.this.doctor.test_alert().await)
+        Ok(self.parts.doctor.test_alert().await)
     }
 
     /// The settings, the metrics and the newest log lines of this node.
@@ -79,9 +79,9 @@ impl Cluster {
         Ok(GetNodeReportResponse {
             node_id: self.myself.node,
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            settings: self.this.settings.clone(),
+            settings: self.parts.settings.clone(),
             log: logging::newest(),
-            metrics: self.this.metrics.text().await.to_string(),
+            metrics: self.parts.metrics.text().await.to_string(),
         })
     }
 }

@@ -25,12 +25,12 @@ impl Cluster {
     /// Bad input, a token that is not valid, no quorum.
     pub async fn enroll(&self, by: Instant, request: EnrollRequest) -> Result<EnrollResponse, Status> {
         let busy = || error::unavailable("too many concurrent enrolments");
-        let _permit = timeout_at(by, self.enrolments.acquire()).await.map_err(|_| busy())?.map_err(|_| busy())?;
+        let _permit = timeout_at(by, self.enrollments.acquire()).await.map_err(|_| busy())?.map_err(|_| busy())?;
 
-        let has_wish = !request.worker_id.is_empty();
-        let (token, csr, mut command) = self.understand(request)?;
+        let has_requested_id = !request.worker_id.is_empty();
+        let (token, csr, mut command) = self.parse_enrollment(request)?;
         self.check_known(&token, by).await?;
-        if let Some(reserved) = self.reserved(&token).filter(|_| !has_wish) {
+        if let Some(reserved) = self.reserved(&token).filter(|_| !has_requested_id) {
             command.id = reserved;
         }
 
@@ -49,10 +49,10 @@ impl Cluster {
     /// The caller is not a node; bad input, a refused command, no quorum.
     pub async fn replace(&self, call: Call, request: ReplaceRequest) -> Result<EnrollResponse, Status> {
         let Caller::Node(node) = call.caller else { return Err(error::not_allowed("only a node can be replaced")) };
-        let csr = understand_csr(&request.csr_der)?;
+        let csr = parse_csr(&request.csr_der)?;
         let command = ReplaceNode {
             node,
-            nonce: understand_nonce(request.nonce)?,
+            nonce: parse_nonce(request.nonce)?,
             key: csr.key,
             address: request.address,
             version: request.version,
@@ -71,20 +71,20 @@ impl Cluster {
             return Err(error::internal(format_args!("unexpected outcome of an enrolment: {outcome:?}")));
         };
 
-        let authority = self.authorities.current();
-        let certificate = authority.issue(Subject { cluster, caller: issued }, &csr.public_key);
+        let issuer = self.authorities.current();
+        let certificate = issuer.issue(Subject { cluster, caller: issued }, &csr.public_key);
         let mut answer = EnrollResponse {
             cluster_id: cluster.to_string(),
             identity: Some(to_proto::identity(&issued)),
             certificate_pem: certificate.map_err(error::internal)?,
-            ca_bundle_pem: authority.bundle_pem().to_owned(),
+            ca_bundle_pem: issuer.bundle_pem().to_owned(),
             ca_key_pem: String::new(),
             members: self.addresses(),
             position: Some(position),
             secrets_key: Vec::new(),
         };
         if matches!(issued, Caller::Node(_)) {
-            authority.key_pem().clone_into(&mut answer.ca_key_pem);
+            issuer.key_pem().clone_into(&mut answer.ca_key_pem);
             answer.secrets_key = self.key_ring.key().to_vec();
         }
 
@@ -93,10 +93,10 @@ impl Cluster {
         Ok(answer)
     }
 
-    fn understand(&self, request: EnrollRequest) -> Result<(Token, Request, UseToken), Status> {
+    fn parse_enrollment(&self, request: EnrollRequest) -> Result<(Token, Request, UseToken), Status> {
         let token: Token = request.token.parse().map_err(|_| error::invalid("token", "hodei1.ROLE.HASH.SECRET"))?;
-        let csr = understand_csr(&request.csr_der)?;
-        let nonce = understand_nonce(request.nonce)?;
+        let csr = parse_csr(&request.csr_der)?;
+        let nonce = parse_nonce(request.nonce)?;
         let id = match request.worker_id.as_str() {
             "" => Uuid::now_v7().as_u128(),
             // Only agents may choose their id. A user could otherwise take another user's id and secrets.
@@ -160,11 +160,11 @@ fn check_ca(lineage: &Lineage, token: &Token) -> Result<(), Status> {
     }
 }
 
-pub(super) fn understand_csr(der: &[u8]) -> Result<Request, Status> {
+pub(super) fn parse_csr(der: &[u8]) -> Result<Request, Status> {
     Request::verify(der).map_err(|expected| error::invalid("csr_der", expected))
 }
 
-fn understand_nonce(nonce: Vec<u8>) -> Result<[u8; 16], Status> {
+fn parse_nonce(nonce: Vec<u8>) -> Result<[u8; 16], Status> {
     nonce.try_into().map_err(|_| error::invalid("nonce", "16 bytes"))
 }
 

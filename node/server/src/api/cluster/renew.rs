@@ -14,7 +14,7 @@ use hodei_state::ids::Caller;
 use rustls_pki_types::CertificateDer;
 use tonic::Status;
 
-use super::{Cluster, enroll::understand_csr};
+use super::{Cluster, enroll::parse_csr};
 use crate::{api::Call, error, pki::verify::Chain};
 
 impl Cluster {
@@ -30,7 +30,7 @@ impl Cluster {
         request: RenewRequest,
     ) -> Result<RenewResponse, Status> {
         let caller = call.caller;
-        let csr = understand_csr(&request.csr_der)?;
+        let csr = parse_csr(&request.csr_der)?;
         if csr.key != key {
             return Err(error::invalid("csr_der", "a request for the key of the certificate in use"));
         }
@@ -41,20 +41,20 @@ impl Cluster {
             return Err(error::revoked(caller));
         }
 
-        let authority = self.authorities.current();
-        let certificate = authority.issue(Subject { cluster: self.myself.cluster, caller }, &csr.public_key);
+        let issuer = self.authorities.current();
+        let certificate = issuer.issue(Subject { cluster: self.myself.cluster, caller }, &csr.public_key);
         tracing::info!(who = %caller, "renewed a certificate");
         Ok(RenewResponse {
             certificate_pem: certificate.map_err(error::internal)?,
-            ca_bundle_pem: bundle_for(caller, &chain, &authority),
+            ca_bundle_pem: bundle_for(caller, &chain, &issuer),
         })
     }
 }
 
 /// The caller's trust bundle. An agent does not start if its `ca.pem` lacks the CA of its `cert.pem`, and may crash
 /// between writing the two. So its bundle includes the CA of its current certificate, even if that CA was removed.
-pub(crate) fn bundle_for(caller: Caller, present: &[CertificateDer<'_>], authority: &Authority) -> String {
+pub(crate) fn bundle_for(caller: Caller, present: &[CertificateDer<'_>], issuer: &Authority) -> String {
     let own = present.first().filter(|_| matches!(caller, Caller::Agent(_)));
-    let signer = own.and_then(|own| authority.lineage().removed().find(|ca| has_signed(ca, own)));
-    authority.bundle_pem().to_owned() + &ca::pem(signer)
+    let signer = own.and_then(|own| issuer.lineage().removed().find(|ca| has_signed(ca, own)));
+    issuer.bundle_pem().to_owned() + &ca::pem(signer)
 }

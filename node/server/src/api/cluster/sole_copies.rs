@@ -22,7 +22,7 @@ use crate::{
 
 /// The logs that a node should store but lacked at its last scan.
 struct RepairReport {
-    looked_at: Millis,
+    scanned_at: Millis,
     counts_by_holder: BTreeMap<NodeId, u64>,
     /// Empty if the node has reported only counts.
     missing: BTreeSet<LogKey>,
@@ -31,12 +31,12 @@ struct RepairReport {
 impl RepairReport {
     fn new(report: v1::Warnings) -> Self {
         let missing = report.missing_logs.iter().filter_map(|attempt| log_census::log_key(attempt).ok()).collect();
-        Self { looked_at: Millis(report.looked_at_ms), counts_by_holder: report.logs_to_copy, missing }
+        Self { scanned_at: Millis(report.looked_at_ms), counts_by_holder: report.logs_to_copy, missing }
     }
 
     fn may_lack(&self, key: LogKey, last_holder: NodeId, ended_at: Option<Millis>) -> bool {
         let may_be_counted = self.missing.is_empty() || self.missing.contains(&key);
-        ended_at > Some(self.looked_at) || (may_be_counted && self.counts_by_holder.contains_key(&last_holder))
+        ended_at > Some(self.scanned_at) || (may_be_counted && self.counts_by_holder.contains_key(&last_holder))
     }
 }
 
@@ -81,17 +81,20 @@ impl Cluster {
     /// unresponsive too, and that member is not yet considered gone.
     fn count_sole_bundles(&self, state: &State, node: NodeId) -> usize {
         let is_readable = self.peers.answers(node);
-        let mut keepers = log_census::member_ids(state);
-        keepers.retain(|&other| other != node && (self.peers.answers(other) || !(is_readable || self.is_gone(other))));
+        let mut other_holders = log_census::member_ids(state);
+        other_holders
+            .retain(|&other| other != node && (self.peers.answers(other) || !(is_readable || self.is_gone(other))));
 
-        state.count_bundles_held(|holders| holders.contains(&node) && !holders.iter().any(|id| keepers.contains(id)))
+        state.count_bundles_held(|holders| {
+            holders.contains(&node) && !holders.iter().any(|id| other_holders.contains(id))
+        })
     }
 
     /// The logs of which `node` has more than any other member, or may have if it does not answer. Newest first.
     async fn sole_logs(&self, state: &State, node: NodeId) -> Vec<LogKey> {
         let candidates = self.candidates(state, node);
         let keys: Vec<_> = candidates.iter().map(|candidate| candidate.key).collect();
-        let own = self.this.census.longest_copies(&[node], &keys).await;
+        let own = self.parts.census.longest_copies(&[node], &keys).await;
 
         // Freeze the target sequence now. The copy of a growing log always lags, and would never catch up.
         let mut pending = Vec::new();
@@ -110,7 +113,7 @@ impl Cluster {
         let deadline = Instant::now() + SETTLE_TIMEOUT;
         loop {
             let keys: Vec<_> = pending.iter().map(|(candidate, _)| candidate.key).collect();
-            let kept = self.this.census.longest_copies(&others, &keys).await;
+            let kept = self.parts.census.longest_copies(&others, &keys).await;
             let has_old_node = own.has_old_node || kept.has_old_node;
 
             let mut sequences = kept.last_sequences.into_iter();

@@ -33,16 +33,16 @@ impl Cluster {
     /// are the findings of `doctor`.
     #[boxed]
     pub async fn status(&self, call: Call, _: StatusRequest) -> Result<StatusResponse, Status> {
-        self.ask_again().await;
+        self.probe_members().await;
         let view = self.handle.view();
         let raft = self.handle.status();
         let nodes = self.nodes(&view.state);
         let cluster = view.state.cluster();
         let leader = self.peers.leader(&raft);
 
-        let Findings(findings) = call.filter(&view.state, Findings(self.this.doctor.findings()));
-        let to_do = findings.iter().filter(|finding| Severity::of(finding) > Severity::Notice);
-        let warnings = to_do.map(|finding| finding.message.clone()).collect();
+        let Findings(findings) = call.filter(&view.state, Findings(self.parts.doctor.findings()));
+        let actionable = findings.iter().filter(|finding| Severity::of(finding) > Severity::Notice);
+        let warnings = actionable.map(|finding| finding.message.clone()).collect();
 
         Ok(StatusResponse {
             cluster_id: cluster.map(|cluster| cluster.id.to_string()).unwrap_or_default(),
@@ -77,13 +77,13 @@ impl Cluster {
     /// No quorum, unless `stale`.
     pub async fn members(&self, call: Call, request: MembersRequest) -> Result<MembersResponse, Status> {
         let view = call.view(&self.handle, request.stale).await?;
-        self.ask_again().await;
+        self.probe_members().await;
         Ok(MembersResponse { nodes: self.nodes(&view.state), position: Some(describe::position(view.position)) })
     }
 
     /// Probes the recently seen members. Otherwise, a member that has just died would be shown as healthy, or as the
     /// leader.
-    pub(super) async fn ask_again(&self) {
+    pub(super) async fn probe_members(&self) {
         let applied = self.handle.status().applied.index;
         hello::ask_again(&self.peers, &self.myself, applied).await;
     }
@@ -131,7 +131,7 @@ impl Cluster {
     /// The other voters would have no majority; the node has the only copy of a log or bundle; a refusal; no quorum.
     pub async fn remove(&self, call: Call, request: RemoveRequest) -> Result<RemoveResponse, Status> {
         let node = request.node_id;
-        let turn = timeout_at(call.by, self.removal.acquire())
+        let permit = timeout_at(call.by, self.removal.acquire())
             .await
             .map_err(|_| membership_error(MembershipError::InProgress))?;
 
@@ -143,9 +143,9 @@ impl Cluster {
         drop(state);
 
         let (_, position) = self.commit(call, Command::RemoveNode { node }).await?;
-        drop(turn);
+        drop(permit);
 
-        timeout_at(call.by, self.votes_no_more(node)).await.map_err(|_| {
+        timeout_at(call.by, self.wait_until_out_of_raft(node)).await.map_err(|_| {
             error::outcome_unknown(self.blocked_removal().unwrap_or_else(|| {
                 format!("node {node} is removed, but still has a vote: keep it running, and repeat this command")
             }))
@@ -188,7 +188,7 @@ impl Cluster {
     }
 
     /// Waits until `node` has left Raft's configuration. A node that removes itself only sees the change begin.
-    async fn votes_no_more(&self, node: NodeId) {
+    async fn wait_until_out_of_raft(&self, node: NodeId) {
         loop {
             let now = self.handle.status();
             if !now.counts_in(node) && (!now.changing || node == self.myself.node) {
@@ -219,20 +219,20 @@ impl Cluster {
 
         audit::about(|| to.map(|to| format!("node/{to}")));
         let transferred = timeout_at(call.by, self.handle.transfer_leader(to)).await;
-        let led = transferred
+        let leadership = transferred
             .map_err(|_| error::outcome_unknown("no other leader is known yet"))?
             .map_err(membership_error)?;
-        Ok(TransferLeaderResponse { leader: led.leader, term: led.term })
+        Ok(TransferLeaderResponse { leader: leadership.leader, term: leadership.term })
     }
 }
 
 fn membership_error(error: MembershipError) -> Status {
     match error {
-        MembershipError::NoQuorum(why) => error::no_quorum(why),
+        MembershipError::NoQuorum(reason) => error::no_quorum(reason),
         MembershipError::NotLeader { .. } => error::no_quorum(error),
         MembershipError::InProgress | MembershipError::Stopped => error::unavailable(error.to_string()),
-        MembershipError::Refused(why) => error::failed_precondition(why),
+        MembershipError::Refused(reason) => error::failed_precondition(reason),
         MembershipError::OtherLeads { .. } => error::done_otherwise(error.to_string()),
-        MembershipError::Unknown(why) => error::outcome_unknown(why),
+        MembershipError::Unknown(reason) => error::outcome_unknown(reason),
     }
 }

@@ -58,8 +58,8 @@ impl Cluster {
             _ => status,
         })?;
         if before.person(user).is_none() {
-            let why = format!("{} has not enrolled; revoke the token with `hodei-node token revoke`", request.id);
-            return Err(error::failed_precondition(why));
+            let reason = format!("{} has not enrolled; revoke the token with `hodei-node token revoke`", request.id);
+            return Err(error::failed_precondition(reason));
         }
 
         let command = Command::RevokePerson { person: user, more: More::default() };
@@ -70,12 +70,12 @@ impl Cluster {
         let has_jobs =
             move || state.jobs_newest_first(None).any(|job| job.owner.user() == Some(user) && !job.state.is_terminal());
         if spawn_blocking(has_jobs).await.unwrap_or(true) {
-            let fate = if before.feature_level() >= HANDOVER_LEVEL {
+            let consequence = if before.feature_level() >= HANDOVER_LEVEL {
                 "running jobs continue, and waiting ones are held until you release or cancel them"
             } else {
                 "jobs continue, but no further attempt gets a secret"
             };
-            warnings.push(format!("the user's {fate}: see `hodei-node job list --user {user}`"));
+            warnings.push(format!("the user's {consequence}: see `hodei-node job list --user {user}`"));
         }
         Ok(RevokeUserResponse { position: Some(position), warnings, user: Some(users::user(&before, user)) })
     }
@@ -164,13 +164,13 @@ impl Cluster {
             self.commit(call, AccessCommand::SetRights { rights, more: More::default() }.into()).await?;
 
         let mut warnings = definitions::warnings(&self.handle, &before, &position).await;
-        warnings.extend(excluded(&call.view(&self.handle, false).await?.state));
+        warnings.extend(exclusion_warnings(&call.view(&self.handle, false).await?.state));
         Ok(SetRightsResponse { position: Some(position), warnings })
     }
 }
 
 /// Warnings about the workers and pools that may run only administrators' jobs under private rights.
-fn excluded(state: &State) -> Vec<String> {
+fn exclusion_warnings(state: &State) -> Vec<String> {
     const MAX_NAMED: usize = 20;
     let (workers, pools) = state.excluded_by_private();
     let named = workers.iter().take(MAX_NAMED).filter_map(|id| state.worker(*id)).map(|worker| {

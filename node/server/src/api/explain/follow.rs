@@ -19,7 +19,7 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Expected start times are compared at this granularity, so that a small drift does not count as a change.
 const EXPECTED_START_STEP_MS: i64 = 600_000;
-const QUEUE: usize = 4;
+const RESPONSE_BUFFER: usize = 4;
 
 impl Explainer {
     /// Sends a job's explanation immediately and after every change, until the job has ended.
@@ -36,35 +36,35 @@ impl Explainer {
         // Pin the job's id, because its name could later select a newer job.
         request.job = request.job.map(|_| JobSelector { text: first.job_id.clone() });
 
-        let (answers, receiver) = mpsc::channel(QUEUE);
+        let (answers, receiver) = mpsc::channel(RESPONSE_BUFFER);
         let explainer = self.clone();
         let stop = background.stop().clone();
         background.spawn(async move {
-            let told = tokio::select! {
+            let result = tokio::select! {
                 () = stop.cancelled() => Err(error::unavailable("the node is stopping")),
                 () = answers.closed() => return,
-                told = explainer.tell(first, request, call, &answers) => told,
+                result = explainer.send_changes(first, request, call, &answers) => result,
             };
-            if let Err(status) = told {
+            if let Err(status) = result {
                 let _ = answers.try_send(Err(status));
             }
         });
         Ok(receiver)
     }
 
-    async fn tell(
+    async fn send_changes(
         &self,
         mut answer: GetSchedulingDecisionResponse,
         request: GetSchedulingDecisionRequest,
         call: Call,
         answers: &mpsc::Sender<Result<GetSchedulingDecisionResponse, Status>>,
     ) -> Result<(), Status> {
-        let mut look = interval(POLL_INTERVAL);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticker = interval(POLL_INTERVAL);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
         let mut sent = None;
         loop {
-            let current = gist(&answer);
+            let current = normalized(&answer);
             if sent.as_ref() != Some(&current) {
                 let has_ended = answer.standing == "ended";
                 if answers.send(Ok(answer)).await.is_err() || has_ended {
@@ -73,26 +73,26 @@ impl Explainer {
                 sent = Some(current);
             }
 
-            look.tick().await;
+            ticker.tick().await;
             answer = self.answer(request.clone(), call.again()).await?;
         }
     }
 }
 
 /// Normalizes the fields that change constantly, so that two explanations can be compared.
-fn gist(answer: &GetSchedulingDecisionResponse) -> GetSchedulingDecisionResponse {
-    let mut gist = GetSchedulingDecisionResponse { position: None, ..answer.clone() };
+fn normalized(answer: &GetSchedulingDecisionResponse) -> GetSchedulingDecisionResponse {
+    let mut normalized = GetSchedulingDecisionResponse { position: None, ..answer.clone() };
     // The backfill timeout shrinks as time passes, and an expected start drifts while jobs without a timeout run.
-    gist.backfill_timeout_ms = gist.backfill_timeout_ms.min(1);
-    if gist.start == "expected" {
-        gist.start_at_ms /= EXPECTED_START_STEP_MS;
+    normalized.backfill_timeout_ms = normalized.backfill_timeout_ms.min(1);
+    if normalized.start == "expected" {
+        normalized.start_at_ms /= EXPECTED_START_STEP_MS;
     }
 
-    for worker in &mut gist.workers {
+    for worker in &mut normalized.workers {
         worker.score = None;
         worker.heard_ms_ago = None;
     }
-    gist
+    normalized
 }
 
 #[cfg(test)]
@@ -114,18 +114,18 @@ mod tests {
             workers: vec![worker(verdict, index)],
             ..GetSchedulingDecisionResponse::default()
         };
-        assert_eq!(gist(&answer("fits", 1)), gist(&answer("fits", 2)));
-        assert_ne!(gist(&answer("fits", 1)), gist(&answer("no_room", 1)));
+        assert_eq!(normalized(&answer("fits", 1)), normalized(&answer("fits", 2)));
+        assert_ne!(normalized(&answer("fits", 1)), normalized(&answer("no_room", 1)));
     }
 
     #[test]
     fn a_drifting_estimate_changes_nothing() {
-        let gist = |start_at_ms, backfill_timeout_ms| {
+        let normalized = |start_at_ms, backfill_timeout_ms| {
             let start = "expected".to_owned();
-            gist(&GetSchedulingDecisionResponse { start, start_at_ms, backfill_timeout_ms, ..Default::default() })
+            normalized(&GetSchedulingDecisionResponse { start, start_at_ms, backfill_timeout_ms, ..Default::default() })
         };
-        assert_eq!(gist(1_000, 59_000), gist(3_000, 58_000));
-        assert_ne!(gist(1_000, 59_000), gist(601_000, 59_000));
-        assert_ne!(gist(1_000, 1_000), gist(1_000, 0));
+        assert_eq!(normalized(1_000, 59_000), normalized(3_000, 58_000));
+        assert_ne!(normalized(1_000, 59_000), normalized(601_000, 59_000));
+        assert_ne!(normalized(1_000, 1_000), normalized(1_000, 0));
     }
 }

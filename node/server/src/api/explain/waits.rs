@@ -31,7 +31,7 @@ impl Explainer {
             return answer.into_inner();
         }
 
-        self.own_waits(view.clone(), request).await.unwrap_or_default()
+        self.local_waits(view.clone(), request).await.unwrap_or_default()
     }
 
     /// Answers a request that a follower has forwarded.
@@ -40,11 +40,11 @@ impl Explainer {
     /// This node does not lead.
     pub async fn waits_for_peer(&self, request: WaitsRequest) -> Result<WaitsResponse, Status> {
         self.check_leading()?;
-        self.own_waits(self.handle.view(), request).await
+        self.local_waits(self.handle.view(), request).await
     }
 
-    async fn own_waits(&self, view: View, request: WaitsRequest) -> Result<WaitsResponse, Status> {
-        let (memory, now) = self.heard(&view).await;
+    async fn local_waits(&self, view: View, request: WaitsRequest) -> Result<WaitsResponse, Status> {
+        let (memory, now) = self.leader_memory(&view).await;
         self.compute(move || {
             let jobs: Vec<_> = request.job_ids.iter().filter_map(|id| id.parse().ok()).collect();
             let found = waits(&view.state, memory.as_ref(), now, &jobs);

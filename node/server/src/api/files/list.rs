@@ -31,7 +31,7 @@ use crate::{
     api::{
         Answers, Call,
         find::{self, Found},
-        privacy::may_take,
+        privacy::may_use_outputs,
     },
     error,
 };
@@ -109,7 +109,10 @@ impl Files {
         let jobs: Vec<_> = state.pipeline_jobs(pipeline, None).map(|job| job.id).collect();
         for job in jobs {
             if let Some(found) = archive.unseen_run(state, job).await {
-                outputs.insert(job, archive.bundles_of(&found, false, |it| may_take(state, &found.job, it)).await?);
+                outputs.insert(
+                    job,
+                    archive.bundles_of(&found, false, |upstream| may_use_outputs(state, &found.job, upstream)).await?,
+                );
             }
         }
         Ok(outputs)
@@ -142,7 +145,9 @@ impl Files {
                 match (find::readable_job(&state, Some(&selector), call, self.archive.as_ref()).await?, &self.archive) {
                     (Found::Kept(job), _) => Listing::of_job(state, job, direction),
                     (Found::Archived(job), Some(archive)) => {
-                        let bundles = archive.bundles_of(&job, inputs, |it| may_take(&state, &job.job, it)).await?;
+                        let bundles = archive
+                            .bundles_of(&job, inputs, |upstream| may_use_outputs(&state, &job.job, upstream))
+                            .await?;
                         Listing::of_bundles(state, bundles)
                     }
                     (Found::Archived(_), None) => Err(error::internal("an archived job without an archive")),

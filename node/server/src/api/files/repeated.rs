@@ -54,7 +54,8 @@ impl Files {
     async fn content_digest(&self, call: Call, info: BundleInfo) -> Result<hodei_bundle::Digest, Status> {
         let source = self.bundles.open(info, None);
         let reading = spawn_blocking(move || Reader::new(source)?.content_digest());
-        let late = |_| error::unavailable("the files were not compared with those of the first submission in time");
-        timeout_at(call.by, reading).await.map_err(late)?.map_err(error::internal)?.map_err(bundle_error)
+        let timed_out =
+            |_| error::unavailable("the files were not compared with those of the first submission in time");
+        timeout_at(call.by, reading).await.map_err(timed_out)?.map_err(error::internal)?.map_err(bundle_error)
     }
 }

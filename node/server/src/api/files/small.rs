@@ -67,7 +67,7 @@ impl Files {
             let mut bytes = Vec::new();
             hodei_bundle::from_contents(&files, &mut bytes).map(|summary| (packed(summary), Bytes::from(bytes)))
         });
-        let refused = |why| error::invalid("files", format!("relative paths of files: {why}"));
+        let refused = |error| error::invalid("files", format!("relative paths of files: {error}"));
         let (info, bytes) = packing.await.map_err(error::internal)?.map_err(refused)?;
         if info.size > SMALL_BYTES {
             return Err(too_large());
@@ -92,8 +92,9 @@ impl Files {
         submission: Submission,
         (info, bytes): (BundleInfo, Bytes),
     ) -> Result<QueueJobResponse, Status> {
-        let late = |_| error::unavailable("the files were not stored in time");
-        let stored = tokio::time::timeout_at(call.by, self.bundles.store_small(info, bytes)).await.map_err(late)??;
+        let timed_out = |_| error::unavailable("the files were not stored in time");
+        let stored =
+            tokio::time::timeout_at(call.by, self.bundles.store_small(info, bytes)).await.map_err(timed_out)??;
 
         if self.handle.inspect(State::feature_level) >= STORED_BUNDLE_LEVEL {
             return submit_with(&self.handle, call, submission, Some(stored)).await;
@@ -111,20 +112,21 @@ impl Files {
         wanted: &[(JobId, &WantedFile)],
     ) -> Vec<TaskFile> {
         // Select the bundles that fit into the response.
-        let mut places = Vec::new();
+        let mut selected = Vec::new();
         let mut spans = Vec::new();
-        let mut looks = MAX_OUTPUT_FILES;
+        let mut remaining_files = MAX_OUTPUT_FILES;
         let mut bytes = 0;
         for &(job, file) in wanted.iter().filter(|(job, _)| state.may_read_job(call.viewer(), *job)) {
             for tasks in &file.tasks {
-                let outputs =
-                    state.outputs(job, tasks.start().checked_sub(1)).map(|it| (it.task.unwrap_or(0), it.bundle));
-                for (task, info) in outputs.take_while(|(task, _)| task <= tasks.end()).take(looks) {
-                    looks -= 1;
+                let outputs = state
+                    .outputs(job, tasks.start().checked_sub(1))
+                    .map(|output| (output.task.unwrap_or(0), output.bundle));
+                for (task, info) in outputs.take_while(|(task, _)| task <= tasks.end()).take(remaining_files) {
+                    remaining_files -= 1;
                     let size = info.size.max(info.unpacked);
                     if size <= SMALL_BYTES && bytes + size <= MAX_OUTPUT_BYTES {
                         bytes += size;
-                        places.push((job, task, file.path.clone()));
+                        selected.push((job, task, file.path.clone()));
                         spans.push(Span::whole(info, None));
                     }
                 }
@@ -138,7 +140,7 @@ impl Files {
         let read = |((job, task, path), bundle): ((_, _, String), Result<_, _>)| {
             Some(TaskFile { job, task, content: content(bundle.ok()?, Path::new(&path))? })
         };
-        spawn_blocking(move || places.into_iter().zip(bundles).filter_map(read).collect()).await.unwrap_or_default()
+        spawn_blocking(move || selected.into_iter().zip(bundles).filter_map(read).collect()).await.unwrap_or_default()
     }
 }
 

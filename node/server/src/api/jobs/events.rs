@@ -25,10 +25,10 @@ use crate::{
 };
 
 /// The channel has one more slot than this, for the error that ends the stream.
-const QUEUE: usize = 4;
+const RESPONSE_BUFFER: usize = 4;
 /// Maximum number of events examined for one response.
-const LOOKS: usize = 1_000;
-const PAGE: usize = 250;
+const MAX_SCANNED_EVENTS: usize = 1_000;
+const MAX_PAGE_EVENTS: usize = 250;
 /// A client that reads nothing for this long is disconnected.
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -47,7 +47,7 @@ pub struct Query {
 ///
 /// # Errors
 /// The position is ahead of the log.
-pub fn has_come(request: &ExecutionEventStreamRequest, newest: u64) -> Result<(), Status> {
+pub fn check_position(request: &ExecutionEventStreamRequest, newest: u64) -> Result<(), Status> {
     let ahead = request.after.is_some_and(|after| after.index > newest) && !request.now;
     if ahead {
         Err(error::invalid("since", format!("a position of this log, whose newest entry is {newest}")))
@@ -114,22 +114,22 @@ impl Query {
         let all = state.events_after(after).map_err(|compacted| error::compacted(&compacted))?;
 
         let mut through = after;
-        let mut looks = 0;
+        let mut scanned = 0;
         let mut page = Vec::new();
-        let mut more = false;
-        for occurred in all {
-            if looks == LOOKS || page.len() == PAGE {
-                more = true;
+        let mut has_more = false;
+        for record in all {
+            if scanned == MAX_SCANNED_EVENTS || page.len() == MAX_PAGE_EVENTS {
+                has_more = true;
                 break;
             }
-            looks += 1;
-            through = occurred.position;
-            if self.selects(&occurred.event) {
-                page.push(with_names(state, events::event(&occurred)));
+            scanned += 1;
+            through = record.position;
+            if self.selects(&record.event) {
+                page.push(with_names(state, events::event(&record)));
             }
         }
 
-        Ok((ExecutionEventStreamResponse { events: page, through: Some(events::position(through)) }, more))
+        Ok((ExecutionEventStreamResponse { events: page, through: Some(events::position(through)) }, has_more))
     }
 }
 
@@ -138,14 +138,14 @@ impl Query {
 pub fn newest(state: &State, query: &Query, before: Option<EventPosition>, limit: usize) -> Vec<ExecutionEvent> {
     let mut page = VecDeque::new();
     let all = state.events_after(state.newest_dropped_event()).into_iter().flatten();
-    let earlier = all.take_while(|occurred| before.is_none_or(|before| occurred.position < before));
-    for occurred in earlier.filter(|occurred| query.selects(&occurred.event)) {
+    let earlier = all.take_while(|record| before.is_none_or(|before| record.position < before));
+    for record in earlier.filter(|record| query.selects(&record.event)) {
         if page.len() == limit {
             page.pop_back();
         }
-        page.push_front(occurred);
+        page.push_front(record);
     }
-    page.iter().map(|occurred| with_names(state, events::event(occurred))).collect()
+    page.iter().map(|record| with_names(state, events::event(record))).collect()
 }
 
 /// Begins a stream. Without `follow` it ends with the newest event of `state`.
@@ -161,15 +161,15 @@ pub fn serve(
     // Read the first page now, so that compacted events fail the call itself instead of the stream.
     query.page(&state, query.after)?;
 
-    let (answers, receiver) = mpsc::channel(QUEUE + 1);
+    let (answers, receiver) = mpsc::channel(RESPONSE_BUFFER + 1);
     let handle = handle.clone();
     let stop = background.stop().clone();
     background.spawn(async move {
-        let told = tokio::select! {
+        let result = tokio::select! {
             () = stop.cancelled() => Err(error::unavailable("the node is stopping")),
-            told = tell(&handle, state, query, &answers) => told,
+            result = send_events(&handle, state, query, &answers) => result,
         };
-        if let Err(status) = told {
+        if let Err(status) = result {
             let _ = answers.try_send(Err(status));
         }
     });
@@ -180,15 +180,15 @@ type Sender = mpsc::Sender<Result<ExecutionEventStreamResponse, Status>>;
 
 /// Sends events until the reader is gone or the stream is complete. An error tells the reader why the stream ends
 /// early.
-async fn tell(handle: &Handle, state: State, query: Query, answers: &Sender) -> Result<(), Status> {
+async fn send_events(handle: &Handle, state: State, query: Query, answers: &Sender) -> Result<(), Status> {
     let mut changes = handle.subscribe(Topic::Events);
     let mut after = query.after;
     // Without `follow`, all pages come from one snapshot, so the stream has a fixed end.
-    let mut kept = (!query.follow).then_some(state);
+    let mut snapshot = (!query.follow).then_some(state);
 
     loop {
         changes.borrow_and_update();
-        let (answer, more) = match &kept {
+        let (answer, has_more) = match &snapshot {
             Some(state) => query.page(state, after)?,
             None => {
                 let state = handle.view().state;
@@ -203,14 +203,14 @@ async fn tell(handle: &Handle, state: State, query: Query, answers: &Sender) -> 
 
         // Send an empty page too if more follow. It advances the client's position, so a client that resumes does not
         // scan the same events again.
-        if (!answer.events.is_empty() || more) && !send(answers, answer).await? {
+        if (!answer.events.is_empty() || has_more) && !send(answers, answer).await? {
             return Ok(());
         }
 
-        if more {
+        if has_more {
             continue;
         }
-        if kept.take().is_some() {
+        if snapshot.take().is_some() {
             return Ok(());
         }
 
@@ -224,9 +224,9 @@ async fn tell(handle: &Handle, state: State, query: Query, answers: &Sender) -> 
 /// Sends a response, leaving one slot free for a final error. Returns false if the client has disconnected.
 async fn send(answers: &Sender, answer: ExecutionEventStreamResponse) -> Result<bool, Status> {
     match timeout(SEND_TIMEOUT, answers.reserve_many(2)).await {
-        Ok(Ok(mut places)) => {
-            if let Some(place) = places.next() {
-                place.send(Ok(answer));
+        Ok(Ok(mut permits)) => {
+            if let Some(permit) = permits.next() {
+                permit.send(Ok(answer));
             }
             Ok(true)
         }

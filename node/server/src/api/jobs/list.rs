@@ -21,11 +21,11 @@ use crate::{
 
 const DEFAULT_LIMIT: u32 = 100;
 const MAX_LIMIT: u32 = 1_000_000;
-/// A page ends at this many jobs or at [`PAGE_BYTES`], whichever comes first.
-const PAGE_JOBS: usize = 1_000;
-const PAGE_BYTES: usize = 2 << 20;
+/// A page ends at this many jobs or at [`MAX_PAGE_BYTES`], whichever comes first.
+const MAX_PAGE_JOBS: usize = 1_000;
+const MAX_PAGE_BYTES: usize = 2 << 20;
 /// Maximum number of jobs examined for one page, so that a very selective filter does not block the node.
-const PAGE_LOOKS: usize = 100_000;
+const MAX_SCANNED_JOBS: usize = 100_000;
 
 /// Filters in addition to those of [`ListJobsRequest`].
 #[derive(Clone, Debug, Default)]
@@ -41,7 +41,7 @@ pub struct Filter {
     pub since: Option<Millis>,
     /// Submitted before this time.
     pub until: Option<Millis>,
-    /// Overrides [`PAGE_LOOKS`].
+    /// Overrides [`MAX_SCANNED_JOBS`].
     pub looks: Option<usize>,
     /// Maximum number of jobs on a page, regardless of the request's limit.
     pub page: usize,
@@ -85,7 +85,7 @@ impl Query {
             ended_since: Millis(u64::try_from(request.ended_since_ms).unwrap_or(0)),
             limit: limit as usize,
             before,
-            filter: Filter { page: PAGE_JOBS, ..Filter::default() },
+            filter: Filter { page: MAX_PAGE_JOBS, ..Filter::default() },
         })
     }
 
@@ -120,13 +120,13 @@ impl Query {
             && since.is_none_or(|since| job.submitted_at >= since)
             && until.is_none_or(|until| job.submitted_at < until)
             && held.is_none_or(|held| job.state != JobState::Pending || state.hold(job).is_some() == held)
-            && worker.is_none_or(|worker| is_on(state, job, worker))
+            && worker.is_none_or(|worker| is_on_worker(state, job, worker))
             && (name.is_none() || state.spec(job.id).is_some_and(|spec| spec.name == *name))
             && (self.labels.is_empty() || has_labels())
     }
 }
 
-fn is_on(state: &State, job: &Row, worker: WorkerId) -> bool {
+fn is_on_worker(state: &State, job: &Row, worker: WorkerId) -> bool {
     if state.array(job.id).is_none() {
         return state.attempt(job.id, job.attempt).is_some_and(|attempt| attempt.worker == worker);
     }
@@ -144,12 +144,13 @@ pub async fn page(handle: &Handle, call: Call, view: View, query: Query) -> Resu
 
     // Select jobs until the page is full or the scan limit is reached.
     let mut rows = Vec::new();
-    let mut last_looked_at = None;
-    let mut more = false;
-    for (looks, job) in query.candidates(&state).enumerate() {
+    let mut last_scanned = None;
+    let mut has_more = false;
+    for (scanned, job) in query.candidates(&state).enumerate() {
         consume_budget().await;
-        if rows.len() == query.limit.min(query.filter.page) || looks == query.filter.looks.unwrap_or(PAGE_LOOKS) {
-            more = rows.len() < query.limit;
+        if rows.len() == query.limit.min(query.filter.page) || scanned == query.filter.looks.unwrap_or(MAX_SCANNED_JOBS)
+        {
+            has_more = rows.len() < query.limit;
             break;
         }
 
@@ -158,7 +159,7 @@ pub async fn page(handle: &Handle, call: Call, view: View, query: Query) -> Resu
         if (user.is_none() || job.owner.user() == user) && may_match && query.selects(&state, job) {
             rows.push(job.id);
         }
-        last_looked_at = Some((job.submitted_index, job.submitted_offset));
+        last_scanned = Some((job.submitted_index, job.submitted_offset));
     }
 
     // Describe the jobs. If they exceed the byte limit, the page ends after the last one that fits.
@@ -173,9 +174,9 @@ pub async fn page(handle: &Handle, call: Call, view: View, query: Query) -> Resu
         };
         let Some(job) = call.filter(&state, job) else { continue };
         bytes += job.encoded_len();
-        if bytes > PAGE_BYTES && !jobs.is_empty() {
-            more = true;
-            last_looked_at = jobs.last().and_then(|last| {
+        if bytes > MAX_PAGE_BYTES && !jobs.is_empty() {
+            has_more = true;
+            last_scanned = jobs.last().and_then(|last| {
                 let row = state.job(last.id.parse().ok()?)?;
                 Some((row.submitted_index, row.submitted_offset))
             });
@@ -184,8 +185,8 @@ pub async fn page(handle: &Handle, call: Call, view: View, query: Query) -> Resu
         jobs.push(job);
     }
 
-    let next_page_token = match last_looked_at {
-        Some((index, offset)) if more => format!("{index}.{offset}"),
+    let next_page_token = match last_scanned {
+        Some((index, offset)) if has_more => format!("{index}.{offset}"),
         _ => String::new(),
     };
     let user_id = user.map(|user| user.to_string()).unwrap_or_default();

@@ -35,9 +35,9 @@ use crate::{
 };
 
 /// Maximum number of in-flight submissions of one stream. This many fit into one log entry.
-const MOST: usize = 1_024;
+const MAX_IN_FLIGHT: usize = 1_024;
 /// No request is read while the in-flight submissions have at least this many bytes.
-const MOST_BYTES: usize = 8 << 20;
+const MAX_IN_FLIGHT_BYTES: usize = 8 << 20;
 /// How long in-flight submissions may take once the node stops. Must leave time to send the remaining responses before
 /// the node's own shutdown timeout for streams.
 const STOP_GRACE_PERIOD: Duration = Duration::from_millis(1_500);
@@ -55,13 +55,13 @@ pub struct Submissions<R> {
     rights: Rights,
     submit: Submit,
     leader: Box<dyn Fn() -> Option<Leader> + Send>,
-    under_way: FuturesUnordered<PendingSubmission>,
+    in_flight: FuturesUnordered<PendingSubmission>,
     bytes: usize,
     stopping: BoxFuture<'static, ()>,
     /// The grace period, which starts when the node stops.
     stop_timer: Option<Pin<Box<Sleep>>>,
     /// The numbers of the submissions that were still in flight when the grace period ended.
-    given_up: Vec<u64>,
+    abandoned: Vec<u64>,
 }
 
 struct PendingSubmission {
@@ -96,16 +96,16 @@ impl<R> Submissions<R> {
             rights,
             submit,
             leader: Box::new(move || leader(&handle)),
-            under_way: FuturesUnordered::new(),
+            in_flight: FuturesUnordered::new(),
             bytes: 0,
             stopping: stop.cancelled_owned().boxed(),
             stop_timer: None,
-            given_up: Vec::new(),
+            abandoned: Vec::new(),
         }
     }
 
     fn is_full(&self) -> bool {
-        self.under_way.len() >= MOST || self.bytes >= MOST_BYTES
+        self.in_flight.len() >= MAX_IN_FLIGHT || self.bytes >= MAX_IN_FLIGHT_BYTES
     }
 
     /// Starts a submission, unless its caller has lost access.
@@ -121,7 +121,7 @@ impl<R> Submissions<R> {
         // All submissions share one task. Once tokio's cooperative budget ran out, the remaining ones would be polled
         // repeatedly without progress, and the oldest could starve for seconds.
         let outcome = unconstrained((self.submit)(call, job)).boxed();
-        self.under_way.push(PendingSubmission { number, bytes, outcome });
+        self.in_flight.push(PendingSubmission { number, bytes, outcome });
         Ok(())
     }
 
@@ -137,24 +137,24 @@ impl<R> Submissions<R> {
     }
 
     /// Stops accepting requests when the node stops, and abandons in-flight submissions after the grace period.
-    fn look_for_stop(&mut self, context: &mut Context<'_>) {
+    fn poll_stop(&mut self, context: &mut Context<'_>) {
         if self.stop_timer.is_none() && self.stopping.poll_unpin(context).is_ready() {
             self.requests = None;
             self.end = Some(error::unavailable("the node is stopping"));
             self.stop_timer = Some(Box::pin(sleep(STOP_GRACE_PERIOD)));
         }
 
-        if !self.under_way.is_empty()
+        if !self.in_flight.is_empty()
             && self.stop_timer.as_mut().is_some_and(|stop_timer| stop_timer.poll_unpin(context).is_ready())
         {
-            self.given_up.extend(std::mem::take(&mut self.under_way).into_iter().map(|late| late.number));
+            self.abandoned.extend(std::mem::take(&mut self.in_flight).into_iter().map(|late| late.number));
         }
     }
 }
 
 impl<R: Stream<Item = Result<QueueJobsRequest, Status>> + Unpin> Submissions<R> {
     /// Starts all requests that are ready. Returns early with the error response to one that cannot start.
-    fn take_all(&mut self, context: &mut Context<'_>) -> Option<QueueJobsResponse> {
+    fn start_ready_requests(&mut self, context: &mut Context<'_>) -> Option<QueueJobsResponse> {
         while !self.is_full()
             && let Some(requests) = &mut self.requests
             && let Poll::Ready(next) = requests.poll_next_unpin(context)
@@ -182,21 +182,21 @@ impl<R: Stream<Item = Result<QueueJobsRequest, Status>> + Unpin> Stream for Subm
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
-        this.look_for_stop(context);
-        if let Some(refusal) = this.take_all(context) {
+        this.poll_stop(context);
+        if let Some(refusal) = this.start_ready_requests(context) {
             return Poll::Ready(Some(Ok(refusal)));
         }
 
-        if let Poll::Ready(Some((number, bytes, outcome))) = this.under_way.poll_next_unpin(context) {
+        if let Poll::Ready(Some((number, bytes, outcome))) = this.in_flight.poll_next_unpin(context) {
             this.bytes -= bytes;
             return Poll::Ready(Some(Ok(this.answer(number, outcome))));
         }
-        if let Some(number) = this.given_up.pop() {
+        if let Some(number) = this.abandoned.pop() {
             let unknown = error::outcome_unknown("the node stopped before it knew the outcome");
             return Poll::Ready(Some(Ok(this.answer(number, Err(unknown)))));
         }
 
-        if this.requests.is_some() || !this.under_way.is_empty() {
+        if this.requests.is_some() || !this.in_flight.is_empty() {
             return Poll::Pending;
         }
         Poll::Ready(this.end.take().map(Err))

@@ -60,19 +60,19 @@ impl Summaries {
         let attempt = state.attempt(job.id.parse().ok()?, job.attempt)?;
         let worker = state.worker(attempt.worker)?;
         let is_running = attempt.is_live() && attempt.started_at.is_some();
-        let is_understood =
+        let is_supported =
             state.feature_level() >= agent::LIVE_USAGE_LEVEL && agent::version(&worker.labels) >= agent::LIVE_USAGE;
-        let gateway = worker.gateway.filter(|_| is_running && is_understood)?;
+        let gateway = worker.gateway.filter(|_| is_running && is_supported)?;
 
-        let order =
+        let request =
             OpenTerminal { measure: true, attempt: Some(to_proto::attempt_ref(&attempt.id)), ..Default::default() };
-        let asking = async {
+        let measuring = async {
             let mut outputs =
-                self.terminals.pass_on(gateway, worker.id, order, stream::pending().boxed()).await.ok()?;
+                self.terminals.relay(gateway, worker.id, request, stream::pending().boxed()).await.ok()?;
             let TerminalOutput { kind: Some(Kind::Stdout(bytes)) } = outputs.recv().await?.ok()? else { return None };
             LiveUsage::decode(bytes.as_slice()).ok()
         };
-        timeout(MEASURE_TIMEOUT, asking).await.ok()?
+        timeout(MEASURE_TIMEOUT, measuring).await.ok()?
     }
 }
 

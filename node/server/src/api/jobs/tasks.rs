@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// Maximum number of tasks examined for one page.
-const LOOKS: u32 = 100_000;
+const MAX_SCANNED_TASKS: u32 = 100_000;
 /// A page ends once it has this many bytes, because entries can be long.
 const MAX_PAGE_BYTES: usize = 1 << 20;
 
@@ -42,7 +42,7 @@ pub async fn page(
     let (from, limit) = bounds(request)?;
     let tasks = state.array(array).ok_or_else(|| error::invalid("array", "a job with tasks"))?;
 
-    let until = tasks.tasks.all.min(from.saturating_add(LOOKS));
+    let until = tasks.tasks.all.min(from.saturating_add(MAX_SCANNED_TASKS));
     let mut page = Vec::new();
     let mut next = from;
     let mut entries = EntryReader::default();
@@ -91,14 +91,14 @@ pub async fn archived_page(
     array.job.array.as_ref().ok_or_else(|| error::invalid("array", "a job with tasks"))?;
 
     // Fetch one extra task, whose number becomes the next page token.
-    let most = if states.is_empty() { limit } else { MAX_LIMIT as usize };
-    let jobs = timeout_at(call.by, archive.task_page(array, from, most + 1)).await;
+    let scan_limit = if states.is_empty() { limit } else { MAX_LIMIT as usize };
+    let jobs = timeout_at(call.by, archive.task_page(array, from, scan_limit + 1)).await;
     let jobs = jobs.map_err(|_| error::unavailable("the archive does not answer in time"))??;
 
     let mut page = ListTasksResponse::default();
     let mut bytes = 0;
-    for (looked, (number, job)) in jobs.into_iter().enumerate() {
-        if looked == most || page.tasks.len() == limit || bytes >= MAX_PAGE_BYTES {
+    for (scanned, (number, job)) in jobs.into_iter().enumerate() {
+        if scanned == scan_limit || page.tasks.len() == limit || bytes >= MAX_PAGE_BYTES {
             page.next_page_token = number.to_string();
             break;
         }
@@ -163,7 +163,7 @@ impl EntryReader {
 fn task(state: &State, array: &Array, position: u32) -> v1::Task {
     let number = array.number(position).unwrap_or_default();
     let has_ended = state.job(array.job).is_some_and(|job| job.state.is_terminal());
-    let noted = match state.task_state(array.job, position) {
+    let recorded_state = match state.task_state(array.job, position) {
         TaskState::Open if has_ended || array.starts_no_more() => JobState::Cancelled,
         TaskState::Open | TaskState::Started => JobState::Pending,
         TaskState::Succeeded => JobState::Succeeded,
@@ -173,7 +173,7 @@ fn task(state: &State, array: &Array, position: u32) -> v1::Task {
     };
 
     let Some(job) = state.task_job(array.job, number) else {
-        return v1::Task { number, state: to_proto::state(noted).into(), ..v1::Task::default() };
+        return v1::Task { number, state: to_proto::state(recorded_state).into(), ..v1::Task::default() };
     };
 
     let Job { id, attempt, ref reason, started_at, finished_at, .. } = *job;

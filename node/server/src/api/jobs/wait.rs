@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// The tasks of a larger array are listed on a blocking thread.
-const MAX_TASKS_LISTED_AT_ONCE: u32 = 1_000;
+const MAX_TASKS_LISTED_INLINE: u32 = 1_000;
 
 /// A job to wait for. With `ended_tasks`, the wait also ends once more than that many tasks have ended.
 #[derive(Clone, Debug)]
@@ -75,7 +75,7 @@ impl Jobs {
 
         let View { state, .. } = self.handle.view();
         let mut advances = Vec::new();
-        let mut listed = 0;
+        let mut listed_tasks = 0;
         let by = call.again().by;
         let mut wanted = Vec::new();
         for awaited in awaited.iter().filter(|awaited| awaited.has_advanced(&state)) {
@@ -85,9 +85,9 @@ impl Jobs {
             let job = call.filter(&state, job);
 
             let count = state.array(id).map_or(0, |array| array.tasks.all);
-            listed += count;
+            listed_tasks += count;
             let list = move |state: &State| Some(EndedTasks::of(state, state.array(id)?));
-            let tasks = if count <= MAX_TASKS_LISTED_AT_ONCE {
+            let tasks = if count <= MAX_TASKS_LISTED_INLINE {
                 list(&state)
             } else {
                 let state = state.clone();
@@ -95,7 +95,7 @@ impl Jobs {
             };
 
             advances.push(Advance { id, job, tasks, files: Vec::new() });
-            if listed >= MAX_TASKS {
+            if listed_tasks >= MAX_TASKS {
                 break;
             }
         }

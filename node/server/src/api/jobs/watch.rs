@@ -14,11 +14,11 @@ use crate::{
 };
 
 pub const MAX_JOBS: usize = 1_000;
-const QUEUE: usize = 16;
+const RESPONSE_BUFFER: usize = 16;
 
 #[must_use]
 pub fn serve(handle: &Handle, background: &Background, call: Call, jobs: Vec<JobId>) -> Answers<WatchJobsResponse> {
-    let (answers, receiver) = mpsc::channel(QUEUE);
+    let (answers, receiver) = mpsc::channel(RESPONSE_BUFFER);
     let handle = handle.clone();
     let stop = background.stop().clone();
 

@@ -22,7 +22,7 @@ use crate::{
     error,
 };
 
-const QUEUE: usize = 4;
+const RESPONSE_BUFFER: usize = 4;
 
 type Events<T> = BoxStream<'static, Result<T, Status>>;
 
@@ -38,8 +38,8 @@ impl Logs {
 
     /// Merges the logs of several jobs. Archived logs come first, job by job. The logs on the nodes follow, by time.
     pub(super) fn merge(&self, state: State, viewer: Viewer, mut request: merge::Request) -> Answers<MergedLog> {
-        let is_on_nodes = |wanted: &NamedJob| {
-            let job = wanted.job;
+        let is_on_nodes = |requested: &NamedJob| {
+            let job = requested.job;
             state.job(job).is_some() && state.array(job).is_none() && !Archive::may_be_preferred(&state, job)
         };
         let Some(archive) = self.archive.clone().filter(|_| !request.jobs.iter().all(is_on_nodes)) else {
@@ -48,27 +48,27 @@ impl Logs {
 
         let this = self.clone();
         self.spawn(|sender| async move {
-            let is_alone = request.jobs.len() == 1 && request.to_come.is_none();
+            let is_only_job = request.jobs.len() == 1 && request.to_come.is_none();
             let mut on_nodes = Vec::new();
-            for wanted in request.jobs.clone() {
-                let (mut jobs, is_all) = this.archived(&archive, &state, wanted.job).await?;
+            for requested in request.jobs.clone() {
+                let (mut jobs, is_fully_archived) = this.archived(&archive, &state, requested.job).await?;
                 while let Some(job) = jobs.try_next().await? {
                     // Clients choose ids, so the archive may have another user's job with the same id.
                     if !state.may_read(viewer, || ownership(&state, &job.job)) {
                         continue;
                     }
 
-                    let number = job.job.task.as_ref().filter(|_| job.id != wanted.job).map(|task| task.number);
+                    let number = job.job.task.as_ref().filter(|_| job.id != requested.job).map(|task| task.number);
                     let name = match number {
-                        Some(number) if is_alone => number.to_string(),
-                        Some(number) => format!("{}[{number}]", wanted.name),
-                        None => wanted.name.clone(),
+                        Some(number) if is_only_job => number.to_string(),
+                        Some(number) => format!("{}[{number}]", requested.name),
+                        None => requested.name.clone(),
                     };
-                    forward(merged(job, name, &request), &sender).await?;
+                    forward(merged_events(job, name, &request), &sender).await?;
                 }
 
                 // Keep a placeholder for a fully archived job, because task names depend on the number of jobs.
-                on_nodes.push(if is_all { NamedJob { job: JobId(0), ..wanted } } else { wanted });
+                on_nodes.push(if is_fully_archived { NamedJob { job: JobId(0), ..requested } } else { requested });
             }
 
             drop(state);
@@ -84,9 +84,9 @@ impl Logs {
         state: &State,
         id: JobId,
     ) -> Result<(Events<ArchivedJob>, bool), Status> {
-        let Some(kept) = state.job(id) else { return Ok((whole(archive, archive.job(id).await?), true)) };
+        let Some(kept) = state.job(id) else { return Ok((job_or_tasks(archive, archive.job(id).await?), true)) };
         if let Some(job) = self.preferred(state, id).await {
-            return Ok((whole(archive, Some(job)), true));
+            return Ok((job_or_tasks(archive, Some(job)), true));
         }
 
         let retry_of = kept.retry_of.as_deref().copied();
@@ -103,7 +103,7 @@ impl Logs {
         T: Send + 'static,
         F: Future<Output = Result<(), Status>> + Send + 'static,
     {
-        let (receiver, sending) = produce(QUEUE, |sender| {
+        let (receiver, sending) = produce(RESPONSE_BUFFER, |sender| {
             let sending = send(sender.clone());
             async move {
                 tokio::select! {
@@ -134,19 +134,19 @@ async fn forward<T: Send>(mut events: Events<T>, sender: &Sender<T>) -> Result<(
 }
 
 /// A job, or the tasks of an array.
-fn whole(archive: &Archive, job: Option<ArchivedJob>) -> Events<ArchivedJob> {
+fn job_or_tasks(archive: &Archive, job: Option<ArchivedJob>) -> Events<ArchivedJob> {
     match job {
         Some(job) if job.job.array.is_some() => archive.task_jobs(job.id, job.retry_of(), |_| false),
         job => stream::iter(job.map(Ok)).boxed(),
     }
 }
 
-fn merged(job: ArchivedJob, name: String, request: &merge::Request) -> Events<MergedLog> {
+fn merged_events(job: ArchivedJob, name: String, request: &merge::Request) -> Events<MergedLog> {
     let merge::Request { follow, since_ms, tail, attempt, without_job_ends, .. } = *request;
-    let each = SubscribeLogsRequest { follow, since_ms, tail, attempt, ..SubscribeLogsRequest::default() };
+    let subscription = SubscribeLogsRequest { follow, since_ms, tail, attempt, ..SubscribeLogsRequest::default() };
     let job_id = job.id.to_string();
 
-    job.events(&each, request.filter.clone())
+    job.events(&subscription, request.filter.clone())
         .try_filter(move |event| future::ready(!(without_job_ends && matches!(event.kind, Some(Kind::JobEnd(_))))))
         .map_ok(move |event| MergedLog {
             job_id: job_id.clone(),

@@ -21,16 +21,16 @@ use crate::{
     backup, error,
 };
 
-const AT_ONCE: usize = 512;
+const MAX_CONCURRENT_STARTS: usize = 512;
 /// Maximum number of jobs that [`note_delay`] examines.
-const MAX_LOOKED_AT: usize = 1_000;
+const MAX_SCANNED_JOBS: usize = 1_000;
 /// No more jobs are started this close to the request's deadline.
 const DEADLINE_MARGIN: Duration = Duration::from_secs(2);
 
 /// Tells the caller how long a recovery still holds back these jobs.
 pub(super) fn note_delay(state: &State, jobs: &[JobId]) {
     let now = state.stamp().max(backup::now());
-    let until = jobs.iter().take(MAX_LOOKED_AT).filter_map(|job| state.held_back_until(state.job(*job)?)).max();
+    let until = jobs.iter().take(MAX_SCANNED_JOBS).filter_map(|job| state.held_back_until(state.job(*job)?)).max();
     if let Some(until) = until.filter(|until| *until > now) {
         let seconds = (until.0 - now.0).div_ceil(1_000);
         notes::add(&format!(
@@ -46,12 +46,13 @@ impl Pipelines {
     /// No quorum.
     pub async fn start_restored(&self, call: Call, _: StartRestoredRequest) -> Result<StartRestoredResponse, Status> {
         let state = call.view(&self.handle, false).await?.state;
-        let may = |owner| call.is_admin() || owner == call.caller;
-        let held: Vec<JobId> = state.held_since_restore().filter(|job| may(job.owner)).map(|job| job.id).collect();
+        let may_start = |owner| call.is_admin() || owner == call.caller;
+        let held: Vec<JobId> =
+            state.held_since_restore().filter(|job| may_start(job.owner)).map(|job| job.id).collect();
         note_delay(&state, &held);
         drop(state);
 
-        let all = held.len();
+        let total = held.len();
         let until = call.by.checked_sub(DEADLINE_MARGIN).unwrap_or(call.by);
         let starts = stream::iter(held).take_while(|_| std::future::ready(Instant::now() < until)).map(|job| {
             let start = StartJob {
@@ -65,7 +66,7 @@ impl Pipelines {
             call.propose(&self.handle, Command::StartJob(Box::new(start)))
         });
 
-        let mut starts = std::pin::pin!(starts.buffer_unordered(AT_ONCE));
+        let mut starts = std::pin::pin!(starts.buffer_unordered(MAX_CONCURRENT_STARTS));
         let mut started = 0;
         let mut done = 0;
         while let Some(answer) = starts.next().await {
@@ -79,6 +80,6 @@ impl Pipelines {
         }
 
         let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
-        Ok(StartRestoredResponse { started: count(started), left: count(all - done) })
+        Ok(StartRestoredResponse { started: count(started), left: count(total - done) })
     }
 }

@@ -45,32 +45,32 @@ use super::Pipelines;
 use crate::{
     api::{
         Call, find,
-        submit::{rehearse, submit},
+        submit::{dry_run, submit},
     },
     audit,
     definitions::{bad_file, check_level, image, templates},
     describe, error,
 };
 
-const LONGEST_FILE: usize = 1 << 20;
+const MAX_FILE_BYTES: usize = 1 << 20;
 /// Limits the stored source, which is the file with its parameters and values. It must fit into one command.
-const LONGEST_SOURCE: usize = 3 << 19;
-const AT_ONCE: usize = 512;
+const MAX_SOURCE_BYTES: usize = 3 << 19;
+const MAX_CONCURRENT_SUBMISSIONS: usize = 512;
 /// How many jobs get a dry run before a pipeline is created. If a later job is refused, the pipeline is cancelled.
-const MAX_REHEARSED: usize = 1_000;
+const MAX_DRY_RUN_JOBS: usize = 1_000;
 const MAX_WARNINGS: usize = 10;
 /// Maximum number of failure handlers that a retry warns about.
 const MAX_HANDLERS_NAMED: usize = 100;
 
 /// Options for running a file that is stored in a template or a schedule.
 #[derive(Clone, Copy)]
-pub struct Stored {
+pub struct StoredFileOptions {
     /// See [`templates::author`].
     pub author: Option<Caller>,
     /// If false, the file may be parsed by the rules of release 0.3.0.
     pub has_current_dialect: bool,
     /// Only check whether the run would be accepted, and write nothing.
-    pub is_rehearsal: bool,
+    pub is_dry_run: bool,
 }
 
 /// The attributes of a new pipeline that do not come from its file. An empty team name means none.
@@ -102,7 +102,7 @@ impl Pipelines {
         call: Call,
         request: RunPipelineRequest,
         env: BTreeMap<String, String>,
-        stored: Stored,
+        stored: StoredFileOptions,
     ) -> Result<RunPipelineResponse, Status> {
         self.run(call, request, env, Some(stored)).await
     }
@@ -112,7 +112,7 @@ impl Pipelines {
         call: Call,
         request: RunPipelineRequest,
         env: BTreeMap<String, String>,
-        mut stored: Option<Stored>,
+        mut stored: Option<StoredFileOptions>,
     ) -> Result<RunPipelineResponse, Status> {
         let RunPipelineRequest {
             id,
@@ -150,11 +150,11 @@ impl Pipelines {
             file = templates::text(&self.handle, version).await?;
             let author = templates::author(version, &template);
             let has_current_dialect = version.current_dialect().is_some();
-            stored = Some(Stored { author, has_current_dialect, is_rehearsal: false });
+            stored = Some(StoredFileOptions { author, has_current_dialect, is_dry_run: false });
             template = format!("{}@{}", template.split('@').next().unwrap_or_default(), version.version);
         }
 
-        if file.len() > LONGEST_FILE {
+        if file.len() > MAX_FILE_BYTES {
             return Err(error::invalid("file", "at most 1 MiB"));
         }
         let may_be_legacy = stored.is_some_and(|stored| !stored.has_current_dialect);
@@ -233,8 +233,8 @@ impl Pipelines {
         }
 
         let Some(source) = source(&self.handle, &state, old.id).await? else {
-            let why = if old.planned().is_some() { "has not started" } else { "was not run from a file" };
-            return Err(error::failed_precondition(format!("pipeline {} {why}", old.id)));
+            let message = if old.planned().is_some() { "has not started" } else { "was not run from a file" };
+            return Err(error::failed_precondition(format!("pipeline {} {message}", old.id)));
         };
         if !old.is_at_rest() {
             return Err(error::failed_precondition(format!("pipeline {} has not ended", old.id)));
@@ -300,7 +300,7 @@ impl Pipelines {
         call: Call,
         new: NewPipeline<'_>,
         run: Run,
-        stored: Option<Stored>,
+        stored: Option<StoredFileOptions>,
     ) -> Result<RunPipelineResponse, Status> {
         let NewPipeline { id, idempotency_key, team, charged_team } = new;
 
@@ -322,10 +322,10 @@ impl Pipelines {
         create.more = with_charged_team(create.more, charged_team)?;
         validate::pipeline(&create).map_err(from_proto::Bad::from)?;
 
-        if stored.is_some_and(|stored| stored.is_rehearsal) {
-            return rehearse(&self.handle, call, Some(&create), &jobs).await.map(|()| RunPipelineResponse::default());
+        if stored.is_some_and(|stored| stored.is_dry_run) {
+            return dry_run(&self.handle, call, Some(&create), &jobs).await.map(|()| RunPipelineResponse::default());
         }
-        rehearse(&self.handle, call, Some(&create), &jobs[..jobs.len().min(MAX_REHEARSED)]).await?;
+        dry_run(&self.handle, call, Some(&create), &jobs[..jobs.len().min(MAX_DRY_RUN_JOBS)]).await?;
 
         let (outcome, position) = call.commit(&self.handle, Command::CreatePipeline(Box::new(create))).await?;
         let Outcome::PipelineCreated { pipeline, existing } = outcome else {
@@ -360,15 +360,15 @@ impl Pipelines {
 
         let warnings = match self.submit_jobs(call, pipeline, &run, jobs).await {
             Ok(warnings) => warnings,
-            Err(status) => return Err(self.not_started(call, pipeline, status).await),
+            Err(status) => return Err(self.abort_start(call, pipeline, status).await),
         };
 
         let start = StartPipeline { pipeline, jobs: all, file: Body::Inline(file), more: More::default() };
         match call.propose(&self.handle, Command::StartPipeline(Box::new(start))).await {
             Ok((Outcome::Done | Outcome::Unchanged, position)) => Ok(answer(position, warnings)),
-            Ok((Outcome::Refused(refusal), _)) => Err(self.not_started(call, pipeline, error::refusal(&refusal)).await),
+            Ok((Outcome::Refused(refusal), _)) => Err(self.abort_start(call, pipeline, error::refusal(&refusal)).await),
             Ok((other, _)) => Err(error::internal(format!("unexpected outcome of starting a pipeline: {other:?}"))),
-            Err(status) => Err(self.not_started(call, pipeline, status).await),
+            Err(status) => Err(self.abort_start(call, pipeline, status).await),
         }
     }
 
@@ -407,7 +407,7 @@ impl Pipelines {
                 submit(&self.handle, call, submission).await.map_err(|status| error::of_part(&part, &status))?;
             Ok::<_, Status>(answer.warnings.first().map(|warning| format!("{part}: {warning}")))
         };
-        let submitted = stream::iter(jobs).map(submit_one).buffer_unordered(AT_ONCE);
+        let submitted = stream::iter(jobs).map(submit_one).buffer_unordered(MAX_CONCURRENT_SUBMISSIONS);
         let warnings: BTreeSet<_> = submitted.try_filter_map(async |warning| Ok(warning)).try_collect().await?;
 
         for name in &run.held {
@@ -419,11 +419,11 @@ impl Pipelines {
     }
 
     /// Handles a failure between a pipeline's creation and its start. If it is permanent, cancels the pipeline.
-    async fn not_started(&self, call: Call, pipeline: PipelineId, status: Status) -> Status {
+    async fn abort_start(&self, call: Call, pipeline: PipelineId, status: Status) -> Status {
         if !error::is_lasting(&status) {
-            let why =
+            let message =
                 format!("pipeline {pipeline} has not started: {}; repeat the request to resume", status.message());
-            return error::outcome_unknown(why);
+            return error::outcome_unknown(message);
         }
 
         let reason = "one of its jobs was refused".to_owned();
@@ -465,9 +465,9 @@ fn encode_source(run: &Run, team: &str) -> Result<(Vec<u8>, [u8; 32]), Status> {
     source.is_current_dialect = run.plan.dialect == Dialect::Current;
     source.template.clone_from(&run.source.template);
     let encoded = source.encode_to_vec();
-    if encoded.len() > LONGEST_SOURCE {
-        let why = "expected less than 1.5 MiB of file, parameters, and values of jobs that have succeeded";
-        return Err(error::failed_precondition(why));
+    if encoded.len() > MAX_SOURCE_BYTES {
+        let message = "expected less than 1.5 MiB of file, parameters, and values of jobs that have succeeded";
+        return Err(error::failed_precondition(message));
     }
     Ok((encoded, digest))
 }
@@ -521,7 +521,7 @@ pub(super) async fn graph(
 /// Rejects a retry that could overwrite the work of another run of its `--replace` group, or of a schedule whose runs
 /// replace each other.
 fn check_group(state: &State, caller: Caller, old: &Pipeline) -> Result<(), Status> {
-    let refuse = |why: String| Err(error::failed_precondition(format!("{why}; --force retries anyway")));
+    let refuse = |message: String| Err(error::failed_precondition(format!("{message}; --force retries anyway")));
     if let Some(later) = state.replacement_of(old) {
         return refuse(format!(
             "the retry could overwrite the work of pipeline {}, a later one of its group",

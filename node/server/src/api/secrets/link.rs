@@ -34,7 +34,7 @@ impl Secrets {
     pub async fn link_secret(&self, call: Call, request: LinkSecretRequest) -> Result<LinkSecretResponse, Status> {
         let secret = from_proto::id(&request.id, "id")?;
         check_name(&request.name)?;
-        let SecretLink { source, reference } = checked(request.link.as_ref())?;
+        let SecretLink { source, reference } = validate_link(request.link.as_ref())?;
         let state = call.view(&self.handle, false).await?.state;
         let users = (!request.users.is_empty()).then(|| find::users(&state, &request.users, "users")).transpose()?;
 
@@ -42,27 +42,31 @@ impl Secrets {
             secret_link::SecretLink { source: source.clone(), reference: reference.clone(), more: More::default() };
         let command = LinkSecret { secret, name: request.name, source, reference, users, more: More::default() };
 
-        let trial = self.try_out(call, &link).await;
-        if let Err(why @ (SourceError::Refused(_) | SourceError::Unavailable(_))) = &trial
+        let trial = self.test_link(call, &link).await;
+        if let Err(reason @ (SourceError::Refused(_) | SourceError::Unavailable(_))) = &trial
             && !request.force
             && self.would_lose_value(call, &state, &command).await
         {
             return Err(error::failed_precondition(format!(
-                "secret {} is unchanged, because the link does not work: {why}. To replace the secret anyway, use --force",
+                "secret {} is unchanged, because the link does not work: {reason}. To replace the secret anyway, use --force",
                 command.name
             )));
         }
 
         let put = self.commit_put(call, Command::LinkSecret(Box::new(command))).await?;
         let warning = trial.err().map(|error| match error {
-            SourceError::Refused(why) => format!("jobs that use this secret will fail: {why}"),
-            SourceError::Busy(why) => format!("the link is not checked: {why}; attempts wait longer for the source"),
-            SourceError::Unavailable(why) => format!("jobs that use this secret wait until it can be read: {why}"),
+            SourceError::Refused(reason) => format!("jobs that use this secret will fail: {reason}"),
+            SourceError::Busy(reason) => {
+                format!("the link is not checked: {reason}; attempts wait longer for the source")
+            }
+            SourceError::Unavailable(reason) => {
+                format!("jobs that use this secret wait until it can be read: {reason}")
+            }
         });
         Ok(LinkSecretResponse { version: put.version, position: put.position, warnings: warning.into_iter().collect() })
     }
 
-    async fn try_out(&self, call: Call, link: &secret_link::SecretLink) -> Result<(), SourceError> {
+    async fn test_link(&self, call: Call, link: &secret_link::SecretLink) -> Result<(), SourceError> {
         let now = Instant::now();
         self.sources.try_out(link, now + TRIAL_TIMEOUT.min(call.by.saturating_duration_since(now) / 2)).await
     }
@@ -74,7 +78,7 @@ impl Secrets {
         let Some(old_link) = state.secret_link(old.id) else { return true };
 
         let is_unchanged = old_link.source == command.source && old_link.reference == command.reference;
-        !is_unchanged && matches!(self.try_out(call, old_link).await, Ok(()) | Err(SourceError::Busy(_)))
+        !is_unchanged && matches!(self.test_link(call, old_link).await, Ok(()) | Err(SourceError::Busy(_)))
     }
 
     /// Calls a source on this node for another node.
@@ -86,23 +90,25 @@ impl Secrets {
         call: Call,
         request: FetchLinkedSecretRequest,
     ) -> Result<FetchLinkedSecretResponse, Status> {
-        checked(request.link.as_ref())?;
+        validate_link(request.link.as_ref())?;
 
-        let sent =
+        let to_message =
             |name, value: Secret| SecretValue { name, value: value.reveal().to_owned(), ..SecretValue::default() };
         let (result, others) = match self.sources.read_for_peer(&request, call.by).await {
             Ok(Values { value, others }) => {
-                let others = others.into_iter().map(|(reference, value)| sent(reference, value));
-                (Fetched::Value(sent(String::new(), value)), others.collect())
+                let others = others.into_iter().map(|(reference, value)| to_message(reference, value));
+                (Fetched::Value(to_message(String::new(), value)), others.collect())
             }
-            Err(SourceError::Refused(why)) => (Fetched::Refused(why), Vec::new()),
-            Err(SourceError::Busy(why) | SourceError::Unavailable(why)) => (Fetched::Unavailable(why), Vec::new()),
+            Err(SourceError::Refused(reason)) => (Fetched::Refused(reason), Vec::new()),
+            Err(SourceError::Busy(reason) | SourceError::Unavailable(reason)) => {
+                (Fetched::Unavailable(reason), Vec::new())
+            }
         };
         Ok(FetchLinkedSecretResponse { result: Some(result), others })
     }
 }
 
-fn checked(link: Option<&SecretLink>) -> Result<SecretLink, Bad> {
+fn validate_link(link: Option<&SecretLink>) -> Result<SecretLink, Bad> {
     let link = link.cloned().unwrap_or_default();
     secret_link::validate(&link.source, &link.reference)?;
     Ok(link)

@@ -31,7 +31,7 @@ impl Secrets {
         request: PutRestrictedSecretRequest,
     ) -> Result<PutSecretResponse, Status> {
         let secret = request.secret.ok_or_else(|| error::invalid("secret", "an id, a name and a value"))?;
-        let put = self.sealed(call, secret).await?;
+        let put = self.seal_value(call, secret).await?;
 
         let state = call.view(&self.handle, false).await?.state;
         definitions::check_level(&state, ACCESS_LEVEL)?;

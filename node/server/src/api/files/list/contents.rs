@@ -27,13 +27,13 @@ use tokio::{
 };
 use tonic::{Code, Status};
 
-use super::listing::{Listing, Placed, Position};
+use super::listing::{ListedBundle, Listing, Position};
 use crate::error;
 
 /// Bundles of up to this size are fetched whole, many with one request.
 const MAX_SMALL_BUNDLE: u64 = 64 << 10;
 /// How many bundles are taken from the listing at once.
-const BATCH: usize = 256;
+const BATCH_SIZE: usize = 256;
 /// A page ends with the file that makes it larger than this.
 const MAX_PAGE_BYTES: usize = 1 << 20;
 /// After this time a page ends with its bundle, even if no file has matched yet.
@@ -58,16 +58,16 @@ pub struct OpenBundle {
 /// Selects files of a bundle, and gives their destination folder.
 pub struct Filter {
     pub folder: PathBuf,
-    of_input: Option<Pattern>,
-    of_request: Arc<[Pattern]>,
+    input_pattern: Option<Pattern>,
+    request_patterns: Arc<[Pattern]>,
 }
 
 impl Filter {
     #[must_use]
     pub fn selects(&self, path: &Path) -> bool {
         let is_requested = |pattern: &Pattern| pattern.matches(path) || pattern.matches(self.folder.join(path));
-        self.of_input.as_ref().is_none_or(|pattern| pattern.matches(path))
-            && (self.of_request.is_empty() || self.of_request.iter().any(is_requested))
+        self.input_pattern.as_ref().is_none_or(|pattern| pattern.matches(path))
+            && (self.request_patterns.is_empty() || self.request_patterns.iter().any(is_requested))
     }
 }
 
@@ -99,7 +99,7 @@ pub struct Contents {
     bundles: Bundles,
     patterns: Arc<[Pattern]>,
     /// Taken from the listing, and not opened yet.
-    batch: VecDeque<Placed>,
+    batch: VecDeque<ListedBundle>,
     /// The bytes of the small bundles of the batch, one chunk for each.
     small: BoxStream<'static, Result<Bytes, Status>>,
     /// The names of the bundles that were skipped because they no longer exist.
@@ -158,7 +158,7 @@ impl Contents {
     /// # Errors
     /// A bundle was skipped because it no longer exists.
     pub fn check_gone(&self) -> Result<(), Status> {
-        let incomplete = |why| error::not_found(error::code::UNKNOWN_BUNDLE, format!("files are missing: {why}"));
+        let incomplete = |error| error::not_found(error::code::UNKNOWN_BUNDLE, format!("files are missing: {error}"));
         describe_gone(&self.gone).map(incomplete).map_or(Ok(()), Err)
     }
 
@@ -172,16 +172,16 @@ impl Contents {
         Some(FilePosition { bundle: self.batch.front().map(|placed| placed.position).or(listed)?, entry: 0 })
     }
 
-    /// The next files. A page with fewer than `most`, even an empty one, need not be the last.
+    /// The next files. A page with fewer than `limit`, even an empty one, need not be the last.
     ///
     /// # Errors
     /// A bundle cannot be read, or no index reader becomes free before the deadline.
     #[boxed]
-    pub async fn page(mut self, most: usize, by: Instant) -> Result<(Vec<File>, Self), Status> {
-        read_indexes(by, move || Ok((self.read_page(most)?, self))).await
+    pub async fn page(mut self, limit: usize, by: Instant) -> Result<(Vec<File>, Self), Status> {
+        read_indexes(by, move || Ok((self.read_page(limit)?, self))).await
     }
 
-    fn read_page(&mut self, most: usize) -> Result<Vec<File>, Status> {
+    fn read_page(&mut self, limit: usize) -> Result<Vec<File>, Status> {
         let until = Instant::now() + MAX_PAGE_DURATION;
         let mut files = Vec::new();
         let mut bytes = 0;
@@ -196,7 +196,7 @@ impl Contents {
             let first = if self.next.bundle == *bundle { self.next.entry } else { 0 };
             let entries = index.entries().iter().enumerate().skip(first);
             for (at, entry) in entries.filter(|(_, entry)| filter.selects(&entry.path)) {
-                if files.len() == most || bytes > MAX_PAGE_BYTES {
+                if files.len() == limit || bytes > MAX_PAGE_BYTES {
                     self.next = FilePosition { bundle: *bundle, entry: at };
                     return Ok(files);
                 }
@@ -221,7 +221,7 @@ impl Contents {
         read_indexes(by, move || {
             let mut candidates = Vec::new();
             while !self.listing.is_done() {
-                let batch = self.listing.take(BATCH).into_iter();
+                let batch = self.listing.take(BATCH_SIZE).into_iter();
                 candidates.extend(batch.filter(|placed| path.starts_with(&placed.placement.folder)));
             }
 
@@ -256,10 +256,10 @@ impl Contents {
     }
 
     /// The next bundle, with its bytes if it was prefetched with the other small bundles of its batch.
-    fn next_placed(&mut self) -> Result<Option<(Placed, Option<Bytes>)>, Status> {
-        let is_small = |placed: &Placed| placed.bundle.size <= MAX_SMALL_BUNDLE;
+    fn next_placed(&mut self) -> Result<Option<(ListedBundle, Option<Bytes>)>, Status> {
+        let is_small = |placed: &ListedBundle| placed.bundle.size <= MAX_SMALL_BUNDLE;
         if self.batch.is_empty() {
-            self.batch = self.listing.take(BATCH).into();
+            self.batch = self.listing.take(BATCH_SIZE).into();
             let small = self.batch.iter().filter(|placed| is_small(placed));
             self.small = self.bundles.read(small.map(|placed| Span::whole(placed.bundle, Some(placed.job))).collect());
         }
@@ -279,11 +279,15 @@ impl Contents {
         }
     }
 
-    fn open(&self, placed: &Placed, bytes: Option<Bytes>) -> Result<OpenBundle, Status> {
+    fn open(&self, placed: &ListedBundle, bytes: Option<Bytes>) -> Result<OpenBundle, Status> {
         let pattern = &placed.placement.pattern;
-        let of_input = (!pattern.is_empty()).then(|| Pattern::parse(pattern)).transpose().map_err(error::internal)?;
-        let filter =
-            Filter { folder: PathBuf::from(&placed.placement.folder), of_input, of_request: self.patterns.clone() };
+        let input_pattern =
+            (!pattern.is_empty()).then(|| Pattern::parse(pattern)).transpose().map_err(error::internal)?;
+        let filter = Filter {
+            folder: PathBuf::from(&placed.placement.folder),
+            input_pattern,
+            request_patterns: self.patterns.clone(),
+        };
 
         let source: Box<dyn Source> = match bytes {
             Some(bytes) => Box::new(Cursor::new(bytes)),
@@ -331,15 +335,16 @@ pub fn parse_patterns(field: &str, texts: &[String]) -> Result<Vec<Pattern>, Sta
     if texts.iter().map(String::len).sum::<usize>() > MAX_PATTERN_BYTES {
         return Err(error::invalid(field, "at most 2 KiB"));
     }
-    let parse = |text: &String| Pattern::parse(text).map_err(|why| error::invalid(field, format!("a pattern: {why}")));
+    let parse =
+        |text: &String| Pattern::parse(text).map_err(|error| error::invalid(field, format!("a pattern: {error}")));
     texts.iter().map(parse).collect()
 }
 
 /// Converts an error from reading a stored bundle.
 #[must_use]
-pub fn bundle_error(why: hodei_bundle::Error) -> Status {
-    match why {
-        hodei_bundle::Error::Stream(why) => why.downcast::<Status>().unwrap_or_else(error::internal),
-        why => error::failed_precondition(why.to_string()),
+pub fn bundle_error(error: hodei_bundle::Error) -> Status {
+    match error {
+        hodei_bundle::Error::Stream(error) => error.downcast::<Status>().unwrap_or_else(error::internal),
+        error => error::failed_precondition(error.to_string()),
     }
 }

@@ -66,15 +66,15 @@ pub struct Placement {
 }
 
 #[derive(Clone, Debug)]
-pub struct Placed {
+pub struct ListedBundle {
     pub position: Position,
     pub job: JobId,
     pub bundle: BundleInfo,
     pub placement: Placement,
 }
 
-impl From<Placed> for PlacedBundle {
-    fn from(Placed { job, bundle, placement: Placement { folder, pattern, input }, .. }: Placed) -> Self {
+impl From<ListedBundle> for PlacedBundle {
+    fn from(ListedBundle { job, bundle, placement: Placement { folder, pattern, input }, .. }: ListedBundle) -> Self {
         Self { bundle: Some(convert::bundle(&bundle)), job_id: job.to_string(), folder, pattern, input }
     }
 }
@@ -116,7 +116,7 @@ impl Listing {
 
         let owner = state.task(job).map_or(job, |(array, _)| array);
         let mut parts =
-            files.bundles.iter().map(|digest| sent(&state, owner, digest)).collect::<Result<Vec<_>, _>>()?;
+            files.bundles.iter().map(|digest| upload_part(&state, owner, digest)).collect::<Result<Vec<_>, _>>()?;
         let upstream: BTreeSet<JobId> = files.inputs.iter().map(|input| input.job).collect();
         parts.extend(files.inputs.into_iter().zip(0..).map(|(input, position)| Part {
             job: input.job,
@@ -160,7 +160,7 @@ impl Listing {
         for job in state.pipeline_jobs(pipeline, None) {
             let Some(files) = state.job_files(job.id) else { continue };
             for digest in files.bundles.iter().filter(|digest| seen.insert(**digest)) {
-                parts.push(sent(&state, job.id, digest)?);
+                parts.push(upload_part(&state, job.id, digest)?);
             }
         }
         Ok(Self::new(state, parts, 0))
@@ -220,8 +220,8 @@ impl Listing {
         self.next.part >= self.parts.len()
     }
 
-    /// The next bundles: `most` of them, unless the listing ends.
-    pub fn take(&mut self, most: usize) -> Vec<Placed> {
+    /// The next bundles: `limit` of them, unless the listing ends.
+    pub fn take(&mut self, limit: usize) -> Vec<ListedBundle> {
         let mut taken = Vec::new();
         while let Some(Part { job, bundle, placement }) = self.parts.get(self.next.part) {
             let Position { part, task: first } = self.next;
@@ -233,7 +233,7 @@ impl Listing {
 
             for (task, job, bundle) in fixed.into_iter().chain(outputs) {
                 let position = Position { part, task: task.unwrap_or(0) };
-                if taken.len() == most {
+                if taken.len() == limit {
                     self.next = position;
                     return taken;
                 }
@@ -242,7 +242,7 @@ impl Listing {
                 if let Some(task) = task {
                     placement.folder = Path::new(&placement.folder).join(task.to_string()).display().to_string();
                 }
-                taken.push(Placed { position, job, bundle, placement });
+                taken.push(ListedBundle { position, job, bundle, placement });
             }
             self.next = Position { part: part + 1, task: 0 };
         }
@@ -266,7 +266,7 @@ fn task_outputs(state: &State, array: JobId, number: u32) -> Vec<Part> {
     own.map(|own| Part { job: own.owner, bundle: Some(own.bundle), placement: Placement::default() }).collect()
 }
 
-fn sent(state: &State, job: JobId, digest: &Digest) -> Result<Part, Status> {
+fn upload_part(state: &State, job: JobId, digest: &Digest) -> Result<Part, Status> {
     let gone = || {
         let message = format!("the upload {} of job {job} is gone", convert::hex(digest));
         error::not_found(error::code::UNKNOWN_BUNDLE, message)
@@ -283,11 +283,12 @@ fn unsuccessful(state: &State, job: JobId) -> u32 {
 
 fn incomplete(state: &State, job: JobId) -> u32 {
     let is_reported =
-        state.job(job).is_some_and(|it| matches!(it.reason.as_deref(), Some(Reason::OutputsMissing { .. })));
-    let requires = || state.job_files(job).is_some_and(|files| files.outputs.iter().any(|output| !output.optional));
+        state.job(job).is_some_and(|job| matches!(job.reason.as_deref(), Some(Reason::OutputsMissing { .. })));
+    let has_required_output =
+        || state.job_files(job).is_some_and(|files| files.outputs.iter().any(|output| !output.optional));
     let is_array = state.array(job).is_some_and(|array| !array.is_gang());
 
-    let has_gap = is_reported || is_array || (state.output_totals(job).is_none() && requires());
+    let has_gap = is_reported || is_array || (state.output_totals(job).is_none() && has_required_output());
     if has_gap { unsuccessful(state, job) } else { 0 }
 }
 

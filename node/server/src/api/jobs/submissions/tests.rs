@@ -38,11 +38,11 @@ fn serve(requests: Requests, rights: Rights, stop: &CancellationToken) -> Submis
         rights,
         submit: Box::new(submit),
         leader: Box::new(|| Some(Leader { node_id: 3, address: "c:1".to_owned() })),
-        under_way: FuturesUnordered::new(),
+        in_flight: FuturesUnordered::new(),
         bytes: 0,
         stopping: stop.clone().cancelled_owned().boxed(),
         stop_timer: None,
-        given_up: Vec::new(),
+        abandoned: Vec::new(),
     }
 }
 
@@ -110,7 +110,7 @@ async fn only_so_many_are_taken_at_once() {
         });
         serve(requests.boxed(), all(), &CancellationToken::new())
     };
-    for (size, most) in [(0, MOST), (MOST_BYTES / 3, 3)] {
+    for (size, most) in [(0, MAX_IN_FLIGHT), (MAX_IN_FLIGHT_BYTES / 3, 3)] {
         let mut answers = endless(size);
         assert_eq!(taken.swap(0, Ordering::Relaxed), 0, "nothing is taken while nobody reads answers");
         assert!(future::poll_immediate(answers.next()).await.is_none());
@@ -140,7 +140,7 @@ async fn many_submissions_do_not_hold_each_other_up() {
     const STEPS: usize = 20; // messages to other tasks, of which tokio allows 128 before another task gets its turn
     let polls = Arc::new(AtomicUsize::new(0));
     let count = polls.clone();
-    let requests = (0..MOST as u64).map(|number| Ok(request(number, "x")));
+    let requests = (0..MAX_IN_FLIGHT as u64).map(|number| Ok(request(number, "x")));
     let mut answers = serve(stream::iter(requests).boxed(), all(), &CancellationToken::new());
     answers.submit = Box::new(move |_, _| {
         let count = count.clone();
@@ -156,6 +156,6 @@ async fn many_submissions_do_not_hold_each_other_up() {
         })
         .boxed()
     });
-    assert_eq!(read(answers).await.len(), MOST);
-    assert_eq!(polls.load(Ordering::Relaxed), MOST, "each one is polled once, and not in vain");
+    assert_eq!(read(answers).await.len(), MAX_IN_FLIGHT);
+    assert_eq!(polls.load(Ordering::Relaxed), MAX_IN_FLIGHT, "each one is polled once, and not in vain");
 }
