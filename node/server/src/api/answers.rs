@@ -9,8 +9,8 @@ use crate::error;
 
 pub type Sender<T> = mpsc::Sender<Result<T, Status>>;
 
-/// Returns a stream that buffers `capacity` responses, and the future that fills it by running `send`. If the future fails
-/// or is dropped early, the stream ends with an error, even if the buffer is full.
+/// Returns a stream that buffers `capacity` responses, and the future that fills it by running `send`. If the future
+/// fails or is dropped early, the stream ends with an error, even if the buffer is full.
 pub fn produce<T, F>(capacity: usize, send: impl FnOnce(Sender<T>) -> F) -> (Answers<T>, BoxFuture<'static, ()>)
 where
     T: Send + 'static,

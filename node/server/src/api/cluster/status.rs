@@ -29,8 +29,8 @@ use crate::{
 const MEMBERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Cluster {
-    /// The status as this node knows it. This needs no quorum, and the answer says whether there is one. Its only warnings
-    /// are the findings of `doctor`.
+    /// The status as this node knows it. This needs no quorum, and the answer says whether there is one. Its only
+    /// warnings are the findings of `doctor`.
     #[boxed]
     pub async fn status(&self, call: Call, _: StatusRequest) -> Result<StatusResponse, Status> {
         self.probe_members().await;

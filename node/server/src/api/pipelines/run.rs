@@ -232,27 +232,7 @@ impl Pipelines {
             old = retry;
         }
 
-        let Some(source) = source(&self.handle, &state, old.id).await? else {
-            let message = if old.planned().is_some() { "has not started" } else { "was not run from a file" };
-            return Err(error::failed_precondition(format!("pipeline {} {message}", old.id)));
-        };
-        if !old.is_at_rest() {
-            return Err(error::failed_precondition(format!("pipeline {} has not ended", old.id)));
-        }
-
-        let plan = pipelinefile::parse_source(&source).map_err(bad_file)?;
-        let run = if request.all {
-            Run::retry_all(&state, old.id, plan, source)
-        } else {
-            Run::retry(&state, old.id, plan, source)
-        };
-        let run = run.map_err(bad_file)?;
-        if run.plan.jobs.is_empty() {
-            return Err(error::failed_precondition(format!(
-                "all jobs of pipeline {} have succeeded, or were allowed to fail; --all runs them again",
-                old.id
-            )));
-        }
+        let run = self.plan_retry(&state, old, &request).await?;
         if !request.force {
             check_group(&state, call.caller, old)?;
         }
@@ -262,6 +242,32 @@ impl Pipelines {
         let answer = self.start(call, new, run, None).await?;
         audit::created(&answer.id);
         Ok(RunPipelineResponse { warnings: [warnings, answer.warnings].concat(), ..answer })
+    }
+
+    /// Plans the retry of `old` from its stored file.
+    async fn plan_retry(&self, state: &State, old: &Pipeline, request: &RetryPipelineRequest) -> Result<Run, Status> {
+        let Some(source) = source(&self.handle, state, old.id).await? else {
+            let message = if old.planned().is_some() { "has not started" } else { "was not run from a file" };
+            return Err(error::failed_precondition(format!("pipeline {} {message}", old.id)));
+        };
+        if !old.is_at_rest() {
+            return Err(error::failed_precondition(format!("pipeline {} has not ended", old.id)));
+        }
+
+        let plan = pipelinefile::parse_source(&source).map_err(bad_file)?;
+        let run = if request.all {
+            Run::retry_all(state, old.id, plan, source)
+        } else {
+            Run::retry(state, old.id, plan, source)
+        };
+        let run = run.map_err(bad_file)?;
+        if run.plan.jobs.is_empty() {
+            return Err(error::failed_precondition(format!(
+                "all jobs of pipeline {} have succeeded, or were allowed to fail; --all runs them again",
+                old.id
+            )));
+        }
+        Ok(run)
     }
 
     /// Cancels a pipeline that the next run of its schedule replaces, as `--replace` would. A rollback is left running.
