@@ -85,7 +85,8 @@ impl Cas {
         let Committed { is_new, state, position } = self.commit(call, CaChange::Add(add)).await?;
 
         let added = find_by_certificate(&state, new.der()).or_else(|| state.spare_ca(secrets_key));
-        let added = added.ok_or_else(|| error::failed_precondition("the unused CA was used or removed just now"))?;
+        let added = added
+            .ok_or_else(|| error::failed_precondition("a concurrent request has used or removed the unused CA"))?;
         added_response(added, is_new, position)
     }
 
@@ -101,8 +102,9 @@ impl Cas {
 
         let request = CaRequest { csr, key, more: More::default() };
         let Committed { state, position, .. } = self.commit(call, CaChange::Request(request)).await?;
-        let pending =
-            state.ca_request().ok_or_else(|| error::failed_precondition("the request was answered just now"))?;
+        let pending = state
+            .ca_request()
+            .ok_or_else(|| error::failed_precondition("a concurrent `ca add` has completed the signing request"))?;
         Ok(RequestCaResponse { csr_pem: pending.csr.clone(), position })
     }
 

@@ -58,8 +58,9 @@ impl Files {
         call: Call,
         mut requests: impl Stream<Item = Result<UploadRequest, Status>> + Send + Unpin + 'static,
     ) -> Result<Answers<UploadResponse>, Status> {
-        let first =
-            timeout(CLIENT_IDLE_TIMEOUT, requests.next()).await.map_err(|_| error::unavailable("no request came"))?;
+        let first = timeout(CLIENT_IDLE_TIMEOUT, requests.next())
+            .await
+            .map_err(|_| error::unavailable("timed out waiting for the upload to start"))?;
         let first = first.transpose()?.unwrap_or_default();
 
         let call = call.again();
@@ -225,7 +226,9 @@ impl Files {
         attempt: Option<&v1::AttemptRef>,
         is_allowed: impl Fn(&State, JobId) -> bool,
     ) -> Result<(State, JobId), Status> {
-        let Caller::Agent(worker) = call.caller else { return Err(error::not_allowed("only agents name an attempt")) };
+        let Caller::Agent(worker) = call.caller else {
+            return Err(error::not_allowed("only agents may select files by attempt"));
+        };
         let id = from_proto::attempt(attempt)?;
 
         let check = |state: State| match state.attempt(id.job, id.attempt) {

@@ -228,7 +228,7 @@ pub async fn job_or_archived(
     };
 
     let found = timeout_at(call.by, searching).await;
-    let found = found.map_err(|_| error::unavailable("the archive does not answer in time"))??;
+    let found = found.map_err(|_| error::unavailable("timed out reading the archive"))??;
     found.map(|job| Found::Archived(Box::new(job))).ok_or(unknown)
 }
 

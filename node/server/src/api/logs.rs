@@ -218,7 +218,7 @@ impl Logs {
         let mut page = GetLogsResponse::default();
         let mut bytes = 0;
         loop {
-            let timed_out = || Err(error::unavailable("the log cannot be read in time"));
+            let timed_out = || Err(error::unavailable("timed out reading the log"));
             let batch = match timeout_at(call.by, output.next()).await.unwrap_or_else(|_| timed_out()) {
                 Ok(Some(batch)) => batch,
                 Ok(None) => return Ok(page),

@@ -84,7 +84,7 @@ impl Call {
     /// The caller has no access to one of the bundles; no quorum.
     pub async fn check_uploads(self, handle: &Handle, digests: Vec<Digest>) -> Result<(), Status> {
         if let Some(digest) = self.private_bundles(handle, digests).await?.first() {
-            return Err(error::invalid("bundles", format!("a bundle that you have uploaded, unlike {}", hex(digest))));
+            return Err(error::invalid("bundles", format!("a bundle that you have uploaded, not {}", hex(digest))));
         }
         Ok(())
     }

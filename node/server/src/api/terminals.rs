@@ -131,7 +131,7 @@ impl Terminals {
         let (target, worker, gateway) = self.handle.inspect(|state| {
             let target = state.first_rank_for(call.caller, member).map_err(|reason| match reason {
                 NoAccess::Unknown => error::unavailable("this node does not know the attempt"),
-                NoAccess::Foreign => error::not_allowed("the attempt is no member of a gang on this worker"),
+                NoAccess::Foreign => error::not_allowed("the attempt is not a member of a gang on this worker"),
                 NoAccess::Ended => error::failed_precondition("the round is over"),
             })?;
             Ok::<_, Status>((target.id, target.worker, state.worker(target.worker).and_then(|worker| worker.gateway)))

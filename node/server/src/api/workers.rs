@@ -54,7 +54,7 @@ impl Workers {
         // Decline the attempts that the previous session never started, so they need not wait for their leases.
         let declines = never_started.into_iter().map(|decline| call.propose(&self.gateway.handle, decline));
         if let Some(error) = join_all(declines).await.into_iter().find_map(Result::err) {
-            tracing::info!(%worker, %error, "jobs that were on their way to a killed agent wait for the end of their leases");
+            tracing::info!(%worker, %error, "cannot requeue jobs that a killed agent never started; their leases must expire");
         }
         Ok(RegisterResponse { worker_id: worker.to_string(), position: Some(position) })
     }

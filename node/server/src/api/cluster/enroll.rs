@@ -24,7 +24,7 @@ impl Cluster {
     /// # Errors
     /// Bad input, a token that is not valid, no quorum.
     pub async fn enroll(&self, by: Instant, request: EnrollRequest) -> Result<EnrollResponse, Status> {
-        let busy = || error::unavailable("too many concurrent enrolments");
+        let busy = || error::unavailable("too many concurrent enrollments");
         let _permit = timeout_at(by, self.enrollments.acquire()).await.map_err(|_| busy())?.map_err(|_| busy())?;
 
         let has_requested_id = !request.worker_id.is_empty();
@@ -68,7 +68,7 @@ impl Cluster {
         let (outcome, position) = self.commit(call, command).await?;
         hodei_state::failpoint!("token::after-use");
         let Outcome::Enrolled { issued, cluster } = outcome else {
-            return Err(error::internal(format_args!("unexpected outcome of an enrolment: {outcome:?}")));
+            return Err(error::internal(format_args!("unexpected outcome of an enrollment: {outcome:?}")));
         };
 
         let issuer = self.authorities.current();

@@ -54,8 +54,7 @@ impl Files {
     async fn content_digest(&self, call: Call, info: BundleInfo) -> Result<hodei_bundle::Digest, Status> {
         let source = self.bundles.open(info, None);
         let reading = spawn_blocking(move || Reader::new(source)?.content_digest());
-        let timed_out =
-            |_| error::unavailable("the files were not compared with those of the first submission in time");
+        let timed_out = |_| error::unavailable("timed out comparing the files with those of the first submission");
         timeout_at(call.by, reading).await.map_err(timed_out)?.map_err(error::internal)?.map_err(bundle_error)
     }
 }

@@ -93,7 +93,7 @@ pub async fn archived_page(
     // Fetch one extra task, whose number becomes the next page token.
     let scan_limit = if states.is_empty() { limit } else { MAX_LIMIT as usize };
     let jobs = timeout_at(call.by, archive.task_page(array, from, scan_limit + 1)).await;
-    let jobs = jobs.map_err(|_| error::unavailable("the archive does not answer in time"))??;
+    let jobs = jobs.map_err(|_| error::unavailable("timed out reading the archive"))??;
 
     let mut page = ListTasksResponse::default();
     let mut bytes = 0;

@@ -119,7 +119,7 @@ impl Jobs {
         let (None, Some(archive)) = (&job, &self.archive) else { return Ok(job) };
 
         let lookup = timeout_at(by, archive.job(id)).await;
-        let archived = lookup.map_err(|_| error::unavailable("the archive does not answer in time"))??;
+        let archived = lookup.map_err(|_| error::unavailable("timed out reading the archive"))??;
         Ok(archived.map(|archived| archived.job))
     }
 }

@@ -301,7 +301,7 @@ async fn read_indexes<T: Send + 'static>(
     by: Instant,
     read: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
-    let busy = |_| error::unavailable("this node is busy with other lists of files");
+    let busy = |_| error::unavailable("this node is busy listing other files");
     let permit = timeout_at(by, INDEX_READERS.acquire()).await.map_err(busy)?;
     let reading = spawn_blocking(move || {
         let _permit = permit;
