@@ -89,7 +89,8 @@ pub fn split_entries(spec: &mut JobSpec) -> Vec<String> {
 
 /// Brings the entries of a submitted array.
 pub async fn send_entries(client: &Client, array: &str, entries: &[String]) -> Result<(), Failure> {
-    let (mut from, mut bytes) = (0, 0);
+    let mut from = 0;
+    let mut bytes = 0;
     for at in 0..=entries.len() {
         let len = entries.get(at).map_or(MAX_MESSAGE_BYTES, |entry| entry.len() + 4);
         if bytes + len > MAX_MESSAGE_BYTES && at > from {

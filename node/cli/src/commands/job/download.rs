@@ -43,10 +43,13 @@ impl Args {
         if done.bundles == 0 && done.unfinished == 0 && gone.is_ok() {
             return Err(Failure::other(self.files.none(&owner)));
         }
-        let (to, files, bytes) = (wanted.to.display().to_string(), done.files, done.bytes);
+        let to = wanted.to.display().to_string();
+        let files = done.files;
+        let bytes = done.bytes;
         let text = format!("downloaded {} to {to}", amount(files, bytes));
         if let Some(link) = done.dangling.first() {
-            let (count, link) = (done.dangling.len(), output::printable(&link.to_string_lossy()));
+            let count = done.dangling.len();
+            let link = output::printable(&link.to_string_lossy());
             output::note(format_args!("warning: links whose targets were not kept: {count}, such as {link}"));
         }
         let gone = match gone {

@@ -19,7 +19,9 @@ pub async fn tell(client: &Client, job: &Job) {
         let why = task.reason.as_ref().map(|reason| format!(": {}", show::reason_text(reason))).unwrap_or_default();
         output::note(format_args!("hodei: {noun} {}{entry} failed{why}", task.number));
     }
-    let (failed, all, id) = (array.failed, array.tasks, &job.id);
+    let failed = array.failed;
+    let all = array.tasks;
+    let id = &job.id;
     output::note(format_args!(
         "hodei: {failed} of {all} {noun}s failed; `hodei-node job tasks {id} --failed` lists them"
     ));

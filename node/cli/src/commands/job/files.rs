@@ -65,12 +65,14 @@ impl Args {
     /// Prints the files as they come: an array may have millions.
     pub async fn run(self, global: &Global) -> CommandResult {
         let (owner, patterns) = self.files.resolve()?;
-        let (client, format) = (global.client()?, global.output);
+        let client = global.client()?;
+        let format = global.output;
         let request = |patterns: &[Pattern]| ListFilesRequest {
             files: Some(owner.selector(self.files.inputs)),
             patterns: patterns.iter().map(Pattern::to_string).collect(),
         };
-        let (mut is_empty, mut has_reader) = (true, true);
+        let mut is_empty = true;
+        let mut has_reader = true;
         let mut take = |files: &[File]| {
             let text: String = files.iter().map(|file| entry(file, format, std::mem::take(&mut is_empty))).collect();
             has_reader = text_to_reader(&text)?;

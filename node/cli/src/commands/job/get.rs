@@ -62,7 +62,8 @@ pub fn is_unstarted_task(job: &Job) -> bool {
 /// The job that `text` names. Unlike [`get`], this waits through an outage, for commands that wait for the job anyway.
 /// It also waits until a task has a job.
 pub async fn get_with_retries(client: &Client, text: &str) -> Result<Job, Failure> {
-    let (mut text, mut told) = (text.to_owned(), false);
+    let mut text = text.to_owned();
+    let mut told = false;
     loop {
         match get(client, &text, false).await {
             Ok(task) if is_unstarted_task(&task) && !is_over(&task) => {

@@ -58,7 +58,10 @@ pub fn state(text: &str) -> Result<JobState, String> {
 
 impl Args {
     pub async fn run(mut self, global: &Global) -> CommandResult {
-        let (limit, is_wide, stale, client) = (self.limit as usize, self.wide, self.stale, global.client()?);
+        let limit = self.limit as usize;
+        let is_wide = self.wide;
+        let stale = self.stale;
+        let client = global.client()?;
         if self.mine {
             self.user = Some(Person::read(&Target::resolve(global)?.identity)?.subject()?.caller.to_string());
         }

@@ -58,8 +58,8 @@ impl MergedLogs {
     /// # Errors
     /// A definite refusal; no server answers (only without `follow`); or the output cannot be written.
     pub async fn run(self, client: &Client) -> Result<bool, Failure> {
-        let (mut message, follow) =
-            (MergeLogsRequest { without_job_ends: true, ..self.wanted.clone() }, self.wanted.follow);
+        let mut message = MergeLogsRequest { without_job_ends: true, ..self.wanted.clone() };
+        let follow = self.wanted.follow;
         let mut completeness = Completeness::default();
         let mut printed: BTreeMap<String, JobPrinter> = BTreeMap::new();
         let mut stream = Resuming::new(client, follow, output::note_reconnect);
@@ -94,7 +94,8 @@ impl MergedLogs {
         match event.and_then(|event| event.kind) {
             Some(Kind::Batch(batch)) => {
                 let prefix = if self.is_bare { String::new() } else { format!("{name} | ") };
-                let (timestamps, is_json) = (self.timestamps, self.is_json);
+                let timestamps = self.timestamps;
+                let is_json = self.is_json;
                 let new = |id: &String| JobPrinter {
                     job_id: id.clone(),
                     name,
@@ -136,7 +137,8 @@ impl JobPrinter {
         if attempt < self.attempt {
             return Ok(());
         }
-        let (mut texts, next) = ([Vec::new(), Vec::new()], self.next);
+        let mut texts = [Vec::new(), Vec::new()];
+        let next = self.next;
         for (at, entry) in log_entries::timed(batch).filter(|(_, entry)| entry.sequence >= next) {
             if entry.kind == GAP {
                 tell_gap(&format!("{}: ", self.name), entry.lost());
@@ -172,8 +174,11 @@ impl JobPrinter {
         let line = line.strip_suffix(b"\n").unwrap_or(line);
         let text = &mut texts[if self.is_json { 0 } else { stream }];
         if self.is_json {
-            let (stream, line) = (["stdout", "stderr"][stream], String::from_utf8_lossy(line));
-            let (job_id, name, attempt) = (&self.job_id, &self.name, self.attempt);
+            let stream = ["stdout", "stderr"][stream];
+            let line = String::from_utf8_lossy(line);
+            let job_id = &self.job_id;
+            let name = &self.name;
+            let attempt = self.attempt;
             let object = json!({ "job_id": job_id, "name": name, "attempt": attempt, "timestamp": time(*at), "stream": stream, "line": line });
             text.extend_from_slice(object.to_string().as_bytes());
         } else {

@@ -275,8 +275,10 @@ impl Options {
     /// Makes a submission from the file and the flags, which override the file. Checks it here already, so that bad
     /// input is reported even if no server can be reached, and before anything is uploaded. [`attach`] adds the uploads.
     pub fn submission(self, file: JobFile, command: Vec<String>) -> Result<QueueJobRequest, Failure> {
-        let (run_if, uploads) = (self.run_if.clone(), self.uploads.placeholders());
-        let (is_here, stdin) = (self.here, self.stdin);
+        let run_if = self.run_if.clone();
+        let uploads = self.uploads.placeholders();
+        let is_here = self.here;
+        let stdin = self.stdin;
         let has_entries = self.entries.as_ref().is_some_and(|path| path.as_os_str() == "-");
         let has_input = is_here && stdin != Stdin::Taken && !has_entries && here::is_redirected();
         let mut file = self.apply(file)?;

@@ -49,7 +49,8 @@ impl Args {
         let client = &global.client()?;
         let jobs = self.jobs.named(client).await?;
         // From here on, use the full ids. Once a job runs again, its name and `last` mean the new job.
-        let (dependents, batch_jobs) = (&Mutex::new(BTreeMap::new()), &Mutex::new(BTreeSet::new()));
+        let dependents = &Mutex::new(BTreeMap::new());
+        let batch_jobs = &Mutex::new(BTreeSet::new());
         let find = |job: String| async move {
             let job = get(client, &job, false).await?;
             if job.has_dependencies {
@@ -62,7 +63,8 @@ impl Args {
         };
         let ids = jobs.resolve(find).await?;
         // A retry depends on the newest retries of its dependencies, so these must exist first. The lock is fair.
-        let (dependents, order) = (&*dependents.lock().await, &RwLock::new(()));
+        let dependents = &*dependents.lock().await;
+        let order = &RwLock::new(());
         let ids = ids.sorted_by_key(|id| dependents.get(id).map(|submitted| (*submitted, id.clone())));
         let memory_mb = self.memory.map(|size| size.0);
         let one = |of: String| async move {

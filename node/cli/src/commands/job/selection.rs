@@ -121,7 +121,8 @@ impl JobSelection {
         Fut: Future<Output = Result<String, Failure>>,
     {
         let mut found = stream::iter(self.texts).map(find).buffered(MAX_CONCURRENT_REQUESTS);
-        let (mut texts, mut known) = (Vec::new(), BTreeSet::new());
+        let mut texts = Vec::new();
+        let mut known = BTreeSet::new();
         while let Some(id) = found.next().await {
             let id = id?;
             if known.insert(id.clone()) {

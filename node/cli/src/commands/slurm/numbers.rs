@@ -37,7 +37,8 @@ pub async fn unused_id(client: &Client) -> Result<(String, u32), Failure> {
         let number = rand::random_range(NUMBERS);
         match get(client, &number.to_string(), false).await {
             Err(failure) if failure.code == UNKNOWN_JOB => {
-                let (id, digits) = (Uuid::now_v7().to_string(), number.to_string());
+                let id = Uuid::now_v7().to_string();
+                let digits = number.to_string();
                 return Ok((format!("{}{digits}", &id[..id.len() - digits.len()]), number));
             }
             Err(failure) if failure.exit != code::FAILURE => return Err(failure),

@@ -197,7 +197,8 @@ impl Download {
         let (matched, &BundleList { unfinished, unsuccessful, incomplete, .. }) =
             (vec![false; self.patterns.len()], list);
         let mut done = Downloaded { matched, unfinished, unsuccessful, incomplete, ..Downloaded::default() };
-        let (bar, mut passed) = (Bar::new("downloading", list.unpacked), 0);
+        let bar = Bar::new("downloading", list.unpacked);
+        let mut passed = 0;
         for page in list.pages() {
             let gone = reader.each::<Error>(&page, &mut |placed, source| {
                 self.unpack(placed, source, &mut done, &mut |bytes| bar.set(passed + bytes))?;
@@ -273,7 +274,9 @@ mod tests {
 
     #[test]
     fn a_file_must_match_the_input_and_a_pattern_with_or_without_its_folder() {
-        let (from, mut selection, mut bundle) = (tempfile::tempdir().unwrap(), Selection::default(), Vec::new());
+        let from = tempfile::tempdir().unwrap();
+        let mut selection = Selection::default();
+        let mut bundle = Vec::new();
         let names = ["a.deb", "a.txt", "b.deb"];
         names.iter().for_each(|name| fs::write(from.path().join(name), name).unwrap());
         selection.add_contents(from.path()).unwrap();

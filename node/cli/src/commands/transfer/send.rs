@@ -65,7 +65,8 @@ impl Uploads {
         if self.send.is_empty() && self.input_file.is_empty() {
             return Ok(Vec::new());
         }
-        let (uploads, fetched) = (self.clone(), fetched.map(Path::to_owned));
+        let uploads = self.clone();
+        let fetched = fetched.map(Path::to_owned);
         blocking(move || {
             let fetched = uploads.excluded(fetched.as_deref());
             if let Some(fetched) = fetched {
@@ -94,7 +95,9 @@ impl Uploads {
     ) -> Result<Vec<String>, Failure> {
         let mut digests = Vec::new();
         for (number, selection) in self.select(fetched, format).await?.into_iter().enumerate() {
-            let (uploads, fetched, mut first) = (self.clone(), fetched.map(Path::to_owned), Some(selection));
+            let uploads = self.clone();
+            let fetched = fetched.map(Path::to_owned);
+            let mut first = Some(selection);
             let pack = move || match first.take() {
                 Some(selection) => pack_to_file(&selection),
                 None => pack_to_file(&uploads.walk(uploads.excluded(fetched.as_deref()))?[number]),
@@ -118,7 +121,8 @@ impl Uploads {
             Error::Changed(_) => changed(&error),
             _ => Failure::bad_input(format!("{flag}: {}", describe(&error))).of(flag),
         };
-        let (mut contents, mut named) = (Selection::default(), Selection::default());
+        let mut contents = Selection::default();
+        let mut named = Selection::default();
         excluded.into_iter().for_each(|path| contents.exclude(path));
         for folder in &self.send {
             if folder.is_file() {
@@ -206,7 +210,8 @@ fn pack_to_file(selection: &Selection) -> Result<(Bundle, File), Failure> {
         ))
     };
     let file = file.map_err(unwritable)?;
-    let (bar, mut out) = (Bar::new("packing", selection.bytes()), BufWriter::new(&file));
+    let bar = Bar::new("packing", selection.bytes());
+    let mut out = BufWriter::new(&file);
     let summary = pack(selection, &mut out, &mut |done| bar.set(done)).map_err(|error| match error {
         Error::Stream(error) => unwritable(error),
         Error::Changed(_) => changed(&error),
@@ -214,7 +219,8 @@ fn pack_to_file(selection: &Selection) -> Result<(Bundle, File), Failure> {
     })?;
     out.flush().map_err(unwritable)?;
     drop(out);
-    let (digest, files) = (summary.digest.to_string(), u32::try_from(summary.files).unwrap_or(u32::MAX));
+    let digest = summary.digest.to_string();
+    let files = u32::try_from(summary.files).unwrap_or(u32::MAX);
     Ok((Bundle { digest, size: summary.size, unpacked: summary.unpacked, files }, file))
 }
 

@@ -162,7 +162,8 @@ impl<'a> Link<'a> {
                 bytes = terminal::shown(), if self.waiting.is_empty() => self.waiting.push_back(Kind::Shown(bytes)),
             }
         };
-        let (client, job) = (self.client, self.job);
+        let client = self.client;
+        let job = self.job;
         let again = async move {
             client.reconnect(RECONNECT_DELAY).await;
             connect(client, job).await

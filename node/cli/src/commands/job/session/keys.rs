@@ -32,7 +32,8 @@ pub fn typed(mut escapes: Option<Escapes>) -> mpsc::Receiver<StdinEvent> {
     let (sender, receiver) = mpsc::channel(INPUT_QUEUE_LEN);
     // Nothing can interrupt a read from a terminal, so this thread ends with the process.
     thread::spawn(move || {
-        let (mut buffer, was_terminal) = ([0; 32 << 10], io::stdin().is_terminal());
+        let mut buffer = [0; 32 << 10];
+        let was_terminal = io::stdin().is_terminal();
         let last = loop {
             let data = match stdio::read(io::stdin(), &mut buffer) {
                 Ok(len @ 1..) => &buffer[..len],

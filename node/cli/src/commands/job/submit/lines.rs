@@ -55,7 +55,8 @@ pub fn read(path: &Path) -> Result<mpsc::Receiver<InputItem>, Failure> {
 }
 
 fn pass_on(mut input: impl BufRead, parts: &mpsc::Sender<InputItem>) {
-    let (mut before, mut is_first) = (Vec::new(), true);
+    let mut before = Vec::new();
+    let mut is_first = true;
     for number in 1.. {
         let Some(line) = next(&mut input) else { return };
         if let Ok(bytes) = &line
@@ -117,7 +118,8 @@ fn whole(start: &[u8], rest: impl Read) -> Result<Vec<Line>, Failure> {
 /// The jobs of an array, or of a text in which one object follows the other.
 fn jobs(text: &str) -> Result<Vec<Line>, Failure> {
     let wrong = |line: usize, what: &str| Failure::bad_input(format!("line {line}: {what}; no job was submitted"));
-    let (mut jobs, mut line) = (Vec::new(), 1);
+    let mut jobs = Vec::new();
+    let mut line = 1;
     let mut rest = text.trim_end();
     let skipped = |from: &str, to: &str| from[..from.len() - to.len()].matches('\n').count();
     let in_array = rest.trim_start().strip_prefix('[');
@@ -159,7 +161,8 @@ mod tests {
     async fn parts(content: &[u8]) -> Vec<InputItem> {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), content).unwrap();
-        let (mut parts, mut found) = (read(file.path()).unwrap(), Vec::new());
+        let mut parts = read(file.path()).unwrap();
+        let mut found = Vec::new();
         while let Some(part) = parts.recv().await {
             found.push(part);
         }

@@ -14,7 +14,8 @@ use crate::{
 pub fn parse(text: &str) -> Result<(RunIf, Vec<String>), &'static str> {
     const EXPECTED: &str =
         "expected afterok, afterany or afternotok with job ids, such as afterok:ID:ID, and only one of them";
-    let (mut condition, mut jobs) = (None, Vec::new());
+    let mut condition = None;
+    let mut jobs = Vec::new();
     for item in text.split(',') {
         let is_bare = item.starts_with(|first: char| first.is_ascii_digit());
         let (kind, ids) = match item.split_once(':').filter(|_| !is_bare) {

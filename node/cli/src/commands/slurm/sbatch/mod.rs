@@ -197,7 +197,8 @@ async fn wait(client: &Client, id: String, is_array: bool) -> CommandResult {
         output::note(format_args!("hodei: {reason}"));
     }
     let mut highest = ended.iter().map(exit_code).max().unwrap_or(code::FAILURE);
-    let (array, states) = (Some(JobSelector { text: id }), vec![JobState::Failed.into()]);
+    let array = Some(JobSelector { text: id });
+    let states = vec![JobState::Failed.into()];
     let mut request = ListTasksRequest { array, states, limit: 1_000, ..Default::default() };
     while highest != 0 && is_array {
         let page = client.read(&request).await?;

@@ -62,7 +62,9 @@ impl Script {
 /// Splits a directive as Slurm does: quotes join words, a backslash protects the next character but no space, and `#` begins a
 /// comment even inside a word. `None` if a quote is not closed.
 pub fn words(directive: &str) -> Option<Vec<String>> {
-    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
+    let mut words = Vec::new();
+    let mut word = None::<String>;
+    let mut quote = None;
     let mut characters = directive.chars().peekable();
     while let Some(character) = characters.next() {
         match character {
@@ -91,7 +93,8 @@ pub fn unread_directives(command: &[String]) -> Option<String> {
         [shell, rest @ ..] if is_shell(shell) => rest.iter().find(|word| !word.starts_with('-')),
         _ => command.first(),
     };
-    let (path, mut head) = (path.filter(|path| Path::new(path).is_file())?, Vec::new());
+    let path = path.filter(|path| Path::new(path).is_file())?;
+    let mut head = Vec::new();
     File::open(path).ok()?.take(HEAD).read_to_end(&mut head).ok()?;
     let has_directives = head.split(|byte| *byte == b'\n').any(|line| line.starts_with(DIRECTIVE.as_bytes()));
     has_directives
