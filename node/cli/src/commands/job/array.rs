@@ -16,16 +16,16 @@ use crate::{
     output,
 };
 
-/// The most bytes of entries in one message.
+/// The size limit of the entries in one message.
 const MAX_MESSAGE_BYTES: usize = 1 << 20;
-/// The most bytes of a file with entries.
+/// The size limit of a file of entries.
 const MAX_FILE_BYTES: u64 = 64 << 20;
 
-/// Reads the entries of an array: the lines of a file, or of stdin for `-`. Blank lines make no task. If
-/// that leaves gaps, the ids are the numbers of the other lines.
+/// Reads the entries of an array: the lines of a file, or of stdin for `-`. Blank lines create no task. If they leave
+/// gaps, this also returns the task ids, which are the line numbers of the entries.
 ///
 /// # Errors
-/// The file cannot be read, is too large or is no text.
+/// The file cannot be read, is too large or is not text.
 pub fn read_entries(path: &Path) -> Result<(Vec<String>, Option<Ids>), Failure> {
     let name = path.display();
     let wrong = |problem: String| Failure::bad_input(format!("array.entries: {problem}")).of("array.entries");
@@ -41,6 +41,7 @@ pub fn read_entries(path: &Path) -> Result<(Vec<String>, Option<Ids>), Failure> 
     Ok((entries, ids))
 }
 
+/// A parsed file of entries.
 struct Lines {
     entries: Vec<String>,
     ids: Option<Ids>,
@@ -66,19 +67,22 @@ impl Lines {
 
         let (numbers, entries): (Vec<u32>, Vec<_>) = lines.map(|(number, line)| (number, line.to_owned())).unzip();
         let last = *numbers.last().ok_or("expected a file with a line for each task")?;
-        let ids = (last as usize != entries.len()).then(|| Ids::of(&numbers)).transpose();
-        let ids =
-            ids.map_err(|_| "expected at most 100 groups of lines between blank lines; remove the blank lines")?;
+        let has_gaps = last as usize != entries.len();
+        let ids = has_gaps
+            .then(|| Ids::of(&numbers))
+            .transpose()
+            .map_err(|_| "expected at most 100 groups of lines between blank lines; remove the blank lines")?;
         Ok(Self { blank: text.lines().count() - entries.len(), entries, ids })
     }
 }
 
-/// Takes the entries out of a spec if there are too many for one message. They follow with [`send_entries`].
+/// Takes the entries out of a spec if they do not fit in one message. The caller sends them with [`send_entries`].
 pub fn split_entries(spec: &mut JobSpec) -> Vec<String> {
     let Some(array) = &mut spec.array else { return Vec::new() };
     if array.entries.iter().map(|entry| entry.len() + 4).sum::<usize>() <= MAX_MESSAGE_BYTES {
         return Vec::new();
     }
+
     let entries = std::mem::take(&mut array.entries);
     let sha256 =
         entries.iter().fold(Sha256::new(), |sum, entry| sum.chain_update(entry).chain_update(b"\n")).finalize();
@@ -87,24 +91,27 @@ pub fn split_entries(spec: &mut JobSpec) -> Vec<String> {
     entries
 }
 
-/// Brings the entries of a submitted array.
+/// Sends the entries of a submitted array, in as many messages as necessary.
 pub async fn send_entries(client: &Client, array: &str, entries: &[String]) -> Result<(), Failure> {
     let mut from = 0;
     let mut bytes = 0;
+
+    // The position after the last entry counts as a full message, which flushes the last batch.
     for at in 0..=entries.len() {
         let len = entries.get(at).map_or(MAX_MESSAGE_BYTES, |entry| entry.len() + 4);
         if bytes + len > MAX_MESSAGE_BYTES && at > from {
             let first = u32::try_from(from).unwrap_or(u32::MAX);
             let message = AddEntriesRequest { array: selector(array), first, entries: entries[from..at].to_vec() };
             client.write(&message).await?;
-            (from, bytes) = (at, 0);
+            from = at;
+            bytes = 0;
         }
         bytes += len;
     }
     Ok(())
 }
 
-/// How far the tasks of an array are.
+/// Counts the tasks of an array by state.
 #[must_use]
 pub fn counts(array: &ArrayStatus) -> Counts {
     Counts {
@@ -115,26 +122,27 @@ pub fn counts(array: &ArrayStatus) -> Counts {
     }
 }
 
-/// How far the tasks of some arrays are, in words. `None`: the cluster does not answer, or none of the jobs has tasks.
+/// Describes the combined progress of arrays. Returns `None` if the cluster does not answer, or no job has tasks.
 pub async fn progress(client: &Client, jobs: &[String]) -> Option<String> {
-    let mut all = Counts::default();
+    let mut total = Counts::default();
     for job in jobs {
         if let Some(array) = get(client, job, true).await.ok()?.array {
-            let Counts { all: tasks, ended, running, failed } = counts(&array);
-            all.all += tasks;
-            all.ended += ended;
-            all.running += running;
-            all.failed += failed;
+            let Counts { all, ended, running, failed } = counts(&array);
+            total.all += all;
+            total.ended += ended;
+            total.running += running;
+            total.failed += failed;
         }
     }
-    (all.all > 0).then(|| format!("tasks: {all}"))
+
+    (total.all > 0).then(|| format!("tasks: {total}"))
 }
 
-/// Prints the output of all tasks, and how far they are, until the array has ended.
-/// `is_bare`: without the names of the tasks, and without their progress.
+/// Prints the output and the progress of all tasks until the array has ended. With `is_bare`, prints only the output,
+/// without task names.
 ///
 /// # Errors
-/// A definite refusal, or the output cannot be written.
+/// The cluster rejects a request, or the output cannot be written.
 pub async fn attend(client: &Client, id: &str, is_bare: bool) -> Result<hodei_proto::v1::Job, Failure> {
     let ids = [id.to_owned()];
     let merged = MergedLogs { is_bare, ..MergedLogs::following([id.to_owned()]) };
@@ -144,6 +152,7 @@ pub async fn attend(client: &Client, id: &str, is_bare: bool) -> Result<hodei_pr
     };
     output::clear_status();
     ended?;
+
     let job = get(client, id, false).await?;
     let mut jobs = wait_until_ended(client, vec![job]).await?;
     jobs.pop().ok_or_else(|| Failure::other("the node's response contains no job"))

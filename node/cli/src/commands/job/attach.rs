@@ -31,6 +31,7 @@ impl Args {
         let client = global.client()?;
         let job = get(&client, &self.job, false).await?;
         let id = job.id;
+
         let Some(Attended { input, tty: true, .. }) = job.spec.and_then(|spec| spec.attended) else {
             let why = format!("job: expected one with a terminal; `hodei-node job logs -f {id}` follows its output");
             return Err(Failure::bad_input(why).of("job"));
@@ -38,17 +39,20 @@ impl Args {
         if std::env::var("HODEI_JOB_ID").is_ok_and(|own| own == id) {
             return Err(Failure::bad_input("job: cannot attach to the job in which this command runs").of("job"));
         }
+
         let mut session = Session::begin(Role::Guest, InputMode { input, tty: true }, Some(Signals::listen()?))?;
-        // What the terminal showed last, such as a prompt.
+
+        // Replay the last screen of output, which may hold a prompt.
         let tail = terminal::size().rows.max(1).into();
         let mut follower =
             Follower::new(&client, OutputSelection { job: id.clone(), tail, ..OutputSelection::default() });
         terminal::mute(true);
         tokio::select! {
-            // Whatever keeps this from being shown is said while following.
+            // Ignore errors here: following the job below reports them.
             _ = follower.run() => {}
             code = session.left() => return Ok(code),
         }
+
         terminal::mute(!input);
         follower.follow();
         run_session(&client, &id, attend_output(&client, &mut follower, &id), session).await.map(|end| end.exit)

@@ -46,14 +46,17 @@ impl Output for CancelledJob {
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = &global.client()?;
+
+        // A name may refer to another user's job, so it may need a confirmation.
         for text in self.jobs.jobs.iter().filter(|text| *text != "-" && confirm::can_ask()) {
-            // The cancellation reports an unknown job.
+            // Ignore a failed lookup: the cancel request below reports an unknown job.
             if let Ok(job) = get(client, text, false).await
                 && job.name == *text
             {
                 confirm::cancel(global, &format!("job {text}"), job.submitted_by.as_ref()).await?;
             }
         }
+
         let jobs = self.jobs.named(client).await?;
         let reason = &self.reason;
         let one = |job: String| async move { Ok(CancelledJob::from(&cancel(client, &job, reason).await?)) };

@@ -4,11 +4,11 @@ use hodei_proto::v1::{AttemptLogEnd, LogNotice};
 
 use crate::output;
 
-/// Whether output exists that could not be read. Output that is lost for good is only reported.
+/// Tracks whether any output exists that could not be read. Permanently lost output is reported, but does not count.
 #[derive(Default)]
 pub struct Completeness {
     is_lacking: bool,
-    /// The log that was last reported as unreachable. A reader that follows asks for it again and again.
+    /// The log that was last reported as unreachable. With `--follow` it is requested repeatedly, but reported once.
     unreachable: String,
 }
 
@@ -18,7 +18,8 @@ impl Completeness {
         self.is_lacking
     }
 
-    /// Reports the end of the log of `whose`, such as `attempt 2`. Returns whether a part is on nodes that do not answer.
+    /// Reports any output that is missing at the end of a log. `whose` names the log, such as `attempt 2`. Returns
+    /// whether a part of the log is on nodes that do not answer.
     pub fn attempt_end(&mut self, whose: &str, end: &AttemptLogEnd) -> bool {
         let nodes = end.missing_holders.join(", ");
         let is_away = !nodes.is_empty() && !end.gone;
@@ -26,6 +27,7 @@ impl Completeness {
         if end.complete {
             return is_away;
         }
+
         if nodes.is_empty() {
             output::note(format_args!("hodei: the output of {whose} may be incomplete"));
         } else if end.gone {
@@ -37,13 +39,14 @@ impl Completeness {
             output::note(format_args!(
                 "hodei: {whose} has lost {what} of its output with nodes that have left the cluster: {nodes}"
             ));
-        } else if std::mem::replace(&mut self.unreachable, whose.to_owned()) != whose {
+        } else if self.unreachable != whose {
+            whose.clone_into(&mut self.unreachable);
             output::note(format_args!("hodei: output of {whose} is on nodes that do not answer: {nodes}"));
         }
         is_away
     }
 
-    /// Reports that the log of a running attempt cannot be read to its end. `front` names the job if there are several.
+    /// Reports that a running attempt's log cannot be read to its end. `front` names the job if there are several.
     pub fn notice(&mut self, front: &str, notice: &LogNotice) {
         self.is_lacking = true;
         output::note(format_args!("hodei: {front}{}", notice.text));

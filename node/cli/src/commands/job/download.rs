@@ -36,37 +36,46 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let (owner, patterns) = self.files.resolve()?;
         check_writable("--to", &self.to)?;
+
         let wanted = Download { to: self.to, inputs: self.files.inputs, patterns };
         let client = global.client()?;
         let done = wanted.run(&client, &owner).await?;
-        let gone = done.check_gone(&owner);
-        if done.bundles == 0 && done.unfinished == 0 && gone.is_ok() {
+        let availability = done.check_gone(&owner);
+        if done.bundles == 0 && done.unfinished == 0 && availability.is_ok() {
             return Err(Failure::other(self.files.none(&owner)));
         }
-        let to = wanted.to.display().to_string();
-        let files = done.files;
-        let bytes = done.bytes;
-        let text = format!("downloaded {} to {to}", amount(files, bytes));
+
         if let Some(link) = done.dangling.first() {
             let count = done.dangling.len();
             let link = output::printable(&link.to_string_lossy());
             output::note(format_args!("warning: links whose targets were not kept: {count}, such as {link}"));
         }
-        let gone = match gone {
+
+        let availability = match availability {
             Ok(()) if done.unsuccessful > 0 => check_failed(&client, &owner, &done, wanted.patterns.is_empty()).await,
-            gone => gone,
+            result => result,
         };
-        let unmatched = wanted.patterns.iter().zip(done.matched).filter(|(_, matched)| !matched);
-        let complete =
-            gone.and(owner.check_complete(done.unfinished, &unmatched.map(|(pattern, _)| pattern).collect::<Vec<_>>()));
+        let unmatched: Vec<_> = wanted
+            .patterns
+            .iter()
+            .zip(done.matched)
+            .filter(|(_, matched)| !matched)
+            .map(|(pattern, _)| pattern)
+            .collect();
+        let complete = availability.and(owner.check_complete(done.unfinished, &unmatched));
+
+        // Report the downloaded files even if others are missing.
+        let Downloaded { files, bytes, .. } = done;
         if complete.is_ok() || files > 0 {
+            let to = wanted.to.display().to_string();
+            let text = format!("downloaded {} to {to}", amount(files, bytes));
             output::print_value(global.output, &text, json::Downloaded { to, files, bytes }, "")?;
         }
         complete.map(|()| 0)
     }
 }
 
-/// The files of failed or killed work are worth a warning. A gap in what is wanted is an error.
+/// Checks a download from jobs that did not succeed. Fails if requested files are missing, and otherwise only warns.
 async fn check_failed(client: &Client, owner: &Owner, done: &Downloaded, wants_all: bool) -> Result<(), Failure> {
     let incomplete = |why| Err(Failure::other(format!("the files of {owner} are incomplete: {why}")));
     if done.incomplete > 0 {
@@ -75,6 +84,7 @@ async fn check_failed(client: &Client, owner: &Owner, done: &Downloaded, wants_a
     if wants_all && let Some(pattern) = first_missing(client, owner).await? {
         return incomplete(format!("nothing matches the required output {pattern:?}"));
     }
+
     let reason = match owner {
         Owner::Job(job) => {
             get(client, job, false).await.ok().filter(|job| job.array.is_none()).and_then(|job| job.reason)
@@ -85,7 +95,7 @@ async fn check_failed(client: &Client, owner: &Owner, done: &Downloaded, wants_a
     let warning = match reason {
         Some(reason) if was_cut_off(&reason) => format!("was killed after its grace period, {risk}"),
         Some(reason) if reason.kind == "timeout" => format!("timed out, {risk}"),
-        // It has handled the signal, and exited by itself.
+        // The job handled the signal and exited cleanly.
         Some(reason) if reason.kind == "cancelled" && reason.signal.is_none() => return Ok(()),
         Some(reason) if reason.kind == "cancelled" => format!("was stopped by a signal, {risk}"),
         _ => "did not succeed; a retry has an id and files of its own".to_owned(),

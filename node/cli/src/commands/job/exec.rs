@@ -23,8 +23,9 @@ use crate::{
     output,
 };
 
-/// How many pieces of input may wait for the connection.
+/// How many chunks of input may be queued for sending.
 const INPUT_QUEUE_LEN: usize = 64;
+/// The time limit of a command in [`run_quietly`].
 const QUIET_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Run a command inside a running job.
@@ -54,6 +55,7 @@ impl Args {
         if self.tty {
             terminal::check()?;
         }
+
         let open = OpenTerminal {
             job: selector(&task_of(&self.job, self.task)),
             command: self.command,
@@ -65,9 +67,11 @@ impl Args {
         };
         let client = global.client()?.for_sessions();
         let (to_job, outputs) = input::open(&client, open).await?;
+
         let part = InputMode { input: self.interactive, tty: self.tty };
         let mut session = Session::begin(Role::Command, part, part.tty.then(Signals::listen).transpose()?)?;
         session.take_keys()?;
+
         let showing = show(outputs);
         tokio::pin!(showing);
         let mut waiting = VecDeque::new();
@@ -77,7 +81,9 @@ impl Args {
                     Ok(end) => (Step::Leave(u8::try_from(end.exit_code).unwrap_or(NOT_RUN)), end.message),
                     Err(why) => (session.on(Event::Lost), why),
                 },
-                Ok(place) = to_job.reserve(), if !waiting.is_empty() => place.send(TerminalInput { kind: waiting.pop_front() }),
+                Ok(place) = to_job.reserve(), if !waiting.is_empty() => {
+                    place.send(TerminalInput { kind: waiting.pop_front() });
+                }
                 next = session.next(waiting.len() < INPUT_QUEUE_LEN) => match next {
                     SessionAction::Send(message) => waiting.push_back(message),
                     SessionAction::Take(event, step) => {
@@ -89,6 +95,8 @@ impl Args {
                 },
             }
         };
+
+        // Restore the terminal before printing.
         drop(session);
         if !message.is_empty() {
             output::note(format_args!("hodei: {message}"));
@@ -97,15 +105,16 @@ impl Args {
     }
 }
 
-/// Runs a short command inside a job. If it fails, its stderr is the message.
+/// Runs a short command inside a job without printing its output. If it fails, its stderr becomes the error message.
 pub async fn run_quietly(client: &Client, job: &str, command: Vec<String>) -> Result<(), Failure> {
     let (_input, mut outputs) =
         input::open(client, OpenTerminal { job: selector(job), command, ..OpenTerminal::default() }).await?;
+
     let mut said = String::new();
     let ended = async {
         loop {
-            match outputs.message().await.map_err(|status| status.message().to_owned())?.and_then(|output| output.kind)
-            {
+            let output = outputs.message().await.map_err(|status| status.message().to_owned())?;
+            match output.and_then(|output| output.kind) {
                 Some(Kind::End(end)) => return Ok(end),
                 Some(Kind::Stderr(bytes)) if said.is_empty() => said = String::from_utf8_lossy(&bytes).into_owned(),
                 Some(_) => {}
@@ -113,6 +122,7 @@ pub async fn run_quietly(client: &Client, job: &str, command: Vec<String>) -> Re
             }
         }
     };
+
     let end = timeout(QUIET_TIMEOUT, ended)
         .await
         .map_err(|_| Failure::other("the job does not answer"))?
@@ -124,7 +134,7 @@ pub async fn run_quietly(client: &Client, job: &str, command: Vec<String>) -> Re
     }
 }
 
-/// Prints the command's output. Returns its end, or why the connection is lost.
+/// Prints the command's output until it ends. The inner error says why the connection was lost.
 async fn show(mut outputs: Streaming<TerminalOutput>) -> Result<Result<TerminalEnd, String>, Failure> {
     loop {
         let (stderr, bytes) = match outputs.message().await.map(|output| output.map(|output| output.kind)) {
@@ -137,6 +147,7 @@ async fn show(mut outputs: Streaming<TerminalOutput>) -> Result<Result<TerminalE
             }
             Ok(None) | Err(_) => return Ok(Err("the connection is lost".to_owned())),
         };
+
         let shown = terminal::show(stderr, bytes).await;
         shown.map_err(|error| Failure::other(format!("cannot write the output: {error}")))?;
     }

@@ -46,6 +46,7 @@ impl Args {
                 () = output::reader_gone() => Ok(0),
             };
         }
+
         let answer = client.read(&request).await?;
         output::print(global.output, &SchedulingDecision(answer))?;
         Ok(0)
@@ -63,6 +64,7 @@ impl Output for SchedulingDecision {
                 lines.push(output::field(11, name, &value));
             }
         };
+
         add("id", answer.job_id.clone());
         add("standing", answer.standing.replace('_', " "));
         add("because", because(answer));
@@ -79,6 +81,7 @@ impl Output for SchedulingDecision {
         }
         add("progress", answer.progress.clone());
         add("ended", output::time_text(answer.ended_at_ms).unwrap_or_default());
+
         if !answer.workers.is_empty() {
             let rows = answer.workers.iter().map(|worker| {
                 let chosen = if worker.worker_id == answer.chosen_worker_id { "*" } else { "" };
@@ -87,11 +90,13 @@ impl Output for SchedulingDecision {
             lines.push(String::new());
             lines.push(output::table(["", "WORKER", "HOST", "VERDICT"], rows));
         }
-        let unserved = ["no_worker", "none_suits"].contains(&answer.blocker.as_str());
-        let told = answer.pools.iter().filter(|pool| pool.verdict != "other_images" || unserved);
-        for pool in told {
+
+        // Pools for other images matter only if no worker can run the job.
+        let has_no_suitable_worker = ["no_worker", "none_suits"].contains(&answer.blocker.as_str());
+        for pool in answer.pools.iter().filter(|pool| pool.verdict != "other_images" || has_no_suitable_worker) {
             lines.push(format!("pool {}: {}", pool.pool, output::one_line(&pool_text(pool))));
         }
+
         if answer.workers_left_off > 0 {
             lines.push(format!("and {} more", answer.workers_left_off));
         }
@@ -120,7 +125,7 @@ fn because(answer: &GetSchedulingDecisionResponse) -> String {
     waits_for(answer)
 }
 
-/// What a job waits for, in words; if a worker is being made for it, also who makes the worker and how far that is.
+/// Describes what a job waits for. If a worker is being provisioned for it, adds the provider and its progress.
 pub fn waits_for(answer: &GetSchedulingDecisionResponse) -> String {
     if let Some(restriction) = hodei_api_types::reason::restriction_text(answer) {
         return restriction;
@@ -136,6 +141,7 @@ pub fn waits_for(answer: &GetSchedulingDecisionResponse) -> String {
         let name = if limit.name == EACH_USER { &name } else { &limit.name };
         return format!("{why}: {} of {} jobs of {name} run", limit.now, limit.running());
     }
+
     let Some(made) = &answer.making else { return why.to_owned() };
     let step = match made.phase.as_str() {
         _ if !made.message.is_empty() => made.message.as_str(),
@@ -180,17 +186,18 @@ pub fn start_text(start: &str, at_ms: i64) -> String {
     }
 }
 
-/// Without timeouts, an expected start rests only on how long jobs have run so far.
+/// A caveat for the expected start: without timeouts, it is estimated only from how long jobs have run so far.
 fn guess_text(answer: &GetSchedulingDecisionResponse) -> &'static str {
     let has_no_timeouts = answer.blocker == "no_room" && answer.workers.iter().all(|worker| worker.free_by_ms == 0);
     if answer.start == "expected" && has_no_timeouts { " (only a guess: jobs in its way have no timeout)" } else { "" }
 }
 
-/// An estimated wait, with at most two units. The dashboard has the same words (`node/dashboard/page/lib/job-words.js`).
+/// Formats an estimated wait with at most two units. Keep it in sync with `node/dashboard/page/lib/job-words.js`.
 fn wait_text(seconds: i64) -> String {
     if seconds < 60 {
         return "within a minute".to_owned();
     }
+
     let minutes = (seconds + 30) / 60;
     let hours = (minutes + 30) / 60;
     let parts =
@@ -211,6 +218,7 @@ fn pool_text(pool: &PoolVerdict) -> String {
         let next = output::time_text(pool.next_try_at_ms).map(|at| format!("; next try {at}")).unwrap_or_default();
         format!("{}: {}{next}", pool.failure, pool.message)
     };
+
     match pool.verdict.as_str() {
         "serves" if !pool.message.is_empty() => format!("{} makes workers for it, but {}", pool.provider, pool.message),
         "serves" => format!("{} makes workers for it", pool.provider),
@@ -232,6 +240,7 @@ fn verdict_text(worker: &WorkerVerdict) -> String {
         let lacks = worker.lacks.iter().map(|lack| format!("{} of {} {}", lack.there, lack.needed, lack.what));
         lacks.collect::<Vec<_>>().join(", ")
     };
+
     match worker.verdict.as_str() {
         "fits" => format!("fits{}", score()),
         "avoided" => format!("fits, but the job has just failed or was declined there{}", score()),
@@ -263,22 +272,25 @@ fn verdict_text(worker: &WorkerVerdict) -> String {
         "declines" => "lacks the job's working directory, account or program".to_owned(),
         "takes_none" => format!("takes no jobs: {}", worker.state),
         "too_small" => format!("too small: {}", lacks()),
-        "constraint" | "architecture" => {
-            let constraint = worker.constraint.clone().unwrap_or_default();
-            let shown = if output::is_terminal() {
-                internal::constraint_text(&constraint)
-            } else {
-                internal::constraint_as_written(&constraint)
-            };
-            match &worker.actual {
-                _ if output::is_terminal() && internal::is_internal_constraint(&constraint) => {
-                    format!("the job needs {shown}")
-                }
-                Some(actual) => format!("not {shown}: it is {actual}"),
-                None => format!("not {shown}: it has none"),
-            }
-        }
+        "constraint" | "architecture" => unmet_constraint_text(worker),
         other => other.to_owned(),
+    }
+}
+
+fn unmet_constraint_text(worker: &WorkerVerdict) -> String {
+    let constraint = worker.constraint.clone().unwrap_or_default();
+    let shown = if output::is_terminal() {
+        internal::constraint_text(&constraint)
+    } else {
+        internal::constraint_as_written(&constraint)
+    };
+    if output::is_terminal() && internal::is_internal_constraint(&constraint) {
+        return format!("the job needs {shown}");
+    }
+
+    match &worker.actual {
+        Some(actual) => format!("not {shown}: it is {actual}"),
+        None => format!("not {shown}: it has none"),
     }
 }
 
@@ -287,6 +299,7 @@ fn no_room_text(worker: &WorkerVerdict) -> String {
     if worker.reserved {
         return format!("reserved for job {jobs}");
     }
+
     let by = output::time_text(worker.free_by_ms).map(|at| format!("; free by {at}")).unwrap_or_default();
     format!("busy with {jobs}: {}{by}", shortages_text(worker, "can offer"))
 }
@@ -299,7 +312,7 @@ fn shortages_text(worker: &WorkerVerdict, verb: &str) -> String {
     worker.lacks.iter().map(text).collect::<Vec<_>>().join("; ")
 }
 
-/// A score means nothing to people.
+/// The score to append to a verdict. It is omitted on a terminal, because it means nothing to users.
 fn score_suffix(score: Option<&Score>) -> String {
     if output::is_terminal() { String::new() } else { format!("; {}", score.map(score_text).unwrap_or_default()) }
 }
@@ -312,6 +325,7 @@ fn score_text(score: &Score) -> String {
         ("affinity", score.affinity),
         ("reliability", score.reliability),
     ];
+
     let parts: Vec<_> =
         parts.iter().filter(|(_, part)| *part != 0).map(|(name, part)| format!("{name} {part}")).collect();
     format!("score {} ({})", score.total, parts.join(", "))

@@ -7,11 +7,12 @@ use crate::{client::Client, output};
 
 const MAX_NAMED: usize = 5;
 
-/// Says on stderr which tasks have failed, with their entries. Says nothing for any other job.
+/// Lists the first failed tasks and their entries on stderr. Prints nothing for a job without failed tasks.
 pub async fn tell(client: &Client, job: &Job) {
     let Some(array) = job.array.as_ref().filter(|array| array.failed > 0) else { return };
     let noun = if job.spec.as_ref().is_some_and(|spec| spec.machines > 0) { "rank" } else { "task" };
-    // The job has ended, so an outage must not change the exit code.
+
+    // Ignore errors: the job has ended, so an outage must not change the exit code.
     let failed = tasks::list(client, &job.id, &[JobState::Failed, JobState::Timeout], MAX_NAMED).await;
     for task in failed.unwrap_or_default() {
         let own = get(client, &task_of(&job.id, Some(task.number)), false).await.ok();
@@ -19,10 +20,9 @@ pub async fn tell(client: &Client, job: &Job) {
         let why = task.reason.as_ref().map(|reason| format!(": {}", show::reason_text(reason))).unwrap_or_default();
         output::note(format_args!("hodei: {noun} {}{entry} failed{why}", task.number));
     }
-    let failed = array.failed;
-    let all = array.tasks;
-    let id = &job.id;
+
     output::note(format_args!(
-        "hodei: {failed} of {all} {noun}s failed; `hodei-node job tasks {id} --failed` lists them"
+        "hodei: {} of {} {noun}s failed; `hodei-node job tasks {} --failed` lists them",
+        array.failed, array.tasks, job.id
     ));
 }

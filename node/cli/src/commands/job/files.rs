@@ -46,23 +46,25 @@ pub struct Files {
 
 impl Files {
     pub fn resolve(&self) -> Result<(Owner, Vec<Pattern>), Failure> {
+        // With --pipeline, the first positional argument is a pattern instead of a job.
         let (owner, first) = match &self.pipeline {
             Some(pipeline) => (Owner::Pipeline(pipeline.clone()), self.job.as_ref()),
             None => (Owner::Job(task_of(self.job.as_deref().unwrap_or_default(), self.task)), None),
         };
+
         let patterns = first.into_iter().chain(&self.patterns).map(|text| Pattern::parse(text));
         let patterns = patterns.collect::<Result<_, _>>();
         Ok((owner, patterns.map_err(|error| Failure::bad_input(error.to_string()).of("pattern"))?))
     }
 
-    /// What to say if there is no file at all.
+    /// The message for an owner without any file.
     pub fn none(&self, owner: &Owner) -> String {
         format!("{owner} has no {} files", if self.inputs { "input" } else { "output" })
     }
 }
 
 impl Args {
-    /// Prints the files as they come: an array may have millions.
+    /// Prints the files as they arrive, because an array may have millions.
     pub async fn run(self, global: &Global) -> CommandResult {
         let (owner, patterns) = self.files.resolve()?;
         let client = global.client()?;
@@ -71,6 +73,7 @@ impl Args {
             files: Some(owner.selector(self.files.inputs)),
             patterns: patterns.iter().map(Pattern::to_string).collect(),
         };
+
         let mut is_empty = true;
         let mut has_reader = true;
         let mut take = |files: &[File]| {
@@ -85,6 +88,8 @@ impl Args {
         if format == Format::Json {
             text_to_reader(if is_empty { "[]\n" } else { "\n]\n" })?;
         }
+
+        // The list does not say which pattern matched, so several patterns need one more request each.
         let mut unmatched = Vec::new();
         for pattern in &patterns {
             if is_empty || (patterns.len() > 1 && !has_files(&client, request(std::slice::from_ref(pattern))).await?) {
@@ -92,6 +97,7 @@ impl Args {
             }
         }
         owner.check_complete(unfinished, &unmatched)?;
+
         if is_empty && format == Format::Table {
             output::note(format_args!("hodei: {}", self.files.none(&owner)));
         }
@@ -99,10 +105,11 @@ impl Args {
     }
 }
 
-/// The first required output of a job that it has not returned.
+/// The pattern of the first required output that the job has not returned.
 pub async fn first_missing(client: &Client, owner: &Owner) -> Result<Option<String>, Failure> {
     let Owner::Job(job) = owner else { return Ok(None) };
     let files = get(client, job, false).await?.spec.and_then(|spec| spec.files).unwrap_or_default();
+
     for output in files.outputs.into_iter().filter(|output| !output.optional) {
         let request = ListFilesRequest { files: Some(owner.selector(false)), patterns: vec![output.path.clone()] };
         if !has_files(client, request).await? {
@@ -118,11 +125,12 @@ async fn has_files(client: &Client, request: ListFilesRequest) -> Result<bool, F
         is_empty &= files.is_empty();
         Ok(is_empty)
     };
+
     client.list_files(request, &mut take).await?;
     Ok(!is_empty)
 }
 
-/// The text of one file in the list, with what goes before it.
+/// Formats one file of the list, preceded by the header or separator that it needs.
 fn entry(file: &File, format: Format, is_first: bool) -> String {
     let path = output::printable(&file.path);
     match (format, file.kind.as_str()) {

@@ -1,7 +1,7 @@
 //! Follows the output of a job. The server may change on the way, but each line is printed once and in order.
 //!
-//! If a stream breaks, the next one is opened on the next server, from the entry after the last one printed. This goes
-//! on until the job ends or the user stops it, even through an outage of the cluster.
+//! If a stream breaks, a new one is opened on the next server, from the entry after the last one printed. This
+//! continues until the job ends or the user interrupts it, even through an outage of the cluster.
 
 use std::{io, time::Duration};
 
@@ -20,17 +20,18 @@ use super::{
 };
 use crate::{client::Client, exit::Failure, output};
 
-/// The pause before another server is asked for missing output.
+/// The delay before another server is asked for missing output.
 const MISSING_OUTPUT_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Without `follow`, so many streams may break in a row: enough for each node of a large cluster.
+/// How many streams may break in a row without `follow`. This is enough to try each node of a large cluster.
 const MAX_BREAKS: usize = 7;
 
 /// How many bytes to write at once.
 const MAX_BUFFERED_BYTES: usize = 256 << 10;
 
+/// Why a [`Follower`] has stopped.
 pub enum FollowEnd {
     Ended(Box<Job>),
-    /// Everything there is was printed; the job goes on.
+    /// All output so far was printed, and the job has not ended.
     Printed,
     /// All output that could be reached was printed. The rest is on nodes that do not answer. Only without `follow`.
     Lacking,
@@ -43,9 +44,9 @@ pub struct OutputSelection {
     /// The attempt; with `follow`, also the later ones. 0 means the newest attempt, and with `follow` all attempts.
     pub attempt: u32,
     pub follow: bool,
-    /// Only the last entries of what there is, this many; 0: all.
+    /// Start this many entries before the current end of the log. 0 means all entries.
     pub tail: u64,
-    /// Only entries from this time on, in Unix milliseconds; 0: all.
+    /// Skip entries before this time, in Unix milliseconds. 0 means all entries.
     pub since_ms: i64,
 }
 
@@ -53,32 +54,33 @@ pub struct OutputSelection {
 pub struct Follower<'a> {
     client: &'a Client,
     wanted: OutputSelection,
-    /// Where to go on: the attempt (0: not known yet) and the sequence number in its log.
+    /// The attempt to resume from, or 0 if it is not known yet.
     attempt: u32,
+    /// The sequence number to resume from, in the log of `attempt`.
     next: u64,
-    /// How many streams in a row have broken without a line.
+    /// How many streams in a row have broken without delivering output.
     breaks: usize,
     completeness: Completeness,
     sinks: Sinks,
 }
 
 impl<'a> Follower<'a> {
-    /// Begins with the first entry that is wanted.
+    /// Creates a follower that starts at the first selected entry.
     #[must_use]
     pub fn new(client: &'a Client, wanted: OutputSelection) -> Self {
         let sinks = Sinks::default();
         Self { client, wanted, attempt: 0, next: 1, breaks: 0, completeness: Completeness::default(), sinks }
     }
 
-    /// From now on, goes on until the job ends.
+    /// Makes later calls of [`Self::run`] continue until the job ends.
     pub fn follow(&mut self) {
         self.wanted.follow = true;
     }
 
-    /// Prints until the job ends or, without `follow`, until everything there is was printed.
+    /// Prints output until the job ends or, without `follow`, until the current end of the log.
     ///
     /// # Errors
-    /// A definite refusal; no server answers (only without `follow`); or the output cannot be written.
+    /// The request is rejected, no server answers (only without `follow`), or the output cannot be written.
     pub async fn run(&mut self) -> Result<FollowEnd, Failure> {
         let mut stream = Resuming::new(self.client, self.wanted.follow, output::note_reconnect);
         loop {
@@ -111,8 +113,10 @@ impl<'a> Follower<'a> {
         }
     }
 
+    /// Prints the events of one stream until it ends or breaks.
     async fn read(&mut self, stream: &mut Resuming<'_, SubscribeLogsRequest>) -> Result<Step, Failure> {
         loop {
+            // Keep output buffered only while more output is immediately available.
             let event = match stream.ready() {
                 Some(event) => event,
                 None => {
@@ -124,6 +128,7 @@ impl<'a> Follower<'a> {
             if !is_output || self.sinks.are_full() {
                 self.sinks.flush().await?;
             }
+
             let event = match event {
                 Next::Message(LogEvent { kind: Some(kind) }) => kind,
                 Next::Message(LogEvent { kind: None }) => continue,
@@ -133,22 +138,24 @@ impl<'a> Follower<'a> {
                 Next::Broken(status) => return Ok(Step::Broken(status.message().to_owned())),
             };
             stream.recovered();
+
             match event {
                 Kind::Batch(batch) => self.print(&batch).await?,
                 Kind::AttemptEnd(end) => {
                     let number = end.attempt.as_ref().map_or(self.attempt, |attempt| attempt.attempt);
                     let missing = self.completeness.attempt_end(&format!("attempt {number}"), &end);
-                    // Wait only for lines that are known to exist. Of a lost attempt, there may be none.
+                    // Wait only for lines that are known to exist. A lost attempt may have written none.
                     if missing && self.wanted.follow && end.log.is_some() {
                         if self.attempt > 0 && self.attempt != number {
-                            (self.attempt, self.next) = (number, 1);
+                            self.move_to_attempt(number);
                         }
                         return Ok(Step::Missing);
                     }
+
                     if self.wanted.follow {
-                        (self.attempt, self.next) = (number + 1, 1);
+                        self.move_to_attempt(number + 1);
                     } else if self.attempt != number {
-                        (self.attempt, self.next) = (number, 1);
+                        self.move_to_attempt(number);
                     }
                 }
                 Kind::Notice(notice) => self.completeness.notice("", &notice),
@@ -160,17 +167,27 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Prints a batch, perhaps together with those that come at once.
+    /// Sets the position to the start of an attempt's log.
+    fn move_to_attempt(&mut self, number: u32) {
+        self.attempt = number;
+        self.next = 1;
+    }
+
+    /// Writes the new entries of a batch to the output buffers.
     async fn print(&mut self, batch: &LogBatch) -> Result<(), Failure> {
         if log_entries::check(batch).is_err() {
             return Err(Failure::other("the node sent a damaged batch of log entries"));
         }
+
         let number = batch.attempt.as_ref().map_or(self.attempt, |attempt| attempt.attempt);
         if number != self.attempt {
-            (self.attempt, self.next) = (number, 1);
+            self.move_to_attempt(number);
         }
+
+        // A batch that is entirely new and from one stream is written in one piece.
         let kind = batch.kinds[0];
-        if kind != GAP && batch.first_sequence >= self.next && batch.kinds.iter().all(|other| *other == kind) {
+        let is_new = batch.first_sequence >= self.next;
+        if kind != GAP && is_new && batch.kinds.iter().all(|other| *other == kind) {
             self.sinks.write(kind == STDERR, &batch.data).await?;
         } else {
             for entry in log_entries::entries(batch).filter(|entry| entry.sequence >= self.next) {
@@ -182,7 +199,9 @@ impl<'a> Follower<'a> {
                 }
             }
         }
-        (self.next, self.breaks) = (self.next.max(log_entries::last_sequence(batch) + 1), 0);
+
+        self.next = self.next.max(log_entries::last_sequence(batch) + 1);
+        self.breaks = 0;
         Ok(())
     }
 }
@@ -194,12 +213,13 @@ enum Step {
     Missing,
 }
 
+/// Whether a node has rejected the request, so that a retry cannot help.
 pub fn is_definite(status: &Status) -> bool {
     let detail = error::detail(status);
     detail.is_some() && !matches!(status.code(), Code::Unavailable | Code::Internal | Code::DeadlineExceeded)
 }
 
-/// stdout and stderr. If the reader of one of them is gone, its output is dropped, and the job keeps running.
+/// Buffered stdout and stderr. If a pipe is closed, its output is discarded, and the job keeps running.
 #[derive(Default)]
 struct Sinks {
     out: Vec<u8>,
@@ -209,12 +229,13 @@ struct Sinks {
 }
 
 impl Sinks {
-    /// Buffers the output. Within a batch, the order between the two streams is kept, too.
+    /// Buffers output. Flushes the other stream first, to preserve the order between stdout and stderr.
     async fn write(&mut self, stderr: bool, bytes: &[u8]) -> Result<(), Failure> {
         let other = if stderr { &self.out } else { &self.err };
         if !other.is_empty() {
             self.flush().await?;
         }
+
         let buffer = if stderr { &mut self.err } else { &mut self.out };
         buffer.extend_from_slice(bytes);
         Ok(())

@@ -34,6 +34,7 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = &global.client()?;
         let jobs = self.jobs.named(client).await?;
+
         let summary = global.output == Format::Table;
         let details = |job: String| async move {
             let message =
@@ -44,7 +45,7 @@ impl Args {
     }
 }
 
-/// The job that `text` names.
+/// Fetches the job that `text` names.
 pub async fn get(client: &Client, text: &str, stale: bool) -> Result<Job, Failure> {
     read(client, &GetJobRequest { job: selector(text), stale, ..Default::default() }).await
 }
@@ -54,16 +55,17 @@ async fn read(client: &Client, message: &GetJobRequest) -> Result<Job, Failure> 
     answer.job.ok_or_else(|| Failure::other("invalid response from the node"))
 }
 
-/// Whether this is a task without a job of its own. Its id is then `ARRAY[NUMBER]`.
+/// Whether this is an array task for which no job has been created yet. Its id is then `ARRAY[NUMBER]`.
 pub fn is_unstarted_task(job: &Job) -> bool {
     job.id.ends_with(']')
 }
 
-/// The job that `text` names. Unlike [`get`], this waits through an outage, for commands that wait for the job anyway.
-/// It also waits until a task has a job.
+/// Like [`get`], but retries through an outage, and waits until an array task has a job of its own. For commands
+/// that wait for the job anyway.
 pub async fn get_with_retries(client: &Client, text: &str) -> Result<Job, Failure> {
     let mut text = text.to_owned();
     let mut told = false;
+
     loop {
         match get(client, &text, false).await {
             Ok(task) if is_unstarted_task(&task) && !is_over(&task) => {
@@ -71,7 +73,8 @@ pub async fn get_with_retries(client: &Client, text: &str) -> Result<Job, Failur
                 sleep(TASK_POLL_INTERVAL).await;
             }
             Err(failure) if failure.exit == code::UNREACHABLE => {
-                if !std::mem::replace(&mut told, true) {
+                if !told {
+                    told = true;
                     output::note(format_args!("hodei: {failure}; trying again"));
                 }
                 sleep(RETRY_DELAY).await;

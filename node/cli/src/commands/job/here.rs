@@ -1,8 +1,8 @@
 //! `--here`: a job runs in the current directory, with the current environment.
 //!
-//! Environments hold tokens, so the job names what it has captured, and the cluster shows those values only to its owner. On a
-//! worker that does not isolate, other jobs can still read them. So unless the cluster's rights are `private` or the user asks for
-//! all variables, only those for paths, conda and modules are sent.
+//! An environment may hold tokens, so the job lists the variables that it has captured, and the cluster shows their
+//! values only to its owner. On a worker without isolation, other jobs can still read them. So only the variables for
+//! paths, conda and modules are sent, unless the cluster's rights are `private` or the user asks for all of them.
 
 use std::{
     collections::BTreeMap,
@@ -24,7 +24,7 @@ use nix::{
 
 use crate::{client::Client, exit::Failure, output};
 
-/// Variables that describe this machine, this login or this job, and would be wrong in another. `*` stands for any text.
+/// Variables that describe this machine, login or job, and would be wrong elsewhere. `*` is a wildcard.
 const LOCAL: &str = "HODEI_* SLURM* SRUN_* *_VISIBLE_DEVICES CUDA_DEVICE_ORDER GPU_DEVICE_ORDINAL HOSTNAME TMPDIR \
     XDG_RUNTIME_DIR PWD OLDPWD SHLVL SHELLOPTS BASHOPTS _ BASH_FUNC_srun* BASH_FUNC_sbatch* BASH_FUNC_scontrol*";
 /// Variables that other users may read, besides those whose value is a path that exists.
@@ -34,32 +34,33 @@ const PUBLIC: &str = "HOME USER LOGNAME LANG LC_* TZ *PATH VIRTUAL_ENV \
     BASH_FUNC_module* BASH_FUNC__module* BASH_FUNC_ml%% BASH_FUNC_ml() BASH_FUNC_conda* BASH_FUNC___conda*";
 /// Exceptions from [`PUBLIC`].
 const SECRET: &str = "*TOKEN* *SECRET* *PASSWORD* *_KEY";
-/// What logins, terminals and tools set, and a job does not miss.
+/// Variables that logins, terminals and tools set. Jobs do not need them, so warnings omit them.
 const SESSION: &str = "SHELL TERM* COLORTERM LS_COLORS LESS* PAGER EDITOR VISUAL MAIL HIST* PS1 PS2 PROMPT_COMMAND DISPLAY \
     LANGUAGE MOTD_SHOWN SSH_* XDG_* DBUS_* TMUX* STY WINDOW* VSCODE_* SUDO_* SBATCH_* BASH_FUNC_* ENVIRONMENT _*";
 /// How many withheld variables a warning names, besides those that the command uses.
 const MAX_NAMED: usize = 8;
-/// The umask of a service, and so of a job.
+/// The default umask of a service, which jobs inherit from the agent.
 const USUAL_UMASK: u32 = 0o022;
-/// Opens stdin for writing only. Unlike /dev/null, the second file cannot be read through /dev/stdin either.
+/// Shell code that makes reads from stdin fail, by opening it write-only. /dev/null could still be read through
+/// /dev/stdin, so the write-only file /proc/self/clear_refs is used if available.
 const UNREADABLE: &str = "exec 0>/dev/null; test ! -w /proc/self/clear_refs || exec 0>/proc/self/clear_refs; ";
 
 pub type Variables = BTreeMap<String, String>;
 
-/// The current environment, divided by what a job may get.
+/// The current environment, split into the variables that are sent with a job and those that are withheld.
 #[derive(Clone, Debug, Default)]
 pub struct Environment {
     pub sent: Variables,
     /// The names of the variables that other users must not read.
     pub withheld: Vec<String>,
-    /// Whether the cluster keeps captured values from other users.
+    /// Whether the cluster hides captured values from other users.
     pub is_protected: bool,
     /// Whether all variables are sent, although the cluster does not protect them.
     pub is_exposed: bool,
 }
 
 impl Environment {
-    /// `wants_all`: the user has asked for every variable.
+    /// Reads the environment and splits it as the cluster's rights require. `wants_all` asks for every variable.
     pub async fn read(client: &Client, wants_all: bool) -> Result<Self, Failure> {
         let status = client.read_sound(&StatusRequest {}, |status| status.quorum).await?;
         Ok(Self::for_cluster(variables(), &status, wants_all))
@@ -74,9 +75,10 @@ impl Environment {
 
     fn divide(all: Variables, sends_all: bool, exists: fn(&str) -> bool) -> Self {
         let mut divided = Self::default();
-        // Inside a batch job, functions stand for Slurm's commands.
+        // Inside a batch job, exported shell functions implement Slurm's commands for that job only.
         let is_command = |name: &str, value: &str| name.starts_with("BASH_FUNC_") && value.contains("HODEI_SLURM");
         let is_local = |name: &str, value: &str| is_among(LOCAL, name) || is_command(name, value);
+
         for (name, value) in all.into_iter().filter(|(name, value)| !is_local(name, value)) {
             let is_path = value.starts_with('/') && exists(&value);
             if sends_all || is_path || (is_among(PUBLIC, &name) && !is_among(SECRET, &name)) {
@@ -91,11 +93,13 @@ impl Environment {
     /// Gives a job the variables that it does not set itself.
     pub fn add_to(self, file: &mut JobFile) {
         file.captured_env = captured::names(&file.captured_env, &file.env).into_iter().collect();
+
         for (name, value) in self.sent {
             let is_secret = file.secrets.iter().any(|secret| secret.env.as_ref() == Some(&name));
             if is_secret || file.env.contains_key(&name) {
                 continue;
             }
+
             if self.is_protected {
                 file.captured_env.push(name.clone());
             }
@@ -103,8 +107,8 @@ impl Environment {
         }
     }
 
-    /// Says that variables are withheld, and names those that the job's `command` uses or that look like the user's own, which a
-    /// program may read. `advice` says how to send them.
+    /// Warns about withheld variables. Names those that `command` uses, and those that the user seems to have set,
+    /// since a program may read them. `advice` says how to send them.
     pub fn tell(&self, command: &str, advice: &str) {
         if self.is_exposed {
             output::warn(&[format!(
@@ -114,6 +118,7 @@ impl Environment {
         if self.withheld.is_empty() {
             return;
         }
+
         let readers = if self.is_protected { "other jobs on a worker may" } else { "other users can" };
         output::note(format_args!(
             "hodei: {readers} read a job's variables, so only those for paths, conda and modules are sent; {advice}"
@@ -125,8 +130,9 @@ impl Environment {
         let (used, mut others): (Vec<_>, Vec<_>) =
             self.withheld.iter().map(String::as_str).partition(|name| uses(command, name));
         others.retain(|name| !is_among(SESSION, name));
-        // People choose shorter names than tools do.
+        // List short names first: they are more likely to be the user's own than a tool's.
         others.sort_by_key(|name| name.len());
+
         let mut warnings = Vec::new();
         if !used.is_empty() {
             warnings.push(format!("the job uses {}, but does not get your value", used.join(", ")));
@@ -140,7 +146,7 @@ impl Environment {
     }
 }
 
-/// This process' variables. A job cannot have those that are not UTF-8.
+/// The environment of this process, without variables that a job cannot have, such as those that are not UTF-8.
 pub fn variables() -> Variables {
     let text = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
         Some((name.into_string().ok()?, value.into_string().ok()?))
@@ -150,7 +156,7 @@ pub fn variables() -> Variables {
     )
 }
 
-/// Inside a batch job, PATH has the directory of the job's own commands, which is deleted with the job.
+/// Removes the enclosing batch job's command directory from PATH, because it is deleted when that job ends.
 fn without_job_commands(mut variables: Variables) -> Variables {
     let commands = variables.get(DIRECTORY_VARIABLE).map(|directory| format!("{directory}/bin"));
     if let Some((commands, path)) = commands.zip(variables.get_mut("PATH")) {
@@ -172,11 +178,12 @@ pub fn umask() -> u32 {
     mask.bits()
 }
 
-/// Makes a command run with this process' umask, and perhaps with a stdin that cannot be read. Unlike `sh`, `bash -p` passes exported
-/// functions on.
+/// Wraps a command so that it runs with this process' umask and, if `lacks_input`, with an unreadable stdin. The
+/// wrapper is `bash -p`, because `sh` would drop exported functions.
 pub fn wrap(command: Command, lacks_input: bool) -> Command {
     let mask = umask();
     let setup = format!("umask {mask:03o}; {}", if lacks_input { UNREADABLE } else { "" });
+
     match command {
         _ if mask == USUAL_UMASK && !lacks_input => command,
         Command::Shell(Shell { cmd, args }) => {
@@ -192,7 +199,7 @@ pub fn wrap(command: Command, lacks_input: bool) -> Command {
             Command::Script(match interpreter.as_deref().or(first_line) {
                 None => Script { interpreter: None, content: format!("{setup}{content}") },
                 Some(interpreter) => {
-                    // An interpreter is split at spaces.
+                    // The interpreter line is split at spaces, so spaces within an argument are written with $IFS.
                     let setup = setup.replace(' ', "${IFS::1}");
                     let start = format!(r#"/bin/bash -pc eval${{IFS}}"{setup}";exec${{IFS}}"$@" bash {interpreter}"#);
                     Script { interpreter: Some(start), content }
@@ -219,24 +226,32 @@ pub fn repeats(file: &JobFile) -> bool {
         || file.preemptible
 }
 
-/// Stdin may be a loop's input, or the idle pipe of ssh or a CI runner.
+/// Tells the user that stdin is forwarded. That may be unintended: stdin may be the input of a shell loop, or an idle
+/// pipe from ssh or a CI runner.
 pub fn note_sent_input() {
     output::note(format_args!(
         "hodei: the job gets your stdin, so it has one attempt and ends with this command; < /dev/null avoids that"
     ));
 }
 
-/// For a job that cannot get stdin. Fails if that is clearly meant for it: a file that nobody has read from, or a pipe with data that the
-/// caller does not read itself.
+/// Handles a redirected stdin that cannot be forwarded. Fails if it holds data that is clearly meant for the job: an
+/// unread file, or a pipe that the parent process does not share. Otherwise prints a note.
 pub fn check_unsent_input() -> Result<(), Failure> {
     static NOTE: Once = Once::new();
     let why = "only `job run` sends stdin, and only to a single job without retries or secrets on stdin";
+
     let inode = |path: &str| fs::metadata(path).map(|file| file.ino()).ok();
-    let is_shared = || inode(&format!("/proc/{}/fd/0", parent_id())).is_none_or(|it| Some(it) == inode("/dev/stdin"));
-    let is_own = lseek(io::stdin(), 0, Whence::SeekCur).map_or_else(|_| !is_shared(), |offset| offset == 0);
+    let is_shared_with_parent =
+        || inode(&format!("/proc/{}/fd/0", parent_id())).is_none_or(|parent| Some(parent) == inode("/dev/stdin"));
+    let is_own = match lseek(io::stdin(), 0, Whence::SeekCur) {
+        Ok(offset) => offset == 0,
+        // A pipe cannot seek.
+        Err(_) => !is_shared_with_parent(),
+    };
     if is_own && rustix::io::ioctl_fionread(io::stdin()).is_ok_and(|bytes| bytes > 0) {
         return Err(Failure::bad_input(format!("{why}; let the job open a file, and add < /dev/null")).of("--here"));
     }
+
     NOTE.call_once(|| output::note(format_args!("hodei: this job cannot read your input: {why}")));
     Ok(())
 }

@@ -13,7 +13,7 @@ use crate::{
     output::{self, Format},
 };
 
-/// The most jobs that a node lists. A cluster keeps fewer.
+/// The highest limit that a node accepts. A cluster keeps fewer jobs than this.
 const MAX_JOBS: u32 = 1_000_000;
 
 /// List jobs, newest first.
@@ -63,11 +63,14 @@ impl Args {
         let stale = self.stale;
         let client = global.client()?;
         if self.mine {
-            self.user = Some(Person::read(&Target::resolve(global)?.identity)?.subject()?.caller.to_string());
+            let user = Person::read(&Target::resolve(global)?.identity)?;
+            self.user = Some(user.subject()?.caller.to_string());
         }
+
         let mut jobs = self.list(&client, global.output == Format::Table).await?;
         let are_more = jobs.len() > limit;
         jobs.truncate(limit);
+
         if is_wide && global.output == Format::Table {
             let (workers, _) = read_workers(&client, true, stale).await?;
             let hosts = workers.into_iter().map(|worker| (worker.id, worker.hostname)).collect();
@@ -81,7 +84,7 @@ impl Args {
         Ok(0)
     }
 
-    /// Up to one job more than are shown: then there are more.
+    /// Lists up to one job more than `--limit`, so that the caller can tell whether the list is truncated.
     async fn list(self, client: &Client, summary: bool) -> Result<Vec<Job>, Failure> {
         let states = self.state.iter().map(|state| (*state).into()).collect();
         let limit = self.limit.saturating_add(1).min(MAX_JOBS);
@@ -94,6 +97,7 @@ impl Args {
             summary,
             ..Default::default()
         };
+
         let limit = limit as usize;
         let mut jobs: Vec<Job> = Vec::new();
         loop {
@@ -103,11 +107,13 @@ impl Args {
                     "--user: the node runs a release without this filter; upgrade the cluster first",
                 ));
             }
+
             jobs.extend(page.jobs);
             if page.next_page_token.is_empty() || jobs.len() >= limit {
                 jobs.truncate(limit);
                 return Ok(jobs);
             }
+
             message.page_token = page.next_page_token;
             message.limit = u32::try_from(limit - jobs.len()).unwrap_or(u32::MAX);
         }

@@ -67,6 +67,7 @@ pub fn past_time(text: &str) -> Result<i64, String> {
         let ago = i64::try_from(ms).map_err(|_| expected())?;
         return Ok((clock::unix_seconds() * 1_000).saturating_sub(ago).max(1));
     }
+
     let at =
         time::OffsetDateTime::parse(text, &time::format_description::well_known::Rfc3339).map_err(|_| expected())?;
     i64::try_from(at.unix_timestamp_nanos() / 1_000_000).map_err(|_| expected())
@@ -76,7 +77,7 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         tokio::select! {
             result = self.show(global) => result,
-            // If the reader of a pipe closes it, end at once and do not wait for another line.
+            // If the pipe is closed, exit at once instead of waiting for the next line.
             () = output::reader_gone() => Ok(0),
         }
     }
@@ -89,7 +90,8 @@ impl Args {
         if !is_plain || self.label.is_some() || self.pipeline.is_some() {
             return self.merge(&client, is_json).await;
         }
-        // Find the job only once: after a reconnect, `last` or a name may mean another job.
+
+        // Resolve the job only once: after a reconnect, `last` or a name may refer to another job.
         let named = task_of(job, self.task);
         let job = if self.follow { get_with_retries(&client, &named).await } else { get(&client, &named, false).await };
         let job = job?;
@@ -103,6 +105,7 @@ impl Args {
         if self.follow && is_over(&job) && self.attempt > Some(job.attempt) {
             return Err(no_such_attempt(&job, self.attempt.unwrap_or_default()));
         }
+
         let wanted = OutputSelection {
             job: job.id.clone(),
             attempt: self.attempt.unwrap_or_default(),
@@ -110,9 +113,11 @@ impl Args {
             tail: self.tail.unwrap_or_default(),
             since_ms: self.since.unwrap_or_default(),
         };
-        let window = Window::begin(true);
+        let is_muted = true;
+        let window = Window::begin(is_muted);
         let followed = Follower::new(&client, wanted).run().await?;
         drop(window);
+
         let said = match &followed {
             FollowEnd::Ended(job) if self.follow => show::beside_output(job.reason.as_ref()),
             _ => beside(&job, self.attempt),
@@ -120,21 +125,21 @@ impl Args {
         if let Some(said) = said {
             output::note(format_args!("hodei: {said}"));
         }
+
         match followed {
             FollowEnd::Ended(job) if self.follow => Ok(exit_code(&job)),
             FollowEnd::Ended(_) | FollowEnd::Printed => Ok(0),
             FollowEnd::Lacking => Ok(code::UNREACHABLE),
         }
     }
-}
 
-impl Args {
-    /// Shows the output of several jobs, or some lines of one.
+    /// Shows output through the merged stream, which supports several jobs, filters and timestamps.
     async fn merge(&self, client: &Client, is_json: bool) -> CommandResult {
         let mut jobs = Vec::new();
         for named in &self.jobs {
             jobs.push(get(client, &task_of(named, self.task), false).await?);
         }
+
         let text = |text: &Option<String>| text.clone().unwrap_or_default();
         let wanted = MergeLogsRequest {
             jobs: jobs.iter().filter_map(|job| selector(&job.id)).collect(),
@@ -148,6 +153,8 @@ impl Args {
             attempt: self.attempt.unwrap_or_default(),
             ..MergeLogsRequest::default()
         };
+
+        // The lines of a single job need no prefix, and only a single job accepts --attempt.
         let is_bare =
             matches!(&jobs[..], [job] if job.array.is_none()) && wanted.label.is_empty() && wanted.pipeline.is_empty();
         match (self.attempt, jobs.first()) {
@@ -159,35 +166,45 @@ impl Args {
             }
             _ => {}
         }
-        if !(MergedLogs { wanted, is_bare, timestamps: self.timestamps, is_json }).run(client).await? {
+
+        let logs = MergedLogs { wanted, is_bare, timestamps: self.timestamps, is_json };
+        let is_complete = logs.run(client).await?;
+        if !is_complete {
             return Ok(code::UNREACHABLE);
         }
         if !self.follow {
             return Ok(0);
         }
+
+        self.first_failure_code(client, &jobs).await
+    }
+
+    /// The exit code of the job that failed first, among `jobs` and those of `--pipeline`. 0 if none has failed.
+    async fn first_failure_code(&self, client: &Client, jobs: &[Job]) -> CommandResult {
         let mut ended = Vec::new();
-        for job in &jobs {
+        for job in jobs {
             ended.push(get(client, &job.id, false).await?);
         }
         if let Some(pipeline) = &self.pipeline {
             ended.extend(run::first_failure(client, pipeline).await?);
         }
+
         ended.sort_by_key(|job| job.finished_at_ms);
         Ok(ended.iter().map(exit_code).find(|code| *code != 0).unwrap_or(0))
     }
 }
 
-/// What to say beside the output of one attempt, or of the newest: there may be none, because the program was never started.
+/// The note to print after the output of an attempt, by default the newest: how it ended, or why it has no output.
 fn beside(job: &Job, attempt: Option<u32>) -> Option<String> {
     let number = attempt.unwrap_or(job.attempt);
-    match job.attempts.iter().find(|one| one.number == number) {
+    match job.attempts.iter().find(|attempt| attempt.number == number) {
         Some(attempt) => show::beside_output(attempt.reason.as_ref()),
         None if is_over(job) => show::beside_output(job.reason.as_ref()),
         None => Some(format!("the job waits and has no output yet (`hodei-node job explain {}` says why)", job.id)),
     }
 }
 
-/// The failure if the user wants a later attempt than there is or will be.
+/// The error for an `--attempt` beyond the job's last one.
 fn no_such_attempt(job: &Job, attempt: u32) -> Failure {
     let message = format!("job {} has no attempt {attempt}: its newest is {}", job.id, job.attempt);
     Failure::other(message).coded(error::code::UNKNOWN_ATTEMPT)

@@ -1,6 +1,6 @@
-//! Prints the output of several jobs at once, whole lines with the name of their job in front.
+//! Prints the output of several jobs at once, in whole lines that are prefixed with their job's name.
 //!
-//! If the connection breaks, all output is asked for again, and what was printed is left out.
+//! If the connection breaks, all output is requested again, and the entries that were already printed are skipped.
 
 use std::{collections::BTreeMap, io};
 
@@ -21,32 +21,40 @@ use crate::{client::Client, exit::Failure, output};
 
 #[derive(Default)]
 pub struct MergedLogs {
-    /// Whose output, and which lines of it.
+    /// Selects the jobs and filters their lines.
     pub wanted: MergeLogsRequest,
-    /// Whether lines have no name in front, because there is only one job.
+    /// Whether to omit the job's name before each line.
     pub is_bare: bool,
-    /// Whether lines have their time in front.
+    /// Whether to print a timestamp before each line.
     pub timestamps: bool,
     /// Whether each line becomes a JSON object.
     pub is_json: bool,
 }
 
+/// Assembles the log entries of one job into lines, and prints them.
 #[derive(Default)]
 struct JobPrinter {
     job_id: String,
     name: String,
-    /// What stands before each line.
+    /// Printed before each line.
     prefix: String,
     timestamps: bool,
     is_json: bool,
     attempt: u32,
+    /// The sequence number of the next entry to print, in the log of `attempt`.
     next: u64,
-    /// For stdout and stderr: the beginning of a line, and its time.
-    unfinished: [(Vec<u8>, i64); 2],
+    /// The incomplete last lines of stdout and stderr.
+    unfinished: [PartialLine; 2],
+}
+
+#[derive(Default)]
+struct PartialLine {
+    bytes: Vec<u8>,
+    started_at_ms: i64,
 }
 
 impl MergedLogs {
-    /// The output of these jobs until they have ended.
+    /// Selects all output of these jobs until they end.
     #[must_use]
     pub fn following(ids: impl IntoIterator<Item = String>) -> Self {
         let jobs = ids.into_iter().filter_map(|id| selector(&id)).collect();
@@ -56,18 +64,19 @@ impl MergedLogs {
     /// Prints everything. Returns false if some output is on nodes that do not answer.
     ///
     /// # Errors
-    /// A definite refusal; no server answers (only without `follow`); or the output cannot be written.
+    /// The request is rejected, no server answers (only without `follow`), or the output cannot be written.
     pub async fn run(self, client: &Client) -> Result<bool, Failure> {
         let mut message = MergeLogsRequest { without_job_ends: true, ..self.wanted.clone() };
         let follow = self.wanted.follow;
         let mut completeness = Completeness::default();
         let mut printed: BTreeMap<String, JobPrinter> = BTreeMap::new();
         let mut stream = Resuming::new(client, follow, output::note_reconnect);
+
         loop {
             match stream.next(|| message.clone()).await? {
                 Next::Message(log) => {
                     stream.recovered();
-                    // After a reconnect, the last lines could begin after those that were printed.
+                    // Request everything after a reconnect: a new tail could skip lines that were not printed yet.
                     message.tail = 0;
                     self.print(&mut printed, &mut completeness, log)?;
                 }
@@ -91,20 +100,19 @@ impl MergedLogs {
         if !note.is_empty() {
             output::note(format_args!("hodei: {note}"));
         }
+
         match event.and_then(|event| event.kind) {
             Some(Kind::Batch(batch)) => {
                 let prefix = if self.is_bare { String::new() } else { format!("{name} | ") };
-                let timestamps = self.timestamps;
-                let is_json = self.is_json;
-                let new = |id: &String| JobPrinter {
+                let new_printer = |id: &String| JobPrinter {
                     job_id: id.clone(),
                     name,
                     prefix,
-                    timestamps,
-                    is_json,
+                    timestamps: self.timestamps,
+                    is_json: self.is_json,
                     ..JobPrinter::default()
                 };
-                printed.entry(job_id).or_insert_with_key(new).add(&batch)
+                printed.entry(job_id).or_insert_with_key(new_printer).add(&batch)
             }
             Some(Kind::AttemptEnd(end)) => {
                 completeness.attempt_end(&name, &end);
@@ -119,11 +127,12 @@ impl MergedLogs {
     }
 }
 
-/// A time of a fixed width, so that lines can be sorted.
-fn time(at: i64) -> Option<String> {
-    let text = hodei_api_types::json::time(at)?;
-    let (second, part) = text.trim_end_matches('Z').split_once('.').unwrap_or((text.trim_end_matches('Z'), ""));
-    Some(format!("{second}.{part:0<3}Z"))
+/// Formats a timestamp with a fixed width, so that lines can be sorted.
+fn timestamp_text(at_ms: i64) -> Option<String> {
+    let text = hodei_api_types::json::time(at_ms)?;
+    let text = text.trim_end_matches('Z');
+    let (second, fraction) = text.split_once('.').unwrap_or((text, ""));
+    Some(format!("{second}.{fraction:0<3}Z"))
 }
 
 impl JobPrinter {
@@ -132,11 +141,13 @@ impl JobPrinter {
         let attempt = batch.attempt.as_ref().map_or(self.attempt, |attempt| attempt.attempt);
         if attempt > self.attempt {
             self.finish_lines()?;
-            (self.attempt, self.next) = (attempt, 1);
+            self.attempt = attempt;
+            self.next = 1;
         }
         if attempt < self.attempt {
             return Ok(());
         }
+
         let mut texts = [Vec::new(), Vec::new()];
         let next = self.next;
         for (at, entry) in log_entries::timed(batch).filter(|(_, entry)| entry.sequence >= next) {
@@ -144,51 +155,60 @@ impl JobPrinter {
                 tell_gap(&format!("{}: ", self.name), entry.lost());
                 continue;
             }
+
             let stream = usize::from(entry.kind == STDERR);
-            let (line, begun) = &mut self.unfinished[stream];
-            if line.is_empty() {
-                *begun = at;
+            let line = &mut self.unfinished[stream];
+            if line.bytes.is_empty() {
+                line.started_at_ms = at;
             }
-            line.extend_from_slice(entry.data);
+            line.bytes.extend_from_slice(entry.data);
             if entry.data.ends_with(b"\n") {
                 self.end_line(stream, &mut texts);
             }
         }
+
         self.next = next.max(log_entries::last_sequence(batch) + 1);
         write(&texts)
     }
 
-    /// Prints the lines that got no end.
+    /// Prints the lines that lack a final newline.
     fn finish_lines(&mut self) -> Result<(), Failure> {
         let mut texts = [Vec::new(), Vec::new()];
-        (0..2).for_each(|stream| self.end_line(stream, &mut texts));
+        for stream in 0..self.unfinished.len() {
+            self.end_line(stream, &mut texts);
+        }
         write(&texts)
     }
 
-    /// Moves the line of a stream, if there is one, to what is printed on stdout or stderr.
+    /// Formats the pending line of `stream`, if any, and moves it to `texts`, the output for stdout and stderr.
     fn end_line(&mut self, stream: usize, texts: &mut [Vec<u8>; 2]) {
-        let (line, at) = &self.unfinished[stream];
+        let PartialLine { bytes: line, started_at_ms } = &self.unfinished[stream];
         if line.is_empty() {
             return;
         }
+
         let line = line.strip_suffix(b"\n").unwrap_or(line);
         let text = &mut texts[if self.is_json { 0 } else { stream }];
         if self.is_json {
             let stream = ["stdout", "stderr"][stream];
-            let line = String::from_utf8_lossy(line);
-            let job_id = &self.job_id;
-            let name = &self.name;
-            let attempt = self.attempt;
-            let object = json!({ "job_id": job_id, "name": name, "attempt": attempt, "timestamp": time(*at), "stream": stream, "line": line });
+            let object = json!({
+                "job_id": self.job_id,
+                "name": self.name,
+                "attempt": self.attempt,
+                "timestamp": timestamp_text(*started_at_ms),
+                "stream": stream,
+                "line": String::from_utf8_lossy(line),
+            });
             text.extend_from_slice(object.to_string().as_bytes());
         } else {
-            let time = self.timestamps.then(|| time(*at)).flatten().map(|time| format!("{time} "));
+            let time = self.timestamps.then(|| timestamp_text(*started_at_ms)).flatten().map(|time| format!("{time} "));
             for part in [time.unwrap_or_default().as_bytes(), self.prefix.as_bytes(), line] {
                 text.extend_from_slice(part);
             }
         }
         text.push(b'\n');
-        self.unfinished[stream].0.clear();
+
+        self.unfinished[stream].bytes.clear();
     }
 }
 
@@ -196,6 +216,7 @@ fn write([out, err]: &[Vec<u8>; 2]) -> Result<(), Failure> {
     if out.is_empty() && err.is_empty() {
         return Ok(());
     }
+
     output::clear_status();
     match stdio::write(io::stdout(), out).and_then(|()| stdio::write(io::stderr(), err)) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {

@@ -113,7 +113,7 @@ impl Command {
     }
 }
 
-/// The selector for what a user typed. The server finds the job.
+/// Builds the selector for a job argument. The server resolves it to a job.
 fn selector(text: &str) -> Option<JobSelector> {
     Some(JobSelector { text: super::slurm::numbers::translate(text) })
 }

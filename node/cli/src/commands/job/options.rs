@@ -33,10 +33,10 @@ use crate::{
     exit::Failure,
 };
 
-/// The size limit of a job file, in bytes. A job that is larger would be refused anyway.
+/// The size limit of a job file. The cluster would reject a larger job anyway.
 const MAX_FILE: u64 = 8 << 20;
 
-/// `K=V`.
+/// A `KEY=VALUE` argument.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pair {
     key: String,
@@ -54,7 +54,7 @@ impl FromStr for Pair {
 }
 
 impl Pair {
-    /// Makes a map. If a key is given twice, the last value counts.
+    /// Collects pairs into a map. If a key is given twice, the last value wins.
     pub fn map(pairs: Vec<Self>) -> BTreeMap<String, String> {
         pairs.into_iter().map(|pair| (pair.key, pair.value)).collect()
     }
@@ -156,7 +156,7 @@ pub struct Options {
     /// Run in your current directory and environment; needs a shared file system
     #[arg(long, conflicts_with_all = ["working_directory", "image", "send", "input_file"])]
     pub here: bool,
-    /// The variables of `--here`.
+    /// The environment that `--here` has captured.
     #[arg(skip)]
     inherited: Environment,
     #[command(flatten)]
@@ -219,9 +219,10 @@ pub struct Options {
     pub stdin: Stdin,
 }
 
+/// Whether stdin can be forwarded to the job.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Stdin {
-    /// Another flag says what becomes of it.
+    /// Another flag, such as `-f -` or `--interactive`, already uses stdin.
     #[default]
     Taken,
     Sendable,
@@ -257,14 +258,16 @@ pub fn duration(text: &str) -> Result<Duration, units::BadUnit> {
 }
 
 impl Options {
-    /// Carries out `--here`, which depends on the cluster's rights.
+    /// Inherits the caller's team and, with `--here`, their directory and environment. This may query the cluster.
     pub async fn inherit(&mut self, global: &Global, command: &[String]) -> Result<(), Failure> {
         self.team.inherit(global).await?;
         if self.here {
             let directory = here::directory()?;
             let mut environment = Environment::read(&global.client()?, false).await?;
+
             environment.withheld.retain(|name| self.env.iter().all(|pair| pair.key != *name));
             environment.tell(&command.join(" "), "--env NAME=VALUE adds one");
+
             environment.sent.insert("PWD".to_owned(), directory.clone());
             self.inherited = environment;
             self.working_directory = Some(directory);
@@ -272,8 +275,8 @@ impl Options {
         Ok(())
     }
 
-    /// Makes a submission from the file and the flags, which override the file. Checks it here already, so that bad
-    /// input is reported even if no server can be reached, and before anything is uploaded. [`attach`] adds the uploads.
+    /// Builds a submission from a job file and the flags, which override the file. Validates it locally, so that bad
+    /// input is reported even if no server can be reached, and before any upload. [`attach`] adds the uploads.
     pub fn submission(self, file: JobFile, command: Vec<String>) -> Result<QueueJobRequest, Failure> {
         let run_if = self.run_if.clone();
         let uploads = self.uploads.placeholders();
@@ -281,6 +284,7 @@ impl Options {
         let stdin = self.stdin;
         let has_entries = self.entries.as_ref().is_some_and(|path| path.as_os_str() == "-");
         let has_input = is_here && stdin != Stdin::Taken && !has_entries && here::is_redirected();
+
         let mut file = self.apply(file)?;
         let mut words = command.into_iter();
         if let Some(cmd) = words.next() {
@@ -290,15 +294,18 @@ impl Options {
             file.command = Some(Command::Shell(Shell { cmd, args: words.collect() }));
         }
         file.check().map_err(|bad| bad_file(&bad, bad.to_string()))?;
+
+        // With --here, forward a redirected stdin if the job can take it. Otherwise make the job's reads from it fail.
         let has_own_stdin = file.warm.is_some() || file.secrets.iter().any(|secret| secret.env.is_none());
         let sends = has_input && stdin == Stdin::Sendable && !has_own_stdin && !here::repeats(&file);
         if has_input && !sends {
             here::check_unsent_input()?;
         }
         if is_here {
-            file.command =
-                file.command.take().map(|command| here::wrap(command, has_input && !sends && !has_own_stdin));
+            let lacks_input = has_input && !sends && !has_own_stdin;
+            file.command = file.command.take().map(|command| here::wrap(command, lacks_input));
         }
+
         let idempotency_key = file.idempotency_key.take().unwrap_or_default();
         let id = Uuid::now_v7().to_string();
         let mut spec = file.into_spec();
@@ -308,18 +315,16 @@ impl Options {
         }
         spec.run_if = run_if.unwrap_or(spec.run_if);
         let request = QueueJobRequest { id, spec: Some(spec), idempotency_key };
-        let mut whole = SubmitJobRequest { job: Some(request.clone()), ..SubmitJobRequest::default() };
-        // Files become digests, and names of jobs become ids, when there is a connection.
-        whole.job.iter_mut().for_each(|job| attach(job, &uploads));
-        let needs = whole.job.iter_mut().flat_map(|job| &mut job.spec).flat_map(upstream_jobs);
-        needs.filter(|job| job.parse::<JobId>().is_err()).for_each(|job| *job = Uuid::now_v7().to_string());
-        submission(whole, None).map_err(|bad| Failure::bad_input(bad.to_string()).of(bad.field))?;
+
+        validate(request.clone(), &uploads)?;
         Ok(request)
     }
 
+    /// Overrides the fields of a job file with the flags.
     fn apply(self, mut file: JobFile) -> Result<JobFile, Failure> {
         file.name = self.name.or(file.name);
         file.set_env(Pair::map(self.env));
+
         file.resources.cpu_cores = self.cpu.or(file.resources.cpu_cores);
         file.resources.memory_mb = self.memory.or(file.resources.memory_mb);
         file.resources.storage_mb = self.storage.or(file.resources.storage_mb);
@@ -331,11 +336,13 @@ impl Options {
         }
         file.constraints.extend(self.constraint);
         file.preferences.extend(self.prefer);
+
         file.timeout = self.timeout.or(file.timeout);
         file.priority = self.priority.unwrap_or(file.priority);
         file.labels.extend(Pair::map(self.label));
         file.lost_after = self.lost_after.or(file.lost_after);
         file.idempotency_key = self.idempotency_key.or(file.idempotency_key);
+
         file.retry.max_attempts = self.max_attempts.or(file.retry.max_attempts);
         file.retry.failure = self.retry_failure.or(file.retry.failure);
         if !self.retry_exit_codes.is_empty() {
@@ -348,20 +355,24 @@ impl Options {
         file.preemptible |= self.preemptible;
         file.retry.preemption = self.retry_preemption.or(file.retry.preemption);
         file.grace_period = self.grace_period.or(file.grace_period);
+
         file.secrets.extend(self.secret.into_iter().map(|text| match text.split_once('=') {
             Some((name, env)) => Secret { name: name.to_owned(), env: Some(env.to_owned()) },
             None => Secret { name: text, env: None },
         }));
         self.inherited.add_to(&mut file);
+
         file.working_directory = self.working_directory.or(file.working_directory);
         file.outputs.extend(self.output_file.into_iter().map(|path| Output { path, optional: false }));
         file.outputs.extend(self.optional_output_file.into_iter().map(|path| Output { path, optional: true }));
         file.exclude_outputs.extend(self.exclude_output);
+
         file.user = self.user.or(file.user);
         file.team = self.team.or(file.team);
         file.charged_team = file.charged_team.or_else(|| self.team.charged());
         file.queue = self.queue.or(file.queue);
         file.limits.extend(self.limit);
+
         file.start_at = self.start_at.or(file.start_at);
         file.start_within = self.start_within.or(file.start_within);
         file.keep_on_failure = self.keep_on_failure.or(file.keep_on_failure);
@@ -370,6 +381,8 @@ impl Options {
         file.machines = self.machines.or(file.machines);
         file.exclusive |= self.exclusive;
         file.depends_on.extend(self.depends_on);
+
+        // --array and --entries replace the file's tasks, but keep its other array settings.
         if self.array.is_some() || self.entries.is_some() {
             let (entries, lines) = self.entries.as_deref().map(read_entries).transpose()?.unzip();
             let old = file.array.take().unwrap_or_default();
@@ -377,13 +390,15 @@ impl Options {
                 let why = "--array would drop the entries of the file; use --entries, or remove them from the file";
                 return Err(Failure::bad_input(why).of("--array"));
             }
+
             let ids = self.array.or(lines.flatten());
-            // The file's `%N` stays, unless the flag has its own.
+            // The file's concurrency limit (`%N`) still applies, unless --array has its own.
             let is_given = ids.as_ref().is_some_and(|ids| ids.max_parallel.is_some());
             let inherited = old.ids.as_ref().and_then(|ids| ids.max_parallel).filter(|_| !is_given);
             let max_parallel = inherited.unwrap_or(old.max_parallel);
             file.array = Some(Array { count: None, ids, entries, max_parallel, ..old });
         }
+
         if let Some(array) = &mut file.array {
             array.max_parallel = self.max_parallel.unwrap_or(array.max_parallel);
             array.max_fails = self.max_fails.unwrap_or(array.max_fails);
@@ -395,24 +410,41 @@ impl Options {
     }
 }
 
-/// Gives a job the uploads with these digests.
+/// Validates a job as a node would. The digests of uploads and the ids of upstream jobs are not known yet, so
+/// placeholders stand in for them.
+fn validate(mut job: QueueJobRequest, placeholder_digests: &[String]) -> Result<(), Failure> {
+    attach(&mut job, placeholder_digests);
+    for upstream in job.spec.iter_mut().flat_map(upstream_jobs) {
+        if upstream.parse::<JobId>().is_err() {
+            *upstream = Uuid::now_v7().to_string();
+        }
+    }
+
+    let request = SubmitJobRequest { job: Some(job), ..SubmitJobRequest::default() };
+    submission(request, None).map_err(|bad| Failure::bad_input(bad.to_string()).of(bad.field))?;
+    Ok(())
+}
+
+/// Adds the uploaded bundles with these digests to a job's inputs.
 pub fn attach(job: &mut QueueJobRequest, digests: &[String]) {
-    job.spec.iter_mut().for_each(|spec| add_bundles(spec, digests));
+    if let Some(spec) = &mut job.spec {
+        add_bundles(spec, digests);
+    }
 }
 
 /// Reads a job file; `-` is stdin.
 ///
 /// # Errors
-/// Bad input, named by file and field.
+/// The file is unreadable or invalid. The error names the file and the field.
 pub fn read_file(path: &Path) -> Result<JobFile, Failure> {
     let (text, name) = read_text(path, "job")?;
     jobfile::parse(&text).map_err(|bad| bad_file(&bad, format!("{name}: {bad}")))
 }
 
-/// Reads the text of a file for a `what`, and returns it with the name of the file. `-` is stdin.
+/// Reads a text file, or stdin for `-`. Returns its content and its name. `what`, such as "job", appears in errors.
 ///
 /// # Errors
-/// The file cannot be read, is too large or is no text.
+/// The file cannot be read, is too large or is not text.
 pub fn read_text(path: &Path, what: &str) -> Result<(String, String), Failure> {
     let stdin = path.as_os_str() == "-";
     let name = if stdin { "standard input".to_owned() } else { path.display().to_string() };
@@ -424,7 +456,7 @@ pub fn read_text(path: &Path, what: &str) -> Result<(String, String), Failure> {
     Ok((text, name))
 }
 
-/// The failure for a wrong job file. `message` may say which file.
+/// The error for an invalid job file, with the offending field if it is known.
 pub fn bad_file(bad: &BadJobFile, message: String) -> Failure {
     let failure = Failure::bad_input(message);
     match bad {

@@ -18,12 +18,10 @@ pub struct Args {
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        let answer =
-            global.client()?.write(&SetPriorityRequest { job: selector(&self.job), priority: self.priority }).await?;
-        output::print_done(
-            global.output,
-            &answer.id,
-            if answer.changed { "has the new priority" } else { "had this priority already" },
-        )
+        let request = SetPriorityRequest { job: selector(&self.job), priority: self.priority };
+        let answer = global.client()?.write(&request).await?;
+
+        let outcome = if answer.changed { "has the new priority" } else { "had this priority already" };
+        output::print_done(global.output, &answer.id, outcome)
     }
 }

@@ -39,12 +39,13 @@ impl Args {
         if self.restored {
             return release_restored(client).await;
         }
+
         let jobs = Jobs { jobs: self.jobs, task: self.task }.named(client).await?;
         jobs.each(global.output, |job| release(client, job)).await
     }
 }
 
-/// Starts them in as many steps as it takes.
+/// Releases all jobs that have been held since a restore. Each request releases one batch.
 async fn release_restored(client: &Client) -> CommandResult {
     let mut all = 0;
     loop {

@@ -14,7 +14,7 @@ use crate::{
     output::Output,
 };
 
-/// The least request timeout of a removal, which may have to archive a large job first.
+/// The minimum request timeout for a removal, which may have to archive a large job first.
 pub const REMOVAL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Remove ended jobs with their output and files, and free the space. Only their owners and administrators may.
@@ -62,9 +62,10 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = &global.client()?;
         let from_archive = self.from_archive;
-        // Once a job is gone, its name means an older one.
+
+        // Resolve names first: once a job is removed, its name refers to an older job.
         let find = async |job: String| match get(client, &job, false).await {
-            // The archive may have an array's tasks without the record that a lookup needs.
+            // The archive may hold an array's tasks without the array's own record, so accept a full id anyway.
             Err(failure) if from_archive && failure.code == UNKNOWN_JOB && job.parse::<JobId>().is_ok() => Ok(job),
             found => found.map(|job| job.id),
         };

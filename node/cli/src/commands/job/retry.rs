@@ -48,7 +48,8 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = &global.client()?;
         let jobs = self.jobs.named(client).await?;
-        // From here on, use the full ids. Once a job runs again, its name and `last` mean the new job.
+
+        // Resolve names first: once a job is retried, its name and `last` refer to the new job.
         let dependents = &Mutex::new(BTreeMap::new());
         let batch_jobs = &Mutex::new(BTreeSet::new());
         let find = |job: String| async move {
@@ -62,14 +63,19 @@ impl Args {
             Ok(job.id)
         };
         let ids = jobs.resolve(find).await?;
-        // A retry depends on the newest retries of its dependencies, so these must exist first. The lock is fair.
+
+        // A retry depends on the newest retries of its upstream jobs, so those must exist first. Independent jobs are
+        // retried concurrently under the read lock, then dependents one by one, oldest first. The lock is fair (FIFO).
         let dependents = &*dependents.lock().await;
         let order = &RwLock::new(());
         let ids = ids.sorted_by_key(|id| dependents.get(id).map(|submitted| (*submitted, id.clone())));
+
         let memory_mb = self.memory.map(|size| size.0);
         let one = |of: String| async move {
+            // A Slurm batch job needs an id whose job number is unused.
             let needs_number = batch_jobs.lock().await.contains(&of);
             let id = if needs_number { unused_id(client).await?.0 } else { Uuid::now_v7().to_string() };
+
             if dependents.contains_key(&of) {
                 let _alone = order.write().await;
                 return retry(client, id, of, memory_mb).await;
@@ -90,5 +96,6 @@ async fn retry(client: &Client, id: String, of: String, memory_mb: Option<u64>) 
             answer.id
         )));
     }
+
     Ok(RetriedJob::from(&answer))
 }

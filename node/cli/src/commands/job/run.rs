@@ -43,9 +43,9 @@ use crate::{
 
 /// How long to try to cancel a job whose submission was interrupted.
 const CANCEL_TIMEOUT: time::Duration = time::Duration::from_secs(2);
-/// How long the keys before an escape may take to reach the job.
+/// How long to wait, on detaching, for earlier keystrokes to reach the job.
 const INPUT_FLUSH_TIMEOUT: time::Duration = time::Duration::from_millis(500);
-/// After this time, the user is told why the job waits, if it does.
+/// How long a job may be pending before the reason is printed.
 const PENDING_NOTICE_DELAY: time::Duration = time::Duration::from_secs(2);
 
 /// Run a job and show its output until it ends; Ctrl-C cancels it.
@@ -81,23 +81,34 @@ impl Args {
         if part.input && self.file.as_ref().is_some_and(|file| file.as_os_str() == "-") {
             return Err(Failure::bad_input("--file: expected a path, because --interactive needs stdin").of("--file"));
         }
+
         let file = self.file.as_deref().map_or_else(|| Ok(JobFile::default()), read_file)?;
         output::warn(unread_directives(&self.command).as_slice());
         self.options.inherit(global, &self.command).await?;
         if part == InputMode::NONE && self.file.is_none_or(|file| file.as_os_str() != "-") {
             self.options.stdin = Stdin::Sendable;
         }
+
         let uploads = self.options.uploads.clone();
         let mut request = self.options.submission(file, self.command)?;
-        request.spec.iter().for_each(|spec| output::warn(&pattern_warnings(spec)));
+        if let Some(spec) = &request.spec {
+            output::warn(&pattern_warnings(spec));
+        }
         self.fetch.check(request.spec.as_ref().is_some_and(has_outputs))?;
-        part.input |= request.spec.iter().flat_map(|spec| &spec.attended).any(|attended| attended.input);
-        request.spec.iter_mut().try_for_each(|spec| attend_to(spec, part))?;
+        if let Some(spec) = &mut request.spec {
+            // --here may have decided to forward stdin.
+            part.input |= spec.attended.as_ref().is_some_and(|interactive| interactive.input);
+            attend_to(spec, part)?;
+        }
+
         let client = global.client()?;
-        attach(&mut request, &uploads.upload(&client, self.fetch.folder(), global.output).await?);
+        let digests = uploads.upload(&client, self.fetch.folder(), global.output).await?;
+        attach(&mut request, &digests);
         let submission = SubmitJobRequest { job: Some(request), ..SubmitJobRequest::default() };
         let notes = if global.output == Format::Quiet { Notes::WithoutId } else { Notes::All };
         let (id, end) = submit_and_follow(&client, submission, part, notes).await?;
+
+        // Download the results only if the job has ended.
         let Some(id) = id else { return Ok(end.exit) };
         if end.state.is_none() {
             self.fetch.skip(&Owner::Job(id));
@@ -107,26 +118,26 @@ impl Args {
     }
 }
 
-/// What is printed beside a job's output.
+/// Which notes are printed in addition to a job's output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Notes {
     All,
     WithoutId,
-    /// Neither the id, nor the ranks in front of their lines.
+    /// Omits both the job's id and the rank before each line.
     Fewest,
 }
 
-/// Lets a job take the user's stdin or terminal.
+/// Configures a spec to use the user's stdin or terminal, as far as `part` asks for them.
 pub fn attend_to(spec: &mut JobSpec, part: InputMode) -> Result<(), Failure> {
     if part != InputMode::NONE {
         let keep = spec.attended.as_ref().map_or(0, |attended| attended.keep_on_failure_ms);
-        spec.attended = Some(attended(part, keep));
+        spec.attended = Some(interactive_options(part, keep));
         attended::prepare(&mut spec.clone()).map_err(|bad| Failure::bad_input(bad.to_string()).of(bad.field))?;
     }
     Ok(())
 }
 
-/// Submits a job and stays with it; a signal cancels it. Returns no id if the submission was interrupted.
+/// Submits a job and follows it to its end; a signal cancels it. Returns no id if the submission was interrupted.
 pub async fn submit_and_follow(
     client: &Client,
     submission: SubmitJobRequest,
@@ -137,6 +148,7 @@ pub async fn submit_and_follow(
     let spec = submission.job.as_ref().and_then(|job| job.spec.as_ref());
     let is_gang = spec.is_some_and(|spec| spec.machines > 0);
     let has_tasks = is_gang || spec.is_some_and(|spec| spec.array.is_some());
+
     let mut signals = Signals::listen()?;
     let answer = tokio::select! {
         answer = submit(client, submission) => answer?,
@@ -145,6 +157,7 @@ pub async fn submit_and_follow(
             return Ok((None, SessionEnd::early(ending::CANCELLED)));
         }
     };
+
     if notes == Notes::All {
         output::note(format_args!("hodei: job {}", answer.id));
     }
@@ -152,6 +165,7 @@ pub async fn submit_and_follow(
         output::note("hodei: warning: the job with this idempotency key already has its input; stdin is ignored");
         part = InputMode::NONE;
     }
+
     let end = if has_tasks {
         let tasks = async {
             let ended = tokio::select! {
@@ -174,7 +188,7 @@ pub async fn submit_and_follow(
 /// How a session has ended.
 pub struct SessionEnd {
     pub exit: u8,
-    /// The state in which the job has ended; `None` if the user has left before.
+    /// The job's final state, or `None` if the session ended before the job did.
     state: Option<JobState>,
 }
 
@@ -184,14 +198,15 @@ impl SessionEnd {
     }
 }
 
-/// What the job has to know of the person at this terminal.
-fn attended(part: InputMode, keep_on_failure_ms: u64) -> Attended {
+/// Describes the local stdin and terminal to the job.
+fn interactive_options(part: InputMode, keep_on_failure_ms: u64) -> Attended {
     let TerminalSize { rows, columns } = if part.tty { terminal::size() } else { TerminalSize::default() };
     let term = if part.tty { std::env::var("TERM").unwrap_or_default() } else { String::new() };
     Attended { input: part.input, tty: part.tty, term, rows, columns, keep_on_failure_ms }
 }
 
-/// Stays with a job until its end, and exits as it does. Somebody may type into it meanwhile, cancel it or leave it.
+/// Drives `following` until the job ends, and returns the job's exit code. Meanwhile, the user may type into the job,
+/// cancel it or detach.
 pub async fn run_session(
     client: &Client,
     job: &str,
@@ -202,7 +217,9 @@ pub async fn run_session(
     let mut link = Link::new(client, job, part != InputMode::NONE);
     let cancelling = Fuse::terminated();
     tokio::pin!(following, cancelling);
+
     let followed = loop {
+        // Relay input until an event needs a reaction.
         let (event, step) = tokio::select! {
             followed = &mut following => break followed,
             Err(failure) = &mut cancelling => {
@@ -220,7 +237,9 @@ pub async fn run_session(
                 LinkEvent::Taken => continue,
                 LinkEvent::Connected => {
                     session.take_keys()?;
-                    session.greeting().for_each(|message| link.send(message));
+                    for message in session.greeting() {
+                        link.send(message);
+                    }
                     continue;
                 }
                 LinkEvent::Ended(event, why) => {
@@ -232,6 +251,7 @@ pub async fn run_session(
                 }
             },
         };
+
         match step {
             Step::Stay | Step::Finish | Step::Watch => {}
             Step::Cancel => {
@@ -240,21 +260,21 @@ pub async fn run_session(
                 cancelling.set(cancel(client, job, "interrupted").fuse());
             }
             Step::Leave(code) if event == Event::Detach => {
-                let flushing = async {
-                    while link.is_busy() {
-                        link.next().await;
-                    }
-                };
-                let _ = timeout(INPUT_FLUSH_TIMEOUT, flushing).await;
+                let _ = timeout(INPUT_FLUSH_TIMEOUT, link.flush()).await;
                 output::note(format_args!("\nhodei: the job keeps running; `hodei-node job attach {job}` reattaches"));
                 return Ok(SessionEnd::early(code));
             }
             Step::Leave(code) => return Ok(SessionEnd::early(code)),
         }
     };
+
+    // Restore the terminal before printing.
     drop(session);
-    let unless = if part.input && !part.tty { ", and fails unless it has received all of its input" } else { "" };
-    let followed = followed.inspect_err(|_| output::note(format_args!("hodei: job {job} keeps running{unless}")));
+    if followed.is_err() {
+        let caveat = if part.input && !part.tty { ", and fails unless it has received all of its input" } else { "" };
+        output::note(format_args!("hodei: job {job} keeps running{caveat}"));
+    }
+
     match followed? {
         FollowEnd::Ended(job) => {
             let exit = exit_code(&job);
@@ -267,13 +287,14 @@ pub async fn run_session(
     }
 }
 
-/// Cancels what was being submitted when a signal came. Nobody knows whether the submission has taken effect.
+/// Tries to cancel a submission that a signal has interrupted, and that may or may not have taken effect.
 pub async fn give_up<T>(what: &str, cancelling: impl Future<Output = Result<T, Failure>>, signals: &mut Signals) {
     let cancelled = tokio::select! {
         cancelled = cancelling => cancelled,
         _ = signals.next() => Err(Failure::other("interrupted")),
         () = sleep(CANCEL_TIMEOUT) => Err(Failure::other("the cluster does not answer")),
     };
+
     match cancelled {
         Ok(_) => output::note(format_args!("hodei: {what} is cancelled")),
         Err(failure) if failure.code.starts_with("unknown_") => output::note("hodei: nothing was submitted"),
@@ -283,8 +304,8 @@ pub async fn give_up<T>(what: &str, cancelling: impl Future<Output = Result<T, F
     }
 }
 
-/// Prints the output, and says why the job waits if it does. If nobody reads stdout any more, the job goes on,
-/// and this waits for its end without printing.
+/// Prints a job's output, and the reason if the job stays pending. If stdout is closed, the job continues, and this
+/// waits for its end without printing.
 pub async fn attend_output(client: &Client, follower: &mut Follower<'_>, job: &str) -> Result<FollowEnd, Failure> {
     let telling = async {
         tell_why_it_waits(client, job).await;
@@ -302,9 +323,10 @@ pub async fn attend_output(client: &Client, follower: &mut Follower<'_>, job: &s
     }
 }
 
-/// Says once, after [`PENDING_NOTICE_DELAY`], why the job waits.
+/// Prints why the job is pending, if it still is after [`PENDING_NOTICE_DELAY`].
 async fn tell_why_it_waits(client: &Client, job: &str) {
     sleep(PENDING_NOTICE_DELAY).await;
+
     let request = GetSchedulingDecisionRequest { job: selector(job), spec: None };
     // Ignore errors: the follower reports an outage.
     if let Ok(answer) = client.read(&request).await

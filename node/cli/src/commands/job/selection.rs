@@ -24,7 +24,7 @@ use crate::{
 const MAX_CONCURRENT_REQUESTS: usize = 64;
 /// The size limit of stdin, in bytes: more than a million ids.
 const MAX_STDIN_BYTES: u64 = 64 << 20;
-/// More than the whole ids that fit into [`MAX_STDIN_BYTES`]. Shorter lines take many times their size in memory.
+/// Bounds the memory for short lines, which take many times their size. Full ids reach [`MAX_STDIN_BYTES`] first.
 const MAX_STDIN_LINES: usize = 2_000_000;
 
 /// The jobs that a command line names.
@@ -41,7 +41,7 @@ pub struct Jobs {
     pub task: Option<u32>,
 }
 
-/// What was named, each job once.
+/// The job arguments of a command, including those from stdin, without duplicates.
 #[derive(Debug, PartialEq, Eq)]
 pub struct JobSelection {
     texts: Vec<String>,
@@ -50,21 +50,25 @@ pub struct JobSelection {
 }
 
 impl Jobs {
-    /// Reads stdin if `-` is among the jobs.
+    /// Collects the job arguments. Reads more of them from stdin if one is `-`.
     ///
     /// # Errors
-    /// stdin cannot be read, or has numbers of tasks.
+    /// stdin cannot be read, or the arguments look like task numbers.
     pub async fn named(self, client: &Client) -> Result<JobSelection, Failure> {
         let mut input = String::new();
         if self.jobs.iter().any(|text| text == "-") {
             input = read_ids(io::stdin().lock())?;
         }
+
         let is_list = !input.is_empty() || self.jobs.len() > 2;
-        let named = JobSelection::of(self.jobs, &input);
-        if is_list && named.texts.iter().all(|text| text.len() < 8 && text.bytes().all(|byte| byte.is_ascii_digit())) {
-            refuse_task_numbers(client, &named.texts).await?;
+        let selection = JobSelection::of(self.jobs, &input);
+        let is_short_number = |text: &String| text.len() < 8 && text.bytes().all(|byte| byte.is_ascii_digit());
+        if is_list && selection.texts.iter().all(is_short_number) {
+            refuse_task_numbers(client, &selection.texts).await?;
         }
-        Ok(JobSelection { texts: named.texts.into_iter().map(|job| task_of(&job, self.task)).collect(), ..named })
+
+        let texts = selection.texts.into_iter().map(|job| task_of(&job, self.task)).collect();
+        Ok(JobSelection { texts, ..selection })
     }
 }
 
@@ -78,11 +82,12 @@ fn read_ids(stdin: impl Read) -> Result<String, Failure> {
     Ok(input)
 }
 
-/// `job tasks --output quiet` prints numbers, and one of four digits may be the end of any job's id. So a list of short numbers
-/// counts only as a list of names.
+/// Guards against task numbers piped from `job tasks --output quiet`: a number of four digits could match the end of
+/// an unrelated job's id. So in a list of short numbers, each may match a job only by name.
 async fn refuse_task_numbers(client: &Client, numbers: &[String]) -> Result<(), Failure> {
     let find = async |number| (number, get(client, number, false).await);
     let mut found = stream::iter(numbers.iter().map(String::as_str)).map(find).buffered(MAX_CONCURRENT_REQUESTS);
+
     while let Some((number, job)) = found.next().await {
         match job {
             Ok(job) if job.name != number => {
@@ -100,22 +105,23 @@ impl JobSelection {
     fn of(jobs: Vec<String>, input: &str) -> Self {
         let is_one = matches!(&jobs[..], [one] if one != "-");
         let lines = || input.lines().map(|line| line.trim().trim_start_matches('\u{feff}').to_owned());
+
         let mut known = BTreeSet::new();
         let all = jobs.into_iter().flat_map(|text| if text == "-" { lines().collect() } else { vec![text] });
         let texts = all.filter(|text| (is_one || !text.is_empty()) && known.insert(text.clone())).collect();
         Self { texts, is_one }
     }
 
-    /// The jobs, as they were named.
+    /// The job arguments as the user gave them.
     #[must_use]
     pub fn texts(self) -> Vec<String> {
         self.texts
     }
 
-    /// Replaces each text by what it means now. Needed if the command makes new jobs, which could take over a name or `last`.
+    /// Replaces each argument by a job id. Needed if the command changes which job a name or `last` refers to.
     ///
     /// # Errors
-    /// The first text that means no job, or no answer. Nothing was done.
+    /// An argument matches no job, or the cluster does not answer.
     pub async fn resolve<Fut>(self, find: impl Fn(String) -> Fut) -> Result<Self, Failure>
     where
         Fut: Future<Output = Result<String, Failure>>,
@@ -129,20 +135,21 @@ impl JobSelection {
                 texts.push(id);
             }
         }
+
         Ok(Self { texts, is_one: self.is_one })
     }
 
-    /// The same jobs in another order. Jobs with equal keys keep theirs.
+    /// Sorts the jobs. The sort is stable.
     #[must_use]
     pub fn sorted_by_key<K: Ord>(mut self, key: impl Fn(&String) -> K) -> Self {
         self.texts.sort_by_key(key);
         self
     }
 
-    /// Does `one` with each job, and prints the answers in the order of the jobs.
+    /// Runs `one` on each job, and prints the results in the order of the jobs.
     ///
     /// # Errors
-    /// Some jobs were not served.
+    /// The operation failed for at least one job.
     pub async fn each<T, Fut>(self, format: Format, one: impl Fn(String) -> Fut) -> CommandResult
     where
         T: Output,
@@ -154,6 +161,7 @@ impl JobSelection {
             }
             return Ok(0);
         }
+
         let enough = CancellationToken::new();
         let all = self.texts.len();
         let asked = stream::iter(self.texts).take_until(enough.clone().cancelled_owned());
@@ -162,9 +170,11 @@ impl JobSelection {
             async move { (text, answer.await) }
         });
         let mut answers = std::pin::pin!(answers.buffered(MAX_CONCURRENT_REQUESTS));
+
         let mut report = Report { format, all, done: 0, failed: None, values: Vec::new() };
         while let Some((text, answer)) = answers.next().await {
-            if report.add(&text, answer)? {
+            let is_silent = report.add(&text, answer)?;
+            if is_silent {
                 enough.cancel();
             }
         }
@@ -172,18 +182,19 @@ impl JobSelection {
     }
 }
 
+/// Prints the results for several jobs, and derives the exit code.
 struct Report {
     format: Format,
     all: usize,
     done: usize,
     /// The failure that decides the exit code.
     failed: Option<Failure>,
-    /// The answers in JSON, which are printed as one array.
+    /// The results for `--output json`, which are printed at the end as one array.
     values: Vec<Value>,
 }
 
 impl Report {
-    /// Returns whether the cluster does not answer any more.
+    /// Records the result for one job. Returns whether the cluster has stopped answering.
     fn add(&mut self, text: &str, answer: Result<impl Output, Failure>) -> Result<bool, Failure> {
         match answer {
             Ok(answer) => {
@@ -193,7 +204,7 @@ impl Report {
                     Format::Quiet => output::line(&answer.quiet())?,
                     Format::Table | Format::Csv => {
                         let table = answer.table();
-                        // Longer answers are easier to read with a line between them.
+                        // Separate multi-line results with a blank line.
                         let gap = if self.done > 1 && table.contains('\n') { "\n" } else { "" };
                         output::line(&format!("{gap}{table}"))?;
                     }
@@ -202,7 +213,7 @@ impl Report {
             }
             Err(failure) => {
                 let is_silent = matches!(failure.exit, code::UNREACHABLE | code::UNKNOWN);
-                // The same for all jobs: it is said once, at the end.
+                // An unreachable cluster affects all jobs, so `end` reports it once.
                 if failure.exit != code::UNREACHABLE {
                     let failure = Failure { message: format!("{text}: {}", failure.message), ..failure.clone() };
                     exit::tell(&failure, self.format);
@@ -219,12 +230,14 @@ impl Report {
         if self.format == Format::Json {
             output::line(&format!("{:#}", Value::Array(self.values)))?;
         }
+
         let Some(failure) = self.failed else { return Ok(0) };
         let mut message = format!("done for {} of {} jobs", self.done, self.all);
         if failure.exit == code::UNREACHABLE {
             message = format!("{message}: {}", failure.message);
         }
-        // The exit codes for bad input and for no answer promise that nothing was written.
+
+        // The exit codes for bad input and an unreachable cluster promise that nothing was written.
         let exit = if self.done == 0 || failure.exit == code::UNKNOWN { failure.exit } else { code::FAILURE };
         Err(Failure::new(exit, failure.code, message))
     }

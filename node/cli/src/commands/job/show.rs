@@ -18,7 +18,7 @@ use crate::{
 
 mod attempts;
 
-/// A matrix has an input for each cell.
+/// Keeps the list short for a job that depends on a matrix, and so has an input for each cell.
 const MAX_SHOWN_INPUTS: usize = 10;
 const HELD_BACK: &str = "held back on its worker, because the nodes are short of disk space";
 
@@ -35,6 +35,8 @@ impl Output for JobDetails {
         let usage = job.attempts.last().and_then(|attempt| attempt.usage).map(json::AttemptUsage::from);
         let files = job.spec.as_ref().and_then(|spec| spec.files.as_ref());
         let summary = summary(job);
+
+        // A field with `+` is shown only on a terminal, and one with `-` only in a pipe.
         let rows = [
             ("id", job.id.clone()),
             ("name", job.name.clone()),
@@ -82,6 +84,7 @@ impl Output for JobDetails {
             ("output", if job.log_held_back { HELD_BACK.to_owned() } else { String::new() }),
             ("files", job.outputs.map(|kept| amount(kept.files, kept.bytes)).unwrap_or_default()),
         ];
+
         let mut lines = vec![output::fields(11, rows)];
         if !job.attempts.is_empty() {
             lines.push(String::new());
@@ -103,7 +106,7 @@ impl Output for JobDetails {
     }
 }
 
-/// The summary from the node, or else as much of it as the job itself tells.
+/// The node's summary of the job or, if there is none, a partial one computed from the job alone.
 fn summary(job: &Job) -> JobSummary {
     let alone = || summarize(job, Context { now_ms: clock::unix_seconds() * 1_000, ..Context::default() });
     job.summary.as_deref().cloned().unwrap_or_else(alone)
@@ -113,7 +116,7 @@ fn team(job: &Job) -> Option<String> {
     json::text(&job.spec.as_ref()?.team)
 }
 
-/// To whom the content of a job is private; `None` if the caller may read it.
+/// Says who may read the content of a private job. `None` if the caller may read it.
 pub fn private_text(job: &Job) -> Option<String> {
     job.redacted.then(|| output::private_text(team(job).as_deref()))
 }
@@ -125,6 +128,7 @@ fn inputs_text(files: &JobFiles) -> String {
         let to = if input.to.is_empty() { String::new() } else { format!(" to {}", word(&input.to)) };
         format!("{what} of job {}{to}{}", output::short(&input.job_id), optional(input.optional))
     });
+
     let more =
         (files.inputs.len() > MAX_SHOWN_INPUTS).then(|| format!("{} more", files.inputs.len() - MAX_SHOWN_INPUTS));
     uploads.chain(inputs).chain(more).collect::<Vec<_>>().join(", ")
@@ -145,7 +149,7 @@ pub fn entry(job: &Job) -> Option<String> {
 }
 
 impl JobList {
-    /// With `hosts`, the host names by worker id, the table also has hosts and GPUs.
+    /// Formats the table. `hosts` maps worker ids to host names; if it is given, the table shows hosts and GPUs.
     pub fn table_with(&self, hosts: Option<&BTreeMap<String, String>>) -> String {
         let rows = self.0.iter().map(|job| {
             let summary = summary(job);
@@ -156,6 +160,7 @@ impl JobList {
                 None if summary.fits_nothing => summary.reason.clone(),
                 None => String::new(),
             };
+
             [
                 output::short(&job.id),
                 job.name.clone(),
@@ -166,7 +171,7 @@ impl JobList {
                 output::short(&job.worker_id),
                 host,
                 hosts.and(job.spec.as_ref()).map(gpus_text).unwrap_or_default(),
-                // The cluster forgets workers, and an older node names none.
+                // The host is unknown if the cluster has forgotten the worker, or the node runs an older release.
                 json::text(&summary.host).unwrap_or_else(|| placed_on(job)),
                 summary.duration_ms.map(duration_text).unwrap_or_default(),
                 summary.requested,
@@ -177,6 +182,7 @@ impl JobList {
                 of_restore.map_or(summary.reason, str::to_owned),
             ]
         });
+
         #[rustfmt::skip]
         let header = [
             "ID", "NAME", "-STATE", "+STATE", "-REASON", "-ATTEMPT", "-WORKER", "-HOST?", "GPUS?", "+HOST?", "+DURATION?",
@@ -191,7 +197,7 @@ fn placed_on(job: &Job) -> String {
     if job.state() == JobState::Pending { String::new() } else { output::short(&job.worker_id) }
 }
 
-/// `4`, or `2x4` on two machines.
+/// Formats the number of GPUs: `4`, or `2x4` for four on each of two machines.
 fn gpus_text(spec: &JobSpec) -> String {
     let gpus = spec.resources.as_ref().map_or(0, |resources| resources.gpu);
     if spec.machines > 0 { format!("{}x{gpus}", spec.machines) } else { gpus.to_string() }
@@ -215,7 +221,7 @@ fn time(ms: i64) -> String {
     output::time_text(ms).unwrap_or_default()
 }
 
-/// What to say of an end beside the output; `None` if the exit code says all.
+/// The note on how a job ended, to print after its output. `None` if it would add nothing to the exit code.
 pub fn beside_output(reason: Option<&Reason>) -> Option<String> {
     reason.filter(|reason| reason.kind != "exited" || !reason.message.is_empty()).map(reason_text)
 }
@@ -246,6 +252,7 @@ fn quoted(word: &str) -> String {
     if !word.chars().any(is_hidden) {
         return format!("'{}'", word.replace('\'', "'\\''"));
     }
+
     let escaped = word.chars().map(|c| match c {
         '\n' => "\\n".to_owned(),
         '\t' => "\\t".to_owned(),

@@ -100,12 +100,16 @@ impl Args {
         if self.file.iter().chain(&self.each).all(|file| file.as_os_str() != "-") {
             self.options.stdin = Stdin::Unsendable;
         }
+
         if let Some(path) = self.each {
             return each::run(global, &path, self.options).await;
         }
         if self.list_files {
-            return explain(&self.options.uploads.select(None, global.output).await?, true).map(|()| 0);
+            let selection = self.options.uploads.select(None, global.output).await?;
+            explain(&selection, self.list_files)?;
+            return Ok(0);
         }
+
         if self.file.is_none() && self.command.is_empty() {
             return Err(Failure::bad_input(NO_COMMAND).coded("usage").of("command"));
         }
@@ -113,21 +117,28 @@ impl Args {
         if self.pipeline.is_some() {
             self.options.team.ignore_variable(file.team.as_deref());
         }
+
         let uploads = self.options.uploads.clone();
         let mut request = self.options.submission(file, self.command)?;
-        request.spec.iter().for_each(|spec| output::warn(&pattern_warnings(spec)));
+        if let Some(spec) = &request.spec {
+            output::warn(&pattern_warnings(spec));
+        }
+
         let client = global.client()?;
         if self.dry_run {
-            explain(&uploads.select(None, global.output).await?, false)?;
+            explain(&uploads.select(None, global.output).await?, self.list_files)?;
             let question = GetSchedulingDecisionRequest { job: None, spec: request.spec };
             output::print(global.output, &SchedulingDecision(client.read(&question).await?))?;
             return Ok(0);
         }
-        attach(&mut request, &uploads.upload(&client, None, global.output).await?);
+
+        let digests = uploads.upload(&client, None, global.output).await?;
+        attach(&mut request, &digests);
         let hold = self.hold.unwrap_or(self.pipeline.is_some());
         let pipeline = self.pipeline.unwrap_or_default();
         let message = SubmitJobRequest { job: Some(request), pipeline, description: String::new(), hold };
         let answer = submit(&client, message).await?;
+
         output::print(global.output, &SubmittedJob::from(&answer))?;
         if hold && global.output == Format::Table {
             output::note(format_args!("it is held; `hodei-node job release {}` starts it", answer.id));
@@ -136,13 +147,15 @@ impl Args {
     }
 }
 
-/// Submits a job, and the entries of an array after it. All tries have the same id, so that there is only one job
-/// whichever servers they reach.
+/// Submits a job, followed by its entries if it is a large array. Retries use the same job id, so only one job is
+/// created, whichever servers they reach.
 ///
 /// # Errors
-/// As for [`Client::write`]; or a job that it needs is not known.
+/// As for [`Client::write`]; or an upstream job is unknown.
 pub async fn submit(client: &Client, message: SubmitJobRequest) -> Result<QueueJobResponse, Failure> {
-    submit_quietly(client, message).await.inspect(|answer| output::warn(&answer.warnings))
+    let answer = submit_quietly(client, message).await?;
+    output::warn(&answer.warnings);
+    Ok(answer)
 }
 
 /// As [`submit`], but leaves the answer's warnings to the caller.
@@ -154,10 +167,11 @@ pub async fn submit_quietly(client: &Client, mut message: SubmitJobRequest) -> R
             *job = get(client, job, false).await?.id;
         }
     }
+
     let is_plain = message.pipeline.is_empty() && !message.hold;
     let features = message.job.as_ref().and_then(|job| job.spec.as_ref()).map(features).unwrap_or_default();
     let answer = match message {
-        // A node of an earlier release has no such request, and so does not ignore what it does not know.
+        // An older node rejects `JobSubmission`. In the other requests, it would silently ignore the new fields.
         SubmitJobRequest { job, pipeline, description, hold } if !features.is_empty() => {
             client.write(&JobSubmission { job, pipeline, description, hold, features })
         }
@@ -165,6 +179,7 @@ pub async fn submit_quietly(client: &Client, mut message: SubmitJobRequest) -> R
         _ => client.write(&message),
     };
     let answer = answer.await?;
+
     send_entries(client, &answer.id, &entries).await?;
     Ok(answer)
 }

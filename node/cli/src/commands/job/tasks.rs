@@ -49,9 +49,11 @@ impl Output for Tasks {
                 output::short(&task.job_id),
             ]
         });
+
         if self.0.iter().all(|task| task.entry.is_none()) {
             return output::table(["TASK", "STATE", "REASON", "TOOK=DURATION", "WORKER", "JOB"], rows);
         }
+
         let rows = rows.zip(&self.0).map(|([number, state, reason, took, worker, job], task)| {
             let entry = task.entry.as_deref().unwrap_or_default().replace(char::is_control, " ");
             [number, state, reason, took, worker, job, entry]
@@ -68,12 +70,13 @@ impl Output for Tasks {
     }
 }
 
-/// A header, and a record for each task. Each name of a value is a column `values.NAME`.
+/// Formats a header and a record for each task. The values that tasks have reported become columns `values.NAME`.
 fn csv(tasks: &[Task]) -> impl Iterator<Item = String> {
     let names: BTreeSet<_> = tasks.iter().flat_map(|task| task.values.keys()).collect();
     let own = ["task", "entry", "state", "exit_code", "reason", "started_at", "finished_at", "worker_id", "job_id"];
     let header = own.map(str::to_owned).into_iter().chain(names.iter().map(|name| format!("values.{name}")));
     let header = output::csv_record(header);
+
     let record = move |task: &Task| {
         let own = [
             task.number.to_string(),
@@ -89,15 +92,17 @@ fn csv(tasks: &[Task]) -> impl Iterator<Item = String> {
         let values = names.iter().map(|name| task.values.get(*name).cloned().unwrap_or_default());
         output::csv_record(own.into_iter().chain(values))
     };
+
     std::iter::once(header).chain(tasks.iter().map(record))
 }
 
-/// How long an ended task ran; on a terminal, also how long a running one has.
+/// The run time of an ended task. On a terminal, a running task also shows its run time so far.
 fn duration(task: &Task) -> String {
     if output::is_terminal() && task.state() != JobState::Pending {
         let [start, end] = [task.started_at_ms, task.finished_at_ms].map(json::time);
         return output::duration_between(start.as_ref(), end.as_ref());
     }
+
     let took = task.finished_at_ms.checked_sub(task.started_at_ms);
     let took = took.filter(|_| task.started_at_ms > 0 && is_end(task.state()));
     took.map(|ms| format!("{}.{} s", ms / 1_000, ms % 1_000 / 100)).unwrap_or_default()
@@ -108,17 +113,23 @@ impl Args {
         let client = global.client()?;
         let is_csv = global.output == Format::Csv;
         let limit = self.limit as usize;
+
         let states = if self.failed { vec![JobState::Failed, JobState::Timeout] } else { self.state };
         let mut tasks = list(&client, &self.job, &states, limit.saturating_add(1)).await?;
         let are_more = tasks.len() > limit;
         tasks.truncate(limit);
+
+        // Entries and values may be missing because the caller may not read them.
         if tasks.iter().all(|task| task.entry.is_none() && task.values.is_empty())
             && let Some(private) = show::private_text(&get(&client, &self.job, false).await?)
         {
             output::note(format_args!("note: the entries, values and messages of the array are {private}"));
         }
+
         if is_csv {
-            csv(&tasks).try_for_each(|record| output::data(&record))?;
+            for record in csv(&tasks) {
+                output::data(&record)?;
+            }
         } else {
             output::print(global.output, &Tasks(tasks))?;
         }
@@ -132,6 +143,7 @@ impl Args {
 pub(super) async fn list(client: &Client, array: &str, states: &[JobState], most: usize) -> Result<Vec<Task>, Failure> {
     let states = states.iter().map(|state| (*state).into()).collect();
     let mut message = ListTasksRequest { array: selector(array), states, limit: PAGE, ..Default::default() };
+
     let mut tasks = Vec::new();
     loop {
         let page = client.read(&message).await?;

@@ -30,7 +30,7 @@ use crate::{
 };
 
 const MIN_REQUEST_TIMEOUT: Duration = Duration::from_millis(200);
-/// The most jobs in one watch. If there are more, the others are watched later.
+/// The maximum number of jobs in one watch request. Further jobs are watched afterwards.
 const MAX_WATCHED_JOBS: usize = 1_000;
 
 /// Wait until jobs have ended; exit with the first exit code that is not zero, in the order given.
@@ -55,10 +55,12 @@ impl Args {
         if self.fetch.folder().is_some() && jobs.len() != 1 {
             return Err(Failure::bad_input("--fetch: expected one job").of("--fetch"));
         }
+
         let ended = match self.timeout {
             None => wait(&client, &jobs, &self.fetch).await?,
             Some(within) => wait_at_most(within, global.client()?, &jobs, &self.fetch).await?,
         };
+
         let exit = ended.iter().map(exit_code).find(|exit| *exit != 0).unwrap_or(0);
         let first = Owner::Job(ended.first().map(|job| job.id.clone()).unwrap_or_default());
         output::print(global.output, &JobList(ended))?;
@@ -67,8 +69,9 @@ impl Args {
 }
 
 async fn wait_at_most(within: Duration, client: Client, named: &[String], fetch: &Fetch) -> Result<Vec<Job>, Failure> {
-    // A request must time out before the wait does. Only then is it known why there is no answer.
+    // Requests must time out before the wait does, so that the message below can say why the cluster is silent.
     let client = client.at_most((within / 2).max(MIN_REQUEST_TIMEOUT));
+
     timeout(within, wait(&client, named, fetch)).await.unwrap_or_else(|_| {
         let known = format!("after {within:?}, not all jobs are known to have ended");
         let message = match client.trouble() {
@@ -84,6 +87,7 @@ async fn wait(client: &Client, named: &[String], fetch: &Fetch) -> Result<Vec<Jo
     for text in named {
         jobs.push(get_with_retries(client, text).await?);
     }
+
     if let Some(private) = jobs.iter().find_map(private_text).filter(|_| fetch.folder().is_some()) {
         return Err(Failure::new(
             code::NOT_ALLOWED,
@@ -92,6 +96,7 @@ async fn wait(client: &Client, named: &[String], fetch: &Fetch) -> Result<Vec<Jo
         ));
     }
     fetch.check(jobs.iter().flat_map(|job| &job.spec).any(has_outputs))?;
+
     let has_tasks = jobs.iter().any(|job| job.array.is_some());
     let ids: Vec<_> = jobs.iter().map(|job| job.id.clone()).collect();
     let ended = tokio::select! {
@@ -105,11 +110,12 @@ async fn wait(client: &Client, named: &[String], fetch: &Fetch) -> Result<Vec<Jo
 /// Waits until jobs have ended, through outages of the cluster. Returns the ended jobs in the same order.
 ///
 /// # Errors
-/// A definite refusal.
+/// The cluster rejects the request.
 pub async fn wait_until_ended(client: &Client, jobs: Vec<Job>) -> Result<Vec<Job>, Failure> {
     let ids: Vec<String> = jobs.iter().map(|job| job.id.clone()).collect();
     let mut ended: BTreeMap<String, Job> = BTreeMap::new();
     ended.extend(jobs.into_iter().filter(is_over).map(|job| (job.id.clone(), job)));
+
     let mut stream = Resuming::new(client, true, output::note_reconnect);
     while ids.iter().any(|id| !ended.contains_key(id)) {
         let open = ids.iter().filter(|id| !ended.contains_key(*id)).take(MAX_WATCHED_JOBS);
@@ -117,16 +123,21 @@ pub async fn wait_until_ended(client: &Client, jobs: Vec<Job>) -> Result<Vec<Job
         loop {
             match stream.next(|| request.clone()).await? {
                 Next::Message(answer) => ended.extend(answer.job.filter(is_over).map(|job| (job.id.clone(), job))),
-                Next::End => break stream.recovered(),
+                Next::End => {
+                    stream.recovered();
+                    break;
+                }
                 Next::Broken(status) => {
                     let failure = Failure::from_status(&status);
                     if error::detail(&status).is_some() && failure.exit == code::FAILURE {
                         return Err(failure);
                     }
-                    break stream.resume(&failure.message).await;
+                    stream.resume(&failure.message).await;
+                    break;
                 }
             }
         }
     }
+
     Ok(ids.iter().filter_map(|id| ended.get(id).cloned()).collect())
 }

@@ -27,17 +27,17 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let program = env::current_exe().map_err(|error| Failure::other(format!("cannot find hodei-node: {error}")))?;
         link(&self.directory, &program)?;
+
         let line = format!("linked {} in {}", NAMES.join(", "), self.directory.display());
         output::print_value(global.output, &line, NAMES, "")?;
         output::note("hodei: as in Slurm, sbatch and srun send all your environment variables to the job");
-        output::warn(
-            &path_warning(&self.directory).into_iter().chain(isolation_warning(global).await).collect::<Vec<_>>(),
-        );
+        output::warn(path_warning(&self.directory).as_slice());
+        output::warn(isolation_warning(global).await.as_slice());
         Ok(0)
     }
 }
 
-/// A warning unless tools will find the links.
+/// Returns a warning unless a search of PATH finds the links in `directory` first.
 fn path_warning(directory: &Path) -> Option<String> {
     let path = env::var_os("PATH").unwrap_or_default();
     let first = env::split_paths(&path).find(|entry| NAMES.iter().any(|name| entry.join(name).exists()));
@@ -52,6 +52,7 @@ async fn isolation_warning(global: &Global) -> Option<String> {
         Ok((workers, _)) => workers,
         Err(failure) => return Some(format!("cannot tell whether the workers isolate jobs: {failure}")),
     };
+
     let open = workers.iter().filter(|worker| !Fleet::isolates(worker)).count();
     let all = workers.len();
     (open > 0)
@@ -67,6 +68,7 @@ fn link(directory: &Path, program: &Path) -> Result<(), Failure> {
         let message = format!("{} exists and is no link to hodei-node; choose another directory", taken.display());
         return Err(Failure::other(message));
     }
+
     fs::create_dir_all(directory).map_err(|error| failure(directory, error))?;
     for path in paths.iter().filter(|path| !fs::read_link(path).is_ok_and(|to| to == program)) {
         match fs::remove_file(path) {

@@ -1,7 +1,8 @@
-//! Slurm's commands. The cluster knows nothing of Slurm: these commands translate, and the agent runs what happens inside a job.
+//! Slurm's commands. The cluster knows nothing of Slurm: these commands translate, and the agent emulates Slurm inside
+//! a job.
 //!
-//! `hodei-node slurm squeue -h` and a [`link`] named `squeue` are the same command. Each command reads its words itself, because
-//! its `-o` and `-h` are Slurm's.
+//! `hodei-node slurm squeue -h` and a [`link`] named `squeue` are the same command. Each command parses its arguments
+//! without clap, because `-o` and `-h` must have their Slurm meanings.
 
 pub mod link;
 pub mod numbers;
@@ -34,7 +35,7 @@ Example:
 pub enum Command {
     /// Create links named sbatch, srun, squeue and so on, for tools that call Slurm
     Link(link::Args),
-    /// One of [`NAMES`], and its words.
+    /// One of [`NAMES`], and its arguments.
     #[command(external_subcommand)]
     Named(Vec<String>),
 }
@@ -52,7 +53,9 @@ async fn run_named(global: &Global, words: &[String]) -> CommandResult {
     let Some((name, words)) = words.split_first().filter(|(name, _)| NAMES.contains(&name.as_str())) else {
         return Err(Failure::bad_input(format!("expected link, or one of {}", NAMES.join(", "))).coded("usage"));
     };
-    // A job's own commands call `hodei-node slurm NAME` for what they cannot answer, and never for a step.
+
+    // Only `srun` is handed to the enclosing job. The job's other commands fall back to `hodei-node slurm NAME`, so
+    // handing those over would loop.
     if name == "srun" {
         defer_to_job(name, words);
     }
@@ -63,6 +66,7 @@ async fn dispatch(global: &Global, name: &str, words: &[String]) -> CommandResul
     if words.first().is_some_and(|first| first == "--version" || first == "-V") {
         return output::line(VERSION).map(|()| 0);
     }
+
     match name {
         "sbatch" => sbatch::run(global, words).await,
         "srun" => srun::run(global, words).await,
@@ -84,7 +88,7 @@ fn report(name: &str, failure: &Failure) -> u8 {
 /// The name of this process's Unix user.
 fn unix_user() -> String {
     let uid = Uid::current();
-    // A static program knows no users of LDAP.
+    // A statically linked program cannot look up LDAP users, so fall back to $USER.
     let name = User::from_uid(uid).ok().flatten().map(|user| user.name);
     name.or_else(|| env::var("USER").ok()).unwrap_or_else(|| uid.to_string())
 }
@@ -96,9 +100,12 @@ pub fn job_directory() -> Option<PathBuf> {
 
 /// Inside a batch job, replaces this process with the job's own command, which knows the allocation.
 pub fn defer_to_job(name: &str, words: &[impl AsRef<OsStr>]) {
-    let Some(program) = job_directory().map(|it| it.join("bin").join(name)).filter(|program| program.exists()) else {
+    let Some(directory) = job_directory() else { return };
+    let program = directory.join("bin").join(name);
+    if !program.exists() {
         return;
-    };
+    }
+
     let error = process::Command::new(&program).arg0(name).args(words).exec();
     let failure = Failure::other(format!("cannot execute {}: {error}", program.display()));
     process::exit(report(name, &failure).into());

@@ -1,5 +1,6 @@
-//! Slurm's job numbers. A batch job's number is the end of its id, which the client chooses, so every command takes it. The tasks
-//! of an array, and retries from other clients, have numbers that only they know.
+//! Slurm's job numbers. The client chooses a batch job's id so that it ends in the job's number. Every command accepts
+//! the end of an id, and thus the number. Array tasks and retries by other clients have derived numbers instead, which
+//! the cluster cannot resolve.
 
 use std::env;
 
@@ -15,7 +16,8 @@ use crate::{
 };
 
 const NUMBER_TRIES: usize = 10;
-/// The variables with a batch job's own numbers, and those with the ids that they mean. As in Slurm, the last task has the array's number.
+/// Pairs of variables that hold a batch job's number and the matching id. The array comes first because, as in Slurm,
+/// its last task has the same number.
 const OWN: [(&str, &str); 2] = [("SLURM_ARRAY_JOB_ID", "HODEI_ARRAY_ID"), ("SLURM_JOB_ID", "HODEI_JOB_ID")];
 
 pub fn is_batch_job(job: &Job) -> bool {
@@ -26,12 +28,12 @@ pub fn is_batch_job(job: &Job) -> bool {
 pub fn translate(selector: &str) -> String {
     let (number, task) = selector.split_at(selector.find('[').unwrap_or(selector.len()));
     let own = OWN.iter().find(|(name, _)| env::var(name).is_ok_and(|value| value == number));
-    // A worker may itself run in an allocation of a real Slurm.
+    // Trust the variables only in one of Hodei's batch jobs: the worker itself may run in a real Slurm allocation.
     let id = own.filter(|_| env::var_os(DIRECTORY_VARIABLE).is_some()).and_then(|(_, name)| env::var(name).ok());
     id.map_or_else(|| selector.to_owned(), |id| id + task)
 }
 
-/// A job id that ends in a decimal number, and that number, which selects no job yet.
+/// Picks a job number that matches no existing job. Returns a new job id that ends in it, and the number.
 pub async fn unused_id(client: &Client) -> Result<(String, u32), Failure> {
     for _ in 0..NUMBER_TRIES {
         let number = rand::random_range(NUMBERS);

@@ -1,7 +1,8 @@
-//! `srun` outside a job: submits a job, follows its output, and exits as it does. Inside a job, `srun` is the agent's.
+//! `srun` outside a job: submits a job, follows its output, and exits with its code. Inside a job, the agent provides
+//! `srun`.
 //!
-//! One task is the job of `job run --here`. Several tasks, or an option that only a step can carry out, make a batch job whose script
-//! is the agent's `srun`.
+//! A single task runs like `job run --here`. Several tasks, or an option that needs a job step, result in a batch job
+//! whose script calls the agent's `srun`.
 
 use hodei_api_types::jobfile::{Command, Retry, Shell};
 use hodei_proto::v1::SubmitJobRequest;
@@ -45,7 +46,7 @@ Example:
 const SCRIPT: &str = "#!/bin/bash -p\nexec srun \"$@\"\n";
 /// Options that need a step even for one task.
 const NEEDING_STEP: [&str; 5] = ["error", "input", "label", "output", "signal"];
-/// Options that the step does not learn from its job.
+/// Options that are passed to the step, because it does not inherit them from its job.
 const OF_STEP: [&str; 9] =
     ["cpus-per-task", "error", "input", "kill-on-bad-exit", "label", "mpi", "open-mode", "output", "wait"];
 
@@ -57,6 +58,7 @@ pub async fn run(global: &Global, words: &[String]) -> CommandResult {
     let Some((program, arguments)) = command.split_first() else {
         return Err(Failure::bad_input("expected a command (more with --help)"));
     };
+
     let submitter = Submitter::current()?;
     let settings = Settings::of_srun(&submitter.variables, flags);
     let mut warnings = Vec::new();
@@ -78,16 +80,19 @@ pub async fn run(global: &Global, words: &[String]) -> CommandResult {
         }
         None => run_directly(request, *number, Shell { cmd: program.clone(), args: arguments.to_vec() }),
     }
+
     let mut message = submission.message(&settings)?;
     submission.tell(&command.join(" "));
     if settings.has("test-only") {
         return submission::explain(global, &client, message).await;
     }
+
     set_input(&mut message, mode)?;
-    Ok(submit_and_follow(&client, message, mode, Notes::Fewest).await?.1.exit)
+    let (_, end) = submit_and_follow(&client, message, mode, Notes::Fewest).await?;
+    Ok(end.exit)
 }
 
-/// The script that runs the command as a step. `None` if the job needs none.
+/// Builds the batch script that runs the command as a job step. Returns `None` if the command can run directly.
 fn step(settings: &Settings, command: &[String], request: &Request) -> Result<Option<Launch>, Failure> {
     let option = NEEDING_STEP.into_iter().find(|name| settings.has(name));
     if request.resources.tasks == 1 && option.is_none() {
@@ -100,12 +105,15 @@ fn step(settings: &Settings, command: &[String], request: &Request) -> Result<Op
         };
         return Err(Failure::bad_input(message).of("--pty"));
     }
+
     let word = |name: &str| match settings.text(name)? {
         "" => Some(format!("--{name}")),
         value => Some(format!("--{name}={value}")),
     };
     let arguments = OF_STEP.into_iter().filter_map(word).chain(["--".to_owned()]).chain(command.to_vec()).collect();
     let script = Script { text: SCRIPT.to_owned(), source: "srun".to_owned(), name: String::new(), arguments };
+
+    // The output goes to the job's log instead of a file, so that this command can follow it.
     let mut launch = Launch::new(settings, script, request)?;
     "/dev/stdout".clone_into(&mut launch.batch.output);
     launch.batch.error = Some("/dev/stderr".to_owned());
@@ -120,6 +128,7 @@ fn input_mode(settings: &Settings, request: &Request) -> Result<InputMode, Failu
         terminal::check()?;
         return Ok(InputMode { input: true, tty: true });
     }
+
     let has_input = here::is_redirected() && !settings.has("input");
     if has_input && request.resources.machines > 1 {
         here::check_unsent_input()
@@ -141,10 +150,15 @@ fn run_directly(request: &mut Request, number: u32, command: Shell) {
     if !request.resources.is_exclusive {
         set("CPUS_ON_NODE JOB_CPUS_PER_NODE", request.resources.cores);
     }
+
     file.env.extend(file.working_directory.clone().map(|directory| ("PWD".to_owned(), directory)));
-    file.command = Some(here::wrap(Command::Shell(command), false));
+    let lacks_input = false;
+    file.command = Some(here::wrap(Command::Shell(command), lacks_input));
 }
 
 fn set_input(message: &mut SubmitJobRequest, mode: InputMode) -> Result<(), Failure> {
-    message.job.iter_mut().flat_map(|job| &mut job.spec).try_for_each(|spec| attend_to(spec, mode))
+    match message.job.as_mut().and_then(|job| job.spec.as_mut()) {
+        Some(spec) => attend_to(spec, mode),
+        None => Ok(()),
+    }
 }

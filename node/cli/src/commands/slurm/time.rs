@@ -1,4 +1,4 @@
-//! Reads Slurm's times, which are local: those of `sbatch --begin`, and of `sacct --starttime`.
+//! Parses the times of `sbatch --begin` and `sacct --starttime`, in the local time zone.
 
 use jiff::{
     SignedDuration, Timestamp,
@@ -10,26 +10,34 @@ const EXPECTED: &str = "expected now+NUMBER[UNIT], HH:MM[:SS], YYYY-MM-DD[THH:MM
 const UNITS: [(&str, i64); 5] = [("second", 1), ("minute", 60), ("hour", 3_600), ("day", 86_400), ("week", 7 * 86_400)];
 const NAMED_HOURS: [(&str, i8); 5] = [("midnight", 0), ("elevenses", 11), ("noon", 12), ("fika", 15), ("teatime", 16)];
 
-/// A time of day that has passed means tomorrow.
+/// Which day is meant by a time of day without a date.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DefaultDay {
+    Today,
+    /// Today, or tomorrow if the time has passed.
+    NextOccurrence,
+}
+
+/// Parses a start time. A time of day that has passed means tomorrow.
 pub fn future(text: &str, now: Timestamp, zone: &TimeZone) -> Result<Timestamp, &'static str> {
-    parse(text, now, zone, true).ok_or(EXPECTED)
+    parse(text, now, zone, DefaultDay::NextOccurrence).ok_or(EXPECTED)
 }
 
-/// A time of day means today.
+/// Parses the time of a query. A time of day always means today.
 pub fn past(text: &str, now: Timestamp, zone: &TimeZone) -> Option<Timestamp> {
-    parse(text, now, zone, false)
+    parse(text, now, zone, DefaultDay::Today)
 }
 
-fn parse(text: &str, now: Timestamp, zone: &TimeZone, lies_ahead: bool) -> Option<Timestamp> {
+fn parse(text: &str, now: Timestamp, zone: &TimeZone, default_day: DefaultDay) -> Option<Timestamp> {
     let text = text.to_ascii_lowercase();
     match text.strip_prefix("now") {
         Some("") => Some(now),
         Some(offset) => delay(offset).and_then(|delay| now.checked_add(delay).ok()),
-        None => civil(&text, now, zone, lies_ahead),
+        None => civil(&text, now, zone, default_day),
     }
 }
 
-/// `+60` or `-2hours`.
+/// Parses an offset such as `+60` or `-2hours`.
 fn delay(text: &str) -> Option<SignedDuration> {
     let sign = if text.starts_with('-') { -1 } else { 1 };
     let text = text.strip_prefix(['+', '-'])?;
@@ -39,12 +47,12 @@ fn delay(text: &str) -> Option<SignedDuration> {
     Some(SignedDuration::from_secs(sign * i64::from(digits.parse::<u32>().ok()?) * seconds))
 }
 
-/// A date, a time of day, or both.
-fn civil(text: &str, now: Timestamp, zone: &TimeZone, lies_ahead: bool) -> Option<Timestamp> {
+/// Parses a date, a time of day, or both.
+fn civil(text: &str, now: Timestamp, zone: &TimeZone, default_day: DefaultDay) -> Option<Timestamp> {
     let now = zone.to_datetime(now);
     let (date, time) = match (date(text, now.date()), time(text)) {
         (Some(date), _) => (date, Time::midnight()),
-        (None, Some(time)) if !lies_ahead || time > now.time() => (now.date(), time),
+        (None, Some(time)) if default_day == DefaultDay::Today || time > now.time() => (now.date(), time),
         (None, Some(time)) => (now.date().tomorrow().ok()?, time),
         (None, None) => {
             let (day, clock) = text.rsplit_once(['t', ' ', '-'])?;
@@ -63,6 +71,7 @@ fn date(text: &str, today: Date) -> Option<Date> {
             let read = |format, text: &str| Date::strptime(format, text).ok();
             let with_year = |format| read(format, text);
             let this_year = |format| read(format, &format!("{} {text}", today.year()));
+
             let date = ["%Y-%m-%d", "%m/%d/%y", "%m.%d.%y"].into_iter().find_map(with_year);
             let date = date.or_else(|| with_year("%m%d%y").filter(|_| text.len() == 6));
             date.or_else(|| {
@@ -76,6 +85,7 @@ fn time(text: &str) -> Option<Time> {
     if let Some((_, hour)) = NAMED_HOURS.into_iter().find(|(name, _)| *name == text) {
         return Time::new(hour, 0, 0, 0).ok();
     }
+
     let formats = ["%H:%M", "%H:%M:%S", "%I:%M %p", "%I:%M:%S %p"];
     formats.into_iter().find_map(|format| Time::strptime(format, text).ok())
 }

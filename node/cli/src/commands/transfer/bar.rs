@@ -10,7 +10,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
 const SHOW_DELAY: Duration = Duration::from_secs(1);
 const TEMPLATE: &str = "{msg} {wide_bar} {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left";
 
-/// Appears on stderr if that is a terminal and the transfer lasts. Disappears when it is dropped.
+/// A progress bar that appears after [`SHOW_DELAY`] if stderr is a terminal. Dropping it clears it.
 pub struct Bar {
     bar: ProgressBar,
     is_terminal: bool,
@@ -29,6 +29,7 @@ impl Bar {
         if !self.is_terminal {
             return;
         }
+
         if self.bar.is_hidden() && self.bar.elapsed() >= SHOW_DELAY {
             self.bar.set_draw_target(ProgressDrawTarget::stderr());
         }

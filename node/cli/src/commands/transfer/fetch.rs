@@ -31,7 +31,7 @@ use crate::{
 
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The flag of commands that wait for an end.
+/// The `--fetch` flag of commands that wait for a job or a pipeline.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct Fetch {
     /// Download the output files into this directory at the end, even after a failure or a cancel
@@ -44,7 +44,7 @@ impl Fetch {
         self.fetch.as_deref()
     }
 
-    /// Refuses what would otherwise fail only when all work is done.
+    /// Checks in advance that the download can work, so that it does not fail only after the job has run.
     pub fn check(&self, may_have_outputs: bool) -> Result<(), Failure> {
         match self.folder() {
             None => Ok(()),
@@ -56,7 +56,7 @@ impl Fetch {
         }
     }
 
-    /// Says how to get the outputs of what was left running.
+    /// Tells the user how to download the outputs later, because `owner` is still running.
     pub fn skip(&self, owner: &Owner) {
         if let Some(to) = self.folder() {
             output::note(format_args!(
@@ -66,14 +66,18 @@ impl Fetch {
         }
     }
 
-    /// Downloads the outputs of what has ended with the code `exit`. Returns that code, unless it would hide a failed download.
+    /// Downloads the outputs after `owner` has ended with the code `exit`, and returns that code. A failed download is
+    /// an error if `exit` is 0, and only a note otherwise.
     pub async fn after(&self, client: &Client, owner: &Owner, exit: u8, format: Format) -> CommandResult {
         let Some(to) = self.folder() else { return Ok(exit) };
         let fetched = async {
             let wanted = Download { to: to.to_owned(), inputs: false, patterns: Vec::new() };
             let done = wanted.run(client, owner).await?;
-            done.check_gone(owner).and_then(|()| owner.check_complete(done.unfinished, &[])).map(|()| done)
+            done.check_gone(owner)?;
+            owner.check_complete(done.unfinished, &[])?;
+            Ok::<_, Failure>(done)
         };
+
         match fetched.await {
             Ok(done) => {
                 if format != Format::Quiet {
@@ -111,12 +115,12 @@ pub fn check_writable(flag: &str, folder: &Path) -> Result<(), Failure> {
     tempfile::tempfile_in(existing).map(drop).map_err(|error: io::Error| refused(error.kind()))
 }
 
-/// Which files go where.
+/// The files to download, and their destination.
 #[derive(Clone, Debug)]
 pub struct Download {
     pub to: PathBuf,
     pub inputs: bool,
-    /// For paths with or without the folder of their task or job. None means all files.
+    /// Each pattern may match a path with or without the directory of its task or job. If empty, all files match.
     pub patterns: Vec<Pattern>,
 }
 
@@ -128,13 +132,13 @@ pub struct Downloaded {
     pub bytes: u64,
     /// For each pattern, whether it has matched.
     pub matched: Vec<bool>,
-    /// So many jobs or tasks with outputs have not ended.
+    /// How many jobs or tasks with outputs have not ended.
     pub unfinished: u32,
-    /// So many have ended without success.
+    /// How many jobs or tasks have ended without success.
     pub unsuccessful: u32,
-    /// So many of these leave a gap.
+    /// How many of the unsuccessful jobs or tasks leave the download incomplete.
     pub incomplete: u32,
-    /// Links that lead to nothing here.
+    /// Downloaded symlinks whose targets do not exist.
     pub dangling: Vec<PathBuf>,
     /// The folders or jobs whose bundles are gone.
     gone: Vec<String>,
@@ -142,19 +146,19 @@ pub struct Downloaded {
 
 impl Downloaded {
     pub fn check_gone(&self, owner: &Owner) -> Result<(), Failure> {
-        let incomplete =
-            |why| Failure::other(format!("the files of {owner} are incomplete: {why}")).coded(UNKNOWN_BUNDLE);
-        describe_gone(&self.gone).map_or(Ok(()), |why| Err(incomplete(output::printable(&why))))
+        let Some(why) = describe_gone(&self.gone) else { return Ok(()) };
+        let message = format!("the files of {owner} are incomplete: {}", output::printable(&why));
+        Err(Failure::other(message).coded(UNKNOWN_BUNDLE))
     }
 }
 
-/// The id of a job begins with that time, mostly by the clock of this machine.
+/// When the bundle's job was submitted, from the timestamp in its id. That usually came from this machine's clock.
 fn submitted(placed: &PlacedBundle) -> Option<SystemTime> {
     let (seconds, nanos) = placed.job_id.parse::<uuid::Uuid>().ok()?.get_timestamp()?.to_unix();
     SystemTime::UNIX_EPOCH.checked_add(Duration::new(seconds, nanos))
 }
 
-/// Lists the bundles once the jobs that are being cancelled have ended, because their outputs come with their end.
+/// Lists the bundles. Waits for jobs that are being cancelled, because outputs arrive only when a job ends.
 async fn list_when_stopped(client: &Client, owner: &Owner, inputs: bool) -> Result<BundleList, Failure> {
     let mut list = client.list_bundles(owner.selector(inputs)).await?;
     if list.stopping {
@@ -168,7 +172,7 @@ async fn list_when_stopped(client: &Client, owner: &Owner, inputs: bool) -> Resu
 }
 
 impl Download {
-    /// After a failure or a signal, the complete files stay and the incomplete one is removed.
+    /// Downloads and unpacks the files. After a failure or a signal, complete files stay and a partial one is removed.
     pub async fn run(&self, client: &Client, owner: &Owner) -> Result<Downloaded, Failure> {
         let mut signals = Signals::listen()?;
         let interrupted = || Failure::new(CANCELLED, "interrupted", "the download was interrupted");
@@ -176,9 +180,11 @@ impl Download {
             list = list_when_stopped(client, owner, self.inputs) => list?,
             _ = signals.next() => return Err(interrupted()),
         };
-        let (wanted, (reader, work)) = (self.clone(), BundleReader::new(client));
+
+        let wanted = self.clone();
+        let (reader, work) = BundleReader::new(client);
         let unpacking = blocking(move || wanted.unpack_all(&list, &reader));
-        // Without the work, the next read fails. So the thread ends, too.
+        // A signal drops `work`, which makes the next read fail and so ends the unpacking thread.
         let reading = async {
             tokio::select! {
                 read = work => read,
@@ -186,6 +192,8 @@ impl Download {
             }
         };
         let (unpacked, read) = tokio::join!(unpacking, reading);
+
+        // A stream error while unpacking is only a symptom, so report the transfer's own error if there is one.
         unpacked.map_err(|error| match (read, &error) {
             (Err(cause), Error::Stream(_)) => cause,
             _ => Failure::other(describe(&error)),
@@ -194,9 +202,11 @@ impl Download {
 
     fn unpack_all(&self, list: &BundleList, reader: &BundleReader) -> Result<Downloaded, Error> {
         self.check_kinds(list, reader)?;
-        let (matched, &BundleList { unfinished, unsuccessful, incomplete, .. }) =
-            (vec![false; self.patterns.len()], list);
+
+        let matched = vec![false; self.patterns.len()];
+        let &BundleList { unfinished, unsuccessful, incomplete, .. } = list;
         let mut done = Downloaded { matched, unfinished, unsuccessful, incomplete, ..Downloaded::default() };
+
         let bar = Bar::new("downloading", list.unpacked);
         let mut passed = 0;
         for page in list.pages() {
@@ -210,13 +220,19 @@ impl Download {
         Ok(done)
     }
 
-    /// Refuses to replace a file, a link or a directory by another kind of these, before anything is written.
+    /// Checks, before anything is written, that the download neither overwrites local edits nor changes the kind of an
+    /// existing path (file, link or directory).
     fn check_kinds(&self, list: &BundleList, reader: &BundleReader) -> Result<(), Error> {
         let has_entries = self.to.read_dir().is_ok_and(|mut entries| entries.next().is_some());
+        if !has_entries {
+            return Ok(());
+        }
+
         let may_meet = |placed: &PlacedBundle| {
             Path::new(&placed.folder).iter().next().is_none_or(|top| self.to.join(top).symlink_metadata().is_ok())
         };
-        for mut page in list.pages().take_while(|_| has_entries) {
+
+        for mut page in list.pages() {
             page.retain(may_meet);
             reader.each::<Error>(&page, &mut |placed, source| {
                 let index = Index::read(source)?;
@@ -229,17 +245,19 @@ impl Download {
         Ok(())
     }
 
-    /// Which paths of a bundle are wanted. It notes the patterns that match.
+    /// Returns a predicate for the paths to unpack from a bundle. It records in `matched` which patterns have matched.
     fn filter(&self, placed: &PlacedBundle, matched: &mut [bool]) -> Result<impl FnMut(&Path) -> bool, Error> {
         let part = (!placed.pattern.is_empty()).then(|| Pattern::parse(&placed.pattern)).transpose()?;
         Ok(move |path: &Path| {
             if part.as_ref().is_some_and(|part| !part.matches(path)) {
                 return false;
             }
+
             let mut is_wanted = self.patterns.is_empty();
             for (pattern, matched) in self.patterns.iter().zip(&mut *matched) {
                 if pattern.matches(path) || pattern.matches(Path::new(&placed.folder).join(path)) {
-                    (is_wanted, *matched) = (true, true);
+                    is_wanted = true;
+                    *matched = true;
                 }
             }
             is_wanted
@@ -255,6 +273,7 @@ impl Download {
     ) -> Result<(), Error> {
         let folder = Path::new(&placed.folder);
         let unpacked = unpack_if(source, &self.to, folder, &mut self.filter(placed, &mut done.matched)?, progress)?;
+
         done.bundles += 1;
         done.files += unpacked.files;
         done.bytes += unpacked.bytes;

@@ -1,4 +1,5 @@
-//! Moves files between this machine and the cluster: [`send`] packs and uploads them, [`fetch`] downloads and unpacks them.
+//! Moves files between this machine and the cluster: [`send`] packs and uploads them, and [`fetch`] downloads and
+//! unpacks them.
 
 mod bar;
 pub mod fetch;
@@ -12,7 +13,7 @@ use indicatif::HumanBytes;
 
 use crate::{exit::Failure, output};
 
-/// Whose files are meant, by any text that the cluster resolves.
+/// The job or pipeline that files belong to, as a name, id or other selector.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Owner {
     Job(String),
@@ -28,7 +29,7 @@ impl Owner {
         FileSelector { of: Some(of), inputs }
     }
 
-    /// A result is incomplete if jobs have not ended, or if a pattern has matched nothing.
+    /// Fails if some jobs have not ended, or if a pattern has matched nothing.
     pub fn check_complete(&self, unfinished: u32, unmatched: &[&Pattern]) -> Result<(), Failure> {
         let unmatched: Vec<_> = unmatched.iter().map(|pattern| format!("{:?}", pattern.as_str())).collect();
         let message = match unfinished {
@@ -52,17 +53,17 @@ impl fmt::Display for Owner {
     }
 }
 
-/// `3 files (1.50 KiB)`.
+/// Formats a number of files and their size, such as `3 files (1.50 KiB)`.
 pub fn amount(files: u64, bytes: u64) -> String {
     format!("{files} file{} ({})", if files == 1 { "" } else { "s" }, HumanBytes(bytes))
 }
 
-/// The message of an error, which may have any name of a file in it.
+/// Formats an error safely for a terminal, since it may contain arbitrary file names.
 fn describe(error: &hodei_bundle::Error) -> String {
     error.to_string().lines().map(output::printable).collect::<Vec<_>>().join("\n")
 }
 
-/// Runs file operations outside the runtime.
+/// Runs file operations on a blocking thread.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }

@@ -20,11 +20,11 @@ use crate::{
 };
 
 const MAX_NAMED: usize = 5;
-/// How often files are packed if one of them changes meanwhile.
+/// How many times packing is tried if files keep changing while they are read.
 const PACKING_TRIES: u32 = 5;
-/// The code of such a failure.
+/// The error code for a file that changed while it was read.
 const CHANGED: &str = "file_changed";
-/// Unlike `/tmp`, it is rarely in memory.
+/// The default directory for packed bundles. Unlike `/tmp`, it is rarely a tmpfs.
 const LARGE_TEMPORARY_FILES: &str = "/var/tmp";
 
 /// The files that go into the working directory of each job.
@@ -39,18 +39,18 @@ pub struct Uploads {
 }
 
 impl Uploads {
-    /// As many digests as [`Self::upload`] returns, to check a job before its files are packed.
+    /// A dummy digest for each one that [`Self::upload`] will return, to validate a job before its files are packed.
     pub fn placeholders(&self) -> Vec<String> {
         let used = [&self.send, &self.input_file].into_iter().enumerate().filter(|(_, paths)| !paths.is_empty());
         used.map(|(number, _)| format!("{number:064}")).collect()
     }
 
-    /// Refuses a pipeline with a job that cannot take the files.
+    /// Rejects a pipeline if one of its jobs cannot receive uploads.
     pub fn check_plan(&self, plan: &Plan) -> Result<(), Failure> {
         plan.jobs.iter().try_for_each(|job| self.check_job(&format!("jobs.{}.", job.name), &job.spec))
     }
 
-    /// Refuses a job that cannot take the files. `prefix` goes before the field in the message.
+    /// Rejects a job that cannot receive uploads. `prefix` is prepended to the field name in the error.
     pub fn check_job(&self, prefix: &str, spec: &JobSpec) -> Result<(), Failure> {
         let mut spec = spec.clone();
         files::add_bundles(&mut spec, &self.placeholders());
@@ -58,13 +58,14 @@ impl Uploads {
             .map_err(|bad| Failure::bad_input(format!("{prefix}{bad}")).of(format!("{prefix}{}", bad.field)))
     }
 
-    /// Finds the files without reading them, and says what they amount to. `--send` leaves out the directory `fetched`.
+    /// Finds the files without reading them, and prints their number and size. `--send` skips the directory `fetched`.
     ///
     /// Each flag gets a bundle of its own, so that a large input is not sent again when only the sources change.
     pub async fn select(&self, fetched: Option<&Path>, format: Format) -> Result<Vec<Selection>, Failure> {
         if self.send.is_empty() && self.input_file.is_empty() {
             return Ok(Vec::new());
         }
+
         let uploads = self.clone();
         let fetched = fetched.map(Path::to_owned);
         blocking(move || {
@@ -72,11 +73,13 @@ impl Uploads {
             if let Some(fetched) = fetched {
                 output::note(format_args!("warning: {} is not sent, because --fetch writes to it", shown(fetched)));
             }
+
             let selections = until_unchanged(|| uploads.walk(fetched))?;
             if !uploads.send.is_empty() && selections[0].files() == 0 {
                 output::note("warning: --send finds no file that is not ignored");
             }
             warn_of_left_out(&selections);
+
             if format != Format::Quiet {
                 let sum = |part: fn(&Selection) -> u64| selections.iter().map(part).sum::<u64>();
                 output::note(format_args!("hodei: {} to send", amount(sum(Selection::files), sum(Selection::bytes))));
@@ -97,6 +100,7 @@ impl Uploads {
         for (number, selection) in self.select(fetched, format).await?.into_iter().enumerate() {
             let uploads = self.clone();
             let fetched = fetched.map(Path::to_owned);
+            // The first try uses the existing selection. A retry walks the directories again, because they changed.
             let mut first = Some(selection);
             let pack = move || match first.take() {
                 Some(selection) => pack_to_file(&selection),
@@ -104,6 +108,7 @@ impl Uploads {
             };
             let (bundle, file) = blocking(move || until_unchanged(pack)).await?;
             digests.push(bundle.digest.clone());
+
             let bar = Bar::new("uploading", bundle.size);
             let uploaded = client.upload(bundle, file, &|done| bar.set(done)).await;
             uploaded
@@ -112,6 +117,7 @@ impl Uploads {
         Ok(digests)
     }
 
+    /// Returns the `--fetch` directory if it lies below a `--send` directory, and so must be excluded.
     fn excluded<'a>(&self, fetched: Option<&'a Path>) -> Option<&'a Path> {
         fetched.filter(|fetched| self.send.iter().any(|folder| is_below(fetched, folder)))
     }
@@ -121,9 +127,11 @@ impl Uploads {
             Error::Changed(_) => changed(&error),
             _ => Failure::bad_input(format!("{flag}: {}", describe(&error))).of(flag),
         };
+
         let mut contents = Selection::default();
-        let mut named = Selection::default();
-        excluded.into_iter().for_each(|path| contents.exclude(path));
+        if let Some(path) = excluded {
+            contents.exclude(path);
+        }
         for folder in &self.send {
             if folder.is_file() {
                 let message = format!("--send: expected a directory; --input-file sends the file {}", shown(folder));
@@ -131,14 +139,17 @@ impl Uploads {
             }
             contents.add_contents(folder).map_err(|error| refused("--send", error))?;
         }
+
+        let mut named = Selection::default();
         for path in &self.input_file {
             named.add_path(path).map_err(|error| refused("--input-file", error))?;
-            // Such as `<(command)`: the job would start without the file that it was told to get.
+            // A special file, such as the pipe of `<(command)`, cannot be sent, and the job must not start without it.
             if named.left_out().contains(path) {
                 let message = format!("--input-file: expected a regular file or a directory, not {}", shown(path));
                 return Err(Failure::bad_input(message).of("--input-file"));
             }
         }
+
         let used =
             [(contents, &self.send), (named, &self.input_file)].into_iter().filter(|(_, paths)| !paths.is_empty());
         Ok(used.map(|(selection, _)| selection).collect())
@@ -150,11 +161,16 @@ fn changed(error: &Error) -> Failure {
 }
 
 fn until_unchanged<T>(mut work: impl FnMut() -> Result<T, Failure>) -> Result<T, Failure> {
-    let is_settled = |result: &Result<T, Failure>| !result.as_ref().is_err_and(|failure| failure.code == CHANGED);
-    (1..PACKING_TRIES).map(|_| work()).find(is_settled).unwrap_or_else(work)
+    for _ in 1..PACKING_TRIES {
+        match work() {
+            Err(failure) if failure.code == CHANGED => {}
+            result => return result,
+        }
+    }
+    work()
 }
 
-/// For `--dry-run`: says what rules leave out. With `all`, lists every file on stdout.
+/// For `--dry-run`: names some of the ignored files. With `all`, lists every sent and ignored file on stdout instead.
 pub fn explain(selections: &[Selection], all: bool) -> Result<(), Failure> {
     let ignored = selections.iter().flat_map(Selection::ignored);
     if all {
@@ -162,6 +178,7 @@ pub fn explain(selections: &[Selection], all: bool) -> Result<(), Failure> {
         let ignored = ignored.map(|it| format!("left out  {}  ({})\n", shown(&it.path), shown(&it.by)));
         return text_to_reader(&sent.chain(ignored).collect::<String>()).map(drop);
     }
+
     if let Some(named) = some_of(&ignored.map(|it| &it.path).collect::<Vec<_>>()) {
         output::note(format_args!("hodei: ignored: {named}; --list-files shows all files"));
     }
@@ -176,7 +193,8 @@ fn some_of(paths: &[&PathBuf]) -> Option<String> {
 }
 
 fn is_below(path: &Path, folder: &Path) -> bool {
-    matches!((path.canonicalize(), folder.canonicalize()), (Ok(path), Ok(folder)) if path != folder && path.starts_with(&folder))
+    let (Ok(path), Ok(folder)) = (path.canonicalize(), folder.canonicalize()) else { return false };
+    path != folder && path.starts_with(&folder)
 }
 
 fn shown(path: &Path) -> String {
@@ -193,7 +211,7 @@ fn warn_of_left_out(selections: &[Selection]) {
     }
 }
 
-/// The file has no name, so it disappears however this process ends.
+/// Packs a bundle into an unnamed temporary file, which disappears even if this process is killed.
 fn pack_to_file(selection: &Selection) -> Result<(Bundle, File), Failure> {
     let create = |folder: PathBuf| (tempfile::tempfile_in(&folder), folder);
     let (file, folder) = match env::var_os("TMPDIR").filter(|folder| !folder.is_empty()) {
@@ -210,6 +228,7 @@ fn pack_to_file(selection: &Selection) -> Result<(Bundle, File), Failure> {
         ))
     };
     let file = file.map_err(unwritable)?;
+
     let bar = Bar::new("packing", selection.bytes());
     let mut out = BufWriter::new(&file);
     let summary = pack(selection, &mut out, &mut |done| bar.set(done)).map_err(|error| match error {
@@ -219,6 +238,7 @@ fn pack_to_file(selection: &Selection) -> Result<(Bundle, File), Failure> {
     })?;
     out.flush().map_err(unwritable)?;
     drop(out);
+
     let digest = summary.digest.to_string();
     let files = u32::try_from(summary.files).unwrap_or(u32::MAX);
     Ok((Bundle { digest, size: summary.size, unpacked: summary.unpacked, files }, file))

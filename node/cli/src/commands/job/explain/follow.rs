@@ -15,31 +15,35 @@ use crate::{
 
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 
-/// Prints explanations until the job has ended or nobody reads them any more.
+/// Prints explanations until the job has ended or stdout is closed.
 ///
 /// # Errors
-/// Bad input, no such job, no node that answers at first.
+/// The input is invalid, the job is unknown, or no node answers the first request.
 pub async fn follow(client: &Client, mut request: GetSchedulingDecisionRequest, format: Format) -> CommandResult {
     let mut is_first = true;
     let mut stream = Resuming::new(client, false, output::note_reconnect);
     stream.delay = RECONNECT_DELAY;
+
     loop {
         let Next::Message(answer) = stream.next(|| request.clone()).await? else {
             stream.resume_quietly(RECONNECT_DELAY).await;
             continue;
         };
+
         let has_ended = answer.standing == "ended";
-        // A name can come to mean another job.
+        // Reconnect by id, because a name may later refer to another job.
         request.job = selector(&answer.job_id);
         if !output::line_to_reader(&text(answer, format, is_first))? || has_ended {
             return Ok(0);
         }
-        (is_first, stream.outlasts_outages) = (false, true);
+
+        is_first = false;
+        stream.outlasts_outages = true;
         stream.recovered();
     }
 }
 
-/// One explanation. In JSON it is one line.
+/// Formats one explanation. JSON takes a single line.
 fn text(answer: GetSchedulingDecisionResponse, format: Format, is_first: bool) -> String {
     let explained = SchedulingDecision(answer);
     match format {

@@ -75,22 +75,27 @@ impl Args {
         if self.stdio && local.is_some() {
             return Err(Failure::bad_input("--stdio: expected only the job's port, without LOCAL").of("--stdio"));
         }
+
         let client = global.client()?.for_sessions();
         let name = task_of(&self.job, self.task);
         if self.stdio {
             return over_stdio(Destination { client: &client, job: &name, port }).await;
         }
-        // The name may mean another job later.
+
+        // Resolve the name once, because it may later refer to another job.
         let job = get(&client, &name, false).await?;
         let id = job.id.clone();
         let destination = Destination { client: &client, job: &id, port };
         let obstacle = destination.check().await?;
+
         let (listeners, local) = listen(local.unwrap_or(port), port).await?;
         let mut signals = Signals::listen()?;
         output::line(&format!("Forwarding 127.0.0.1:{local} to port {port} of job {}", output::short(&id)))?;
         if let Some(obstacle) = obstacle {
             output::note(format_args!("hodei: {obstacle}; connections fail until it does"));
         }
+
+        // Serve connections until the job ends or a signal arrives.
         let mut ending = pin!(wait_until_ended(&client, vec![job]));
         let mut connections = accept(listeners).take_until(&mut ending);
         let serving = connections.by_ref().for_each_concurrent(MAX_CONNECTIONS, |stream| over_tcp(destination, stream));
@@ -98,17 +103,20 @@ impl Args {
             () = serving => {}
             _ = signals.next() => return Ok(0),
         }
+
         connections.take_result().transpose()?;
         output::note("hodei: the job has ended");
         Ok(0)
     }
 }
 
-/// Listens on both addresses of `localhost`, so that no other user gets the connections to one of them. Returns the port.
+/// Listens on both the IPv4 and the IPv6 address of `localhost`, so that no other user can bind one of them and
+/// intercept connections. Returns the listeners and their port.
 async fn listen(local: u16, remote: u16) -> Result<(Vec<TcpListener>, u16), Failure> {
     let failed = |error: io::Error| {
         Failure::other(format!("cannot listen on local port {local}: {error}; use 0:{remote} to get a free port"))
     };
+
     let ipv4 = TcpListener::bind((Ipv4Addr::LOCALHOST, local)).await.map_err(failed)?;
     let port = ipv4.local_addr().map_err(failed)?.port();
     match TcpListener::bind((Ipv6Addr::LOCALHOST, port)).await {
@@ -126,8 +134,9 @@ fn accept(listeners: Vec<TcpListener>) -> impl futures::Stream<Item = TcpStream>
 
 async fn over_tcp(destination: Destination<'_>, mut stream: TcpStream) {
     let _ = stream.set_nodelay(true);
-    // Until the job has closed its side, every end of this connection is a reset: a part of a download must not look complete.
+    // Until the job closes its side, closing this socket sends a reset, so a partial download does not look complete.
     let _ = stream.set_zero_linger();
+
     let (reader, mut writer) = stream.split();
     let input = ReaderStream::with_capacity(reader, CHUNK_BYTES).map(|bytes| bytes.map(Vec::from));
     let write = async |bytes: Option<Vec<u8>>| match bytes {
@@ -137,6 +146,7 @@ async fn over_tcp(destination: Destination<'_>, mut stream: TcpStream) {
             writer.shutdown().await
         }
     };
+
     let relayed = match destination.open_after_gap().await {
         Ok(streams) => tunnel::relay(streams, input, write).await,
         Err(failure) => Err(failure.message),
@@ -151,6 +161,7 @@ async fn over_stdio(destination: Destination<'_>) -> CommandResult {
     let write = async |bytes: Option<Vec<u8>>| {
         spawn_blocking(move || bytes.map_or_else(close_stdout, |bytes| stdio::write(io::stdout(), &bytes))).await?
     };
+
     match tunnel::relay(streams, ReceiverStream::new(read_stdin()), write).await {
         Ok(()) => Ok(0),
         Err(why) if why.is_empty() => Err(Failure::other("the connection was reset")),
@@ -158,7 +169,7 @@ async fn over_stdio(destination: Destination<'_>) -> CommandResult {
     }
 }
 
-/// Nothing can interrupt a read from stdin, so the thread ends with the process.
+/// Reads stdin on a thread. A read cannot be interrupted, so the thread is never joined.
 fn read_stdin() -> mpsc::Receiver<io::Result<Vec<u8>>> {
     let (sender, receiver) = mpsc::channel(1);
     std::thread::spawn(move || {
@@ -173,7 +184,7 @@ fn read_stdin() -> mpsc::Receiver<io::Result<Vec<u8>>> {
     receiver
 }
 
-/// Shows the reader of stdout its end, while stdin stays open. Both may be one socket.
+/// Signals EOF on stdout while stdin stays open. This also works if both are the same socket.
 fn close_stdout() -> io::Result<()> {
     let _ = shutdown(libc::STDOUT_FILENO, Shutdown::Write);
     Ok(nix::unistd::dup2_stdout(std::fs::File::options().write(true).open("/dev/null")?)?)

@@ -1,4 +1,4 @@
-//! One TCP connection to a job's port, as a stream of `TerminalService`. Each direction ends by itself.
+//! One TCP connection to a job's port, as a stream of `TerminalService`. Each direction is closed independently.
 
 use std::{io, pin::pin};
 
@@ -32,7 +32,8 @@ pub struct Destination<'a> {
 }
 
 impl Destination<'_> {
-    /// Fails if no connection can work. Otherwise returns why none works yet, if so. The job notices nothing.
+    /// Checks the port without connecting to it. Fails if forwarding can never work. Returns a reason if it does not
+    /// work yet.
     pub async fn check(self) -> Result<Option<String>, Failure> {
         let (_to_job, mut from_job) = self.request(true).await?;
         let answer = timeout(gap::SILENCE_TIMEOUT, next(&mut from_job)).await;
@@ -47,7 +48,7 @@ impl Destination<'_> {
         self.request(false).await
     }
 
-    /// As [`Self::open`], but a connection that begins during a gap waits for its end.
+    /// Like [`Self::open`], but retries during a short outage of the cluster.
     pub async fn open_after_gap(self) -> Result<Streams, Failure> {
         let deadline = Instant::now() + gap::RESUME_TIMEOUT;
         loop {
@@ -77,7 +78,7 @@ pub async fn relay(
 ) -> Result<(), String> {
     let sending = async {
         let mut input = pin!(input);
-        // If a message cannot be sent, the answers say why.
+        // Ignore send errors: the receiving side reports why the stream broke.
         while let Some(bytes) = input.next().await.transpose()? {
             if to_job.send(TerminalInput { kind: Some(terminal_input::Kind::Data(bytes)) }).await.is_err() {
                 return Ok(());
@@ -86,6 +87,7 @@ pub async fn relay(
         let _ = to_job.send(TerminalInput { kind: Some(terminal_input::Kind::EndOfInput(true)) }).await;
         io::Result::Ok(())
     };
+
     let receiving = async {
         loop {
             let bytes = match next(&mut from_job).await? {
@@ -98,6 +100,7 @@ pub async fn relay(
             write(bytes).await.map_err(|_| String::new())?;
         }
     };
+
     tokio::select! {
         Err(_) = sending => Err(String::new()),
         ended = receiving => ended,

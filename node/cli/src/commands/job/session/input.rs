@@ -1,7 +1,7 @@
 //! Forwards stdin to an interactive job.
 //!
-//! The job acknowledges the bytes that it has received. After a broken connection, the input resumes through another node,
-//! and each byte arrives exactly once.
+//! The job acknowledges the bytes that it has received. After a broken connection, the input resumes through another
+//! node, and each byte arrives exactly once.
 
 use std::collections::VecDeque;
 
@@ -23,7 +23,7 @@ use crate::{
     exit::{Failure, code},
 };
 
-/// How many bytes may be on their way. They are kept until the job has them.
+/// The limit of unacknowledged input, which is kept in memory for resending.
 const MAX_UNCONFIRMED_BYTES: usize = 1 << 20;
 
 /// Both directions of a stream of `TerminalService`.
@@ -36,6 +36,7 @@ pub async fn open(client: &Client, order: OpenTerminal) -> Result<Streams, Failu
             let _ = sender.try_send(TerminalInput { kind: Some(Kind::Open(order.clone())) });
             let request = conn.request(ReceiverStream::new(body));
             let has_port = order.port.is_some();
+
             async move {
                 let answer = TerminalServiceClient::new(conn.channel).open(request).await;
                 let answer = answer.map_err(|status| if has_port { as_unsupported(status) } else { status })?;
@@ -45,7 +46,7 @@ pub async fn open(client: &Client, order: OpenTerminal) -> Result<Streams, Failu
         .await
 }
 
-/// A node before 0.6.0 ignores a port, and asks for a command instead.
+/// Translates the error of a node before 0.6.0, which ignores the port and complains about a missing command.
 fn as_unsupported(status: Status) -> Status {
     if error::detail(&status).is_some_and(|detail| detail.field == "command") {
         Status::unimplemented("")
@@ -54,24 +55,25 @@ fn as_unsupported(status: Status) -> Status {
     }
 }
 
-/// What was typed, and the job may not have.
+/// Input that the job has not acknowledged.
 #[derive(Debug, Default)]
 struct Unconfirmed {
-    /// How many bytes came before.
+    /// The offset of `bytes` in the whole input.
     from: u64,
     bytes: VecDeque<u8>,
+    /// Whether the input ends after `bytes`.
     is_whole: bool,
 }
 
 impl Unconfirmed {
-    /// The job has this many bytes.
+    /// Discards the input before the offset `taken`, which the job has acknowledged.
     fn confirm(&mut self, taken: u64) {
         let gone = usize::try_from(taken.saturating_sub(self.from)).unwrap_or(usize::MAX);
         self.bytes.drain(..gone.min(self.bytes.len()));
         self.from = taken;
     }
 
-    /// What has to be sent again over a new connection.
+    /// The messages to resend over a new connection.
     fn again(&mut self) -> VecDeque<Kind> {
         let data = self.bytes.make_contiguous().chunks(32 << 10).map(|data| Kind::Data(data.to_vec()));
         data.chain(self.is_whole.then_some(Kind::EndOfInput(true))).collect()
@@ -80,9 +82,9 @@ impl Unconfirmed {
 
 pub enum LinkEvent {
     Connected,
-    /// The job has taken input.
+    /// The job has acknowledged input.
     Taken,
-    /// The connection has ended. The text says why, if that is worth a word.
+    /// The connection has ended. The string is a reason to show to the user, or empty.
     Ended(Event, String),
 }
 
@@ -92,46 +94,49 @@ enum State<'a> {
     Over,
 }
 
-/// The way to a job's input.
+/// A connection to a job's stdin that reconnects when it breaks.
 pub struct Link<'a> {
     client: &'a Client,
     job: &'a str,
     state: State<'a>,
     unconfirmed: Unconfirmed,
-    /// What has not been sent over the present connection.
+    /// Messages that have not yet been sent over the current connection.
     waiting: VecDeque<Kind>,
 }
 
 impl<'a> Link<'a> {
-    /// A link that connects as soon as the job runs, if it `is_wanted`.
+    /// Creates a link that connects as soon as the job runs. Unless `is_wanted`, it never connects.
     pub fn new(client: &'a Client, job: &'a str, is_wanted: bool) -> Self {
         let state = if is_wanted { State::Connecting(connect(client, job).boxed_local()) } else { State::Over };
         Self { client, job, state, unconfirmed: Unconfirmed::default(), waiting: VecDeque::new() }
     }
 
-    /// Whether more input may be given.
+    /// Whether the link can buffer more input.
     pub fn has_room(&self) -> bool {
         self.unconfirmed.bytes.len() < MAX_UNCONFIRMED_BYTES
     }
 
-    /// Whether input is on its way over a connection.
-    pub fn is_busy(&self) -> bool {
-        matches!(self.state, State::Connected(_)) && !self.unconfirmed.bytes.is_empty()
+    /// Waits until the job has acknowledged all input, or the connection has ended.
+    pub async fn flush(&mut self) {
+        while matches!(self.state, State::Connected(_)) && !self.unconfirmed.bytes.is_empty() {
+            self.next().await;
+        }
     }
 
-    /// Takes a message for the job.
+    /// Queues a message for the job.
     pub fn send(&mut self, kind: Kind) {
         match &kind {
             Kind::Data(data) => self.unconfirmed.bytes.extend(data),
             Kind::EndOfInput(_) => self.unconfirmed.is_whole = true,
             _ => {}
         }
+
         if matches!(self.state, State::Connected(_)) {
             self.waiting.push_back(kind);
         }
     }
 
-    /// Does the work until there is something to tell. Cancel-safe.
+    /// Connects and sends queued messages until an event occurs. Cancel-safe.
     pub async fn next(&mut self) -> LinkEvent {
         let (event, why) = loop {
             let (to_job, from_job) = match &mut self.state {
@@ -141,11 +146,13 @@ impl<'a> Link<'a> {
                     Err(end) => break end,
                     Ok((streams, taken)) => {
                         self.unconfirmed.confirm(taken);
-                        (self.state, self.waiting) = (State::Connected(Box::new(streams)), self.unconfirmed.again());
+                        self.state = State::Connected(Box::new(streams));
+                        self.waiting = self.unconfirmed.again();
                         return LinkEvent::Connected;
                     }
                 },
             };
+
             tokio::select! {
                 output = from_job.message() => match output.ok().flatten().map(|output| output.kind) {
                     Some(Some(terminal_output::Kind::Taken(taken))) => {
@@ -162,34 +169,39 @@ impl<'a> Link<'a> {
                 bytes = terminal::shown(), if self.waiting.is_empty() => self.waiting.push_back(Kind::Shown(bytes)),
             }
         };
+
+        // Reconnect only if the connection was lost, not if the job has closed it.
         let client = self.client;
         let job = self.job;
-        let again = async move {
+        let reconnect = async move {
             client.reconnect(RECONNECT_DELAY).await;
             connect(client, job).await
         };
-        self.state = if event == Event::Lost { State::Connecting(again.boxed_local()) } else { State::Over };
+        self.state = if event == Event::Lost { State::Connecting(reconnect.boxed_local()) } else { State::Over };
         LinkEvent::Ended(event, why)
     }
 }
 
-/// The job's last word. It has nothing to say at its own end, and fails with a refusal.
+/// Interprets the final message of a stream. Exit code 0 with a message means that another client has taken over.
+/// Otherwise the job has ended (no message) or has refused the input (another exit code).
 fn ended(end: TerminalEnd) -> (Event, String) {
-    (if end.exit_code == 0 && !end.message.is_empty() { Event::Displaced } else { Event::Refused }, end.message)
+    let event = if end.exit_code == 0 && !end.message.is_empty() { Event::Displaced } else { Event::Refused };
+    (event, end.message)
 }
 
-/// Waits until the job runs and takes input. Returns how many bytes it has.
+/// Waits until the job runs and accepts input. Returns the streams, and how many bytes the job has already received.
 async fn connect(client: &Client, job: &str) -> Result<(Streams, u64), (Event, String)> {
     loop {
         match open(client, OpenTerminal { job: selector(job), attach: true, ..OpenTerminal::default() }).await {
-            Ok(mut streams) => match streams.1.message().await.ok().flatten().and_then(|first| first.kind) {
-                Some(terminal_output::Kind::Taken(taken)) => return Ok((streams, taken)),
+            Ok((to_job, mut from_job)) => match from_job.message().await.ok().flatten().and_then(|first| first.kind) {
+                Some(terminal_output::Kind::Taken(taken)) => return Ok(((to_job, from_job), taken)),
                 Some(terminal_output::Kind::End(end)) => return Err(ended(end)),
                 _ => {}
             },
             Err(failure) if failure.exit == code::UNREACHABLE => {}
             Err(failure) => return Err((Event::Refused, failure.message)),
         }
+
         client.reconnect(RECONNECT_DELAY).await;
     }
 }

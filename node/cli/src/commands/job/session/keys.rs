@@ -1,4 +1,4 @@
-//! Reads stdin. In a terminal, some keys have a meaning of their own.
+//! Reads stdin, and recognizes escape sequences such as `~.` if it is a terminal.
 
 use std::{
     io::{self, IsTerminal as _},
@@ -14,23 +14,25 @@ use tokio::sync::mpsc;
 use super::rules::Event;
 use crate::output;
 
-/// How many pieces of input may wait.
+/// How many chunks of input may be queued.
 const INPUT_QUEUE_LEN: usize = 16;
-/// Ctrl-C also ends the program that writes the input. The end counts only if no signal has come within this time.
+/// How long to wait for a signal after EOF. Ctrl-C also kills the program that writes to stdin, and its truncated
+/// output must not pass for the complete input.
 const SIGNAL_GRACE_PERIOD: Duration = Duration::from_millis(50);
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum StdinEvent {
     /// Bytes for the program.
     Data(Vec<u8>),
-    /// Nothing comes after this.
+    /// The event that ends the input.
     Last(Event),
 }
 
-/// Reads stdin until its end. `escapes` is given if it is the terminal of a job.
-pub fn typed(mut escapes: Option<Escapes>) -> mpsc::Receiver<StdinEvent> {
+/// Reads stdin on a thread until it ends. Pass `escapes` if stdin is connected to a job's TTY.
+pub fn read_stdin(mut escapes: Option<Escapes>) -> mpsc::Receiver<StdinEvent> {
     let (sender, receiver) = mpsc::channel(INPUT_QUEUE_LEN);
-    // Nothing can interrupt a read from a terminal, so this thread ends with the process.
+
+    // A read from a terminal cannot be interrupted, so this thread is never joined.
     thread::spawn(move || {
         let mut buffer = [0; 32 << 10];
         let was_terminal = io::stdin().is_terminal();
@@ -47,7 +49,11 @@ pub fn typed(mut escapes: Option<Escapes>) -> mpsc::Receiver<StdinEvent> {
                     break Event::BrokenInput;
                 }
             };
-            let (data, event) = escapes.as_mut().map_or_else(|| (data.to_vec(), None), |escapes| escapes.sift(data));
+
+            let (data, event) = match &mut escapes {
+                Some(escapes) => escapes.sift(data),
+                None => (data.to_vec(), None),
+            };
             if !data.is_empty() && sender.blocking_send(StdinEvent::Data(data)).is_err() {
                 return;
             }
@@ -55,39 +61,42 @@ pub fn typed(mut escapes: Option<Escapes>) -> mpsc::Receiver<StdinEvent> {
                 break event;
             }
         };
+
         let _ = sender.blocking_send(StdinEvent::Last(last));
     });
     receiver
 }
 
-/// The escapes of ssh: a `~` at the beginning of a line waits for the next key, and `~~` is one `~`. Text that
-/// the terminal marks as pasted has none.
+/// Recognizes ssh-style escapes: a `~` at the start of a line is held back until the next key, and `~~` sends one `~`.
+/// Escapes are ignored within a bracketed paste.
 pub struct Escapes {
     can_detach: bool,
     is_at_beginning: bool,
     has_tilde: bool,
     is_pasted: bool,
-    /// The last keys.
+    /// The most recent bytes, to detect the markers of a bracketed paste.
     last: [u8; 6],
 }
 
 impl Escapes {
-    /// `can_detach` says whether `~d` is one of them.
+    /// `can_detach` enables the escape `~d`.
     pub fn new(can_detach: bool) -> Self {
         Self { can_detach, is_at_beginning: true, has_tilde: false, is_pasted: false, last: [0; 6] }
     }
 
-    /// The keys that are for the program, up to the first escape.
+    /// Returns the keys to forward to the program, up to the first escape, and that escape's event.
     fn sift(&mut self, keys: &[u8]) -> (Vec<u8>, Option<Event>) {
-        // What a terminal says by itself, such as the cursor's position, comes in one piece and is not typed.
+        // Terminal reports, such as the cursor position, arrive in one read. They must not count as keystrokes.
         static REPORTS: LazyLock<Regex> =
             LazyLock::new(|| Regex::new(r"^(\x1b\[[?>]?[0-9;]*([IORcnt]|\$y))+$").expect("it is valid"));
         if REPORTS.is_match(keys) {
             return (keys.to_vec(), None);
         }
+
         let mut data = Vec::with_capacity(keys.len());
         for (at, &key) in keys.iter().enumerate() {
-            // If more follows at once, it was pasted, and the rest would run in the local shell.
+            // An escape counts only at the end of a read. Otherwise it was pasted, and leaving the session would make
+            // the local shell run the rest of the paste.
             let is_last = at + 1 == keys.len();
             match (std::mem::take(&mut self.has_tilde), key) {
                 (true, b'.') if is_last => return (data, Some(Event::Stop)),
@@ -96,9 +105,12 @@ impl Escapes {
                 (true, b'~') | (false, _) => data.push(key),
                 (true, _) => data.extend([b'~', key]),
             }
+
             self.last.rotate_left(1);
             self.last[5] = key;
-            self.is_pasted = &self.last == b"\x1b[200~" || (self.is_pasted && &self.last != b"\x1b[201~");
+            let starts_paste = &self.last == b"\x1b[200~";
+            let ends_paste = &self.last == b"\x1b[201~";
+            self.is_pasted = starts_paste || (self.is_pasted && !ends_paste);
             self.is_at_beginning = matches!(key, b'\r' | b'\n') && !self.is_pasted;
         }
         (data, None)

@@ -1,7 +1,7 @@
 //! An interactive session with a job: `job run`, `job attach` and `job exec`.
 //!
-//! A [`Session`] collects what happens at this end: keys, signals, the size of the window. [`rules`] decides what each
-//! event means, and the commands do that.
+//! A [`Session`] collects local events: keys, signals and changes of the window size. [`rules`] decides how to react
+//! to each event, and the commands carry that out.
 
 pub mod input;
 mod keys;
@@ -25,7 +25,7 @@ use self::{
 };
 use crate::{commands::signals::Signals, exit::Failure};
 
-/// How somebody takes part in a job.
+/// Whether stdin is forwarded to a job (`-i`), and whether the job has a TTY (`-t`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InputMode {
     pub input: bool,
@@ -43,7 +43,7 @@ pub enum SessionAction {
     Take(Event, Step),
 }
 
-/// This end of a session. Dropping it gives the terminal back.
+/// The local end of a session. Dropping it restores the terminal.
 pub struct Session {
     role: Role,
     part: InputMode,
@@ -56,11 +56,12 @@ pub struct Session {
 }
 
 impl Session {
-    /// Begins a session. Without `signals`, they end this process.
+    /// Starts a session. If `signals` is `None`, SIGINT and SIGTERM terminate this process as usual.
     pub fn begin(role: Role, part: InputMode, signals: Option<Signals>) -> Result<Self, Failure> {
         let refused = |error| Failure::other(format!("cannot listen for signals: {error}"));
         let hung_up = if part.tty { hangup::terminal_closed().map_err(refused)?.boxed() } else { pending().boxed() };
         let resized = part.tty.then(|| signal(SignalKind::window_change())).transpose().map_err(refused)?;
+
         let window = part.tty.then(|| Window::begin(!part.input)).flatten();
         let raw = (part.tty && part.input).then(RawMode::prepare).transpose()?;
         Ok(Self { role, part, signals, hung_up, resized, typed: None, window, raw })
@@ -70,41 +71,47 @@ impl Session {
         self.part
     }
 
-    /// The job takes input from now on. Until then, keys mean what they always mean here.
+    /// Starts forwarding stdin, once. Until then, keys such as Ctrl-C keep their local meaning.
     pub fn take_keys(&mut self) -> Result<(), Failure> {
         if std::mem::take(&mut self.part.input) {
-            self.raw.iter().try_for_each(RawMode::begin)?;
-            self.typed = Some(keys::typed(self.part.tty.then(|| Escapes::new(self.role != Role::Command))));
+            if let Some(raw) = &self.raw {
+                raw.begin()?;
+            }
+            let can_detach = self.role != Role::Command;
+            self.typed = Some(keys::read_stdin(self.part.tty.then(|| Escapes::new(can_detach))));
         }
         Ok(())
     }
 
-    /// What a job's terminal has to know at the beginning of each connection.
+    /// The messages that a job's terminal needs at the start of each connection.
     pub fn greeting(&self) -> impl Iterator<Item = Kind> {
         let size = self.part.tty.then(|| Kind::Size(terminal::size()));
         size.into_iter().chain(self.window.as_ref().map(|_| Kind::Shown(0)))
     }
 
-    /// Waits for what comes next. Reads input only if the job `has_room`. Cancel-safe.
+    /// Waits for the next local event. Reads stdin only if `has_room`. Cancel-safe.
     pub async fn next(&mut self, has_room: bool) -> SessionAction {
         let Self { signals, typed, resized, .. } = self;
         let event = tokio::select! {
             biased;
             Some(number) = async { Some(signals.as_mut()?.next().await) } => Event::Signal(number),
             () = &mut self.hung_up => Event::HangUp,
-            Some(()) = async { resized.as_mut()?.recv().await } => return SessionAction::Send(Kind::Size(terminal::size())),
+            Some(()) = async { resized.as_mut()?.recv().await } => {
+                return SessionAction::Send(Kind::Size(terminal::size()));
+            }
             Some(typed) = async { typed.as_mut()?.recv().await }, if has_room => match typed {
                 StdinEvent::Data(data) => return SessionAction::Send(Kind::Data(data)),
                 StdinEvent::Last(event) => event,
             },
         };
+
         match self.on(event) {
             Step::Finish => SessionAction::Send(Kind::EndOfInput(true)),
             step => SessionAction::Take(event, step),
         }
     }
 
-    /// Waits until the person leaves before the job has taken input, and returns the exit code.
+    /// Waits until the user leaves the session, without reading stdin. Returns the exit code.
     pub async fn left(&mut self) -> u8 {
         loop {
             if let SessionAction::Take(_, Step::Leave(code)) = self.next(false).await {
@@ -113,15 +120,18 @@ impl Session {
         }
     }
 
-    /// Decides about an event, and gives the keys back if the job gets no more of them.
+    /// Decides how to react to an event. Leaves raw mode if no more input is forwarded.
     pub fn on(&mut self, event: Event) -> Step {
         let step = self.role.on(event);
         if !matches!(step, Step::Stay | Step::Finish) {
-            (self.part.input, self.typed, self.raw) = (false, None, None);
+            self.part.input = false;
+            self.typed = None;
+            self.raw = None;
             terminal::mute(true);
         }
         if matches!(step, Step::Leave(_)) {
-            (self.window, self.hung_up) = (None, pending().boxed());
+            self.window = None;
+            self.hung_up = pending().boxed();
         }
         step
     }

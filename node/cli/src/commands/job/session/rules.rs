@@ -1,31 +1,31 @@
-//! Decides how a session with a job ends. This module only has rules.
+//! Decides how a session with a job ends. This is a state machine without I/O.
 
 use crate::commands::job::ending::CANCELLED;
 
-/// The exit code of `job exec` if its command has not come to its own end.
+/// The exit code of `job exec` if its command did not run to completion.
 pub const NOT_RUN: u8 = 125;
 /// The exit code after SIGHUP.
 const HUNG_UP: u8 = 128 + 1;
 
-/// What this client is to the job.
+/// This client's relation to the job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// It has submitted the job.
+    /// The client has submitted the job.
     Owner,
-    /// It has attached to the job's terminal.
+    /// The client has attached to the job's terminal.
     Guest,
-    /// It only shows the output: it was refused, or another client has the terminal now.
+    /// The client only shows the output, because its input was refused or another client has taken the terminal.
     Watcher,
-    /// It cancels the job, and waits for the end.
+    /// The client is cancelling the job, and waits for it to end.
     Cancelling,
-    /// It runs a command inside the job.
+    /// The client runs a command inside the job.
     Command,
 }
 
-/// What can end a session.
+/// An event that can end a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// stdin, which is no terminal of the job, has ended properly.
+    /// stdin has reached EOF. This occurs only without a TTY.
     EndOfInput,
     /// stdin cannot be read.
     BrokenInput,
@@ -33,33 +33,34 @@ pub enum Event {
     Signal(u8),
     /// The window was closed.
     HangUp,
-    /// Enter `~.`
+    /// The user typed Enter and `~.`.
     Stop,
-    /// Enter `~d`
+    /// The user typed Enter and `~d`.
     Detach,
-    /// The job takes no input of this client, or no more.
+    /// The job does not accept input from this client, or no longer does.
     Refused,
     /// Another client has taken the terminal.
     Displaced,
+    /// The connection has broken.
     Lost,
 }
 
-/// What the client does about it.
+/// The client's reaction to an [`Event`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     Stay,
-    /// Tell the job that its input is whole.
+    /// Send EOF to the job.
     Finish,
-    /// Pass no more input on, and give the terminal back.
+    /// Stop forwarding input, and restore the terminal.
     Watch,
-    /// The same, and cancel the job.
+    /// Stop forwarding input, restore the terminal, and cancel the job.
     Cancel,
-    /// Exit with this code. The job goes on; a command inside it is hung up.
+    /// Exit with this code. The job keeps running, but a command of `job exec` is hung up.
     Leave(u8),
 }
 
 impl Role {
-    /// Takes the next role, and returns what to do.
+    /// Moves to the role that follows from `event`, and returns the reaction.
     pub fn on(&mut self, event: Event) -> Step {
         use {Event::*, Role::*};
         let (role, step) = match (*self, event) {
@@ -74,6 +75,7 @@ impl Role {
             (Owner, Refused) => (Owner, Step::Watch),
             (_, Refused | Displaced | BrokenInput) => (Watcher, Step::Watch),
         };
+
         *self = role;
         step
     }

@@ -14,25 +14,27 @@ use tokio::{sync::Notify, task::spawn_blocking};
 
 use crate::exit::Failure;
 
-/// What a job has shown in this terminal. A process has only one.
+/// The state of the local terminal while a [`Window`] exists. It is global because a process has only one terminal.
 static SCREEN: Mutex<Option<ScreenState>> = Mutex::new(None);
 static HAS_SHOWN: Notify = Notify::const_new();
 
 #[derive(Default)]
 struct ScreenState {
     modes: Modes,
-    /// The bytes that the job has not been told of.
+    /// How many bytes have been displayed, but not yet acknowledged to the job.
     untold: u64,
     is_muted: bool,
 }
 
-/// Says whether the job's questions are kept from the terminal. It would answer as if somebody had typed: wrong if they
-/// are old, or if the keys do not go to the job.
+/// Sets whether terminal queries are stripped from the job's output. A terminal answers them on stdin, which produces
+/// stray input if the output is a replay or stdin is not forwarded to the job.
 pub fn mute(is_muted: bool) {
-    screen().iter_mut().for_each(|shown| shown.is_muted = is_muted);
+    if let Some(state) = &mut *screen() {
+        state.is_muted = is_muted;
+    }
 }
 
-/// Output without the requests for the cursor's position, the terminal's kind, modes and size, its colours and its settings.
+/// Strips the queries for the cursor position and for the terminal's type, modes, size, colours and settings.
 fn without_questions(output: &[u8]) -> Vec<u8> {
     static QUESTION: LazyLock<Regex> = LazyLock::new(|| {
         let pattern =
@@ -46,7 +48,7 @@ fn screen() -> MutexGuard<'static, Option<ScreenState>> {
     SCREEN.lock().expect("nobody panics with this lock")
 }
 
-/// Refuses `--tty` without a terminal.
+/// Rejects `--tty` if stdin is not a terminal.
 pub fn check() -> Result<(), Failure> {
     let refused = || Failure::bad_input("tty: expected a terminal as standard input").of("tty");
     if io::stdin().is_terminal() { Ok(()) } else { Err(refused()) }
@@ -63,15 +65,19 @@ pub fn size() -> TerminalSize {
 /// Writes a job's output to stdout or stderr.
 pub async fn show(stderr: bool, mut bytes: Vec<u8>) -> io::Result<()> {
     let len = bytes.len() as u64;
-    if let Some(shown) = &mut *screen() {
-        shown.modes.observe(&bytes);
-        if shown.is_muted {
+    if let Some(state) = &mut *screen() {
+        state.modes.observe(&bytes);
+        if state.is_muted {
             bytes = without_questions(&bytes);
         }
     }
+
     let write = move || if stderr { stdio::write(io::stderr(), &bytes) } else { stdio::write(io::stdout(), &bytes) };
     spawn_blocking(write).await??;
-    screen().iter_mut().for_each(|shown| shown.untold += len);
+
+    if let Some(state) = &mut *screen() {
+        state.untold += len;
+    }
     HAS_SHOWN.notify_one();
     Ok(())
 }
@@ -80,17 +86,17 @@ pub async fn show(stderr: bool, mut bytes: Vec<u8>) -> io::Result<()> {
 pub async fn shown() -> u64 {
     loop {
         HAS_SHOWN.notified().await;
-        if let Some(bytes @ 1..) = screen().as_mut().map(|shown| std::mem::take(&mut shown.untold)) {
+        if let Some(bytes @ 1..) = screen().as_mut().map(|state| std::mem::take(&mut state.untold)) {
             return bytes;
         }
     }
 }
 
-/// This terminal while it shows that of a job. Dropping this switches off the modes that the job has left on.
+/// A guard for showing a job's output in the local terminal. Dropping it resets the modes that the job has left on.
 pub struct Window;
 
 impl Window {
-    /// `None` if stdout goes elsewhere. See [`mute`] for `is_muted`.
+    /// Returns `None` if stdout is not a terminal. See [`mute`] for `is_muted`.
     pub fn begin(is_muted: bool) -> Option<Self> {
         io::stdout().is_terminal().then(|| {
             *screen() = Some(ScreenState { is_muted, ..ScreenState::default() });
@@ -101,22 +107,24 @@ impl Window {
 
 impl Drop for Window {
     fn drop(&mut self) {
-        let shown = screen().take().unwrap_or_default();
-        let _ = stdio::write(io::stdout(), shown.modes.leave().as_bytes());
+        let state = screen().take().unwrap_or_default();
+        let _ = stdio::write(io::stdout(), state.modes.leave().as_bytes());
     }
 }
 
-/// This terminal while its keys are for a job. Dropping this takes it back.
+/// A guard that holds the terminal's original settings while keys are forwarded. Dropping it restores them.
 pub struct RawMode(Termios);
 
 impl RawMode {
-    /// Only switches the echo off: the job's terminal echoes, and may ask this one questions before it takes input.
+    /// Saves the settings and disables only the echo. The job's terminal echoes by itself, and the job may query the
+    /// local terminal before it accepts input.
     pub fn prepare() -> Result<Self, Failure> {
         let this = Self(tcgetattr(io::stdin()).map_err(cannot_change)?);
-        this.change(|settings| settings.local_modes -= LocalModes::ECHO).map(|()| this)
+        this.change(|settings| settings.local_modes -= LocalModes::ECHO)?;
+        Ok(this)
     }
 
-    /// Passes on each key as it is.
+    /// Enters raw mode, in which every key is passed on unchanged.
     pub fn begin(&self) -> Result<(), Failure> {
         self.change(Termios::make_raw)
     }

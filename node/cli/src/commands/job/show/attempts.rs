@@ -32,6 +32,7 @@ fn how(attempt: &Attempt) -> String {
             _ => "is taken back".to_owned(),
         };
     };
+
     let freed = match attempt.ended_by.as_str() {
         // This is the normal case and needs no mention: the worker has reported the result.
         "result" | "" => "",
@@ -70,7 +71,7 @@ pub fn is_of_restore(hold: &JobHold) -> bool {
     hold.by.as_ref().is_some_and(|by| output::party(by).starts_with("node/"))
 }
 
-/// Who held a job, since when, and how it starts.
+/// Describes who has held a job, since when, and how to release it.
 pub fn hold_text(hold: &JobHold) -> String {
     let by = hold.by.as_ref().map(output::party).unwrap_or_default();
     if is_of_restore(hold) {

@@ -4,8 +4,9 @@
 //! lines ─ check ─ Submitter, many at once ─ Report: ids in the order of the lines
 //! ```
 //!
-//! A wrong line does not keep the others from being submitted. If the cluster takes no jobs, the command reads no further.
-//! In both cases it prints whatever was submitted. An array is one document: if anything in it is wrong, nothing is submitted.
+//! An invalid line does not keep the others from being submitted. If the cluster accepts no jobs, the command stops
+//! reading. In both cases it prints the jobs that were submitted. A JSON array is one document: if any of its jobs is
+//! invalid, none is submitted.
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -34,7 +35,7 @@ use crate::{
 
 const MAX_WARNINGS: usize = 20;
 
-/// Submits the jobs of a file; `-` is stdin. The options hold for all of them.
+/// Submits the jobs of a file; `-` is stdin. The options apply to all of them.
 ///
 /// # Errors
 /// Some lines were not submitted, or the file cannot be read.
@@ -48,18 +49,22 @@ pub async fn run(global: &Global, path: &Path, options: Options) -> CommandResul
             let parts = stream::iter([first]).chain(ReceiverStream::new(parts));
             let lines = parts
                 .filter_map(|part| future::ready(if let InputItem::Line(line) = part { Some(line) } else { None }));
-            lines.map(|Line { number, text }| (number, text.and_then(|text| request(&text, options.clone())))).boxed()
+            lines.map(|line| parse_line(line, &options)).boxed()
         }
     };
+
     let digests = &options.uploads.upload(&client, None, global.output).await?;
     let (submitter, work) = Submitter::new(&client);
     let client = &client;
     let submitting = async move {
         let enough = CancellationToken::new();
         let one = |(number, mut request): Request| {
-            request.iter_mut().for_each(|job| attach(job, digests));
+            if let Ok(job) = &mut request {
+                attach(job, digests);
+            }
             let submitter = submitter.clone();
             async move {
+                // Jobs with newer features bypass the submitter, because they need a request that older nodes reject.
                 let is_new =
                     |request: &QueueJobRequest| !request.spec.as_ref().map(features).unwrap_or_default().is_empty();
                 match request {
@@ -72,8 +77,10 @@ pub async fn run(global: &Global, path: &Path, options: Options) -> CommandResul
                 }
             }
         };
+
         let answers = requests.take_until(enough.clone().cancelled_owned()).map(one).buffered(MAX_IN_FLIGHT);
         let mut answers = std::pin::pin!(answers);
+
         let mut report = Report::new(global.output);
         while let Some((number, answer)) = answers.next().await {
             report.add(number, answer)?;
@@ -86,27 +93,30 @@ pub async fn run(global: &Global, path: &Path, options: Options) -> CommandResul
     future::join(work, submitting).await.1
 }
 
-/// The place of a job in the file, and what to submit, or why it cannot be.
+/// A job's line number, and its request or the reason why it is invalid.
 type Request = (u64, Result<QueueJobRequest, Failure>);
+
+fn parse_line(Line { number, text }: Line, options: &Options) -> Request {
+    (number, text.and_then(|text| parse_job(&text, options.clone())))
+}
 
 /// Checks all jobs of a document before the first one is submitted.
 fn checked(jobs: Vec<Line>, options: &Options, format: Format) -> Result<Vec<Request>, Failure> {
     let all = jobs.len();
-    let requests: Vec<Request> = jobs
-        .into_iter()
-        .map(|Line { number, text }| (number, text.and_then(|text| request(&text, options.clone()))))
-        .collect();
+    let requests: Vec<Request> = jobs.into_iter().map(|line| parse_line(line, options)).collect();
+
     let wrong: Vec<_> = requests.iter().filter_map(|(line, request)| Some((*line, request.as_ref().err()?))).collect();
     if wrong.is_empty() {
         return Ok(requests);
     }
+
     for (line, failure) in &wrong {
         refuse(format, *line, (*failure).clone());
     }
     Err(Failure::bad_input(format!("{} of {all} jobs are invalid, so none was submitted", wrong.len())))
 }
 
-/// Says why a line was not submitted.
+/// Prints why a line was not submitted.
 fn refuse(format: Format, line: u64, Failure { code, message, field, .. }: Failure) {
     match format {
         Format::Json => output::note(json::value(RefusedLine { line, code, message, field })),
@@ -114,29 +124,30 @@ fn refuse(format: Format, line: u64, Failure { code, message, field, .. }: Failu
     }
 }
 
-/// The job of a line.
-fn request(line: &str, options: Options) -> Result<QueueJobRequest, Failure> {
-    // The character before the brace may be one that nobody sees.
+fn parse_job(line: &str, options: Options) -> Result<QueueJobRequest, Failure> {
+    // An invisible character, such as a byte order mark, may precede the brace.
     if !line.trim_start_matches(|c: char| !c.is_ascii()).starts_with('{') {
         return Err(Failure::bad_input(
             "expected a job as a JSON object, such as {\"command\": {\"shell\": {\"cmd\": \"true\"}}}",
         ));
     }
-    // The text has only one line, and the message will name its place in the file.
+
+    // Drop the parser's "line 1": the caller adds the line number within the file.
     let wrong = |bad| bad_file(&bad, bad.to_string().replace(" line 1 column ", " column "));
     options.submission(jobfile::parse(line).map_err(wrong)?, Vec::new())
 }
 
-/// Prints what became of each line, and counts.
+/// Prints the result of each line, and derives the exit code.
 struct Report {
     format: Format,
     submitted: u64,
-    /// Lines that are wrong, and the exit code for the first of them.
+    /// The number of invalid lines.
     refused: u64,
+    /// The exit code for the first invalid line.
     exit: u8,
-    /// The first line that the cluster did not take although it may be right.
+    /// The first line that failed because of the cluster, and not because it is invalid. Reading stops there.
     stopped: Option<(u64, Failure)>,
-    /// How many such lines there are, without those that a full cluster has refused.
+    /// How many lines failed because the cluster did not answer or denied access.
     open: u64,
     /// Each warning is printed for its first line only.
     warned: BTreeSet<String>,
@@ -200,6 +211,7 @@ impl Report {
             );
             return Err(Failure { message, ..failure });
         }
+
         if refused > 0 {
             // The exit code for bad input promises that nothing was written.
             let exit = if submitted == 0 { exit } else { code::FAILURE };

@@ -1,7 +1,7 @@
 //! Reads a file with many jobs.
 //!
-//! A file with a job on each line is read as fast as the lines are needed. Anything else that programs write is read as a
-//! whole: a JSON array, jobs over several lines, and files in UTF-16.
+//! A file with one job on each line is streamed. Other layouts are read as a whole: a JSON array, jobs that span
+//! several lines, and files in UTF-16.
 
 use std::{
     fs::File,
@@ -17,38 +17,39 @@ use tokio::sync::mpsc;
 
 use crate::exit::Failure;
 
-/// The size limit of a line, in bytes. A job that is larger would be refused anyway.
+/// The size limit of a line. The cluster would reject a larger job anyway.
 const MAX_LINE_BYTES: u64 = 8 << 20;
 /// The size limit of a file that is read as a whole, in bytes.
 const MAX_DOCUMENT_BYTES: u64 = 256 << 20;
 /// How many lines are read ahead.
 const READ_AHEAD_LINES: usize = 64;
 
-/// A job as text.
+/// The unparsed JSON of one job.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Line {
-    /// The line where it begins, from 1.
+    /// The line on which the job starts, counted from 1.
     pub number: u64,
-    /// The job without the space around it, or why it cannot be read.
+    /// The JSON without surrounding whitespace, or the error from reading it.
     pub text: Result<String, Failure>,
 }
 
-/// What comes of a file.
+/// An item that [`read`] yields.
 #[derive(Debug, PartialEq, Eq)]
 pub enum InputItem {
-    /// One of many lines. Each is a job by itself.
+    /// One job of a file with a job on each line.
     Line(Line),
-    /// All jobs of a file that is one document, or why it is none. Nothing else comes.
+    /// All jobs of a file that is read as a whole, or the error that makes it invalid. This is then the only item.
     Whole(Result<Vec<Line>, Failure>),
 }
 
-/// Reads a file; `-` is stdin. A line that cannot be read to its end is the last one.
+/// Reads a file; `-` is stdin. Reading stops after a line that is too long or cannot be read.
 pub fn read(path: &Path) -> Result<mpsc::Receiver<InputItem>, Failure> {
     let cannot = |error| Failure::bad_input(format!("cannot read {}: {error}", path.display()));
     let input: Box<dyn Read + Send> =
         if path.as_os_str() == "-" { Box::new(io::stdin()) } else { Box::new(File::open(path).map_err(cannot)?) };
+
     let (parts, receiver) = mpsc::channel(READ_AHEAD_LINES);
-    // No task of the runtime: those keep the process from ending while stdin is silent.
+    // Use a plain thread: a blocking task of the runtime would keep the process from exiting while stdin is idle.
     let reading = move || pass_on(BufReader::new(input), &parts);
     thread::Builder::new().name("lines".to_owned()).spawn(reading).map_err(cannot)?;
     Ok(receiver)
@@ -57,8 +58,11 @@ pub fn read(path: &Path) -> Result<mpsc::Receiver<InputItem>, Failure> {
 fn pass_on(mut input: impl BufRead, parts: &mpsc::Sender<InputItem>) {
     let mut before = Vec::new();
     let mut is_first = true;
+
     for number in 1.. {
-        let Some(line) = next(&mut input) else { return };
+        let Some(line) = read_line(&mut input) else { return };
+
+        // The first non-blank line decides whether the file is read as a whole.
         if let Ok(bytes) = &line
             && is_first
             // Endless blank lines must not fill the memory.
@@ -70,15 +74,17 @@ fn pass_on(mut input: impl BufRead, parts: &mpsc::Sender<InputItem>) {
                 return;
             }
         }
+
         let is_last = line.is_err();
-        // The message will name the line's place in the file.
+        // Drop the decoder's "line 1": the caller adds the line number within the file.
         let unreadable = |bad: BadJobFile| Failure::bad_input(bad.to_string().replace("line 1 has", "it has"));
         let text = line.and_then(|bytes| encoding::decode(&bytes).map_err(unreadable));
-        // Who writes a list by hand puts commas between the jobs.
+        // Accept trailing commas, which are common in handwritten lists.
         let text = text.map(|text| text.trim().trim_end_matches(',').trim_end().to_owned());
         if text.as_ref().is_ok_and(String::is_empty) {
             continue;
         }
+
         is_first = false;
         if parts.blocking_send(InputItem::Line(Line { number, text })).is_err() || is_last {
             return;
@@ -86,8 +92,8 @@ fn pass_on(mut input: impl BufRead, parts: &mpsc::Sender<InputItem>) {
     }
 }
 
-/// `None`: the input has ended.
-fn next(input: &mut impl BufRead) -> Option<Result<Vec<u8>, Failure>> {
+/// Returns `None` at the end of the input.
+fn read_line(input: &mut impl BufRead) -> Option<Result<Vec<u8>, Failure>> {
     let mut line = Vec::new();
     match input.take(MAX_LINE_BYTES + 1).read_until(b'\n', &mut line) {
         Ok(0) => None,
@@ -97,14 +103,14 @@ fn next(input: &mut impl BufRead) -> Option<Result<Vec<u8>, Failure>> {
     }
 }
 
-/// Whether the first line with text is no job by itself, but the beginning of a longer text.
+/// Whether a file with this first non-blank line must be read as a whole.
 fn begins_document(line: &[u8]) -> bool {
     let is_wide =
         line.starts_with(b"\xff\xfe") || line.starts_with(b"\xfe\xff") || line.iter().take(2).any(|b| *b == 0);
     let text = String::from_utf8_lossy(line);
     let text = text.trim_start_matches('\u{feff}').trim();
     let is_open = || serde_json::from_str::<IgnoredAny>(text).is_err_and(|error| error.is_eof());
-    is_wide || text.starts_with('[') || text.starts_with('{') && is_open()
+    is_wide || text.starts_with('[') || (text.starts_with('{') && is_open())
 }
 
 fn whole(start: &[u8], rest: impl Read) -> Result<Vec<Line>, Failure> {
@@ -115,13 +121,15 @@ fn whole(start: &[u8], rest: impl Read) -> Result<Vec<Line>, Failure> {
     jobs(&encoding::decode(&bytes).map_err(|bad| Failure::bad_input(bad.to_string()))?)
 }
 
-/// The jobs of an array, or of a text in which one object follows the other.
+/// Splits a JSON array, or a sequence of JSON objects, into jobs.
 fn jobs(text: &str) -> Result<Vec<Line>, Failure> {
     let wrong = |line: usize, what: &str| Failure::bad_input(format!("line {line}: {what}; no job was submitted"));
+
     let mut jobs = Vec::new();
     let mut line = 1;
     let mut rest = text.trim_end();
     let skipped = |from: &str, to: &str| from[..from.len() - to.len()].matches('\n').count();
+
     let in_array = rest.trim_start().strip_prefix('[');
     if let Some(inner) = in_array {
         line += skipped(rest, inner);
@@ -129,6 +137,7 @@ fn jobs(text: &str) -> Result<Vec<Line>, Failure> {
             .strip_suffix(']')
             .ok_or_else(|| wrong(1 + text.trim_end().matches('\n').count(), "the array ends without a ]"))?;
     }
+
     loop {
         let job = rest.trim_start_matches(|c: char| c.is_whitespace() || c == ',');
         line += skipped(rest, job);
@@ -138,12 +147,15 @@ fn jobs(text: &str) -> Result<Vec<Line>, Failure> {
         if !job.starts_with('{') {
             return Err(wrong(line, "expected a job as a JSON object"));
         }
+
+        // Parse one object, only to find its end.
         let mut values = serde_json::Deserializer::from_str(job).into_iter::<IgnoredAny>();
         if let Some(Err(error)) = values.next() {
             let what = error.to_string();
             let what = what.split(" at line ").next().unwrap_or_default();
             return Err(wrong(line + error.line().saturating_sub(1), what));
         }
+
         let (this, after) = job.split_at(values.byte_offset());
         if this.len() as u64 > MAX_LINE_BYTES {
             return Err(wrong(line, "expected a job of at most 8 MiB"));

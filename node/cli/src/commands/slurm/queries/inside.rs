@@ -1,4 +1,5 @@
-//! Signals and requeues. Only a batch job's own commands can carry these out, so they are called through `job exec`, with its rights.
+//! Signals and requeues running jobs. Only the Slurm commands inside a batch job can do that, so they are called through
+//! `job exec`, and the caller needs the right to use it.
 
 use hodei_slurm::{batch::DIRECTORY_VARIABLE, filter::Filter, row::State};
 
@@ -7,9 +8,9 @@ use crate::{client::Client, commands::job::exec::run_quietly, exit::Failure};
 
 /// A running job, or a running task of an array.
 pub struct Running {
-    /// As Slurm shows it.
+    /// The job's id in Slurm's notation.
     pub id: String,
-    /// The attempt that runs the script, as Hodei takes it.
+    /// Hodei's selector for the job or task that runs the batch script.
     selector: String,
 }
 
@@ -18,6 +19,7 @@ pub fn select(entries: &[Entry], filter: &Filter) -> Vec<Running> {
     for entry in entries {
         for row in filter.select(entry.rows.iter().filter(|row| row.state == State::Running)) {
             let task = row.array.as_ref().and_then(|array| array.tasks.first().copied());
+            // In a gang, rank 0 runs the script.
             let task = task.or((row.nodes > 1).then_some(0));
             let selector = task.map_or_else(|| entry.id.clone(), |task| format!("{}[{task}]", entry.id));
             running.push(Running { id: row.id(), selector });
@@ -27,7 +29,7 @@ pub fn select(entries: &[Entry], filter: &Filter) -> Vec<Running> {
 }
 
 impl Running {
-    /// Calls the job's own command `words[0]`, with the job's id behind the other words.
+    /// Runs the Slurm command `words[0]` inside the job, with the remaining words and the job's id as arguments.
     pub async fn call(&self, client: &Client, words: &[&str]) -> Result<(), Failure> {
         let script = format!(
             r#"[ -n "${DIRECTORY_VARIABLE}" ] && exec "${DIRECTORY_VARIABLE}/bin/$0" "$@"

@@ -1,8 +1,8 @@
-//! Slurm's commands for jobs that exist, and for machines.
+//! Slurm's commands that query or change existing jobs, and that list machines.
 //!
-//! `hodei_slurm` reads a command line and prints its view of a table. In between, [`table`] reads the jobs from the cluster and
-//! [`rows`] translates them; [`nodes`] does both for workers. A command prints nothing until it has the whole table, because tools
-//! take an absent job for an ended one.
+//! `hodei_slurm` parses a command line and renders its view of a table. In between, [`table`] reads the jobs from the
+//! cluster and [`rows`] translates them; [`nodes`] does both for workers. A command prints nothing until it has the
+//! whole table, because tools assume that a missing job has ended.
 
 mod inside;
 mod nodes;
@@ -28,7 +28,7 @@ use crate::{
 
 const TIME_FORMAT_VARIABLE: &str = "SLURM_TIME_FORMAT";
 
-/// Prints what `render` makes with the local clock.
+/// Prints the text that `render` returns. Its clock uses the local time zone and `SLURM_TIME_FORMAT`.
 fn print(render: impl FnOnce(&Clock) -> Result<String, String>) -> CommandResult {
     let zone = local_zone();
     let zoned = |time| Timestamp::from_second(time).unwrap_or_default().to_zoned_datetime(zone.clone());
@@ -43,19 +43,23 @@ fn print(render: impl FnOnce(&Clock) -> Result<String, String>) -> CommandResult
             second: time.second().unsigned_abs(),
         }
     };
+
     let pattern = env::var(TIME_FORMAT_VARIABLE).unwrap_or_default();
     let notation = |time| strtime::format(&pattern, &zoned(time)).unwrap_or_default();
     let mut clock = Clock::new(Timestamp::now().as_second(), &local);
-    // `standard` and `relative` have no placeholder. The latter is for people, who can also read the former.
+    // The named formats `standard` and `relative` both get the standard notation; scripts do not parse relative times.
     if pattern.contains('%') {
         strtime::format(&pattern, &zoned(0))
             .map_err(|error| Failure::bad_input(format!("{TIME_FORMAT_VARIABLE}: {error}")))?;
         clock = clock.with_notation(&notation);
     }
-    text_to_reader(&render(&clock).map_err(Failure::bad_input)?).map(|_| 0)
+
+    let text = render(&clock).map_err(Failure::bad_input)?;
+    text_to_reader(&text)?;
+    Ok(0)
 }
 
-/// The words, after the options that these variables stand for. So an option outranks its variable.
+/// Prepends the options that environment variables set, so that the command line overrides them.
 fn with_variables(variables: &[(&str, &str)], words: &[String]) -> Vec<String> {
     let option = |(variable, option): &(&str, &str)| {
         env::var(variable).ok().filter(|value| !value.is_empty()).map(|value| format!("--{option}={value}"))
@@ -63,7 +67,7 @@ fn with_variables(variables: &[(&str, &str)], words: &[String]) -> Vec<String> {
     variables.iter().filter_map(option).chain(words.iter().cloned()).collect()
 }
 
-/// Prints the help if the words ask for it.
+/// Prints the help if the arguments ask for it.
 fn help(words: &[String], text: &str) -> Option<CommandResult> {
     let asks = words.iter().any(|word| word == "--help" || word == "--usage");
     asks.then(|| text_to_reader(text).map(|_| 0))

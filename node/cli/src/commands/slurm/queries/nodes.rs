@@ -27,13 +27,14 @@ pub fn address(worker: &Worker) -> String {
 
 fn node(worker: &Worker) -> Node {
     let capacity = worker.capacity.unwrap_or_default();
-    // An absent worker has nothing free, although no job uses it.
+    // A disconnected worker reports no free capacity, even if no job runs on it.
     let free = if worker.running == 0 { capacity } else { worker.free.unwrap_or_default() };
     let amount =
         |of: fn(&Capacity) -> u64| Amount { total: of(&capacity), allocated: of(&capacity).saturating_sub(of(&free)) };
     let mut cpus = amount(|it| it.cpu_millis / 1_000);
     // A job that asks for no cores is shown with one.
     cpus.allocated = cpus.allocated.max(worker.running.into()).min(cpus.total);
+
     let drained = if worker.running > 0 { NodeState::Draining } else { NodeState::Drained };
     let (state, reason) = match worker.state.as_str() {
         "Draining" | "Terminating" => (drained, "Drained"),
@@ -43,6 +44,7 @@ fn node(worker: &Worker) -> Node {
         "Ready" | "Busy" => (NodeState::Mixed, ""),
         _ => (NodeState::Down, "Not responding"),
     };
+
     Node {
         name: short_name(worker),
         address: address(worker),

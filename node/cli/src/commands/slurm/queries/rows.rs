@@ -18,7 +18,7 @@ use nix::{
 use super::nodes::{address, short_name};
 use crate::{commands::slurm::unix_user, output::printable};
 
-/// What `scancel` records, before its uid.
+/// The cancel reason that `scancel` records. The caller's uid is appended.
 pub const CANCEL_REASON: &str = "scancel by uid ";
 const NULL: &str = "(null)";
 const STOP_SIGNALS: [i32; 2] = [Signal::SIGTERM as i32, Signal::SIGKILL as i32];
@@ -26,14 +26,14 @@ const STOP_SIGNALS: [i32; 2] = [Signal::SIGTERM as i32, Signal::SIGKILL as i32];
 pub struct Translator {
     /// The id of the caller's identity.
     caller: String,
-    /// What names the caller in `--user`: the Unix name and uid, and the identity's name and id.
+    /// The values of `--user` that mean the caller: the Unix name and uid, and the identity's name and id.
     caller_aliases: [String; 4],
     now_ms: i64,
     uids: HashMap<String, Option<u32>>,
     pub workers: HashMap<String, Worker>,
 }
 
-/// How far a job or a task has come.
+/// The execution state that jobs and array tasks have in common.
 struct Progress<'a> {
     state: JobState,
     reason: Option<&'a Reason>,
@@ -64,7 +64,7 @@ impl<'a> From<&'a Job> for Progress<'a> {
 
 impl<'a> Progress<'a> {
     fn of_task(task: &'a Task, array: &'a Job) -> Self {
-        // A task that never started, or whose job was removed, has no end of its own.
+        // A task that never started, or whose job was removed, has no end time. Use that of the array.
         let end_of_array = array.cancel.as_ref().map_or(array.finished_at_ms, |cancel| cancel.at_ms);
         let is_cancelled = task.state() == JobState::Cancelled;
         Self {
@@ -85,7 +85,7 @@ pub fn is_gang(job: &Job) -> bool {
     job.spec.as_ref().is_some_and(|spec| spec.machines > 1)
 }
 
-/// The first and the last task of an array, unless its spec is private.
+/// The numbers of an array's first and last task. `None` if the job is not an array, or its spec is private.
 pub fn task_numbers(job: &Job) -> Option<(u32, u32)> {
     let array = job.spec.as_ref()?.array.as_ref()?;
     let ends = array.ids.first().zip(array.ids.last());
@@ -128,7 +128,7 @@ impl Translator {
         let uid = submitter.and_then(|user| self.uid(user));
         let is_mine = owner.id == self.caller;
 
-        // Users may share a Unix name, and anybody can set the label. So no alias of the caller selects another user's job.
+        // Users may share a Unix name, and the label can be forged. So keep the caller's aliases off other users' jobs.
         let mut user_aliases = vec![user.clone(), owner_name.to_owned()];
         user_aliases.extend(uid.map(|uid| uid.to_string()));
         user_aliases.retain(|alias| is_mine || !self.caller_aliases.contains(alias));
@@ -170,10 +170,14 @@ impl Translator {
             Some(_) if is_gang(job) => vec![self.gang(common, job, tasks)],
             Some(_) => self.array(&common, job, tasks),
         };
+
+        // Only a batch job has a script and output files.
         if let Some(spec) = &job.spec
             && let Some(batch) = spec.env.get(batch::VARIABLE).and_then(|text| Batch::decode(text).ok())
         {
-            rows.iter_mut().for_each(|row| add_files(row, spec, &batch));
+            for row in &mut rows {
+                add_files(row, spec, &batch);
+            }
         }
         rows
     }
@@ -184,6 +188,7 @@ impl Translator {
             progress.attempts = first.attempt;
             progress.last_attempt = first.last_attempt.as_ref();
         }
+
         let mut row = self.row(common, job, &progress);
         if row.state != State::Pending {
             row.hosts = members.iter().filter_map(|member| self.workers.get(&member.worker_id)).map(address).collect();
@@ -192,7 +197,7 @@ impl Translator {
         row
     }
 
-    /// An exclusive job has all cores and GPUs of its workers.
+    /// Shows an exclusive job with all cores and GPUs of its workers, instead of those that it requested.
     fn add_whole_workers<'a>(&self, row: &mut Row, job: &Job, workers: impl Iterator<Item = &'a str>) {
         let is_exclusive = job.spec.as_ref().is_some_and(|spec| spec.exclusive);
         let sizes: Vec<_> = workers.filter(|_| is_exclusive).filter_map(|id| self.workers.get(id)?.capacity).collect();
@@ -213,6 +218,8 @@ impl Translator {
             ..self.row(common.clone(), job, &Progress::of_task(task, job))
         };
         let mut rows: Vec<_> = tasks.iter().filter(has_started).map(own_row).collect();
+
+        // As in Slurm, tasks that never started are collapsed into one row for each state.
         for state in [JobState::Cancelled, JobState::Pending] {
             let range: Vec<_> = tasks.iter().filter(|task| !has_started(task) && task.state() == state).collect();
             match range[..] {
@@ -238,31 +245,40 @@ impl Translator {
             row.restarts = progress.attempts;
             return row;
         }
+
         reason.clone_into(&mut row.reason);
         row.restarts = progress.attempts.saturating_sub(1);
         let of_attempt = |attempt: &Attempt| seconds(attempt.started_at_ms).or(seconds(attempt.assigned_at_ms));
         row.started_at = progress.last_attempt.and_then(of_attempt).or(seconds(progress.started_at_ms));
         row.hosts = self.workers.get(progress.worker).map(short_name).into_iter().collect();
         self.add_whole_workers(&mut row, job, [progress.worker].into_iter());
-        if !state.has_ended() {
-            return row;
+
+        if state.has_ended() {
+            add_result(&mut row, progress);
         }
-        row.ended_at = seconds(progress.finished_at_ms);
-        let usage = progress.last_attempt.and_then(|attempt| attempt.usage);
-        row.cpu_ms = usage.map(|usage| usage.cpu_ms);
-        row.peak_memory_kib = usage.map(|usage| usage.peak_memory_kib);
-        let reason = progress.reason.cloned().unwrap_or_default();
-        // The process that runs a batch script reports the script's signal as an exit code.
-        let is_stopped = matches!(state, State::Cancelled | State::Timeout);
-        let of_script =
-            reason.exit_code.map(|code| code - 128).filter(|signal| is_stopped && STOP_SIGNALS.contains(signal));
-        row.signal = reason.signal.or(of_script).unwrap_or(0);
-        // Scripts take 0:0 for success.
-        let is_failure = state != State::Completed && !is_stopped;
-        row.exit_code = if row.signal != 0 { 0 } else { reason.exit_code.unwrap_or(is_failure.into()) };
-        row.cancelled_by = reason.message.strip_prefix(CANCEL_REASON).and_then(|uid| uid.parse().ok());
         row
     }
+}
+
+/// Adds the end time, the resource usage and the exit status of an ended job.
+fn add_result(row: &mut Row, progress: &Progress) {
+    row.ended_at = seconds(progress.finished_at_ms);
+
+    let usage = progress.last_attempt.and_then(|attempt| attempt.usage);
+    row.cpu_ms = usage.map(|usage| usage.cpu_ms);
+    row.peak_memory_kib = usage.map(|usage| usage.peak_memory_kib);
+
+    let reason = progress.reason.cloned().unwrap_or_default();
+    // The wrapper of a batch script exits with 128+n if the script was killed by signal n.
+    let is_stopped = matches!(row.state, State::Cancelled | State::Timeout);
+    let of_script =
+        reason.exit_code.map(|code| code - 128).filter(|signal| is_stopped && STOP_SIGNALS.contains(signal));
+    row.signal = reason.signal.or(of_script).unwrap_or(0);
+
+    // Scripts read the exit status 0:0 as success, so a failure without an exit code gets 1.
+    let is_failure = row.state != State::Completed && !is_stopped;
+    row.exit_code = if row.signal != 0 { 0 } else { reason.exit_code.unwrap_or(is_failure.into()) };
+    row.cancelled_by = reason.message.strip_prefix(CANCEL_REASON).and_then(|uid| uid.parse().ok());
 }
 
 fn first_of<'a>(texts: &[&'a str]) -> &'a str {
@@ -273,7 +289,8 @@ fn max_parallel(job: &Job) -> u32 {
     job.spec.as_ref().and_then(|spec| spec.array.as_ref()).map_or(0, |array| array.max_parallel)
 }
 
-/// The timeout of a batch job that may requeue itself is some seconds longer than its limit, which is in minutes.
+/// The job's time limit as Slurm shows it. A job that may requeue itself can have some seconds added to its timeout,
+/// so that is rounded down to whole minutes.
 fn limit_seconds(spec: &JobSpec) -> u64 {
     let seconds = spec.timeout_ms.div_ceil(1_000);
     let requeues = spec.retry.as_ref().is_some_and(|retry| retry.exit_codes == [REQUEUE_CODE]);
@@ -289,9 +306,10 @@ fn dependency(spec: &JobSpec) -> String {
     spec.depends_on.iter().map(|id| format!("{kind}:{}", of_job(id))).collect::<Vec<_>>().join(",")
 }
 
-/// Slurm's state, and its reason for a job that is not pending.
+/// Maps a job's state to Slurm's state and reason. For pending jobs, see [`pending_reason`].
 fn state(progress: &Progress) -> (State, &'static str) {
-    let (kind, cause, deadline) = progress.reason.map_or(("", "", ""), |it| (&it.kind, &it.cause, &it.deadline));
+    let (kind, cause, deadline) =
+        progress.reason.map_or(("", "", ""), |reason| (&reason.kind, &reason.cause, &reason.deadline));
     match (progress.state, kind) {
         (JobState::Pending | JobState::Unspecified, _) => (State::Pending, ""),
         (JobState::Scheduled | JobState::Running, _) if progress.is_cancelled => (State::Completing, ""),
@@ -320,7 +338,7 @@ fn pending_reason(job: &Job, is_held: bool, is_early: bool) -> &'static str {
     }
 }
 
-/// Adds the paths of the script and its files.
+/// Adds the paths of the script and of its stdin, stdout and stderr.
 fn add_files(row: &mut Row, spec: &JobSpec, batch: &Batch) {
     let absolute = |base: &str, path: &str| printable(&Path::new(base).join(path).to_string_lossy());
     let file = |pattern: &String| absolute(&spec.working_directory, &row.file_name(pattern));

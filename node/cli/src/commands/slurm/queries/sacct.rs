@@ -29,6 +29,7 @@ pub async fn run(global: &Global, words: &[String]) -> CommandResult {
     if let Some(result) = help(words, HELP) {
         return result;
     }
+
     let now = Timestamp::now();
     let zone = local_zone();
     let read_time = |text: &str| time::past(text, now, &zone).map(Timestamp::as_second);
@@ -37,6 +38,7 @@ pub async fn run(global: &Global, words: &[String]) -> CommandResult {
     if let Some(fields) = query.help() {
         return print(|_| Ok(fields));
     }
+
     query.filter.only_mine &= !Uid::current().is_root();
     let scope = Scope { filter: &query.filter, ended_since: Some(query.since), has_details: query.needs_details() };
     let rows = table::rows(global, scope).await?;

@@ -32,19 +32,28 @@ pub async fn run(global: &Global, words: &[String]) -> CommandResult {
     if let Some(result) = help(words, HELP) {
         return result;
     }
+
     let Request { filter, signal, is_verbose } = Request::parse(words).map_err(Failure::bad_input)?;
     let entries = table::read(global, Scope { filter: &filter, ended_since: None, has_details: false }).await?;
     let (targets, missing) = targets::select(&entries, &filter)?;
-    // As in Slurm, a job that is unknown or has ended is no failure.
-    for number in missing.iter().filter(|_| is_verbose) {
-        output::note(format_args!("scancel: error: Kill job error on job id {number}: Invalid job id specified"));
+    // As in Slurm, an unknown or ended job does not make the command fail.
+    if is_verbose {
+        for number in missing {
+            output::note(format_args!("scancel: error: Kill job error on job id {number}: Invalid job id specified"));
+        }
     }
+
     let client = &global.client()?;
-    if let Some((signal, receivers)) = signal {
-        return send_signal(client, &inside::select(&entries, &filter), signal, receivers).await;
+    match signal {
+        Some((signal, receivers)) => send_signal(client, &inside::select(&entries, &filter), signal, receivers).await,
+        None => cancel_all(client, &targets, is_verbose).await,
     }
+}
+
+async fn cancel_all(client: &Client, targets: &[Target], is_verbose: bool) -> CommandResult {
     let mut exit = 0;
-    // Pending jobs go first, or they would start on the workers that the others free.
+
+    // Cancel pending jobs first, or they would start on the workers that the running jobs free.
     let (pending, running): (Vec<_>, Vec<_>) = targets.iter().partition(|target| target.is_pending);
     for targets in [pending, running] {
         let requests = stream::iter(targets).map(|target| async move { (target, cancel_one(client, target).await) });
@@ -71,9 +80,11 @@ async fn send_signal(client: &Client, jobs: &[Running], signal: Signal, receiver
         Receivers::Script => Some("--batch"),
         Receivers::All => Some("--full"),
     });
+
     let words = &words;
     let requests = stream::iter(jobs).map(|job| async move { (job, job.call(client, words).await) });
     let mut answers = requests.buffered(CONCURRENT_REQUESTS);
+
     let mut exit = 0;
     while let Some((job, answer)) = answers.next().await {
         if let Err(failure) = answer {

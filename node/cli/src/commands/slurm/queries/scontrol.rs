@@ -42,7 +42,7 @@ const OPTIONS: [Opt; 8] = [
     Opt::switch("quiet").short('Q'),
     Opt::switch("verbose").short('v'),
 ];
-/// What `show` shows, and the fewest letters that mean it.
+/// The entities that `show` accepts, each with the length of its shortest abbreviation.
 const NOUNS: [(&str, usize); 8] = [
     ("jobs", 1),
     ("jobid", 4),
@@ -54,18 +54,26 @@ const NOUNS: [(&str, usize); 8] = [
     ("hostlistsorted", 9),
 ];
 
+#[derive(Clone, Copy)]
+enum HoldAction {
+    Hold,
+    Release,
+}
+
 pub async fn run(global: &Global, words: &[String]) -> CommandResult {
     if let Some(result) = help(words, HELP) {
         return result;
     }
+
     let parsed = getopt::parse(&OPTIONS, words, Until::End).map_err(|error| Failure::bad_input(error.to_string()))?;
     let Some((verb, rest)) = parsed.operands.split_first() else {
         return Err(Failure::bad_input("expected a command, such as `show job ID`"));
     };
+
     match verb.to_ascii_lowercase().as_str() {
         "sho" | "show" => show(global, &rest.join(" "), parsed.has("oneliner")).await,
-        "hold" | "uhold" => change(global, rest, true).await,
-        "release" => change(global, rest, false).await,
+        "hold" | "uhold" => change_hold(global, rest, HoldAction::Hold).await,
+        "release" => change_hold(global, rest, HoldAction::Release).await,
         "ping" => ping(global).await,
         "version" => output::line(VERSION).map(|()| 0),
         "requeue" => requeue(global, rest).await,
@@ -73,11 +81,12 @@ pub async fn run(global: &Global, words: &[String]) -> CommandResult {
     }
 }
 
-/// `subject` is `job 7` or `job=7`.
+/// Runs `scontrol show`. `subject` is an entity with an optional name, such as `job 7` or `job=7`.
 async fn show(global: &Global, subject: &str, is_one_line: bool) -> CommandResult {
     let (typed, name) = subject.split_once([' ', '=']).unwrap_or((subject, ""));
     let fits = |(noun, least): &(&str, usize)| typed.len() >= *least && noun.starts_with(&typed.to_ascii_lowercase());
     let layout = |records: String| if is_one_line { one_line_each(&records) } else { records };
+
     match NOUNS.into_iter().find(fits).map_or("", |(noun, _)| noun) {
         "jobs" | "jobid" => {
             let filter = Filter { jobs: JobRef::list(name).map_err(Failure::bad_input)?, ..Filter::default() };
@@ -85,6 +94,7 @@ async fn show(global: &Global, subject: &str, is_one_line: bool) -> CommandResul
             let scope = Scope { filter: &filter, ended_since: Some(now - MIN_JOB_AGE_SECONDS), has_details: true };
             let rows = table::rows(global, scope).await?;
             let rows = filter.select(rows.iter().filter(|row| !row.is_forgotten(now)));
+
             let shown = print(|clock| match (rows.is_empty(), name.is_empty()) {
                 (true, true) => Ok("No jobs in the system\n".to_owned()),
                 (true, false) => Err(INVALID_JOB.to_owned()),
@@ -98,6 +108,7 @@ async fn show(global: &Global, subject: &str, is_one_line: bool) -> CommandResul
             if let Some(unknown) = names.iter().find(|name| nodes.iter().all(|node| node.name != **name)) {
                 return Err(Failure::other(format!("Node {unknown} not found")));
             }
+
             nodes.retain(|node| names.is_empty() || names.contains(&node.name));
             print(|_| Ok(layout(nodes.iter().map(show_node).collect())))
         }
@@ -131,16 +142,21 @@ fn hosts(list: &str) -> Result<Vec<String>, Failure> {
 }
 
 fn some_hosts(list: &str) -> Result<Vec<String>, Failure> {
-    Some(hosts(list)?).filter(|names| !names.is_empty()).ok_or_else(|| Failure::bad_input("host list is empty"))
+    let names = hosts(list)?;
+    if names.is_empty() {
+        return Err(Failure::bad_input("host list is empty"));
+    }
+    Ok(names)
 }
 
-/// The jobs in `words` that have not ended.
+/// Parses the job ids in `words`, and reads those jobs that have not ended.
 async fn read_named(global: &Global, words: &[String]) -> Result<(Filter, Vec<Entry>), Failure> {
     let list = words.join(",").to_ascii_lowercase().replace("jobid=", "").replace("job=", "");
     let filter = Filter { jobs: JobRef::list(&list).map_err(Failure::bad_input)?, ..Filter::default() };
     if filter.jobs.is_empty() {
         return Err(Failure::bad_input("expected job ids"));
     }
+
     let entries = table::read(global, Scope { filter: &filter, ended_since: None, has_details: false }).await?;
     Ok((filter, entries))
 }
@@ -148,6 +164,7 @@ async fn read_named(global: &Global, words: &[String]) -> Result<(Filter, Vec<En
 async fn requeue(global: &Global, words: &[String]) -> CommandResult {
     let (filter, entries) = read_named(global, words).await?;
     let client = global.client()?;
+
     let mut errors = Vec::new();
     for named in &filter.jobs {
         let running = inside::select(&entries, &filter.with_jobs(vec![named.clone()]));
@@ -156,8 +173,9 @@ async fn requeue(global: &Global, words: &[String]) -> CommandResult {
             errors.push(format!("job {} is not running; {advice}", named.number));
         }
         for job in running {
-            let answer = job.call(&client, &["scontrol", "requeue"]).await;
-            errors.extend(answer.err().map(|failure| format!("job {}: {failure}", job.id)));
+            if let Err(failure) = job.call(&client, &["scontrol", "requeue"]).await {
+                errors.push(format!("job {}: {failure}", job.id));
+            }
         }
     }
     Ok(report(&errors))
@@ -172,21 +190,25 @@ fn report(errors: &[String]) -> u8 {
 }
 
 /// Holds or releases the jobs in `words`.
-async fn change(global: &Global, words: &[String], holds: bool) -> CommandResult {
+async fn change_hold(global: &Global, words: &[String], action: HoldAction) -> CommandResult {
     let (filter, entries) = read_named(global, words).await?;
     let (targets, missing) = targets::select(&entries, &filter)?;
     let mut errors: Vec<_> = missing.iter().map(|number| format!("{INVALID_JOB} for job {number}")).collect();
+
     let client = global.client()?;
     for Target { id, selector, .. } in targets {
         let job = Some(JobSelector { text: selector });
-        let answer = if holds {
-            client.write(&HoldJobRequest { job }).await.map(drop)
-        } else {
-            client.write(&StartJobRequest { id: Uuid::now_v7().to_string(), job, ..Default::default() }).await.map(drop)
+        let answer = match action {
+            HoldAction::Hold => client.write(&HoldJobRequest { job }).await.map(drop),
+            HoldAction::Release => {
+                let request = StartJobRequest { id: Uuid::now_v7().to_string(), job, ..Default::default() };
+                client.write(&request).await.map(drop)
+            }
         };
         match answer {
             Err(failure) if failure.exit == code::UNREACHABLE => return Err(failure),
-            answer => errors.extend(answer.err().map(|failure| format!("job {id}: {failure}"))),
+            Err(failure) => errors.push(format!("job {id}: {failure}")),
+            Ok(()) => {}
         }
     }
     Ok(report(&errors))
@@ -195,10 +217,7 @@ async fn change(global: &Global, words: &[String], holds: bool) -> CommandResult
 /// The cluster is up if it answers a read, for which it needs a quorum.
 async fn ping(global: &Global) -> CommandResult {
     let answer = global.client()?.read(&ListJobsRequest { limit: 1, brief: true, ..Default::default() }).await;
-    output::line(&format!(
-        "Slurmctld(primary) at {} is {}",
-        hodei_slurm::CLUSTER,
-        if answer.is_ok() { "UP" } else { "DOWN" }
-    ))?;
+    let status = if answer.is_ok() { "UP" } else { "DOWN" };
+    output::line(&format!("Slurmctld(primary) at {} is {status}", hodei_slurm::CLUSTER))?;
     answer.map(|_| 0)
 }

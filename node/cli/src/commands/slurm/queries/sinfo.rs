@@ -22,6 +22,7 @@ pub async fn run(global: &Global, words: &[String]) -> CommandResult {
     if let Some(result) = help(words, HELP) {
         return result;
     }
+
     let query = Query::parse(&with_variables(&VARIABLES, words)).map_err(Failure::bad_input)?;
     let cluster = nodes::read(&global.client()?).await?;
     print(|clock| query.render(&cluster, clock))

@@ -40,16 +40,18 @@ pub async fn run(global: &Global, words: &[String]) -> CommandResult {
     if let Some(result) = help(words, HELP) {
         return result;
     }
+
     let query = Query::parse(&with_variables(&VARIABLES, words)).map_err(Failure::bad_input)?;
-    // A named job that has just ended is no error, so it is read although it is not shown.
+    // Naming a job that has just ended is not an error, so such jobs are read even though they are not shown.
     let needs_ended = !query.jobs().is_empty() || query.filter.states.iter().flatten().any(|state| state.has_ended());
     let ended_since = needs_ended.then(|| Timestamp::now().as_second() - MIN_JOB_AGE_SECONDS);
     let scope = Scope { filter: &query.filter, ended_since, has_details: query.needs_details() };
+
     let rows = table::rows(global, scope).await?;
     print(|clock| query.render(&rows, clock)).or_else(report_invalid_job)
 }
 
-/// Tools compare this error with Slurm's whole line.
+/// Prints the error for an invalid job id exactly as Slurm does, because tools match the whole line.
 pub(super) fn report_invalid_job(failure: Failure) -> CommandResult {
     if failure.message != INVALID_JOB {
         return Err(failure);

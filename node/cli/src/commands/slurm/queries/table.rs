@@ -1,7 +1,7 @@
 //! Reads from the cluster the jobs that a filter may select.
 //!
-//! All requests are `brief`, unless a view needs what only a job's environment has. Nodes of earlier releases ignore that and
-//! other hints, so the views filter once more.
+//! All requests are `brief`, unless a view needs data from a job's environment. Older nodes ignore `brief` and some
+//! filters, so the views filter the rows again.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -28,16 +28,17 @@ use crate::{
 };
 
 pub const CONCURRENT_REQUESTS: usize = 32;
-/// More jobs or workers than these are listed, instead of being read one by one.
+/// Up to this many jobs or workers are read one by one. Above that, all are listed.
 const MAX_LOOKUPS: usize = 128;
 const MAX_JOBS: u32 = 1_000_000;
 const PAGE_TASKS: u32 = 1_000;
 const LIVE: [JobState; 3] = [JobState::Pending, JobState::Scheduled, JobState::Running];
 
+/// Which jobs a command needs, and in how much detail.
 #[derive(Clone, Copy)]
 pub struct Scope<'a> {
     pub filter: &'a Filter,
-    /// In Unix seconds. `None`: no ended job is needed.
+    /// Include jobs that have ended since this time, in Unix seconds. With `None`, no ended jobs are needed.
     pub ended_since: Option<i64>,
     pub has_details: bool,
 }
@@ -50,12 +51,12 @@ pub struct Entry {
     pub rows: Vec<Row>,
 }
 
-/// The rows of [`read`].
+/// Like [`read`], but returns only the rows.
 pub async fn rows(global: &Global, scope: Scope<'_>) -> Result<Vec<Row>, Failure> {
     Ok(read(global, scope).await?.into_iter().flat_map(|entry| entry.rows).collect())
 }
 
-/// The jobs in the order of their submission.
+/// Reads and translates the jobs of a scope, in the order of their submission.
 pub async fn read(global: &Global, scope: Scope<'_>) -> Result<Vec<Entry>, Failure> {
     let client = &global.client()?;
     let caller = Person::read(&Target::resolve(global)?.identity)?.certificate.id().to_owned();
@@ -67,13 +68,16 @@ pub async fn read(global: &Global, scope: Scope<'_>) -> Result<Vec<Entry>, Failu
     let name = if needs_name { caller_name(client, &caller, &jobs).await? } else { String::new() };
     let mut translator = Translator::new(caller, name);
     let mut jobs: Vec<_> = jobs.into_iter().map(|job| (translator.common(&job), job)).collect();
-    // A named job that does not pass the filter still shows that its id is valid.
+    // Keep named jobs even if the filter rejects them, so that their ids are not reported as invalid.
     jobs.retain(|(common, _)| !scope.filter.jobs.is_empty() || scope.filter.admits(common));
+
+    // The rows also need the tasks of arrays and gangs, and the host names of all workers involved.
     let requests = stream::iter(&jobs).map(|(_, job)| tasks(client, job, scope));
     let tasks: Vec<_> = requests.buffered(CONCURRENT_REQUESTS).try_collect().await?;
     let of_jobs = jobs.iter().map(|(_, job)| job.worker_id.as_str());
     let ids = of_jobs.chain(tasks.iter().flatten().map(|task| task.worker_id.as_str()));
     translator.workers = workers(client, ids.filter(|id| !id.is_empty()).collect()).await?;
+
     let entry = |((common, job), tasks): ((Row, Job), Vec<Task>)| Entry {
         number: common.number,
         rows: translator.rows(common, &job, &tasks),
@@ -95,7 +99,7 @@ async fn caller_name(client: &Client, caller: &str, jobs: &[Job]) -> Result<Stri
     }
 }
 
-/// Lists jobs from the newest on, as long as `goes_on` says so after a page. Returns the oldest first.
+/// Lists jobs page by page, newest first, until `goes_on` returns false for a page. Returns them oldest first.
 async fn list(client: &Client, scope: Scope<'_>, mut goes_on: impl FnMut(&[Job]) -> bool) -> Result<Vec<Job>, Failure> {
     let mut request = ListJobsRequest {
         states: states(scope),
@@ -104,6 +108,7 @@ async fn list(client: &Client, scope: Scope<'_>, mut goes_on: impl FnMut(&[Job])
         ended_since_ms: scope.ended_since.unwrap_or(0).saturating_mul(1_000),
         ..ListJobsRequest::default()
     };
+
     let mut jobs = Vec::new();
     loop {
         let page = client.read(&request).await?;
@@ -127,10 +132,11 @@ fn own_number(job: &Job) -> Option<u64> {
     (job.task.is_none() && job.id.ends_with(&number.to_string())).then_some(number.into())
 }
 
-/// The jobs that these numbers mean. A number means the job whose id ends in it. If there is none, it may be derived from another id,
-/// or be that of a task. Only a list can find those.
+/// Finds the jobs with these numbers, oldest first. Usually a number is the end of a job's id, and can be looked up.
+/// The number of an array task, or one derived from an id, is found only by listing jobs.
 async fn named(client: &Client, scope: Scope<'_>, mut numbers: BTreeSet<u64>) -> Result<Vec<Job>, Failure> {
     numbers.retain(|number| *number >= NUMBERS.start.into());
+
     let mut jobs = Vec::new();
     if numbers.len() <= MAX_LOOKUPS {
         let requests = stream::iter(&numbers).map(|number| look_up(client, *number, scope));
@@ -140,33 +146,44 @@ async fn named(client: &Client, scope: Scope<'_>, mut numbers: BTreeSet<u64>) ->
             numbers.remove(&number);
         }
     }
+
     if !numbers.is_empty() {
-        let mut open = numbers.clone();
-        let mut close = |page: &[Job]| {
-            for number in page.iter().filter_map(own_number) {
-                open.remove(&number);
-            }
-            !open.is_empty()
-        };
-        let listed = list(client, scope, &mut close).await?;
-        close(&listed);
         let known: HashSet<_> = jobs.iter().map(|job| job.id.clone()).collect();
-        let is_meant = |job: &Job| {
-            let first = u64::from(of_job(&job.id));
-            let tasks = task_numbers(job).map_or(0, |(first, last)| u64::from(last - first));
-            own_number(job).is_some_and(|number| numbers.contains(&number))
-                || open.range(first..=first + tasks).next().is_some()
-        };
-        jobs.extend(listed.into_iter().filter(|job| is_meant(job) && !known.contains(&job.id)));
+        let listed = search_by_numbers(client, scope, &numbers).await?;
+        jobs.extend(listed.into_iter().filter(|job| !known.contains(&job.id)));
     }
+
     jobs.sort_by_key(|job| job.submitted_at_ms);
+    Ok(jobs)
+}
+
+/// Searches the job list for these numbers. Stops early once each has matched the end of an id.
+async fn search_by_numbers(client: &Client, scope: Scope<'_>, numbers: &BTreeSet<u64>) -> Result<Vec<Job>, Failure> {
+    let mut unmatched = numbers.clone();
+    let mut remove_matched = |page: &[Job]| {
+        for number in page.iter().filter_map(own_number) {
+            unmatched.remove(&number);
+        }
+        !unmatched.is_empty()
+    };
+    let mut jobs = list(client, scope, &mut remove_matched).await?;
+    // `list` does not pass its last page to the callback.
+    remove_matched(&jobs);
+
+    // A number that ends no id may still lie in the range of numbers that a job and its tasks cover.
+    jobs.retain(|job| {
+        let first = u64::from(of_job(&job.id));
+        let span = task_numbers(job).map_or(0, |(first, last)| u64::from(last - first));
+        own_number(job).is_some_and(|number| numbers.contains(&number))
+            || unmatched.range(first..=first + span).next().is_some()
+    });
     Ok(jobs)
 }
 
 async fn look_up(client: &Client, number: u64, scope: Scope<'_>) -> Result<Option<Job>, Failure> {
     let job = Some(JobSelector { text: number.to_string() });
     match client.read(&GetJobRequest { job, brief: !scope.has_details, ..Default::default() }).await {
-        // The text may also be a job's name.
+        // The selector also matches a job that has the number as its name, which does not count.
         Ok(answer) => Ok(answer.job.filter(|job| own_number(job) == Some(number))),
         Err(failure) if [UNKNOWN_JOB, AMBIGUOUS].contains(&failure.code.as_str()) => Ok(None),
         Err(failure) => Err(failure),
@@ -179,13 +196,16 @@ async fn tasks(client: &Client, job: &Job, scope: Scope<'_>) -> Result<Vec<Task>
     if job.array.is_none() {
         return Ok(tasks);
     }
-    // The last task has the array's number, and only the list tells which that is if the spec is private.
+
+    // Read ended tasks too if the spec is private: only the full list then reveals the last task, which gets the
+    // array's number.
     let states = if is_gang(job) || job.redacted { Vec::new() } else { states(scope) };
     let array = Some(JobSelector { text: job.id.clone() });
     let mut request = ListTasksRequest { array, states, limit: PAGE_TASKS, page_token: String::new(), brief: true };
+
     loop {
         let page = match client.read(&request).await {
-            // It was removed after it was listed.
+            // The job was removed after it was listed.
             Err(failure) if failure.code == UNKNOWN_JOB => return Ok(Vec::new()),
             page => page?,
         };
@@ -197,7 +217,7 @@ async fn tasks(client: &Client, job: &Job, scope: Scope<'_>) -> Result<Vec<Task>
     }
 }
 
-/// The workers with these ids, as far as the cluster still knows them.
+/// Reads the workers with these ids. Workers that the cluster has forgotten are missing from the result.
 async fn workers(client: &Client, ids: HashSet<&str>) -> Result<HashMap<String, Worker>, Failure> {
     let one = |id: &str| {
         let request = GetAvailableWorkersRequest { worker: id.to_owned(), all: true, ..Default::default() };
@@ -208,6 +228,7 @@ async fn workers(client: &Client, ids: HashSet<&str>) -> Result<HashMap<String, 
             }
         }
     };
+
     let workers = if ids.len() > MAX_LOOKUPS {
         read_workers(client, true, false).await?.0
     } else {

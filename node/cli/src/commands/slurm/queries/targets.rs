@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use hodei_slurm::{
-    filter::Filter,
+    filter::{Filter, JobRef},
     row::{Row, State},
 };
 
@@ -13,40 +13,41 @@ use crate::exit::Failure;
 /// A job, a whole array, or one task.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Target {
-    /// As Slurm shows it.
+    /// The id in Slurm's notation.
     pub id: String,
-    /// As Hodei takes it.
+    /// The selector for Hodei's requests.
     pub selector: String,
     pub is_pending: bool,
 }
 
-/// The selected jobs that have not ended, and the named numbers that have no such job.
+/// Returns the selected jobs that have not ended, and the numbers in `filter` that match no such job.
 ///
 /// # Errors
-/// A named number is that of several jobs.
+/// A number in `filter` matches several jobs.
 pub fn select(entries: &[Entry], filter: &Filter) -> Result<(Vec<Target>, Vec<u64>), Failure> {
     let mut named: HashMap<u64, Filter> = HashMap::new();
     for job in &filter.jobs {
         named.entry(job.number).or_default().jobs.push(job.clone());
     }
+
     let mut owners: HashMap<u64, &str> = HashMap::new();
     let mut targets = Vec::new();
     for entry in entries {
         let live: Vec<_> = entry.rows.iter().filter(|row| !row.state.has_ended()).collect();
-        // Only the ids that can mean this job, or thousands of ids would be compared with thousands of jobs.
-        let mut numbers: Vec<_> = live.iter().map(|row| row.number).chain([entry.number]).collect();
-        numbers.sort_unstable();
-        numbers.dedup();
-        let jobs: Vec<_> = numbers.iter().filter_map(|it| named.get(it)).flat_map(|it| it.jobs.clone()).collect();
+        let jobs = references_to(entry, &live, &named);
         if live.is_empty() || (jobs.is_empty() && !named.is_empty()) {
             continue;
         }
+
+        // Job numbers can collide. Fail instead of changing the wrong job.
         for job in &jobs {
             if let Some(other) = owners.insert(job.number, &entry.id).filter(|other| *other != entry.id) {
                 let advice = "give one of these ids to `hodei-node job`";
                 return Err(Failure::other(format!("{} means both {other} and {}; {advice}", job.number, entry.id)));
             }
         }
+
+        // Target the whole job if all of its live rows are selected, and single tasks otherwise.
         let names_all = jobs.is_empty() || jobs.iter().any(|job| job.is_whole_job() && job.number == entry.number);
         let selected = filter.with_jobs(jobs).select(live.iter().copied());
         if names_all && selected.iter().eq(live.iter().copied()) {
@@ -56,9 +57,19 @@ pub fn select(entries: &[Entry], filter: &Filter) -> Result<(Vec<Target>, Vec<u6
             targets.extend(selected.iter().flat_map(|row| tasks(entry, row)));
         }
     }
+
     let mut missing: Vec<_> = named.into_keys().filter(|number| !owners.contains_key(number)).collect();
     missing.sort_unstable();
     Ok((targets, missing))
+}
+
+/// The job arguments that refer to this entry or one of its `rows`. Looking them up by number avoids comparing
+/// thousands of arguments with thousands of jobs.
+fn references_to(entry: &Entry, rows: &[&Row], named: &HashMap<u64, Filter>) -> Vec<JobRef> {
+    let mut numbers: Vec<_> = rows.iter().map(|row| row.number).chain([entry.number]).collect();
+    numbers.sort_unstable();
+    numbers.dedup();
+    numbers.iter().filter_map(|number| named.get(number)).flat_map(|filter| filter.jobs.clone()).collect()
 }
 
 fn tasks<'a>(entry: &'a Entry, row: &'a Row) -> impl Iterator<Item = Target> + 'a {

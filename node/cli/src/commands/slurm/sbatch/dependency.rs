@@ -1,4 +1,4 @@
-//! Translates `--dependency` to `depends_on` and `if`. Forms that would mean something else in Hodei are refused.
+//! Translates `--dependency` to `depends_on` and `if`. Forms that would mean something else in Hodei are rejected.
 
 use hodei_api_types::jobfile::{JobFile, RunIf};
 use hodei_proto::v1::Job;
@@ -10,13 +10,15 @@ use crate::{
     exit::{Failure, code},
 };
 
-/// The condition and the jobs in `afterok:1:2,afterok:3`.
+/// Parses a list such as `afterok:1:2,afterok:3` into its condition and the selectors of its jobs.
 pub fn parse(text: &str) -> Result<(RunIf, Vec<String>), &'static str> {
     const EXPECTED: &str =
         "expected afterok, afterany or afternotok with job ids, such as afterok:ID:ID, and only one of them";
+
     let mut condition = None;
     let mut jobs = Vec::new();
     for item in text.split(',') {
+        // A bare id continues the previous condition, or means `afterany` if it comes first.
         let is_bare = item.starts_with(|first: char| first.is_ascii_digit());
         let (kind, ids) = match item.split_once(':').filter(|_| !is_bare) {
             Some(("afterok", ids)) => (RunIf::Success, ids),
@@ -30,9 +32,10 @@ pub fn parse(text: &str) -> Result<(RunIf, Vec<String>), &'static str> {
         }
         jobs.extend(ids.split(':').map(selector));
     }
+
     let jobs: Vec<_> = jobs.into_iter().collect::<Option<_>>().ok_or(EXPECTED)?;
     match condition.ok_or(EXPECTED)? {
-        // Slurm wants all of them to fail, and Hodei any.
+        // Slurm requires all upstream jobs to fail, but Hodei only one.
         RunIf::Failure if jobs.len() > 1 => Err("expected one job after afternotok"),
         condition => Ok((condition, jobs)),
     }
@@ -44,19 +47,22 @@ fn selector(text: &str) -> Option<String> {
         Some((id, task)) => (id, format!("[{}]", task.parse::<u32>().ok()?)),
         None => (text, String::new()),
     };
-    (!id.is_empty() && id.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-')).then(|| format!("{id}{task}"))
+    let is_valid = !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
+    is_valid.then(|| format!("{id}{task}"))
 }
 
-/// Whether the job was or may be skipped without a failure. Hodei counts that as a success, and Slurm does not.
+/// Whether the job was or may be skipped because no upstream job failed. Hodei counts that as a success, unlike Slurm.
 fn may_be_skipped(job: &Job) -> bool {
     let has_started = job.attempt > 0 || job.array.as_ref().is_some_and(|tasks| tasks.running + tasks.succeeded > 0);
     !has_started && job.spec.as_ref().is_some_and(|spec| spec.run_if == "failure")
 }
 
+/// Looks up the jobs of `--dependency`, and adds them to the job file.
 pub async fn resolve(client: &Client, settings: &Settings, file: &mut JobFile) -> Result<(), Failure> {
     let Some((setting, (condition, ids))) = settings.get("dependency").zip(settings.read("dependency", parse)?) else {
         return Ok(());
     };
+
     for id in ids {
         let job = match get(client, &id, false).await {
             Err(failure) if failure.exit == code::FAILURE => return Err(setting.refuse(&failure).coded(failure.code)),
@@ -72,6 +78,7 @@ pub async fn resolve(client: &Client, settings: &Settings, file: &mut JobFile) -
         }
         file.depends_on.push(job.id);
     }
+
     file.run_if = Some(condition);
     Ok(())
 }

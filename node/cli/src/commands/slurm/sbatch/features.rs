@@ -1,4 +1,5 @@
-//! Reads `--constraint`. A feature is a label of a worker: `ssd` is the label `ssd` with any value, and `zone=a` needs the value too.
+//! Parses `--constraint`. A feature is a worker's label: `ssd` matches the label `ssd` with any value, and `zone=a`
+//! requires the value too.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +7,7 @@ use hodei_api_types::jobfile::Constraint;
 
 type Labels = BTreeMap<String, String>;
 
-/// Alternatives, each with features that must all be there.
+/// A list of alternatives. A worker matches if it has all features of any one alternative.
 #[derive(Debug)]
 pub struct Features(Vec<Vec<Feature>>);
 
@@ -23,10 +24,12 @@ impl Features {
             let (key, value) = text.split_once('=').map_or((text, None), |(key, value)| (key, Some(value)));
             (!key.is_empty()).then(|| Feature { key: key.to_owned(), value: value.map(str::to_owned) })
         };
+
         let is_mixed = text.contains('|') && text.contains(['&', ',']);
         if is_mixed || text.contains(['[', ']', '(', ')', '*', '!']) {
             return Err(EXPECTED);
         }
+
         let alternatives = text.split('|').map(|all| all.split(['&', ',']).map(feature).collect());
         alternatives.collect::<Option<_>>().map(Self).ok_or(EXPECTED)
     }
@@ -38,13 +41,15 @@ impl Features {
         self.0.iter().any(|all| all.iter().all(has))
     }
 
-    /// `None` if constraints cannot say it, because the alternatives are different labels.
+    /// Translates the features to constraints. Returns `None` unless all alternatives are values of the same label,
+    /// because constraints have no general "or".
     pub fn constraints(&self) -> Option<Vec<Constraint>> {
         let constraint = |key: &str, operator: &str, value: String| Constraint {
             attribute: format!("label.{key}"),
             operator: operator.to_owned(),
             value,
         };
+
         if let [all] = &self.0[..] {
             let one = |Feature { key, value }: &Feature| match value {
                 Some(value) => constraint(key, "in", value.clone()),
@@ -52,6 +57,7 @@ impl Features {
             };
             return Some(all.iter().map(one).collect());
         }
+
         let key = &self.0.first()?.first()?.key;
         let values = self.0.iter().flatten().map(|feature| feature.value.as_deref().filter(|_| feature.key == *key));
         Some(vec![constraint(key, "in", values.collect::<Option<Vec<_>>>()?.join(","))])

@@ -18,7 +18,7 @@ use crate::exit::Failure;
 
 const UPGRADE: &str = "finish the upgrade first: upgrade the agents, and run `hodei-node cluster upgrade finalize`";
 
-/// What imitates Slurm inside a job.
+/// What emulates Slurm inside a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Form {
     Agent,
@@ -27,12 +27,15 @@ pub enum Form {
 }
 
 impl Form {
-    /// The form is frozen while the cluster can still be rolled back, or a worker that fits the job has an old agent. Workers that
-    /// have yet to come, from a pool or otherwise, count as new. `need` is a part of the job that the frozen form lacks. With one, the
-    /// job does without the old agents, if enough new ones fit.
+    /// Chooses the frozen form while the cluster can still be rolled back, or a worker that fits the job has an old
+    /// agent. Future workers are assumed to have new agents.
+    ///
+    /// `need` names a feature of the job that the frozen form lacks. Such a job is restricted to new agents if enough
+    /// of them fit, and rejected otherwise.
     fn choose(fleet: &Fleet, request: &Request, need: Option<&str>) -> Result<Self, Failure> {
         let (new, old): (Vec<_>, Vec<_>) = fleet.fitting(request).partition(|worker| Fleet::has_new_agent(worker));
         let does_without_old = old.is_empty() || (need.is_some() && new.len() as u64 >= request.resources.machines);
+
         match need {
             _ if fleet.feature_level >= AGENT_LEVEL && does_without_old => Ok(Self::Agent),
             None => Ok(Self::Frozen),
@@ -46,7 +49,7 @@ impl Form {
 pub struct Launch {
     pub script: Script,
     pub batch: Batch,
-    /// A part of the job that the frozen form lacks.
+    /// A feature of the job that the frozen form does not support, as named in errors.
     pub need: Option<&'static str>,
 }
 
@@ -56,6 +59,7 @@ impl Launch {
             let message = format!("{}, line 1: expected an interpreter, such as #!/bin/bash", script.source);
             return Err(Failure::bad_input(message).of(SCRIPT));
         }
+
         let file = |pattern: &str| if pattern.is_empty() { Err("expected a file") } else { Ok(pattern.to_owned()) };
         let default = if request.file.array.is_some() { "slurm-%A_%a.out" } else { "slurm-%j.out" };
         let appends = settings.read("open-mode", |mode| match mode {
@@ -63,6 +67,7 @@ impl Launch {
             _ => Err("expected append or truncate"),
         })?;
         let notice = settings.read("signal", values::notice)?.filter(|_| request.file.timeout.is_some());
+
         let batch = Batch {
             source: script.source.clone(),
             arguments: script.arguments.clone(),
@@ -75,16 +80,17 @@ impl Launch {
             no_requeue: request.file.retry.max_attempts == Some(1),
             limit_seconds: request.file.timeout.as_ref().map_or(0, |limit| limit.0 / 1_000),
             notice,
-            // The number of machines may still change.
+            // Set in `add_to`, because placement may still change the number of machines.
             memory_mb: 0,
             is_exclusive: request.resources.is_exclusive,
         };
+
         let needs = [(batch.is_exclusive, "--exclusive"), (batch.input.is_some(), "--input")];
         let need = needs.into_iter().find_map(|(is_needed, need)| is_needed.then_some(need));
         Ok(Self { script, batch, need })
     }
 
-    /// Gives a job its command. The job must have its constraints.
+    /// Sets the job's command. Call this after [`Fleet::place`], because the form depends on which workers fit.
     pub fn add_to(
         mut self,
         request: &mut Request,
@@ -98,6 +104,7 @@ impl Launch {
         if fleet.fitting(request).any(Fleet::isolates) {
             warnings.extend(request.temporary_outputs(&self.batch));
         }
+
         match form {
             Form::Frozen => frozen::add_to(request, settings, &self.script, &self.batch, warnings),
             Form::Agent => {

@@ -7,8 +7,9 @@
 //!              workers and pools (placement), jobs (dependency)
 //! ```
 //!
-//! The job's command is the script, and a variable tells the agent to run it as Slurm would ([`launch`]). An option is carried out,
-//! ignored because no result can depend on it, or refused with its line ([`table`]). `srun` outside a job takes the same way.
+//! The job's command is the script, and a variable tells the agent to run it as Slurm would ([`launch`]). Each option
+//! is either implemented, ignored because no result can depend on it, or rejected with its line number ([`table`]).
+//! `srun` outside a job goes through the same stages.
 
 mod dependency;
 mod features;
@@ -53,7 +54,7 @@ use crate::{
     output::{self, Format},
 };
 
-/// The field of a failure for a file that is no batch script.
+/// The `field` of the error for a file that is not a valid batch script.
 const SCRIPT: &str = "script";
 
 const USAGE: &str = "Usage: sbatch [OPTIONS] [SCRIPT [ARGUMENT]...]";
@@ -92,12 +93,13 @@ impl Args {
     }
 }
 
-/// `sbatch` under Slurm's name.
+/// Runs `sbatch` when it is called through a link or as `hodei-node slurm sbatch`.
 pub async fn run(global: &Global, words: &[String]) -> CommandResult {
     run_as(Name::Slurm, global, words).await
 }
 
 async fn run_as(name: Name, global: &Global, words: &[String]) -> CommandResult {
+    // A failed dry run must not fail the enclosing batch job. Start with a guess, in case parsing fails.
     let mut is_question = words.iter().any(|word| ["--test-only", "--help", "-h"].contains(&word.as_str()));
     let running = async {
         let (flags, operands) = Flags::parse(&SBATCH, words, "the command line")?;
@@ -107,7 +109,8 @@ async fn run_as(name: Name, global: &Global, words: &[String]) -> CommandResult 
         if flags.has("version") {
             return output::line(VERSION).map(|()| 0);
         }
-        // The words may also have been arguments of the script.
+
+        // Correct the guess, which may have matched an argument of the script.
         is_question = flags.has("test-only");
         let script = read_script(&flags, &operands)?;
         let submitter = Submitter::current()?;
@@ -115,8 +118,11 @@ async fn run_as(name: Name, global: &Global, words: &[String]) -> CommandResult 
         is_question = settings.has("test-only");
         submit(name, global, &settings, script, &submitter, warnings).await
     };
+
     let ended = running.await;
-    if let Some(failure) = ended.as_ref().err().filter(|_| !is_question) {
+    if let Err(failure) = &ended
+        && !is_question
+    {
         record_refusal(failure);
     }
     ended
@@ -135,19 +141,23 @@ async fn submit(
     request.file.env.insert("ENVIRONMENT".to_owned(), "BATCH".to_owned());
     request.exports.all |= name == Name::Slurm && !request.exports.logs_in;
     let launch = Launch::new(settings, script, &request)?;
+
     let client = global.client()?;
     let mut submission = Submission::prepare(global, &client, settings, request, warnings).await?;
     let Submission { request, fleet, warnings, .. } = &mut submission;
     if launch.add_to(request, settings, fleet, warnings)? == Form::Frozen && name == Name::Slurm {
         warnings.push("until the upgrade is finished, few of Slurm's commands work inside this job".to_owned());
     }
+
     let message = submission.message(settings)?;
     if settings.has("test-only") {
         submission.tell(&text);
         return submission::explain(global, &client, message).await;
     }
+
     let answer = submit_quietly(&client, message).await?;
-    // Some tools read the number from the first line of both streams.
+
+    // Print the number before any warning: some tools read it from the first line of stdout and stderr combined.
     let number = submission.number.to_string();
     let line = if settings.has("parsable") { number.clone() } else { format!("Submitted batch job {number}") };
     if !settings.has("quiet") || settings.has("parsable") || global.output != Format::Table {
@@ -155,6 +165,7 @@ async fn submit(
     }
     submission.tell(&text);
     output::warn(&answer.warnings);
+
     if settings.has("wait") { wait(&client, answer.id, settings.has("array")).await } else { Ok(0) }
 }
 
@@ -180,7 +191,7 @@ fn read_script(flags: &Flags, operands: &[String]) -> Result<Script, Failure> {
     }
 }
 
-/// Makes the batch job fail in which this command runs, unless Slurm has this error too.
+/// Makes the enclosing batch job fail, if there is one, unless Slurm would have reported the same error.
 fn record_refusal(failure: &Failure) {
     let is_as_in_slurm = failure.code == UNKNOWN_JOB || failure.field.as_deref() == Some(SCRIPT);
     if let Some(directory) = job_directory().filter(|_| !is_as_in_slurm)
@@ -190,12 +201,13 @@ fn record_refusal(failure: &Failure) {
     }
 }
 
-/// Waits for the job's exit code. As in Slurm, that of an array is the highest of its tasks.
+/// Waits for the job and returns its exit code. As in Slurm, an array has the highest exit code of its tasks.
 async fn wait(client: &Client, id: String, is_array: bool) -> CommandResult {
     let ended = wait_until_ended(client, vec![Job { id: id.clone(), ..Job::default() }]).await?;
     if let Some(reason) = ended.iter().find_map(|job| beside_output(job.reason.as_ref())) {
         output::note(format_args!("hodei: {reason}"));
     }
+
     let mut highest = ended.iter().map(exit_code).max().unwrap_or(code::FAILURE);
     let array = Some(JobSelector { text: id });
     let states = vec![JobState::Failed.into()];

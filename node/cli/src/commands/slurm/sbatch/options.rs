@@ -1,4 +1,5 @@
-//! Reads the options of `sbatch` and `srun`. Flags override variables, which override directives. Each value keeps its place, for errors.
+//! Parses the options of `sbatch` and `srun`. Flags override variables, which override directives. Each value remembers
+//! its origin, for error messages.
 
 use std::{collections::BTreeMap, fmt::Display};
 
@@ -10,11 +11,11 @@ use super::{
 };
 use crate::{commands::job::here::Variables, exit::Failure};
 
-/// An empty value takes these back, as in `--dependency=$EARLIER`.
+/// Options that an empty value unsets, as in `--dependency=$EARLIER` with an empty variable.
 const MAY_BE_EMPTY: [&str; 5] = ["constraint", "dependency", "exclude", "nodelist", "partition"];
 pub const MEMORY: [&str; 3] = ["mem", "mem-per-cpu", "mem-per-gpu"];
 pub const GPUS: [&str; 4] = ["gres", "gpus", "gpus-per-node", "gpus-per-task"];
-/// Options that say the same thing, so that each overrides the others.
+/// Groups of options that set the same thing. Each overrides its whole group from sources of lower precedence.
 const ALTERNATIVES: [&[&str]; 3] = [&MEMORY, &GPUS, &["requeue", "no-requeue"]];
 
 #[derive(Debug)]
@@ -25,7 +26,7 @@ pub struct Setting {
 }
 
 impl Setting {
-    /// A message about this option.
+    /// Formats a message about this option, prefixed with its origin, name and value.
     pub fn says(&self, problem: impl Display) -> String {
         format!("{}: --{}={}: {problem}", self.place, self.name, self.value.escape_debug())
     }
@@ -40,7 +41,7 @@ impl Setting {
 pub struct Flags(Vec<Setting>);
 
 impl Flags {
-    /// Returns the options, and the words behind them.
+    /// Returns the options, and the operands that follow them.
     pub fn parse(table: &Table, words: &[String], place: &str) -> Result<(Self, Vec<String>), Failure> {
         let parse = |options| getopt::parse(options, words, Until::FirstOperand);
         let parsed = parse(&table.options).or_else(|error| match error.problem {
@@ -54,6 +55,7 @@ impl Flags {
             };
             Failure::bad_input(format!("{place}: {error}{advice}"))
         })?;
+
         let settings = parsed.options.into_iter().map(|(name, value)| Setting { name, value, place: place.to_owned() });
         Ok((Self(settings.collect()), parsed.operands))
     }
@@ -71,6 +73,7 @@ impl Flags {
         let refuse = |problem: &str| Failure::bad_input(format!("{place}: {problem}"));
         let words = script::words(directive).ok_or_else(|| refuse("a quote is not closed"))?;
         let (flags, operands) = Self::parse(&SBATCH, &words, place)?;
+
         match operands.first() {
             _ if flags.has("wrap") => Err(refuse("--wrap: expected on the command line")),
             None => Ok(flags),
@@ -92,12 +95,12 @@ impl Flags {
     }
 }
 
-/// The options that count.
+/// The effective options, merged from all sources.
 #[derive(Debug, Default)]
 pub struct Settings(BTreeMap<&'static str, Setting>);
 
 impl Settings {
-    /// The options of `sbatch`. Also returns warnings about lines and variables that look like options, but are none.
+    /// Merges the options of `sbatch`. Also returns warnings about ignored lines and variables that look like options.
     pub fn merge(script: &Script, variables: &Variables, flags: Flags) -> Result<(Self, Vec<String>), Failure> {
         let mut directives = Vec::new();
         let mut inactive = Vec::new();
@@ -111,13 +114,17 @@ impl Settings {
                 Line::Inactive => inactive.push(number.to_string()),
             }
         }
-        let is_unknown = |name: &str| name.starts_with("SBATCH_") && SBATCH.variables.iter().all(|it| it.0 != name);
+
+        let is_unknown =
+            |name: &str| name.starts_with("SBATCH_") && SBATCH.variables.iter().all(|(known, _)| *known != name);
         let unknown = variables.iter().filter(|(name, value)| is_unknown(name) && !value.is_empty());
         warnings.extend(unknown.map(|(name, _)| format!("the variable {name} is ignored")));
+
         let mut settings = Self::default();
         for source in [directives, Flags::of_variables(&SBATCH, variables).0, flags.0] {
             settings.apply(source);
         }
+
         if let Some(number) = foreign.filter(|_| !settings.has("ignore-pbs")) {
             return Err(Failure::bad_input(format!("{}: expected #SBATCH, or --ignore-pbs", place(number))));
         }
@@ -135,6 +142,7 @@ impl Settings {
         settings
     }
 
+    /// Adds the options of a source, which override those added before.
     fn apply(&mut self, source: Vec<Setting>) {
         for names in ALTERNATIVES.iter().filter(|names| source.iter().any(|setting| names.contains(&setting.name))) {
             self.0.retain(|name, _| !names.contains(name));
@@ -156,7 +164,7 @@ impl Settings {
         self.get(name).map(|setting| setting.value.as_str())
     }
 
-    /// The value of an option, if it is given.
+    /// Parses the value of an option, if it is given.
     pub fn read<T, E: Display>(&self, name: &str, parse: impl Fn(&str) -> Result<T, E>) -> Result<Option<T>, Failure> {
         self.get(name).map(|setting| parse(&setting.value).map_err(|problem| setting.refuse(problem))).transpose()
     }

@@ -1,5 +1,5 @@
-//! Translates partitions, host names, features and types of GPUs to constraints. Constraints compare whole values, so names are looked
-//! up among the workers and pools that exist at the submission.
+//! Translates partitions, host names, features and GPU types to constraints. Constraints compare whole values, so
+//! partial names are resolved against the workers and pools that exist at submission time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,7 @@ use hodei_slurm::{
 use super::{features::Features, options::Settings, request::Request, resources::Resources};
 use crate::exit::Failure;
 
-/// The feature level from which batch jobs may be left to the agent.
+/// The lowest feature level at which the agent may emulate Slurm for a batch job.
 pub const AGENT_LEVEL: u32 = 6;
 const HOSTNAME: &str = "hostname";
 
@@ -29,7 +29,7 @@ pub struct Fleet {
 }
 
 impl Fleet {
-    /// Gives a job its constraints.
+    /// Adds a job's constraints, and spreads the job over more machines if it does not fit otherwise.
     pub fn place(&self, request: &mut Request, settings: &Settings, warnings: &mut Vec<String>) -> Result<(), Failure> {
         let constraints = &mut request.file.constraints;
         constraints.extend(self.partition(settings, warnings));
@@ -37,6 +37,7 @@ impl Fleet {
         constraints.extend(self.hosts(settings, "exclude", 0, warnings)?);
         constraints.extend(self.gpu_model(settings, &request.resources)?);
         constraints.extend(self.features(settings)?);
+
         self.spread(request, settings);
         warnings.extend(self.shortage(request));
         Ok(())
@@ -54,21 +55,26 @@ impl Fleet {
                 size.cpu_millis / 1_000 >= cores && size.memory_mb >= memory_mb && u64::from(size.gpu) >= gpus
             });
             let is_of_pool = worker.labels.contains_key(hodei_state::provider::Pool::LABEL);
-            is_large && (machines == 1 || !is_of_pool) && request.file.constraints.iter().all(|it| meets(worker, it))
+            let can_serve = machines == 1 || !is_of_pool;
+            is_large && can_serve && request.file.constraints.iter().all(|constraint| meets(worker, constraint))
         })
     }
 
-    /// If the workers are too small for a job's tasks and no pool may order a larger one, gives the job the fewest machines that do.
+    /// Spreads a job's tasks over the fewest machines on which they fit, if the workers are too small for the job as
+    /// requested and no pool can provision a larger one.
     fn spread(&self, request: &mut Request, settings: &Settings) {
         if self.shortage(request).is_none() || self.feature_level < AGENT_LEVEL {
             return;
         }
+
         let fits = |wider: &Resources| {
-            self.fitting_with(request, wider).filter(|worker| Self::has_new_agent(worker)).count() as u64
-                >= wider.machines
+            let workers = self.fitting_with(request, wider).filter(|worker| Self::has_new_agent(worker));
+            workers.count() as u64 >= wider.machines
         };
         let wider = request.resources.wider(settings).find(fits);
-        wider.into_iter().for_each(|wider| request.resize(wider));
+        if let Some(wider) = wider {
+            request.resize(wider);
+        }
     }
 
     pub fn has_new_agent(worker: &Worker) -> bool {
@@ -86,6 +92,7 @@ impl Fleet {
         if unknown.contains(&DEFAULT_PARTITION) {
             return None;
         }
+
         if named.is_empty() {
             warnings
                 .push(setting.says("no worker has this as its label `partition`, so the job may run on any worker"));
@@ -93,7 +100,7 @@ impl Fleet {
         list(&format!("label.{PARTITION_LABEL}"), "in", &named)
     }
 
-    /// The constraint for `--nodelist`, which must name the `needed` workers, or for `--exclude`.
+    /// The constraint for `--nodelist`, which must name at least `needed` workers, or for `--exclude` if `needed` is 0.
     fn hosts(
         &self,
         settings: &Settings,
@@ -104,6 +111,7 @@ impl Fleet {
         let Some((setting, names)) = settings.get(option).zip(settings.read(option, hostlist::expand)?) else {
             return Ok(None);
         };
+
         let is_named = |host: &str| names.iter().any(|name| name == host || host.split('.').next() == Some(name));
         let hosts = self.host_names(|worker| is_named(&worker.hostname));
         if hosts.is_empty() && needed > 0 {
@@ -115,6 +123,7 @@ impl Fleet {
         if hosts.len() < names.len() {
             warnings.push(setting.says("names that no worker has are ignored"));
         }
+
         Ok(list(HOSTNAME, if needed > 0 { "in" } else { "not_in" }, &hosts))
     }
 
@@ -135,6 +144,8 @@ impl Fleet {
         let Some((setting, features)) = settings.get(name).zip(settings.read(name, Features::parse)?) else {
             return Ok(Vec::new());
         };
+
+        // Prefer constraints on labels. If they cannot express the features, list the matching hosts instead.
         let of_labels = features.constraints().filter(|_| self.labels().any(|labels| features.are_among(labels)));
         let of_hosts = || list(HOSTNAME, "in", &self.host_names(|worker| features.are_among(&worker.labels)));
         let constraints = of_labels.or_else(|| Some(vec![of_hosts()?]));
@@ -154,7 +165,8 @@ impl Fleet {
         self.labels().filter_map(|labels| labels.get(label)).map(String::as_str).collect()
     }
 
-    /// Slurm refuses a job that no machine can run. Here it waits, because a worker may come. Pools serve no gangs.
+    /// Returns a warning if too few workers fit. Slurm would reject the job, but here it waits, because workers may
+    /// join. Pools do not provision workers for gangs.
     fn shortage(&self, request: &Request) -> Option<String> {
         let Resources { machines, cores, memory_mb, gpus, .. } = request.resources;
         let fitting = self.fitting(request).count() as u64;
@@ -167,13 +179,13 @@ impl Fleet {
     }
 }
 
-/// `None` if there are no values.
+/// Builds a constraint on a list of values. Returns `None` if the list is empty.
 fn list(attribute: &str, operator: &str, values: &[&str]) -> Option<Constraint> {
     let value = values.join(",");
     (!values.is_empty()).then(|| Constraint { attribute: attribute.to_owned(), operator: operator.to_owned(), value })
 }
 
-/// Knows only the constraints of this module.
+/// Whether a worker meets a constraint. Supports only the kinds of constraint that this module creates.
 fn meets(worker: &Worker, Constraint { attribute, operator, value }: &Constraint) -> bool {
     let actual = attribute.strip_prefix("label.").map_or(Some(&worker.hostname), |key| worker.labels.get(key));
     let is_listed = actual.is_some_and(|actual| value.split(',').any(|one| one == actual));
@@ -184,7 +196,7 @@ fn meets(worker: &Worker, Constraint { attribute, operator, value }: &Constraint
     }
 }
 
-/// Whether all GPUs of a worker are of a type: `a100` and `a100_80gb` fit `NVIDIA A100-SXM4-80GB`, but `a10` does not.
+/// Whether all GPUs in a label are of a type: `a100` and `a100_80gb` match `NVIDIA A100-SXM4-80GB`, but `a10` does not.
 fn is_model(label: &str, wanted: &str) -> bool {
     let words = |text: &str| -> Vec<String> {
         text.split(|c: char| !c.is_ascii_alphanumeric())
@@ -192,6 +204,8 @@ fn is_model(label: &str, wanted: &str) -> bool {
             .map(str::to_ascii_lowercase)
             .collect()
     };
+
+    // Each word of the type must equal one word of the model, or several adjacent words joined.
     label.split(" + ").map(words).all(|model| {
         let is_run = |part: &String| (1..=model.len()).any(|len| model.windows(len).any(|run| run.concat() == *part));
         words(wanted).iter().all(is_run)

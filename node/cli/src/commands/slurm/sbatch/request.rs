@@ -22,18 +22,18 @@ use crate::{
 
 /// How often a job may requeue itself: the largest retry budget.
 const MAX_REQUEUES: u32 = 1_000;
-/// An isolated job has its own.
+/// Directories of which an isolated job gets private instances, which are deleted with the job.
 const TEMPORARY: [&str; 3] = ["/tmp", "/var/tmp", "/dev/shm"];
-/// What a login sets, and so what a job has even without `--export=ALL`.
+/// Variables that a login sets. A job gets them even without `--export=ALL`.
 const LOGIN_VARIABLES: [&str; 3] = ["HOME", "USER", "LOGNAME"];
 
 /// What `--nice` without a value means.
 const DEFAULT_NICE: i32 = 100;
-/// With a prefix, this fits into the name of a job.
+/// The length to which a Slurm job name is cut, so that it is a valid job name with the prefix `slurm-`.
 const NAME_BYTES: usize = 120;
 const LABEL_BYTES: usize = 256;
 
-/// The process that submits.
+/// The context of the process that submits the job.
 #[derive(Debug, Default)]
 pub struct Submitter {
     pub directory: String,
@@ -53,20 +53,20 @@ impl Submitter {
     }
 }
 
-/// What `--export` says.
+/// The parsed `--export` option.
 #[derive(Debug, Default)]
 pub struct Exports {
-    /// It has `ALL`.
+    /// Whether all of the submitter's variables are requested, as with `ALL`.
     pub all: bool,
-    /// It is given without `ALL`, so the job gets the environment of a login instead of the submitter's.
+    /// Whether `--export` is given without `ALL`. The job then gets a login environment instead of the submitter's.
     pub logs_in: bool,
-    /// `NAME=VALUE`: content, as with `--env`.
+    /// Items of the form `NAME=VALUE`. They become ordinary variables of the job, as with `--env`.
     given: Variables,
-    /// `NAME`: the value is captured from the submitter's environment.
+    /// Items of the form `NAME`. Their values are captured from the submitter's environment.
     named: Variables,
 }
 
-/// A job. It starts without a command, constraints, dependencies and the submitter's variables.
+/// A job under construction. Later stages add its command, constraints, dependencies and captured variables.
 #[derive(Debug)]
 pub struct Request {
     pub file: JobFile,
@@ -76,13 +76,14 @@ pub struct Request {
 }
 
 impl Request {
-    /// `name` counts unless an option names the job.
+    /// Translates the options. `name` is the job's name unless `--job-name` is given.
     pub fn new(
         settings: &Settings,
         name: &str,
         submitter: &Submitter,
         warnings: &mut Vec<String>,
     ) -> Result<Self, Failure> {
+        // These options are only validated here.
         settings.read("dependency", dependency::parse)?;
         settings.read("kill-on-invalid-dep", |answer| match answer {
             "yes" => Ok(()),
@@ -92,10 +93,12 @@ impl Request {
             "NONE" => Ok(()),
             _ => Err("expected NONE: a job has the limits of its worker, and may call `ulimit` itself"),
         })?;
+
         let resources = Resources::new(settings, warnings)?;
         if let Some(setting) = settings.get("mem").filter(|_| resources.memory_mb == 0 && !resources.is_exclusive) {
             warnings.push(setting.says("the job may use all memory, but none is reserved for it"));
         }
+
         let name = settings.text("job-name").unwrap_or(name);
         let mut file = JobFile::default();
         set_names(&mut file, name, &submitter.user, resources.tasks);
@@ -104,6 +107,7 @@ impl Request {
         let directory = Path::new(&submitter.directory).join(settings.text("chdir").unwrap_or_default());
         file.working_directory = Some(directory.components().collect::<PathBuf>().display().to_string());
         file.array = settings.read("array", str::parse::<Ids>)?.map(|ids| Array { ids: Some(ids), ..Array::default() });
+
         let exports = exports(settings, submitter, warnings);
         file.env.clone_from(&exports.given);
         file.env.extend(slurm_variables(settings, name, submitter, &file));
@@ -134,14 +138,14 @@ impl Request {
     /// Warnings about output files that an isolated job would lose.
     pub fn temporary_outputs(&self, batch: &Batch) -> impl Iterator<Item = String> {
         let is_temporary =
-            |path: &PathBuf| !path.starts_with(self.directory()) && TEMPORARY.iter().any(|it| path.starts_with(it));
+            |path: &PathBuf| !path.starts_with(self.directory()) && TEMPORARY.iter().any(|root| path.starts_with(root));
         self.output_directories(batch).into_iter().filter(is_temporary).map(|directory| {
             let directory = directory.display();
             format!("on a worker with --isolate, output in {directory} is deleted with the job; `job logs` keeps it")
         })
     }
 
-    /// Gives the job the submitter's variables. Afterwards, `environment` withholds only those that the job misses.
+    /// Adds the submitter's variables to the job. Reduces `environment.withheld` to the names that deserve a warning.
     pub fn capture(&mut self, environment: &mut Environment) {
         let Self { file, exports, .. } = self;
         if exports.logs_in {
@@ -149,6 +153,7 @@ impl Request {
             environment.withheld.clear();
             environment.is_exposed = false;
         }
+
         environment.withheld.retain(|name| !file.env.contains_key(name) && !exports.named.contains_key(name));
         environment.sent.extend(exports.named.clone());
         environment.clone().add_to(file);
@@ -163,6 +168,7 @@ fn set_names(file: &mut JobFile, name: &str, user: &str, tasks: u64) {
     if tasks != 1 {
         label("tasks", tasks.to_string());
     }
+
     if validate::name(name).is_ok() {
         file.name = Some(name.to_owned());
     } else {
@@ -186,9 +192,11 @@ fn set_schedule(file: &mut JobFile, settings: &Settings, now: Timestamp) -> Resu
     file.priority = settings.read("nice", priority)?.unwrap_or(0);
     let start = settings.read("begin", |text| time::future(text, now, &crate::output::local_zone()))?;
     file.start_at = start.filter(|start| *start > now).map(|start| Instant(start.as_millisecond()));
+
     let minutes = settings.read("time", values::minutes)?.filter(|minutes| *minutes > 0);
     file.timeout = minutes.map(|minutes| Duration(minutes * 60_000));
     file.grace_period = Some(Duration(GRACE_SECONDS * 1_000));
+
     if settings.has("no-requeue") {
         file.retry.max_attempts = Some(1);
     } else {
@@ -203,7 +211,7 @@ fn priority(nice: &str) -> Result<i32, &'static str> {
     nice.and_then(i32::checked_neg).ok_or("expected a whole number")
 }
 
-/// The first of the partitions.
+/// The queue for a list of partitions, which is the first one. All names must be valid.
 fn queue(partitions: &str) -> Result<String, &'static str> {
     let first = partitions.split(',').next().filter(|_| partitions.split(',').all(is_name));
     first.map(str::to_owned).ok_or("expected names of letters, digits, _, . and -")
@@ -212,11 +220,14 @@ fn queue(partitions: &str) -> Result<String, &'static str> {
 fn exports(settings: &Settings, submitter: &Submitter, warnings: &mut Vec<String>) -> Exports {
     let mut exports = Exports::default();
     let Some(setting) = settings.get("export") else { return exports };
+
     for item in values::exports(&setting.value) {
         match (item.split_once('='), submitter.variables.get(&item)) {
             _ if item.eq_ignore_ascii_case("ALL") => exports.all = true,
             _ if item.eq_ignore_ascii_case("NONE") => {}
-            (Some((name, value)), _) => drop(exports.given.insert(name.to_owned(), value.to_owned())),
+            (Some((name, value)), _) => {
+                exports.given.insert(name.to_owned(), value.to_owned());
+            }
             (None, Some(value)) => {
                 exports.given.remove(&item);
                 exports.named.insert(item, value.clone());
@@ -224,6 +235,7 @@ fn exports(settings: &Settings, submitter: &Submitter, warnings: &mut Vec<String
             (None, None) => warnings.push(format!("--export: {item} is not set")),
         }
     }
+
     exports.logs_in = !exports.all;
     exports
 }
@@ -234,6 +246,7 @@ fn slurm_variables(settings: &Settings, name: &str, submitter: &Submitter, file:
     let mut set = |names: &str, value: &str| {
         variables.extend(names.split(' ').map(|name| (format!("SLURM_{name}"), value.to_owned())));
     };
+
     set("CLUSTER_NAME", "hodei");
     set("JOB_NAME", name);
     set("JOB_PARTITION", file.queue.as_deref().unwrap_or(DEFAULT_PARTITION));
@@ -246,12 +259,15 @@ fn slurm_variables(settings: &Settings, name: &str, submitter: &Submitter, file:
         ("ntasks-per-core", "NTASKS_PER_CORE"),
         ("threads-per-core", "THREADS_PER_CORE"),
     ] {
-        settings.text(option).into_iter().for_each(|value| set(name, value));
+        if let Some(value) = settings.text(option) {
+            set(name, value);
+        }
     }
+
     if let Some(ids) = file.array.as_ref().and_then(|array| array.ids.as_ref())
         && let Some((first, last)) = ids.numbers.first().zip(ids.numbers.last())
     {
-        // Slurm reports the first step that is written.
+        // If several ranges have a step, Slurm reports the first one in the option's text.
         let step = settings.text("array").and_then(|text| text.split_once(':')?.1.split([',', '%']).next());
         set("ARRAY_TASK_COUNT", &ids.count().to_string());
         set("ARRAY_TASK_MIN", &first.first.to_string());

@@ -1,4 +1,4 @@
-//! Adds up what a job needs on each of its machines, and tells the job in Slurm's variables.
+//! Computes the resources that a job needs on each machine, and the `SLURM_*` variables that describe them.
 
 use hodei_slurm::{
     hostlist,
@@ -9,14 +9,14 @@ use hodei_state::gang::MAX_MACHINES;
 use super::options::{GPUS, MEMORY, Settings};
 use crate::{commands::job::here::Variables, exit::Failure};
 
-/// Cores, memory, storage and GPUs are for each machine.
+/// The resources of a job. Cores, memory, storage and GPUs are per machine.
 #[derive(Debug, Default)]
 pub struct Resources {
     pub machines: u64,
-    /// On all machines together.
+    /// The total number of tasks on all machines.
     pub tasks: u64,
     pub cores: u64,
-    /// 0: no limit.
+    /// 0 means no limit.
     pub memory_mb: u64,
     pub storage_mb: u64,
     pub gpus: u64,
@@ -31,7 +31,7 @@ impl Resources {
         Self::on(machines(settings, warnings)?, settings)
     }
 
-    /// The same job on more machines, as far as its options allow that; the fewest first.
+    /// The resources for each larger number of machines that the options allow, in ascending order.
     pub fn wider(&self, settings: &Settings) -> impl Iterator<Item = Self> {
         let is_fixed = !settings.has("ntasks") || settings.has("ntasks-per-node") || settings.has("nodelist");
         let most = if is_fixed { 0 } else { most_machines(settings).unwrap_or(u64::MAX) };
@@ -46,6 +46,8 @@ impl Resources {
         })?;
         let mut resources = Self { machines, is_exclusive: exclusive.is_some(), ..Self::default() };
         resources.set("JOB_NUM_NODES NNODES", Some(machines));
+
+        // The order matters: tasks may depend on GPUs, cores on both, and memory on cores or GPUs.
         resources.add_gpus(settings)?;
         let most_tasks = resources.add_tasks(settings)?;
         if let Some((model, number)) = settings.read("gpus-per-task", values::gpus)? {
@@ -54,11 +56,13 @@ impl Resources {
         resources.add_cores(settings, most_tasks)?;
         resources.add_memory(settings)?;
         resources.storage_mb = settings.read("tmp", mebibytes)?.unwrap_or(0);
+
         resources.check_layout(settings)?;
         resources.set("DISTRIBUTION", settings.text("distribution").filter(|_| machines > 1));
         Ok(resources)
     }
 
+    /// Sets the variable `SLURM_<name>` for each of the space-separated `names`, if there is a value.
     fn set(&mut self, names: &str, value: Option<impl ToString>) {
         let Some(value) = value else { return };
         self.variables.extend(names.split(' ').map(|name| (format!("SLURM_{name}"), value.to_string())));
@@ -82,24 +86,29 @@ impl Resources {
 
     fn need_gpus(&mut self, settings: &Settings, option: &'static str, model: Option<String>, number: u64) {
         self.gpus = self.gpus.max(number);
-        self.model = model.map(|model| (model, option)).or(self.model.take());
-        self.set(&option.to_uppercase().replace('-', "_"), settings.text(option).filter(|_| option != "gres"));
+        if let Some(model) = model {
+            self.model = Some((model, option));
+        }
+        if option != "gres" {
+            self.set(&option.to_uppercase().replace('-', "_"), settings.text(option));
+        }
     }
 
-    /// Returns the most tasks on one machine.
+    /// Distributes the tasks over the machines. Returns the highest number of tasks on one machine.
     fn add_tasks(&mut self, settings: &Settings) -> Result<u64, Failure> {
         let per_node = settings.read("ntasks-per-node", count)?;
         let implied = self.tasks_of_gpus(settings)?.or(per_node).map(|tasks| tasks * self.machines);
         let tasks = settings.read("ntasks", count)?.or(implied);
         self.tasks = tasks.unwrap_or(self.machines);
         let spread = values::spread(self.tasks, self.machines, per_node);
+
         self.set("NTASKS NPROCS", tasks);
         self.set("NTASKS_PER_NODE", per_node);
         self.set("TASKS_PER_NODE", Some(values::per_machine(&spread)));
         Ok(spread.into_iter().max().unwrap_or(1))
     }
 
-    /// The tasks on each machine by `--ntasks-per-gpu`, which also binds each task to one GPU.
+    /// The number of tasks per machine that `--ntasks-per-gpu` implies. The option also binds each task to one GPU.
     fn tasks_of_gpus(&mut self, settings: &Settings) -> Result<Option<u64>, Failure> {
         let name = "ntasks-per-gpu";
         let Some((setting, per_gpu)) = settings.get(name).zip(settings.read(name, count)?) else { return Ok(None) };
@@ -109,6 +118,7 @@ impl Resources {
         if per_gpu > 1 && self.gpus > 1 {
             return Err(setting.refuse("expected 1, or one GPU: Hodei binds no group of tasks to a GPU"));
         }
+
         self.set("NTASKS_PER_GPU", Some(per_gpu));
         self.set("GPUS_PER_TASK", (self.gpus > 1).then_some(1));
         Ok(Some(per_gpu * self.gpus))
@@ -120,8 +130,11 @@ impl Resources {
         if let Some(setting) = settings.get("cpus-per-gpu").filter(|_| per_task.is_some() || self.gpus == 0) {
             return Err(setting.refuse("expected GPUs, and no --cpus-per-task"));
         }
+
         let least = settings.read("mincpus", count)?.unwrap_or(1);
-        self.cores = (tasks * per_task.unwrap_or(1)).max(self.gpus * per_gpu.unwrap_or(0)).max(least);
+        let task_cores = tasks * per_task.unwrap_or(1);
+        let gpu_cores = self.gpus * per_gpu.unwrap_or(0);
+        self.cores = task_cores.max(gpu_cores).max(least);
         self.set("CPUS_PER_TASK", per_task);
         self.set("CPUS_PER_GPU", per_gpu);
         Ok(())
@@ -137,26 +150,28 @@ impl Resources {
         if times == 0 {
             return Err(setting.refuse("expected GPUs"));
         }
+
         let size = mebibytes(&setting.value).map_err(|problem| setting.refuse(problem))?;
-        // A whole worker may have more cores and GPUs than were asked for, and each counts.
+        // An exclusive job gets all cores and GPUs of its worker, so memory per core or GPU has no known total yet.
         let is_unknown = self.is_exclusive && setting.name != "mem";
         self.memory_mb = if is_unknown { 0 } else { size.saturating_mul(times) };
         self.set(variable, Some(size).filter(|size| *size > 0));
         Ok(())
     }
 
-    /// Refuses options that would make a difference with so many tasks or machines.
+    /// Rejects unsupported options that matter only with several GPUs, tasks or machines.
     fn check_layout(&self, settings: &Settings) -> Result<(), Failure> {
-        let is_bound =
-            self.gpus > 1 && self.tasks > self.machines && !self.variables.contains_key("SLURM_GPUS_PER_TASK");
+        let has_gpus_per_task = self.variables.contains_key("SLURM_GPUS_PER_TASK");
+        let is_bound = self.gpus > 1 && self.tasks > self.machines && !has_gpus_per_task;
         settings.read("gpu-bind", |binding| match binding.trim_start_matches("verbose,") {
-            "none" if self.gpus > 1 && self.variables.contains_key("SLURM_GPUS_PER_TASK") => {
+            "none" if self.gpus > 1 && has_gpus_per_task => {
                 Err("expected --gpus-per-node, with which each task sees all GPUs")
             }
             "none" | "closest" => Ok(()),
             _ if is_bound => Err("expected --gpus-per-task, which gives each task its own GPUs"),
             _ => Ok(()),
         })?;
+
         if self.machines == 1 {
             return Ok(());
         }
@@ -184,14 +199,17 @@ fn machines(settings: &Settings, warnings: &mut Vec<String>) -> Result<u64, Fail
     let filled = tasks.zip(per_node).map_or(1, |(tasks, per_node)| tasks.div_ceil(per_node));
     let named = settings.read("nodelist", hostlist::expand)?.map_or(1, |names| names.len() as u64);
     let least = settings.read("nodes", values::nodes)?.unwrap_or(named);
+
     let source = settings.get("nodes").or_else(|| settings.get("nodelist"));
     if let Some(setting) = source.filter(|_| most_machines(settings).is_some_and(|most| most < filled)) {
         return Err(setting.refuse(format_args!("expected {filled}, as --ntasks and --ntasks-per-node need")));
     }
+
     let machines = least.max(filled).min(tasks.unwrap_or(u64::MAX));
     if let Some(setting) = source.filter(|_| machines < least) {
         warnings.push(setting.says(format_args!("the job gets only {machines}, one machine for each task")));
     }
+
     match source.or_else(|| settings.get("ntasks")).filter(|_| machines > MAX_MACHINES.into()) {
         Some(setting) => Err(setting.refuse(format_args!("expected at most {MAX_MACHINES} machines, not {machines}"))),
         None => Ok(machines),

@@ -1,17 +1,17 @@
-//! A batch script, and the lines in it that Slurm takes for directives.
+//! A batch script, and the lines in it that Slurm treats as directives.
 
 use std::{fs::File, io::Read as _, path::Path};
 
 const DIRECTIVE: &str = "#SBATCH";
 /// Directives that Slurm translates, and Hodei does not.
 const FOREIGN: [&str; 3] = ["#PBS", "#BSUB", "#SLURM"];
-/// How many bytes of a command are searched for directives.
+/// How many bytes at the start of a file [`unread_directives`] searches.
 const HEAD: u64 = 64 << 10;
 
 #[derive(Debug)]
 pub struct Script {
     pub text: String,
-    /// Where it was read, for messages.
+    /// The script's origin, such as its path, for messages.
     pub source: String,
     /// The default name of its job.
     pub name: String,
@@ -21,16 +21,17 @@ pub struct Script {
 /// A line that is, or looks like, a directive.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Line<'a> {
-    /// What follows `#SBATCH`.
+    /// The text after `#SBATCH`.
     Directive(&'a str),
+    /// A directive of another scheduler, such as `#PBS`.
     Foreign,
-    /// Slurm takes it for a comment: it is indented, in lower case, or behind the first command.
+    /// A line that Slurm treats as a comment, because it is indented, in lower case, or after the first command.
     Inactive,
 }
 
 impl Script {
     pub fn wrapping(command: &str) -> Self {
-        // The colon ends the directives.
+        // `:` is a no-op command, after which no line of `command` can count as a directive.
         let text = format!("#!/bin/sh\n:\n{command}\n");
         Self { text, source: "--wrap".to_owned(), name: "wrap".to_owned(), arguments: Vec::new() }
     }
@@ -41,7 +42,7 @@ impl Script {
         (!line.is_empty()).then(|| line.splitn(2, [' ', '\t']).map(str::trim).collect())
     }
 
-    /// These lines, with their numbers.
+    /// The lines that are or look like directives, with their line numbers.
     pub fn lines(&self) -> impl Iterator<Item = (usize, Line<'_>)> {
         let mut is_head = true;
         (1..).zip(self.text.lines()).filter_map(move |(number, line)| {
@@ -50,6 +51,7 @@ impl Script {
             let starts = |word: &str| text.get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word));
             let is_foreign =
                 |word: &&str| line.strip_prefix(word).is_some_and(|rest| rest.trim_start().starts_with('-'));
+
             match line.strip_prefix(DIRECTIVE) {
                 Some(rest) if is_head => Some((number, Line::Directive(rest))),
                 _ if is_head && FOREIGN.iter().any(is_foreign) => Some((number, Line::Foreign)),
@@ -59,18 +61,19 @@ impl Script {
     }
 }
 
-/// Splits a directive as Slurm does: quotes join words, a backslash protects the next character but no space, and `#` begins a
-/// comment even inside a word. `None` if a quote is not closed.
+/// Splits a directive as Slurm does: quotes join words, a backslash escapes any character but whitespace, and `#`
+/// starts a comment even inside a word. Returns `None` if a quote is not closed.
 pub fn words(directive: &str) -> Option<Vec<String>> {
     let mut words = Vec::new();
     let mut word = None::<String>;
     let mut quote = None;
     let mut characters = directive.chars().peekable();
+
     while let Some(character) = characters.next() {
         match character {
             '\\' => {
-                word.get_or_insert_default()
-                    .extend(characters.next_if(|next| quote.is_some() || !next.is_whitespace()));
+                let escaped = characters.next_if(|next| quote.is_some() || !next.is_whitespace());
+                word.get_or_insert_default().extend(escaped);
             }
             _ if quote == Some(character) => quote = None,
             '"' | '\'' if quote.is_none() => {
@@ -82,11 +85,12 @@ pub fn words(directive: &str) -> Option<Vec<String>> {
             _ => word.get_or_insert_default().push(character),
         }
     }
+
     words.extend(word);
     quote.is_none().then_some(words)
 }
 
-/// A warning if a command is a local batch script, or a shell with one.
+/// Returns a warning if a command runs a local batch script, directly or through a shell, which ignores its directives.
 pub fn unread_directives(command: &[String]) -> Option<String> {
     let is_shell = |program: &str| ["sh", "bash", "zsh"].iter().any(|shell| Path::new(program).ends_with(shell));
     let path = match command {
@@ -94,6 +98,7 @@ pub fn unread_directives(command: &[String]) -> Option<String> {
         _ => command.first(),
     };
     let path = path.filter(|path| Path::new(path).is_file())?;
+
     let mut head = Vec::new();
     File::open(path).ok()?.take(HEAD).read_to_end(&mut head).ok()?;
     let has_directives = head.split(|byte| *byte == b'\n').any(|line| line.starts_with(DIRECTIVE.as_bytes()));

@@ -1,4 +1,4 @@
-//! Completes a job with what only the cluster knows.
+//! Completes a job with data from the cluster: its number, constraints, teams and dependencies.
 
 use hodei_api_types::{convert::submissions::submission, jobfile::JobFile};
 use hodei_proto::v1::{
@@ -34,7 +34,7 @@ pub struct Submission {
 }
 
 impl Submission {
-    /// Afterwards, the job lacks only its command. Prints nothing.
+    /// Completes everything but the job's command. Collects warnings instead of printing them.
     pub async fn prepare(
         global: &Global,
         client: &Client,
@@ -48,10 +48,13 @@ impl Submission {
             client.read(&ListPoolsRequest {}),
             unused_id(client),
         )?;
+
         let fleet = Fleet { workers, pools: pools.pools, feature_level: status.feature_level };
         fleet.place(&mut request, settings, &mut warnings)?;
+
         let mut environment = Environment::for_cluster(here::variables(), &status, request.exports.all);
         request.capture(&mut environment);
+
         warnings.extend(set_teams(global, settings.text("account"), &mut request.file).await?);
         dependency::resolve(client, settings, &mut request.file).await?;
         Ok(Self { request, fleet, warnings, number, id, environment })
@@ -78,18 +81,19 @@ pub fn checked(id: String, file: JobFile, hold: bool) -> Result<SubmitJobRequest
     Ok(message)
 }
 
-/// Carries out `--test-only`.
+/// Implements `--test-only`: prints where the job would run.
 pub async fn explain(global: &Global, client: &Client, message: SubmitJobRequest) -> CommandResult {
     let question = GetSchedulingDecisionRequest { job: None, spec: message.job.and_then(|job| job.spec) };
     output::print(global.output, &SchedulingDecision(client.read(&question).await?)).map(|()| 0)
 }
 
-/// Gives the job its team, and the team to charge. Returns a warning if `account` has no effect, although another could.
+/// Sets the job's team and the team to charge. Returns a warning if `account` is ignored, unless the user has no teams.
 async fn set_teams(global: &Global, account: Option<&str>, file: &mut JobFile) -> Result<Option<String>, Failure> {
     let mut flag = TeamFlag::default();
     flag.inherit(global).await?;
     file.team = flag.or(None);
     file.charged_team = flag.charged();
+
     let Some(account) = account else { return Ok(None) };
     if let Some(team) = &file.team {
         return Ok((team != account).then(|| format!("ignored: --account, because the job belongs to team {team}")));

@@ -1,5 +1,5 @@
-//! The options that `sbatch` and `srun` accept. An option means what it means in Slurm, and is ignored only if no result can
-//! depend on it. Any other is an error.
+//! The options that `sbatch` and `srun` accept. Each has its Slurm meaning, or is ignored if no result can depend on
+//! it. Any other option is an error.
 
 use std::sync::LazyLock;
 
@@ -10,7 +10,7 @@ use hodei_slurm::{getopt::Opt, ignored::IGNORED};
 pub struct Table {
     pub command: &'static str,
     pub options: Vec<Opt>,
-    /// The variables that stand for options.
+    /// Environment variables, each with the option that it sets.
     pub variables: &'static [(&'static str, &'static str)],
 }
 
@@ -92,7 +92,8 @@ const COMMON: &[Opt] = &[
     Opt::switch("version").short('V'),
 ];
 
-/// Ignored: the submitter's variables outrank those of a login, and all machines of a job start together.
+/// These options are ignored, because the submitter's variables override those of a login, and all machines of a job
+/// start together anyway.
 const OF_SBATCH: &[Opt] = &[Opt::optional_value("get-user-env"), Opt::value("wait-all-nodes")];
 
 const OF_SRUN: &[Opt] = &[

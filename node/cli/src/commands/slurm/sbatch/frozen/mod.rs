@@ -1,6 +1,6 @@
-//! The form of a batch job for agents before 0.6: shell scripts imitate Slurm, and travel in each job's spec. They get no changes.
+//! The form of a batch job for agents before 0.6: shell scripts in the job's spec emulate Slurm. Do not change them.
 //!
-//! The job's command is `launch.sh`, behind the variables that it reads.
+//! The job's command is `launch.sh`, preceded by assignments of the variables that it reads.
 
 use hodei_api_types::jobfile::{self, Command, Duration};
 use hodei_slurm::batch::{Batch, GRACE_SECONDS, REQUEUE_CODE};
@@ -14,11 +14,11 @@ const SRUN: &str = include_str!("srun.sh");
 const SCONTROL: &str = include_str!("scontrol.sh");
 const COMMANDS: &str = include_str!("commands.sh");
 const OUTPUT: &str = include_str!("output.sh");
-/// Scripts print versions for their logs.
+/// Answers `--version`, which batch scripts often call for their logs.
 const VERSION: &str = r#"[[ $* != --version && $* != -V ]] || exec echo "slurm (Hodei)""#;
 /// How long the launcher may take to exit after the grace period.
 const EXIT_SECONDS: u64 = 5;
-/// Gives a command the environment of a login, whose profile may replace PATH.
+/// Runs a command in a login shell. Puts Slurm's commands back into PATH, which the profile may have replaced.
 const LOGIN: [&str; 4] = ["/bin/bash", "-lc", r#"PATH=$HODEI_SLURM_DIR/bin:$PATH; exec "$@""#, "bash"];
 
 /// Gives a job its command, and the variables that a newer agent would set.
@@ -27,6 +27,7 @@ pub fn add_to(request: &mut Request, settings: &Settings, script: &Script, batch
     warnings.extend(missing.map(|directory| {
         format!("{} is no directory; the job fails unless it can write its output there", directory.display())
     }));
+
     let Request { file, resources, .. } = request;
     let mut set = |names: &str, value: u64| {
         file.env.extend(names.split(' ').map(|name| (format!("SLURM_{name}"), value.to_string())));
@@ -36,7 +37,9 @@ pub fn add_to(request: &mut Request, settings: &Settings, script: &Script, batch
     if resources.gpus > 0 {
         set("GPUS_ON_NODE", resources.gpus);
     }
-    // The agent's timeout is final, so the launcher itself ends a job that may requeue itself at the limit.
+
+    // A job that the agent times out cannot requeue itself. So if it may want to, the launcher enforces the time
+    // limit, and the agent's timeout is set later.
     let may_requeue = settings.has("requeue") || settings.has("signal") || script.text.contains("requeue");
     let keeps_time = !batch.no_requeue && may_requeue && batch.limit_seconds > 0;
     if keeps_time {
@@ -55,6 +58,7 @@ fn command(script: &Script, batch: &Batch, keeps_time: bool) -> Command {
         vec![delay.to_string(), notice.signal.to_string(), target.to_owned()]
     });
     let notice = notice.unwrap_or_default();
+
     let common = format!("hodei_grace={GRACE_SECONDS} hodei_requeues={}\n{OUTPUT}", !batch.no_requeue);
     let login = if batch.logs_in { &LOGIN[..] } else { &[] };
     let content = [
@@ -73,7 +77,7 @@ fn command(script: &Script, batch: &Batch, keeps_time: bool) -> Command {
     Command::Script(jobfile::Script { interpreter: Some(INTERPRETER.to_owned()), content: content.join("\n") })
 }
 
-/// These words, for a shell.
+/// Quotes each word for a shell, and joins them.
 fn quoted(words: &[impl AsRef<str>]) -> String {
     words.iter().map(|word| format!("'{}'", word.as_ref().replace('\'', r"'\''"))).collect::<Vec<_>>().join(" ")
 }
