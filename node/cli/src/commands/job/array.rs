@@ -28,27 +28,30 @@ const MAX_FILE_BYTES: u64 = 64 << 20;
 /// The file cannot be read, is too large or is not text.
 pub fn read_entries(path: &Path) -> Result<(Vec<String>, Option<Ids>), Failure> {
     let name = path.display();
-    let wrong = |problem: String| Failure::bad_input(format!("array.entries: {problem}")).of("array.entries");
+    let invalid = |problem: String| Failure::bad_input(format!("array.entries: {problem}")).of("array.entries");
     let bytes = bounded::read_file_or_stdin(path, MAX_FILE_BYTES).map_err(|error| match error.kind() {
-        ErrorKind::FileTooLarge => wrong(error.to_string()),
+        ErrorKind::FileTooLarge => invalid(error.to_string()),
         _ => Failure::bad_input(format!("cannot read {name}: {error}")).of("array.entries"),
     })?;
 
-    let Lines { entries, ids, blank } = Lines::of(&bytes).map_err(wrong)?;
-    if blank > 0 {
-        output::note(format_args!("note: skipped {blank} blank line{} in {name}", if blank == 1 { "" } else { "s" }));
+    let EntryFile { entries, ids, blank_lines } = EntryFile::of(&bytes).map_err(invalid)?;
+    if blank_lines > 0 {
+        output::note(format_args!(
+            "note: skipped {blank_lines} blank line{} in {name}",
+            if blank_lines == 1 { "" } else { "s" }
+        ));
     }
     Ok((entries, ids))
 }
 
 /// A parsed file of entries.
-struct Lines {
+struct EntryFile {
     entries: Vec<String>,
     ids: Option<Ids>,
-    blank: usize,
+    blank_lines: usize,
 }
 
-impl Lines {
+impl EntryFile {
     fn of(bytes: &[u8]) -> Result<Self, String> {
         let mut text = encoding::decode(bytes).map_err(|bad| bad.to_string())?;
         if !text.contains('\n') {
@@ -72,7 +75,7 @@ impl Lines {
             .then(|| Ids::of(&numbers))
             .transpose()
             .map_err(|_| "expected at most 100 groups of lines between blank lines; remove the blank lines")?;
-        Ok(Self { blank: text.lines().count() - entries.len(), entries, ids })
+        Ok(Self { blank_lines: text.lines().count() - entries.len(), entries, ids })
     }
 }
 
@@ -97,13 +100,13 @@ pub async fn send_entries(client: &Client, array: &str, entries: &[String]) -> R
     let mut bytes = 0;
 
     // The position after the last entry counts as a full message, which flushes the last batch.
-    for at in 0..=entries.len() {
-        let len = entries.get(at).map_or(MAX_MESSAGE_BYTES, |entry| entry.len() + 4);
-        if bytes + len > MAX_MESSAGE_BYTES && at > from {
+    for end in 0..=entries.len() {
+        let len = entries.get(end).map_or(MAX_MESSAGE_BYTES, |entry| entry.len() + 4);
+        if bytes + len > MAX_MESSAGE_BYTES && end > from {
             let first = u32::try_from(from).unwrap_or(u32::MAX);
-            let message = AddEntriesRequest { array: selector(array), first, entries: entries[from..at].to_vec() };
+            let message = AddEntriesRequest { array: selector(array), first, entries: entries[from..end].to_vec() };
             client.write(&message).await?;
-            from = at;
+            from = end;
             bytes = 0;
         }
         bytes += len;
@@ -143,7 +146,7 @@ pub async fn progress(client: &Client, jobs: &[String]) -> Option<String> {
 ///
 /// # Errors
 /// The cluster rejects a request, or the output cannot be written.
-pub async fn attend(client: &Client, id: &str, is_bare: bool) -> Result<hodei_proto::v1::Job, Failure> {
+pub async fn follow_tasks(client: &Client, id: &str, is_bare: bool) -> Result<hodei_proto::v1::Job, Failure> {
     let ids = [id.to_owned()];
     let merged = MergedLogs { is_bare, ..MergedLogs::following([id.to_owned()]) };
     let ended = tokio::select! {
@@ -167,9 +170,9 @@ mod tests {
     #[test]
     fn blank_lines_make_no_task_and_the_others_keep_their_numbers() {
         let read = |bytes: &[u8]| {
-            let Lines { entries, ids, blank } = Lines::of(bytes)?;
+            let EntryFile { entries, ids, blank_lines } = EntryFile::of(bytes)?;
             let ids = ids.map(|ids| hodei_api_types::jobfile::array::ids_text(&ids.numbers));
-            Ok::<_, String>(format!("{entries:?} {ids:?} {blank}"))
+            Ok::<_, String>(format!("{entries:?} {ids:?} {blank_lines}"))
         };
         assert_eq!(read(b"a\r\n b\r\n \r\n").unwrap(), r#"["a", " b"] None 1"#);
         assert_eq!(read(b"\na\n\nb\nc").unwrap(), r#"["a", "b", "c"] Some("2,4,5") 2"#);
@@ -196,7 +199,7 @@ mod tests {
     #[test]
     fn too_many_lines_are_rejected_while_they_are_read() {
         let most = "a\n".repeat(MAX_TASKS as usize);
-        assert_eq!(Lines::of(format!("{most}\n").as_bytes()).unwrap().entries.len(), MAX_TASKS as usize);
-        assert_eq!(Lines::of(format!("{most}a").as_bytes()).err().unwrap(), "expected at most 1,000,000 tasks");
+        assert_eq!(EntryFile::of(format!("{most}\n").as_bytes()).unwrap().entries.len(), MAX_TASKS as usize);
+        assert_eq!(EntryFile::of(format!("{most}a").as_bytes()).err().unwrap(), "expected at most 1,000,000 tasks");
     }
 }

@@ -6,7 +6,7 @@ use super::{
     follow::{Follower, OutputSelection},
     get::get,
     job_help,
-    run::{attend_output, run_session},
+    run::{follow_output, run_session},
     session::{InputMode, Session, rules::Role, terminal},
 };
 use crate::{
@@ -33,10 +33,11 @@ impl Args {
         let id = job.id;
 
         let Some(Attended { input, tty: true, .. }) = job.spec.and_then(|spec| spec.attended) else {
-            let why = format!("job: expected one with a terminal; `hodei-node job logs -f {id}` follows its output");
-            return Err(Failure::bad_input(why).of("job"));
+            let message =
+                format!("job: expected one with a terminal; `hodei-node job logs -f {id}` follows its output");
+            return Err(Failure::bad_input(message).of("job"));
         };
-        if std::env::var("HODEI_JOB_ID").is_ok_and(|own| own == id) {
+        if std::env::var("HODEI_JOB_ID").is_ok_and(|own_id| own_id == id) {
             return Err(Failure::bad_input("job: cannot attach to the job in which this command runs").of("job"));
         }
 
@@ -55,6 +56,6 @@ impl Args {
 
         terminal::mute(!input);
         follower.follow();
-        run_session(&client, &id, attend_output(&client, &mut follower, &id), session).await.map(|end| end.exit)
+        run_session(&client, &id, follow_output(&client, &mut follower, &id), session).await.map(|end| end.exit)
     }
 }

@@ -59,8 +59,8 @@ impl Args {
 
         let jobs = self.jobs.named(client).await?;
         let reason = &self.reason;
-        let one = |job: String| async move { Ok(CancelledJob::from(&cancel(client, &job, reason).await?)) };
-        jobs.each(global.output, one).await
+        let cancel_one = |job: String| async move { Ok(CancelledJob::from(&cancel(client, &job, reason).await?)) };
+        jobs.each(global.output, cancel_one).await
     }
 }
 

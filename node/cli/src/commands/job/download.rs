@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use hodei_api_types::{json, reason::was_cut_off};
 
 use super::{
-    files::{Files, first_missing},
+    files::{Files, first_missing_output},
     get::get,
 };
 use crate::{
@@ -37,37 +37,39 @@ impl Args {
         let (owner, patterns) = self.files.resolve()?;
         check_writable("--to", &self.to)?;
 
-        let wanted = Download { to: self.to, inputs: self.files.inputs, patterns };
+        let download = Download { to: self.to, inputs: self.files.inputs, patterns };
         let client = global.client()?;
-        let done = wanted.run(&client, &owner).await?;
-        let availability = done.check_gone(&owner);
-        if done.bundles == 0 && done.unfinished == 0 && availability.is_ok() {
+        let downloaded = download.run(&client, &owner).await?;
+        let availability = downloaded.check_gone(&owner);
+        if downloaded.bundles == 0 && downloaded.unfinished == 0 && availability.is_ok() {
             return Err(Failure::other(self.files.none(&owner)));
         }
 
-        if let Some(link) = done.dangling.first() {
-            let count = done.dangling.len();
+        if let Some(link) = downloaded.dangling.first() {
+            let count = downloaded.dangling.len();
             let link = output::printable(&link.to_string_lossy());
             output::note(format_args!("warning: links whose targets were not kept: {count}, such as {link}"));
         }
 
         let availability = match availability {
-            Ok(()) if done.unsuccessful > 0 => check_failed(&client, &owner, &done, wanted.patterns.is_empty()).await,
+            Ok(()) if downloaded.unsuccessful > 0 => {
+                check_unsuccessful(&client, &owner, &downloaded, download.patterns.is_empty()).await
+            }
             result => result,
         };
-        let unmatched: Vec<_> = wanted
+        let unmatched: Vec<_> = download
             .patterns
             .iter()
-            .zip(done.matched)
+            .zip(downloaded.matched)
             .filter(|(_, matched)| !matched)
             .map(|(pattern, _)| pattern)
             .collect();
-        let complete = availability.and(owner.check_complete(done.unfinished, &unmatched));
+        let complete = availability.and(owner.check_complete(downloaded.unfinished, &unmatched));
 
         // Report the downloaded files even if others are missing.
-        let Downloaded { files, bytes, .. } = done;
+        let Downloaded { files, bytes, .. } = downloaded;
         if complete.is_ok() || files > 0 {
-            let to = wanted.to.display().to_string();
+            let to = download.to.display().to_string();
             let text = format!("downloaded {} to {to}", amount(files, bytes));
             output::print_value(global.output, &text, json::Downloaded { to, files, bytes }, "")?;
         }
@@ -76,12 +78,17 @@ impl Args {
 }
 
 /// Checks a download from jobs that did not succeed. Fails if requested files are missing, and otherwise only warns.
-async fn check_failed(client: &Client, owner: &Owner, done: &Downloaded, wants_all: bool) -> Result<(), Failure> {
-    let incomplete = |why| Err(Failure::other(format!("the files of {owner} are incomplete: {why}")));
-    if done.incomplete > 0 {
-        return incomplete(format!("{} of its jobs or tasks did not succeed", done.incomplete));
+async fn check_unsuccessful(
+    client: &Client,
+    owner: &Owner,
+    downloaded: &Downloaded,
+    wants_all: bool,
+) -> Result<(), Failure> {
+    let incomplete = |reason| Err(Failure::other(format!("the files of {owner} are incomplete: {reason}")));
+    if downloaded.incomplete > 0 {
+        return incomplete(format!("{} of its jobs or tasks did not succeed", downloaded.incomplete));
     }
-    if wants_all && let Some(pattern) = first_missing(client, owner).await? {
+    if wants_all && let Some(pattern) = first_missing_output(client, owner).await? {
         return incomplete(format!("nothing matches the required output {pattern:?}"));
     }
 

@@ -10,7 +10,7 @@ use super::{
     job_help, selector,
     session::{
         InputMode, Session, SessionAction, input,
-        rules::{Event, NOT_RUN, Role, Step},
+        rules::{Event, NOT_RUN, Reaction, Role},
         terminal,
     },
     task_of,
@@ -26,7 +26,7 @@ use crate::{
 /// How many chunks of input may be queued for sending.
 const INPUT_QUEUE_LEN: usize = 64;
 /// The time limit of a command in [`run_quietly`].
-const QUIET_TIMEOUT: Duration = Duration::from_secs(30);
+const QUIET_COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Run a command inside a running job.
 #[derive(Debug, clap::Args)]
@@ -68,29 +68,29 @@ impl Args {
         let client = global.client()?.for_sessions();
         let (to_job, outputs) = input::open(&client, open).await?;
 
-        let part = InputMode { input: self.interactive, tty: self.tty };
-        let mut session = Session::begin(Role::Command, part, part.tty.then(Signals::listen).transpose()?)?;
-        session.take_keys()?;
+        let mode = InputMode { input: self.interactive, tty: self.tty };
+        let mut session = Session::begin(Role::Command, mode, mode.tty.then(Signals::listen).transpose()?)?;
+        session.start_input()?;
 
-        let showing = show(outputs);
-        tokio::pin!(showing);
-        let mut waiting = VecDeque::new();
-        let (step, message) = loop {
+        let printing = print_output(outputs);
+        tokio::pin!(printing);
+        let mut unsent = VecDeque::new();
+        let (reaction, message) = loop {
             tokio::select! {
-                end = &mut showing => break match end? {
-                    Ok(end) => (Step::Leave(u8::try_from(end.exit_code).unwrap_or(NOT_RUN)), end.message),
-                    Err(why) => (session.on(Event::Lost), why),
+                end = &mut printing => break match end? {
+                    Ok(end) => (Reaction::Leave(u8::try_from(end.exit_code).unwrap_or(NOT_RUN)), end.message),
+                    Err(reason) => (session.on(Event::Lost), reason),
                 },
-                Ok(place) = to_job.reserve(), if !waiting.is_empty() => {
-                    place.send(TerminalInput { kind: waiting.pop_front() });
+                Ok(permit) = to_job.reserve(), if !unsent.is_empty() => {
+                    permit.send(TerminalInput { kind: unsent.pop_front() });
                 }
-                next = session.next(waiting.len() < INPUT_QUEUE_LEN) => match next {
-                    SessionAction::Send(message) => waiting.push_back(message),
-                    SessionAction::Take(event, step) => {
+                next = session.next(unsent.len() < INPUT_QUEUE_LEN) => match next {
+                    SessionAction::Send(message) => unsent.push_back(message),
+                    SessionAction::React(event, reaction) => {
                         if event == Event::Stop {
                             output::note("");
                         }
-                        break (step, String::new());
+                        break (reaction, String::new());
                     }
                 },
             }
@@ -101,7 +101,7 @@ impl Args {
         if !message.is_empty() {
             output::note(format_args!("hodei: {message}"));
         }
-        Ok(if let Step::Leave(code) = step { code } else { NOT_RUN })
+        Ok(if let Reaction::Leave(code) = reaction { code } else { NOT_RUN })
     }
 }
 
@@ -110,32 +110,32 @@ pub async fn run_quietly(client: &Client, job: &str, command: Vec<String>) -> Re
     let (_input, mut outputs) =
         input::open(client, OpenTerminal { job: selector(job), command, ..OpenTerminal::default() }).await?;
 
-    let mut said = String::new();
+    let mut stderr = String::new();
     let ended = async {
         loop {
             let output = outputs.message().await.map_err(|status| status.message().to_owned())?;
             match output.and_then(|output| output.kind) {
                 Some(Kind::End(end)) => return Ok(end),
-                Some(Kind::Stderr(bytes)) if said.is_empty() => said = String::from_utf8_lossy(&bytes).into_owned(),
+                Some(Kind::Stderr(bytes)) if stderr.is_empty() => stderr = String::from_utf8_lossy(&bytes).into_owned(),
                 Some(_) => {}
                 None => return Err("the connection is lost".to_owned()),
             }
         }
     };
 
-    let end = timeout(QUIET_TIMEOUT, ended)
+    let end = timeout(QUIET_COMMAND_TIMEOUT, ended)
         .await
         .map_err(|_| Failure::other("the job does not answer"))?
         .map_err(Failure::other)?;
     if end.exit_code == 0 {
         Ok(())
     } else {
-        Err(Failure::other(output::printable(format!("{said} {}", end.message).trim())))
+        Err(Failure::other(output::printable(format!("{stderr} {}", end.message).trim())))
     }
 }
 
 /// Prints the command's output until it ends. The inner error says why the connection was lost.
-async fn show(mut outputs: Streaming<TerminalOutput>) -> Result<Result<TerminalEnd, String>, Failure> {
+async fn print_output(mut outputs: Streaming<TerminalOutput>) -> Result<Result<TerminalEnd, String>, Failure> {
     loop {
         let (stderr, bytes) = match outputs.message().await.map(|output| output.map(|output| output.kind)) {
             Ok(Some(Some(Kind::Stdout(bytes)))) => (false, bytes),
@@ -148,7 +148,7 @@ async fn show(mut outputs: Streaming<TerminalOutput>) -> Result<Result<TerminalE
             Ok(None) | Err(_) => return Ok(Err("the connection is lost".to_owned())),
         };
 
-        let shown = terminal::show(stderr, bytes).await;
+        let shown = terminal::print_output(stderr, bytes).await;
         shown.map_err(|error| Failure::other(format!("cannot write the output: {error}")))?;
     }
 }

@@ -67,7 +67,7 @@ impl Output for SchedulingDecision {
 
         add("id", answer.job_id.clone());
         add("standing", answer.standing.replace('_', " "));
-        add("because", because(answer));
+        add("because", cause_text(answer));
         add("note", answer.note.clone());
         add("ahead", ahead(answer));
         add("start", start_text(&answer.start, answer.start_at_ms) + guess_text(answer));
@@ -118,7 +118,7 @@ impl Output for SchedulingDecision {
     }
 }
 
-fn because(answer: &GetSchedulingDecisionResponse) -> String {
+fn cause_text(answer: &GetSchedulingDecisionResponse) -> String {
     if answer.blocker.is_empty() && answer.chosen_worker_id.is_empty() {
         return answer.reason.as_ref().map(show::reason_text).unwrap_or_default();
     }
@@ -131,28 +131,28 @@ pub fn waits_for(answer: &GetSchedulingDecisionResponse) -> String {
         return restriction;
     }
 
-    let why = blocker_text(&answer.blocker);
+    let reason = blocker_text(&answer.blocker);
     if let Some(limit) = &answer.limit {
         let name = shown_name(&limit.name, &limit.user_name);
         if !limit.reason.is_empty() {
             return format!("limit {name}: {}", limit.reason);
         }
-        let why = if limit.now < limit.running() { "a limit is reserved for jobs ahead" } else { why };
+        let reason = if limit.now < limit.running() { "a limit is reserved for jobs ahead" } else { reason };
         let name = if limit.name == EACH_USER { &name } else { &limit.name };
-        return format!("{why}: {} of {} jobs of {name} run", limit.now, limit.running());
+        return format!("{reason}: {} of {} jobs of {name} run", limit.now, limit.running());
     }
 
-    let Some(made) = &answer.making else { return why.to_owned() };
-    let step = match made.phase.as_str() {
-        _ if !made.message.is_empty() => made.message.as_str(),
+    let Some(provisioned) = &answer.making else { return reason.to_owned() };
+    let step = match provisioned.phase.as_str() {
+        _ if !provisioned.message.is_empty() => provisioned.message.as_str(),
         "wanted" => "no answer yet",
         "pulling" => "its image is being pulled",
         "created" => "it is not started yet",
         "started" => "its agent has not connected yet",
         other => other,
     };
-    let since = output::time_text(made.wanted_at_ms).map(|at| format!(" since {at}")).unwrap_or_default();
-    format!("{why} by {}{since}: {step}", made.provider)
+    let since = output::time_text(provisioned.wanted_at_ms).map(|at| format!(" since {at}")).unwrap_or_default();
+    format!("{reason} by {}{since}: {step}", provisioned.provider)
 }
 
 pub fn blocker_text(blocker: &str) -> &str {
@@ -248,7 +248,7 @@ fn verdict_text(worker: &WorkerVerdict) -> String {
             Some(ms) => format!("fits, but its last heartbeat was {} s ago{}", ms / 1_000, score()),
             None => format!("fits, but has sent no heartbeat yet{}", score()),
         },
-        "no_room" if output::is_terminal() => no_room_text(worker),
+        "no_room" if output::is_terminal() => no_capacity_text(worker),
         "too_small" if output::is_terminal() => format!("too small: {}", shortages_text(worker, "has")),
         "no_room" => {
             let held: Vec<_> = worker.held_by.iter().map(|job| output::short(job)).collect();
@@ -294,7 +294,7 @@ fn unmet_constraint_text(worker: &WorkerVerdict) -> String {
     }
 }
 
-fn no_room_text(worker: &WorkerVerdict) -> String {
+fn no_capacity_text(worker: &WorkerVerdict) -> String {
     let jobs = worker.held_by.iter().map(|job| output::short(job)).collect::<Vec<_>>().join(" ");
     if worker.reserved {
         return format!("reserved for job {jobs}");

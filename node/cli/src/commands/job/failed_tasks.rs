@@ -5,7 +5,7 @@ use hodei_proto::v1::{Job, JobState};
 use super::{get::get, show, task_of, tasks};
 use crate::{client::Client, output};
 
-const MAX_NAMED: usize = 5;
+const MAX_LISTED_TASKS: usize = 5;
 
 /// Lists the first failed tasks and their entries on stderr. Prints nothing for a job without failed tasks.
 pub async fn tell(client: &Client, job: &Job) {
@@ -13,12 +13,12 @@ pub async fn tell(client: &Client, job: &Job) {
     let noun = if job.spec.as_ref().is_some_and(|spec| spec.machines > 0) { "rank" } else { "task" };
 
     // Ignore errors: the job has ended, so an outage must not change the exit code.
-    let failed = tasks::list(client, &job.id, &[JobState::Failed, JobState::Timeout], MAX_NAMED).await;
+    let failed = tasks::list(client, &job.id, &[JobState::Failed, JobState::Timeout], MAX_LISTED_TASKS).await;
     for task in failed.unwrap_or_default() {
-        let own = get(client, &task_of(&job.id, Some(task.number)), false).await.ok();
-        let entry = own.as_ref().and_then(show::entry).map(|entry| format!(" ({entry})")).unwrap_or_default();
-        let why = task.reason.as_ref().map(|reason| format!(": {}", show::reason_text(reason))).unwrap_or_default();
-        output::note(format_args!("hodei: {noun} {}{entry} failed{why}", task.number));
+        let task_job = get(client, &task_of(&job.id, Some(task.number)), false).await.ok();
+        let entry = task_job.as_ref().and_then(show::entry).map(|entry| format!(" ({entry})")).unwrap_or_default();
+        let reason = task.reason.as_ref().map(|reason| format!(": {}", show::reason_text(reason))).unwrap_or_default();
+        output::note(format_args!("hodei: {noun} {}{entry} failed{reason}", task.number));
     }
 
     output::note(format_args!(

@@ -76,12 +76,13 @@ impl Args {
 
         let mut is_empty = true;
         let mut has_reader = true;
-        let mut take = |files: &[File]| {
-            let text: String = files.iter().map(|file| entry(file, format, std::mem::take(&mut is_empty))).collect();
+        let mut on_files = |files: &[File]| {
+            let text: String =
+                files.iter().map(|file| format_entry(file, format, std::mem::take(&mut is_empty))).collect();
             has_reader = text_to_reader(&text)?;
             Ok(has_reader)
         };
-        let unfinished = client.list_files(request(&patterns), &mut take).await?;
+        let unfinished = client.list_files(request(&patterns), &mut on_files).await?;
         if !has_reader {
             return Ok(0);
         }
@@ -106,7 +107,7 @@ impl Args {
 }
 
 /// The pattern of the first required output that the job has not returned.
-pub async fn first_missing(client: &Client, owner: &Owner) -> Result<Option<String>, Failure> {
+pub async fn first_missing_output(client: &Client, owner: &Owner) -> Result<Option<String>, Failure> {
     let Owner::Job(job) = owner else { return Ok(None) };
     let files = get(client, job, false).await?.spec.and_then(|spec| spec.files).unwrap_or_default();
 
@@ -121,17 +122,17 @@ pub async fn first_missing(client: &Client, owner: &Owner) -> Result<Option<Stri
 
 async fn has_files(client: &Client, request: ListFilesRequest) -> Result<bool, Failure> {
     let mut is_empty = true;
-    let mut take = |files: &[File]| {
+    let mut on_files = |files: &[File]| {
         is_empty &= files.is_empty();
         Ok(is_empty)
     };
 
-    client.list_files(request, &mut take).await?;
+    client.list_files(request, &mut on_files).await?;
     Ok(!is_empty)
 }
 
 /// Formats one file of the list, preceded by the header or separator that it needs.
-fn entry(file: &File, format: Format, is_first: bool) -> String {
+fn format_entry(file: &File, format: Format, is_first: bool) -> String {
     let path = output::printable(&file.path);
     match (format, file.kind.as_str()) {
         (Format::Json, _) => format!("{}\n  {}", if is_first { "[" } else { "," }, json::value(json::File::from(file))),
@@ -174,6 +175,6 @@ mod tests {
     fn names_cannot_control_the_terminal() {
         let link =
             File { path: "a\n\u{1b}[2J".into(), kind: "link".into(), target: "\u{202e}ü".into(), ..File::default() };
-        assert_eq!(entry(&link, Format::Table, false).trim(), r"a\n\u{1b}[2J -> \u{202e}ü");
+        assert_eq!(format_entry(&link, Format::Table, false).trim(), r"a\n\u{1b}[2J -> \u{202e}ü");
     }
 }

@@ -14,7 +14,7 @@ use hodei_proto::v1::{Job, LogBatch, LogEvent, SubscribeLogsRequest, log_event::
 use tonic::{Code, Status};
 
 use super::{
-    completeness::{Completeness, tell_gap},
+    completeness::{Completeness, report_gap},
     selector,
     session::terminal,
 };
@@ -23,7 +23,7 @@ use crate::{client::Client, exit::Failure, output};
 /// The delay before another server is asked for missing output.
 const MISSING_OUTPUT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How many streams may break in a row without `follow`. This is enough to try each node of a large cluster.
-const MAX_BREAKS: usize = 7;
+const MAX_BROKEN_STREAMS: usize = 7;
 
 /// How many bytes to write at once.
 const MAX_BUFFERED_BYTES: usize = 256 << 10;
@@ -34,7 +34,7 @@ pub enum FollowEnd {
     /// All output so far was printed, and the job has not ended.
     Printed,
     /// All output that could be reached was printed. The rest is on nodes that do not answer. Only without `follow`.
-    Lacking,
+    PartlyUnreachable,
 }
 
 /// Which part of a job's output to print.
@@ -53,13 +53,13 @@ pub struct OutputSelection {
 /// Prints a job's output.
 pub struct Follower<'a> {
     client: &'a Client,
-    wanted: OutputSelection,
+    selection: OutputSelection,
     /// The attempt to resume from, or 0 if it is not known yet.
     attempt: u32,
     /// The sequence number to resume from, in the log of `attempt`.
-    next: u64,
+    next_sequence: u64,
     /// How many streams in a row have broken without delivering output.
-    breaks: usize,
+    broken_streams: usize,
     completeness: Completeness,
     sinks: Sinks,
 }
@@ -67,14 +67,22 @@ pub struct Follower<'a> {
 impl<'a> Follower<'a> {
     /// Creates a follower that starts at the first selected entry.
     #[must_use]
-    pub fn new(client: &'a Client, wanted: OutputSelection) -> Self {
+    pub fn new(client: &'a Client, selection: OutputSelection) -> Self {
         let sinks = Sinks::default();
-        Self { client, wanted, attempt: 0, next: 1, breaks: 0, completeness: Completeness::default(), sinks }
+        Self {
+            client,
+            selection,
+            attempt: 0,
+            next_sequence: 1,
+            broken_streams: 0,
+            completeness: Completeness::default(),
+            sinks,
+        }
     }
 
     /// Makes later calls of [`Self::run`] continue until the job ends.
     pub fn follow(&mut self) {
-        self.wanted.follow = true;
+        self.selection.follow = true;
     }
 
     /// Prints output until the job ends or, without `follow`, until the current end of the log.
@@ -82,39 +90,39 @@ impl<'a> Follower<'a> {
     /// # Errors
     /// The request is rejected, no server answers (only without `follow`), or the output cannot be written.
     pub async fn run(&mut self) -> Result<FollowEnd, Failure> {
-        let mut stream = Resuming::new(self.client, self.wanted.follow, output::note_reconnect);
+        let mut stream = Resuming::new(self.client, self.selection.follow, output::note_reconnect);
         loop {
             match self.read(&mut stream).await? {
-                Step::Done(_) if self.completeness.is_lacking() && !self.wanted.follow => {
-                    return Ok(FollowEnd::Lacking);
+                StreamEnd::Finished(_) if self.completeness.has_unreachable_output() && !self.selection.follow => {
+                    return Ok(FollowEnd::PartlyUnreachable);
                 }
-                Step::Done(followed) => return Ok(followed),
-                Step::Missing => stream.resume_quietly(MISSING_OUTPUT_RETRY_DELAY).await,
-                Step::Broken(why) => {
-                    self.breaks += 1;
-                    if self.breaks > MAX_BREAKS && !self.wanted.follow {
-                        return Err(Failure::unreachable(why));
+                StreamEnd::Finished(followed) => return Ok(followed),
+                StreamEnd::OutputUnreachable => stream.resume_quietly(MISSING_OUTPUT_RETRY_DELAY).await,
+                StreamEnd::Broken(reason) => {
+                    self.broken_streams += 1;
+                    if self.broken_streams > MAX_BROKEN_STREAMS && !self.selection.follow {
+                        return Err(Failure::unreachable(reason));
                     }
-                    stream.resume(&why).await;
+                    stream.resume(&reason).await;
                 }
             }
         }
     }
 
     fn request(&self) -> SubscribeLogsRequest {
-        let begun = self.attempt > 0;
+        let is_resuming = self.attempt > 0;
         SubscribeLogsRequest {
-            job: selector(&self.wanted.job),
-            attempt: if begun { self.attempt } else { self.wanted.attempt },
-            follow: self.wanted.follow,
-            from_sequence: self.next,
-            tail: if begun { 0 } else { self.wanted.tail },
-            since_ms: if begun { 0 } else { self.wanted.since_ms },
+            job: selector(&self.selection.job),
+            attempt: if is_resuming { self.attempt } else { self.selection.attempt },
+            follow: self.selection.follow,
+            from_sequence: self.next_sequence,
+            tail: if is_resuming { 0 } else { self.selection.tail },
+            since_ms: if is_resuming { 0 } else { self.selection.since_ms },
         }
     }
 
     /// Prints the events of one stream until it ends or breaks.
-    async fn read(&mut self, stream: &mut Resuming<'_, SubscribeLogsRequest>) -> Result<Step, Failure> {
+    async fn read(&mut self, stream: &mut Resuming<'_, SubscribeLogsRequest>) -> Result<StreamEnd, Failure> {
         loop {
             // Keep output buffered only while more output is immediately available.
             let event = match stream.ready() {
@@ -132,10 +140,12 @@ impl<'a> Follower<'a> {
             let event = match event {
                 Next::Message(LogEvent { kind: Some(kind) }) => kind,
                 Next::Message(LogEvent { kind: None }) => continue,
-                Next::End if self.wanted.follow => return Ok(Step::Broken("the stream ended early".to_owned())),
-                Next::End => return Ok(Step::Done(FollowEnd::Printed)),
-                Next::Broken(status) if is_definite(&status) => return Err(Failure::from_status(&status)),
-                Next::Broken(status) => return Ok(Step::Broken(status.message().to_owned())),
+                Next::End if self.selection.follow => {
+                    return Ok(StreamEnd::Broken("the stream ended early".to_owned()));
+                }
+                Next::End => return Ok(StreamEnd::Finished(FollowEnd::Printed)),
+                Next::Broken(status) if is_rejection(&status) => return Err(Failure::from_status(&status)),
+                Next::Broken(status) => return Ok(StreamEnd::Broken(status.message().to_owned())),
             };
             stream.recovered();
 
@@ -145,14 +155,14 @@ impl<'a> Follower<'a> {
                     let number = end.attempt.as_ref().map_or(self.attempt, |attempt| attempt.attempt);
                     let missing = self.completeness.attempt_end(&format!("attempt {number}"), &end);
                     // Wait only for lines that are known to exist. A lost attempt may have written none.
-                    if missing && self.wanted.follow && end.log.is_some() {
+                    if missing && self.selection.follow && end.log.is_some() {
                         if self.attempt > 0 && self.attempt != number {
                             self.move_to_attempt(number);
                         }
-                        return Ok(Step::Missing);
+                        return Ok(StreamEnd::OutputUnreachable);
                     }
 
-                    if self.wanted.follow {
+                    if self.selection.follow {
                         self.move_to_attempt(number + 1);
                     } else if self.attempt != number {
                         self.move_to_attempt(number);
@@ -161,7 +171,7 @@ impl<'a> Follower<'a> {
                 Kind::Notice(notice) => self.completeness.notice("", &notice),
                 Kind::JobEnd(end) => {
                     let job = end.job.ok_or_else(|| Failure::other("invalid response from the node"))?;
-                    return Ok(Step::Done(FollowEnd::Ended(Box::new(job))));
+                    return Ok(StreamEnd::Finished(FollowEnd::Ended(Box::new(job))));
                 }
             }
         }
@@ -170,7 +180,7 @@ impl<'a> Follower<'a> {
     /// Sets the position to the start of an attempt's log.
     fn move_to_attempt(&mut self, number: u32) {
         self.attempt = number;
-        self.next = 1;
+        self.next_sequence = 1;
     }
 
     /// Writes the new entries of a batch to the output buffers.
@@ -186,35 +196,35 @@ impl<'a> Follower<'a> {
 
         // A batch that is entirely new and from one stream is written in one piece.
         let kind = batch.kinds[0];
-        let is_new = batch.first_sequence >= self.next;
+        let is_new = batch.first_sequence >= self.next_sequence;
         if kind != GAP && is_new && batch.kinds.iter().all(|other| *other == kind) {
             self.sinks.write(kind == STDERR, &batch.data).await?;
         } else {
-            for entry in log_entries::entries(batch).filter(|entry| entry.sequence >= self.next) {
+            for entry in log_entries::entries(batch).filter(|entry| entry.sequence >= self.next_sequence) {
                 if entry.kind == GAP {
                     self.sinks.flush().await?;
-                    tell_gap("", entry.lost());
+                    report_gap("", entry.lost());
                 } else {
                     self.sinks.write(entry.kind == STDERR, entry.data).await?;
                 }
             }
         }
 
-        self.next = self.next.max(log_entries::last_sequence(batch) + 1);
-        self.breaks = 0;
+        self.next_sequence = self.next_sequence.max(log_entries::last_sequence(batch) + 1);
+        self.broken_streams = 0;
         Ok(())
     }
 }
 
-enum Step {
-    Done(FollowEnd),
+enum StreamEnd {
+    Finished(FollowEnd),
     Broken(String),
     /// The next lines are on nodes that do not answer.
-    Missing,
+    OutputUnreachable,
 }
 
 /// Whether a node has rejected the request, so that a retry cannot help.
-pub fn is_definite(status: &Status) -> bool {
+pub fn is_rejection(status: &Status) -> bool {
     let detail = error::detail(status);
     detail.is_some() && !matches!(status.code(), Code::Unavailable | Code::Internal | Code::DeadlineExceeded)
 }
@@ -224,8 +234,8 @@ pub fn is_definite(status: &Status) -> bool {
 struct Sinks {
     out: Vec<u8>,
     err: Vec<u8>,
-    out_gone: bool,
-    err_gone: bool,
+    out_closed: bool,
+    err_closed: bool,
 }
 
 impl Sinks {
@@ -246,17 +256,17 @@ impl Sinks {
     }
 
     async fn flush(&mut self) -> Result<(), Failure> {
-        put(false, &mut self.out, &mut self.out_gone).await?;
-        put(true, &mut self.err, &mut self.err_gone).await
+        flush_buffer(false, &mut self.out, &mut self.out_closed).await?;
+        flush_buffer(true, &mut self.err, &mut self.err_closed).await
     }
 }
 
-async fn put(stderr: bool, bytes: &mut Vec<u8>, gone: &mut bool) -> Result<(), Failure> {
+async fn flush_buffer(stderr: bool, bytes: &mut Vec<u8>, is_closed: &mut bool) -> Result<(), Failure> {
     let bytes = std::mem::take(bytes);
-    let written = if *gone || bytes.is_empty() { Ok(()) } else { terminal::show(stderr, bytes).await };
+    let written = if *is_closed || bytes.is_empty() { Ok(()) } else { terminal::show(stderr, bytes).await };
     match written {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
-            *gone = true;
+            *is_closed = true;
             Ok(())
         }
         written => written.map_err(|error| Failure::other(format!("cannot write the output: {error}"))),

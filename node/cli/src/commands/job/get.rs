@@ -64,7 +64,7 @@ pub fn is_unstarted_task(job: &Job) -> bool {
 /// that wait for the job anyway.
 pub async fn get_with_retries(client: &Client, text: &str) -> Result<Job, Failure> {
     let mut text = text.to_owned();
-    let mut told = false;
+    let mut has_warned = false;
 
     loop {
         match get(client, &text, false).await {
@@ -73,8 +73,8 @@ pub async fn get_with_retries(client: &Client, text: &str) -> Result<Job, Failur
                 sleep(TASK_POLL_INTERVAL).await;
             }
             Err(failure) if failure.exit == code::UNREACHABLE => {
-                if !told {
-                    told = true;
+                if !has_warned {
+                    has_warned = true;
                     output::note(format_args!("hodei: {failure}; trying again"));
                 }
                 sleep(RETRY_DELAY).await;

@@ -25,25 +25,26 @@ use nix::{
 use crate::{client::Client, exit::Failure, output};
 
 /// Variables that describe this machine, login or job, and would be wrong elsewhere. `*` is a wildcard.
-const LOCAL: &str = "HODEI_* SLURM* SRUN_* *_VISIBLE_DEVICES CUDA_DEVICE_ORDER GPU_DEVICE_ORDINAL HOSTNAME TMPDIR \
+const LOCAL_VARIABLES: &str = "HODEI_* SLURM* SRUN_* *_VISIBLE_DEVICES CUDA_DEVICE_ORDER GPU_DEVICE_ORDINAL HOSTNAME TMPDIR \
     XDG_RUNTIME_DIR PWD OLDPWD SHLVL SHELLOPTS BASHOPTS _ BASH_FUNC_srun* BASH_FUNC_sbatch* BASH_FUNC_scontrol*";
 /// Variables that other users may read, besides those whose value is a path that exists.
-const PUBLIC: &str = "HOME USER LOGNAME LANG LC_* TZ *PATH VIRTUAL_ENV \
+const PUBLIC_VARIABLES: &str = "HOME USER LOGNAME LANG LC_* TZ *PATH VIRTUAL_ENV \
     CONDA_PREFIX* CONDA_DEFAULT_ENV CONDA_SHLVL CONDA_PROMPT_MODIFIER _CE_* \
     LOADEDMODULES _LMFILES_* MODULE* __MODULES_* LMOD_* __LMOD_* _ModuleTable* EBVERSION* \
     BASH_FUNC_module* BASH_FUNC__module* BASH_FUNC_ml%% BASH_FUNC_ml() BASH_FUNC_conda* BASH_FUNC___conda*";
-/// Exceptions from [`PUBLIC`].
-const SECRET: &str = "*TOKEN* *SECRET* *PASSWORD* *_KEY";
+/// Exceptions from [`PUBLIC_VARIABLES`].
+const SECRET_VARIABLES: &str = "*TOKEN* *SECRET* *PASSWORD* *_KEY";
 /// Variables that logins, terminals and tools set. Jobs do not need them, so warnings omit them.
-const SESSION: &str = "SHELL TERM* COLORTERM LS_COLORS LESS* PAGER EDITOR VISUAL MAIL HIST* PS1 PS2 PROMPT_COMMAND DISPLAY \
+const SESSION_VARIABLES: &str = "SHELL TERM* COLORTERM LS_COLORS LESS* PAGER EDITOR VISUAL MAIL HIST* PS1 PS2 PROMPT_COMMAND DISPLAY \
     LANGUAGE MOTD_SHOWN SSH_* XDG_* DBUS_* TMUX* STY WINDOW* VSCODE_* SUDO_* SBATCH_* BASH_FUNC_* ENVIRONMENT _*";
 /// How many withheld variables a warning names, besides those that the command uses.
-const MAX_NAMED: usize = 8;
+const MAX_LISTED_VARIABLES: usize = 8;
 /// The default umask of a service, which jobs inherit from the agent.
-const USUAL_UMASK: u32 = 0o022;
+const DEFAULT_UMASK: u32 = 0o022;
 /// Shell code that makes reads from stdin fail, by opening it write-only. /dev/null could still be read through
 /// /dev/stdin, so the write-only file /proc/self/clear_refs is used if available.
-const UNREADABLE: &str = "exec 0>/dev/null; test ! -w /proc/self/clear_refs || exec 0>/proc/self/clear_refs; ";
+const MAKE_STDIN_UNREADABLE: &str =
+    "exec 0>/dev/null; test ! -w /proc/self/clear_refs || exec 0>/proc/self/clear_refs; ";
 
 pub type Variables = BTreeMap<String, String>;
 
@@ -77,11 +78,11 @@ impl Environment {
         let mut divided = Self::default();
         // Inside a batch job, exported shell functions implement Slurm's commands for that job only.
         let is_command = |name: &str, value: &str| name.starts_with("BASH_FUNC_") && value.contains("HODEI_SLURM");
-        let is_local = |name: &str, value: &str| is_among(LOCAL, name) || is_command(name, value);
+        let is_local = |name: &str, value: &str| matches_any(LOCAL_VARIABLES, name) || is_command(name, value);
 
         for (name, value) in all.into_iter().filter(|(name, value)| !is_local(name, value)) {
             let is_path = value.starts_with('/') && exists(&value);
-            if sends_all || is_path || (is_among(PUBLIC, &name) && !is_among(SECRET, &name)) {
+            if sends_all || is_path || (matches_any(PUBLIC_VARIABLES, &name) && !matches_any(SECRET_VARIABLES, &name)) {
                 divided.sent.insert(name, value);
             } else {
                 divided.withheld.push(name);
@@ -109,7 +110,7 @@ impl Environment {
 
     /// Warns about withheld variables. Names those that `command` uses, and those that the user seems to have set,
     /// since a program may read them. `advice` says how to send them.
-    pub fn tell(&self, command: &str, advice: &str) {
+    pub fn print_warnings(&self, command: &str, advice: &str) {
         if self.is_exposed {
             output::warn(&[format!(
                 "administrators and the job's team can read all your variables, because the cluster is below feature level {CAPTURE_LEVEL}"
@@ -128,8 +129,8 @@ impl Environment {
 
     fn warnings(&self, command: &str) -> Vec<String> {
         let (used, mut others): (Vec<_>, Vec<_>) =
-            self.withheld.iter().map(String::as_str).partition(|name| uses(command, name));
-        others.retain(|name| !is_among(SESSION, name));
+            self.withheld.iter().map(String::as_str).partition(|name| expands_variable(command, name));
+        others.retain(|name| !matches_any(SESSION_VARIABLES, name));
         // List short names first: they are more likely to be the user's own than a tool's.
         others.sort_by_key(|name| name.len());
 
@@ -138,7 +139,7 @@ impl Environment {
             warnings.push(format!("the job uses {}, but does not get your value", used.join(", ")));
         }
         if !others.is_empty() {
-            let rest = others.split_off(others.len().min(MAX_NAMED)).len();
+            let rest = others.split_off(others.len().min(MAX_LISTED_VARIABLES)).len();
             let rest = if rest == 0 { String::new() } else { format!(" and {rest} more") };
             warnings.push(format!("the job does not get {}{rest}", others.join(", ")));
         }
@@ -182,10 +183,10 @@ pub fn umask() -> u32 {
 /// wrapper is `bash -p`, because `sh` would drop exported functions.
 pub fn wrap(command: Command, lacks_input: bool) -> Command {
     let mask = umask();
-    let setup = format!("umask {mask:03o}; {}", if lacks_input { UNREADABLE } else { "" });
+    let setup = format!("umask {mask:03o}; {}", if lacks_input { MAKE_STDIN_UNREADABLE } else { "" });
 
     match command {
-        _ if mask == USUAL_UMASK && !lacks_input => command,
+        _ if mask == DEFAULT_UMASK && !lacks_input => command,
         Command::Shell(Shell { cmd, args }) => {
             let decline = r#"type -P -- "$0" > /dev/null || echo "$0: command not found" > "$HODEI_DECLINE""#;
             let start = format!(r#"{setup}{decline}; exec -- "$0" "$@""#);
@@ -238,25 +239,25 @@ pub fn note_sent_input() {
 /// unread file, or a pipe that the parent process does not share. Otherwise prints a note.
 pub fn check_unsent_input() -> Result<(), Failure> {
     static NOTE: Once = Once::new();
-    let why = "only `job run` sends stdin, and only to a single job without retries or secrets on stdin";
+    let reason = "only `job run` sends stdin, and only to a single job without retries or secrets on stdin";
 
     let inode = |path: &str| fs::metadata(path).map(|file| file.ino()).ok();
     let is_shared_with_parent =
         || inode(&format!("/proc/{}/fd/0", parent_id())).is_none_or(|parent| Some(parent) == inode("/dev/stdin"));
-    let is_own = match lseek(io::stdin(), 0, Whence::SeekCur) {
+    let is_meant_for_job = match lseek(io::stdin(), 0, Whence::SeekCur) {
         Ok(offset) => offset == 0,
         // A pipe cannot seek.
         Err(_) => !is_shared_with_parent(),
     };
-    if is_own && rustix::io::ioctl_fionread(io::stdin()).is_ok_and(|bytes| bytes > 0) {
-        return Err(Failure::bad_input(format!("{why}; let the job open a file, and add < /dev/null")).of("--here"));
+    if is_meant_for_job && rustix::io::ioctl_fionread(io::stdin()).is_ok_and(|bytes| bytes > 0) {
+        return Err(Failure::bad_input(format!("{reason}; let the job open a file, and add < /dev/null")).of("--here"));
     }
 
-    NOTE.call_once(|| output::note(format_args!("hodei: this job cannot read your input: {why}")));
+    NOTE.call_once(|| output::note(format_args!("hodei: this job cannot read your input: {reason}")));
     Ok(())
 }
 
-fn is_among(patterns: &str, name: &str) -> bool {
+fn matches_any(patterns: &str, name: &str) -> bool {
     patterns.split(' ').any(|pattern| match (pattern.strip_prefix('*'), pattern.strip_suffix('*')) {
         (Some(_), Some(_)) => name.contains(pattern.trim_matches('*')),
         (Some(end), None) => name.ends_with(end),
@@ -266,7 +267,7 @@ fn is_among(patterns: &str, name: &str) -> bool {
 }
 
 /// Whether a shell would expand the variable in this text.
-fn uses(text: &str, name: &str) -> bool {
+fn expands_variable(text: &str, name: &str) -> bool {
     let mut expansions = text.split('$').skip(1).filter_map(|rest| rest.trim_start_matches('{').strip_prefix(name));
     expansions.any(|rest| !rest.starts_with(|next: char| next.is_ascii_alphanumeric() || next == '_'))
 }
@@ -337,7 +338,7 @@ mod tests {
 
     #[test]
     fn a_variable_is_used_by_its_whole_name() {
-        assert!(["a $LR", "${LR:-1}", "$LR2 \"$LR\""].iter().all(|text| uses(text, "LR")));
-        assert!(!["LR", "$LR_MAX", "$XLR"].iter().any(|text| uses(text, "LR")));
+        assert!(["a $LR", "${LR:-1}", "$LR2 \"$LR\""].iter().all(|text| expands_variable(text, "LR")));
+        assert!(!["LR", "$LR_MAX", "$XLR"].iter().any(|text| expands_variable(text, "LR")));
     }
 }

@@ -68,7 +68,7 @@ impl Args {
         }
 
         let mut jobs = self.list(&client, global.output == Format::Table).await?;
-        let are_more = jobs.len() > limit;
+        let is_truncated = jobs.len() > limit;
         jobs.truncate(limit);
 
         if is_wide && global.output == Format::Table {
@@ -78,7 +78,7 @@ impl Args {
         } else {
             output::print(global.output, &JobList(jobs))?;
         }
-        if are_more {
+        if is_truncated {
             output::note_more(limit, "jobs");
         }
         Ok(0)

@@ -86,9 +86,9 @@ impl Args {
         let client = global.client()?;
         let is_json = global.output == Format::Json;
         let is_plain = self.grep.is_none() && self.stream.is_none() && !self.timestamps && !is_json;
-        let [job] = &self.jobs[..] else { return self.merge(&client, is_json).await };
+        let [job] = &self.jobs[..] else { return self.show_merged(&client, is_json).await };
         if !is_plain || self.label.is_some() || self.pipeline.is_some() {
-            return self.merge(&client, is_json).await;
+            return self.show_merged(&client, is_json).await;
         }
 
         // Resolve the job only once: after a reconnect, `last` or a name may refer to another job.
@@ -96,10 +96,10 @@ impl Args {
         let job = if self.follow { get_with_retries(&client, &named).await } else { get(&client, &named, false).await };
         let job = job?;
         if job.array.is_some() {
-            return self.merge(&client, is_json).await;
+            return self.show_merged(&client, is_json).await;
         }
         if is_unstarted_task(&job) {
-            output::note(format_args!("hodei: {}", beside(&job, None).unwrap_or_else(|| "cancelled".to_owned())));
+            output::note(format_args!("hodei: {}", attempt_note(&job, None).unwrap_or_else(|| "cancelled".to_owned())));
             return Ok(if self.follow { exit_code(&job) } else { 0 });
         }
         if self.follow && is_over(&job) && self.attempt > Some(job.attempt) {
@@ -118,23 +118,23 @@ impl Args {
         let followed = Follower::new(&client, wanted).run().await?;
         drop(window);
 
-        let said = match &followed {
+        let note = match &followed {
             FollowEnd::Ended(job) if self.follow => show::beside_output(job.reason.as_ref()),
-            _ => beside(&job, self.attempt),
+            _ => attempt_note(&job, self.attempt),
         };
-        if let Some(said) = said {
-            output::note(format_args!("hodei: {said}"));
+        if let Some(note) = note {
+            output::note(format_args!("hodei: {note}"));
         }
 
         match followed {
             FollowEnd::Ended(job) if self.follow => Ok(exit_code(&job)),
             FollowEnd::Ended(_) | FollowEnd::Printed => Ok(0),
-            FollowEnd::Lacking => Ok(code::UNREACHABLE),
+            FollowEnd::PartlyUnreachable => Ok(code::UNREACHABLE),
         }
     }
 
     /// Shows output through the merged stream, which supports several jobs, filters and timestamps.
-    async fn merge(&self, client: &Client, is_json: bool) -> CommandResult {
+    async fn show_merged(&self, client: &Client, is_json: bool) -> CommandResult {
         let mut jobs = Vec::new();
         for named in &self.jobs {
             jobs.push(get(client, &task_of(named, self.task), false).await?);
@@ -195,7 +195,7 @@ impl Args {
 }
 
 /// The note to print after the output of an attempt, by default the newest: how it ended, or why it has no output.
-fn beside(job: &Job, attempt: Option<u32>) -> Option<String> {
+fn attempt_note(job: &Job, attempt: Option<u32>) -> Option<String> {
     let number = attempt.unwrap_or(job.attempt);
     match job.attempts.iter().find(|attempt| attempt.number == number) {
         Some(attempt) => show::beside_output(attempt.reason.as_ref()),
@@ -226,11 +226,11 @@ mod tests {
         let missing = reason("could_not_start", "no-such-program: command not found");
         let attempts = vec![attempt(1, missing), attempt(2, reason("exited", ""))];
         let job = Job { attempt: 2, attempts, state: JobState::Succeeded.into(), ..Job::default() };
-        assert_eq!(beside(&job, None), None, "the exit code says all");
-        assert_eq!(beside(&job, Some(1)).unwrap(), "could not start: no-such-program: command not found");
+        assert_eq!(attempt_note(&job, None), None, "the exit code says all");
+        assert_eq!(attempt_note(&job, Some(1)).unwrap(), "could not start: no-such-program: command not found");
         let waiting = Job { id: "7".into(), state: JobState::Pending.into(), ..Job::default() };
-        assert!(beside(&waiting, None).unwrap().contains("no output yet"));
+        assert!(attempt_note(&waiting, None).unwrap().contains("no output yet"));
         let cancelled = Job { state: JobState::Cancelled.into(), reason: reason("cancelled", "enough"), ..waiting };
-        assert!(beside(&cancelled, None).unwrap().ends_with(": enough"));
+        assert!(attempt_note(&cancelled, None).unwrap().ends_with(": enough"));
     }
 }

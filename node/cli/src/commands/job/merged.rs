@@ -13,8 +13,8 @@ use hodei_proto::v1::{LogBatch, MergeLogsRequest, MergedLog, log_event::Kind};
 use serde_json::json;
 
 use super::{
-    completeness::{Completeness, tell_gap},
-    follow::is_definite,
+    completeness::{Completeness, report_gap},
+    follow::is_rejection,
     selector,
 };
 use crate::{client::Client, exit::Failure, output};
@@ -42,7 +42,7 @@ struct JobPrinter {
     is_json: bool,
     attempt: u32,
     /// The sequence number of the next entry to print, in the log of `attempt`.
-    next: u64,
+    next_sequence: u64,
     /// The incomplete last lines of stdout and stderr.
     unfinished: [PartialLine; 2],
 }
@@ -69,7 +69,7 @@ impl MergedLogs {
         let mut message = MergeLogsRequest { without_job_ends: true, ..self.wanted.clone() };
         let follow = self.wanted.follow;
         let mut completeness = Completeness::default();
-        let mut printed: BTreeMap<String, JobPrinter> = BTreeMap::new();
+        let mut printers: BTreeMap<String, JobPrinter> = BTreeMap::new();
         let mut stream = Resuming::new(client, follow, output::note_reconnect);
 
         loop {
@@ -78,13 +78,13 @@ impl MergedLogs {
                     stream.recovered();
                     // Request everything after a reconnect: a new tail could skip lines that were not printed yet.
                     message.tail = 0;
-                    self.print(&mut printed, &mut completeness, log)?;
+                    self.print(&mut printers, &mut completeness, log)?;
                 }
                 Next::End => {
-                    printed.values_mut().try_for_each(JobPrinter::finish_lines)?;
-                    return Ok(!completeness.is_lacking());
+                    printers.values_mut().try_for_each(JobPrinter::finish_lines)?;
+                    return Ok(!completeness.has_unreachable_output());
                 }
-                Next::Broken(status) if is_definite(&status) || !follow => return Err(Failure::from_status(&status)),
+                Next::Broken(status) if is_rejection(&status) || !follow => return Err(Failure::from_status(&status)),
                 Next::Broken(status) => stream.resume(status.message()).await,
             }
         }
@@ -92,7 +92,7 @@ impl MergedLogs {
 
     fn print(
         &self,
-        printed: &mut BTreeMap<String, JobPrinter>,
+        printers: &mut BTreeMap<String, JobPrinter>,
         completeness: &mut Completeness,
         log: MergedLog,
     ) -> Result<(), Failure> {
@@ -112,11 +112,11 @@ impl MergedLogs {
                     is_json: self.is_json,
                     ..JobPrinter::default()
                 };
-                printed.entry(job_id).or_insert_with_key(new_printer).add(&batch)
+                printers.entry(job_id).or_insert_with_key(new_printer).add(&batch)
             }
             Some(Kind::AttemptEnd(end)) => {
                 completeness.attempt_end(&name, &end);
-                printed.get_mut(&job_id).map_or(Ok(()), JobPrinter::finish_lines)
+                printers.get_mut(&job_id).map_or(Ok(()), JobPrinter::finish_lines)
             }
             Some(Kind::Notice(notice)) => {
                 completeness.notice(&format!("{name}: "), &notice);
@@ -142,17 +142,17 @@ impl JobPrinter {
         if attempt > self.attempt {
             self.finish_lines()?;
             self.attempt = attempt;
-            self.next = 1;
+            self.next_sequence = 1;
         }
         if attempt < self.attempt {
             return Ok(());
         }
 
         let mut texts = [Vec::new(), Vec::new()];
-        let next = self.next;
+        let next = self.next_sequence;
         for (at, entry) in log_entries::timed(batch).filter(|(_, entry)| entry.sequence >= next) {
             if entry.kind == GAP {
-                tell_gap(&format!("{}: ", self.name), entry.lost());
+                report_gap(&format!("{}: ", self.name), entry.lost());
                 continue;
             }
 
@@ -167,7 +167,7 @@ impl JobPrinter {
             }
         }
 
-        self.next = next.max(log_entries::last_sequence(batch) + 1);
+        self.next_sequence = next.max(log_entries::last_sequence(batch) + 1);
         write(&texts)
     }
 

@@ -34,7 +34,7 @@ use crate::{
 };
 
 /// The size limit of a job file. The cluster would reject a larger job anyway.
-const MAX_FILE: u64 = 8 << 20;
+const MAX_FILE_BYTES: u64 = 8 << 20;
 
 /// A `KEY=VALUE` argument.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -224,7 +224,7 @@ pub struct Options {
 pub enum Stdin {
     /// Another flag, such as `-f -` or `--interactive`, already uses stdin.
     #[default]
-    Taken,
+    InUse,
     Sendable,
     Unsendable,
 }
@@ -266,7 +266,7 @@ impl Options {
             let mut environment = Environment::read(&global.client()?, false).await?;
 
             environment.withheld.retain(|name| self.env.iter().all(|pair| pair.key != *name));
-            environment.tell(&command.join(" "), "--env NAME=VALUE adds one");
+            environment.print_warnings(&command.join(" "), "--env NAME=VALUE adds one");
 
             environment.sent.insert("PWD".to_owned(), directory.clone());
             self.inherited = environment;
@@ -282,8 +282,8 @@ impl Options {
         let uploads = self.uploads.placeholders();
         let is_here = self.here;
         let stdin = self.stdin;
-        let has_entries = self.entries.as_ref().is_some_and(|path| path.as_os_str() == "-");
-        let has_input = is_here && stdin != Stdin::Taken && !has_entries && here::is_redirected();
+        let reads_entries_from_stdin = self.entries.as_ref().is_some_and(|path| path.as_os_str() == "-");
+        let has_input = is_here && stdin != Stdin::InUse && !reads_entries_from_stdin && here::is_redirected();
 
         let mut file = self.apply(file)?;
         let mut words = command.into_iter();
@@ -297,19 +297,19 @@ impl Options {
 
         // With --here, forward a redirected stdin if the job can take it. Otherwise make the job's reads from it fail.
         let has_own_stdin = file.warm.is_some() || file.secrets.iter().any(|secret| secret.env.is_none());
-        let sends = has_input && stdin == Stdin::Sendable && !has_own_stdin && !here::repeats(&file);
-        if has_input && !sends {
+        let forwards_stdin = has_input && stdin == Stdin::Sendable && !has_own_stdin && !here::repeats(&file);
+        if has_input && !forwards_stdin {
             here::check_unsent_input()?;
         }
         if is_here {
-            let lacks_input = has_input && !sends && !has_own_stdin;
+            let lacks_input = has_input && !forwards_stdin && !has_own_stdin;
             file.command = file.command.take().map(|command| here::wrap(command, lacks_input));
         }
 
         let idempotency_key = file.idempotency_key.take().unwrap_or_default();
         let id = Uuid::now_v7().to_string();
         let mut spec = file.into_spec();
-        if sends {
+        if forwards_stdin {
             here::note_sent_input();
             spec.attended = Some(Attended { input: true, ..spec.attended.take().unwrap_or_default() });
         }
@@ -387,14 +387,14 @@ impl Options {
             let (entries, lines) = self.entries.as_deref().map(read_entries).transpose()?.unzip();
             let old = file.array.take().unwrap_or_default();
             if old.entries.is_some() && entries.is_none() {
-                let why = "--array would drop the entries of the file; use --entries, or remove them from the file";
-                return Err(Failure::bad_input(why).of("--array"));
+                let message = "--array would drop the entries of the file; use --entries, or remove them from the file";
+                return Err(Failure::bad_input(message).of("--array"));
             }
 
             let ids = self.array.or(lines.flatten());
             // The file's concurrency limit (`%N`) still applies, unless --array has its own.
-            let is_given = ids.as_ref().is_some_and(|ids| ids.max_parallel.is_some());
-            let inherited = old.ids.as_ref().and_then(|ids| ids.max_parallel).filter(|_| !is_given);
+            let has_own_limit = ids.as_ref().is_some_and(|ids| ids.max_parallel.is_some());
+            let inherited = old.ids.as_ref().and_then(|ids| ids.max_parallel).filter(|_| !has_own_limit);
             let max_parallel = inherited.unwrap_or(old.max_parallel);
             file.array = Some(Array { count: None, ids, entries, max_parallel, ..old });
         }
@@ -441,15 +441,15 @@ pub fn read_file(path: &Path) -> Result<JobFile, Failure> {
     jobfile::parse(&text).map_err(|bad| bad_file(&bad, format!("{name}: {bad}")))
 }
 
-/// Reads a text file, or stdin for `-`. Returns its content and its name. `what`, such as "job", appears in errors.
+/// Reads a text file, or stdin for `-`. Returns its content and its name. `kind`, such as "job", appears in errors.
 ///
 /// # Errors
 /// The file cannot be read, is too large or is not text.
-pub fn read_text(path: &Path, what: &str) -> Result<(String, String), Failure> {
+pub fn read_text(path: &Path, kind: &str) -> Result<(String, String), Failure> {
     let stdin = path.as_os_str() == "-";
     let name = if stdin { "standard input".to_owned() } else { path.display().to_string() };
-    let bytes = bounded::read_file_or_stdin(path, MAX_FILE).map_err(|error| match error.kind() {
-        ErrorKind::FileTooLarge => Failure::bad_input(format!("{name}: expected a {what} file of at most 8 MiB")),
+    let bytes = bounded::read_file_or_stdin(path, MAX_FILE_BYTES).map_err(|error| match error.kind() {
+        ErrorKind::FileTooLarge => Failure::bad_input(format!("{name}: expected a {kind} file of at most 8 MiB")),
         _ => Failure::bad_input(format!("cannot read {name}: {error}")),
     })?;
     let text = encoding::decode(&bytes).map_err(|bad| bad_file(&bad, format!("{name}: {bad}")))?;

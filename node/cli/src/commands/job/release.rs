@@ -47,15 +47,15 @@ impl Args {
 
 /// Releases all jobs that have been held since a restore. Each request releases one batch.
 async fn release_restored(client: &Client) -> CommandResult {
-    let mut all = 0;
+    let mut released = 0;
     loop {
         let answer = client.write(&StartRestoredRequest {}).await?;
-        all += answer.started;
+        released += answer.started;
         if answer.left == 0 {
-            output::note(format_args!("{all} jobs are released"));
+            output::note(format_args!("{released} jobs are released"));
             return Ok(0);
         }
-        output::note(format_args!("{all} jobs are released, {} are left", answer.left));
+        output::note(format_args!("{released} jobs are released, {} are left", answer.left));
     }
 }
 

@@ -32,9 +32,11 @@ pub struct Args {
 }
 
 /// Fails if a node of an earlier release has ignored `--from-archive`.
-pub fn check_archive(was_asked: bool, is_done: bool, what: &str) -> Result<(), Failure> {
+pub fn check_archive(was_asked: bool, is_done: bool, subject: &str) -> Result<(), Failure> {
     if was_asked && !is_done {
-        return Err(Failure::other(format!("{what} is removed, but stays in the archive: the node needs an upgrade")));
+        return Err(Failure::other(format!(
+            "{subject} is removed, but stays in the archive: the node needs an upgrade"
+        )));
     }
     Ok(())
 }
@@ -72,11 +74,11 @@ impl Args {
         let jobs = self.jobs.named(client).await?.resolve(find).await?;
 
         let client = &global.client()?.at_least(REMOVAL_TIMEOUT);
-        let one = async |id: String| {
+        let remove_one = async |id: String| {
             let answer = client.write(&RemoveJobRequest { id: id.clone(), from_archive }).await?;
             check_archive(from_archive, answer.from_archive, &format!("job {id}"))?;
             Ok(Removed { id })
         };
-        jobs.each(global.output, one).await
+        jobs.each(global.output, remove_one).await
     }
 }

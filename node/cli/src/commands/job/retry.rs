@@ -71,24 +71,24 @@ impl Args {
         let ids = ids.sorted_by_key(|id| dependents.get(id).map(|submitted| (*submitted, id.clone())));
 
         let memory_mb = self.memory.map(|size| size.0);
-        let one = |of: String| async move {
+        let retry_one = |original: String| async move {
             // A Slurm batch job needs an id whose job number is unused.
-            let needs_number = batch_jobs.lock().await.contains(&of);
+            let needs_number = batch_jobs.lock().await.contains(&original);
             let id = if needs_number { unused_id(client).await?.0 } else { Uuid::now_v7().to_string() };
 
-            if dependents.contains_key(&of) {
-                let _alone = order.write().await;
-                return retry(client, id, of, memory_mb).await;
+            if dependents.contains_key(&original) {
+                let _exclusive = order.write().await;
+                return retry(client, id, original, memory_mb).await;
             }
             let _shared = order.read().await;
-            retry(client, id, of, memory_mb).await
+            retry(client, id, original, memory_mb).await
         };
-        ids.each(global.output, one).await
+        ids.each(global.output, retry_one).await
     }
 }
 
-async fn retry(client: &Client, id: String, of: String, memory_mb: Option<u64>) -> Result<RetriedJob, Failure> {
-    let message = RetryJobRequest { id, job: selector(&of), memory_mb };
+async fn retry(client: &Client, id: String, original: String, memory_mb: Option<u64>) -> Result<RetriedJob, Failure> {
+    let message = RetryJobRequest { id, job: selector(&original), memory_mb };
     let answer = client.write(&message).await?;
     if answer.memory_mb != memory_mb {
         return Err(Failure::other(format!(

@@ -19,7 +19,7 @@ use super::{
     session::{
         InputMode, Session, SessionAction,
         input::{Link, LinkEvent},
-        rules::{Event, Role, Step},
+        rules::{Event, Reaction, Role},
         terminal,
     },
     show,
@@ -74,18 +74,18 @@ pub struct Args {
 
 impl Args {
     pub async fn run(mut self, global: &Global) -> CommandResult {
-        let mut part = InputMode { input: self.interactive, tty: self.tty };
-        if part.tty {
+        let mut mode = InputMode { input: self.interactive, tty: self.tty };
+        if mode.tty {
             terminal::check()?;
         }
-        if part.input && self.file.as_ref().is_some_and(|file| file.as_os_str() == "-") {
+        if mode.input && self.file.as_ref().is_some_and(|file| file.as_os_str() == "-") {
             return Err(Failure::bad_input("--file: expected a path, because --interactive needs stdin").of("--file"));
         }
 
         let file = self.file.as_deref().map_or_else(|| Ok(JobFile::default()), read_file)?;
         output::warn(unread_directives(&self.command).as_slice());
         self.options.inherit(global, &self.command).await?;
-        if part == InputMode::NONE && self.file.is_none_or(|file| file.as_os_str() != "-") {
+        if mode == InputMode::NONE && self.file.is_none_or(|file| file.as_os_str() != "-") {
             self.options.stdin = Stdin::Sendable;
         }
 
@@ -97,8 +97,8 @@ impl Args {
         self.fetch.check(request.spec.as_ref().is_some_and(has_outputs))?;
         if let Some(spec) = &mut request.spec {
             // --here may have decided to forward stdin.
-            part.input |= spec.attended.as_ref().is_some_and(|interactive| interactive.input);
-            attend_to(spec, part)?;
+            mode.input |= spec.attended.as_ref().is_some_and(|interactive| interactive.input);
+            make_interactive(spec, mode)?;
         }
 
         let client = global.client()?;
@@ -106,7 +106,7 @@ impl Args {
         attach(&mut request, &digests);
         let submission = SubmitJobRequest { job: Some(request), ..SubmitJobRequest::default() };
         let notes = if global.output == Format::Quiet { Notes::WithoutId } else { Notes::All };
-        let (id, end) = submit_and_follow(&client, submission, part, notes).await?;
+        let (id, end) = submit_and_follow(&client, submission, mode, notes).await?;
 
         // Download the results only if the job has ended.
         let Some(id) = id else { return Ok(end.exit) };
@@ -124,14 +124,14 @@ pub enum Notes {
     All,
     WithoutId,
     /// Omits both the job's id and the rank before each line.
-    Fewest,
+    Minimal,
 }
 
-/// Configures a spec to use the user's stdin or terminal, as far as `part` asks for them.
-pub fn attend_to(spec: &mut JobSpec, part: InputMode) -> Result<(), Failure> {
-    if part != InputMode::NONE {
+/// Configures a spec to use the user's stdin or terminal, as far as `mode` asks for them.
+pub fn make_interactive(spec: &mut JobSpec, mode: InputMode) -> Result<(), Failure> {
+    if mode != InputMode::NONE {
         let keep = spec.attended.as_ref().map_or(0, |attended| attended.keep_on_failure_ms);
-        spec.attended = Some(interactive_options(part, keep));
+        spec.attended = Some(interactive_options(mode, keep));
         attended::prepare(&mut spec.clone()).map_err(|bad| Failure::bad_input(bad.to_string()).of(bad.field))?;
     }
     Ok(())
@@ -141,7 +141,7 @@ pub fn attend_to(spec: &mut JobSpec, part: InputMode) -> Result<(), Failure> {
 pub async fn submit_and_follow(
     client: &Client,
     submission: SubmitJobRequest,
-    mut part: InputMode,
+    mut mode: InputMode,
     notes: Notes,
 ) -> Result<(Option<String>, SessionEnd), Failure> {
     let id = submission.job.as_ref().map(|job| job.id.clone()).unwrap_or_default();
@@ -161,26 +161,26 @@ pub async fn submit_and_follow(
     if notes == Notes::All {
         output::note(format_args!("hodei: job {}", answer.id));
     }
-    if answer.id != id && part.input && !part.tty {
+    if answer.id != id && mode.input && !mode.tty {
         output::note("hodei: warning: the job with this idempotency key already has its input; stdin is ignored");
-        part = InputMode::NONE;
+        mode = InputMode::NONE;
     }
 
     let end = if has_tasks {
         let tasks = async {
             let ended = tokio::select! {
-                ended = array::attend(client, &answer.id, notes == Notes::Fewest) => ended?,
-                never = tell_why_it_waits(client, &answer.id).then(|()| pending()), if is_gang => return never,
+                ended = array::follow_tasks(client, &answer.id, notes == Notes::Minimal) => ended?,
+                never = print_pending_reason(client, &answer.id).then(|()| pending()), if is_gang => return never,
             };
             super::failed_tasks::tell(client, &ended).await;
             Ok(FollowEnd::Ended(Box::new(ended)))
         };
         run_session(client, &answer.id, tasks, Session::begin(Role::Owner, InputMode::NONE, Some(signals))?).await?
     } else {
-        let wanted = OutputSelection { job: answer.id.clone(), follow: true, ..OutputSelection::default() };
-        let mut follower = Follower::new(client, wanted);
-        let following = attend_output(client, &mut follower, &answer.id);
-        run_session(client, &answer.id, following, Session::begin(Role::Owner, part, Some(signals))?).await?
+        let selection = OutputSelection { job: answer.id.clone(), follow: true, ..OutputSelection::default() };
+        let mut follower = Follower::new(client, selection);
+        let following = follow_output(client, &mut follower, &answer.id);
+        run_session(client, &answer.id, following, Session::begin(Role::Owner, mode, Some(signals))?).await?
     };
     Ok((Some(answer.id), end))
 }
@@ -199,10 +199,10 @@ impl SessionEnd {
 }
 
 /// Describes the local stdin and terminal to the job.
-fn interactive_options(part: InputMode, keep_on_failure_ms: u64) -> Attended {
-    let TerminalSize { rows, columns } = if part.tty { terminal::size() } else { TerminalSize::default() };
-    let term = if part.tty { std::env::var("TERM").unwrap_or_default() } else { String::new() };
-    Attended { input: part.input, tty: part.tty, term, rows, columns, keep_on_failure_ms }
+fn interactive_options(mode: InputMode, keep_on_failure_ms: u64) -> Attended {
+    let TerminalSize { rows, columns } = if mode.tty { terminal::size() } else { TerminalSize::default() };
+    let term = if mode.tty { std::env::var("TERM").unwrap_or_default() } else { String::new() };
+    Attended { input: mode.input, tty: mode.tty, term, rows, columns, keep_on_failure_ms }
 }
 
 /// Drives `following` until the job ends, and returns the job's exit code. Meanwhile, the user may type into the job,
@@ -213,65 +213,65 @@ pub async fn run_session(
     following: impl Future<Output = Result<FollowEnd, Failure>>,
     mut session: Session,
 ) -> Result<SessionEnd, Failure> {
-    let part = session.part();
-    let mut link = Link::new(client, job, part != InputMode::NONE);
+    let mode = session.mode();
+    let mut link = Link::new(client, job, mode != InputMode::NONE);
     let cancelling = Fuse::terminated();
     tokio::pin!(following, cancelling);
 
     let followed = loop {
         // Relay input until an event needs a reaction.
-        let (event, step) = tokio::select! {
+        let (event, reaction) = tokio::select! {
             followed = &mut following => break followed,
             Err(failure) = &mut cancelling => {
                 output::note(format_args!("hodei: cannot cancel: {failure}"));
                 continue;
             }
-            next = session.next(link.has_room()) => match next {
-                SessionAction::Take(event, step) => (event, step),
+            next = session.next(link.has_capacity()) => match next {
+                SessionAction::React(event, reaction) => (event, reaction),
                 SessionAction::Send(message) => {
                     link.send(message);
                     continue;
                 }
             },
-            news = link.next() => match news {
+            link_event = link.next() => match link_event {
                 LinkEvent::Taken => continue,
                 LinkEvent::Connected => {
-                    session.take_keys()?;
-                    for message in session.greeting() {
+                    session.start_input()?;
+                    for message in session.initial_messages() {
                         link.send(message);
                     }
                     continue;
                 }
-                LinkEvent::Ended(event, why) => {
-                    let step = session.on(event);
-                    if !why.is_empty() {
-                        output::note(format_args!("hodei: {why}; this window only shows the output"));
+                LinkEvent::Ended(event, reason) => {
+                    let reaction = session.on(event);
+                    if !reason.is_empty() {
+                        output::note(format_args!("hodei: {reason}; this window only shows the output"));
                     }
-                    (event, step)
+                    (event, reaction)
                 }
             },
         };
 
-        match step {
-            Step::Stay | Step::Finish | Step::Watch => {}
-            Step::Cancel => {
+        match reaction {
+            Reaction::Continue | Reaction::SendEof | Reaction::Watch => {}
+            Reaction::Cancel => {
                 let (line, again) = if event == Event::Stop { ("\n", "") } else { ("", " again") };
                 output::note(format_args!("{line}hodei: cancelling the job; press Ctrl-C{again} to stop waiting"));
                 cancelling.set(cancel(client, job, "interrupted").fuse());
             }
-            Step::Leave(code) if event == Event::Detach => {
+            Reaction::Leave(code) if event == Event::Detach => {
                 let _ = timeout(INPUT_FLUSH_TIMEOUT, link.flush()).await;
                 output::note(format_args!("\nhodei: the job keeps running; `hodei-node job attach {job}` reattaches"));
                 return Ok(SessionEnd::early(code));
             }
-            Step::Leave(code) => return Ok(SessionEnd::early(code)),
+            Reaction::Leave(code) => return Ok(SessionEnd::early(code)),
         }
     };
 
     // Restore the terminal before printing.
     drop(session);
     if followed.is_err() {
-        let caveat = if part.input && !part.tty { ", and fails unless it has received all of its input" } else { "" };
+        let caveat = if mode.input && !mode.tty { ", and fails unless it has received all of its input" } else { "" };
         output::note(format_args!("hodei: job {job} keeps running{caveat}"));
     }
 
@@ -283,12 +283,12 @@ pub async fn run_session(
             }
             Ok(SessionEnd { exit, state: Some(job.state()) })
         }
-        FollowEnd::Printed | FollowEnd::Lacking => Ok(SessionEnd::early(code::FAILURE)),
+        FollowEnd::Printed | FollowEnd::PartlyUnreachable => Ok(SessionEnd::early(code::FAILURE)),
     }
 }
 
 /// Tries to cancel a submission that a signal has interrupted, and that may or may not have taken effect.
-pub async fn give_up<T>(what: &str, cancelling: impl Future<Output = Result<T, Failure>>, signals: &mut Signals) {
+pub async fn give_up<T>(subject: &str, cancelling: impl Future<Output = Result<T, Failure>>, signals: &mut Signals) {
     let cancelled = tokio::select! {
         cancelled = cancelling => cancelled,
         _ = signals.next() => Err(Failure::other("interrupted")),
@@ -296,24 +296,24 @@ pub async fn give_up<T>(what: &str, cancelling: impl Future<Output = Result<T, F
     };
 
     match cancelled {
-        Ok(_) => output::note(format_args!("hodei: {what} is cancelled")),
+        Ok(_) => output::note(format_args!("hodei: {subject} is cancelled")),
         Err(failure) if failure.code.starts_with("unknown_") => output::note("hodei: nothing was submitted"),
         Err(failure) => {
-            output::note(format_args!("hodei: {what} may have been submitted, and is not cancelled: {failure}"));
+            output::note(format_args!("hodei: {subject} may have been submitted, and is not cancelled: {failure}"));
         }
     }
 }
 
 /// Prints a job's output, and the reason if the job stays pending. If stdout is closed, the job continues, and this
 /// waits for its end without printing.
-pub async fn attend_output(client: &Client, follower: &mut Follower<'_>, job: &str) -> Result<FollowEnd, Failure> {
-    let telling = async {
-        tell_why_it_waits(client, job).await;
+pub async fn follow_output(client: &Client, follower: &mut Follower<'_>, job: &str) -> Result<FollowEnd, Failure> {
+    let pending_notice = async {
+        print_pending_reason(client, job).await;
         pending::<Result<FollowEnd, Failure>>().await
     };
     tokio::select! {
         followed = follower.run() => followed,
-        never = telling => never,
+        never = pending_notice => never,
         () = output::reader_gone() => {
             output::note("hodei: stdout is closed; waiting for the job to end, Ctrl-C cancels it");
             let mut ended = wait_until_ended(client, vec![Job { id: job.to_owned(), ..Job::default() }]).await?;
@@ -324,7 +324,7 @@ pub async fn attend_output(client: &Client, follower: &mut Follower<'_>, job: &s
 }
 
 /// Prints why the job is pending, if it still is after [`PENDING_NOTICE_DELAY`].
-async fn tell_why_it_waits(client: &Client, job: &str) {
+async fn print_pending_reason(client: &Client, job: &str) {
     sleep(PENDING_NOTICE_DELAY).await;
 
     let request = GetSchedulingDecisionRequest { job: selector(job), spec: None };
@@ -332,10 +332,10 @@ async fn tell_why_it_waits(client: &Client, job: &str) {
     if let Ok(answer) = client.read(&request).await
         && answer.standing == "pending"
     {
-        let mut why = waits_for(&answer);
+        let mut reason = waits_for(&answer);
         if let Some(pool) = answer.pools.iter().find(|pool| answer.blocker == "not_made" && !pool.failure.is_empty()) {
-            why = format!("{why}: {}: {}", pool.failure, pool.message);
+            reason = format!("{reason}: {}: {}", pool.failure, pool.message);
         }
-        output::note(format_args!("hodei: the job waits: {why} (`hodei-node job explain {job}` says more)"));
+        output::note(format_args!("hodei: the job waits: {reason} (`hodei-node job explain {job}` says more)"));
     }
 }

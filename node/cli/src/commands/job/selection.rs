@@ -46,7 +46,7 @@ pub struct Jobs {
 pub struct JobSelection {
     texts: Vec<String>,
     /// Whether the command line names exactly one job.
-    is_one: bool,
+    is_single: bool,
 }
 
 impl Jobs {
@@ -64,7 +64,7 @@ impl Jobs {
         let selection = JobSelection::of(self.jobs, &input);
         let is_short_number = |text: &String| text.len() < 8 && text.bytes().all(|byte| byte.is_ascii_digit());
         if is_list && selection.texts.iter().all(is_short_number) {
-            refuse_task_numbers(client, &selection.texts).await?;
+            reject_task_numbers(client, &selection.texts).await?;
         }
 
         let texts = selection.texts.into_iter().map(|job| task_of(&job, self.task)).collect();
@@ -84,15 +84,15 @@ fn read_ids(stdin: impl Read) -> Result<String, Failure> {
 
 /// Guards against task numbers piped from `job tasks --output quiet`: a number of four digits could match the end of
 /// an unrelated job's id. So in a list of short numbers, each may match a job only by name.
-async fn refuse_task_numbers(client: &Client, numbers: &[String]) -> Result<(), Failure> {
+async fn reject_task_numbers(client: &Client, numbers: &[String]) -> Result<(), Failure> {
     let find = async |number| (number, get(client, number, false).await);
     let mut found = stream::iter(numbers.iter().map(String::as_str)).map(find).buffered(MAX_CONCURRENT_REQUESTS);
 
     while let Some((number, job)) = found.next().await {
         match job {
             Ok(job) if job.name != number => {
-                let why = format!("job: expected ids, names or ARRAY[N]; {number} looks like the number of a task");
-                return Err(Failure::bad_input(why).of("job"));
+                let message = format!("job: expected ids, names or ARRAY[N]; {number} looks like the number of a task");
+                return Err(Failure::bad_input(message).of("job"));
             }
             Err(failure) if failure.exit == code::UNREACHABLE => return Err(failure),
             _ => {}
@@ -103,13 +103,13 @@ async fn refuse_task_numbers(client: &Client, numbers: &[String]) -> Result<(), 
 
 impl JobSelection {
     fn of(jobs: Vec<String>, input: &str) -> Self {
-        let is_one = matches!(&jobs[..], [one] if one != "-");
+        let is_single = matches!(&jobs[..], [only] if only != "-");
         let lines = || input.lines().map(|line| line.trim().trim_start_matches('\u{feff}').to_owned());
 
-        let mut known = BTreeSet::new();
+        let mut seen = BTreeSet::new();
         let all = jobs.into_iter().flat_map(|text| if text == "-" { lines().collect() } else { vec![text] });
-        let texts = all.filter(|text| (is_one || !text.is_empty()) && known.insert(text.clone())).collect();
-        Self { texts, is_one }
+        let texts = all.filter(|text| (is_single || !text.is_empty()) && seen.insert(text.clone())).collect();
+        Self { texts, is_single }
     }
 
     /// The job arguments as the user gave them.
@@ -128,15 +128,15 @@ impl JobSelection {
     {
         let mut found = stream::iter(self.texts).map(find).buffered(MAX_CONCURRENT_REQUESTS);
         let mut texts = Vec::new();
-        let mut known = BTreeSet::new();
+        let mut seen = BTreeSet::new();
         while let Some(id) = found.next().await {
             let id = id?;
-            if known.insert(id.clone()) {
+            if seen.insert(id.clone()) {
                 texts.push(id);
             }
         }
 
-        Ok(Self { texts, is_one: self.is_one })
+        Ok(Self { texts, is_single: self.is_single })
     }
 
     /// Sorts the jobs. The sort is stable.
@@ -146,36 +146,36 @@ impl JobSelection {
         self
     }
 
-    /// Runs `one` on each job, and prints the results in the order of the jobs.
+    /// Runs `operation` on each job, and prints the results in the order of the jobs.
     ///
     /// # Errors
     /// The operation failed for at least one job.
-    pub async fn each<T, Fut>(self, format: Format, one: impl Fn(String) -> Fut) -> CommandResult
+    pub async fn each<T, Fut>(self, format: Format, operation: impl Fn(String) -> Fut) -> CommandResult
     where
         T: Output,
         Fut: Future<Output = Result<T, Failure>>,
     {
-        if self.is_one {
+        if self.is_single {
             for text in self.texts {
-                output::print(format, &one(text).await?)?;
+                output::print(format, &operation(text).await?)?;
             }
             return Ok(0);
         }
 
-        let enough = CancellationToken::new();
+        let stop = CancellationToken::new();
         let all = self.texts.len();
-        let asked = stream::iter(self.texts).take_until(enough.clone().cancelled_owned());
-        let answers = asked.map(|text| {
-            let answer = one(text.clone());
+        let selectors = stream::iter(self.texts).take_until(stop.clone().cancelled_owned());
+        let answers = selectors.map(|text| {
+            let answer = operation(text.clone());
             async move { (text, answer.await) }
         });
         let mut answers = std::pin::pin!(answers.buffered(MAX_CONCURRENT_REQUESTS));
 
-        let mut report = Report { format, all, done: 0, failed: None, values: Vec::new() };
+        let mut report = Report { format, all, succeeded: 0, failed: None, values: Vec::new() };
         while let Some((text, answer)) = answers.next().await {
-            let is_silent = report.add(&text, answer)?;
-            if is_silent {
-                enough.cancel();
+            let is_cluster_down = report.add(&text, answer)?;
+            if is_cluster_down {
+                stop.cancel();
             }
         }
         report.end()
@@ -186,7 +186,7 @@ impl JobSelection {
 struct Report {
     format: Format,
     all: usize,
-    done: usize,
+    succeeded: usize,
     /// The failure that decides the exit code.
     failed: Option<Failure>,
     /// The results for `--output json`, which are printed at the end as one array.
@@ -198,30 +198,30 @@ impl Report {
     fn add(&mut self, text: &str, answer: Result<impl Output, Failure>) -> Result<bool, Failure> {
         match answer {
             Ok(answer) => {
-                self.done += 1;
+                self.succeeded += 1;
                 match self.format {
                     Format::Json => self.values.push(json::value(answer.json())),
                     Format::Quiet => output::line(&answer.quiet())?,
                     Format::Table | Format::Csv => {
                         let table = answer.table();
                         // Separate multi-line results with a blank line.
-                        let gap = if self.done > 1 && table.contains('\n') { "\n" } else { "" };
+                        let gap = if self.succeeded > 1 && table.contains('\n') { "\n" } else { "" };
                         output::line(&format!("{gap}{table}"))?;
                     }
                 }
                 Ok(false)
             }
             Err(failure) => {
-                let is_silent = matches!(failure.exit, code::UNREACHABLE | code::UNKNOWN);
+                let is_cluster_down = matches!(failure.exit, code::UNREACHABLE | code::UNKNOWN);
                 // An unreachable cluster affects all jobs, so `end` reports it once.
                 if failure.exit != code::UNREACHABLE {
                     let failure = Failure { message: format!("{text}: {}", failure.message), ..failure.clone() };
                     exit::tell(&failure, self.format);
                 }
-                if self.failed.is_none() || is_silent {
+                if self.failed.is_none() || is_cluster_down {
                     self.failed = Some(failure);
                 }
-                Ok(is_silent)
+                Ok(is_cluster_down)
             }
         }
     }
@@ -232,13 +232,13 @@ impl Report {
         }
 
         let Some(failure) = self.failed else { return Ok(0) };
-        let mut message = format!("done for {} of {} jobs", self.done, self.all);
+        let mut message = format!("done for {} of {} jobs", self.succeeded, self.all);
         if failure.exit == code::UNREACHABLE {
             message = format!("{message}: {}", failure.message);
         }
 
         // The exit codes for bad input and an unreachable cluster promise that nothing was written.
-        let exit = if self.done == 0 || failure.exit == code::UNKNOWN { failure.exit } else { code::FAILURE };
+        let exit = if self.succeeded == 0 || failure.exit == code::UNKNOWN { failure.exit } else { code::FAILURE };
         Err(Failure::new(exit, failure.code, message))
     }
 }
@@ -257,11 +257,11 @@ mod tests {
 
     #[test]
     fn ids_come_from_the_command_line_and_from_standard_input() {
-        assert_eq!(named(&["a"], ""), JobSelection { texts: vec!["a".to_owned()], is_one: true });
+        assert_eq!(named(&["a"], ""), JobSelection { texts: vec!["a".to_owned()], is_single: true });
         assert_eq!(named(&[""], "").texts, [""], "the server says what is expected");
         let many = named(&["a", "-", "b", "a"], "\u{feff}x y\r\n\n a \nz");
-        assert_eq!((many.texts, many.is_one), (["a", "x y", "z", "b"].map(str::to_owned).to_vec(), false));
-        assert_eq!(named(&["-"], "a"), JobSelection { texts: vec!["a".to_owned()], is_one: false });
+        assert_eq!((many.texts, many.is_single), (["a", "x y", "z", "b"].map(str::to_owned).to_vec(), false));
+        assert_eq!(named(&["-"], "a"), JobSelection { texts: vec!["a".to_owned()], is_single: false });
         assert_eq!(named(&["-"], "").texts.len(), 0);
     }
 
@@ -281,26 +281,26 @@ mod tests {
 
     #[tokio::test]
     async fn a_job_that_fails_does_not_stop_the_others_but_a_silent_cluster_does() {
-        let asked = AtomicUsize::new(0);
+        let selectors = AtomicUsize::new(0);
         let each = async |jobs: Vec<String>| {
-            asked.store(0, Ordering::Relaxed);
-            let ended = JobSelection { texts: jobs, is_one: false }.each(Format::Quiet, async |text: String| {
-                asked.fetch_add(1, Ordering::Relaxed);
+            selectors.store(0, Ordering::Relaxed);
+            let ended = JobSelection { texts: jobs, is_single: false }.each(Format::Quiet, async |text: String| {
+                selectors.fetch_add(1, Ordering::Relaxed);
                 match text.as_str() {
                     "unknown" => Err(Failure::other("no such job")),
                     "silent" => Err(Failure::unreachable("no answer")),
                     _ => Ok(Done),
                 }
             });
-            (ended.await.map_err(|failure| (failure.exit, failure.message)), asked.load(Ordering::Relaxed))
+            (ended.await.map_err(|failure| (failure.exit, failure.message)), selectors.load(Ordering::Relaxed))
         };
         let jobs = |texts: &[&str]| texts.iter().map(|&text| text.to_owned()).collect::<Vec<_>>();
         assert_eq!(each(jobs(&["a", "b"])).await, (Ok(0), 2));
         assert_eq!(each(jobs(&[])).await, (Ok(0), 0));
         assert_eq!(each(jobs(&["unknown", "b"])).await, (Err((1, "done for 1 of 2 jobs".to_owned())), 2));
-        let (ended, asked) = each(vec!["silent".to_owned(); 1_000]).await;
+        let (ended, selectors) = each(vec!["silent".to_owned(); 1_000]).await;
         assert_eq!(ended, Err((code::UNREACHABLE, "done for 0 of 1000 jobs: no answer".to_owned())));
-        assert!(asked <= MAX_CONCURRENT_REQUESTS + 1, "{asked}");
+        assert!(selectors <= MAX_CONCURRENT_REQUESTS + 1, "{selectors}");
     }
 
     #[test]

@@ -108,8 +108,8 @@ impl Output for JobDetails {
 
 /// The node's summary of the job or, if there is none, a partial one computed from the job alone.
 fn summary(job: &Job) -> JobSummary {
-    let alone = || summarize(job, Context { now_ms: clock::unix_seconds() * 1_000, ..Context::default() });
-    job.summary.as_deref().cloned().unwrap_or_else(alone)
+    let summarize_locally = || summarize(job, Context { now_ms: clock::unix_seconds() * 1_000, ..Context::default() });
+    job.summary.as_deref().cloned().unwrap_or_else(summarize_locally)
 }
 
 fn team(job: &Job) -> Option<String> {
@@ -124,9 +124,9 @@ pub fn private_text(job: &Job) -> Option<String> {
 fn inputs_text(files: &JobFiles) -> String {
     let uploads = files.bundles.iter().map(|digest| format!("upload {}", output::short(digest)));
     let inputs = files.inputs.iter().take(MAX_SHOWN_INPUTS).map(|input| {
-        let what = if input.path.is_empty() { "all".to_owned() } else { word(&input.path) };
+        let source = if input.path.is_empty() { "all".to_owned() } else { word(&input.path) };
         let to = if input.to.is_empty() { String::new() } else { format!(" to {}", word(&input.to)) };
-        format!("{what} of job {}{to}{}", output::short(&input.job_id), optional(input.optional))
+        format!("{source} of job {}{to}{}", output::short(&input.job_id), optional(input.optional))
     });
 
     let more =
@@ -154,7 +154,8 @@ impl JobList {
         let rows = self.0.iter().map(|job| {
             let summary = summary(job);
             let host = hosts.and_then(|hosts| hosts.get(&job.worker_id)).cloned().unwrap_or_default();
-            let of_restore = job.hold.as_ref().is_some_and(attempts::is_of_restore).then_some("held since the restore");
+            let restore_note =
+                job.hold.as_ref().is_some_and(attempts::is_restore_hold).then_some("held since the restore");
             let piped_reason = match &job.reason {
                 Some(reason) => reason_text(reason),
                 None if summary.fits_nothing => summary.reason.clone(),
@@ -166,7 +167,7 @@ impl JobList {
                 job.name.clone(),
                 state(job.state()).to_owned(),
                 summary.state,
-                of_restore.map_or(piped_reason, str::to_owned),
+                restore_note.map_or(piped_reason, str::to_owned),
                 job.attempt.to_string(),
                 output::short(&job.worker_id),
                 host,
@@ -179,7 +180,7 @@ impl JobList {
                 time(job.submitted_at_ms),
                 json::name(job.submitted_by.as_ref()).unwrap_or_default(),
                 team(job).unwrap_or_default(),
-                of_restore.map_or(summary.reason, str::to_owned),
+                restore_note.map_or(summary.reason, str::to_owned),
             ]
         });
 

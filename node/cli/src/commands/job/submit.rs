@@ -127,8 +127,8 @@ impl Args {
         let client = global.client()?;
         if self.dry_run {
             explain(&uploads.select(None, global.output).await?, self.list_files)?;
-            let question = GetSchedulingDecisionRequest { job: None, spec: request.spec };
-            output::print(global.output, &SchedulingDecision(client.read(&question).await?))?;
+            let query = GetSchedulingDecisionRequest { job: None, spec: request.spec };
+            output::print(global.output, &SchedulingDecision(client.read(&query).await?))?;
             return Ok(0);
         }
 

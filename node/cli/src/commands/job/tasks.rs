@@ -14,7 +14,7 @@ use crate::{
     output::{self, Format, Output},
 };
 
-const PAGE: u32 = 1_000;
+const PAGE_SIZE: u32 = 1_000;
 
 /// List the tasks of an array.
 #[derive(Debug, clap::Args)]
@@ -31,7 +31,7 @@ pub struct Args {
     #[arg(long, conflicts_with = "state")]
     failed: bool,
     /// Show at most this many tasks
-    #[arg(long, value_name = "N", default_value_t = PAGE, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    #[arg(long, value_name = "N", default_value_t = PAGE_SIZE, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     limit: u32,
 }
 
@@ -73,12 +73,13 @@ impl Output for Tasks {
 /// Formats a header and a record for each task. The values that tasks have reported become columns `values.NAME`.
 fn csv(tasks: &[Task]) -> impl Iterator<Item = String> {
     let names: BTreeSet<_> = tasks.iter().flat_map(|task| task.values.keys()).collect();
-    let own = ["task", "entry", "state", "exit_code", "reason", "started_at", "finished_at", "worker_id", "job_id"];
-    let header = own.map(str::to_owned).into_iter().chain(names.iter().map(|name| format!("values.{name}")));
+    let fixed_columns =
+        ["task", "entry", "state", "exit_code", "reason", "started_at", "finished_at", "worker_id", "job_id"];
+    let header = fixed_columns.map(str::to_owned).into_iter().chain(names.iter().map(|name| format!("values.{name}")));
     let header = output::csv_record(header);
 
     let record = move |task: &Task| {
-        let own = [
+        let fixed_columns = [
             task.number.to_string(),
             task.entry.clone().unwrap_or_default(),
             state(task.state()).to_owned(),
@@ -90,7 +91,7 @@ fn csv(tasks: &[Task]) -> impl Iterator<Item = String> {
             task.job_id.clone(),
         ];
         let values = names.iter().map(|name| task.values.get(*name).cloned().unwrap_or_default());
-        output::csv_record(own.into_iter().chain(values))
+        output::csv_record(fixed_columns.into_iter().chain(values))
     };
 
     std::iter::once(header).chain(tasks.iter().map(record))
@@ -116,7 +117,7 @@ impl Args {
 
         let states = if self.failed { vec![JobState::Failed, JobState::Timeout] } else { self.state };
         let mut tasks = list(&client, &self.job, &states, limit.saturating_add(1)).await?;
-        let are_more = tasks.len() > limit;
+        let is_truncated = tasks.len() > limit;
         tasks.truncate(limit);
 
         // Entries and values may be missing because the caller may not read them.
@@ -133,23 +134,28 @@ impl Args {
         } else {
             output::print(global.output, &Tasks(tasks))?;
         }
-        if are_more {
+        if is_truncated {
             output::note_more(limit, "tasks");
         }
         Ok(0)
     }
 }
 
-pub(super) async fn list(client: &Client, array: &str, states: &[JobState], most: usize) -> Result<Vec<Task>, Failure> {
+pub(super) async fn list(
+    client: &Client,
+    array: &str,
+    states: &[JobState],
+    limit: usize,
+) -> Result<Vec<Task>, Failure> {
     let states = states.iter().map(|state| (*state).into()).collect();
-    let mut message = ListTasksRequest { array: selector(array), states, limit: PAGE, ..Default::default() };
+    let mut message = ListTasksRequest { array: selector(array), states, limit: PAGE_SIZE, ..Default::default() };
 
     let mut tasks = Vec::new();
     loop {
         let page = client.read(&message).await?;
         tasks.extend(page.tasks);
-        if page.next_page_token.is_empty() || tasks.len() >= most {
-            tasks.truncate(most);
+        if page.next_page_token.is_empty() || tasks.len() >= limit {
+            tasks.truncate(limit);
             return Ok(tasks);
         }
         message.page_token = page.next_page_token;

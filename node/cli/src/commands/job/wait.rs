@@ -51,14 +51,14 @@ pub struct Args {
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = global.client()?;
-        let jobs = self.jobs.named(&client).await?.texts();
+        let jobs = self.jobs.selectors(&client).await?.texts();
         if self.fetch.folder().is_some() && jobs.len() != 1 {
             return Err(Failure::bad_input("--fetch: expected one job").of("--fetch"));
         }
 
         let ended = match self.timeout {
             None => wait(&client, &jobs, &self.fetch).await?,
-            Some(within) => wait_at_most(within, global.client()?, &jobs, &self.fetch).await?,
+            Some(limit) => wait_at_most(limit, global.client()?, &jobs, &self.fetch).await?,
         };
 
         let exit = ended.iter().map(exit_code).find(|exit| *exit != 0).unwrap_or(0);
@@ -68,23 +68,28 @@ impl Args {
     }
 }
 
-async fn wait_at_most(within: Duration, client: Client, named: &[String], fetch: &Fetch) -> Result<Vec<Job>, Failure> {
+async fn wait_at_most(
+    limit: Duration,
+    client: Client,
+    selectors: &[String],
+    fetch: &Fetch,
+) -> Result<Vec<Job>, Failure> {
     // Requests must time out before the wait does, so that the message below can say why the cluster is silent.
-    let client = client.at_most((within / 2).max(MIN_REQUEST_TIMEOUT));
+    let client = client.at_most((limit / 2).max(MIN_REQUEST_TIMEOUT));
 
-    timeout(within, wait(&client, named, fetch)).await.unwrap_or_else(|_| {
-        let known = format!("after {within:?}, not all jobs are known to have ended");
+    timeout(limit, wait(&client, selectors, fetch)).await.unwrap_or_else(|_| {
+        let known = format!("after {limit:?}, not all jobs are known to have ended");
         let message = match client.trouble() {
-            Some(why) => format!("{known}, and the cluster does not answer: {why}"),
+            Some(error) => format!("{known}, and the cluster does not answer: {error}"),
             None => format!("{known}; they keep running"),
         };
         Err(Failure::new(TIMED_OUT, "timeout", message))
     })
 }
 
-async fn wait(client: &Client, named: &[String], fetch: &Fetch) -> Result<Vec<Job>, Failure> {
-    let mut jobs = Vec::with_capacity(named.len());
-    for text in named {
+async fn wait(client: &Client, selectors: &[String], fetch: &Fetch) -> Result<Vec<Job>, Failure> {
+    let mut jobs = Vec::with_capacity(selectors.len());
+    for text in selectors {
         jobs.push(get_with_retries(client, text).await?);
     }
 
@@ -118,8 +123,8 @@ pub async fn wait_until_ended(client: &Client, jobs: Vec<Job>) -> Result<Vec<Job
 
     let mut stream = Resuming::new(client, true, output::note_reconnect);
     while ids.iter().any(|id| !ended.contains_key(id)) {
-        let open = ids.iter().filter(|id| !ended.contains_key(*id)).take(MAX_WATCHED_JOBS);
-        let request = WatchJobsRequest { jobs: open.filter_map(|id| selector(id)).collect() };
+        let unfinished = ids.iter().filter(|id| !ended.contains_key(*id)).take(MAX_WATCHED_JOBS);
+        let request = WatchJobsRequest { jobs: unfinished.filter_map(|id| selector(id)).collect() };
         loop {
             match stream.next(|| request.clone()).await? {
                 Next::Message(answer) => ended.extend(answer.job.filter(is_over).map(|job| (job.id.clone(), job))),

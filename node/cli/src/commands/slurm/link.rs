@@ -53,10 +53,11 @@ async fn isolation_warning(global: &Global) -> Option<String> {
         Err(failure) => return Some(format!("cannot tell whether the workers isolate jobs: {failure}")),
     };
 
-    let open = workers.iter().filter(|worker| !Fleet::isolates(worker)).count();
-    let all = workers.len();
-    (open > 0)
-        .then(|| format!("{open} of {all} workers run without --isolate, so other jobs there can read your variables"))
+    let unisolated = workers.iter().filter(|worker| !Fleet::isolates(worker)).count();
+    let total = workers.len();
+    (unisolated > 0).then(|| {
+        format!("{unisolated} of {total} workers run without --isolate, so other jobs there can read your variables")
+    })
 }
 
 /// Creates all links, unless another file has one of the names. A link to another `hodei-node` is updated.

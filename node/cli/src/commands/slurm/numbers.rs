@@ -15,10 +15,11 @@ use crate::{
     exit::{Failure, code},
 };
 
-const NUMBER_TRIES: usize = 10;
+const MAX_NUMBER_TRIES: usize = 10;
 /// Pairs of variables that hold a batch job's number and the matching id. The array comes first because, as in Slurm,
 /// its last task has the same number.
-const OWN: [(&str, &str); 2] = [("SLURM_ARRAY_JOB_ID", "HODEI_ARRAY_ID"), ("SLURM_JOB_ID", "HODEI_JOB_ID")];
+const OWN_JOB_VARIABLES: [(&str, &str); 2] =
+    [("SLURM_ARRAY_JOB_ID", "HODEI_ARRAY_ID"), ("SLURM_JOB_ID", "HODEI_JOB_ID")];
 
 pub fn is_batch_job(job: &Job) -> bool {
     job.spec.as_ref().and_then(|spec| spec.env.get("SLURM_CLUSTER_NAME")).is_some_and(|name| name == "hodei")
@@ -27,7 +28,7 @@ pub fn is_batch_job(job: &Job) -> bool {
 /// Inside a batch job, replaces its own number in a selector with its id.
 pub fn translate(selector: &str) -> String {
     let (number, task) = selector.split_at(selector.find('[').unwrap_or(selector.len()));
-    let own = OWN.iter().find(|(name, _)| env::var(name).is_ok_and(|value| value == number));
+    let own = OWN_JOB_VARIABLES.iter().find(|(name, _)| env::var(name).is_ok_and(|value| value == number));
     // Trust the variables only in one of Hodei's batch jobs: the worker itself may run in a real Slurm allocation.
     let id = own.filter(|_| env::var_os(DIRECTORY_VARIABLE).is_some()).and_then(|(_, name)| env::var(name).ok());
     id.map_or_else(|| selector.to_owned(), |id| id + task)
@@ -35,7 +36,7 @@ pub fn translate(selector: &str) -> String {
 
 /// Picks a job number that matches no existing job. Returns a new job id that ends in it, and the number.
 pub async fn unused_id(client: &Client) -> Result<(String, u32), Failure> {
-    for _ in 0..NUMBER_TRIES {
+    for _ in 0..MAX_NUMBER_TRIES {
         let number = rand::random_range(NUMBERS);
         match get(client, &number.to_string(), false).await {
             Err(failure) if failure.code == UNKNOWN_JOB => {

@@ -20,7 +20,7 @@ use crate::{
     Global,
     commands::job::{
         here,
-        run::{Notes, attend_to, submit_and_follow},
+        run::{Notes, make_interactive, submit_and_follow},
         session::{InputMode, terminal},
     },
     exit::{CommandResult, Failure},
@@ -45,9 +45,9 @@ Example:
 /// With `-p`, bash passes the user's functions and `BASH_ENV` on without using them itself.
 const SCRIPT: &str = "#!/bin/bash -p\nexec srun \"$@\"\n";
 /// Options that need a step even for one task.
-const NEEDING_STEP: [&str; 5] = ["error", "input", "label", "output", "signal"];
+const OPTIONS_NEEDING_STEP: [&str; 5] = ["error", "input", "label", "output", "signal"];
 /// Options that are passed to the step, because it does not inherit them from its job.
-const OF_STEP: [&str; 9] =
+const STEP_OPTIONS: [&str; 9] =
     ["cpus-per-task", "error", "input", "kill-on-bad-exit", "label", "mpi", "open-mode", "output", "wait"];
 
 pub async fn run(global: &Global, words: &[String]) -> CommandResult {
@@ -60,7 +60,7 @@ pub async fn run(global: &Global, words: &[String]) -> CommandResult {
     };
 
     let submitter = Submitter::current()?;
-    let settings = Settings::of_srun(&submitter.variables, flags);
+    let settings = Settings::for_srun(&submitter.variables, flags);
     let mut warnings = Vec::new();
     let name = program.rsplit('/').next().unwrap_or(program);
     let mut request = Request::new(&settings, name, &submitter, &mut warnings)?;
@@ -82,19 +82,19 @@ pub async fn run(global: &Global, words: &[String]) -> CommandResult {
     }
 
     let mut message = submission.message(&settings)?;
-    submission.tell(&command.join(" "));
+    submission.print_warnings(&command.join(" "));
     if settings.has("test-only") {
         return submission::explain(global, &client, message).await;
     }
 
     set_input(&mut message, mode)?;
-    let (_, end) = submit_and_follow(&client, message, mode, Notes::Fewest).await?;
+    let (_, end) = submit_and_follow(&client, message, mode, Notes::Minimal).await?;
     Ok(end.exit)
 }
 
 /// Builds the batch script that runs the command as a job step. Returns `None` if the command can run directly.
 fn step(settings: &Settings, command: &[String], request: &Request) -> Result<Option<Launch>, Failure> {
-    let option = NEEDING_STEP.into_iter().find(|name| settings.has(name));
+    let option = OPTIONS_NEEDING_STEP.into_iter().find(|name| settings.has(name));
     if request.resources.tasks == 1 && option.is_none() {
         return Ok(None);
     }
@@ -110,7 +110,8 @@ fn step(settings: &Settings, command: &[String], request: &Request) -> Result<Op
         "" => Some(format!("--{name}")),
         value => Some(format!("--{name}={value}")),
     };
-    let arguments = OF_STEP.into_iter().filter_map(word).chain(["--".to_owned()]).chain(command.to_vec()).collect();
+    let arguments =
+        STEP_OPTIONS.into_iter().filter_map(word).chain(["--".to_owned()]).chain(command.to_vec()).collect();
     let script = Script { text: SCRIPT.to_owned(), source: "srun".to_owned(), name: String::new(), arguments };
 
     // The output goes to the job's log instead of a file, so that this command can follow it.
@@ -119,7 +120,7 @@ fn step(settings: &Settings, command: &[String], request: &Request) -> Result<Op
     launch.batch.error = Some("/dev/stderr".to_owned());
     launch.batch.appends = true;
     launch.batch.logs_in = false;
-    launch.need = Some("srun with several tasks, files, labels or a signal");
+    launch.agent_feature = Some("srun with several tasks, files, labels or a signal");
     Ok(Some(launch))
 }
 
@@ -158,7 +159,7 @@ fn run_directly(request: &mut Request, number: u32, command: Shell) {
 
 fn set_input(message: &mut SubmitJobRequest, mode: InputMode) -> Result<(), Failure> {
     match message.job.as_mut().and_then(|job| job.spec.as_mut()) {
-        Some(spec) => attend_to(spec, mode),
+        Some(spec) => make_interactive(spec, mode),
         None => Ok(()),
     }
 }

@@ -71,17 +71,21 @@ impl Fetch {
     pub async fn after(&self, client: &Client, owner: &Owner, exit: u8, format: Format) -> CommandResult {
         let Some(to) = self.folder() else { return Ok(exit) };
         let fetched = async {
-            let wanted = Download { to: to.to_owned(), inputs: false, patterns: Vec::new() };
-            let done = wanted.run(client, owner).await?;
-            done.check_gone(owner)?;
-            owner.check_complete(done.unfinished, &[])?;
-            Ok::<_, Failure>(done)
+            let download = Download { to: to.to_owned(), inputs: false, patterns: Vec::new() };
+            let downloaded = download.run(client, owner).await?;
+            downloaded.check_gone(owner)?;
+            owner.check_complete(downloaded.unfinished, &[])?;
+            Ok::<_, Failure>(downloaded)
         };
 
         match fetched.await {
-            Ok(done) => {
+            Ok(downloaded) => {
                 if format != Format::Quiet {
-                    output::note(format_args!("hodei: fetched {} to {}", amount(done.files, done.bytes), to.display()));
+                    output::note(format_args!(
+                        "hodei: fetched {} to {}",
+                        amount(downloaded.files, downloaded.bytes),
+                        to.display()
+                    ));
                 }
                 Ok(exit)
             }
@@ -146,14 +150,14 @@ pub struct Downloaded {
 
 impl Downloaded {
     pub fn check_gone(&self, owner: &Owner) -> Result<(), Failure> {
-        let Some(why) = describe_gone(&self.gone) else { return Ok(()) };
-        let message = format!("the files of {owner} are incomplete: {}", output::printable(&why));
+        let Some(reason) = describe_gone(&self.gone) else { return Ok(()) };
+        let message = format!("the files of {owner} are incomplete: {}", output::printable(&reason));
         Err(Failure::other(message).coded(UNKNOWN_BUNDLE))
     }
 }
 
 /// When the bundle's job was submitted, from the timestamp in its id. That usually came from this machine's clock.
-fn submitted(placed: &PlacedBundle) -> Option<SystemTime> {
+fn submission_time(placed: &PlacedBundle) -> Option<SystemTime> {
     let (seconds, nanos) = placed.job_id.parse::<uuid::Uuid>().ok()?.get_timestamp()?.to_unix();
     SystemTime::UNIX_EPOCH.checked_add(Duration::new(seconds, nanos))
 }
@@ -181,13 +185,13 @@ impl Download {
             _ = signals.next() => return Err(interrupted()),
         };
 
-        let wanted = self.clone();
-        let (reader, work) = BundleReader::new(client);
-        let unpacking = blocking(move || wanted.unpack_all(&list, &reader));
-        // A signal drops `work`, which makes the next read fail and so ends the unpacking thread.
+        let download = self.clone();
+        let (reader, transfer) = BundleReader::new(client);
+        let unpacking = blocking(move || download.unpack_all(&list, &reader));
+        // A signal drops `transfer`, which makes the next read fail and so ends the unpacking thread.
         let reading = async {
             tokio::select! {
-                read = work => read,
+                read = transfer => read,
                 _ = signals.next() => Err(interrupted()),
             }
         };
@@ -201,45 +205,49 @@ impl Download {
     }
 
     fn unpack_all(&self, list: &BundleList, reader: &BundleReader) -> Result<Downloaded, Error> {
-        self.check_kinds(list, reader)?;
+        self.check_conflicts(list, reader)?;
 
         let matched = vec![false; self.patterns.len()];
         let &BundleList { unfinished, unsuccessful, incomplete, .. } = list;
-        let mut done = Downloaded { matched, unfinished, unsuccessful, incomplete, ..Downloaded::default() };
+        let mut downloaded = Downloaded { matched, unfinished, unsuccessful, incomplete, ..Downloaded::default() };
 
         let bar = Bar::new("downloading", list.unpacked);
-        let mut passed = 0;
+        let mut finished_bytes = 0;
         for page in list.pages() {
             let gone = reader.each::<Error>(&page, &mut |placed, source| {
-                self.unpack(placed, source, &mut done, &mut |bytes| bar.set(passed + bytes))?;
-                passed += placed.bundle.as_ref().map_or(0, |bundle| bundle.unpacked);
+                self.unpack(placed, source, &mut downloaded, &mut |bytes| bar.set(finished_bytes + bytes))?;
+                finished_bytes += placed.bundle.as_ref().map_or(0, |bundle| bundle.unpacked);
                 Ok(())
             })?;
-            done.gone.extend(gone.into_iter().map(|placed| name_of_bundle(&placed.folder, &placed.job_id)));
+            downloaded.gone.extend(gone.into_iter().map(|placed| name_of_bundle(&placed.folder, &placed.job_id)));
         }
-        Ok(done)
+        Ok(downloaded)
     }
 
     /// Checks, before anything is written, that the download neither overwrites local edits nor changes the kind of an
     /// existing path (file, link or directory).
-    fn check_kinds(&self, list: &BundleList, reader: &BundleReader) -> Result<(), Error> {
+    fn check_conflicts(&self, list: &BundleList, reader: &BundleReader) -> Result<(), Error> {
         let has_entries = self.to.read_dir().is_ok_and(|mut entries| entries.next().is_some());
         if !has_entries {
             return Ok(());
         }
 
-        let may_meet = |placed: &PlacedBundle| {
+        let may_conflict = |placed: &PlacedBundle| {
             Path::new(&placed.folder).iter().next().is_none_or(|top| self.to.join(top).symlink_metadata().is_ok())
         };
 
         for mut page in list.pages() {
-            page.retain(may_meet);
+            page.retain(may_conflict);
             reader.each::<Error>(&page, &mut |placed, source| {
                 let index = Index::read(source)?;
                 let (entries, _) = choose_if(&index, &mut self.filter(placed, &mut vec![false; self.patterns.len()])?);
                 check_kinds(&entries, &self.to, Path::new(&placed.folder))
-                    .and_then(|()| check_edits(&index, &entries, &self.to.join(&placed.folder), submitted(placed)))
-                    .map_err(|why| Error::Invalid(format!("{why}; nothing was written: choose another directory")))
+                    .and_then(|()| {
+                        check_edits(&index, &entries, &self.to.join(&placed.folder), submission_time(placed))
+                    })
+                    .map_err(|reason| {
+                        Error::Invalid(format!("{reason}; nothing was written: choose another directory"))
+                    })
             })?;
         }
         Ok(())
@@ -268,17 +276,18 @@ impl Download {
         &self,
         placed: &PlacedBundle,
         source: &mut dyn Source,
-        done: &mut Downloaded,
+        downloaded: &mut Downloaded,
         progress: &mut dyn FnMut(u64),
     ) -> Result<(), Error> {
         let folder = Path::new(&placed.folder);
-        let unpacked = unpack_if(source, &self.to, folder, &mut self.filter(placed, &mut done.matched)?, progress)?;
+        let unpacked =
+            unpack_if(source, &self.to, folder, &mut self.filter(placed, &mut downloaded.matched)?, progress)?;
 
-        done.bundles += 1;
-        done.files += unpacked.files;
-        done.bytes += unpacked.bytes;
+        downloaded.bundles += 1;
+        downloaded.files += unpacked.files;
+        downloaded.bytes += unpacked.bytes;
         let links = unpacked.links.iter().map(|link| self.to.join(folder).join(link));
-        done.dangling.extend(links.filter(|link| !link.exists()));
+        downloaded.dangling.extend(links.filter(|link| !link.exists()));
         Ok(())
     }
 }
@@ -303,12 +312,12 @@ mod tests {
         let download = |part: &str, patterns: &[&str]| {
             let to = tempfile::tempdir().unwrap();
             let placed = PlacedBundle { folder: "7".into(), pattern: part.into(), ..PlacedBundle::default() };
-            let mut done = Downloaded { matched: vec![false; patterns.len()], ..Downloaded::default() };
+            let mut downloaded = Downloaded { matched: vec![false; patterns.len()], ..Downloaded::default() };
             let patterns = patterns.iter().map(|text| text.parse().unwrap()).collect();
-            let wanted = Download { to: to.path().to_owned(), inputs: false, patterns };
-            wanted.unpack(&placed, &mut Cursor::new(&bundle), &mut done, &mut |_| {}).unwrap();
+            let download = Download { to: to.path().to_owned(), inputs: false, patterns };
+            download.unpack(&placed, &mut Cursor::new(&bundle), &mut downloaded, &mut |_| {}).unwrap();
             let written: Vec<_> = names.into_iter().filter(|name| to.path().join("7").join(name).exists()).collect();
-            (written, done.matched)
+            (written, downloaded.matched)
         };
         assert_eq!(download("", &[]), (names.to_vec(), vec![]));
         assert_eq!(download("", &["7/b.*", "*.txt", "8"]), (vec!["a.txt", "b.deb"], vec![true, true, false]));

@@ -19,13 +19,13 @@ use crate::{
     output::{self, Format},
 };
 
-const MAX_NAMED: usize = 5;
+const MAX_LISTED_PATHS: usize = 5;
 /// How many times packing is tried if files keep changing while they are read.
 const PACKING_TRIES: u32 = 5;
 /// The error code for a file that changed while it was read.
-const CHANGED: &str = "file_changed";
+const FILE_CHANGED_CODE: &str = "file_changed";
 /// The default directory for packed bundles. Unlike `/tmp`, it is rarely a tmpfs.
-const LARGE_TEMPORARY_FILES: &str = "/var/tmp";
+const DEFAULT_TEMPORARY_DIRECTORY: &str = "/var/tmp";
 
 /// The files that go into the working directory of each job.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -58,23 +58,26 @@ impl Uploads {
             .map_err(|bad| Failure::bad_input(format!("{prefix}{bad}")).of(format!("{prefix}{}", bad.field)))
     }
 
-    /// Finds the files without reading them, and prints their number and size. `--send` skips the directory `fetched`.
+    /// Finds the files without reading them, and prints their number and size. `--send` skips the directory `fetch_dir`.
     ///
     /// Each flag gets a bundle of its own, so that a large input is not sent again when only the sources change.
-    pub async fn select(&self, fetched: Option<&Path>, format: Format) -> Result<Vec<Selection>, Failure> {
+    pub async fn select(&self, fetch_dir: Option<&Path>, format: Format) -> Result<Vec<Selection>, Failure> {
         if self.send.is_empty() && self.input_file.is_empty() {
             return Ok(Vec::new());
         }
 
         let uploads = self.clone();
-        let fetched = fetched.map(Path::to_owned);
+        let fetch_dir = fetch_dir.map(Path::to_owned);
         blocking(move || {
-            let fetched = uploads.excluded(fetched.as_deref());
-            if let Some(fetched) = fetched {
-                output::note(format_args!("warning: {} is not sent, because --fetch writes to it", shown(fetched)));
+            let fetch_dir = uploads.excluded(fetch_dir.as_deref());
+            if let Some(fetch_dir) = fetch_dir {
+                output::note(format_args!(
+                    "warning: {} is not sent, because --fetch writes to it",
+                    printable_path(fetch_dir)
+                ));
             }
 
-            let selections = until_unchanged(|| uploads.walk(fetched))?;
+            let selections = retry_if_changed(|| uploads.walk(fetch_dir))?;
             if !uploads.send.is_empty() && selections[0].files() == 0 {
                 output::note("warning: --send finds no file that is not ignored");
             }
@@ -93,20 +96,20 @@ impl Uploads {
     pub async fn upload(
         &self,
         client: &Client,
-        fetched: Option<&Path>,
+        fetch_dir: Option<&Path>,
         format: Format,
     ) -> Result<Vec<String>, Failure> {
         let mut digests = Vec::new();
-        for (number, selection) in self.select(fetched, format).await?.into_iter().enumerate() {
+        for (number, selection) in self.select(fetch_dir, format).await?.into_iter().enumerate() {
             let uploads = self.clone();
-            let fetched = fetched.map(Path::to_owned);
+            let fetch_dir = fetch_dir.map(Path::to_owned);
             // The first try uses the existing selection. A retry walks the directories again, because they changed.
             let mut first = Some(selection);
             let pack = move || match first.take() {
                 Some(selection) => pack_to_file(&selection),
-                None => pack_to_file(&uploads.walk(uploads.excluded(fetched.as_deref()))?[number]),
+                None => pack_to_file(&uploads.walk(uploads.excluded(fetch_dir.as_deref()))?[number]),
             };
-            let (bundle, file) = blocking(move || until_unchanged(pack)).await?;
+            let (bundle, file) = blocking(move || retry_if_changed(pack)).await?;
             digests.push(bundle.digest.clone());
 
             let bar = Bar::new("uploading", bundle.size);
@@ -118,8 +121,8 @@ impl Uploads {
     }
 
     /// Returns the `--fetch` directory if it lies below a `--send` directory, and so must be excluded.
-    fn excluded<'a>(&self, fetched: Option<&'a Path>) -> Option<&'a Path> {
-        fetched.filter(|fetched| self.send.iter().any(|folder| is_below(fetched, folder)))
+    fn excluded<'a>(&self, fetch_dir: Option<&'a Path>) -> Option<&'a Path> {
+        fetch_dir.filter(|fetch_dir| self.send.iter().any(|folder| is_below(fetch_dir, folder)))
     }
 
     fn walk(&self, excluded: Option<&Path>) -> Result<Vec<Selection>, Failure> {
@@ -134,7 +137,8 @@ impl Uploads {
         }
         for folder in &self.send {
             if folder.is_file() {
-                let message = format!("--send: expected a directory; --input-file sends the file {}", shown(folder));
+                let message =
+                    format!("--send: expected a directory; --input-file sends the file {}", printable_path(folder));
                 return Err(Failure::bad_input(message).of("--send"));
             }
             contents.add_contents(folder).map_err(|error| refused("--send", error))?;
@@ -145,7 +149,8 @@ impl Uploads {
             named.add_path(path).map_err(|error| refused("--input-file", error))?;
             // A special file, such as the pipe of `<(command)`, cannot be sent, and the job must not start without it.
             if named.left_out().contains(path) {
-                let message = format!("--input-file: expected a regular file or a directory, not {}", shown(path));
+                let message =
+                    format!("--input-file: expected a regular file or a directory, not {}", printable_path(path));
                 return Err(Failure::bad_input(message).of("--input-file"));
             }
         }
@@ -157,13 +162,13 @@ impl Uploads {
 }
 
 fn changed(error: &Error) -> Failure {
-    Failure::other(describe(error)).coded(CHANGED)
+    Failure::other(describe(error)).coded(FILE_CHANGED_CODE)
 }
 
-fn until_unchanged<T>(mut work: impl FnMut() -> Result<T, Failure>) -> Result<T, Failure> {
+fn retry_if_changed<T>(mut work: impl FnMut() -> Result<T, Failure>) -> Result<T, Failure> {
     for _ in 1..PACKING_TRIES {
         match work() {
-            Err(failure) if failure.code == CHANGED => {}
+            Err(failure) if failure.code == FILE_CHANGED_CODE => {}
             result => return result,
         }
     }
@@ -174,19 +179,21 @@ fn until_unchanged<T>(mut work: impl FnMut() -> Result<T, Failure>) -> Result<T,
 pub fn explain(selections: &[Selection], all: bool) -> Result<(), Failure> {
     let ignored = selections.iter().flat_map(Selection::ignored);
     if all {
-        let sent = selections.iter().flat_map(Selection::paths).map(|path| format!("sent      {}\n", shown(path)));
-        let ignored = ignored.map(|it| format!("left out  {}  ({})\n", shown(&it.path), shown(&it.by)));
+        let sent =
+            selections.iter().flat_map(Selection::paths).map(|path| format!("sent      {}\n", printable_path(path)));
+        let ignored = ignored
+            .map(|entry| format!("left out  {}  ({})\n", printable_path(&entry.path), printable_path(&entry.by)));
         return text_to_reader(&sent.chain(ignored).collect::<String>()).map(drop);
     }
 
-    if let Some(named) = some_of(&ignored.map(|it| &it.path).collect::<Vec<_>>()) {
+    if let Some(named) = abbreviated_list(&ignored.map(|entry| &entry.path).collect::<Vec<_>>()) {
         output::note(format_args!("hodei: ignored: {named}; --list-files shows all files"));
     }
     Ok(())
 }
 
-fn some_of(paths: &[&PathBuf]) -> Option<String> {
-    let named: Vec<_> = paths.iter().take(MAX_NAMED).map(|path| shown(path)).collect();
+fn abbreviated_list(paths: &[&PathBuf]) -> Option<String> {
+    let named: Vec<_> = paths.iter().take(MAX_LISTED_PATHS).map(|path| printable_path(path)).collect();
     let more = paths.len() - named.len();
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };
     (!paths.is_empty()).then(|| named.join(", ") + &more)
@@ -197,17 +204,17 @@ fn is_below(path: &Path, folder: &Path) -> bool {
     path != folder && path.starts_with(&folder)
 }
 
-fn shown(path: &Path) -> String {
+fn printable_path(path: &Path) -> String {
     output::printable(&path.to_string_lossy())
 }
 
 fn warn_of_left_out(selections: &[Selection]) {
-    if let Some(named) = some_of(&selections.iter().flat_map(Selection::left_out).collect::<Vec<_>>()) {
+    if let Some(named) = abbreviated_list(&selections.iter().flat_map(Selection::left_out).collect::<Vec<_>>()) {
         output::note(format_args!("warning: sockets, FIFOs and devices are not sent: {named}"));
     }
-    if let Some(named) = some_of(&Selection::dangling_links(selections).iter().collect::<Vec<_>>()) {
-        let why = "which are missing, ignored or outside the sent files";
-        output::note(format_args!("warning: these links are sent without their targets, {why}: {named}"));
+    if let Some(named) = abbreviated_list(&Selection::dangling_links(selections).iter().collect::<Vec<_>>()) {
+        let reason = "which are missing, ignored or outside the sent files";
+        output::note(format_args!("warning: these links are sent without their targets, {reason}: {named}"));
     }
 }
 
@@ -216,7 +223,7 @@ fn pack_to_file(selection: &Selection) -> Result<(Bundle, File), Failure> {
     let create = |folder: PathBuf| (tempfile::tempfile_in(&folder), folder);
     let (file, folder) = match env::var_os("TMPDIR").filter(|folder| !folder.is_empty()) {
         Some(folder) => create(folder.into()),
-        None => match create(LARGE_TEMPORARY_FILES.into()) {
+        None => match create(DEFAULT_TEMPORARY_DIRECTORY.into()) {
             (Err(_), _) => create("/tmp".into()),
             created => created,
         },
@@ -224,7 +231,7 @@ fn pack_to_file(selection: &Selection) -> Result<(Bundle, File), Failure> {
     let unwritable = |error: io::Error| {
         Failure::other(format!(
             "cannot pack the files in {}: {error}; TMPDIR selects another directory",
-            shown(&folder)
+            printable_path(&folder)
         ))
     };
     let file = file.map_err(unwritable)?;
@@ -260,7 +267,7 @@ mod tests {
         }
         let uploads = Uploads { send: vec![at("")], input_file: vec![at("data")] };
         let bytes =
-            |fetched| uploads.walk(Some(&at(fetched))).unwrap().iter().map(Selection::bytes).collect::<Vec<_>>();
+            |fetch_dir| uploads.walk(Some(&at(fetch_dir))).unwrap().iter().map(Selection::bytes).collect::<Vec<_>>();
         assert_eq!((bytes("out"), bytes("new"), bytes(".")), (vec![4, 7], vec![5, 7], vec![5, 7]));
         assert_eq!(uploads.placeholders().len(), 2);
 

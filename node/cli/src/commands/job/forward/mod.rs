@@ -79,7 +79,7 @@ impl Args {
         let client = global.client()?.for_sessions();
         let name = task_of(&self.job, self.task);
         if self.stdio {
-            return over_stdio(Destination { client: &client, job: &name, port }).await;
+            return relay_stdio(Destination { client: &client, job: &name, port }).await;
         }
 
         // Resolve the name once, because it may later refer to another job.
@@ -98,7 +98,8 @@ impl Args {
         // Serve connections until the job ends or a signal arrives.
         let mut ending = pin!(wait_until_ended(&client, vec![job]));
         let mut connections = accept(listeners).take_until(&mut ending);
-        let serving = connections.by_ref().for_each_concurrent(MAX_CONNECTIONS, |stream| over_tcp(destination, stream));
+        let serving =
+            connections.by_ref().for_each_concurrent(MAX_CONNECTIONS, |stream| relay_tcp(destination, stream));
         tokio::select! {
             () = serving => {}
             _ = signals.next() => return Ok(0),
@@ -132,7 +133,7 @@ fn accept(listeners: Vec<TcpListener>) -> impl futures::Stream<Item = TcpStream>
     stream::select_all(listeners.into_iter().map(|listener| Box::pin(stream::unfold(SameUserListener(listener), next))))
 }
 
-async fn over_tcp(destination: Destination<'_>, mut stream: TcpStream) {
+async fn relay_tcp(destination: Destination<'_>, mut stream: TcpStream) {
     let _ = stream.set_nodelay(true);
     // Until the job closes its side, closing this socket sends a reset, so a partial download does not look complete.
     let _ = stream.set_zero_linger();
@@ -147,16 +148,16 @@ async fn over_tcp(destination: Destination<'_>, mut stream: TcpStream) {
         }
     };
 
-    let relayed = match destination.open_after_gap().await {
+    let relayed = match destination.open_with_retries().await {
         Ok(streams) => tunnel::relay(streams, input, write).await,
         Err(failure) => Err(failure.message),
     };
-    if let Some(why) = relayed.err().filter(|why| !why.is_empty()) {
-        output::note(format_args!("hodei: {why}"));
+    if let Some(reason) = relayed.err().filter(|reason| !reason.is_empty()) {
+        output::note(format_args!("hodei: {reason}"));
     }
 }
 
-async fn over_stdio(destination: Destination<'_>) -> CommandResult {
+async fn relay_stdio(destination: Destination<'_>) -> CommandResult {
     let streams = destination.open().await?;
     let write = async |bytes: Option<Vec<u8>>| {
         spawn_blocking(move || bytes.map_or_else(close_stdout, |bytes| stdio::write(io::stdout(), &bytes))).await?
@@ -164,8 +165,8 @@ async fn over_stdio(destination: Destination<'_>) -> CommandResult {
 
     match tunnel::relay(streams, ReceiverStream::new(read_stdin()), write).await {
         Ok(()) => Ok(0),
-        Err(why) if why.is_empty() => Err(Failure::other("the connection was reset")),
-        Err(why) => Err(Failure::other(why)),
+        Err(reason) if reason.is_empty() => Err(Failure::other("the connection was reset")),
+        Err(reason) => Err(Failure::other(reason)),
     }
 }
 

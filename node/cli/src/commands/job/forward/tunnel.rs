@@ -49,7 +49,7 @@ impl Destination<'_> {
     }
 
     /// Like [`Self::open`], but retries during a short outage of the cluster.
-    pub async fn open_after_gap(self) -> Result<Streams, Failure> {
+    pub async fn open_with_retries(self) -> Result<Streams, Failure> {
         let deadline = Instant::now() + gap::RESUME_TIMEOUT;
         loop {
             match self.open().await {

@@ -29,13 +29,13 @@ const MAX_UNCONFIRMED_BYTES: usize = 1 << 20;
 /// Both directions of a stream of `TerminalService`.
 pub type Streams = (Sender<TerminalInput>, Streaming<TerminalOutput>);
 
-pub async fn open(client: &Client, order: OpenTerminal) -> Result<Streams, Failure> {
+pub async fn open(client: &Client, open_request: OpenTerminal) -> Result<Streams, Failure> {
     client
         .open(|conn| {
             let (sender, body) = mpsc::channel(64);
-            let _ = sender.try_send(TerminalInput { kind: Some(Kind::Open(order.clone())) });
+            let _ = sender.try_send(TerminalInput { kind: Some(Kind::Open(open_request.clone())) });
             let request = conn.request(ReceiverStream::new(body));
-            let has_port = order.port.is_some();
+            let has_port = open_request.port.is_some();
 
             async move {
                 let answer = TerminalServiceClient::new(conn.channel).open(request).await;
@@ -59,24 +59,24 @@ fn as_unsupported(status: Status) -> Status {
 #[derive(Debug, Default)]
 struct Unconfirmed {
     /// The offset of `bytes` in the whole input.
-    from: u64,
+    offset: u64,
     bytes: VecDeque<u8>,
     /// Whether the input ends after `bytes`.
-    is_whole: bool,
+    has_eof: bool,
 }
 
 impl Unconfirmed {
-    /// Discards the input before the offset `taken`, which the job has acknowledged.
-    fn confirm(&mut self, taken: u64) {
-        let gone = usize::try_from(taken.saturating_sub(self.from)).unwrap_or(usize::MAX);
-        self.bytes.drain(..gone.min(self.bytes.len()));
-        self.from = taken;
+    /// Discards the input before the offset `received`, which the job has acknowledged.
+    fn confirm(&mut self, received: u64) {
+        let confirmed = usize::try_from(received.saturating_sub(self.offset)).unwrap_or(usize::MAX);
+        self.bytes.drain(..confirmed.min(self.bytes.len()));
+        self.offset = received;
     }
 
     /// The messages to resend over a new connection.
-    fn again(&mut self) -> VecDeque<Kind> {
+    fn messages_to_resend(&mut self) -> VecDeque<Kind> {
         let data = self.bytes.make_contiguous().chunks(32 << 10).map(|data| Kind::Data(data.to_vec()));
-        data.chain(self.is_whole.then_some(Kind::EndOfInput(true))).collect()
+        data.chain(self.has_eof.then_some(Kind::EndOfInput(true))).collect()
     }
 }
 
@@ -91,7 +91,7 @@ pub enum LinkEvent {
 enum State<'a> {
     Connecting(LocalBoxFuture<'a, Result<(Streams, u64), (Event, String)>>),
     Connected(Box<Streams>),
-    Over,
+    Closed,
 }
 
 /// A connection to a job's stdin that reconnects when it breaks.
@@ -101,18 +101,18 @@ pub struct Link<'a> {
     state: State<'a>,
     unconfirmed: Unconfirmed,
     /// Messages that have not yet been sent over the current connection.
-    waiting: VecDeque<Kind>,
+    unsent: VecDeque<Kind>,
 }
 
 impl<'a> Link<'a> {
-    /// Creates a link that connects as soon as the job runs. Unless `is_wanted`, it never connects.
-    pub fn new(client: &'a Client, job: &'a str, is_wanted: bool) -> Self {
-        let state = if is_wanted { State::Connecting(connect(client, job).boxed_local()) } else { State::Over };
-        Self { client, job, state, unconfirmed: Unconfirmed::default(), waiting: VecDeque::new() }
+    /// Creates a link that connects as soon as the job runs. Unless `is_enabled`, it never connects.
+    pub fn new(client: &'a Client, job: &'a str, is_enabled: bool) -> Self {
+        let state = if is_enabled { State::Connecting(connect(client, job).boxed_local()) } else { State::Closed };
+        Self { client, job, state, unconfirmed: Unconfirmed::default(), unsent: VecDeque::new() }
     }
 
     /// Whether the link can buffer more input.
-    pub fn has_room(&self) -> bool {
+    pub fn has_capacity(&self) -> bool {
         self.unconfirmed.bytes.len() < MAX_UNCONFIRMED_BYTES
     }
 
@@ -127,27 +127,27 @@ impl<'a> Link<'a> {
     pub fn send(&mut self, kind: Kind) {
         match &kind {
             Kind::Data(data) => self.unconfirmed.bytes.extend(data),
-            Kind::EndOfInput(_) => self.unconfirmed.is_whole = true,
+            Kind::EndOfInput(_) => self.unconfirmed.has_eof = true,
             _ => {}
         }
 
         if matches!(self.state, State::Connected(_)) {
-            self.waiting.push_back(kind);
+            self.unsent.push_back(kind);
         }
     }
 
     /// Connects and sends queued messages until an event occurs. Cancel-safe.
     pub async fn next(&mut self) -> LinkEvent {
-        let (event, why) = loop {
+        let (event, reason) = loop {
             let (to_job, from_job) = match &mut self.state {
-                State::Over => return std::future::pending().await,
+                State::Closed => return std::future::pending().await,
                 State::Connected(streams) => &mut **streams,
                 State::Connecting(connecting) => match connecting.await {
                     Err(end) => break end,
-                    Ok((streams, taken)) => {
-                        self.unconfirmed.confirm(taken);
+                    Ok((streams, received)) => {
+                        self.unconfirmed.confirm(received);
                         self.state = State::Connected(Box::new(streams));
-                        self.waiting = self.unconfirmed.again();
+                        self.unsent = self.unconfirmed.messages_to_resend();
                         return LinkEvent::Connected;
                     }
                 },
@@ -155,18 +155,18 @@ impl<'a> Link<'a> {
 
             tokio::select! {
                 output = from_job.message() => match output.ok().flatten().map(|output| output.kind) {
-                    Some(Some(terminal_output::Kind::Taken(taken))) => {
-                        self.unconfirmed.confirm(taken);
+                    Some(Some(terminal_output::Kind::Taken(received))) => {
+                        self.unconfirmed.confirm(received);
                         return LinkEvent::Taken;
                     }
-                    Some(Some(terminal_output::Kind::End(end))) => break ended(end),
+                    Some(Some(terminal_output::Kind::End(end))) => break end_event(end),
                     Some(_) => {}
                     None => break (Event::Lost, String::new()),
                 },
-                Ok(place) = to_job.reserve(), if !self.waiting.is_empty() => {
-                    place.send(TerminalInput { kind: self.waiting.pop_front() });
+                Ok(permit) = to_job.reserve(), if !self.unsent.is_empty() => {
+                    permit.send(TerminalInput { kind: self.unsent.pop_front() });
                 }
-                bytes = terminal::shown(), if self.waiting.is_empty() => self.waiting.push_back(Kind::Shown(bytes)),
+                bytes = terminal::shown(), if self.unsent.is_empty() => self.unsent.push_back(Kind::Shown(bytes)),
             }
         };
 
@@ -177,14 +177,14 @@ impl<'a> Link<'a> {
             client.reconnect(RECONNECT_DELAY).await;
             connect(client, job).await
         };
-        self.state = if event == Event::Lost { State::Connecting(reconnect.boxed_local()) } else { State::Over };
-        LinkEvent::Ended(event, why)
+        self.state = if event == Event::Lost { State::Connecting(reconnect.boxed_local()) } else { State::Closed };
+        LinkEvent::Ended(event, reason)
     }
 }
 
 /// Interprets the final message of a stream. Exit code 0 with a message means that another client has taken over.
 /// Otherwise the job has ended (no message) or has refused the input (another exit code).
-fn ended(end: TerminalEnd) -> (Event, String) {
+fn end_event(end: TerminalEnd) -> (Event, String) {
     let event = if end.exit_code == 0 && !end.message.is_empty() { Event::Displaced } else { Event::Refused };
     (event, end.message)
 }
@@ -194,8 +194,8 @@ async fn connect(client: &Client, job: &str) -> Result<(Streams, u64), (Event, S
     loop {
         match open(client, OpenTerminal { job: selector(job), attach: true, ..OpenTerminal::default() }).await {
             Ok((to_job, mut from_job)) => match from_job.message().await.ok().flatten().and_then(|first| first.kind) {
-                Some(terminal_output::Kind::Taken(taken)) => return Ok(((to_job, from_job), taken)),
-                Some(terminal_output::Kind::End(end)) => return Err(ended(end)),
+                Some(terminal_output::Kind::Taken(received)) => return Ok(((to_job, from_job), received)),
+                Some(terminal_output::Kind::End(end)) => return Err(end_event(end)),
                 _ => {}
             },
             Err(failure) if failure.exit == code::UNREACHABLE => {}
@@ -215,11 +215,11 @@ mod tests {
         let mut unconfirmed = Unconfirmed::default();
         unconfirmed.bytes.extend(b"hello world");
         unconfirmed.confirm(6);
-        unconfirmed.is_whole = true;
-        let again: Vec<_> = unconfirmed.again().into();
-        assert_eq!(again, [Kind::Data(b"world".to_vec()), Kind::EndOfInput(true)]);
+        unconfirmed.has_eof = true;
+        let messages_to_resend: Vec<_> = unconfirmed.messages_to_resend().into();
+        assert_eq!(messages_to_resend, [Kind::Data(b"world".to_vec()), Kind::EndOfInput(true)]);
         // Somebody else has typed, too.
         unconfirmed.confirm(100);
-        assert_eq!((unconfirmed.from, unconfirmed.bytes.len()), (100, 0));
+        assert_eq!((unconfirmed.offset, unconfirmed.bytes.len()), (100, 0));
     }
 }

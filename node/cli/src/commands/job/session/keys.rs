@@ -51,7 +51,7 @@ pub fn read_stdin(mut escapes: Option<Escapes>) -> mpsc::Receiver<StdinEvent> {
             };
 
             let (data, event) = match &mut escapes {
-                Some(escapes) => escapes.sift(data),
+                Some(escapes) => escapes.scan(data),
                 None => (data.to_vec(), None),
             };
             if !data.is_empty() && sender.blocking_send(StdinEvent::Data(data)).is_err() {
@@ -71,7 +71,7 @@ pub fn read_stdin(mut escapes: Option<Escapes>) -> mpsc::Receiver<StdinEvent> {
 /// Escapes are ignored within a bracketed paste.
 pub struct Escapes {
     can_detach: bool,
-    is_at_beginning: bool,
+    is_at_line_start: bool,
     has_tilde: bool,
     is_pasted: bool,
     /// The most recent bytes, to detect the markers of a bracketed paste.
@@ -81,11 +81,11 @@ pub struct Escapes {
 impl Escapes {
     /// `can_detach` enables the escape `~d`.
     pub fn new(can_detach: bool) -> Self {
-        Self { can_detach, is_at_beginning: true, has_tilde: false, is_pasted: false, last: [0; 6] }
+        Self { can_detach, is_at_line_start: true, has_tilde: false, is_pasted: false, last: [0; 6] }
     }
 
     /// Returns the keys to forward to the program, up to the first escape, and that escape's event.
-    fn sift(&mut self, keys: &[u8]) -> (Vec<u8>, Option<Event>) {
+    fn scan(&mut self, keys: &[u8]) -> (Vec<u8>, Option<Event>) {
         // Terminal reports, such as the cursor position, arrive in one read. They must not count as keystrokes.
         static REPORTS: LazyLock<Regex> =
             LazyLock::new(|| Regex::new(r"^(\x1b\[[?>]?[0-9;]*([IORcnt]|\$y))+$").expect("it is valid"));
@@ -101,7 +101,7 @@ impl Escapes {
             match (std::mem::take(&mut self.has_tilde), key) {
                 (true, b'.') if is_last => return (data, Some(Event::Stop)),
                 (true, b'd') if is_last && self.can_detach => return (data, Some(Event::Detach)),
-                (false, b'~') if self.is_at_beginning => self.has_tilde = true,
+                (false, b'~') if self.is_at_line_start => self.has_tilde = true,
                 (true, b'~') | (false, _) => data.push(key),
                 (true, _) => data.extend([b'~', key]),
             }
@@ -111,7 +111,7 @@ impl Escapes {
             let starts_paste = &self.last == b"\x1b[200~";
             let ends_paste = &self.last == b"\x1b[201~";
             self.is_pasted = starts_paste || (self.is_pasted && !ends_paste);
-            self.is_at_beginning = matches!(key, b'\r' | b'\n') && !self.is_pasted;
+            self.is_at_line_start = matches!(key, b'\r' | b'\n') && !self.is_pasted;
         }
         (data, None)
     }
@@ -124,14 +124,14 @@ mod tests {
     #[test]
     fn an_unmarked_paste_has_no_escapes() {
         let pasted = b"ls\r~deploy/bin/prepare\r~.\rls\r";
-        assert_eq!(Escapes::new(true).sift(pasted), (pasted.into(), None));
+        assert_eq!(Escapes::new(true).scan(pasted), (pasted.into(), None));
     }
 
     #[test]
     fn an_answer_of_the_terminal_does_not_begin_a_line() {
         let mut escapes = Escapes::new(true);
-        assert_eq!(escapes.sift(b"\x1b[8;6R"), (b"\x1b[8;6R".into(), None));
-        assert_eq!(escapes.sift(b"~d").1, Some(Event::Detach));
+        assert_eq!(escapes.scan(b"\x1b[8;6R"), (b"\x1b[8;6R".into(), None));
+        assert_eq!(escapes.scan(b"~d").1, Some(Event::Detach));
     }
 
     #[test]
@@ -144,9 +144,9 @@ mod tests {
             (true, "~~~.", "~~.", None),
             (false, "\r~deploy", "\r~deploy", None),
         ] {
-            assert_eq!(Escapes::new(can_detach).sift(keys.as_bytes()), (data.into(), event), "{keys:?}");
+            assert_eq!(Escapes::new(can_detach).scan(keys.as_bytes()), (data.into(), event), "{keys:?}");
             let mut escapes = Escapes::new(can_detach);
-            let slowly: Vec<_> = keys.bytes().map(|key| escapes.sift(&[key])).collect();
+            let slowly: Vec<_> = keys.bytes().map(|key| escapes.scan(&[key])).collect();
             assert_eq!(slowly.iter().flat_map(|(data, _)| data.clone()).collect::<Vec<_>>(), data.as_bytes());
             assert_eq!(slowly.iter().find_map(|(_, event)| *event), event);
         }

@@ -20,7 +20,7 @@ use tokio::{
 
 use self::{
     keys::{Escapes, StdinEvent},
-    rules::{Event, Role, Step},
+    rules::{Event, Reaction, Role},
     terminal::{RawMode, Window},
 };
 use crate::{commands::signals::Signals, exit::Failure};
@@ -40,58 +40,59 @@ pub enum SessionAction {
     /// A message for the job.
     Send(Kind),
     /// An event, and what to do about it.
-    Take(Event, Step),
+    React(Event, Reaction),
 }
 
 /// The local end of a session. Dropping it restores the terminal.
 pub struct Session {
     role: Role,
-    part: InputMode,
+    mode: InputMode,
     signals: Option<Signals>,
     hung_up: BoxFuture<'static, ()>,
     resized: Option<Signal>,
-    typed: Option<mpsc::Receiver<StdinEvent>>,
+    stdin: Option<mpsc::Receiver<StdinEvent>>,
     window: Option<Window>,
     raw: Option<RawMode>,
 }
 
 impl Session {
     /// Starts a session. If `signals` is `None`, SIGINT and SIGTERM terminate this process as usual.
-    pub fn begin(role: Role, part: InputMode, signals: Option<Signals>) -> Result<Self, Failure> {
-        let refused = |error| Failure::other(format!("cannot listen for signals: {error}"));
-        let hung_up = if part.tty { hangup::terminal_closed().map_err(refused)?.boxed() } else { pending().boxed() };
-        let resized = part.tty.then(|| signal(SignalKind::window_change())).transpose().map_err(refused)?;
+    pub fn begin(role: Role, mode: InputMode, signals: Option<Signals>) -> Result<Self, Failure> {
+        let signal_error = |error| Failure::other(format!("cannot listen for signals: {error}"));
+        let hung_up =
+            if mode.tty { hangup::terminal_closed().map_err(signal_error)?.boxed() } else { pending().boxed() };
+        let resized = mode.tty.then(|| signal(SignalKind::window_change())).transpose().map_err(signal_error)?;
 
-        let window = part.tty.then(|| Window::begin(!part.input)).flatten();
-        let raw = (part.tty && part.input).then(RawMode::prepare).transpose()?;
-        Ok(Self { role, part, signals, hung_up, resized, typed: None, window, raw })
+        let window = mode.tty.then(|| Window::begin(!mode.input)).flatten();
+        let raw = (mode.tty && mode.input).then(RawMode::prepare).transpose()?;
+        Ok(Self { role, mode, signals, hung_up, resized, stdin: None, window, raw })
     }
 
-    pub fn part(&self) -> InputMode {
-        self.part
+    pub fn mode(&self) -> InputMode {
+        self.mode
     }
 
     /// Starts forwarding stdin, once. Until then, keys such as Ctrl-C keep their local meaning.
-    pub fn take_keys(&mut self) -> Result<(), Failure> {
-        if std::mem::take(&mut self.part.input) {
+    pub fn start_input(&mut self) -> Result<(), Failure> {
+        if std::mem::take(&mut self.mode.input) {
             if let Some(raw) = &self.raw {
                 raw.begin()?;
             }
             let can_detach = self.role != Role::Command;
-            self.typed = Some(keys::read_stdin(self.part.tty.then(|| Escapes::new(can_detach))));
+            self.stdin = Some(keys::read_stdin(self.mode.tty.then(|| Escapes::new(can_detach))));
         }
         Ok(())
     }
 
     /// The messages that a job's terminal needs at the start of each connection.
-    pub fn greeting(&self) -> impl Iterator<Item = Kind> {
-        let size = self.part.tty.then(|| Kind::Size(terminal::size()));
+    pub fn initial_messages(&self) -> impl Iterator<Item = Kind> {
+        let size = self.mode.tty.then(|| Kind::Size(terminal::size()));
         size.into_iter().chain(self.window.as_ref().map(|_| Kind::Shown(0)))
     }
 
-    /// Waits for the next local event. Reads stdin only if `has_room`. Cancel-safe.
-    pub async fn next(&mut self, has_room: bool) -> SessionAction {
-        let Self { signals, typed, resized, .. } = self;
+    /// Waits for the next local event. Reads stdin only if `has_capacity`. Cancel-safe.
+    pub async fn next(&mut self, has_capacity: bool) -> SessionAction {
+        let Self { signals, stdin, resized, .. } = self;
         let event = tokio::select! {
             biased;
             Some(number) = async { Some(signals.as_mut()?.next().await) } => Event::Signal(number),
@@ -99,40 +100,40 @@ impl Session {
             Some(()) = async { resized.as_mut()?.recv().await } => {
                 return SessionAction::Send(Kind::Size(terminal::size()));
             }
-            Some(typed) = async { typed.as_mut()?.recv().await }, if has_room => match typed {
+            Some(stdin) = async { stdin.as_mut()?.recv().await }, if has_capacity => match stdin {
                 StdinEvent::Data(data) => return SessionAction::Send(Kind::Data(data)),
                 StdinEvent::Last(event) => event,
             },
         };
 
         match self.on(event) {
-            Step::Finish => SessionAction::Send(Kind::EndOfInput(true)),
-            step => SessionAction::Take(event, step),
+            Reaction::SendEof => SessionAction::Send(Kind::EndOfInput(true)),
+            reaction => SessionAction::React(event, reaction),
         }
     }
 
     /// Waits until the user leaves the session, without reading stdin. Returns the exit code.
     pub async fn left(&mut self) -> u8 {
         loop {
-            if let SessionAction::Take(_, Step::Leave(code)) = self.next(false).await {
+            if let SessionAction::React(_, Reaction::Leave(code)) = self.next(false).await {
                 return code;
             }
         }
     }
 
     /// Decides how to react to an event. Leaves raw mode if no more input is forwarded.
-    pub fn on(&mut self, event: Event) -> Step {
-        let step = self.role.on(event);
-        if !matches!(step, Step::Stay | Step::Finish) {
-            self.part.input = false;
-            self.typed = None;
+    pub fn on(&mut self, event: Event) -> Reaction {
+        let reaction = self.role.on(event);
+        if !matches!(reaction, Reaction::Continue | Reaction::SendEof) {
+            self.mode.input = false;
+            self.stdin = None;
             self.raw = None;
             terminal::mute(true);
         }
-        if matches!(step, Step::Leave(_)) {
+        if matches!(reaction, Reaction::Leave(_)) {
             self.window = None;
             self.hung_up = pending().boxed();
         }
-        step
+        reaction
     }
 }

@@ -47,10 +47,10 @@ pub enum Event {
 
 /// The client's reaction to an [`Event`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
-    Stay,
+pub enum Reaction {
+    Continue,
     /// Send EOF to the job.
-    Finish,
+    SendEof,
     /// Stop forwarding input, and restore the terminal.
     Watch,
     /// Stop forwarding input, restore the terminal, and cancel the job.
@@ -61,44 +61,44 @@ pub enum Step {
 
 impl Role {
     /// Moves to the role that follows from `event`, and returns the reaction.
-    pub fn on(&mut self, event: Event) -> Step {
+    pub fn on(&mut self, event: Event) -> Reaction {
         use {Event::*, Role::*};
-        let (role, step) = match (*self, event) {
-            (role, HangUp) => (role, Step::Leave(HUNG_UP)),
-            (Cancelling, Signal(_)) => (Cancelling, Step::Leave(CANCELLED)),
-            (Owner, Signal(_) | BrokenInput) | (Owner | Guest, Stop) => (Cancelling, Step::Cancel),
-            (role, Signal(number)) => (role, Step::Leave(128 + number)),
-            (role @ (Cancelling | Watcher), _) | (role @ (Owner | Guest), Lost) => (role, Step::Stay),
-            (role, EndOfInput) => (role, Step::Finish),
-            (Command, _) => (Command, Step::Leave(NOT_RUN)),
-            (role, Detach) => (role, Step::Leave(0)),
-            (Owner, Refused) => (Owner, Step::Watch),
-            (_, Refused | Displaced | BrokenInput) => (Watcher, Step::Watch),
+        let (role, reaction) = match (*self, event) {
+            (role, HangUp) => (role, Reaction::Leave(HUNG_UP)),
+            (Cancelling, Signal(_)) => (Cancelling, Reaction::Leave(CANCELLED)),
+            (Owner, Signal(_) | BrokenInput) | (Owner | Guest, Stop) => (Cancelling, Reaction::Cancel),
+            (role, Signal(number)) => (role, Reaction::Leave(128 + number)),
+            (role @ (Cancelling | Watcher), _) | (role @ (Owner | Guest), Lost) => (role, Reaction::Continue),
+            (role, EndOfInput) => (role, Reaction::SendEof),
+            (Command, _) => (Command, Reaction::Leave(NOT_RUN)),
+            (role, Detach) => (role, Reaction::Leave(0)),
+            (Owner, Refused) => (Owner, Reaction::Watch),
+            (_, Refused | Displaced | BrokenInput) => (Watcher, Reaction::Watch),
         };
 
         *self = role;
-        step
+        reaction
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Event::*, Role::*, Step::*};
+    use super::{Event::*, Reaction::*, Role::*};
 
     #[test]
     fn each_event_has_one_meaning_for_each_role() {
         let roles = [Owner, Guest, Watcher, Cancelling, Command];
         for (event, steps) in [
-            (EndOfInput, [Finish, Finish, Stay, Stay, Finish]),
-            (BrokenInput, [Cancel, Watch, Stay, Stay, Leave(125)]),
+            (EndOfInput, [SendEof, SendEof, Continue, Continue, SendEof]),
+            (BrokenInput, [Cancel, Watch, Continue, Continue, Leave(125)]),
             (Signal(2), [Cancel, Leave(130), Leave(130), Leave(130), Leave(130)]),
             (Signal(15), [Cancel, Leave(143), Leave(143), Leave(130), Leave(143)]),
             (HangUp, [Leave(129); 5]),
-            (Stop, [Cancel, Cancel, Stay, Stay, Leave(125)]),
-            (Detach, [Leave(0), Leave(0), Stay, Stay, Leave(125)]),
-            (Refused, [Watch, Watch, Stay, Stay, Leave(125)]),
-            (Displaced, [Watch, Watch, Stay, Stay, Leave(125)]),
-            (Lost, [Stay, Stay, Stay, Stay, Leave(125)]),
+            (Stop, [Cancel, Cancel, Continue, Continue, Leave(125)]),
+            (Detach, [Leave(0), Leave(0), Continue, Continue, Leave(125)]),
+            (Refused, [Watch, Watch, Continue, Continue, Leave(125)]),
+            (Displaced, [Watch, Watch, Continue, Continue, Leave(125)]),
+            (Lost, [Continue, Continue, Continue, Continue, Leave(125)]),
         ] {
             assert_eq!(roles.map(|mut role| role.on(event)), steps, "{event:?}");
         }
@@ -106,15 +106,15 @@ mod tests {
 
     #[test]
     fn what_has_happened_changes_what_an_event_means() {
-        for (mut role, first, then, step) in [
-            (Owner, Signal(2), EndOfInput, Stay),
+        for (mut role, first, then, reaction) in [
+            (Owner, Signal(2), EndOfInput, Continue),
             (Owner, Displaced, Signal(2), Leave(130)),
-            (Guest, Refused, Stop, Stay),
+            (Guest, Refused, Stop, Continue),
             (Owner, Refused, Signal(2), Cancel),
             (Owner, Lost, Detach, Leave(0)),
         ] {
             role.on(first);
-            assert_eq!(role.on(then), step, "{first:?}, then {then:?}");
+            assert_eq!(role.on(then), reaction, "{first:?}, then {then:?}");
         }
     }
 }

@@ -16,13 +16,13 @@ use crate::exit::Failure;
 
 /// The state of the local terminal while a [`Window`] exists. It is global because a process has only one terminal.
 static SCREEN: Mutex<Option<ScreenState>> = Mutex::new(None);
-static HAS_SHOWN: Notify = Notify::const_new();
+static OUTPUT_SHOWN: Notify = Notify::const_new();
 
 #[derive(Default)]
 struct ScreenState {
     modes: Modes,
     /// How many bytes have been displayed, but not yet acknowledged to the job.
-    untold: u64,
+    unacknowledged_bytes: u64,
     is_muted: bool,
 }
 
@@ -35,13 +35,13 @@ pub fn mute(is_muted: bool) {
 }
 
 /// Strips the queries for the cursor position and for the terminal's type, modes, size, colours and settings.
-fn without_questions(output: &[u8]) -> Vec<u8> {
-    static QUESTION: LazyLock<Regex> = LazyLock::new(|| {
+fn strip_queries(output: &[u8]) -> Vec<u8> {
+    static QUERY: LazyLock<Regex> = LazyLock::new(|| {
         let pattern =
             r"\x1b(\[([?>=]?[0-9;]*([nct]|\$p)|>[0-9]*q|\?u)|\][0-9;a-z]*;\?(\x07|\x1b\\)|P[+$]q[^\x1b]*\x1b\\|Z)";
         Regex::new(pattern).expect("it is valid")
     });
-    QUESTION.replace_all(output, b"").into_owned()
+    QUERY.replace_all(output, b"").into_owned()
 }
 
 fn screen() -> MutexGuard<'static, Option<ScreenState>> {
@@ -68,7 +68,7 @@ pub async fn show(stderr: bool, mut bytes: Vec<u8>) -> io::Result<()> {
     if let Some(state) = &mut *screen() {
         state.modes.observe(&bytes);
         if state.is_muted {
-            bytes = without_questions(&bytes);
+            bytes = strip_queries(&bytes);
         }
     }
 
@@ -76,17 +76,17 @@ pub async fn show(stderr: bool, mut bytes: Vec<u8>) -> io::Result<()> {
     spawn_blocking(write).await??;
 
     if let Some(state) = &mut *screen() {
-        state.untold += len;
+        state.unacknowledged_bytes += len;
     }
-    HAS_SHOWN.notify_one();
+    OUTPUT_SHOWN.notify_one();
     Ok(())
 }
 
 /// Waits until a [`Window`] has shown more output, and returns how many bytes. Cancel-safe.
 pub async fn shown() -> u64 {
     loop {
-        HAS_SHOWN.notified().await;
-        if let Some(bytes @ 1..) = screen().as_mut().map(|state| std::mem::take(&mut state.untold)) {
+        OUTPUT_SHOWN.notified().await;
+        if let Some(bytes @ 1..) = screen().as_mut().map(|state| std::mem::take(&mut state.unacknowledged_bytes)) {
             return bytes;
         }
     }
@@ -153,6 +153,6 @@ mod tests {
     #[test]
     fn only_questions_are_taken_out() {
         let output = b"a\x1b[6n\x1b[>c\x1b[31mb\x1b]11;?\x07\x1b[?12$p\x1bP+q544e\x1b\\\x1b[2 q\x1b]0;title\x07\xff";
-        assert_eq!(without_questions(output), b"a\x1b[31mb\x1b[2 q\x1b]0;title\x07\xff");
+        assert_eq!(strip_queries(output), b"a\x1b[31mb\x1b[2 q\x1b]0;title\x07\xff");
     }
 }

@@ -19,12 +19,12 @@ pub fn row(attempt: &Attempt) -> [String; 9] {
             json::time(attempt.started_at_ms).as_ref(),
             json::time(attempt.finished_at_ms).as_ref(),
         ),
-        how(attempt),
-        then(attempt),
+        result_text(attempt),
+        next_text(attempt),
     ]
 }
 
-fn how(attempt: &Attempt) -> String {
+fn result_text(attempt: &Attempt) -> String {
     let Some(reason) = &attempt.reason else {
         return match attempt.taken_back.as_str() {
             "" => String::new(),
@@ -33,7 +33,7 @@ fn how(attempt: &Attempt) -> String {
         };
     };
 
-    let freed = match attempt.ended_by.as_str() {
+    let detail = match attempt.ended_by.as_str() {
         // This is the normal case and needs no mention: the worker has reported the result.
         "result" | "" => "",
         "declined" => " (declined)",
@@ -42,10 +42,10 @@ fn how(attempt: &Attempt) -> String {
         "dead" => " (found dead when the agent restarted, or by its provider)",
         _ => " (in another way)",
     };
-    reason_text(reason) + freed
+    reason_text(reason) + detail
 }
 
-fn then(attempt: &Attempt) -> String {
+fn next_text(attempt: &Attempt) -> String {
     let Some(next) = &attempt.next else { return String::new() };
     let budget = &next.budget;
     match next.kind.as_str() {
@@ -62,19 +62,19 @@ fn then(attempt: &Attempt) -> String {
 
 /// Who asked to cancel the job, and why.
 pub fn cancel_text(cancel: &CancelRequest) -> String {
-    let because = if cancel.reason.is_empty() { String::new() } else { format!(": {}", cancel.reason) };
-    format!("requested by {}{because}", if cancel.by_name.is_empty() { &cancel.by } else { &cancel.by_name })
+    let reason = if cancel.reason.is_empty() { String::new() } else { format!(": {}", cancel.reason) };
+    format!("requested by {}{reason}", if cancel.by_name.is_empty() { &cancel.by } else { &cancel.by_name })
 }
 
 /// Whether a job is held because the cluster was restored. Nodes hold jobs for no other reason.
-pub fn is_of_restore(hold: &JobHold) -> bool {
+pub fn is_restore_hold(hold: &JobHold) -> bool {
     hold.by.as_ref().is_some_and(|by| output::party(by).starts_with("node/"))
 }
 
 /// Describes who has held a job, since when, and how to release it.
 pub fn hold_text(hold: &JobHold) -> String {
     let by = hold.by.as_ref().map(output::party).unwrap_or_default();
-    if is_of_restore(hold) {
+    if is_restore_hold(hold) {
         return format!(
             "since the cluster was restored on {}: it may have run since the backup; `hodei-node job release` starts it",
             time(hold.since_ms)

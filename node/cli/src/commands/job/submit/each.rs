@@ -41,14 +41,14 @@ const MAX_WARNINGS: usize = 20;
 /// Some lines were not submitted, or the file cannot be read.
 pub async fn run(global: &Global, path: &Path, options: Options) -> CommandResult {
     let client = global.client()?;
-    let mut parts = lines::read(path)?;
-    let requests = match parts.recv().await {
+    let mut items = lines::read(path)?;
+    let requests = match items.recv().await {
         None => return Ok(0),
-        Some(InputItem::Whole(jobs)) => stream::iter(checked(jobs?, &options, global.output)?).boxed(),
+        Some(InputItem::Document(jobs)) => stream::iter(parse_all(jobs?, &options, global.output)?).boxed(),
         Some(first) => {
-            let parts = stream::iter([first]).chain(ReceiverStream::new(parts));
-            let lines = parts
-                .filter_map(|part| future::ready(if let InputItem::Line(line) = part { Some(line) } else { None }));
+            let items = stream::iter([first]).chain(ReceiverStream::new(items));
+            let lines = items
+                .filter_map(|item| future::ready(if let InputItem::Line(line) = item { Some(line) } else { None }));
             lines.map(|line| parse_line(line, &options)).boxed()
         }
     };
@@ -57,35 +57,35 @@ pub async fn run(global: &Global, path: &Path, options: Options) -> CommandResul
     let (submitter, work) = Submitter::new(&client);
     let client = &client;
     let submitting = async move {
-        let enough = CancellationToken::new();
-        let one = |(number, mut request): Request| {
+        let stop = CancellationToken::new();
+        let submit_one = |(number, mut request): Request| {
             if let Ok(job) = &mut request {
                 attach(job, digests);
             }
             let submitter = submitter.clone();
             async move {
                 // Jobs with newer features bypass the submitter, because they need a request that older nodes reject.
-                let is_new =
+                let has_new_features =
                     |request: &QueueJobRequest| !request.spec.as_ref().map(features).unwrap_or_default().is_empty();
                 match request {
-                    Ok(request) if is_new(&request) => {
+                    Ok(request) if has_new_features(&request) => {
                         let message = SubmitJobRequest { job: Some(request), ..SubmitJobRequest::default() };
                         (number, submit_quietly(client, message).await)
                     }
                     Ok(request) => (number, submitter.submit(request).await),
-                    Err(wrong) => (number, Err(wrong)),
+                    Err(invalid) => (number, Err(invalid)),
                 }
             }
         };
 
-        let answers = requests.take_until(enough.clone().cancelled_owned()).map(one).buffered(MAX_IN_FLIGHT);
+        let answers = requests.take_until(stop.clone().cancelled_owned()).map(submit_one).buffered(MAX_IN_FLIGHT);
         let mut answers = std::pin::pin!(answers);
 
         let mut report = Report::new(global.output);
         while let Some((number, answer)) = answers.next().await {
             report.add(number, answer)?;
             if report.stopped.is_some() {
-                enough.cancel();
+                stop.cancel();
             }
         }
         report.end()
@@ -101,23 +101,24 @@ fn parse_line(Line { number, text }: Line, options: &Options) -> Request {
 }
 
 /// Checks all jobs of a document before the first one is submitted.
-fn checked(jobs: Vec<Line>, options: &Options, format: Format) -> Result<Vec<Request>, Failure> {
-    let all = jobs.len();
+fn parse_all(jobs: Vec<Line>, options: &Options, format: Format) -> Result<Vec<Request>, Failure> {
+    let total = jobs.len();
     let requests: Vec<Request> = jobs.into_iter().map(|line| parse_line(line, options)).collect();
 
-    let wrong: Vec<_> = requests.iter().filter_map(|(line, request)| Some((*line, request.as_ref().err()?))).collect();
-    if wrong.is_empty() {
+    let invalid: Vec<_> =
+        requests.iter().filter_map(|(line, request)| Some((*line, request.as_ref().err()?))).collect();
+    if invalid.is_empty() {
         return Ok(requests);
     }
 
-    for (line, failure) in &wrong {
-        refuse(format, *line, (*failure).clone());
+    for (line, failure) in &invalid {
+        print_rejection(format, *line, (*failure).clone());
     }
-    Err(Failure::bad_input(format!("{} of {all} jobs are invalid, so none was submitted", wrong.len())))
+    Err(Failure::bad_input(format!("{} of {total} jobs are invalid, so none was submitted", invalid.len())))
 }
 
 /// Prints why a line was not submitted.
-fn refuse(format: Format, line: u64, Failure { code, message, field, .. }: Failure) {
+fn print_rejection(format: Format, line: u64, Failure { code, message, field, .. }: Failure) {
     match format {
         Format::Json => output::note(json::value(RefusedLine { line, code, message, field })),
         Format::Table | Format::Quiet | Format::Csv => output::note(format_args!("error: line {line}: {message}")),
@@ -133,8 +134,8 @@ fn parse_job(line: &str, options: Options) -> Result<QueueJobRequest, Failure> {
     }
 
     // Drop the parser's "line 1": the caller adds the line number within the file.
-    let wrong = |bad| bad_file(&bad, bad.to_string().replace(" line 1 column ", " column "));
-    options.submission(jobfile::parse(line).map_err(wrong)?, Vec::new())
+    let invalid = |bad| bad_file(&bad, bad.to_string().replace(" line 1 column ", " column "));
+    options.submission(jobfile::parse(line).map_err(invalid)?, Vec::new())
 }
 
 /// Prints the result of each line, and derives the exit code.
@@ -142,20 +143,28 @@ struct Report {
     format: Format,
     submitted: u64,
     /// The number of invalid lines.
-    refused: u64,
+    rejected: u64,
     /// The exit code for the first invalid line.
     exit: u8,
     /// The first line that failed because of the cluster, and not because it is invalid. Reading stops there.
     stopped: Option<(u64, Failure)>,
     /// How many lines failed because the cluster did not answer or denied access.
-    open: u64,
+    unanswered: u64,
     /// Each warning is printed for its first line only.
     warned: BTreeSet<String>,
 }
 
 impl Report {
     fn new(format: Format) -> Self {
-        Self { format, submitted: 0, refused: 0, exit: code::FAILURE, stopped: None, open: 0, warned: BTreeSet::new() }
+        Self {
+            format,
+            submitted: 0,
+            rejected: 0,
+            exit: code::FAILURE,
+            stopped: None,
+            unanswered: 0,
+            warned: BTreeSet::new(),
+        }
     }
 
     fn add(&mut self, line: u64, answer: Result<QueueJobResponse, Failure>) -> Result<(), Failure> {
@@ -175,16 +184,16 @@ impl Report {
                 Ok(())
             }
             Err(failure) if matches!(failure.exit, code::UNREACHABLE | code::UNKNOWN | code::NOT_ALLOWED) => {
-                self.open += 1;
+                self.unanswered += 1;
                 self.stopped.get_or_insert((line, failure));
                 Ok(())
             }
             Err(failure) => {
-                if self.refused == 0 {
+                if self.rejected == 0 {
                     self.exit = failure.exit;
                 }
-                self.refused += 1;
-                refuse(self.format, line, failure);
+                self.rejected += 1;
+                print_rejection(self.format, line, failure);
                 Ok(())
             }
         }
@@ -199,11 +208,11 @@ impl Report {
     }
 
     fn end(self) -> CommandResult {
-        let Self { submitted, refused, exit, stopped, open, .. } = self;
+        let Self { submitted, rejected, exit, stopped, unanswered, .. } = self;
         if let Some((line, failure)) = stopped {
-            let rest = match open {
+            let rest = match unanswered {
                 0 => "only the lines whose ids were printed are among them".to_owned(),
-                _ => format!("{open} lines that were read have no answer"),
+                _ => format!("{unanswered} lines that were read have no answer"),
             };
             let message = format!(
                 "line {line}: {failure}\n{submitted} jobs were submitted. From line {line} on, {rest}. \
@@ -212,10 +221,10 @@ impl Report {
             return Err(Failure { message, ..failure });
         }
 
-        if refused > 0 {
+        if rejected > 0 {
             // The exit code for bad input promises that nothing was written.
             let exit = if submitted == 0 { exit } else { code::FAILURE };
-            let message = format!("{refused} of {} lines were not submitted", refused + submitted);
+            let message = format!("{rejected} of {} lines were not submitted", rejected + submitted);
             return Err(Failure::new(exit, "failed", message));
         }
         Ok(0)

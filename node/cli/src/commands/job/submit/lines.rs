@@ -39,24 +39,24 @@ pub enum InputItem {
     /// One job of a file with a job on each line.
     Line(Line),
     /// All jobs of a file that is read as a whole, or the error that makes it invalid. This is then the only item.
-    Whole(Result<Vec<Line>, Failure>),
+    Document(Result<Vec<Line>, Failure>),
 }
 
 /// Reads a file; `-` is stdin. Reading stops after a line that is too long or cannot be read.
 pub fn read(path: &Path) -> Result<mpsc::Receiver<InputItem>, Failure> {
-    let cannot = |error| Failure::bad_input(format!("cannot read {}: {error}", path.display()));
+    let read_error = |error| Failure::bad_input(format!("cannot read {}: {error}", path.display()));
     let input: Box<dyn Read + Send> =
-        if path.as_os_str() == "-" { Box::new(io::stdin()) } else { Box::new(File::open(path).map_err(cannot)?) };
+        if path.as_os_str() == "-" { Box::new(io::stdin()) } else { Box::new(File::open(path).map_err(read_error)?) };
 
-    let (parts, receiver) = mpsc::channel(READ_AHEAD_LINES);
+    let (items, receiver) = mpsc::channel(READ_AHEAD_LINES);
     // Use a plain thread: a blocking task of the runtime would keep the process from exiting while stdin is idle.
-    let reading = move || pass_on(BufReader::new(input), &parts);
-    thread::Builder::new().name("lines".to_owned()).spawn(reading).map_err(cannot)?;
+    let reading = move || send_items(BufReader::new(input), &items);
+    thread::Builder::new().name("lines".to_owned()).spawn(reading).map_err(read_error)?;
     Ok(receiver)
 }
 
-fn pass_on(mut input: impl BufRead, parts: &mpsc::Sender<InputItem>) {
-    let mut before = Vec::new();
+fn send_items(mut input: impl BufRead, items: &mpsc::Sender<InputItem>) {
+    let mut consumed = Vec::new();
     let mut is_first = true;
 
     for number in 1.. {
@@ -66,11 +66,11 @@ fn pass_on(mut input: impl BufRead, parts: &mpsc::Sender<InputItem>) {
         if let Ok(bytes) = &line
             && is_first
             // Endless blank lines must not fill the memory.
-            && before.len() as u64 <= MAX_LINE_BYTES
+            && consumed.len() as u64 <= MAX_LINE_BYTES
         {
-            before.extend_from_slice(bytes);
+            consumed.extend_from_slice(bytes);
             if begins_document(bytes) {
-                let _ = parts.blocking_send(InputItem::Whole(whole(&before, input)));
+                let _ = items.blocking_send(InputItem::Document(read_document(&consumed, input)));
                 return;
             }
         }
@@ -86,7 +86,7 @@ fn pass_on(mut input: impl BufRead, parts: &mpsc::Sender<InputItem>) {
         }
 
         is_first = false;
-        if parts.blocking_send(InputItem::Line(Line { number, text })).is_err() || is_last {
+        if items.blocking_send(InputItem::Line(Line { number, text })).is_err() || is_last {
             return;
         }
     }
@@ -105,15 +105,15 @@ fn read_line(input: &mut impl BufRead) -> Option<Result<Vec<u8>, Failure>> {
 
 /// Whether a file with this first non-blank line must be read as a whole.
 fn begins_document(line: &[u8]) -> bool {
-    let is_wide =
+    let is_utf16 =
         line.starts_with(b"\xff\xfe") || line.starts_with(b"\xfe\xff") || line.iter().take(2).any(|b| *b == 0);
     let text = String::from_utf8_lossy(line);
     let text = text.trim_start_matches('\u{feff}').trim();
-    let is_open = || serde_json::from_str::<IgnoredAny>(text).is_err_and(|error| error.is_eof());
-    is_wide || text.starts_with('[') || (text.starts_with('{') && is_open())
+    let is_unclosed = || serde_json::from_str::<IgnoredAny>(text).is_err_and(|error| error.is_eof());
+    is_utf16 || text.starts_with('[') || (text.starts_with('{') && is_unclosed())
 }
 
-fn whole(start: &[u8], rest: impl Read) -> Result<Vec<Line>, Failure> {
+fn read_document(start: &[u8], rest: impl Read) -> Result<Vec<Line>, Failure> {
     let bytes = bounded::read(start.chain(rest), MAX_DOCUMENT_BYTES).map_err(|error| match error.kind() {
         io::ErrorKind::FileTooLarge => Failure::bad_input(format!("{error}, or a file with one job on each line")),
         _ => Failure::other(format!("cannot be read: {error}")),
@@ -123,45 +123,46 @@ fn whole(start: &[u8], rest: impl Read) -> Result<Vec<Line>, Failure> {
 
 /// Splits a JSON array, or a sequence of JSON objects, into jobs.
 fn jobs(text: &str) -> Result<Vec<Line>, Failure> {
-    let wrong = |line: usize, what: &str| Failure::bad_input(format!("line {line}: {what}; no job was submitted"));
+    let invalid =
+        |line: usize, problem: &str| Failure::bad_input(format!("line {line}: {problem}; no job was submitted"));
 
     let mut jobs = Vec::new();
     let mut line = 1;
     let mut rest = text.trim_end();
-    let skipped = |from: &str, to: &str| from[..from.len() - to.len()].matches('\n').count();
+    let newlines_between = |from: &str, to: &str| from[..from.len() - to.len()].matches('\n').count();
 
     let in_array = rest.trim_start().strip_prefix('[');
     if let Some(inner) = in_array {
-        line += skipped(rest, inner);
+        line += newlines_between(rest, inner);
         rest = inner
             .strip_suffix(']')
-            .ok_or_else(|| wrong(1 + text.trim_end().matches('\n').count(), "the array ends without a ]"))?;
+            .ok_or_else(|| invalid(1 + text.trim_end().matches('\n').count(), "the array ends without a ]"))?;
     }
 
     loop {
         let job = rest.trim_start_matches(|c: char| c.is_whitespace() || c == ',');
-        line += skipped(rest, job);
+        line += newlines_between(rest, job);
         if job.is_empty() {
             return Ok(jobs);
         }
         if !job.starts_with('{') {
-            return Err(wrong(line, "expected a job as a JSON object"));
+            return Err(invalid(line, "expected a job as a JSON object"));
         }
 
         // Parse one object, only to find its end.
         let mut values = serde_json::Deserializer::from_str(job).into_iter::<IgnoredAny>();
         if let Some(Err(error)) = values.next() {
-            let what = error.to_string();
-            let what = what.split(" at line ").next().unwrap_or_default();
-            return Err(wrong(line + error.line().saturating_sub(1), what));
+            let problem = error.to_string();
+            let problem = problem.split(" at line ").next().unwrap_or_default();
+            return Err(invalid(line + error.line().saturating_sub(1), problem));
         }
 
-        let (this, after) = job.split_at(values.byte_offset());
-        if this.len() as u64 > MAX_LINE_BYTES {
-            return Err(wrong(line, "expected a job of at most 8 MiB"));
+        let (object, after) = job.split_at(values.byte_offset());
+        if object.len() as u64 > MAX_LINE_BYTES {
+            return Err(invalid(line, "expected a job of at most 8 MiB"));
         }
-        jobs.push(Line { number: line as u64, text: Ok(this.to_owned()) });
-        line += skipped(job, after);
+        jobs.push(Line { number: line as u64, text: Ok(object.to_owned()) });
+        line += newlines_between(job, after);
         rest = after;
     }
 }
@@ -170,12 +171,12 @@ fn jobs(text: &str) -> Result<Vec<Line>, Failure> {
 mod tests {
     use super::*;
 
-    async fn parts(content: &[u8]) -> Vec<InputItem> {
+    async fn items(content: &[u8]) -> Vec<InputItem> {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), content).unwrap();
-        let mut parts = read(file.path()).unwrap();
+        let mut items = read(file.path()).unwrap();
         let mut found = Vec::new();
-        while let Some(part) = parts.recv().await {
+        while let Some(part) = items.recv().await {
             found.push(part);
         }
         found
@@ -185,47 +186,52 @@ mod tests {
     async fn lines_keep_their_numbers() {
         let long = "x".repeat(usize::try_from(MAX_LINE_BYTES).unwrap() + 1);
         let text = b"\xef\xbb\xbf{\"a\":1}\r\n\n  \n {2} ,\n\xfc\n{3}\n";
-        let found = parts(&[text, long.as_bytes(), b"\n{4}"].concat()).await;
+        let found = items(&[text, long.as_bytes(), b"\n{4}"].concat()).await;
         let lines = found.iter().map(|part| match part {
             InputItem::Line(line) => line,
-            InputItem::Whole(whole) => panic!("{whole:?}"),
+            InputItem::Document(read_document) => panic!("{read_document:?}"),
         });
         let lines: Vec<_> = lines.collect();
         let texts: Vec<_> = lines.iter().filter_map(|line| Some((line.number, line.text.as_deref().ok()?))).collect();
         assert_eq!(texts, [(1, "{\"a\":1}"), (4, "{2}"), (6, "{3}")]);
-        let wrong =
+        let invalid =
             |number| &lines.iter().find(|line| line.number == number).unwrap().text.as_ref().unwrap_err().message;
-        assert!(wrong(5).starts_with("it has the byte 0xfc") && wrong(7).contains("at most 8 MiB"), "{lines:?}");
+        assert!(invalid(5).starts_with("it has the byte 0xfc") && invalid(7).contains("at most 8 MiB"), "{lines:?}");
         assert_eq!(lines.len(), 5, "nobody knows where the next line begins");
     }
 
     /// What is read as a whole: the jobs with their lines.
-    async fn whole(content: &[u8]) -> Result<Vec<(u64, String)>, String> {
-        let found = parts(content).await;
-        let [InputItem::Whole(whole)] = <[InputItem; 1]>::try_from(found).unwrap() else { panic!("read by lines") };
-        let whole = whole.map_err(|failure| failure.message)?;
-        Ok(whole.into_iter().map(|line| (line.number, line.text.unwrap())).collect())
+    async fn read_document(content: &[u8]) -> Result<Vec<(u64, String)>, String> {
+        let found = items(content).await;
+        let [InputItem::Document(read_document)] = <[InputItem; 1]>::try_from(found).unwrap() else {
+            panic!("read by lines")
+        };
+        let read_document = read_document.map_err(|failure| failure.message)?;
+        Ok(read_document.into_iter().map(|line| (line.number, line.text.unwrap())).collect())
     }
 
     #[tokio::test]
     async fn what_programs_write_is_read_as_a_whole() {
         let jobs = |jobs: &[(u64, &str)]| Ok(jobs.iter().map(|(line, text)| (*line, (*text).to_owned())).collect());
-        assert_eq!(whole(b"[{\"a\":1},{\"b\":2}]").await, jobs(&[(1, "{\"a\":1}"), (1, "{\"b\":2}")]));
-        assert_eq!(whole(b"\n[\n{\"a\":1},\n\n{\"b\":2},\n]\n").await, jobs(&[(3, "{\"a\":1}"), (5, "{\"b\":2}")]));
+        assert_eq!(read_document(b"[{\"a\":1},{\"b\":2}]").await, jobs(&[(1, "{\"a\":1}"), (1, "{\"b\":2}")]));
         assert_eq!(
-            whole(b"{\n\"a\": 1\n}\n{\n\"b\": 2\n}\n").await,
+            read_document(b"\n[\n{\"a\":1},\n\n{\"b\":2},\n]\n").await,
+            jobs(&[(3, "{\"a\":1}"), (5, "{\"b\":2}")])
+        );
+        assert_eq!(
+            read_document(b"{\n\"a\": 1\n}\n{\n\"b\": 2\n}\n").await,
             jobs(&[(1, "{\n\"a\": 1\n}"), (4, "{\n\"b\": 2\n}")])
         );
-        assert_eq!(whole(b"[]").await, jobs(&[]));
+        assert_eq!(read_document(b"[]").await, jobs(&[]));
         let wide: Vec<u8> = "\u{feff}{\"a\":1}\r\n{\"b\":2}\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
-        assert_eq!(whole(&wide).await, jobs(&[(1, "{\"a\":1}"), (2, "{\"b\":2}")]));
+        assert_eq!(read_document(&wide).await, jobs(&[(1, "{\"a\":1}"), (2, "{\"b\":2}")]));
         for (text, expected) in [
             (&b"[\n{\"a\":1},\n{\"b\":}\n]"[..], "line 3: expected value; no job was submitted"),
             (b"[\n{\"a\":1},\n{\"b\":2}\n", "line 3: the array ends without a ]"),
             (b"[\n{\"a\":1},\n7]", "line 3: expected a job as a JSON object"),
             (b"{\n\"a\": 1", "line 2: EOF while parsing"),
         ] {
-            let said = whole(text).await.unwrap_err();
+            let said = read_document(text).await.unwrap_err();
             assert!(said.starts_with(expected), "{said}");
         }
     }

@@ -7,14 +7,14 @@ use super::table::Entry;
 use crate::{client::Client, commands::job::exec::run_quietly, exit::Failure};
 
 /// A running job, or a running task of an array.
-pub struct Running {
+pub struct RunningJob {
     /// The job's id in Slurm's notation.
     pub id: String,
     /// Hodei's selector for the job or task that runs the batch script.
     selector: String,
 }
 
-pub fn select(entries: &[Entry], filter: &Filter) -> Vec<Running> {
+pub fn select(entries: &[Entry], filter: &Filter) -> Vec<RunningJob> {
     let mut running = Vec::new();
     for entry in entries {
         for row in filter.select(entry.rows.iter().filter(|row| row.state == State::Running)) {
@@ -22,13 +22,13 @@ pub fn select(entries: &[Entry], filter: &Filter) -> Vec<Running> {
             // In a gang, rank 0 runs the script.
             let task = task.or((row.nodes > 1).then_some(0));
             let selector = task.map_or_else(|| entry.id.clone(), |task| format!("{}[{task}]", entry.id));
-            running.push(Running { id: row.id(), selector });
+            running.push(RunningJob { id: row.id(), selector });
         }
     }
     running
 }
 
-impl Running {
+impl RunningJob {
     /// Runs the Slurm command `words[0]` inside the job, with the remaining words and the job's id as arguments.
     pub async fn call(&self, client: &Client, words: &[&str]) -> Result<(), Failure> {
         let script = format!(

@@ -10,10 +10,10 @@ const ADDRESS_LABEL: &str = "address";
 pub async fn read(client: &Client) -> Result<Cluster, Failure> {
     let ((workers, _), pools) =
         tokio::try_join!(read_workers(client, false, false), client.read(&ListPoolsRequest {}))?;
-    let of_pools = pools.pools.iter().filter_map(|pool| pool.labels.get(PARTITION_LABEL).cloned());
+    let pool_partitions = pools.pools.iter().filter_map(|pool| pool.labels.get(PARTITION_LABEL).cloned());
     // A worker that is being created has no name yet.
     let nodes = workers.iter().filter(|worker| !worker.hostname.is_empty()).map(node);
-    Ok(Cluster::new(nodes.collect(), of_pools.collect()))
+    Ok(Cluster::new(nodes.collect(), pool_partitions.collect()))
 }
 
 pub fn short_name(worker: &Worker) -> String {
@@ -29,9 +29,11 @@ fn node(worker: &Worker) -> Node {
     let capacity = worker.capacity.unwrap_or_default();
     // A disconnected worker reports no free capacity, even if no job runs on it.
     let free = if worker.running == 0 { capacity } else { worker.free.unwrap_or_default() };
-    let amount =
-        |of: fn(&Capacity) -> u64| Amount { total: of(&capacity), allocated: of(&capacity).saturating_sub(of(&free)) };
-    let mut cpus = amount(|it| it.cpu_millis / 1_000);
+    let amount = |field: fn(&Capacity) -> u64| Amount {
+        total: field(&capacity),
+        allocated: field(&capacity).saturating_sub(field(&free)),
+    };
+    let mut cpus = amount(|capacity| capacity.cpu_millis / 1_000);
     // A job that asks for no cores is shown with one.
     cpus.allocated = cpus.allocated.max(worker.running.into()).min(cpus.total);
 
@@ -53,8 +55,8 @@ fn node(worker: &Worker) -> Node {
         reason: reason.to_owned(),
         architecture: printable(&worker.architecture),
         cpus,
-        memory_mb: amount(|it| it.memory_mb),
-        gpus: amount(|it| it.gpu.into()),
+        memory_mb: amount(|capacity| capacity.memory_mb),
+        gpus: amount(|capacity| capacity.gpu.into()),
         storage_mb: capacity.storage_mb,
     }
 }

@@ -112,8 +112,8 @@ impl Translator {
 
     /// The fields that all rows of a job share.
     pub fn common(&mut self, job: &Job) -> Row {
-        let absent = JobSpec::default();
-        let spec = job.spec.as_ref().unwrap_or(&absent);
+        let empty_spec = JobSpec::default();
+        let spec = job.spec.as_ref().unwrap_or(&empty_spec);
         let resources = spec.resources.clone().unwrap_or_default();
         let owner = job.submitted_by.clone().unwrap_or_default();
         let submitter = spec.labels.get("slurm.user");
@@ -123,7 +123,7 @@ impl Translator {
         let tasks = spec.labels.get("slurm.tasks").and_then(|tasks| tasks.parse().ok()).unwrap_or(1).max(1);
         let partition = if job.redacted { NULL } else { DEFAULT_PARTITION };
 
-        let owner_name = first_of(&[&owner.name, &owner.id]);
+        let owner_name = first_non_empty(&[&owner.name, &owner.id]);
         let user = printable(submitter.map_or(owner_name, String::as_str));
         let uid = submitter.and_then(|user| self.uid(user));
         let is_mine = owner.id == self.caller;
@@ -135,13 +135,13 @@ impl Translator {
 
         Row {
             number: of_job(&job.id).into(),
-            name: printable(first_of(&[name, NULL])),
+            name: printable(first_non_empty(&[name, NULL])),
             user,
             uid,
             user_aliases,
             is_mine,
-            account: first_of(&[&spec.team, &spec.charged_team]).to_owned(),
-            partition: first_of(&[&spec.queue, partition]).to_owned(),
+            account: first_non_empty(&[&spec.team, &spec.charged_team]).to_owned(),
+            partition: first_non_empty(&[&spec.queue, partition]).to_owned(),
             priority: spec.priority.into(),
             submitted_at: job.submitted_at_ms / 1_000,
             limit_seconds: limit_seconds(spec),
@@ -192,13 +192,13 @@ impl Translator {
         let mut row = self.row(common, job, &progress);
         if row.state != State::Pending {
             row.hosts = members.iter().filter_map(|member| self.workers.get(&member.worker_id)).map(address).collect();
-            self.add_whole_workers(&mut row, job, members.iter().map(|member| member.worker_id.as_str()));
+            self.add_exclusive_resources(&mut row, job, members.iter().map(|member| member.worker_id.as_str()));
         }
         row
     }
 
     /// Shows an exclusive job with all cores and GPUs of its workers, instead of those that it requested.
-    fn add_whole_workers<'a>(&self, row: &mut Row, job: &Job, workers: impl Iterator<Item = &'a str>) {
+    fn add_exclusive_resources<'a>(&self, row: &mut Row, job: &Job, workers: impl Iterator<Item = &'a str>) {
         let is_exclusive = job.spec.as_ref().is_some_and(|spec| spec.exclusive);
         let sizes: Vec<_> = workers.filter(|_| is_exclusive).filter_map(|id| self.workers.get(id)?.capacity).collect();
         if let Some(first) = sizes.first() {
@@ -212,23 +212,23 @@ impl Translator {
         let last = task_numbers(job).map(|(_, last)| last).or(tasks.last().map(|task| task.number)).unwrap_or(0);
         let has_started =
             |task: &&Task| task.attempt > 0 || !matches!(task.state(), JobState::Pending | JobState::Cancelled);
-        let own_row = |task: &Task| Row {
+        let task_row = |task: &Task| Row {
             number: of_task(number, task.number, last),
             array: Some(Array::task(number.into(), task.number)),
             ..self.row(common.clone(), job, &Progress::of_task(task, job))
         };
-        let mut rows: Vec<_> = tasks.iter().filter(has_started).map(own_row).collect();
+        let mut rows: Vec<_> = tasks.iter().filter(has_started).map(task_row).collect();
 
         // As in Slurm, tasks that never started are collapsed into one row for each state.
         for state in [JobState::Cancelled, JobState::Pending] {
             let range: Vec<_> = tasks.iter().filter(|task| !has_started(task) && task.state() == state).collect();
             match range[..] {
                 [] => {}
-                [only] if state == JobState::Cancelled => rows.push(own_row(only)),
+                [only] if state == JobState::Cancelled => rows.push(task_row(only)),
                 [first, ..] => {
                     let tasks = range.iter().map(|task| task.number).collect();
                     let array = Array { number: number.into(), tasks, is_range: true, max_parallel: max_parallel(job) };
-                    rows.push(Row { number: number.into(), array: Some(array), ..own_row(first) });
+                    rows.push(Row { number: number.into(), array: Some(array), ..task_row(first) });
                 }
             }
         }
@@ -248,10 +248,10 @@ impl Translator {
 
         reason.clone_into(&mut row.reason);
         row.restarts = progress.attempts.saturating_sub(1);
-        let of_attempt = |attempt: &Attempt| seconds(attempt.started_at_ms).or(seconds(attempt.assigned_at_ms));
-        row.started_at = progress.last_attempt.and_then(of_attempt).or(seconds(progress.started_at_ms));
+        let attempt_start = |attempt: &Attempt| seconds(attempt.started_at_ms).or(seconds(attempt.assigned_at_ms));
+        row.started_at = progress.last_attempt.and_then(attempt_start).or(seconds(progress.started_at_ms));
         row.hosts = self.workers.get(progress.worker).map(short_name).into_iter().collect();
-        self.add_whole_workers(&mut row, job, [progress.worker].into_iter());
+        self.add_exclusive_resources(&mut row, job, [progress.worker].into_iter());
 
         if state.has_ended() {
             add_result(&mut row, progress);
@@ -271,9 +271,9 @@ fn add_result(row: &mut Row, progress: &Progress) {
     let reason = progress.reason.cloned().unwrap_or_default();
     // The wrapper of a batch script exits with 128+n if the script was killed by signal n.
     let is_stopped = matches!(row.state, State::Cancelled | State::Timeout);
-    let of_script =
+    let script_signal =
         reason.exit_code.map(|code| code - 128).filter(|signal| is_stopped && STOP_SIGNALS.contains(signal));
-    row.signal = reason.signal.or(of_script).unwrap_or(0);
+    row.signal = reason.signal.or(script_signal).unwrap_or(0);
 
     // Scripts read the exit status 0:0 as success, so a failure without an exit code gets 1.
     let is_failure = row.state != State::Completed && !is_stopped;
@@ -281,7 +281,7 @@ fn add_result(row: &mut Row, progress: &Progress) {
     row.cancelled_by = reason.message.strip_prefix(CANCEL_REASON).and_then(|uid| uid.parse().ok());
 }
 
-fn first_of<'a>(texts: &[&'a str]) -> &'a str {
+fn first_non_empty<'a>(texts: &[&'a str]) -> &'a str {
     texts.iter().copied().find(|text| !text.is_empty()).unwrap_or_default()
 }
 

@@ -7,7 +7,7 @@ use nix::{sys::signal::Signal, unistd::Uid};
 
 use super::{
     help,
-    inside::{self, Running},
+    inside::{self, RunningJob},
     rows::CANCEL_REASON,
     table::{self, CONCURRENT_REQUESTS, Scope},
     targets::{self, Target},
@@ -73,7 +73,7 @@ async fn cancel_all(client: &Client, targets: &[Target], is_verbose: bool) -> Co
     Ok(exit)
 }
 
-async fn send_signal(client: &Client, jobs: &[Running], signal: Signal, receivers: Receivers) -> CommandResult {
+async fn send_signal(client: &Client, jobs: &[RunningJob], signal: Signal, receivers: Receivers) -> CommandResult {
     let mut words = vec!["scancel", "--signal", signal.as_str()];
     words.extend(match receivers {
         Receivers::Tasks => None,

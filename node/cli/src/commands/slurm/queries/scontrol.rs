@@ -43,7 +43,7 @@ const OPTIONS: [Opt; 8] = [
     Opt::switch("verbose").short('v'),
 ];
 /// The entities that `show` accepts, each with the length of its shortest abbreviation.
-const NOUNS: [(&str, usize); 8] = [
+const ENTITIES: [(&str, usize); 8] = [
     ("jobs", 1),
     ("jobid", 4),
     ("nodes", 1),
@@ -84,10 +84,11 @@ pub async fn run(global: &Global, words: &[String]) -> CommandResult {
 /// Runs `scontrol show`. `subject` is an entity with an optional name, such as `job 7` or `job=7`.
 async fn show(global: &Global, subject: &str, is_one_line: bool) -> CommandResult {
     let (typed, name) = subject.split_once([' ', '=']).unwrap_or((subject, ""));
-    let fits = |(noun, least): &(&str, usize)| typed.len() >= *least && noun.starts_with(&typed.to_ascii_lowercase());
+    let fits =
+        |(entity, min_len): &(&str, usize)| typed.len() >= *min_len && entity.starts_with(&typed.to_ascii_lowercase());
     let layout = |records: String| if is_one_line { one_line_each(&records) } else { records };
 
-    match NOUNS.into_iter().find(fits).map_or("", |(noun, _)| noun) {
+    match ENTITIES.into_iter().find(fits).map_or("", |(entity, _)| entity) {
         "jobs" | "jobid" => {
             let filter = Filter { jobs: JobRef::list(name).map_err(Failure::bad_input)?, ..Filter::default() };
             let now = Timestamp::now().as_second();
@@ -122,12 +123,12 @@ async fn show(global: &Global, subject: &str, is_one_line: bool) -> CommandResul
         "hostnames" => {
             let list =
                 if name.is_empty() { env::var("SLURM_JOB_NODELIST").unwrap_or_default() } else { name.to_owned() };
-            let names = some_hosts(&list)?;
+            let names = non_empty_hosts(&list)?;
             output::line(&names.join("\n")).map(|()| 0)
         }
-        noun @ ("hostlist" | "hostlistsorted") => {
-            let mut names = some_hosts(name)?;
-            if noun == "hostlistsorted" {
+        entity @ ("hostlist" | "hostlistsorted") => {
+            let mut names = non_empty_hosts(name)?;
+            if entity == "hostlistsorted" {
                 names.sort_by_cached_key(|name| hostlist::order(name));
             }
             output::line(&hostlist::compress(&names)).map(|()| 0)
@@ -141,7 +142,7 @@ fn hosts(list: &str) -> Result<Vec<String>, Failure> {
     hostlist::expand(&list).map_err(|problem| Failure::bad_input(format!("{list}: {problem}")))
 }
 
-fn some_hosts(list: &str) -> Result<Vec<String>, Failure> {
+fn non_empty_hosts(list: &str) -> Result<Vec<String>, Failure> {
     let names = hosts(list)?;
     if names.is_empty() {
         return Err(Failure::bad_input("host list is empty"));

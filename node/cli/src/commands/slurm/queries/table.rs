@@ -31,8 +31,8 @@ pub const CONCURRENT_REQUESTS: usize = 32;
 /// Up to this many jobs or workers are read one by one. Above that, all are listed.
 const MAX_LOOKUPS: usize = 128;
 const MAX_JOBS: u32 = 1_000_000;
-const PAGE_TASKS: u32 = 1_000;
-const LIVE: [JobState; 3] = [JobState::Pending, JobState::Scheduled, JobState::Running];
+const TASK_PAGE_SIZE: u32 = 1_000;
+const LIVE_STATES: [JobState; 3] = [JobState::Pending, JobState::Scheduled, JobState::Running];
 
 /// Which jobs a command needs, and in how much detail.
 #[derive(Clone, Copy)]
@@ -61,8 +61,11 @@ pub async fn read(global: &Global, scope: Scope<'_>) -> Result<Vec<Entry>, Failu
     let client = &global.client()?;
     let caller = Person::read(&Target::resolve(global)?.identity)?.certificate.id().to_owned();
     let numbers: BTreeSet<_> = scope.filter.jobs.iter().map(|job| job.number).collect();
-    let jobs =
-        if numbers.is_empty() { list(client, scope, |_| true).await? } else { named(client, scope, numbers).await? };
+    let jobs = if numbers.is_empty() {
+        list(client, scope, |_| true).await?
+    } else {
+        find_by_numbers(client, scope, numbers).await?
+    };
 
     let needs_name = !scope.filter.users.is_empty() && !jobs.is_empty();
     let name = if needs_name { caller_name(client, &caller, &jobs).await? } else { String::new() };
@@ -74,8 +77,8 @@ pub async fn read(global: &Global, scope: Scope<'_>) -> Result<Vec<Entry>, Failu
     // The rows also need the tasks of arrays and gangs, and the host names of all workers involved.
     let requests = stream::iter(&jobs).map(|(_, job)| tasks(client, job, scope));
     let tasks: Vec<_> = requests.buffered(CONCURRENT_REQUESTS).try_collect().await?;
-    let of_jobs = jobs.iter().map(|(_, job)| job.worker_id.as_str());
-    let ids = of_jobs.chain(tasks.iter().flatten().map(|task| task.worker_id.as_str()));
+    let job_workers = jobs.iter().map(|(_, job)| job.worker_id.as_str());
+    let ids = job_workers.chain(tasks.iter().flatten().map(|task| task.worker_id.as_str()));
     translator.workers = workers(client, ids.filter(|id| !id.is_empty()).collect()).await?;
 
     let entry = |((common, job), tasks): ((Row, Job), Vec<Task>)| Entry {
@@ -99,8 +102,12 @@ async fn caller_name(client: &Client, caller: &str, jobs: &[Job]) -> Result<Stri
     }
 }
 
-/// Lists jobs page by page, newest first, until `goes_on` returns false for a page. Returns them oldest first.
-async fn list(client: &Client, scope: Scope<'_>, mut goes_on: impl FnMut(&[Job]) -> bool) -> Result<Vec<Job>, Failure> {
+/// Lists jobs page by page, newest first, until `should_continue` returns false for a page. Returns them oldest first.
+async fn list(
+    client: &Client,
+    scope: Scope<'_>,
+    mut should_continue: impl FnMut(&[Job]) -> bool,
+) -> Result<Vec<Job>, Failure> {
     let mut request = ListJobsRequest {
         states: states(scope),
         limit: MAX_JOBS,
@@ -112,7 +119,7 @@ async fn list(client: &Client, scope: Scope<'_>, mut goes_on: impl FnMut(&[Job])
     let mut jobs = Vec::new();
     loop {
         let page = client.read(&request).await?;
-        let is_last = page.next_page_token.is_empty() || !goes_on(&page.jobs);
+        let is_last = page.next_page_token.is_empty() || !should_continue(&page.jobs);
         jobs.extend(page.jobs);
         if is_last {
             jobs.reverse();
@@ -123,7 +130,7 @@ async fn list(client: &Client, scope: Scope<'_>, mut goes_on: impl FnMut(&[Job])
 }
 
 fn states(scope: Scope<'_>) -> Vec<i32> {
-    if scope.ended_since.is_none() { LIVE.map(i32::from).to_vec() } else { Vec::new() }
+    if scope.ended_since.is_none() { LIVE_STATES.map(i32::from).to_vec() } else { Vec::new() }
 }
 
 /// The number at the end of a job's id, if there is one.
@@ -134,7 +141,7 @@ fn own_number(job: &Job) -> Option<u64> {
 
 /// Finds the jobs with these numbers, oldest first. Usually a number is the end of a job's id, and can be looked up.
 /// The number of an array task, or one derived from an id, is found only by listing jobs.
-async fn named(client: &Client, scope: Scope<'_>, mut numbers: BTreeSet<u64>) -> Result<Vec<Job>, Failure> {
+async fn find_by_numbers(client: &Client, scope: Scope<'_>, mut numbers: BTreeSet<u64>) -> Result<Vec<Job>, Failure> {
     numbers.retain(|number| *number >= NUMBERS.start.into());
 
     let mut jobs = Vec::new();
@@ -201,7 +208,7 @@ async fn tasks(client: &Client, job: &Job, scope: Scope<'_>) -> Result<Vec<Task>
     // array's number.
     let states = if is_gang(job) || job.redacted { Vec::new() } else { states(scope) };
     let array = Some(JobSelector { text: job.id.clone() });
-    let mut request = ListTasksRequest { array, states, limit: PAGE_TASKS, page_token: String::new(), brief: true };
+    let mut request = ListTasksRequest { array, states, limit: TASK_PAGE_SIZE, page_token: String::new(), brief: true };
 
     loop {
         let page = match client.read(&request).await {
@@ -219,7 +226,7 @@ async fn tasks(client: &Client, job: &Job, scope: Scope<'_>) -> Result<Vec<Task>
 
 /// Reads the workers with these ids. Workers that the cluster has forgotten are missing from the result.
 async fn workers(client: &Client, ids: HashSet<&str>) -> Result<HashMap<String, Worker>, Failure> {
-    let one = |id: &str| {
+    let read_one = |id: &str| {
         let request = GetAvailableWorkersRequest { worker: id.to_owned(), all: true, ..Default::default() };
         async move {
             match client.read(&request).await {
@@ -232,7 +239,7 @@ async fn workers(client: &Client, ids: HashSet<&str>) -> Result<HashMap<String, 
     let workers = if ids.len() > MAX_LOOKUPS {
         read_workers(client, true, false).await?.0
     } else {
-        stream::iter(ids).map(one).buffer_unordered(CONCURRENT_REQUESTS).try_concat().await?
+        stream::iter(ids).map(read_one).buffer_unordered(CONCURRENT_REQUESTS).try_concat().await?
     };
     Ok(workers.into_iter().map(|worker| (worker.id.clone(), worker)).collect())
 }

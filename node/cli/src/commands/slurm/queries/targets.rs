@@ -25,32 +25,33 @@ pub struct Target {
 /// # Errors
 /// A number in `filter` matches several jobs.
 pub fn select(entries: &[Entry], filter: &Filter) -> Result<(Vec<Target>, Vec<u64>), Failure> {
-    let mut named: HashMap<u64, Filter> = HashMap::new();
+    let mut filters_by_number: HashMap<u64, Filter> = HashMap::new();
     for job in &filter.jobs {
-        named.entry(job.number).or_default().jobs.push(job.clone());
+        filters_by_number.entry(job.number).or_default().jobs.push(job.clone());
     }
 
-    let mut owners: HashMap<u64, &str> = HashMap::new();
+    let mut ids_by_number: HashMap<u64, &str> = HashMap::new();
     let mut targets = Vec::new();
     for entry in entries {
         let live: Vec<_> = entry.rows.iter().filter(|row| !row.state.has_ended()).collect();
-        let jobs = references_to(entry, &live, &named);
-        if live.is_empty() || (jobs.is_empty() && !named.is_empty()) {
+        let jobs = references_to(entry, &live, &filters_by_number);
+        if live.is_empty() || (jobs.is_empty() && !filters_by_number.is_empty()) {
             continue;
         }
 
         // Job numbers can collide. Fail instead of changing the wrong job.
         for job in &jobs {
-            if let Some(other) = owners.insert(job.number, &entry.id).filter(|other| *other != entry.id) {
+            if let Some(other) = ids_by_number.insert(job.number, &entry.id).filter(|other| *other != entry.id) {
                 let advice = "give one of these ids to `hodei-node job`";
                 return Err(Failure::other(format!("{} means both {other} and {}; {advice}", job.number, entry.id)));
             }
         }
 
         // Target the whole job if all of its live rows are selected, and single tasks otherwise.
-        let names_all = jobs.is_empty() || jobs.iter().any(|job| job.is_whole_job() && job.number == entry.number);
+        let names_whole_job =
+            jobs.is_empty() || jobs.iter().any(|job| job.is_whole_job() && job.number == entry.number);
         let selected = filter.with_jobs(jobs).select(live.iter().copied());
-        if names_all && selected.iter().eq(live.iter().copied()) {
+        if names_whole_job && selected.iter().eq(live.iter().copied()) {
             let is_pending = selected.iter().any(|row| row.state == State::Pending);
             targets.push(Target { id: entry.number.to_string(), selector: entry.id.clone(), is_pending });
         } else {
@@ -58,18 +59,19 @@ pub fn select(entries: &[Entry], filter: &Filter) -> Result<(Vec<Target>, Vec<u6
         }
     }
 
-    let mut missing: Vec<_> = named.into_keys().filter(|number| !owners.contains_key(number)).collect();
+    let mut missing: Vec<_> =
+        filters_by_number.into_keys().filter(|number| !ids_by_number.contains_key(number)).collect();
     missing.sort_unstable();
     Ok((targets, missing))
 }
 
 /// The job arguments that refer to this entry or one of its `rows`. Looking them up by number avoids comparing
 /// thousands of arguments with thousands of jobs.
-fn references_to(entry: &Entry, rows: &[&Row], named: &HashMap<u64, Filter>) -> Vec<JobRef> {
+fn references_to(entry: &Entry, rows: &[&Row], filters_by_number: &HashMap<u64, Filter>) -> Vec<JobRef> {
     let mut numbers: Vec<_> = rows.iter().map(|row| row.number).chain([entry.number]).collect();
     numbers.sort_unstable();
     numbers.dedup();
-    numbers.iter().filter_map(|number| named.get(number)).flat_map(|filter| filter.jobs.clone()).collect()
+    numbers.iter().filter_map(|number| filters_by_number.get(number)).flat_map(|filter| filter.jobs.clone()).collect()
 }
 
 fn tasks<'a>(entry: &'a Entry, row: &'a Row) -> impl Iterator<Item = Target> + 'a {

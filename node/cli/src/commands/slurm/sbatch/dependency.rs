@@ -65,15 +65,15 @@ pub async fn resolve(client: &Client, settings: &Settings, file: &mut JobFile) -
 
     for id in ids {
         let job = match get(client, &id, false).await {
-            Err(failure) if failure.exit == code::FAILURE => return Err(setting.refuse(&failure).coded(failure.code)),
+            Err(failure) if failure.exit == code::FAILURE => return Err(setting.reject(&failure).coded(failure.code)),
             found => found?,
         };
         if is_unstarted_task(&job) {
-            return Err(setting.refuse(format_args!("task {id} has not started or was removed; name its whole array")));
+            return Err(setting.reject(format_args!("task {id} has not started or was removed; name its whole array")));
         }
         if condition == RunIf::Success && may_be_skipped(&job) {
             return Err(
-                setting.refuse(format_args!("job {id} runs only after a failure, so only afterany can follow it"))
+                setting.reject(format_args!("job {id} runs only after a failure, so only afterany can follow it"))
             );
         }
         file.depends_on.push(job.id);

@@ -34,7 +34,7 @@ impl Features {
         alternatives.collect::<Option<_>>().map(Self).ok_or(EXPECTED)
     }
 
-    pub fn are_among(&self, labels: &Labels) -> bool {
+    pub fn match_labels(&self, labels: &Labels) -> bool {
         let has = |Feature { key, value }: &Feature| {
             labels.get(key).is_some_and(|found| value.as_ref().is_none_or(|wanted| wanted == found))
         };
@@ -51,11 +51,11 @@ impl Features {
         };
 
         if let [all] = &self.0[..] {
-            let one = |Feature { key, value }: &Feature| match value {
+            let to_constraint = |Feature { key, value }: &Feature| match value {
                 Some(value) => constraint(key, "in", value.clone()),
                 None => constraint(key, "exists", String::new()),
             };
-            return Some(all.iter().map(one).collect());
+            return Some(all.iter().map(to_constraint).collect());
         }
 
         let key = &self.0.first()?.first()?.key;

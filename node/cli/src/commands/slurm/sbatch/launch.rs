@@ -16,7 +16,8 @@ use super::{
 };
 use crate::exit::Failure;
 
-const UPGRADE: &str = "finish the upgrade first: upgrade the agents, and run `hodei-node cluster upgrade finalize`";
+const UPGRADE_ADVICE: &str =
+    "finish the upgrade first: upgrade the agents, and run `hodei-node cluster upgrade finalize`";
 
 /// What emulates Slurm inside a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,16 +31,19 @@ impl Form {
     /// Chooses the frozen form while the cluster can still be rolled back, or a worker that fits the job has an old
     /// agent. Future workers are assumed to have new agents.
     ///
-    /// `need` names a feature of the job that the frozen form lacks. Such a job is restricted to new agents if enough
+    /// `agent_feature` names a feature of the job that the frozen form lacks. Such a job is restricted to new agents if enough
     /// of them fit, and rejected otherwise.
-    fn choose(fleet: &Fleet, request: &Request, need: Option<&str>) -> Result<Self, Failure> {
+    fn choose(fleet: &Fleet, request: &Request, agent_feature: Option<&str>) -> Result<Self, Failure> {
         let (new, old): (Vec<_>, Vec<_>) = fleet.fitting(request).partition(|worker| Fleet::has_new_agent(worker));
-        let does_without_old = old.is_empty() || (need.is_some() && new.len() as u64 >= request.resources.machines);
+        let can_avoid_old_agents =
+            old.is_empty() || (agent_feature.is_some() && new.len() as u64 >= request.resources.machines);
 
-        match need {
-            _ if fleet.feature_level >= AGENT_LEVEL && does_without_old => Ok(Self::Agent),
+        match agent_feature {
+            _ if fleet.feature_level >= AGENT_LEVEL && can_avoid_old_agents => Ok(Self::Agent),
             None => Ok(Self::Frozen),
-            Some(need) => Err(Failure::bad_input(format!("{need} needs Hodei 0.6 everywhere; {UPGRADE}"))),
+            Some(agent_feature) => {
+                Err(Failure::bad_input(format!("{agent_feature} needs Hodei 0.6 everywhere; {UPGRADE_ADVICE}")))
+            }
         }
     }
 }
@@ -50,7 +54,7 @@ pub struct Launch {
     pub script: Script,
     pub batch: Batch,
     /// A feature of the job that the frozen form does not support, as named in errors.
-    pub need: Option<&'static str>,
+    pub agent_feature: Option<&'static str>,
 }
 
 impl Launch {
@@ -85,9 +89,10 @@ impl Launch {
             is_exclusive: request.resources.is_exclusive,
         };
 
-        let needs = [(batch.is_exclusive, "--exclusive"), (batch.input.is_some(), "--input")];
-        let need = needs.into_iter().find_map(|(is_needed, need)| is_needed.then_some(need));
-        Ok(Self { script, batch, need })
+        let features = [(batch.is_exclusive, "--exclusive"), (batch.input.is_some(), "--input")];
+        let agent_feature =
+            features.into_iter().find_map(|(is_needed, agent_feature)| is_needed.then_some(agent_feature));
+        Ok(Self { script, batch, agent_feature })
     }
 
     /// Sets the job's command. Call this after [`Fleet::place`], because the form depends on which workers fit.
@@ -99,8 +104,8 @@ impl Launch {
         warnings: &mut Vec<String>,
     ) -> Result<Form, Failure> {
         self.batch.memory_mb = request.resources.memory_mb;
-        let of_gang = (request.resources.machines > 1).then_some("a batch job on several machines");
-        let form = Form::choose(fleet, request, self.need.or(of_gang))?;
+        let gang_feature = (request.resources.machines > 1).then_some("a batch job on several machines");
+        let form = Form::choose(fleet, request, self.agent_feature.or(gang_feature))?;
         if fleet.fitting(request).any(Fleet::isolates) {
             warnings.extend(request.temporary_outputs(&self.batch));
         }

@@ -72,7 +72,7 @@ Example:
 
 /// How the command was called.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Name {
+enum InvokedAs {
     /// `hodei-node sbatch`, which sends the whole environment only on request.
     Hodei,
     Slurm,
@@ -89,18 +89,18 @@ pub struct Args {
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        run_as(Name::Hodei, global, &self.words).await
+        run_as(InvokedAs::Hodei, global, &self.words).await
     }
 }
 
 /// Runs `sbatch` when it is called through a link or as `hodei-node slurm sbatch`.
 pub async fn run(global: &Global, words: &[String]) -> CommandResult {
-    run_as(Name::Slurm, global, words).await
+    run_as(InvokedAs::Slurm, global, words).await
 }
 
-async fn run_as(name: Name, global: &Global, words: &[String]) -> CommandResult {
+async fn run_as(name: InvokedAs, global: &Global, words: &[String]) -> CommandResult {
     // A failed dry run must not fail the enclosing batch job. Start with a guess, in case parsing fails.
-    let mut is_question = words.iter().any(|word| ["--test-only", "--help", "-h"].contains(&word.as_str()));
+    let mut is_dry_run = words.iter().any(|word| ["--test-only", "--help", "-h"].contains(&word.as_str()));
     let running = async {
         let (flags, operands) = Flags::parse(&SBATCH, words, "the command line")?;
         if flags.has("help") {
@@ -111,17 +111,17 @@ async fn run_as(name: Name, global: &Global, words: &[String]) -> CommandResult 
         }
 
         // Correct the guess, which may have matched an argument of the script.
-        is_question = flags.has("test-only");
+        is_dry_run = flags.has("test-only");
         let script = read_script(&flags, &operands)?;
         let submitter = Submitter::current()?;
         let (settings, warnings) = Settings::merge(&script, &submitter.variables, flags)?;
-        is_question = settings.has("test-only");
+        is_dry_run = settings.has("test-only");
         submit(name, global, &settings, script, &submitter, warnings).await
     };
 
     let ended = running.await;
     if let Err(failure) = &ended
-        && !is_question
+        && !is_dry_run
     {
         record_refusal(failure);
     }
@@ -129,7 +129,7 @@ async fn run_as(name: Name, global: &Global, words: &[String]) -> CommandResult 
 }
 
 async fn submit(
-    name: Name,
+    name: InvokedAs,
     global: &Global,
     settings: &Settings,
     script: Script,
@@ -139,19 +139,19 @@ async fn submit(
     let text = script.text.clone();
     let mut request = Request::new(settings, &script.name, submitter, &mut warnings)?;
     request.file.env.insert("ENVIRONMENT".to_owned(), "BATCH".to_owned());
-    request.exports.all |= name == Name::Slurm && !request.exports.logs_in;
+    request.exports.all |= name == InvokedAs::Slurm && !request.exports.logs_in;
     let launch = Launch::new(settings, script, &request)?;
 
     let client = global.client()?;
     let mut submission = Submission::prepare(global, &client, settings, request, warnings).await?;
     let Submission { request, fleet, warnings, .. } = &mut submission;
-    if launch.add_to(request, settings, fleet, warnings)? == Form::Frozen && name == Name::Slurm {
+    if launch.add_to(request, settings, fleet, warnings)? == Form::Frozen && name == InvokedAs::Slurm {
         warnings.push("until the upgrade is finished, few of Slurm's commands work inside this job".to_owned());
     }
 
     let message = submission.message(settings)?;
     if settings.has("test-only") {
-        submission.tell(&text);
+        submission.print_warnings(&text);
         return submission::explain(global, &client, message).await;
     }
 
@@ -163,7 +163,7 @@ async fn submit(
     if !settings.has("quiet") || settings.has("parsable") || global.output != Format::Table {
         output::print_value(global.output, &line, SubmittedJob::from(&answer), &number)?;
     }
-    submission.tell(&text);
+    submission.print_warnings(&text);
     output::warn(&answer.warnings);
 
     if settings.has("wait") { wait(&client, answer.id, settings.has("array")).await } else { Ok(0) }

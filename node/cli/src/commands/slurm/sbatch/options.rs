@@ -7,7 +7,7 @@ use hodei_slurm::getopt::{self, Problem, Until};
 
 use super::{
     script::{self, Line, Script},
-    table::{FIRST, SBATCH, SRUN, Table},
+    table::{ORIGINAL_OPTIONS, SBATCH, SRUN, Table},
 };
 use crate::{commands::job::here::Variables, exit::Failure};
 
@@ -22,17 +22,17 @@ const ALTERNATIVES: [&[&str]; 3] = [&MEMORY, &GPUS, &["requeue", "no-requeue"]];
 pub struct Setting {
     pub name: &'static str,
     pub value: String,
-    place: String,
+    origin: String,
 }
 
 impl Setting {
     /// Formats a message about this option, prefixed with its origin, name and value.
-    pub fn says(&self, problem: impl Display) -> String {
-        format!("{}: --{}={}: {problem}", self.place, self.name, self.value.escape_debug())
+    pub fn message(&self, problem: impl Display) -> String {
+        format!("{}: --{}={}: {problem}", self.origin, self.name, self.value.escape_debug())
     }
 
-    pub fn refuse(&self, problem: impl Display) -> Failure {
-        Failure::bad_input(self.says(problem)).of(format!("--{}", self.name))
+    pub fn reject(&self, problem: impl Display) -> Failure {
+        Failure::bad_input(self.message(problem)).of(format!("--{}", self.name))
     }
 }
 
@@ -42,10 +42,10 @@ pub struct Flags(Vec<Setting>);
 
 impl Flags {
     /// Returns the options, and the operands that follow them.
-    pub fn parse(table: &Table, words: &[String], place: &str) -> Result<(Self, Vec<String>), Failure> {
+    pub fn parse(table: &Table, words: &[String], origin: &str) -> Result<(Self, Vec<String>), Failure> {
         let parse = |options| getopt::parse(options, words, Until::FirstOperand);
         let parsed = parse(&table.options).or_else(|error| match error.problem {
-            Problem::Ambiguous if table.command == SBATCH.command => parse(&FIRST).map_err(|_| error),
+            Problem::Ambiguous if table.command == SBATCH.command => parse(&ORIGINAL_OPTIONS).map_err(|_| error),
             _ => Err(error),
         });
         let parsed = parsed.map_err(|error| {
@@ -53,10 +53,11 @@ impl Flags {
                 Problem::Unknown => format!("; `{} --help` lists those that it has", table.command),
                 _ => String::new(),
             };
-            Failure::bad_input(format!("{place}: {error}{advice}"))
+            Failure::bad_input(format!("{origin}: {error}{advice}"))
         })?;
 
-        let settings = parsed.options.into_iter().map(|(name, value)| Setting { name, value, place: place.to_owned() });
+        let settings =
+            parsed.options.into_iter().map(|(name, value)| Setting { name, value, origin: origin.to_owned() });
         Ok((Self(settings.collect()), parsed.operands))
     }
 
@@ -69,27 +70,27 @@ impl Flags {
         self.0.iter().rfind(|flag| flag.name == "wrap").map(|flag| flag.value.as_str())
     }
 
-    fn of_directive(directive: &str, place: &str) -> Result<Self, Failure> {
-        let refuse = |problem: &str| Failure::bad_input(format!("{place}: {problem}"));
-        let words = script::words(directive).ok_or_else(|| refuse("a quote is not closed"))?;
-        let (flags, operands) = Self::parse(&SBATCH, &words, place)?;
+    fn from_directive(directive: &str, origin: &str) -> Result<Self, Failure> {
+        let reject = |problem: &str| Failure::bad_input(format!("{origin}: {problem}"));
+        let words = script::words(directive).ok_or_else(|| reject("a quote is not closed"))?;
+        let (flags, operands) = Self::parse(&SBATCH, &words, origin)?;
 
         match operands.first() {
-            _ if flags.has("wrap") => Err(refuse("--wrap: expected on the command line")),
+            _ if flags.has("wrap") => Err(reject("--wrap: expected on the command line")),
             None => Ok(flags),
             Some(stray) if stray.is_ascii() => {
-                Err(refuse(&format!("expected an option or a # comment, not {stray:?}")))
+                Err(reject(&format!("expected an option or a # comment, not {stray:?}")))
             }
-            Some(stray) => Err(refuse(&getopt::Error { word: stray.clone(), problem: Problem::NotAscii }.to_string())),
+            Some(stray) => Err(reject(&getopt::Error { word: stray.clone(), problem: Problem::NotAscii }.to_string())),
         }
     }
 
-    fn of_variables(table: &Table, variables: &Variables) -> Self {
+    fn from_variables(table: &Table, variables: &Variables) -> Self {
         let setting = |&(variable, name): &(&str, &'static str)| {
             let value = variables.get(variable).filter(|value| !value.is_empty())?;
             let is_switch = table.options.iter().any(|option| option.name == name && option.is_switch());
             let is_off = is_switch && ["0", "no"].contains(&value.as_str());
-            (!is_off).then(|| Setting { name, value: value.clone(), place: variable.to_owned() })
+            (!is_off).then(|| Setting { name, value: value.clone(), origin: variable.to_owned() })
         };
         Self(table.variables.iter().filter_map(setting).collect())
     }
@@ -106,10 +107,10 @@ impl Settings {
         let mut inactive = Vec::new();
         let mut foreign = None;
         let mut warnings = Vec::new();
-        let place = |number| format!("{}, line {number}", script.source);
+        let origin = |number| format!("{}, line {number}", script.source);
         for (number, line) in script.lines() {
             match line {
-                Line::Directive(text) => directives.extend(Flags::of_directive(text, &place(number))?.0),
+                Line::Directive(text) => directives.extend(Flags::from_directive(text, &origin(number))?.0),
                 Line::Foreign => foreign = foreign.or(Some(number)),
                 Line::Inactive => inactive.push(number.to_string()),
             }
@@ -121,12 +122,12 @@ impl Settings {
         warnings.extend(unknown.map(|(name, _)| format!("the variable {name} is ignored")));
 
         let mut settings = Self::default();
-        for source in [directives, Flags::of_variables(&SBATCH, variables).0, flags.0] {
+        for source in [directives, Flags::from_variables(&SBATCH, variables).0, flags.0] {
             settings.apply(source);
         }
 
         if let Some(number) = foreign.filter(|_| !settings.has("ignore-pbs")) {
-            return Err(Failure::bad_input(format!("{}: expected #SBATCH, or --ignore-pbs", place(number))));
+            return Err(Failure::bad_input(format!("{}: expected #SBATCH, or --ignore-pbs", origin(number))));
         }
         if !inactive.is_empty() {
             let rule = "#SBATCH counts only at the start of a line, before the first command";
@@ -135,9 +136,9 @@ impl Settings {
         Ok((settings, warnings))
     }
 
-    pub fn of_srun(variables: &Variables, flags: Flags) -> Self {
+    pub fn for_srun(variables: &Variables, flags: Flags) -> Self {
         let mut settings = Self::default();
-        settings.apply(Flags::of_variables(&SRUN, variables).0);
+        settings.apply(Flags::from_variables(&SRUN, variables).0);
         settings.apply(flags.0);
         settings
     }
@@ -166,6 +167,6 @@ impl Settings {
 
     /// Parses the value of an option, if it is given.
     pub fn read<T, E: Display>(&self, name: &str, parse: impl Fn(&str) -> Result<T, E>) -> Result<Option<T>, Failure> {
-        self.get(name).map(|setting| parse(&setting.value).map_err(|problem| setting.refuse(problem))).transpose()
+        self.get(name).map(|setting| parse(&setting.value).map_err(|problem| setting.reject(problem))).transpose()
     }
 }

@@ -39,7 +39,7 @@ impl Fleet {
         constraints.extend(self.features(settings)?);
 
         self.spread(request, settings);
-        warnings.extend(self.shortage(request));
+        warnings.extend(self.shortage_warning(request));
         Ok(())
     }
 
@@ -54,8 +54,8 @@ impl Fleet {
             let is_large = worker.capacity.as_ref().is_some_and(|size| {
                 size.cpu_millis / 1_000 >= cores && size.memory_mb >= memory_mb && u64::from(size.gpu) >= gpus
             });
-            let is_of_pool = worker.labels.contains_key(hodei_state::provider::Pool::LABEL);
-            let can_serve = machines == 1 || !is_of_pool;
+            let is_in_pool = worker.labels.contains_key(hodei_state::provider::Pool::LABEL);
+            let can_serve = machines == 1 || !is_in_pool;
             is_large && can_serve && request.file.constraints.iter().all(|constraint| meets(worker, constraint))
         })
     }
@@ -63,7 +63,7 @@ impl Fleet {
     /// Spreads a job's tasks over the fewest machines on which they fit, if the workers are too small for the job as
     /// requested and no pool can provision a larger one.
     fn spread(&self, request: &mut Request, settings: &Settings) {
-        if self.shortage(request).is_none() || self.feature_level < AGENT_LEVEL {
+        if self.shortage_warning(request).is_none() || self.feature_level < AGENT_LEVEL {
             return;
         }
 
@@ -95,9 +95,9 @@ impl Fleet {
 
         if named.is_empty() {
             warnings
-                .push(setting.says("no worker has this as its label `partition`, so the job may run on any worker"));
+                .push(setting.message("no worker has this as its label `partition`, so the job may run on any worker"));
         }
-        list(&format!("label.{PARTITION_LABEL}"), "in", &named)
+        list_constraint(&format!("label.{PARTITION_LABEL}"), "in", &named)
     }
 
     /// The constraint for `--nodelist`, which must name at least `needed` workers, or for `--exclude` if `needed` is 0.
@@ -115,16 +115,16 @@ impl Fleet {
         let is_named = |host: &str| names.iter().any(|name| name == host || host.split('.').next() == Some(name));
         let hosts = self.host_names(|worker| is_named(&worker.hostname));
         if hosts.is_empty() && needed > 0 {
-            return Err(setting.refuse("no worker has such a host name"));
+            return Err(setting.reject("no worker has such a host name"));
         }
         if (hosts.len() as u64) < needed {
-            return Err(setting.refuse(format_args!("expected the host names of workers for all {needed} machines")));
+            return Err(setting.reject(format_args!("expected the host names of workers for all {needed} machines")));
         }
         if hosts.len() < names.len() {
-            warnings.push(setting.says("names that no worker has are ignored"));
+            warnings.push(setting.message("names that no worker has are ignored"));
         }
 
-        Ok(list(HOSTNAME, if needed > 0 { "in" } else { "not_in" }, &hosts))
+        Ok(list_constraint(HOSTNAME, if needed > 0 { "in" } else { "not_in" }, &hosts))
     }
 
     fn gpu_model(&self, settings: &Settings, resources: &Resources) -> Result<Option<Constraint>, Failure> {
@@ -133,10 +133,10 @@ impl Fleet {
         let fitting: Vec<_> = known.iter().copied().filter(|label| is_model(label, model)).collect();
         if let Some(setting) = settings.get(option).filter(|_| fitting.is_empty()) {
             return Err(
-                setting.refuse(format_args!("no worker has this type in its label {GPU_LABEL}; they have {known:?}"))
+                setting.reject(format_args!("no worker has this type in its label {GPU_LABEL}; they have {known:?}"))
             );
         }
-        Ok(list(&format!("label.{GPU_LABEL}"), "in", &fitting))
+        Ok(list_constraint(&format!("label.{GPU_LABEL}"), "in", &fitting))
     }
 
     fn features(&self, settings: &Settings) -> Result<Vec<Constraint>, Failure> {
@@ -146,10 +146,11 @@ impl Fleet {
         };
 
         // Prefer constraints on labels. If they cannot express the features, list the matching hosts instead.
-        let of_labels = features.constraints().filter(|_| self.labels().any(|labels| features.are_among(labels)));
-        let of_hosts = || list(HOSTNAME, "in", &self.host_names(|worker| features.are_among(&worker.labels)));
-        let constraints = of_labels.or_else(|| Some(vec![of_hosts()?]));
-        constraints.ok_or_else(|| setting.refuse("no worker has such labels; `hodei-agent --label` sets one"))
+        let by_labels = features.constraints().filter(|_| self.labels().any(|labels| features.match_labels(labels)));
+        let by_hosts =
+            || list_constraint(HOSTNAME, "in", &self.host_names(|worker| features.match_labels(&worker.labels)));
+        let constraints = by_labels.or_else(|| Some(vec![by_hosts()?]));
+        constraints.ok_or_else(|| setting.reject("no worker has such labels; `hodei-agent --label` sets one"))
     }
 
     fn host_names(&self, is_wanted: impl Fn(&Worker) -> bool) -> Vec<&str> {
@@ -167,7 +168,7 @@ impl Fleet {
 
     /// Returns a warning if too few workers fit. Slurm would reject the job, but here it waits, because workers may
     /// join. Pools do not provision workers for gangs.
-    fn shortage(&self, request: &Request) -> Option<String> {
+    fn shortage_warning(&self, request: &Request) -> Option<String> {
         let Resources { machines, cores, memory_mb, gpus, .. } = request.resources;
         let fitting = self.fitting(request).count() as u64;
         let size = format!("cores: {cores}, MiB: {memory_mb}, GPUs: {gpus}");
@@ -180,7 +181,7 @@ impl Fleet {
 }
 
 /// Builds a constraint on a list of values. Returns `None` if the list is empty.
-fn list(attribute: &str, operator: &str, values: &[&str]) -> Option<Constraint> {
+fn list_constraint(attribute: &str, operator: &str, values: &[&str]) -> Option<Constraint> {
     let value = values.join(",");
     (!values.is_empty()).then(|| Constraint { attribute: attribute.to_owned(), operator: operator.to_owned(), value })
 }
@@ -188,7 +189,7 @@ fn list(attribute: &str, operator: &str, values: &[&str]) -> Option<Constraint> 
 /// Whether a worker meets a constraint. Supports only the kinds of constraint that this module creates.
 fn meets(worker: &Worker, Constraint { attribute, operator, value }: &Constraint) -> bool {
     let actual = attribute.strip_prefix("label.").map_or(Some(&worker.hostname), |key| worker.labels.get(key));
-    let is_listed = actual.is_some_and(|actual| value.split(',').any(|one| one == actual));
+    let is_listed = actual.is_some_and(|actual| value.split(',').any(|listed| listed == actual));
     match operator.as_str() {
         "exists" => actual.is_some(),
         "not_in" => !is_listed,
@@ -207,7 +208,8 @@ fn is_model(label: &str, wanted: &str) -> bool {
 
     // Each word of the type must equal one word of the model, or several adjacent words joined.
     label.split(" + ").map(words).all(|model| {
-        let is_run = |part: &String| (1..=model.len()).any(|len| model.windows(len).any(|run| run.concat() == *part));
-        words(wanted).iter().all(is_run)
+        let is_in_model =
+            |part: &String| (1..=model.len()).any(|len| model.windows(len).any(|run| run.concat() == *part));
+        words(wanted).iter().all(is_in_model)
     })
 }

@@ -23,15 +23,15 @@ use crate::{
 /// How often a job may requeue itself: the largest retry budget.
 const MAX_REQUEUES: u32 = 1_000;
 /// Directories of which an isolated job gets private instances, which are deleted with the job.
-const TEMPORARY: [&str; 3] = ["/tmp", "/var/tmp", "/dev/shm"];
+const TEMPORARY_DIRECTORIES: [&str; 3] = ["/tmp", "/var/tmp", "/dev/shm"];
 /// Variables that a login sets. A job gets them even without `--export=ALL`.
 const LOGIN_VARIABLES: [&str; 3] = ["HOME", "USER", "LOGNAME"];
 
 /// What `--nice` without a value means.
 const DEFAULT_NICE: i32 = 100;
 /// The length to which a Slurm job name is cut, so that it is a valid job name with the prefix `slurm-`.
-const NAME_BYTES: usize = 120;
-const LABEL_BYTES: usize = 256;
+const MAX_NAME_BYTES: usize = 120;
+const MAX_LABEL_BYTES: usize = 256;
 
 /// The context of the process that submits the job.
 #[derive(Debug, Default)]
@@ -96,7 +96,7 @@ impl Request {
 
         let resources = Resources::new(settings, warnings)?;
         if let Some(setting) = settings.get("mem").filter(|_| resources.memory_mb == 0 && !resources.is_exclusive) {
-            warnings.push(setting.says("the job may use all memory, but none is reserved for it"));
+            warnings.push(setting.message("the job may use all memory, but none is reserved for it"));
         }
 
         let name = settings.text("job-name").unwrap_or(name);
@@ -137,8 +137,9 @@ impl Request {
 
     /// Warnings about output files that an isolated job would lose.
     pub fn temporary_outputs(&self, batch: &Batch) -> impl Iterator<Item = String> {
-        let is_temporary =
-            |path: &PathBuf| !path.starts_with(self.directory()) && TEMPORARY.iter().any(|root| path.starts_with(root));
+        let is_temporary = |path: &PathBuf| {
+            !path.starts_with(self.directory()) && TEMPORARY_DIRECTORIES.iter().any(|root| path.starts_with(root))
+        };
         self.output_directories(batch).into_iter().filter(is_temporary).map(|directory| {
             let directory = directory.display();
             format!("on a worker with --isolate, output in {directory} is deleted with the job; `job logs` keeps it")
@@ -172,8 +173,8 @@ fn set_names(file: &mut JobFile, name: &str, user: &str, tasks: u64) {
     if validate::name(name).is_ok() {
         file.name = Some(name.to_owned());
     } else {
-        label("name", plain(LABEL_BYTES));
-        file.name = Some(format!("slurm-{}", plain(NAME_BYTES)));
+        label("name", plain(MAX_LABEL_BYTES));
+        file.name = Some(format!("slurm-{}", plain(MAX_NAME_BYTES)));
     }
 }
 

@@ -28,18 +28,18 @@ pub struct Resources {
 
 impl Resources {
     pub fn new(settings: &Settings, warnings: &mut Vec<String>) -> Result<Self, Failure> {
-        Self::on(machines(settings, warnings)?, settings)
+        Self::for_machines(machines(settings, warnings)?, settings)
     }
 
     /// The resources for each larger number of machines that the options allow, in ascending order.
     pub fn wider(&self, settings: &Settings) -> impl Iterator<Item = Self> {
         let is_fixed = !settings.has("ntasks") || settings.has("ntasks-per-node") || settings.has("nodelist");
-        let most = if is_fixed { 0 } else { most_machines(settings).unwrap_or(u64::MAX) };
-        (self.machines + 1..=most.min(self.tasks).min(MAX_MACHINES.into()))
-            .filter_map(|machines| Self::on(machines, settings).ok())
+        let maximum = if is_fixed { 0 } else { max_machines(settings).unwrap_or(u64::MAX) };
+        (self.machines + 1..=maximum.min(self.tasks).min(MAX_MACHINES.into()))
+            .filter_map(|machines| Self::for_machines(machines, settings).ok())
     }
 
-    fn on(machines: u64, settings: &Settings) -> Result<Self, Failure> {
+    fn for_machines(machines: u64, settings: &Settings) -> Result<Self, Failure> {
         let exclusive = settings.read("exclusive", |sharers| match sharers {
             "" | "exclusive" => Ok(()),
             _ => Err("expected no value: Hodei gives a worker to one job, not to a user or a group"),
@@ -49,11 +49,11 @@ impl Resources {
 
         // The order matters: tasks may depend on GPUs, cores on both, and memory on cores or GPUs.
         resources.add_gpus(settings)?;
-        let most_tasks = resources.add_tasks(settings)?;
+        let tasks_per_machine = resources.add_tasks(settings)?;
         if let Some((model, number)) = settings.read("gpus-per-task", values::gpus)? {
-            resources.need_gpus(settings, "gpus-per-task", model, number * most_tasks);
+            resources.require_gpus(settings, "gpus-per-task", model, number * tasks_per_machine);
         }
-        resources.add_cores(settings, most_tasks)?;
+        resources.add_cores(settings, tasks_per_machine)?;
         resources.add_memory(settings)?;
         resources.storage_mb = settings.read("tmp", mebibytes)?.unwrap_or(0);
 
@@ -77,14 +77,14 @@ impl Resources {
             };
             let machines = if name == "gpus" { self.machines } else { 1 };
             if number % machines != 0 {
-                return Err(setting.refuse(format_args!("expected the same number for each of {machines} machines")));
+                return Err(setting.reject(format_args!("expected the same number for each of {machines} machines")));
             }
-            self.need_gpus(settings, name, model, number / machines);
+            self.require_gpus(settings, name, model, number / machines);
         }
         Ok(())
     }
 
-    fn need_gpus(&mut self, settings: &Settings, option: &'static str, model: Option<String>, number: u64) {
+    fn require_gpus(&mut self, settings: &Settings, option: &'static str, model: Option<String>, number: u64) {
         self.gpus = self.gpus.max(number);
         if let Some(model) = model {
             self.model = Some((model, option));
@@ -97,7 +97,7 @@ impl Resources {
     /// Distributes the tasks over the machines. Returns the highest number of tasks on one machine.
     fn add_tasks(&mut self, settings: &Settings) -> Result<u64, Failure> {
         let per_node = settings.read("ntasks-per-node", count)?;
-        let implied = self.tasks_of_gpus(settings)?.or(per_node).map(|tasks| tasks * self.machines);
+        let implied = self.tasks_from_gpus(settings)?.or(per_node).map(|tasks| tasks * self.machines);
         let tasks = settings.read("ntasks", count)?.or(implied);
         self.tasks = tasks.unwrap_or(self.machines);
         let spread = values::spread(self.tasks, self.machines, per_node);
@@ -109,14 +109,14 @@ impl Resources {
     }
 
     /// The number of tasks per machine that `--ntasks-per-gpu` implies. The option also binds each task to one GPU.
-    fn tasks_of_gpus(&mut self, settings: &Settings) -> Result<Option<u64>, Failure> {
+    fn tasks_from_gpus(&mut self, settings: &Settings) -> Result<Option<u64>, Failure> {
         let name = "ntasks-per-gpu";
         let Some((setting, per_gpu)) = settings.get(name).zip(settings.read(name, count)?) else { return Ok(None) };
         if self.gpus == 0 || ["ntasks", "ntasks-per-node", "gpus-per-task"].iter().any(|other| settings.has(other)) {
-            return Err(setting.refuse("expected --gres, --gpus or --gpus-per-node, and no other number of tasks"));
+            return Err(setting.reject("expected --gres, --gpus or --gpus-per-node, and no other number of tasks"));
         }
         if per_gpu > 1 && self.gpus > 1 {
-            return Err(setting.refuse("expected 1, or one GPU: Hodei binds no group of tasks to a GPU"));
+            return Err(setting.reject("expected 1, or one GPU: Hodei binds no group of tasks to a GPU"));
         }
 
         self.set("NTASKS_PER_GPU", Some(per_gpu));
@@ -128,13 +128,13 @@ impl Resources {
         let per_task = settings.read("cpus-per-task", count)?;
         let per_gpu = settings.read("cpus-per-gpu", count)?;
         if let Some(setting) = settings.get("cpus-per-gpu").filter(|_| per_task.is_some() || self.gpus == 0) {
-            return Err(setting.refuse("expected GPUs, and no --cpus-per-task"));
+            return Err(setting.reject("expected GPUs, and no --cpus-per-task"));
         }
 
-        let least = settings.read("mincpus", count)?.unwrap_or(1);
+        let minimum = settings.read("mincpus", count)?.unwrap_or(1);
         let task_cores = tasks * per_task.unwrap_or(1);
         let gpu_cores = self.gpus * per_gpu.unwrap_or(0);
-        self.cores = task_cores.max(gpu_cores).max(least);
+        self.cores = task_cores.max(gpu_cores).max(minimum);
         self.set("CPUS_PER_TASK", per_task);
         self.set("CPUS_PER_GPU", per_gpu);
         Ok(())
@@ -143,18 +143,18 @@ impl Resources {
     fn add_memory(&mut self, settings: &Settings) -> Result<(), Failure> {
         let units = [("MEM_PER_NODE", 1), ("MEM_PER_CPU", self.cores), ("MEM_PER_GPU", self.gpus)];
         let mut given = MEMORY.into_iter().zip(units).filter_map(|(name, unit)| Some((settings.get(name)?, unit)));
-        let Some((setting, (variable, times))) = given.next() else { return Ok(()) };
+        let Some((setting, (variable, multiplier))) = given.next() else { return Ok(()) };
         if let Some((other, _)) = given.next() {
-            return Err(other.refuse(format_args!("expected either this or --{}", setting.name)));
+            return Err(other.reject(format_args!("expected either this or --{}", setting.name)));
         }
-        if times == 0 {
-            return Err(setting.refuse("expected GPUs"));
+        if multiplier == 0 {
+            return Err(setting.reject("expected GPUs"));
         }
 
-        let size = mebibytes(&setting.value).map_err(|problem| setting.refuse(problem))?;
+        let size = mebibytes(&setting.value).map_err(|problem| setting.reject(problem))?;
         // An exclusive job gets all cores and GPUs of its worker, so memory per core or GPU has no known total yet.
         let is_unknown = self.is_exclusive && setting.name != "mem";
-        self.memory_mb = if is_unknown { 0 } else { size.saturating_mul(times) };
+        self.memory_mb = if is_unknown { 0 } else { size.saturating_mul(multiplier) };
         self.set(variable, Some(size).filter(|size| *size > 0));
         Ok(())
     }
@@ -162,13 +162,13 @@ impl Resources {
     /// Rejects unsupported options that matter only with several GPUs, tasks or machines.
     fn check_layout(&self, settings: &Settings) -> Result<(), Failure> {
         let has_gpus_per_task = self.variables.contains_key("SLURM_GPUS_PER_TASK");
-        let is_bound = self.gpus > 1 && self.tasks > self.machines && !has_gpus_per_task;
+        let tasks_share_gpus = self.gpus > 1 && self.tasks > self.machines && !has_gpus_per_task;
         settings.read("gpu-bind", |binding| match binding.trim_start_matches("verbose,") {
             "none" if self.gpus > 1 && has_gpus_per_task => {
                 Err("expected --gpus-per-node, with which each task sees all GPUs")
             }
             "none" | "closest" => Ok(()),
-            _ if is_bound => Err("expected --gpus-per-task, which gives each task its own GPUs"),
+            _ if tasks_share_gpus => Err("expected --gpus-per-task, which gives each task its own GPUs"),
             _ => Ok(()),
         })?;
 
@@ -188,7 +188,7 @@ impl Resources {
     }
 }
 
-fn most_machines(settings: &Settings) -> Option<u64> {
+fn max_machines(settings: &Settings) -> Option<u64> {
     settings.text("nodes")?.rsplit('-').next()?.parse().ok()
 }
 
@@ -196,22 +196,22 @@ fn most_machines(settings: &Settings) -> Option<u64> {
 fn machines(settings: &Settings, warnings: &mut Vec<String>) -> Result<u64, Failure> {
     let tasks = settings.read("ntasks", count)?;
     let per_node = settings.read("ntasks-per-node", count)?;
-    let filled = tasks.zip(per_node).map_or(1, |(tasks, per_node)| tasks.div_ceil(per_node));
-    let named = settings.read("nodelist", hostlist::expand)?.map_or(1, |names| names.len() as u64);
-    let least = settings.read("nodes", values::nodes)?.unwrap_or(named);
+    let needed_for_tasks = tasks.zip(per_node).map_or(1, |(tasks, per_node)| tasks.div_ceil(per_node));
+    let listed_hosts = settings.read("nodelist", hostlist::expand)?.map_or(1, |names| names.len() as u64);
+    let minimum = settings.read("nodes", values::nodes)?.unwrap_or(listed_hosts);
 
     let source = settings.get("nodes").or_else(|| settings.get("nodelist"));
-    if let Some(setting) = source.filter(|_| most_machines(settings).is_some_and(|most| most < filled)) {
-        return Err(setting.refuse(format_args!("expected {filled}, as --ntasks and --ntasks-per-node need")));
+    if let Some(setting) = source.filter(|_| max_machines(settings).is_some_and(|maximum| maximum < needed_for_tasks)) {
+        return Err(setting.reject(format_args!("expected {needed_for_tasks}, as --ntasks and --ntasks-per-node need")));
     }
 
-    let machines = least.max(filled).min(tasks.unwrap_or(u64::MAX));
-    if let Some(setting) = source.filter(|_| machines < least) {
-        warnings.push(setting.says(format_args!("the job gets only {machines}, one machine for each task")));
+    let machines = minimum.max(needed_for_tasks).min(tasks.unwrap_or(u64::MAX));
+    if let Some(setting) = source.filter(|_| machines < minimum) {
+        warnings.push(setting.message(format_args!("the job gets only {machines}, one machine for each task")));
     }
 
     match source.or_else(|| settings.get("ntasks")).filter(|_| machines > MAX_MACHINES.into()) {
-        Some(setting) => Err(setting.refuse(format_args!("expected at most {MAX_MACHINES} machines, not {machines}"))),
+        Some(setting) => Err(setting.reject(format_args!("expected at most {MAX_MACHINES} machines, not {machines}"))),
         None => Ok(machines),
     }
 }

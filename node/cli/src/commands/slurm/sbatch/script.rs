@@ -4,9 +4,9 @@ use std::{fs::File, io::Read as _, path::Path};
 
 const DIRECTIVE: &str = "#SBATCH";
 /// Directives that Slurm translates, and Hodei does not.
-const FOREIGN: [&str; 3] = ["#PBS", "#BSUB", "#SLURM"];
+const FOREIGN_DIRECTIVES: [&str; 3] = ["#PBS", "#BSUB", "#SLURM"];
 /// How many bytes at the start of a file [`unread_directives`] searches.
-const HEAD: u64 = 64 << 10;
+const HEAD_BYTES: u64 = 64 << 10;
 
 #[derive(Debug)]
 pub struct Script {
@@ -54,7 +54,7 @@ impl Script {
 
             match line.strip_prefix(DIRECTIVE) {
                 Some(rest) if is_head => Some((number, Line::Directive(rest))),
-                _ if is_head && FOREIGN.iter().any(is_foreign) => Some((number, Line::Foreign)),
+                _ if is_head && FOREIGN_DIRECTIVES.iter().any(is_foreign) => Some((number, Line::Foreign)),
                 _ => (starts(DIRECTIVE) && text.contains(" -")).then_some((number, Line::Inactive)),
             }
         })
@@ -100,7 +100,7 @@ pub fn unread_directives(command: &[String]) -> Option<String> {
     let path = path.filter(|path| Path::new(path).is_file())?;
 
     let mut head = Vec::new();
-    File::open(path).ok()?.take(HEAD).read_to_end(&mut head).ok()?;
+    File::open(path).ok()?.take(HEAD_BYTES).read_to_end(&mut head).ok()?;
     let has_directives = head.split(|byte| *byte == b'\n').any(|line| line.starts_with(DIRECTIVE.as_bytes()));
     has_directives
         .then(|| format!("the {DIRECTIVE} lines of {path} have no effect here; use `hodei-node sbatch {path}`"))

@@ -61,19 +61,19 @@ impl Submission {
     }
 
     pub fn message(&self, settings: &Settings) -> Result<SubmitJobRequest, Failure> {
-        checked(self.id.clone(), self.request.file.clone(), settings.has("hold"))
+        validated_request(self.id.clone(), self.request.file.clone(), settings.has("hold"))
     }
 
     /// Prints the warnings, and says which variables the job with this `command` does not get.
-    pub fn tell(&self, command: &str) {
+    pub fn print_warnings(&self, command: &str) {
         let advice =
             if self.environment.is_protected { "--export=ALL sends all" } else { "--export=ALL,NAME adds one" };
-        self.environment.tell(command, advice);
+        self.environment.print_warnings(command, advice);
         output::warn(&self.warnings);
     }
 }
 
-pub fn checked(id: String, file: JobFile, hold: bool) -> Result<SubmitJobRequest, Failure> {
+pub fn validated_request(id: String, file: JobFile, hold: bool) -> Result<SubmitJobRequest, Failure> {
     file.check().map_err(|bad| bad_file(&bad, bad.to_string()))?;
     let job = QueueJobRequest { id, spec: Some(file.into_spec()), idempotency_key: String::new() };
     let message = SubmitJobRequest { job: Some(job), hold, ..SubmitJobRequest::default() };
@@ -83,8 +83,8 @@ pub fn checked(id: String, file: JobFile, hold: bool) -> Result<SubmitJobRequest
 
 /// Implements `--test-only`: prints where the job would run.
 pub async fn explain(global: &Global, client: &Client, message: SubmitJobRequest) -> CommandResult {
-    let question = GetSchedulingDecisionRequest { job: None, spec: message.job.and_then(|job| job.spec) };
-    output::print(global.output, &SchedulingDecision(client.read(&question).await?)).map(|()| 0)
+    let query = GetSchedulingDecisionRequest { job: None, spec: message.job.and_then(|job| job.spec) };
+    output::print(global.output, &SchedulingDecision(client.read(&query).await?)).map(|()| 0)
 }
 
 /// Sets the job's team and the team to charge. Returns a warning if `account` is ignored, unless the user has no teams.

@@ -16,20 +16,20 @@ pub struct Table {
 
 pub static SBATCH: LazyLock<Table> = LazyLock::new(|| Table {
     command: "sbatch",
-    options: [FIRST_COMMON, FIRST_OF_SBATCH, COMMON, IGNORED, OF_SBATCH].concat(),
+    options: [ORIGINAL_COMMON, ORIGINAL_SBATCH_ONLY, COMMON, IGNORED, SBATCH_ONLY].concat(),
     variables: SBATCH_VARIABLES,
 });
 
 pub static SRUN: LazyLock<Table> = LazyLock::new(|| Table {
     command: "srun",
-    options: [FIRST_COMMON, COMMON, IGNORED, OF_SRUN].concat(),
+    options: [ORIGINAL_COMMON, COMMON, IGNORED, SRUN_ONLY].concat(),
     variables: SRUN_VARIABLES,
 });
 
 /// The options of release 0.5.0. An abbreviation of one of them stays valid, even if it also fits a later option.
-pub static FIRST: LazyLock<Vec<Opt>> = LazyLock::new(|| [FIRST_COMMON, FIRST_OF_SBATCH].concat());
+pub static ORIGINAL_OPTIONS: LazyLock<Vec<Opt>> = LazyLock::new(|| [ORIGINAL_COMMON, ORIGINAL_SBATCH_ONLY].concat());
 
-const FIRST_COMMON: &[Opt] = &[
+const ORIGINAL_COMMON: &[Opt] = &[
     Opt::value("account").short('A'),
     Opt::value("chdir").short('D'),
     Opt::value("comment"),
@@ -64,7 +64,7 @@ const FIRST_COMMON: &[Opt] = &[
     Opt::value("tmp"),
 ];
 
-const FIRST_OF_SBATCH: &[Opt] = &[
+const ORIGINAL_SBATCH_ONLY: &[Opt] = &[
     Opt::value("array").short('a'),
     Opt::switch("ignore-pbs"),
     Opt::value("kill-on-invalid-dep"),
@@ -94,9 +94,9 @@ const COMMON: &[Opt] = &[
 
 /// These options are ignored, because the submitter's variables override those of a login, and all machines of a job
 /// start together anyway.
-const OF_SBATCH: &[Opt] = &[Opt::optional_value("get-user-env"), Opt::value("wait-all-nodes")];
+const SBATCH_ONLY: &[Opt] = &[Opt::optional_value("get-user-env"), Opt::value("wait-all-nodes")];
 
-const OF_SRUN: &[Opt] = &[
+const SRUN_ONLY: &[Opt] = &[
     Opt::value("cpu-bind").or("cpu_bind"),
     Opt::switch("exact"),
     Opt::optional_value("kill-on-bad-exit").short('K'),

@@ -5,7 +5,7 @@ use hodei_state::captured;
 use prost::Message as _;
 use uuid::Uuid;
 
-use super::{placement::Fleet, submission::checked, *};
+use super::{placement::Fleet, submission::validated_request, *};
 use crate::commands::job::here::Environment;
 
 fn worker(hostname: &str, labels: &[(&str, &str)]) -> Worker {
@@ -43,7 +43,7 @@ fn translate_for(fleet: &Fleet, lines: &str, flags: &str) -> Result<(JobSpec, Ve
     fleet.place(&mut request, &settings, &mut warnings)?;
     request.capture(&mut Environment { is_protected: true, ..Environment::default() });
     launch.add_to(&mut request, &settings, fleet, &mut warnings)?;
-    Ok((checked(Uuid::now_v7().to_string(), request.file, false)?.job.unwrap().spec.unwrap(), warnings))
+    Ok((validated_request(Uuid::now_v7().to_string(), request.file, false)?.job.unwrap().spec.unwrap(), warnings))
 }
 
 fn translate(lines: &str, flags: &str) -> Result<(JobSpec, Vec<String>), Failure> {

@@ -41,14 +41,14 @@ pub fn add_to(request: &mut Request, settings: &Settings, script: &Script, batch
     // A job that the agent times out cannot requeue itself. So if it may want to, the launcher enforces the time
     // limit, and the agent's timeout is set later.
     let may_requeue = settings.has("requeue") || settings.has("signal") || script.text.contains("requeue");
-    let keeps_time = !batch.no_requeue && may_requeue && batch.limit_seconds > 0;
-    if keeps_time {
+    let enforces_limit = !batch.no_requeue && may_requeue && batch.limit_seconds > 0;
+    if enforces_limit {
         file.timeout = Some(Duration((batch.limit_seconds + GRACE_SECONDS + EXIT_SECONDS) * 1_000));
     }
-    file.command = Some(command(script, batch, keeps_time));
+    file.command = Some(command(script, batch, enforces_limit));
 }
 
-fn command(script: &Script, batch: &Batch, keeps_time: bool) -> Command {
+fn command(script: &Script, batch: &Batch, enforces_limit: bool) -> Command {
     let Batch { output, umask, appends, limit_seconds: limit, .. } = batch;
     let error = batch.error.as_ref().unwrap_or(output);
     let notice = batch.notice.map(|notice| {
@@ -68,7 +68,7 @@ fn command(script: &Script, batch: &Batch, keeps_time: bool) -> Command {
         format!("hodei_interpreter=({} {})", quoted(login), quoted(&script.interpreter().unwrap_or_default())),
         format!("hodei_output={} hodei_error={}", quoted(&[output]), quoted(&[error])),
         format!("hodei_appends={appends} hodei_umask={umask:03o} hodei_notice=({})", quoted(&notice)),
-        format!("hodei_limit={limit} hodei_keeps_time={keeps_time} hodei_requeue_code={REQUEUE_CODE}"),
+        format!("hodei_limit={limit} hodei_keeps_time={enforces_limit} hodei_requeue_code={REQUEUE_CODE}"),
         format!("hodei_commands={}", quoted(&[COMMANDS])),
         format!("hodei_header={}", quoted(&[format!("#!{INTERPRETER}\n{VERSION}\n{common}")])),
         format!("hodei_srun={} hodei_scontrol={}", quoted(&[SRUN]), quoted(&[SCONTROL])),
