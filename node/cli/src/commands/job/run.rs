@@ -275,16 +275,16 @@ pub async fn run_session(
         output::note(format_args!("hodei: job {job} keeps running{caveat}"));
     }
 
-    match followed? {
-        FollowEnd::Ended(job) => {
-            let exit = exit_code(&job);
-            if let Some(reason) = show::beside_output(job.reason.as_ref()) {
-                output::note(format_args!("hodei: {reason}"));
-            }
-            Ok(SessionEnd { exit, state: Some(job.state()) })
-        }
-        FollowEnd::Printed | FollowEnd::PartlyUnreachable => Ok(SessionEnd::early(code::FAILURE)),
+    followed.map(report_end)
+}
+
+/// Prints how the job has ended, unless its exit code says it all.
+fn report_end(followed: FollowEnd) -> SessionEnd {
+    let FollowEnd::Ended(job) = followed else { return SessionEnd::early(code::FAILURE) };
+    if let Some(reason) = show::beside_output(job.reason.as_ref()) {
+        output::note(format_args!("hodei: {reason}"));
     }
+    SessionEnd { exit: exit_code(&job), state: Some(job.state()) }
 }
 
 /// Tries to cancel a submission that a signal has interrupted, and that may or may not have taken effect.

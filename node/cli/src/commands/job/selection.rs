@@ -213,11 +213,13 @@ impl Report {
             }
             Err(failure) => {
                 let is_cluster_down = matches!(failure.exit, code::UNREACHABLE | code::UNKNOWN);
+
                 // An unreachable cluster affects all jobs, so `end` reports it once.
                 if failure.exit != code::UNREACHABLE {
                     let failure = Failure { message: format!("{text}: {}", failure.message), ..failure.clone() };
                     exit::tell(&failure, self.format);
                 }
+
                 if self.failed.is_none() || is_cluster_down {
                     self.failed = Some(failure);
                 }

@@ -58,7 +58,7 @@ impl Uploads {
             .map_err(|bad| Failure::bad_input(format!("{prefix}{bad}")).of(format!("{prefix}{}", bad.field)))
     }
 
-    /// Finds the files without reading them, and prints their number and size. `--send` skips the directory `fetch_dir`.
+    /// Finds the files without reading them, and prints their number and size. `--send` skips `fetch_dir`.
     ///
     /// Each flag gets a bundle of its own, so that a large input is not sent again when only the sources change.
     pub async fn select(&self, fetch_dir: Option<&Path>, format: Format) -> Result<Vec<Selection>, Failure> {

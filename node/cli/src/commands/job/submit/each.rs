@@ -172,6 +172,7 @@ impl Report {
             Ok(answer) => {
                 self.submitted += 1;
                 self.warn(line, &answer.warnings);
+
                 let job = SubmittedJob::from(&answer);
                 output::line(&match self.format {
                     Format::Table | Format::Csv => job.table(),

@@ -1,5 +1,5 @@
-//! Signals and requeues running jobs. Only the Slurm commands inside a batch job can do that, so they are called through
-//! `job exec`, and the caller needs the right to use it.
+//! Signals and requeues running jobs. Only the Slurm commands inside a batch job can do that, so they are called
+//! through `job exec`, and the caller needs the right to use it.
 
 use hodei_slurm::{batch::DIRECTORY_VARIABLE, filter::Filter, row::State};
 

@@ -84,7 +84,7 @@ fn tasks<'a>(entry: &'a Entry, row: &'a Row) -> impl Iterator<Item = Target> + '
 
 #[cfg(test)]
 mod tests {
-    use hodei_slurm::{filter::JobRef, row::Array};
+    use hodei_slurm::row::Array;
 
     use super::*;
 

@@ -31,8 +31,8 @@ impl Form {
     /// Chooses the frozen form while the cluster can still be rolled back, or a worker that fits the job has an old
     /// agent. Future workers are assumed to have new agents.
     ///
-    /// `agent_feature` names a feature of the job that the frozen form lacks. Such a job is restricted to new agents if enough
-    /// of them fit, and rejected otherwise.
+    /// `agent_feature` names a feature of the job that the frozen form lacks. Such a job is restricted to new agents
+    /// if enough of them fit, and rejected otherwise.
     fn choose(fleet: &Fleet, request: &Request, agent_feature: Option<&str>) -> Result<Self, Failure> {
         let (new, old): (Vec<_>, Vec<_>) = fleet.fitting(request).partition(|worker| Fleet::has_new_agent(worker));
         let can_avoid_old_agents =
