@@ -47,7 +47,7 @@ async fn every_node_says_why_a_job_waits_and_where_it_runs() {
         assert_eq!(answer["attempt"]["choice"]["candidates"], 1, "{answer}");
     }
     let shown = cluster.cli().ok(&["job", "explain", &job]).await;
-    assert!(shown.contains("the best of 1 workers that it fitted on"), "{shown}");
+    assert!(shown.contains("the best of 1 suitable workers"), "{shown}");
     cluster.cli().ok(&["job", "cancel", &job]).await;
     explained(&cluster, 2, &job, "the job has ended", |answer| answer["reason"]["kind"] == "cancelled").await;
     cluster.cli().run(&["job", "explain", "nosuchjob"]).await.expect(1);
@@ -213,7 +213,7 @@ async fn each_attempt_is_explained_and_a_failed_job_can_be_retried_as_a_new_job(
     assert_eq!(next(1), ("spent".into(), "failure".into()), "{told}");
     assert!(told["attempts"][0]["next"]["not_before"].is_string() && told["attempts"][0]["ended_by"] == "result");
     let shown = cluster.cli().ok(&["job", "get", &job]).await;
-    assert!(shown.contains("again (failure), not before") && shown.contains("no retries left (failure)"), "{shown}");
+    assert!(shown.contains("retry (failure), not before") && shown.contains("no retries left (failure)"), "{shown}");
 
     let again = cluster.cli_at(1).json(&["job", "retry", "flaky"]).await;
     assert_eq!(again["retry_of"].as_str(), Some(job.as_str()));

@@ -9,7 +9,7 @@ export function start(start) {
   const at = start?.at ? exact(start.at) : "";
   if (start?.kind === "now") return "now";
   if (start?.kind === "after_backoff") return `not before ${at}`;
-  if (start?.kind === "by_timeouts") return `${at} at the latest, when time-outs will have made room`;
+  if (start?.kind === "by_timeouts") return `${at} at the latest, when other jobs have timed out`;
   if (start?.kind === "expected") return `${waitText((Date.parse(start.at ?? "") - now()) / 1000)} (${at})`;
   return "not known";
 }
@@ -83,7 +83,7 @@ export function verdict(worker) {
     case "architecture": {
       const { actual, ...failed } = worker.constraint ?? {};
       if (internalNeed(failed)) return `the job needs ${internalNeed(failed)}`;
-      return `not ${constraints([failed])}: it ${actual ? `is ${actual}` : "has none"}`;
+      return `needs ${constraints([failed])}, but has ${actual || "none"}`;
     }
     default: return words(worker.verdict);
   }
@@ -93,11 +93,11 @@ export function verdict(worker) {
 export function pool(pool) {
   const next = pool.next_try_at ? `; next try ${exact(pool.next_try_at)}` : "";
   return {
-    serves: `${pool.provider} makes workers for it${pool.message ? `, but ${pool.message}` : ""}`,
+    serves: `${pool.provider} provisions workers for it${pool.message ? `, but ${pool.message}` : ""}`,
     other_images: "has no workers for this image, or for jobs without one",
     unsuitable: pool.message || "its workers would be too small or not meet the constraints",
     no_provider: "none of its providers is active",
-    full: `has as many workers as it may have${pool.message ? `: ${pool.message}` : ""}`,
+    full: `has reached its worker limit${pool.message ? `: ${pool.message}` : ""}`,
     trouble: `${pool.provider} fails: ${words(pool.failure ?? "")}: ${pool.message ?? ""}${next}`,
     image_fails: `${words(pool.failure ?? "")}: ${pool.message ?? ""}${next}`,
   }[pool.verdict] ?? words(pool.verdict);

@@ -34,7 +34,7 @@ impl Args {
 
         let Some(Attended { input, tty: true, .. }) = job.spec.and_then(|spec| spec.attended) else {
             let message =
-                format!("job: expected one with a terminal; `hodei-node job logs -f {id}` follows its output");
+                format!("job: expected a job with a terminal; `hodei-node job logs -f {id}` follows its output");
             return Err(Failure::bad_input(message).of("job"));
         };
         if std::env::var("HODEI_JOB_ID").is_ok_and(|own_id| own_id == id) {

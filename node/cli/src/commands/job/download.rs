@@ -19,7 +19,7 @@ use crate::{
     output,
 };
 
-/// Download the files that came out of a job, an array or a pipeline.
+/// Download the output files of a job, an array or a pipeline.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Files of the same name are overwritten, and nothing is deleted. The exit code is 1 if there is no file, if a pattern\nmatches nothing, if files are lost or missing, or if a job with outputs has not ended; the other files are downloaded.\nIf a job is being cancelled, the download waits for its files.\n\nExample:\n  hodei-node job download last 'dist/*' --to out\n  hodei-node job download sweep --task 7\n  hodei-node job download --pipeline release 'build/dist/*.deb'"

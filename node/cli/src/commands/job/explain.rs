@@ -76,7 +76,7 @@ impl Output for SchedulingDecision {
             add("attempt", attempt.number.to_string());
             add("worker", attempt.worker_id.clone());
             let choice = attempt.choice.unwrap_or_default();
-            let among = format!("the best of {} workers that it fitted on", choice.candidates);
+            let among = format!("the best of {} suitable workers", choice.candidates);
             add("chosen", among + &score_suffix(choice.score.as_ref()));
         }
         add("progress", answer.progress.clone());
@@ -166,7 +166,7 @@ pub fn blocker_text(blocker: &str) -> &str {
 fn ahead(answer: &GetSchedulingDecisionResponse) -> String {
     match answer.ahead {
         None => String::new(),
-        Some(0) => "nobody".to_owned(),
+        Some(0) => "0 jobs".to_owned(),
         Some(count) if count >= hodei_scheduler::explain::MAX_AHEAD => format!("{count} jobs or more"),
         Some(1) => "1 job".to_owned(),
         Some(count) => format!("{count} jobs"),
@@ -179,7 +179,7 @@ pub fn start_text(start: &str, at_ms: i64) -> String {
     match start {
         "now" => "now".to_owned(),
         "after_backoff" => format!("not before {at}"),
-        "by_timeouts" => format!("{at} at the latest, when time-outs will have made room"),
+        "by_timeouts" => format!("{at} at the latest, when other jobs have timed out"),
         "expected" => format!("expected {}", wait_text(at_ms / 1_000 - clock::unix_seconds())),
         "unknown" => "not known".to_owned(),
         other => other.to_owned(),
@@ -220,14 +220,16 @@ fn pool_text(pool: &PoolVerdict) -> String {
     };
 
     match pool.verdict.as_str() {
-        "serves" if !pool.message.is_empty() => format!("{} makes workers for it, but {}", pool.provider, pool.message),
-        "serves" => format!("{} makes workers for it", pool.provider),
+        "serves" if !pool.message.is_empty() => {
+            format!("{} provisions workers for it, but {}", pool.provider, pool.message)
+        }
+        "serves" => format!("{} provisions workers for it", pool.provider),
         "missing" => "there is no such pool".to_owned(),
         "other_images" => "has no workers for this image, or for jobs without one".to_owned(),
         "unsuitable" if !pool.message.is_empty() => pool.message.clone(),
         "unsuitable" => "its workers would be too small or not meet the constraints".to_owned(),
         "no_provider" => "none of its providers is active".to_owned(),
-        "full" => format!("has as many workers as it may have: {}", pool.message),
+        "full" => format!("has reached its worker limit: {}", pool.message),
         "trouble" => format!("{} fails: {}", pool.provider, failed()),
         "image_fails" => failed(),
         other => other.to_owned(),
@@ -289,8 +291,8 @@ fn unmet_constraint_text(worker: &WorkerVerdict) -> String {
     }
 
     match &worker.actual {
-        Some(actual) => format!("not {shown}: it is {actual}"),
-        None => format!("not {shown}: it has none"),
+        Some(actual) => format!("needs {shown}, but has {actual}"),
+        None => format!("needs {shown}, but has none"),
     }
 }
 
@@ -369,7 +371,7 @@ mod tests {
         let hodei_state::spec::Constraint { attribute, operator, value } = hodei_state::agent::at_least(3);
         let constraint = Some(hodei_proto::v1::Constraint { attribute, operator, value });
         let old = WorkerVerdict { verdict: "constraint".into(), constraint, ..Default::default() };
-        assert_eq!(verdict_text(&old), "not label.hodei.agent>=3: it has none");
+        assert_eq!(verdict_text(&old), "needs label.hodei.agent>=3, but has none");
         assert_eq!(output::as_on_terminal(|| verdict_text(&old)), "the job needs a newer hodei-agent");
     }
 

@@ -15,7 +15,7 @@ use crate::{
     output::{self, Format},
 };
 
-/// List the files that came out of a job, an array or a pipeline.
+/// List the output files of a job, an array or a pipeline.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "The exit code is 1 if a pattern matches nothing, or if a job with outputs has not ended.\n--output json prints an array of objects: path, kind, size, mode, modified_at, target.\n\nExample:\n  hodei-node job files last\n  hodei-node job files sweep --task 7 '*.json'\n  hodei-node job files --pipeline release --inputs"

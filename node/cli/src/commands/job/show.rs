@@ -90,7 +90,17 @@ impl Output for JobDetails {
             lines.push(String::new());
             let rows = job.attempts.iter().map(attempts::row);
             lines.push(output::table(
-                ["ATTEMPT", "WORKER", "-SESSION", "ASSIGNED", "STARTED", "ENDED", "+DURATION", "HOW", "THEN"],
+                [
+                    "ATTEMPT",
+                    "WORKER",
+                    "-SESSION",
+                    "ASSIGNED",
+                    "STARTED",
+                    "ENDED",
+                    "+DURATION",
+                    "HOW=RESULT",
+                    "THEN=NEXT",
+                ],
                 rows,
             ));
         }

@@ -66,7 +66,7 @@ fn link(directory: &Path, program: &Path) -> Result<(), Failure> {
     let paths = NAMES.map(|name| directory.join(name));
     let is_own = |path: &Path| fs::read_link(path).is_ok_and(|to| to == program || to.ends_with("hodei-node"));
     if let Some(taken) = paths.iter().find(|path| path.symlink_metadata().is_ok() && !is_own(path)) {
-        let message = format!("{} exists and is no link to hodei-node; choose another directory", taken.display());
+        let message = format!("{} exists and is not a link to hodei-node; choose another directory", taken.display());
         return Err(Failure::other(message));
     }
 

@@ -100,7 +100,7 @@ fn step(settings: &Settings, command: &[String], request: &Request) -> Result<Op
     }
     if settings.has("pty") {
         let message = match option {
-            Some(name) => format!("--pty: expected no --{name} beside it"),
+            Some(name) => format!("--pty: cannot be combined with --{name}"),
             None => "--pty: expected one task; --cpus-per-task gives it more cores".to_owned(),
         };
         return Err(Failure::bad_input(message).of("--pty"));

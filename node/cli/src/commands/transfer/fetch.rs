@@ -60,7 +60,7 @@ impl Fetch {
     pub fn skip(&self, owner: &Owner) {
         if let Some(to) = self.folder() {
             output::note(format_args!(
-                "hodei: nothing was fetched; `{}` gets what there is",
+                "hodei: nothing was fetched; `{}` downloads the available files",
                 download_command(owner, to)
             ));
         }

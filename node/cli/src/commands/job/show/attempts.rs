@@ -28,8 +28,8 @@ fn result_text(attempt: &Attempt) -> String {
     let Some(reason) = &attempt.reason else {
         return match attempt.taken_back.as_str() {
             "" => String::new(),
-            "preempted" => format!("makes room for {}", output::short(&attempt.preempted_for)),
-            _ => "is taken back".to_owned(),
+            "preempted" => format!("being preempted for {}", output::short(&attempt.preempted_for)),
+            _ => "being evicted".to_owned(),
         };
     };
 
@@ -38,7 +38,7 @@ fn result_text(attempt: &Attempt) -> String {
         "result" | "" => "",
         "declined" => " (declined)",
         "expiry" if reason.message.ends_with("(lease expired)") => "",
-        "expiry" => " (its lease expired)",
+        "expiry" => " (lease expired)",
         "dead" => " (found dead when the agent restarted, or by its provider)",
         _ => " (in another way)",
     };
@@ -50,10 +50,10 @@ fn next_text(attempt: &Attempt) -> String {
     let budget = &next.budget;
     match next.kind.as_str() {
         "retry" => match output::time_text(next.not_before_ms) {
-            Some(at) => format!("again ({budget}), not before {at}"),
-            None => format!("again ({budget})"),
+            Some(at) => format!("retry ({budget}), not before {at}"),
+            None => format!("retry ({budget})"),
         },
-        "put_back" => "again, without using up a retry".to_owned(),
+        "put_back" => "requeued, without using up a retry".to_owned(),
         "spent" => format!("no retries left ({budget})"),
         "max_attempts" => "no attempts left".to_owned(),
         _ => String::new(),

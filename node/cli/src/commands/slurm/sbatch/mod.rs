@@ -172,7 +172,7 @@ async fn submit(
 fn read_script(flags: &Flags, operands: &[String]) -> Result<Script, Failure> {
     match (flags.wrapped(), operands) {
         (Some(command), []) => Ok(Script::wrapping(command)),
-        (Some(_), _) => Err(Failure::bad_input("--wrap: expected no script and no arguments beside it").of("--wrap")),
+        (Some(_), _) => Err(Failure::bad_input("--wrap: cannot be combined with a script or arguments").of("--wrap")),
         (None, []) if io::stdin().is_terminal() => {
             Err(Failure::bad_input("expected a script, or --wrap (more with --help)").coded("usage"))
         }

@@ -50,7 +50,7 @@ impl Flags {
         });
         let parsed = parsed.map_err(|error| {
             let advice = match error.problem {
-                Problem::Unknown => format!("; `{} --help` lists those that it has", table.command),
+                Problem::Unknown => format!("; `{} --help` lists the supported options", table.command),
                 _ => String::new(),
             };
             Failure::bad_input(format!("{origin}: {error}{advice}"))

@@ -25,7 +25,7 @@ const LOGIN: [&str; 4] = ["/bin/bash", "-lc", r#"PATH=$HODEI_SLURM_DIR/bin:$PATH
 pub fn add_to(request: &mut Request, settings: &Settings, script: &Script, batch: &Batch, warnings: &mut Vec<String>) {
     let missing = request.output_directories(batch).into_iter().filter(|directory| !directory.is_dir());
     warnings.extend(missing.map(|directory| {
-        format!("{} is no directory; the job fails unless it can write its output there", directory.display())
+        format!("{} is not a directory; the job fails unless it can write its output there", directory.display())
     }));
 
     let Request { file, resources, .. } = request;
