@@ -283,26 +283,26 @@ mod tests {
 
     #[tokio::test]
     async fn a_job_that_fails_does_not_stop_the_others_but_a_silent_cluster_does() {
-        let selectors = AtomicUsize::new(0);
+        let calls = AtomicUsize::new(0);
         let each = async |jobs: Vec<String>| {
-            selectors.store(0, Ordering::Relaxed);
+            calls.store(0, Ordering::Relaxed);
             let ended = JobSelection { texts: jobs, is_single: false }.each(Format::Quiet, async |text: String| {
-                selectors.fetch_add(1, Ordering::Relaxed);
+                calls.fetch_add(1, Ordering::Relaxed);
                 match text.as_str() {
                     "unknown" => Err(Failure::other("no such job")),
                     "silent" => Err(Failure::unreachable("no answer")),
                     _ => Ok(Done),
                 }
             });
-            (ended.await.map_err(|failure| (failure.exit, failure.message)), selectors.load(Ordering::Relaxed))
+            (ended.await.map_err(|failure| (failure.exit, failure.message)), calls.load(Ordering::Relaxed))
         };
         let jobs = |texts: &[&str]| texts.iter().map(|&text| text.to_owned()).collect::<Vec<_>>();
         assert_eq!(each(jobs(&["a", "b"])).await, (Ok(0), 2));
         assert_eq!(each(jobs(&[])).await, (Ok(0), 0));
         assert_eq!(each(jobs(&["unknown", "b"])).await, (Err((1, "done for 1 of 2 jobs".to_owned())), 2));
-        let (ended, selectors) = each(vec!["silent".to_owned(); 1_000]).await;
+        let (ended, calls) = each(vec!["silent".to_owned(); 1_000]).await;
         assert_eq!(ended, Err((code::UNREACHABLE, "done for 0 of 1000 jobs: no answer".to_owned())));
-        assert!(selectors <= MAX_CONCURRENT_REQUESTS + 1, "{selectors}");
+        assert!(calls <= MAX_CONCURRENT_REQUESTS + 1, "{calls}");
     }
 
     #[test]
