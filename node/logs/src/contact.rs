@@ -95,7 +95,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_majority_that_is_away_for_a_moment_is_waited_for() {
-        let (replica, alone) = (Replica::new(), Alone::new(None));
+        let replica = Replica::new();
+        let alone = Alone::new(None);
         let mut contact = Contact::new(&alone, Instant::now());
         let looking = tokio::spawn(look(Arc::new((replica.clone(), 1)), alone.clone()));
         // Whatever else the reader has to look at meanwhile.

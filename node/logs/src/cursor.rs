@@ -33,7 +33,8 @@ impl Cursor {
         if self.offset >= file.progress().len {
             return Ok(Vec::new());
         }
-        let (reading, offset) = (file.clone(), self.offset);
+        let reading = file.clone();
+        let offset = self.offset;
         // A reader that keeps up finds what was just written in memory. Another thread would take longer than the read.
         let (batches, offset) = match file.read_end(offset, CHUNK) {
             Some(read) => read,

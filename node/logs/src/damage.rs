@@ -31,7 +31,8 @@ type Output = (Vec<(u64, Vec<u8>)>, Tally);
 
 /// The content of a log's file, and where its second half begins.
 fn output() -> (Vec<u8>, usize) {
-    let (mut bytes, mut half) = (frame::file_header(LOG), 0);
+    let mut bytes = frame::file_header(LOG);
+    let mut half = 0;
     for batch in 0..40_u64 {
         let text: Vec<String> =
             (0..5).map(|line| format!("line {line} of batch {batch} {}\n", "x".repeat(40))).collect();
@@ -53,7 +54,8 @@ fn read_log(path: &Path) -> std::io::Result<Output> {
 }
 
 fn entries(file: &LogFile) -> std::io::Result<Output> {
-    let (mut offset, mut read) = (0, Vec::new());
+    let mut offset = 0;
+    let mut read = Vec::new();
     while offset < file.progress().len {
         let (batches, next) = file.read(offset, 4096)?;
         let entries = batches.iter().flat_map(log_entries::entries);
@@ -111,7 +113,8 @@ fn read_small_logs(logs: &Path) -> Vec<std::io::Result<Output>> {
 
 /// Damages a sealed segment and one without a footer.
 fn damage_segments(matrix: &mut Matrix) {
-    let (logs, other) = (scratch(), scratch());
+    let logs = scratch();
+    let other = scratch();
     let logs = logs.path();
     let segments = write_segments(logs, "line");
     assert_eq!(segments.len(), 2);
@@ -143,7 +146,9 @@ fn damage_is_harmless_or_refused() {
     // Opening the log writes its index.
     let intact = read_log(&root.join(LOG_FILE)).unwrap();
     let index = fs::read(root.join(LOG_INDEX)).unwrap();
-    let (logs, kept, empty) = (root.join("logs"), scratch(), scratch());
+    let logs = root.join("logs");
+    let kept = scratch();
+    let empty = scratch();
     copy_dir(&logs, kept.path());
 
     let mut matrix = Matrix::new("node/logs/src/damage.rs");

@@ -199,7 +199,8 @@ impl LogFile {
 
     /// Wakes `listener` on each progress, until it is dropped.
     pub fn listen(&self, listener: &Arc<Notify>) {
-        let (mut listeners, listener) = (self.listeners.lock(), Arc::downgrade(listener));
+        let mut listeners = self.listeners.lock();
+        let listener = Arc::downgrade(listener);
         listeners.retain(|other| other.strong_count() > 0 && !other.ptr_eq(&listener));
         listeners.push(listener);
     }
@@ -507,14 +508,16 @@ impl LogFile {
     /// the disk. `None`: use [`LogFile::read`], which also deals with damage.
     #[must_use]
     pub fn read_end(&self, offset: u64, max: usize) -> Option<(Vec<LogBatch>, u64)> {
-        let (offset, end) = (offset.max(FILE_HEADER), self.progress().len);
+        let offset = offset.max(FILE_HEADER);
+        let end = self.progress().len;
         let len = usize::try_from(end.checked_sub(offset)?).ok().filter(|len| *len <= max)?;
         let mut bytes = vec![0; len];
         if let Some(file) = self.read_small(&mut bytes, offset) {
             let read = preadv2(file, &mut [IoSliceMut::new(&mut bytes)], offset, ReadWriteFlags::NOWAIT);
             read.ok().filter(|read| *read == len)?;
         }
-        let (mut bytes, mut batches) = (Bytes::from(bytes), Vec::new());
+        let mut bytes = Bytes::from(bytes);
+        let mut batches = Vec::new();
         while !bytes.is_empty() {
             let (header, batch) = frame::read(&bytes)?;
             batches.push(batch);

@@ -117,7 +117,8 @@ impl Sieve {
         if self.filter.pattern.is_none() {
             return self.candidates(batch);
         }
-        let (mut passes, mut joined) = (Vec::with_capacity(batch.lens.len()), Vec::new());
+        let mut passes = Vec::with_capacity(batch.lens.len());
+        let mut joined = Vec::new();
         for (at, entry) in log_entries::timed(&batch) {
             let unfinished = &mut self.unfinished[usize::from(entry.kind == STDERR)];
             let is_wanted = entry.kind != GAP && self.filter.has_stream(entry.kind);
@@ -129,7 +130,8 @@ impl Sieve {
             let begun = unfinished.take();
             let (times_ms, before) = begun.map_or((vec![at], Bytes::new()), |line| (line.times_ms, line.data));
             let data = Bytes::from([&before, entry.data].concat());
-            let (lens, kinds) = (vec![u32::try_from(data.len()).unwrap_or(u32::MAX)], vec![entry.kind]);
+            let lens = vec![u32::try_from(data.len()).unwrap_or(u32::MAX)];
+            let kinds = vec![entry.kind];
             let line = LogBatch {
                 attempt: batch.attempt.clone(),
                 first_sequence: entry.sequence,
@@ -263,7 +265,8 @@ mod tests {
         let pieces = ["a ... ", "ok\n", "fine\n", "b ", "... ", "FAILED\n", "c ... FAILED\n", "d FAIL", "ED"];
         let expected = [(6, "b ... FAILED\n".into()), (7, "c ... FAILED\n".into()), (9, "d FAILED".into())];
         for cut in 1..pieces.len() {
-            let (mut holder, mut reader) = (sieve("^. .*FAILED$", 0), sieve("^. .*FAILED$", 0));
+            let mut holder = sieve("^. .*FAILED$", 0);
+            let mut reader = sieve("^. .*FAILED$", 0);
             let batches = [lines(1, &pieces[..cut]), lines(cut as u64 + 1, &pieces[cut..])];
             let candidates = batches.into_iter().flat_map(|batch| holder.candidates(batch));
             let mut found: Vec<_> = candidates.flat_map(|batch| reader.lines(batch)).collect();

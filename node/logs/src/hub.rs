@@ -123,7 +123,8 @@ impl Hub {
         upstream: Arc<dyn Upstream>,
         background: Background,
     ) -> io::Result<Self> {
-        let (store, space) = (Arc::new(Store::open(dir)?), Arc::new(Space::new(dir)));
+        let store = Arc::new(Store::open(dir)?);
+        let space = Arc::new(Space::new(dir));
         let inner = Inner {
             node,
             writer: Writer::start(store.clone(), space.clone()),
@@ -284,7 +285,8 @@ impl Hub {
             // Its record is lost, so it must not pass for a copy.
             file.abandon();
         }
-        let (store, synced) = (self.store().clone(), slot.synced);
+        let store = self.store().clone();
+        let synced = slot.synced;
         let begins_small = open == Open::OrCreate && self.inner.ledger.feature_level() >= SEGMENTS_LEVEL;
         let small = move |store: &Store| LogFile::small(store.path(key), key, Vec::new());
         let opened = if begins_small && store.lacks(key) {
@@ -308,7 +310,8 @@ impl Hub {
     /// Checks the part of a copy that was not read when it was opened, if its agent may still have the entries and can
     /// replace what is damaged. Of other logs, readers find the damage. Returns whether it has begun.
     fn check(&self, file: &Arc<LogFile>) -> bool {
-        let (key, end) = (file.key(), file.unread());
+        let key = file.key();
+        let end = file.unread();
         if end == 0 {
             return false;
         }
@@ -388,7 +391,8 @@ impl Hub {
     /// # Errors
     /// Something cannot be read, removed or rewritten.
     pub async fn sweep(&self) -> io::Result<Option<Millis>> {
-        let (store, listed) = (self.store().clone(), self.store().clone());
+        let store = self.store().clone();
+        let listed = self.store().clone();
         let inventory = blocking(move || listed.inventory()).await?;
         let open_files = self.inner.open_files.lock().clone();
 

@@ -163,7 +163,8 @@ impl Index {
     }
 
     fn write(&self, file: &File, checkpoints: &[Checkpoint], saved: usize) -> io::Result<()> {
-        let (mut bytes, mut at) = (Vec::new(), 0);
+        let mut bytes = Vec::new();
+        let mut at = 0;
         if saved == 0 {
             bytes.extend_from_slice(&self.header);
         } else {

@@ -47,7 +47,9 @@ pub async fn run(bundles: Bundles, limit: Option<u64>, told: Arc<Mutex<Pressure>
     hub.space().set_limit(limit);
     let removals = || hub.ledger().state().removals_hash();
     let rounds = async {
-        let (mut seen, mut swept, mut swept_at) = (removals(), Instant::now(), Millis(0));
+        let mut seen = removals();
+        let mut swept = Instant::now();
+        let mut swept_at = Millis(0);
         let mut must_sweep = false;
         loop {
             let begun = Instant::now();
@@ -57,13 +59,15 @@ pub async fn run(bundles: Bundles, limit: Option<u64>, told: Arc<Mutex<Pressure>
                     (seen, swept, swept_at) = (removed, begun, at);
                 }
             }
-            let (measured, wanted) = (hub.clone(), hub.space().wanted());
+            let measured = hub.clone();
+            let wanted = hub.space().wanted();
             match blocking(move || measure(&measured, wanted.unwrap_or(0), limit)).await {
                 Ok(excess) => *told.lock() = Pressure { excess, swept_at, refuses_files: wanted.is_some() },
                 Err(error) => tracing::warn!(%error, "cannot measure the logs"),
             }
             hub.set_full(told.lock().excess > 0);
-            let (took, ended) = (begun.elapsed(), Instant::now());
+            let took = begun.elapsed();
+            let ended = Instant::now();
             // The leader believes no figure from before a sweep.
             let is_unswept = hub.is_full() && !must_sweep;
             must_sweep = loop {
@@ -71,7 +75,8 @@ pub async fn run(bundles: Bundles, limit: Option<u64>, told: Arc<Mutex<Pressure>
                 let space = hub.space().clone();
                 let _ = blocking(move || Ok(space.grow(0, 0))).await;
                 bundles.unpin_recorded();
-                let (has_removed, has_run_out) = (seen != removals(), hub.space().has_run_out());
+                let has_removed = seen != removals();
+                let has_run_out = hub.space().has_run_out();
                 let usage = hub.usage();
                 let is_tight = usage.used >= usage.limit || hub.is_disk_short();
                 let is_short = is_tight || hub.is_full() || hub.is_space_used_up() || has_run_out;
@@ -119,7 +124,8 @@ fn measure(hub: &Hub, wanted: u64, limit: Option<u64>) -> io::Result<u64> {
     if disk.excess(used + coming, 0, wanted, limit) == 0 {
         return Ok(0);
     }
-    let (pinned, held) = (state.pinned_bundles(), state.bundles_held(|holders| holders.contains(&hub.node())));
+    let pinned = state.pinned_bundles();
+    let held = state.bundles_held(|holders| holders.contains(&hub.node()));
     let freeable = held.filter(|bundle| !pinned.contains(&bundle.info.digest)).map(|bundle| bundle.info.size).sum();
     let spared = bytes_in(&dir.join(bundles::DIRECTORY)).unwrap_or_default().saturating_sub(freeable);
     Ok(disk.excess(used + coming, spared.min(used) + coming, wanted, limit))

@@ -84,14 +84,16 @@ pub fn serve(hub: &Hub, request: Request) -> mpsc::Receiver<Item> {
     let state = hub.ledger().state();
     jobs.sort_by_key(|wanted| state.job(wanted.job).and_then(|job| job.started_at).map_or(u64::MAX, |at| at.0));
     let (events, receiver) = mpsc::channel(QUEUE);
-    let (stop, hub) = (hub.stop().clone(), hub.clone());
+    let stop = hub.stop().clone();
+    let hub = hub.clone();
     let spawner = hub.clone();
     spawner.spawn(async move {
         let is_alone = jobs.len() == 1 && to_come.is_none();
         let known = jobs.iter().map(|wanted| wanted.job).collect();
         let jobs = jobs.into_iter().map(|wanted| WaitingJob { wanted, is_alone, next: 0 }).collect();
         let each = SubscribeLogsRequest { follow, since_ms, tail, attempt, ..SubscribeLogsRequest::default() };
-        let (bulk, ahead) = (Bulk::new(&hub), VecDeque::new());
+        let bulk = Bulk::new(&hub);
+        let ahead = VecDeque::new();
         let mut queue = Queue { hub, bulk, ahead, jobs, follow, to_come, known, each, filter, without_job_ends };
         let merging = async {
             let running = queue.by_time(&events).await?;
@@ -162,7 +164,8 @@ impl Queue {
                 let receiver = receiver.unwrap_or_else(|| self.open(wanted.job, None));
                 return NextLog::Log(OrderedLog { receiver, wanted, head: None });
             }
-            let (state, mut page) = (self.hub.ledger().state(), Vec::new());
+            let state = self.hub.ledger().state();
+            let mut page = Vec::new();
             while page.len() < bulk::PAGE {
                 match self.find(&state) {
                     NextLog::Log(wanted) => page.push(wanted),
@@ -199,7 +202,8 @@ impl Queue {
         let mut waiting = Vec::new();
         for _ in 0..self.jobs.len() {
             let Some(mut first) = self.jobs.pop_front() else { break };
-            let (job, is_array) = (first.wanted.job, state.array(first.wanted.job).is_some());
+            let job = first.wanted.job;
+            let is_array = state.array(first.wanted.job).is_some();
             let Some(row) = state.job(job) else { continue };
             if !is_array && row.attempt > 0 {
                 return NextLog::Log(first.wanted);
@@ -221,7 +225,9 @@ impl Queue {
         let mut open: SelectAll<_> = running.into_iter().map(OrderedLog::into_stream).collect();
         // Of a job that starts from now on, everything is new.
         self.each.tail = 0;
-        let (mut changes, mut known, mut has_told) = (FuturesUnordered::new(), usize::MAX, false);
+        let mut changes = FuturesUnordered::new();
+        let mut known = usize::MAX;
+        let mut has_told = false;
         let mut look = interval(JOB_POLL_INTERVAL);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -268,12 +274,15 @@ impl Queue {
     /// Passes on what there is, in the order of the agents' clocks. With `follow`, returns the logs that go on.
     async fn by_time(&mut self, events: &Events) -> Result<Vec<OrderedLog>, ClientGone> {
         let (mut open, mut running): (Vec<OrderedLog>, Vec<OrderedLog>) = (Vec::new(), Vec::new());
-        let (now_ms, opened_by) = (clock::unix_seconds() * 1_000, Instant::now() + OPEN_TIMEOUT);
-        let (state, follow) = (self.hub.ledger().state(), self.follow);
+        let now_ms = clock::unix_seconds() * 1_000;
+        let opened_by = Instant::now() + OPEN_TIMEOUT;
+        let state = self.hub.ledger().state();
+        let follow = self.follow;
         let started = |log: &OrderedLog| state.job(log.wanted.job).and_then(|job| job.started_at).map(to_proto::ms);
         let may_pause =
             |log: &OrderedLog| follow && state.job(log.wanted.job).is_none_or(|job| !job.state.is_terminal());
-        let (mut empty, mut failure) = (Vec::new(), None);
+        let mut empty = Vec::new();
+        let mut failure = None;
         loop {
             while open.len() + empty.len() + running.len() < OPEN
                 && let NextLog::Log(log) = self.next()

@@ -134,7 +134,8 @@ impl Task {
                 },
                 PullOutcome::Failed | PullOutcome::Broken(_) | PullOutcome::Short => {
                     self.asked_all = true;
-                    let (missing, broken) = (self.failed.clone(), self.why_broken());
+                    let missing = self.failed.clone();
+                    let broken = self.why_broken();
                     let settled = missing.is_empty() && broken.is_none();
                     self.feed.send_modify(|feed| {
                         (feed.settled, feed.ended) = (settled, log.ended);
@@ -359,10 +360,14 @@ impl Task {
     }
 
     fn offer(&self, file: Arc<LogFile>, settled: bool, log: &LogHolders) {
-        let (missing, broken) = (self.failed.clone(), self.why_broken());
-        let (ended, asked_all, pulled, silent) =
-            (log.ended, self.asked_all && !self.may_be_elsewhere, self.pulled, self.silent());
-        let (file, opening) = (Some(file), false);
+        let missing = self.failed.clone();
+        let broken = self.why_broken();
+        let ended = log.ended;
+        let asked_all = self.asked_all && !self.may_be_elsewhere;
+        let pulled = self.pulled;
+        let silent = self.silent();
+        let file = Some(file);
+        let opening = false;
         self.feed.send_replace(Feed { file, opening, settled, ended, missing, asked_all, pulled, broken, silent });
     }
 }
@@ -404,7 +409,9 @@ impl Task {
         // If the log no longer grows at this holder, its silence is limited, and others are then asked for the rest.
         // While the log grows there, the holder may be silent for any time.
         let mut is_limited = log.ended || !log.grows_at(holder);
-        let (mut heard, mut is_marked, mut is_late) = (Instant::now(), false, false);
+        let mut heard = Instant::now();
+        let mut is_marked = false;
+        let mut is_late = false;
         loop {
             let until = heard + if is_marked { patience } else { BATCH_TIMEOUT.max(patience) };
             tokio::select! {

@@ -57,7 +57,8 @@ pub struct Disk {
 impl Disk {
     pub fn of(dir: &Path) -> io::Result<Self> {
         let found = statvfs(dir)?;
-        let (free, used) = (found.blocks_available(), found.blocks() - found.blocks_free());
+        let free = found.blocks_available();
+        let used = found.blocks() - found.blocks_free();
         let unit = found.fragment_size();
         let lacks_inodes = found.files() > 0 && found.files_available() < MIN_INODES;
         Ok(Self { free: if lacks_inodes { 0 } else { free * unit }, size: (free + used) * unit })
@@ -93,7 +94,8 @@ impl Disk {
     /// How many bytes of ended jobs must go, if `spared` of the `used` bytes stay even without them, and an upload of `wanted` bytes
     /// has been refused. It is a little more than is needed now, and nothing where no removal would help. Running logs are not `used`.
     pub(crate) fn excess(self, used: u64, spared: u64, wanted: u64, limit: Option<u64>) -> u64 {
-        let (limit, removable) = (self.limit(limit), used - spared);
+        let limit = self.limit(limit);
+        let removable = used - spared;
         // If what stays exceeds the limit by itself, only the rest is judged.
         let room = if spared < limit { limit - spared } else { limit };
         let over_limit = if removable >= room { removable - room / 10 * 9 } else { 0 };
@@ -352,8 +354,8 @@ mod tests {
 
     #[test]
     fn a_bundle_may_cross_the_limit_but_leaves_the_reserve_of_the_disk() {
-        let (disk, mut budget) =
-            (Disk { free: 2_000, size: 10_000 }, Budget { limit: Some(1_000), ..Budget::default() });
+        let disk = Disk { free: 2_000, size: 10_000 };
+        let mut budget = Budget { limit: Some(1_000), ..Budget::default() };
         assert_eq!(budget.claim(disk, 1_001, 0).unwrap_err().kind(), io::ErrorKind::FileTooLarge);
         assert!(budget.claim(disk, 900, 0).is_ok());
         assert!(budget.claim(disk, 700, 0).unwrap_err().to_string().contains("its disk must keep"));

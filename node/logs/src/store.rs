@@ -49,7 +49,8 @@ impl Store {
     pub fn open(dir: &Path) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
         remove_directory(&dir.join(CACHE))?;
-        let (segments, directories) = (Segments::open(dir.join("segments"))?, Mutex::new(jobs_in(dir)?));
+        let segments = Segments::open(dir.join("segments"))?;
+        let directories = Mutex::new(jobs_in(dir)?);
         Ok(Self { dir: dir.to_owned(), segments, directories })
     }
 
@@ -107,7 +108,8 @@ impl Store {
 
     fn read_small_file(&self, key: LogKey) -> Option<Vec<u8>> {
         let may_exist = self.directories.lock().contains(&key.job);
-        let (file, mut bytes) = (may_exist.then(|| File::open(self.path(key)))?.ok()?, Vec::new());
+        let file = may_exist.then(|| File::open(self.path(key)))?.ok()?;
+        let mut bytes = Vec::new();
         file.take(FILE_HEADER + SMALL_BYTES as u64).read_to_end(&mut bytes).ok()?;
         bytes.strip_prefix(&frame::file_header(key)[..]).map(<[u8]>::to_vec)
     }

@@ -83,7 +83,8 @@ pub(super) fn serve_among(
         unreached: Unreached::default(),
         events,
     };
-    let (stop, attempt) = (hub.stop().clone(), request.attempt);
+    let stop = hub.stop().clone();
+    let attempt = request.attempt;
     hub.spawn(async move {
         let _following = Following::begin();
         let events = subscriber.events.clone();
@@ -321,7 +322,8 @@ impl Subscriber {
         reading.patience.allow(self.follow, awaited, Instant::now());
         // If the attempt was lost, only answers from after its end show what all holders have.
         let is_of_now = feed.ended || end.is_none_or(|end| end.log.is_some());
-        let (settled, asked_all) = (feed.settled && is_of_now, feed.asked_all && is_of_now);
+        let settled = feed.settled && is_of_now;
+        let asked_all = feed.asked_all && is_of_now;
         if !reading.positioned {
             let len = feed.file.as_ref().map_or(0, |file| file.progress().len);
             if std::mem::replace(&mut reading.seen, len) != len {
@@ -362,7 +364,9 @@ impl Subscriber {
             // The job was removed while its log was read.
             return Ok(Verdict::End { complete: false, missing: Vec::new(), gone: None });
         }
-        let (follow, missing, broken) = (self.follow, feed.missing.as_slice(), feed.broken.is_some());
+        let follow = self.follow;
+        let missing = feed.missing.as_slice();
+        let broken = feed.broken.is_some();
         let gone = attempt.is_some_and(|attempt| is_gone(state, attempt, asked_all, missing));
         // Check this only now, because sending restarts the patience. Do not wait for entries that will never come.
         let never_comes = gone && attempt.is_some_and(|attempt| !may_come(state, attempt, missing));
@@ -488,7 +492,8 @@ struct AttemptReader {
 
 impl AttemptReader {
     fn new(key: LogKey, feed: watch::Receiver<Feed>, positioned: bool) -> Self {
-        let (cursor, patience) = (Cursor::default(), MissingEntriesTimer::new(Instant::now()));
+        let cursor = Cursor::default();
+        let patience = MissingEntriesTimer::new(Instant::now());
         Self { key, feed, progress: None, cursor, pulled: 0, patience, positioned, seen: 0 }
     }
 

@@ -38,7 +38,9 @@ pub fn begin(file: &LogFile, lines: u64) -> io::Result<u64> {
 /// The sequences from `from` on at which a line begins. The first entry of each stream may continue a line from before
 /// `from`, so it does not count unless `from` is 1.
 fn begun(file: &LogFile, from: u64, to: u64) -> io::Result<Vec<u64>> {
-    let (mut begun, mut unfinished, mut next) = (Vec::new(), [from > 1; 2], from);
+    let mut begun = Vec::new();
+    let mut unfinished = [from > 1; 2];
+    let mut next = from;
     let mut offset = file.seek(from)?;
     while next <= to {
         let (batches, after) = file.read(offset, CHUNK)?;

@@ -83,7 +83,8 @@ impl Nodes {
 
     fn start(&self, node: NodeId) -> Hub {
         let dir = self.dir.path().join(node.to_string());
-        let (ledger, upstream) = (Arc::new((self.replica.clone(), self.level)), Arc::new(self.others.clone()));
+        let ledger = Arc::new((self.replica.clone(), self.level));
+        let upstream = Arc::new(self.others.clone());
         let hub = Hub::start(node, &dir, ledger, upstream, Background::new(self.stop.clone())).unwrap();
         self.others.nodes.lock().insert(node, (hub.clone(), CancellationToken::new()));
         hub
@@ -148,7 +149,8 @@ impl Reader {
 
     /// The text of the next `count` entries, each once and in order.
     async fn text(&mut self, count: u64) -> String {
-        let (mut text, mut seen) = (String::new(), 0);
+        let mut text = String::new();
+        let mut seen = 0;
         while seen < count {
             match self.next().await {
                 Some(Kind::Batch(batch)) => {
@@ -181,7 +183,8 @@ fn figures(batches: &[LogBatch]) -> LogEnd {
 #[tokio::test]
 async fn history_then_live_on_the_gateway_and_elsewhere() {
     let nodes = Nodes::new();
-    let (gateway, elsewhere) = (nodes.start(1), nodes.start(2));
+    let gateway = nodes.start(1);
+    let elsewhere = nodes.start(2);
     let attempt = nodes.replica.assigned();
     let batches = [lines(1, &["a\n", "b\n"]), lines(3, &["c\n"])];
     write(&gateway, attempt, batches[0].clone()).await;
@@ -207,7 +210,8 @@ async fn history_then_live_on_the_gateway_and_elsewhere() {
 #[tokio::test]
 async fn a_subscription_before_the_first_attempt_sees_it_all() {
     let nodes = Nodes::new();
-    let (gateway, elsewhere) = (nodes.start(1), nodes.start(2));
+    let gateway = nodes.start(1);
+    let elsewhere = nodes.start(2);
     let attempt = nodes.replica.assigned();
     let mut reader = Reader::follow(&elsewhere);
     let batch = lines(1, &["a\n"]);
@@ -222,7 +226,8 @@ async fn a_subscription_before_the_first_attempt_sees_it_all() {
 #[tokio::test]
 async fn one_upstream_serves_all_subscribers() {
     let nodes = Nodes::new();
-    let (gateway, elsewhere) = (nodes.start(1), nodes.start(2));
+    let gateway = nodes.start(1);
+    let elsewhere = nodes.start(2);
     let attempt = nodes.replica.assigned();
     write(&gateway, attempt, lines(1, &["a\n"])).await;
     nodes.place(attempt, 1);
@@ -237,7 +242,9 @@ async fn one_upstream_serves_all_subscribers() {
 #[tokio::test]
 async fn a_dead_holder_is_replaced_without_a_lost_or_doubled_line() {
     let nodes = Nodes::new();
-    let (first, second, reading) = (nodes.start(1), nodes.start(2), nodes.start(3));
+    let first = nodes.start(1);
+    let second = nodes.start(2);
+    let reading = nodes.start(3);
     let attempt = nodes.replica.assigned();
     let batches = [lines(1, &["a\n", "b\n"]), lines(3, &["c\n"]), lines(4, &["d\n"])];
     write(&first, attempt, batches[0].clone()).await;
@@ -267,7 +274,9 @@ async fn a_dead_holder_is_replaced_without_a_lost_or_doubled_line() {
 #[tokio::test]
 async fn the_worker_is_followed_back_to_an_earlier_gateway() {
     let nodes = Nodes::new();
-    let (first, second, reading) = (nodes.start(1), nodes.start(2), nodes.start(3));
+    let first = nodes.start(1);
+    let second = nodes.start(2);
+    let reading = nodes.start(3);
     let attempt = nodes.replica.assigned();
     for (hub, node) in [(&first, 1), (&second, 2)] {
         write(hub, attempt, lines(1, &["a\n"])).await;
@@ -341,7 +350,8 @@ async fn what_has_left_the_cluster_with_its_holder_is_told_to_be_lost() {
     ];
     for (holders, is_frozen, is_removed, gone) in cases {
         let nodes = Nodes::new();
-        let (reading, _other) = (nodes.start(3), gone.map(|_| nodes.start(1)));
+        let reading = nodes.start(3);
+        let _other = gone.map(|_| nodes.start(1));
         let attempt = nodes.replica.assigned();
         holders.iter().for_each(|&holder| nodes.place(attempt, holder));
         if is_frozen {
@@ -371,7 +381,8 @@ async fn what_has_left_the_cluster_with_its_holder_is_told_to_be_lost() {
 async fn what_an_agent_has_yet_to_deliver_is_waited_for() {
     for is_delivered in [true, false] {
         let nodes = Nodes::new();
-        let (gateway, elsewhere) = (nodes.start(1), nodes.start(2));
+        let gateway = nodes.start(1);
+        let elsewhere = nodes.start(2);
         let attempt = nodes.replica.assigned();
         let batches = [lines(1, &["a\n"]), lines(2, &["b\n"])];
         write(&gateway, attempt, batches[0].clone()).await;
@@ -398,7 +409,8 @@ async fn what_an_agent_has_yet_to_deliver_is_waited_for() {
 #[tokio::test]
 async fn a_node_that_cannot_cache_an_ended_log_passes_it_through() {
     let nodes = Nodes::new();
-    let (gateway, elsewhere) = (nodes.start(1), nodes.start(2));
+    let gateway = nodes.start(1);
+    let elsewhere = nodes.start(2);
     let attempt = nodes.replica.assigned();
     let batch = lines(1, &["a\n", "b\n"]);
     write(&gateway, attempt, batch.clone()).await;
@@ -419,7 +431,8 @@ async fn a_node_that_cannot_cache_an_ended_log_passes_it_through() {
 #[tokio::test]
 async fn without_follow_there_is_what_there_is() {
     let nodes = Nodes::new();
-    let (gateway, elsewhere) = (nodes.start(1), nodes.start(2));
+    let gateway = nodes.start(1);
+    let elsewhere = nodes.start(2);
     let attempt = nodes.replica.assigned();
     write(&gateway, attempt, lines(1, &["a\n", "b\n", "c\n"])).await;
     nodes.place(attempt, 1);

@@ -256,7 +256,9 @@ mod tests {
         let lacks = |node| Verdict::End { complete: false, missing: vec![node], gone: None };
         let lost_with = |node, lost| Verdict::End { complete: false, missing: vec![node], gone: Some(lost) };
         let wait = |impatient| Verdict::Wait { impatient };
-        let (result, lost, none) = (Some(ended(Some(5))), Some(ended(None)), None);
+        let result = Some(ended(Some(5)));
+        let lost = Some(ended(None));
+        let none = None;
         let cases = [
             // end, last sequence, bytes, settled, missing (9: it has left the cluster), follow, patience over
             (&result, 5, 5, true, vec![], true, false, whole(true)),
@@ -294,7 +296,9 @@ mod tests {
             assert_eq!(verdict(&now), expected, "case {at}");
         }
         for (patience_over, expected) in [(false, wait(true)), (true, Verdict::Stop { missing: vec![] })] {
-            let (tally, settled, missing) = (tally(3, 3), false, [].as_slice());
+            let tally = tally(3, 3);
+            let settled = false;
+            let missing = [].as_slice();
             let running = Situation {
                 end: None,
                 tally,

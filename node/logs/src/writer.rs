@@ -122,7 +122,8 @@ async fn write(mut appends: mpsc::Receiver<Append>, dirty: Arc<Dirty>, space: Ar
     let _ending = dirty.ended.clone().drop_guard();
     let mut buffer = Vec::new();
     while let Some(first) = appends.recv().await {
-        let (dirty, space) = (dirty.clone(), space.clone());
+        let dirty = dirty.clone();
+        let space = space.clone();
         // The thread keeps the queue until it is empty, so a steady flow of batches costs no switches between threads.
         let writing = spawn_blocking(move || {
             first.write(&dirty, &space, &mut buffer);
@@ -143,7 +144,8 @@ async fn sync(dirty: Arc<Dirty>, store: Arc<Store>) {
             sleep(SYNC_INTERVAL).await;
         };
         let is_last = dirty.ended.run_until_cancelled(due).await.is_none();
-        let (files, store) = (std::mem::take(&mut *dirty.files.lock()), store.clone());
+        let files = std::mem::take(&mut *dirty.files.lock());
+        let store = store.clone();
         let syncing = spawn_blocking(move || {
             small::sync(files.values(), &store.segments);
             // All logs share the directory above their own.

@@ -130,7 +130,8 @@ mod tests {
 
     #[test]
     fn an_expired_certificate_is_replaced_and_keeps_its_mode() {
-        let (dir, authority) = (tempfile::tempdir().unwrap(), Authority::create(CLUSTER).unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let authority = Authority::create(CLUSTER).unwrap();
         let key = KeyPair::generate().unwrap();
         let then = OffsetDateTime::now_utc() - Duration::days(400);
         write(dir.path(), &authority, Caller::Admin(UserId(1)), &key, then);
@@ -147,8 +148,10 @@ mod tests {
 
     #[test]
     fn what_is_not_one_persons_is_refused() {
-        let (dir, authority) = (tempfile::tempdir().unwrap(), Authority::create(CLUSTER).unwrap());
-        let (key, other) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let authority = Authority::create(CLUSTER).unwrap();
+        let key = KeyPair::generate().unwrap();
+        let other = KeyPair::generate().unwrap();
         let now = OffsetDateTime::now_utc();
         write(dir.path(), &authority, Caller::Node(1), &key, now);
         assert!(Person::read(dir.path()).err().unwrap().message.contains("certificate of a node"));

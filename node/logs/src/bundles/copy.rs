@@ -59,7 +59,8 @@ impl Bundles {
         &self,
         copy: impl Fn(NodeId) -> F,
     ) -> Result<Option<NodeId>, Status> {
-        let (mut reasons, mut is_any_full) = (Vec::new(), false);
+        let mut reasons = Vec::new();
+        let mut is_any_full = false;
         let others = self.others(&self.hub.ledger().state());
         for node in others {
             let Err(status) = copy(node).await else { return Ok(Some(node)) };
@@ -110,7 +111,9 @@ impl Bundles {
             let written = source.written.wait_for(|written| *written > offset).await.map(|written| *written).ok();
             // The reception has failed, and ends the upload with the reason.
             let Some(written) = written else { return std::future::pending().await };
-            let (store, file, digest) = (self.store.clone(), source.file.clone(), source.info.digest);
+            let store = self.store.clone();
+            let file = source.file.clone();
+            let digest = source.info.digest;
             let range = offset..written.min(offset + CHUNK_BYTES);
             offset = range.end;
             let data = blocking(move || store.read_file(digest, &file, range))

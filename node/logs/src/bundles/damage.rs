@@ -10,7 +10,9 @@ use super::{Span, file::Partial, store::BundleStore};
 
 /// Writes a bundle of two blocks and three small ones. Returns spans of them with their bytes, and the segment after each write.
 fn write(dir: &Path, seed: u8) -> (Vec<(Span, Bytes)>, Vec<Vec<u8>>) {
-    let (store, mut spans, mut versions) = (BundleStore::open(dir.to_owned()).unwrap(), Vec::new(), Vec::new());
+    let store = BundleStore::open(dir.to_owned()).unwrap();
+    let mut spans = Vec::new();
+    let mut versions = Vec::new();
     for size in [70_000, 100, 200, 300] {
         let bytes: Bytes = (0..size).map(|at: u64| (at % 251) as u8 | seed).collect();
         let info = BundleInfo { digest: hodei_bundle::Digest::of(&bytes).0, size, ..BundleInfo::default() };
@@ -37,7 +39,8 @@ fn only_file(dir: &Path) -> std::path::PathBuf {
 
 #[test]
 fn damage_is_harmless_or_refused() {
-    let (dir, other) = (scratch(), scratch());
+    let dir = scratch();
+    let other = scratch();
     let (written, versions) = write(dir.path(), 1);
     write(other.path(), 2);
     let (spans, intact): (Vec<_>, Vec<_>) = written.into_iter().unzip();
@@ -53,8 +56,10 @@ fn damage_is_harmless_or_refused() {
     for (below, name, older) in
         [("", "logs/bundles/1.bundle", &[][..]), ("segments", "logs/bundles/segments/1.segment", &versions[..])]
     {
-        let (path, foreign) = (only_file(&dir.path().join(below)), only_file(&other.path().join(below)));
-        let (content, foreign) = (fs::read(&path).unwrap(), [fs::read(foreign).unwrap()]);
+        let path = only_file(&dir.path().join(below));
+        let foreign = only_file(&other.path().join(below));
+        let content = fs::read(&path).unwrap();
+        let foreign = [fs::read(foreign).unwrap()];
         for case in cases(&content, older, 7).chain(whole(&content, &foreign)) {
             case.put(&path);
             matrix.count(row(Of::Node, name).unwrap(), &case, judge());

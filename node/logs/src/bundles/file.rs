@@ -130,7 +130,8 @@ impl Partial {
         self.hasher.update(bytes);
         self.written_at = Instant::now();
         while !bytes.is_empty() {
-            let (block, filled) = (self.len / BLOCK, self.len % BLOCK);
+            let block = self.len / BLOCK;
+            let filled = self.len % BLOCK;
             let (part, rest) = bytes.split_at(bytes.len().min((BLOCK - filled) as usize));
             let before = self.crcs.pop_if(|_| filled > 0).unwrap_or_else(|| seed(&self.info.digest, block));
             self.crcs.push(crc32c::crc32c_append(before, part));

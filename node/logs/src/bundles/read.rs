@@ -68,7 +68,8 @@ fn pages(spans: Vec<Span>) -> impl Iterator<Item = Vec<Span>> + Send {
     };
     let mut spans = spans.into_iter().flat_map(cut).peekable();
     std::iter::from_fn(move || {
-        let (mut page, mut bytes) = (Vec::new(), 0);
+        let mut page = Vec::new();
+        let mut bytes = 0;
         while let Some(span) = spans.next_if(|span| page.len() < PAGE_SPANS && bytes + span.len() <= CHUNK_BYTES) {
             bytes += span.len();
             page.push(span);
@@ -122,7 +123,8 @@ impl Bundles {
     /// A bundle for a blocking thread to read. Call this on the runtime. The reader's errors wrap a [`Status`].
     #[must_use]
     pub fn open(&self, info: BundleInfo, job: Option<JobId>) -> BundleReader {
-        let (bundles, runtime) = (self.clone(), runtime::Handle::current());
+        let bundles = self.clone();
+        let runtime = runtime::Handle::current();
         BundleReader { bundles, runtime, info, job, position: 0, buffer: (0, Bytes::new()) }
     }
 
@@ -169,11 +171,14 @@ impl Bundles {
     async fn pull(&self, page: &mut Page, may_have: fn(&[NodeId], NodeId) -> bool) {
         let state = self.hub.ledger().state();
         for node in self.others(&state) {
-            let (mut positions, mut request) = (Vec::new(), ReadBundlesRequest::default());
+            let mut positions = Vec::new();
+            let mut request = ReadBundlesRequest::default();
             for (at, span) in page.missing() {
                 if state.bundle(&span.digest).is_some_and(|bundle| may_have(&state.holders(bundle), node)) {
                     positions.push(at);
-                    let (digest, offset, length) = (files::hex(&span.digest), span.range.start, span.len());
+                    let digest = files::hex(&span.digest);
+                    let offset = span.range.start;
+                    let length = span.len();
                     request.ranges.push(BundleRange { digest, offset, length, job_id: String::new() });
                 }
             }
@@ -235,7 +240,8 @@ impl Bundles {
 /// A bundle is gone only when it has no holder. One that cannot read its copy may recover, and otherwise soon reports the loss.
 fn why_missing(state: &State, digest: &Digest, is_current: bool) -> Status {
     let holders = state.bundle(digest).into_iter().flat_map(|bundle| state.holders(bundle));
-    let (name, holders) = (files::hex(digest), holders.map(|node| node.to_string()).collect::<Vec<_>>());
+    let name = files::hex(digest);
+    let holders = holders.map(|node| node.to_string()).collect::<Vec<_>>();
     if !holders.is_empty() {
         error::output_away(format!(
             "bundle {name} is on nodes that do not answer or cannot read it: {}",

@@ -120,7 +120,8 @@ impl Bundles {
             Ok(slot) => slot,
             Err(_) => Slot::default().lock_owned().await,
         };
-        let (store, space) = (self.store.clone(), self.hub.space().clone());
+        let store = self.store.clone();
+        let space = self.hub.space().clone();
         let opening = blocking(move || {
             if let Some(file) = store.existing(&info)? {
                 *slot = None;
@@ -135,7 +136,8 @@ impl Bundles {
                 None => Partial::create(store.partial_dir(), info).and_then(|new| Ok((new.open()?, new)))?,
             };
             *slot = Some(partial);
-            let (file, written) = (Arc::new(file), watch::Sender::new(offset));
+            let file = Arc::new(file);
+            let written = watch::Sender::new(offset);
             let source = Source { info, file: file.clone(), written: written.subscribe() };
             let writer = Writer { slot, file, claim, written, _permit: permit };
             Ok(Reception { offset, source, writer: Some(writer), _pin: pin })
@@ -148,7 +150,9 @@ impl Bundles {
         let Reception { offset, source, writer, _pin } = reception;
         let Some(mut writer) = writer else { return Ok(()) };
         let failed = |error| self.disk_error(&error);
-        let (mut len, mut synced, mut sync) = (offset, offset, None);
+        let mut len = offset;
+        let mut synced = offset;
+        let mut sync = None;
         while len < source.info.size {
             let bytes = writer.next(&mut chunks).await?;
             len += bytes.len() as u64;
@@ -182,9 +186,11 @@ impl Bundles {
         let pins: Vec<_> = bundles.iter().map(|small| self.pin(small.info.digest)).collect();
         let records: Vec<_> = bundles.iter().map(|small| (small.info.digest, small.bytes.to_vec())).collect();
         let bytes = bundles.iter().map(|small| small.info.size).sum();
-        let (store, space) = (self.store.clone(), self.hub.space().clone());
+        let store = self.store.clone();
+        let space = self.hub.space().clone();
         let writing = blocking(move || {
-            let (_pins, mut claim) = (pins, space.claim(bytes, 0)?);
+            let _pins = pins;
+            let mut claim = space.claim(bytes, 0)?;
             store.segments.write(|| records).map(|()| claim.spend(bytes))
         });
         writing.await.map_err(|error| self.disk_error(&error))

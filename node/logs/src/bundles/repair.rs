@@ -68,8 +68,10 @@ impl Bundles {
     /// the deletion has failed.
     async fn tidy(&self) -> Result<(Differences, Duration, Result<(), Status>), Status> {
         let _turn = self.shared.tidying.lock().await;
-        let (as_of, failed) = (Instant::now(), |error: io::Error| Status::unavailable(error.to_string()));
-        let (store, is_short) = (self.store.clone(), self.hub.space().is_used_up());
+        let as_of = Instant::now();
+        let failed = |error: io::Error| Status::unavailable(error.to_string());
+        let store = self.store.clone();
+        let is_short = self.hub.space().is_used_up();
         let listing = blocking(move || {
             store.sweep_partial(if is_short { COMMIT_GRACE_PERIOD } else { RESUME_TIMEOUT });
             store.inventory()
@@ -80,9 +82,13 @@ impl Bundles {
         if !is_empty && !self.catch_up().await {
             return Ok((Differences::default(), Duration::ZERO, Ok(())));
         }
-        let (bundles, state, begun) = (self.clone(), self.hub.ledger().state(), Instant::now());
+        let bundles = self.clone();
+        let state = self.hub.ledger().state();
+        let begun = Instant::now();
         let mut differences = blocking(move || Ok(bundles.compare(&state, inventory))).await.map_err(failed)?;
-        let (took, store, unused) = (begun.elapsed(), self.store.clone(), std::mem::take(&mut differences.unused));
+        let took = begun.elapsed();
+        let store = self.store.clone();
+        let unused = std::mem::take(&mut differences.unused);
         instruments().bundle_bytes.set(differences.held_bytes.cast_signed());
         let swept = blocking(move || store.sweep(&unused, as_of).and(store.segments.compact(&[]))).await;
         Ok((differences, took, swept.map_err(failed)))
@@ -119,7 +125,9 @@ impl Bundles {
 
     /// Blocks.
     fn compare(&self, state: &State, inventory: Vec<Digest>) -> Differences {
-        let (me, wanted, mut differences) = (self.hub.node(), self.wanted_copies(state), Differences::default());
+        let me = self.hub.node();
+        let wanted = self.wanted_copies(state);
+        let mut differences = Differences::default();
         for bundle in state.bundles_held(|holders| holders.contains(&me)) {
             if self.store.has(&bundle.info) {
                 differences.held_bytes += bundle.info.size;

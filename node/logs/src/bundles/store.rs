@@ -225,7 +225,8 @@ impl BundleStore {
         pins.retain(|_, pins| pins.count > 0 || !is_over(pins.dropped_at));
         drop(pins);
         let remove = |digest: &Digest| {
-            let (_removal, pins) = (self.removal.lock(), self.pins.lock());
+            let _removal = self.removal.lock();
+            let pins = self.pins.lock();
             if pins.contains_key(digest) {
                 return Ok(());
             }

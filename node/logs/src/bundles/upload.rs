@@ -86,9 +86,12 @@ impl Bundles {
         user: Option<UserId>,
         file: File,
     ) -> BoxFuture<'_, Result<BundleInfo, Status>> {
-        let (info, size, file) = (files::packed(summary), summary.size, Arc::new(file));
+        let info = files::packed(summary);
+        let size = summary.size;
+        let file = Arc::new(file);
         let read = move |offset: u64| {
-            let (file, mut bytes) = (file.clone(), vec![0; CHUNK_BYTES.min(size - offset) as usize]);
+            let file = file.clone();
+            let mut bytes = vec![0; CHUNK_BYTES.min(size - offset) as usize];
             blocking(move || file.read_exact_at(&mut bytes, offset).map(|()| Bytes::from(bytes)))
         };
         let ask = move |offset| -> Chunks {
@@ -195,7 +198,8 @@ impl Bundles {
 
     async fn take_large(&self, info: BundleInfo, ask: Ask) -> Result<Option<NodeId>, Status> {
         let reception = self.begin(info).await?;
-        let (source, accepted) = (reception.source.clone(), Notify::new());
+        let source = reception.source.clone();
+        let accepted = Notify::new();
         let receiving = async {
             accepted.notified().await;
             let chunks = ask(reception.offset).enumerate().map(|(written, chunk)| {
@@ -224,7 +228,8 @@ impl Bundles {
     /// Stores small bundles here and on another node. The first after a quiet time goes at once. Later ones wait for a
     /// full batch, an urgent one or the [`SYNC_INTERVAL`], so that they share the syncs, the message and an entry of the Raft log.
     pub(super) async fn store_queued(self, mut queue: mpsc::Receiver<Queued>) {
-        let (mut batch, mut due) = (Vec::new(), Instant::now());
+        let mut batch = Vec::new();
+        let mut due = Instant::now();
         while queue.recv_many(&mut batch, BATCH).await > 0 {
             while batch.len() < BATCH
                 && !batch.iter().any(|queued| queued.is_urgent)
@@ -263,7 +268,8 @@ impl Bundles {
     /// [`Self::verify_index`] for a large bundle on this disk.
     pub(crate) async fn check_index(&self, info: BundleInfo) -> Result<(), Status> {
         let bundle = self.open(info, None);
-        let (bundles, permit) = (self.clone(), self.shared.index_checks.clone().acquire_owned().await);
+        let bundles = self.clone();
+        let permit = self.shared.index_checks.clone().acquire_owned().await;
         let reading = blocking(move || {
             let _permit = permit;
             Ok(bundles.verify_index(info, bundle))
@@ -295,7 +301,8 @@ fn ask_again(_: u64) -> Chunks {
 
 /// Reads a whole bundle without storing it.
 async fn check_digest(mut chunks: Chunks, info: BundleInfo) -> Result<(), Status> {
-    let (mut hasher, mut len) = (Hasher::new(), 0);
+    let mut hasher = Hasher::new();
+    let mut len = 0;
     while len < info.size {
         let bytes = within(CLIENT_IDLE_TIMEOUT, chunks.try_next()).await?.ok_or_else(ended_early)?;
         len += bytes.len() as u64;

@@ -101,11 +101,13 @@ impl Receiver {
         let state = self.hub.ledger().state();
         if is_own(&state, key, self.hub.node()) || state.was_removed(key.job) {
             // The sender is behind: the agent has moved to this node, or the job is gone. This answer stops it.
-            let (job_id, attempt) = (key.job.to_string(), key.attempt);
+            let job_id = key.job.to_string();
+            let attempt = key.attempt;
             return self.send(CopyLogsResponse { job_id, attempt, own: true, ..CopyLogsResponse::default() }).await;
         }
         if anew && self.is_better(&state, key, batch.as_ref()).await {
-            let (job_id, attempt) = (key.job.to_string(), key.attempt);
+            let job_id = key.job.to_string();
+            let attempt = key.attempt;
             return self.send(CopyLogsResponse { job_id, attempt, own: true, ..CopyLogsResponse::default() }).await;
         }
         if anew {
@@ -144,7 +146,8 @@ impl Receiver {
         // `repair` may have appended, too.
         log.handed = log.handed.max(log.file.progress().tally.last_sequence);
         if log_entries::leaves_hole(&batch, log.handed + 1) {
-            let (file, is_told) = (log.file.clone(), std::mem::replace(&mut log.is_lacking, true));
+            let file = log.file.clone();
+            let is_told = std::mem::replace(&mut log.is_lacking, true);
             return if is_told { Ok(()) } else { self.answer(key, &file, true).await };
         }
         log.is_lacking = false;
@@ -203,7 +206,8 @@ impl Receiver {
         if !is_removed && !self.hub.is_too_long(file) {
             return self.refuse(key, "it cannot write logs to its disk".to_owned()).await;
         }
-        let (job_id, attempt) = (key.job.to_string(), key.attempt);
+        let job_id = key.job.to_string();
+        let attempt = key.attempt;
         self.send(CopyLogsResponse { job_id, attempt, own: true, too_long: !is_removed, ..CopyLogsResponse::default() })
             .await
     }
@@ -223,7 +227,8 @@ impl Receiver {
     }
 
     async fn refuse(&self, key: LogKey, why: String) -> Result<(), StreamClosed> {
-        let (job_id, attempt) = (key.job.to_string(), key.attempt);
+        let job_id = key.job.to_string();
+        let attempt = key.attempt;
         self.send(CopyLogsResponse { job_id, attempt, refused: why, ..CopyLogsResponse::default() }).await
     }
 

@@ -137,7 +137,8 @@ impl Repair {
             (self.since, self.whole) = (None, HashSet::new());
             self.hub.received().lock().clear();
         }
-        let (state, begun) = (self.hub.ledger().state(), Instant::now());
+        let state = self.hub.ledger().state();
+        let begun = Instant::now();
         let lacking = self.lacking(&state).await?;
         let is_lost = |of: &ExpectedLog| self.failed.get(&of.key).is_some_and(|(why, _)| *why == Fetched::Lost);
         *told.lock() = self.count(&state, lacking.iter().filter(|wanted| !is_lost(wanted)));
@@ -183,7 +184,9 @@ impl Repair {
 
     /// The logs that belong here and are not whole, newest last.
     async fn lacking(&mut self, state: &State) -> Option<Vec<ExpectedLog>> {
-        let (hub, state, mut whole) = (self.hub.clone(), state.clone(), std::mem::take(&mut self.whole));
+        let hub = self.hub.clone();
+        let state = state.clone();
+        let mut whole = std::mem::take(&mut self.whole);
         let since = *self.since.get_or_insert(state.stamp());
         let looking = blocking(move || {
             whole.retain(|key| state.job(key.job).is_some());
@@ -207,7 +210,8 @@ impl Repair {
 
     /// Those of the missing logs that are to be fetched now.
     fn due(&mut self, state: &State, mut lacking: Vec<ExpectedLog>) -> Vec<ExpectedLog> {
-        let (keys, now) = (lacking.iter().map(|wanted| wanted.key).collect::<HashSet<_>>(), Instant::now());
+        let keys = lacking.iter().map(|wanted| wanted.key).collect::<HashSet<_>>();
+        let now = Instant::now();
         self.missed.retain(|key, _| keys.contains(key));
         self.failed.retain(|key, _| keys.contains(key));
         // No gateway sends the older logs again that a removed member has taken with it.
@@ -304,7 +308,9 @@ async fn fetch_from(hub: &Hub, holder: NodeId, key: LogKey) -> Option<()> {
     };
     let mut pulled = timeout(HOLDER_TIMEOUT, hub.upstream().pull(holder, request)).await.ok()?.ok()?;
     let mut file = None;
-    let (begun, mut bytes, mut unlooked) = (Instant::now(), 0, 0);
+    let begun = Instant::now();
+    let mut bytes = 0;
+    let mut unlooked = 0;
     let last_sequence = loop {
         match timeout(HOLDER_TIMEOUT, pulled.next()).await.ok()??.ok()?.kind {
             Some(Kind::Batch(batch)) if log_entries::check(&batch).is_ok() => {

@@ -349,7 +349,8 @@ impl Task {
             if let Some(follower) = file.follower() {
                 follower.is_queued.store(false, Ordering::Release);
             }
-            let (key, progress) = (file.key(), file.progress());
+            let key = file.key();
+            let progress = file.progress();
             if progress.copied == progress.tally.last_sequence {
                 continue;
             }
@@ -402,7 +403,8 @@ impl Task {
         for _ in 0..TURN.min(self.window - self.unanswered) {
             let Some(batch) = log.pending.pop_front() else { break };
             let Some(batch) = log_entries::from_sequence(batch, log.next) else { continue };
-            let (last, bytes) = (log_entries::last_sequence(&batch), batch.data.len());
+            let last = log_entries::last_sequence(&batch);
+            let bytes = batch.data.len();
             // After a partner has said that it lacks entries, older messages may still be under way.
             let room = match requests.try_reserve() {
                 Ok(room) => room,
@@ -414,7 +416,8 @@ impl Task {
                 Err(TrySendError::Closed(())) => return false,
             };
             let anew = std::mem::take(&mut log.anew);
-            let (job_id, attempt) = (key.job.to_string(), key.attempt);
+            let job_id = key.job.to_string();
+            let attempt = key.attempt;
             room.send(CopyLogsRequest { job_id, attempt, batch: Some(batch), anew });
             if self.unanswered == 0 {
                 self.silent_since = Some(Instant::now());

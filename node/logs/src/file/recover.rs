@@ -72,7 +72,8 @@ fn scan(file: &File, size: u64, mut progress: Progress, index: &Index) -> io::Re
         let available = usize::try_from(size - progress.len).unwrap_or(usize::MAX);
         let mut bytes = vec![0; want.min(available)];
         file.read_exact_at(&mut bytes, progress.len)?;
-        let (bytes, mut at) = (Bytes::from(bytes), 0);
+        let bytes = Bytes::from(bytes);
+        let mut at = 0;
         while let Some((header, batch)) = frame::read(&bytes.slice(at..)) {
             let Continuation::With(batch) = progress.tally.continues(batch) else { break };
             progress.pass(&batch, header.frame_len(), index);

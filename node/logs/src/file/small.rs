@@ -41,7 +41,8 @@ impl LogFile {
         let index = Index::new(key, Some(path.with_extension("index")));
         let mut progress = Progress { len: FILE_HEADER, is_small: true, ..Progress::default() };
         let all = Bytes::from(frames);
-        let (mut rest, mut batches) = (all.clone(), 0);
+        let mut rest = all.clone();
+        let mut batches = 0;
         while let Some((header, batch)) = frame::read(&rest)
             && let Continuation::With(batch) = progress.tally.continues(batch)
         {
@@ -107,7 +108,8 @@ impl LogFile {
 pub(crate) fn sync<'a>(logs: impl Iterator<Item = &'a Arc<LogFile>>, segments: &Segments<LogKey>) {
     let mut written = Vec::new();
     let record = |log: &'a Arc<LogFile>| {
-        let (small, progress) = (log.small.lock(), log.progress());
+        let small = log.small.lock();
+        let progress = log.progress();
         if !progress.is_small || progress.failed || progress.len == progress.durable_len {
             return None;
         }

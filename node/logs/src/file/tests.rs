@@ -21,7 +21,8 @@ fn append(file: &LogFile, batch: LogBatch) -> bool {
 }
 
 fn all(file: &LogFile) -> Vec<LogBatch> {
-    let (mut offset, mut batches) = (0, Vec::new());
+    let mut offset = 0;
+    let mut batches = Vec::new();
     while offset < file.progress().len {
         let (more, next) = file.read(offset, 64).unwrap();
         batches.extend(more);
@@ -55,7 +56,8 @@ fn the_end_is_read_at_once_only_if_it_is_short_and_whole() {
     // A file system in memory may refuse reads that must not wait.
     let dir = tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
     let path = dir.path().join("log");
-    let (file, batches) = (open(&path), vec![lines(1, &["a\n", "b\n"]), lines(3, &["c\n"])]);
+    let file = open(&path);
+    let batches = vec![lines(1, &["a\n", "b\n"]), lines(3, &["c\n"])];
     batches.iter().for_each(|batch| assert!(append(&file, batch.clone())));
     let end = file.progress().len;
     let probe = preadv2(file.file.get().unwrap(), &mut [IoSliceMut::new(&mut [0])], 0, ReadWriteFlags::NOWAIT);
@@ -162,7 +164,8 @@ fn long(path: &Path) -> Vec<LogBatch> {
 fn read_again(path: &Path) -> (LogFile, Vec<LogBatch>) {
     for _ in 0..2 {
         let file = open(path);
-        let (mut offset, mut batches) = (0, Vec::new());
+        let mut offset = 0;
+        let mut batches = Vec::new();
         while offset < file.progress().len {
             let Ok((more, next)) = file.read(offset, 64) else { break };
             batches.extend(more);
@@ -178,10 +181,12 @@ fn read_again(path: &Path) -> (LogFile, Vec<LogBatch>) {
 #[test]
 fn only_the_end_of_a_long_log_is_read_to_open_it() {
     let dir = tempfile::tempdir().unwrap();
-    let (path, index) = (dir.path().join("1.1.log"), dir.path().join("1.1.index"));
+    let path = dir.path().join("1.1.log");
+    let index = dir.path().join("1.1.index");
     let batches = long(&path);
     let file = open(&path);
-    let (whole, unread) = (file.progress(), file.unread());
+    let whole = file.progress();
+    let unread = file.unread();
     assert!(whole.len - unread < 2 * index::APART, "{unread} of {}", whole.len);
     for sequence in 1..=120 {
         let (read, _) = file.read(file.seek(sequence).unwrap(), 1).unwrap();

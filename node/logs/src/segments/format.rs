@@ -163,11 +163,13 @@ pub fn footer<K: Key>(segment: Name, records: &[Record<K>]) -> Vec<u8> {
 
 /// The records that a segment's footer lists; `None` if it has no intact footer.
 pub fn read_footer<K: Key>(file: &File, segment: Name) -> io::Result<Option<Vec<Record<K>>>> {
-    let (size, mut end) = (file.metadata()?.len(), [0; 8]);
+    let size = file.metadata()?.len();
+    let mut end = [0; 8];
     let Some(at) = size.checked_sub(8) else { return Ok(None) };
     file.read_exact_at(&mut end, at)?;
     let mut end = &end[..];
-    let (len, crc) = (end.get_u32_le() as usize * K::FOOTER_ENTRY, end.get_u32_le());
+    let len = end.get_u32_le() as usize * K::FOOTER_ENTRY;
+    let crc = end.get_u32_le();
     let Some(at) = at.checked_sub(len as u64) else { return Ok(None) };
     let mut bytes = vec![0; len + 4];
     file.read_exact_at(&mut bytes, at)?;

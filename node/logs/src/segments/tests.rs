@@ -41,7 +41,8 @@ enum Step {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let (job, len) = (0..12_u8, prop_oneof![1 => Just(0), 5 => 1..1_500_usize]);
+    let job = 0..12_u8;
+    let len = prop_oneof![1 => Just(0), 5 => 1..1_500_usize];
     prop_oneof![
         6 => prop::collection::btree_map(job.clone(), len, 1..5).prop_map(Step::Write),
         1 => Just(Step::Restart),
@@ -103,7 +104,8 @@ fn a_job_cannot_print_a_record_of_another_job() {
     let segments = open(dir.path());
     put(&segments, 1, b"true");
     // It knows where its output will lie, but not the salt.
-    let (mut forged, at) = (Vec::new(), u32::try_from(2 * LogKey::RECORD_HEADER + 4).unwrap());
+    let mut forged = Vec::new();
+    let at = u32::try_from(2 * LogKey::RECORD_HEADER + 4).unwrap();
     format::write_record(&mut forged, Name::new(1), at, key(1), b"false");
     put(&segments, 2, &[&forged[..], b"torn off"].concat());
     let (path, bytes) = files(dir.path()).pop_first().unwrap();

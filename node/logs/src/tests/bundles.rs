@@ -33,7 +33,8 @@ impl Cluster {
     fn new() -> Self {
         let cluster = Self(Nodes::new());
         for node in 1..=3 {
-            let (address, version) = (format!("127.0.0.1:{node}"), "0".to_owned());
+            let address = format!("127.0.0.1:{node}");
+            let version = "0".to_owned();
             let hello = NodeHello { node, address, start_counter: 1, version, feature_level: FILES_LEVEL };
             cluster.0.replica.done(Caller::Node(node), Command::NodeHello(hello));
             cluster.start(node);
@@ -141,7 +142,9 @@ impl Packed {
     /// One file of random bytes. Each call in a test gives other bytes.
     fn new(len: usize) -> Self {
         thread_local!(static SEED: std::cell::Cell<u64> = const { std::cell::Cell::new(1) });
-        let (dir, mut selection, mut bytes) = (tempfile::tempdir().unwrap(), Selection::default(), Vec::new());
+        let dir = tempfile::tempdir().unwrap();
+        let mut selection = Selection::default();
+        let mut bytes = Vec::new();
         let mut random = hodei_damage::Seeded::new(SEED.replace(SEED.get() + 1));
         let content: Vec<u8> = (0..len / 8).flat_map(|_| random.below(usize::MAX).to_le_bytes()).collect();
         fs::write(dir.path().join("file"), content).unwrap();
@@ -184,7 +187,8 @@ async fn an_upload_is_on_two_nodes_and_is_read_from_any() {
 
 #[tokio::test(start_paused = true)]
 async fn small_bundles_share_their_segments_and_requests() {
-    let (cluster, all) = (Cluster::new(), [(); 40].map(|()| Packed::new(SMALL)));
+    let cluster = Cluster::new();
+    let all = [(); 40].map(|()| Packed::new(SMALL));
     // While the first one waits for this node, the others queue up.
     cluster.0.others.frozen.lock().insert(2);
     let upload = async |packed: &Packed| {
@@ -276,7 +280,8 @@ async fn without_space_an_upload_is_refused_before_its_bytes_move() {
 
 #[tokio::test(start_paused = true)]
 async fn an_upload_resumes_past_a_stale_stream_and_on_the_second_node() {
-    let (cluster, packed) = (Cluster::new(), Packed::new(LARGE));
+    let cluster = Cluster::new();
+    let packed = Packed::new(LARGE);
     let mut stale = cluster.begin(1, &packed);
     assert_eq!(stale.next().await.unwrap(), Some(0));
     stale.send(&packed.bytes.slice(..PIECE));
@@ -297,7 +302,8 @@ async fn an_upload_resumes_past_a_stale_stream_and_on_the_second_node() {
 
 #[tokio::test(start_paused = true)]
 async fn two_uploads_of_one_digest_both_end_even_if_the_partner_dies() {
-    let (cluster, packed) = (Cluster::new(), Packed::new(LARGE));
+    let cluster = Cluster::new();
+    let packed = Packed::new(LARGE);
     let mut slow = cluster.begin(1, &packed);
     assert_eq!(slow.next().await.unwrap(), Some(0));
     let trickle = async {
@@ -341,7 +347,8 @@ async fn lost_and_damaged_copies_are_replaced() {
 
 #[tokio::test(start_paused = true)]
 async fn damaged_copies_stay_and_give_their_intact_parts_while_there_are_no_better_ones() {
-    let (cluster, large) = (Cluster::new(), Packed::new(LARGE));
+    let cluster = Cluster::new();
+    let large = Packed::new(LARGE);
     cluster.upload(1, &large).await.unwrap();
     for (node, at) in [(1, 0), (2, LARGE - 1)] {
         let mut bytes = fs::read(cluster.file(node, &large)).unwrap();
@@ -363,7 +370,8 @@ async fn damaged_copies_stay_and_give_their_intact_parts_while_there_are_no_bett
 
 #[tokio::test(start_paused = true)]
 async fn a_copy_goes_only_when_a_current_state_lacks_it_and_no_commit_can_come() {
-    let (cluster, all) = (Cluster::new(), [SMALL, LARGE, LARGE].map(Packed::new));
+    let cluster = Cluster::new();
+    let all = [SMALL, LARGE, LARGE].map(Packed::new);
     let [small, large, kept] = &all;
     sleep(PIN_EXPIRY).await;
     cluster.upload(1, kept).await.unwrap();
@@ -398,7 +406,8 @@ async fn a_copy_goes_only_when_a_current_state_lacks_it_and_no_commit_can_come()
 
 #[tokio::test(start_paused = true)]
 async fn an_idle_upload_ends_and_its_beginning_is_swept_later() {
-    let (cluster, packed) = (Cluster::new(), Packed::new(LARGE));
+    let cluster = Cluster::new();
+    let packed = Packed::new(LARGE);
     let mut idle = cluster.begin(1, &packed);
     idle.next().await.unwrap();
     idle.send(&packed.bytes.slice(..PIECE));
@@ -414,10 +423,12 @@ async fn an_idle_upload_ends_and_its_beginning_is_swept_later() {
 async fn a_copy_stays_whenever_its_row_comes_during_a_sweep() {
     let cluster = Cluster::new();
     for step in 1..=3 {
-        let (node, packed) = (cluster.node(1), Packed::new(SMALL));
+        let node = cluster.node(1);
+        let packed = Packed::new(SMALL);
         let stored = node.store_small(packed.info, packed.bytes.clone()).await.unwrap();
         let command = Command::AddBundle { info: stored.info, holders: stored.holders, more: More::default() };
-        let (mut sweep, mut steps) = (pin!(node.remove_unused()), 0);
+        let mut sweep = pin!(node.remove_unused());
+        let mut steps = 0;
         let interrupted = poll_fn(|context| {
             let swept = sweep.as_mut().poll(context);
             steps += 1;
@@ -434,7 +445,8 @@ async fn a_copy_stays_whenever_its_row_comes_during_a_sweep() {
 
 #[tokio::test(start_paused = true)]
 async fn the_row_of_an_earlier_upload_does_not_end_the_grace_period_of_a_new_copy() {
-    let (cluster, packed) = (Cluster::new(), Packed::new(SMALL));
+    let cluster = Cluster::new();
+    let packed = Packed::new(SMALL);
     // The first sweep after a start keeps every copy.
     cluster.repair(&[2]).await;
     cluster.upload(1, &packed).await.unwrap();

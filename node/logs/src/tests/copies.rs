@@ -37,7 +37,8 @@ fn the_next_member_keeps_the_second_copy() {
 #[tokio::test]
 async fn the_partner_gets_the_same_log_as_it_grows() {
     let nodes = Nodes::new();
-    let (hub, partner) = (nodes.start(1), nodes.start(2));
+    let hub = nodes.start(1);
+    let partner = nodes.start(2);
     let attempt = nodes.replica.assigned();
     let copies = Copies::start(&hub);
     let own = file(&hub, attempt).await;
@@ -59,7 +60,8 @@ async fn the_partner_gets_the_same_log_as_it_grows() {
 #[tokio::test]
 async fn a_copy_that_differs_begins_anew() {
     let nodes = Nodes::new();
-    let (hub, partner) = (nodes.start(1), nodes.start(2));
+    let hub = nodes.start(1);
+    let partner = nodes.start(2);
     let attempt = nodes.replica.assigned();
     // The machine of the agent lost power, and repeats sequences with other lines.
     write(&partner, attempt, lines(1, &["a\n", "lost\n", "lost\n"])).await;
@@ -92,7 +94,8 @@ async fn a_log_is_read_after_its_only_holder_has_gone() {
 #[tokio::test]
 async fn a_node_fetches_the_logs_that_it_should_have() {
     let nodes = Nodes::new();
-    let (first, second) = (nodes.start(1), nodes.start(2));
+    let first = nodes.start(1);
+    let second = nodes.start(2);
     let attempt = nodes.replica.assigned();
     write(&first, attempt, lines(1, &["a\n", "b\n"])).await;
     nodes.place(attempt, 1);
@@ -217,7 +220,8 @@ async fn an_agent_keeps_a_refused_log_for_a_bounded_time() {
 /// Asks a node to replace its copy by another one. Returns whether it has kept its own.
 async fn keeps_its_copy(hub: &Hub, attempt: AttemptRef) -> bool {
     let before = file(hub, attempt).await.progress().tally;
-    let (job_id, batch) = (attempt.job.to_string(), Some(lines(1, &["other\n"])));
+    let job_id = attempt.job.to_string();
+    let batch = Some(lines(1, &["other\n"]));
     let request = v1::CopyLogsRequest { job_id, attempt: attempt.attempt, batch, anew: true };
     let requests = futures::stream::iter([Ok(request)]).chain(futures::stream::pending());
     let answer = receive::serve(hub, requests).recv().await.unwrap().unwrap();
@@ -251,7 +255,8 @@ async fn the_old_and_the_new_gateway_both_get_answers() {
     });
     for (sequence, gateway) in (1..).zip([0, 1, 0, 1]) {
         let (requests, answers) = &mut gateways[gateway];
-        let (job_id, batch) = (attempt.job.to_string(), Some(lines(sequence, &["a\n"])));
+        let job_id = attempt.job.to_string();
+        let batch = Some(lines(sequence, &["a\n"]));
         let request = v1::CopyLogsRequest { job_id, attempt: attempt.attempt, batch, anew: false };
         requests.unbounded_send(Ok(request)).unwrap();
         let answer = timeout(Duration::from_secs(10), answers.recv()).await.expect("an answer");

@@ -30,7 +30,8 @@ async fn ended(nodes: &Nodes, hubs: &[&Hub]) -> LogKey {
 #[tokio::test]
 async fn the_end_of_a_log_comes_without_its_beginning() {
     let nodes = Nodes::without_segments();
-    let (gateway, elsewhere) = (nodes.start(1), nodes.start(2));
+    let gateway = nodes.start(1);
+    let elsewhere = nodes.start(2);
     ended(&nodes, &[&gateway]).await;
     for follow in [false, true] {
         for request in [
@@ -49,7 +50,8 @@ async fn the_end_of_a_log_comes_without_its_beginning() {
 async fn a_log_is_searched_where_it_is() {
     for is_earlier in [false, true] {
         let nodes = Nodes::without_segments();
-        let (gateway, elsewhere) = (nodes.start(1), nodes.start(2));
+        let gateway = nodes.start(1);
+        let elsewhere = nodes.start(2);
         let attempt = nodes.replica.assigned();
         let batches = [lines(1, &["error 1\n", "fine\n"]), lines(3, &["fine\n"]), lines(4, &["error 2\n", "fine\n"])];
         for batch in &batches {
@@ -97,7 +99,8 @@ async fn the_end_of_a_log_comes_from_whoever_has_it() {
 #[tokio::test]
 async fn what_is_damaged_on_one_node_is_read_from_another() {
     let nodes = Nodes::without_segments();
-    let (reading, other) = (nodes.start(1), nodes.start(2));
+    let reading = nodes.start(1);
+    let other = nodes.start(2);
     let key = ended(&nodes, &[&reading, &other]).await;
     let path = nodes.dir.path().join("1").join(key.job.to_string()).join("1.1.log");
     let mut bytes = std::fs::read(&path).unwrap();
@@ -178,7 +181,9 @@ async fn damage_to_a_running_log_is_found_without_a_reader() {
 #[tokio::test]
 async fn the_tail_is_that_of_the_longest_copy() {
     let nodes = Nodes::without_segments();
-    let (first, second, reading) = (nodes.start(1), nodes.start(2), nodes.start(3));
+    let first = nodes.start(1);
+    let second = nodes.start(2);
+    let reading = nodes.start(3);
     let attempt = nodes.replica.assigned();
     let batches = [lines(1, &["a\n", "b\n"]), lines(3, &["c\n", "d\n", "e\n"])];
     write(&first, attempt, batches[0].clone()).await;

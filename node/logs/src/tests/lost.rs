@@ -62,7 +62,8 @@ async fn a_lost_attempt_names_the_holders_that_may_have_more() {
         [(&[2, 1], None, &["2"]), (&[2, 1], Some(2), &[]), (&[1, 2], None, &["2"]), (&[1, 2], Some(2), &["2"])];
     for (holders, gone, missing) in cases {
         let nodes = Nodes::new();
-        let (hub, _other) = (nodes.start(1), nodes.start(3));
+        let hub = nodes.start(1);
+        let _other = nodes.start(3);
         let attempt = nodes.replica.assigned();
         let key = LogKey { job: attempt.job, attempt: attempt.attempt };
         let _empty = hub.copy(key, Open::OrCreate).await.unwrap().unwrap();
@@ -134,7 +135,8 @@ async fn who_is_given_lines_after_the_end_is_asked_whoever_else_is_silent() {
 async fn a_copy_that_takes_long_to_come_is_waited_for_while_it_grows() {
     for is_lost in [true, false] {
         let nodes = Nodes::new();
-        let (hub, other) = (nodes.start(1), nodes.start(2));
+        let hub = nodes.start(1);
+        let other = nodes.start(2);
         let attempt = nodes.replica.assigned();
         let batches: Vec<_> = (1..=8).map(|sequence| lines(sequence, &["line\n"])).collect();
         for batch in &batches {

@@ -37,13 +37,16 @@ async fn text(hub: &Hub, key: LogKey) -> Option<String> {
 
 /// Jobs that have printed their number and ended. Node 1 is their holder, and these nodes have their logs.
 async fn ended_jobs(nodes: &Nodes, count: u32, hubs: &[&Hub]) -> Vec<LogKey> {
-    let (mut keys, mut files) = (Vec::new(), Vec::new());
+    let mut keys = Vec::new();
+    let mut files = Vec::new();
     for number in 0..count {
-        let (job, mut submitted) = (JobId(0x1000 + u128::from(number)), submission());
+        let job = JobId(0x1000 + u128::from(number));
+        let mut submitted = submission();
         let Command::SubmitJob(submit) = &mut submitted.command else { unreachable!() };
         submit.job = job;
         nodes.replica.done(submitted.caller, submitted.command);
-        let (attempt, batch) = (nodes.replica.assign_job(job, 1), lines(1, &[&format!("{number}\n")]));
+        let attempt = nodes.replica.assign_job(job, 1);
+        let batch = lines(1, &[&format!("{number}\n")]);
         for hub in hubs {
             let file = open(hub, key(attempt)).await;
             hub.append(&file, batch.clone(), 0).await.unwrap();
@@ -61,7 +64,9 @@ async fn ended_jobs(nodes: &Nodes, count: u32, hubs: &[&Hub]) -> Vec<LogKey> {
 
 fn merge(hub: &Hub, keys: &[LogKey]) -> mpsc::Receiver<Result<v1::MergedLog, Status>> {
     let jobs = keys.iter().map(|key| NamedJob { job: key.job, name: String::new() }).collect();
-    let (to_come, filter, without_job_ends) = (None, Filter::default(), false);
+    let to_come = None;
+    let filter = Filter::default();
+    let without_job_ends = false;
     merge::serve(
         hub,
         merge::Request { jobs, follow: false, to_come, since_ms: 0, tail: 0, attempt: 0, filter, without_job_ends },
@@ -70,7 +75,10 @@ fn merge(hub: &Hub, keys: &[LogKey]) -> mpsc::Receiver<Result<v1::MergedLog, Sta
 
 /// The numbers that these jobs have printed, sorted. Each log must end as complete.
 async fn merged(hub: &Hub, keys: &[LogKey]) -> Vec<u32> {
-    let (mut logs, mut numbers, mut complete, mut ended) = (merge(hub, keys), Vec::new(), 0, 0);
+    let mut logs = merge(hub, keys);
+    let mut numbers = Vec::new();
+    let mut complete = 0;
+    let mut ended = 0;
     while let Some(log) = timeout(Duration::from_secs(20), logs.recv()).await.expect("an event in time") {
         match log.unwrap().event.unwrap().kind.unwrap() {
             Kind::Batch(batch) => numbers.push(std::str::from_utf8(&batch.data).unwrap().trim().parse().unwrap()),
@@ -104,7 +112,8 @@ async fn small_logs_share_a_file_from_level_4_on_and_earlier_ones_stay_readable(
 async fn a_log_that_grows_or_goes_on_moves_to_a_file_while_it_is_read() {
     for (line, count) in [("x".repeat(SMALL_BYTES / 2) + "\n", 3), ("x\n".to_owned(), 6)] {
         let nodes = Nodes::new();
-        let (hub, partner) = (nodes.start(1), nodes.start(2));
+        let hub = nodes.start(1);
+        let partner = nodes.start(2);
         let attempt = nodes.replica.assigned();
         let file = open(&hub, key(attempt)).await;
         Copies::start(&hub).follow(&file);
@@ -140,7 +149,8 @@ async fn a_log_that_is_opened_again_for_each_batch_moves_to_a_file_too() {
 async fn what_was_durable_in_a_segment_survives_the_loss_of_the_new_file() {
     for kept in [0, 36, 50] {
         let nodes = Nodes::new();
-        let (hub, attempt) = (nodes.start(1), nodes.replica.assigned());
+        let hub = nodes.start(1);
+        let attempt = nodes.replica.assigned();
         let long = "x".repeat(SMALL_BYTES);
         write(&hub, attempt, lines(1, &["durable\n"])).await;
         write(&hub, attempt, lines(2, &[&long])).await;
@@ -155,7 +165,8 @@ async fn what_was_durable_in_a_segment_survives_the_loss_of_the_new_file() {
 #[tokio::test]
 async fn a_second_copy_is_confirmed_only_when_it_would_survive_a_restart() {
     let nodes = Nodes::new();
-    let (hub, _partner) = (nodes.start(1), nodes.start(2));
+    let hub = nodes.start(1);
+    let _partner = nodes.start(2);
     let key = key(nodes.replica.assigned());
     let file = open(&hub, key).await;
     Copies::start(&hub).follow(&file);
@@ -167,7 +178,8 @@ async fn a_second_copy_is_confirmed_only_when_it_would_survive_a_restart() {
 #[tokio::test]
 async fn a_discarded_log_stays_gone_after_a_restart() {
     let nodes = Nodes::new();
-    let (hub, attempt) = (nodes.start(1), nodes.replica.assigned());
+    let hub = nodes.start(1);
+    let attempt = nodes.replica.assigned();
     write(&hub, attempt, lines(1, &["small\n"])).await;
     write(&hub, attempt, lines(2, &[&"x".repeat(SMALL_BYTES)])).await;
     hub.discard(key(attempt)).await.unwrap();
@@ -177,7 +189,8 @@ async fn a_discarded_log_stays_gone_after_a_restart() {
 #[tokio::test]
 async fn a_failed_write_is_not_durable_and_the_log_begins_again() {
     let nodes = Nodes::new();
-    let (hub, attempt) = (nodes.start(1), nodes.replica.assigned());
+    let hub = nodes.start(1);
+    let attempt = nodes.replica.assigned();
     let obstacle = hub.store().dir().join("segments");
     fs::write(&obstacle, "").unwrap();
     let file = open(&hub, key(attempt)).await;
@@ -192,7 +205,8 @@ async fn a_failed_write_is_not_durable_and_the_log_begins_again() {
 #[tokio::test]
 async fn a_sweep_frees_the_space_of_removed_jobs_and_only_with_a_majority() {
     let nodes = Nodes::new();
-    let (hub, kept) = (nodes.start(1), nodes.replica.assigned());
+    let hub = nodes.start(1);
+    let kept = nodes.replica.assigned();
     write(&hub, kept, lines(1, &["kept\n"])).await;
     for (job, line) in [(1, "removed\n".to_owned()), (2, "removed\n".repeat(SMALL_BYTES / 4))] {
         write(&hub, AttemptRef { job: JobId(job), ..kept }, lines(1, &[&line])).await;
@@ -261,7 +275,8 @@ async fn a_log_that_nobody_has_hides_no_other() {
 #[tokio::test]
 async fn a_running_node_fetches_the_logs_of_a_deleted_segment_again() {
     let nodes = Nodes::new();
-    let (hub, partner) = (nodes.start(1), nodes.start(2));
+    let hub = nodes.start(1);
+    let partner = nodes.start(2);
     let keys = ended_jobs(&nodes, 3, &[&hub, &partner]).await;
     // Its bytes in memory are no copy.
     let _open = open(&hub, keys[0]).await;

@@ -138,7 +138,8 @@ mod tests {
 
     /// The intermediate that a company makes of a request, with these changes.
     fn signed(change: impl FnOnce(&mut CertificateParams)) -> Result<Authority, PkiError> {
-        let (root_key, mut root) = (KeyPair::generate().unwrap(), CertificateParams::default());
+        let root_key = KeyPair::generate().unwrap();
+        let mut root = CertificateParams::default();
         root.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let root_pem = root.self_signed(&root_key).unwrap().pem();
         let (request, key) = Authority::request(CLUSTER).unwrap();
@@ -153,7 +154,8 @@ mod tests {
         let intermediate = signed(|params| {
             params.distinguished_name.push(DnType::CountryName, DnValue::PrintableString("ES".try_into().unwrap()));
         });
-        let (intermediate, first) = (intermediate.unwrap(), Authority::create(CLUSTER).unwrap());
+        let intermediate = intermediate.unwrap();
+        let first = Authority::create(CLUSTER).unwrap();
         let [root] = intermediate.above() else { panic!("one certificate is above it") };
         assert_eq!(intermediate.lineage().accepted(), [intermediate.der().clone()]);
         assert!(intermediate.http_chain().eq([intermediate.der(), root]) && has_signed(root, intermediate.der()));
@@ -170,7 +172,8 @@ mod tests {
         let [first, second] = [(); 2].map(|()| Authority::create(CLUSTER).unwrap());
         let cross = [first.cross_sign(&second).unwrap().into()];
         for year in [2001, 2200] {
-            let (subject, key) = (Subject { cluster: CLUSTER, caller: Caller::Node(1) }, KeyPair::generate().unwrap());
+            let subject = Subject { cluster: CLUSTER, caller: Caller::Node(1) };
+            let key = KeyPair::generate().unwrap();
             let chain = second.issue_dated(subject, &key, date_time_ymd(year, 1, 1), CA_LIFETIME).unwrap();
             let leaf = tls::certificates("test", chain.as_bytes()).unwrap().remove(0);
             assert!(first.vouches_for(&leaf, &cross), "{year}");
