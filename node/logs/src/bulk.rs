@@ -1,7 +1,8 @@
-//! Reads many small logs of ended attempts at once: in one pass over this node's disk, and with one request to each other node.
+//! Reads many small logs of ended attempts at once: in one pass over this node's disk, and with one request to each
+//! other node.
 //!
-//! A log is taken only if it matches the figures at the end of its attempt. For any other, the reader asks its
-//! [`source`](super::source), which also finds out what is wrong.
+//! A log is accepted only if it matches the totals recorded at the end of its attempt. Otherwise the reader falls back
+//! to the log's [`source`](super::source), which also diagnoses the problem.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -34,7 +35,7 @@ use super::{
     hub::Hub,
 };
 
-/// The most logs in one request.
+/// The maximum number of logs in one request.
 pub(super) const PAGE: usize = 256;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -47,7 +48,7 @@ pub(super) struct Fetch {
 }
 
 impl Fetch {
-    /// The whole log, if some node has given it.
+    /// The complete log, if any node has returned it.
     pub async fn log(self) -> Option<Arc<LogFile>> {
         self.page.await.get(&self.key).cloned()
     }
@@ -64,7 +65,7 @@ pub(super) struct Bulk {
 struct Wanted {
     key: LogKey,
     figures: LogEnd,
-    /// The nodes that were not asked yet, the next one last.
+    /// The nodes still to ask, as a stack.
     nodes: Vec<NodeId>,
 }
 
@@ -73,11 +74,13 @@ impl Bulk {
         Self { hub: hub.clone(), failed: Arc::default() }
     }
 
-    /// For each of at most [`PAGE`] jobs the log of `attempt` (0: of its newest), if that has ended and is small.
+    /// Prepares a fetch of each job's log, or `None` if the log is large or still growing. Takes at most [`PAGE`] jobs.
+    /// An `attempt` of 0 means each job's newest attempt.
     pub fn fetch(&self, jobs: impl Iterator<Item = JobId>, attempt: u32) -> Vec<Option<Fetch>> {
         let state = self.hub.ledger().state();
         let wanted: Vec<_> = jobs.map(|job| self.wanted(&state, job, attempt)).collect();
         let keys: Vec<_> = wanted.iter().map(|wanted| wanted.as_ref().map(|wanted| wanted.key)).collect();
+
         let page = self.clone().page(wanted.into_iter().flatten().collect()).map(Arc::new).boxed().shared();
         keys.into_iter().map(|key| Some(Fetch { key: key?, page: page.clone() })).collect()
     }
@@ -85,27 +88,32 @@ impl Bulk {
     fn wanted(&self, state: &State, job: JobId, attempt: u32) -> Option<Wanted> {
         let attempt = if attempt == 0 { state.job(job)?.attempt } else { attempt };
         let figures = to_proto::log_end(state.attempt(job, attempt)?.end.as_ref()?.log.as_ref()?);
+
+        // Ask the last holder and its partner. If this node is one of them, its own disk comes first.
         let last = state.log_location(job, attempt).last;
         let mut nodes: Vec<_> = last.and_then(|last| partner(state, last, |_| false)).into_iter().chain(last).collect();
         nodes.sort_by_key(|node| *node == self.hub.node());
+
         (figures.bytes <= SMALL_BYTES as u64).then_some(Wanted { key: LogKey { job, attempt }, figures, nodes })
     }
 
     async fn page(self, wanted: Vec<Wanted>) -> HashMap<LogKey, Arc<LogFile>> {
         let mut found = HashMap::new();
-        // An empty log is whole without asking anybody.
+
+        // Start with an empty answer for each log, so that empty logs are complete without a request.
         let mut answers: Vec<_> = wanted.into_iter().map(|wanted| (wanted, Vec::new())).collect();
         while !answers.is_empty() {
             let mut asks = BTreeMap::<NodeId, Vec<Wanted>>::new();
             for (mut wanted, frames) in answers.drain(..) {
-                let log = (!frames.is_empty() || wanted.figures.last_sequence == 0)
-                    .then(|| LogFile::small(PathBuf::new(), wanted.key, frames));
+                let is_candidate = !frames.is_empty() || wanted.figures.last_sequence == 0;
+                let log = is_candidate.then(|| LogFile::small(PathBuf::new(), wanted.key, frames));
                 if let Some(log) = log.filter(|log| log.progress().tally.is(&wanted.figures)) {
                     found.insert(wanted.key, Arc::new(log));
                 } else if let Some(node) = wanted.nodes.pop() {
                     asks.entry(node).or_default().push(wanted);
                 }
             }
+
             for (node, wanted) in asks {
                 let logs = self.ask(node, wanted.iter().map(|wanted| wanted.key).collect()).await.unwrap_or_default();
                 answers.extend(wanted.into_iter().zip(logs.into_iter().chain(std::iter::repeat(Vec::new()))));
@@ -121,23 +129,27 @@ impl Bulk {
         if self.failed.lock().contains(&node) {
             return None;
         }
-        let name = |key: LogKey| AttemptRef { job_id: key.job.to_string(), attempt: key.attempt, fence: 0 };
-        let request = PullSmallLogsRequest { attempts: keys.into_iter().map(name).collect() };
+
+        let request = PullSmallLogsRequest { attempts: keys.into_iter().map(AttemptRef::from).collect() };
         let answer = timeout(self.hub.patience(RESPONSE_TIMEOUT), self.hub.upstream().pull_small(node, request)).await;
+
         let logs = answer.ok().and_then(Result::ok).map(|answer| answer.logs);
-        self.failed.lock().extend(logs.is_none().then_some(node));
+        if logs.is_none() {
+            self.failed.lock().insert(node);
+        }
         logs
     }
 }
 
-/// Answers another node.
+/// Serves another node's request for small logs.
 ///
 /// # Errors
-/// The request names too many logs, or something else than logs.
+/// The request names too many logs, or has an invalid job id.
 pub async fn serve(hub: &Hub, request: PullSmallLogsRequest) -> Result<PullSmallLogsResponse, Status> {
     if request.attempts.len() > PAGE {
         return Err(error::invalid("attempts", "at most 256"));
     }
+
     let key = |of: &AttemptRef| Ok(LogKey { job: from_proto::id(&of.job_id, "job_id")?, attempt: of.attempt });
     let keys = request.attempts.iter().map(key).collect::<Result<_, Status>>()?;
     Ok(PullSmallLogsResponse { logs: read(hub, keys).await.map_err(error::internal)? })

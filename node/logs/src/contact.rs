@@ -1,5 +1,5 @@
-//! Decides when a reader that gets nothing is sent to another node, because this one may be cut off from where the log
-//! goes on.
+//! Decides when to redirect an idle reader to another node, because this node may be partitioned from the one that
+//! receives the log.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,20 +13,20 @@ use super::ledger::Ledger;
 /// How long a reader waits without data and without a majority before it is sent to another node. An election usually
 /// takes less.
 pub const NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
-/// The upper limit of the same time on the gateway of the log's worker. Without a majority, new lines may come to this
-/// node and to no other, until the agent has moved to another gateway or its lease has run out.
+/// The maximum wait without a majority if this node is the gateway of the log's worker. It is longer because only the
+/// gateway receives new lines, until the agent moves to another gateway or its lease expires.
 pub const MAX_GATEWAY_NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long a reader waits without data, while the log's gateway does not answer this node, before it is sent to
-/// another node. If the gateway is dead, the agent has left it by then, if it can.
+/// How long a reader waits without data for an unreachable gateway before it is sent to another node. This leaves the
+/// agent of a dead gateway enough time to move.
 pub const SILENT_GATEWAY_TIMEOUT: Duration = Duration::from_secs(15);
-/// How often to look for a majority, and how long to wait for its answer.
+/// The interval and the timeout of quorum checks.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Since when no majority can be reached; `None` if one can be reached, or if nobody has asked.
+/// When this node lost contact with the majority. `None` if it has contact, or if there are no readers.
 pub type Alone = watch::Sender<Option<Instant>>;
 
-/// Looks for a majority while a reader wants to know. One task does this for all readers of a node.
-pub async fn look(ledger: Arc<dyn Ledger>, alone: Alone) {
+/// Checks for a quorum periodically while there are readers. One task does this for all readers of a node.
+pub async fn monitor_quorum(ledger: Arc<dyn Ledger>, alone: Alone) {
     loop {
         let begun = Instant::now();
         if alone.receiver_count() == 0 {
@@ -46,29 +46,27 @@ pub async fn look(ledger: Arc<dyn Ledger>, alone: Alone) {
 
 /// How long a waiting reader has been without data, and this node without a majority.
 pub struct Contact {
-    came: Instant,
+    last_data_at: Instant,
     alone: watch::Receiver<Option<Instant>>,
 }
 
 impl Contact {
-    /// A reader begins to wait.
     #[must_use]
     pub fn new(alone: &Alone, now: Instant) -> Self {
-        Self { came: now, alone: alone.subscribe() }
+        Self { last_data_at: now, alone: alone.subscribe() }
     }
 
-    /// New data came for the reader.
     pub fn came(&mut self, now: Instant) {
-        self.came = now;
+        self.last_data_at = now;
     }
 
-    /// Since when no data has come while another condition, which began at `since`, has held.
+    /// The later of `since` and the arrival of the last data.
     #[must_use]
     pub fn quiet_since(&self, since: Instant) -> Instant {
-        since.max(self.came)
+        since.max(self.last_data_at)
     }
 
-    /// Waits until there has been neither data nor a majority for `patience`. May be dropped and called again.
+    /// Waits until there has been neither data nor a majority for `patience`. Cancel-safe.
     pub async fn lost(&mut self, patience: Duration) {
         loop {
             let since = *self.alone.borrow_and_update();
@@ -78,7 +76,7 @@ impl Contact {
                     // Never happens: the reader's hub keeps a sender, too.
                     std::future::pending::<()>().await;
                 },
-                () = sleep_until(until.unwrap_or(self.came)), if until.is_some() => return,
+                () = sleep_until(until.unwrap_or(self.last_data_at)), if until.is_some() => return,
             }
         }
     }

@@ -33,9 +33,10 @@ impl Cursor {
         if self.offset >= file.progress().len {
             return Ok(Vec::new());
         }
+
         let reading = file.clone();
         let offset = self.offset;
-        // A reader that keeps up finds what was just written in memory. Another thread would take longer than the read.
+        // A reader that keeps up reads from the page cache, which is faster than switching to a blocking thread.
         let (batches, offset) = match file.read_end(offset, CHUNK) {
             Some(read) => read,
             None => blocking(move || reading.read(offset, CHUNK)).await?,

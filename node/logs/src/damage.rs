@@ -1,5 +1,5 @@
-//! Damage to a stopped node's copy of a log, to its index, and to segments of small logs. What is read afterwards is whole, or a
-//! prefix whose totals say so.
+//! Damage to a stopped node's copy of a log, to its index, and to pack files of small logs. What is read afterwards is
+//! whole, or a prefix whose totals say so.
 
 use std::{
     collections::BTreeMap,
@@ -87,7 +87,7 @@ fn judge(root: &Path, found: std::io::Result<Output>, intact: &Output) -> Verdic
 
 const SMALL_LOGS: u128 = 30;
 
-/// Writes small logs in two steps each. Returns the segments, and what they held after each write.
+/// Writes small logs in two steps each. Returns the pack files, and what they held after each write.
 fn write_segments(logs: &Path, word: &str) -> BTreeMap<PathBuf, Vec<Vec<u8>>> {
     let (store, mut versions) = (Store::open(logs).unwrap(), BTreeMap::<_, Vec<_>>::new());
     for job in 0..SMALL_LOGS {
@@ -111,7 +111,7 @@ fn read_small_logs(logs: &Path) -> Vec<std::io::Result<Output>> {
     (0..SMALL_LOGS).map(read).collect()
 }
 
-/// Damages a sealed segment and one without a footer.
+/// Damages a sealed pack file and one without a footer.
 fn damage_segments(matrix: &mut Matrix) {
     let logs = scratch();
     let other = scratch();

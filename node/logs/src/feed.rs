@@ -1,4 +1,4 @@
-//! What a source tells its readers.
+//! The status that a source publishes to its readers.
 
 use std::sync::Arc;
 
@@ -8,27 +8,27 @@ use tokio_util::sync::DropGuard;
 
 use crate::file::LogFile;
 
-/// What a source offers to its readers.
+/// The file in which to read a log, and what is known about its completeness.
 #[derive(Clone, Default)]
 pub struct Feed {
-    /// The file to read. Another file that holds more may replace it, so readers have to look again on each change.
+    /// The file to read. A longer file may replace it, so readers must check this field on each change.
     pub file: Option<Arc<LogFile>>,
-    /// This node opens its own copy and takes long for it: the log is long and has no index. Until it is open, nobody can
-    /// tell what is there.
+    /// This node is still opening its own copy, which is slow for a long log without an index. Until then, the log's
+    /// content is unknown.
     pub opening: bool,
     /// The file has everything that the holders had when they were last asked.
     pub settled: bool,
-    /// Whether the attempt was known to have ended when they were asked. Before its end, not all holders are asked.
+    /// Whether the attempt had ended when the holders were asked. While it runs, only some holders are asked.
     pub ended: bool,
     /// Holders that do not answer and may have missing entries, or this node if its copy cannot be opened. A holder
     /// stays here until it answers, also while it is asked again.
     pub missing: Vec<NodeId>,
     /// Whether all holders were asked, and each of them does not answer or lacks entries.
     pub asked_all: bool,
-    /// The highest sequence that has come from other holders. It may be in a file that is not offered yet, because the
-    /// offered file is longer. While it grows, readers go on waiting, although they see nothing new.
+    /// The highest sequence pulled from other holders. Readers keep waiting while it grows, even if they see nothing
+    /// new: the entries may go to a cache that is still shorter than `file`.
     pub pulled: u64,
-    /// Why this node cannot keep what holders send, if it cannot. Such a holder does not count as missing, because
+    /// The error if this node cannot cache a holder's entries. That holder does not count as missing, because
     /// another node may be able to read the log from it.
     pub broken: Option<String>,
     pub silent: Option<Silent>,
@@ -41,13 +41,13 @@ impl Feed {
     }
 }
 
-/// The gateway of a running attempt, if it does not answer this node. Other nodes may still reach it, and so the log.
+/// The gateway of a running attempt that does not answer this node. Other nodes may still be able to read from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Silent {
     pub gateway: NodeId,
-    /// When it first did not answer. Nothing has come from it since.
+    /// When the first of the consecutive failed requests failed.
     pub since: Instant,
-    /// When it last did not answer.
+    /// When the latest request failed.
     pub asked: Instant,
 }
 
@@ -58,7 +58,7 @@ pub struct Source {
 }
 
 impl Source {
-    /// What it offers, to read and to wait for.
+    /// Subscribes to the source's feed.
     #[must_use]
     pub fn feed(&self) -> watch::Receiver<Feed> {
         self.feed.clone()

@@ -1,5 +1,5 @@
-//! One log on this node's disk. Only the writer thread appends to the file; anybody may read it at any offset. A [`small`] log
-//! has no file yet, and looks the same to its readers.
+//! One log on this node's disk. Only the writer thread appends to the file; any task may read it at any offset. A
+//! [`small`] log has no file yet, but looks the same to its readers.
 //!
 //! A file is either this node's copy of an attempt's log, or a cache of what was pulled from another node. A cache does
 //! not count as a copy, so it is never synced, and it is removed with its last reader. Readers wait for [`Progress`]:
@@ -40,29 +40,29 @@ use super::{
 };
 use crate::instruments::instruments;
 
-/// So many bytes at the end of a second copy stay in the kernel's cache. The rest is read only if a node is lost.
+/// How many bytes at the end of a second copy stay in the page cache. The rest is read only if a node is lost.
 const CACHED_END: u64 = 8 << 20;
 
-/// How far a log has come on this node.
+/// How much of a log this node has written, synced and replicated.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     /// Bytes that are written and may be read.
     pub len: u64,
-    /// The totals of the entries in them.
+    /// The totals of the written entries.
     pub tally: Tally,
     /// The sequence up to which every entry is synced.
     pub durable: u64,
-    /// The bytes of the file up to that entry.
+    /// The length of the file up to the `durable` entry.
     pub durable_len: u64,
     /// The sequence up to which another node has the same entries.
     pub copied: u64,
-    /// The bytes of output in these entries.
+    /// The bytes of output up to the `copied` entry.
     pub copied_bytes: u64,
     /// Whether the agent has to keep the log until another node has all of it, too.
     pub awaits_copy: bool,
-    /// A write or a sync failed, or a reader has found damage. This file takes nothing more until it is opened again.
+    /// A write or a sync failed, or a reader has found damage. The file rejects appends until it is reopened.
     pub failed: bool,
-    /// The log has no file of its own. What is not durable is only in memory.
+    /// The log has no file of its own, so its unsynced entries exist only in memory.
     pub is_small: bool,
 }
 
@@ -72,8 +72,8 @@ impl Progress {
         if self.is_small { self.durable } else { self.tally.last_sequence }
     }
 
-    /// Counts a frame with this batch.
-    pub(super) fn pass(&mut self, batch: &LogBatch, frame_len: u64, index: &Index) {
+    /// Advances past a frame that holds `batch`, and offers the frame's start to the index as a checkpoint.
+    pub(super) fn add_frame(&mut self, batch: &LogBatch, frame_len: u64, index: &Index) {
         if batch.first_sequence == self.tally.next() {
             index.note(self.len, self.tally);
         }
@@ -92,13 +92,13 @@ pub struct LogFile {
     index: Index,
     unread: u64,
     progress: watch::Sender<Progress>,
-    /// Woken on progress in addition to the watch: those who append, because each looks at many files at once. When an agent
-    /// moves, its old and its new gateway may both send the log here.
+    /// The appending tasks, which are notified of progress. Each serves many files, so it does not use their watches.
+    /// There can be several: when an agent moves, both its old and its new gateway may send the log here.
     listeners: Mutex<Vec<Weak<Notify>>>,
     /// Set once the directory entry is synced, which happens together with the first data.
     named: OnceLock<()>,
     is_cut: AtomicBool,
-    /// Sends it to another node as it grows.
+    /// Set if the log is replicated to another node as it grows.
     follower: OnceLock<Follower>,
     is_second: AtomicBool,
 }
@@ -106,7 +106,7 @@ pub struct LogFile {
 /// Whether a file is this node's copy of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// A copy: synced, kept.
+    /// A durable replica of the log.
     Copy,
     /// Pulled for readers: not synced, removed with the last of them.
     Cache,
@@ -122,7 +122,7 @@ impl LogFile {
         Self::open_synced(path, key, kind, 0)
     }
 
-    /// The same for a file that this process has synced when it had `synced` bytes.
+    /// Like [`LogFile::open`], but skips the sync if the file still has the `synced` bytes that this process synced.
     ///
     /// # Errors
     /// As [`LogFile::open`].
@@ -131,6 +131,7 @@ impl LogFile {
             std::fs::create_dir_all(parent)?;
         }
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
+
         let index = Index::new(key, (kind == Kind::Copy).then(|| path.with_extension("index")));
         let (progress, unread) = recover(&file, key, path, &index)?;
         if progress.durable > 0 && progress.len != synced {
@@ -139,8 +140,10 @@ impl LogFile {
             file.sync_all()?;
         }
         index.save(progress.durable_len);
+
         let mut log = Self::new(key, path.to_owned(), kind, index, progress);
-        (log.file, log.unread) = (file.into(), unread);
+        log.file = file.into();
+        log.unread = unread;
         Ok(log)
     }
 
@@ -167,7 +170,7 @@ impl LogFile {
         self.key
     }
 
-    /// Up to which offset nobody has read the file, because it has an index.
+    /// The length of the prefix that recovery did not verify, because the index covers it.
     #[must_use]
     pub fn unread(&self) -> u64 {
         self.unread
@@ -179,8 +182,7 @@ impl LogFile {
         *self.progress.borrow()
     }
 
-    /// Whether the file lacks something that its progress counts, because it was cut off or is damaged. Readers have to
-    /// open the file again.
+    /// Whether the file has lost entries that its progress counts, by truncation or damage. Readers must reopen it.
     #[must_use]
     pub fn is_cut(&self) -> bool {
         self.is_cut.load(Ordering::Relaxed)
@@ -188,7 +190,7 @@ impl LogFile {
 
     /// Waits until a write or a sync has failed.
     pub async fn failed(&self) {
-        // Never fails, because the sender is in this file.
+        // Never fails, because `self` owns the sender.
         let _ = self.watch().wait_for(|progress| progress.failed).await;
     }
 
@@ -209,6 +211,7 @@ impl LogFile {
     /// something to sync.
     pub(super) fn append(&self, batch: LogBatch, flags: u32, buffer: &mut Vec<u8>) -> bool {
         let Some(batch) = self.new_part(batch) else { return false };
+
         buffer.clear();
         frame::write(&batch, flags, buffer);
         hodei_state::failpoint!("output::before-write");
@@ -217,20 +220,24 @@ impl LogFile {
             self.fail();
             return false;
         }
+
         let progress = self.progress_after(&batch, buffer.len());
-        self.update(|current| (current.len, current.tally) = (progress.len, progress.tally));
+        self.update(|current| {
+            current.len = progress.len;
+            current.tally = progress.tally;
+        });
         if hodei_state::armed!("bug::line-durable-before-synced") {
             self.update(|current| current.durable = current.tally.last_sequence);
         }
         self.kind == Kind::Copy
     }
 
-    /// Takes nothing more. Whoever has further entries must open the log again.
+    /// Rejects further appends until the log is reopened.
     pub(super) fn fail(&self) {
         self.update(|progress| progress.failed = true);
     }
 
-    /// What a batch adds to the log, as it is stored.
+    /// The entries of `batch` that extend the log, in their stored form.
     fn new_part(&self, batch: LogBatch) -> Option<LogBatch> {
         let progress = self.progress();
         match progress.tally.continues(batch) {
@@ -239,29 +246,32 @@ impl LogFile {
         }
     }
 
-    /// Counts a batch whose frame was written.
+    /// The progress once the frame of `batch` is added. Also updates the metrics and the index.
     fn progress_after(&self, batch: &LogBatch, frame_len: usize) -> Progress {
         if self.is_first_copy() {
-            count(batch);
+            record_line_metrics(batch);
         }
         let mut progress = self.progress();
-        progress.pass(batch, frame_len as u64, &self.index);
+        progress.add_frame(batch, frame_len as u64, &self.index);
         progress
     }
 
-    /// Makes durable what is written to the log's own file. Blocking; only the sync thread calls this. `directories` are those that
-    /// were synced after this file was made.
+    /// Syncs the log's own file. Blocking; only the sync thread calls this. `directories` were already synced since the
+    /// file was created, and are skipped.
     pub(super) fn sync(&self, directories: &mut HashSet<PathBuf>) {
-        // An append may have been under way when the file was cut. The entries before it are gone, so do not make it durable.
+        // Never sync a truncated file: a concurrent append may have written entries whose predecessors are gone.
         let Some(file) = self.file.get().filter(|_| !self.is_cut()) else { return };
         let Progress { len, tally, failed, .. } = self.progress();
+
         hodei_state::failpoint!("output::before-fsync");
         let synced = file.sync_data().and_then(|()| self.sync_name(directories));
         hodei_state::failpoint!("output::after-fsync");
+
         match synced {
             Ok(()) => {
                 self.update(|progress| {
-                    (progress.durable, progress.durable_len) = (tally.last_sequence.max(progress.durable), len);
+                    progress.durable = tally.last_sequence.max(progress.durable);
+                    progress.durable_len = len;
                 });
                 self.index.save(len);
                 self.leave_cache(file, len);
@@ -275,16 +285,18 @@ impl LogFile {
         }
     }
 
-    /// Gives the file up after a failed sync: cuts off what is not durable. Blocking. After such a failure the kernel
-    /// takes the pages for clean, even if they are not on the disk. Whoever opened the file again would find them and
-    /// take them for durable. The agent is asked for these entries again.
+    /// Truncates the file to its durable length after a failed sync. Blocking.
+    ///
+    /// The kernel now treats the unsynced pages as clean, so reopening the file would find them and consider them
+    /// durable. The agent is asked for the dropped entries again.
     pub(crate) fn give_up(&self) {
         self.is_cut.store(true, Ordering::Relaxed);
         let durable = self.progress().durable_len;
         if let Some(Err(error)) = self.file.get().map(|file| file.set_len(durable)) {
             tracing::error!(path = %self.path.display(), %error, "cannot truncate the copy of a log to its durable length");
         }
-        // Set this only after the cut, because whoever sees it opens the file again.
+
+        // Set this only after the truncation, because it makes other tasks reopen the file.
         self.update(|progress| progress.failed = true);
     }
 
@@ -301,11 +313,11 @@ impl LogFile {
         Ok(())
     }
 
-    /// Lets the kernel use the memory of a long second copy for something else.
+    /// Evicts all but the end of a long second copy from the page cache.
     fn leave_cache(&self, file: &File, synced: u64) {
         let old = NonZeroU64::new(synced.saturating_sub(CACHED_END));
         if old.is_some() && self.is_second.load(Ordering::Relaxed) {
-            // Only advice.
+            // This is only a hint, so a failure is harmless.
             let _ = fadvise(file, 0, old, Advice::DontNeed);
         }
     }
@@ -315,12 +327,12 @@ impl LogFile {
         self.kind == Kind::Copy && !self.is_second.load(Ordering::Relaxed)
     }
 
-    /// Says that another node serves the agent, and counts the lines.
-    pub(super) fn is_second(&self) {
+    /// Marks the file as a second copy. Its lines are left out of the metrics, because the gateway counts them.
+    pub(super) fn mark_as_second_copy(&self) {
         self.is_second.store(true, Ordering::Relaxed);
     }
 
-    /// Sends the log to another node from now on. Returns false if this is so already.
+    /// Starts replicating the log to another node. Returns false if replication has already started.
     pub(super) fn follow(&self, follower: impl FnOnce() -> Follower) -> bool {
         let mut is_new = false;
         let follower = self.follower.get_or_init(|| {
@@ -337,14 +349,14 @@ impl LogFile {
         self.follower.get()
     }
 
-    /// Says whether the agent has to wait for the second copy.
+    /// Sets whether the agent has to wait for the second copy.
     pub(super) fn await_copy(&self, awaits: bool) {
         if self.progress().awaits_copy != awaits {
             self.tell(|progress| progress.awaits_copy = awaits);
         }
     }
 
-    /// Another node has the same entries up to this sequence.
+    /// Records that another node has the same entries up to `sequence`.
     pub(super) fn copied(&self, sequence: u64) {
         self.tell(|progress| {
             if sequence == progress.tally.last_sequence {
@@ -354,13 +366,13 @@ impl LogFile {
         });
     }
 
-    /// The file is removed. Whoever uses it has to open it again.
+    /// Marks the file as removed, so that its users reopen the log.
     pub(super) fn abandon(&self) {
         self.is_cut.store(true, Ordering::Relaxed);
         self.tell(|progress| progress.failed = true);
     }
 
-    /// Frees the disk space of a removed log. Deleting the file would not, while anybody has it open. Blocking.
+    /// Frees the disk space of a removed log. Unlinking alone frees nothing while the file is open. Blocking.
     pub(super) fn free_space(&self) {
         let Some(file) = self.file.get() else { return };
 
@@ -370,6 +382,7 @@ impl LogFile {
         }
     }
 
+    /// Publishes a change of progress, and queues the log for replication.
     fn update(&self, change: impl FnOnce(&mut Progress)) {
         self.tell(change);
         if let Some(follower) = self.follower.get() {
@@ -396,7 +409,7 @@ impl Drop for LogFile {
 }
 
 /// Counts the lines of a batch for the metrics. A gap of unknown length counts as one lost line.
-fn count(batch: &LogBatch) {
+fn record_line_metrics(batch: &LogBatch) {
     let lines = batch.kinds.iter().filter(|kind| **kind != log_entries::GAP).count();
     instruments().log_lines.inc_by(lines as u64);
     if lines < batch.kinds.len() {
@@ -415,7 +428,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
     spawn_blocking(work).await.unwrap_or_else(|error| Err(io::Error::other(error)))
 }
 
-/// Logs that have changed.
+/// The queue of logs that have changed and need replication.
 #[derive(Default)]
 pub(crate) struct ChangedLogs {
     pub files: Mutex<Vec<Arc<LogFile>>>,
@@ -424,7 +437,7 @@ pub(crate) struct ChangedLogs {
     pub in_step: AtomicBool,
 }
 
-/// The place of a log among those that have changed.
+/// A log's handle for adding itself to [`ChangedLogs`].
 pub(crate) struct Follower {
     pub touched: Arc<ChangedLogs>,
     pub file: Weak<LogFile>,
@@ -432,7 +445,7 @@ pub(crate) struct Follower {
 }
 
 impl Follower {
-    /// The log has changed.
+    /// Queues the log for replication, unless it is already queued.
     pub fn touch(&self) {
         if !self.is_queued.swap(true, Ordering::AcqRel)
             && let Some(file) = self.file.upgrade()
@@ -453,8 +466,9 @@ impl LogFile {
         let end = self.progress().len;
         let checkpoint = self.index.before(sequence);
         let mut offset = checkpoint.map_or(FILE_HEADER, |checkpoint| checkpoint.offset);
-        // What directly follows a checkpoint must be there, or readers would miss something.
+        // The frame at a checkpoint must not skip sequences, or readers would miss entries.
         let mut latest = checkpoint.map_or(u64::MAX, |checkpoint| checkpoint.tally.next());
+
         let mut bytes = [0; FRAME_HEADER];
         while offset < end {
             self.read_at(&mut bytes, offset)?;
@@ -484,6 +498,7 @@ impl LogFile {
             let mut bytes = vec![0; want.min(available)];
             self.read_at(&mut bytes, offset)?;
             let bytes = Bytes::from(bytes);
+
             let mut at = 0;
             while let Some(header) = Header::read(&bytes[at..])
                 && at + FRAME_HEADER + header.len <= bytes.len()
@@ -493,6 +508,7 @@ impl LogFile {
                 at += FRAME_HEADER + header.len;
                 offset += header.frame_len();
             }
+
             if batches.is_empty() {
                 // The frame is larger than the bytes that were read.
                 if bytes.len() == available {
@@ -504,18 +520,20 @@ impl LogFile {
         Ok((batches, offset))
     }
 
-    /// Reads all frames from `offset` on, if they have at most `max` bytes and are in the kernel's cache. Never waits for
-    /// the disk. `None`: use [`LogFile::read`], which also deals with damage.
+    /// Reads all frames from `offset` on, if they have at most `max` bytes and are in the kernel's cache. Never waits
+    /// for the disk. `None`: use [`LogFile::read`], which also deals with damage.
     #[must_use]
     pub fn read_end(&self, offset: u64, max: usize) -> Option<(Vec<LogBatch>, u64)> {
         let offset = offset.max(FILE_HEADER);
         let end = self.progress().len;
         let len = usize::try_from(end.checked_sub(offset)?).ok().filter(|len| *len <= max)?;
+
         let mut bytes = vec![0; len];
         if let Some(file) = self.read_small(&mut bytes, offset) {
             let read = preadv2(file, &mut [IoSliceMut::new(&mut bytes)], offset, ReadWriteFlags::NOWAIT);
             read.ok().filter(|read| *read == len)?;
         }
+
         let mut bytes = Bytes::from(bytes);
         let mut batches = Vec::new();
         while !bytes.is_empty() {
@@ -534,8 +552,8 @@ impl LogFile {
         })
     }
 
-    /// A reader has found damage, perhaps in a part that was not read when the file was opened. The file has to be opened
-    /// again, and is then read whole and cut where the damage begins.
+    /// Marks the file as damaged and returns the error for the reader. Discards the index, which may have hidden the
+    /// damage from recovery. The next open then scans the whole file and truncates it at the damage.
     fn damaged(&self, offset: u64) -> io::Error {
         let message = format!("{} is damaged at {offset}", self.path.display());
         if !self.is_cut.swap(true, Ordering::Relaxed) {

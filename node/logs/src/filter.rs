@@ -1,5 +1,5 @@
-//! Filters the lines of a log. A pattern sees whole lines, although a line that is written slowly, or is very long, takes
-//! several entries.
+//! Filters the lines of a log. A pattern sees whole lines, although a line that is written slowly, or is very long,
+//! takes several entries.
 
 use std::{collections::VecDeque, sync::LazyLock};
 
@@ -16,11 +16,12 @@ use tonic::Status;
 const REGEX: usize = 1 << 20;
 /// A longer line is searched in parts of this many bytes.
 const LONGEST_LINE: usize = 512 << 10;
-/// The most bytes that [`Last`] keeps, and about what it needs for a part beside its data.
+/// The memory limit of [`Last`], in bytes.
 const MAX_KEPT: usize = 64 << 20;
+/// The approximate memory that a buffered batch needs besides its data.
 const PART_BYTES: usize = 256;
 
-/// Passes only some lines. Gaps always pass, so that nobody takes what there is for all.
+/// Selects lines by pattern and stream. Gap records always pass, so that readers learn of lost lines.
 #[derive(Clone, Debug, Default)]
 pub struct Filter {
     pattern: Option<Regex>,
@@ -28,16 +29,17 @@ pub struct Filter {
 }
 
 impl Filter {
-    /// `grep` is a regular expression, or empty. `stream` is 1 for standard output, 2 for standard error, and 0 for both.
+    /// `grep` is a regular expression, or empty. `stream` is 1 for stdout, 2 for stderr, and 0 for both.
     ///
     /// # Errors
-    /// Bad input.
+    /// The pattern or the stream number is invalid.
     pub fn new(grep: &str, stream: u32) -> Result<Self, Status> {
         let pattern = (!grep.is_empty()).then(|| RegexBuilder::new(grep).size_limit(REGEX).build()).transpose();
         let pattern = pattern.map_err(|error| {
             let why = error.to_string();
             error::invalid("grep", format!("a regular expression: {}", why.lines().last().unwrap_or_default()))
         })?;
+
         match stream {
             0 => Ok(Self { pattern, kind: None }),
             1 | 2 => Ok(Self { pattern, kind: Some(stream) }),
@@ -51,6 +53,7 @@ impl Filter {
         self.pattern.is_none() && self.kind.is_none()
     }
 
+    /// The `grep` and `stream` arguments that would recreate this filter.
     #[must_use]
     pub fn terms(&self) -> (String, u32) {
         (self.pattern.as_ref().map(|pattern| pattern.as_str().to_owned()).unwrap_or_default(), self.kind.unwrap_or(0))
@@ -65,11 +68,12 @@ impl Filter {
     }
 }
 
-/// Whether a pattern is in a line as it was written, or as a terminal shows it: without control sequences, and without what
-/// a carriage return has overwritten.
+/// Whether `pattern` matches a line, either raw or as a terminal shows it: without control sequences and without text
+/// that a carriage return has overwritten.
 #[must_use]
 pub fn finds(pattern: &Regex, line: &[u8]) -> bool {
     static UNSEEN: LazyLock<Regex> = LazyLock::new(|| Regex::new(r"\x1b\[[0-9;:?]*[@-~]").expect("it is valid"));
+
     let line = line.strip_suffix(b"\n").unwrap_or(line);
     let as_shown = || {
         let plain = UNSEEN.replace_all(line, b"");
@@ -89,24 +93,29 @@ pub struct Sieve {
 }
 
 impl Sieve {
-    /// Begins at the start of a line.
+    /// The first batch must begin at the start of a line.
     #[must_use]
     pub fn new(filter: Filter) -> Self {
         Self { filter, unfinished: [None, None], passed: 0 }
     }
 
-    /// The entries that may be a part of a matching line, unchanged: for a node that reads them with [`Sieve::lines`].
+    /// The entries that may belong to a matching line, unchanged. The receiving node applies [`Sieve::lines`] to them.
     pub fn candidates(&mut self, batch: LogBatch) -> Vec<LogBatch> {
         if self.filter.is_all() {
             return vec![batch];
         }
+
         let passes = log_entries::entries(&batch).map(|entry| {
             if entry.kind == GAP || !self.filter.has_stream(entry.kind) {
                 return entry.kind == GAP;
             }
-            let goes_on = (!entry.data.ends_with(b"\n")).then(LogBatch::default);
+
+            // A fragment of a line cannot be matched alone, so it always passes. An empty batch marks the unfinished
+            // line.
+            let is_unfinished = !entry.data.ends_with(b"\n");
             let unfinished = &mut self.unfinished[usize::from(entry.kind == STDERR)];
-            std::mem::replace(unfinished, goes_on).is_some() || unfinished.is_some() || self.filter.matches(entry.data)
+            let is_continuation = std::mem::replace(unfinished, is_unfinished.then(LogBatch::default)).is_some();
+            is_continuation || is_unfinished || self.filter.matches(entry.data)
         });
         let passes: Vec<_> = passes.collect();
         select(&batch, &passes)
@@ -117,6 +126,7 @@ impl Sieve {
         if self.filter.pattern.is_none() {
             return self.candidates(batch);
         }
+
         let mut passes = Vec::with_capacity(batch.lens.len());
         let mut joined = Vec::new();
         for (at, entry) in log_entries::timed(&batch) {
@@ -127,8 +137,10 @@ impl Sieve {
             if !is_wanted || is_whole {
                 continue;
             }
-            let begun = unfinished.take();
-            let (times_ms, before) = begun.map_or((vec![at], Bytes::new()), |line| (line.times_ms, line.data));
+
+            // The entry is a fragment: join it to the earlier fragments of its line.
+            let (times_ms, before) =
+                unfinished.take().map_or((vec![at], Bytes::new()), |line| (line.times_ms, line.data));
             let data = Bytes::from([&before, entry.data].concat());
             let lens = vec![u32::try_from(data.len()).unwrap_or(u32::MAX)];
             let kinds = vec![entry.kind];
@@ -140,12 +152,14 @@ impl Sieve {
                 data,
                 times_ms,
             };
+
             if !line.data.ends_with(b"\n") && line.data.len() < LONGEST_LINE {
                 *unfinished = Some(line);
             } else if self.filter.matches(&line.data) {
                 joined.push(line);
             }
         }
+
         let mut parts = select(&batch, &passes);
         parts.extend(joined);
         parts.sort_by_key(|part| part.first_sequence);
@@ -153,11 +167,12 @@ impl Sieve {
         parts
     }
 
-    /// The matching lines that have no end, when no more will come. They follow all that has passed.
+    /// Flushes the matching unfinished lines at the end of the log. They are renumbered to follow all earlier results.
     pub fn finish(&mut self) -> Vec<LogBatch> {
         let lines = std::mem::take(&mut self.unfinished).into_iter().flatten();
         let mut lines: Vec<_> = lines.filter(|line| !line.lens.is_empty() && self.filter.matches(&line.data)).collect();
         lines.sort_by_key(|line| line.first_sequence);
+
         for line in &mut lines {
             self.passed = line.first_sequence.max(self.passed + 1);
             line.first_sequence = self.passed;
@@ -194,7 +209,7 @@ pub struct Last {
 }
 
 impl Last {
-    /// Keeps so many entries, or fewer if they exceed 64 MiB.
+    /// Keeps `wanted` entries, or fewer if they exceed 64 MiB.
     #[must_use]
     pub fn new(wanted: u64) -> Self {
         Self { wanted, ..Self::default() }
@@ -202,10 +217,12 @@ impl Last {
 
     /// Adds newer entries.
     pub fn push(&mut self, mut part: LogBatch) {
-        // Otherwise one line would keep the whole chunk in memory from which it was read.
+        // Copy the data, or a single line would keep its whole read buffer alive.
         part.data = Bytes::copy_from_slice(&part.data);
-        (self.entries, self.bytes) = (self.entries + part.lens.len() as u64, self.bytes + part.data.len() + PART_BYTES);
+        self.entries += part.lens.len() as u64;
+        self.bytes += part.data.len() + PART_BYTES;
         self.parts.push_back(part);
+
         while let Some(oldest) = self.parts.front()
             && (self.entries - oldest.lens.len() as u64 >= self.wanted || self.bytes > MAX_KEPT)
         {

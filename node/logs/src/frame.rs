@@ -1,4 +1,4 @@
-//! The format of a log's file: a header that says whose log it is, then a frame with a CRC for each batch.
+//! The format of a log file: a header that identifies the attempt, then a frame with a CRC for each batch.
 //!
 //! ```text
 //! file   = magic "HODEILOG" | version u32 | attempt u32 | job u128 | crc32c of the above u32      (36 bytes)
@@ -43,7 +43,7 @@ pub fn file_header(key: LogKey) -> Vec<u8> {
     header(MAGIC, VERSION, key)
 }
 
-/// The first bytes of any file about a log.
+/// The header that log files and index files share.
 pub(super) fn header(magic: &[u8; 8], version: u32, key: LogKey) -> Vec<u8> {
     let mut header = Vec::with_capacity(36);
     header.extend_from_slice(magic);
@@ -54,7 +54,7 @@ pub(super) fn header(magic: &[u8; 8], version: u32, key: LogKey) -> Vec<u8> {
     header
 }
 
-/// What comes before the batch in a frame.
+/// The header of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
     /// Bytes of the batch.
@@ -74,7 +74,7 @@ impl Header {
         (FRAME_HEADER + self.len) as u64
     }
 
-    /// Reads a header; `None` if there are too few bytes, or if they cannot be one.
+    /// Reads a header; `None` if it is incomplete or invalid.
     #[must_use]
     pub fn read(bytes: &[u8]) -> Option<Self> {
         let word = |at: usize| Some(u32::from_le_bytes(bytes.get(at..at + 4)?.try_into().ok()?));
@@ -91,12 +91,14 @@ pub fn write(batch: &LogBatch, flags: u32, out: &mut Vec<u8>) {
     let start = out.len();
     out.extend_from_slice(&[0; FRAME_HEADER]);
     batch.encode_raw(out);
+
     let len = u32::try_from(out.len() - start - FRAME_HEADER).expect("batches are bounded");
     let count = u32::try_from(batch.lens.len()).expect("batches are bounded");
     out[start..start + 4].copy_from_slice(&len.to_le_bytes());
     out[start + 8..start + 16].copy_from_slice(&batch.first_sequence.to_le_bytes());
     out[start + 16..start + 20].copy_from_slice(&count.to_le_bytes());
     out[start + 20..start + 24].copy_from_slice(&flags.to_le_bytes());
+
     let crc = crc32c::crc32c(&out[start + 8..]);
     out[start + 4..start + 8].copy_from_slice(&crc.to_le_bytes());
 }
@@ -110,6 +112,7 @@ pub fn read(bytes: &Bytes) -> Option<(Header, LogBatch)> {
     if crc32c::crc32c(covered) != header.crc {
         return None;
     }
+
     let batch = LogBatch::decode(bytes.slice(FRAME_HEADER..end)).ok()?;
     log_entries::check(&batch).ok()?;
     (batch.first_sequence == header.first_sequence && batch.lens.len() == header.count as usize)

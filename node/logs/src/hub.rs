@@ -1,4 +1,4 @@
-//! Owns this node's log files and sources, and keeps each of them only once.
+//! Owns this node's log files and sources, and ensures that each log has at most one open copy and one source.
 
 use std::{
     collections::HashMap,
@@ -35,12 +35,12 @@ use super::{
 /// The answers to one pull.
 pub type Pulled = BoxStream<'static, Result<v1::PullLogResponse, Status>>;
 
-/// What a node answers that keeps second copies.
+/// The responses of a node that stores second copies.
 pub type Copied = BoxStream<'static, Result<v1::CopyLogsResponse, Status>>;
 
 /// Access to the copies on other nodes.
 pub trait Upstream: Send + Sync + 'static {
-    /// Begins to pull a log from a node.
+    /// Starts pulling a log from a node.
     fn pull(&self, holder: NodeId, request: v1::PullLogRequest) -> BoxFuture<'_, Result<Pulled, Status>>;
     /// Fetches many small logs from a node.
     fn pull_small(
@@ -48,15 +48,15 @@ pub trait Upstream: Send + Sync + 'static {
         holder: NodeId,
         request: v1::PullSmallLogsRequest,
     ) -> BoxFuture<'_, Result<v1::PullSmallLogsResponse, Status>>;
-    /// Begins to send logs to a node that keeps second copies.
+    /// Starts sending logs to a node that keeps second copies.
     fn copy_logs(
         &self,
         partner: NodeId,
         requests: mpsc::Receiver<v1::CopyLogsRequest>,
     ) -> BoxFuture<'_, Result<Copied, Status>>;
-    /// For how long nothing was heard of a member.
+    /// The time since this node last heard from a member.
     fn silent_for(&self, node: NodeId) -> Duration;
-    /// For how long a member was not seen healthy.
+    /// The time since a member was last seen healthy.
     fn unhealthy_for(&self, node: NodeId) -> Duration {
         self.silent_for(node)
     }
@@ -81,7 +81,7 @@ struct Inner {
     open_files: Mutex<Vec<Weak<LogFile>>>,
     sources: Mutex<HashMap<LogKey, Weak<Source>>>,
     alone: Alone,
-    /// Second copies that came from other nodes, and how far they go.
+    /// The last sequence of each second copy received from another node.
     received: Mutex<HashMap<LogKey, u64>>,
     /// Whether the logs take too much of the disk.
     is_full: AtomicBool,
@@ -95,9 +95,9 @@ pub(super) type Slot = tokio::sync::Mutex<Opened>;
 #[derive(Default)]
 pub(super) struct Opened {
     file: Weak<LogFile>,
-    /// Its length when it was last opened. So much of it is synced.
+    /// The file's length when it was last opened. That prefix is known to be synced.
     synced: u64,
-    /// See [`Hub::check`]. Once is enough.
+    /// Whether [`Hub::start_verification`] has run for this copy, which it needs to do only once.
     is_checked: bool,
 }
 
@@ -112,10 +112,11 @@ pub enum Open {
 }
 
 impl Hub {
-    /// Starts the log plane with its files below `dir` and its tasks in `background`. Removes the caches of earlier processes.
+    /// Starts the log plane with its files below `dir` and its tasks in `background`. Removes the caches of earlier
+    /// processes.
     ///
     /// # Errors
-    /// The directory cannot be made.
+    /// The directory cannot be created.
     pub fn start(
         node: NodeId,
         dir: &Path,
@@ -140,8 +141,9 @@ impl Hub {
             space,
             background,
         };
+
         let hub = Self { inner: Arc::new(inner) };
-        hub.spawn_until_stop(contact::look(hub.inner.ledger.clone(), hub.alone().clone()));
+        hub.spawn_until_stop(contact::monitor_quorum(hub.inner.ledger.clone(), hub.alone().clone()));
         Ok(hub)
     }
 
@@ -150,7 +152,7 @@ impl Hub {
         self.inner.node
     }
 
-    /// A timeout that is `usual` unless answers come late.
+    /// The `usual` timeout, extended while the cluster responds slowly.
     #[must_use]
     pub fn patience(&self, usual: Duration) -> Duration {
         usual + self.ledger().slack()
@@ -187,7 +189,7 @@ impl Hub {
         self.space().usage()
     }
 
-    /// Whether the disk has no room for the largest logs, as it was a moment ago.
+    /// Whether the disk was too full for the largest logs at the last check.
     #[must_use]
     pub fn is_disk_short(&self) -> bool {
         self.space().is_disk_short()
@@ -215,18 +217,18 @@ impl Hub {
         self.space().held()
     }
 
-    /// Whether the disk has room only for Raft, as it was a moment ago.
+    /// Whether only Raft's reserve was free at the last disk check.
     #[must_use]
     pub fn is_disk_used_up(&self) -> bool {
         self.space().is_at_last_part()
     }
 
-    /// Whether this node takes no second copies.
+    /// Whether this node lacks the disk space for second copies.
     pub(super) async fn has_little_room(&self) -> bool {
         self.is_full() || space::is_little(self.store().dir()).await
     }
 
-    /// Second copies that came from other nodes, and how far they go.
+    /// The last sequence of each second copy received from another node.
     pub(super) fn received(&self) -> &Mutex<HashMap<LogKey, u64>> {
         &self.inner.received
     }
@@ -235,7 +237,7 @@ impl Hub {
         &self.inner.store
     }
 
-    /// Removes this node's copy of a log, which differs from that of the gateway.
+    /// Removes this node's copy of a log. Used when the copy differs from the gateway's.
     pub(super) async fn discard(&self, key: LogKey) -> io::Result<()> {
         let slot = self.slot(key);
         let mut slot = slot.lock().await;
@@ -243,6 +245,7 @@ impl Hub {
             file.abandon();
         }
         *slot = Opened::default();
+
         let store = self.store().clone();
         blocking(move || store.discard(key)).await
     }
@@ -251,7 +254,7 @@ impl Hub {
         &self.inner.alone
     }
 
-    /// The other members.
+    /// The client for requests to other members.
     pub fn upstream(&self) -> &dyn Upstream {
         &*self.inner.upstream
     }
@@ -261,7 +264,7 @@ impl Hub {
         self.inner.background.stop()
     }
 
-    /// Runs something that ends by itself when [`Hub::stop`] is cancelled.
+    /// Spawns a task that must exit by itself when [`Hub::stop`] is cancelled.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.inner.background.spawn(task);
     }
@@ -282,9 +285,11 @@ impl Hub {
             if !is_small || durable == 0 || self.store().segments.contains(key) {
                 return Ok(Some(file));
             }
-            // Its record is lost, so it must not pass for a copy.
+            // The log's record in the pack files is lost, so the entries in memory are no longer a durable copy.
             file.abandon();
         }
+
+        // Open or create the copy. A new small log needs no disk access.
         let store = self.store().clone();
         let synced = slot.synced;
         let begins_small = open == Open::OrCreate && self.inner.ledger.feature_level() >= SEGMENTS_LEVEL;
@@ -299,33 +304,36 @@ impl Hub {
             })
             .await?
         };
+
         let file = opened.map(|file| self.track(file));
         if let Some(file) = &file {
-            let is_checked = slot.is_checked || self.check(file);
+            let is_checked = slot.is_checked || self.start_verification(file);
             *slot = Opened { file: Arc::downgrade(file), synced: file.progress().len, is_checked };
         }
         Ok(file)
     }
 
-    /// Checks the part of a copy that was not read when it was opened, if its agent may still have the entries and can
-    /// replace what is damaged. Of other logs, readers find the damage. Returns whether it has begun.
-    fn check(&self, file: &Arc<LogFile>) -> bool {
+    /// Starts verifying the prefix that recovery has skipped, and returns whether it has started. This is only
+    /// worthwhile while the agent can still resend damaged entries. Later damage is left for readers to find.
+    fn start_verification(&self, file: &Arc<LogFile>) -> bool {
         let key = file.key();
         let end = file.unread();
         if end == 0 {
             return false;
         }
+
         let state = self.inner.ledger.state();
         let attempt = state.attempt(key.job, key.attempt);
         if !attempt.is_some_and(|attempt| attempt.end.is_none() || may_come(&state, attempt, &[])) {
             return false;
         }
+
         let file = file.clone();
         let checking = async move {
             let mut offset = 0;
             while offset < end {
                 let reading = file.clone();
-                // Damage makes the file fail, and so everybody opens it again.
+                // A read that finds damage marks the file as failed, which makes its users reopen it.
                 let Ok((_, next)) = blocking(move || reading.read(offset, CHUNK)).await else { return };
                 offset = next;
             }
@@ -378,25 +386,28 @@ impl Hub {
         if let Some(source) = sources.get(&key).and_then(Weak::upgrade) {
             return source;
         }
+
         if sources.len() >= 1024 && sources.len().is_power_of_two() {
             sources.retain(|_, source| source.strong_count() > 0);
         }
+
         let source = start(self, key);
         sources.insert(key, Arc::downgrade(&source));
         source
     }
 
-    /// Removes the copies of jobs that are no longer in the state, and returns that state's time. Does nothing without a majority.
+    /// Removes the copies of jobs that are no longer in the state, and returns that state's time. Does nothing without
+    /// a majority.
     ///
     /// # Errors
-    /// Something cannot be read, removed or rewritten.
+    /// A file cannot be read, removed or rewritten.
     pub async fn sweep(&self) -> io::Result<Option<Millis>> {
         let store = self.store().clone();
         let listed = self.store().clone();
         let inventory = blocking(move || listed.inventory()).await?;
         let open_files = self.inner.open_files.lock().clone();
 
-        // The state must be newer than the inventory. An older one would take the newest jobs for removed.
+        // The state must be newer than the inventory, or the newest jobs would seem to be removed.
         if !self.inner.ledger.reaches_majority(Instant::now() + SWEEP_READ_TIMEOUT).await {
             return Ok(None);
         }

@@ -1,16 +1,16 @@
-//! Checkpoints of a long log, so that nobody has to read it from its beginning: neither who opens it nor who looks for a line.
+//! Checkpoints of a long log, so that neither opening it nor seeking in it requires a scan from the start.
 //!
 //! A checkpoint is the beginning of a frame, with the totals of all entries before it. There is one for about every
-//! [`APART`] bytes of the log. Those of a copy are also in a file beside it, from which the next process takes them:
+//! [`APART`] bytes of the log. A copy's checkpoints are also saved in a file beside it, to survive a restart:
 //!
 //! ```text
 //! file       = magic "HODEIIDX" | version u32 | attempt u32 | job u128 | crc32c of the above u32             (36 bytes)
 //! checkpoint = offset, last_sequence, lines, continued, dropped, bytes u64 | checksum, flags, crc32c u32     (60 bytes)
 //! ```
 //!
-//! This file is a cache. It is never synced, and whoever finds it missing or wrong reads the whole log. It only has
-//! checkpoints up to which the log is synced, so a loss of power leaves none that promises more than the log has. A log
-//! that is shorter than [`APART`] has no such file.
+//! This file is a cache and is never synced. If it is missing or wrong, recovery scans the whole log. It only covers
+//! the synced part of the log, so no checkpoint points past the log's end after a power loss. A log that is shorter
+//! than [`APART`] has no index file.
 
 use std::{
     fs::{File, OpenOptions},
@@ -37,9 +37,9 @@ const SIZE: usize = 60;
 /// The beginning of a frame, with the totals before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Checkpoint {
-    /// Where the frame begins. Its first entry directly follows the last one of the totals.
+    /// The offset of the frame. Its first sequence is `tally.next()`.
     pub offset: u64,
-    /// The totals of all entries before it.
+    /// The totals of all entries before the frame.
     pub tally: Tally,
 }
 
@@ -53,6 +53,7 @@ impl Checkpoint {
         let flags = u32::from(unfinished[0]) | u32::from(unfinished[1]) << 1 | u32::from(uncounted) << 2;
         out.extend_from_slice(&checksum.to_le_bytes());
         out.extend_from_slice(&flags.to_le_bytes());
+
         let crc = crc32c::crc32c(&out[start..]);
         out.extend_from_slice(&crc.to_le_bytes());
     }
@@ -63,6 +64,7 @@ impl Checkpoint {
         if word(SIZE - 4)? != crc32c::crc32c(&bytes[..SIZE - 4]) {
             return None;
         }
+
         let flags = word(52)?;
         let tally = Tally {
             last_sequence: long(8)?,
@@ -81,7 +83,7 @@ impl Checkpoint {
 /// The checkpoints of one log; see the module.
 pub struct Index {
     header: Vec<u8>,
-    /// The file; `None`: they are in memory only.
+    /// The index file, or `None` to keep the checkpoints only in memory.
     path: Option<PathBuf>,
     state: Mutex<State>,
 }
@@ -90,9 +92,9 @@ pub struct Index {
 struct State {
     /// In the order of the log.
     checkpoints: Vec<Checkpoint>,
-    /// How many of them are in the file.
+    /// How many checkpoints are in the file.
     saved: usize,
-    /// The file was found to be wrong, and may be another index's by now.
+    /// The file was wrong and has been removed. Its path may now belong to the index of the reopened log.
     is_discarded: bool,
 }
 
@@ -102,13 +104,14 @@ impl Index {
         Self { header: frame::header(MAGIC, VERSION, key), path, state: Mutex::default() }
     }
 
-    /// Takes the checkpoints that lie before `end` from the file, and returns the last one.
+    /// Loads the checkpoints before offset `end` from the file, and returns the last one.
     pub fn load(&self, end: u64) -> Option<Checkpoint> {
         if end < APART {
             return None;
         }
         let bytes = std::fs::read(self.path.as_ref()?).ok()?;
         let bytes = bytes.strip_prefix(&self.header[..])?;
+
         let mut state = self.state.lock();
         for checkpoint in bytes.chunks(SIZE).map_while(Checkpoint::read) {
             let before = state.checkpoints.last().map_or(0, |last| last.offset);
@@ -121,13 +124,13 @@ impl Index {
         state.checkpoints.last().copied()
     }
 
-    /// Forgets all checkpoints. The file is written anew when there are others.
+    /// Forgets all checkpoints. The next save rewrites the file.
     pub fn clear(&self) {
         *self.state.lock() = State::default();
     }
 
-    /// Notes that a frame begins at `offset`, after the entries that `tally` counts, if it is far enough from the last
-    /// checkpoint.
+    /// Adds a checkpoint for the frame at `offset`, unless the previous checkpoint is too close. `tally` covers the
+    /// entries before the frame.
     pub fn note(&self, offset: u64, tally: Tally) {
         let mut state = self.state.lock();
         if offset >= state.checkpoints.last().map_or(0, |last| last.offset) + APART {
@@ -151,13 +154,14 @@ impl Index {
         if ready <= state.saved || state.is_discarded {
             return;
         }
+
         let write = || {
             let file = OpenOptions::new().write(true).create(true).truncate(state.saved == 0).open(path)?;
             self.write(&file, &state.checkpoints[..ready], state.saved)
         };
         match write() {
             Ok(()) => state.saved = ready,
-            // The log is whole without it, and the next call tries again.
+            // The index is optional, and the next save retries.
             Err(error) => tracing::debug!(path = %path.display(), %error, "cannot write the index of a log"),
         }
     }
@@ -169,17 +173,21 @@ impl Index {
             bytes.extend_from_slice(&self.header);
         } else {
             at = (self.header.len() + saved * SIZE) as u64;
-            // What follows is torn, or of a part of the log that is gone.
+            // Drop checkpoints that are torn or refer to a truncated part of the log.
             file.set_len(at)?;
         }
-        checkpoints[saved..].iter().for_each(|checkpoint| checkpoint.write(&mut bytes));
+
+        for checkpoint in &checkpoints[saved..] {
+            checkpoint.write(&mut bytes);
+        }
         file.write_all_at(&bytes, at)
     }
 
-    /// Removes the file, because the log is not what the index says. Whoever opens the log next reads all of it. Blocking.
+    /// Removes an index file that does not match its log. The next open then scans the whole log. Blocking.
     pub fn discard(&self) {
         let mut state = self.state.lock();
-        if let Some(path) = self.path.as_ref().filter(|_| !std::mem::replace(&mut state.is_discarded, true))
+        if let Some(path) = &self.path
+            && !std::mem::replace(&mut state.is_discarded, true)
             && let Err(error) = std::fs::remove_file(path)
             && error.kind() != io::ErrorKind::NotFound
         {

@@ -17,23 +17,23 @@ pub trait Ledger: Send + Sync + 'static {
     fn feature_level(&self) -> u32 {
         self.state().feature_level()
     }
-    /// A counter that changes whenever something about the job changes: its state, its attempts, where its logs lie.
+    /// A counter that changes with the job's state, its attempts or the location of its logs.
     fn watch_job(&self, job: JobId) -> watch::Receiver<u64>;
     /// A counter that changes whenever something about the worker changes, above all its gateway.
     fn watch_worker(&self, worker: WorkerId) -> watch::Receiver<u64>;
     /// Whether a linearizable read succeeds before `by`: a majority answers through the leader, and this node has
     /// applied what the majority has committed.
     fn reaches_majority(&self, by: Instant) -> BoxFuture<'_, bool>;
-    /// What a timeout needs on top while answers come late.
+    /// The time to add to timeouts while the cluster responds slowly.
     fn slack(&self) -> Duration {
         Duration::ZERO
     }
-    /// Whether this node's disk does not finish writes.
+    /// Whether writes to this node's disk hang.
     fn disk_hangs(&self) -> bool {
         false
     }
     /// Commits a command of this node. A refusal is an error.
     fn commit(&self, command: Command, by: Instant) -> BoxFuture<'_, Result<(), Status>>;
-    /// How the job ended, as clients are told; `None` if the job was removed.
+    /// How the job ended, as reported to clients; `None` if the job was removed.
     fn describe(&self, job: JobId) -> BoxFuture<'_, Option<v1::JobEnd>>;
 }

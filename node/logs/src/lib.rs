@@ -12,12 +12,12 @@
 //!   having a file each ([`store`]).
 //! - A **cache** is a file on a node without a copy. One pull from another node fills it, for all subscribers of that
 //!   log on this node.
-//!   Who wants only a part of a log that has ended, or some of its lines, gets them without a cache ([`part`]).
-//! - A **source** ([`source`]) decides for one log on one node which file is read. If a holder dies, the source goes on
-//!   with the next one. Everybody continues from a sequence, so what was sent is never sent again.
-//! - A **subscriber** ([`subscribe`]) always reads a file and waits until it grows, so a slow subscriber slows nobody
-//!   else. If nothing comes, and this node reaches no majority ([`contact`]) or does not reach the gateway, the
-//!   subscriber is sent to another node. [`merge`] reads the logs of several jobs for one client, the small ones in [`bulk`].
+//!   Searches and partial reads of a finished log bypass the cache ([`part`]).
+//! - A **source** ([`source`]) decides which file of a log is read on this node. If a holder dies, the source switches
+//!   to the next one. Every transfer resumes at a sequence, so no entry is sent twice.
+//! - A **subscriber** ([`subscribe`]) always reads a file and waits until it grows, so a slow subscriber delays no
+//!   other. If no data arrives, and this node reaches no majority ([`contact`]) or not the gateway, the subscriber is
+//!   sent to another node. [`merge`] reads the logs of several jobs for one client, the small ones in [`bulk`].
 //!
 //! Each log has a second copy on another node ([`copies`]). The files of jobs lie beside the logs ([`bundles`]).
 

@@ -1,7 +1,7 @@
-//! Keeps the figures of this node's [`space`](crate::space) up to date, and frees the space of removed jobs.
+//! Measures this node's use of disk [`space`](crate::space), and frees the space of removed jobs.
 //!
-//! A round sweeps if jobs were removed, and measures. Rounds follow each other closely while the space is short and something changes,
-//! so that no refused upload waits for a timer.
+//! Each round deletes the files of removed jobs and then measures. Rounds are frequent while space is short and usage
+//! changes, so that a rejected upload can soon be retried.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -22,20 +22,21 @@ use crate::{
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MEASURE_INTERVAL: Duration = Duration::from_secs(60);
-/// The interval while the logs exceed their limit, and nothing happens.
+/// The interval while the logs exceed their limit but nothing changes.
 const FULL_MEASURE_INTERVAL: Duration = Duration::from_secs(10);
-/// Tasks leave no tombstones, so their removal goes unnoticed until then.
+/// The maximum time between sweeps. Array tasks leave no tombstones, so only a periodic sweep notices their removal.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
-/// After a removal, the next round comes so many times as late as a round takes; and if the space is short.
+/// The delay of the next round after a job's removal, as a multiple of the last round's duration.
 const REST: u32 = 10;
+/// Replaces [`REST`] while space is short.
 const FULL_REST: u32 = 2;
 
-/// What a node tells the leader of its space.
+/// A node's report of its disk space to the leader.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Pressure {
-    /// How many bytes of ended jobs must go.
+    /// How many bytes must be freed by removing finished jobs.
     pub excess: u64,
-    /// The state's time up to which that figure knows of removals.
+    /// The stamp of the state at the last sweep. `excess` reflects all removals until then.
     pub swept_at: Millis,
     pub refuses_files: bool,
 }
@@ -46,6 +47,7 @@ pub async fn run(bundles: Bundles, limit: Option<u64>, told: Arc<Mutex<Pressure>
     let hub = bundles.hub().clone();
     hub.space().set_limit(limit);
     let removals = || hub.ledger().state().removals_hash();
+
     let rounds = async {
         let mut seen = removals();
         let mut swept = Instant::now();
@@ -56,9 +58,12 @@ pub async fn run(bundles: Bundles, limit: Option<u64>, told: Arc<Mutex<Pressure>
             if must_sweep {
                 let removed = removals();
                 if let Some(at) = sweep(&hub, &bundles).await {
-                    (seen, swept, swept_at) = (removed, begun, at);
+                    seen = removed;
+                    swept = begun;
+                    swept_at = at;
                 }
             }
+
             let measured = hub.clone();
             let wanted = hub.space().wanted();
             match blocking(move || measure(&measured, wanted.unwrap_or(0), limit)).await {
@@ -66,15 +71,18 @@ pub async fn run(bundles: Bundles, limit: Option<u64>, told: Arc<Mutex<Pressure>
                 Err(error) => tracing::warn!(%error, "cannot measure the logs"),
             }
             hub.set_full(told.lock().excess > 0);
+
             let took = begun.elapsed();
             let ended = Instant::now();
-            // The leader believes no figure from before a sweep.
+            // The leader ignores an excess that was measured without a sweep, so a sweep must follow soon.
             let is_unswept = hub.is_full() && !must_sweep;
+            // Poll the disk until the next round is due.
             must_sweep = loop {
                 sleep(POLL_INTERVAL).await;
                 let space = hub.space().clone();
                 let _ = blocking(move || Ok(space.grow(0, 0))).await;
                 bundles.unpin_recorded();
+
                 let has_removed = seen != removals();
                 let has_run_out = hub.space().has_run_out();
                 let usage = hub.usage();
@@ -95,7 +103,7 @@ pub async fn run(bundles: Bundles, limit: Option<u64>, told: Arc<Mutex<Pressure>
     hub.stop().run_until_cancelled(rounds).await;
 }
 
-/// Removes the logs and bundles that the state has no more. Returns that state's time; `None` without a majority.
+/// Deletes logs and bundles that are no longer in the state. Returns the state's stamp, or `None` without a majority.
 async fn sweep(hub: &Hub, bundles: &Bundles) -> Option<Millis> {
     let swept_at =
         hub.sweep().await.inspect_err(|error| tracing::warn!(%error, "cannot remove the logs of removed jobs"));
@@ -105,25 +113,29 @@ async fn sweep(hub: &Hub, bundles: &Bundles) -> Option<Millis> {
     swept_at.ok()?
 }
 
-/// How many bytes of ended jobs must go. Blocks.
+/// Records the disk usage, and returns how many bytes of finished jobs must be freed. Blocking.
 fn measure(hub: &Hub, wanted: u64, limit: Option<u64>) -> io::Result<u64> {
     let dir = hub.store().dir();
     let state = hub.ledger().state();
     let is_unended = |job| state.job(job).is_some_and(|job| !job.state.is_terminal());
     let disk = Disk::of(dir)?;
+
     let (all, running) = count(hub, is_unended)?;
     let mut usage = Usage { used: all, running, limit: disk.limit(limit), largest: None };
     if all >= usage.limit || disk.is_short() {
         usage.largest = largest_job(hub, &state)?;
     }
     let coming = hub.space().measured(usage);
+
     let used = all - running;
-    // History yields to a log that is held back only if it takes more than the running logs do.
+    // Remove finished jobs for a held-back log only if they use more space than the running logs.
     let yields = used > running && hub.space().held().into_iter().any(is_unended);
     let wanted = if yields { wanted.max(disk.headroom()) } else { wanted };
     if disk.excess(used + coming, 0, wanted, limit) == 0 {
         return Ok(0);
     }
+
+    // Space must be freed. Recompute the excess without the bundles that no removal would free.
     let pinned = state.pinned_bundles();
     let held = state.bundles_held(|holders| holders.contains(&hub.node()));
     let freeable = held.filter(|bundle| !pinned.contains(&bundle.info.digest)).map(|bundle| bundle.info.size).sum();
@@ -131,16 +143,16 @@ fn measure(hub: &Hub, wanted: u64, limit: Option<u64>) -> io::Result<u64> {
     Ok(disk.excess(used + coming, spared.min(used) + coming, wanted, limit))
 }
 
-/// The bytes of all logs and bundles, and of the running logs among them. Blocks.
+/// The bytes of all logs and bundles, and of the running logs among them. Blocking.
 fn count(hub: &Hub, is_unended: impl Fn(JobId) -> bool) -> io::Result<(u64, u64)> {
     let store = hub.store();
     let all = bytes_in(store.dir())?;
-    // Second, so that what grows meanwhile is not taken for history.
+    // Measure running logs last, so that their growth in between is not attributed to finished jobs.
     let running: u64 = store.bytes_of(is_unended)?.into_iter().map(|(_, bytes)| bytes).sum();
     Ok((all, all.min(running + store.cached_bytes())))
 }
 
-/// The job or array whose logs and bundles take the most of this node's disk. Blocks.
+/// The job or array whose logs and bundles take the most of this node's disk. Blocking.
 fn largest_job(hub: &Hub, state: &State) -> io::Result<Option<(JobId, u64)>> {
     let mut sizes = state.bundle_bytes_on(hub.node());
     for (job, bytes) in hub.store().bytes_of(|_| true)? {

@@ -4,7 +4,7 @@
 //! clocks of the agents. With `follow`, further lines are then passed on as they come. Logs are opened in the order in
 //! which their jobs started, so the order is exact unless more than [`OPEN`] jobs ran at once.
 //!
-//! A log that cannot be read hides no other: the stream fails only after all that is there.
+//! An unreadable log does not hide the others: the stream fails only after all readable entries were sent.
 
 use std::{
     collections::{HashSet, VecDeque},
@@ -32,25 +32,26 @@ use super::{
     subscribe::{self, Among},
 };
 
-/// The most logs that are open at the same time, besides one page of small ones.
+/// The maximum number of logs that are open at the same time, besides one page of small ones.
 const OPEN: usize = 256;
-/// With `follow`, the lines of jobs that are younger than this are not ordered, so that nobody waits for them.
+/// With `follow`, jobs younger than this are left out of the ordering, so that they delay no other output.
 const MIN_AGE_MS: i64 = 2_000;
-/// With `follow`: how long the logs of running jobs may take to open, and then each to give its next entries.
+/// With `follow`: how long the ordering waits for the logs of running jobs to open.
 const OPEN_TIMEOUT: Duration = Duration::from_millis(500);
+/// With `follow`: how long the ordering waits for a running job's next entries.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(10);
-/// For so long after the first log that cannot be read, further ones are passed over. Each takes seconds.
+/// How long to keep skipping unreadable logs after the first one. It is bounded because each failure takes seconds.
 const FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(30);
-/// The most events that wait for a slow client.
+/// The maximum number of events that wait for a slow client.
 const QUEUE: usize = 64;
-/// How long to wait for news of jobs before looking all the same.
+/// How often to check the jobs even without a change notification.
 const JOB_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long to collect the starts and ends of tasks before looking at them.
+/// How long to let changes of jobs accumulate before checking the jobs.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(20);
-/// The same for each job that waits.
+/// The debounce delay for each waiting job, used if the sum exceeds [`DEBOUNCE_DELAY`].
 const DEBOUNCE_DELAY_PER_JOB: Duration = Duration::from_micros(20);
 
-/// A job whose log is wanted, and what its lines are called.
+/// A job whose log is requested, and the label for its lines.
 #[derive(Clone, Debug)]
 pub struct NamedJob {
     pub job: JobId,
@@ -64,15 +65,15 @@ pub type Selection = Box<dyn FnMut(&State) -> Vec<NamedJob> + Send + Sync>;
 
 pub struct Request {
     pub jobs: Vec<NamedJob>,
-    /// Go on until all jobs have ended.
+    /// Continue until all jobs have ended.
     pub follow: bool,
-    /// With `follow`: jobs that are submitted later, without end.
+    /// With `follow`: selects jobs that are submitted later. The stream then never ends.
     pub to_come: Option<Selection>,
     /// Only entries from this time on.
     pub since_ms: i64,
     /// Only the last lines of each log; 0: all.
     pub tail: u64,
-    /// The attempt of each job; 0: as for a single job.
+    /// The attempt to read of each job. 0 selects the same default as a subscription to a single job.
     pub attempt: u32,
     pub filter: Filter,
     pub without_job_ends: bool,
@@ -83,6 +84,7 @@ pub fn serve(hub: &Hub, request: Request) -> mpsc::Receiver<Item> {
     let Request { mut jobs, follow, to_come, since_ms, tail, attempt, filter, without_job_ends } = request;
     let state = hub.ledger().state();
     jobs.sort_by_key(|wanted| state.job(wanted.job).and_then(|job| job.started_at).map_or(u64::MAX, |at| at.0));
+
     let (events, receiver) = mpsc::channel(QUEUE);
     let stop = hub.stop().clone();
     let hub = hub.clone();
@@ -95,6 +97,7 @@ pub fn serve(hub: &Hub, request: Request) -> mpsc::Receiver<Item> {
         let bulk = Bulk::new(&hub);
         let ahead = VecDeque::new();
         let mut queue = Queue { hub, bulk, ahead, jobs, follow, to_come, known, each, filter, without_job_ends };
+
         let merging = async {
             let running = queue.by_time(&events).await?;
             queue.live(running, &events).await
@@ -121,7 +124,7 @@ struct Queue {
     to_come: Option<Selection>,
     /// The jobs that were ever in `jobs`.
     known: HashSet<JobId>,
-    /// What is wanted of each log.
+    /// The request to use for each log.
     each: SubscribeLogsRequest,
     filter: Filter,
     without_job_ends: bool,
@@ -134,7 +137,7 @@ struct WaitingJob {
     wanted: NamedJob,
     /// Whether this is the only job: then its tasks need no name but their number.
     is_alone: bool,
-    /// Of an array: the position of the next task.
+    /// For an array: the position of the next task.
     next: u32,
 }
 
@@ -149,12 +152,12 @@ enum NextLog<T> {
 struct ClientGone;
 
 impl Queue {
-    /// Adds the jobs that have come since.
-    fn look(&mut self) {
+    /// Adds the selected jobs that were submitted since the last call.
+    fn add_new_jobs(&mut self) {
         let Some(select) = &mut self.to_come else { return };
-        let come = select(&self.hub.ledger().state());
-        let come = come.into_iter().filter(|wanted| self.known.insert(wanted.job));
-        self.jobs.extend(come.map(|wanted| WaitingJob { wanted, is_alone: false, next: 0 }));
+        let selected = select(&self.hub.ledger().state());
+        let new_jobs = selected.into_iter().filter(|wanted| self.known.insert(wanted.job));
+        self.jobs.extend(new_jobs.map(|wanted| WaitingJob { wanted, is_alone: false, next: 0 }));
     }
 
     /// Opens the next log.
@@ -164,6 +167,8 @@ impl Queue {
                 let receiver = receiver.unwrap_or_else(|| self.open(wanted.job, None));
                 return NextLog::Log(OrderedLog { receiver, wanted, head: None });
             }
+
+            // Refill with a page of logs, and start fetching the small ones together.
             let state = self.hub.ledger().state();
             let mut page = Vec::new();
             while page.len() < bulk::PAGE {
@@ -174,6 +179,7 @@ impl Queue {
                     NextLog::Nothing => return NextLog::Nothing,
                 }
             }
+
             let fetches = self.bulk.fetch(page.iter().map(|wanted| wanted.job), self.each.attempt);
             for (wanted, fetch) in page.into_iter().zip(fetches) {
                 let receiver = fetch.is_some().then(|| self.open(wanted.job, fetch));
@@ -205,6 +211,7 @@ impl Queue {
             let job = first.wanted.job;
             let is_array = state.array(first.wanted.job).is_some();
             let Some(row) = state.job(job) else { continue };
+
             if !is_array && row.attempt > 0 {
                 return NextLog::Log(first.wanted);
             }
@@ -220,19 +227,21 @@ impl Queue {
         if waiting.is_empty() && self.to_come.is_none() { NextLog::Nothing } else { NextLog::Wait(waiting) }
     }
 
-    /// Passes everything on as it comes, until all jobs have ended. `running` are the logs that are open already.
+    /// Forwards events as they arrive, until all jobs have ended. `running` are the logs that are already open.
     async fn live(mut self, running: Vec<OrderedLog>, events: &Events) -> Result<(), ClientGone> {
         let mut open: SelectAll<_> = running.into_iter().map(OrderedLog::into_stream).collect();
-        // Of a job that starts from now on, everything is new.
+        // Jobs that start from now on are shown in full.
         self.each.tail = 0;
+
         let mut changes = FuturesUnordered::new();
-        let mut known = usize::MAX;
+        // More logs are opened when fewer than this are open, that is, when a log has ended. `usize::MAX` forces it.
+        let mut refill_below = usize::MAX;
         let mut has_told = false;
         let mut look = interval(JOB_POLL_INTERVAL);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
-            // Look for further logs only if something may have changed.
-            if open.len() < known {
+            if open.len() < refill_below {
                 changes.clear();
                 while open.len() < OPEN {
                     match self.next() {
@@ -245,22 +254,24 @@ impl Queue {
                         NextLog::Nothing => break,
                     }
                 }
-                known = open.len();
+                refill_below = open.len();
             }
             if open.is_empty() && changes.is_empty() && self.to_come.is_none() {
                 return Ok(());
             }
+
             tokio::select! {
                 Some((wanted, event)) = open.next() => send(events, &wanted, event).await?,
                 Some(()) = changes.next() => {
-                    // The more jobs wait, the longer it takes to look at all of them.
-                    sleep(DEBOUNCE_DELAY.max(DEBOUNCE_DELAY_PER_JOB * u32::try_from(changes.len()).unwrap_or(u32::MAX))).await;
-                    known = usize::MAX;
+                    // The more jobs wait, the longer it takes to check all of them.
+                    let waiting_jobs = u32::try_from(changes.len()).unwrap_or(u32::MAX);
+                    sleep(DEBOUNCE_DELAY.max(DEBOUNCE_DELAY_PER_JOB * waiting_jobs)).await;
+                    refill_below = usize::MAX;
                 }
                 // A change may have come just before this task began to watch.
                 _ = look.tick() => {
-                    self.look();
-                    known = usize::MAX;
+                    self.add_new_jobs();
+                    refill_below = usize::MAX;
                     if self.follow && !has_told && open.len() >= OPEN && self.has_more() {
                         has_told = true;
                         let note = format!("only {OPEN} jobs are followed at once; the others are shown when these have ended");
@@ -271,9 +282,8 @@ impl Queue {
         }
     }
 
-    /// Passes on what there is, in the order of the agents' clocks. With `follow`, returns the logs that go on.
+    /// Sends the existing entries, ordered by the agents' clocks. With `follow`, returns the logs that still grow.
     async fn by_time(&mut self, events: &Events) -> Result<Vec<OrderedLog>, ClientGone> {
-        let (mut open, mut running): (Vec<OrderedLog>, Vec<OrderedLog>) = (Vec::new(), Vec::new());
         let now_ms = clock::unix_seconds() * 1_000;
         let opened_by = Instant::now() + OPEN_TIMEOUT;
         let state = self.hub.ledger().state();
@@ -281,15 +291,26 @@ impl Queue {
         let started = |log: &OrderedLog| state.job(log.wanted.job).and_then(|job| job.started_at).map(to_proto::ms);
         let may_pause =
             |log: &OrderedLog| follow && state.job(log.wanted.job).is_none_or(|job| !job.state.is_terminal());
+
+        // A log is in `open` while it has entries buffered, in `empty` while it needs more, and in `running` once it
+        // has left the ordering.
+        let mut open: Vec<OrderedLog> = Vec::new();
         let mut empty = Vec::new();
+        let mut running = Vec::new();
         let mut failure = None;
         loop {
             while open.len() + empty.len() + running.len() < OPEN
                 && let NextLog::Log(log) = self.next()
             {
                 let is_young = may_pause(&log) && started(&log).is_none_or(|at| at > now_ms - MIN_AGE_MS);
-                if is_young { &mut running } else { &mut empty }.push(log);
+                if is_young {
+                    running.push(log);
+                } else {
+                    empty.push(log);
+                }
             }
+
+            // Logs can only be compared once each has entries buffered.
             if !empty.is_empty() {
                 for mut log in empty.drain(..) {
                     let pause = may_pause(&log).then(|| opened_by.max(Instant::now() + IDLE_TIMEOUT));
@@ -307,6 +328,8 @@ impl Queue {
                 }
                 continue;
             }
+
+            // Send from the log with the oldest entry, up to the time of the next oldest log.
             let Some(first) = (0..open.len()).min_by_key(|at| open[*at].time()) else {
                 return match failure {
                     Some((_, status)) => Err(fail(events, status).await),
@@ -314,12 +337,15 @@ impl Queue {
                 };
             };
             let mut log = open.swap_remove(first);
-            // Up to the time of the next log, all entries are from this one.
             let until = open.iter().map(OrderedLog::time).min();
             if let Some(batch) = log.take(until) {
                 send(events, &log.wanted, Ok(LogEvent { kind: Some(Kind::Batch(batch)) })).await?;
             }
-            if log.head.is_some() { &mut open } else { &mut empty }.push(log);
+            if log.head.is_some() {
+                open.push(log);
+            } else {
+                empty.push(log);
+            }
         }
     }
 }
@@ -327,12 +353,14 @@ impl Queue {
 /// The next task of an array that has ever been started.
 fn next_task(state: &State, waiting: &mut WaitingJob) -> Option<NamedJob> {
     let array = state.array(waiting.wanted.job)?;
-    // Tasks after the next one may have been cancelled, or have succeeded before a retry.
+    // Tasks beyond `array.next` may also have ended: they were cancelled, or succeeded before the array was retried.
     let has_ended = state.job(array.job).is_some_and(|job| job.state.is_terminal());
     let until = if has_ended { array.tasks.all } else { array.next };
+
     while waiting.next < until {
         let position = waiting.next;
         waiting.next += 1;
+
         let number = array.number(position)?;
         let has_begun = state.task_state(array.job, position) != TaskState::Open;
         if let Some(job) = has_begun.then(|| state.task_job(array.job, number)).flatten() {
@@ -360,7 +388,7 @@ enum FillOutcome {
 }
 
 impl OrderedLog {
-    /// Waits for the next entries, at most until `pause`, and passes on what else comes.
+    /// Buffers the next batch, waiting at most until `pause`. Forwards all other events to the client.
     async fn fill(&mut self, events: &Events, pause: Option<Instant>) -> Result<FillOutcome, ClientGone> {
         loop {
             let event = tokio::select! {

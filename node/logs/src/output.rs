@@ -12,12 +12,12 @@ use crate::{filter::Filter, hub::Hub, subscribe, unreached::Unreached};
 pub struct Output {
     events: mpsc::Receiver<Result<LogEvent, Status>>,
     next: u64,
-    /// Nothing of the log was ever read, neither now nor before.
+    /// No entry was read yet, by this request or by one that it resumes.
     is_empty: bool,
 }
 
 impl Output {
-    /// Begins to read. Whatever the request says, the reader does not wait for lines that are still to come.
+    /// Starts reading. Ignores `request.follow`: the reader never waits for future lines.
     #[must_use]
     pub fn read(hub: &Hub, job: JobId, request: SubscribeLogsRequest, filter: Filter) -> Self {
         let request = SubscribeLogsRequest { follow: false, ..request };
@@ -51,7 +51,8 @@ impl Output {
         while let Some(event) = self.events.recv().await {
             match event?.kind {
                 Some(Kind::Batch(batch)) => {
-                    (self.next, self.is_empty) = (log_entries::last_sequence(&batch) + 1, false);
+                    self.next = log_entries::last_sequence(&batch) + 1;
+                    self.is_empty = false;
                     return Ok(Some(batch));
                 }
                 Some(Kind::AttemptEnd(end)) => {
@@ -60,7 +61,8 @@ impl Output {
                     let number = end.attempt.as_ref().map_or(0, |attempt| attempt.attempt);
                     return unreached.why(number).map_or(Ok(None), Err);
                 }
-                // The attempt goes on. Its next lines come to a node that answers.
+                // Holders of a running attempt are unreachable. Fail only if nothing was read, since further lines will
+                // go to a reachable node.
                 Some(Kind::Notice(notice)) if self.is_empty => return Err(error::output_away(notice.text)),
                 Some(Kind::Notice(_) | Kind::JobEnd(_)) | None => {}
             }

@@ -1,8 +1,8 @@
-//! Reads a part of an ended log, or searches it, straight at a node that has it.
+//! Reads a range of a finished log, or searches it, directly on a node that holds it.
 //!
-//! A cache holds a log from its first entry on. Whoever wants the last lines of a long log, or some in its middle, would wait
-//! until all before them has come. Who searches gets only what fits. A node whose disk is full has no cache at all. Readers of a log
-//! that still grows need its cache.
+//! This bypasses the cache, which is always filled from the first entry. So the tail of a long log arrives at once, a
+//! search transfers only matching lines, and reading works on a node with a full disk. Logs that still grow are always
+//! read through the cache.
 
 use std::time::Duration;
 
@@ -19,25 +19,26 @@ use super::{
     source::holders::LogHolders,
 };
 
-/// How long a node may take for each answer. After that, the log's source looks for one that answers.
+/// The timeout for each response. If all nodes fail, the reader falls back to the log's source.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The entries of an ended log from some sequence on, as far as they pass a filter.
 pub(super) struct Part {
     hub: Hub,
     key: LogKey,
-    /// The nodes that were not asked yet, the next one last.
+    /// The nodes still to ask, as a stack.
     holders: Vec<NodeId>,
     pulled: Option<Pulled>,
     filter: Filter,
-    /// The node that answers has begun with a mark: it searches, and leaves out what does not fit.
+    /// The holder applies the filter, so its batches may skip sequences. It announces this with an initial mark.
     is_searching: bool,
     next: u64,
     last: u64,
 }
 
 impl Part {
-    /// The entries from `next` on, or the last `tail` lines. `None` if this node has a copy, or if the log may still grow.
+    /// The entries from `next` on, or the last `tail` lines. `None` if this node has a copy, or if the log may still
+    /// grow.
     pub(super) fn new(
         hub: &Hub,
         state: &State,
@@ -50,15 +51,17 @@ impl Part {
         let last = figures.last_sequence;
         let next = match tail {
             0 => next,
-            // Where lines have several entries, only a whole log shows where the last ones begin.
+            // If lines span several entries, the start of the tail cannot be computed without reading the log.
             _ if figures.lines != last => return None,
             _ => next.max((last + 1).saturating_sub(tail)),
         };
-        // One of the others has the second copy.
+
+        // Ask the other members after the holders, because one of them has the second copy.
         let members = state.members().filter(|member| member.removed_at.is_none()).map(|member| member.id);
         let others = members.filter(|id| *id != hub.node() && !holders.contains(id));
         let mut holders: Vec<_> = holders.iter().copied().chain(others).collect();
         holders.reverse();
+
         (next <= last).then(|| Self {
             hub: hub.clone(),
             key,
@@ -71,7 +74,7 @@ impl Part {
         })
     }
 
-    /// Whether all of the log is still to be read. A cache does that as fast, and serves the next reader too.
+    /// Whether the range is the whole, unfiltered log. A cache is then as fast, and also serves later readers.
     pub(super) fn is_whole(&self) -> bool {
         self.next == 1 && self.filter.is_all()
     }
@@ -84,26 +87,15 @@ impl Part {
         self.next > self.last
     }
 
-    /// The next entries. `None` if that was all, or if no node has more.
+    /// The next entries. `None` at the end of the log, or if no node has more.
     pub(super) async fn next(&mut self) -> Option<LogBatch> {
         while !self.is_over() {
             let Some(pulled) = &mut self.pulled else {
                 let holder = self.holders.pop()?;
-                let (grep, stream) = self.filter.terms();
-                let request = PullLogRequest {
-                    job_id: self.key.job.to_string(),
-                    attempt: self.key.attempt,
-                    from_sequence: self.next,
-                    follow: false,
-                    grep,
-                    stream,
-                };
-                self.is_searching = false;
-                let answer =
-                    timeout(self.hub.patience(RESPONSE_TIMEOUT), self.hub.upstream().pull(holder, request)).await;
-                self.pulled = answer.ok().and_then(Result::ok);
+                self.start_pull(holder).await;
                 continue;
             };
+
             match timeout(self.hub.patience(RESPONSE_TIMEOUT), pulled.next()).await {
                 Ok(Some(Ok(PullLogResponse { kind: Some(Kind::Batch(batch)) })))
                     if log_entries::check(&batch).is_ok()
@@ -123,5 +115,21 @@ impl Part {
             }
         }
         None
+    }
+
+    async fn start_pull(&mut self, holder: NodeId) {
+        let (grep, stream) = self.filter.terms();
+        let request = PullLogRequest {
+            job_id: self.key.job.to_string(),
+            attempt: self.key.attempt,
+            from_sequence: self.next,
+            follow: false,
+            grep,
+            stream,
+        };
+
+        self.is_searching = false;
+        let answer = timeout(self.hub.patience(RESPONSE_TIMEOUT), self.hub.upstream().pull(holder, request)).await;
+        self.pulled = answer.ok().and_then(Result::ok);
     }
 }

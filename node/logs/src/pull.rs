@@ -17,19 +17,20 @@ use super::{
     hub::{Hub, Open},
 };
 
-/// Most answers that may wait for a slow reader.
+/// The maximum number of responses queued for a slow reader.
 const QUEUE: usize = 4;
-/// How often a reader learns how far a search is.
+/// How often a search reports its position to the reader.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Begins to serve a log. Answers come until the reader goes, the log is complete or the node stops. Without `follow`
-/// they end after what this node has now.
+/// Streams a log until the reader disconnects, the log is complete or the node stops. Without `follow`, the stream ends
+/// after the entries that this node has now.
 ///
 /// # Errors
-/// The request names no log, or is no search.
+/// The job id or the filter is invalid.
 pub fn serve(hub: &Hub, request: &PullLogRequest) -> Result<mpsc::Receiver<Result<PullLogResponse, Status>>, Status> {
     let job = from_proto::id(&request.job_id, "job_id")?;
     let filter = Filter::new(&request.grep, request.stream)?;
+
     let (answers, receiver) = mpsc::channel(QUEUE);
     let puller = Puller {
         hub: hub.clone(),
@@ -52,7 +53,7 @@ struct Puller {
     follow: bool,
     filter: Filter,
     sieve: Sieve,
-    /// When the reader was last told how far this is.
+    /// When the search position was last reported to the reader.
     told: Instant,
     answers: mpsc::Sender<Result<PullLogResponse, Status>>,
 }
@@ -67,6 +68,7 @@ impl Puller {
             Ok(None) => return self.mark(LogMark { unknown: true, ..LogMark::default() }).await,
             Err(error) => return self.fail(&error).await,
         };
+
         let mut job = self.hub.ledger().watch_job(self.key.job);
         let mut progress = file.watch();
         let mut cursor = Cursor::default();
@@ -74,24 +76,28 @@ impl Puller {
         if !self.filter.is_all() {
             self.reached().await?;
         }
+
         loop {
             job.borrow_and_update();
             progress.borrow_and_update();
             let state = self.hub.ledger().state();
             self.drain(&file, &mut cursor).await?;
+
             let closed = is_closed(&state, self.key, self.next);
             let mark = LogMark { last_sequence: self.next - 1, closed, unknown: false };
             if marked != Some(mark) {
                 self.mark(mark).await?;
                 marked = Some(mark);
             }
+
             if closed || !self.follow {
                 return Ok(());
             }
             if file.progress().failed {
-                // Further entries go to the file once it is opened again. A reader that asks again gets them.
+                // Further entries go to the reopened file, so the reader must retry to get them.
                 return self.fail(&std::io::Error::other("this node cannot write the log to its disk")).await;
             }
+
             tokio::select! {
                 _ = progress.changed() => {}
                 _ = job.changed() => {}
@@ -102,25 +108,26 @@ impl Puller {
 
     async fn drain(&mut self, file: &Arc<LogFile>, cursor: &mut Cursor) -> Result<(), StreamClosed> {
         loop {
-            match cursor.read(file, self.next).await {
+            let batches = match cursor.read(file, self.next).await {
                 Ok(batches) if batches.is_empty() => return Ok(()),
-                Ok(batches) => {
-                    for batch in batches {
-                        let Some(batch) = log_entries::from_sequence(batch, self.next) else { continue };
-                        if !self.filter.is_all() && log_entries::leaves_hole(&batch, self.next) {
-                            return self.fail(&std::io::Error::other("this node lacks a part of the log")).await;
-                        }
-                        self.next = log_entries::last_sequence(&batch) + 1;
-                        hodei_state::failpoint!("output::before-forward");
-                        for part in self.sieve.candidates(batch) {
-                            self.send(Kind::Batch(part)).await?;
-                        }
-                    }
-                    if !self.filter.is_all() && self.told.elapsed() >= PROGRESS_INTERVAL {
-                        self.reached().await?;
-                    }
-                }
+                Ok(batches) => batches,
                 Err(error) => return self.fail(&error).await,
+            };
+
+            for batch in batches {
+                let Some(batch) = log_entries::from_sequence(batch, self.next) else { continue };
+                if !self.filter.is_all() && log_entries::leaves_hole(&batch, self.next) {
+                    return self.fail(&std::io::Error::other("this node lacks a part of the log")).await;
+                }
+                self.next = log_entries::last_sequence(&batch) + 1;
+                hodei_state::failpoint!("output::before-forward");
+                for part in self.sieve.candidates(batch) {
+                    self.send(Kind::Batch(part)).await?;
+                }
+            }
+
+            if !self.filter.is_all() && self.told.elapsed() >= PROGRESS_INTERVAL {
+                self.reached().await?;
             }
         }
     }
@@ -129,7 +136,6 @@ impl Puller {
         self.answers.send(Ok(PullLogResponse { kind: Some(kind) })).await.map_err(|_| StreamClosed)
     }
 
-    /// Tells how far a search is.
     async fn reached(&mut self) -> Result<(), StreamClosed> {
         self.told = Instant::now();
         self.mark(LogMark { last_sequence: self.next - 1, ..LogMark::default() }).await

@@ -4,11 +4,11 @@
 //! one fails, the next is asked from the sequence that was reached so far, and then the gateway again. If the worker
 //! moves to another gateway, the source follows. If this node's own copy is complete, nothing else is used.
 //!
-//! If a holder of an ended attempt does not answer, all other members are asked, too: one of them has the second copy ([`copies`](super::copies)).
+//! If a holder of an ended attempt does not answer, all other members are asked too, because one of them has the second
+//! copy ([`copies`](super::copies)).
 //!
-//! Once the attempt has ended, all holders are asked until the log is complete. If the attempt was lost, there are no
-//! figures to compare the log with, and nobody can tell who has the most. So all holders are asked then, whichever of
-//! them is the last one.
+//! Once the attempt has ended, holders are asked until the log is complete. A lost attempt has no final totals, and any
+//! holder may have the longest copy, so all of them are asked.
 
 pub(crate) mod holders;
 
@@ -32,18 +32,17 @@ use super::{
     hub::{Hub, Open},
 };
 
-/// How long this node may take to open its own copy before readers are told to wait for that.
+/// How long opening the local copy may take before [`Feed::opening`] is set.
 const OPEN_GRACE_PERIOD: Duration = Duration::from_millis(100);
 /// How long to wait between rounds over the holders, if none of them has the whole log.
 const ROUND_RETRY_DELAY: Duration = Duration::from_millis(250);
-/// The same for a lost attempt, once all holders have given what they have. Its agent may still deliver something.
+/// The delay between rounds for a lost attempt once all holders have answered. Its agent may still deliver late lines.
 const LOST_ATTEMPT_RETRY_DELAY: Duration = Duration::from_secs(10);
-/// How long a holder may take to begin its answer. If its copy no longer grows, this is also how long to wait for
-/// something new after it has given all that it has.
+/// The timeout for a holder's first response. Also the wait for new entries at the end of a copy that no longer grows.
 const PULL_TIMEOUT: Duration = Duration::from_secs(2);
-/// If its copy no longer grows: how long a holder may take for each batch that it has.
+/// The timeout for each batch from a holder whose copy no longer grows.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(10);
-/// What readers are told if a file of this node has failed.
+/// The reason reported to readers if a write to the cache has failed.
 const WRITE_FAILED: &str = "the disk write failed";
 
 /// The source of a log on this node. All readers of the log share it, and it ends with the last of them.
@@ -80,10 +79,10 @@ struct Task {
     feed: watch::Sender<Feed>,
     /// This node's copy. It stays open, because the whole file is read whenever it is opened.
     own: Option<Arc<LogFile>>,
-    /// The last try to open that copy failed.
+    /// Opening `own` failed the last time.
     is_own_broken: bool,
     cache: Option<Arc<LogFile>>,
-    /// Other holders of a running attempt than its gateway, if all that they have is in the cache.
+    /// Holders of a running attempt whose whole copy is already in the cache. Never includes the gateway.
     given: Vec<NodeId>,
     /// Holders that did not answer when they were last asked.
     failed: Vec<NodeId>,
@@ -91,10 +90,10 @@ struct Task {
     asked_all: bool,
     /// The last pull got no answer.
     is_unanswered: bool,
-    /// A member that is no holder, but may have the second copy, did not answer in the last round. So the log is not known to be lost.
+    /// A member that may have the second copy did not answer in the last round, so the log must not be declared lost.
     may_be_elsewhere: bool,
     pulled: u64,
-    /// The holder whose entries this node could not keep, and why.
+    /// The holder whose entries this node could not cache, and the error.
     broken: Option<(NodeId, String)>,
 }
 
@@ -102,13 +101,13 @@ struct Task {
 enum PullOutcome {
     /// The holder does not answer, has stopped answering, does not have the log, or cannot read it from its disk.
     Failed,
-    /// This node cannot keep what the holder sends.
+    /// This node cannot cache the holder's entries.
     Broken(String),
-    /// The holder has given all that it has, or seems to have. Another holder may have more.
+    /// The holder has apparently sent all its entries. Another holder may have more.
     Short,
     /// The [`LogHolders`] of the log has changed, or this node's copy has to be opened again.
     Moved,
-    /// Everything that there will ever be is on this node.
+    /// This node has the whole log, and the log will not grow.
     Complete,
 }
 
@@ -117,6 +116,7 @@ impl Task {
         let mut wakes = SourceWatches::new(&self.hub, self.key);
         let mut asked = LogHolders::default();
         loop {
+            // Forget results that a change of the holders has made obsolete.
             let log = wakes.look(&self.hub, self.key);
             if log != asked {
                 self.asked_all = false;
@@ -126,6 +126,7 @@ impl Task {
             self.failed.retain(|holder| log.holders.contains(holder));
             self.broken.take_if(|(holder, _)| !log.holders.contains(holder));
             self.set_silent(self.silent().filter(|silent| self.is_gateway(silent.gateway)));
+
             match self.round(&log, &mut wakes).await {
                 PullOutcome::Moved => {}
                 PullOutcome::Complete => tokio::select! {
@@ -138,12 +139,17 @@ impl Task {
                     let broken = self.why_broken();
                     let settled = missing.is_empty() && broken.is_none();
                     self.feed.send_modify(|feed| {
-                        (feed.settled, feed.ended) = (settled, log.ended);
-                        (feed.missing, feed.broken, feed.asked_all) = (missing, broken, !self.may_be_elsewhere);
+                        feed.settled = settled;
+                        feed.ended = log.ended;
+                        feed.missing = missing;
+                        feed.broken = broken;
+                        feed.asked_all = !self.may_be_elsewhere;
                     });
+
+                    let delay = if settled && log.is_lost() { LOST_ATTEMPT_RETRY_DELAY } else { ROUND_RETRY_DELAY };
                     tokio::select! {
                         () = wakes.changed() => {}
-                        () = sleep(if settled && log.is_lost() { LOST_ATTEMPT_RETRY_DELAY } else { ROUND_RETRY_DELAY }) => {}
+                        () = sleep(delay) => {}
                         () = self.offered_failed() => {}
                     }
                 }
@@ -151,7 +157,7 @@ impl Task {
         }
     }
 
-    /// Waits until the offered file has failed, and a little longer, so that it is not opened again without a pause.
+    /// Waits until the offered file has failed, plus a delay that prevents reopening it in a busy loop.
     async fn offered_failed(&self) {
         let offered = self.feed.borrow().file.clone();
         match offered {
@@ -164,6 +170,7 @@ impl Task {
     /// Asks every holder in turn.
     async fn round(&mut self, log: &LogHolders, wakes: &mut SourceWatches) -> PullOutcome {
         let (own, is_readable) = self.open_own().await;
+
         // Check the cache as well. If it is complete, a change such as the attempt's end is no reason to ask holders
         // again.
         if let Some(complete) = [&own, &self.cache].into_iter().flatten().find(|copy| log.is_reached(copy)) {
@@ -173,21 +180,25 @@ impl Task {
         if log.holders.is_empty() {
             // The state names no holder yet. If this node's gateway has begun a copy, that can be read already.
             self.feed.send_modify(|feed| {
-                (feed.file, feed.settled, feed.ended) = (own.clone().or(feed.file.take()), true, log.ended);
+                feed.file = own.clone().or(feed.file.take());
+                feed.settled = true;
+                feed.ended = log.ended;
             });
             return self.until_moved(log, wakes, own.as_ref()).await;
         }
+
         let to_ask = self.whom_to_ask(log);
         if let Some(own) = &own {
             // Offer this node's copy now, however long the others take to answer. They may have the rest.
             self.answered(self.hub.node());
             self.publish(own.clone(), false, log);
         }
+
         for holder in to_ask {
             let turn = match (holder == self.hub.node(), &own) {
                 (true, Some(_)) if log.ended || !log.grows_at(holder) => PullOutcome::Short,
                 (true, Some(own)) => {
-                    // This copy will get everything, so nothing of other holders has to be kept.
+                    // The local copy will receive the whole log, so cache errors no longer matter.
                     self.broken = None;
                     self.offer(own.clone(), true, log);
                     self.until_moved(log, wakes, Some(own)).await
@@ -205,7 +216,9 @@ impl Task {
                 turn => return turn,
             }
         }
-        // The agent of a running attempt delivers everything again to its next gateway.
+
+        // Search for the second copy. A running attempt needs none, because its agent resends the log to its next
+        // gateway.
         let mut may_be_elsewhere = false;
         if log.ended && !self.failed.is_empty() {
             for other in self.others(log) {
@@ -226,9 +239,10 @@ impl Task {
         members.filter(|id| *id != self.hub.node() && !log.holders.contains(id)).collect()
     }
 
-    /// Which holders to ask: all, except those that have given all that they will ever have. If the attempt was lost,
-    /// each holder counts as missing until it has answered. One that has answered is not asked again while others are
-    /// missing.
+    /// The holders to ask in this round: all that may have further entries.
+    ///
+    /// For a lost attempt, each holder counts as missing until it has answered. While any is missing, only the missing
+    /// ones are asked.
     fn whom_to_ask(&mut self, log: &LogHolders) -> Vec<NodeId> {
         if log.is_lost() && !self.asked_all {
             self.failed.clone_from(&log.holders);
@@ -252,6 +266,7 @@ impl Task {
             }
         };
         tokio::pin!(failed);
+
         loop {
             tokio::select! {
                 () = wakes.changed() => {}
@@ -266,9 +281,8 @@ impl Task {
         }
     }
 
-    /// Handles a holder that has left the cluster or has lost its copy. If the attempt was lost, this counts as an
-    /// answer, unless it is the last holder: nothing more comes from it, and the next holder was given the same
-    /// entries.
+    /// Handles a holder that has left the cluster or has lost its copy. An earlier holder of a lost attempt does not
+    /// count as missing, because the agent has resent the same entries to the next holder.
     fn has_none(&mut self, holder: NodeId, log: &LogHolders) -> PullOutcome {
         if log.is_lost() && log.last != Some(holder) {
             self.answered(holder);
@@ -277,16 +291,15 @@ impl Task {
         PullOutcome::Failed
     }
 
-    /// A holder has answered. Until this is called, a holder that failed stays missing, even while it is asked again,
-    /// and entries of it that could not be kept still count.
+    /// Clears a holder's earlier failure and cache error. Until it answers, both remain, even during a retry.
     fn answered(&mut self, holder: NodeId) {
         self.failed.retain(|failed| *failed != holder);
         self.broken.take_if(|(of, _)| *of == holder);
     }
 
-    /// A holder has not answered. Readers are told at once, because the next holder may take long to answer.
+    /// Marks a holder as missing. Notifies readers at once, because the next holder may be slow to answer.
     fn misses(&mut self, holder: NodeId) {
-        // Nobody knows whether another node has anything.
+        // Other members never count as missing, because they are not known to have any entries.
         let is_holder = LogHolders::of(&self.hub.ledger().state(), self.key).holders.contains(&holder);
         if is_holder && !self.failed.contains(&holder) {
             self.failed.push(holder);
@@ -294,7 +307,7 @@ impl Task {
         }
     }
 
-    /// A holder does not answer, or has stopped answering.
+    /// Records a failed request. If `holder` is the gateway, reports it to readers as silent.
     fn unanswered(&mut self, holder: NodeId) -> PullOutcome {
         self.is_unanswered = true;
         if self.is_gateway(holder) {
@@ -322,8 +335,7 @@ impl Task {
         self.broken.as_ref().map(|(_, why)| why.clone())
     }
 
-    /// Returns this node's copy, if it has one. The second value is false if that is unknown, because it cannot be
-    /// opened.
+    /// Returns this node's copy, if it has one, and whether opening succeeded.
     async fn open_own(&mut self) -> (Option<Arc<LogFile>>, bool) {
         let hub = self.hub.clone();
         let mut opening = std::pin::pin!(hub.copy(self.key, Open::Existing));
@@ -335,9 +347,11 @@ impl Task {
             self.feed.send_modify(|feed| feed.opening = false);
             opened
         };
+
         match opened {
             Ok(own) => {
-                (self.own, self.is_own_broken) = (own.clone(), false);
+                self.own.clone_from(&own);
+                self.is_own_broken = false;
                 (own, true)
             }
             Err(error) => {
@@ -389,6 +403,7 @@ impl Task {
                 return PullOutcome::Broken(error.to_string());
             }
         };
+
         let request = v1::PullLogRequest {
             job_id: self.key.job.to_string(),
             attempt: self.key.attempt,
@@ -406,8 +421,9 @@ impl Task {
             }
             Err(_) => return self.unanswered(holder),
         };
-        // If the log no longer grows at this holder, its silence is limited, and others are then asked for the rest.
-        // While the log grows there, the holder may be silent for any time.
+
+        // A holder whose copy still grows may be silent indefinitely. Any other holder has a deadline, after which the
+        // rest are asked. A mark means that the holder has sent all it has so far.
         let mut is_limited = log.ended || !log.grows_at(holder);
         let mut heard = Instant::now();
         let mut is_marked = false;
@@ -418,17 +434,18 @@ impl Task {
                 () = sleep_until(until), if is_limited => {
                     return if is_marked { PullOutcome::Short } else { PullOutcome::Failed };
                 }
-                // Some readers do not wait as long as this node does, and must not take what they have for all.
+                // Some readers give up before the deadline, and must know that their log is incomplete.
                 () = sleep_until(heard + patience), if !is_marked && !is_late => {
                     is_late = true;
                     self.misses(holder);
                 }
                 () = wakes.changed() => {
                     // The attempt's end alone is no reason to leave a holder that is still sending. But if the attempt
-                    // was lost, nobody knows how much is still to come, so ask all holders.
+                    // was lost, the log's length is unknown, so ask all holders.
                     let now = wakes.look(&self.hub, self.key);
                     if now.ended && !is_limited {
-                        (is_limited, heard) = (true, Instant::now());
+                        is_limited = true;
+                        heard = Instant::now();
                     }
                     if now.holders != log.holders || (now.is_lost() && !log.is_lost()) {
                         return PullOutcome::Moved;
@@ -439,7 +456,7 @@ impl Task {
                         // The holder answers. Note that now and not after its last batch, which may take long.
                         self.set_silent(self.silent().filter(|silent| silent.gateway != holder));
                         is_marked |= matches!(kind, Kind::Mark(_));
-                        if let Some(turn) = self.take(holder, &cache, kind, log).await {
+                        if let Some(turn) = self.handle_response(holder, &cache, kind, log).await {
                             return turn;
                         }
                         heard = Instant::now();
@@ -450,8 +467,8 @@ impl Task {
         }
     }
 
-    /// Takes one answer of a holder; `Some` ends the pull.
-    async fn take(
+    /// Handles one response of a holder. Returns `Some` to end the pull.
+    async fn handle_response(
         &mut self,
         holder: NodeId,
         cache: &Arc<LogFile>,
@@ -475,6 +492,8 @@ impl Task {
             Kind::Mark(_) => return Some(self.has_none(holder, &LogHolders::of(&self.hub.ledger().state(), self.key))),
             Kind::Batch(_) => return Some(PullOutcome::Failed),
         };
+
+        // The holder has sent all it has. Wait until those entries are written to the cache.
         let mut progress = cache.watch();
         let written = |p: &Progress| p.failed || p.tally.last_sequence >= mark.last_sequence;
         let waited = timeout(self.hub.patience(PULL_TIMEOUT), progress.wait_for(written))
@@ -485,19 +504,21 @@ impl Task {
             Ok(Ok(true)) => return Some(PullOutcome::Broken(WRITE_FAILED.to_owned())),
             _ => return Some(PullOutcome::Failed),
         }
+
         let log = LogHolders::of(&self.hub.ledger().state(), self.key);
         if !log.ended && log.grows_at(holder) {
-            // This holder will get everything, so what others sent need not be kept.
+            // This holder will receive the whole log, so cache errors with other holders no longer matter.
             self.broken = None;
         }
         let settled = if log.ended { log.is_reached(cache) } else { log.grows_at(holder) };
         self.publish(cache.clone(), settled, &log);
+
         if log.is_reached(cache) || (mark.closed && log.worker.is_none()) {
             return Some(PullOutcome::Complete);
         }
         if mark.closed || log.ended {
-            // If only `closed` is set, the holder knows of an end that this node does not know yet, or does not know of
-            // the attempt yet.
+            // If only `closed` is set, the two states differ: this node has not applied the attempt's end yet, or the
+            // holder does not know the attempt yet.
             return Some(PullOutcome::Short);
         }
         if !asked.grows_at(holder) && !log.grows_at(holder) {

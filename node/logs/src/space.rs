@@ -1,18 +1,18 @@
-//! The disk space that this node has for logs and bundles. Raft needs the rest of the disk, and has its last part to itself: there, no
-//! long log grows and the cluster takes no new work.
+//! The disk space that this node has for logs and bundles. The last free bytes of the disk are reserved for Raft. When
+//! only they remain, no long log grows and the cluster accepts no new work.
 //!
-//! A node whose logs have reached their limit, or whose disk is almost full, takes no second copies. If the logs are what fills it,
-//! it tells the others how many bytes must go, and the leader removes old jobs when too few members have room
-//! (`leader::retention` in the server). If the files that unfinished work needs fill the limit, uploads are refused.
+//! A node whose logs have reached their limit, or whose disk is almost full, rejects second copies. If logs fill the
+//! disk, the node reports how many bytes must be freed, and the leader removes old jobs when too few members have space
+//! (`leader::retention` in the server). If the files of unfinished jobs fill the limit, uploads are rejected.
 //!
-//! A shortage costs whoever causes it. The logs of running jobs do not count towards the limit, so they cost no history and keep no
-//! upload out. Only the disk bounds them. From left to right, as it fills:
+//! A shortage should affect the job that causes it. So the logs of running jobs do not count towards the limit: they
+//! neither displace finished jobs nor block uploads. Only the disk bounds them. From left to right, as it fills:
 //!
 //! ```text
-//! │ anything grows │ short: the largest logs are held back │ reserve: no bundles or copies │ last part: only Raft │
+//! │ anything grows │ short: the largest logs are held back │ reserve: no bundles or copies │ Raft's reserve │
 //! ```
 //!
-//! A log that is held back waits on its worker, like a result that finds no room.
+//! A log that is held back waits on its worker, as does a result for which there is no space.
 
 use std::{
     collections::BTreeMap,
@@ -30,27 +30,27 @@ use tokio::time::Instant;
 
 use super::file::blocking;
 
-/// A disk with less free space, in percent, takes no copies.
+/// The percentage of the disk that must be free for a node to accept copies.
 pub const FREE: u64 = 5;
-/// The last part of a disk is a fifth, but at most this.
+/// The upper bound of Raft's reserve, which is otherwise a fifth of the disk.
 const MAX_LAST_BYTES: u64 = 256 << 20;
-/// A smaller disk has no last part, which would not hold a segment of Raft's log.
+/// A smaller disk has no reserve for Raft, because the reserve could not hold one WAL segment.
 const SMALL_DISK_BYTES: u64 = 100 << 20;
-/// With fewer inodes, no byte counts as free.
+/// A disk with fewer free inodes counts as full.
 const MIN_INODES: u64 = 16;
-/// How long a refused upload may come again.
+/// How long a rejected upload is remembered, in expectation of a retry.
 const REFUSAL_TTL: Duration = Duration::from_secs(15);
-/// For how long a log counts as held back. Its gateway tries again more often.
+/// How long a log counts as held back. This exceeds the gateway's retry interval.
 const HELD_TTL: Duration = Duration::from_secs(10);
-/// The most jobs that a node names as held back.
+/// The maximum number of jobs that a node reports as held back.
 const MAX_HELD: usize = 100;
 
-/// Bytes of a disk.
+/// The size and free space of a file system, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Disk {
-    /// What everybody may still fill.
+    /// The space available to unprivileged users.
     pub free: u64,
-    /// All, without what only root may fill.
+    /// The total size, without the blocks reserved for root.
     pub size: u64,
 }
 
@@ -72,7 +72,7 @@ impl Disk {
         (self.size / 100 * FREE).max(self.last_part())
     }
 
-    /// What the largest logs leave free above the reserve, for results and for smaller logs.
+    /// The space above the reserve that the largest logs must leave for results and smaller logs.
     pub(crate) fn headroom(self) -> u64 {
         (self.size / 100 * FREE).max(self.last_part() / 2)
     }
@@ -82,7 +82,7 @@ impl Disk {
         self.free < self.reserve() + self.headroom()
     }
 
-    /// Whether a log of this length has to wait for space. The less is left, the smaller are the logs that wait.
+    /// Whether a log of this length has to wait for space. The threshold falls as the disk fills.
     fn holds_back(self, len: u64) -> bool {
         self.is_short() && len > self.free.saturating_sub(self.last_part()) / 2
     }
@@ -91,18 +91,23 @@ impl Disk {
         if self.size < SMALL_DISK_BYTES { 0 } else { MAX_LAST_BYTES.min(self.size / 5) }
     }
 
-    /// How many bytes of ended jobs must go, if `spared` of the `used` bytes stay even without them, and an upload of `wanted` bytes
-    /// has been refused. It is a little more than is needed now, and nothing where no removal would help. Running logs are not `used`.
+    /// How many bytes to free by removing finished jobs, including a margin. 0 if no removal would help.
+    ///
+    /// `used` excludes running logs, `spared` is the part of `used` that no removal frees, and `wanted` is the size of
+    /// a rejected upload.
     pub(crate) fn excess(self, used: u64, spared: u64, wanted: u64, limit: Option<u64>) -> u64 {
         let limit = self.limit(limit);
         let removable = used - spared;
-        // If what stays exceeds the limit by itself, only the rest is judged.
+
+        // If the unremovable bytes alone exceed the limit, apply the whole limit to the removable ones.
         let room = if spared < limit { limit - spared } else { limit };
         let over_limit = if removable >= room { removable - room / 10 * 9 } else { 0 };
+
         let lacking = (self.reserve() + wanted).saturating_sub(self.free);
-        let helps =
-            (wanted > 0 && spared < limit && lacking <= removable) || (self.is_full() && removable >= self.reserve());
+        let admits_upload = wanted > 0 && spared < limit && lacking <= removable;
+        let helps = admits_upload || (self.is_full() && removable >= self.reserve());
         let over_disk = if lacking > 0 && helps { lacking + self.size / 200 } else { 0 };
+
         over_limit.max(over_disk).min(removable)
     }
 
@@ -111,26 +116,26 @@ impl Disk {
     }
 }
 
-/// Whether a directory's disk has too little room for further copies.
+/// Whether a directory's disk has too little space for further copies.
 pub async fn is_little(dir: &Path) -> bool {
     let dir = dir.to_owned();
     blocking(move || Disk::of(&dir)).await.is_ok_and(Disk::is_full)
 }
 
-/// What takes this node's space, as it was last measured.
+/// This node's disk usage at the last measurement.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
     /// The bytes of all logs and bundles.
     pub used: u64,
-    /// Of these, the logs of jobs that have not ended, and what is cached for readers.
+    /// The part of `used` that belongs to logs of unfinished jobs and to caches.
     pub running: u64,
     /// The bytes of `log_space`.
     pub limit: u64,
-    /// The job or array that takes the most bytes. It is looked for only if the limit is exceeded or the disk is short.
+    /// The job or array that uses the most bytes. Only computed if the limit is exceeded or the disk is nearly full.
     pub largest: Option<(JobId, u64)>,
 }
 
-/// Decides whether a bundle fits and whether a log may grow, by the last measurement and what has come since.
+/// Decides whether a bundle fits and whether a log may grow, from the last measurement and the writes since.
 pub(crate) struct Space {
     dir: PathBuf,
     budget: Mutex<Budget>,
@@ -143,26 +148,28 @@ pub(crate) struct Space {
 struct Budget {
     /// In bytes; by default half of the disk.
     limit: Option<u64>,
-    /// Without running logs.
+    /// The bytes of logs and bundles, without running logs.
     used: u64,
     running: u64,
-    /// Bytes that transfers under way will still write.
+    /// Bytes that transfers in progress will still write.
     claimed: u64,
     /// Whether a bundle was refused for the limit since the last measurement.
     is_used_up: bool,
-    /// The size of the last upload that was refused although it could fit, and when.
+    /// The size and time of the last rejected upload that would fit after removals.
     refused: Option<(u64, Instant)>,
     /// Whether the space has run out, or an upload was refused, since the last measurement.
     has_run_out: bool,
-    /// Whether only the last part of the disk was free at the last look.
+    /// Whether only Raft's reserve was free at the last disk check.
     is_at_last_part: bool,
-    /// The disk at that look.
+    /// The result of the last disk check.
     disk: Disk,
 }
 
 impl Budget {
-    /// Claims the rest of a bundle of which `present` bytes are here. As with logs, the last one may exceed the limit. Otherwise
-    /// it would never be reached, no old job would go, and large bundles would be refused for good.
+    /// Reserves space for the rest of a bundle of which `present` bytes are already stored.
+    ///
+    /// The last bundle may overshoot the limit, as a log may. Otherwise usage would stay just below the limit, no old
+    /// job would be removed, and large bundles would be rejected forever.
     fn claim(&mut self, disk: Disk, size: u64, present: u64) -> io::Result<()> {
         let limit = disk.limit(self.limit);
         let full = |why: String| Err(io::Error::new(io::ErrorKind::StorageFull, why));
@@ -170,33 +177,43 @@ impl Budget {
             let why = format!("they have {} MiB, and log_space is {} MiB", size.div_ceil(1 << 20), limit >> 20);
             return Err(io::Error::new(io::ErrorKind::FileTooLarge, why));
         }
+
         if (self.used + self.claimed).saturating_sub(present) >= limit {
-            (self.is_used_up, self.has_run_out, self.refused) = (true, true, Some((size - present, Instant::now())));
+            self.is_used_up = true;
+            self.has_run_out = true;
+            self.refused = Some((size - present, Instant::now()));
             return full(format!("logs and files have used up its log_space of {} MiB", limit >> 20));
         }
-        if (Disk { free: disk.free.saturating_sub(self.claimed + size - present), ..disk }).is_full() {
-            (self.has_run_out, self.refused) = (true, Some((self.claimed + size - present, Instant::now())));
+        let needed = self.claimed + size - present;
+        let disk_after = Disk { free: disk.free.saturating_sub(needed), ..disk };
+        if disk_after.is_full() {
+            self.has_run_out = true;
+            self.refused = Some((needed, Instant::now()));
             return full(format!("its disk must keep {} MiB free", disk.reserve() >> 20));
         }
+
         self.claimed += size - present;
         Ok(())
     }
 
-    /// Counts further bytes of a log that has `len`, unless it is held back or the last part of the disk would have to take them.
+    /// Accounts for `bytes` appended to a log of length `len`. Returns false if the log must wait for disk space.
     fn grow(&mut self, disk: Disk, len: u64, bytes: u64) -> bool {
         self.has_run_out |= disk.is_short() && !self.disk.is_short();
         self.disk = disk;
+
         let was_at_last_part = std::mem::replace(&mut self.is_at_last_part, disk.free < disk.last_part());
         if self.is_at_last_part {
             self.has_run_out |= !was_at_last_part;
-            // Old jobs go as they would for an upload.
+            // Record a rejected upload of one byte, which triggers the removal of old jobs.
             self.refused = self.refused.filter(|(_, at)| at.elapsed() < REFUSAL_TTL).or(Some((1, Instant::now())));
             return false;
         }
         if disk.holds_back(len) {
             return false;
         }
-        // Only a measurement tells which of these logs have ended.
+
+        // Request a measurement on crossing the limit: some of the running logs may have ended, and now count towards
+        // it.
         let limit = disk.limit(self.limit);
         let all = self.used + self.running;
         self.has_run_out |= all < limit && all + bytes >= limit;
@@ -217,7 +234,7 @@ impl Space {
         Ok(Claim { space: self.clone(), bytes: size - present })
     }
 
-    /// See [`Budget::grow`]. Without bytes, it only looks at the disk. Blocks.
+    /// See [`Budget::grow`]. With 0 bytes, it only refreshes the disk check. Blocking.
     pub fn grow(&self, len: u64, bytes: u64) -> bool {
         Disk::of(&self.dir).map_or(true, |disk| self.budget.lock().grow(disk, len, bytes))
     }
@@ -232,7 +249,7 @@ impl Space {
         self.budget.lock().disk.is_short()
     }
 
-    /// Notes that the log which a job's agent delivers to this node could not grow.
+    /// Records that the log which a job's agent delivers to this node could not grow.
     pub fn hold(&self, job: JobId) {
         let mut held = self.held.lock();
         if held.len() < MAX_HELD || held.contains_key(&job) {
@@ -240,7 +257,7 @@ impl Space {
         }
     }
 
-    /// Notes that a job's log has grown.
+    /// Records that a job's log has grown.
     pub fn release(&self, job: JobId) {
         self.held.lock().remove(&job);
     }
@@ -267,9 +284,10 @@ impl Space {
         self.budget.lock().limit = limit;
     }
 
-    /// Notes a measurement. Returns the bytes that are on their way, which count for a refusal too.
+    /// Records a measurement. Returns the bytes claimed by transfers in progress, which also count towards the limit.
     pub fn measured(&self, usage: Usage) -> u64 {
         *self.usage.lock() = usage;
+
         let used = usage.used - usage.running;
         let mut budget = self.budget.lock();
         *budget =
@@ -298,10 +316,12 @@ impl Claim {
         self.bytes
     }
 
-    /// So many of its bytes are written.
+    /// Converts `bytes` of the claim into used space, after they were written.
     pub fn spend(&mut self, bytes: u64) {
         let mut budget = self.space.budget.lock();
-        (self.bytes, budget.claimed, budget.used) = (self.bytes - bytes, budget.claimed - bytes, budget.used + bytes);
+        self.bytes -= bytes;
+        budget.claimed -= bytes;
+        budget.used += bytes;
     }
 }
 
@@ -311,7 +331,7 @@ impl Drop for Claim {
     }
 }
 
-/// What the files below a directory take on the disk. Files that go meanwhile do not count.
+/// The disk usage of the files below a directory. Skips files that are deleted during the scan.
 pub(crate) fn bytes_in(dir: &Path) -> io::Result<u64> {
     let mut bytes = 0;
     for entry in fs::read_dir(dir)?.flatten() {

@@ -1,13 +1,14 @@
-//! Where this node's copies of logs lie on its disk.
+//! The layout of this node's logs on disk.
 //!
 //! ```text
 //! logs/JOB/ATTEMPT.1.log    a log with a file of its own, and beside it the index of a long one
 //! logs/segments/            small logs, from feature level 4 on
-//! logs/cache/               logs of other nodes, while somebody reads them
+//! logs/cache/               logs of other nodes, while they have readers
 //! logs/bundles/             the files of jobs
 //! ```
 //!
-//! A log that has outgrown the segments keeps its last record there. After a loss of power, that may hold more than its file.
+//! A log that moves to its own file keeps its last record in the pack files. After a power loss, that record may be
+//! longer than the file.
 
 use std::{
     collections::HashSet,
@@ -26,11 +27,11 @@ use super::{
     segments::Segments,
 };
 
-/// The feature level from which on small logs share segments. Earlier releases cannot read them.
+/// The first feature level at which small logs share pack files. Earlier releases cannot read them.
 pub const SEGMENTS_LEVEL: u32 = 4;
 const CACHE: &str = "cache";
 
-/// Whatever touches a file blocks.
+/// The directory of logs. Methods that access files are blocking.
 pub struct Store {
     dir: PathBuf,
     pub segments: Segments<LogKey>,
@@ -38,7 +39,7 @@ pub struct Store {
     directories: Mutex<HashSet<JobId>>,
 }
 
-/// What a store held at some time.
+/// A snapshot of a store's contents.
 pub struct Inventory {
     directories: HashSet<JobId>,
     records: Vec<LogKey>,
@@ -62,7 +63,7 @@ impl Store {
         self.dir.join(key.job.to_string()).join(format!("{}.1.log", key.attempt))
     }
 
-    /// Notes that a log gets a file of its own. Does not block.
+    /// Records that a log gets a file of its own. Does not block.
     pub fn note_file(&self, key: LogKey) {
         self.directories.lock().insert(key.job);
     }
@@ -79,6 +80,7 @@ impl Store {
         if !path.try_exists()? {
             return Ok(small);
         }
+
         self.note_file(key);
         let own = LogFile::open_synced(&path, key, Kind::Copy, synced)?;
         match small.filter(|small| small.progress().durable > own.progress().durable) {
@@ -95,11 +97,11 @@ impl Store {
     pub fn create_cache(&self, key: LogKey) -> io::Result<LogFile> {
         let name = format!("{}-{}-{:016x}.log", key.job, key.attempt, rand::random::<u64>());
         let path = self.dir.join(CACHE).join(name);
-        // On a full disk, the file is there and has no header.
+        // On a full disk, the file is created but writing its header fails.
         LogFile::open(&path, key, Kind::Cache).inspect_err(|_| drop(fs::remove_file(&path)))
     }
 
-    /// The frames of these logs, unchecked. Nothing of a log that is not here, is not small, or cannot be read.
+    /// The unverified frames of each log. They are empty or incomplete if the log is absent, large or unreadable.
     pub fn read_small(&self, keys: &[LogKey]) -> Vec<Vec<u8>> {
         let mut segments = self.segments.reader();
         let read = |key: &LogKey| self.read_small_file(*key).or_else(|| segments.read(*key).ok()?).unwrap_or_default();
@@ -114,7 +116,7 @@ impl Store {
         bytes.strip_prefix(&frame::file_header(key)[..]).map(<[u8]>::to_vec)
     }
 
-    /// Removes the copy of a log for good.
+    /// Durably removes the copy of a log.
     pub fn discard(&self, key: LogKey) -> io::Result<()> {
         self.remove_file(key)?;
         self.segments.write(|| self.segments.contains(key).then_some((key, Vec::new())).into_iter().collect())
@@ -136,12 +138,12 @@ impl Store {
         Ok(Inventory { directories, records: self.segments.keys() })
     }
 
-    /// What the caches take on the disk.
+    /// The disk usage of the caches.
     pub fn cached_bytes(&self) -> u64 {
         crate::space::bytes_in(&self.dir.join(CACHE)).unwrap_or_default()
     }
 
-    /// What the files of each of some jobs take on the disk.
+    /// The disk usage of the log files of each job that `counts` selects.
     pub fn bytes_of(&self, counts: impl Fn(JobId) -> bool) -> io::Result<Vec<(JobId, u64)>> {
         let jobs = jobs_in(&self.dir)?.into_iter().filter(|job| counts(*job));
         Ok(jobs.filter_map(|job| Some((job, crate::space::bytes_in(&self.dir.join(job.to_string())).ok()?))).collect())
@@ -155,6 +157,7 @@ impl Store {
         };
         let removed =
             inventory.directories.into_iter().filter(|job| !exists(*job)).map(remove).fold(Ok(()), Result::and);
+
         inventory.records.retain(|key| !exists(key.job));
         removed.and(self.segments.compact(&inventory.records))
     }

@@ -1,4 +1,4 @@
-//! Sends a job's logs to one client: first what is there, then what comes, attempt after attempt, until the job ends.
+//! Sends a job's logs to one client: existing entries and then new ones, attempt after attempt, until the job ends.
 //!
 //! For each attempt, a subscriber reads the file that the attempt's [`source`] offers. When it has sent
 //! all of it, [`verdict`] says whether to wait for more.
@@ -36,13 +36,13 @@ use super::{
 };
 use crate::instruments::Following;
 
-/// Most events that may wait for a slow client. The rest stays in the file.
+/// The maximum number of events queued for a slow client. The rest stays in the file.
 const QUEUE: usize = 4;
 /// How long to wait until this node has opened its copy.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Begins to serve a client. The job must exist in the state as it is applied here. A log that has ended is searched where it
-/// is. With a filter, `tail` counts the lines that pass.
+/// Starts serving a client. The job must exist in this node's applied state. A finished log is searched on its holder.
+/// With a filter, `tail` counts matching lines.
 #[must_use]
 pub fn serve(
     hub: &Hub,
@@ -53,7 +53,7 @@ pub fn serve(
     serve_among(hub, job, request, filter, Among::default())
 }
 
-/// How a job is read among many others.
+/// Options for a subscription that is merged with those of other jobs.
 #[derive(Default)]
 pub(super) struct Among {
     pub fetch: Option<Fetch>,
@@ -83,6 +83,7 @@ pub(super) fn serve_among(
         unreached: Unreached::default(),
         events,
     };
+
     let stop = hub.stop().clone();
     let attempt = request.attempt;
     hub.spawn(async move {
@@ -105,7 +106,7 @@ struct Subscriber {
     follow: bool,
     since_ms: i64,
     tail: u64,
-    /// Until all that there is was searched: the last lines that have passed.
+    /// With a filter and `tail`: buffers the last matching lines until all existing entries were searched.
     last: Option<Last>,
     filter: Filter,
     sieve: Sieve,
@@ -127,9 +128,12 @@ impl Subscriber {
             let Some((newest, terminal)) = self.job_now() else {
                 return self.fail(error::not_found(error::code::UNKNOWN_JOB, format!("no job {}", self.job))).await;
             };
+
             if attempt <= newest {
                 self.read_attempt(attempt).await?;
-                (attempt, self.next, self.tail) = (attempt + 1, 1, 0);
+                attempt += 1;
+                self.next = 1;
+                self.tail = 0;
                 if self.follow {
                     continue;
                 }
@@ -161,8 +165,8 @@ impl Subscriber {
         state.job(self.job).map(|job| (job.attempt, job.state.is_terminal()))
     }
 
-    /// The end of what there is. If the client lacks something, the stream fails after its last event, for clients that
-    /// look at lines only.
+    /// Ends the stream. If output is missing, an error follows the last event, so that clients which ignore the end
+    /// events still notice.
     async fn end(&self) -> Result<(), StreamClosed> {
         let Some((newest, true)) = self.job_now() else { return Ok(()) };
         if !self.among.without_job_end
@@ -178,6 +182,7 @@ impl Subscriber {
 
     async fn read_attempt(&mut self, attempt: u32) -> Result<(), StreamClosed> {
         let key = LogKey { job: self.job, attempt };
+        // A log that was fetched in bulk needs no source, and neither does a range that a holder can serve.
         let whole =
             OptionFuture::from(self.among.fetch.take_if(|fetch| fetch.key == key).map(Fetch::log)).await.flatten();
         let state = self.hub.ledger().state();
@@ -188,6 +193,7 @@ impl Subscriber {
         {
             return self.attempt_end(key, &state, true, &[], None).await;
         }
+
         let source = whole.is_none().then(|| source::of(&self.hub, key));
         let mut job = self.hub.ledger().watch_job(self.job);
         let feed = source.as_ref().map_or_else(|| watch::channel(Feed::of_whole(whole)).1, |source| source.feed());
@@ -197,6 +203,8 @@ impl Subscriber {
             job.borrow_and_update();
             let feed = self.opened(&mut reading).await?;
             let state = self.hub.ledger().state();
+
+            // If this node cannot cache the log, try once to read directly from a holder.
             let wanted = (self.next, if reading.positioned { 0 } else { self.tail });
             if feed.broken.is_some()
                 && !has_bypassed_cache
@@ -208,14 +216,16 @@ impl Subscriber {
                 has_bypassed_cache = true;
                 reading.positioned |= self.tail == 0;
             }
-            let now = self.advance(&mut reading, &feed, &state).await?;
-            if matches!(now, Verdict::Stop { .. }) {
-                self.finish_lines().await?;
-            } else if matches!(now, Verdict::Wait { .. }) && (feed.settled || reading.patience.is_over(Instant::now()))
-            {
-                self.send_last().await?;
+
+            let verdict = self.advance(&mut reading, &feed, &state).await?;
+            match verdict {
+                Verdict::Stop { .. } => self.finish_lines().await?,
+                Verdict::Wait { .. } if feed.settled || reading.patience.is_over(Instant::now()) => {
+                    self.send_last().await?
+                }
+                _ => {}
             }
-            let impatient = match now {
+            let impatient = match verdict {
                 Verdict::End { complete, missing, gone } => {
                     return self.attempt_end(key, &state, complete, &missing, gone).await;
                 }
@@ -223,8 +233,10 @@ impl Subscriber {
                 Verdict::Stop { missing } => return self.notice_missing(&missing).await,
                 Verdict::Wait { impatient } => impatient,
             };
+
+            // Wait for more entries, unless another node is more likely to get them.
             let until = reading.patience.until();
-            let alone = self.may_be_alone(key, &state);
+            let no_quorum_timeout = self.may_be_alone(key, &state);
             if let Some(silent) = self.out_of_reach(&feed, key, &state) {
                 let why = format!("the log continues on node {silent}, which this node cannot read from");
                 return self.fail(error::unavailable(why)).await;
@@ -234,13 +246,13 @@ impl Subscriber {
                 changed = reading.feed.changed() => changed.map_err(|_| StreamClosed)?,
                 () = grown(&mut reading.progress) => {}
                 () = sleep_until(until), if impatient => {}
-                () = self.contact.lost(alone), if self.follow => return self.cut_off().await,
+                () = self.contact.lost(no_quorum_timeout), if self.follow => return self.cut_off().await,
                 () = self.events.closed() => return Err(StreamClosed),
             }
         }
     }
 
-    /// Sends a part of an ended log. Returns false if something is missing; then the log's source may find it.
+    /// Sends a range of a finished log. Returns false if entries are missing, which the log's source may still find.
     async fn read_part(&mut self, mut part: Part, key: LogKey, state: &State) -> Result<bool, StreamClosed> {
         let attempt = state.attempt(key.job, key.attempt).map(|attempt| to_proto::attempt_ref(&attempt.id));
         while let Some(batch) = part.next().await {
@@ -276,14 +288,14 @@ impl Subscriber {
         self.pass(last).await
     }
 
-    /// Sends what the filter holds back, because no more of this attempt will be read.
+    /// Flushes the lines that the filter has buffered. Called when no more of this attempt will be read.
     async fn finish_lines(&mut self) -> Result<(), StreamClosed> {
         let unfinished = self.sieve.finish();
         self.pass(unfinished).await?;
         self.send_last().await
     }
 
-    /// What the source offers, once this node's copy is open. Before that, a log would look empty.
+    /// Returns the feed once this node's copy is open. Until then, the log would look empty.
     async fn opened(&self, reading: &mut AttemptReader) -> Result<Feed, StreamClosed> {
         let until = Instant::now() + OPEN_TIMEOUT;
         loop {
@@ -303,7 +315,7 @@ impl Subscriber {
         }
     }
 
-    /// Sends what there is, and decides what to do next.
+    /// Sends the available entries, and decides whether to wait for more.
     async fn advance(
         &mut self,
         reading: &mut AttemptReader,
@@ -320,42 +332,28 @@ impl Subscriber {
         }
         let awaited = attempt.is_some_and(|attempt| is_awaited(state, attempt, &feed.missing)) && feed.broken.is_none();
         reading.patience.allow(self.follow, awaited, Instant::now());
+
         // If the attempt was lost, only answers from after its end show what all holders have.
         let is_of_now = feed.ended || end.is_none_or(|end| end.log.is_some());
         let settled = feed.settled && is_of_now;
         let asked_all = feed.asked_all && is_of_now;
-        if !reading.positioned {
-            let len = feed.file.as_ref().map_or(0, |file| file.progress().len);
-            if std::mem::replace(&mut reading.seen, len) != len {
-                reading.patience.came(Instant::now());
-            }
-            if !settled && !reading.patience.is_over(Instant::now()) {
-                return Ok(Verdict::Wait { impatient: true });
-            }
-            if let Some(file) = feed.file.clone() {
-                let tail = self.tail;
-                match blocking(move || tail::begin(&file, tail)).await {
-                    Ok(begin) => self.next = self.next.max(begin),
-                    Err(_) if feed.file.as_ref().is_some_and(|file| file.is_cut()) => {
-                        return Ok(Verdict::Wait { impatient: true });
-                    }
-                    Err(error) => return self.fail(error::internal(error)).await.and(Err(StreamClosed)),
-                }
-            }
-            reading.positioned = true;
+        if !reading.positioned && !self.seek_to_tail(reading, feed, settled).await? {
+            return Ok(Verdict::Wait { impatient: true });
         }
+
         let fence = attempt.map_or(0, |attempt| attempt.id.fence);
         let tally = match &feed.file {
             Some(file) => self.drain(file, reading, fence).await?,
             None => Some(Tally::default()),
         };
-        // If the file was cut before all of it could be read, the rest has to come once more. So at least the last
-        // entry counts as missing, and the log is not called complete yet.
+        // If the file was truncated during the read, the rest must be delivered again. Count at least the last entry as
+        // missing, so that the log is not reported as complete.
         let settled = settled && tally.is_some();
         let figures = end.and_then(|end| end.log.as_ref());
         let before_last = figures.map_or(u64::MAX, |figures| figures.last_sequence.saturating_sub(1));
         let unread = Tally { last_sequence: before_last.min(self.next - 1), ..Tally::default() };
         let tally = tally.unwrap_or(unread);
+
         if attempt.is_none() && feed.file.as_ref().is_some_and(|file| file.is_cut()) {
             let why = format!("the output is incomplete, because job {} was removed", self.job);
             return self.fail(error::not_found(error::code::UNKNOWN_JOB, why)).await.and(Err(StreamClosed));
@@ -364,18 +362,19 @@ impl Subscriber {
             // The job was removed while its log was read.
             return Ok(Verdict::End { complete: false, missing: Vec::new(), gone: None });
         }
+
         let follow = self.follow;
         let missing = feed.missing.as_slice();
         let broken = feed.broken.is_some();
         let gone = attempt.is_some_and(|attempt| is_gone(state, attempt, asked_all, missing));
-        // Check this only now, because sending restarts the patience. Do not wait for entries that will never come.
+        // Check the timer only now, because sending resets it. Do not wait for entries that will never come.
         let never_comes = gone && attempt.is_some_and(|attempt| !may_come(state, attempt, missing));
         let patience_over = never_comes || reading.patience.is_over(Instant::now());
+
         let verdict = verdict(&Situation { end, tally, settled, missing, gone, broken, follow, patience_over });
         match (&verdict, &feed.broken) {
             (Verdict::End { complete: false, .. } | Verdict::Stop { .. }, Some(why)) => {
-                // Other nodes may have the rest, and could give it to a node that can keep it. So send the client to
-                // one.
+                // Other nodes may have the rest, so send the client to a node that can cache it.
                 let status = error::unavailable(format!("this node cannot cache the log: {why}"));
                 self.fail(status).await.and(Err(StreamClosed))
             }
@@ -383,8 +382,35 @@ impl Subscriber {
         }
     }
 
-    /// Sends everything from `next` on. Returns the file's totals from just before its end was reached, or `None` if
-    /// the file was cut to what is durable before that.
+    /// Moves `next` to the start of the last `tail` lines. Returns false if the log's end is not known yet.
+    async fn seek_to_tail(
+        &mut self,
+        reading: &mut AttemptReader,
+        feed: &Feed,
+        settled: bool,
+    ) -> Result<bool, StreamClosed> {
+        let len = feed.file.as_ref().map_or(0, |file| file.progress().len);
+        if std::mem::replace(&mut reading.seen, len) != len {
+            reading.patience.came(Instant::now());
+        }
+        if !settled && !reading.patience.is_over(Instant::now()) {
+            return Ok(false);
+        }
+
+        if let Some(file) = feed.file.clone() {
+            let tail = self.tail;
+            match blocking(move || tail::begin(&file, tail)).await {
+                Ok(start) => self.next = self.next.max(start),
+                Err(_) if feed.file.as_ref().is_some_and(|file| file.is_cut()) => return Ok(false),
+                Err(error) => return self.fail(error::internal(error)).await.and(Err(StreamClosed)),
+            }
+        }
+        reading.positioned = true;
+        Ok(true)
+    }
+
+    /// Sends all entries from `next` on. Returns the file's totals from just before the last read, or `None` if the
+    /// file was truncated meanwhile.
     async fn drain(
         &mut self,
         file: &Arc<LogFile>,
@@ -401,6 +427,7 @@ impl Subscriber {
                 Err(_) if file.is_cut() => return Ok(None),
                 Err(error) => return self.fail(error::internal(error)).await.and(Err(StreamClosed)),
             };
+
             let next = self.next;
             for batch in batches {
                 let Some(batch) = log_entries::from_sequence(batch, self.next) else { continue };
@@ -408,7 +435,7 @@ impl Subscriber {
                 self.forward(LogBatch { attempt: Some(attempt.clone()), ..batch }).await?;
             }
             if self.next > next {
-                // The time starts now, however long the client took to read this.
+                // Reset the timers after sending, so that a slow client does not use them up.
                 reading.patience.came(Instant::now());
                 self.contact.came(Instant::now());
             }
@@ -449,7 +476,8 @@ impl Subscriber {
         self.events.send(Ok(LogEvent { kind: Some(kind) })).await.map_err(|_| StreamClosed)
     }
 
-    /// How long a reader is kept without a majority. A reader that is sent away cannot come back before there is one.
+    /// How long to keep a reader without a majority. The gateway waits longer: it still receives lines, and a reader
+    /// that it sends away cannot reconnect without a majority.
     fn may_be_alone(&self, key: LogKey, state: &State) -> Duration {
         let is_gateway = live_gateway(state, key) == Some(self.hub.node());
         let lease = state.spec(key.job).filter(|_| is_gateway).map(|spec| Duration::from_millis(spec.lost_after_ms));
@@ -457,8 +485,8 @@ impl Subscriber {
     }
 
     /// The gateway of a running attempt, if it has not answered this node for too long. Another node may reach it,
-    /// unless it died together with the agent. The feed changes each time that the gateway does not answer; between
-    /// these times other holders are asked.
+    /// unless it died together with the agent. This needs no timer, because each failed request to the gateway changes
+    /// the feed.
     fn out_of_reach(&self, feed: &Feed, key: LogKey, state: &State) -> Option<NodeId> {
         let silent = feed.silent.filter(|silent| self.follow && live_gateway(state, key) == Some(silent.gateway))?;
         (silent.asked >= self.contact.quiet_since(silent.since) + SILENT_GATEWAY_TIMEOUT).then_some(silent.gateway)
@@ -486,7 +514,7 @@ struct AttemptReader {
     patience: MissingEntriesTimer,
     /// Whether it is known where the last `tail` lines begin.
     positioned: bool,
-    /// How long the file was before that. While it grows, its end is waited for.
+    /// The file's length at the last try to find the tail. The reader keeps waiting while the length grows.
     seen: u64,
 }
 
@@ -497,10 +525,10 @@ impl AttemptReader {
         Self { key, feed, progress: None, cursor, pulled: 0, patience, positioned, seen: 0 }
     }
 
-    /// What the source offers now. Only later changes wake the subscriber.
+    /// Returns the current feed and marks it as seen, so that only later changes wake the subscriber.
     fn look(&mut self) -> Feed {
         let feed = self.feed.borrow_and_update().clone();
-        // Entries that this node cannot keep come again and again, so they do not count.
+        // Entries that this node cannot cache are pulled repeatedly, so they are not progress.
         if std::mem::replace(&mut self.pulled, feed.pulled) != feed.pulled && feed.broken.is_none() {
             self.patience.came(Instant::now());
         }
@@ -513,7 +541,7 @@ impl AttemptReader {
     }
 }
 
-/// Waits until the file grows; for ever if there is none.
+/// Waits until the file grows; forever if there is none.
 async fn grown(progress: &mut Option<watch::Receiver<Progress>>) {
     if let Some(progress) = progress
         && progress.changed().await.is_ok()

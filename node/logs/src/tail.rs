@@ -12,7 +12,7 @@ use super::file::LogFile;
 /// Bytes to read at once.
 const CHUNK: usize = 256 << 10;
 
-/// The sequence of the entry with which the last `lines` lines of both streams begin; 1 if there are no more. Blocking.
+/// The sequence at which the last `lines` lines of both streams start, or 1 if the log has fewer lines. Blocking.
 ///
 /// # Errors
 /// The file cannot be read or is damaged.
@@ -24,6 +24,7 @@ pub fn begin(file: &LogFile, lines: u64) -> io::Result<u64> {
         if tally.continued == 0 {
             return Ok(from);
         }
+
         let begun = begun(file, from, tally.last_sequence)?;
         if let Some(at) = u64::try_from(begun.len()).unwrap_or(u64::MAX).checked_sub(lines) {
             return Ok(begun[usize::try_from(at).unwrap_or_default()]);
@@ -42,12 +43,14 @@ fn begun(file: &LogFile, from: u64, to: u64) -> io::Result<Vec<u64>> {
     let mut unfinished = [from > 1; 2];
     let mut next = from;
     let mut offset = file.seek(from)?;
+
     while next <= to {
         let (batches, after) = file.read(offset, CHUNK)?;
         if batches.is_empty() {
             break;
         }
         offset = after;
+
         for entry in batches.iter().flat_map(log_entries::entries).filter(|entry| entry.sequence >= from) {
             next = entry.sequence + 1;
             if entry.kind == GAP {

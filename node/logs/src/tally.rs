@@ -1,4 +1,4 @@
-//! The running totals of a log. At its end they are compared with the figures that the agent reports.
+//! The running totals of a log. At its end they are compared with the totals that the agent reports.
 
 use hodei_api_types::log_entries::{self, GAP, STDERR};
 use hodei_common::checksum;
@@ -9,12 +9,12 @@ use hodei_proto::v1::{LogBatch, LogEnd};
 pub struct Tally {
     /// Sequence of the last entry; 0: none.
     pub last_sequence: u64,
-    /// Lines that were begun.
+    /// The number of lines, including unfinished ones.
     pub lines: u64,
     /// Entries that continue an unfinished line: what follows a prompt, or a further part of a line that is longer than
     /// an entry.
     pub continued: u64,
-    /// Whether the newest line of standard output, and that of standard error, is unfinished.
+    /// For stdout and stderr: whether the newest line is unfinished.
     pub unfinished: [bool; 2],
     /// Lines that are lost, as counted by gap records.
     pub dropped: u64,
@@ -29,11 +29,11 @@ pub struct Tally {
 /// How a batch continues a log.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Continuation {
-    /// It adds these entries: the whole batch, or its new part.
+    /// The batch adds these entries, which may be only its last ones.
     With(LogBatch),
-    /// It adds nothing, because all its entries are there already.
+    /// The log already has all entries of the batch.
     Nothing,
-    /// Entries before it are missing. This is the sequence of the first one.
+    /// Entries before the batch are missing, starting at this sequence.
     Hole(u64),
 }
 
@@ -43,11 +43,12 @@ impl Tally {
         self.last_sequence + 1
     }
 
-    /// Adds a batch that [`Tally::continues`] has passed.
+    /// Adds a batch that [`Tally::continues`] has returned.
     pub fn add(&mut self, batch: &LogBatch) {
         let entries = log_entries::entries(batch);
         let entries = entries.map(|entry| (entry.sequence, u8::try_from(entry.kind).unwrap_or(u8::MAX), entry.data));
         self.checksum = checksum::add_all(self.checksum, entries);
+
         for entry in log_entries::entries(batch) {
             let len = u32::try_from(entry.data.len()).unwrap_or(u32::MAX);
             if entry.kind == GAP {
@@ -56,7 +57,11 @@ impl Tally {
                 self.unfinished = [false; 2];
             } else {
                 let unfinished = &mut self.unfinished[usize::from(entry.kind == STDERR)];
-                *(if *unfinished { &mut self.continued } else { &mut self.lines }) += 1;
+                if *unfinished {
+                    self.continued += 1;
+                } else {
+                    self.lines += 1;
+                }
                 *unfinished = !entry.data.ends_with(b"\n");
                 self.bytes += u64::from(len);
             }

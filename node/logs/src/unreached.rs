@@ -1,5 +1,4 @@
-//! Output that a reader lacks because the nodes that hold it do not answer. Such a reader must not take what it has for all
-//! there is.
+//! Tracks output whose holders are unreachable, so that a reader does not mistake a partial log for a complete one.
 
 use hodei_api_types::error;
 use hodei_proto::v1::AttemptLogEnd;
@@ -12,13 +11,13 @@ pub struct Unreached(Vec<Attempt>);
 #[derive(Debug)]
 struct Attempt {
     number: u32,
-    /// Whether there certainly is more. Of a lost attempt, nobody knows.
+    /// Whether entries are known to be missing. The length of a lost attempt's log is unknown.
     is_certain: bool,
     holders: Vec<String>,
 }
 
 impl Unreached {
-    /// Notes how the log of an attempt has ended.
+    /// Records how the log of an attempt has ended.
     pub fn note(&mut self, end: &AttemptLogEnd) {
         if end.missing_holders.is_empty() || end.gone {
             return;
@@ -30,8 +29,7 @@ impl Unreached {
         });
     }
 
-    /// The nodes that hold what the reader lacks, if `newest` is the job's newest attempt. An earlier attempt that was lost
-    /// does not count, because the job has run again.
+    /// The nodes that hold the missing output. Ignores lost attempts before `newest`, because the job has run again.
     #[must_use]
     pub fn nodes(&self, newest: u32) -> Vec<String> {
         let mut nodes: Vec<_> = self.counting(newest).flat_map(|attempt| attempt.holders.iter().cloned()).collect();
@@ -40,7 +38,7 @@ impl Unreached {
         nodes
     }
 
-    /// The error for a reader that lacks something.
+    /// The error to report, if output is missing.
     #[must_use]
     pub fn why(&self, newest: u32) -> Option<Status> {
         let attempt = self.counting(newest).next()?.number;

@@ -15,7 +15,7 @@ use super::tally::Tally;
 
 /// How long to wait for entries that are known to be missing. An agent can move to another gateway in this time.
 const MISSING_ENTRIES_TIMEOUT: Duration = Duration::from_secs(10);
-/// The same for a subscriber that does not follow the log.
+/// Replaces [`MISSING_ENTRIES_TIMEOUT`] for a subscriber that does not follow the log.
 const NO_FOLLOW_MISSING_ENTRIES_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long an agent may take after an attempt's end to deliver entries that no other node has. Its gateway's disk may
 /// be full for a while.
@@ -33,25 +33,25 @@ pub struct Situation<'a> {
     pub missing: &'a [NodeId],
     /// See [`is_gone`].
     pub gone: bool,
-    /// This node cannot keep what holders send, so a subscriber sees nothing more here.
+    /// This node cannot cache the holders' entries, so the subscriber will get no more from this node.
     pub broken: bool,
     /// Whether the subscriber wants to wait for new entries.
     pub follow: bool,
-    /// Nothing has come for as long as a subscriber waits for missing entries.
+    /// The [`MissingEntriesTimer`] has expired.
     pub patience_over: bool,
 }
 
 /// How long a subscriber still waits for entries that are known to be missing.
 ///
-/// The time starts when the attempt's end becomes known, and again whenever something comes. It never starts at the last
-/// line before the end: a job may be silent for long, and its end may be known here before its last lines have come. The
-/// exception is a node that cannot keep what others send.
+/// The timer restarts when the attempt's end becomes known, and whenever entries arrive. The restart at the end matters
+/// because a job may be silent for long, and its end may arrive before its last lines. While the attempt runs, a cache
+/// error also restarts the timer.
 #[derive(Clone, Copy, Debug)]
 pub struct MissingEntriesTimer {
     bound: Duration,
     since: Instant,
     has_ended: bool,
-    /// Nothing has come since this node first could not keep something.
+    /// A cache error has occurred, and no entries have arrived since.
     is_broken: bool,
 }
 
@@ -62,7 +62,8 @@ impl MissingEntriesTimer {
     }
 
     /// Sets how long to wait. A subscriber that follows the log waits longer for an agent that is still
-    /// [awaited](is_awaited). If that agent loses its stream, the time starts anew: it may be connecting again.
+    /// [awaited](is_awaited). If that agent loses its stream, the timer restarts, because the agent may be
+    /// reconnecting.
     pub fn allow(&mut self, follow: bool, awaited: bool, now: Instant) {
         if self.bound > MISSING_ENTRIES_TIMEOUT && !awaited && !self.is_broken {
             self.since = self.since.max(now.min(self.until() - MISSING_ENTRIES_TIMEOUT));
@@ -74,23 +75,25 @@ impl MissingEntriesTimer {
         };
     }
 
-    /// Something came. The time starts anew.
+    /// Restarts the timer because entries have arrived.
     pub fn came(&mut self, now: Instant) {
-        (self.since, self.is_broken) = (now, false);
+        self.since = now;
+        self.is_broken = false;
     }
 
-    /// The attempt has ended. The time starts anew, but only on the first call.
+    /// Restarts the timer because the attempt has ended. Only the first call has an effect.
     pub fn ended(&mut self, now: Instant) {
         if !self.has_ended {
-            (self.since, self.has_ended) = (now, true);
+            self.since = now;
+            self.has_ended = true;
         }
     }
 
-    /// This node cannot keep what comes. The time starts anew on the first call, and again only after something has
-    /// come. Calls after the attempt's end do nothing.
+    /// Restarts the timer at the first cache error since entries last arrived. Does nothing after the attempt's end.
     pub fn broke(&mut self, now: Instant) {
         if !self.has_ended && !self.is_broken {
-            (self.since, self.is_broken) = (now, true);
+            self.since = now;
+            self.is_broken = true;
         }
     }
 
@@ -107,9 +110,10 @@ impl MissingEntriesTimer {
     }
 }
 
-/// Whether the missing entries of an attempt's log may still come from its agent. The attempt must have ended lately,
-/// no member may hold the entries without answering, and the agent must not be removed. The agent needs no stream,
-/// because it may be on its way to another gateway. Never call entries lost while this holds.
+/// Whether the agent may still deliver the missing entries of a log. If so, they must not be reported as lost.
+///
+/// This requires that the attempt ended recently, its worker still exists, and no `missing` holder is a member. The
+/// agent need not be connected, because it may be moving to another gateway.
 #[must_use]
 pub fn may_come(state: &State, attempt: &Attempt, missing: &[NodeId]) -> bool {
     let lately =
@@ -126,8 +130,8 @@ pub fn is_awaited(state: &State, attempt: &Attempt, missing: &[NodeId]) -> bool 
     may_come(state, attempt, missing) && gateway().is_some_and(|gateway| state.is_member(gateway))
 }
 
-/// Whether the missing entries of an attempt's log have left the cluster. All holders were asked, those that do not
-/// answer are no longer members, and the last holder, which has the whole log, is one of them.
+/// Whether the missing entries of a log were lost with removed nodes. That is the case if all holders were asked, and
+/// the `missing` ones have all left the cluster and include the last holder, which had the whole log.
 #[must_use]
 pub fn is_gone(state: &State, attempt: &Attempt, asked_all: bool, missing: &[NodeId]) -> bool {
     let last = || state.log_location(attempt.id.job, attempt.id.attempt).last;
@@ -143,11 +147,11 @@ pub enum Verdict {
         complete: bool,
         /// Nodes that hold entries which could not be read.
         missing: Vec<NodeId>,
-        /// Set if these nodes have left the cluster: how many entries at the log's end are lost with them, or 0 if
+        /// Set if the `missing` nodes have left the cluster: the number of entries lost at the log's end, or 0 if
         /// unknown.
         gone: Option<u64>,
     },
-    /// The attempt goes on, and the subscriber does not want to wait for it.
+    /// The attempt is still running, and the subscriber does not wait for it.
     Stop {
         /// Nodes that hold entries which could not be read.
         missing: Vec<NodeId>,
@@ -167,6 +171,7 @@ pub fn verdict(now: &Situation<'_>) -> Verdict {
         let gone = now.gone.then_some(lacking);
         Verdict::End { complete: false, missing: now.missing.to_vec(), gone }
     };
+
     match now.end {
         Some(AttemptEnd { log: Some(figures), .. }) => {
             let figures = to_proto::log_end(figures);
@@ -180,7 +185,7 @@ pub fn verdict(now: &Situation<'_>) -> Verdict {
         }
         // The attempt never started, so there is no log and nothing is missing.
         Some(AttemptEnd { by: EndedBy::Declined, .. }) => end(true),
-        // Lost: the holders probably have all there will ever be, although late lines may still come.
+        // The attempt was lost. The holders probably have all its entries, although late lines may still arrive.
         Some(_) if now.settled || now.patience_over => give_up(0),
         None if now.follow && !now.broken => Verdict::Wait { impatient: false },
         None if now.settled || now.patience_over => Verdict::Stop { missing: now.missing.to_vec() },

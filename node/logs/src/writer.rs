@@ -1,8 +1,8 @@
-//! The two tasks that write log files. Both leave the disk to blocking threads, so that a slow one never blocks the runtime.
+//! The two tasks that write log files. Both use blocking threads, so that a slow disk never blocks the runtime.
 //!
 //! The writer appends batches to files as they come, and readers see them at once. The syncer makes them durable. It
-//! runs at most once every [`SYNC_INTERVAL`], so that many lines share one sync. Small logs need no writer: they grow in memory,
-//! and the syncer writes all of them to one segment.
+//! runs at most once every [`SYNC_INTERVAL`], so that many lines share one sync. Small logs need no writer: they grow
+//! in memory, and the syncer writes all of them to one pack file.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -28,9 +28,9 @@ use super::{
 
 /// How long written lines may wait, to be synced together with others.
 pub const SYNC_INTERVAL: Duration = Duration::from_millis(25);
-/// Most batches that may wait for the writer. When the queue is full, senders wait.
+/// The maximum number of batches that may wait for the writer. When the queue is full, senders wait.
 const QUEUE: usize = 64;
-/// While so many logs wait for a sync, small ones take the writer's queue, too. Otherwise a disk that hangs would fill the memory.
+/// When this many logs await a sync, small logs also use the bounded queue. Otherwise a hung disk would exhaust memory.
 const MAX_UNSYNCED: usize = 4_096;
 
 /// Hands batches to the writer. The tasks end when the last clone is dropped and everything is synced.
@@ -76,6 +76,7 @@ impl Writer {
             }
             Err(batch) => *batch,
         };
+
         if file.progress().is_small {
             self.store.note_file(file.key());
         }
@@ -103,7 +104,7 @@ impl Dirty {
 }
 
 impl Append {
-    /// Blocks.
+    /// Blocking.
     fn write(self, dirty: &Dirty, space: &Space, buffer: &mut Vec<u8>) {
         let Self { file, batch, flags } = self;
         if !space.grow(file.progress().len, batch.data.len() as u64) {
@@ -144,11 +145,12 @@ async fn sync(dirty: Arc<Dirty>, store: Arc<Store>) {
             sleep(SYNC_INTERVAL).await;
         };
         let is_last = dirty.ended.run_until_cancelled(due).await.is_none();
+
         let files = std::mem::take(&mut *dirty.files.lock());
         let store = store.clone();
         let syncing = spawn_blocking(move || {
             small::sync(files.values(), &store.segments);
-            // All logs share the directory above their own.
+            // All logs have a common grandparent directory, which needs only one sync.
             let mut directories = HashSet::new();
             for file in files.values() {
                 file.sync(&mut directories);

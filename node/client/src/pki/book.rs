@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Book {
-    /// Keyed by the id in decimal, because TOML has only text as keys.
+    /// Keyed by the id in decimal, because TOML keys must be strings.
     #[serde(default)]
     members: BTreeMap<String, Entry>,
 }
@@ -18,13 +18,13 @@ pub struct Book {
 #[serde(deny_unknown_fields)]
 struct Entry {
     address: String,
-    /// The node's start counter when it told this address; 0 if that is unknown.
+    /// The node's start counter when it advertised this address, or 0 if unknown.
     start_counter: u64,
 }
 
 impl Book {
-    /// The addresses as somebody else knows them, without that of `me`. Every address that comes with a start counter
-    /// replaces them.
+    /// A book of second-hand addresses, without that of `me`. They get start counter 0, so any address that a node
+    /// advertises itself replaces them.
     #[must_use]
     pub fn of<'a>(members: impl IntoIterator<Item = (&'a NodeId, &'a String)>, me: NodeId) -> Self {
         let mut book = Self::default();
@@ -36,12 +36,11 @@ impl Book {
         book
     }
 
-    /// Notes an address unless a newer one is known. Returns whether anything changed.
+    /// Records an address unless a newer one is known. Returns whether anything changed.
     pub fn learn(&mut self, node: NodeId, address: &str, start_counter: u64) -> bool {
         let entry = Entry { address: address.to_owned(), start_counter };
         match self.members.get(&node.to_string()) {
-            // With the same start counter the first address stays. An address with counter 0 never replaces another
-            // one.
+            // On a tie the known address stays, so counter 0 never replaces an entry.
             Some(known) if start_counter <= known.start_counter => false,
             _ => {
                 self.members.insert(node.to_string(), entry);

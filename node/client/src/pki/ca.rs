@@ -27,19 +27,18 @@ use super::{
 };
 use crate::net::tls::{self, PemError, TlsError};
 
-/// How far certificates are dated back, because a party's clock may be behind the issuer's.
+/// How far certificates are backdated, because a peer's clock may be behind the issuer's.
 const CLOCK_SKEW_MARGIN: Duration = Duration::hours(2);
-/// Lifetime of a node's or an agent's certificate. This release accepts it after its end too, but an earlier one does
-/// not.
+/// The lifetime of a node's or an agent's certificate. Only earlier releases reject these certificates once expired.
 const MACHINE_LIFETIME: Duration = Duration::days(90);
 const USER_LIFETIME: Duration = Duration::days(365);
-/// Lifetime of the certificate that browsers see. Some of them accept none that lives longer than 398 days.
+/// The lifetime of the HTTPS certificate. Some browsers reject lifetimes above 398 days.
 const HTTP_LIFETIME: Duration = Duration::days(397);
 const CA_LIFETIME: Duration = Duration::days(3650);
 const OTHER_KEY: NotOurs = NotOurs("the CA key does not match the CA certificate");
 const CA_USAGES: [KeyUsagePurpose; 2] = [KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
 
-/// The CA in use, with its key and its place among the cluster's CAs.
+/// The CA in use, with its private key and its relation to the cluster's other CAs.
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
     lineage: Lineage,
@@ -47,7 +46,7 @@ pub struct Authority {
     verifier: Arc<dyn ClientCertVerifier>,
     certificate_pem: String,
     bundle_pem: String,
-    /// The key, and after it the chain unless this is the only CA.
+    /// The private key, followed by the chain unless this is the only CA.
     key_pem: String,
 }
 
@@ -58,7 +57,7 @@ impl Authority {
         Self::load(&certificate.pem(), &key.serialize_pem())
     }
 
-    /// Reads what [`Self::bundle_pem`] and [`Self::key_pem`] have returned. The key's text decides which CA is in use.
+    /// Parses the output of [`Self::bundle_pem`] and [`Self::key_pem`]. The private key determines which CA is in use.
     ///
     /// # Errors
     /// The files are damaged, or do not belong together.
@@ -81,15 +80,18 @@ impl Authority {
         if public_key(&lineage.in_use) != Some(&key.subject_public_key_info()[..]) {
             return Err(OTHER_KEY.into());
         }
+
         let roots = tls::roots(vec![lineage.in_use.clone()]).map_err(TlsError::from)?;
         let verifier = WebPkiClientVerifier::builder_with_provider(
             Arc::new(roots),
             Arc::new(hodei_common::verify::crypto_provider()),
         );
+
         let mut key_pem = key.serialize_pem();
         if lineage.all.len() > 1 {
             key_pem.push_str(&pem(lineage.chain()));
         }
+
         Ok(Self {
             issuer: Issuer::from_ca_cert_der(&lineage.in_use, key)?,
             verifier: verifier.build().map_err(TlsError::from)?,
@@ -100,8 +102,8 @@ impl Authority {
         })
     }
 
-    /// Whether this CA has issued a party's certificate, or a later CA that it has signed and that is not removed. So a node
-    /// that lags behind accepts certificates of CAs that it has not heard of.
+    /// Whether `party` was issued by this CA, or by a successor that this CA has cross-signed and that is not removed.
+    /// So a lagging node accepts certificates of CAs that it does not know yet.
     #[must_use]
     pub fn vouches_for(&self, party: &CertificateDer<'_>, others: &[CertificateDer<'_>]) -> bool {
         let removed: Vec<_> = self.lineage.removed().map(|ca| public_key(ca)).collect();
@@ -132,8 +134,8 @@ impl Authority {
         self.sign(&params, public_key)
     }
 
-    /// Issues a certificate with which a node serves the port for HTTP. It also names the node itself, because Hodei's own
-    /// clients expect that. With it, nobody can call other nodes.
+    /// Issues a node's HTTPS certificate. Besides `names`, it names the node itself, as Hodei's own clients expect. It
+    /// is not valid for client authentication, so it cannot be used to call other nodes.
     pub fn issue_http(
         &self,
         subject: Subject,
@@ -164,15 +166,15 @@ impl Authority {
         Ok(leaf.pem() + &pem(self.lineage.chain()))
     }
 
-    /// What follows a certificate on the port for HTTP. Its clients may trust an external CA, and OpenSSL tries only the first
-    /// issuer that it finds. So the way to an external CA comes before the cross certificates.
+    /// The chain to send with the HTTPS certificate. The path to an external CA precedes the cross certificates,
+    /// because clients may trust that CA, and OpenSSL tries only the first issuer that it finds.
     pub fn http_chain(&self) -> impl Iterator<Item = &CertificateDer<'static>> {
         let is_external = !has_signed(self.der(), self.der());
         let external = is_external.then(|| [self.der()].into_iter().chain(self.above()));
         external.into_iter().flatten().chain(self.lineage.chain().filter(move |ca| !is_external || *ca != self.der()))
     }
 
-    /// SHA-256 of the certificate, as it is in tokens.
+    /// The SHA-256 of the CA certificate, which tokens contain.
     #[must_use]
     pub fn hash(&self) -> [u8; 32] {
         sha256(self.der())
@@ -194,7 +196,7 @@ impl Authority {
         &self.lineage.above
     }
 
-    /// When the authority's own certificate expires, in Unix seconds.
+    /// When the CA certificate expires, in Unix seconds.
     #[must_use]
     pub fn not_after(&self) -> i64 {
         x509_parser::parse_x509_certificate(self.der())
@@ -207,14 +209,14 @@ impl Authority {
         &self.certificate_pem
     }
 
-    /// The text of a `ca.pem`: this CA, then the others that are not removed.
+    /// The content of `ca.pem`: this CA, then the others that are not removed.
     #[must_use]
     pub fn bundle_pem(&self) -> &str {
         &self.bundle_pem
     }
 
-    /// The text of `ca.key`. Once there are several CAs, the chain follows the private key, so that one write changes the CA
-    /// in use. Only for files of mode 0600 and for nodes that enrol.
+    /// The content of `ca.key`. With several CAs, the chain follows the private key, so that one write switches the CA
+    /// in use. This is secret: only write it to files of mode 0600, or send it to enrolling nodes.
     #[must_use]
     pub fn key_pem(&self) -> &str {
         &self.key_pem
@@ -233,8 +235,8 @@ pub fn pem(certificates: impl IntoIterator<Item = impl AsRef<[u8]>>) -> String {
     certificates.into_iter().map(|der| ::pem::encode_config(&Pem::new("CERTIFICATE", der.as_ref()), config)).collect()
 }
 
-/// A CA issues certificates for parties, not for further CAs. All CAs of a cluster have the same name, so their cross
-/// certificates count as self-issued, and OpenSSL follows them in spite of this path length (RFC 5280, 4.2.1.9).
+/// Turns `params` into those of a CA with path length 0. OpenSSL still follows cross certificates: all CAs of a cluster
+/// have the same name, so these count as self-issued (RFC 5280, 4.2.1.9).
 fn as_ca(cluster: ClusterId, mut params: CertificateParams) -> CertificateParams {
     params.distinguished_name.push(DnType::CommonName, format!("Hodei authority of {cluster}"));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -247,6 +249,7 @@ fn leaf(subject: Subject, mut params: CertificateParams) -> Result<CertificatePa
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     params.subject_alt_names = vec![SanType::URI(subject.to_string().try_into()?)];
+
     if let Caller::Node(id) = subject.caller {
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         for name in [tls::node_name(id), tls::ANY_NODE.to_owned()] {
@@ -262,6 +265,7 @@ fn fresh(now: OffsetDateTime, life: Duration) -> CertificateParams {
     rand::rng().fill_bytes(&mut serial);
     // A serial number is a positive integer whose first byte is not zero (RFC 5280, 4.1.2.2).
     serial[0] = (serial[0] & 0x7f) | 0x40;
+
     let mut params = CertificateParams::default();
     params.serial_number = Some(SerialNumber::from_slice(&serial));
     params.not_before = now - CLOCK_SKEW_MARGIN;

@@ -1,4 +1,4 @@
-//! The host in a node's advertised address, as a further name in its certificate.
+//! The host of a node's advertised address, as a subject alternative name in its certificate.
 //!
 //! Hodei's own programs verify nodes by names below [`ANY_NODE`](crate::net::tls::ANY_NODE). Every other gRPC client
 //! verifies the host that it dials.
@@ -19,13 +19,13 @@ pub enum Host {
 }
 
 impl Host {
-    /// The host of `host:port`. `None`: a certificate cannot name it.
+    /// The host of `host:port`, or `None` if it is neither a DNS name nor an IP address.
     #[must_use]
     pub fn of(address: &str) -> Option<Self> {
         Self::named(address.rsplit_once(':')?.0)
     }
 
-    /// The host with this name or address, which may be in brackets. `None`: a certificate cannot name it.
+    /// Parses a DNS name or an IP address, which may be in brackets.
     #[must_use]
     pub fn named(host: &str) -> Option<Self> {
         let host = host.trim_start_matches('[').trim_end_matches(']');

@@ -1,9 +1,9 @@
 //! How the CA in use is related to the cluster's other CAs.
 //!
-//! Each certificate is issued with a chain: the cross certificates, newest first, and then the CAs themselves, because a
-//! token names one of them by its hash. A party that knows only an earlier CA follows the cross certificates from that CA
-//! to the one in use. They lead only from older CAs to newer ones, so a CA that is removed cannot be reached from its
-//! successors.
+//! Each certificate is issued with a chain: the cross certificates, newest first, and then the CAs themselves, because
+//! a token names one of them by its hash. A party that knows only an earlier CA follows the cross certificates from
+//! that CA to the one in use. They lead only from older CAs to newer ones, so a CA that is removed cannot be reached
+//! from its successors.
 
 use hodei_state::{
     State,
@@ -11,7 +11,7 @@ use hodei_state::{
 };
 use rustls_pki_types::CertificateDer;
 
-/// `rustls-webpki` follows no more cross certificates than these.
+/// The longest chain of cross certificates that `rustls-webpki` follows.
 const MAX_CROSS_CERTIFICATES: usize = 6;
 
 /// The certificates of a cluster's CAs, as seen from the one in use.
@@ -34,9 +34,10 @@ impl Lineage {
     pub fn of(state: &State, in_use: &ClusterCa) -> Self {
         let der = |bytes: &[u8]| CertificateDer::from(bytes.to_vec());
         let is_trusted = |ca: &ClusterCa| ca.state != CaState::Removed;
-        // Each handshake has them all, so CAs that were removed long ago are left out.
+        // Every TLS handshake carries this list, so CAs that were removed long ago are left out.
         let all = state.cas().rev().enumerate().filter(|(age, ca)| *age < MAX_CAS || is_trusted(ca));
         let others = state.cas().rev().filter(|ca| is_trusted(ca) && ca.number != in_use.number);
+
         Self {
             in_use: der(&in_use.certificate),
             crosses: state.cross_certificates(in_use.number).take(MAX_CROSS_CERTIFICATES).map(der).collect(),
@@ -46,22 +47,23 @@ impl Lineage {
         }
     }
 
-    /// The lineage of the CA with the public key `key`, from its chain and the trusted CAs. `None` if it is not in the chain.
+    /// Builds the lineage of the CA with the public key `key`. `None` if that CA is not in `chain`.
     pub(super) fn read(
         key: &[u8],
         chain: &[CertificateDer<'static>],
         mut trusted: Vec<CertificateDer<'static>>,
     ) -> Option<Self> {
-        // A cross certificate has the key of a CA that comes later.
+        // A cross certificate has the same public key as a CA certificate later in the chain.
         let is_cross = |at: &usize| chain[at + 1..].iter().any(|later| public_key(later) == public_key(&chain[*at]));
         let (crosses, all) = chain.split_at((0..chain.len()).take_while(is_cross).count());
+
         let in_use = all.iter().find(|ca| public_key(ca) == Some(key))?.clone();
         trusted.retain(|ca| *ca != in_use);
         trusted.insert(0, in_use.clone());
         Some(Self { in_use, crosses: crosses.to_vec(), all: all.to_vec(), trusted, above: Vec::new() })
     }
 
-    /// What follows each issued certificate.
+    /// The certificates that are appended to each issued certificate.
     pub fn chain(&self) -> impl Iterator<Item = &CertificateDer<'static>> {
         self.crosses.iter().chain(&self.all)
     }

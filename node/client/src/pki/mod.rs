@@ -1,14 +1,13 @@
 //! Identities: the cluster's certificate authority, the certificates that it issues, and the tokens for new parties.
 //!
-//! - An **authority** ([`ca`]) is made by `init`. Every node gets its key and can issue certificates. Further
-//!   ones can be added and take its place ([`lineage`]).
+//! - A **CA** ([`ca`]) is created by `init`. Every node gets its key and can issue certificates. Further CAs can be
+//!   added and replace it ([`lineage`]).
 //! - A **subject** ([`subject`]) is a cluster and a caller. A certificate names it as `spiffe://<cluster>/<role>/<id>`.
 //!   A node's certificate also has the DNS names by which Hodei's programs dial nodes, and the host that the node
-//!   advertises ([`host`]), which other gRPC clients verify. No other name in a certificate is trusted. Browsers see a
-//!   certificate of its own.
-//! - A **token** ([`hodei_common::token`]) lets in a party that has no certificate yet. It contains the hash of the
-//!   authority, so that the party can verify a node before it shows the secret ([`hodei_common::verify`]), and the role
-//!   that the party gets.
+//!   advertises ([`host`]), which other gRPC clients verify. No other name in a certificate is trusted. Browsers get a
+//!   separate certificate.
+//! - A **token** ([`hodei_common::token`]) enrolls a party that has no certificate yet. It contains the party's role
+//!   and the CA's hash, with which the party verifies a node before it reveals the secret ([`hodei_common::verify`]).
 //! - A **request** ([`hodei_common::request`]) is the party's public key, signed with its private key. Only the key is
 //!   taken from it. The issuer sets everything else in the certificate.
 
@@ -24,13 +23,13 @@ pub mod subject;
 
 use hodei_common::certificate::NotOurs;
 
-/// Why something of the PKI did not work.
+/// An error in creating or reading keys and certificates.
 #[derive(Debug, thiserror::Error)]
 pub enum PkiError {
-    /// A key or certificate could not be made or read.
+    /// A key or certificate could not be created or read.
     #[error("{0}")]
     Rcgen(#[from] rcgen::Error),
-    /// Not a PEM text, or not of the expected kind.
+    /// The input is not PEM, or not of the expected kind.
     #[error(transparent)]
     Tls(#[from] crate::net::tls::TlsError),
     #[error(transparent)]

@@ -1,7 +1,6 @@
-//! Reads a node's data directory for an operator on the same machine: the cluster's authority and the node's own
-//! certificate.
+//! Reads the cluster's CA and a node's certificate from its data directory, for an operator on the same machine.
 //!
-//! The files are read without the lock that the running node holds. They are replaced by rename, so each of them is whole.
+//! This does not take the running node's lock. That is safe because the node replaces its files atomically.
 
 use std::{path::Path, sync::Arc};
 
@@ -14,7 +13,7 @@ use time::{Duration, OffsetDateTime};
 use super::{ca::Authority, node_identity::Identity, subject::Subject};
 use crate::{failure::Failure, files::Files, net::tls, pki::book::Book};
 
-/// Where the node ran last.
+/// The file with the node's last address.
 const ADDRESS: &str = "address.toml";
 
 #[derive(Serialize, Deserialize)]
@@ -23,19 +22,19 @@ struct AddressFile {
     address: String,
 }
 
-/// Notes where this node runs. Blocking.
+/// Saves this node's address. Blocking.
 pub fn note_address(dir: &Files, address: &str) -> Result<(), Failure> {
     dir.write_toml(ADDRESS, &AddressFile { address: address.to_owned() })
 }
 
-/// Where this node ran last, as far as its directory says.
+/// This node's last saved address.
 #[must_use]
 pub fn noted_address(dir: &Files) -> Option<String> {
-    // A damaged file is as good as none: the state has the address as well.
+    // A damaged file can be ignored, because the state also has the address.
     dir.read_toml::<AddressFile>(ADDRESS).ok().flatten().map(|noted| noted.address)
 }
 
-/// What is read from a node's data directory.
+/// The credentials in a node's data directory.
 pub struct NodeFiles {
     pub authority: Authority,
     pub cluster: ClusterId,
@@ -52,11 +51,8 @@ impl NodeFiles {
         let identity = files.read_toml::<Identity>("identity.toml")?.ok_or_else(|| {
             Failure::bad_input(format!("--data-dir {}: this is not the data directory of a node", dir.display()))
         })?;
-        let read = |name: &str| -> Result<String, Failure> {
-            let missing = || Failure::bad_input(format!("--data-dir: {} is missing", files.join(name).display()));
-            files.read_pem(name)?.ok_or_else(missing)
-        };
-        let authority = Authority::load(&read("pki/ca.pem")?, &read("pki/ca.key")?)
+
+        let authority = Authority::load(&require_pem(&files, "pki/ca.pem")?, &require_pem(&files, "pki/ca.key")?)
             .map_err(|error| Failure::bad_input(format!("{}: {error}", files.join("pki").display())))?;
         Ok(Self { authority, cluster: identity.cluster_id, files })
     }
@@ -66,14 +62,10 @@ impl NodeFiles {
     /// # Errors
     /// The node's files are missing or damaged.
     pub fn as_node(&self) -> Result<Arc<ClientConfig>, Failure> {
-        let read = |name: &str| {
-            let missing = || Failure::bad_input(format!("--data-dir: {} is missing", self.files.join(name).display()));
-            self.files.read_pem(name)?.ok_or_else(missing)
-        };
-        self.connect_with(&read("pki/node.pem")?, &read("pki/node.key")?)
+        self.connect_with(&require_pem(&self.files, "pki/node.pem")?, &require_pem(&self.files, "pki/node.key")?)
     }
 
-    /// The TLS configuration to connect as somebody else, with a certificate that ends after ten minutes.
+    /// The TLS configuration to connect as `subject`, with a certificate that expires after ten minutes.
     pub fn as_other(&self, subject: Subject) -> Result<Arc<ClientConfig>, Failure> {
         let failed = |why: &dyn std::fmt::Display| Failure::other(format!("cannot create a certificate: {why}"));
         let key = KeyPair::generate().map_err(|error| failed(&error))?;
@@ -96,6 +88,10 @@ impl NodeFiles {
     }
 }
 
+fn require_pem(files: &Files, name: &str) -> Result<String, Failure> {
+    let missing = || Failure::bad_input(format!("--data-dir: {} is missing", files.join(name).display()));
+    files.read_pem(name)?.ok_or_else(missing)
+}
 fn addresses(files: &Files) -> Result<Vec<String>, Failure> {
     let book = files.read_toml::<Book>("peers.toml")?.unwrap_or_default();
     let others = book.entries().map(|(_, address, _)| address.to_owned());

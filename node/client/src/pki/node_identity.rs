@@ -12,18 +12,18 @@ pub struct Identity {
     #[serde(with = "text")]
     pub cluster_id: ClusterId,
     pub node_id: NodeId,
-    /// Number of starts. If a node has told several addresses, the one with the highest number counts.
+    /// The number of starts. Of several addresses that a node has advertised, the one with the highest counter wins.
     #[serde(default)]
     pub start_counter: u64,
-    /// Whether the node ever had a Raft log. If so, and the log is missing, it was lost; the node must not begin a new
+    /// Whether the node ever had a Raft log. If so, a missing log means data loss, and the node must not start a new
     /// one.
     #[serde(default)]
     pub log_begun: bool,
-    /// The feature level that this node tells the others. Level 1 is not written, so that the release of level 1 can
+    /// The feature level that this node advertises. Level 1 is not written, so that the release of level 1 can
     /// read the file. If a higher level is written, that release refuses the file and does not start.
     #[serde(default = "first_level", skip_serializing_if = "is_first_level")]
     pub level: u32,
-    /// On the founder, until the cluster's first command is committed.
+    /// Set on the founding node until the cluster's first command is committed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub founder: Option<Founder>,
 }
@@ -38,9 +38,8 @@ fn is_first_level(level: &u32) -> bool {
 }
 
 impl Identity {
-    /// Counts a start. `known` is the number of starts that the cluster knows of. It is larger than the number in this
-    /// file if an older copy of the file was put back. Every start needs a number of its own: if two had the same, the
-    /// cluster would keep the older address.
+    /// Increments the start counter, past the value `known` to the cluster. That value is higher if this file was
+    /// restored from an older copy. If a counter were reused, the cluster would keep the older address.
     pub fn count_start(&mut self, known: u64) {
         self.start_counter = self.start_counter.max(known) + 1;
     }
@@ -55,12 +54,12 @@ pub struct Founder {
     pub admin: UserId,
     /// SHA-256 of the administrator's public key, in base 32.
     pub admin_key: String,
-    /// Tokens that were made before the cluster.
+    /// Tokens that were created before the cluster was founded.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tokens: Vec<FirstToken>,
 }
 
-/// A token that the cluster has from its beginning.
+/// A token that the cluster's first command registers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FirstToken {
@@ -70,13 +69,13 @@ pub struct FirstToken {
     pub role: Role,
     /// SHA-256 of its secret, in base 32.
     pub secret: String,
-    /// How many parties it may let in.
+    /// How many enrollments the token allows.
     pub uses: u32,
     /// When it expires, in Unix seconds.
     pub expires_at: i64,
 }
 
-/// Ids as text in TOML.
+/// Serializes ids as strings in TOML.
 pub mod text {
     use std::{fmt::Display, str::FromStr};
 

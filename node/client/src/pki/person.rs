@@ -1,5 +1,4 @@
-//! A person's identity in a directory (`ca.pem`, `cert.pem`, `key.pem`), as far as it is needed to renew the
-//! certificate.
+//! Renews the certificate in a user's identity directory (`ca.pem`, `cert.pem`, `key.pem`).
 
 use std::path::{Path, PathBuf};
 
@@ -23,7 +22,7 @@ impl Person {
     /// Reads the files.
     ///
     /// # Errors
-    /// Bad input: missing, damaged, not a person's, or of different identities.
+    /// Bad input: the files are missing, damaged, not a user's, or do not belong together.
     pub fn read(dir: &Path) -> Result<Self, Failure> {
         let Parts { cert, key, .. } = person_files::read_files(dir)?;
         let bad = |name: &str, why: &dyn std::fmt::Display| {
@@ -32,6 +31,7 @@ impl Person {
         let key = pem::key_pair(&key).map_err(|error| bad("key.pem", &error))?;
         let leaf = tls::certificates("certificate", &cert).map_err(|error| bad("cert.pem", &error))?.remove(0);
         let certificate = Certificate::read(&leaf).map_err(|error| bad("cert.pem", &error))?;
+
         if certificate.key != request::key_hash(&key) {
             return Err(bad("cert.pem", &"the certificate does not match the key in key.pem"));
         }
@@ -48,13 +48,13 @@ impl Person {
         self.certificate.dates.is_due(clock::unix_seconds())
     }
 
-    /// Seconds until the certificate ends; negative afterwards.
+    /// Seconds until the certificate expires; negative afterwards.
     #[must_use]
     pub fn seconds_left(&self) -> i64 {
         self.certificate.dates.not_after.saturating_sub(clock::unix_seconds())
     }
 
-    /// Who the person is.
+    /// The cluster and the user that the certificate names.
     ///
     /// # Errors
     /// Bad input: the certificate names no party of a cluster.
@@ -68,7 +68,7 @@ impl Person {
         request::create(&self.key).map_err(|error| Failure::other(error.to_string()))
     }
 
-    /// Issues a new certificate with the authority's key and stores it.
+    /// Issues a new certificate with the CA's key and stores it.
     ///
     /// # Errors
     /// The identity is of another cluster, or its directory is not writable.
@@ -81,15 +81,16 @@ impl Person {
                 subject.cluster
             )));
         }
+
         let chain = authority.issue(subject, &self.key).map_err(|error| Failure::other(error.to_string()))?;
         self.store(authority.bundle_pem(), &chain)
     }
 
-    /// Checks and stores a new certificate. The authorities are written first, because the old certificate works with
-    /// the new authorities, too. Blocking.
+    /// Checks and stores a new certificate. Writes `ca.pem` first: if the second write fails, the old certificate still
+    /// works with the new CAs. Blocking.
     ///
     /// # Errors
-    /// The certificate is somebody else's, or the directory is not writable.
+    /// The certificate is for another identity, or the directory is not writable.
     pub fn store(&mut self, ca_pem: &str, chain_pem: &str) -> Result<(), Failure> {
         let of_no_use = |why: String| Failure::other(format!("invalid renewed certificate: {why}"));
         tls::certificates("ca.pem", ca_pem.as_bytes()).map_err(|error| of_no_use(error.to_string()))?;
@@ -99,6 +100,7 @@ impl Person {
         if (&renewed.uri, renewed.key) != (&self.certificate.uri, self.certificate.key) {
             return Err(of_no_use("it is for a different identity".to_owned()));
         }
+
         for (name, text) in [("ca.pem", ca_pem), ("cert.pem", chain_pem)] {
             let path = self.dir.join(name);
             durable::replace(&path, &seal::seal(text.as_bytes()))

@@ -1,4 +1,4 @@
-//! The directory with a person's identity: `ca.pem`, `cert.pem` and `key.pem`.
+//! The directory with a user's identity: `ca.pem`, `cert.pem` and `key.pem`.
 
 use std::{io, path::Path, sync::Arc};
 
@@ -7,11 +7,11 @@ use rustls::ClientConfig;
 
 use crate::{failure::Failure, net::tls};
 
-/// What an identity consists of, in PEM.
+/// The contents of an identity's PEM files.
 pub struct Parts {
-    /// The authorities that the client trusts.
+    /// The CAs that the client trusts.
     pub ca: Vec<u8>,
-    /// The certificate, followed by those of its authorities.
+    /// The certificate, followed by its chain.
     pub cert: Vec<u8>,
     pub key: Vec<u8>,
 }

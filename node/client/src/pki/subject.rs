@@ -17,7 +17,7 @@ impl fmt::Display for Subject {
     }
 }
 
-/// The text is not an identity of Hodei.
+/// The string is not a valid Hodei identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NotASubject;
 
@@ -33,6 +33,7 @@ impl FromStr for Subject {
             Role::User => Caller::User(id.parse::<UserId>().map_err(|_| NotASubject)?),
             Role::Admin => Caller::Admin(id.parse::<UserId>().map_err(|_| NotASubject)?),
         };
+
         let subject = Self { cluster, caller };
         // One spelling per identity: no leading zeros, no capitals.
         if subject.to_string() == text { Ok(subject) } else { Err(NotASubject) }
@@ -43,7 +44,7 @@ fn node_id(text: &str) -> Result<u64, NotASubject> {
     text.parse().ok().filter(|&id| id > 0).ok_or(NotASubject)
 }
 
-/// What is trusted in a certificate, once its chain has been verified.
+/// The fields of a certificate that are trusted once its chain has been verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Certified {
     pub subject: Subject,

@@ -1,4 +1,4 @@
-//! Sends copies of bundles to another node: to the partner, or to any other member that takes them.
+//! Replicates bundles to the partner, or to any other member that accepts them.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,11 +18,11 @@ use super::{
 };
 use crate::file::blocking;
 
-/// The most small bundles in one message, which then has up to 2 MiB.
+/// The maximum number of small bundles in one message, which limits it to 2 MiB.
 pub(super) const BATCH: usize = 32;
 /// How long a node may take to accept a large bundle, or to store small ones.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a node may take no bytes.
+/// How long a send may stall because the other node does not read.
 const SEND_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The file of a large bundle, which may still grow.
@@ -40,7 +40,7 @@ impl Source {
 }
 
 impl Bundles {
-    /// Returns the node that has made these bundles durable; `None` in a cluster of one member.
+    /// Replicates small bundles. Returns the node that has made them durable, or `None` in a cluster of one member.
     pub(super) async fn copy_small(&self, bundles: &[Small]) -> Result<Option<NodeId>, Status> {
         let message = |small: &Small| UploadRequest { data: small.bytes.clone(), ..first_request(&small.info) };
         let request = CopySmallBundlesRequest { bundles: bundles.iter().map(message).collect() };
@@ -50,11 +50,13 @@ impl Bundles {
         .await
     }
 
-    /// The same for a large bundle. `accepted` is notified as soon as a node has space for it, or none is needed.
+    /// Like [`Self::copy_small`], for a large bundle. Notifies `accepted` once a node has reserved space, or if no copy
+    /// is needed.
     pub(super) async fn copy_large(&self, source: &Source, accepted: &Notify) -> Result<Option<NodeId>, Status> {
         self.on_any(|node| self.copy_to(node, source, accepted)).await.inspect(|_| accepted.notify_one())
     }
 
+    /// Tries `copy` on one member after another, and returns the first on which it succeeds.
     async fn on_any<F: Future<Output = Result<(), Status>>>(
         &self,
         copy: impl Fn(NodeId) -> F,
@@ -73,6 +75,7 @@ impl Bundles {
             });
             is_any_full |= is_full;
         }
+
         if reasons.is_empty() {
             return Ok(None);
         }
@@ -90,6 +93,8 @@ impl Bundles {
         };
         let (mut answers, offset) = within(self.hub.patience(RESPONSE_TIMEOUT), opening).await?;
         accepted.notify_one();
+
+        // Watch for the final response while sending, because the other node may fail early.
         let last = tokio::select! {
             last = next(&mut answers) => last,
             sent = self.send(source.clone(), offset, &requests) => {
@@ -109,8 +114,9 @@ impl Bundles {
     ) -> Result<(), Status> {
         while offset < source.info.size {
             let written = source.written.wait_for(|written| *written > offset).await.map(|written| *written).ok();
-            // The reception has failed, and ends the upload with the reason.
+            // Receiving has failed. Wait here, so that the receiver's error ends the upload.
             let Some(written) = written else { return std::future::pending().await };
+
             let store = self.store.clone();
             let file = source.file.clone();
             let digest = source.info.digest;
@@ -119,6 +125,7 @@ impl Bundles {
             let data = blocking(move || store.read_file(digest, &file, range))
                 .await
                 .map_err(|error| self.disk_error(&error))?;
+
             let sending = async { Ok(requests.send(UploadRequest { data, ..UploadRequest::default() }).await.is_ok()) };
             if !within(SEND_TIMEOUT, sending).await? {
                 break;

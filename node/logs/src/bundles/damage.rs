@@ -8,7 +8,8 @@ use hodei_state::files::BundleInfo;
 
 use super::{Span, file::Partial, store::BundleStore};
 
-/// Writes a bundle of two blocks and three small ones. Returns spans of them with their bytes, and the segment after each write.
+/// Writes a bundle of two blocks and three small ones. Returns spans of them with their bytes, and the pack file after
+/// each write.
 fn write(dir: &Path, seed: u8) -> (Vec<(Span, Bytes)>, Vec<Vec<u8>>) {
     let store = BundleStore::open(dir.to_owned()).unwrap();
     let mut spans = Vec::new();

@@ -25,20 +25,21 @@ pub fn file_len(size: u64) -> u64 {
     size + size.div_ceil(BLOCK) * CRC
 }
 
-/// Where the CRC of a block starts, so that no other block can pass for it.
+/// The initial CRC value of a block. It depends on bundle and position, so a misplaced block fails its check.
 fn seed(digest: &Digest, block: u64) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(digest), &block.to_le_bytes())
 }
 
-/// Whether a sync has failed. The kernel tells that only once, so all who open a partial upload share this, and sync under its lock.
+/// The error of a failed sync. The kernel reports it only once, so all handles of a partial upload share this value and
+/// sync under its lock.
 type SyncFailure = Arc<Mutex<Option<io::ErrorKind>>>;
 
-/// An open file. Its calls block.
+/// An open bundle file. Its methods are blocking.
 pub struct BundleFile {
     file: File,
     digest: Digest,
     pub size: u64,
-    /// Only an upload under way has it, and that has no CRCs yet.
+    /// Set only for an upload in progress, whose file has no CRCs yet.
     sync_failure: Option<SyncFailure>,
 }
 
@@ -51,9 +52,10 @@ impl BundleFile {
 
     pub fn sync(&self) -> io::Result<()> {
         let Some(mut failure) = self.sync_failure.as_ref().map(|failure| failure.lock()) else { return Ok(()) };
-        failure
-            .map_or_else(|| self.file.sync_data(), |kind| Err(kind.into()))
-            .inspect_err(|error| *failure = Some(error.kind()))
+        if let Some(kind) = *failure {
+            return Err(kind.into());
+        }
+        self.file.sync_data().inspect_err(|error| *failure = Some(error.kind()))
     }
 
     /// # Errors
@@ -65,10 +67,13 @@ impl BundleFile {
         if self.sync_failure.is_some() {
             return self.read_unchecked(range);
         }
+
+        // Read whole blocks, so that their CRCs can be checked.
         let blocks = range.start / BLOCK..range.end.div_ceil(BLOCK);
         let start = blocks.start * BLOCK;
         let bytes = self.read_unchecked(start..self.size.min(blocks.end * BLOCK))?;
         let crcs = self.read_unchecked(self.size + blocks.start * CRC..self.size + blocks.end * CRC)?;
+
         for ((block, content), crc) in blocks.zip(bytes.chunks(BLOCK as usize)).zip(crcs.chunks(CRC as usize)) {
             if crc32c::crc32c_append(seed(&self.digest, block), content).to_le_bytes() != crc {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, format!("wrong checksum in block {block}")));
@@ -84,7 +89,7 @@ impl BundleFile {
     }
 }
 
-/// The beginning of a bundle. Its file goes with it, so no other process continues one. Its calls block.
+/// A partial upload. Dropping it deletes its file, and it cannot be resumed after a restart. Its methods are blocking.
 pub struct Partial {
     path: PathBuf,
     pub info: BundleInfo,
@@ -111,7 +116,7 @@ impl Partial {
         })
     }
 
-    /// An upload that waits to be resumed keeps no file open.
+    /// Opens the file. The handle is separate so that an upload waiting to be resumed holds no file descriptor.
     pub fn open(&self) -> io::Result<BundleFile> {
         let file = File::options().read(true).write(true).open(&self.path)?;
         if file.metadata()?.len() != self.len {
@@ -129,13 +134,16 @@ impl Partial {
         to.file.write_all_at(bytes, self.len)?;
         self.hasher.update(bytes);
         self.written_at = Instant::now();
+
+        // Update the CRC of each block that the bytes fall into.
         while !bytes.is_empty() {
             let block = self.len / BLOCK;
             let filled = self.len % BLOCK;
             let (part, rest) = bytes.split_at(bytes.len().min((BLOCK - filled) as usize));
             let before = self.crcs.pop_if(|_| filled > 0).unwrap_or_else(|| seed(&self.info.digest, block));
             self.crcs.push(crc32c::crc32c_append(before, part));
-            (self.len, bytes) = (self.len + part.len() as u64, rest);
+            self.len += part.len() as u64;
+            bytes = rest;
         }
         Ok(())
     }
@@ -149,6 +157,7 @@ impl Partial {
         if !self.has_its_digest() {
             return Ok(false);
         }
+
         let crcs: Vec<u8> = self.crcs.iter().flat_map(|crc| crc.to_le_bytes()).collect();
         file.file.write_all_at(&crcs, self.len)?;
         file.sync()?;

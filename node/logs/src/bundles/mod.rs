@@ -6,11 +6,11 @@
 //! ```
 //!
 //! - The state has a row for each bundle, which names its **holders**. It alone decides how long a bundle stays.
-//! - An [`upload`] ends when two members have the bundle durably and the row is committed. A large bundle goes on to the second
-//!   node while it arrives ([`copy`]). Small ones share a sync and a message with all that came since the previous sync.
-//! - A small bundle may come with a submission or a result ([`Bundles::store_small`]). Then that command has its row.
-//! - Each node compares its disk ([`store`]) with the state ([`repair`]). It deletes what the state does not have, reports what
-//!   it has lost, and copies the bundles of which it is the last living holder.
+//! - An [`upload`] ends when two members have the bundle durably and the row is committed. A large bundle is forwarded
+//!   to the second node while it arrives ([`copy`]). Small ones are batched, to share a sync and a message.
+//! - A small bundle may come with a submission or a result ([`Bundles::store_small`]), whose command then adds the row.
+//! - Each node compares its disk ([`store`]) with the state ([`repair`]). It deletes unused bundles, reports lost ones,
+//!   and replicates those of which it is the last live holder.
 
 mod copy;
 #[cfg(test)]
@@ -62,25 +62,25 @@ use crate::{
 
 /// The directory of bundles, below that of logs.
 pub(crate) const DIRECTORY: &str = "bundles";
-/// A bundle of at most so many bytes travels in one message and lies in a segment.
+/// A bundle up to this size is sent in one message and stored in a pack file.
 pub const SMALL_BYTES: u64 = 64 << 10;
-/// The most bytes that are read and sent at once.
+/// The maximum number of bytes that are read and sent at once.
 const CHUNK_BYTES: u64 = 512 << 10;
-/// The most large bundles that a node receives at once, and the most long reads. Each takes about 2 MB of memory.
+/// The limit of concurrent large uploads, and separately of long reads. Each takes about 2 MB of memory.
 const MAX_TRANSFERS: usize = 64;
 /// How long another node may take for a step of a transfer.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a client may send or read nothing. The copy of an upload waits for that client, too.
+/// How long a client may be idle. This also applies to the replication of an upload, which waits for the same client.
 pub const CLIENT_IDLE_TIMEOUT: Duration = hodei_common::gap::SILENCE_TIMEOUT;
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
-/// A member that was silent for so long may be dead: it is asked last, and no upload counts on its copy.
+/// A member that was silent for this long may be dead, so no upload relies on its copy.
 const SUSPECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a member that has failed a call is asked last.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(60);
 
 /// The bytes of a bundle, in order.
 pub type Chunks = BoxStream<'static, Result<Bytes, Status>>;
-/// What a node answers that receives a bundle.
+/// The responses of a node that receives a bundle.
 pub type Received = BoxStream<'static, Result<v1::UploadResponse, Status>>;
 
 /// Access to the bundles on other nodes: the calls of `PeerService` with these names.
@@ -102,9 +102,9 @@ pub trait BundlePeers: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<v1::PullBundlesResponse, Status>>;
 }
 
-/// Where bundles are read that no node has. `None`: the archive does not have the bundle either.
+/// The fallback for bundles that no node has. Its methods return `None` if the archive lacks the bundle too.
 pub trait BundleArchive: Send + Sync + 'static {
-    /// A range of at most 512 KiB.
+    /// Reads a range of at most 512 KiB.
     fn read(&self, job: JobId, digest: Digest, range: Range<u64>) -> BoxFuture<'_, Result<Option<Bytes>, Status>>;
     fn size(&self, job: JobId, digest: Digest) -> BoxFuture<'_, Result<Option<u64>, Status>>;
 }
@@ -123,16 +123,16 @@ struct Shared {
     small: mpsc::Sender<upload::Queued>,
     receptions: Arc<Semaphore>,
     reads: Arc<Semaphore>,
-    /// An index may take tens of megabytes while it is checked.
+    /// Limits concurrent checks of bundle indexes, each of which may need tens of megabytes.
     index_checks: Arc<Semaphore>,
-    /// When members have last failed a call.
+    /// When a call to each member last failed.
     failed: Mutex<HashMap<NodeId, Instant>>,
-    /// Held while unused copies are looked for and deleted, and while pins end early.
+    /// Held while unused copies are found and deleted, and while pins are released early.
     tidying: tokio::sync::Mutex<()>,
 }
 
 impl Bundles {
-    /// Opens the bundles beside the logs of `hub`, with which they stop. Removes the partial uploads of earlier processes.
+    /// Opens the bundle store beside the logs of `hub`, and removes stale partial uploads. Its tasks stop with the hub.
     ///
     /// # Errors
     /// The directory cannot be read.
@@ -148,27 +148,28 @@ impl Bundles {
             failed: Mutex::default(),
             tidying: tokio::sync::Mutex::default(),
         };
+
         let store = Arc::new(BundleStore::open(hub.store().dir().join(DIRECTORY))?);
         let bundles = Self { hub: hub.clone(), store, shared: Arc::new(shared) };
         bundles.spawn(bundles.clone().store_queued(queue));
         Ok(bundles)
     }
 
-    /// Only the first call counts.
+    /// Sets the archive. Only the first call has an effect.
     pub fn use_archive(&self, archive: Arc<dyn BundleArchive>) {
         let _ = self.shared.archive.set(archive);
     }
 
-    /// A directory for temporary files, which each start empties. [`Bundles::reserve`] says whether they fit.
+    /// A directory for temporary files, emptied at startup. Reserve their space with [`Bundles::reserve`].
     #[must_use]
     pub fn scratch_dir(&self) -> &Path {
         self.store.partial_dir()
     }
 
-    /// Sets disk space aside.
+    /// Reserves disk space.
     ///
     /// # Errors
-    /// This node has too little.
+    /// This node has too little disk space.
     pub fn reserve(&self, bytes: u64) -> BoxFuture<'_, Result<Reservation, Status>> {
         let mut reservation = Reservation { bundles: self.clone(), claims: Vec::new() };
         async move { reservation.grow(bytes).await.map(|()| reservation) }.boxed()
@@ -179,7 +180,7 @@ impl Bundles {
         self.hub.spawn_until_stop(task);
     }
 
-    /// Whether this node's state has all that was committed before the call.
+    /// Waits until this node has applied everything committed before the call. Returns false on timeout.
     async fn catch_up(&self) -> bool {
         self.hub.ledger().reaches_majority(Instant::now() + self.hub.patience(QUORUM_TIMEOUT)).await
     }
@@ -198,7 +199,7 @@ impl Bundles {
         state.bundle(digest).filter(|bundle| bundle.holders.contains(&self.hub.node())).map(|bundle| bundle.uploaded_at)
     }
 
-    /// How many of these holders count. A silent one does for as long as it would for logs.
+    /// How many of `holders` are alive, by the same silence timeout as for logs.
     fn living(&self, state: &State, holders: &[NodeId]) -> usize {
         holders.iter().filter(|node| self.is_heard(state, **node, MEMBER_SILENCE_TIMEOUT)).count()
     }
@@ -207,12 +208,12 @@ impl Bundles {
         state.is_member(node) && (node == self.hub.node() || self.hub.upstream().silent_for(node) <= within)
     }
 
-    /// On how many nodes a bundle belongs.
+    /// The replication factor: 2, or 1 in a cluster of one member.
     fn wanted_copies(&self, state: &State) -> usize {
         1 + partners(state, self.hub.node()).take(1).count()
     }
 
-    /// The other members in the order in which to ask them: as partners, but those last that will probably not answer.
+    /// The other members in partner order, except that unhealthy and recently failed ones come last.
     fn others(&self, state: &State) -> Vec<NodeId> {
         let mut others: Vec<_> = partners(state, self.hub.node()).collect();
         let has_failed = |node| self.shared.failed.lock().get(&node).is_some_and(|at| at.elapsed() < FAILURE_BACKOFF);
@@ -226,19 +227,20 @@ impl Bundles {
         self.shared.failed.lock().insert(node, Instant::now());
     }
 
-    /// The error with which clients go to another node if this node's disk fails them.
+    /// Converts a local disk error into a status that makes clients try another node.
     fn disk_error(&self, error: &io::Error) -> Status {
         let node = self.hub.node();
         let full = || format!("node {node} has no disk space for the files: {error}");
         match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => return no_space(full()),
             io::ErrorKind::FileTooLarge => return error::never_fits(full()),
-            // A stop interrupts readers. No error of the operating system has this kind.
+            // Shutdown interrupts readers with this kind of error, which the operating system never returns.
             io::ErrorKind::Other if self.hub.stop().is_cancelled() => {
                 return error::unavailable("the node is stopping");
             }
             _ => {}
         }
+
         tracing::error!(%error, "cannot read or write a bundle");
         error::unavailable(format!("node {node} cannot use its disk: {error}"))
     }
@@ -251,13 +253,13 @@ pub struct Reservation {
 }
 
 impl Reservation {
-    /// Sets further space aside.
+    /// Reserves additional space.
     ///
     /// # Errors
-    /// This node has too little.
+    /// This node has too little disk space.
     pub async fn grow(&mut self, bytes: u64) -> Result<(), Status> {
         let space = self.bundles.hub.space().clone();
-        // Its own bytes do not count as used. No removal would make room for them, so the upload would be refused for good.
+        // Exclude this reservation's own bytes from the usage. No removal frees them, so they could block it forever.
         let present: u64 = self.claims.iter().map(Claim::bytes).sum();
         let claim = blocking(move || space.claim(present + bytes, present)).await;
         self.claims.push(claim.map_err(|error| self.bundles.disk_error(&error))?);
@@ -269,7 +271,7 @@ fn no_space(message: String) -> Status {
     error::refused(Code::Unavailable, error::code::NO_SPACE, message)
 }
 
-/// Gives a step of a transfer its deadline.
+/// Runs one step of a transfer with a timeout.
 async fn within<T>(limit: Duration, step: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
     let late = |_| Err(error::unavailable(format!("the transfer made no progress for {} s", limit.as_secs())));
     timeout(limit, step).await.unwrap_or_else(late)

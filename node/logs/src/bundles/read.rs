@@ -1,7 +1,7 @@
 //! Reads ranges of bundles: from this disk, else from a holder, else from the archive.
 //!
-//! Ranges are cut and joined into pages, and each page is fetched by itself. So a reader continues at another holder if one fails,
-//! many small bundles cost one request, and a slow reader never blocks a connection between nodes.
+//! Ranges are split and grouped into pages, and each page is fetched separately. So a reader can fail over to another
+//! holder, many small bundles cost one request, and a slow reader never blocks a connection between nodes.
 
 use std::{
     io::{self, Read, Seek, SeekFrom},
@@ -27,17 +27,17 @@ use tonic::Status;
 use super::{Bundles, CHUNK_BYTES, Chunks, SMALL_BYTES, within};
 use crate::file::blocking;
 
-/// The most spans in a page.
+/// The maximum number of spans in a page.
 const PAGE_SPANS: usize = 1_000;
-/// How many pages of one reader are under way.
+/// How many pages of one reader are fetched concurrently.
 const READ_AHEAD: usize = 3;
 /// How many spans of a page are read from the archive at once.
 const ARCHIVE_READS: usize = 8;
 const PULL_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a reader waits for its turn before it is sent to another node.
+/// How long a long read waits for a permit before the client is sent to another node.
 const TURN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Bytes of a bundle.
+/// A byte range of a bundle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Span {
     /// The job or array under which the archive has the bundle. `None`: the archive is not asked.
@@ -67,6 +67,7 @@ fn pages(spans: Vec<Span>) -> impl Iterator<Item = Vec<Span>> + Send {
         })
     };
     let mut spans = spans.into_iter().flat_map(cut).peekable();
+
     std::iter::from_fn(move || {
         let mut page = Vec::new();
         let mut bytes = 0;
@@ -97,19 +98,22 @@ impl Page {
 }
 
 impl Bundles {
-    /// The bytes of these spans, one after the other. No chunk has bytes of two spans, and a span of at most 512 KiB is one chunk.
+    /// The bytes of these spans, one after the other. No chunk has bytes of two spans, and a span of at most 512 KiB is
+    /// one chunk.
     ///
-    /// An error is `NotFound` if a bundle is gone for good, and otherwise `Unavailable`.
+    /// An error is `NotFound` if a bundle is permanently gone, and otherwise `Unavailable`.
     #[must_use]
     pub fn read(&self, spans: Vec<Span>) -> Chunks {
         let is_long = spans.iter().map(Span::len).fold(0, u64::saturating_add) > CHUNK_BYTES;
         let bundles = self.clone();
         let reading = async move {
             let busy = |_| error::unavailable(format!("node {} serves too many downloads", bundles.hub.node()));
-            let turn = bundles.shared.reads.clone().acquire_many_owned(is_long.into());
-            let permit = timeout(TURN_TIMEOUT, turn).await.map_err(busy)?;
-            // Each page has a task, which takes its answer off the connection even if nobody polls the stream.
+            let acquiring = bundles.shared.reads.clone().acquire_many_owned(is_long.into());
+            let permit = timeout(TURN_TIMEOUT, acquiring).await.map_err(busy)?;
+
+            // Each page has its own task, which reads the response even while the stream is not polled.
             let fetch = move |page| {
+                // Capture the permit, so that it lives as long as the stream.
                 let _ = &permit;
                 let task = AbortOnDropHandle::new(tokio::spawn(bundles.clone().fetch(page)));
                 task.unwrap_or_else(|_| Err(error::unavailable("the node is stopping")))
@@ -131,7 +135,7 @@ impl Bundles {
     /// The size of a bundle that the state does not have.
     ///
     /// # Errors
-    /// The archive does not have it either, or does not answer.
+    /// The archive does not have the bundle either, or does not answer.
     pub fn archived_size(&self, job: Option<JobId>, digest: Digest) -> BoxFuture<'_, Result<u64, Status>> {
         async move {
             let Some((archive, job)) = self.shared.archive.get().zip(job) else { return Err(gone(&digest)) };
@@ -144,6 +148,7 @@ impl Bundles {
         async move {
             let spans: Arc<[Span]> = spans.into();
             let mut page = Page { found: self.read_here(spans.clone()).await?, spans, silent: Vec::new() };
+
             let mut is_current = true;
             if page.missing().next().is_some() {
                 self.pull(&mut page, |holders, node| holders.contains(&node)).await;
@@ -154,6 +159,7 @@ impl Bundles {
                 self.pull(&mut page, |_, _| true).await;
                 self.read_archive(&mut page).await?;
             }
+
             if let Some((_, span)) = page.missing().next() {
                 return Err(why_missing(&self.hub.ledger().state(), &span.digest, is_current));
             }
@@ -185,9 +191,12 @@ impl Bundles {
             if positions.is_empty() || page.silent.contains(&node) {
                 continue;
             }
+
             match within(PULL_TIMEOUT, self.shared.peers.pull_bundles(node, request)).await {
                 Ok(answer) => {
-                    positions.into_iter().zip(answer.ranges).for_each(|(at, range)| page.fill(at, range.data));
+                    for (at, range) in positions.into_iter().zip(answer.ranges) {
+                        page.fill(at, range.data);
+                    }
                 }
                 Err(status) => {
                     self.note_failure(node, &status);
@@ -201,10 +210,11 @@ impl Bundles {
         let Some(archive) = self.shared.archive.get() else { return Ok(()) };
         let mut reads = Vec::new();
         for (at, Span { job, digest, range }) in page.missing() {
-            reads.extend(
-                job.map(|job| archive.read(job, *digest, range.clone()).map_ok(move |bytes| (at, bytes)).boxed()),
-            );
+            if let Some(job) = *job {
+                reads.push(archive.read(job, *digest, range.clone()).map_ok(move |bytes| (at, bytes)).boxed());
+            }
         }
+
         let mut reads = stream::iter(reads).buffer_unordered(ARCHIVE_READS);
         while let Some((at, bytes)) = reads.try_next().await? {
             page.fill(at, bytes.unwrap_or_default());
@@ -212,7 +222,7 @@ impl Bundles {
         Ok(())
     }
 
-    /// Answers another node from this disk.
+    /// Serves another node's read from the local disk.
     ///
     /// # Errors
     /// The request asks for more than a page.
@@ -225,6 +235,7 @@ impl Bundles {
             })
         };
         let spans: Result<Arc<[Span]>, Status> = request.ranges.into_iter().map(span).collect();
+
         async move {
             let spans = spans?;
             if spans.len() > PAGE_SPANS || spans.iter().map(Span::len).fold(0, u64::saturating_add) > 1 << 20 {
@@ -237,7 +248,8 @@ impl Bundles {
     }
 }
 
-/// A bundle is gone only when it has no holder. One that cannot read its copy may recover, and otherwise soon reports the loss.
+/// The error for a bundle that could not be read. It counts as gone only if it has no holder: a holder that cannot read
+/// its copy either recovers or soon reports the loss.
 fn why_missing(state: &State, digest: &Digest, is_current: bool) -> Status {
     let holders = state.bundle(digest).into_iter().flat_map(|bundle| state.holders(bundle));
     let name = files::hex(digest);
@@ -267,7 +279,7 @@ pub struct BundleReader {
     info: BundleInfo,
     job: Option<JobId>,
     position: u64,
-    /// The last page, and where it starts.
+    /// The offset and the bytes of the last fetched page.
     buffer: (u64, Bytes),
 }
 
@@ -276,8 +288,12 @@ impl Read for BundleReader {
         if self.position >= self.info.size {
             return Ok(0);
         }
-        if !(self.buffer.0..self.buffer.0 + self.buffer.1.len() as u64).contains(&self.position) {
-            // Readers begin at the end, where the index is. So that of a small bundle, or a small index, costs one page.
+
+        let (buffer_start, buffered) = &self.buffer;
+        let buffered_range = *buffer_start..buffer_start + buffered.len() as u64;
+        if !buffered_range.contains(&self.position) {
+            // Readers start with the index at the bundle's end. Fetch that end whole, so a small index costs one
+            // request.
             let start = self.position.min(self.info.size.saturating_sub(SMALL_BYTES));
             let range = start..self.info.size.min(start + CHUNK_BYTES);
             let fetching = self.bundles.clone().fetch(vec![Span { job: self.job, digest: self.info.digest, range }]);
@@ -285,6 +301,7 @@ impl Read for BundleReader {
             let page = page.unwrap_or_else(|| Err(error::unavailable("the node is stopping")));
             self.buffer = (start, page.map_err(io::Error::other)?.pop().unwrap_or_default());
         }
+
         let read = self.buffer.1.slice((self.position - self.buffer.0) as usize..).reader().read(out)?;
         self.position += read as u64;
         Ok(read)

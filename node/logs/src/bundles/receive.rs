@@ -26,12 +26,12 @@ use super::{
 };
 use crate::{file::blocking, space::Claim};
 
-/// A stream that is silent for so long gives its partial upload to another one that asks for it: it is probably broken.
+/// A stream that is silent for this long is probably broken, and yields its partial upload if another stream wants it.
 const STALE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a stream waits for that. Then it begins a file of its own.
+/// How long a stream waits to take over a partial upload before it starts a new file.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_millis(2_500);
 const HEALTH_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A sync begins after so many bytes, and must end before the next. So Raft's syncs never queue behind gigabytes.
+/// The bytes between syncs of an upload. Each sync awaits the previous one, so Raft never syncs behind gigabytes.
 const SYNC_BYTES: u64 = 16 << 20;
 
 pub(super) type Answers = mpsc::Receiver<Result<UploadResponse, Status>>;
@@ -60,9 +60,9 @@ pub(super) fn ended_early() -> Status {
     error::unavailable("the stream ended before the bundle did")
 }
 
-/// A large bundle on its way to this disk.
+/// A large bundle that this node is receiving.
 pub(super) struct Reception {
-    /// So many bytes were here before.
+    /// How many bytes this node already had.
     pub offset: u64,
     pub source: Source,
     /// `None`: the bundle is durable already.
@@ -70,7 +70,8 @@ pub(super) struct Reception {
     _pin: Pin,
 }
 
-/// It moves to a blocking thread for each write, so a stream that is dropped meanwhile leaves a consistent partial upload.
+/// Appends to a partial upload. It moves to a blocking thread for each write, so the upload stays consistent even if
+/// the stream is dropped meanwhile.
 struct Writer {
     slot: OwnedMutexGuard<Option<Partial>>,
     file: Arc<BundleFile>,
@@ -85,7 +86,9 @@ impl Writer {
         let mut partial = self.slot.take().ok_or(io::ErrorKind::NotFound)?;
         partial.append(&self.file, bytes)?;
         self.claim.spend(bytes.len() as u64);
-        // Otherwise one node after the other would get the wrong bytes, and be blamed for refusing them.
+
+        // Replicate the last chunk only if the digest is right. Otherwise every other node would reject the bundle in
+        // turn, and be marked as failed.
         if partial.len < partial.info.size || partial.has_its_digest() {
             self.written.send_replace(partial.len);
         }
@@ -96,7 +99,7 @@ impl Writer {
     /// The next bytes of the stream.
     async fn next(&self, chunks: &mut Chunks) -> Result<Bytes, Status> {
         let begun = Instant::now();
-        // The store and this writer have one reference each.
+        // The store and this writer hold one reference each, so a third belongs to a stream that wants to take over.
         let is_wanted = |slot: &Slot| Arc::strong_count(slot) > 2;
         loop {
             match timeout(STALE_TIMEOUT, chunks.try_next()).await {
@@ -111,15 +114,18 @@ impl Writer {
 }
 
 impl Bundles {
-    /// Finds what this node has of a large bundle, and reserves the space for the rest.
+    /// Starts or resumes receiving a large bundle, and reserves disk space for its missing bytes.
     pub(super) async fn begin(&self, info: BundleInfo) -> Result<Reception, Status> {
         let pin = self.pin(info.digest);
         let busy = |_| error::unavailable(format!("node {} receives too many uploads", self.hub.node()));
         let permit = self.shared.receptions.clone().try_acquire_owned().map_err(busy)?;
+
+        // If another stream keeps the partial upload locked, use a private one.
         let mut slot = match timeout(TAKEOVER_TIMEOUT, self.store.slot(info.digest).lock_owned()).await {
             Ok(slot) => slot,
             Err(_) => Slot::default().lock_owned().await,
         };
+
         let store = self.store.clone();
         let space = self.hub.space().clone();
         let opening = blocking(move || {
@@ -127,6 +133,7 @@ impl Bundles {
                 *slot = None;
                 return Ok(Reception { offset: info.size, source: Source::whole(info, file), writer: None, _pin: pin });
             }
+
             let resumed = slot.take().filter(|partial| partial.info == info);
             let resumed = resumed.and_then(|partial| Some((partial.open().ok()?, partial)));
             let offset = resumed.as_ref().map_or(0, |(_, partial)| partial.len);
@@ -136,6 +143,7 @@ impl Bundles {
                 None => Partial::create(store.partial_dir(), info).and_then(|new| Ok((new.open()?, new)))?,
             };
             *slot = Some(partial);
+
             let file = Arc::new(file);
             let written = watch::Sender::new(offset);
             let source = Source { info, file: file.clone(), written: written.subscribe() };
@@ -149,6 +157,7 @@ impl Bundles {
     pub(super) async fn receive(&self, reception: Reception, mut chunks: Chunks) -> Result<(), Status> {
         let Reception { offset, source, writer, _pin } = reception;
         let Some(mut writer) = writer else { return Ok(()) };
+
         let failed = |error| self.disk_error(&error);
         let mut len = offset;
         let mut synced = offset;
@@ -160,13 +169,16 @@ impl Bundles {
                 return Err(error::invalid("data", "no more than `bundle.size` bytes"));
             }
             writer = blocking(move || writer.append(&bytes)).await.map_err(failed)?;
+
             if len - synced >= SYNC_BYTES {
                 OptionFuture::from(sync).await;
                 let file = source.file.clone();
-                // A failure shows at the last sync.
-                (synced, sync) = (len, Some(spawn_blocking(move || drop(file.sync()))));
+                // The file remembers a failed sync, and the final sync reports it.
+                sync = Some(spawn_blocking(move || drop(file.sync())));
+                synced = len;
             }
         }
+
         let store = self.store.clone();
         let keeping = blocking(move || {
             let partial = writer.slot.take().ok_or(io::ErrorKind::NotFound)?;
@@ -188,6 +200,7 @@ impl Bundles {
         let bytes = bundles.iter().map(|small| small.info.size).sum();
         let store = self.store.clone();
         let space = self.hub.space().clone();
+
         let writing = blocking(move || {
             let _pins = pins;
             let mut claim = space.claim(bytes, 0)?;
@@ -196,7 +209,7 @@ impl Bundles {
         writing.await.map_err(|error| self.disk_error(&error))
     }
 
-    /// Keeps copies of small bundles for another node.
+    /// Stores copies of small bundles for another node.
     ///
     /// # Errors
     /// Bad input, or no disk space.
@@ -209,7 +222,7 @@ impl Bundles {
         async move { self.write_small(&bundles?).await }.boxed()
     }
 
-    /// Keeps a copy of a large bundle for another node.
+    /// Stores a copy of a large bundle for another node.
     pub fn keep(
         &self,
         mut requests: impl Stream<Item = Result<UploadRequest, Status>> + Send + Unpin + 'static,
@@ -220,6 +233,7 @@ impl Bundles {
             if info.size <= SMALL_BYTES {
                 return Err(error::invalid("bundle.size", "more than 64 KiB"));
             }
+
             let reception = bundles.begin(info).await?;
             offset.ask_from(reception.offset);
             bundles.receive(reception, data(requests)).await.map(|()| info)
@@ -231,7 +245,7 @@ impl Bundles {
     where
         F: Future<Output = Result<BundleInfo, Status>> + Send + 'static,
     {
-        // It has space for both answers.
+        // The channel holds both responses, the offset and the result, so `try_send` never finds it full.
         let (answers, receiver) = mpsc::channel(2);
         let transfer = transfer(self.clone(), OffsetAnswer(answers.clone()));
         let hub = self.hub.clone();
@@ -241,6 +255,7 @@ impl Bundles {
             }
             error::unavailable(format!("the disk of node {} does not finish a write", hub.node()))
         };
+
         self.spawn(async move {
             tokio::select! {
                 () = answers.closed() => {}
@@ -255,7 +270,7 @@ impl Bundles {
     }
 }
 
-/// The answer that asks the sender for bytes.
+/// Sends the response that asks the uploader for the bytes from an offset on.
 pub(super) struct OffsetAnswer(mpsc::Sender<Result<UploadResponse, Status>>);
 
 impl OffsetAnswer {
@@ -267,13 +282,13 @@ impl OffsetAnswer {
 /// The bundle that the first request of an upload names.
 ///
 /// # Errors
-/// It names none, or one beyond the limits.
+/// The request names no bundle, or one that exceeds the limits.
 pub fn named_bundle(first: &UploadRequest) -> Result<BundleInfo, Status> {
     let bundle = first.bundle.as_ref().ok_or_else(|| error::invalid("bundle", "a bundle in the first request"))?;
     Ok(files::bundle_info(bundle, "bundle")?)
 }
 
-/// The bytes in further requests. Empty ones are no progress.
+/// The data of the requests after the first. Empty ones are skipped, so that they do not reset the idle timeout.
 pub(super) fn data(requests: impl Stream<Item = Result<UploadRequest, Status>> + Send + 'static) -> Chunks {
     requests.map_ok(|request| request.data).try_filter(|data| std::future::ready(!data.is_empty())).boxed()
 }

@@ -1,4 +1,4 @@
-//! Compares this node's disk with the state, and corrects the one or the other.
+//! Reconciles the bundles on this node's disk with the state.
 //!
 //! | the state | this disk | what this node does |
 //! | --- | --- | --- |
@@ -38,16 +38,28 @@ use crate::{
 
 /// How long a broken upload can be resumed, unless the node lacks disk space.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(900);
-/// After so much time, a round begins no further copy, so that removals do not wait for all of them.
+/// A round starts no further copy after this time, so that a long replication does not delay removals.
 const COPY_TIME_LIMIT: Duration = Duration::from_secs(60);
 
+/// How this node's disk differs from the state.
 #[derive(Default)]
 struct Differences {
     held_bytes: u64,
+    /// Local copies that can be deleted.
     unused: Vec<Digest>,
+    /// Local copies that are needed, but not recorded in the state.
     found: Vec<Digest>,
+    /// Recorded copies that are missing or damaged.
     lost: Vec<Digest>,
     single: Vec<BundleInfo>,
+}
+
+/// The result of [`Bundles::tidy`].
+struct Cleanup {
+    differences: Differences,
+    compare_time: Duration,
+    /// Whether the unused copies were deleted. A failure does not prevent other repairs.
+    swept: Result<(), Status>,
 }
 
 /// Runs rounds until it is dropped.
@@ -64,12 +76,12 @@ pub async fn run(bundles: Bundles) {
 }
 
 impl Bundles {
-    /// Deletes the copies that the state has no use for. Returns what else differs and how long the comparison took, and whether
-    /// the deletion has failed.
-    async fn tidy(&self) -> Result<(Differences, Duration, Result<(), Status>), Status> {
-        let _turn = self.shared.tidying.lock().await;
+    /// Compares the disk with the state, and deletes unused copies.
+    async fn tidy(&self) -> Result<Cleanup, Status> {
+        let _guard = self.shared.tidying.lock().await;
         let as_of = Instant::now();
         let failed = |error: io::Error| Status::unavailable(error.to_string());
+
         let store = self.store.clone();
         let is_short = self.hub.space().is_used_up();
         let listing = blocking(move || {
@@ -77,42 +89,47 @@ impl Bundles {
             store.inventory()
         });
         let inventory = listing.await.map_err(failed)?;
+
         let is_empty = inventory.is_empty() && self.hub.ledger().state().bundles().next().is_none();
-        // The state must be newer than the inventory. An older one would take the newest bundles for removed.
+        // The state must be newer than the inventory, or the newest bundles would seem to be removed.
         if !is_empty && !self.catch_up().await {
-            return Ok((Differences::default(), Duration::ZERO, Ok(())));
+            return Ok(Cleanup { differences: Differences::default(), compare_time: Duration::ZERO, swept: Ok(()) });
         }
+
         let bundles = self.clone();
         let state = self.hub.ledger().state();
         let begun = Instant::now();
         let mut differences = blocking(move || Ok(bundles.compare(&state, inventory))).await.map_err(failed)?;
-        let took = begun.elapsed();
+        let compare_time = begun.elapsed();
+
         let store = self.store.clone();
         let unused = std::mem::take(&mut differences.unused);
         instruments().bundle_bytes.set(differences.held_bytes.cast_signed());
         let swept = blocking(move || store.sweep(&unused, as_of).and(store.segments.compact(&[]))).await;
-        Ok((differences, took, swept.map_err(failed)))
+        Ok(Cleanup { differences, compare_time, swept: swept.map_err(failed) })
     }
 
     pub(crate) async fn remove_unused(&self) -> Result<(), Status> {
-        self.tidy().await?.2
+        self.tidy().await?.swept
     }
 
-    /// Ends the grace period of the copies that the state names. From now on, the state alone says whether they are needed.
+    /// Ends the grace period of copies that the state has recorded. The state alone then decides whether they stay.
     pub(crate) fn unpin_recorded(&self) {
-        // A comparison under way may have an older state, and then only the pins keep these copies.
-        let turn = self.shared.tidying.try_lock();
-        if turn.is_err() && !hodei_state::armed!("bug::pin-ends-early") {
+        // A running comparison may use an older state, in which case only the pins protect these copies.
+        let guard = self.shared.tidying.try_lock();
+        if guard.is_err() && !hodei_state::armed!("bug::pin-ends-early") {
             return;
         }
         let state = self.hub.ledger().state();
         self.store.unpin(|digest| self.recorded_at(&state, digest));
     }
 
-    /// Returns how long to rest.
+    /// Runs one round of repairs, and returns the delay until the next.
     pub(crate) async fn round(&self) -> Result<Duration, Status> {
-        let (Differences { found, lost, single, .. }, took, swept) = self.tidy().await?;
-        let rest = if single.is_empty() { (took * REST).min(MAX_ROUND_INTERVAL) } else { Duration::ZERO };
+        let Cleanup { differences, compare_time, swept } = self.tidy().await?;
+        let Differences { found, lost, single, .. } = differences;
+        let rest = if single.is_empty() { (compare_time * REST).min(MAX_ROUND_INTERVAL) } else { Duration::ZERO };
+
         for lost in lost.chunks(MAX_PLACED) {
             tracing::error!(bundles = lost.len(), "copies of bundles are damaged or missing");
             self.record(self.hub.node(), &[], lost).await?;
@@ -120,22 +137,27 @@ impl Bundles {
         for found in found.chunks(MAX_PLACED) {
             self.record(self.hub.node(), found, &[]).await?;
         }
+
         self.replicate(single).await.and(swept).map(|()| rest)
     }
 
-    /// Blocks.
+    /// Classifies bundles by the table in the module's documentation. Blocking.
     fn compare(&self, state: &State, inventory: Vec<Digest>) -> Differences {
         let me = self.hub.node();
         let wanted = self.wanted_copies(state);
         let mut differences = Differences::default();
+
         for bundle in state.bundles_held(|holders| holders.contains(&me)) {
             if self.store.has(&bundle.info) {
                 differences.held_bytes += bundle.info.size;
-                differences.single.extend((self.living(state, &state.holders(bundle)) < wanted).then_some(bundle.info));
+                if self.living(state, &state.holders(bundle)) < wanted {
+                    differences.single.push(bundle.info);
+                }
             } else {
                 differences.lost.push(bundle.info.digest);
             }
         }
+
         for digest in inventory {
             match state.bundle(&digest).map(|bundle| (bundle.info, state.holders(bundle))) {
                 Some((_, holders)) if holders.contains(&me) => {}
@@ -154,11 +176,12 @@ impl Bundles {
         self.hub.ledger().commit(command, Instant::now() + self.hub.patience(QUORUM_TIMEOUT)).await
     }
 
-    /// Makes second copies, of the smallest bundles first: if one does not fit on any node, the rest would not either.
+    /// Creates second copies, smallest first. Stops at the first failure, since larger bundles would not fit either.
     async fn replicate(&self, mut bundles: Vec<BundleInfo>) -> Result<(), Status> {
         bundles.sort_unstable_by_key(|info| info.size);
         let (small, large) = bundles.split_at(bundles.partition_point(|info| info.size <= SMALL_BYTES));
         let until = Instant::now() + COPY_TIME_LIMIT;
+
         for group in small.chunks(MAX_PLACED).chain(large.chunks(1)) {
             let mut copies = BTreeMap::<NodeId, Vec<Digest>>::new();
             let mut copied = Ok(());
@@ -167,6 +190,8 @@ impl Bundles {
                     copied = self.copy_stored(batch, &mut copies).await;
                 }
             }
+
+            // Record the successful copies before returning an error.
             for (node, added) in copies {
                 self.record(node, &added, &[]).await?;
             }
@@ -175,7 +200,7 @@ impl Bundles {
         Ok(())
     }
 
-    /// Copies one large bundle or some small ones, and notes where to. Skips what cannot be read here.
+    /// Replicates one large bundle or several small ones, and adds them to `copies`. Skips unreadable bundles.
     async fn copy_stored(
         &self,
         batch: &[BundleInfo],
@@ -198,6 +223,7 @@ impl Bundles {
                 (self.copy_small(&small).await?, small.iter().map(|small| small.info.digest).collect())
             }
         };
+
         if let Some(node) = node {
             copies.entry(node).or_default().extend(digests);
         }

@@ -1,12 +1,13 @@
-//! Where this node's copies of bundles lie on its disk.
+//! The layout of this node's bundles on disk.
 //!
 //! ```text
 //! logs/bundles/DIGEST.bundle    a large bundle
 //! logs/bundles/segments/        small ones
-//! logs/bundles/partial/         uploads under way or broken off
+//! logs/bundles/partial/         running or interrupted uploads
 //! ```
 //!
-//! A copy is on the disk before the state names it. So whoever stores one, or counts on one that is there, first takes a [`Pin`].
+//! A copy reaches the disk before the state records it. To keep it from being swept meanwhile, take a [`Pin`] before
+//! storing a copy or relying on an existing one.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -35,13 +36,13 @@ use super::{
 };
 use crate::{segments::Segments, store::remove_directory};
 
-/// How long a pin outlasts its owner. Within this time, the node that has sent a copy has committed it, or has given up.
+/// How long a pin stays in effect after it is dropped. By then, the sending node has committed the copy or given up.
 pub const COMMIT_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
-/// The partial upload of a digest. The stream that continues it has the lock.
+/// The partial upload of a digest. The stream that writes to it holds the lock.
 pub type Slot = Arc<tokio::sync::Mutex<Option<Partial>>>;
 
-/// Whatever touches a file blocks.
+/// The directory of bundles. Methods that access files are blocking.
 pub struct BundleStore {
     dir: PathBuf,
     partial_dir: PathBuf,
@@ -49,10 +50,10 @@ pub struct BundleStore {
     opened_at: Instant,
     has_swept: AtomicBool,
     pins: Mutex<HashMap<Digest, Pins>>,
-    /// Held from the look at the pins until a file is removed.
+    /// Held from checking a bundle's pins until its file is removed.
     removal: Mutex<()>,
     slots: Mutex<HashMap<Digest, Slot>>,
-    /// Large bundles in which a reader has found damage. They count as no copy, but their other blocks are still read.
+    /// Large bundles in which a reader has found damage. They do not count as copies, but intact blocks are served.
     flawed: Mutex<HashSet<Digest>>,
     /// Notified when a reader has found damage.
     pub damaged: Notify,
@@ -62,7 +63,8 @@ pub struct BundleStore {
 struct Pins {
     count: usize,
     dropped_at: Instant,
-    /// The upload that the state had when the last pin was taken. Its row may go before that of the pin's owner comes.
+    /// The bundle's recorded upload time when it was last pinned. Only a newer upload releases the pins early, because
+    /// the old row may be removed before the new one is committed.
     earlier_upload: Option<Millis>,
 }
 
@@ -74,11 +76,10 @@ pub struct Pin {
 
 impl Drop for Pin {
     fn drop(&mut self) {
-        self.store
-            .pins
-            .lock()
-            .entry(self.digest)
-            .and_modify(|pins| (pins.count, pins.dropped_at) = (pins.count - 1, Instant::now()));
+        if let Some(pins) = self.store.pins.lock().get_mut(&self.digest) {
+            pins.count -= 1;
+            pins.dropped_at = Instant::now();
+        }
     }
 }
 
@@ -86,9 +87,10 @@ impl BundleStore {
     pub fn open(dir: PathBuf) -> io::Result<Self> {
         let partial_dir = dir.join("partial");
         remove_directory(&partial_dir)?;
-        // A node starts on a full disk, too.
+        // Ignore errors, because a node must be able to start on a full disk.
         let _ = fs::create_dir_all(&partial_dir);
         dir.parent().map_or(Ok(()), durable::sync_directory)?;
+
         Ok(Self {
             segments: Segments::open(dir.join("segments"))?,
             dir,
@@ -115,7 +117,8 @@ impl BundleStore {
     pub fn pin(self: &Arc<Self>, digest: Digest, earlier_upload: Option<Millis>) -> Pin {
         let mut all = self.pins.lock();
         let pins = all.entry(digest).or_insert_with(|| self.inherited_pins());
-        (pins.count, pins.earlier_upload) = (pins.count + 1, earlier_upload);
+        pins.count += 1;
+        pins.earlier_upload = earlier_upload;
         Pin { store: self.clone(), digest }
     }
 
@@ -145,12 +148,14 @@ impl BundleStore {
 
     /// The durable file of a large bundle that the caller has pinned.
     pub fn existing(&self, info: &BundleInfo) -> io::Result<Option<BundleFile>> {
+        // Wait for any removal that started before the caller took its pin.
         drop(self.removal.lock());
         if !self.has(info) {
             return Ok(None);
         }
+
         let file = BundleFile::open(&self.path(info.digest), info.digest)?;
-        // Whoever has put it there may not have come that far.
+        // The task that stored the file may not have synced its directory yet.
         self.sync_directories().map(|()| Some(file))
     }
 
@@ -178,7 +183,7 @@ impl BundleStore {
         })
     }
 
-    /// The bytes of each span of which an intact copy is here.
+    /// The bytes of each span, or `None` if this node has no intact copy of it.
     pub fn read(&self, spans: &[Span]) -> Vec<Option<Bytes>> {
         let mut segments = self.segments.reader();
         let mut read = |Span { digest, range, .. }: &Span| -> io::Result<Bytes> {
@@ -192,6 +197,7 @@ impl BundleStore {
             let part = bytes.get(range.start as usize..range.end as usize).ok_or(io::ErrorKind::InvalidInput)?;
             Ok(Bytes::copy_from_slice(part))
         };
+
         let report = |error: &io::Error| {
             if error.raw_os_error().is_some() && error.kind() != io::ErrorKind::NotFound {
                 tracing::warn!(%error, "cannot read a bundle");
@@ -204,7 +210,11 @@ impl BundleStore {
     pub fn inventory(&self) -> io::Result<Vec<Digest>> {
         self.segments.find_losses();
         let mut digests = self.segments.keys();
-        for entry in if self.dir.try_exists()? { Some(fs::read_dir(&self.dir)?) } else { None }.into_iter().flatten() {
+        if !self.dir.try_exists()? {
+            return Ok(digests);
+        }
+
+        for entry in fs::read_dir(&self.dir)? {
             let name = entry?.file_name();
             let digest = name.to_str().and_then(|name| name.strip_suffix(".bundle")?.parse().ok());
             digests.extend(digest.map(|digest: hodei_bundle::Digest| digest.0));
@@ -212,18 +222,20 @@ impl BundleStore {
         Ok(digests)
     }
 
-    /// Removes copies that a state from after `as_of` has no use for, unless they may have been on their way into it.
+    /// Removes the `unused` copies, except those that were pinned at `as_of` or later and so may be about to be
+    /// recorded. `unused` must come from a state that is newer than `as_of`.
     pub fn sweep(&self, unused: &[Digest], as_of: Instant) -> io::Result<()> {
         let is_over = |dropped_at: Instant| dropped_at + COMMIT_GRACE_PERIOD <= as_of;
         let mut pins = self.pins.lock();
         if !self.has_swept.swap(true, Ordering::Relaxed) {
-            // An earlier process may have had pins on these.
+            // Pins do not survive a restart, so assume that the previous process had pinned all these copies.
             for digest in unused {
                 pins.entry(*digest).or_insert_with(|| self.inherited_pins());
             }
         }
         pins.retain(|_, pins| pins.count > 0 || !is_over(pins.dropped_at));
         drop(pins);
+
         let remove = |digest: &Digest| {
             let _removal = self.removal.lock();
             let pins = self.pins.lock();
@@ -234,6 +246,7 @@ impl BundleStore {
                 self.segments.remove(*digest);
                 return Ok(());
             }
+
             drop(pins);
             self.flawed.lock().remove(digest);
             durable::remove(&self.path(*digest))
@@ -246,13 +259,13 @@ impl BundleStore {
         self.pins.lock().retain(|digest, pins| pins.count > 0 || recorded_at(digest) <= pins.earlier_upload);
     }
 
-    /// Removes the partial uploads that nobody has continued for `age`.
+    /// Removes the partial uploads that have been idle for `age`.
     pub fn sweep_partial(&self, age: Duration) {
         let is_kept = |partial: &Partial| partial.written_at.elapsed() < age;
         let is_over = |slot: &Slot| {
             Arc::strong_count(slot) == 1 && slot.try_lock().is_ok_and(|partial| !partial.as_ref().is_some_and(is_kept))
         };
-        // Their files go after the lock is released.
-        let _over: Vec<_> = self.slots.lock().extract_if(|_, slot| is_over(slot)).collect();
+        // Dropping an upload deletes its file. Collect them, so that this happens after the lock is released.
+        let _expired: Vec<_> = self.slots.lock().extract_if(|_, slot| is_over(slot)).collect();
     }
 }

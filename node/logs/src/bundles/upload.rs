@@ -1,4 +1,4 @@
-//! Takes a bundle into the cluster: checks it, has it stored on two nodes, and commits its row.
+//! Adds a bundle to the cluster: verifies it, stores it on two nodes, and commits its row.
 
 use std::{
     error::Error,
@@ -34,22 +34,28 @@ use super::{
 };
 use crate::{file::blocking, writer::SYNC_INTERVAL};
 
-/// The most small bundles that wait for a sync. When the queue is full, uploads wait.
+/// The maximum number of small bundles that wait for a sync. When the queue is full, uploads wait.
 pub(super) const QUEUE: usize = 256;
 
 /// Asks the sender for the bytes from an offset on.
 type Ask = Box<dyn FnOnce(u64) -> Chunks + Send>;
 
+/// Whether a small bundle waits for others to share its sync.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Flush {
+    Immediate,
+    Batched,
+}
+
 /// A small bundle that waits to be stored.
 pub(super) struct Queued {
     small: Small,
-    /// Whether it waits for no others.
-    is_urgent: bool,
-    /// Gets the other node that has it.
-    told: oneshot::Sender<Result<Option<NodeId>, Status>>,
+    flush: Flush,
+    /// Receives the node that holds the second copy.
+    reply: oneshot::Sender<Result<Option<NodeId>, Status>>,
 }
 
-/// Who sends a bundle.
+/// The sender of a bundle.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Uploader {
     /// `None`: an agent.
@@ -59,7 +65,7 @@ pub struct Uploader {
 }
 
 impl Bundles {
-    /// Answers an `Upload` whose first request has named `info` and had the bytes `whole`.
+    /// Serves an `Upload`. `info` and `whole` are the bundle and the data of its first request.
     pub fn upload(
         &self,
         info: BundleInfo,
@@ -72,11 +78,11 @@ impl Bundles {
                 answer.ask_from(offset);
                 data(requests)
             };
-            bundles.take(info, by, whole, Box::new(ask)).await.map(|()| info)
+            bundles.ingest(info, by, whole, Box::new(ask)).await.map(|()| info)
         })
     }
 
-    /// Uploads a bundle that this node has made.
+    /// Uploads a bundle that this node has packed.
     ///
     /// # Errors
     /// As for an `Upload`.
@@ -97,26 +103,27 @@ impl Bundles {
         let ask = move |offset| -> Chunks {
             stream::iter((offset..size).step_by(CHUNK_BYTES as usize)).then(read).map_err(error::internal).boxed()
         };
+
         async move {
-            self.take(info, Uploader { user, must_prove: false }, Bytes::new(), Box::new(ask)).await.map(|()| info)
+            self.ingest(info, Uploader { user, must_prove: false }, Bytes::new(), Box::new(ask)).await.map(|()| info)
         }
         .boxed()
     }
 
-    /// Makes a small bundle durable on two nodes, for a command that will bring it into the state. They keep it for a minute.
+    /// Makes a small bundle durable on two nodes. The caller must commit a command that records it within a minute.
     ///
     /// # Errors
     /// As for an `Upload`.
     pub fn store_small(&self, info: BundleInfo, bytes: Bytes) -> BoxFuture<'_, Result<StoredBundle, Status>> {
         async move {
-            let second = self.take_small(Small { info, bytes }, true).await?;
+            let second = self.take_small(Small { info, bytes }, Flush::Immediate).await?;
             hodei_state::failpoint!("bundle::before-commit");
             Ok(StoredBundle { info, holders: [self.hub.node()].into_iter().chain(second).collect() })
         }
         .boxed()
     }
 
-    /// Commits the row of such a bundle by itself.
+    /// Commits the row of a bundle from [`Self::store_small`] in a command of its own.
     ///
     /// # Errors
     /// No quorum.
@@ -124,8 +131,8 @@ impl Bundles {
         self.add(stored.info, Uploader { user, must_prove: false }, stored.holders).boxed()
     }
 
-    /// `whole` is empty, unless the bytes of a small bundle came unasked.
-    fn take(
+    /// Stores and records a bundle. `whole` is empty unless a small bundle came inline with the first request.
+    fn ingest(
         &self,
         info: BundleInfo,
         by: Uploader,
@@ -134,10 +141,13 @@ impl Bundles {
     ) -> BoxFuture<'_, Result<(), Status>> {
         async move {
             let _pin = self.pin(info.digest);
-            // The other members may know the bundle, and without them all bytes would move in vain.
+            // Catch up before a large transfer: the cluster may have the bundle already, and no commit works without a
+            // quorum.
             if info.size > SMALL_BYTES && !self.catch_up().await {
                 return Err(error::no_quorum("the upload could not be recorded"));
             }
+
+            // If the user must prove to have the content, verify the bytes even though they may not need storing.
             let mut is_kept = self.is_kept(info).await;
             if by.must_prove && (info.size <= SMALL_BYTES || !whole.is_empty()) {
                 if whole.is_empty() {
@@ -150,7 +160,9 @@ impl Bundles {
                 ask = Box::new(ask_again);
                 is_kept = self.is_kept(info).await;
             }
-            // Until it is renewed, the bundle may be removed at any time.
+
+            // If the cluster has the bundle, only renew its row. Check again afterwards, as it may have been removed
+            // meanwhile.
             if is_kept
                 && self.add(info, by, Vec::new()).await.is_ok()
                 && self.catch_up().await
@@ -158,14 +170,16 @@ impl Bundles {
             {
                 return Ok(());
             }
+
             let second = if !whole.is_empty() {
-                self.take_small(Small { info, bytes: whole }, false).await?
+                self.take_small(Small { info, bytes: whole }, Flush::Batched).await?
             } else if info.size <= SMALL_BYTES {
                 let bytes = within(IDLE_TIMEOUT, collect(ask(0), info.size)).await?;
-                self.take_small(Small { info, bytes }, false).await?
+                self.take_small(Small { info, bytes }, Flush::Batched).await?
             } else {
                 self.take_large(info, ask).await?
             };
+
             hodei_state::failpoint!("bundle::before-commit");
             self.add(info, by, [self.hub.node()].into_iter().chain(second).collect()).await
         }
@@ -176,6 +190,7 @@ impl Bundles {
     async fn is_kept(&self, info: BundleInfo) -> bool {
         let state = self.hub.ledger().state();
         let Some(bundle) = state.bundle(&info.digest).filter(|bundle| bundle.info == info) else { return false };
+
         let is_here = self.is_here(info).await;
         let counts = |node: &&NodeId| {
             if **node == self.hub.node() { is_here } else { self.is_heard(&state, **node, SUSPECT_TIMEOUT) }
@@ -200,6 +215,8 @@ impl Bundles {
         let reception = self.begin(info).await?;
         let source = reception.source.clone();
         let accepted = Notify::new();
+
+        // Ask for the bytes only once a second node has accepted the copy.
         let receiving = async {
             accepted.notified().await;
             let chunks = ask(reception.offset).enumerate().map(|(written, chunk)| {
@@ -211,54 +228,60 @@ impl Bundles {
             self.receive(reception, chunks.boxed()).await?;
             self.check_index(info).await
         };
+
         let ((), second) = futures::future::try_join(receiving, self.copy_large(&source, &accepted)).await?;
         Ok(second)
     }
 
-    async fn take_small(&self, small: Small, is_urgent: bool) -> Result<Option<NodeId>, Status> {
+    async fn take_small(&self, small: Small, flush: Flush) -> Result<Option<NodeId>, Status> {
         small.check()?;
-        let (told, stored) = oneshot::channel();
+        let (reply, stored) = oneshot::channel();
         let storing = async {
-            let _ = self.shared.small.send(Queued { small, is_urgent, told }).await;
+            let _ = self.shared.small.send(Queued { small, flush, reply }).await;
             stored.await.unwrap_or_else(|_| Err(error::unavailable("the node is stopping")))
         };
         within(IDLE_TIMEOUT, storing).await
     }
 
-    /// Stores small bundles here and on another node. The first after a quiet time goes at once. Later ones wait for a
-    /// full batch, an urgent one or the [`SYNC_INTERVAL`], so that they share the syncs, the message and an entry of the Raft log.
+    /// Stores small bundles on this node and another, in batches that share the syncs, a message and a Raft log entry.
+    ///
+    /// The first bundle after an idle period is stored at once. Later ones wait for a full batch, a
+    /// [`Flush::Immediate`] or the [`SYNC_INTERVAL`].
     pub(super) async fn store_queued(self, mut queue: mpsc::Receiver<Queued>) {
         let mut batch = Vec::new();
         let mut due = Instant::now();
         while queue.recv_many(&mut batch, BATCH).await > 0 {
             while batch.len() < BATCH
-                && !batch.iter().any(|queued| queued.is_urgent)
+                && !batch.iter().any(|queued| queued.flush == Flush::Immediate)
                 && let Ok(Some(queued)) = timeout_at(due, queue.recv()).await
             {
                 batch.push(queued);
             }
             due = Instant::now() + SYNC_INTERVAL;
+
             let checked = self.without_invalid(std::mem::take(&mut batch)).await;
             if checked.is_empty() {
                 continue;
             }
-            let (bundles, waiting): (Vec<_>, Vec<_>) = checked.into_iter().map(|it| (it.small, it.told)).unzip();
-            let (here, there) = tokio::join!(self.write_small(&bundles), self.copy_small(&bundles));
-            let stored = here.and(there);
-            for told in waiting {
-                let _ = told.send(stored.clone());
+
+            let (bundles, replies): (Vec<_>, Vec<_>) =
+                checked.into_iter().map(|queued| (queued.small, queued.reply)).unzip();
+            let (local, remote) = tokio::join!(self.write_small(&bundles), self.copy_small(&bundles));
+            let stored = local.and(remote);
+            for reply in replies {
+                let _ = reply.send(stored.clone());
             }
         }
     }
 
-    /// Refuses those that fail [`Self::verify_index`]. One thread checks all.
+    /// Rejects the bundles that fail [`Self::verify_index`], and returns the rest. Uses one thread for the whole batch.
     async fn without_invalid(&self, batch: Vec<Queued>) -> Vec<Queued> {
         let bundles = self.clone();
         let check =
             move |queued: Queued| match bundles.verify_index(queued.small.info, Cursor::new(&queued.small.bytes)) {
                 Ok(()) => Some(queued),
                 Err(status) => {
-                    let _ = queued.told.send(Err(status));
+                    let _ = queued.reply.send(Err(status));
                     None
                 }
             };
@@ -277,7 +300,8 @@ impl Bundles {
         reading.await.map_err(error::internal)?
     }
 
-    /// Refuses what is no bundle, or has other figures than its sender says: jobs are placed by them. Blocks.
+    /// Checks that the bundle's index is valid and has the declared size and file count, which scheduling uses.
+    /// Blocking.
     fn verify_index(&self, info: BundleInfo, bundle: impl Read + Seek) -> Result<(), Status> {
         match Index::read(bundle).map(|index| (index.unpacked(), index.files())) {
             Ok(figures) if figures == (info.unpacked, info.files.into()) => Ok(()),
@@ -294,12 +318,12 @@ impl Bundles {
     }
 }
 
-/// In place of an [`Ask`] whose bytes were only checked.
+/// Replaces an [`Ask`] that verification has consumed. It fails, because the bytes cannot be requested twice.
 fn ask_again(_: u64) -> Chunks {
     stream::iter([Err(error::unavailable("the bundle was removed during the upload"))]).boxed()
 }
 
-/// Reads a whole bundle without storing it.
+/// Verifies the digest of a streamed bundle without storing it.
 async fn check_digest(mut chunks: Chunks, info: BundleInfo) -> Result<(), Status> {
     let mut hasher = Hasher::new();
     let mut len = 0;
@@ -315,7 +339,7 @@ async fn check_digest(mut chunks: Chunks, info: BundleInfo) -> Result<(), Status
     if hasher.finish().0 == info.digest { Ok(()) } else { Err(wrong_digest()) }
 }
 
-/// At least `size` bytes.
+/// Reads chunks until they add up to at least `size` bytes.
 async fn collect(mut chunks: Chunks, size: u64) -> Result<Bytes, Status> {
     let mut bytes = BytesMut::new();
     while (bytes.len() as u64) < size {

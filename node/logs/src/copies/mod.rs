@@ -5,17 +5,16 @@
 //!                       ◄── how far it is written, and its checksum ──
 //! ```
 //!
-//! Each node has a **partner**: the next member by id ([`partner`]), or while that is full or not healthy a stand-in
-//! ([`working_partner`]). The gateway of an attempt sends its own file there
-//! ([`send`]), and tells the agent to forget the attempt only when both copies are the same
-//! (`Attempt::acknowledgement` in the gateway). Nobody waits long for that: a partner that
-//! leaves something unconfirmed for ten seconds is not waited for.
+//! Each node has a **partner**: the next member by id ([`partner`]), or a substitute while that member is full or
+//! unhealthy ([`working_partner`]). The gateway of an attempt sends its file to its partner ([`send`]), and lets the
+//! agent forget the attempt only when both copies match (`Attempt::acknowledgement` in the gateway). If the partner
+//! leaves entries unconfirmed for ten seconds, the gateway stops waiting for it.
 //!
-//! Small logs are sent after their sync, and confirmed after the partner's. So all that came in one interval share one write to the
-//! connection in each direction.
+//! Small logs are sent after the gateway's sync, and confirmed after the partner's. So all small logs of one sync
+//! interval share one write to the connection in each direction.
 //!
-//! What is missing then, and the logs of a node that is gone, come from [`repair`]: each node looks for logs that it should have
-//! and fetches them. The state does not name second copies. Readers ask the holders in the state first, and then all others.
+//! [`repair`] fills the remaining gaps and replaces the copies of a lost node: each node fetches the logs that it
+//! should have. The state does not record second copies, so readers ask the recorded holders first, then all others.
 
 pub mod receive;
 pub mod repair;
@@ -31,20 +30,21 @@ use tokio::time::Instant;
 
 use crate::hub::Hub;
 
-/// A member that was silent for so long has no copies made for it, and others take over its part.
+/// A member that was silent for this long gets no more copies, and other members take over its share.
 pub const MEMBER_SILENCE_TIMEOUT: Duration = Duration::from_secs(600);
-/// New copies go elsewhere if a member is not healthy for so long. A moment is not worth sending each running job's log again.
+/// New copies go to another member if the partner is unhealthy for this long. The delay avoids resending all running
+/// logs after a brief hiccup.
 pub const STAND_IN_DELAY: Duration = Duration::from_secs(3);
 
-/// The node that keeps the second copies of `of`: the next member by id, and after the last one the first. Those for which `skips`
-/// holds are passed over.
+/// The node that keeps the second copies of node `of`: the next member by id, wrapping around, that `skips` does not
+/// exclude.
 #[must_use]
 pub fn partner(state: &State, of: NodeId, skips: impl Fn(NodeId) -> bool) -> Option<NodeId> {
     partners(state, of).find(|id| !skips(*id))
 }
 
-/// The node to send copies to now: the first healthy partner, or else the first that is not gone. Within each of these groups, those
-/// that have refused copies come last, and take turns.
+/// The node to send copies to now. Prefers healthy members, then those whose last rejection of a copy is oldest, then
+/// partner order. Skips members that have been silent for too long.
 #[must_use]
 pub fn working_partner(hub: &Hub, state: &State, refused_at: impl Fn(NodeId) -> Option<Instant>) -> Option<NodeId> {
     let upstream = hub.upstream();
@@ -68,7 +68,7 @@ pub fn homes(state: &State, last: NodeId, is_gone: impl Fn(NodeId) -> bool) -> V
     first.into_iter().chain(second).collect()
 }
 
-/// When a member last joined or was removed. Copies may belong on other nodes since then.
+/// When a member last joined or was removed, which may have changed where copies belong.
 #[must_use]
 pub fn members_changed_at(state: &State) -> Millis {
     state.members().map(|member| member.removed_at.unwrap_or(member.joined_at)).max().unwrap_or_default()

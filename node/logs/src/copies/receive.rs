@@ -1,4 +1,4 @@
-//! Keeps copies of logs for another node.
+//! Stores second copies of logs for another node.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -19,16 +19,16 @@ use crate::{
     source::holders::live_gateway,
 };
 
-/// Most answers that may wait.
+/// The maximum number of answers that may wait.
 const QUEUE: usize = 512;
-/// Most files that stay open for further entries.
+/// The maximum number of files that stay open for further entries.
 const OPEN: usize = 256;
-/// How many bytes may come before the disk is looked at again.
+/// How many bytes may arrive between two checks of the disk space.
 pub(super) const DISK_CHECK_BYTES: usize = 16 << 20;
-/// Further logs that begin within this time do not look at the disk again.
+/// How long a successful check of the disk space stays valid for new logs.
 const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Begins to take the logs of another node. Each answer says how far a copy is written.
+/// Starts receiving the logs of another node. Each response reports how far a copy is written.
 #[must_use]
 pub fn serve(
     hub: &Hub,
@@ -54,12 +54,13 @@ pub(super) fn key(job: &str, attempt: u32) -> Option<LogKey> {
 
 struct Log {
     file: Arc<LogFile>,
-    /// The sequence of the last entry that was handed to the file.
+    /// The sequence of the last entry that was queued for writing.
     handed: u64,
     /// Whether the sender waits for an answer.
     is_awaited: bool,
-    /// The sender knows that entries are missing, and what it sent before is passed over.
+    /// A hole was reported to the sender. Batches still in flight are ignored until it resends the missing entries.
     is_lacking: bool,
+    /// The receiver's `turn` at the last request for this log.
     turn: u64,
 }
 
@@ -68,10 +69,11 @@ struct Receiver {
     answers: mpsc::Sender<Result<CopyLogsResponse, Status>>,
     logs: HashMap<LogKey, Log>,
     progress: Arc<Notify>,
+    /// Counts requests, to find the least recently used logs.
     turn: u64,
-    /// Bytes that came since the disk was looked at.
+    /// The bytes received since the last check of the disk space.
     unlooked: usize,
-    /// Until when the disk counts as having room for new logs.
+    /// Until when new logs are accepted without checking the disk space.
     room_until: Instant,
 }
 
@@ -87,7 +89,7 @@ impl Receiver {
             let progress = self.progress.clone();
             tokio::select! {
                 request = requests.next() => match request {
-                    Some(Ok(request)) => self.take(request).await?,
+                    Some(Ok(request)) => self.handle_request(request).await?,
                     _ => return Ok(()),
                 },
                 () = progress.notified() => self.answer_written().await?,
@@ -95,17 +97,14 @@ impl Receiver {
         }
     }
 
-    async fn take(&mut self, request: CopyLogsRequest) -> Result<(), StreamClosed> {
+    async fn handle_request(&mut self, request: CopyLogsRequest) -> Result<(), StreamClosed> {
         let CopyLogsRequest { job_id, attempt, batch, anew } = request;
         let Some(key) = key(&job_id, attempt) else { return self.fail(error::invalid("job_id", "a UUID")).await };
+
         let state = self.hub.ledger().state();
-        if is_own(&state, key, self.hub.node()) || state.was_removed(key.job) {
-            // The sender is behind: the agent has moved to this node, or the job is gone. This answer stops it.
-            let job_id = key.job.to_string();
-            let attempt = key.attempt;
-            return self.send(CopyLogsResponse { job_id, attempt, own: true, ..CopyLogsResponse::default() }).await;
-        }
-        if anew && self.is_better(&state, key, batch.as_ref()).await {
+        let is_sender_stale = is_own(&state, key, self.hub.node()) || state.was_removed(key.job);
+        if is_sender_stale || (anew && self.is_better(&state, key, batch.as_ref()).await) {
+            // `own` makes the sender stop replicating this log.
             let job_id = key.job.to_string();
             let attempt = key.attempt;
             return self.send(CopyLogsResponse { job_id, attempt, own: true, ..CopyLogsResponse::default() }).await;
@@ -116,40 +115,54 @@ impl Receiver {
                 return self.fail(error::internal(error)).await;
             }
         }
+
+        // Check the disk space for a new log, and periodically as logs grow.
         self.unlooked += batch.as_ref().map_or(0, |batch| batch.data.len());
         let may_lack_room = self.hub.is_full() || Instant::now() >= self.room_until;
         if (may_lack_room && !self.logs.contains_key(&key)) || self.unlooked >= DISK_CHECK_BYTES {
             if self.hub.has_little_room().await {
                 return self.refuse(key, "its log size limit is reached, or its disk is full".to_owned()).await;
             }
-            (self.unlooked, self.room_until) = (0, Instant::now() + DISK_CHECK_INTERVAL);
+            self.unlooked = 0;
+            self.room_until = Instant::now() + DISK_CHECK_INTERVAL;
         }
+
         if !self.logs.contains_key(&key) {
             let file = match self.hub.copy(key, Open::OrCreate).await {
                 Ok(Some(file)) => file,
                 Ok(None) => return Ok(()),
                 Err(error) => return self.refuse(key, error.to_string()).await,
             };
-            file.is_second();
+            file.mark_as_second_copy();
             file.listen(&self.progress);
             let handed = file.progress().tally.last_sequence;
             self.close_idle();
             self.logs.insert(key, Log { file, handed, is_awaited: false, is_lacking: false, turn: self.turn });
         }
+
+        self.append(key, batch).await
+    }
+
+    /// Appends a batch to an open log. Without a valid batch, only reports how far the log is written.
+    async fn append(&mut self, key: LogKey, batch: Option<LogBatch>) -> Result<(), StreamClosed> {
         self.turn += 1;
         let Some(log) = self.logs.get_mut(&key) else { return Ok(()) };
         log.turn = self.turn;
         let Some(batch) = batch.filter(|batch| log_entries::check(batch).is_ok()) else {
             let file = log.file.clone();
-            return self.answer(key, &file, false).await;
+            return self.send(self.record_position(key, &file)).await;
         };
+
         // `repair` may have appended, too.
         log.handed = log.handed.max(log.file.progress().tally.last_sequence);
         if log_entries::leaves_hole(&batch, log.handed + 1) {
             let file = log.file.clone();
-            let is_told = std::mem::replace(&mut log.is_lacking, true);
-            return if is_told { Ok(()) } else { self.answer(key, &file, true).await };
+            if std::mem::replace(&mut log.is_lacking, true) {
+                return Ok(());
+            }
+            return self.send(CopyLogsResponse { lacks: true, ..self.record_position(key, &file) }).await;
         }
+
         log.is_lacking = false;
         log.handed = log.handed.max(log_entries::last_sequence(&batch));
         log.is_awaited = true;
@@ -158,10 +171,11 @@ impl Receiver {
         if self.hub.append(&file, batch, 0).await.is_err() {
             return Err(StreamClosed);
         }
+        // A duplicate batch causes no progress notification, so answer it now.
         if is_known { self.answer_written().await } else { Ok(()) }
     }
 
-    /// Whether this node's copy of a log is whole, or more so than the one that is to replace it.
+    /// Whether the local copy is complete, or has entries for which its proposed replacement has only a gap record.
     async fn is_better(&self, state: &State, key: LogKey, anew: Option<&LogBatch>) -> bool {
         let Ok(Some(own)) = self.hub.copy(key, Open::Existing).await else { return false };
         let tally = own.progress().tally;
@@ -169,11 +183,12 @@ impl Receiver {
         if let Some(end) = end {
             return (end.last_sequence, end.checksum) == (tally.last_sequence, tally.checksum);
         }
+
         let begins_with_gap = anew.is_some_and(|batch| batch.kinds.first() == Some(&log_entries::GAP));
         begins_with_gap && tally.last_sequence > 0 && tally.dropped == 0 && !tally.uncounted
     }
 
-    /// Answers for all logs of which everything is written that came.
+    /// Answers for each log whose received entries are all written, or whose write has failed.
     async fn answer_written(&mut self) -> Result<(), StreamClosed> {
         let is_done = |log: &&mut Log| {
             let progress = log.file.progress();
@@ -186,12 +201,13 @@ impl Receiver {
                 done.push((*key, log.file.clone()));
             }
         }
+
         for (key, file) in done {
             if file.progress().failed {
                 self.logs.remove(&key);
                 self.tell_failure(key, &file).await?;
             } else {
-                self.answer(key, &file, false).await?;
+                self.send(self.record_position(key, &file)).await?;
             }
         }
 
@@ -200,7 +216,8 @@ impl Receiver {
         Ok(())
     }
 
-    /// A refusal would cost all logs of the sender their second copies here.
+    /// Reports a failed write. If only this log is affected, avoids a refusal, which would stop all the sender's
+    /// copies.
     async fn tell_failure(&self, key: LogKey, file: &LogFile) -> Result<(), StreamClosed> {
         let is_removed = file.is_cut() && self.hub.ledger().state().job(key.job).is_none();
         if !is_removed && !self.hub.is_too_long(file) {
@@ -212,18 +229,17 @@ impl Receiver {
             .await
     }
 
-    async fn answer(&self, key: LogKey, file: &LogFile, lacks: bool) -> Result<(), StreamClosed> {
+    /// Records how far a copy is written, for `repair`, and returns the response that reports it.
+    fn record_position(&self, key: LogKey, file: &LogFile) -> CopyLogsResponse {
         let tally = file.progress().tally;
         self.hub.received().lock().insert(key, tally.last_sequence);
-        self.send(CopyLogsResponse {
+        CopyLogsResponse {
             job_id: key.job.to_string(),
             attempt: key.attempt,
             last_sequence: tally.last_sequence,
             checksum: tally.checksum,
-            lacks,
             ..CopyLogsResponse::default()
-        })
-        .await
+        }
     }
 
     async fn refuse(&self, key: LogKey, why: String) -> Result<(), StreamClosed> {
@@ -241,7 +257,7 @@ impl Receiver {
         Err(StreamClosed)
     }
 
-    /// Closes files to which nothing has come for a while.
+    /// Closes the least recently used files if too many are open.
     fn close_idle(&mut self) {
         if self.logs.len() >= OPEN {
             let before = self.turn.saturating_sub(OPEN as u64 / 2);

@@ -1,8 +1,9 @@
-//! Fetches logs that this node should have and lacks: the logs of ended attempts belong on their last holder and on its partner.
+//! Fetches the logs that this node should have but lacks. The log of an ended attempt belongs on its last holder and on
+//! that holder's partner.
 //!
-//! The state says how long a log is, unless its attempt was lost. Such a log is whole when every holder has given what it has. The same
-//! holds for a running attempt while its agent is away, because no gateway sends its log then.
-//! Nothing is ever deleted here.
+//! The state records the length of a log, unless its attempt was lost. A log of unknown length counts as complete once
+//! every holder has sent its entries. Running attempts with a disconnected agent are treated like lost ones, because no
+//! gateway replicates their logs. This module never deletes anything.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -28,44 +29,44 @@ use crate::{
     hub::{Hub, Open},
 };
 
-/// The pause between two looks for missing logs is so many times as long as a look, which reads every attempt.
+/// The delay between scans for missing logs, as a multiple of the duration of a scan, which reads every attempt.
 pub(crate) const REST: u32 = 200;
 /// The lower limit of the time between two rounds.
 pub(crate) const MIN_ROUND_INTERVAL: Duration = Duration::from_secs(5);
 /// The upper limit of the time between two rounds.
 pub(crate) const MAX_ROUND_INTERVAL: Duration = Duration::from_secs(60);
-/// How long a log is left to its gateway, which sends it by itself.
+/// How long to wait for the gateway to send a missing log before fetching it.
 const GATEWAY_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// How long a holder may be silent.
 const HOLDER_TIMEOUT: Duration = Duration::from_secs(10);
-/// The most bytes to fetch in a second.
+/// The maximum number of bytes to fetch in a second.
 const RATE: u64 = 50_000_000;
-/// How many logs are fetched before looking again.
+/// How many logs are fetched before the next scan.
 const AT_ONCE: usize = 1_000;
-/// How often a resting node checks whether the members have changed.
+/// How often to check for membership changes between rounds.
 const MEMBERS_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a log is left alone after a fetch was interrupted.
+/// The delay before an interrupted fetch is retried.
 const INTERRUPTED_RETRY_DELAY: Duration = Duration::from_secs(10);
-/// How long a log that nobody has is left alone, because others may be there to fetch.
+/// The retry delay for a log that no member has, so that it does not starve other fetches.
 const FETCH_RETRY_DELAY: Duration = Duration::from_secs(60);
-/// The same if its last holder was removed. The log is probably lost.
+/// Replaces [`FETCH_RETRY_DELAY`] if the last holder was removed, in which case the log is probably lost.
 const LOST_LOG_RETRY_DELAY: Duration = Duration::from_secs(600);
-/// The most missing logs that a node names to the others.
+/// The maximum number of missing logs that a node lists in its report.
 const MAX_NAMED_LOGS: usize = 256;
 
 /// How many logs this node lacks, by their last holder.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MissingLogs {
-    /// The state's time when this node looked; 0: it has not.
+    /// The state's stamp at the last scan, or 0 before the first.
     pub looked_at_ms: u64,
     pub of: BTreeMap<NodeId, u64>,
     /// The logs that `of` counts; empty if they are too many.
     pub keys: Vec<LogKey>,
-    /// This node has all logs from before this time of the state. Later ones may be on their way. 0: it lacks one that is not.
+    /// This node has all logs from before this stamp; later ones may be in transit. 0 if a missing log is overdue.
     pub complete_before: Millis,
 }
 
-/// What [`run`] tells others.
+/// The latest result of [`run`], for other components to read.
 pub type SharedMissingLogs = Arc<Mutex<MissingLogs>>;
 
 /// A log that should be here.
@@ -82,9 +83,9 @@ struct ExpectedLog {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Fetched {
     Whole,
-    /// Every member has given what it has, and that is not all.
+    /// Every member has sent its entries, but the log is still incomplete.
     Lost,
-    /// A member that may have more has not given it.
+    /// A node that may hold the rest did not answer.
     Interrupted,
 }
 
@@ -99,6 +100,7 @@ pub async fn run(hub: Hub, told: SharedMissingLogs) {
         missed: HashMap::new(),
         failed: HashMap::new(),
     };
+
     let members = || members_changed_at(&hub.ledger().state());
     loop {
         let before = members();
@@ -112,31 +114,35 @@ pub async fn run(hub: Hub, told: SharedMissingLogs) {
 
 struct Repair {
     hub: Hub,
-    /// The state's time at the first look. Own logs that had ended by then may have been deleted from the disk.
+    /// The state's stamp at the first scan. First copies that ended earlier are checked too, as they may have been
+    /// deleted.
     since: Option<Millis>,
     /// Logs that are known to be whole here.
     whole: HashSet<LogKey>,
-    /// The same for running attempts, as long as their agents are away.
+    /// Logs of running attempts that are up to date here, for as long as their agents stay disconnected.
     caught_up: HashSet<LogKey>,
-    /// Since when logs are missed.
+    /// When each log was first found missing.
     missed: HashMap<LogKey, Instant>,
-    /// Logs that nobody gave, why, and when to ask again.
+    /// The outcome and the retry time of each failed fetch.
     failed: HashMap<LogKey, (Fetched, Instant)>,
 }
 
 impl Repair {
-    /// Looks once, and fetches some logs. If none is missing, returns how long to rest.
+    /// Scans for missing logs and fetches some. If none can be fetched, returns the delay until the next round.
     async fn round(&mut self, told: &SharedMissingLogs) -> Option<Duration> {
-        // A replica that lags does not know the newest logs, and would say that it has all.
+        // A lagging replica does not know the newest logs, and would wrongly report that none is missing.
         if !self.hub.ledger().reaches_majority(Instant::now() + HOLDER_TIMEOUT).await {
             return Some(MEMBERS_POLL_INTERVAL);
         }
+
         let store = self.hub.store().clone();
         if blocking(move || Ok(store.segments.find_losses())).await.ok()? {
-            // Other logs of the same segment may be gone, too.
-            (self.since, self.whole) = (None, HashSet::new());
+            // Records of a pack file are lost, so check all logs again.
+            self.since = None;
+            self.whole = HashSet::new();
             self.hub.received().lock().clear();
         }
+
         let state = self.hub.ledger().state();
         let begun = Instant::now();
         let lacking = self.lacking(&state).await?;
@@ -144,6 +150,7 @@ impl Repair {
         *told.lock() = self.count(&state, lacking.iter().filter(|wanted| !is_lost(wanted)));
         let rest =
             lacking.iter().all(is_lost).then(|| (begun.elapsed() * REST).clamp(MIN_ROUND_INTERVAL, MAX_ROUND_INTERVAL));
+
         for next in self.due(&state, lacking).iter().rev().take(AT_ONCE) {
             if self.hub.has_little_room().await {
                 break;
@@ -170,7 +177,7 @@ impl Repair {
         for wanted in lacking {
             *missing.of.entry(wanted.last_holder).or_default() += 1;
             missing.keys.push(wanted.key);
-            // On a busy cluster, every look finds logs that their gateways are just sending.
+            // On a busy cluster, every scan finds logs that their gateways are still sending.
             let is_on_its_way =
                 !self.missed.contains_key(&wanted.key) && self.since.is_some_and(|since| wanted.at > since);
             missing.complete_before = missing.complete_before.min(if is_on_its_way { wanted.at } else { Millis(0) });
@@ -191,12 +198,14 @@ impl Repair {
         let looking = blocking(move || {
             whole.retain(|key| state.job(key.job).is_some());
             hub.received().lock().retain(|key, _| !whole.contains(key) && state.job(key.job).is_some());
-            Ok((wanted(&hub, &state, since, &mut whole), whole))
+            Ok((expected_logs(&hub, &state, since, &mut whole), whole))
         });
         let (unsure, whole) = looking.await.ok()?;
         self.whole = whole;
+
         let running: HashSet<_> = unsure.iter().filter(|wanted| !wanted.has_ended).map(|wanted| wanted.key).collect();
         self.caught_up.retain(|key| running.contains(key));
+
         let mut lacking = Vec::new();
         for wanted in unsure.into_iter().filter(|wanted| !self.caught_up.contains(&wanted.key)) {
             if is_whole(&self.hub, &wanted).await {
@@ -208,13 +217,14 @@ impl Repair {
         Some(lacking)
     }
 
-    /// Those of the missing logs that are to be fetched now.
+    /// Selects the missing logs to fetch now.
     fn due(&mut self, state: &State, mut lacking: Vec<ExpectedLog>) -> Vec<ExpectedLog> {
         let keys = lacking.iter().map(|wanted| wanted.key).collect::<HashSet<_>>();
         let now = Instant::now();
         self.missed.retain(|key, _| keys.contains(key));
         self.failed.retain(|key, _| keys.contains(key));
-        // No gateway sends the older logs again that a removed member has taken with it.
+
+        // Logs from before a member's removal get no grace period, because no gateway will resend them.
         let removed_at = state.members().filter_map(|member| member.removed_at).max().unwrap_or_default();
         lacking.retain(|wanted| {
             let missed_since = *self.missed.entry(wanted.key).or_insert(now);
@@ -226,11 +236,12 @@ impl Repair {
 }
 
 /// The logs that belong here and are not known to be whole, newest last.
-fn wanted(hub: &Hub, state: &State, since: Millis, whole: &mut HashSet<LogKey>) -> Vec<ExpectedLog> {
+fn expected_logs(hub: &Hub, state: &State, since: Millis, whole: &mut HashSet<LogKey>) -> Vec<ExpectedLog> {
     let me = hub.node();
     let others = state.members().map(|member| member.id).filter(|node| *node != me);
     let times = |node| (hub.upstream().silent_for(node), hub.upstream().unhealthy_for(node));
     let absent: BTreeMap<_, _> = others.map(|node| (node, times(node))).collect();
+
     let mut wanted = Vec::new();
     let is_away = |worker| state.worker(worker).is_none_or(|worker| worker.gateway.is_none());
     let unattended = state.all_live_attempts().filter(|attempt| is_away(attempt.worker));
@@ -241,12 +252,17 @@ fn wanted(hub: &Hub, state: &State, since: Millis, whole: &mut HashSet<LogKey>) 
         }
         let location = state.log_location(key.job, key.attempt);
         let Some(last_holder) = location.last else { continue };
-        // An agent that was lost may have given more to an earlier holder than to the last one.
+
+        // The last holder normally has the whole log, but a lost agent may have delivered more to an earlier holder.
         let mut may_lack = last_holder != me || (last_sequence.is_none() && location.holders.len() > 1);
-        if !may_lack && last_sequence.is_some() && attempt.end.as_ref().is_some_and(|end| end.at <= since) {
+        let ended_before_first_scan = attempt.end.as_ref().is_some_and(|end| end.at <= since);
+        if !may_lack && last_sequence.is_some() && ended_before_first_scan {
             may_lack = !hub.store().path(key).exists();
-            whole.extend((!may_lack).then_some(key));
+            if !may_lack {
+                whole.insert(key);
+            }
         }
+
         // A member that was not healthy when the attempt ended cannot have got the log.
         let ended_at = attempt.end.as_ref().map_or(state.stamp(), |end| state.as_timer(end.at));
         let age = Duration::from_millis(state.stamp().0.saturating_sub(ended_at.0));
@@ -259,6 +275,7 @@ fn wanted(hub: &Hub, state: &State, since: Millis, whole: &mut HashSet<LogKey>) 
             wanted.push(ExpectedLog { key, last_holder, last_sequence, has_ended: attempt.end.is_some(), at });
         }
     }
+
     wanted.sort_by_key(|wanted| wanted.key);
     wanted
 }
@@ -272,24 +289,26 @@ async fn is_whole(hub: &Hub, ExpectedLog { key, last_sequence, .. }: &ExpectedLo
     own.is_some_and(|own| own.progress().tally.last_sequence >= *last_sequence)
 }
 
-/// Fetches a log from whoever has it.
+/// Fetches a log from the other members, starting with its last holder.
 async fn fetch(hub: &Hub, wanted: &ExpectedLog) -> Fetched {
     let state = hub.ledger().state();
     let holders = state.log_location(wanted.key.job, wanted.key.attempt).holders;
     let members = state.members().filter(|member| member.removed_at.is_none()).map(|member| member.id);
     let mut others: Vec<_> = members.filter(|id| *id != hub.node()).collect();
     others.sort_by_key(|id| *id != wanted.last_holder);
+
     let mut is_any_silent = false;
     for other in others {
         let has_answered = fetch_from(hub, other, wanted.key).await.is_some();
         if has_answered && is_whole(hub, wanted).await {
             return Fetched::Whole;
         }
-        // Any member may have the second copy that a removed holder has left.
+        // If the last holder was removed, any member may have its second copy.
         let may_have_more =
             wanted.last_sequence.is_some() || holders.contains(&other) || !state.is_member(wanted.last_holder);
         is_any_silent |= !has_answered && may_have_more;
     }
+
     match wanted.last_sequence {
         _ if is_any_silent => Fetched::Interrupted,
         Some(_) => Fetched::Lost,
@@ -297,7 +316,7 @@ async fn fetch(hub: &Hub, wanted: &ExpectedLog) -> Fetched {
     }
 }
 
-/// Fetches what a node has of a log, which may be nothing. `None`: not all of that is durable here.
+/// Fetches the entries that `holder` has, if any. Returns `None` unless all of them are durable here afterwards.
 async fn fetch_from(hub: &Hub, holder: NodeId, key: LogKey) -> Option<()> {
     let copy = hub.copy(key, Open::Existing).await.ok()?;
     let request = PullLogRequest {
@@ -307,6 +326,7 @@ async fn fetch_from(hub: &Hub, holder: NodeId, key: LogKey) -> Option<()> {
         ..Default::default()
     };
     let mut pulled = timeout(HOLDER_TIMEOUT, hub.upstream().pull(holder, request)).await.ok()?.ok()?;
+
     let mut file = None;
     let begun = Instant::now();
     let mut bytes = 0;
@@ -321,7 +341,8 @@ async fn fetch_from(hub: &Hub, holder: NodeId, key: LogKey) -> Option<()> {
                 if to.progress().failed {
                     return None;
                 }
-                to.is_second();
+                to.mark_as_second_copy();
+
                 bytes += batch.data.len() as u64;
                 unlooked += batch.data.len();
                 if unlooked >= DISK_CHECK_BYTES {
@@ -330,7 +351,9 @@ async fn fetch_from(hub: &Hub, holder: NodeId, key: LogKey) -> Option<()> {
                         return None;
                     }
                 }
+
                 hub.append(to, batch, 0).await.ok()?;
+                // Throttle to `RATE`.
                 let due = begun + Duration::from_millis(bytes * 1_000 / RATE);
                 sleep(due.saturating_duration_since(Instant::now())).await;
             }
@@ -338,6 +361,7 @@ async fn fetch_from(hub: &Hub, holder: NodeId, key: LogKey) -> Option<()> {
             _ => return None,
         }
     };
+
     let Some(file) = file else { return Some(()) };
     let is_over = |progress: &Progress| progress.failed || progress.durable >= last_sequence;
     let has_failed = timeout(HOLDER_TIMEOUT, file.watch().wait_for(is_over)).await.ok()?.ok()?.failed;

@@ -1,5 +1,5 @@
-//! Sends this node's logs to its partner, all of them in turns over one stream. A new partner gets every open log from its start,
-//! also one that does not grow.
+//! Replicates this node's logs to its partner, round-robin over one stream. A new partner gets every open log from its
+//! start, even if the log is not growing.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -29,22 +29,22 @@ use crate::{
     instruments::instruments,
 };
 
-/// How long something may be unconfirmed before nobody waits for it. A pool kills a stopping agent after 30 seconds.
+/// How long an agent waits for the partner's confirmation. A pool kills a stopping agent after 30 seconds.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 const LATE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long to wait before a broken stream is opened again.
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
-/// How long a member that takes no copies is asked only after the others.
+/// How long other members are preferred to one that has rejected a copy.
 const REFUSAL_BACKOFF: Duration = Duration::from_secs(60);
-/// The most messages without an answer.
+/// The maximum number of messages without an answer.
 const WINDOW: usize = 256;
-/// The most messages of a log in one turn.
+/// The maximum number of messages of a log in one turn.
 const TURN: usize = 4;
-/// The most bytes without an answer.
+/// The maximum number of bytes without an answer.
 const WINDOW_BYTES: usize = 16 << 20;
 
-/// What this node has not got to its partner in time. The times are the state's.
+/// The replication that this node has not completed in time. Times are stamps of the state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Backlog {
     /// How many logs are late, or are being sent to a new partner.
@@ -56,7 +56,7 @@ pub struct Backlog {
 
 pub type SharedBacklog = Arc<Mutex<Backlog>>;
 
-/// Makes second copies of logs; cheap to clone.
+/// Creates second copies of logs; cheap to clone.
 #[derive(Clone)]
 pub struct Copies {
     touched: Arc<ChangedLogs>,
@@ -64,7 +64,7 @@ pub struct Copies {
 }
 
 impl Copies {
-    /// Starts to send the logs that [`Copies::follow`] names.
+    /// Starts the replication task. [`Copies::follow`] adds logs to it.
     #[must_use]
     pub fn start(hub: &Hub) -> Self {
         let touched = Arc::new(ChangedLogs::default());
@@ -92,30 +92,31 @@ impl Copies {
 
     /// Copies a log from now on, as it grows.
     pub fn follow(&self, file: &Arc<LogFile>) {
-        if file.follow(|| Follower {
+        let follower = || Follower {
             touched: self.touched.clone(),
             file: Arc::downgrade(file),
             is_queued: AtomicBool::new(false),
-        }) {
+        };
+        if file.follow(follower) {
             file.await_copy(self.touched.in_step.load(Ordering::Acquire));
         }
     }
 }
 
-/// A log of which the partner may lack something.
+/// A log that the partner has not fully confirmed.
 struct Log {
     file: Arc<LogFile>,
     cursor: Cursor,
     /// The sequence of the next entry to send.
     next: u64,
-    /// What was read from the file, and not sent yet.
+    /// Batches that were read from the file but not sent yet.
     pending: VecDeque<LogBatch>,
-    /// Whether the copy has to begin anew, because it differs.
+    /// Whether the partner must discard its copy, because the copies have diverged.
     anew: bool,
     is_ready: bool,
-    /// What is not answered yet: the last sequence of each message, and its bytes.
+    /// The last sequence and the size of each unanswered message.
     flight: VecDeque<(u64, usize)>,
-    /// When the log had reached some sequences that are not confirmed yet.
+    /// Samples of unconfirmed sequences with the time at which the log reached them, to detect late confirmations.
     reached: VecDeque<(Instant, u64)>,
     /// How many bytes are confirmed.
     confirmed: u64,
@@ -125,30 +126,30 @@ struct Log {
 
 struct Task {
     backlog: SharedBacklog,
-    /// The logs that agents deliver to this node, also those that the partner has whole.
+    /// The logs that agents deliver to this node, including fully replicated ones.
     open: HashMap<LogKey, Weak<LogFile>>,
     /// The partner to which [`Progress::copied`](crate::file::Progress::copied) refers.
     sends_to: Option<NodeId>,
     hub: Hub,
     touched: Arc<ChangedLogs>,
     logs: HashMap<LogKey, Log>,
-    /// The logs that have something to send, in turns.
+    /// The round-robin queue of logs with entries to send.
     ready: VecDeque<LogKey>,
     /// Bytes without an answer.
     in_flight: usize,
     /// Messages without an answer.
     unanswered: usize,
-    /// The most messages without an answer. A partner that has refused copies gets one, until it answers otherwise.
+    /// The limit of `unanswered`. It is 1 for a partner that has rejected copies, until it accepts one.
     window: usize,
-    /// Members that took no copies, and when.
+    /// When each member last rejected a copy.
     refused: HashMap<NodeId, Instant>,
     /// Logs for which the partner had no space, and when.
     too_long: HashMap<LogKey, Instant>,
-    /// Since when no partner has answered.
+    /// When the stream first failed, if no partner has accepted a copy since.
     broken_since: Option<Instant>,
-    /// Since when messages wait for an answer, and none comes.
+    /// When the wait for the next response started.
     silent_since: Option<Instant>,
-    /// Whether the stream has no room for another message.
+    /// Whether the stream's send buffer is full.
     is_full: bool,
 }
 
@@ -169,13 +170,15 @@ impl Task {
                 self.start_over();
             }
             self.count_backlog();
+
             let Some(partner) = partner else {
-                // Nobody can have a second copy, so nobody waits for one.
+                // No member can store second copies, so agents must not wait for them.
                 self.broken_since = None;
                 self.release_all();
                 sleep(LATE_CHECK_INTERVAL).await;
                 continue;
             };
+
             if self.broken_since.is_none() {
                 self.touched.in_step.store(true, Ordering::Release);
             }
@@ -189,12 +192,14 @@ impl Task {
                     }
                 }
                 Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => {
-                    // It runs an earlier release.
+                    // The partner runs a release without log replication.
                     self.refused.insert(partner, Instant::now());
                 }
                 Ok(Err(status)) => tracing::debug!(partner, %status, "cannot open the log replication stream"),
                 Err(_) => tracing::debug!(partner, "timed out opening the log replication stream"),
             }
+
+            // The stream is broken. Release the agents that have waited too long, and reconnect.
             let since = *self.broken_since.get_or_insert_with(Instant::now);
             self.take_touched();
             self.release_late();
@@ -209,8 +214,8 @@ impl Task {
         working_partner(&self.hub, &self.hub.ledger().state(), |node| self.refused.get(&node).copied())
     }
 
-    /// After a first refusal, the next member is asked at once. A repeated one means that no healthy member takes copies. Retention
-    /// usually frees space within seconds, so agents wait as they do for a broken stream.
+    /// After a first refusal, the next member is asked at once. A repeated one means that no healthy member takes
+    /// copies. Retention usually frees space within seconds, so agents wait as they do for a broken stream.
     fn note_refusal(&mut self, partner: NodeId, why: &str) -> StreamEnd {
         let previous = self.refused.insert(partner, Instant::now());
         if previous.is_some_and(|at| at.elapsed() < REFUSAL_BACKOFF) {
@@ -234,7 +239,7 @@ impl Task {
         }
     }
 
-    /// Sends the logs again for which the partner had no space, also if they have not grown.
+    /// Retries the logs for which the partner had no space, even if they have not grown.
     fn retry_too_long(&mut self) {
         for (key, _) in self.too_long.extract_if(|_, at| at.elapsed() >= REFUSAL_BACKOFF) {
             let file = self.open.get(&key).and_then(Weak::upgrade);
@@ -249,6 +254,7 @@ impl Task {
         let in_step = self.touched.in_step.load(Ordering::Acquire);
         let is_behind = |log: &&Log| !in_step || log.resends_to.is_some() || log.is_late();
         let logs = if self.sends_to.is_some() { self.logs.values().filter(is_behind).count() } else { self.open.len() };
+
         let state = self.hub.ledger().state();
         self.too_long.retain(|key, _| state.job(key.job).is_some());
         let mut backlog = self.backlog.lock();
@@ -256,7 +262,7 @@ impl Task {
         if !self.too_long.is_empty() {
             backlog.gave_up_at = state.stamp();
         }
-        // A partner that this state has removed holds nothing.
+        // The count is invalid if the partner has been removed, because its copies are gone.
         if self.sends_to.is_none_or(|partner| state.is_member(partner)) {
             backlog.counted_at = state.stamp();
         }
@@ -267,11 +273,13 @@ impl Task {
         self.backlog.lock().gave_up_at = now;
     }
 
-    /// No agent waits for the second copy of any log.
+    /// Stops all agents from waiting for second copies.
     fn release_all(&mut self) {
         self.touched.in_step.store(false, Ordering::Release);
         self.take_touched();
-        self.logs.values().for_each(|log| log.file.await_copy(false));
+        for log in self.logs.values() {
+            log.file.await_copy(false);
+        }
         if self.sends_to.is_none() && !self.logs.is_empty() {
             self.note_giving_up();
             self.logs.clear();
@@ -279,13 +287,12 @@ impl Task {
         }
     }
 
-    async fn serve(
-        &mut self,
-        partner: NodeId,
-        requests: mpsc::Sender<CopyLogsRequest>,
-        mut answers: Copied,
-    ) -> StreamEnd {
-        (self.in_flight, self.unanswered, self.silent_since, self.is_full) = (0, 0, None, false);
+    /// Forgets the messages of the previous stream, and rewinds each log to its last confirmed entry.
+    fn reset_stream(&mut self, partner: NodeId) {
+        self.in_flight = 0;
+        self.unanswered = 0;
+        self.silent_since = None;
+        self.is_full = false;
         self.window = if self.refused.contains_key(&partner) { 1 } else { WINDOW };
         self.ready.clear();
         for (key, log) in &mut self.logs {
@@ -296,6 +303,17 @@ impl Task {
             log.is_ready = true;
             self.ready.push_back(*key);
         }
+    }
+
+    /// Replicates logs over one stream until it breaks or the partner changes.
+    async fn serve(
+        &mut self,
+        partner: NodeId,
+        requests: mpsc::Sender<CopyLogsRequest>,
+        mut answers: Copied,
+    ) -> StreamEnd {
+        self.reset_stream(partner);
+
         let mut look = interval(LATE_CHECK_INTERVAL);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let touched = self.touched.clone();
@@ -307,6 +325,7 @@ impl Task {
                     return StreamEnd::Broken;
                 }
             }
+
             tokio::select! {
                 () = touched.wake.notified() => {}
                 room = requests.reserve(), if self.is_full => {
@@ -344,6 +363,7 @@ impl Task {
         }
     }
 
+    /// Moves the logs that have changed to the send queue.
     fn take_touched(&mut self) {
         for file in std::mem::take(&mut *self.touched.files.lock()) {
             if let Some(follower) = file.follower() {
@@ -359,6 +379,7 @@ impl Task {
                 file.await_copy(false);
                 continue;
             }
+
             let log = self.logs.entry(key).or_insert_with(|| Log {
                 cursor: Cursor::default(),
                 next: progress.copied + 1,
@@ -372,10 +393,12 @@ impl Task {
                 file: file.clone(),
             });
             if !Arc::ptr_eq(&log.file, &file) {
-                // It was opened again, perhaps with fewer entries.
+                // The log was reopened, perhaps with fewer entries.
                 log.file = file;
                 log.rewind(progress.copied + 1);
             }
+
+            // Sample the log's position at most once a second.
             let last = progress.tally.last_sequence;
             if log.reached.back().is_none_or(|(at, sequence)| *sequence < last && at.elapsed() > Duration::from_secs(1))
             {
@@ -393,19 +416,22 @@ impl Task {
         log.is_ready = false;
         if log.pending.is_empty() {
             let Ok(batches) = log.cursor.read(&log.file, log.next).await else {
-                // This node's copy is damaged. Whoever opens it again brings it back.
+                // This node's copy is damaged. The log is queued again when it is reopened.
                 self.forget(key);
                 return true;
             };
             log.pending.extend(batches);
         }
+
         let has_more = !log.pending.is_empty();
         for _ in 0..TURN.min(self.window - self.unanswered) {
             let Some(batch) = log.pending.pop_front() else { break };
             let Some(batch) = log_entries::from_sequence(batch, log.next) else { continue };
             let last = log_entries::last_sequence(&batch);
             let bytes = batch.data.len();
-            // After a partner has said that it lacks entries, older messages may still be under way.
+
+            // The buffer can be full despite the window: a reported hole frees the window while older messages are
+            // still queued.
             let room = match requests.try_reserve() {
                 Ok(room) => room,
                 Err(TrySendError::Full(())) => {
@@ -415,6 +441,7 @@ impl Task {
                 }
                 Err(TrySendError::Closed(())) => return false,
             };
+
             let anew = std::mem::take(&mut log.anew);
             let job_id = key.job.to_string();
             let attempt = key.attempt;
@@ -427,13 +454,14 @@ impl Task {
             self.in_flight += bytes;
             self.unanswered += 1;
         }
+
         if has_more && !std::mem::replace(&mut log.is_ready, true) {
             self.ready.push_back(key);
         }
         true
     }
 
-    /// Drops a log with what is not answered of it.
+    /// Stops tracking a log, and frees its share of the window.
     fn forget(&mut self, key: LogKey) {
         if let Some(log) = self.logs.remove(&key) {
             self.unanswered -= log.flight.len();
@@ -448,10 +476,12 @@ impl Task {
             self.too_long.insert(key, Instant::now());
         }
         if answer.own {
-            // Unless it is too long, the agent delivers it there now, and that node has it copied.
+            // Either the log is too long, or the agent now delivers it to the partner, which replicates it in turn.
             log.file.await_copy(false);
             return self.forget(key);
         }
+
+        // Free the window. After a hole, the partner ignores all messages in flight.
         let there = answer.last_sequence;
         while let Some((_, bytes)) = log.flight.pop_front_if(|(last, _)| *last <= there || answer.lacks) {
             self.in_flight -= bytes;
@@ -460,17 +490,20 @@ impl Task {
         }
         while log.reached.pop_front_if(|(_, sequence)| *sequence <= there).is_some() {}
         log.resends_to.take_if(|sequence| *sequence <= there);
+
         let own = log.file.progress();
         let is_same = there == own.tally.last_sequence && answer.checksum == own.tally.checksum;
         if is_same {
             log.file.copied(there);
             if log.flight.is_empty() {
-                // It comes back when it grows.
+                // The log is queued again when it grows.
                 log.file.await_copy(self.touched.in_step.load(Ordering::Acquire));
                 self.logs.remove(&key);
             }
             return;
         }
+
+        // The copies differ, so decide where to resume.
         let last = own.tally.last_sequence;
         if log.reached.is_empty() {
             log.reached.push_back((Instant::now(), last));
@@ -480,10 +513,10 @@ impl Task {
             state.attempt(key.job, key.attempt).is_none_or(|attempt| attempt.end.is_some())
         };
         if there > last && !has_ended() {
-            // This node lost power, and with it what was not synced. The agent sends that again, and then it is compared.
+            // This node lost unsynced entries in a power failure. Compare again once the agent has resent them.
             log.rewind(last + 1);
         } else if there >= last {
-            // An agent's machine that lost power repeats sequences with other entries.
+            // The copies have diverged: after a power failure, an agent reuses sequences for different entries.
             log.rewind(1);
             log.anew = true;
         } else if answer.lacks || there >= log.next {
@@ -492,6 +525,7 @@ impl Task {
             }
             log.rewind(there + 1);
         }
+
         if log.next <= last && !std::mem::replace(&mut log.is_ready, true) {
             self.ready.push_back(key);
         }
@@ -503,18 +537,19 @@ impl Task {
         instruments().log_copy_lag.set(i64::try_from(bytes).unwrap_or(i64::MAX));
     }
 
-    /// Lets agents go whose logs are unconfirmed for too long.
+    /// Stops agents from waiting for logs that have been unconfirmed for too long.
     fn release_late(&mut self) {
         let late: Vec<LogKey> = self.logs.iter().filter(|(_, log)| log.is_late()).map(|(key, _)| *key).collect();
         for key in late {
             let Some(log) = self.logs.get(&key) else { continue };
             log.file.await_copy(false);
             if Arc::strong_count(&log.file) == 1 {
-                // Nobody else has the file open, so the log is complete here, and its partner fetches what it lacks.
+                // No other task has the file open, so the log is complete here. The partner's repair fetches the rest.
                 self.forget(key);
                 self.note_giving_up();
             }
         }
+
         // Later logs do not wait at all for a partner that hangs.
         let hangs = self.unanswered > 0 && self.silent_since.is_some_and(|since| since.elapsed() > CONFIRM_TIMEOUT);
         self.touched.in_step.store(!hangs, Ordering::Release);
@@ -527,7 +562,8 @@ impl Log {
     }
 
     fn rewind(&mut self, next: u64) {
-        (self.cursor, self.next) = (Cursor::default(), next);
+        self.cursor = Cursor::default();
+        self.next = next;
         self.pending.clear();
     }
 }

@@ -1,7 +1,7 @@
-//! Finds out what a log's file holds when it is opened.
+//! Recovers the progress of a log file when it is opened.
 //!
-//! Every frame is read and checked, but for those before the last checkpoint of the log's [`index`](crate::index). Damage
-//! there shows when somebody reads that part, and the file is then opened once more, without the index.
+//! Only the frames after the last checkpoint of the log's [`index`](crate::index) are verified. If a reader later finds
+//! damage before that checkpoint, the file is reopened without the index.
 
 use std::{fs::File, io, os::unix::fs::FileExt as _, path::Path};
 
@@ -17,19 +17,21 @@ use crate::{
 /// Bytes to read at once.
 const CHUNK: usize = 1 << 20;
 
-/// Returns how far the file is whole, and up to which offset this was taken from the index. Cuts off a tail that is
-/// incomplete or damaged. If the header is empty or incomplete, the file begins anew.
+/// Returns the progress of the file's intact part, and the length of the prefix that was skipped thanks to the index.
+/// Truncates an incomplete or damaged tail. Reinitializes a file whose header is empty or incomplete.
 pub(super) fn recover(file: &File, key: LogKey, path: &Path, index: &Index) -> io::Result<(Progress, u64)> {
     let size = file.metadata()?.len();
     let begin = Progress { len: FILE_HEADER, ..Progress::default() };
     if !has_header(file, key, path, size)? {
         return Ok((begin, 0));
     }
+
     let from_index = match index.load(size) {
         Some(last) => {
             let progress = Progress { len: last.offset, tally: last.tally, ..begin };
-            // The checkpoint is right if the log goes on there.
-            Some((scan(file, size, progress, index)?, last.offset)).filter(|(found, from)| found.len > *from)
+            let scanned = scan(file, size, progress, index)?;
+            // The checkpoint is valid only if an intact frame continues from it.
+            (scanned.len > last.offset).then_some((scanned, last.offset))
         }
         None => None,
     };
@@ -40,15 +42,17 @@ pub(super) fn recover(file: &File, key: LogKey, path: &Path, index: &Index) -> i
             (scan(file, size, begin, index)?, 0)
         }
     };
+
     if progress.len < size {
         tracing::warn!(path = %path.display(), at = progress.len, of = size, "truncated the torn tail of the copy of a log");
         file.set_len(progress.len)?;
     }
-    (progress.durable, progress.durable_len) = (progress.tally.last_sequence, progress.len);
+    progress.durable = progress.tally.last_sequence;
+    progress.durable_len = progress.len;
     Ok((progress, unread))
 }
 
-/// Whether the file has a header. One without gets it.
+/// Writes the header if it is missing or torn. Returns whether the file already had it.
 fn has_header(file: &File, key: LogKey, path: &Path, size: u64) -> io::Result<bool> {
     let expected = frame::file_header(key);
     let mut header = vec![0; expected.len().min(usize::try_from(size).unwrap_or(usize::MAX))];
@@ -56,16 +60,18 @@ fn has_header(file: &File, key: LogKey, path: &Path, size: u64) -> io::Result<bo
     if header == expected {
         return Ok(true);
     }
+
     if !expected.starts_with(&header) && header.iter().any(|&byte| byte != 0) {
         let message = format!("{} lacks the log header of attempt {}", path.display(), key.attempt);
         return Err(io::Error::new(io::ErrorKind::InvalidData, message));
     }
+
     file.set_len(0)?;
     file.write_all_at(&expected, 0)?;
     Ok(false)
 }
 
-/// Reads on from `progress`, as far as the frames are whole and continue each other.
+/// Advances `progress` over all intact, consecutive frames.
 fn scan(file: &File, size: u64, mut progress: Progress, index: &Index) -> io::Result<Progress> {
     let mut want = CHUNK;
     while progress.len < size {
@@ -73,17 +79,23 @@ fn scan(file: &File, size: u64, mut progress: Progress, index: &Index) -> io::Re
         let mut bytes = vec![0; want.min(available)];
         file.read_exact_at(&mut bytes, progress.len)?;
         let bytes = Bytes::from(bytes);
+
         let mut at = 0;
         while let Some((header, batch)) = frame::read(&bytes.slice(at..)) {
             let Continuation::With(batch) = progress.tally.continues(batch) else { break };
-            progress.pass(&batch, header.frame_len(), index);
+            progress.add_frame(&batch, header.frame_len(), index);
             at += FRAME_HEADER + header.len;
         }
-        let larger = Header::read(&bytes[at..]).is_some_and(|header| at + FRAME_HEADER + header.len > bytes.len());
-        match (at, larger || bytes.len() - at < FRAME_HEADER) {
-            (_, true) if bytes.len() < available => want = if at == 0 { want.saturating_mul(4) } else { CHUNK },
-            _ => break,
+
+        // Continue only if the buffer ended within a frame and the file has more. Anything else is the end or damage.
+        let ends_in_header = bytes.len() - at < FRAME_HEADER;
+        let ends_in_batch =
+            Header::read(&bytes[at..]).is_some_and(|header| at + FRAME_HEADER + header.len > bytes.len());
+        let can_continue = (ends_in_header || ends_in_batch) && bytes.len() < available;
+        if !can_continue {
+            break;
         }
+        want = if at == 0 { want.saturating_mul(4) } else { CHUNK };
     }
     Ok(progress)
 }

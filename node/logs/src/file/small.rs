@@ -1,4 +1,4 @@
-//! A log before it has a file of its own. Its bytes are in memory, and each sync writes all of them to a segment.
+//! A log before it has a file of its own. Its bytes are in memory, and each sync writes all of them to a pack file.
 
 use std::{
     fs::File,
@@ -20,44 +20,47 @@ use crate::{
     tally::Continuation,
 };
 
-/// The most bytes of frames in a small log.
+/// The maximum number of bytes of frames in a small log.
 pub const SMALL_BYTES: usize = 16 << 10;
-/// The most batches in a small log. Each may cost a record, which repeats all before it.
+/// The maximum number of batches in a small log. Each may cause a new record that repeats all earlier batches.
 const SMALL_BATCHES: usize = 4;
 
 #[derive(Default)]
 pub(super) struct Small {
-    /// What the file will have after its header. Empty once there is a file.
+    /// The encoded frames, without the file header. Empty once the log has its own file.
     pub(super) frames: Vec<u8>,
     batches: usize,
-    /// A batch has gone to the writer thread. All further ones must follow it.
+    /// A batch was sent to the writer thread. Later batches must go there too, to stay in order.
     is_outgrown: bool,
 }
 
 impl LogFile {
-    /// A log with these durable frames, as far as they are intact. If it grows too much, it moves to `path`.
+    /// Creates a small log from the intact prefix of durable `frames`. If it grows too large, it moves to `path`.
     #[must_use]
     pub(crate) fn small(path: PathBuf, key: LogKey, frames: Vec<u8>) -> Self {
         let index = Index::new(key, Some(path.with_extension("index")));
         let mut progress = Progress { len: FILE_HEADER, is_small: true, ..Progress::default() };
+
         let all = Bytes::from(frames);
         let mut rest = all.clone();
         let mut batches = 0;
         while let Some((header, batch)) = frame::read(&rest)
             && let Continuation::With(batch) = progress.tally.continues(batch)
         {
-            progress.pass(&batch, header.frame_len(), &index);
+            progress.add_frame(&batch, header.frame_len(), &index);
             rest.advance(FRAME_HEADER + header.len);
             batches += 1;
         }
-        (progress.durable, progress.durable_len) = (progress.tally.last_sequence, progress.len);
+        progress.durable = progress.tally.last_sequence;
+        progress.durable_len = progress.len;
+
         let log = Self::new(key, path, Kind::Copy, index, progress);
         *log.small.lock() = Small { frames: all[..all.len() - rest.len()].to_vec(), batches, is_outgrown: false };
         log
     }
 
-    /// Appends the new entries of `batch` without blocking, and returns whether there are any. Gives the batch back if it needs a
-    /// file, or if there is no room in memory.
+    /// Appends the new entries of `batch` in memory, and returns whether there were any. Returns the batch as the error
+    /// if the log needs its own file, or if `has_room` is false.
     pub(crate) fn append_small(&self, batch: LogBatch, flags: u32, has_room: bool) -> Result<bool, Box<LogBatch>> {
         let mut small = self.small.lock();
         small.is_outgrown = small.is_outgrown
@@ -68,25 +71,32 @@ impl LogFile {
         if small.is_outgrown {
             return Err(Box::new(batch));
         }
+
         let Some(batch) = self.new_part(batch) else { return Ok(false) };
         let before = small.frames.len();
         frame::write(&batch, flags, &mut small.frames);
         small.batches += 1;
+
         let progress = self.progress_after(&batch, small.frames.len() - before);
-        // Only readers are woken. The gateway and the sender of copies deal with many logs at once, after their sync.
-        self.progress.send_modify(|current| (current.len, current.tally) = (progress.len, progress.tally));
+        // Wake only readers. The gateway and the replication task are woken after the sync, for many logs at once.
+        self.progress.send_modify(|current| {
+            current.len = progress.len;
+            current.tally = progress.tally;
+        });
         Ok(true)
     }
 
-    /// The log's own file. A small log moves there now. Blocking; only the writer thread calls this.
+    /// Returns the log's own file, creating it if the log is still small. Blocking; only the writer thread calls this.
     pub(super) fn own_file(&self) -> io::Result<&File> {
         if let Some(file) = self.file.get() {
             return Ok(file);
         }
+
         self.path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
         let file = File::options().read(true).write(true).create(true).truncate(true).open(&self.path)?;
         let bytes = [&frame::file_header(self.key)[..], &self.small.lock().frames].concat();
         file.write_all_at(&bytes, 0)?;
+
         let mut small = self.small.lock();
         small.frames = Vec::new();
         self.progress.send_modify(|progress| progress.is_small = false);
@@ -120,10 +130,14 @@ pub(crate) fn sync<'a>(logs: impl Iterator<Item = &'a Arc<LogFile>>, segments: &
     if let Err(error) = &synced {
         tracing::error!(%error, logs = written.len(), "cannot write small logs");
     }
+
     for (log, Progress { len, tally, .. }) in written {
         log.is_cut.fetch_or(synced.is_err(), Ordering::Relaxed);
         log.update(|progress| match synced {
-            Ok(()) => (progress.durable, progress.durable_len) = (tally.last_sequence, len),
+            Ok(()) => {
+                progress.durable = tally.last_sequence;
+                progress.durable_len = len;
+            }
             Err(_) => progress.failed = true,
         });
     }

@@ -226,7 +226,8 @@ fn an_index_says_nothing_of_what_is_not_synced() {
 }
 
 proptest! {
-    /// Wherever a long log or its index is damaged, readers get a prefix of what was written, and it goes on from there.
+    /// Wherever a long log or its index is damaged, readers get a prefix of what was written, and it goes on from
+    /// there.
     #[test]
     fn damage_to_a_long_log_or_its_index_is_found(at in any::<prop::sample::Index>(), how in 0..3, of_index in any::<bool>()) {
         let dir = tempfile::tempdir().unwrap();

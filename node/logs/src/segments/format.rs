@@ -1,13 +1,13 @@
-//! The format of a segment: records, and once it is sealed, a footer that lists them.
+//! The format of a pack file: records, and once it is sealed, a footer that lists them.
 //!
 //! ```text
 //! name   = number "-" salt ".segment"
 //! record = magic "HLR1" | crc32c u32 | len u32 | key | content (len bytes)
 //! footer = (offset u32 | len u32 | key) for each record | count u32 | crc32c u32
-//! key    = attempt u32 | job u128 in the segments of logs, a SHA-256 in those of bundles
+//! key    = attempt u32 | job u128 in the pack files of logs, a SHA-256 in those of bundles
 //! ```
-//! All numbers are little endian. Each CRC starts from the segment's random salt, and that of a record from its offset, too. So
-//! neither a block of another file nor a job that prints something like a record can pass for one.
+//! All numbers are little endian. Each CRC is seeded with the file's random salt, and a record's also with its offset.
+//! So neither a stray block of another file nor job output that imitates a record is mistaken for a record.
 
 use std::{fmt, fs::File, io, os::unix::fs::FileExt as _};
 
@@ -18,7 +18,7 @@ use crate::frame::LogKey;
 
 const MAGIC: &[u8; 4] = b"HLR1";
 
-/// What a record is the content of.
+/// Identifies the log or bundle that a record stores.
 pub trait Key: Copy + Ord {
     const BYTES: usize;
     const RECORD_HEADER: usize = 12 + Self::BYTES;
@@ -54,7 +54,7 @@ impl Key for Digest {
     }
 }
 
-/// A segment with a higher number has newer records.
+/// The name of a pack file. A file with a higher number has newer records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Name {
     pub number: u32,
@@ -79,12 +79,12 @@ impl fmt::Display for Name {
     }
 }
 
-/// Where a record lies.
+/// The location of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Extent {
     pub segment: Name,
     pub offset: u32,
-    /// Bytes of its content.
+    /// The length of the content, without the record's header.
     pub len: u32,
 }
 
@@ -122,6 +122,7 @@ pub fn write_record<K: Key>(out: &mut Vec<u8>, segment: Name, base: u32, key: K,
     out.put_u32_le(0);
     put_key(out, (key, extent));
     out.put_slice(content);
+
     let crc = extent.crc(&out[start + 8..]);
     out[start + 4..start + 8].copy_from_slice(&crc.to_le_bytes());
     (key, extent)
@@ -130,12 +131,13 @@ pub fn write_record<K: Key>(out: &mut Vec<u8>, segment: Name, base: u32, key: K,
 /// The record with which `bytes` begin, and its content; `None` if it is incomplete or damaged.
 pub fn read_record<K: Key>(bytes: &[u8], segment: Name, offset: u32) -> Option<(Record<K>, &[u8])> {
     let mut header = bytes.get(..K::RECORD_HEADER)?.strip_prefix(MAGIC)?;
-    let (crc, (key, extent)) = (header.get_u32_le(), get_key(header, segment, offset));
+    let crc = header.get_u32_le();
+    let (key, extent) = get_key(header, segment, offset);
     let record = bytes.get(..K::RECORD_HEADER + extent.len as usize)?;
     (extent.crc(&record[8..]) == crc).then(|| ((key, extent), &record[K::RECORD_HEADER..]))
 }
 
-/// The intact records of a whole segment. Damage costs only the records that it touches.
+/// The intact records of a whole pack file. After damage, the scan resumes at the next valid record.
 pub fn scan<K: Key>(bytes: &[u8], segment: Name) -> impl Iterator<Item = (Record<K>, &[u8])> {
     let mut at = 0;
     std::iter::from_fn(move || {
@@ -161,7 +163,7 @@ pub fn footer<K: Key>(segment: Name, records: &[Record<K>]) -> Vec<u8> {
     out
 }
 
-/// The records that a segment's footer lists; `None` if it has no intact footer.
+/// The records that a pack file's footer lists; `None` if it has no intact footer.
 pub fn read_footer<K: Key>(file: &File, segment: Name) -> io::Result<Option<Vec<Record<K>>>> {
     let size = file.metadata()?.len();
     let mut end = [0; 8];
@@ -170,6 +172,7 @@ pub fn read_footer<K: Key>(file: &File, segment: Name) -> io::Result<Option<Vec<
     let mut end = &end[..];
     let len = end.get_u32_le() as usize * K::FOOTER_ENTRY;
     let crc = end.get_u32_le();
+
     let Some(at) = at.checked_sub(len as u64) else { return Ok(None) };
     let mut bytes = vec![0; len + 4];
     file.read_exact_at(&mut bytes, at)?;
@@ -177,6 +180,6 @@ pub fn read_footer<K: Key>(file: &File, segment: Name) -> io::Result<Option<Vec<
         let offset = entry.get_u32_le();
         get_key(entry, segment, offset)
     };
-    Ok((crc32c::crc32c_append(segment.salt, &bytes) == crc)
-        .then(|| bytes.chunks_exact(K::FOOTER_ENTRY).map(entry).collect()))
+    let is_intact = crc32c::crc32c_append(segment.salt, &bytes) == crc;
+    Ok(is_intact.then(|| bytes.chunks_exact(K::FOOTER_ENTRY).map(entry).collect()))
 }

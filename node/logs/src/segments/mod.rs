@@ -1,11 +1,11 @@
-//! Files that small logs share, so that many of them cost one write and one sync. Small bundles share others.
+//! Pack files, which many small logs share so that they cost one write and one sync. Small bundles have their own set
+//! of pack files. On disk, they are named `segments/*.segment`.
 //!
-//! A record holds all that a log or bundle had when it was written, and the newest record of a key counts. An empty one says that
-//! it was discarded.
-//! A table in memory knows the newest records, and only those that are durable.
+//! A record holds the whole content of a log or bundle, and supersedes earlier records of its key. An empty record is a
+//! tombstone. An in-memory table points to the newest durable record of each key.
 //!
-//! Records are appended to the active segment. It is sealed when it is full, and never continued after a failure or a restart.
-//! [`Segments::compact`] rewrites the segments that hold anything else than newest records.
+//! Records are appended to the active file. It is sealed when it is full, and never appended to after a failure or a
+//! restart. [`Segments::compact`] rewrites the files that hold obsolete records.
 
 mod format;
 
@@ -23,22 +23,22 @@ use parking_lot::Mutex;
 
 use self::format::{Extent, Key, Name, Record};
 
-/// A segment is sealed once it has so many bytes. The removal of one job rewrites about that much.
+/// The size at which a pack file is sealed. Removing one job rewrites about this many bytes.
 const SEAL_BYTES: u32 = if cfg!(test) { 4 << 10 } else { 4 << 20 };
 
-/// The segments in one directory. Whatever touches a file blocks.
+/// The pack files in one directory. Methods that access files are blocking.
 pub struct Segments<K> {
     dir: PathBuf,
-    /// Never held during a call of the file system.
+    /// Never locked during file I/O.
     table: Mutex<Table<K>>,
-    /// Taken before the table.
+    /// Must be locked before `table`.
     appender: Mutex<Appender<K>>,
     has_lost: AtomicBool,
 }
 
 struct Table<K> {
     newest: BTreeMap<K, Extent>,
-    /// All segments but the active one, and how many records their footers list.
+    /// All pack files but the active one, and how many records their footers list.
     closed: BTreeMap<Name, Option<usize>>,
 }
 
@@ -56,26 +56,28 @@ struct Active<K> {
 }
 
 impl<K> Active<K> {
-    /// Somebody has deleted or truncated the file, perhaps to make room on the disk.
+    /// Whether the file was deleted or truncated externally, for example to free disk space.
     fn is_cut(&self) -> bool {
         self.file.metadata().is_ok_and(|found| found.nlink() == 0 || found.len() < self.len.into())
     }
 }
 
 impl<K: Key> Segments<K> {
-    /// Reads the footers, and the whole of segments without one. The directory is made with the first segment.
+    /// Builds the table from the footers, and scans files that have none. The first write creates the directory.
     pub fn open(dir: PathBuf) -> io::Result<Self> {
         let mut names = Vec::new();
-        for entry in if dir.try_exists()? { Some(fs::read_dir(&dir)?) } else { None }.into_iter().flatten() {
+        let entries = if dir.try_exists()? { Some(fs::read_dir(&dir)?) } else { None };
+        for entry in entries.into_iter().flatten() {
             let entry = entry?;
             let file = entry.file_name().to_string_lossy().into_owned();
             if file.ends_with(".segment.new") {
-                // A crash has interrupted a rewrite. If this fails, the file only takes space.
+                // A crash has interrupted a rewrite. If the removal fails, the leftover only wastes space.
                 let _ = fs::remove_file(entry.path());
             }
             names.extend(Name::parse(&file));
         }
         names.sort_unstable();
+
         let mut table = Table { newest: BTreeMap::new(), closed: BTreeMap::new() };
         for &name in &names {
             let path = dir.join(name.to_string());
@@ -84,10 +86,12 @@ impl<K: Key> Segments<K> {
                     table.closed.insert(name, has_footer.then_some(records.len()));
                     table.newest.extend(records);
                 }
-                // It is not in the table, and so is never removed. The next start may be able to read it.
+                // The file stays out of the table, so compaction never removes it. The next start may be able to read
+                // it.
                 Err(error) => tracing::error!(path = %path.display(), %error, "cannot read a segment"),
             }
         }
+
         let appender = Appender { active: None, next_number: names.last().map_or(0, |last| last.number) + 1 };
         Ok(Self { dir, table: Mutex::new(table), appender: Mutex::new(appender), has_lost: AtomicBool::new(false) })
     }
@@ -105,14 +109,15 @@ impl<K: Key> Segments<K> {
         self.table.lock().newest.keys().copied().collect()
     }
 
-    /// Forgets the records that their segment is too short for. Returns whether any was found damaged or missing since the last
-    /// call.
+    /// Forgets the records of truncated or deleted files. Returns whether any record was found damaged or missing since
+    /// the last call.
     pub fn find_losses(&self) -> bool {
         let mut ends = BTreeMap::<Name, u64>::new();
         for extent in self.table.lock().newest.values() {
             let end = ends.entry(extent.segment).or_default();
             *end = extent.end::<K>().max(*end);
         }
+
         for (name, end) in ends {
             match fs::metadata(self.path(name)) {
                 Ok(found) if found.len() < end => self.forget(name, found.len()),
@@ -131,13 +136,14 @@ impl<K: Key> Segments<K> {
         self.dir.join(name.to_string())
     }
 
-    /// Makes these records durable: all of them, or none. No other write comes between the call of `contents` and the return.
+    /// Makes all records of `contents` durable, or none. Calls `contents` under the write lock, so no write intervenes.
     pub fn write(&self, contents: impl FnOnce() -> Vec<(K, Vec<u8>)>) -> io::Result<()> {
         let mut appender = self.appender.lock();
         let contents = contents();
         if contents.is_empty() {
             return Ok(());
         }
+
         if let Some(cut) = appender.active.take_if(|active| active.is_cut()) {
             self.table.lock().closed.insert(cut.name, None);
         }
@@ -145,19 +151,21 @@ impl<K: Key> Segments<K> {
             Some(active) => active,
             None => self.create(&mut appender.next_number)?,
         };
+
         let mut bytes = Vec::new();
         let write =
             |(key, content): &(K, Vec<u8>)| format::write_record(&mut bytes, active.name, active.len, *key, content);
         let records: Vec<Record<K>> = contents.iter().map(write).collect();
         if let Err(error) = self.append(&active, &bytes) {
-            // After a failed sync, the kernel takes the pages for clean. The next process must not find them.
+            // After a failed sync, the kernel treats the pages as clean. Truncate them, so that no restart finds them.
             let _ = active.file.set_len(active.len.into());
             self.table.lock().closed.insert(active.name, None);
             if active.len == 0 && fs::remove_file(self.path(active.name)).is_ok() {
                 self.table.lock().closed.remove(&active.name);
             }
-            return Err(at(&self.path(active.name), &error));
+            return Err(with_path(&self.path(active.name), &error));
         }
+
         self.table.lock().newest.extend(records.iter().copied());
         active.len += u32::try_from(bytes.len()).expect("segments are bounded");
         active.records.extend(records);
@@ -172,7 +180,7 @@ impl<K: Key> Segments<K> {
     fn create(&self, next_number: &mut u32) -> io::Result<Active<K>> {
         let name = Name::new(*next_number);
         let file = fs::create_dir_all(&self.dir).and_then(|()| File::create_new(self.path(name)));
-        let file = file.map_err(|error| at(&self.path(name), &error))?;
+        let file = file.map_err(|error| with_path(&self.path(name), &error))?;
         *next_number += 1;
         Ok(Active { name, file, len: 0, records: Vec::new() })
     }
@@ -180,6 +188,7 @@ impl<K: Key> Segments<K> {
     fn append(&self, active: &Active<K>, bytes: &[u8]) -> io::Result<()> {
         hodei_state::failpoint!("output::before-write");
         active.file.write_all_at(bytes, active.len.into())?;
+
         hodei_state::failpoint!("output::before-fsync");
         if !hodei_state::armed!("bug::segment-not-synced") {
             active.file.sync_data()?;
@@ -191,7 +200,7 @@ impl<K: Key> Segments<K> {
         Ok(())
     }
 
-    /// The footer is not synced: without it, the segment is only slower to open.
+    /// Writes the footer. It needs no sync, because a file without a footer is merely slower to open.
     fn seal(&self, active: &Active<K>) {
         let written = active.file.write_all_at(&format::footer(active.name, &active.records), active.len.into());
         self.table.lock().closed.insert(active.name, written.is_ok().then_some(active.records.len()));
@@ -205,38 +214,49 @@ impl<K: Key> Segments<K> {
     /// Forgets these keys, and frees the space of all records that are not the newest of a key.
     ///
     /// # Errors
-    /// The first one. The other segments are compacted all the same.
+    /// The first failed rewrite. The other files are still compacted.
     pub fn compact(&self, removed: &[K]) -> io::Result<()> {
-        removed.iter().for_each(|key| self.remove(*key));
+        for key in removed {
+            self.remove(*key);
+        }
+
+        // Count each file's live records. Seal the active file if it has obsolete ones, so that it can be rewritten.
         let mut appender = self.appender.lock();
         let mut live = BTreeMap::<Name, usize>::new();
-        self.table.lock().newest.values().for_each(|extent| *live.entry(extent.segment).or_default() += 1);
+        for extent in self.table.lock().newest.values() {
+            *live.entry(extent.segment).or_default() += 1;
+        }
         let live = |name: &Name| live.get(name).copied().unwrap_or_default();
         if let Some(active) = appender.active.take_if(|active| live(&active.name) < active.records.len()) {
             self.seal(&active);
         }
         let closed = self.table.lock().closed.clone();
         drop(appender);
+
         let is_wasteful = |(name, records): &(Name, Option<usize>)| *records != Some(live(name));
         let mut wasteful: Vec<_> =
             closed.into_iter().filter(is_wasteful).map(|(name, _)| (live(&name), name)).collect();
-        // On a full disk, those that need the least room make room for the others.
+        // Start with the fewest live records: on a full disk, these rewrites free the space for the larger ones.
         wasteful.sort_unstable();
-        let rewrite = |(live, name)| self.rewrite(name, live).map_err(|error| at(&self.path(name), &error));
+        let rewrite = |(live, name)| self.rewrite(name, live).map_err(|error| with_path(&self.path(name), &error));
         wasteful.into_iter().map(rewrite).fold(Ok(()), Result::and)
     }
 
-    /// Replaces a segment by one with the same number and only its `live` newest records. After a crash both may be there.
+    /// Replaces a pack file with one of the same number that has only its `live` records. A crash may leave both.
     fn rewrite(&self, old: Name, live: usize) -> io::Result<()> {
-        let content = match if live == 0 { Ok(Vec::new()) } else { fs::read(self.path(old)) } {
+        let read = if live == 0 { Ok(Vec::new()) } else { fs::read(self.path(old)) };
+        let content = match read {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             content => content?,
         };
+
         let is_newest = |(key, extent): &Record<K>| self.table.lock().newest.get(key) == Some(extent);
-        let (new, mut bytes) = (Name::new(old.number), Vec::new());
+        let new = Name::new(old.number);
+        let mut bytes = Vec::new();
         let kept = format::scan(&content, old).filter(|(record, _)| is_newest(record));
         let moved: Vec<_> =
             kept.map(|((key, _), content)| format::write_record(&mut bytes, new, 0, key, content)).collect();
+
         if !moved.is_empty() {
             bytes.extend(format::footer(new, &moved));
             durable::write(&self.path(new), &bytes, durable::PUBLIC)?;
@@ -244,9 +264,15 @@ impl<K: Key> Segments<K> {
             table.closed.insert(new, Some(moved.len()));
             for (key, to) in &moved {
                 // The key may have a newer record by now.
-                table.newest.get_mut(key).into_iter().filter(|from| from.segment == old).for_each(|from| *from = *to);
+                if let Some(extent) = table.newest.get_mut(key)
+                    && extent.segment == old
+                {
+                    *extent = *to;
+                }
             }
         }
+
+        // Any record that still points to the old file was unreadable.
         if moved.len() < live {
             self.forget(old, 0);
         }
@@ -255,7 +281,7 @@ impl<K: Key> Segments<K> {
         Ok(())
     }
 
-    /// Gives up the keys whose newest record ends after the first `kept` bytes of this segment.
+    /// Forgets the keys whose newest record extends beyond the first `kept` bytes of this file.
     fn forget(&self, segment: Name, kept: u64) {
         let lost = self
             .table
@@ -274,23 +300,23 @@ impl<K: Key> Segments<K> {
     }
 }
 
-/// Reads records, and keeps the segment of the last one open.
+/// Reads records, and keeps the last used pack file open.
 pub struct Reader<'a, K> {
     segments: &'a Segments<K>,
     open: Option<(Name, File)>,
 }
 
 impl<K: Key> Reader<'_, K> {
-    /// The content of a key. One whose record is damaged is forgotten.
+    /// The content of a key. If its record is damaged, the key is forgotten.
     pub fn read(&mut self, key: K) -> io::Result<Option<Vec<u8>>> {
         let segments = self.segments;
         while let Some(extent) = segments.extent(key) {
             match self.read_at((key, extent)) {
                 Ok(Some(content)) => return Ok(Some(content)),
                 Err(error) if !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof) => {
-                    return Err(at(&segments.path(extent.segment), &error));
+                    return Err(with_path(&segments.path(extent.segment), &error));
                 }
-                // It is lost, unless a rewrite has moved it meanwhile.
+                // The record is lost, unless a rewrite has moved it meanwhile. In that case the loop retries.
                 _ => {
                     let lost = segments.table.lock().newest.extract_if(key..=key, |_, now| *now == extent).count();
                     segments.note_loss(extent.segment, lost);
@@ -306,6 +332,7 @@ impl<K: Key> Reader<'_, K> {
             Some(open) => self.open.insert(open),
             None => self.open.insert((segment, File::open(self.segments.path(segment))?)),
         };
+
         let mut bytes = vec![0; K::RECORD_HEADER + len as usize];
         file.read_exact_at(&mut bytes, offset.into())?;
         let found = format::read_record::<K>(&bytes, segment, offset).filter(|(record, _)| *record == wanted);
@@ -313,19 +340,20 @@ impl<K: Key> Reader<'_, K> {
     }
 }
 
-/// The records of a segment of an earlier process, and whether it has a footer.
+/// The records of a pack file found at startup, and whether it has a footer.
 fn list<K: Key>(path: &Path, name: Name) -> io::Result<(Vec<Record<K>>, bool)> {
     let file = File::open(path)?;
     if let Some(records) = format::read_footer(&file, name)? {
         return Ok((records, true));
     }
-    // Its last records may not be synced, and they count as durable from now on.
+
+    // The last records may be unsynced. Sync them, because they count as durable from now on.
     file.sync_all()?;
     path.ancestors().skip(1).take(2).try_for_each(durable::sync_directory)?;
     Ok((format::scan(&fs::read(path)?, name).map(|(record, _)| record).collect(), false))
 }
 
-fn at(path: &Path, error: &io::Error) -> io::Error {
+fn with_path(path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 

@@ -36,7 +36,7 @@ enum Step {
     TornWrite(u8, usize),
     /// Removes these jobs.
     Compact(Vec<u8>),
-    /// The process dies in a compaction, before it has removed any old segment.
+    /// The process dies in a compaction, before it has removed any old pack file.
     TornCompaction,
 }
 

@@ -1,4 +1,4 @@
-//! Where the state says that a log lies, and what wakes a source when this changes.
+//! The location of a log according to the state, and the watches that wake a source when it changes.
 
 use hodei_api_types::convert::to_proto;
 use hodei_proto::v1;
@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 use crate::{file::LogFile, frame::LogKey, hub::Hub};
 
-/// What the state says of a log. If it changes, the log may have to be read from another node.
+/// A log's holders and status in the state. If they change, the log may have to be read from another node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LogHolders {
     /// The nodes that hold entries, in the order in which to ask them.
@@ -19,7 +19,7 @@ pub(crate) struct LogHolders {
     pub(crate) last: Option<NodeId>,
     pub(crate) worker: Option<WorkerId>,
     pub(crate) ended: bool,
-    /// The final figures of the log. A lost attempt has none.
+    /// The final totals of the log. A lost attempt has none.
     pub(crate) figures: Option<v1::LogEnd>,
 }
 
@@ -33,13 +33,13 @@ impl LogHolders {
         Self { holders, last, worker, ended: end.is_some(), figures }
     }
 
-    /// Whether the attempt was lost, so that nobody knows how long its log is.
+    /// Whether the attempt was lost, so that the length of its log is unknown.
     pub(super) fn is_lost(&self) -> bool {
         self.ended && self.figures.is_none()
     }
 
-    /// Whether new lines of a running attempt come to `holder`. It is the worker's gateway or, until the gateway is
-    /// known to have begun a copy, the last holder before. Any other holder is left once it has given what it has.
+    /// Whether `holder` receives the new lines of a running attempt. That is the worker's gateway, or the previous
+    /// holder until the state records the gateway's copy.
     pub(super) fn grows_at(&self, holder: NodeId) -> bool {
         self.holders.first() == Some(&holder)
     }
@@ -57,7 +57,7 @@ pub(crate) fn live_gateway(state: &State, key: LogKey) -> Option<NodeId> {
     state.log_location(key.job, key.attempt).gateway
 }
 
-/// What wakes a source: changes of the job and, once the attempt exists, of its worker.
+/// Wakes a source on changes of the job and, once the attempt exists, of its worker.
 pub(super) struct SourceWatches {
     job: watch::Receiver<u64>,
     worker: Option<watch::Receiver<u64>>,
@@ -68,16 +68,18 @@ impl SourceWatches {
         Self { job: hub.ledger().watch_job(key.job), worker: None }
     }
 
-    /// What the state says now. Only later changes resolve [`SourceWatches::changed`].
+    /// Reads the current holders. Only later changes resolve [`SourceWatches::changed`].
     pub(super) fn look(&mut self, hub: &Hub, key: LogKey) -> LogHolders {
         self.job.borrow_and_update();
         if let Some(worker) = &mut self.worker {
             worker.borrow_and_update();
         }
+
         let log = LogHolders::of(&hub.ledger().state(), key);
         match (log.worker, &self.worker) {
             (Some(worker), None) => {
                 self.worker = Some(hub.ledger().watch_worker(worker));
+                // Read again, in case the worker changed before the watch existed.
                 LogHolders::of(&hub.ledger().state(), key)
             }
             _ => log,

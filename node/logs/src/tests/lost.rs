@@ -13,8 +13,8 @@ async fn lost_with_a_line_on_node_1(holders: &[NodeId]) -> (Nodes, Hub, AttemptR
     (nodes, hub, attempt)
 }
 
-/// Of a lost attempt's log nobody can tell who has the most: a gateway that stood still while another one was given more may
-/// have named itself the last holder.
+/// Of a lost attempt's log nobody can tell who has the most: a gateway that stood still while another one was given
+/// more may have named itself the last holder.
 #[tokio::test]
 async fn of_a_lost_attempt_all_that_any_holder_has_is_read() {
     for last in [1, 2] {

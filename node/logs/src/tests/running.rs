@@ -80,7 +80,8 @@ async fn a_node_that_cannot_keep_what_a_running_attempt_prints_says_so() {
     assert_eq!(reader.text(1).await, "a\n");
 }
 
-/// While the gateway does not answer, this node's own copy is what there is, and its end is where the tail is counted from.
+/// While the gateway does not answer, this node's own copy is what there is, and its end is where the tail is counted
+/// from.
 #[tokio::test(start_paused = true)]
 async fn an_earlier_holder_shows_its_own_copy_while_the_gateway_is_silent() {
     for follow in [false, true] {
@@ -120,8 +121,8 @@ async fn a_gateway_that_has_less_is_left_once_the_attempt_has_ended() {
     assert!(reader.attempt_end().await.complete);
 }
 
-/// The log may go on where this node cannot see it. Before that, all that is here is sent, and whatever comes here; lines of
-/// an agent that speaks to this node may come nowhere else.
+/// The log may go on where this node cannot see it. Before that, all that is here is sent, and whatever comes here;
+/// lines of an agent that speaks to this node may come nowhere else.
 #[tokio::test]
 async fn a_node_without_a_majority_sends_its_readers_elsewhere_once_nothing_comes() {
     for is_gateway in [false, true] {
@@ -274,7 +275,8 @@ async fn a_reader_is_sent_elsewhere_where_only_the_gateway_is_out_of_reach() {
             assert!((patience - 500..patience + 4_000).contains(&after), "after {after} ms, frozen: {is_frozen}");
         }
 
-        // It comes anew, since it knows no other node. Not long after that the gateway answers once more, and is silent.
+        // It comes anew, since it knows no other node. Not long after that the gateway answers once more, and is
+        // silent.
         let mut reader = Reader::open(&elsewhere, &request);
         tokio::time::sleep(Duration::from_secs(10)).await;
         nodes.others.frozen.lock().clear();
@@ -299,7 +301,8 @@ async fn a_gateway_of_before_that_is_out_of_reach_sends_nobody_elsewhere() {
     assert!(timeout(Duration::from_secs(60), reader.events.recv()).await.is_err(), "its agent has gone on");
 }
 
-/// All that it has comes once more, and slowly, to a node whose reader knows it already; much later it is away for a moment again.
+/// All that it has comes once more, and slowly, to a node whose reader knows it already; much later it is away for a
+/// moment again.
 #[tokio::test]
 async fn a_gateway_that_is_away_for_a_moment_is_waited_for() {
     let (nodes, [gateway, elsewhere], attempt) = with_a_line_on_node_1().await;

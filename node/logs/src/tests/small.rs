@@ -1,4 +1,4 @@
-//! Small logs: they share segments, move to files of their own, and are read in bulk.
+//! Small logs: they share pack files, move to files of their own, and are read in bulk.
 
 use std::{fs, path::PathBuf};
 

@@ -45,8 +45,8 @@ impl Ledger for (Replica, u32) {
     }
 }
 
-/// The other nodes: each has a log plane of its own over the same state. A dead one refuses and breaks its streams, a frozen
-/// one does not answer, a hanging one begins to, a slow one takes half a second for each message.
+/// The other nodes: each has a log plane of its own over the same state. A dead one refuses and breaks its streams, a
+/// frozen one does not answer, a hanging one begins to, a slow one takes half a second for each message.
 #[derive(Clone, Default)]
 pub struct Others {
     pub frozen: Arc<Mutex<HashSet<NodeId>>>,

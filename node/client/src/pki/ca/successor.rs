@@ -1,5 +1,5 @@
-//! Makes what a further CA needs: its cross certificate, and for an intermediate of an external CA, the signing request and
-//! the checks of the answer.
+//! Prepares a successor CA: creates its cross certificate and, for an intermediate of an external CA, creates the
+//! signing request and checks the signed certificate.
 
 use hodei_common::{
     certificate::{Certificate, NotOurs},
@@ -29,11 +29,14 @@ impl Authority {
     pub fn cross_sign(&self, new: &Self) -> Result<Vec<u8>, PkiError> {
         let its = parse(new.der())?;
         let mut params = fresh(OffsetDateTime::now_utc(), CA_LIFETIME);
-        // A chain is verified at the end date of its first certificate, which a wrong clock may have put anywhere.
-        (params.not_before, params.not_after) = (date_time_ymd(2000, 1, 1), date_time_ymd(9999, 12, 31));
+        // Make the validity unlimited: a chain is verified at its leaf's expiry, which a wrong clock may have put
+        // anywhere.
+        params.not_before = date_time_ymd(2000, 1, 1);
+        params.not_after = date_time_ymd(9999, 12, 31);
         params.distinguished_name = copy_of(its.subject())?;
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = CA_USAGES.to_vec();
+
         // OpenSSL tells CAs of the same name apart by this identifier.
         for extension in its.extensions() {
             if let ParsedExtension::SubjectKeyIdentifier(id) = extension.parsed_extension() {
@@ -43,7 +46,7 @@ impl Authority {
         Ok(params.signed_by(new.issuer.key(), &self.issuer)?.der().to_vec())
     }
 
-    /// Makes a key, and a request that an external CA sign it as an intermediate. Returns request and key, both PEM.
+    /// Creates a key and a signing request for an intermediate CA. Returns the request and the key, both as PEM.
     pub fn request(cluster: ClusterId) -> Result<(String, Zeroizing<String>), PkiError> {
         let key = KeyPair::generate()?;
         let mut params = CertificateParams::default();
@@ -52,17 +55,18 @@ impl Authority {
         Ok((request.pem()?, Zeroizing::new(key.serialize_pem())))
     }
 
-    /// The intermediate CA that an external CA has made of a [request](Self::request). Only its own certificate is trusted;
-    /// the others in `chain_pem` are [above](Self::above) it.
+    /// Loads an intermediate CA from the signed answer to a [request](Self::request). Only its own certificate is
+    /// trusted; the others in `chain_pem` are [above](Self::above) it.
     ///
     /// # Errors
-    /// No certificate is for this key, or Hodei's programs would refuse what it issues.
+    /// No certificate matches the key, or Hodei's programs would reject the certificates that this CA issues.
     pub fn signed(cluster: ClusterId, chain_pem: &str, key_pem: &str) -> Result<Self, PkiError> {
         let key = KeyPair::from_pem(key_pem)?.subject_public_key_info();
         let chain = tls::certificates("chain", chain_pem.as_bytes()).map_err(tls::TlsError::from)?;
         let (own, above): (Vec<_>, Vec<_>) = chain.into_iter().partition(|der| public_key(der) == Some(&key[..]));
         let own = own.first().ok_or(NotOurs("none of the certificates is for the key of the signing request"))?;
         check_may_issue(&parse(own)?)?;
+
         let mut authority = Self::load(&pem([own]), key_pem)?;
         authority.lineage.above = above;
         authority.try_out(cluster, None)?;
@@ -76,6 +80,7 @@ impl Authority {
     pub fn try_out(&self, cluster: ClusterId, host: Option<&Host>) -> Result<(), PkiError> {
         let chain = self.issue_node(Subject { cluster, caller: Caller::Node(1) }, &KeyPair::generate()?, host)?;
         let chain = tls::certificates("trial certificate", chain.as_bytes()).map_err(tls::TlsError::from)?;
+
         let verifier = NodeVerifier::trusting(vec![self.der().clone()]).map_err(tls::TlsError::from)?;
         let name = ServerName::try_from(tls::ANY_NODE).expect("it is a DNS name");
         let now = Certificate::read(&chain[0])?.dates.within();
@@ -87,23 +92,26 @@ fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, NotOurs
     x509_parser::parse_x509_certificate(der).map(|(_, parsed)| parsed).map_err(|_| NotOurs("not a certificate"))
 }
 
-/// Checks what `rustls-webpki` does not check of a trusted CA, but other programs do.
+/// Checks the properties of a CA certificate that other TLS libraries require, although `rustls-webpki` does not.
 fn check_may_issue(certificate: &X509Certificate<'_>) -> Result<(), NotOurs> {
     let require = |holds: bool, why| if holds { Ok(()) } else { Err(NotOurs(why)) };
     require(certificate.is_ca(), "the certificate is not a CA certificate: it needs basicConstraints CA:TRUE")?;
+
     let usage = certificate.key_usage().ok().flatten();
     require(usage.is_none_or(|usage| usage.value.key_cert_sign()), "the certificate's keyUsage lacks keyCertSign")?;
+
     let purposes = certificate.extended_key_usage().ok().flatten();
     require(
         purposes.is_none_or(|purposes| purposes.value.server_auth && purposes.value.client_auth),
         "the certificate's extendedKeyUsage lacks serverAuth or clientAuth",
     )?;
+
     let ends = certificate.validity().not_after.timestamp();
     require(ends > OffsetDateTime::now_utc().unix_timestamp(), "the certificate has expired")?;
     copy_of(certificate.subject()).map(drop)
 }
 
-/// The same name, byte for byte: verifiers compare encoded names.
+/// Copies a name so that it encodes to the same bytes, because verifiers compare encoded names.
 fn copy_of(name: &X509Name<'_>) -> Result<DistinguishedName, NotOurs> {
     let unusable =
         NotOurs("the certificate's subject must consist of UTF-8 or ASCII attributes, at most one of each type");
@@ -119,6 +127,7 @@ fn copy_of(name: &X509Name<'_>) -> Result<DistinguishedName, NotOurs> {
         };
         copy.push(DnType::from_oid(&oid), value);
     }
+
     // `DistinguishedName` keeps one attribute of each type.
     let is_whole = copy.iter().count() == name.iter_attributes().count() && name.iter().count() == copy.iter().count();
     if is_whole { Ok(copy) } else { Err(unusable) }
