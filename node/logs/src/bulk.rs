@@ -36,7 +36,7 @@ use super::{
 };
 
 /// The maximum number of logs in one request.
-pub(super) const PAGE: usize = 256;
+pub(super) const MAX_PAGE_LOGS: usize = 256;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Page = Shared<BoxFuture<'static, Arc<HashMap<LogKey, Arc<LogFile>>>>>;
@@ -56,26 +56,26 @@ impl Fetch {
 
 /// Fetches pages of logs for one client.
 #[derive(Clone)]
-pub(super) struct Bulk {
+pub(super) struct BulkReader {
     hub: Hub,
     /// The nodes that have failed once. Waiting for them again would delay every page.
     failed: Arc<Mutex<HashSet<NodeId>>>,
 }
 
-struct Wanted {
+struct PendingLog {
     key: LogKey,
-    figures: LogEnd,
+    totals: LogEnd,
     /// The nodes still to ask, as a stack.
     nodes: Vec<NodeId>,
 }
 
-impl Bulk {
+impl BulkReader {
     pub fn new(hub: &Hub) -> Self {
         Self { hub: hub.clone(), failed: Arc::default() }
     }
 
-    /// Prepares a fetch of each job's log, or `None` if the log is large or still growing. Takes at most [`PAGE`] jobs.
-    /// An `attempt` of 0 means each job's newest attempt.
+    /// Prepares a fetch of each job's log, or `None` if the log is large or still growing. Takes at most
+    /// [`MAX_PAGE_LOGS`] jobs. An `attempt` of 0 means each job's newest attempt.
     pub fn fetch(&self, jobs: impl Iterator<Item = JobId>, attempt: u32) -> Vec<Option<Fetch>> {
         let state = self.hub.ledger().state();
         let wanted: Vec<_> = jobs.map(|job| self.wanted(&state, job, attempt)).collect();
@@ -85,44 +85,45 @@ impl Bulk {
         keys.into_iter().map(|key| Some(Fetch { key: key?, page: page.clone() })).collect()
     }
 
-    fn wanted(&self, state: &State, job: JobId, attempt: u32) -> Option<Wanted> {
+    fn wanted(&self, state: &State, job: JobId, attempt: u32) -> Option<PendingLog> {
         let attempt = if attempt == 0 { state.job(job)?.attempt } else { attempt };
-        let figures = to_proto::log_end(state.attempt(job, attempt)?.end.as_ref()?.log.as_ref()?);
+        let totals = to_proto::log_end(state.attempt(job, attempt)?.end.as_ref()?.log.as_ref()?);
 
         // Ask the last holder and its partner. If this node is one of them, its own disk comes first.
         let last = state.log_location(job, attempt).last;
         let mut nodes: Vec<_> = last.and_then(|last| partner(state, last, |_| false)).into_iter().chain(last).collect();
         nodes.sort_by_key(|node| *node == self.hub.node());
 
-        (figures.bytes <= SMALL_BYTES as u64).then_some(Wanted { key: LogKey { job, attempt }, figures, nodes })
+        (totals.bytes <= SMALL_BYTES as u64).then_some(PendingLog { key: LogKey { job, attempt }, totals, nodes })
     }
 
-    async fn page(self, wanted: Vec<Wanted>) -> HashMap<LogKey, Arc<LogFile>> {
-        let mut found = HashMap::new();
+    async fn page(self, wanted: Vec<PendingLog>) -> HashMap<LogKey, Arc<LogFile>> {
+        let mut complete = HashMap::new();
 
         // Start with an empty answer for each log, so that empty logs are complete without a request.
         let mut answers: Vec<_> = wanted.into_iter().map(|wanted| (wanted, Vec::new())).collect();
         while !answers.is_empty() {
-            let mut asks = BTreeMap::<NodeId, Vec<Wanted>>::new();
+            let mut by_node = BTreeMap::<NodeId, Vec<PendingLog>>::new();
             for (mut wanted, frames) in answers.drain(..) {
-                let is_candidate = !frames.is_empty() || wanted.figures.last_sequence == 0;
+                let is_candidate = !frames.is_empty() || wanted.totals.last_sequence == 0;
                 let log = is_candidate.then(|| LogFile::small(PathBuf::new(), wanted.key, frames));
-                if let Some(log) = log.filter(|log| log.progress().tally.is(&wanted.figures)) {
-                    found.insert(wanted.key, Arc::new(log));
+                if let Some(log) = log.filter(|log| log.progress().tally.is(&wanted.totals)) {
+                    complete.insert(wanted.key, Arc::new(log));
                 } else if let Some(node) = wanted.nodes.pop() {
-                    asks.entry(node).or_default().push(wanted);
+                    by_node.entry(node).or_default().push(wanted);
                 }
             }
 
-            for (node, wanted) in asks {
-                let logs = self.ask(node, wanted.iter().map(|wanted| wanted.key).collect()).await.unwrap_or_default();
+            for (node, wanted) in by_node {
+                let logs =
+                    self.fetch_from(node, wanted.iter().map(|wanted| wanted.key).collect()).await.unwrap_or_default();
                 answers.extend(wanted.into_iter().zip(logs.into_iter().chain(std::iter::repeat(Vec::new()))));
             }
         }
-        found
+        complete
     }
 
-    async fn ask(&self, node: NodeId, keys: Vec<LogKey>) -> Option<Vec<Vec<u8>>> {
+    async fn fetch_from(&self, node: NodeId, keys: Vec<LogKey>) -> Option<Vec<Vec<u8>>> {
         if node == self.hub.node() {
             return read(&self.hub, keys).await.ok();
         }
@@ -146,7 +147,7 @@ impl Bulk {
 /// # Errors
 /// The request names too many logs, or has an invalid job id.
 pub async fn serve(hub: &Hub, request: PullSmallLogsRequest) -> Result<PullSmallLogsResponse, Status> {
-    if request.attempts.len() > PAGE {
+    if request.attempts.len() > MAX_PAGE_LOGS {
         return Err(error::invalid("attempts", "at most 256"));
     }
 

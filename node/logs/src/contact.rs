@@ -23,40 +23,40 @@ pub const SILENT_GATEWAY_TIMEOUT: Duration = Duration::from_secs(15);
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// When this node lost contact with the majority. `None` if it has contact, or if there are no readers.
-pub type Alone = watch::Sender<Option<Instant>>;
+pub type QuorumLoss = watch::Sender<Option<Instant>>;
 
 /// Checks for a quorum periodically while there are readers. One task does this for all readers of a node.
-pub async fn monitor_quorum(ledger: Arc<dyn Ledger>, alone: Alone) {
+pub async fn monitor_quorum(ledger: Arc<dyn Ledger>, quorum_loss: QuorumLoss) {
     loop {
-        let begun = Instant::now();
-        if alone.receiver_count() == 0 {
+        let started_at = Instant::now();
+        if quorum_loss.receiver_count() == 0 {
             // Forget the old result, so that it does not count against the next reader.
-            alone.send_replace(None);
+            quorum_loss.send_replace(None);
         } else {
-            let is_reached = ledger.reaches_majority(begun + QUORUM_CHECK_INTERVAL + ledger.slack()).await;
-            alone.send_if_modified(|since| {
+            let has_quorum = ledger.reaches_majority(started_at + QUORUM_CHECK_INTERVAL + ledger.slack()).await;
+            quorum_loss.send_if_modified(|since| {
                 let before = *since;
-                *since = if is_reached { None } else { before.or(Some(begun)) };
+                *since = if has_quorum { None } else { before.or(Some(started_at)) };
                 *since != before
             });
         }
-        sleep_until(begun + QUORUM_CHECK_INTERVAL).await;
+        sleep_until(started_at + QUORUM_CHECK_INTERVAL).await;
     }
 }
 
 /// How long a waiting reader has been without data, and this node without a majority.
-pub struct Contact {
+pub struct QuorumTimer {
     last_data_at: Instant,
-    alone: watch::Receiver<Option<Instant>>,
+    quorum_loss: watch::Receiver<Option<Instant>>,
 }
 
-impl Contact {
+impl QuorumTimer {
     #[must_use]
-    pub fn new(alone: &Alone, now: Instant) -> Self {
-        Self { last_data_at: now, alone: alone.subscribe() }
+    pub fn new(quorum_loss: &QuorumLoss, now: Instant) -> Self {
+        Self { last_data_at: now, quorum_loss: quorum_loss.subscribe() }
     }
 
-    pub fn came(&mut self, now: Instant) {
+    pub fn record_data(&mut self, now: Instant) {
         self.last_data_at = now;
     }
 
@@ -66,13 +66,13 @@ impl Contact {
         since.max(self.last_data_at)
     }
 
-    /// Waits until there has been neither data nor a majority for `patience`. Cancel-safe.
-    pub async fn lost(&mut self, patience: Duration) {
+    /// Waits until there has been neither data nor a majority for `timeout`. Cancel-safe.
+    pub async fn lost(&mut self, timeout: Duration) {
         loop {
-            let since = *self.alone.borrow_and_update();
-            let until = since.map(|since| self.quiet_since(since) + patience);
+            let since = *self.quorum_loss.borrow_and_update();
+            let until = since.map(|since| self.quiet_since(since) + timeout);
             tokio::select! {
-                changed = self.alone.changed() => if changed.is_err() {
+                changed = self.quorum_loss.changed() => if changed.is_err() {
                     // Never happens: the reader's hub keeps a sender, too.
                     std::future::pending::<()>().await;
                 },
@@ -94,11 +94,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_majority_that_is_away_for_a_moment_is_waited_for() {
         let replica = Replica::new();
-        let alone = Alone::new(None);
-        let mut contact = Contact::new(&alone, Instant::now());
-        let looking = tokio::spawn(look(Arc::new((replica.clone(), 1)), alone.clone()));
+        let quorum_loss = QuorumLoss::new(None);
+        let mut contact = QuorumTimer::new(&quorum_loss, Instant::now());
+        let looking = tokio::spawn(look(Arc::new((replica.clone(), 1)), quorum_loss.clone()));
         // Whatever else the reader has to look at meanwhile.
-        let within = async |contact: &mut Contact, seconds: u64| {
+        let within = async |contact: &mut QuorumTimer, seconds: u64| {
             for _ in 0..seconds * 10 {
                 if timeout(Duration::from_millis(100), contact.lost(NO_QUORUM_TIMEOUT)).await.is_ok() {
                     return true;
@@ -116,12 +116,12 @@ mod tests {
         replica.is_alone.store(true, Ordering::Relaxed);
         for _ in 0..10 {
             assert!(!within(&mut contact, 1).await);
-            contact.came(Instant::now());
+            contact.record_data(Instant::now());
         }
         assert!(within(&mut contact, 3).await, "nothing has come for two seconds");
         drop(contact);
         sleep_until(Instant::now() + 2 * QUORUM_CHECK_INTERVAL).await;
-        assert_eq!(*alone.borrow(), None, "nobody asks");
+        assert_eq!(*quorum_loss.borrow(), None, "nobody asks");
         looking.abort();
     }
 }

@@ -10,7 +10,7 @@ use super::{
 };
 
 /// Bytes read from a file at once.
-const CHUNK: usize = 256 << 10;
+const READ_CHUNK_BYTES: usize = 256 << 10;
 
 #[derive(Default)]
 pub struct Cursor {
@@ -37,9 +37,9 @@ impl Cursor {
         let reading = file.clone();
         let offset = self.offset;
         // A reader that keeps up reads from the page cache, which is faster than switching to a blocking thread.
-        let (batches, offset) = match file.read_end(offset, CHUNK) {
+        let (batches, offset) = match file.read_end(offset, READ_CHUNK_BYTES) {
             Some(read) => read,
-            None => blocking(move || reading.read(offset, CHUNK)).await?,
+            None => blocking(move || reading.read(offset, READ_CHUNK_BYTES)).await?,
         };
         self.offset = offset;
         Ok(batches)

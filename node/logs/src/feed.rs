@@ -36,7 +36,7 @@ pub struct Feed {
 
 impl Feed {
     /// Offers the complete log of an attempt that has ended.
-    pub(crate) fn of_whole(file: Option<Arc<LogFile>>) -> Self {
+    pub(crate) fn complete(file: Option<Arc<LogFile>>) -> Self {
         Self { file, settled: true, ended: true, ..Self::default() }
     }
 }

@@ -41,7 +41,7 @@ use super::{
 use crate::instruments::instruments;
 
 /// How many bytes at the end of a second copy stay in the page cache. The rest is read only if a node is lost.
-const CACHED_END: u64 = 8 << 20;
+const CACHED_TAIL_BYTES: u64 = 8 << 20;
 
 /// How much of a log this node has written, synced and replicated.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -96,10 +96,10 @@ pub struct LogFile {
     /// There can be several: when an agent moves, both its old and its new gateway may send the log here.
     listeners: Mutex<Vec<Weak<Notify>>>,
     /// Set once the directory entry is synced, which happens together with the first data.
-    named: OnceLock<()>,
+    is_name_synced: OnceLock<()>,
     is_cut: AtomicBool,
     /// Set if the log is replicated to another node as it grows.
-    follower: OnceLock<Follower>,
+    follower: OnceLock<ReplicationHandle>,
     is_second: AtomicBool,
 }
 
@@ -158,7 +158,7 @@ impl LogFile {
             unread: 0,
             progress: watch::Sender::new(progress),
             listeners: Mutex::default(),
-            named: OnceLock::new(),
+            is_name_synced: OnceLock::new(),
             is_cut: AtomicBool::new(false),
             follower: OnceLock::new(),
             is_second: AtomicBool::new(false),
@@ -210,7 +210,7 @@ impl LogFile {
     /// Appends the new entries of `batch`. Blocking; only the writer thread calls this. Returns whether there is
     /// something to sync.
     pub(super) fn append(&self, batch: LogBatch, flags: u32, buffer: &mut Vec<u8>) -> bool {
-        let Some(batch) = self.new_part(batch) else { return false };
+        let Some(batch) = self.new_entries(batch) else { return false };
 
         buffer.clear();
         frame::write(&batch, flags, buffer);
@@ -238,7 +238,7 @@ impl LogFile {
     }
 
     /// The entries of `batch` that extend the log, in their stored form.
-    fn new_part(&self, batch: LogBatch) -> Option<LogBatch> {
+    fn new_entries(&self, batch: LogBatch) -> Option<LogBatch> {
         let progress = self.progress();
         match progress.tally.continues(batch) {
             Continuation::With(batch) if !progress.failed => Some(LogBatch { attempt: None, ..batch }),
@@ -274,12 +274,12 @@ impl LogFile {
                     progress.durable_len = len;
                 });
                 self.index.save(len);
-                self.leave_cache(file, len);
+                self.evict_from_page_cache(file, len);
             }
             Err(error) => {
                 tracing::error!(path = %self.path.display(), %error, "cannot sync the copy of a log");
                 if !failed {
-                    self.give_up();
+                    self.truncate_unsynced();
                 }
             }
         }
@@ -289,7 +289,7 @@ impl LogFile {
     ///
     /// The kernel now treats the unsynced pages as clean, so reopening the file would find them and consider them
     /// durable. The agent is asked for the dropped entries again.
-    pub(crate) fn give_up(&self) {
+    pub(crate) fn truncate_unsynced(&self) {
         self.is_cut.store(true, Ordering::Relaxed);
         let durable = self.progress().durable_len;
         if let Some(Err(error)) = self.file.get().map(|file| file.set_len(durable)) {
@@ -301,21 +301,21 @@ impl LogFile {
     }
 
     fn sync_name(&self, synced: &mut HashSet<PathBuf>) -> io::Result<()> {
-        if self.named.get().is_none() {
+        if self.is_name_synced.get().is_none() {
             for directory in self.path.ancestors().skip(1).take(2) {
                 if !synced.contains(directory) {
                     File::open(directory)?.sync_all()?;
                     synced.insert(directory.to_owned());
                 }
             }
-            self.named.get_or_init(|| ());
+            self.is_name_synced.get_or_init(|| ());
         }
         Ok(())
     }
 
     /// Evicts all but the end of a long second copy from the page cache.
-    fn leave_cache(&self, file: &File, synced: u64) {
-        let old = NonZeroU64::new(synced.saturating_sub(CACHED_END));
+    fn evict_from_page_cache(&self, file: &File, synced: u64) {
+        let old = NonZeroU64::new(synced.saturating_sub(CACHED_TAIL_BYTES));
         if old.is_some() && self.is_second.load(Ordering::Relaxed) {
             // This is only a hint, so a failure is harmless.
             let _ = fadvise(file, 0, old, Advice::DontNeed);
@@ -333,7 +333,7 @@ impl LogFile {
     }
 
     /// Starts replicating the log to another node. Returns false if replication has already started.
-    pub(super) fn follow(&self, follower: impl FnOnce() -> Follower) -> bool {
+    pub(super) fn follow(&self, follower: impl FnOnce() -> ReplicationHandle) -> bool {
         let mut is_new = false;
         let follower = self.follower.get_or_init(|| {
             is_new = true;
@@ -345,20 +345,20 @@ impl LogFile {
         is_new
     }
 
-    pub(super) fn follower(&self) -> Option<&Follower> {
+    pub(super) fn follower(&self) -> Option<&ReplicationHandle> {
         self.follower.get()
     }
 
     /// Sets whether the agent has to wait for the second copy.
-    pub(super) fn await_copy(&self, awaits: bool) {
+    pub(super) fn set_awaits_copy(&self, awaits: bool) {
         if self.progress().awaits_copy != awaits {
-            self.tell(|progress| progress.awaits_copy = awaits);
+            self.publish(|progress| progress.awaits_copy = awaits);
         }
     }
 
     /// Records that another node has the same entries up to `sequence`.
     pub(super) fn copied(&self, sequence: u64) {
-        self.tell(|progress| {
+        self.publish(|progress| {
             if sequence == progress.tally.last_sequence {
                 progress.copied_bytes = progress.tally.bytes;
             }
@@ -369,7 +369,7 @@ impl LogFile {
     /// Marks the file as removed, so that its users reopen the log.
     pub(super) fn abandon(&self) {
         self.is_cut.store(true, Ordering::Relaxed);
-        self.tell(|progress| progress.failed = true);
+        self.publish(|progress| progress.failed = true);
     }
 
     /// Frees the disk space of a removed log. Unlinking alone frees nothing while the file is open. Blocking.
@@ -384,13 +384,13 @@ impl LogFile {
 
     /// Publishes a change of progress, and queues the log for replication.
     fn update(&self, change: impl FnOnce(&mut Progress)) {
-        self.tell(change);
+        self.publish(change);
         if let Some(follower) = self.follower.get() {
             follower.touch();
         }
     }
 
-    fn tell(&self, change: impl FnOnce(&mut Progress)) {
+    fn publish(&self, change: impl FnOnce(&mut Progress)) {
         self.progress.send_modify(change);
         for listener in self.listeners.lock().iter().filter_map(Weak::upgrade) {
             listener.notify_one();
@@ -434,24 +434,24 @@ pub(crate) struct ChangedLogs {
     pub files: Mutex<Vec<Arc<LogFile>>>,
     pub wake: Notify,
     /// Whether agents wait for second copies.
-    pub in_step: AtomicBool,
+    pub agents_wait: AtomicBool,
 }
 
 /// A log's handle for adding itself to [`ChangedLogs`].
-pub(crate) struct Follower {
-    pub touched: Arc<ChangedLogs>,
+pub(crate) struct ReplicationHandle {
+    pub changed_logs: Arc<ChangedLogs>,
     pub file: Weak<LogFile>,
     pub is_queued: AtomicBool,
 }
 
-impl Follower {
+impl ReplicationHandle {
     /// Queues the log for replication, unless it is already queued.
     pub fn touch(&self) {
         if !self.is_queued.swap(true, Ordering::AcqRel)
             && let Some(file) = self.file.upgrade()
         {
-            self.touched.files.lock().push(file);
-            self.touched.wake.notify_one();
+            self.changed_logs.files.lock().push(file);
+            self.changed_logs.wake.notify_one();
         }
     }
 }
@@ -492,10 +492,10 @@ impl LogFile {
         let end = self.progress().len;
         let mut offset = offset.max(FILE_HEADER);
         let mut batches = Vec::new();
-        let mut want = max;
+        let mut read_len = max;
         while offset < end && batches.is_empty() {
             let available = usize::try_from(end - offset).unwrap_or(usize::MAX);
-            let mut bytes = vec![0; want.min(available)];
+            let mut bytes = vec![0; read_len.min(available)];
             self.read_at(&mut bytes, offset)?;
             let bytes = Bytes::from(bytes);
 
@@ -514,7 +514,7 @@ impl LogFile {
                 if bytes.len() == available {
                     return Err(self.damaged(offset));
                 }
-                want = want.saturating_mul(4);
+                read_len = read_len.saturating_mul(4);
             }
         }
         Ok((batches, offset))

@@ -13,13 +13,13 @@ use regex::bytes::{Regex, RegexBuilder};
 use tonic::Status;
 
 /// The largest regular expression, in bytes of its compiled form.
-const REGEX: usize = 1 << 20;
+const MAX_REGEX_BYTES: usize = 1 << 20;
 /// A longer line is searched in parts of this many bytes.
-const LONGEST_LINE: usize = 512 << 10;
+const MAX_LINE_BYTES: usize = 512 << 10;
 /// The memory limit of [`Last`], in bytes.
-const MAX_KEPT: usize = 64 << 20;
+const MAX_TAIL_BYTES: usize = 64 << 20;
 /// The approximate memory that a buffered batch needs besides its data.
-const PART_BYTES: usize = 256;
+const BATCH_OVERHEAD_BYTES: usize = 256;
 
 /// Selects lines by pattern and stream. Gap records always pass, so that readers learn of lost lines.
 #[derive(Clone, Debug, Default)]
@@ -34,10 +34,11 @@ impl Filter {
     /// # Errors
     /// The pattern or the stream number is invalid.
     pub fn new(grep: &str, stream: u32) -> Result<Self, Status> {
-        let pattern = (!grep.is_empty()).then(|| RegexBuilder::new(grep).size_limit(REGEX).build()).transpose();
+        let pattern =
+            (!grep.is_empty()).then(|| RegexBuilder::new(grep).size_limit(MAX_REGEX_BYTES).build()).transpose();
         let pattern = pattern.map_err(|error| {
-            let why = error.to_string();
-            error::invalid("grep", format!("a regular expression: {}", why.lines().last().unwrap_or_default()))
+            let message = error.to_string();
+            error::invalid("grep", format!("a regular expression: {}", message.lines().last().unwrap_or_default()))
         })?;
 
         match stream {
@@ -72,11 +73,12 @@ impl Filter {
 /// that a carriage return has overwritten.
 #[must_use]
 pub fn finds(pattern: &Regex, line: &[u8]) -> bool {
-    static UNSEEN: LazyLock<Regex> = LazyLock::new(|| Regex::new(r"\x1b\[[0-9;:?]*[@-~]").expect("it is valid"));
+    static CONTROL_SEQUENCE: LazyLock<Regex> =
+        LazyLock::new(|| Regex::new(r"\x1b\[[0-9;:?]*[@-~]").expect("it is valid"));
 
     let line = line.strip_suffix(b"\n").unwrap_or(line);
     let as_shown = || {
-        let plain = UNSEEN.replace_all(line, b"");
+        let plain = CONTROL_SEQUENCE.replace_all(line, b"");
         pattern.is_match(plain.rsplit(|byte| *byte == b'\r').find(|part| !part.is_empty()).unwrap_or_default())
     };
     pattern.is_match(line) || ((line.contains(&b'\r') || line.contains(&0x1b)) && as_shown())
@@ -153,7 +155,7 @@ impl Sieve {
                 times_ms,
             };
 
-            if !line.data.ends_with(b"\n") && line.data.len() < LONGEST_LINE {
+            if !line.data.ends_with(b"\n") && line.data.len() < MAX_LINE_BYTES {
                 *unfinished = Some(line);
             } else if self.filter.matches(&line.data) {
                 joined.push(line);
@@ -220,14 +222,14 @@ impl Last {
         // Copy the data, or a single line would keep its whole read buffer alive.
         part.data = Bytes::copy_from_slice(&part.data);
         self.entries += part.lens.len() as u64;
-        self.bytes += part.data.len() + PART_BYTES;
+        self.bytes += part.data.len() + BATCH_OVERHEAD_BYTES;
         self.parts.push_back(part);
 
         while let Some(oldest) = self.parts.front()
-            && (self.entries - oldest.lens.len() as u64 >= self.wanted || self.bytes > MAX_KEPT)
+            && (self.entries - oldest.lens.len() as u64 >= self.wanted || self.bytes > MAX_TAIL_BYTES)
         {
             self.entries -= oldest.lens.len() as u64;
-            self.bytes -= oldest.data.len() + PART_BYTES;
+            self.bytes -= oldest.data.len() + BATCH_OVERHEAD_BYTES;
             self.parts.pop_front();
         }
     }

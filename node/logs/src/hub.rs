@@ -21,14 +21,14 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::{
-    contact::{self, Alone},
+    contact::{self, QuorumLoss},
     feed::Source,
     file::{LogFile, Progress, blocking},
     frame::LogKey,
     ledger::Ledger,
     space::{self, Space, Usage},
-    store::{SEGMENTS_LEVEL, Store},
-    verdict::may_come,
+    store::{PACK_FILES_LEVEL, Store},
+    verdict::may_still_arrive,
     writer::{Stopped, Writer},
 };
 
@@ -80,7 +80,7 @@ struct Inner {
     /// Every copy and cache that may be open, including failed ones that a slow reader still holds.
     open_files: Mutex<Vec<Weak<LogFile>>>,
     sources: Mutex<HashMap<LogKey, Weak<Source>>>,
-    alone: Alone,
+    quorum_loss: QuorumLoss,
     /// The last sequence of each second copy received from another node.
     received: Mutex<HashMap<LogKey, u64>>,
     /// Whether the logs take too much of the disk.
@@ -89,11 +89,11 @@ struct Inner {
     background: Background,
 }
 
-pub(super) type Slot = tokio::sync::Mutex<Opened>;
+pub(super) type Slot = tokio::sync::Mutex<CopyState>;
 
 /// A copy that is or was open.
 #[derive(Default)]
-pub(super) struct Opened {
+pub(super) struct CopyState {
     file: Weak<LogFile>,
     /// The file's length when it was last opened. That prefix is known to be synced.
     synced: u64,
@@ -102,7 +102,7 @@ pub(super) struct Opened {
 }
 
 /// Bytes to check at once.
-const CHUNK: usize = 1 << 20;
+const READ_CHUNK_BYTES: usize = 1 << 20;
 const SWEEP_READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -135,7 +135,7 @@ impl Hub {
             copies: Mutex::default(),
             open_files: Mutex::default(),
             sources: Mutex::default(),
-            alone: Alone::new(None),
+            quorum_loss: QuorumLoss::new(None),
             received: Mutex::default(),
             is_full: AtomicBool::new(false),
             space,
@@ -143,7 +143,7 @@ impl Hub {
         };
 
         let hub = Self { inner: Arc::new(inner) };
-        hub.spawn_until_stop(contact::monitor_quorum(hub.inner.ledger.clone(), hub.alone().clone()));
+        hub.spawn_until_stop(contact::monitor_quorum(hub.inner.ledger.clone(), hub.quorum_loss().clone()));
         Ok(hub)
     }
 
@@ -204,7 +204,7 @@ impl Hub {
     /// Holds back a job's log of `len` bytes if the disk has no space for more of it, and returns whether it does.
     #[must_use]
     pub fn hold_back(&self, job: JobId, len: u64) -> bool {
-        let lacks_space = self.space().is_at_last_part() || self.space().is_too_long(len);
+        let lacks_space = self.space().is_at_raft_reserve() || self.space().is_too_long(len);
         if lacks_space {
             self.space().hold(job);
         }
@@ -220,11 +220,11 @@ impl Hub {
     /// Whether only Raft's reserve was free at the last disk check.
     #[must_use]
     pub fn is_disk_used_up(&self) -> bool {
-        self.space().is_at_last_part()
+        self.space().is_at_raft_reserve()
     }
 
     /// Whether this node lacks the disk space for second copies.
-    pub(super) async fn has_little_room(&self) -> bool {
+    pub(super) async fn is_low_on_space(&self) -> bool {
         self.is_full() || space::is_little(self.store().dir()).await
     }
 
@@ -244,14 +244,14 @@ impl Hub {
         if let Some(file) = slot.file.upgrade() {
             file.abandon();
         }
-        *slot = Opened::default();
+        *slot = CopyState::default();
 
         let store = self.store().clone();
         blocking(move || store.discard(key)).await
     }
 
-    pub(super) fn alone(&self) -> &Alone {
-        &self.inner.alone
+    pub(super) fn quorum_loss(&self) -> &QuorumLoss {
+        &self.inner.quorum_loss
     }
 
     /// The client for requests to other members.
@@ -292,7 +292,7 @@ impl Hub {
         // Open or create the copy. A new small log needs no disk access.
         let store = self.store().clone();
         let synced = slot.synced;
-        let begins_small = open == Open::OrCreate && self.inner.ledger.feature_level() >= SEGMENTS_LEVEL;
+        let begins_small = open == Open::OrCreate && self.inner.ledger.feature_level() >= PACK_FILES_LEVEL;
         let small = move |store: &Store| LogFile::small(store.path(key), key, Vec::new());
         let opened = if begins_small && store.lacks(key) {
             Some(small(&store))
@@ -308,7 +308,7 @@ impl Hub {
         let file = opened.map(|file| self.track(file));
         if let Some(file) = &file {
             let is_checked = slot.is_checked || self.start_verification(file);
-            *slot = Opened { file: Arc::downgrade(file), synced: file.progress().len, is_checked };
+            *slot = CopyState { file: Arc::downgrade(file), synced: file.progress().len, is_checked };
         }
         Ok(file)
     }
@@ -324,7 +324,7 @@ impl Hub {
 
         let state = self.inner.ledger.state();
         let attempt = state.attempt(key.job, key.attempt);
-        if !attempt.is_some_and(|attempt| attempt.end.is_none() || may_come(&state, attempt, &[])) {
+        if !attempt.is_some_and(|attempt| attempt.end.is_none() || may_still_arrive(&state, attempt, &[])) {
             return false;
         }
 
@@ -334,7 +334,7 @@ impl Hub {
             while offset < end {
                 let reading = file.clone();
                 // A read that finds damage marks the file as failed, which makes its users reopen it.
-                let Ok((_, next)) = blocking(move || reading.read(offset, CHUNK)).await else { return };
+                let Ok((_, next)) = blocking(move || reading.read(offset, READ_CHUNK_BYTES)).await else { return };
                 offset = next;
             }
         };

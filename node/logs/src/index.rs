@@ -1,7 +1,8 @@
 //! Checkpoints of a long log, so that neither opening it nor seeking in it requires a scan from the start.
 //!
 //! A checkpoint is the beginning of a frame, with the totals of all entries before it. There is one for about every
-//! [`APART`] bytes of the log. A copy's checkpoints are also saved in a file beside it, to survive a restart:
+//! [`CHECKPOINT_INTERVAL_BYTES`] of the log. A copy's checkpoints are also saved in a file beside it, to survive
+//! a restart:
 //!
 //! ```text
 //! file       = magic "HODEIIDX" | version u32 | attempt u32 | job u128 | crc32c of the above u32             (36 bytes)
@@ -10,7 +11,7 @@
 //!
 //! This file is a cache and is never synced. If it is missing or wrong, recovery scans the whole log. It only covers
 //! the synced part of the log, so no checkpoint points past the log's end after a power loss. A log that is shorter
-//! than [`APART`] has no index file.
+//! than [`CHECKPOINT_INTERVAL_BYTES`] has no index file.
 
 use std::{
     fs::{File, OpenOptions},
@@ -27,12 +28,12 @@ use super::{
 };
 
 /// About how many bytes of a log lie between two checkpoints. Tests have short logs.
-pub const APART: u64 = if cfg!(test) { 1 << 10 } else { 256 << 10 };
+pub const CHECKPOINT_INTERVAL_BYTES: u64 = if cfg!(test) { 1 << 10 } else { 256 << 10 };
 
 const MAGIC: &[u8; 8] = b"HODEIIDX";
 const VERSION: u32 = 1;
 /// Bytes of a checkpoint in the file.
-const SIZE: usize = 60;
+const CHECKPOINT_BYTES: usize = 60;
 
 /// The beginning of a frame, with the totals before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,24 +60,24 @@ impl Checkpoint {
     }
 
     fn read(bytes: &[u8]) -> Option<Self> {
-        let long = |at: usize| Some(u64::from_le_bytes(bytes.get(at..at + 8)?.try_into().ok()?));
-        let word = |at: usize| Some(u32::from_le_bytes(bytes.get(at..at + 4)?.try_into().ok()?));
-        if word(SIZE - 4)? != crc32c::crc32c(&bytes[..SIZE - 4]) {
+        let u64_at = |at: usize| Some(u64::from_le_bytes(bytes.get(at..at + 8)?.try_into().ok()?));
+        let u32_at = |at: usize| Some(u32::from_le_bytes(bytes.get(at..at + 4)?.try_into().ok()?));
+        if u32_at(CHECKPOINT_BYTES - 4)? != crc32c::crc32c(&bytes[..CHECKPOINT_BYTES - 4]) {
             return None;
         }
 
-        let flags = word(52)?;
+        let flags = u32_at(52)?;
         let tally = Tally {
-            last_sequence: long(8)?,
-            lines: long(16)?,
-            continued: long(24)?,
+            last_sequence: u64_at(8)?,
+            lines: u64_at(16)?,
+            continued: u64_at(24)?,
             unfinished: [flags & 1 != 0, flags & 2 != 0],
-            dropped: long(32)?,
+            dropped: u64_at(32)?,
             uncounted: flags & 4 != 0,
-            bytes: long(40)?,
-            checksum: word(48)?,
+            bytes: u64_at(40)?,
+            checksum: u32_at(48)?,
         };
-        Some(Self { offset: long(0)?, tally })
+        Some(Self { offset: u64_at(0)?, tally })
     }
 }
 
@@ -106,14 +107,14 @@ impl Index {
 
     /// Loads the checkpoints before offset `end` from the file, and returns the last one.
     pub fn load(&self, end: u64) -> Option<Checkpoint> {
-        if end < APART {
+        if end < CHECKPOINT_INTERVAL_BYTES {
             return None;
         }
         let bytes = std::fs::read(self.path.as_ref()?).ok()?;
         let bytes = bytes.strip_prefix(&self.header[..])?;
 
         let mut state = self.state.lock();
-        for checkpoint in bytes.chunks(SIZE).map_while(Checkpoint::read) {
+        for checkpoint in bytes.chunks(CHECKPOINT_BYTES).map_while(Checkpoint::read) {
             let before = state.checkpoints.last().map_or(0, |last| last.offset);
             if checkpoint.offset <= before || checkpoint.offset >= end {
                 break;
@@ -133,7 +134,7 @@ impl Index {
     /// entries before the frame.
     pub fn note(&self, offset: u64, tally: Tally) {
         let mut state = self.state.lock();
-        if offset >= state.checkpoints.last().map_or(0, |last| last.offset) + APART {
+        if offset >= state.checkpoints.last().map_or(0, |last| last.offset) + CHECKPOINT_INTERVAL_BYTES {
             state.checkpoints.push(Checkpoint { offset, tally });
         }
     }
@@ -172,7 +173,7 @@ impl Index {
         if saved == 0 {
             bytes.extend_from_slice(&self.header);
         } else {
-            at = (self.header.len() + saved * SIZE) as u64;
+            at = (self.header.len() + saved * CHECKPOINT_BYTES) as u64;
             // Drop checkpoints that are torn or refer to a truncated part of the log.
             file.set_len(at)?;
         }

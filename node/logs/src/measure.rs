@@ -27,9 +27,9 @@ const FULL_MEASURE_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum time between sweeps. Array tasks leave no tombstones, so only a periodic sweep notices their removal.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 /// The delay of the next round after a job's removal, as a multiple of the last round's duration.
-const REST: u32 = 10;
-/// Replaces [`REST`] while space is short.
-const FULL_REST: u32 = 2;
+const ROUND_DELAY_FACTOR: u32 = 10;
+/// Replaces [`ROUND_DELAY_FACTOR`] while space is short.
+const FULL_ROUND_DELAY_FACTOR: u32 = 2;
 
 /// A node's report of its disk space to the leader.
 #[derive(Clone, Copy, Debug, Default)]
@@ -43,23 +43,23 @@ pub struct Pressure {
 
 /// Runs until the node stops. `limit`: in bytes; by default half of the disk.
 #[boxed]
-pub async fn run(bundles: Bundles, limit: Option<u64>, told: Arc<Mutex<Pressure>>) {
+pub async fn run(bundles: Bundles, limit: Option<u64>, pressure: Arc<Mutex<Pressure>>) {
     let hub = bundles.hub().clone();
     hub.space().set_limit(limit);
     let removals = || hub.ledger().state().removals_hash();
 
     let rounds = async {
-        let mut seen = removals();
-        let mut swept = Instant::now();
+        let mut swept_removals = removals();
+        let mut last_sweep = Instant::now();
         let mut swept_at = Millis(0);
         let mut must_sweep = false;
         loop {
-            let begun = Instant::now();
+            let started_at = Instant::now();
             if must_sweep {
                 let removed = removals();
                 if let Some(at) = sweep(&hub, &bundles).await {
-                    seen = removed;
-                    swept = begun;
+                    swept_removals = removed;
+                    last_sweep = started_at;
                     swept_at = at;
                 }
             }
@@ -67,12 +67,12 @@ pub async fn run(bundles: Bundles, limit: Option<u64>, told: Arc<Mutex<Pressure>
             let measured = hub.clone();
             let wanted = hub.space().wanted();
             match blocking(move || measure(&measured, wanted.unwrap_or(0), limit)).await {
-                Ok(excess) => *told.lock() = Pressure { excess, swept_at, refuses_files: wanted.is_some() },
+                Ok(excess) => *pressure.lock() = Pressure { excess, swept_at, refuses_files: wanted.is_some() },
                 Err(error) => tracing::warn!(%error, "cannot measure the logs"),
             }
-            hub.set_full(told.lock().excess > 0);
+            hub.set_full(pressure.lock().excess > 0);
 
-            let took = begun.elapsed();
+            let round_time = started_at.elapsed();
             let ended = Instant::now();
             // The leader ignores an excess that was measured without a sweep, so a sweep must follow soon.
             let is_unswept = hub.is_full() && !must_sweep;
@@ -83,19 +83,19 @@ pub async fn run(bundles: Bundles, limit: Option<u64>, told: Arc<Mutex<Pressure>
                 let _ = blocking(move || Ok(space.grow(0, 0))).await;
                 bundles.unpin_recorded();
 
-                let has_removed = seen != removals();
+                let has_removed = swept_removals != removals();
                 let has_run_out = hub.space().has_run_out();
                 let usage = hub.usage();
                 let is_tight = usage.used >= usage.limit || hub.is_disk_short();
                 let is_short = is_tight || hub.is_full() || hub.is_space_used_up() || has_run_out;
-                let rest = match (is_short, has_removed || has_run_out || is_unswept) {
-                    (true, true) => took * FULL_REST,
+                let delay = match (is_short, has_removed || has_run_out || is_unswept) {
+                    (true, true) => round_time * FULL_ROUND_DELAY_FACTOR,
                     (true, false) => FULL_MEASURE_INTERVAL,
-                    (false, true) => MEASURE_INTERVAL.min(took * REST),
+                    (false, true) => MEASURE_INTERVAL.min(round_time * ROUND_DELAY_FACTOR),
                     (false, false) => MEASURE_INTERVAL,
                 };
-                if ended.elapsed() >= rest {
-                    break is_short || has_removed || swept.elapsed() >= SWEEP_INTERVAL;
+                if ended.elapsed() >= delay {
+                    break is_short || has_removed || last_sweep.elapsed() >= SWEEP_INTERVAL;
                 }
             };
         }
@@ -117,21 +117,21 @@ async fn sweep(hub: &Hub, bundles: &Bundles) -> Option<Millis> {
 fn measure(hub: &Hub, wanted: u64, limit: Option<u64>) -> io::Result<u64> {
     let dir = hub.store().dir();
     let state = hub.ledger().state();
-    let is_unended = |job| state.job(job).is_some_and(|job| !job.state.is_terminal());
+    let is_unfinished = |job| state.job(job).is_some_and(|job| !job.state.is_terminal());
     let disk = Disk::of(dir)?;
 
-    let (all, running) = count(hub, is_unended)?;
+    let (all, running) = count_bytes(hub, is_unfinished)?;
     let mut usage = Usage { used: all, running, limit: disk.limit(limit), largest: None };
     if all >= usage.limit || disk.is_short() {
         usage.largest = largest_job(hub, &state)?;
     }
-    let coming = hub.space().measured(usage);
+    let incoming = hub.space().measured(usage);
 
     let used = all - running;
     // Remove finished jobs for a held-back log only if they use more space than the running logs.
-    let yields = used > running && hub.space().held().into_iter().any(is_unended);
-    let wanted = if yields { wanted.max(disk.headroom()) } else { wanted };
-    if disk.excess(used + coming, 0, wanted, limit) == 0 {
+    let frees_for_held_log = used > running && hub.space().held().into_iter().any(is_unfinished);
+    let wanted = if frees_for_held_log { wanted.max(disk.headroom()) } else { wanted };
+    if disk.excess(used + incoming, 0, wanted, limit) == 0 {
         return Ok(0);
     }
 
@@ -139,16 +139,16 @@ fn measure(hub: &Hub, wanted: u64, limit: Option<u64>) -> io::Result<u64> {
     let pinned = state.pinned_bundles();
     let held = state.bundles_held(|holders| holders.contains(&hub.node()));
     let freeable = held.filter(|bundle| !pinned.contains(&bundle.info.digest)).map(|bundle| bundle.info.size).sum();
-    let spared = bytes_in(&dir.join(bundles::DIRECTORY)).unwrap_or_default().saturating_sub(freeable);
-    Ok(disk.excess(used + coming, spared.min(used) + coming, wanted, limit))
+    let unremovable = bytes_in(&dir.join(bundles::DIRECTORY)).unwrap_or_default().saturating_sub(freeable);
+    Ok(disk.excess(used + incoming, unremovable.min(used) + incoming, wanted, limit))
 }
 
 /// The bytes of all logs and bundles, and of the running logs among them. Blocking.
-fn count(hub: &Hub, is_unended: impl Fn(JobId) -> bool) -> io::Result<(u64, u64)> {
+fn count_bytes(hub: &Hub, is_unfinished: impl Fn(JobId) -> bool) -> io::Result<(u64, u64)> {
     let store = hub.store();
     let all = bytes_in(store.dir())?;
     // Measure running logs last, so that their growth in between is not attributed to finished jobs.
-    let running: u64 = store.bytes_of(is_unended)?.into_iter().map(|(_, bytes)| bytes).sum();
+    let running: u64 = store.bytes_of(is_unfinished)?.into_iter().map(|(_, bytes)| bytes).sum();
     Ok((all, all.min(running + store.cached_bytes())))
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Each job has a subscriber of its own ([`super::subscribe`]). What the jobs have printed is ordered by the
 //! clocks of the agents. With `follow`, further lines are then passed on as they come. Logs are opened in the order in
-//! which their jobs started, so the order is exact unless more than [`OPEN`] jobs ran at once.
+//! which their jobs started, so the order is exact unless more than [`MAX_OPEN_LOGS`] jobs ran at once.
 //!
 //! An unreadable log does not hide the others: the stream fails only after all readable entries were sent.
 
@@ -26,14 +26,14 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::{
-    bulk::{self, Bulk, Fetch},
+    bulk::{self, BulkReader, Fetch},
     filter::Filter,
     hub::Hub,
-    subscribe::{self, Among},
+    subscribe::{self, MergeOptions},
 };
 
 /// The maximum number of logs that are open at the same time, besides one page of small ones.
-const OPEN: usize = 256;
+const MAX_OPEN_LOGS: usize = 256;
 /// With `follow`, jobs younger than this are left out of the ordering, so that they delay no other output.
 const MIN_AGE_MS: i64 = 2_000;
 /// With `follow`: how long the ordering waits for the logs of running jobs to open.
@@ -43,7 +43,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_millis(10);
 /// How long to keep skipping unreadable logs after the first one. It is bounded because each failure takes seconds.
 const FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// The maximum number of events that wait for a slow client.
-const QUEUE: usize = 64;
+const QUEUE_CAPACITY: usize = 64;
 /// How often to check the jobs even without a change notification.
 const JOB_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to let changes of jobs accumulate before checking the jobs.
@@ -85,22 +85,23 @@ pub fn serve(hub: &Hub, request: Request) -> mpsc::Receiver<Item> {
     let state = hub.ledger().state();
     jobs.sort_by_key(|wanted| state.job(wanted.job).and_then(|job| job.started_at).map_or(u64::MAX, |at| at.0));
 
-    let (events, receiver) = mpsc::channel(QUEUE);
+    let (events, receiver) = mpsc::channel(QUEUE_CAPACITY);
     let stop = hub.stop().clone();
     let hub = hub.clone();
     let spawner = hub.clone();
     spawner.spawn(async move {
-        let is_alone = jobs.len() == 1 && to_come.is_none();
+        let is_only_job = jobs.len() == 1 && to_come.is_none();
         let known = jobs.iter().map(|wanted| wanted.job).collect();
-        let jobs = jobs.into_iter().map(|wanted| WaitingJob { wanted, is_alone, next: 0 }).collect();
-        let each = SubscribeLogsRequest { follow, since_ms, tail, attempt, ..SubscribeLogsRequest::default() };
-        let bulk = Bulk::new(&hub);
-        let ahead = VecDeque::new();
-        let mut queue = Queue { hub, bulk, ahead, jobs, follow, to_come, known, each, filter, without_job_ends };
+        let jobs = jobs.into_iter().map(|wanted| WaitingJob { wanted, is_only_job, next: 0 }).collect();
+        let log_request = SubscribeLogsRequest { follow, since_ms, tail, attempt, ..SubscribeLogsRequest::default() };
+        let bulk = BulkReader::new(&hub);
+        let prefetched = VecDeque::new();
+        let mut queue =
+            LogQueue { hub, bulk, prefetched, jobs, follow, to_come, known, log_request, filter, without_job_ends };
 
         let merging = async {
-            let running = queue.by_time(&events).await?;
-            queue.live(running, &events).await
+            let running = queue.send_in_time_order(&events).await?;
+            queue.send_live(running, &events).await
         };
         tokio::select! {
             () = stop.cancelled() => {
@@ -114,18 +115,18 @@ pub fn serve(hub: &Hub, request: Request) -> mpsc::Receiver<Item> {
 }
 
 /// The logs that are not open yet.
-struct Queue {
+struct LogQueue {
     hub: Hub,
-    bulk: Bulk,
+    bulk: BulkReader,
     /// The next logs. The small ones are being read already.
-    ahead: VecDeque<(NamedJob, Option<LogEvents>)>,
+    prefetched: VecDeque<(NamedJob, Option<LogEvents>)>,
     jobs: VecDeque<WaitingJob>,
     follow: bool,
     to_come: Option<Selection>,
     /// The jobs that were ever in `jobs`.
     known: HashSet<JobId>,
     /// The request to use for each log.
-    each: SubscribeLogsRequest,
+    log_request: SubscribeLogsRequest,
     filter: Filter,
     without_job_ends: bool,
 }
@@ -136,7 +137,7 @@ type LogEvents = mpsc::Receiver<Result<LogEvent, Status>>;
 struct WaitingJob {
     wanted: NamedJob,
     /// Whether this is the only job: then its tasks need no name but their number.
-    is_alone: bool,
+    is_only_job: bool,
     /// For an array: the position of the next task.
     next: u32,
 }
@@ -151,19 +152,19 @@ enum NextLog<T> {
 /// The client is gone, or was sent an error.
 struct ClientGone;
 
-impl Queue {
+impl LogQueue {
     /// Adds the selected jobs that were submitted since the last call.
     fn add_new_jobs(&mut self) {
         let Some(select) = &mut self.to_come else { return };
         let selected = select(&self.hub.ledger().state());
         let new_jobs = selected.into_iter().filter(|wanted| self.known.insert(wanted.job));
-        self.jobs.extend(new_jobs.map(|wanted| WaitingJob { wanted, is_alone: false, next: 0 }));
+        self.jobs.extend(new_jobs.map(|wanted| WaitingJob { wanted, is_only_job: false, next: 0 }));
     }
 
     /// Opens the next log.
     fn next(&mut self) -> NextLog<OrderedLog> {
         loop {
-            if let Some((wanted, receiver)) = self.ahead.pop_front() {
+            if let Some((wanted, receiver)) = self.prefetched.pop_front() {
                 let receiver = receiver.unwrap_or_else(|| self.open(wanted.job, None));
                 return NextLog::Log(OrderedLog { receiver, wanted, head: None });
             }
@@ -171,7 +172,7 @@ impl Queue {
             // Refill with a page of logs, and start fetching the small ones together.
             let state = self.hub.ledger().state();
             let mut page = Vec::new();
-            while page.len() < bulk::PAGE {
+            while page.len() < bulk::MAX_PAGE_LOGS {
                 match self.find(&state) {
                     NextLog::Log(wanted) => page.push(wanted),
                     _ if !page.is_empty() => break,
@@ -180,27 +181,27 @@ impl Queue {
                 }
             }
 
-            let fetches = self.bulk.fetch(page.iter().map(|wanted| wanted.job), self.each.attempt);
+            let fetches = self.bulk.fetch(page.iter().map(|wanted| wanted.job), self.log_request.attempt);
             for (wanted, fetch) in page.into_iter().zip(fetches) {
                 let receiver = fetch.is_some().then(|| self.open(wanted.job, fetch));
-                self.ahead.push_back((wanted, receiver));
+                self.prefetched.push_back((wanted, receiver));
             }
         }
     }
 
     /// Whether another log could be opened now.
     fn has_more(&mut self) -> bool {
-        if self.ahead.is_empty()
+        if self.prefetched.is_empty()
             && let NextLog::Log(wanted) = self.find(&self.hub.ledger().state())
         {
-            self.ahead.push_back((wanted, None));
+            self.prefetched.push_back((wanted, None));
         }
-        !self.ahead.is_empty()
+        !self.prefetched.is_empty()
     }
 
     fn open(&self, job: JobId, fetch: Option<Fetch>) -> LogEvents {
-        let among = Among { fetch, without_job_end: self.without_job_ends };
-        subscribe::serve_among(&self.hub, job, &self.each, self.filter.clone(), among)
+        let merge_options = MergeOptions { fetch, without_job_end: self.without_job_ends };
+        subscribe::serve_merged(&self.hub, job, &self.log_request, self.filter.clone(), merge_options)
     }
 
     /// The next log that can be opened.
@@ -228,22 +229,22 @@ impl Queue {
     }
 
     /// Forwards events as they arrive, until all jobs have ended. `running` are the logs that are already open.
-    async fn live(mut self, running: Vec<OrderedLog>, events: &Events) -> Result<(), ClientGone> {
+    async fn send_live(mut self, running: Vec<OrderedLog>, events: &Events) -> Result<(), ClientGone> {
         let mut open: SelectAll<_> = running.into_iter().map(OrderedLog::into_stream).collect();
         // Jobs that start from now on are shown in full.
-        self.each.tail = 0;
+        self.log_request.tail = 0;
 
         let mut changes = FuturesUnordered::new();
         // More logs are opened when fewer than this are open, that is, when a log has ended. `usize::MAX` forces it.
         let mut refill_below = usize::MAX;
-        let mut has_told = false;
-        let mut look = interval(JOB_POLL_INTERVAL);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut has_reported_limit = false;
+        let mut poll = interval(JOB_POLL_INTERVAL);
+        poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
         loop {
             if open.len() < refill_below {
                 changes.clear();
-                while open.len() < OPEN {
+                while open.len() < MAX_OPEN_LOGS {
                     match self.next() {
                         NextLog::Log(log) => open.push(log.into_stream()),
                         NextLog::Wait(jobs) => {
@@ -269,12 +270,12 @@ impl Queue {
                     refill_below = usize::MAX;
                 }
                 // A change may have come just before this task began to watch.
-                _ = look.tick() => {
+                _ = poll.tick() => {
                     self.add_new_jobs();
                     refill_below = usize::MAX;
-                    if self.follow && !has_told && open.len() >= OPEN && self.has_more() {
-                        has_told = true;
-                        let note = format!("only {OPEN} jobs are followed at once; the others are shown when these have ended");
+                    if self.follow && !has_reported_limit && open.len() >= MAX_OPEN_LOGS && self.has_more() {
+                        has_reported_limit = true;
+                        let note = format!("only {MAX_OPEN_LOGS} jobs are followed at once; the others are shown when these have ended");
                         events.send(Ok(MergedLog { note, ..MergedLog::default() })).await.map_err(|_| ClientGone)?;
                     }
                 }
@@ -283,7 +284,7 @@ impl Queue {
     }
 
     /// Sends the existing entries, ordered by the agents' clocks. With `follow`, returns the logs that still grow.
-    async fn by_time(&mut self, events: &Events) -> Result<Vec<OrderedLog>, ClientGone> {
+    async fn send_in_time_order(&mut self, events: &Events) -> Result<Vec<OrderedLog>, ClientGone> {
         let now_ms = clock::unix_seconds() * 1_000;
         let opened_by = Instant::now() + OPEN_TIMEOUT;
         let state = self.hub.ledger().state();
@@ -299,7 +300,7 @@ impl Queue {
         let mut running = Vec::new();
         let mut failure = None;
         loop {
-            while open.len() + empty.len() + running.len() < OPEN
+            while open.len() + empty.len() + running.len() < MAX_OPEN_LOGS
                 && let NextLog::Log(log) = self.next()
             {
                 let is_young = may_pause(&log) && started(&log).is_none_or(|at| at > now_ms - MIN_AGE_MS);
@@ -313,9 +314,9 @@ impl Queue {
             // Logs can only be compared once each has entries buffered.
             if !empty.is_empty() {
                 for mut log in empty.drain(..) {
-                    let pause = may_pause(&log).then(|| opened_by.max(Instant::now() + IDLE_TIMEOUT));
-                    match log.fill(events, pause).await? {
-                        FillOutcome::Head if pause.is_none() || log.time() < now_ms => open.push(log),
+                    let deadline = may_pause(&log).then(|| opened_by.max(Instant::now() + IDLE_TIMEOUT));
+                    match log.fill(events, deadline).await? {
+                        FillOutcome::Head if deadline.is_none() || log.time() < now_ms => open.push(log),
                         FillOutcome::Head | FillOutcome::Paused => running.push(log),
                         FillOutcome::Ended => {}
                         FillOutcome::Failed(status) => {
@@ -364,7 +365,8 @@ fn next_task(state: &State, waiting: &mut WaitingJob) -> Option<NamedJob> {
         let number = array.number(position)?;
         let has_begun = state.task_state(array.job, position) != TaskState::Open;
         if let Some(job) = has_begun.then(|| state.task_job(array.job, number)).flatten() {
-            let name = if waiting.is_alone { number.to_string() } else { format!("{}[{number}]", waiting.wanted.name) };
+            let name =
+                if waiting.is_only_job { number.to_string() } else { format!("{}[{number}]", waiting.wanted.name) };
             return Some(NamedJob { job: job.id, name });
         }
     }
@@ -388,13 +390,13 @@ enum FillOutcome {
 }
 
 impl OrderedLog {
-    /// Buffers the next batch, waiting at most until `pause`. Forwards all other events to the client.
-    async fn fill(&mut self, events: &Events, pause: Option<Instant>) -> Result<FillOutcome, ClientGone> {
+    /// Buffers the next batch, waiting at most until `deadline`. Forwards all other events to the client.
+    async fn fill(&mut self, events: &Events, deadline: Option<Instant>) -> Result<FillOutcome, ClientGone> {
         loop {
             let event = tokio::select! {
                 biased;
                 event = self.receiver.recv() => event,
-                () = sleep_until(pause.unwrap_or_else(Instant::now)), if pause.is_some() => return Ok(FillOutcome::Paused),
+                () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => return Ok(FillOutcome::Paused),
             };
             match event {
                 None => return Ok(FillOutcome::Ended),

@@ -23,7 +23,7 @@ use super::{
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The entries of an ended log from some sequence on, as far as they pass a filter.
-pub(super) struct Part {
+pub(super) struct RemoteRange {
     hub: Hub,
     key: LogKey,
     /// The nodes still to ask, as a stack.
@@ -36,7 +36,7 @@ pub(super) struct Part {
     last: u64,
 }
 
-impl Part {
+impl RemoteRange {
     /// The entries from `next` on, or the last `tail` lines. `None` if this node has a copy, or if the log may still
     /// grow.
     pub(super) fn new(
@@ -46,13 +46,13 @@ impl Part {
         (next, tail): (u64, u64),
         filter: &Filter,
     ) -> Option<Self> {
-        let LogHolders { holders, figures, .. } = LogHolders::of(state, key);
-        let figures = figures.filter(|_| !holders.contains(&hub.node()))?;
-        let last = figures.last_sequence;
+        let LogHolders { holders, totals, .. } = LogHolders::of(state, key);
+        let totals = totals.filter(|_| !holders.contains(&hub.node()))?;
+        let last = totals.last_sequence;
         let next = match tail {
             0 => next,
             // If lines span several entries, the start of the tail cannot be computed without reading the log.
-            _ if figures.lines != last => return None,
+            _ if totals.lines != last => return None,
             _ => next.max((last + 1).saturating_sub(tail)),
         };
 

@@ -18,7 +18,7 @@ use super::{
 };
 
 /// The maximum number of responses queued for a slow reader.
-const QUEUE: usize = 4;
+const QUEUE_CAPACITY: usize = 4;
 /// How often a search reports its position to the reader.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -31,22 +31,22 @@ pub fn serve(hub: &Hub, request: &PullLogRequest) -> Result<mpsc::Receiver<Resul
     let job = from_proto::id(&request.job_id, "job_id")?;
     let filter = Filter::new(&request.grep, request.stream)?;
 
-    let (answers, receiver) = mpsc::channel(QUEUE);
-    let puller = Puller {
+    let (answers, receiver) = mpsc::channel(QUEUE_CAPACITY);
+    let handler = PullHandler {
         hub: hub.clone(),
         key: LogKey { job, attempt: request.attempt },
         next: request.from_sequence.max(1),
         follow: request.follow,
         sieve: Sieve::new(filter.clone()),
         filter,
-        told: Instant::now(),
+        reported_at: Instant::now(),
         answers,
     };
-    hub.spawn_until_stop(puller.run());
+    hub.spawn_until_stop(handler.run());
     Ok(receiver)
 }
 
-struct Puller {
+struct PullHandler {
     hub: Hub,
     key: LogKey,
     next: u64,
@@ -54,14 +54,14 @@ struct Puller {
     filter: Filter,
     sieve: Sieve,
     /// When the search position was last reported to the reader.
-    told: Instant,
+    reported_at: Instant,
     answers: mpsc::Sender<Result<PullLogResponse, Status>>,
 }
 
 /// The reader went away, or an error was sent: nothing more to do.
 struct StreamClosed;
 
-impl Puller {
+impl PullHandler {
     async fn run(mut self) -> Result<(), StreamClosed> {
         let file = match self.hub.copy(self.key, Open::Existing).await {
             Ok(Some(file)) => file,
@@ -72,9 +72,9 @@ impl Puller {
         let mut job = self.hub.ledger().watch_job(self.key.job);
         let mut progress = file.watch();
         let mut cursor = Cursor::default();
-        let mut marked = None;
+        let mut last_mark = None;
         if !self.filter.is_all() {
-            self.reached().await?;
+            self.report_position().await?;
         }
 
         loop {
@@ -85,9 +85,9 @@ impl Puller {
 
             let closed = is_closed(&state, self.key, self.next);
             let mark = LogMark { last_sequence: self.next - 1, closed, unknown: false };
-            if marked != Some(mark) {
+            if last_mark != Some(mark) {
                 self.mark(mark).await?;
-                marked = Some(mark);
+                last_mark = Some(mark);
             }
 
             if closed || !self.follow {
@@ -126,8 +126,8 @@ impl Puller {
                 }
             }
 
-            if !self.filter.is_all() && self.told.elapsed() >= PROGRESS_INTERVAL {
-                self.reached().await?;
+            if !self.filter.is_all() && self.reported_at.elapsed() >= PROGRESS_INTERVAL {
+                self.report_position().await?;
             }
         }
     }
@@ -136,8 +136,8 @@ impl Puller {
         self.answers.send(Ok(PullLogResponse { kind: Some(kind) })).await.map_err(|_| StreamClosed)
     }
 
-    async fn reached(&mut self) -> Result<(), StreamClosed> {
-        self.told = Instant::now();
+    async fn report_position(&mut self) -> Result<(), StreamClosed> {
+        self.reported_at = Instant::now();
         self.mark(LogMark { last_sequence: self.next - 1, ..LogMark::default() }).await
     }
 
@@ -154,6 +154,6 @@ impl Puller {
 /// Whether no further entry can come: the attempt has ended and its last entry was sent, or the job was removed.
 fn is_closed(state: &State, key: LogKey, next: u64) -> bool {
     let Some(attempt) = state.attempt(key.job, key.attempt) else { return state.job(key.job).is_none() };
-    let figures = attempt.end.as_ref().and_then(|end| end.log.as_ref());
-    figures.is_some_and(|figures| next > figures.last_sequence)
+    let totals = attempt.end.as_ref().and_then(|end| end.log.as_ref());
+    totals.is_some_and(|totals| next > totals.last_sequence)
 }

@@ -54,14 +54,14 @@ pub fn of(hub: &Hub, key: LogKey) -> Arc<Source> {
 fn start(hub: &Hub, key: LogKey) -> Arc<Source> {
     let stop = hub.stop().child_token();
     let (sender, feed) = watch::channel(Feed::default());
-    let task = Task {
+    let task = SourceTask {
         hub: hub.clone(),
         key,
         feed: sender,
         own: None,
         is_own_broken: false,
         cache: None,
-        given: Vec::new(),
+        exhausted: Vec::new(),
         failed: Vec::new(),
         asked_all: false,
         is_unanswered: false,
@@ -73,7 +73,7 @@ fn start(hub: &Hub, key: LogKey) -> Arc<Source> {
     Arc::new(Source { feed, _stop: stop.drop_guard() })
 }
 
-struct Task {
+struct SourceTask {
     hub: Hub,
     key: LogKey,
     feed: watch::Sender<Feed>,
@@ -83,7 +83,7 @@ struct Task {
     is_own_broken: bool,
     cache: Option<Arc<LogFile>>,
     /// Holders of a running attempt whose whole copy is already in the cache. Never includes the gateway.
-    given: Vec<NodeId>,
+    exhausted: Vec<NodeId>,
     /// Holders that did not answer when they were last asked.
     failed: Vec<NodeId>,
     /// All holders were asked since the [`LogHolders`] of the log last changed.
@@ -102,41 +102,41 @@ enum PullOutcome {
     /// The holder does not answer, has stopped answering, does not have the log, or cannot read it from its disk.
     Failed,
     /// This node cannot cache the holder's entries.
-    Broken(String),
+    CacheFailed(String),
     /// The holder has apparently sent all its entries. Another holder may have more.
-    Short,
+    Exhausted,
     /// The [`LogHolders`] of the log has changed, or this node's copy has to be opened again.
     Moved,
     /// This node has the whole log, and the log will not grow.
     Complete,
 }
 
-impl Task {
+impl SourceTask {
     async fn follow(mut self) {
-        let mut wakes = SourceWatches::new(&self.hub, self.key);
+        let mut watches = SourceWatches::new(&self.hub, self.key);
         let mut asked = LogHolders::default();
         loop {
             // Forget results that a change of the holders has made obsolete.
-            let log = wakes.look(&self.hub, self.key);
+            let log = watches.read_holders(&self.hub, self.key);
             if log != asked {
                 self.asked_all = false;
-                self.given.clear();
+                self.exhausted.clear();
                 asked = log.clone();
             }
             self.failed.retain(|holder| log.holders.contains(holder));
             self.broken.take_if(|(holder, _)| !log.holders.contains(holder));
             self.set_silent(self.silent().filter(|silent| self.is_gateway(silent.gateway)));
 
-            match self.round(&log, &mut wakes).await {
+            match self.round(&log, &mut watches).await {
                 PullOutcome::Moved => {}
                 PullOutcome::Complete => tokio::select! {
-                    () = wakes.changed() => {}
+                    () = watches.changed() => {}
                     () = self.offered_failed() => {}
                 },
-                PullOutcome::Failed | PullOutcome::Broken(_) | PullOutcome::Short => {
+                PullOutcome::Failed | PullOutcome::CacheFailed(_) | PullOutcome::Exhausted => {
                     self.asked_all = true;
                     let missing = self.failed.clone();
-                    let broken = self.why_broken();
+                    let broken = self.cache_error();
                     let settled = missing.is_empty() && broken.is_none();
                     self.feed.send_modify(|feed| {
                         feed.settled = settled;
@@ -148,7 +148,7 @@ impl Task {
 
                     let delay = if settled && log.is_lost() { LOST_ATTEMPT_RETRY_DELAY } else { ROUND_RETRY_DELAY };
                     tokio::select! {
-                        () = wakes.changed() => {}
+                        () = watches.changed() => {}
                         () = sleep(delay) => {}
                         () = self.offered_failed() => {}
                     }
@@ -168,12 +168,12 @@ impl Task {
     }
 
     /// Asks every holder in turn.
-    async fn round(&mut self, log: &LogHolders, wakes: &mut SourceWatches) -> PullOutcome {
+    async fn round(&mut self, log: &LogHolders, watches: &mut SourceWatches) -> PullOutcome {
         let (own, is_readable) = self.open_own().await;
 
         // Check the cache as well. If it is complete, a change such as the attempt's end is no reason to ask holders
         // again.
-        if let Some(complete) = [&own, &self.cache].into_iter().flatten().find(|copy| log.is_reached(copy)) {
+        if let Some(complete) = [&own, &self.cache].into_iter().flatten().find(|copy| log.is_complete_in(copy)) {
             self.publish(complete.clone(), true, log);
             return PullOutcome::Complete;
         }
@@ -184,36 +184,36 @@ impl Task {
                 feed.settled = true;
                 feed.ended = log.ended;
             });
-            return self.until_moved(log, wakes, own.as_ref()).await;
+            return self.wait_until_moved(log, watches, own.as_ref()).await;
         }
 
-        let to_ask = self.whom_to_ask(log);
+        let to_ask = self.holders_to_ask(log);
         if let Some(own) = &own {
             // Offer this node's copy now, however long the others take to answer. They may have the rest.
-            self.answered(self.hub.node());
+            self.mark_answered(self.hub.node());
             self.publish(own.clone(), false, log);
         }
 
         for holder in to_ask {
-            let turn = match (holder == self.hub.node(), &own) {
-                (true, Some(_)) if log.ended || !log.grows_at(holder) => PullOutcome::Short,
+            let outcome = match (holder == self.hub.node(), &own) {
+                (true, Some(_)) if log.ended || !log.grows_at(holder) => PullOutcome::Exhausted,
                 (true, Some(own)) => {
                     // The local copy will receive the whole log, so cache errors no longer matter.
                     self.broken = None;
                     self.offer(own.clone(), true, log);
-                    self.until_moved(log, wakes, Some(own)).await
+                    self.wait_until_moved(log, watches, Some(own)).await
                 }
-                (true, None) if is_readable => self.has_none(holder, log),
+                (true, None) if is_readable => self.handle_no_copy(holder, log),
                 (true, None) => PullOutcome::Failed,
                 // A node that has left the cluster serves nothing.
-                (false, _) if !self.hub.ledger().state().is_member(holder) => self.has_none(holder, log),
-                (false, _) => self.pull(holder, log, wakes).await,
+                (false, _) if !self.hub.ledger().state().is_member(holder) => self.handle_no_copy(holder, log),
+                (false, _) => self.pull(holder, log, watches).await,
             };
-            match turn {
-                PullOutcome::Failed => self.misses(holder),
-                PullOutcome::Broken(why) => self.broken = Some((holder, why)),
-                PullOutcome::Short => {}
-                turn => return turn,
+            match outcome {
+                PullOutcome::Failed => self.mark_missing(holder),
+                PullOutcome::CacheFailed(reason) => self.broken = Some((holder, reason)),
+                PullOutcome::Exhausted => {}
+                outcome => return outcome,
             }
         }
 
@@ -222,8 +222,8 @@ impl Task {
         let mut may_be_elsewhere = false;
         if log.ended && !self.failed.is_empty() {
             for other in self.others(log) {
-                if let turn @ (PullOutcome::Moved | PullOutcome::Complete) = self.pull(other, log, wakes).await {
-                    return turn;
+                if let outcome @ (PullOutcome::Moved | PullOutcome::Complete) = self.pull(other, log, watches).await {
+                    return outcome;
                 }
                 may_be_elsewhere |= self.is_unanswered;
             }
@@ -243,20 +243,20 @@ impl Task {
     ///
     /// For a lost attempt, each holder counts as missing until it has answered. While any is missing, only the missing
     /// ones are asked.
-    fn whom_to_ask(&mut self, log: &LogHolders) -> Vec<NodeId> {
+    fn holders_to_ask(&mut self, log: &LogHolders) -> Vec<NodeId> {
         if log.is_lost() && !self.asked_all {
             self.failed.clone_from(&log.holders);
         }
-        let answered = |holder: &NodeId| log.is_lost() && !self.failed.is_empty() && !self.failed.contains(holder);
-        let is_asked = |holder: &NodeId| !answered(holder) && !self.given.contains(holder);
+        let has_answered = |holder: &NodeId| log.is_lost() && !self.failed.is_empty() && !self.failed.contains(holder);
+        let is_asked = |holder: &NodeId| !has_answered(holder) && !self.exhausted.contains(holder);
         log.holders.iter().copied().filter(is_asked).collect()
     }
 
     /// Waits until the [`LogHolders`] of the log changes, or this node's copy has to be opened again.
-    async fn until_moved(
+    async fn wait_until_moved(
         &self,
         log: &LogHolders,
-        wakes: &mut SourceWatches,
+        watches: &mut SourceWatches,
         own: Option<&Arc<LogFile>>,
     ) -> PullOutcome {
         let failed = async {
@@ -269,13 +269,13 @@ impl Task {
 
         loop {
             tokio::select! {
-                () = wakes.changed() => {}
+                () = watches.changed() => {}
                 () = &mut failed => {
                     sleep(ROUND_RETRY_DELAY).await;
                     return PullOutcome::Moved;
                 }
             }
-            if wakes.look(&self.hub, self.key) != *log {
+            if watches.read_holders(&self.hub, self.key) != *log {
                 return PullOutcome::Moved;
             }
         }
@@ -283,22 +283,22 @@ impl Task {
 
     /// Handles a holder that has left the cluster or has lost its copy. An earlier holder of a lost attempt does not
     /// count as missing, because the agent has resent the same entries to the next holder.
-    fn has_none(&mut self, holder: NodeId, log: &LogHolders) -> PullOutcome {
+    fn handle_no_copy(&mut self, holder: NodeId, log: &LogHolders) -> PullOutcome {
         if log.is_lost() && log.last != Some(holder) {
-            self.answered(holder);
-            return PullOutcome::Short;
+            self.mark_answered(holder);
+            return PullOutcome::Exhausted;
         }
         PullOutcome::Failed
     }
 
     /// Clears a holder's earlier failure and cache error. Until it answers, both remain, even during a retry.
-    fn answered(&mut self, holder: NodeId) {
+    fn mark_answered(&mut self, holder: NodeId) {
         self.failed.retain(|failed| *failed != holder);
         self.broken.take_if(|(of, _)| *of == holder);
     }
 
     /// Marks a holder as missing. Notifies readers at once, because the next holder may be slow to answer.
-    fn misses(&mut self, holder: NodeId) {
+    fn mark_missing(&mut self, holder: NodeId) {
         // Other members never count as missing, because they are not known to have any entries.
         let is_holder = LogHolders::of(&self.hub.ledger().state(), self.key).holders.contains(&holder);
         if is_holder && !self.failed.contains(&holder) {
@@ -308,7 +308,7 @@ impl Task {
     }
 
     /// Records a failed request. If `holder` is the gateway, reports it to readers as silent.
-    fn unanswered(&mut self, holder: NodeId) -> PullOutcome {
+    fn handle_no_answer(&mut self, holder: NodeId) -> PullOutcome {
         self.is_unanswered = true;
         if self.is_gateway(holder) {
             let asked = Instant::now();
@@ -331,8 +331,8 @@ impl Task {
         holders::live_gateway(&self.hub.ledger().state(), self.key) == Some(holder) && holder != self.hub.node()
     }
 
-    fn why_broken(&self) -> Option<String> {
-        self.broken.as_ref().map(|(_, why)| why.clone())
+    fn cache_error(&self) -> Option<String> {
+        self.broken.as_ref().map(|(_, reason)| reason.clone())
     }
 
     /// Returns this node's copy, if it has one, and whether opening succeeded.
@@ -375,7 +375,7 @@ impl Task {
 
     fn offer(&self, file: Arc<LogFile>, settled: bool, log: &LogHolders) {
         let missing = self.failed.clone();
-        let broken = self.why_broken();
+        let broken = self.cache_error();
         let ended = log.ended;
         let asked_all = self.asked_all && !self.may_be_elsewhere;
         let pulled = self.pulled;
@@ -391,8 +391,8 @@ fn last_sequence(file: &LogFile) -> u64 {
 }
 
 /// Fills the cache from one other holder.
-impl Task {
-    async fn pull(&mut self, holder: NodeId, log: &LogHolders, wakes: &mut SourceWatches) -> PullOutcome {
+impl SourceTask {
+    async fn pull(&mut self, holder: NodeId, log: &LogHolders, watches: &mut SourceWatches) -> PullOutcome {
         self.is_unanswered = false;
         let cache = match self.open_cache().await {
             Ok(cache) => cache,
@@ -400,7 +400,7 @@ impl Task {
                 if self.broken.is_none() {
                     tracing::warn!(%error, "cannot create a cache file for a log");
                 }
-                return PullOutcome::Broken(error.to_string());
+                return PullOutcome::CacheFailed(error.to_string());
             }
         };
 
@@ -412,40 +412,40 @@ impl Task {
             ..Default::default()
         };
         self.feed.send_if_modified(|feed| std::mem::replace(&mut feed.settled, false));
-        let patience = self.hub.patience(PULL_TIMEOUT);
-        let mut pulled = match timeout(patience, self.hub.upstream().pull(holder, request)).await {
+        let pull_timeout = self.hub.patience(PULL_TIMEOUT);
+        let mut pulled = match timeout(pull_timeout, self.hub.upstream().pull(holder, request)).await {
             Ok(Ok(pulled)) => pulled,
             Ok(Err(error)) => {
                 tracing::debug!(holder, error = error.message(), "cannot pull a log");
-                return self.unanswered(holder);
+                return self.handle_no_answer(holder);
             }
-            Err(_) => return self.unanswered(holder),
+            Err(_) => return self.handle_no_answer(holder),
         };
 
         // A holder whose copy still grows may be silent indefinitely. Any other holder has a deadline, after which the
         // rest are asked. A mark means that the holder has sent all it has so far.
-        let mut is_limited = log.ended || !log.grows_at(holder);
-        let mut heard = Instant::now();
-        let mut is_marked = false;
+        let mut has_deadline = log.ended || !log.grows_at(holder);
+        let mut last_response_at = Instant::now();
+        let mut has_mark = false;
         let mut is_late = false;
         loop {
-            let until = heard + if is_marked { patience } else { BATCH_TIMEOUT.max(patience) };
+            let until = last_response_at + if has_mark { pull_timeout } else { BATCH_TIMEOUT.max(pull_timeout) };
             tokio::select! {
-                () = sleep_until(until), if is_limited => {
-                    return if is_marked { PullOutcome::Short } else { PullOutcome::Failed };
+                () = sleep_until(until), if has_deadline => {
+                    return if has_mark { PullOutcome::Exhausted } else { PullOutcome::Failed };
                 }
                 // Some readers give up before the deadline, and must know that their log is incomplete.
-                () = sleep_until(heard + patience), if !is_marked && !is_late => {
+                () = sleep_until(last_response_at + pull_timeout), if !has_mark && !is_late => {
                     is_late = true;
-                    self.misses(holder);
+                    self.mark_missing(holder);
                 }
-                () = wakes.changed() => {
+                () = watches.changed() => {
                     // The attempt's end alone is no reason to leave a holder that is still sending. But if the attempt
                     // was lost, the log's length is unknown, so ask all holders.
-                    let now = wakes.look(&self.hub, self.key);
-                    if now.ended && !is_limited {
-                        is_limited = true;
-                        heard = Instant::now();
+                    let now = watches.read_holders(&self.hub, self.key);
+                    if now.ended && !has_deadline {
+                        has_deadline = true;
+                        last_response_at = Instant::now();
                     }
                     if now.holders != log.holders || (now.is_lost() && !log.is_lost()) {
                         return PullOutcome::Moved;
@@ -455,13 +455,13 @@ impl Task {
                     Some(Ok(v1::PullLogResponse { kind: Some(kind) })) => {
                         // The holder answers. Note that now and not after its last batch, which may take long.
                         self.set_silent(self.silent().filter(|silent| silent.gateway != holder));
-                        is_marked |= matches!(kind, Kind::Mark(_));
-                        if let Some(turn) = self.handle_response(holder, &cache, kind, log).await {
-                            return turn;
+                        has_mark |= matches!(kind, Kind::Mark(_));
+                        if let Some(outcome) = self.handle_response(holder, &cache, kind, log).await {
+                            return outcome;
                         }
-                        heard = Instant::now();
+                        last_response_at = Instant::now();
                     }
-                    _ => return self.unanswered(holder),
+                    _ => return self.handle_no_answer(holder),
                 },
             }
         }
@@ -479,7 +479,7 @@ impl Task {
             Kind::Batch(batch) if log_entries::check(&batch).is_ok() => {
                 self.pulled = self.pulled.max(log_entries::last_sequence(&batch));
                 if cache.progress().failed {
-                    return Some(PullOutcome::Broken(WRITE_FAILED.to_owned()));
+                    return Some(PullOutcome::CacheFailed(WRITE_FAILED.to_owned()));
                 }
                 let appended = self.hub.append(cache, batch, 0).await;
                 let is_offered = self.feed.borrow().file.as_ref().is_some_and(|file| Arc::ptr_eq(file, cache));
@@ -489,7 +489,9 @@ impl Task {
                 return appended.err().map(|_| PullOutcome::Failed);
             }
             Kind::Mark(mark) if !mark.unknown => mark,
-            Kind::Mark(_) => return Some(self.has_none(holder, &LogHolders::of(&self.hub.ledger().state(), self.key))),
+            Kind::Mark(_) => {
+                return Some(self.handle_no_copy(holder, &LogHolders::of(&self.hub.ledger().state(), self.key)));
+            }
             Kind::Batch(_) => return Some(PullOutcome::Failed),
         };
 
@@ -500,8 +502,8 @@ impl Task {
             .await
             .map(|progress| progress.map(|p| p.failed));
         match waited {
-            Ok(Ok(false)) => self.answered(holder),
-            Ok(Ok(true)) => return Some(PullOutcome::Broken(WRITE_FAILED.to_owned())),
+            Ok(Ok(false)) => self.mark_answered(holder),
+            Ok(Ok(true)) => return Some(PullOutcome::CacheFailed(WRITE_FAILED.to_owned())),
             _ => return Some(PullOutcome::Failed),
         }
 
@@ -510,20 +512,20 @@ impl Task {
             // This holder will receive the whole log, so cache errors with other holders no longer matter.
             self.broken = None;
         }
-        let settled = if log.ended { log.is_reached(cache) } else { log.grows_at(holder) };
+        let settled = if log.ended { log.is_complete_in(cache) } else { log.grows_at(holder) };
         self.publish(cache.clone(), settled, &log);
 
-        if log.is_reached(cache) || (mark.closed && log.worker.is_none()) {
+        if log.is_complete_in(cache) || (mark.closed && log.worker.is_none()) {
             return Some(PullOutcome::Complete);
         }
         if mark.closed || log.ended {
             // If only `closed` is set, the two states differ: this node has not applied the attempt's end yet, or the
             // holder does not know the attempt yet.
-            return Some(PullOutcome::Short);
+            return Some(PullOutcome::Exhausted);
         }
         if !asked.grows_at(holder) && !log.grows_at(holder) {
-            self.given.push(holder);
-            return Some(PullOutcome::Short);
+            self.exhausted.push(holder);
+            return Some(PullOutcome::Exhausted);
         }
         None
     }
@@ -534,7 +536,7 @@ impl Task {
         }
         let cache = self.hub.cache(self.key).await?;
         self.cache = Some(cache.clone());
-        self.given.clear();
+        self.exhausted.clear();
         Ok(cache)
     }
 }

@@ -33,7 +33,7 @@ use super::file::blocking;
 /// The percentage of the disk that must be free for a node to accept copies.
 pub const FREE: u64 = 5;
 /// The upper bound of Raft's reserve, which is otherwise a fifth of the disk.
-const MAX_LAST_BYTES: u64 = 256 << 20;
+const MAX_RAFT_RESERVE_BYTES: u64 = 256 << 20;
 /// A smaller disk has no reserve for Raft, because the reserve could not hold one WAL segment.
 const SMALL_DISK_BYTES: u64 = 100 << 20;
 /// A disk with fewer free inodes counts as full.
@@ -56,11 +56,11 @@ pub struct Disk {
 
 impl Disk {
     pub fn of(dir: &Path) -> io::Result<Self> {
-        let found = statvfs(dir)?;
-        let free = found.blocks_available();
-        let used = found.blocks() - found.blocks_free();
-        let unit = found.fragment_size();
-        let lacks_inodes = found.files() > 0 && found.files_available() < MIN_INODES;
+        let stats = statvfs(dir)?;
+        let free = stats.blocks_available();
+        let used = stats.blocks() - stats.blocks_free();
+        let unit = stats.fragment_size();
+        let lacks_inodes = stats.files() > 0 && stats.files_available() < MIN_INODES;
         Ok(Self { free: if lacks_inodes { 0 } else { free * unit }, size: (free + used) * unit })
     }
 
@@ -69,12 +69,12 @@ impl Disk {
     }
 
     fn reserve(self) -> u64 {
-        (self.size / 100 * FREE).max(self.last_part())
+        (self.size / 100 * FREE).max(self.raft_reserve())
     }
 
     /// The space above the reserve that the largest logs must leave for results and smaller logs.
     pub(crate) fn headroom(self) -> u64 {
-        (self.size / 100 * FREE).max(self.last_part() / 2)
+        (self.size / 100 * FREE).max(self.raft_reserve() / 2)
     }
 
     #[must_use]
@@ -84,27 +84,27 @@ impl Disk {
 
     /// Whether a log of this length has to wait for space. The threshold falls as the disk fills.
     fn holds_back(self, len: u64) -> bool {
-        self.is_short() && len > self.free.saturating_sub(self.last_part()) / 2
+        self.is_short() && len > self.free.saturating_sub(self.raft_reserve()) / 2
     }
 
-    fn last_part(self) -> u64 {
-        if self.size < SMALL_DISK_BYTES { 0 } else { MAX_LAST_BYTES.min(self.size / 5) }
+    fn raft_reserve(self) -> u64 {
+        if self.size < SMALL_DISK_BYTES { 0 } else { MAX_RAFT_RESERVE_BYTES.min(self.size / 5) }
     }
 
     /// How many bytes to free by removing finished jobs, including a margin. 0 if no removal would help.
     ///
-    /// `used` excludes running logs, `spared` is the part of `used` that no removal frees, and `wanted` is the size of
-    /// a rejected upload.
-    pub(crate) fn excess(self, used: u64, spared: u64, wanted: u64, limit: Option<u64>) -> u64 {
+    /// `used` excludes running logs, `unremovable` is the part of `used` that no removal frees, and `wanted` is the
+    /// size of a rejected upload.
+    pub(crate) fn excess(self, used: u64, unremovable: u64, wanted: u64, limit: Option<u64>) -> u64 {
         let limit = self.limit(limit);
-        let removable = used - spared;
+        let removable = used - unremovable;
 
         // If the unremovable bytes alone exceed the limit, apply the whole limit to the removable ones.
-        let room = if spared < limit { limit - spared } else { limit };
-        let over_limit = if removable >= room { removable - room / 10 * 9 } else { 0 };
+        let allowance = if unremovable < limit { limit - unremovable } else { limit };
+        let over_limit = if removable >= allowance { removable - allowance / 10 * 9 } else { 0 };
 
         let lacking = (self.reserve() + wanted).saturating_sub(self.free);
-        let admits_upload = wanted > 0 && spared < limit && lacking <= removable;
+        let admits_upload = wanted > 0 && unremovable < limit && lacking <= removable;
         let helps = admits_upload || (self.is_full() && removable >= self.reserve());
         let over_disk = if lacking > 0 && helps { lacking + self.size / 200 } else { 0 };
 
@@ -160,7 +160,7 @@ struct Budget {
     /// Whether the space has run out, or an upload was refused, since the last measurement.
     has_run_out: bool,
     /// Whether only Raft's reserve was free at the last disk check.
-    is_at_last_part: bool,
+    is_at_raft_reserve: bool,
     /// The result of the last disk check.
     disk: Disk,
 }
@@ -172,10 +172,10 @@ impl Budget {
     /// job would be removed, and large bundles would be rejected forever.
     fn claim(&mut self, disk: Disk, size: u64, present: u64) -> io::Result<()> {
         let limit = disk.limit(self.limit);
-        let full = |why: String| Err(io::Error::new(io::ErrorKind::StorageFull, why));
+        let full = |reason: String| Err(io::Error::new(io::ErrorKind::StorageFull, reason));
         if size > limit {
-            let why = format!("they have {} MiB, and log_space is {} MiB", size.div_ceil(1 << 20), limit >> 20);
-            return Err(io::Error::new(io::ErrorKind::FileTooLarge, why));
+            let reason = format!("they have {} MiB, and log_space is {} MiB", size.div_ceil(1 << 20), limit >> 20);
+            return Err(io::Error::new(io::ErrorKind::FileTooLarge, reason));
         }
 
         if (self.used + self.claimed).saturating_sub(present) >= limit {
@@ -201,9 +201,9 @@ impl Budget {
         self.has_run_out |= disk.is_short() && !self.disk.is_short();
         self.disk = disk;
 
-        let was_at_last_part = std::mem::replace(&mut self.is_at_last_part, disk.free < disk.last_part());
-        if self.is_at_last_part {
-            self.has_run_out |= !was_at_last_part;
+        let was_at_raft_reserve = std::mem::replace(&mut self.is_at_raft_reserve, disk.free < disk.raft_reserve());
+        if self.is_at_raft_reserve {
+            self.has_run_out |= !was_at_raft_reserve;
             // Record a rejected upload of one byte, which triggers the removal of old jobs.
             self.refused = self.refused.filter(|(_, at)| at.elapsed() < REFUSAL_TTL).or(Some((1, Instant::now())));
             return false;
@@ -242,7 +242,7 @@ impl Space {
     /// Whether a log of this length is held back while smaller ones may grow.
     pub fn is_too_long(&self, len: u64) -> bool {
         let budget = self.budget.lock();
-        !budget.is_at_last_part && budget.disk.holds_back(len)
+        !budget.is_at_raft_reserve && budget.disk.holds_back(len)
     }
 
     pub fn is_disk_short(&self) -> bool {
@@ -272,8 +272,8 @@ impl Space {
         *self.usage.lock()
     }
 
-    pub fn is_at_last_part(&self) -> bool {
-        self.budget.lock().is_at_last_part
+    pub fn is_at_raft_reserve(&self) -> bool {
+        self.budget.lock().is_at_raft_reserve
     }
 
     pub fn is_used_up(&self) -> bool {
@@ -336,8 +336,8 @@ pub(crate) fn bytes_in(dir: &Path) -> io::Result<u64> {
     let mut bytes = 0;
     for entry in fs::read_dir(dir)?.flatten() {
         match entry.metadata() {
-            Ok(found) if found.is_dir() => bytes += bytes_in(&entry.path()).unwrap_or_default(),
-            Ok(found) => bytes += found.blocks() * 512,
+            Ok(stats) if stats.is_dir() => bytes += bytes_in(&entry.path()).unwrap_or_default(),
+            Ok(stats) => bytes += stats.blocks() * 512,
             Err(_) => {}
         }
     }
@@ -359,7 +359,7 @@ mod tests {
 
     #[test]
     fn bundles_that_are_still_needed_cost_no_history() {
-        let excess = |free, used, spared| Disk { free, size: 10_000 }.excess(used, spared, 0, Some(1_000));
+        let excess = |free, used, unremovable| Disk { free, size: 10_000 }.excess(used, unremovable, 0, Some(1_000));
         assert_eq!([excess(5_000, 1_100, 0), excess(5_000, 1_100, 900)], [200, 110]);
         assert_eq!(excess(5_000, 1_100, 1_000), 0, "the limit stays exceeded without any job");
         assert_eq!(excess(5_000, 2_000, 1_000), 100, "the rest exceeds it by itself");
@@ -392,7 +392,7 @@ mod tests {
         assert!(budget.grow(disk(2_000), 0, 999) && !budget.has_run_out);
         assert!(budget.grow(disk(2_000), 0, 1) && budget.has_run_out);
         assert!(budget.grow(disk(256), 0, 1) && budget.refused.is_none());
-        assert!(!budget.grow(disk(255), 0, 1) && budget.is_at_last_part && budget.refused.is_some());
+        assert!(!budget.grow(disk(255), 0, 1) && budget.is_at_raft_reserve && budget.refused.is_some());
     }
 
     #[test]

@@ -24,17 +24,17 @@ use parking_lot::Mutex;
 use super::{
     file::{Kind, LogFile, small::SMALL_BYTES},
     frame::{self, FILE_HEADER, LogKey},
-    segments::Segments,
+    segments::PackFiles,
 };
 
 /// The first feature level at which small logs share pack files. Earlier releases cannot read them.
-pub const SEGMENTS_LEVEL: u32 = 4;
+pub const PACK_FILES_LEVEL: u32 = 4;
 const CACHE: &str = "cache";
 
 /// The directory of logs. Methods that access files are blocking.
 pub struct Store {
     dir: PathBuf,
-    pub segments: Segments<LogKey>,
+    pub segments: PackFiles<LogKey>,
     /// The jobs that may have a directory.
     directories: Mutex<HashSet<JobId>>,
 }
@@ -50,7 +50,7 @@ impl Store {
     pub fn open(dir: &Path) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
         remove_directory(&dir.join(CACHE))?;
-        let segments = Segments::open(dir.join("segments"))?;
+        let segments = PackFiles::open(dir.join("segments"))?;
         let directories = Mutex::new(jobs_in(dir)?);
         Ok(Self { dir: dir.to_owned(), segments, directories })
     }

@@ -21,23 +21,23 @@ use tonic::Status;
 pub use super::contact::NO_QUORUM_TIMEOUT;
 use super::{
     bulk::Fetch,
-    contact::{Contact, MAX_GATEWAY_NO_QUORUM_TIMEOUT, SILENT_GATEWAY_TIMEOUT},
+    contact::{MAX_GATEWAY_NO_QUORUM_TIMEOUT, QuorumTimer, SILENT_GATEWAY_TIMEOUT},
     cursor::Cursor,
     file::{LogFile, Progress, blocking},
     filter::{Filter, Last, Sieve},
     frame::LogKey,
     hub::Hub,
-    part::Part,
+    part::RemoteRange,
     source::{self, Feed, holders::live_gateway},
     tail,
     tally::Tally,
     unreached::Unreached,
-    verdict::{MissingEntriesTimer, Situation, Verdict, is_awaited, is_gone, may_come, verdict},
+    verdict::{MissingEntriesTimer, ReadStatus, Verdict, is_awaited, is_gone, may_still_arrive, verdict},
 };
 use crate::instruments::Following;
 
 /// The maximum number of events queued for a slow client. The rest stays in the file.
-const QUEUE: usize = 4;
+const QUEUE_CAPACITY: usize = 4;
 /// How long to wait until this node has opened its copy.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -50,28 +50,28 @@ pub fn serve(
     request: &SubscribeLogsRequest,
     filter: Filter,
 ) -> mpsc::Receiver<Result<LogEvent, Status>> {
-    serve_among(hub, job, request, filter, Among::default())
+    serve_merged(hub, job, request, filter, MergeOptions::default())
 }
 
 /// Options for a subscription that is merged with those of other jobs.
 #[derive(Default)]
-pub(super) struct Among {
+pub(super) struct MergeOptions {
     pub fetch: Option<Fetch>,
     pub without_job_end: bool,
 }
 
-pub(super) fn serve_among(
+pub(super) fn serve_merged(
     hub: &Hub,
     job: JobId,
     request: &SubscribeLogsRequest,
     filter: Filter,
-    among: Among,
+    merge_options: MergeOptions,
 ) -> mpsc::Receiver<Result<LogEvent, Status>> {
-    let (events, receiver) = mpsc::channel(QUEUE);
+    let (events, receiver) = mpsc::channel(QUEUE_CAPACITY);
     let subscriber = Subscriber {
         hub: hub.clone(),
         job,
-        among,
+        merge_options,
         follow: request.follow,
         since_ms: request.since_ms,
         tail: if filter.is_all() { request.tail } else { 0 },
@@ -79,7 +79,7 @@ pub(super) fn serve_among(
         sieve: Sieve::new(filter.clone()),
         filter,
         next: request.from_sequence.max(1),
-        contact: Contact::new(hub.alone(), Instant::now()),
+        contact: QuorumTimer::new(hub.quorum_loss(), Instant::now()),
         unreached: Unreached::default(),
         events,
     };
@@ -102,7 +102,7 @@ pub(super) fn serve_among(
 struct Subscriber {
     hub: Hub,
     job: JobId,
-    among: Among,
+    merge_options: MergeOptions,
     follow: bool,
     since_ms: i64,
     tail: u64,
@@ -111,7 +111,7 @@ struct Subscriber {
     filter: Filter,
     sieve: Sieve,
     next: u64,
-    contact: Contact,
+    contact: QuorumTimer,
     unreached: Unreached,
     events: mpsc::Sender<Result<LogEvent, Status>>,
 }
@@ -125,7 +125,7 @@ impl Subscriber {
         let mut attempt = self.first_attempt(attempt);
         loop {
             job.borrow_and_update();
-            let Some((newest, terminal)) = self.job_now() else {
+            let Some((newest, terminal)) = self.job_status() else {
                 return self.fail(error::not_found(error::code::UNKNOWN_JOB, format!("no job {}", self.job))).await;
             };
 
@@ -140,7 +140,7 @@ impl Subscriber {
             } else if self.follow && !terminal {
                 tokio::select! {
                     changed = job.changed() => changed.map_err(|_| StreamClosed)?,
-                    () = self.contact.lost(self.hub.patience(NO_QUORUM_TIMEOUT)) => return self.cut_off().await,
+                    () = self.contact.lost(self.hub.patience(NO_QUORUM_TIMEOUT)) => return self.fail_without_quorum().await,
                     () = self.events.closed() => return Err(StreamClosed),
                 }
                 continue;
@@ -152,7 +152,7 @@ impl Subscriber {
     /// The attempt to start with, unless the client asked for one. With `follow` it is the first attempt, or the newest
     /// if only the last lines are wanted. Without `follow` it is the newest.
     fn first_attempt(&self, asked: u32) -> u32 {
-        let newest = self.job_now().map_or(0, |(newest, _)| newest);
+        let newest = self.job_status().map_or(0, |(newest, _)| newest);
         match asked {
             0 if self.follow && self.tail == 0 && self.last.is_none() => 1,
             0 => newest.max(1),
@@ -160,7 +160,7 @@ impl Subscriber {
         }
     }
 
-    fn job_now(&self) -> Option<(u32, bool)> {
+    fn job_status(&self) -> Option<(u32, bool)> {
         let state = self.hub.ledger().state();
         state.job(self.job).map(|job| (job.attempt, job.state.is_terminal()))
     }
@@ -168,8 +168,8 @@ impl Subscriber {
     /// Ends the stream. If output is missing, an error follows the last event, so that clients which ignore the end
     /// events still notice.
     async fn end(&self) -> Result<(), StreamClosed> {
-        let Some((newest, true)) = self.job_now() else { return Ok(()) };
-        if !self.among.without_job_end
+        let Some((newest, true)) = self.job_status() else { return Ok(()) };
+        if !self.merge_options.without_job_end
             && let Some(end) = self.hub.ledger().describe(self.job).await
         {
             self.send(Kind::JobEnd(Box::new(end))).await?;
@@ -183,11 +183,12 @@ impl Subscriber {
     async fn read_attempt(&mut self, attempt: u32) -> Result<(), StreamClosed> {
         let key = LogKey { job: self.job, attempt };
         // A log that was fetched in bulk needs no source, and neither does a range that a holder can serve.
-        let whole =
-            OptionFuture::from(self.among.fetch.take_if(|fetch| fetch.key == key).map(Fetch::log)).await.flatten();
+        let whole = OptionFuture::from(self.merge_options.fetch.take_if(|fetch| fetch.key == key).map(Fetch::log))
+            .await
+            .flatten();
         let state = self.hub.ledger().state();
         if whole.is_none()
-            && let Some(part) = Part::new(&self.hub, &state, key, (self.next, self.tail), &self.filter)
+            && let Some(part) = RemoteRange::new(&self.hub, &state, key, (self.next, self.tail), &self.filter)
             && !part.is_whole()
             && self.read_part(part, key, &state).await?
         {
@@ -196,64 +197,64 @@ impl Subscriber {
 
         let source = whole.is_none().then(|| source::of(&self.hub, key));
         let mut job = self.hub.ledger().watch_job(self.job);
-        let feed = source.as_ref().map_or_else(|| watch::channel(Feed::of_whole(whole)).1, |source| source.feed());
-        let mut reading = AttemptReader::new(key, feed, self.tail == 0);
+        let feed = source.as_ref().map_or_else(|| watch::channel(Feed::complete(whole)).1, |source| source.feed());
+        let mut reader = AttemptReader::new(key, feed, self.tail == 0);
         let mut has_bypassed_cache = false;
         loop {
             job.borrow_and_update();
-            let feed = self.opened(&mut reading).await?;
+            let feed = self.wait_until_open(&mut reader).await?;
             let state = self.hub.ledger().state();
 
             // If this node cannot cache the log, try once to read directly from a holder.
-            let wanted = (self.next, if reading.positioned { 0 } else { self.tail });
+            let wanted = (self.next, if reader.positioned { 0 } else { self.tail });
             if feed.broken.is_some()
                 && !has_bypassed_cache
-                && let Some(part) = Part::new(&self.hub, &state, key, wanted, &self.filter)
+                && let Some(part) = RemoteRange::new(&self.hub, &state, key, wanted, &self.filter)
             {
                 if self.read_part(part, key, &state).await? {
                     return self.attempt_end(key, &state, true, &[], None).await;
                 }
                 has_bypassed_cache = true;
-                reading.positioned |= self.tail == 0;
+                reader.positioned |= self.tail == 0;
             }
 
-            let verdict = self.advance(&mut reading, &feed, &state).await?;
+            let verdict = self.advance(&mut reader, &feed, &state).await?;
             match verdict {
                 Verdict::Stop { .. } => self.finish_lines().await?,
-                Verdict::Wait { .. } if feed.settled || reading.patience.is_over(Instant::now()) => {
-                    self.send_last().await?
+                Verdict::Wait { .. } if feed.settled || reader.timer.is_over(Instant::now()) => {
+                    self.flush_tail().await?;
                 }
                 _ => {}
             }
-            let impatient = match verdict {
+            let with_timeout = match verdict {
                 Verdict::End { complete, missing, gone } => {
                     return self.attempt_end(key, &state, complete, &missing, gone).await;
                 }
                 Verdict::Stop { missing } if missing.is_empty() => return Ok(()),
                 Verdict::Stop { missing } => return self.notice_missing(&missing).await,
-                Verdict::Wait { impatient } => impatient,
+                Verdict::Wait { with_timeout } => with_timeout,
             };
 
             // Wait for more entries, unless another node is more likely to get them.
-            let until = reading.patience.until();
-            let no_quorum_timeout = self.may_be_alone(key, &state);
-            if let Some(silent) = self.out_of_reach(&feed, key, &state) {
-                let why = format!("the log continues on node {silent}, which this node cannot read from");
-                return self.fail(error::unavailable(why)).await;
+            let until = reader.timer.until();
+            let no_quorum_timeout = self.no_quorum_timeout(key, &state);
+            if let Some(silent) = self.unreachable_gateway(&feed, key, &state) {
+                let message = format!("the log continues on node {silent}, which this node cannot read from");
+                return self.fail(error::unavailable(message)).await;
             }
             tokio::select! {
                 _ = job.changed() => {}
-                changed = reading.feed.changed() => changed.map_err(|_| StreamClosed)?,
-                () = grown(&mut reading.progress) => {}
-                () = sleep_until(until), if impatient => {}
-                () = self.contact.lost(no_quorum_timeout), if self.follow => return self.cut_off().await,
+                changed = reader.feed.changed() => changed.map_err(|_| StreamClosed)?,
+                () = wait_for_growth(&mut reader.progress) => {}
+                () = sleep_until(until), if with_timeout => {}
+                () = self.contact.lost(no_quorum_timeout), if self.follow => return self.fail_without_quorum().await,
                 () = self.events.closed() => return Err(StreamClosed),
             }
         }
     }
 
     /// Sends a range of a finished log. Returns false if entries are missing, which the log's source may still find.
-    async fn read_part(&mut self, mut part: Part, key: LogKey, state: &State) -> Result<bool, StreamClosed> {
+    async fn read_part(&mut self, mut part: RemoteRange, key: LogKey, state: &State) -> Result<bool, StreamClosed> {
         let attempt = state.attempt(key.job, key.attempt).map(|attempt| to_proto::attempt_ref(&attempt.id));
         while let Some(batch) = part.next().await {
             self.tail = 0;
@@ -270,10 +271,10 @@ impl Subscriber {
         let Some(batch) = batch else { return Ok(()) };
         self.since_ms = 0;
         let lines = self.sieve.lines(batch);
-        self.pass(lines).await
+        self.send_or_buffer(lines).await
     }
 
-    async fn pass(&mut self, lines: Vec<LogBatch>) -> Result<(), StreamClosed> {
+    async fn send_or_buffer(&mut self, lines: Vec<LogBatch>) -> Result<(), StreamClosed> {
         for part in lines {
             match &mut self.last {
                 Some(last) => last.push(part),
@@ -283,80 +284,80 @@ impl Subscriber {
         Ok(())
     }
 
-    async fn send_last(&mut self) -> Result<(), StreamClosed> {
+    async fn flush_tail(&mut self) -> Result<(), StreamClosed> {
         let last = self.last.take().into_iter().flat_map(Last::take).collect();
-        self.pass(last).await
+        self.send_or_buffer(last).await
     }
 
     /// Flushes the lines that the filter has buffered. Called when no more of this attempt will be read.
     async fn finish_lines(&mut self) -> Result<(), StreamClosed> {
         let unfinished = self.sieve.finish();
-        self.pass(unfinished).await?;
-        self.send_last().await
+        self.send_or_buffer(unfinished).await?;
+        self.flush_tail().await
     }
 
     /// Returns the feed once this node's copy is open. Until then, the log would look empty.
-    async fn opened(&self, reading: &mut AttemptReader) -> Result<Feed, StreamClosed> {
+    async fn wait_until_open(&self, reader: &mut AttemptReader) -> Result<Feed, StreamClosed> {
         let until = Instant::now() + OPEN_TIMEOUT;
         loop {
-            let feed = reading.look();
+            let feed = reader.current_feed();
             if !feed.opening {
                 return Ok(feed);
             }
             tokio::select! {
-                changed = reading.feed.changed() => changed.map_err(|_| StreamClosed)?,
+                changed = reader.feed.changed() => changed.map_err(|_| StreamClosed)?,
                 () = sleep_until(until) => {
-                    let why = "this node has not opened its copy of the log yet: retry in a minute";
-                    return self.fail(error::unavailable(why)).await.and(Err(StreamClosed));
+                    let message = "this node has not opened its copy of the log yet: retry in a minute";
+                    return self.fail(error::unavailable(message)).await.and(Err(StreamClosed));
                 }
                 () = self.events.closed() => return Err(StreamClosed),
             }
-            reading.patience.came(Instant::now());
+            reader.timer.record_data(Instant::now());
         }
     }
 
     /// Sends the available entries, and decides whether to wait for more.
     async fn advance(
         &mut self,
-        reading: &mut AttemptReader,
+        reader: &mut AttemptReader,
         feed: &Feed,
         state: &State,
     ) -> Result<Verdict, StreamClosed> {
-        let attempt = state.attempt(self.job, reading.key.attempt);
+        let attempt = state.attempt(self.job, reader.key.attempt);
         let end = attempt.and_then(|attempt| attempt.end.as_ref());
         if end.is_some() {
-            reading.patience.ended(Instant::now());
+            reader.timer.ended(Instant::now());
         }
         if feed.broken.is_some() {
-            reading.patience.broke(Instant::now());
+            reader.timer.record_cache_error(Instant::now());
         }
         let awaited = attempt.is_some_and(|attempt| is_awaited(state, attempt, &feed.missing)) && feed.broken.is_none();
-        reading.patience.allow(self.follow, awaited, Instant::now());
+        reader.timer.set_timeout(self.follow, awaited, Instant::now());
 
         // If the attempt was lost, only answers from after its end show what all holders have.
-        let is_of_now = feed.ended || end.is_none_or(|end| end.log.is_some());
-        let settled = feed.settled && is_of_now;
-        let asked_all = feed.asked_all && is_of_now;
-        if !reading.positioned && !self.seek_to_tail(reading, feed, settled).await? {
-            return Ok(Verdict::Wait { impatient: true });
+        let is_current = feed.ended || end.is_none_or(|end| end.log.is_some());
+        let settled = feed.settled && is_current;
+        let asked_all = feed.asked_all && is_current;
+        if !reader.positioned && !self.seek_to_tail(reader, feed, settled).await? {
+            return Ok(Verdict::Wait { with_timeout: true });
         }
 
         let fence = attempt.map_or(0, |attempt| attempt.id.fence);
         let tally = match &feed.file {
-            Some(file) => self.drain(file, reading, fence).await?,
+            Some(file) => self.drain(file, reader, fence).await?,
             None => Some(Tally::default()),
         };
         // If the file was truncated during the read, the rest must be delivered again. Count at least the last entry as
         // missing, so that the log is not reported as complete.
         let settled = settled && tally.is_some();
-        let figures = end.and_then(|end| end.log.as_ref());
-        let before_last = figures.map_or(u64::MAX, |figures| figures.last_sequence.saturating_sub(1));
+        let totals = end.and_then(|end| end.log.as_ref());
+        let before_last = totals.map_or(u64::MAX, |totals| totals.last_sequence.saturating_sub(1));
         let unread = Tally { last_sequence: before_last.min(self.next - 1), ..Tally::default() };
         let tally = tally.unwrap_or(unread);
 
         if attempt.is_none() && feed.file.as_ref().is_some_and(|file| file.is_cut()) {
-            let why = format!("the output is incomplete, because job {} was removed", self.job);
-            return self.fail(error::not_found(error::code::UNKNOWN_JOB, why)).await.and(Err(StreamClosed));
+            let message = format!("the output is incomplete, because job {} was removed", self.job);
+            return self.fail(error::not_found(error::code::UNKNOWN_JOB, message)).await.and(Err(StreamClosed));
         }
         if attempt.is_none() {
             // The job was removed while its log was read.
@@ -368,14 +369,14 @@ impl Subscriber {
         let broken = feed.broken.is_some();
         let gone = attempt.is_some_and(|attempt| is_gone(state, attempt, asked_all, missing));
         // Check the timer only now, because sending resets it. Do not wait for entries that will never come.
-        let never_comes = gone && attempt.is_some_and(|attempt| !may_come(state, attempt, missing));
-        let patience_over = never_comes || reading.patience.is_over(Instant::now());
+        let never_comes = gone && attempt.is_some_and(|attempt| !may_still_arrive(state, attempt, missing));
+        let timed_out = never_comes || reader.timer.is_over(Instant::now());
 
-        let verdict = verdict(&Situation { end, tally, settled, missing, gone, broken, follow, patience_over });
+        let verdict = verdict(&ReadStatus { end, tally, settled, missing, gone, broken, follow, timed_out });
         match (&verdict, &feed.broken) {
-            (Verdict::End { complete: false, .. } | Verdict::Stop { .. }, Some(why)) => {
+            (Verdict::End { complete: false, .. } | Verdict::Stop { .. }, Some(message)) => {
                 // Other nodes may have the rest, so send the client to a node that can cache it.
-                let status = error::unavailable(format!("this node cannot cache the log: {why}"));
+                let status = error::unavailable(format!("this node cannot cache the log: {message}"));
                 self.fail(status).await.and(Err(StreamClosed))
             }
             _ => Ok(verdict),
@@ -385,15 +386,15 @@ impl Subscriber {
     /// Moves `next` to the start of the last `tail` lines. Returns false if the log's end is not known yet.
     async fn seek_to_tail(
         &mut self,
-        reading: &mut AttemptReader,
+        reader: &mut AttemptReader,
         feed: &Feed,
         settled: bool,
     ) -> Result<bool, StreamClosed> {
         let len = feed.file.as_ref().map_or(0, |file| file.progress().len);
-        if std::mem::replace(&mut reading.seen, len) != len {
-            reading.patience.came(Instant::now());
+        if std::mem::replace(&mut reader.seen_len, len) != len {
+            reader.timer.record_data(Instant::now());
         }
-        if !settled && !reading.patience.is_over(Instant::now()) {
+        if !settled && !reader.timer.is_over(Instant::now()) {
             return Ok(false);
         }
 
@@ -405,7 +406,7 @@ impl Subscriber {
                 Err(error) => return self.fail(error::internal(error)).await.and(Err(StreamClosed)),
             }
         }
-        reading.positioned = true;
+        reader.positioned = true;
         Ok(true)
     }
 
@@ -414,14 +415,14 @@ impl Subscriber {
     async fn drain(
         &mut self,
         file: &Arc<LogFile>,
-        reading: &mut AttemptReader,
+        reader: &mut AttemptReader,
         fence: u64,
     ) -> Result<Option<Tally>, StreamClosed> {
-        let key = reading.key;
+        let key = reader.key;
         let attempt = to_proto::attempt_ref(&AttemptRef { job: key.job, attempt: key.attempt, fence });
         loop {
             let tally = file.progress().tally;
-            let batches = match reading.cursor.read(file, self.next).await {
+            let batches = match reader.cursor.read(file, self.next).await {
                 Ok(batches) if batches.is_empty() => return Ok(Some(tally)),
                 Ok(batches) => batches,
                 Err(_) if file.is_cut() => return Ok(None),
@@ -436,8 +437,8 @@ impl Subscriber {
             }
             if self.next > next {
                 // Reset the timers after sending, so that a slow client does not use them up.
-                reading.patience.came(Instant::now());
-                self.contact.came(Instant::now());
+                reader.timer.record_data(Instant::now());
+                self.contact.record_data(Instant::now());
             }
         }
     }
@@ -478,7 +479,7 @@ impl Subscriber {
 
     /// How long to keep a reader without a majority. The gateway waits longer: it still receives lines, and a reader
     /// that it sends away cannot reconnect without a majority.
-    fn may_be_alone(&self, key: LogKey, state: &State) -> Duration {
+    fn no_quorum_timeout(&self, key: LogKey, state: &State) -> Duration {
         let is_gateway = live_gateway(state, key) == Some(self.hub.node());
         let lease = state.spec(key.job).filter(|_| is_gateway).map(|spec| Duration::from_millis(spec.lost_after_ms));
         lease.map_or(NO_QUORUM_TIMEOUT, |lease| lease.clamp(NO_QUORUM_TIMEOUT, MAX_GATEWAY_NO_QUORUM_TIMEOUT))
@@ -487,15 +488,15 @@ impl Subscriber {
     /// The gateway of a running attempt, if it has not answered this node for too long. Another node may reach it,
     /// unless it died together with the agent. This needs no timer, because each failed request to the gateway changes
     /// the feed.
-    fn out_of_reach(&self, feed: &Feed, key: LogKey, state: &State) -> Option<NodeId> {
+    fn unreachable_gateway(&self, feed: &Feed, key: LogKey, state: &State) -> Option<NodeId> {
         let silent = feed.silent.filter(|silent| self.follow && live_gateway(state, key) == Some(silent.gateway))?;
         (silent.asked >= self.contact.quiet_since(silent.since) + SILENT_GATEWAY_TIMEOUT).then_some(silent.gateway)
     }
 
-    async fn cut_off(&self) -> Result<(), StreamClosed> {
-        let why =
+    async fn fail_without_quorum(&self) -> Result<(), StreamClosed> {
+        let message =
             "this node reaches no majority or lags behind it, and may be cut off from the node that receives the log";
-        self.fail(error::unavailable(why)).await
+        self.fail(error::unavailable(message)).await
     }
 
     async fn fail(&self, status: Status) -> Result<(), StreamClosed> {
@@ -511,26 +512,26 @@ struct AttemptReader {
     progress: Option<watch::Receiver<Progress>>,
     cursor: Cursor,
     pulled: u64,
-    patience: MissingEntriesTimer,
+    timer: MissingEntriesTimer,
     /// Whether it is known where the last `tail` lines begin.
     positioned: bool,
     /// The file's length at the last try to find the tail. The reader keeps waiting while the length grows.
-    seen: u64,
+    seen_len: u64,
 }
 
 impl AttemptReader {
     fn new(key: LogKey, feed: watch::Receiver<Feed>, positioned: bool) -> Self {
         let cursor = Cursor::default();
-        let patience = MissingEntriesTimer::new(Instant::now());
-        Self { key, feed, progress: None, cursor, pulled: 0, patience, positioned, seen: 0 }
+        let timer = MissingEntriesTimer::new(Instant::now());
+        Self { key, feed, progress: None, cursor, pulled: 0, timer, positioned, seen_len: 0 }
     }
 
     /// Returns the current feed and marks it as seen, so that only later changes wake the subscriber.
-    fn look(&mut self) -> Feed {
+    fn current_feed(&mut self) -> Feed {
         let feed = self.feed.borrow_and_update().clone();
         // Entries that this node cannot cache are pulled repeatedly, so they are not progress.
         if std::mem::replace(&mut self.pulled, feed.pulled) != feed.pulled && feed.broken.is_none() {
-            self.patience.came(Instant::now());
+            self.timer.record_data(Instant::now());
         }
         self.progress = feed.file.as_ref().map(|file| {
             let mut progress = file.watch();
@@ -542,7 +543,7 @@ impl AttemptReader {
 }
 
 /// Waits until the file grows; forever if there is none.
-async fn grown(progress: &mut Option<watch::Receiver<Progress>>) {
+async fn wait_for_growth(progress: &mut Option<watch::Receiver<Progress>>) {
     if let Some(progress) = progress
         && progress.changed().await.is_ok()
     {

@@ -10,7 +10,7 @@ use hodei_api_types::log_entries::{self, GAP, STDERR};
 use super::file::LogFile;
 
 /// Bytes to read at once.
-const CHUNK: usize = 256 << 10;
+const READ_CHUNK_BYTES: usize = 256 << 10;
 
 /// The sequence at which the last `lines` lines of both streams start, or 1 if the log has fewer lines. Blocking.
 ///
@@ -18,34 +18,34 @@ const CHUNK: usize = 256 << 10;
 /// The file cannot be read or is damaged.
 pub fn begin(file: &LogFile, lines: u64) -> io::Result<u64> {
     let tally = file.progress().tally;
-    let mut back = lines;
+    let mut lookback = lines;
     loop {
-        let from = (tally.last_sequence + 1).saturating_sub(back).max(1);
+        let from = (tally.last_sequence + 1).saturating_sub(lookback).max(1);
         if tally.continued == 0 {
             return Ok(from);
         }
 
-        let begun = begun(file, from, tally.last_sequence)?;
-        if let Some(at) = u64::try_from(begun.len()).unwrap_or(u64::MAX).checked_sub(lines) {
-            return Ok(begun[usize::try_from(at).unwrap_or_default()]);
+        let line_starts = line_starts(file, from, tally.last_sequence)?;
+        if let Some(at) = u64::try_from(line_starts.len()).unwrap_or(u64::MAX).checked_sub(lines) {
+            return Ok(line_starts[usize::try_from(at).unwrap_or_default()]);
         }
         if from == 1 {
             return Ok(1);
         }
-        back = back.saturating_mul(2);
+        lookback = lookback.saturating_mul(2);
     }
 }
 
 /// The sequences from `from` on at which a line begins. The first entry of each stream may continue a line from before
 /// `from`, so it does not count unless `from` is 1.
-fn begun(file: &LogFile, from: u64, to: u64) -> io::Result<Vec<u64>> {
-    let mut begun = Vec::new();
+fn line_starts(file: &LogFile, from: u64, to: u64) -> io::Result<Vec<u64>> {
+    let mut line_starts = Vec::new();
     let mut unfinished = [from > 1; 2];
     let mut next = from;
     let mut offset = file.seek(from)?;
 
     while next <= to {
-        let (batches, after) = file.read(offset, CHUNK)?;
+        let (batches, after) = file.read(offset, READ_CHUNK_BYTES)?;
         if batches.is_empty() {
             break;
         }
@@ -55,17 +55,17 @@ fn begun(file: &LogFile, from: u64, to: u64) -> io::Result<Vec<u64>> {
             next = entry.sequence + 1;
             if entry.kind == GAP {
                 unfinished = [false; 2];
-                begun.push(entry.sequence);
+                line_starts.push(entry.sequence);
                 continue;
             }
             let unfinished = &mut unfinished[usize::from(entry.kind == STDERR)];
             if !*unfinished {
-                begun.push(entry.sequence);
+                line_starts.push(entry.sequence);
             }
             *unfinished = !entry.data.ends_with(b"\n");
         }
     }
-    Ok(begun)
+    Ok(line_starts)
 }
 
 #[cfg(test)]

@@ -49,7 +49,7 @@ use super::{
     hub::{Copied, Hub, Open, Pulled, Upstream},
     ledger::Ledger,
     pull,
-    store::SEGMENTS_LEVEL,
+    store::PACK_FILES_LEVEL,
     subscribe,
     tally::Tally,
 };
@@ -67,7 +67,7 @@ impl Nodes {
         let dir = tempfile::tempdir().unwrap();
         Self {
             replica: Replica::new(),
-            level: SEGMENTS_LEVEL,
+            level: PACK_FILES_LEVEL,
             others: Others::default(),
             stop: CancellationToken::new(),
             dir,
@@ -77,7 +77,7 @@ impl Nodes {
     /// Each log has a file of its own, however short it is.
     fn without_segments() -> Self {
         let mut nodes = Self::new();
-        nodes.level = SEGMENTS_LEVEL - 1;
+        nodes.level = PACK_FILES_LEVEL - 1;
         nodes
     }
 
@@ -171,7 +171,7 @@ impl Reader {
     }
 }
 
-fn figures(batches: &[LogBatch]) -> LogEnd {
+fn totals(batches: &[LogBatch]) -> LogEnd {
     let mut tally = Tally::default();
     for batch in batches {
         tally.add(batch);
@@ -198,7 +198,7 @@ async fn history_then_live_on_the_gateway_and_elsewhere() {
     for reader in &mut readers {
         assert_eq!(reader.text(1).await, "c\n");
     }
-    nodes.replica.result(attempt, figures(&batches));
+    nodes.replica.result(attempt, totals(&batches));
     for reader in &mut readers {
         let end = reader.attempt_end().await;
         assert!(end.complete && end.missing_holders.is_empty(), "{end:?}");
@@ -218,7 +218,7 @@ async fn a_subscription_before_the_first_attempt_sees_it_all() {
     write(&gateway, attempt, batch.clone()).await;
     nodes.place(attempt, 1);
     assert_eq!(reader.text(1).await, "a\n");
-    nodes.replica.result(attempt, figures(&[batch]));
+    nodes.replica.result(attempt, totals(&[batch]));
     assert!(reader.attempt_end().await.complete);
 }
 
@@ -262,7 +262,7 @@ async fn a_dead_holder_is_replaced_without_a_lost_or_doubled_line() {
     for reader in &mut readers {
         assert_eq!(reader.text(2).await, "c\nd\n");
     }
-    nodes.replica.result(attempt, figures(&batches));
+    nodes.replica.result(attempt, totals(&batches));
     for reader in &mut readers {
         assert!(reader.attempt_end().await.complete);
     }
@@ -308,7 +308,7 @@ async fn a_lost_attempt_ends_incomplete_and_the_next_one_follows() {
     write(&gateway, attempt, batch.clone()).await;
     nodes.place(attempt, 1);
     assert_eq!(reader.text(1).await, "again\n");
-    nodes.replica.result(attempt, figures(&[batch]));
+    nodes.replica.result(attempt, totals(&[batch]));
     assert!(reader.attempt_end().await.complete);
     assert!(matches!(reader.next().await, Some(Kind::JobEnd(_))));
 }
@@ -324,7 +324,7 @@ async fn holders_that_do_not_answer_are_named() {
         if is_frozen {
             nodes.others.frozen.lock().insert(2);
         }
-        nodes.replica.result(attempt, figures(&[lines(1, &["a\n"])]));
+        nodes.replica.result(attempt, totals(&[lines(1, &["a\n"])]));
         nodes.replica.detach(1);
         let mut reader = Reader::follow(&reading);
         let end = reader.attempt_end().await;
@@ -358,7 +358,7 @@ async fn what_has_left_the_cluster_with_its_holder_is_told_to_be_lost() {
             nodes.others.frozen.lock().insert(2);
         }
         nodes.replica.done(Caller::Admin(ADMIN), Command::RemoveNode { node: 2 });
-        nodes.replica.result(attempt, figures(&[lines(1, &["a\n"])]));
+        nodes.replica.result(attempt, totals(&[lines(1, &["a\n"])]));
         nodes.replica.detach(1);
         if is_removed {
             nodes.replica.done(Caller::Admin(ADMIN), Command::RemoveWorker { worker: WORKER, force: false });
@@ -387,7 +387,7 @@ async fn what_an_agent_has_yet_to_deliver_is_waited_for() {
         let batches = [lines(1, &["a\n"]), lines(2, &["b\n"])];
         write(&gateway, attempt, batches[0].clone()).await;
         nodes.place(attempt, 1);
-        nodes.replica.result(attempt, figures(&batches));
+        nodes.replica.result(attempt, totals(&batches));
         let mut reader = Reader::follow(&elsewhere);
         assert_eq!(reader.text(1).await, "a\n");
         tokio::time::pause();
@@ -418,7 +418,7 @@ async fn a_node_that_cannot_cache_an_ended_log_passes_it_through() {
     // What should be a directory is a file.
     std::fs::write(nodes.dir.path().join("2").join("cache"), "").unwrap();
     let mut early = Reader::follow(&elsewhere);
-    nodes.replica.result(attempt, figures(&[batch]));
+    nodes.replica.result(attempt, totals(&[batch]));
     assert_eq!(early.text(2).await, "a\nb\n");
     assert!(early.attempt_end().await.complete);
     for (follow, tail) in [(true, 0), (false, 0), (false, 5)] {

@@ -32,7 +32,8 @@ impl Unreached {
     /// The nodes that hold the missing output. Ignores lost attempts before `newest`, because the job has run again.
     #[must_use]
     pub fn nodes(&self, newest: u32) -> Vec<String> {
-        let mut nodes: Vec<_> = self.counting(newest).flat_map(|attempt| attempt.holders.iter().cloned()).collect();
+        let mut nodes: Vec<_> =
+            self.relevant_attempts(newest).flat_map(|attempt| attempt.holders.iter().cloned()).collect();
         nodes.sort();
         nodes.dedup();
         nodes
@@ -41,11 +42,11 @@ impl Unreached {
     /// The error to report, if output is missing.
     #[must_use]
     pub fn why(&self, newest: u32) -> Option<Status> {
-        let attempt = self.counting(newest).next()?.number;
+        let attempt = self.relevant_attempts(newest).next()?.number;
         Some(status(attempt, &self.nodes(newest)))
     }
 
-    fn counting(&self, newest: u32) -> impl Iterator<Item = &Attempt> {
+    fn relevant_attempts(&self, newest: u32) -> impl Iterator<Item = &Attempt> {
         self.0.iter().filter(move |attempt| attempt.is_certain || attempt.number == newest)
     }
 }

@@ -22,7 +22,7 @@ const NO_FOLLOW_MISSING_ENTRIES_TIMEOUT: Duration = Duration::from_secs(3);
 const DELIVERY_TIMEOUT_MS: u64 = 60_000;
 
 /// What a subscriber knows when it has sent all that its file holds.
-pub struct Situation<'a> {
+pub struct ReadStatus<'a> {
     /// How the attempt ended, if it has.
     pub end: Option<&'a AttemptEnd>,
     /// The totals of the file; all zero if there is none.
@@ -38,7 +38,7 @@ pub struct Situation<'a> {
     /// Whether the subscriber wants to wait for new entries.
     pub follow: bool,
     /// The [`MissingEntriesTimer`] has expired.
-    pub patience_over: bool,
+    pub timed_out: bool,
 }
 
 /// How long a subscriber still waits for entries that are known to be missing.
@@ -48,7 +48,7 @@ pub struct Situation<'a> {
 /// error also restarts the timer.
 #[derive(Clone, Copy, Debug)]
 pub struct MissingEntriesTimer {
-    bound: Duration,
+    timeout: Duration,
     since: Instant,
     has_ended: bool,
     /// A cache error has occurred, and no entries have arrived since.
@@ -58,17 +58,17 @@ pub struct MissingEntriesTimer {
 impl MissingEntriesTimer {
     #[must_use]
     pub fn new(now: Instant) -> Self {
-        Self { bound: MISSING_ENTRIES_TIMEOUT, since: now, has_ended: false, is_broken: false }
+        Self { timeout: MISSING_ENTRIES_TIMEOUT, since: now, has_ended: false, is_broken: false }
     }
 
     /// Sets how long to wait. A subscriber that follows the log waits longer for an agent that is still
     /// [awaited](is_awaited). If that agent loses its stream, the timer restarts, because the agent may be
     /// reconnecting.
-    pub fn allow(&mut self, follow: bool, awaited: bool, now: Instant) {
-        if self.bound > MISSING_ENTRIES_TIMEOUT && !awaited && !self.is_broken {
+    pub fn set_timeout(&mut self, follow: bool, awaited: bool, now: Instant) {
+        if self.timeout > MISSING_ENTRIES_TIMEOUT && !awaited && !self.is_broken {
             self.since = self.since.max(now.min(self.until() - MISSING_ENTRIES_TIMEOUT));
         }
-        self.bound = match (follow, awaited) {
+        self.timeout = match (follow, awaited) {
             (true, true) => Duration::from_millis(DELIVERY_TIMEOUT_MS),
             (true, false) => MISSING_ENTRIES_TIMEOUT,
             (false, _) => NO_FOLLOW_MISSING_ENTRIES_TIMEOUT,
@@ -76,7 +76,7 @@ impl MissingEntriesTimer {
     }
 
     /// Restarts the timer because entries have arrived.
-    pub fn came(&mut self, now: Instant) {
+    pub fn record_data(&mut self, now: Instant) {
         self.since = now;
         self.is_broken = false;
     }
@@ -90,7 +90,7 @@ impl MissingEntriesTimer {
     }
 
     /// Restarts the timer at the first cache error since entries last arrived. Does nothing after the attempt's end.
-    pub fn broke(&mut self, now: Instant) {
+    pub fn record_cache_error(&mut self, now: Instant) {
         if !self.has_ended && !self.is_broken {
             self.since = now;
             self.is_broken = true;
@@ -100,7 +100,7 @@ impl MissingEntriesTimer {
     /// When the subscriber stops waiting, if nothing comes.
     #[must_use]
     pub fn until(&self) -> Instant {
-        self.since + self.bound
+        self.since + self.timeout
     }
 
     /// Whether the subscriber has waited long enough.
@@ -115,19 +115,21 @@ impl MissingEntriesTimer {
 /// This requires that the attempt ended recently, its worker still exists, and no `missing` holder is a member. The
 /// agent need not be connected, because it may be moving to another gateway.
 #[must_use]
-pub fn may_come(state: &State, attempt: &Attempt, missing: &[NodeId]) -> bool {
-    let lately =
+pub fn may_still_arrive(state: &State, attempt: &Attempt, missing: &[NodeId]) -> bool {
+    let ended_recently =
         |end: &AttemptEnd| end.log.is_some() && state.stamp() < state.as_timer(end.at).plus(DELIVERY_TIMEOUT_MS);
-    let is_there = state.worker(attempt.worker).is_some_and(|worker| worker.state != WorkerState::Terminated);
-    !missing.iter().any(|holder| state.is_member(*holder)) && is_there && attempt.end.as_ref().is_some_and(lately)
+    let worker_exists = state.worker(attempt.worker).is_some_and(|worker| worker.state != WorkerState::Terminated);
+    !missing.iter().any(|holder| state.is_member(*holder))
+        && worker_exists
+        && attempt.end.as_ref().is_some_and(ended_recently)
 }
 
-/// Whether the missing entries of an attempt's log are expected from its agent: they [may come](may_come), and the
-/// agent has a stream.
+/// Whether the missing entries of an attempt's log are expected from its agent: they [may come](may_still_arrive),
+/// and the agent has a stream.
 #[must_use]
 pub fn is_awaited(state: &State, attempt: &Attempt, missing: &[NodeId]) -> bool {
     let gateway = || state.log_location(attempt.id.job, attempt.id.attempt).gateway;
-    may_come(state, attempt, missing) && gateway().is_some_and(|gateway| state.is_member(gateway))
+    may_still_arrive(state, attempt, missing) && gateway().is_some_and(|gateway| state.is_member(gateway))
 }
 
 /// Whether the missing entries of a log were lost with removed nodes. That is the case if all holders were asked, and
@@ -159,37 +161,37 @@ pub enum Verdict {
     /// More will come.
     Wait {
         /// Whether to wait only for as long as [`MissingEntriesTimer`] allows, because entries are known to be missing.
-        impatient: bool,
+        with_timeout: bool,
     },
 }
 
 #[must_use]
-pub fn verdict(now: &Situation<'_>) -> Verdict {
+pub fn verdict(now: &ReadStatus<'_>) -> Verdict {
     let end = |complete: bool| Verdict::End { complete, missing: Vec::new(), gone: None };
     // `missing` is empty if everything that the holders have was read.
-    let give_up = |lacking: u64| {
+    let incomplete = |lacking: u64| {
         let gone = now.gone.then_some(lacking);
         Verdict::End { complete: false, missing: now.missing.to_vec(), gone }
     };
 
     match now.end {
-        Some(AttemptEnd { log: Some(figures), .. }) => {
-            let figures = to_proto::log_end(figures);
-            if now.tally.last_sequence >= figures.last_sequence {
-                end(now.tally.is(&figures))
-            } else if now.patience_over {
-                give_up(figures.last_sequence - now.tally.last_sequence)
+        Some(AttemptEnd { log: Some(totals), .. }) => {
+            let totals = to_proto::log_end(totals);
+            if now.tally.last_sequence >= totals.last_sequence {
+                end(now.tally.is(&totals))
+            } else if now.timed_out {
+                incomplete(totals.last_sequence - now.tally.last_sequence)
             } else {
-                Verdict::Wait { impatient: true }
+                Verdict::Wait { with_timeout: true }
             }
         }
         // The attempt never started, so there is no log and nothing is missing.
         Some(AttemptEnd { by: EndedBy::Declined, .. }) => end(true),
         // The attempt was lost. The holders probably have all its entries, although late lines may still arrive.
-        Some(_) if now.settled || now.patience_over => give_up(0),
-        None if now.follow && !now.broken => Verdict::Wait { impatient: false },
-        None if now.settled || now.patience_over => Verdict::Stop { missing: now.missing.to_vec() },
-        Some(_) | None => Verdict::Wait { impatient: true },
+        Some(_) if now.settled || now.timed_out => incomplete(0),
+        None if now.follow && !now.broken => Verdict::Wait { with_timeout: false },
+        None if now.settled || now.timed_out => Verdict::Stop { missing: now.missing.to_vec() },
+        Some(_) | None => Verdict::Wait { with_timeout: true },
     }
 }
 
@@ -224,18 +226,18 @@ mod tests {
     fn patience_begins_with_the_end_and_anew_with_whatever_comes() {
         let begun = Instant::now();
         let at = |seconds| begun + Duration::from_secs(seconds);
-        let mut patience = MissingEntriesTimer::new(begun);
-        assert!(!patience.is_over(at(9)) && patience.is_over(at(10)));
-        patience.came(at(5));
+        let mut timer = MissingEntriesTimer::new(begun);
+        assert!(!timer.is_over(at(9)) && timer.is_over(at(10)));
+        timer.record_data(at(5));
         // The job was silent for a minute.
-        patience.ended(at(60));
-        assert!(!patience.is_over(at(69)) && patience.is_over(at(70)));
-        patience.came(at(65));
-        patience.ended(at(70));
-        assert_eq!(patience.until(), at(75));
+        timer.ended(at(60));
+        assert!(!timer.is_over(at(69)) && timer.is_over(at(70)));
+        timer.record_data(at(65));
+        timer.ended(at(70));
+        assert_eq!(timer.until(), at(75));
         for (follow, awaited, until) in [(false, true, 68), (false, false, 68), (true, true, 125), (true, false, 90)] {
-            patience.allow(follow, awaited, at(80));
-            assert_eq!(patience.until(), at(until), "follow {follow}, awaited {awaited}");
+            timer.set_timeout(follow, awaited, at(80));
+            assert_eq!(timer.until(), at(until), "follow {follow}, awaited {awaited}");
         }
     }
 
@@ -243,16 +245,16 @@ mod tests {
     fn patience_with_a_node_that_cannot_keep_what_comes_begins_when_that_shows() {
         let begun = Instant::now();
         let at = |seconds| begun + Duration::from_secs(seconds);
-        let mut patience = MissingEntriesTimer::new(begun);
-        patience.broke(at(60));
-        patience.broke(at(65));
-        assert_eq!(patience.until(), at(70));
-        patience.came(at(66));
-        patience.broke(at(67));
-        assert_eq!(patience.until(), at(77));
-        patience.ended(at(70));
-        patience.broke(at(71));
-        assert_eq!(patience.until(), at(80));
+        let mut timer = MissingEntriesTimer::new(begun);
+        timer.record_cache_error(at(60));
+        timer.record_cache_error(at(65));
+        assert_eq!(timer.until(), at(70));
+        timer.record_data(at(66));
+        timer.record_cache_error(at(67));
+        assert_eq!(timer.until(), at(77));
+        timer.ended(at(70));
+        timer.record_cache_error(at(71));
+        assert_eq!(timer.until(), at(80));
     }
 
     #[test]
@@ -260,12 +262,12 @@ mod tests {
         let whole = |complete| Verdict::End { complete, missing: vec![], gone: None };
         let lacks = |node| Verdict::End { complete: false, missing: vec![node], gone: None };
         let lost_with = |node, lost| Verdict::End { complete: false, missing: vec![node], gone: Some(lost) };
-        let wait = |impatient| Verdict::Wait { impatient };
+        let wait = |with_timeout| Verdict::Wait { with_timeout };
         let result = Some(ended(Some(5)));
         let lost = Some(ended(None));
         let none = None;
         let cases = [
-            // end, last sequence, bytes, settled, missing (9: it has left the cluster), follow, patience over
+            // end, last sequence, bytes, settled, missing (9: it has left the cluster), follow, timer over
             (&result, 5, 5, true, vec![], true, false, whole(true)),
             (&result, 5, 4, true, vec![], true, false, whole(false)),
             (&result, 3, 3, true, vec![], true, false, wait(true)),
@@ -286,9 +288,8 @@ mod tests {
             (&none, 3, 3, false, vec![], false, false, wait(true)),
             (&none, 3, 3, false, vec![1], false, true, Verdict::Stop { missing: vec![1] }),
         ];
-        for (at, (end, last, bytes, settled, missing, follow, patience_over, expected)) in cases.into_iter().enumerate()
-        {
-            let now = Situation {
+        for (at, (end, last, bytes, settled, missing, follow, timed_out, expected)) in cases.into_iter().enumerate() {
+            let now = ReadStatus {
                 end: end.as_ref(),
                 tally: tally(last, bytes),
                 settled,
@@ -296,24 +297,16 @@ mod tests {
                 gone: missing == [9],
                 broken: false,
                 follow,
-                patience_over,
+                timed_out,
             };
             assert_eq!(verdict(&now), expected, "case {at}");
         }
-        for (patience_over, expected) in [(false, wait(true)), (true, Verdict::Stop { missing: vec![] })] {
+        for (timed_out, expected) in [(false, wait(true)), (true, Verdict::Stop { missing: vec![] })] {
             let tally = tally(3, 3);
             let settled = false;
             let missing = [].as_slice();
-            let running = Situation {
-                end: None,
-                tally,
-                settled,
-                missing,
-                gone: false,
-                broken: true,
-                follow: true,
-                patience_over,
-            };
+            let running =
+                ReadStatus { end: None, tally, settled, missing, gone: false, broken: true, follow: true, timed_out };
             assert_eq!(verdict(&running), expected, "a node that cannot keep what comes of a running attempt");
         }
     }

@@ -29,7 +29,7 @@ use super::{
 /// How long written lines may wait, to be synced together with others.
 pub const SYNC_INTERVAL: Duration = Duration::from_millis(25);
 /// The maximum number of batches that may wait for the writer. When the queue is full, senders wait.
-const QUEUE: usize = 64;
+const QUEUE_CAPACITY: usize = 64;
 /// When this many logs await a sync, small logs also use the bounded queue. Otherwise a hung disk would exhaust memory.
 const MAX_UNSYNCED: usize = 4_096;
 
@@ -54,7 +54,7 @@ pub struct Stopped;
 
 impl Writer {
     pub(super) fn start(store: Arc<Store>, space: Arc<Space>) -> Self {
-        let (queue, appends) = mpsc::channel(QUEUE);
+        let (queue, appends) = mpsc::channel(QUEUE_CAPACITY);
         let dirty = Arc::<Dirty>::default();
         tokio::spawn(sync(dirty.clone(), store.clone()));
         tokio::spawn(write(appends, dirty.clone(), space));
@@ -66,8 +66,8 @@ impl Writer {
     /// # Errors
     /// The writer has stopped.
     pub async fn append(&self, file: Arc<LogFile>, batch: LogBatch, flags: u32) -> Result<(), Stopped> {
-        let has_room = self.dirty.files.lock().len() < MAX_UNSYNCED;
-        let batch = match file.append_small(batch, flags, has_room) {
+        let has_capacity = self.dirty.files.lock().len() < MAX_UNSYNCED;
+        let batch = match file.append_small(batch, flags, has_capacity) {
             Ok(has_grown) => {
                 if has_grown {
                     self.dirty.add(file);
@@ -173,15 +173,15 @@ mod tests {
     async fn only_so_many_small_logs_wait_in_memory_for_a_disk_that_hangs() {
         let dir = tempfile::tempdir().unwrap();
         let store = Arc::new(Store::open(dir.path()).unwrap());
-        let (dirty, (queue, appends)) = (Arc::default(), mpsc::channel(QUEUE));
+        let (dirty, (queue, appends)) = (Arc::default(), mpsc::channel(QUEUE_CAPACITY));
         // It has no tasks, so nothing is ever written.
         let writer = Writer { queue, dirty, store: store.clone() };
-        for job in 0..MAX_UNSYNCED + QUEUE {
+        for job in 0..MAX_UNSYNCED + QUEUE_CAPACITY {
             let key = LogKey { job: JobId(job as u128), attempt: 1 };
             let file = Arc::new(LogFile::small(store.path(key), key, Vec::new()));
             writer.append(file, lines(1, &["x\n"]), 0).await.unwrap();
         }
-        assert_eq!((writer.dirty.files.lock().len(), appends.len()), (MAX_UNSYNCED, QUEUE));
+        assert_eq!((writer.dirty.files.lock().len(), appends.len()), (MAX_UNSYNCED, QUEUE_CAPACITY));
     }
 
     #[tokio::test]

@@ -35,7 +35,7 @@ const USER_LIFETIME: Duration = Duration::days(365);
 /// The lifetime of the HTTPS certificate. Some browsers reject lifetimes above 398 days.
 const HTTP_LIFETIME: Duration = Duration::days(397);
 const CA_LIFETIME: Duration = Duration::days(3650);
-const OTHER_KEY: NotOurs = NotOurs("the CA key does not match the CA certificate");
+const KEY_MISMATCH: NotOurs = NotOurs("the CA key does not match the CA certificate");
 const CA_USAGES: [KeyUsagePurpose; 2] = [KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
 
 /// The CA in use, with its private key and its relation to the cluster's other CAs.
@@ -53,7 +53,7 @@ pub struct Authority {
 impl Authority {
     pub fn create(cluster: ClusterId) -> Result<Self, PkiError> {
         let key = KeyPair::generate()?;
-        let certificate = as_ca(cluster, fresh(OffsetDateTime::now_utc(), CA_LIFETIME)).self_signed(&key)?;
+        let certificate = ca_params(cluster, base_params(OffsetDateTime::now_utc(), CA_LIFETIME)).self_signed(&key)?;
         Self::load(&certificate.pem(), &key.serialize_pem())
     }
 
@@ -68,7 +68,7 @@ impl Authority {
             Err(PemError::Empty(_)) => trusted.clone(),
             chain => chain.map_err(TlsError::from)?,
         };
-        Self::new(Lineage::read(&key, &chain, trusted).ok_or(OTHER_KEY)?, key_pem)
+        Self::new(Lineage::read(&key, &chain, trusted).ok_or(KEY_MISMATCH)?, key_pem)
     }
 
     /// The CA that is in use in `lineage`.
@@ -78,7 +78,7 @@ impl Authority {
     pub fn new(lineage: Lineage, key_pem: &str) -> Result<Self, PkiError> {
         let key = KeyPair::from_pem(key_pem)?;
         if public_key(&lineage.in_use) != Some(&key.subject_public_key_info()[..]) {
-            return Err(OTHER_KEY.into());
+            return Err(KEY_MISMATCH.into());
         }
 
         let roots = tls::roots(vec![lineage.in_use.clone()]).map_err(TlsError::from)?;
@@ -116,8 +116,8 @@ impl Authority {
     /// [chain](Lineage::chain).
     pub fn issue(&self, subject: Subject, public_key: &impl PublicKeyData) -> Result<String, PkiError> {
         let machine = matches!(subject.caller, Caller::Node(_) | Caller::Agent(_));
-        let life = if machine { MACHINE_LIFETIME } else { USER_LIFETIME };
-        self.issue_dated(subject, public_key, OffsetDateTime::now_utc(), life)
+        let lifetime = if machine { MACHINE_LIFETIME } else { USER_LIFETIME };
+        self.issue_dated(subject, public_key, OffsetDateTime::now_utc(), lifetime)
     }
 
     /// Issues a node's certificate, which also names the host at which clients reach the node.
@@ -127,7 +127,7 @@ impl Authority {
         public_key: &impl PublicKeyData,
         host: Option<&Host>,
     ) -> Result<String, PkiError> {
-        let mut params = leaf(subject, fresh(OffsetDateTime::now_utc(), MACHINE_LIFETIME))?;
+        let mut params = leaf(subject, base_params(OffsetDateTime::now_utc(), MACHINE_LIFETIME))?;
         if let Some(host) = host {
             params.subject_alt_names.push(host.as_name()?);
         }
@@ -142,7 +142,7 @@ impl Authority {
         names: &[Host],
         public_key: &impl PublicKeyData,
     ) -> Result<String, PkiError> {
-        let mut params = leaf(subject, fresh(OffsetDateTime::now_utc(), HTTP_LIFETIME))?;
+        let mut params = leaf(subject, base_params(OffsetDateTime::now_utc(), HTTP_LIFETIME))?;
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         for name in names {
             params.subject_alt_names.push(name.as_name()?);
@@ -150,15 +150,15 @@ impl Authority {
         self.sign(&params, public_key)
     }
 
-    /// Like [`Authority::issue`], but the certificate is valid for `life` from `now` on.
+    /// Like [`Authority::issue`], but the certificate is valid for `lifetime` from `now` on.
     pub fn issue_dated(
         &self,
         subject: Subject,
         public_key: &impl PublicKeyData,
         now: OffsetDateTime,
-        life: Duration,
+        lifetime: Duration,
     ) -> Result<String, PkiError> {
-        self.sign(&leaf(subject, fresh(now, life))?, public_key)
+        self.sign(&leaf(subject, base_params(now, lifetime))?, public_key)
     }
 
     fn sign(&self, params: &CertificateParams, public_key: &impl PublicKeyData) -> Result<String, PkiError> {
@@ -237,7 +237,7 @@ pub fn pem(certificates: impl IntoIterator<Item = impl AsRef<[u8]>>) -> String {
 
 /// Turns `params` into those of a CA with path length 0. OpenSSL still follows cross certificates: all CAs of a cluster
 /// have the same name, so these count as self-issued (RFC 5280, 4.2.1.9).
-fn as_ca(cluster: ClusterId, mut params: CertificateParams) -> CertificateParams {
+fn ca_params(cluster: ClusterId, mut params: CertificateParams) -> CertificateParams {
     params.distinguished_name.push(DnType::CommonName, format!("Hodei authority of {cluster}"));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = CA_USAGES.to_vec();
@@ -260,7 +260,7 @@ fn leaf(subject: Subject, mut params: CertificateParams) -> Result<CertificatePa
 }
 
 /// Parameters with a random serial number, valid from a little in the past.
-fn fresh(now: OffsetDateTime, life: Duration) -> CertificateParams {
+fn base_params(now: OffsetDateTime, lifetime: Duration) -> CertificateParams {
     let mut serial = [0; 16];
     rand::rng().fill_bytes(&mut serial);
     // A serial number is a positive integer whose first byte is not zero (RFC 5280, 4.1.2.2).
@@ -269,7 +269,7 @@ fn fresh(now: OffsetDateTime, life: Duration) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.serial_number = Some(SerialNumber::from_slice(&serial));
     params.not_before = now - CLOCK_SKEW_MARGIN;
-    params.not_after = now + life;
+    params.not_after = now + lifetime;
     params.distinguished_name = DistinguishedName::new();
     params.use_authority_key_identifier_extension = true;
     params

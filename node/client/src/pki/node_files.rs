@@ -14,7 +14,7 @@ use super::{ca::Authority, node_identity::Identity, subject::Subject};
 use crate::{failure::Failure, files::Files, net::tls, pki::book::Book};
 
 /// The file with the node's last address.
-const ADDRESS: &str = "address.toml";
+const ADDRESS_FILE: &str = "address.toml";
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -24,14 +24,14 @@ struct AddressFile {
 
 /// Saves this node's address. Blocking.
 pub fn note_address(dir: &Files, address: &str) -> Result<(), Failure> {
-    dir.write_toml(ADDRESS, &AddressFile { address: address.to_owned() })
+    dir.write_toml(ADDRESS_FILE, &AddressFile { address: address.to_owned() })
 }
 
 /// This node's last saved address.
 #[must_use]
 pub fn noted_address(dir: &Files) -> Option<String> {
     // A damaged file can be ignored, because the state also has the address.
-    dir.read_toml::<AddressFile>(ADDRESS).ok().flatten().map(|noted| noted.address)
+    dir.read_toml::<AddressFile>(ADDRESS_FILE).ok().flatten().map(|noted| noted.address)
 }
 
 /// The credentials in a node's data directory.
@@ -67,7 +67,7 @@ impl NodeFiles {
 
     /// The TLS configuration to connect as `subject`, with a certificate that expires after ten minutes.
     pub fn as_other(&self, subject: Subject) -> Result<Arc<ClientConfig>, Failure> {
-        let failed = |why: &dyn std::fmt::Display| Failure::other(format!("cannot create a certificate: {why}"));
+        let failed = |reason: &dyn std::fmt::Display| Failure::other(format!("cannot create a certificate: {reason}"));
         let key = KeyPair::generate().map_err(|error| failed(&error))?;
         let now = OffsetDateTime::now_utc();
         let chain = self.authority.issue_dated(subject, &key, now, Duration::minutes(10));
@@ -121,7 +121,7 @@ mod tests {
         assert_eq!(noted_address(&dir), None);
         note_address(&dir, "a:1").unwrap();
         assert_eq!(noted_address(&dir).as_deref(), Some("a:1"));
-        std::fs::write(dir.join(ADDRESS), "address = 7").unwrap();
+        std::fs::write(dir.join(ADDRESS_FILE), "address = 7").unwrap();
         assert_eq!(noted_address(&dir), None);
     }
 }

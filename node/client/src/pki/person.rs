@@ -25,8 +25,8 @@ impl Person {
     /// Bad input: the files are missing, damaged, not a user's, or do not belong together.
     pub fn read(dir: &Path) -> Result<Self, Failure> {
         let Parts { cert, key, .. } = person_files::read_files(dir)?;
-        let bad = |name: &str, why: &dyn std::fmt::Display| {
-            Failure::bad_input(format!("{}: {why}", dir.join(name).display()))
+        let bad = |name: &str, reason: &dyn std::fmt::Display| {
+            Failure::bad_input(format!("{}: {reason}", dir.join(name).display()))
         };
         let key = pem::key_pair(&key).map_err(|error| bad("key.pem", &error))?;
         let leaf = tls::certificates("certificate", &cert).map_err(|error| bad("cert.pem", &error))?.remove(0);
@@ -72,7 +72,7 @@ impl Person {
     ///
     /// # Errors
     /// The identity is of another cluster, or its directory is not writable.
-    pub fn renew_with(&mut self, authority: &Authority, cluster: ClusterId) -> Result<(), Failure> {
+    pub fn renew_with(&mut self, ca: &Authority, cluster: ClusterId) -> Result<(), Failure> {
         let subject = self.subject()?;
         if subject.cluster != cluster {
             return Err(Failure::bad_input(format!(
@@ -82,8 +82,8 @@ impl Person {
             )));
         }
 
-        let chain = authority.issue(subject, &self.key).map_err(|error| Failure::other(error.to_string()))?;
-        self.store(authority.bundle_pem(), &chain)
+        let chain = ca.issue(subject, &self.key).map_err(|error| Failure::other(error.to_string()))?;
+        self.store(ca.bundle_pem(), &chain)
     }
 
     /// Checks and stores a new certificate. Writes `ca.pem` first: if the second write fails, the old certificate still
@@ -92,13 +92,13 @@ impl Person {
     /// # Errors
     /// The certificate is for another identity, or the directory is not writable.
     pub fn store(&mut self, ca_pem: &str, chain_pem: &str) -> Result<(), Failure> {
-        let of_no_use = |why: String| Failure::other(format!("invalid renewed certificate: {why}"));
-        tls::certificates("ca.pem", ca_pem.as_bytes()).map_err(|error| of_no_use(error.to_string()))?;
+        let invalid = |reason: String| Failure::other(format!("invalid renewed certificate: {reason}"));
+        tls::certificates("ca.pem", ca_pem.as_bytes()).map_err(|error| invalid(error.to_string()))?;
         let leaf = tls::certificates("certificate", chain_pem.as_bytes());
-        let leaf = leaf.map_err(|error| of_no_use(error.to_string()))?.remove(0);
-        let renewed = Certificate::read(&leaf).map_err(|error| of_no_use(error.to_string()))?;
+        let leaf = leaf.map_err(|error| invalid(error.to_string()))?.remove(0);
+        let renewed = Certificate::read(&leaf).map_err(|error| invalid(error.to_string()))?;
         if (&renewed.uri, renewed.key) != (&self.certificate.uri, self.certificate.key) {
-            return Err(of_no_use("it is for a different identity".to_owned()));
+            return Err(invalid("it is for a different identity".to_owned()));
         }
 
         for (name, text) in [("ca.pem", ca_pem), ("cert.pem", chain_pem)] {
@@ -122,10 +122,10 @@ mod tests {
 
     const CLUSTER: ClusterId = ClusterId(7);
 
-    fn write(dir: &Path, authority: &Authority, caller: Caller, key: &KeyPair, issued: OffsetDateTime) {
+    fn write(dir: &Path, ca: &Authority, caller: Caller, key: &KeyPair, issued: OffsetDateTime) {
         let subject = Subject { cluster: CLUSTER, caller };
-        let chain = authority.issue_dated(subject, key, issued, Duration::days(365)).unwrap();
-        for (name, text) in [("ca.pem", authority.pem()), ("cert.pem", &chain), ("key.pem", &key.serialize_pem())] {
+        let chain = ca.issue_dated(subject, key, issued, Duration::days(365)).unwrap();
+        for (name, text) in [("ca.pem", ca.pem()), ("cert.pem", &chain), ("key.pem", &key.serialize_pem())] {
             fs::write(dir.join(name), text).unwrap();
         }
     }
@@ -133,15 +133,15 @@ mod tests {
     #[test]
     fn an_expired_certificate_is_replaced_and_keeps_its_mode() {
         let dir = tempfile::tempdir().unwrap();
-        let authority = Authority::create(CLUSTER).unwrap();
+        let ca = Authority::create(CLUSTER).unwrap();
         let key = KeyPair::generate().unwrap();
         let then = OffsetDateTime::now_utc() - Duration::days(400);
-        write(dir.path(), &authority, Caller::Admin(UserId(1)), &key, then);
+        write(dir.path(), &ca, Caller::Admin(UserId(1)), &key, then);
         fs::set_permissions(dir.path().join("cert.pem"), fs::Permissions::from_mode(0o640)).unwrap();
         let mut person = Person::read(dir.path()).unwrap();
         assert!(person.is_due() && person.seconds_left() < 0);
-        assert!(person.renew_with(&authority, ClusterId(8)).unwrap_err().message.contains("cluster"));
-        person.renew_with(&authority, CLUSTER).unwrap();
+        assert!(person.renew_with(&ca, ClusterId(8)).unwrap_err().message.contains("cluster"));
+        person.renew_with(&ca, CLUSTER).unwrap();
         let read = Person::read(dir.path()).unwrap();
         assert!(!read.is_due() && read.seconds_left() > 364 * 24 * 3600);
         assert_eq!(read.certificate, person.certificate);
@@ -151,19 +151,19 @@ mod tests {
     #[test]
     fn what_is_not_one_persons_is_refused() {
         let dir = tempfile::tempdir().unwrap();
-        let authority = Authority::create(CLUSTER).unwrap();
+        let ca = Authority::create(CLUSTER).unwrap();
         let key = KeyPair::generate().unwrap();
         let other = KeyPair::generate().unwrap();
         let now = OffsetDateTime::now_utc();
-        write(dir.path(), &authority, Caller::Node(1), &key, now);
+        write(dir.path(), &ca, Caller::Node(1), &key, now);
         assert!(Person::read(dir.path()).err().unwrap().message.contains("certificate of a node"));
-        write(dir.path(), &authority, Caller::User(UserId(1)), &key, now);
+        write(dir.path(), &ca, Caller::User(UserId(1)), &key, now);
         let mut person = Person::read(dir.path()).unwrap();
         for wrong in [
-            authority.issue(Subject { cluster: CLUSTER, caller: Caller::User(UserId(2)) }, &key).unwrap(),
-            authority.issue(Subject { cluster: CLUSTER, caller: Caller::User(UserId(1)) }, &other).unwrap(),
+            ca.issue(Subject { cluster: CLUSTER, caller: Caller::User(UserId(2)) }, &key).unwrap(),
+            ca.issue(Subject { cluster: CLUSTER, caller: Caller::User(UserId(1)) }, &other).unwrap(),
         ] {
-            assert!(person.store(authority.pem(), &wrong).unwrap_err().message.contains("different identity"));
+            assert!(person.store(ca.pem(), &wrong).unwrap_err().message.contains("different identity"));
         }
         fs::write(dir.path().join("key.pem"), other.serialize_pem()).unwrap();
         assert!(Person::read(dir.path()).err().unwrap().message.contains("does not match the key"));

@@ -13,13 +13,13 @@ use super::{
     Bundles, CHUNK_BYTES, IDLE_TIMEOUT, Received,
     file::BundleFile,
     no_space,
-    receive::{Small, ended_early},
-    within,
+    receive::{SmallBundle, ended_early},
+    with_timeout,
 };
 use crate::file::blocking;
 
 /// The maximum number of small bundles in one message, which limits it to 2 MiB.
-pub(super) const BATCH: usize = 32;
+pub(super) const MAX_BATCH_BUNDLES: usize = 32;
 /// How long a node may take to accept a large bundle, or to store small ones.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a send may stall because the other node does not read.
@@ -27,13 +27,13 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The file of a large bundle, which may still grow.
 #[derive(Clone)]
-pub(super) struct Source {
+pub(super) struct CopySource {
     pub info: BundleInfo,
     pub file: Arc<BundleFile>,
     pub written: watch::Receiver<u64>,
 }
 
-impl Source {
+impl CopySource {
     pub fn whole(info: BundleInfo, file: BundleFile) -> Self {
         Self { info, file: Arc::new(file), written: watch::channel(info.size).1 }
     }
@@ -41,23 +41,26 @@ impl Source {
 
 impl Bundles {
     /// Replicates small bundles. Returns the node that has made them durable, or `None` in a cluster of one member.
-    pub(super) async fn copy_small(&self, bundles: &[Small]) -> Result<Option<NodeId>, Status> {
-        let message = |small: &Small| UploadRequest { data: small.bytes.clone(), ..first_request(&small.info) };
+    pub(super) async fn copy_small(&self, bundles: &[SmallBundle]) -> Result<Option<NodeId>, Status> {
+        let message = |small: &SmallBundle| UploadRequest { data: small.bytes.clone(), ..first_request(&small.info) };
         let request = CopySmallBundlesRequest { bundles: bundles.iter().map(message).collect() };
-        self.on_any(|node| {
-            within(self.hub.patience(RESPONSE_TIMEOUT), self.shared.peers.copy_small_bundles(node, request.clone()))
+        self.try_each_member(|node| {
+            with_timeout(
+                self.hub.patience(RESPONSE_TIMEOUT),
+                self.shared.peers.copy_small_bundles(node, request.clone()),
+            )
         })
         .await
     }
 
     /// Like [`Self::copy_small`], for a large bundle. Notifies `accepted` once a node has reserved space, or if no copy
     /// is needed.
-    pub(super) async fn copy_large(&self, source: &Source, accepted: &Notify) -> Result<Option<NodeId>, Status> {
-        self.on_any(|node| self.copy_to(node, source, accepted)).await.inspect(|_| accepted.notify_one())
+    pub(super) async fn copy_large(&self, source: &CopySource, accepted: &Notify) -> Result<Option<NodeId>, Status> {
+        self.try_each_member(|node| self.copy_to(node, source, accepted)).await.inspect(|_| accepted.notify_one())
     }
 
     /// Tries `copy` on one member after another, and returns the first on which it succeeds.
-    async fn on_any<F: Future<Output = Result<(), Status>>>(
+    async fn try_each_member<F: Future<Output = Result<(), Status>>>(
         &self,
         copy: impl Fn(NodeId) -> F,
     ) -> Result<Option<NodeId>, Status> {
@@ -83,7 +86,7 @@ impl Bundles {
         Err(if is_any_full { no_space(message) } else { error::unavailable(message) })
     }
 
-    async fn copy_to(&self, node: NodeId, source: &Source, accepted: &Notify) -> Result<(), Status> {
+    async fn copy_to(&self, node: NodeId, source: &CopySource, accepted: &Notify) -> Result<(), Status> {
         let (requests, body) = mpsc::channel(1);
         let _ = requests.try_send(first_request(&source.info));
         let opening = async {
@@ -91,7 +94,7 @@ impl Bundles {
             let Kind::Offset(offset) = next(&mut answers).await? else { return Err(unexpected()) };
             Ok((answers, offset))
         };
-        let (mut answers, offset) = within(self.hub.patience(RESPONSE_TIMEOUT), opening).await?;
+        let (mut answers, offset) = with_timeout(self.hub.patience(RESPONSE_TIMEOUT), opening).await?;
         accepted.notify_one();
 
         // Watch for the final response while sending, because the other node may fail early.
@@ -99,7 +102,7 @@ impl Bundles {
             last = next(&mut answers) => last,
             sent = self.send(source.clone(), offset, &requests) => {
                 sent?;
-                within(IDLE_TIMEOUT, next(&mut answers)).await
+                with_timeout(IDLE_TIMEOUT, next(&mut answers)).await
             }
         };
         if matches!(last?, Kind::Stored(_)) { Ok(()) } else { Err(unexpected()) }
@@ -108,7 +111,7 @@ impl Bundles {
     /// Sends the bytes from `offset` on, as they are written. Ends early if the other node has closed the stream.
     async fn send(
         &self,
-        mut source: Source,
+        mut source: CopySource,
         mut offset: u64,
         requests: &mpsc::Sender<UploadRequest>,
     ) -> Result<(), Status> {
@@ -127,7 +130,7 @@ impl Bundles {
                 .map_err(|error| self.disk_error(&error))?;
 
             let sending = async { Ok(requests.send(UploadRequest { data, ..UploadRequest::default() }).await.is_ok()) };
-            if !within(SEND_TIMEOUT, sending).await? {
+            if !with_timeout(SEND_TIMEOUT, sending).await? {
                 break;
             }
         }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use hodei_damage::{Matrix, Of, Verdict, cases, row, scratch, whole};
 use hodei_state::files::BundleInfo;
 
-use super::{Span, file::Partial, store::BundleStore};
+use super::{Span, file::PartialUpload, store::BundleStore};
 
 /// Writes a bundle of two blocks and three small ones. Returns spans of them with their bytes, and the pack file after
 /// each write.
@@ -18,7 +18,7 @@ fn write(dir: &Path, seed: u8) -> (Vec<(Span, Bytes)>, Vec<Vec<u8>>) {
         let bytes: Bytes = (0..size).map(|at: u64| (at % 251) as u8 | seed).collect();
         let info = BundleInfo { digest: hodei_bundle::Digest::of(&bytes).0, size, ..BundleInfo::default() };
         if size > super::SMALL_BYTES {
-            let mut partial = Partial::create(store.partial_dir(), info).unwrap();
+            let mut partial = PartialUpload::create(store.partial_dir(), info).unwrap();
             let file = partial.open().unwrap();
             bytes.chunks(9_999).for_each(|chunk| partial.append(&file, chunk).unwrap());
             assert!(store.keep(partial, &file).unwrap());

@@ -17,12 +17,12 @@ use hodei_state::files::{BundleInfo, Digest};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-const BLOCK: u64 = 64 << 10;
-const CRC: u64 = 4;
+const BLOCK_BYTES: u64 = 64 << 10;
+const CRC_BYTES: u64 = 4;
 
 /// The length of the file of a bundle.
 pub fn file_len(size: u64) -> u64 {
-    size + size.div_ceil(BLOCK) * CRC
+    size + size.div_ceil(BLOCK_BYTES) * CRC_BYTES
 }
 
 /// The initial CRC value of a block. It depends on bundle and position, so a misplaced block fails its check.
@@ -47,7 +47,12 @@ impl BundleFile {
     pub fn open(path: &Path, digest: Digest) -> io::Result<Self> {
         let file = File::open(path)?;
         let len = file.metadata()?.len();
-        Ok(Self { file, digest, size: len.saturating_sub(len.div_ceil(BLOCK + CRC) * CRC), sync_failure: None })
+        Ok(Self {
+            file,
+            digest,
+            size: len.saturating_sub(len.div_ceil(BLOCK_BYTES + CRC_BYTES) * CRC_BYTES),
+            sync_failure: None,
+        })
     }
 
     pub fn sync(&self) -> io::Result<()> {
@@ -69,12 +74,14 @@ impl BundleFile {
         }
 
         // Read whole blocks, so that their CRCs can be checked.
-        let blocks = range.start / BLOCK..range.end.div_ceil(BLOCK);
-        let start = blocks.start * BLOCK;
-        let bytes = self.read_unchecked(start..self.size.min(blocks.end * BLOCK))?;
-        let crcs = self.read_unchecked(self.size + blocks.start * CRC..self.size + blocks.end * CRC)?;
+        let blocks = range.start / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES);
+        let start = blocks.start * BLOCK_BYTES;
+        let bytes = self.read_unchecked(start..self.size.min(blocks.end * BLOCK_BYTES))?;
+        let crcs = self.read_unchecked(self.size + blocks.start * CRC_BYTES..self.size + blocks.end * CRC_BYTES)?;
 
-        for ((block, content), crc) in blocks.zip(bytes.chunks(BLOCK as usize)).zip(crcs.chunks(CRC as usize)) {
+        for ((block, content), crc) in
+            blocks.zip(bytes.chunks(BLOCK_BYTES as usize)).zip(crcs.chunks(CRC_BYTES as usize))
+        {
             if crc32c::crc32c_append(seed(&self.digest, block), content).to_le_bytes() != crc {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, format!("wrong checksum in block {block}")));
             }
@@ -90,7 +97,7 @@ impl BundleFile {
 }
 
 /// A partial upload. Dropping it deletes its file, and it cannot be resumed after a restart. Its methods are blocking.
-pub struct Partial {
+pub struct PartialUpload {
     path: PathBuf,
     pub info: BundleInfo,
     pub len: u64,
@@ -100,7 +107,7 @@ pub struct Partial {
     sync_failure: SyncFailure,
 }
 
-impl Partial {
+impl PartialUpload {
     pub fn create(dir: &Path, info: BundleInfo) -> io::Result<Self> {
         let path = dir.join(format!("{:016x}.partial", rand::random::<u64>()));
         fs::create_dir_all(dir)?;
@@ -137,9 +144,9 @@ impl Partial {
 
         // Update the CRC of each block that the bytes fall into.
         while !bytes.is_empty() {
-            let block = self.len / BLOCK;
-            let filled = self.len % BLOCK;
-            let (part, rest) = bytes.split_at(bytes.len().min((BLOCK - filled) as usize));
+            let block = self.len / BLOCK_BYTES;
+            let filled = self.len % BLOCK_BYTES;
+            let (part, rest) = bytes.split_at(bytes.len().min((BLOCK_BYTES - filled) as usize));
             let before = self.crcs.pop_if(|_| filled > 0).unwrap_or_else(|| seed(&self.info.digest, block));
             self.crcs.push(crc32c::crc32c_append(before, part));
             self.len += part.len() as u64;
@@ -148,13 +155,13 @@ impl Partial {
         Ok(())
     }
 
-    pub fn has_its_digest(&self) -> bool {
+    pub fn matches_digest(&self) -> bool {
         self.hasher.clone().finish().0 == self.info.digest
     }
 
     /// Syncs the file and moves it to `path`. Returns false if the bytes have another digest.
     pub fn finish(self, file: &BundleFile, path: &Path) -> io::Result<bool> {
-        if !self.has_its_digest() {
+        if !self.matches_digest() {
             return Ok(false);
         }
 
@@ -165,7 +172,7 @@ impl Partial {
     }
 }
 
-impl Drop for Partial {
+impl Drop for PartialUpload {
     fn drop(&mut self) {
         // If this fails, the next start removes the file.
         let _ = fs::remove_file(&self.path);

@@ -120,7 +120,7 @@ pub struct Bundles {
 struct Shared {
     peers: Arc<dyn BundlePeers>,
     archive: OnceLock<Arc<dyn BundleArchive>>,
-    small: mpsc::Sender<upload::Queued>,
+    small: mpsc::Sender<upload::QueuedBundle>,
     receptions: Arc<Semaphore>,
     reads: Arc<Semaphore>,
     /// Limits concurrent checks of bundle indexes, each of which may need tens of megabytes.
@@ -128,7 +128,7 @@ struct Shared {
     /// When a call to each member last failed.
     failed: Mutex<HashMap<NodeId, Instant>>,
     /// Held while unused copies are found and deleted, and while pins are released early.
-    tidying: tokio::sync::Mutex<()>,
+    cleanup_lock: tokio::sync::Mutex<()>,
 }
 
 impl Bundles {
@@ -137,7 +137,7 @@ impl Bundles {
     /// # Errors
     /// The directory cannot be read.
     pub fn start(hub: &Hub, peers: Arc<dyn BundlePeers>) -> io::Result<Self> {
-        let (small, queue) = mpsc::channel(upload::QUEUE);
+        let (small, queue) = mpsc::channel(upload::QUEUE_CAPACITY);
         let shared = Shared {
             peers,
             archive: OnceLock::new(),
@@ -146,7 +146,7 @@ impl Bundles {
             reads: Arc::new(Semaphore::new(MAX_TRANSFERS)),
             index_checks: Arc::new(Semaphore::new(2)),
             failed: Mutex::default(),
-            tidying: tokio::sync::Mutex::default(),
+            cleanup_lock: tokio::sync::Mutex::default(),
         };
 
         let store = Arc::new(BundleStore::open(hub.store().dir().join(DIRECTORY))?);
@@ -200,12 +200,12 @@ impl Bundles {
     }
 
     /// How many of `holders` are alive, by the same silence timeout as for logs.
-    fn living(&self, state: &State, holders: &[NodeId]) -> usize {
-        holders.iter().filter(|node| self.is_heard(state, **node, MEMBER_SILENCE_TIMEOUT)).count()
+    fn count_live_holders(&self, state: &State, holders: &[NodeId]) -> usize {
+        holders.iter().filter(|node| self.is_recently_heard(state, **node, MEMBER_SILENCE_TIMEOUT)).count()
     }
 
-    fn is_heard(&self, state: &State, node: NodeId, within: Duration) -> bool {
-        state.is_member(node) && (node == self.hub.node() || self.hub.upstream().silent_for(node) <= within)
+    fn is_recently_heard(&self, state: &State, node: NodeId, max_silence: Duration) -> bool {
+        state.is_member(node) && (node == self.hub.node() || self.hub.upstream().silent_for(node) <= max_silence)
     }
 
     /// The replication factor: 2, or 1 in a cluster of one member.
@@ -272,7 +272,7 @@ fn no_space(message: String) -> Status {
 }
 
 /// Runs one step of a transfer with a timeout.
-async fn within<T>(limit: Duration, step: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+async fn with_timeout<T>(limit: Duration, step: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
     let late = |_| Err(error::unavailable(format!("the transfer made no progress for {} s", limit.as_secs())));
     timeout(limit, step).await.unwrap_or_else(late)
 }

@@ -24,7 +24,7 @@ use tokio::{runtime, time::timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
-use super::{Bundles, CHUNK_BYTES, Chunks, SMALL_BYTES, within};
+use super::{Bundles, CHUNK_BYTES, Chunks, SMALL_BYTES, with_timeout};
 use crate::file::blocking;
 
 /// The maximum number of spans in a page.
@@ -35,7 +35,7 @@ const READ_AHEAD: usize = 3;
 const ARCHIVE_READS: usize = 8;
 const PULL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a long read waits for a permit before the client is sent to another node.
-const TURN_TIMEOUT: Duration = Duration::from_secs(10);
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A byte range of a bundle.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -109,7 +109,7 @@ impl Bundles {
         let reading = async move {
             let busy = |_| error::unavailable(format!("node {} serves too many downloads", bundles.hub.node()));
             let acquiring = bundles.shared.reads.clone().acquire_many_owned(is_long.into());
-            let permit = timeout(TURN_TIMEOUT, acquiring).await.map_err(busy)?;
+            let permit = timeout(PERMIT_TIMEOUT, acquiring).await.map_err(busy)?;
 
             // Each page has its own task, which reads the response even while the stream is not polled.
             let fetch = move |page| {
@@ -147,7 +147,7 @@ impl Bundles {
     fn fetch(self, spans: Vec<Span>) -> BoxFuture<'static, Result<Vec<Bytes>, Status>> {
         async move {
             let spans: Arc<[Span]> = spans.into();
-            let mut page = Page { found: self.read_here(spans.clone()).await?, spans, silent: Vec::new() };
+            let mut page = Page { found: self.read_local(spans.clone()).await?, spans, silent: Vec::new() };
 
             let mut is_current = true;
             if page.missing().next().is_some() {
@@ -161,14 +161,14 @@ impl Bundles {
             }
 
             if let Some((_, span)) = page.missing().next() {
-                return Err(why_missing(&self.hub.ledger().state(), &span.digest, is_current));
+                return Err(missing_error(&self.hub.ledger().state(), &span.digest, is_current));
             }
             Ok(page.found.into_iter().flatten().collect())
         }
         .boxed()
     }
 
-    pub(super) async fn read_here(&self, spans: Arc<[Span]>) -> Result<Vec<Option<Bytes>>, Status> {
+    pub(super) async fn read_local(&self, spans: Arc<[Span]>) -> Result<Vec<Option<Bytes>>, Status> {
         let store = self.store.clone();
         blocking(move || Ok(store.read(&spans))).await.map_err(|error| self.disk_error(&error))
     }
@@ -192,7 +192,7 @@ impl Bundles {
                 continue;
             }
 
-            match within(PULL_TIMEOUT, self.shared.peers.pull_bundles(node, request)).await {
+            match with_timeout(PULL_TIMEOUT, self.shared.peers.pull_bundles(node, request)).await {
                 Ok(answer) => {
                     for (at, range) in positions.into_iter().zip(answer.ranges) {
                         page.fill(at, range.data);
@@ -241,7 +241,7 @@ impl Bundles {
             if spans.len() > PAGE_SPANS || spans.iter().map(Span::len).fold(0, u64::saturating_add) > 1 << 20 {
                 return Err(error::invalid("ranges", "at most 1,000, with at most 1 MiB"));
             }
-            let ranges = self.read_here(spans).await?.into_iter().map(Option::unwrap_or_default);
+            let ranges = self.read_local(spans).await?.into_iter().map(Option::unwrap_or_default);
             Ok(PullBundlesResponse { ranges: ranges.map(|data| ReadBundlesResponse { data }).collect() })
         }
         .boxed()
@@ -250,7 +250,7 @@ impl Bundles {
 
 /// The error for a bundle that could not be read. It counts as gone only if it has no holder: a holder that cannot read
 /// its copy either recovers or soon reports the loss.
-fn why_missing(state: &State, digest: &Digest, is_current: bool) -> Status {
+fn missing_error(state: &State, digest: &Digest, is_current: bool) -> Status {
     let holders = state.bundle(digest).into_iter().flat_map(|bundle| state.holders(bundle));
     let name = files::hex(digest);
     let holders = holders.map(|node| node.to_string()).collect::<Vec<_>>();

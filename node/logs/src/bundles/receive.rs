@@ -19,10 +19,10 @@ use tonic::Status;
 
 use super::{
     Bundles, CLIENT_IDLE_TIMEOUT, Chunks, IDLE_TIMEOUT, SMALL_BYTES,
-    copy::Source,
-    file::{BundleFile, Partial},
+    copy::CopySource,
+    file::{BundleFile, PartialUpload},
     store::{Pin, Slot},
-    within,
+    with_timeout,
 };
 use crate::{file::blocking, space::Claim};
 
@@ -38,12 +38,12 @@ pub(super) type Answers = mpsc::Receiver<Result<UploadResponse, Status>>;
 
 /// A whole small bundle.
 #[derive(Clone)]
-pub(super) struct Small {
+pub(super) struct SmallBundle {
     pub info: BundleInfo,
     pub bytes: Bytes,
 }
 
-impl Small {
+impl SmallBundle {
     pub fn check(&self) -> Result<(), Status> {
         if self.info.size > SMALL_BYTES || self.bytes.len() as u64 != self.info.size {
             return Err(error::invalid("data", "exactly `bundle.size` bytes, and in the first request at most 64 KiB"));
@@ -64,7 +64,7 @@ pub(super) fn ended_early() -> Status {
 pub(super) struct Reception {
     /// How many bytes this node already had.
     pub offset: u64,
-    pub source: Source,
+    pub source: CopySource,
     /// `None`: the bundle is durable already.
     writer: Option<Writer>,
     _pin: Pin,
@@ -73,7 +73,7 @@ pub(super) struct Reception {
 /// Appends to a partial upload. It moves to a blocking thread for each write, so the upload stays consistent even if
 /// the stream is dropped meanwhile.
 struct Writer {
-    slot: OwnedMutexGuard<Option<Partial>>,
+    slot: OwnedMutexGuard<Option<PartialUpload>>,
     file: Arc<BundleFile>,
     claim: Claim,
     written: watch::Sender<u64>,
@@ -89,7 +89,7 @@ impl Writer {
 
         // Replicate the last chunk only if the digest is right. Otherwise every other node would reject the bundle in
         // turn, and be marked as failed.
-        if partial.len < partial.info.size || partial.has_its_digest() {
+        if partial.len < partial.info.size || partial.matches_digest() {
             self.written.send_replace(partial.len);
         }
         *self.slot = Some(partial);
@@ -98,14 +98,16 @@ impl Writer {
 
     /// The next bytes of the stream.
     async fn next(&self, chunks: &mut Chunks) -> Result<Bytes, Status> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         // The store and this writer hold one reference each, so a third belongs to a stream that wants to take over.
         let is_wanted = |slot: &Slot| Arc::strong_count(slot) > 2;
         loop {
             match timeout(STALE_TIMEOUT, chunks.try_next()).await {
                 Ok(next) => return next?.ok_or_else(ended_early),
-                Err(_) if is_wanted(OwnedMutexGuard::mutex(&self.slot)) || begun.elapsed() >= CLIENT_IDLE_TIMEOUT => {
-                    return Err(error::unavailable(format!("no bytes came for {} s", begun.elapsed().as_secs())));
+                Err(_)
+                    if is_wanted(OwnedMutexGuard::mutex(&self.slot)) || started_at.elapsed() >= CLIENT_IDLE_TIMEOUT =>
+                {
+                    return Err(error::unavailable(format!("no bytes came for {} s", started_at.elapsed().as_secs())));
                 }
                 Err(_) => {}
             }
@@ -131,7 +133,12 @@ impl Bundles {
         let opening = blocking(move || {
             if let Some(file) = store.existing(&info)? {
                 *slot = None;
-                return Ok(Reception { offset: info.size, source: Source::whole(info, file), writer: None, _pin: pin });
+                return Ok(Reception {
+                    offset: info.size,
+                    source: CopySource::whole(info, file),
+                    writer: None,
+                    _pin: pin,
+                });
             }
 
             let resumed = slot.take().filter(|partial| partial.info == info);
@@ -140,13 +147,13 @@ impl Bundles {
             let claim = space.claim(info.size, offset)?;
             let (file, partial) = match resumed {
                 Some(resumed) => resumed,
-                None => Partial::create(store.partial_dir(), info).and_then(|new| Ok((new.open()?, new)))?,
+                None => PartialUpload::create(store.partial_dir(), info).and_then(|new| Ok((new.open()?, new)))?,
             };
             *slot = Some(partial);
 
             let file = Arc::new(file);
             let written = watch::Sender::new(offset);
-            let source = Source { info, file: file.clone(), written: written.subscribe() };
+            let source = CopySource { info, file: file.clone(), written: written.subscribe() };
             let writer = Writer { slot, file, claim, written, _permit: permit };
             Ok(Reception { offset, source, writer: Some(writer), _pin: pin })
         });
@@ -194,7 +201,7 @@ impl Bundles {
     }
 
     /// Makes small bundles durable with one sync: all of them, or none.
-    pub(super) async fn write_small(&self, bundles: &[Small]) -> Result<(), Status> {
+    pub(super) async fn write_small(&self, bundles: &[SmallBundle]) -> Result<(), Status> {
         let pins: Vec<_> = bundles.iter().map(|small| self.pin(small.info.digest)).collect();
         let records: Vec<_> = bundles.iter().map(|small| (small.info.digest, small.bytes.to_vec())).collect();
         let bytes = bundles.iter().map(|small| small.info.size).sum();
@@ -215,7 +222,7 @@ impl Bundles {
     /// Bad input, or no disk space.
     pub fn keep_small(&self, request: CopySmallBundlesRequest) -> BoxFuture<'_, Result<(), Status>> {
         let small = |request: UploadRequest| {
-            let small = Small { info: named_bundle(&request)?, bytes: request.data };
+            let small = SmallBundle { info: named_bundle(&request)?, bytes: request.data };
             small.check().map(|()| small)
         };
         let bundles: Result<Vec<_>, Status> = request.bundles.into_iter().map(small).collect();
@@ -228,7 +235,7 @@ impl Bundles {
         mut requests: impl Stream<Item = Result<UploadRequest, Status>> + Send + Unpin + 'static,
     ) -> Answers {
         self.answer(move |bundles, offset| async move {
-            let first = within(IDLE_TIMEOUT, requests.try_next()).await?.ok_or_else(ended_early)?;
+            let first = with_timeout(IDLE_TIMEOUT, requests.try_next()).await?.ok_or_else(ended_early)?;
             let info = named_bundle(&first)?;
             if info.size <= SMALL_BYTES {
                 return Err(error::invalid("bundle.size", "more than 64 KiB"));

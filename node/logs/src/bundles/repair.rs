@@ -26,12 +26,12 @@ use tonic::Status;
 
 use super::{
     Bundles, QUORUM_TIMEOUT, SMALL_BYTES, Span,
-    copy::{BATCH, Source},
-    receive::Small,
+    copy::{CopySource, MAX_BATCH_BUNDLES},
+    receive::SmallBundle,
     store::COMMIT_GRACE_PERIOD,
 };
 use crate::{
-    copies::repair::{MAX_ROUND_INTERVAL, MIN_ROUND_INTERVAL, REST},
+    copies::repair::{MAX_ROUND_INTERVAL, MIN_ROUND_INTERVAL, ROUND_DELAY_FACTOR},
     file::blocking,
     instruments::instruments,
 };
@@ -51,10 +51,10 @@ struct Differences {
     found: Vec<Digest>,
     /// Recorded copies that are missing or damaged.
     lost: Vec<Digest>,
-    single: Vec<BundleInfo>,
+    under_replicated: Vec<BundleInfo>,
 }
 
-/// The result of [`Bundles::tidy`].
+/// The result of [`Bundles::clean_up`].
 struct Cleanup {
     differences: Differences,
     compare_time: Duration,
@@ -66,19 +66,19 @@ struct Cleanup {
 #[boxed]
 pub async fn run(bundles: Bundles) {
     loop {
-        let rest = bundles.round().await.unwrap_or_else(|status| {
+        let delay = bundles.round().await.unwrap_or_else(|status| {
             tracing::warn!(error = status.message(), "cannot repair or remove bundles");
             MAX_ROUND_INTERVAL / 2
         });
         sleep(MIN_ROUND_INTERVAL).await;
-        let _ = timeout(rest.saturating_sub(MIN_ROUND_INTERVAL), bundles.store.damaged.notified()).await;
+        let _ = timeout(delay.saturating_sub(MIN_ROUND_INTERVAL), bundles.store.damaged.notified()).await;
     }
 }
 
 impl Bundles {
     /// Compares the disk with the state, and deletes unused copies.
-    async fn tidy(&self) -> Result<Cleanup, Status> {
-        let _guard = self.shared.tidying.lock().await;
+    async fn clean_up(&self) -> Result<Cleanup, Status> {
+        let _guard = self.shared.cleanup_lock.lock().await;
         let as_of = Instant::now();
         let failed = |error: io::Error| Status::unavailable(error.to_string());
 
@@ -98,9 +98,9 @@ impl Bundles {
 
         let bundles = self.clone();
         let state = self.hub.ledger().state();
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let mut differences = blocking(move || Ok(bundles.compare(&state, inventory))).await.map_err(failed)?;
-        let compare_time = begun.elapsed();
+        let compare_time = started_at.elapsed();
 
         let store = self.store.clone();
         let unused = std::mem::take(&mut differences.unused);
@@ -110,13 +110,13 @@ impl Bundles {
     }
 
     pub(crate) async fn remove_unused(&self) -> Result<(), Status> {
-        self.tidy().await?.swept
+        self.clean_up().await?.swept
     }
 
     /// Ends the grace period of copies that the state has recorded. The state alone then decides whether they stay.
     pub(crate) fn unpin_recorded(&self) {
         // A running comparison may use an older state, in which case only the pins protect these copies.
-        let guard = self.shared.tidying.try_lock();
+        let guard = self.shared.cleanup_lock.try_lock();
         if guard.is_err() && !hodei_state::armed!("bug::pin-ends-early") {
             return;
         }
@@ -126,9 +126,13 @@ impl Bundles {
 
     /// Runs one round of repairs, and returns the delay until the next.
     pub(crate) async fn round(&self) -> Result<Duration, Status> {
-        let Cleanup { differences, compare_time, swept } = self.tidy().await?;
-        let Differences { found, lost, single, .. } = differences;
-        let rest = if single.is_empty() { (compare_time * REST).min(MAX_ROUND_INTERVAL) } else { Duration::ZERO };
+        let Cleanup { differences, compare_time, swept } = self.clean_up().await?;
+        let Differences { found, lost, under_replicated, .. } = differences;
+        let delay = if under_replicated.is_empty() {
+            (compare_time * ROUND_DELAY_FACTOR).min(MAX_ROUND_INTERVAL)
+        } else {
+            Duration::ZERO
+        };
 
         for lost in lost.chunks(MAX_PLACED) {
             tracing::error!(bundles = lost.len(), "copies of bundles are damaged or missing");
@@ -138,7 +142,7 @@ impl Bundles {
             self.record(self.hub.node(), found, &[]).await?;
         }
 
-        self.replicate(single).await.and(swept).map(|()| rest)
+        self.replicate(under_replicated).await.and(swept).map(|()| delay)
     }
 
     /// Classifies bundles by the table in the module's documentation. Blocking.
@@ -150,8 +154,8 @@ impl Bundles {
         for bundle in state.bundles_held(|holders| holders.contains(&me)) {
             if self.store.has(&bundle.info) {
                 differences.held_bytes += bundle.info.size;
-                if self.living(state, &state.holders(bundle)) < wanted {
-                    differences.single.push(bundle.info);
+                if self.count_live_holders(state, &state.holders(bundle)) < wanted {
+                    differences.under_replicated.push(bundle.info);
                 }
             } else {
                 differences.lost.push(bundle.info.digest);
@@ -161,10 +165,11 @@ impl Bundles {
         for digest in inventory {
             match state.bundle(&digest).map(|bundle| (bundle.info, state.holders(bundle))) {
                 Some((_, holders)) if holders.contains(&me) => {}
-                Some((info, holders)) if self.living(state, &holders) < 2 && self.store.has(&info) => {
+                Some((info, holders)) if self.count_live_holders(state, &holders) < 2 && self.store.has(&info) => {
                     differences.found.push(digest);
                 }
-                Some((_, holders)) if self.store.is_flawed(&digest) && self.living(state, &holders) < wanted => {}
+                Some((_, holders))
+                    if self.store.is_damaged(&digest) && self.count_live_holders(state, &holders) < wanted => {}
                 _ => differences.unused.push(digest),
             }
         }
@@ -185,7 +190,7 @@ impl Bundles {
         for group in small.chunks(MAX_PLACED).chain(large.chunks(1)) {
             let mut copies = BTreeMap::<NodeId, Vec<Digest>>::new();
             let mut copied = Ok(());
-            for batch in group.chunks(BATCH) {
+            for batch in group.chunks(MAX_BATCH_BUNDLES) {
                 if copied.is_ok() && Instant::now() < until {
                     copied = self.copy_stored(batch, &mut copies).await;
                 }
@@ -210,13 +215,13 @@ impl Bundles {
             [info] if info.size > SMALL_BYTES => {
                 let store = self.store.clone();
                 let Ok(Some(file)) = blocking(move || store.existing(&info)).await else { return Ok(()) };
-                (self.copy_large(&Source::whole(info, file), &Notify::new()).await?, vec![info.digest])
+                (self.copy_large(&CopySource::whole(info, file), &Notify::new()).await?, vec![info.digest])
             }
             _ => {
                 let spans: Arc<[Span]> = batch.iter().map(|info| Span::whole(*info, None)).collect();
-                let read = self.read_here(spans).await?.into_iter().zip(batch);
+                let read = self.read_local(spans).await?.into_iter().zip(batch);
                 let small: Vec<_> =
-                    read.filter_map(|(bytes, info)| Some(Small { info: *info, bytes: bytes? })).collect();
+                    read.filter_map(|(bytes, info)| Some(SmallBundle { info: *info, bytes: bytes? })).collect();
                 if small.is_empty() {
                     return Ok(());
                 }

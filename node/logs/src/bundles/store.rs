@@ -32,21 +32,21 @@ use tokio::{sync::Notify, time::Instant};
 
 use super::{
     SMALL_BYTES, Span,
-    file::{BundleFile, Partial, file_len},
+    file::{BundleFile, PartialUpload, file_len},
 };
-use crate::{segments::Segments, store::remove_directory};
+use crate::{segments::PackFiles, store::remove_directory};
 
 /// How long a pin stays in effect after it is dropped. By then, the sending node has committed the copy or given up.
 pub const COMMIT_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 /// The partial upload of a digest. The stream that writes to it holds the lock.
-pub type Slot = Arc<tokio::sync::Mutex<Option<Partial>>>;
+pub type Slot = Arc<tokio::sync::Mutex<Option<PartialUpload>>>;
 
 /// The directory of bundles. Methods that access files are blocking.
 pub struct BundleStore {
     dir: PathBuf,
     partial_dir: PathBuf,
-    pub segments: Segments<Digest>,
+    pub segments: PackFiles<Digest>,
     opened_at: Instant,
     has_swept: AtomicBool,
     pins: Mutex<HashMap<Digest, Pins>>,
@@ -54,7 +54,7 @@ pub struct BundleStore {
     removal: Mutex<()>,
     slots: Mutex<HashMap<Digest, Slot>>,
     /// Large bundles in which a reader has found damage. They do not count as copies, but intact blocks are served.
-    flawed: Mutex<HashSet<Digest>>,
+    damaged_digests: Mutex<HashSet<Digest>>,
     /// Notified when a reader has found damage.
     pub damaged: Notify,
 }
@@ -92,7 +92,7 @@ impl BundleStore {
         dir.parent().map_or(Ok(()), durable::sync_directory)?;
 
         Ok(Self {
-            segments: Segments::open(dir.join("segments"))?,
+            segments: PackFiles::open(dir.join("segments"))?,
             dir,
             partial_dir,
             opened_at: Instant::now(),
@@ -100,7 +100,7 @@ impl BundleStore {
             pins: Mutex::default(),
             removal: Mutex::default(),
             slots: Mutex::default(),
-            flawed: Mutex::default(),
+            damaged_digests: Mutex::default(),
             damaged: Notify::new(),
         })
     }
@@ -137,13 +137,13 @@ impl BundleStore {
             return self.segments.contains(info.digest);
         }
         match fs::metadata(self.path(info.digest)) {
-            Ok(found) => found.len() == file_len(info.size) && !self.is_flawed(&info.digest),
+            Ok(found) => found.len() == file_len(info.size) && !self.is_damaged(&info.digest),
             Err(error) => error.kind() != io::ErrorKind::NotFound,
         }
     }
 
-    pub fn is_flawed(&self, digest: &Digest) -> bool {
-        self.flawed.lock().contains(digest)
+    pub fn is_damaged(&self, digest: &Digest) -> bool {
+        self.damaged_digests.lock().contains(digest)
     }
 
     /// The durable file of a large bundle that the caller has pinned.
@@ -160,12 +160,12 @@ impl BundleStore {
     }
 
     /// Makes a whole upload durable. Returns false if its bytes have another digest.
-    pub fn keep(&self, partial: Partial, file: &BundleFile) -> io::Result<bool> {
+    pub fn keep(&self, partial: PartialUpload, file: &BundleFile) -> io::Result<bool> {
         let digest = partial.info.digest;
         if !partial.finish(file, &self.path(digest))? {
             return Ok(false);
         }
-        self.flawed.lock().remove(&digest);
+        self.damaged_digests.lock().remove(&digest);
         self.sync_directories().map(|()| true)
     }
 
@@ -176,7 +176,7 @@ impl BundleStore {
     /// Reads from the file of a bundle, and notes damage.
     pub fn read_file(&self, digest: Digest, file: &BundleFile, range: Range<u64>) -> io::Result<Bytes> {
         file.read(range).inspect_err(|error| {
-            if error.kind() == io::ErrorKind::InvalidData && self.flawed.lock().insert(digest) {
+            if error.kind() == io::ErrorKind::InvalidData && self.damaged_digests.lock().insert(digest) {
                 tracing::error!(%error, "{} is damaged", self.path(digest).display());
                 self.damaged.notify_one();
             }
@@ -248,7 +248,7 @@ impl BundleStore {
             }
 
             drop(pins);
-            self.flawed.lock().remove(digest);
+            self.damaged_digests.lock().remove(digest);
             durable::remove(&self.path(*digest))
         };
         unused.iter().map(remove).fold(Ok(()), Result::and)
@@ -261,7 +261,7 @@ impl BundleStore {
 
     /// Removes the partial uploads that have been idle for `age`.
     pub fn sweep_partial(&self, age: Duration) {
-        let is_kept = |partial: &Partial| partial.written_at.elapsed() < age;
+        let is_kept = |partial: &PartialUpload| partial.written_at.elapsed() < age;
         let is_over = |slot: &Slot| {
             Arc::strong_count(slot) == 1 && slot.try_lock().is_ok_and(|partial| !partial.as_ref().is_some_and(is_kept))
         };

@@ -28,17 +28,17 @@ use tonic::Status;
 
 use super::{
     Bundles, CHUNK_BYTES, CLIENT_IDLE_TIMEOUT, Chunks, IDLE_TIMEOUT, QUORUM_TIMEOUT, SMALL_BYTES, SUSPECT_TIMEOUT,
-    copy::BATCH,
-    receive::{Answers, Small, data, ended_early, wrong_digest},
-    within,
+    copy::MAX_BATCH_BUNDLES,
+    receive::{Answers, SmallBundle, data, ended_early, wrong_digest},
+    with_timeout,
 };
 use crate::{file::blocking, writer::SYNC_INTERVAL};
 
 /// The maximum number of small bundles that wait for a sync. When the queue is full, uploads wait.
-pub(super) const QUEUE: usize = 256;
+pub(super) const QUEUE_CAPACITY: usize = 256;
 
 /// Asks the sender for the bytes from an offset on.
-type Ask = Box<dyn FnOnce(u64) -> Chunks + Send>;
+type RequestBytes = Box<dyn FnOnce(u64) -> Chunks + Send>;
 
 /// Whether a small bundle waits for others to share its sync.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -48,8 +48,8 @@ enum Flush {
 }
 
 /// A small bundle that waits to be stored.
-pub(super) struct Queued {
-    small: Small,
+pub(super) struct QueuedBundle {
+    small: SmallBundle,
     flush: Flush,
     /// Receives the node that holds the second copy.
     reply: oneshot::Sender<Result<Option<NodeId>, Status>>,
@@ -65,20 +65,20 @@ pub struct Uploader {
 }
 
 impl Bundles {
-    /// Serves an `Upload`. `info` and `whole` are the bundle and the data of its first request.
+    /// Serves an `Upload`. `info` and `inline_bytes` are the bundle and the data of its first request.
     pub fn upload(
         &self,
         info: BundleInfo,
-        by: Uploader,
-        whole: Bytes,
+        uploader: Uploader,
+        inline_bytes: Bytes,
         requests: impl Stream<Item = Result<UploadRequest, Status>> + Send + 'static,
     ) -> Answers {
         self.answer(move |bundles, answer| async move {
-            let ask = move |offset| {
+            let request_bytes = move |offset| {
                 answer.ask_from(offset);
                 data(requests)
             };
-            bundles.ingest(info, by, whole, Box::new(ask)).await.map(|()| info)
+            bundles.ingest(info, uploader, inline_bytes, Box::new(request_bytes)).await.map(|()| info)
         })
     }
 
@@ -100,12 +100,14 @@ impl Bundles {
             let mut bytes = vec![0; CHUNK_BYTES.min(size - offset) as usize];
             blocking(move || file.read_exact_at(&mut bytes, offset).map(|()| Bytes::from(bytes)))
         };
-        let ask = move |offset| -> Chunks {
+        let request_bytes = move |offset| -> Chunks {
             stream::iter((offset..size).step_by(CHUNK_BYTES as usize)).then(read).map_err(error::internal).boxed()
         };
 
         async move {
-            self.ingest(info, Uploader { user, must_prove: false }, Bytes::new(), Box::new(ask)).await.map(|()| info)
+            self.ingest(info, Uploader { user, must_prove: false }, Bytes::new(), Box::new(request_bytes))
+                .await
+                .map(|()| info)
         }
         .boxed()
     }
@@ -116,7 +118,7 @@ impl Bundles {
     /// As for an `Upload`.
     pub fn store_small(&self, info: BundleInfo, bytes: Bytes) -> BoxFuture<'_, Result<StoredBundle, Status>> {
         async move {
-            let second = self.take_small(Small { info, bytes }, Flush::Immediate).await?;
+            let second = self.ingest_small(SmallBundle { info, bytes }, Flush::Immediate).await?;
             hodei_state::failpoint!("bundle::before-commit");
             Ok(StoredBundle { info, holders: [self.hub.node()].into_iter().chain(second).collect() })
         }
@@ -131,13 +133,13 @@ impl Bundles {
         self.add(stored.info, Uploader { user, must_prove: false }, stored.holders).boxed()
     }
 
-    /// Stores and records a bundle. `whole` is empty unless a small bundle came inline with the first request.
+    /// Stores and records a bundle. `inline_bytes` is empty unless a small bundle came inline with the first request.
     fn ingest(
         &self,
         info: BundleInfo,
-        by: Uploader,
-        mut whole: Bytes,
-        mut ask: Ask,
+        uploader: Uploader,
+        mut inline_bytes: Bytes,
+        mut request_bytes: RequestBytes,
     ) -> BoxFuture<'_, Result<(), Status>> {
         async move {
             let _pin = self.pin(info.digest);
@@ -148,70 +150,74 @@ impl Bundles {
             }
 
             // If the user must prove to have the content, verify the bytes even though they may not need storing.
-            let mut is_kept = self.is_kept(info).await;
-            if by.must_prove && (info.size <= SMALL_BYTES || !whole.is_empty()) {
-                if whole.is_empty() {
-                    whole = within(IDLE_TIMEOUT, collect(ask(0), info.size)).await?;
-                    ask = Box::new(ask_again);
+            let mut is_replicated = self.is_replicated(info).await;
+            if uploader.must_prove && (info.size <= SMALL_BYTES || !inline_bytes.is_empty()) {
+                if inline_bytes.is_empty() {
+                    inline_bytes = with_timeout(IDLE_TIMEOUT, collect(request_bytes(0), info.size)).await?;
+                    request_bytes = Box::new(bytes_consumed);
                 }
-                Small { info, bytes: whole.clone() }.check()?;
-            } else if by.must_prove && (is_kept || self.is_here(info).await) {
-                check_digest(ask(0), info).await?;
-                ask = Box::new(ask_again);
-                is_kept = self.is_kept(info).await;
+                SmallBundle { info, bytes: inline_bytes.clone() }.check()?;
+            } else if uploader.must_prove && (is_replicated || self.is_stored_locally(info).await) {
+                check_digest(request_bytes(0), info).await?;
+                request_bytes = Box::new(bytes_consumed);
+                is_replicated = self.is_replicated(info).await;
             }
 
             // If the cluster has the bundle, only renew its row. Check again afterwards, as it may have been removed
             // meanwhile.
-            if is_kept
-                && self.add(info, by, Vec::new()).await.is_ok()
+            if is_replicated
+                && self.add(info, uploader, Vec::new()).await.is_ok()
                 && self.catch_up().await
-                && self.is_kept(info).await
+                && self.is_replicated(info).await
             {
                 return Ok(());
             }
 
-            let second = if !whole.is_empty() {
-                self.take_small(Small { info, bytes: whole }, Flush::Batched).await?
+            let second = if !inline_bytes.is_empty() {
+                self.ingest_small(SmallBundle { info, bytes: inline_bytes }, Flush::Batched).await?
             } else if info.size <= SMALL_BYTES {
-                let bytes = within(IDLE_TIMEOUT, collect(ask(0), info.size)).await?;
-                self.take_small(Small { info, bytes }, Flush::Batched).await?
+                let bytes = with_timeout(IDLE_TIMEOUT, collect(request_bytes(0), info.size)).await?;
+                self.ingest_small(SmallBundle { info, bytes }, Flush::Batched).await?
             } else {
-                self.take_large(info, ask).await?
+                self.ingest_large(info, request_bytes).await?
             };
 
             hodei_state::failpoint!("bundle::before-commit");
-            self.add(info, by, [self.hub.node()].into_iter().chain(second).collect()).await
+            self.add(info, uploader, [self.hub.node()].into_iter().chain(second).collect()).await
         }
         .boxed()
     }
 
     /// Whether enough nodes have a bundle, by this node's state.
-    async fn is_kept(&self, info: BundleInfo) -> bool {
+    async fn is_replicated(&self, info: BundleInfo) -> bool {
         let state = self.hub.ledger().state();
         let Some(bundle) = state.bundle(&info.digest).filter(|bundle| bundle.info == info) else { return false };
 
-        let is_here = self.is_here(info).await;
+        let is_stored_locally = self.is_stored_locally(info).await;
         let counts = |node: &&NodeId| {
-            if **node == self.hub.node() { is_here } else { self.is_heard(&state, **node, SUSPECT_TIMEOUT) }
+            if **node == self.hub.node() {
+                is_stored_locally
+            } else {
+                self.is_recently_heard(&state, **node, SUSPECT_TIMEOUT)
+            }
         };
         state.holders(bundle).iter().filter(counts).count() >= self.wanted_copies(&state)
     }
 
-    async fn is_here(&self, info: BundleInfo) -> bool {
+    async fn is_stored_locally(&self, info: BundleInfo) -> bool {
         let store = self.store.clone();
         blocking(move || Ok(store.has(&info))).await.unwrap_or(false)
     }
 
     /// Commits a bundle's row, or without holders only renews it.
-    async fn add(&self, info: BundleInfo, by: Uploader, holders: Vec<NodeId>) -> Result<(), Status> {
-        let user = by.user.filter(|_| self.hub.ledger().state().feature_level() >= TEAMS_LEVEL);
+    async fn add(&self, info: BundleInfo, uploader: Uploader, holders: Vec<NodeId>) -> Result<(), Status> {
+        let user = uploader.user.filter(|_| self.hub.ledger().state().feature_level() >= TEAMS_LEVEL);
         let more = user.map(|user| More::default().with(Command::UPLOADER, &user)).unwrap_or_default();
         let command = Command::AddBundle { info, holders, more };
         self.hub.ledger().commit(command, Instant::now() + self.hub.patience(QUORUM_TIMEOUT)).await
     }
 
-    async fn take_large(&self, info: BundleInfo, ask: Ask) -> Result<Option<NodeId>, Status> {
+    async fn ingest_large(&self, info: BundleInfo, request_bytes: RequestBytes) -> Result<Option<NodeId>, Status> {
         let reception = self.begin(info).await?;
         let source = reception.source.clone();
         let accepted = Notify::new();
@@ -219,7 +225,7 @@ impl Bundles {
         // Ask for the bytes only once a second node has accepted the copy.
         let receiving = async {
             accepted.notified().await;
-            let chunks = ask(reception.offset).enumerate().map(|(written, chunk)| {
+            let chunks = request_bytes(reception.offset).enumerate().map(|(written, chunk)| {
                 if written > 0 {
                     hodei_state::failpoint!("bundle::chunk-received");
                 }
@@ -233,25 +239,25 @@ impl Bundles {
         Ok(second)
     }
 
-    async fn take_small(&self, small: Small, flush: Flush) -> Result<Option<NodeId>, Status> {
+    async fn ingest_small(&self, small: SmallBundle, flush: Flush) -> Result<Option<NodeId>, Status> {
         small.check()?;
         let (reply, stored) = oneshot::channel();
         let storing = async {
-            let _ = self.shared.small.send(Queued { small, flush, reply }).await;
+            let _ = self.shared.small.send(QueuedBundle { small, flush, reply }).await;
             stored.await.unwrap_or_else(|_| Err(error::unavailable("the node is stopping")))
         };
-        within(IDLE_TIMEOUT, storing).await
+        with_timeout(IDLE_TIMEOUT, storing).await
     }
 
     /// Stores small bundles on this node and another, in batches that share the syncs, a message and a Raft log entry.
     ///
     /// The first bundle after an idle period is stored at once. Later ones wait for a full batch, a
     /// [`Flush::Immediate`] or the [`SYNC_INTERVAL`].
-    pub(super) async fn store_queued(self, mut queue: mpsc::Receiver<Queued>) {
+    pub(super) async fn store_queued(self, mut queue: mpsc::Receiver<QueuedBundle>) {
         let mut batch = Vec::new();
         let mut due = Instant::now();
-        while queue.recv_many(&mut batch, BATCH).await > 0 {
-            while batch.len() < BATCH
+        while queue.recv_many(&mut batch, MAX_BATCH_BUNDLES).await > 0 {
+            while batch.len() < MAX_BATCH_BUNDLES
                 && !batch.iter().any(|queued| queued.flush == Flush::Immediate)
                 && let Ok(Some(queued)) = timeout_at(due, queue.recv()).await
             {
@@ -259,7 +265,7 @@ impl Bundles {
             }
             due = Instant::now() + SYNC_INTERVAL;
 
-            let checked = self.without_invalid(std::mem::take(&mut batch)).await;
+            let checked = self.reject_invalid(std::mem::take(&mut batch)).await;
             if checked.is_empty() {
                 continue;
             }
@@ -275,16 +281,17 @@ impl Bundles {
     }
 
     /// Rejects the bundles that fail [`Self::verify_index`], and returns the rest. Uses one thread for the whole batch.
-    async fn without_invalid(&self, batch: Vec<Queued>) -> Vec<Queued> {
+    async fn reject_invalid(&self, batch: Vec<QueuedBundle>) -> Vec<QueuedBundle> {
         let bundles = self.clone();
-        let check =
-            move |queued: Queued| match bundles.verify_index(queued.small.info, Cursor::new(&queued.small.bytes)) {
-                Ok(()) => Some(queued),
-                Err(status) => {
-                    let _ = queued.reply.send(Err(status));
-                    None
-                }
-            };
+        let check = move |queued: QueuedBundle| match bundles
+            .verify_index(queued.small.info, Cursor::new(&queued.small.bytes))
+        {
+            Ok(()) => Some(queued),
+            Err(status) => {
+                let _ = queued.reply.send(Err(status));
+                None
+            }
+        };
         blocking(move || Ok(batch.into_iter().filter_map(check).collect())).await.unwrap_or_default()
     }
 
@@ -304,7 +311,7 @@ impl Bundles {
     /// Blocking.
     fn verify_index(&self, info: BundleInfo, bundle: impl Read + Seek) -> Result<(), Status> {
         match Index::read(bundle).map(|index| (index.unpacked(), index.files())) {
-            Ok(figures) if figures == (info.unpacked, info.files.into()) => Ok(()),
+            Ok(totals) if totals == (info.unpacked, info.files.into()) => Ok(()),
             Ok((unpacked, files)) => {
                 Err(error::invalid("bundle", format!("`unpacked` {unpacked} and `files` {files}, as in its index")))
             }
@@ -318,8 +325,8 @@ impl Bundles {
     }
 }
 
-/// Replaces an [`Ask`] that verification has consumed. It fails, because the bytes cannot be requested twice.
-fn ask_again(_: u64) -> Chunks {
+/// Replaces an [`RequestBytes`] that verification has consumed. It fails, because the bytes cannot be requested twice.
+fn bytes_consumed(_: u64) -> Chunks {
     stream::iter([Err(error::unavailable("the bundle was removed during the upload"))]).boxed()
 }
 
@@ -328,7 +335,7 @@ async fn check_digest(mut chunks: Chunks, info: BundleInfo) -> Result<(), Status
     let mut hasher = Hasher::new();
     let mut len = 0;
     while len < info.size {
-        let bytes = within(CLIENT_IDLE_TIMEOUT, chunks.try_next()).await?.ok_or_else(ended_early)?;
+        let bytes = with_timeout(CLIENT_IDLE_TIMEOUT, chunks.try_next()).await?.ok_or_else(ended_early)?;
         len += bytes.len() as u64;
         let hashing = blocking(move || {
             hasher.update(&bytes);

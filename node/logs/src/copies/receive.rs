@@ -20,9 +20,9 @@ use crate::{
 };
 
 /// The maximum number of answers that may wait.
-const QUEUE: usize = 512;
+const QUEUE_CAPACITY: usize = 512;
 /// The maximum number of files that stay open for further entries.
-const OPEN: usize = 256;
+const MAX_OPEN_LOGS: usize = 256;
 /// How many bytes may arrive between two checks of the disk space.
 pub(super) const DISK_CHECK_BYTES: usize = 16 << 20;
 /// How long a successful check of the disk space stays valid for new logs.
@@ -34,15 +34,15 @@ pub fn serve(
     hub: &Hub,
     requests: impl Stream<Item = Result<CopyLogsRequest, Status>> + Send + Unpin + 'static,
 ) -> mpsc::Receiver<Result<CopyLogsResponse, Status>> {
-    let (answers, receiver) = mpsc::channel(QUEUE);
+    let (answers, receiver) = mpsc::channel(QUEUE_CAPACITY);
     let receiving = Receiver {
         hub: hub.clone(),
         answers,
         logs: HashMap::new(),
         progress: Arc::default(),
         turn: 0,
-        unlooked: 0,
-        room_until: Instant::now(),
+        unchecked_bytes: 0,
+        disk_check_valid_until: Instant::now(),
     };
     hub.spawn_until_stop(receiving.run(requests));
     receiver
@@ -52,14 +52,14 @@ pub(super) fn key(job: &str, attempt: u32) -> Option<LogKey> {
     Some(LogKey { job: job.parse().ok()?, attempt })
 }
 
-struct Log {
+struct IncomingLog {
     file: Arc<LogFile>,
     /// The sequence of the last entry that was queued for writing.
-    handed: u64,
+    queued_sequence: u64,
     /// Whether the sender waits for an answer.
     is_awaited: bool,
     /// A hole was reported to the sender. Batches still in flight are ignored until it resends the missing entries.
-    is_lacking: bool,
+    has_reported_hole: bool,
     /// The receiver's `turn` at the last request for this log.
     turn: u64,
 }
@@ -67,14 +67,14 @@ struct Log {
 struct Receiver {
     hub: Hub,
     answers: mpsc::Sender<Result<CopyLogsResponse, Status>>,
-    logs: HashMap<LogKey, Log>,
+    logs: HashMap<LogKey, IncomingLog>,
     progress: Arc<Notify>,
     /// Counts requests, to find the least recently used logs.
     turn: u64,
     /// The bytes received since the last check of the disk space.
-    unlooked: usize,
+    unchecked_bytes: usize,
     /// Until when new logs are accepted without checking the disk space.
-    room_until: Instant,
+    disk_check_valid_until: Instant,
 }
 
 /// The stream is over.
@@ -103,7 +103,7 @@ impl Receiver {
 
         let state = self.hub.ledger().state();
         let is_sender_stale = is_own(&state, key, self.hub.node()) || state.was_removed(key.job);
-        if is_sender_stale || (anew && self.is_better(&state, key, batch.as_ref()).await) {
+        if is_sender_stale || (anew && self.is_local_copy_better(&state, key, batch.as_ref()).await) {
             // `own` makes the sender stop replicating this log.
             let job_id = key.job.to_string();
             let attempt = key.attempt;
@@ -117,14 +117,14 @@ impl Receiver {
         }
 
         // Check the disk space for a new log, and periodically as logs grow.
-        self.unlooked += batch.as_ref().map_or(0, |batch| batch.data.len());
-        let may_lack_room = self.hub.is_full() || Instant::now() >= self.room_until;
-        if (may_lack_room && !self.logs.contains_key(&key)) || self.unlooked >= DISK_CHECK_BYTES {
-            if self.hub.has_little_room().await {
+        self.unchecked_bytes += batch.as_ref().map_or(0, |batch| batch.data.len());
+        let may_lack_space = self.hub.is_full() || Instant::now() >= self.disk_check_valid_until;
+        if (may_lack_space && !self.logs.contains_key(&key)) || self.unchecked_bytes >= DISK_CHECK_BYTES {
+            if self.hub.is_low_on_space().await {
                 return self.refuse(key, "its log size limit is reached, or its disk is full".to_owned()).await;
             }
-            self.unlooked = 0;
-            self.room_until = Instant::now() + DISK_CHECK_INTERVAL;
+            self.unchecked_bytes = 0;
+            self.disk_check_valid_until = Instant::now() + DISK_CHECK_INTERVAL;
         }
 
         if !self.logs.contains_key(&key) {
@@ -135,9 +135,12 @@ impl Receiver {
             };
             file.mark_as_second_copy();
             file.listen(&self.progress);
-            let handed = file.progress().tally.last_sequence;
+            let queued_sequence = file.progress().tally.last_sequence;
             self.close_idle();
-            self.logs.insert(key, Log { file, handed, is_awaited: false, is_lacking: false, turn: self.turn });
+            self.logs.insert(
+                key,
+                IncomingLog { file, queued_sequence, is_awaited: false, has_reported_hole: false, turn: self.turn },
+            );
         }
 
         self.append(key, batch).await
@@ -154,29 +157,29 @@ impl Receiver {
         };
 
         // `repair` may have appended, too.
-        log.handed = log.handed.max(log.file.progress().tally.last_sequence);
-        if log_entries::leaves_hole(&batch, log.handed + 1) {
+        log.queued_sequence = log.queued_sequence.max(log.file.progress().tally.last_sequence);
+        if log_entries::leaves_hole(&batch, log.queued_sequence + 1) {
             let file = log.file.clone();
-            if std::mem::replace(&mut log.is_lacking, true) {
+            if std::mem::replace(&mut log.has_reported_hole, true) {
                 return Ok(());
             }
             return self.send(CopyLogsResponse { lacks: true, ..self.record_position(key, &file) }).await;
         }
 
-        log.is_lacking = false;
-        log.handed = log.handed.max(log_entries::last_sequence(&batch));
+        log.has_reported_hole = false;
+        log.queued_sequence = log.queued_sequence.max(log_entries::last_sequence(&batch));
         log.is_awaited = true;
         let file = log.file.clone();
-        let is_known = file.progress().kept() >= log.handed;
+        let is_duplicate = file.progress().kept() >= log.queued_sequence;
         if self.hub.append(&file, batch, 0).await.is_err() {
             return Err(StreamClosed);
         }
         // A duplicate batch causes no progress notification, so answer it now.
-        if is_known { self.answer_written().await } else { Ok(()) }
+        if is_duplicate { self.answer_written().await } else { Ok(()) }
     }
 
     /// Whether the local copy is complete, or has entries for which its proposed replacement has only a gap record.
-    async fn is_better(&self, state: &State, key: LogKey, anew: Option<&LogBatch>) -> bool {
+    async fn is_local_copy_better(&self, state: &State, key: LogKey, anew: Option<&LogBatch>) -> bool {
         let Ok(Some(own)) = self.hub.copy(key, Open::Existing).await else { return false };
         let tally = own.progress().tally;
         let end = state.attempt(key.job, key.attempt).and_then(|attempt| attempt.end.as_ref()?.log.as_ref());
@@ -190,9 +193,9 @@ impl Receiver {
 
     /// Answers for each log whose received entries are all written, or whose write has failed.
     async fn answer_written(&mut self) -> Result<(), StreamClosed> {
-        let is_done = |log: &&mut Log| {
+        let is_done = |log: &&mut IncomingLog| {
             let progress = log.file.progress();
-            log.is_awaited && (progress.failed || progress.kept() >= log.handed)
+            log.is_awaited && (progress.failed || progress.kept() >= log.queued_sequence)
         };
         let mut done = Vec::new();
         for (key, log) in &mut self.logs {
@@ -205,7 +208,7 @@ impl Receiver {
         for (key, file) in done {
             if file.progress().failed {
                 self.logs.remove(&key);
-                self.tell_failure(key, &file).await?;
+                self.report_failure(key, &file).await?;
             } else {
                 self.send(self.record_position(key, &file)).await?;
             }
@@ -218,7 +221,7 @@ impl Receiver {
 
     /// Reports a failed write. If only this log is affected, avoids a refusal, which would stop all the sender's
     /// copies.
-    async fn tell_failure(&self, key: LogKey, file: &LogFile) -> Result<(), StreamClosed> {
+    async fn report_failure(&self, key: LogKey, file: &LogFile) -> Result<(), StreamClosed> {
         let is_removed = file.is_cut() && self.hub.ledger().state().job(key.job).is_none();
         if !is_removed && !self.hub.is_too_long(file) {
             return self.refuse(key, "it cannot write logs to its disk".to_owned()).await;
@@ -242,10 +245,10 @@ impl Receiver {
         }
     }
 
-    async fn refuse(&self, key: LogKey, why: String) -> Result<(), StreamClosed> {
+    async fn refuse(&self, key: LogKey, reason: String) -> Result<(), StreamClosed> {
         let job_id = key.job.to_string();
         let attempt = key.attempt;
-        self.send(CopyLogsResponse { job_id, attempt, refused: why, ..CopyLogsResponse::default() }).await
+        self.send(CopyLogsResponse { job_id, attempt, refused: reason, ..CopyLogsResponse::default() }).await
     }
 
     async fn send(&self, answer: CopyLogsResponse) -> Result<(), StreamClosed> {
@@ -259,8 +262,8 @@ impl Receiver {
 
     /// Closes the least recently used files if too many are open.
     fn close_idle(&mut self) {
-        if self.logs.len() >= OPEN {
-            let before = self.turn.saturating_sub(OPEN as u64 / 2);
+        if self.logs.len() >= MAX_OPEN_LOGS {
+            let before = self.turn.saturating_sub(MAX_OPEN_LOGS as u64 / 2);
             self.logs.retain(|_, log| log.is_awaited || log.turn >= before);
         }
     }

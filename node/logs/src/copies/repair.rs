@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// The delay between scans for missing logs, as a multiple of the duration of a scan, which reads every attempt.
-pub(crate) const REST: u32 = 200;
+pub(crate) const ROUND_DELAY_FACTOR: u32 = 200;
 /// The lower limit of the time between two rounds.
 pub(crate) const MIN_ROUND_INTERVAL: Duration = Duration::from_secs(5);
 /// The upper limit of the time between two rounds.
@@ -40,9 +40,9 @@ const GATEWAY_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// How long a holder may be silent.
 const HOLDER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of bytes to fetch in a second.
-const RATE: u64 = 50_000_000;
+const MAX_BYTES_PER_SECOND: u64 = 50_000_000;
 /// How many logs are fetched before the next scan.
-const AT_ONCE: usize = 1_000;
+const MAX_FETCHES_PER_ROUND: usize = 1_000;
 /// How often to check for membership changes between rounds.
 const MEMBERS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The delay before an interrupted fetch is retried.
@@ -81,7 +81,7 @@ struct ExpectedLog {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Fetched {
+enum FetchOutcome {
     Whole,
     /// Every member has sent its entries, but the log is still incomplete.
     Lost,
@@ -91,20 +91,20 @@ enum Fetched {
 
 /// Looks for missing logs and fetches them, until the node stops.
 #[boxed]
-pub async fn run(hub: Hub, told: SharedMissingLogs) {
+pub async fn run(hub: Hub, report: SharedMissingLogs) {
     let mut repair = Repair {
         hub: hub.clone(),
-        since: None,
+        first_scan_at: None,
         whole: HashSet::new(),
         caught_up: HashSet::new(),
-        missed: HashMap::new(),
+        missing_since: HashMap::new(),
         failed: HashMap::new(),
     };
 
     let members = || members_changed_at(&hub.ledger().state());
     loop {
         let before = members();
-        let pause = repair.round(&told).await;
+        let pause = repair.round(&report).await;
         let until = Instant::now() + pause.unwrap_or(MIN_ROUND_INTERVAL);
         while Instant::now() < until && members() == before {
             sleep(MEMBERS_POLL_INTERVAL).await;
@@ -116,20 +116,20 @@ struct Repair {
     hub: Hub,
     /// The state's stamp at the first scan. First copies that ended earlier are checked too, as they may have been
     /// deleted.
-    since: Option<Millis>,
+    first_scan_at: Option<Millis>,
     /// Logs that are known to be whole here.
     whole: HashSet<LogKey>,
     /// Logs of running attempts that are up to date here, for as long as their agents stay disconnected.
     caught_up: HashSet<LogKey>,
     /// When each log was first found missing.
-    missed: HashMap<LogKey, Instant>,
+    missing_since: HashMap<LogKey, Instant>,
     /// The outcome and the retry time of each failed fetch.
-    failed: HashMap<LogKey, (Fetched, Instant)>,
+    failed: HashMap<LogKey, (FetchOutcome, Instant)>,
 }
 
 impl Repair {
     /// Scans for missing logs and fetches some. If none can be fetched, returns the delay until the next round.
-    async fn round(&mut self, told: &SharedMissingLogs) -> Option<Duration> {
+    async fn round(&mut self, report: &SharedMissingLogs) -> Option<Duration> {
         // A lagging replica does not know the newest logs, and would wrongly report that none is missing.
         if !self.hub.ledger().reaches_majority(Instant::now() + HOLDER_TIMEOUT).await {
             return Some(MEMBERS_POLL_INTERVAL);
@@ -138,49 +138,52 @@ impl Repair {
         let store = self.hub.store().clone();
         if blocking(move || Ok(store.segments.find_losses())).await.ok()? {
             // Records of a pack file are lost, so check all logs again.
-            self.since = None;
+            self.first_scan_at = None;
             self.whole = HashSet::new();
             self.hub.received().lock().clear();
         }
 
         let state = self.hub.ledger().state();
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let lacking = self.lacking(&state).await?;
-        let is_lost = |of: &ExpectedLog| self.failed.get(&of.key).is_some_and(|(why, _)| *why == Fetched::Lost);
-        *told.lock() = self.count(&state, lacking.iter().filter(|wanted| !is_lost(wanted)));
-        let rest =
-            lacking.iter().all(is_lost).then(|| (begun.elapsed() * REST).clamp(MIN_ROUND_INTERVAL, MAX_ROUND_INTERVAL));
+        let is_lost =
+            |of: &ExpectedLog| self.failed.get(&of.key).is_some_and(|(outcome, _)| *outcome == FetchOutcome::Lost);
+        *report.lock() = self.count(&state, lacking.iter().filter(|expected| !is_lost(expected)));
+        let round_delay = lacking
+            .iter()
+            .all(is_lost)
+            .then(|| (started_at.elapsed() * ROUND_DELAY_FACTOR).clamp(MIN_ROUND_INTERVAL, MAX_ROUND_INTERVAL));
 
-        for next in self.due(&state, lacking).iter().rev().take(AT_ONCE) {
-            if self.hub.has_little_room().await {
+        for next in self.due(&state, lacking).iter().rev().take(MAX_FETCHES_PER_ROUND) {
+            if self.hub.is_low_on_space().await {
                 break;
             }
-            let fetched = fetch(&self.hub, next).await;
-            let delay = match fetched {
-                Fetched::Whole => {
+            let outcome = fetch(&self.hub, next).await;
+            let delay = match outcome {
+                FetchOutcome::Whole => {
                     let known = if next.has_ended { &mut self.whole } else { &mut self.caught_up };
                     known.insert(next.key);
                     continue;
                 }
-                Fetched::Interrupted => INTERRUPTED_RETRY_DELAY,
-                Fetched::Lost if state.is_member(next.last_holder) => FETCH_RETRY_DELAY,
-                Fetched::Lost => LOST_LOG_RETRY_DELAY,
+                FetchOutcome::Interrupted => INTERRUPTED_RETRY_DELAY,
+                FetchOutcome::Lost if state.is_member(next.last_holder) => FETCH_RETRY_DELAY,
+                FetchOutcome::Lost => LOST_LOG_RETRY_DELAY,
             };
-            self.failed.insert(next.key, (fetched, Instant::now() + delay));
+            self.failed.insert(next.key, (outcome, Instant::now() + delay));
         }
-        rest
+        round_delay
     }
 
     fn count<'a>(&self, state: &State, lacking: impl Iterator<Item = &'a ExpectedLog>) -> MissingLogs {
         let now = state.stamp();
         let mut missing = MissingLogs { looked_at_ms: now.0, complete_before: now.plus(1), ..MissingLogs::default() };
-        for wanted in lacking {
-            *missing.of.entry(wanted.last_holder).or_default() += 1;
-            missing.keys.push(wanted.key);
+        for expected in lacking {
+            *missing.of.entry(expected.last_holder).or_default() += 1;
+            missing.keys.push(expected.key);
             // On a busy cluster, every scan finds logs that their gateways are still sending.
-            let is_on_its_way =
-                !self.missed.contains_key(&wanted.key) && self.since.is_some_and(|since| wanted.at > since);
-            missing.complete_before = missing.complete_before.min(if is_on_its_way { wanted.at } else { Millis(0) });
+            let is_in_transit = !self.missing_since.contains_key(&expected.key)
+                && self.first_scan_at.is_some_and(|first_scan_at| expected.at > first_scan_at);
+            missing.complete_before = missing.complete_before.min(if is_in_transit { expected.at } else { Millis(0) });
         }
 
         if missing.keys.len() > MAX_NAMED_LOGS {
@@ -194,24 +197,25 @@ impl Repair {
         let hub = self.hub.clone();
         let state = state.clone();
         let mut whole = std::mem::take(&mut self.whole);
-        let since = *self.since.get_or_insert(state.stamp());
-        let looking = blocking(move || {
+        let first_scan_at = *self.first_scan_at.get_or_insert(state.stamp());
+        let scanning = blocking(move || {
             whole.retain(|key| state.job(key.job).is_some());
             hub.received().lock().retain(|key, _| !whole.contains(key) && state.job(key.job).is_some());
-            Ok((expected_logs(&hub, &state, since, &mut whole), whole))
+            Ok((expected_logs(&hub, &state, first_scan_at, &mut whole), whole))
         });
-        let (unsure, whole) = looking.await.ok()?;
+        let (unverified, whole) = scanning.await.ok()?;
         self.whole = whole;
 
-        let running: HashSet<_> = unsure.iter().filter(|wanted| !wanted.has_ended).map(|wanted| wanted.key).collect();
+        let running: HashSet<_> =
+            unverified.iter().filter(|expected| !expected.has_ended).map(|expected| expected.key).collect();
         self.caught_up.retain(|key| running.contains(key));
 
         let mut lacking = Vec::new();
-        for wanted in unsure.into_iter().filter(|wanted| !self.caught_up.contains(&wanted.key)) {
-            if is_whole(&self.hub, &wanted).await {
-                self.whole.insert(wanted.key);
+        for expected in unverified.into_iter().filter(|expected| !self.caught_up.contains(&expected.key)) {
+            if is_whole(&self.hub, &expected).await {
+                self.whole.insert(expected.key);
             } else {
-                lacking.push(wanted);
+                lacking.push(expected);
             }
         }
         Some(lacking)
@@ -219,33 +223,33 @@ impl Repair {
 
     /// Selects the missing logs to fetch now.
     fn due(&mut self, state: &State, mut lacking: Vec<ExpectedLog>) -> Vec<ExpectedLog> {
-        let keys = lacking.iter().map(|wanted| wanted.key).collect::<HashSet<_>>();
+        let keys = lacking.iter().map(|expected| expected.key).collect::<HashSet<_>>();
         let now = Instant::now();
-        self.missed.retain(|key, _| keys.contains(key));
+        self.missing_since.retain(|key, _| keys.contains(key));
         self.failed.retain(|key, _| keys.contains(key));
 
         // Logs from before a member's removal get no grace period, because no gateway will resend them.
         let removed_at = state.members().filter_map(|member| member.removed_at).max().unwrap_or_default();
-        lacking.retain(|wanted| {
-            let missed_since = *self.missed.entry(wanted.key).or_insert(now);
-            wanted.at < removed_at || missed_since + GATEWAY_GRACE_PERIOD <= now
+        lacking.retain(|expected| {
+            let missed_since = *self.missing_since.entry(expected.key).or_insert(now);
+            expected.at < removed_at || missed_since + GATEWAY_GRACE_PERIOD <= now
         });
-        lacking.retain(|wanted| self.failed.get(&wanted.key).is_none_or(|(_, again)| *again <= now));
+        lacking.retain(|expected| self.failed.get(&expected.key).is_none_or(|(_, retry_at)| *retry_at <= now));
         lacking
     }
 }
 
 /// The logs that belong here and are not known to be whole, newest last.
-fn expected_logs(hub: &Hub, state: &State, since: Millis, whole: &mut HashSet<LogKey>) -> Vec<ExpectedLog> {
+fn expected_logs(hub: &Hub, state: &State, first_scan_at: Millis, whole: &mut HashSet<LogKey>) -> Vec<ExpectedLog> {
     let me = hub.node();
     let others = state.members().map(|member| member.id).filter(|node| *node != me);
     let times = |node| (hub.upstream().silent_for(node), hub.upstream().unhealthy_for(node));
     let absent: BTreeMap<_, _> = others.map(|node| (node, times(node))).collect();
 
-    let mut wanted = Vec::new();
+    let mut expected = Vec::new();
     let is_away = |worker| state.worker(worker).is_none_or(|worker| worker.gateway.is_none());
-    let unattended = state.all_live_attempts().filter(|attempt| is_away(attempt.worker));
-    for (attempt, last_sequence) in state.ended_logs().chain(unattended.map(|attempt| (attempt, None))) {
+    let disconnected = state.all_live_attempts().filter(|attempt| is_away(attempt.worker));
+    for (attempt, last_sequence) in state.ended_logs().chain(disconnected.map(|attempt| (attempt, None))) {
         let key = LogKey { job: attempt.id.job, attempt: attempt.id.attempt };
         if whole.contains(&key) {
             continue;
@@ -255,7 +259,7 @@ fn expected_logs(hub: &Hub, state: &State, since: Millis, whole: &mut HashSet<Lo
 
         // The last holder normally has the whole log, but a lost agent may have delivered more to an earlier holder.
         let mut may_lack = last_holder != me || (last_sequence.is_none() && location.holders.len() > 1);
-        let ended_before_first_scan = attempt.end.as_ref().is_some_and(|end| end.at <= since);
+        let ended_before_first_scan = attempt.end.as_ref().is_some_and(|end| end.at <= first_scan_at);
         if !may_lack && last_sequence.is_some() && ended_before_first_scan {
             may_lack = !hub.store().path(key).exists();
             if !may_lack {
@@ -272,12 +276,12 @@ fn expected_logs(hub: &Hub, state: &State, since: Millis, whole: &mut HashSet<Lo
         };
         if may_lack && homes(state, last_holder, is_gone).contains(&me) {
             let at = attempt.end.as_ref().map_or(attempt.assigned_at, |end| end.at);
-            wanted.push(ExpectedLog { key, last_holder, last_sequence, has_ended: attempt.end.is_some(), at });
+            expected.push(ExpectedLog { key, last_holder, last_sequence, has_ended: attempt.end.is_some(), at });
         }
     }
 
-    wanted.sort_by_key(|wanted| wanted.key);
-    wanted
+    expected.sort_by_key(|expected| expected.key);
+    expected
 }
 
 async fn is_whole(hub: &Hub, ExpectedLog { key, last_sequence, .. }: &ExpectedLog) -> bool {
@@ -290,29 +294,29 @@ async fn is_whole(hub: &Hub, ExpectedLog { key, last_sequence, .. }: &ExpectedLo
 }
 
 /// Fetches a log from the other members, starting with its last holder.
-async fn fetch(hub: &Hub, wanted: &ExpectedLog) -> Fetched {
+async fn fetch(hub: &Hub, expected: &ExpectedLog) -> FetchOutcome {
     let state = hub.ledger().state();
-    let holders = state.log_location(wanted.key.job, wanted.key.attempt).holders;
+    let holders = state.log_location(expected.key.job, expected.key.attempt).holders;
     let members = state.members().filter(|member| member.removed_at.is_none()).map(|member| member.id);
     let mut others: Vec<_> = members.filter(|id| *id != hub.node()).collect();
-    others.sort_by_key(|id| *id != wanted.last_holder);
+    others.sort_by_key(|id| *id != expected.last_holder);
 
     let mut is_any_silent = false;
     for other in others {
-        let has_answered = fetch_from(hub, other, wanted.key).await.is_some();
-        if has_answered && is_whole(hub, wanted).await {
-            return Fetched::Whole;
+        let has_answered = fetch_from(hub, other, expected.key).await.is_some();
+        if has_answered && is_whole(hub, expected).await {
+            return FetchOutcome::Whole;
         }
         // If the last holder was removed, any member may have its second copy.
         let may_have_more =
-            wanted.last_sequence.is_some() || holders.contains(&other) || !state.is_member(wanted.last_holder);
+            expected.last_sequence.is_some() || holders.contains(&other) || !state.is_member(expected.last_holder);
         is_any_silent |= !has_answered && may_have_more;
     }
 
-    match wanted.last_sequence {
-        _ if is_any_silent => Fetched::Interrupted,
-        Some(_) => Fetched::Lost,
-        None => Fetched::Whole,
+    match expected.last_sequence {
+        _ if is_any_silent => FetchOutcome::Interrupted,
+        Some(_) => FetchOutcome::Lost,
+        None => FetchOutcome::Whole,
     }
 }
 
@@ -328,9 +332,9 @@ async fn fetch_from(hub: &Hub, holder: NodeId, key: LogKey) -> Option<()> {
     let mut pulled = timeout(HOLDER_TIMEOUT, hub.upstream().pull(holder, request)).await.ok()?.ok()?;
 
     let mut file = None;
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let mut bytes = 0;
-    let mut unlooked = 0;
+    let mut unchecked_bytes = 0;
     let last_sequence = loop {
         match timeout(HOLDER_TIMEOUT, pulled.next()).await.ok()??.ok()?.kind {
             Some(Kind::Batch(batch)) if log_entries::check(&batch).is_ok() => {
@@ -344,17 +348,17 @@ async fn fetch_from(hub: &Hub, holder: NodeId, key: LogKey) -> Option<()> {
                 to.mark_as_second_copy();
 
                 bytes += batch.data.len() as u64;
-                unlooked += batch.data.len();
-                if unlooked >= DISK_CHECK_BYTES {
-                    unlooked = 0;
-                    if hub.has_little_room().await {
+                unchecked_bytes += batch.data.len();
+                if unchecked_bytes >= DISK_CHECK_BYTES {
+                    unchecked_bytes = 0;
+                    if hub.is_low_on_space().await {
                         return None;
                     }
                 }
 
                 hub.append(to, batch, 0).await.ok()?;
-                // Throttle to `RATE`.
-                let due = begun + Duration::from_millis(bytes * 1_000 / RATE);
+                // Throttle to `MAX_BYTES_PER_SECOND`.
+                let due = started_at + Duration::from_millis(bytes * 1_000 / MAX_BYTES_PER_SECOND);
                 sleep(due.saturating_duration_since(Instant::now())).await;
             }
             Some(Kind::Mark(mark)) => break mark.last_sequence,

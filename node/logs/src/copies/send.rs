@@ -23,7 +23,7 @@ use tokio::{
 use super::{receive::key, working_partner};
 use crate::{
     cursor::Cursor,
-    file::{ChangedLogs, Follower, LogFile},
+    file::{ChangedLogs, LogFile, ReplicationHandle},
     frame::LogKey,
     hub::{Copied, Hub},
     instruments::instruments,
@@ -40,7 +40,7 @@ const REFUSAL_BACKOFF: Duration = Duration::from_secs(60);
 /// The maximum number of messages without an answer.
 const WINDOW: usize = 256;
 /// The maximum number of messages of a log in one turn.
-const TURN: usize = 4;
+const MAX_MESSAGES_PER_TURN: usize = 4;
 /// The maximum number of bytes without an answer.
 const WINDOW_BYTES: usize = 16 << 20;
 
@@ -59,7 +59,7 @@ pub type SharedBacklog = Arc<Mutex<Backlog>>;
 /// Creates second copies of logs; cheap to clone.
 #[derive(Clone)]
 pub struct Copies {
-    touched: Arc<ChangedLogs>,
+    changed_logs: Arc<ChangedLogs>,
     pub backlog: SharedBacklog,
 }
 
@@ -67,17 +67,17 @@ impl Copies {
     /// Starts the replication task. [`Copies::follow`] adds logs to it.
     #[must_use]
     pub fn start(hub: &Hub) -> Self {
-        let touched = Arc::new(ChangedLogs::default());
+        let changed_logs = Arc::new(ChangedLogs::default());
         let backlog = SharedBacklog::default();
-        let task = Task {
+        let task = Replicator {
             backlog: backlog.clone(),
             open: HashMap::new(),
-            sends_to: None,
+            current_partner: None,
             hub: hub.clone(),
-            touched: touched.clone(),
+            changed_logs: changed_logs.clone(),
             logs: HashMap::new(),
             ready: VecDeque::new(),
-            in_flight: 0,
+            in_flight_bytes: 0,
             unanswered: 0,
             window: WINDOW,
             refused: HashMap::new(),
@@ -87,24 +87,24 @@ impl Copies {
             is_full: false,
         };
         hub.spawn_until_stop(task.run());
-        Self { touched, backlog }
+        Self { changed_logs, backlog }
     }
 
     /// Copies a log from now on, as it grows.
     pub fn follow(&self, file: &Arc<LogFile>) {
-        let follower = || Follower {
-            touched: self.touched.clone(),
+        let follower = || ReplicationHandle {
+            changed_logs: self.changed_logs.clone(),
             file: Arc::downgrade(file),
             is_queued: AtomicBool::new(false),
         };
         if file.follow(follower) {
-            file.await_copy(self.touched.in_step.load(Ordering::Acquire));
+            file.set_awaits_copy(self.changed_logs.agents_wait.load(Ordering::Acquire));
         }
     }
 }
 
 /// A log that the partner has not fully confirmed.
-struct Log {
+struct OutgoingLog {
     file: Arc<LogFile>,
     cursor: Cursor,
     /// The sequence of the next entry to send.
@@ -115,28 +115,28 @@ struct Log {
     anew: bool,
     is_ready: bool,
     /// The last sequence and the size of each unanswered message.
-    flight: VecDeque<(u64, usize)>,
+    in_flight: VecDeque<(u64, usize)>,
     /// Samples of unconfirmed sequences with the time at which the log reached them, to detect late confirmations.
-    reached: VecDeque<(Instant, u64)>,
+    unconfirmed_samples: VecDeque<(Instant, u64)>,
     /// How many bytes are confirmed.
     confirmed: u64,
     /// The log's last sequence when the partner changed, until the new one has confirmed it.
-    resends_to: Option<u64>,
+    resend_until: Option<u64>,
 }
 
-struct Task {
+struct Replicator {
     backlog: SharedBacklog,
     /// The logs that agents deliver to this node, including fully replicated ones.
     open: HashMap<LogKey, Weak<LogFile>>,
     /// The partner to which [`Progress::copied`](crate::file::Progress::copied) refers.
-    sends_to: Option<NodeId>,
+    current_partner: Option<NodeId>,
     hub: Hub,
-    touched: Arc<ChangedLogs>,
-    logs: HashMap<LogKey, Log>,
+    changed_logs: Arc<ChangedLogs>,
+    logs: HashMap<LogKey, OutgoingLog>,
     /// The round-robin queue of logs with entries to send.
     ready: VecDeque<LogKey>,
     /// Bytes without an answer.
-    in_flight: usize,
+    in_flight_bytes: usize,
     /// Messages without an answer.
     unanswered: usize,
     /// The limit of `unanswered`. It is 1 for a partner that has rejected copies, until it accepts one.
@@ -160,14 +160,14 @@ enum StreamEnd {
     Moved,
 }
 
-impl Task {
+impl Replicator {
     async fn run(mut self) {
         loop {
             self.refused.retain(|_, at| at.elapsed() < REFUSAL_BACKOFF);
             let partner = self.partner();
-            if partner != self.sends_to {
-                self.sends_to = partner;
-                self.start_over();
+            if partner != self.current_partner {
+                self.current_partner = partner;
+                self.reset_for_new_partner();
             }
             self.count_backlog();
 
@@ -180,7 +180,7 @@ impl Task {
             };
 
             if self.broken_since.is_none() {
-                self.touched.in_step.store(true, Ordering::Release);
+                self.changed_logs.agents_wait.store(true, Ordering::Release);
             }
             let (requests, body) = mpsc::channel(WINDOW);
             let opened =
@@ -201,7 +201,7 @@ impl Task {
 
             // The stream is broken. Release the agents that have waited too long, and reconnect.
             let since = *self.broken_since.get_or_insert_with(Instant::now);
-            self.take_touched();
+            self.enqueue_changed();
             self.release_late();
             if since.elapsed() > CONFIRM_TIMEOUT {
                 self.release_all();
@@ -216,26 +216,26 @@ impl Task {
 
     /// After a first refusal, the next member is asked at once. A repeated one means that no healthy member takes
     /// copies. Retention usually frees space within seconds, so agents wait as they do for a broken stream.
-    fn note_refusal(&mut self, partner: NodeId, why: &str) -> StreamEnd {
+    fn note_refusal(&mut self, partner: NodeId, reason: &str) -> StreamEnd {
         let previous = self.refused.insert(partner, Instant::now());
         if previous.is_some_and(|at| at.elapsed() < REFUSAL_BACKOFF) {
             return StreamEnd::Broken;
         }
-        tracing::warn!(partner, why, "the partner node rejects log replicas");
+        tracing::warn!(partner, why = reason, "the partner node rejects log replicas");
         StreamEnd::Moved
     }
 
     /// Forgets what the previous partner has confirmed, because its disk may be gone.
-    fn start_over(&mut self) {
+    fn reset_for_new_partner(&mut self) {
         for file in self.open.values().filter_map(Weak::upgrade) {
             file.copied(0);
             if let Some(follower) = file.follower() {
                 follower.touch();
             }
         }
-        self.take_touched();
+        self.enqueue_changed();
         for log in self.logs.values_mut() {
-            log.resends_to = Some(log.file.progress().tally.last_sequence);
+            log.resend_until = Some(log.file.progress().tally.last_sequence);
         }
     }
 
@@ -251,9 +251,10 @@ impl Task {
 
     fn count_backlog(&mut self) {
         self.open.retain(|_, file| file.strong_count() > 0);
-        let in_step = self.touched.in_step.load(Ordering::Acquire);
-        let is_behind = |log: &&Log| !in_step || log.resends_to.is_some() || log.is_late();
-        let logs = if self.sends_to.is_some() { self.logs.values().filter(is_behind).count() } else { self.open.len() };
+        let agents_wait = self.changed_logs.agents_wait.load(Ordering::Acquire);
+        let is_behind = |log: &&OutgoingLog| !agents_wait || log.resend_until.is_some() || log.is_late();
+        let logs =
+            if self.current_partner.is_some() { self.logs.values().filter(is_behind).count() } else { self.open.len() };
 
         let state = self.hub.ledger().state();
         self.too_long.retain(|key, _| state.job(key.job).is_some());
@@ -263,25 +264,25 @@ impl Task {
             backlog.gave_up_at = state.stamp();
         }
         // The count is invalid if the partner has been removed, because its copies are gone.
-        if self.sends_to.is_none_or(|partner| state.is_member(partner)) {
+        if self.current_partner.is_none_or(|partner| state.is_member(partner)) {
             backlog.counted_at = state.stamp();
         }
     }
 
-    fn note_giving_up(&self) {
+    fn record_handover_to_repair(&self) {
         let now = self.hub.ledger().state().stamp();
         self.backlog.lock().gave_up_at = now;
     }
 
     /// Stops all agents from waiting for second copies.
     fn release_all(&mut self) {
-        self.touched.in_step.store(false, Ordering::Release);
-        self.take_touched();
+        self.changed_logs.agents_wait.store(false, Ordering::Release);
+        self.enqueue_changed();
         for log in self.logs.values() {
-            log.file.await_copy(false);
+            log.file.set_awaits_copy(false);
         }
-        if self.sends_to.is_none() && !self.logs.is_empty() {
-            self.note_giving_up();
+        if self.current_partner.is_none() && !self.logs.is_empty() {
+            self.record_handover_to_repair();
             self.logs.clear();
             self.ready.clear();
         }
@@ -289,7 +290,7 @@ impl Task {
 
     /// Forgets the messages of the previous stream, and rewinds each log to its last confirmed entry.
     fn reset_stream(&mut self, partner: NodeId) {
-        self.in_flight = 0;
+        self.in_flight_bytes = 0;
         self.unanswered = 0;
         self.silent_since = None;
         self.is_full = false;
@@ -299,7 +300,7 @@ impl Task {
             let progress = log.file.progress();
             log.rewind(progress.copied + 1);
             log.confirmed = progress.copied_bytes;
-            log.flight.clear();
+            log.in_flight.clear();
             log.is_ready = true;
             self.ready.push_back(*key);
         }
@@ -314,12 +315,12 @@ impl Task {
     ) -> StreamEnd {
         self.reset_stream(partner);
 
-        let mut look = interval(LATE_CHECK_INTERVAL);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let touched = self.touched.clone();
+        let mut late_check = interval(LATE_CHECK_INTERVAL);
+        late_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let changed_logs = self.changed_logs.clone();
         loop {
-            self.take_touched();
-            while self.unanswered < self.window && self.in_flight < WINDOW_BYTES && !self.is_full {
+            self.enqueue_changed();
+            while self.unanswered < self.window && self.in_flight_bytes < WINDOW_BYTES && !self.is_full {
                 let Some(key) = self.ready.pop_front() else { break };
                 if !self.send_some(key, &requests).await {
                     return StreamEnd::Broken;
@@ -327,9 +328,9 @@ impl Task {
             }
 
             tokio::select! {
-                () = touched.wake.notified() => {}
-                room = requests.reserve(), if self.is_full => {
-                    if room.is_err() {
+                () = changed_logs.wake.notified() => {}
+                permit = requests.reserve(), if self.is_full => {
+                    if permit.is_err() {
                         return StreamEnd::Broken;
                     }
                     self.is_full = false;
@@ -342,7 +343,7 @@ impl Task {
                         }
                         self.broken_since = None;
                         self.window = WINDOW;
-                        self.answered(&answer);
+                        self.handle_response(&answer);
                     }
                     Some(Err(status)) => {
                         tracing::debug!(partner, %status, "the log replication stream failed");
@@ -350,10 +351,10 @@ impl Task {
                     }
                     None => return StreamEnd::Broken,
                 },
-                _ = look.tick() => {
+                _ = late_check.tick() => {
                     self.retry_too_long();
                     self.release_late();
-                    self.tell_lag();
+                    self.update_lag_metric();
                     self.count_backlog();
                     if self.partner() != Some(partner) {
                         return StreamEnd::Moved;
@@ -364,8 +365,8 @@ impl Task {
     }
 
     /// Moves the logs that have changed to the send queue.
-    fn take_touched(&mut self) {
-        for file in std::mem::take(&mut *self.touched.files.lock()) {
+    fn enqueue_changed(&mut self) {
+        for file in std::mem::take(&mut *self.changed_logs.files.lock()) {
             if let Some(follower) = file.follower() {
                 follower.is_queued.store(false, Ordering::Release);
             }
@@ -376,20 +377,20 @@ impl Task {
             }
             self.open.insert(key, Arc::downgrade(&file));
             if self.too_long.contains_key(&key) {
-                file.await_copy(false);
+                file.set_awaits_copy(false);
                 continue;
             }
 
-            let log = self.logs.entry(key).or_insert_with(|| Log {
+            let log = self.logs.entry(key).or_insert_with(|| OutgoingLog {
                 cursor: Cursor::default(),
                 next: progress.copied + 1,
                 pending: VecDeque::new(),
                 anew: false,
                 is_ready: false,
-                flight: VecDeque::new(),
-                reached: VecDeque::new(),
+                in_flight: VecDeque::new(),
+                unconfirmed_samples: VecDeque::new(),
                 confirmed: progress.copied_bytes,
-                resends_to: None,
+                resend_until: None,
                 file: file.clone(),
             });
             if !Arc::ptr_eq(&log.file, &file) {
@@ -400,9 +401,12 @@ impl Task {
 
             // Sample the log's position at most once a second.
             let last = progress.tally.last_sequence;
-            if log.reached.back().is_none_or(|(at, sequence)| *sequence < last && at.elapsed() > Duration::from_secs(1))
+            if log
+                .unconfirmed_samples
+                .back()
+                .is_none_or(|(at, sequence)| *sequence < last && at.elapsed() > Duration::from_secs(1))
             {
-                log.reached.push_back((Instant::now(), last));
+                log.unconfirmed_samples.push_back((Instant::now(), last));
             }
             if !std::mem::replace(&mut log.is_ready, true) {
                 self.ready.push_back(key);
@@ -424,7 +428,7 @@ impl Task {
         }
 
         let has_more = !log.pending.is_empty();
-        for _ in 0..TURN.min(self.window - self.unanswered) {
+        for _ in 0..MAX_MESSAGES_PER_TURN.min(self.window - self.unanswered) {
             let Some(batch) = log.pending.pop_front() else { break };
             let Some(batch) = log_entries::from_sequence(batch, log.next) else { continue };
             let last = log_entries::last_sequence(&batch);
@@ -432,8 +436,8 @@ impl Task {
 
             // The buffer can be full despite the window: a reported hole frees the window while older messages are
             // still queued.
-            let room = match requests.try_reserve() {
-                Ok(room) => room,
+            let permit = match requests.try_reserve() {
+                Ok(permit) => permit,
                 Err(TrySendError::Full(())) => {
                     log.pending.push_front(batch);
                     self.is_full = true;
@@ -445,13 +449,13 @@ impl Task {
             let anew = std::mem::take(&mut log.anew);
             let job_id = key.job.to_string();
             let attempt = key.attempt;
-            room.send(CopyLogsRequest { job_id, attempt, batch: Some(batch), anew });
+            permit.send(CopyLogsRequest { job_id, attempt, batch: Some(batch), anew });
             if self.unanswered == 0 {
                 self.silent_since = Some(Instant::now());
             }
             log.next = last + 1;
-            log.flight.push_back((last, bytes));
-            self.in_flight += bytes;
+            log.in_flight.push_back((last, bytes));
+            self.in_flight_bytes += bytes;
             self.unanswered += 1;
         }
 
@@ -464,12 +468,12 @@ impl Task {
     /// Stops tracking a log, and frees its share of the window.
     fn forget(&mut self, key: LogKey) {
         if let Some(log) = self.logs.remove(&key) {
-            self.unanswered -= log.flight.len();
-            self.in_flight -= log.flight.iter().map(|(_, bytes)| bytes).sum::<usize>();
+            self.unanswered -= log.in_flight.len();
+            self.in_flight_bytes -= log.in_flight.iter().map(|(_, bytes)| bytes).sum::<usize>();
         }
     }
 
-    fn answered(&mut self, answer: &CopyLogsResponse) {
+    fn handle_response(&mut self, answer: &CopyLogsResponse) {
         let Some(key) = key(&answer.job_id, answer.attempt) else { return };
         let Some(log) = self.logs.get_mut(&key) else { return };
         if answer.too_long {
@@ -477,27 +481,27 @@ impl Task {
         }
         if answer.own {
             // Either the log is too long, or the agent now delivers it to the partner, which replicates it in turn.
-            log.file.await_copy(false);
+            log.file.set_awaits_copy(false);
             return self.forget(key);
         }
 
         // Free the window. After a hole, the partner ignores all messages in flight.
-        let there = answer.last_sequence;
-        while let Some((_, bytes)) = log.flight.pop_front_if(|(last, _)| *last <= there || answer.lacks) {
-            self.in_flight -= bytes;
+        let partner_sequence = answer.last_sequence;
+        while let Some((_, bytes)) = log.in_flight.pop_front_if(|(last, _)| *last <= partner_sequence || answer.lacks) {
+            self.in_flight_bytes -= bytes;
             self.unanswered -= 1;
             log.confirmed += bytes as u64;
         }
-        while log.reached.pop_front_if(|(_, sequence)| *sequence <= there).is_some() {}
-        log.resends_to.take_if(|sequence| *sequence <= there);
+        while log.unconfirmed_samples.pop_front_if(|(_, sequence)| *sequence <= partner_sequence).is_some() {}
+        log.resend_until.take_if(|sequence| *sequence <= partner_sequence);
 
         let own = log.file.progress();
-        let is_same = there == own.tally.last_sequence && answer.checksum == own.tally.checksum;
+        let is_same = partner_sequence == own.tally.last_sequence && answer.checksum == own.tally.checksum;
         if is_same {
-            log.file.copied(there);
-            if log.flight.is_empty() {
+            log.file.copied(partner_sequence);
+            if log.in_flight.is_empty() {
                 // The log is queued again when it grows.
-                log.file.await_copy(self.touched.in_step.load(Ordering::Acquire));
+                log.file.set_awaits_copy(self.changed_logs.agents_wait.load(Ordering::Acquire));
                 self.logs.remove(&key);
             }
             return;
@@ -505,25 +509,25 @@ impl Task {
 
         // The copies differ, so decide where to resume.
         let last = own.tally.last_sequence;
-        if log.reached.is_empty() {
-            log.reached.push_back((Instant::now(), last));
+        if log.unconfirmed_samples.is_empty() {
+            log.unconfirmed_samples.push_back((Instant::now(), last));
         }
         let has_ended = || {
             let state = self.hub.ledger().state();
             state.attempt(key.job, key.attempt).is_none_or(|attempt| attempt.end.is_some())
         };
-        if there > last && !has_ended() {
+        if partner_sequence > last && !has_ended() {
             // This node lost unsynced entries in a power failure. Compare again once the agent has resent them.
             log.rewind(last + 1);
-        } else if there >= last {
+        } else if partner_sequence >= last {
             // The copies have diverged: after a power failure, an agent reuses sequences for different entries.
             log.rewind(1);
             log.anew = true;
-        } else if answer.lacks || there >= log.next {
+        } else if answer.lacks || partner_sequence >= log.next {
             if answer.lacks {
-                log.file.copied(there);
+                log.file.copied(partner_sequence);
             }
-            log.rewind(there + 1);
+            log.rewind(partner_sequence + 1);
         }
 
         if log.next <= last && !std::mem::replace(&mut log.is_ready, true) {
@@ -531,8 +535,8 @@ impl Task {
         }
     }
 
-    fn tell_lag(&self) {
-        let lag = |log: &Log| log.file.progress().tally.bytes.saturating_sub(log.confirmed);
+    fn update_lag_metric(&self) {
+        let lag = |log: &OutgoingLog| log.file.progress().tally.bytes.saturating_sub(log.confirmed);
         let bytes: u64 = self.logs.values().map(lag).sum();
         instruments().log_copy_lag.set(i64::try_from(bytes).unwrap_or(i64::MAX));
     }
@@ -542,23 +546,23 @@ impl Task {
         let late: Vec<LogKey> = self.logs.iter().filter(|(_, log)| log.is_late()).map(|(key, _)| *key).collect();
         for key in late {
             let Some(log) = self.logs.get(&key) else { continue };
-            log.file.await_copy(false);
+            log.file.set_awaits_copy(false);
             if Arc::strong_count(&log.file) == 1 {
                 // No other task has the file open, so the log is complete here. The partner's repair fetches the rest.
                 self.forget(key);
-                self.note_giving_up();
+                self.record_handover_to_repair();
             }
         }
 
         // Later logs do not wait at all for a partner that hangs.
         let hangs = self.unanswered > 0 && self.silent_since.is_some_and(|since| since.elapsed() > CONFIRM_TIMEOUT);
-        self.touched.in_step.store(!hangs, Ordering::Release);
+        self.changed_logs.agents_wait.store(!hangs, Ordering::Release);
     }
 }
 
-impl Log {
+impl OutgoingLog {
     fn is_late(&self) -> bool {
-        self.reached.front().is_some_and(|(at, _)| at.elapsed() > CONFIRM_TIMEOUT)
+        self.unconfirmed_samples.front().is_some_and(|(at, _)| at.elapsed() > CONFIRM_TIMEOUT)
     }
 
     fn rewind(&mut self, next: u64) {

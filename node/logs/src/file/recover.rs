@@ -15,20 +15,20 @@ use crate::{
 };
 
 /// Bytes to read at once.
-const CHUNK: usize = 1 << 20;
+const READ_CHUNK_BYTES: usize = 1 << 20;
 
 /// Returns the progress of the file's intact part, and the length of the prefix that was skipped thanks to the index.
 /// Truncates an incomplete or damaged tail. Reinitializes a file whose header is empty or incomplete.
 pub(super) fn recover(file: &File, key: LogKey, path: &Path, index: &Index) -> io::Result<(Progress, u64)> {
     let size = file.metadata()?.len();
-    let begin = Progress { len: FILE_HEADER, ..Progress::default() };
-    if !has_header(file, key, path, size)? {
-        return Ok((begin, 0));
+    let empty = Progress { len: FILE_HEADER, ..Progress::default() };
+    if !ensure_header(file, key, path, size)? {
+        return Ok((empty, 0));
     }
 
     let from_index = match index.load(size) {
         Some(last) => {
-            let progress = Progress { len: last.offset, tally: last.tally, ..begin };
+            let progress = Progress { len: last.offset, tally: last.tally, ..empty };
             let scanned = scan(file, size, progress, index)?;
             // The checkpoint is valid only if an intact frame continues from it.
             (scanned.len > last.offset).then_some((scanned, last.offset))
@@ -39,7 +39,7 @@ pub(super) fn recover(file: &File, key: LogKey, path: &Path, index: &Index) -> i
         Some(found) => found,
         None => {
             index.clear();
-            (scan(file, size, begin, index)?, 0)
+            (scan(file, size, empty, index)?, 0)
         }
     };
 
@@ -53,7 +53,7 @@ pub(super) fn recover(file: &File, key: LogKey, path: &Path, index: &Index) -> i
 }
 
 /// Writes the header if it is missing or torn. Returns whether the file already had it.
-fn has_header(file: &File, key: LogKey, path: &Path, size: u64) -> io::Result<bool> {
+fn ensure_header(file: &File, key: LogKey, path: &Path, size: u64) -> io::Result<bool> {
     let expected = frame::file_header(key);
     let mut header = vec![0; expected.len().min(usize::try_from(size).unwrap_or(usize::MAX))];
     file.read_exact_at(&mut header, 0)?;
@@ -73,10 +73,10 @@ fn has_header(file: &File, key: LogKey, path: &Path, size: u64) -> io::Result<bo
 
 /// Advances `progress` over all intact, consecutive frames.
 fn scan(file: &File, size: u64, mut progress: Progress, index: &Index) -> io::Result<Progress> {
-    let mut want = CHUNK;
+    let mut read_len = READ_CHUNK_BYTES;
     while progress.len < size {
         let available = usize::try_from(size - progress.len).unwrap_or(usize::MAX);
-        let mut bytes = vec![0; want.min(available)];
+        let mut bytes = vec![0; read_len.min(available)];
         file.read_exact_at(&mut bytes, progress.len)?;
         let bytes = Bytes::from(bytes);
 
@@ -95,7 +95,7 @@ fn scan(file: &File, size: u64, mut progress: Progress, index: &Index) -> io::Re
         if !can_continue {
             break;
         }
-        want = if at == 0 { want.saturating_mul(4) } else { CHUNK };
+        read_len = if at == 0 { read_len.saturating_mul(4) } else { READ_CHUNK_BYTES };
     }
     Ok(progress)
 }

@@ -16,7 +16,7 @@ use super::{Kind, LogFile, Progress};
 use crate::{
     frame::{self, FILE_HEADER, FRAME_HEADER, LogKey},
     index::Index,
-    segments::Segments,
+    segments::PackFiles,
     tally::Continuation,
 };
 
@@ -60,11 +60,11 @@ impl LogFile {
     }
 
     /// Appends the new entries of `batch` in memory, and returns whether there were any. Returns the batch as the error
-    /// if the log needs its own file, or if `has_room` is false.
-    pub(crate) fn append_small(&self, batch: LogBatch, flags: u32, has_room: bool) -> Result<bool, Box<LogBatch>> {
+    /// if the log needs its own file, or if `has_capacity` is false.
+    pub(crate) fn append_small(&self, batch: LogBatch, flags: u32, has_capacity: bool) -> Result<bool, Box<LogBatch>> {
         let mut small = self.small.lock();
         small.is_outgrown = small.is_outgrown
-            || !has_room
+            || !has_capacity
             || self.file.get().is_some()
             || small.batches >= SMALL_BATCHES
             || small.frames.len() + FRAME_HEADER + batch.encoded_len() > SMALL_BYTES;
@@ -72,7 +72,7 @@ impl LogFile {
             return Err(Box::new(batch));
         }
 
-        let Some(batch) = self.new_part(batch) else { return Ok(false) };
+        let Some(batch) = self.new_entries(batch) else { return Ok(false) };
         let before = small.frames.len();
         frame::write(&batch, flags, &mut small.frames);
         small.batches += 1;
@@ -115,7 +115,7 @@ impl LogFile {
 }
 
 /// Makes the small ones among these logs durable with one sync. Blocking; only the sync thread calls this.
-pub(crate) fn sync<'a>(logs: impl Iterator<Item = &'a Arc<LogFile>>, segments: &Segments<LogKey>) {
+pub(crate) fn sync<'a>(logs: impl Iterator<Item = &'a Arc<LogFile>>, segments: &PackFiles<LogKey>) {
     let mut written = Vec::new();
     let record = |log: &'a Arc<LogFile>| {
         let small = log.small.lock();

@@ -76,7 +76,7 @@ fn what_could_not_be_synced_is_not_there_any_more() {
     append(&file, lines(1, &["a\n"]));
     file.sync(&mut HashSet::new());
     append(&file, lines(2, &["b\n"]));
-    file.give_up();
+    file.truncate_unsynced();
     assert!(file.progress().failed && !append(&file, lines(3, &["c\n"])), "nothing more comes to it");
     file.sync(&mut HashSet::new());
     assert_eq!(file.progress().durable, 1, "what was cut off is not promised by a later sync");
@@ -85,7 +85,7 @@ fn what_could_not_be_synced_is_not_there_any_more() {
     let empty = dir.path().join("empty");
     let file = open(&empty);
     append(&file, lines(1, &["a\n"]));
-    file.give_up();
+    file.truncate_unsynced();
     assert_eq!(all(&open(&empty)), []);
 }
 
@@ -156,7 +156,10 @@ fn long(path: &Path) -> Vec<LogBatch> {
         append(&file, batch.clone());
     }
     file.sync(&mut HashSet::new());
-    assert!(file.index.before(u64::MAX).is_some_and(|last| last.offset > 3 * index::APART), "it has checkpoints");
+    assert!(
+        file.index.before(u64::MAX).is_some_and(|last| last.offset > 3 * index::CHECKPOINT_INTERVAL_BYTES),
+        "it has checkpoints"
+    );
     batches
 }
 
@@ -187,7 +190,7 @@ fn only_the_end_of_a_long_log_is_read_to_open_it() {
     let file = open(&path);
     let whole = file.progress();
     let unread = file.unread();
-    assert!(whole.len - unread < 2 * index::APART, "{unread} of {}", whole.len);
+    assert!(whole.len - unread < 2 * index::CHECKPOINT_INTERVAL_BYTES, "{unread} of {}", whole.len);
     for sequence in 1..=120 {
         let (read, _) = file.read(file.seek(sequence).unwrap(), 1).unwrap();
         assert!((read[0].first_sequence..=log_entries::last_sequence(&read[0])).contains(&sequence), "{sequence}");

@@ -56,12 +56,12 @@ impl Key for Digest {
 
 /// The name of a pack file. A file with a higher number has newer records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Name {
+pub struct PackFileName {
     pub number: u32,
     salt: u32,
 }
 
-impl Name {
+impl PackFileName {
     pub fn new(number: u32) -> Self {
         Self { number, salt: rand::random() }
     }
@@ -73,7 +73,7 @@ impl Name {
     }
 }
 
-impl fmt::Display for Name {
+impl fmt::Display for PackFileName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:010}-{:08x}.segment", self.number, self.salt)
     }
@@ -82,7 +82,7 @@ impl fmt::Display for Name {
 /// The location of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Extent {
-    pub segment: Name,
+    pub pack_file: PackFileName,
     pub offset: u32,
     /// The length of the content, without the record's header.
     pub len: u32,
@@ -94,7 +94,7 @@ impl Extent {
     }
 
     fn crc(self, covered: &[u8]) -> u32 {
-        crc32c::crc32c_append(self.segment.salt ^ self.offset, covered)
+        crc32c::crc32c_append(self.pack_file.salt ^ self.offset, covered)
     }
 }
 
@@ -105,9 +105,9 @@ fn put_key<K: Key>(out: &mut Vec<u8>, (key, extent): Record<K>) {
     key.put(out);
 }
 
-fn get_key<K: Key>(mut bytes: &[u8], segment: Name, offset: u32) -> Record<K> {
+fn get_key<K: Key>(mut bytes: &[u8], pack_file: PackFileName, offset: u32) -> Record<K> {
     let len = bytes.get_u32_le();
-    (K::get(bytes), Extent { segment, offset, len })
+    (K::get(bytes), Extent { pack_file, offset, len })
 }
 
 fn length(bytes: usize) -> u32 {
@@ -115,9 +115,15 @@ fn length(bytes: usize) -> u32 {
 }
 
 /// Appends a record to `out`, which will be written at offset `base`.
-pub fn write_record<K: Key>(out: &mut Vec<u8>, segment: Name, base: u32, key: K, content: &[u8]) -> Record<K> {
+pub fn write_record<K: Key>(
+    out: &mut Vec<u8>,
+    pack_file: PackFileName,
+    base: u32,
+    key: K,
+    content: &[u8],
+) -> Record<K> {
     let start = out.len();
-    let extent = Extent { segment, offset: base + length(start), len: length(content.len()) };
+    let extent = Extent { pack_file, offset: base + length(start), len: length(content.len()) };
     out.put_slice(MAGIC);
     out.put_u32_le(0);
     put_key(out, (key, extent));
@@ -129,20 +135,20 @@ pub fn write_record<K: Key>(out: &mut Vec<u8>, segment: Name, base: u32, key: K,
 }
 
 /// The record with which `bytes` begin, and its content; `None` if it is incomplete or damaged.
-pub fn read_record<K: Key>(bytes: &[u8], segment: Name, offset: u32) -> Option<(Record<K>, &[u8])> {
+pub fn read_record<K: Key>(bytes: &[u8], pack_file: PackFileName, offset: u32) -> Option<(Record<K>, &[u8])> {
     let mut header = bytes.get(..K::RECORD_HEADER)?.strip_prefix(MAGIC)?;
     let crc = header.get_u32_le();
-    let (key, extent) = get_key(header, segment, offset);
+    let (key, extent) = get_key(header, pack_file, offset);
     let record = bytes.get(..K::RECORD_HEADER + extent.len as usize)?;
     (extent.crc(&record[8..]) == crc).then(|| ((key, extent), &record[K::RECORD_HEADER..]))
 }
 
 /// The intact records of a whole pack file. After damage, the scan resumes at the next valid record.
-pub fn scan<K: Key>(bytes: &[u8], segment: Name) -> impl Iterator<Item = (Record<K>, &[u8])> {
+pub fn scan<K: Key>(bytes: &[u8], pack_file: PackFileName) -> impl Iterator<Item = (Record<K>, &[u8])> {
     let mut at = 0;
     std::iter::from_fn(move || {
         while at < bytes.len() {
-            if let Some((record, content)) = read_record(&bytes[at..], segment, u32::try_from(at).ok()?) {
+            if let Some((record, content)) = read_record(&bytes[at..], pack_file, u32::try_from(at).ok()?) {
                 at += K::RECORD_HEADER + content.len();
                 return Some((record, content));
             }
@@ -152,19 +158,19 @@ pub fn scan<K: Key>(bytes: &[u8], segment: Name) -> impl Iterator<Item = (Record
     })
 }
 
-pub fn footer<K: Key>(segment: Name, records: &[Record<K>]) -> Vec<u8> {
+pub fn footer<K: Key>(pack_file: PackFileName, records: &[Record<K>]) -> Vec<u8> {
     let mut out = Vec::with_capacity(records.len() * K::FOOTER_ENTRY + 8);
     for record in records {
         out.put_u32_le(record.1.offset);
         put_key(&mut out, *record);
     }
     out.put_u32_le(length(records.len()));
-    out.put_u32_le(crc32c::crc32c_append(segment.salt, &out));
+    out.put_u32_le(crc32c::crc32c_append(pack_file.salt, &out));
     out
 }
 
 /// The records that a pack file's footer lists; `None` if it has no intact footer.
-pub fn read_footer<K: Key>(file: &File, segment: Name) -> io::Result<Option<Vec<Record<K>>>> {
+pub fn read_footer<K: Key>(file: &File, pack_file: PackFileName) -> io::Result<Option<Vec<Record<K>>>> {
     let size = file.metadata()?.len();
     let mut end = [0; 8];
     let Some(at) = size.checked_sub(8) else { return Ok(None) };
@@ -178,8 +184,8 @@ pub fn read_footer<K: Key>(file: &File, segment: Name) -> io::Result<Option<Vec<
     file.read_exact_at(&mut bytes, at)?;
     let entry = |mut entry: &[u8]| {
         let offset = entry.get_u32_le();
-        get_key(entry, segment, offset)
+        get_key(entry, pack_file, offset)
     };
-    let is_intact = crc32c::crc32c_append(segment.salt, &bytes) == crc;
+    let is_intact = crc32c::crc32c_append(pack_file.salt, &bytes) == crc;
     Ok(is_intact.then(|| bytes.chunks_exact(K::FOOTER_ENTRY).map(entry).collect()))
 }

@@ -1,11 +1,11 @@
 //! Pack files, which many small logs share so that they cost one write and one sync. Small bundles have their own set
-//! of pack files. On disk, they are named `segments/*.segment`.
+//! of pack files. On disk, they are named `pack_files/*.pack_file`.
 //!
 //! A record holds the whole content of a log or bundle, and supersedes earlier records of its key. An empty record is a
 //! tombstone. An in-memory table points to the newest durable record of each key.
 //!
 //! Records are appended to the active file. It is sealed when it is full, and never appended to after a failure or a
-//! restart. [`Segments::compact`] rewrites the files that hold obsolete records.
+//! restart. [`PackFiles::compact`] rewrites the files that hold obsolete records.
 
 mod format;
 
@@ -21,13 +21,13 @@ use std::{
 use hodei_common::durable;
 use parking_lot::Mutex;
 
-use self::format::{Extent, Key, Name, Record};
+use self::format::{Extent, Key, PackFileName, Record};
 
 /// The size at which a pack file is sealed. Removing one job rewrites about this many bytes.
 const SEAL_BYTES: u32 = if cfg!(test) { 4 << 10 } else { 4 << 20 };
 
 /// The pack files in one directory. Methods that access files are blocking.
-pub struct Segments<K> {
+pub struct PackFiles<K> {
     dir: PathBuf,
     /// Never locked during file I/O.
     table: Mutex<Table<K>>,
@@ -39,30 +39,30 @@ pub struct Segments<K> {
 struct Table<K> {
     newest: BTreeMap<K, Extent>,
     /// All pack files but the active one, and how many records their footers list.
-    closed: BTreeMap<Name, Option<usize>>,
+    closed: BTreeMap<PackFileName, Option<usize>>,
 }
 
 struct Appender<K> {
-    active: Option<Active<K>>,
+    active: Option<ActiveFile<K>>,
     next_number: u32,
 }
 
-struct Active<K> {
-    name: Name,
+struct ActiveFile<K> {
+    name: PackFileName,
     file: File,
     /// Durable bytes.
     len: u32,
     records: Vec<Record<K>>,
 }
 
-impl<K> Active<K> {
+impl<K> ActiveFile<K> {
     /// Whether the file was deleted or truncated externally, for example to free disk space.
     fn is_cut(&self) -> bool {
         self.file.metadata().is_ok_and(|found| found.nlink() == 0 || found.len() < self.len.into())
     }
 }
 
-impl<K: Key> Segments<K> {
+impl<K: Key> PackFiles<K> {
     /// Builds the table from the footers, and scans files that have none. The first write creates the directory.
     pub fn open(dir: PathBuf) -> io::Result<Self> {
         let mut names = Vec::new();
@@ -74,7 +74,7 @@ impl<K: Key> Segments<K> {
                 // A crash has interrupted a rewrite. If the removal fails, the leftover only wastes space.
                 let _ = fs::remove_file(entry.path());
             }
-            names.extend(Name::parse(&file));
+            names.extend(PackFileName::parse(&file));
         }
         names.sort_unstable();
 
@@ -112,9 +112,9 @@ impl<K: Key> Segments<K> {
     /// Forgets the records of truncated or deleted files. Returns whether any record was found damaged or missing since
     /// the last call.
     pub fn find_losses(&self) -> bool {
-        let mut ends = BTreeMap::<Name, u64>::new();
+        let mut ends = BTreeMap::<PackFileName, u64>::new();
         for extent in self.table.lock().newest.values() {
-            let end = ends.entry(extent.segment).or_default();
+            let end = ends.entry(extent.pack_file).or_default();
             *end = extent.end::<K>().max(*end);
         }
 
@@ -129,10 +129,10 @@ impl<K: Key> Segments<K> {
     }
 
     pub fn reader(&self) -> Reader<'_, K> {
-        Reader { segments: self, open: None }
+        Reader { pack_files: self, open: None }
     }
 
-    fn path(&self, name: Name) -> PathBuf {
+    fn path(&self, name: PackFileName) -> PathBuf {
         self.dir.join(name.to_string())
     }
 
@@ -177,15 +177,15 @@ impl<K: Key> Segments<K> {
         Ok(())
     }
 
-    fn create(&self, next_number: &mut u32) -> io::Result<Active<K>> {
-        let name = Name::new(*next_number);
+    fn create(&self, next_number: &mut u32) -> io::Result<ActiveFile<K>> {
+        let name = PackFileName::new(*next_number);
         let file = fs::create_dir_all(&self.dir).and_then(|()| File::create_new(self.path(name)));
         let file = file.map_err(|error| with_path(&self.path(name), &error))?;
         *next_number += 1;
-        Ok(Active { name, file, len: 0, records: Vec::new() })
+        Ok(ActiveFile { name, file, len: 0, records: Vec::new() })
     }
 
-    fn append(&self, active: &Active<K>, bytes: &[u8]) -> io::Result<()> {
+    fn append(&self, active: &ActiveFile<K>, bytes: &[u8]) -> io::Result<()> {
         hodei_state::failpoint!("output::before-write");
         active.file.write_all_at(bytes, active.len.into())?;
 
@@ -201,12 +201,12 @@ impl<K: Key> Segments<K> {
     }
 
     /// Writes the footer. It needs no sync, because a file without a footer is merely slower to open.
-    fn seal(&self, active: &Active<K>) {
+    fn seal(&self, active: &ActiveFile<K>) {
         let written = active.file.write_all_at(&format::footer(active.name, &active.records), active.len.into());
         self.table.lock().closed.insert(active.name, written.is_ok().then_some(active.records.len()));
     }
 
-    /// Forgets a key. [`Segments::compact`] frees its space. Does not block.
+    /// Forgets a key. [`PackFiles::compact`] frees its space. Does not block.
     pub fn remove(&self, key: K) {
         self.table.lock().newest.remove(&key);
     }
@@ -222,18 +222,18 @@ impl<K: Key> Segments<K> {
 
         // Count each file's live records. Seal the active file if it has obsolete ones, so that it can be rewritten.
         let mut appender = self.appender.lock();
-        let mut live = BTreeMap::<Name, usize>::new();
+        let mut live = BTreeMap::<PackFileName, usize>::new();
         for extent in self.table.lock().newest.values() {
-            *live.entry(extent.segment).or_default() += 1;
+            *live.entry(extent.pack_file).or_default() += 1;
         }
-        let live = |name: &Name| live.get(name).copied().unwrap_or_default();
+        let live = |name: &PackFileName| live.get(name).copied().unwrap_or_default();
         if let Some(active) = appender.active.take_if(|active| live(&active.name) < active.records.len()) {
             self.seal(&active);
         }
         let closed = self.table.lock().closed.clone();
         drop(appender);
 
-        let is_wasteful = |(name, records): &(Name, Option<usize>)| *records != Some(live(name));
+        let is_wasteful = |(name, records): &(PackFileName, Option<usize>)| *records != Some(live(name));
         let mut wasteful: Vec<_> =
             closed.into_iter().filter(is_wasteful).map(|(name, _)| (live(&name), name)).collect();
         // Start with the fewest live records: on a full disk, these rewrites free the space for the larger ones.
@@ -243,7 +243,7 @@ impl<K: Key> Segments<K> {
     }
 
     /// Replaces a pack file with one of the same number that has only its `live` records. A crash may leave both.
-    fn rewrite(&self, old: Name, live: usize) -> io::Result<()> {
+    fn rewrite(&self, old: PackFileName, live: usize) -> io::Result<()> {
         let read = if live == 0 { Ok(Vec::new()) } else { fs::read(self.path(old)) };
         let content = match read {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
@@ -251,7 +251,7 @@ impl<K: Key> Segments<K> {
         };
 
         let is_newest = |(key, extent): &Record<K>| self.table.lock().newest.get(key) == Some(extent);
-        let new = Name::new(old.number);
+        let new = PackFileName::new(old.number);
         let mut bytes = Vec::new();
         let kept = format::scan(&content, old).filter(|(record, _)| is_newest(record));
         let moved: Vec<_> =
@@ -265,7 +265,7 @@ impl<K: Key> Segments<K> {
             for (key, to) in &moved {
                 // The key may have a newer record by now.
                 if let Some(extent) = table.newest.get_mut(key)
-                    && extent.segment == old
+                    && extent.pack_file == old
                 {
                     *extent = *to;
                 }
@@ -282,19 +282,19 @@ impl<K: Key> Segments<K> {
     }
 
     /// Forgets the keys whose newest record extends beyond the first `kept` bytes of this file.
-    fn forget(&self, segment: Name, kept: u64) {
+    fn forget(&self, pack_file: PackFileName, kept: u64) {
         let lost = self
             .table
             .lock()
             .newest
-            .extract_if(.., |_, extent| extent.segment == segment && extent.end::<K>() > kept)
+            .extract_if(.., |_, extent| extent.pack_file == pack_file && extent.end::<K>() > kept)
             .count();
-        self.note_loss(segment, lost);
+        self.note_loss(pack_file, lost);
     }
 
-    fn note_loss(&self, segment: Name, records: usize) {
+    fn note_loss(&self, pack_file: PackFileName, records: usize) {
         if records > 0 {
-            tracing::error!(records, "{} is damaged or missing", self.path(segment).display());
+            tracing::error!(records, "{} is damaged or missing", self.path(pack_file).display());
             self.has_lost.store(true, Ordering::Relaxed);
         }
     }
@@ -302,24 +302,24 @@ impl<K: Key> Segments<K> {
 
 /// Reads records, and keeps the last used pack file open.
 pub struct Reader<'a, K> {
-    segments: &'a Segments<K>,
-    open: Option<(Name, File)>,
+    pack_files: &'a PackFiles<K>,
+    open: Option<(PackFileName, File)>,
 }
 
 impl<K: Key> Reader<'_, K> {
     /// The content of a key. If its record is damaged, the key is forgotten.
     pub fn read(&mut self, key: K) -> io::Result<Option<Vec<u8>>> {
-        let segments = self.segments;
-        while let Some(extent) = segments.extent(key) {
+        let pack_files = self.pack_files;
+        while let Some(extent) = pack_files.extent(key) {
             match self.read_at((key, extent)) {
                 Ok(Some(content)) => return Ok(Some(content)),
                 Err(error) if !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof) => {
-                    return Err(with_path(&segments.path(extent.segment), &error));
+                    return Err(with_path(&pack_files.path(extent.pack_file), &error));
                 }
                 // The record is lost, unless a rewrite has moved it meanwhile. In that case the loop retries.
                 _ => {
-                    let lost = segments.table.lock().newest.extract_if(key..=key, |_, now| *now == extent).count();
-                    segments.note_loss(extent.segment, lost);
+                    let lost = pack_files.table.lock().newest.extract_if(key..=key, |_, now| *now == extent).count();
+                    pack_files.note_loss(extent.pack_file, lost);
                 }
             }
         }
@@ -327,21 +327,21 @@ impl<K: Key> Reader<'_, K> {
     }
 
     fn read_at(&mut self, wanted: Record<K>) -> io::Result<Option<Vec<u8>>> {
-        let Extent { segment, offset, len } = wanted.1;
-        let (_, file) = match self.open.take().filter(|(name, _)| *name == segment) {
+        let Extent { pack_file, offset, len } = wanted.1;
+        let (_, file) = match self.open.take().filter(|(name, _)| *name == pack_file) {
             Some(open) => self.open.insert(open),
-            None => self.open.insert((segment, File::open(self.segments.path(segment))?)),
+            None => self.open.insert((pack_file, File::open(self.pack_files.path(pack_file))?)),
         };
 
         let mut bytes = vec![0; K::RECORD_HEADER + len as usize];
         file.read_exact_at(&mut bytes, offset.into())?;
-        let found = format::read_record::<K>(&bytes, segment, offset).filter(|(record, _)| *record == wanted);
+        let found = format::read_record::<K>(&bytes, pack_file, offset).filter(|(record, _)| *record == wanted);
         Ok(found.map(|(_, content)| content.to_vec()))
     }
 }
 
 /// The records of a pack file found at startup, and whether it has a footer.
-fn list<K: Key>(path: &Path, name: Name) -> io::Result<(Vec<Record<K>>, bool)> {
+fn list<K: Key>(path: &Path, name: PackFileName) -> io::Result<(Vec<Record<K>>, bool)> {
     let file = File::open(path)?;
     if let Some(records) = format::read_footer(&file, name)? {
         return Ok((records, true));

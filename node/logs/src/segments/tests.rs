@@ -4,21 +4,21 @@ use proptest::prelude::*;
 use super::*;
 use crate::frame::LogKey;
 
-type Segments = super::Segments<LogKey>;
+type PackFiles = super::PackFiles<LogKey>;
 
 fn key(job: u8) -> LogKey {
     LogKey { job: JobId(job.into()), attempt: 1 }
 }
 
-fn open(dir: &Path) -> Segments {
-    Segments::open(dir.to_owned()).unwrap()
+fn open(dir: &Path) -> PackFiles {
+    PackFiles::open(dir.to_owned()).unwrap()
 }
 
-fn put(segments: &Segments, job: u8, frames: &[u8]) {
+fn put(segments: &PackFiles, job: u8, frames: &[u8]) {
     segments.write(|| vec![(key(job), frames.to_vec())]).unwrap();
 }
 
-fn get(segments: &Segments, job: u8) -> Option<Vec<u8>> {
+fn get(segments: &PackFiles, job: u8) -> Option<Vec<u8>> {
     segments.reader().read(key(job)).unwrap()
 }
 
@@ -77,7 +77,7 @@ proptest! {
                     segments.compact(&removed.iter().copied().map(key).collect::<Vec<_>>()).unwrap();
                     model.retain(|job, _| !removed.contains(job));
                     let files = files(dir);
-                    let name = |path: &Path| Name::parse(path.file_name().unwrap().to_str().unwrap()).unwrap();
+                    let name = |path: &Path| PackFileName::parse(path.file_name().unwrap().to_str().unwrap()).unwrap();
                     let records: usize = files.iter().map(|(path, bytes)| format::scan::<LogKey>(bytes, name(path)).count()).sum();
                     prop_assert_eq!(records, model.len());
                     prop_assert!(files.len() <= records);
@@ -86,7 +86,7 @@ proptest! {
                     let before = files(dir);
                     segments.compact(&[]).unwrap();
                     before.iter().for_each(|(path, bytes)| fs::write(path, bytes).unwrap());
-                    fs::write(dir.join(format!(".{}.new", Name::new(1))), "half").unwrap();
+                    fs::write(dir.join(format!(".{}.new", PackFileName::new(1))), "half").unwrap();
                     segments = open(dir);
                 }
             }
@@ -106,7 +106,7 @@ fn a_job_cannot_print_a_record_of_another_job() {
     // It knows where its output will lie, but not the salt.
     let mut forged = Vec::new();
     let at = u32::try_from(2 * LogKey::RECORD_HEADER + 4).unwrap();
-    format::write_record(&mut forged, Name::new(1), at, key(1), b"false");
+    format::write_record(&mut forged, PackFileName::new(1), at, key(1), b"false");
     put(&segments, 2, &[&forged[..], b"torn off"].concat());
     let (path, bytes) = files(dir.path()).pop_first().unwrap();
     fs::write(path, &bytes[..bytes.len() - 1]).unwrap();

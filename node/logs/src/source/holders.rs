@@ -20,7 +20,7 @@ pub(crate) struct LogHolders {
     pub(crate) worker: Option<WorkerId>,
     pub(crate) ended: bool,
     /// The final totals of the log. A lost attempt has none.
-    pub(crate) figures: Option<v1::LogEnd>,
+    pub(crate) totals: Option<v1::LogEnd>,
 }
 
 impl LogHolders {
@@ -28,14 +28,14 @@ impl LogHolders {
         let attempt = state.attempt(key.job, key.attempt);
         let worker = attempt.map(|attempt| attempt.worker);
         let end = attempt.and_then(|attempt| attempt.end.as_ref());
-        let figures = end.and_then(|end| end.log.as_ref()).map(to_proto::log_end);
+        let totals = end.and_then(|end| end.log.as_ref()).map(to_proto::log_end);
         let LogLocation { holders, last, .. } = state.log_location(key.job, key.attempt);
-        Self { holders, last, worker, ended: end.is_some(), figures }
+        Self { holders, last, worker, ended: end.is_some(), totals }
     }
 
     /// Whether the attempt was lost, so that the length of its log is unknown.
     pub(super) fn is_lost(&self) -> bool {
-        self.ended && self.figures.is_none()
+        self.ended && self.totals.is_none()
     }
 
     /// Whether `holder` receives the new lines of a running attempt. That is the worker's gateway, or the previous
@@ -45,9 +45,9 @@ impl LogHolders {
     }
 
     /// Whether a file holds everything up to the log's last entry.
-    pub(super) fn is_reached(&self, file: &LogFile) -> bool {
+    pub(super) fn is_complete_in(&self, file: &LogFile) -> bool {
         let progress = file.progress();
-        !progress.failed && self.figures.as_ref().is_some_and(|end| progress.tally.last_sequence >= end.last_sequence)
+        !progress.failed && self.totals.as_ref().is_some_and(|end| progress.tally.last_sequence >= end.last_sequence)
     }
 }
 
@@ -69,7 +69,7 @@ impl SourceWatches {
     }
 
     /// Reads the current holders. Only later changes resolve [`SourceWatches::changed`].
-    pub(super) fn look(&mut self, hub: &Hub, key: LogKey) -> LogHolders {
+    pub(super) fn read_holders(&mut self, hub: &Hub, key: LogKey) -> LogHolders {
         self.job.borrow_and_update();
         if let Some(worker) = &mut self.worker {
             worker.borrow_and_update();

@@ -82,7 +82,7 @@ async fn a_log_is_read_after_its_only_holder_has_gone() {
     append(&hubs[0], &own, lines(1, &["a\n", "b\n"])).await;
     nodes.place(attempt, 1);
     copied(&own, 2).await;
-    nodes.replica.result(attempt, figures(&[lines(1, &["a\n", "b\n"])]));
+    nodes.replica.result(attempt, totals(&[lines(1, &["a\n", "b\n"])]));
     nodes.kill(1);
     for hub in &hubs[1..] {
         let mut reader = Reader::open(hub, &v1::SubscribeLogsRequest::default());
@@ -99,7 +99,7 @@ async fn a_node_fetches_the_logs_that_it_should_have() {
     let attempt = nodes.replica.assigned();
     write(&first, attempt, lines(1, &["a\n", "b\n"])).await;
     nodes.place(attempt, 1);
-    nodes.replica.result(attempt, figures(&[lines(1, &["a\n", "b\n"])]));
+    nodes.replica.result(attempt, totals(&[lines(1, &["a\n", "b\n"])]));
     repairs_one_log(&second, 1).await;
     assert_eq!(file(&second, attempt).await.progress().tally, file(&first, attempt).await.progress().tally);
 }
@@ -239,7 +239,7 @@ async fn an_old_gateway_replaces_neither_the_original_nor_a_whole_copy() {
     write(&other, attempt, lines(1, &["a\n"])).await;
     nodes.hand_on(attempt, &[2]);
     assert!(keeps_its_copy(&gateway, attempt).await);
-    nodes.replica.result(attempt, figures(&[lines(1, &["a\n", "b\n"])]));
+    nodes.replica.result(attempt, totals(&[lines(1, &["a\n", "b\n"])]));
     assert!(keeps_its_copy(&partner, attempt).await);
     assert!(!keeps_its_copy(&other, attempt).await);
 }
@@ -278,7 +278,7 @@ async fn a_removed_log_takes_no_space_although_it_is_open() {
     copied(&own, 1).await;
     let cache = partner.cache(key(attempt)).await.unwrap();
 
-    nodes.replica.result(attempt, figures(&[batch]));
+    nodes.replica.result(attempt, totals(&[batch]));
     nodes.replica.done(Caller::Node(1), Command::RemoveJobs { jobs: vec![JOB] });
     for hub in [&hub, &partner] {
         let on_disk = std::fs::File::open(hub.store().path(key(attempt))).unwrap();

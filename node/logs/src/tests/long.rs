@@ -6,15 +6,15 @@ use super::*;
 fn long() -> (Vec<LogBatch>, LogEnd) {
     let line = format!("{}\n", "x".repeat(99));
     let batches: Vec<_> = (0..30).map(|at| lines(at * 2 + 1, &[&line, &line])).collect();
-    let figures = figures(&batches);
-    (batches, figures)
+    let totals = totals(&batches);
+    (batches, totals)
 }
 
 /// These nodes have all of an ended attempt's log on their disks.
 async fn ended(nodes: &Nodes, hubs: &[&Hub]) -> LogKey {
     let attempt = nodes.replica.assigned();
     let key = LogKey { job: attempt.job, attempt: attempt.attempt };
-    let (batches, figures) = long();
+    let (batches, totals) = long();
     for hub in hubs {
         for batch in &batches {
             write(hub, attempt, batch.clone()).await;
@@ -23,7 +23,7 @@ async fn ended(nodes: &Nodes, hubs: &[&Hub]) -> LogKey {
         file.watch().wait_for(|progress| progress.durable == 60).await.unwrap();
     }
     nodes.hand_on(attempt, &hubs.iter().map(|hub| hub.node()).collect::<Vec<_>>());
-    nodes.replica.result(attempt, figures);
+    nodes.replica.result(attempt, totals);
     key
 }
 
@@ -58,7 +58,7 @@ async fn a_log_is_searched_where_it_is() {
             write(&gateway, attempt, batch.clone()).await;
         }
         nodes.place(attempt, 1);
-        nodes.replica.result(attempt, figures(&batches));
+        nodes.replica.result(attempt, totals(&batches));
         if is_earlier {
             nodes.others.earlier.lock().insert(1);
         }
@@ -78,13 +78,13 @@ async fn the_end_of_a_log_comes_from_whoever_has_it() {
         let nodes = Nodes::without_segments();
         let [gateway, whole, elsewhere] = [1, 2, 3].map(|node| nodes.start(node));
         let attempt = nodes.replica.assigned();
-        let (batches, figures) = long();
+        let (batches, totals) = long();
         write(&gateway, attempt, batches[0].clone()).await;
         for batch in batches {
             write(&whole, attempt, batch).await;
         }
         nodes.hand_on(attempt, &[2, 1]);
-        nodes.replica.result(attempt, figures);
+        nodes.replica.result(attempt, totals);
         if is_dead {
             nodes.kill(1);
         }
@@ -192,7 +192,7 @@ async fn the_tail_is_that_of_the_longest_copy() {
         write(&second, attempt, batch.clone()).await;
     }
     nodes.place(attempt, 2);
-    nodes.replica.result(attempt, figures(&batches));
+    nodes.replica.result(attempt, totals(&batches));
     for hub in [&first, &second, &reading] {
         let mut reader = Reader::open(hub, &v1::SubscribeLogsRequest { tail: 2, ..Default::default() });
         assert_eq!(reader.text(2).await, "d\ne\n");

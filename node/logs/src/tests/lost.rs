@@ -150,7 +150,7 @@ async fn a_copy_that_takes_long_to_come_is_waited_for_while_it_grows() {
         if is_lost {
             nodes.replica.done(Caller::Node(1), Command::AttemptLost { attempt });
         } else {
-            nodes.replica.result(attempt, figures(&batches));
+            nodes.replica.result(attempt, totals(&batches));
         }
         let mut reader = Reader::open(&hub, &v1::SubscribeLogsRequest::default());
         assert_eq!(reader.text(8).await, "line\n".repeat(8), "lost: {is_lost}");

@@ -23,7 +23,7 @@ async fn a_copy_that_has_failed_is_read_on_once_it_is_opened_anew() {
     let key = LogKey { job: attempt.job, attempt: attempt.attempt };
     let copy = gateway.copy(key, Open::Existing).await.unwrap().unwrap();
     copy.watch().wait_for(|progress| progress.durable == 1).await.unwrap();
-    copy.give_up();
+    copy.truncate_unsynced();
     write(&gateway, attempt, lines(2, &["b\n"])).await;
     for reader in &mut readers {
         assert_eq!(reader.text(1).await, "b\n");
@@ -116,7 +116,7 @@ async fn a_gateway_that_has_less_is_left_once_the_attempt_has_ended() {
     nodes.hand_on(attempt, &[1, 2]);
     let mut reader = Reader::follow(&reading);
     assert_eq!(reader.text(1).await, "a\n");
-    nodes.replica.result(attempt, figures(&batches));
+    nodes.replica.result(attempt, totals(&batches));
     assert_eq!(reader.text(1).await, "b\n");
     assert!(reader.attempt_end().await.complete);
 }
@@ -183,9 +183,9 @@ async fn a_log_is_not_complete_for_a_reader_that_has_not_read_what_was_cut_off()
     let mut quick = Reader::follow(&gateway);
     quick.text(29).await;
     append(last);
-    copy.give_up();
+    copy.truncate_unsynced();
     assert_eq!((copy.progress().durable, copy.progress().tally.last_sequence), (29, 30));
-    nodes.replica.result(attempt, figures(&batches));
+    nodes.replica.result(attempt, totals(&batches));
     // It has seen all of it, by way of another node.
     let request = v1::SubscribeLogsRequest { follow: true, from_sequence: 31, ..Default::default() };
     let knowing = Reader::open(&gateway, &request);
@@ -217,7 +217,7 @@ async fn a_log_that_cannot_be_opened_anew_ends_incomplete() {
     quick.text(30).await;
     let path = nodes.dir.path().join("1").join(attempt.job.to_string()).join(format!("{}.1.log", attempt.attempt));
     std::fs::File::options().write(true).open(&path).unwrap().set_len(1 << 20).unwrap();
-    copy.give_up();
+    copy.truncate_unsynced();
     std::fs::remove_file(&path).unwrap();
     std::fs::create_dir(&path).unwrap();
     nodes.replica.done(Caller::Node(1), Command::AttemptLost { attempt });

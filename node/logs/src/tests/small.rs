@@ -53,7 +53,7 @@ async fn ended_jobs(nodes: &Nodes, count: u32, hubs: &[&Hub]) -> Vec<LogKey> {
             files.push(file);
         }
         nodes.place(attempt, 1);
-        nodes.replica.result(attempt, figures(&[batch]));
+        nodes.replica.result(attempt, totals(&[batch]));
         keys.push(key(attempt));
     }
     for file in files {

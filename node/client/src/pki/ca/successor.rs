@@ -18,7 +18,7 @@ use x509_parser::{
 };
 use zeroize::Zeroizing;
 
-use super::{Authority, CA_LIFETIME, CA_USAGES, as_ca, fresh, pem};
+use super::{Authority, CA_LIFETIME, CA_USAGES, base_params, ca_params, pem};
 use crate::{
     net::tls,
     pki::{PkiError, host::Host, lineage::public_key, subject::Subject},
@@ -27,18 +27,18 @@ use crate::{
 impl Authority {
     /// Signs the name and key of another CA. Returns the cross certificate, in DER.
     pub fn cross_sign(&self, new: &Self) -> Result<Vec<u8>, PkiError> {
-        let its = parse(new.der())?;
-        let mut params = fresh(OffsetDateTime::now_utc(), CA_LIFETIME);
+        let certificate = parse(new.der())?;
+        let mut params = base_params(OffsetDateTime::now_utc(), CA_LIFETIME);
         // Make the validity unlimited: a chain is verified at its leaf's expiry, which a wrong clock may have put
         // anywhere.
         params.not_before = date_time_ymd(2000, 1, 1);
         params.not_after = date_time_ymd(9999, 12, 31);
-        params.distinguished_name = copy_of(its.subject())?;
+        params.distinguished_name = copy_name(certificate.subject())?;
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = CA_USAGES.to_vec();
 
         // OpenSSL tells CAs of the same name apart by this identifier.
-        for extension in its.extensions() {
+        for extension in certificate.extensions() {
             if let ParsedExtension::SubjectKeyIdentifier(id) = extension.parsed_extension() {
                 params.key_identifier_method = KeyIdMethod::PreSpecified(id.0.to_vec());
             }
@@ -51,7 +51,7 @@ impl Authority {
         let key = KeyPair::generate()?;
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
-        let request = as_ca(cluster, params).serialize_request(&key)?;
+        let request = ca_params(cluster, params).serialize_request(&key)?;
         Ok((request.pem()?, Zeroizing::new(key.serialize_pem())))
     }
 
@@ -67,10 +67,10 @@ impl Authority {
         let own = own.first().ok_or(NotOurs("none of the certificates is for the key of the signing request"))?;
         check_may_issue(&parse(own)?)?;
 
-        let mut authority = Self::load(&pem([own]), key_pem)?;
-        authority.lineage.above = above;
-        authority.try_out(cluster, None)?;
-        Ok(authority)
+        let mut ca = Self::load(&pem([own]), key_pem)?;
+        ca.lineage.above = above;
+        ca.try_out(cluster, None)?;
+        Ok(ca)
     }
 
     /// Issues the certificate of a node at `host`, and verifies it as clients and nodes do.
@@ -94,7 +94,7 @@ fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, NotOurs
 
 /// Checks the properties of a CA certificate that other TLS libraries require, although `rustls-webpki` does not.
 fn check_may_issue(certificate: &X509Certificate<'_>) -> Result<(), NotOurs> {
-    let require = |holds: bool, why| if holds { Ok(()) } else { Err(NotOurs(why)) };
+    let require = |holds: bool, reason| if holds { Ok(()) } else { Err(NotOurs(reason)) };
     require(certificate.is_ca(), "the certificate is not a CA certificate: it needs basicConstraints CA:TRUE")?;
 
     let usage = certificate.key_usage().ok().flatten();
@@ -108,11 +108,11 @@ fn check_may_issue(certificate: &X509Certificate<'_>) -> Result<(), NotOurs> {
 
     let ends = certificate.validity().not_after.timestamp();
     require(ends > OffsetDateTime::now_utc().unix_timestamp(), "the certificate has expired")?;
-    copy_of(certificate.subject()).map(drop)
+    copy_name(certificate.subject()).map(drop)
 }
 
 /// Copies a name so that it encodes to the same bytes, because verifiers compare encoded names.
-fn copy_of(name: &X509Name<'_>) -> Result<DistinguishedName, NotOurs> {
+fn copy_name(name: &X509Name<'_>) -> Result<DistinguishedName, NotOurs> {
     let unusable =
         NotOurs("the certificate's subject must consist of UTF-8 or ASCII attributes, at most one of each type");
     let mut copy = DistinguishedName::new();
