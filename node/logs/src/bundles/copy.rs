@@ -82,7 +82,7 @@ impl Bundles {
         if reasons.is_empty() {
             return Ok(None);
         }
-        let message = format!("no node takes the second copy ({})", reasons.join("; "));
+        let message = format!("no node accepts the second copy ({})", reasons.join("; "));
         Err(if is_any_full { no_space(message) } else { error::unavailable(message) })
     }
 
@@ -147,5 +147,5 @@ async fn next(answers: &mut Received) -> Result<Kind, Status> {
 }
 
 fn unexpected() -> Status {
-    error::unavailable("the node answers out of order")
+    error::unavailable("the node sent an unexpected response")
 }

@@ -57,7 +57,7 @@ pub(super) fn wrong_digest() -> Status {
 }
 
 pub(super) fn ended_early() -> Status {
-    error::unavailable("the stream ended before the bundle did")
+    error::unavailable("the stream ended before the bundle was complete")
 }
 
 /// A large bundle that this node is receiving.
@@ -107,7 +107,10 @@ impl Writer {
                 Err(_)
                     if is_wanted(OwnedMutexGuard::mutex(&self.slot)) || started_at.elapsed() >= CLIENT_IDLE_TIMEOUT =>
                 {
-                    return Err(error::unavailable(format!("no bytes came for {} s", started_at.elapsed().as_secs())));
+                    return Err(error::unavailable(format!(
+                        "received no data for {} s",
+                        started_at.elapsed().as_secs()
+                    )));
                 }
                 Err(_) => {}
             }
@@ -196,7 +199,7 @@ impl Bundles {
         match keeping.await.map_err(failed)? {
             true => Ok(()),
             false if offset == 0 => Err(wrong_digest()),
-            false => Err(error::unavailable("the resumed upload has another digest, and was dropped")),
+            false => Err(error::unavailable("the resumed upload does not match its digest and was discarded")),
         }
     }
 

@@ -88,7 +88,7 @@ impl<K: Key> PackFiles<K> {
                 }
                 // The file stays out of the table, so compaction never removes it. The next start may be able to read
                 // it.
-                Err(error) => tracing::error!(path = %path.display(), %error, "cannot read a segment"),
+                Err(error) => tracing::error!(path = %path.display(), %error, "cannot read a pack file"),
             }
         }
 
