@@ -97,7 +97,8 @@ pub async fn job_with_entry(handle: &Handle, state: &State, id: JobId, reader: O
 
 /// All entries of an array, unless there are none, or they exceed [`MAX_SHOWN_ENTRIES`] or cannot be read.
 async fn few_entries(handle: &Handle, state: &State, array: JobId) -> Option<Vec<String>> {
-    let (mut all, mut bytes) = (Vec::new(), 0);
+    let mut all = Vec::new();
+    let mut bytes = 0;
     while all.len() < state.array(array)?.tasks.all as usize {
         let (part, _) = state.entries_at(array, u32::try_from(all.len()).ok()?)?;
         bytes += part.bytes();

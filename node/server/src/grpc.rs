@@ -114,7 +114,8 @@ fn add_reflection(routes: &mut RoutesBuilder) {
             .register_encoded_file_descriptor_set(DESCRIPTOR_SET)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
-    let (v1, v1alpha) = (builder().build_v1(), builder().build_v1alpha());
+    let v1 = builder().build_v1();
+    let v1alpha = builder().build_v1alpha();
     routes.add_service(v1.expect("the descriptor set was generated with this binary"));
     routes.add_service(v1alpha.expect("the descriptor set was generated with this binary"));
 }

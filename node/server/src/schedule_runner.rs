@@ -110,11 +110,14 @@ impl Tasks {
     /// Takes one step for each schedule. Returns how long to wait, and the live runs with their schedules.
     async fn pass(&mut self, handle: &Handle, term: u64, now: WallTime) -> (Duration, Vec<(String, Run)>) {
         let state = handle.view().state;
-        let (mut next, mut commands, mut live) = (None, Vec::new(), Vec::new());
+        let mut next = None;
+        let mut commands = Vec::new();
+        let mut live = Vec::new();
         for schedule in state.schedules() {
             live.extend(state.live_runs(schedule).into_iter().map(|run| (schedule.name.clone(), run)));
             let cron = Cron(Times::new(&schedule.timing.cron, &schedule.timing.timezone).ok());
-            let (schedules, name) = (self.schedules.clone(), schedule.name.clone());
+            let schedules = self.schedules.clone();
+            let name = schedule.name.clone();
             let call = Call::new(schedule.owner, Instant::now() + SUBMIT_TIMEOUT);
             match step(&state, schedule, &cron, now) {
                 Step::Wait(at) => next = next.into_iter().chain(at).min(),
@@ -134,7 +137,8 @@ impl Tasks {
     }
 
     fn spawn(&mut self, schedule: &Schedule, task: impl Future<Output = ()> + Send + 'static) {
-        let (name, under_way) = (schedule.name.clone(), self.under_way.clone());
+        let name = schedule.name.clone();
+        let under_way = self.under_way.clone();
         if self.running.len() < AT_ONCE && under_way.lock().insert(name.clone()) {
             self.running.spawn(async move {
                 task.await;

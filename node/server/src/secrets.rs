@@ -138,7 +138,8 @@ impl KeyRing {
     /// # Errors
     /// The ring does not [fit](Self::fits) the state.
     pub fn next_key(&self, state: &State) -> Result<KeyLink, UnsealError> {
-        let (old, new) = (self.newest(state)?, Key::new(self.cluster, new_key()));
+        let old = self.newest(state)?;
+        let new = Key::new(self.cluster, new_key());
         Ok(KeyLink { new: old.seal(Purpose::SecretsKey, &*new.bytes), old: new.seal(Purpose::SecretsKey, &*old.bytes) })
     }
 

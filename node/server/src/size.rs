@@ -9,7 +9,8 @@ const FRAME: usize = 6;
 
 /// Splits items over several messages. An item that is larger than a message by itself gets its own.
 pub fn split<T: Message>(items: impl IntoIterator<Item = T>) -> Vec<Vec<T>> {
-    let (mut parts, mut bytes) = (Vec::new(), MOST);
+    let mut parts = Vec::new();
+    let mut bytes = MOST;
     for item in items {
         bytes += item.encoded_len() + FRAME;
         if bytes > MOST {
@@ -29,7 +30,9 @@ pub fn page<R, T: Message>(
     describe: impl Fn(&R) -> T,
     token: impl Fn(&R) -> String,
 ) -> (Vec<T>, String) {
-    let (mut items, mut bytes, mut last) = (Vec::new(), 0, None);
+    let mut items = Vec::new();
+    let mut bytes = 0;
+    let mut last = None;
     for row in rows {
         let item = describe(&row);
         bytes += item.encoded_len() + FRAME;
@@ -69,7 +72,8 @@ mod tests {
         let next = |after: usize, limit| page(after + 1..=100, limit, describe, usize::to_string);
         assert_eq!((next(0, 3).0.len(), next(0, 3).1.as_str()), (3, "3"));
         assert_eq!(next(97, 3).1, "", "nothing is left");
-        let (mut after, mut seen) = (0, Vec::new());
+        let mut after = 0;
+        let mut seen = Vec::new();
         loop {
             let (items, token) = next(after, usize::MAX);
             assert!(items.iter().map(Message::encoded_len).sum::<usize>() < 4 << 20);

@@ -213,7 +213,8 @@ impl Attempt {
     #[must_use]
     pub fn acknowledgement(&self) -> Option<v1::Ack> {
         let progress = self.file.as_ref().map(|file| file.progress()).unwrap_or_default();
-        let (received, durable) = (progress.tally.last_sequence, progress.durable);
+        let received = progress.tally.last_sequence;
+        let durable = progress.durable;
         let last = self.figures().map(|figures| figures.last_sequence);
         let placed = self.place == Proposal::Settled;
         let copied = |last| progress.copied >= last || !progress.awaits_copy;
@@ -322,7 +323,9 @@ mod tests {
 
     #[test]
     fn the_end_is_not_acknowledged_while_another_node_is_the_last_holder() {
-        let (replica, now, truth) = (Replica::new(), Instant::now(), CommittedState::Freed);
+        let replica = Replica::new();
+        let now = Instant::now();
+        let truth = CommittedState::Freed;
         let id = replica.assigned();
         let place = |holder| {
             let part = PlacePart { holder, first_sequence: 1 };

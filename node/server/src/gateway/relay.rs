@@ -236,7 +236,8 @@ impl Task {
         let leadership = *self.leadership.borrow_and_update();
         self.link = match leadership {
             Leadership::Leading { .. } => {
-                let (leader, node) = (self.leader.clone(), self.handle.node_id());
+                let leader = self.leader.clone();
+                let node = self.handle.node_id();
                 Link::Connecting(
                     async move {
                         sleep(after).await;
@@ -247,7 +248,8 @@ impl Task {
                 )
             }
             Leadership::Following { leader: Some(leader) } => {
-                let (dialer, patience) = (self.dialer.clone(), LINK_TIMEOUT + self.handle.slack());
+                let dialer = self.dialer.clone();
+                let patience = LINK_TIMEOUT + self.handle.slack();
                 Link::Connecting(
                     async move {
                         sleep(after).await;

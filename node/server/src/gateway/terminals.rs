@@ -94,7 +94,8 @@ impl Terminals {
             self.inner.lock().waiting.remove(&ticket);
             return Err(away());
         }
-        let (terminals, stop) = (self.clone(), background.stop().clone());
+        let terminals = self.clone();
+        let stop = background.stop().clone();
         background.spawn(async move {
             tokio::select! {
                 () = stop.cancelled() => {}
@@ -116,7 +117,8 @@ impl Terminals {
         mut outputs: Outputs,
     ) -> mpsc::Receiver<Result<TerminalInput, Status>> {
         let (to_agent, answers) = mpsc::channel(QUEUE);
-        let (terminals, stop) = (self.clone(), background.stop().clone());
+        let terminals = self.clone();
+        let stop = background.stop().clone();
         let serving = async move {
             let Ok(Some(Ok(TerminalOutput { kind: Some(Kind::Ticket(ticket)) }))) =
                 timeout(AGENT_CONNECT_TIMEOUT, outputs.next()).await

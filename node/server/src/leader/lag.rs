@@ -32,7 +32,8 @@ impl Lag {
         if self.caught_up_at <= now {
             self.since = now;
         }
-        let (limit, caught_up_at) = (self.since + MAX_POSTPONEMENT, now + CATCH_UP_PERIOD);
+        let limit = self.since + MAX_POSTPONEMENT;
+        let caught_up_at = now + CATCH_UP_PERIOD;
         if self.caught_up_at <= limit && limit < caught_up_at {
             tracing::warn!("the leader stays behind with heartbeats: the nodes need more CPU time, or faster disks");
         }

@@ -32,7 +32,10 @@ pub async fn supervise(
     warnings: Arc<Warnings>,
     stop: CancellationToken,
 ) {
-    let (handle, leader, key_ring, warnings) = (&handle, &leader, &key_ring, &warnings);
+    let handle = &handle;
+    let leader = &leader;
+    let key_ring = &key_ring;
+    let warnings = &warnings;
     let lead = |term| async move {
         tracing::info!(term, "leading");
         let inbox = leader.open();

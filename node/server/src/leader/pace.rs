@@ -73,8 +73,12 @@ mod tests {
 
     /// How many rounds of this cost run in ten seconds, if one is wanted `gap` after the last one. Also the longest rest.
     fn rounds(cost_us: u64, commands: usize, gap_us: u64) -> (u32, Duration) {
-        let (cost, gap) = (Duration::from_micros(cost_us), Duration::from_micros(gap_us));
-        let (mut pace, mut now, mut rounds, mut longest) = (Pace::default(), Instant::now(), 0, Duration::ZERO);
+        let cost = Duration::from_micros(cost_us);
+        let gap = Duration::from_micros(gap_us);
+        let mut pace = Pace::default();
+        let mut now = Instant::now();
+        let mut rounds = 0;
+        let mut longest = Duration::ZERO;
         let end = now + Duration::from_secs(10);
         while now < end {
             now += cost;

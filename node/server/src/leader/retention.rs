@@ -70,10 +70,12 @@ struct Remover {
 
 impl Remover {
     async fn expire(&self) {
-        let (mut last, mut applied) = (Instant::now(), self.handle.inspect(Retention::of));
+        let mut last = Instant::now();
+        let mut applied = self.handle.inspect(Retention::of);
         loop {
             sleep(POLL_INTERVAL).await;
-            let (keep, full) = (self.handle.inspect(Retention::of), self.handle.full().filter(|full| full.of_memory));
+            let keep = self.handle.inspect(Retention::of);
+            let full = self.handle.full().filter(|full| full.of_memory);
             let interval = if full.is_some() { FULL_INTERVAL } else { RETENTION_INTERVAL };
             if keep == applied && last.elapsed() < interval.min(Duration::from_millis(keep.age_ms / 4)) {
                 continue;
@@ -104,7 +106,8 @@ impl Remover {
 
     async fn free_space(&self, warnings: &Warnings) {
         // A node's figure counts only if it knows of the last removal. Otherwise the same bytes would be freed twice.
-        let (mut removed_at, mut guessed) = (self.handle.inspect(State::stamp), Instant::now());
+        let mut removed_at = self.handle.inspect(State::stamp);
+        let mut guessed = Instant::now();
         loop {
             sleep(POLL_INTERVAL).await;
             let Some(pressure) = decisive(warnings.pressures(self.handle.node_id()).into_values().collect()) else {
@@ -140,7 +143,8 @@ impl Remover {
 
     /// Returns whether anything may go.
     async fn remove_for(&self, room: Room) -> bool {
-        let (state, begun) = (self.handle.view().state, Instant::now());
+        let state = self.handle.view().state;
+        let begun = Instant::now();
         let removals = spawn_blocking(move || make_room(&state, room)).await.unwrap_or_default();
         if removals.is_empty() {
             sleep(begun.elapsed() * REST).await;

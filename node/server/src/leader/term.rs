@@ -164,7 +164,8 @@ impl Term {
                 inbox.try_recv().into_iter().for_each(|message| self.take(message));
             }
             self.begin();
-            let (wake_at, unconfirmed_since) = (self.wake_at, self.unconfirmed_since);
+            let wake_at = self.wake_at;
+            let unconfirmed_since = self.unconfirmed_since;
             tokio::select! {
                 biased;
                 (view, beats) = under_way(&mut self.reading) => self.confirmed(view, beats),
@@ -205,7 +206,8 @@ impl Term {
     fn begin(&mut self) {
         if self.reading.is_none() && !self.waiting.is_empty() {
             hodei_state::failpoint!("lease::before-read-index");
-            let (handle, beats) = (self.handle.clone(), std::mem::take(&mut self.waiting));
+            let handle = self.handle.clone();
+            let beats = std::mem::take(&mut self.waiting);
             self.unconfirmed_since = beats.first().map(|beat| self.clock.instant(beat.received));
             let deadline = handle.deadline(READ_TIMEOUT);
             self.reading = Some(
@@ -374,7 +376,8 @@ impl Term {
         if self.proposing.is_some() || self.pace.rests_until().is_some() {
             return upcoming.add_nothing();
         }
-        let (at, next) = (Instant::now(), upcoming.next());
+        let at = Instant::now();
+        let next = upcoming.next();
         let now = self.now(next, at);
         let round = self.pace.begin();
         let plan = plan(next, &self.liveness, now);
@@ -391,7 +394,8 @@ impl Term {
             return;
         }
         hodei_state::failpoint!("decide::before-propose");
-        let (handle, term) = (self.handle.clone(), self.term);
+        let handle = self.handle.clone();
+        let term = self.term;
         let deadline = at + PROPOSE_TIMEOUT + handle.slack();
         self.proposing = Some(async move { handle.propose_in_term(term, commands, deadline).await }.boxed());
     }

@@ -52,7 +52,8 @@ impl Agents {
 
     /// Finds the installed agent, and keeps a copy of it.
     pub(super) async fn installed(&self, architecture: &str) -> io::Result<Installed> {
-        let (agents, architecture) = (self.clone(), architecture.to_owned());
+        let agents = self.clone();
+        let architecture = architecture.to_owned();
         spawn_blocking(move || {
             let path = locate(&env::current_exe()?, &architecture);
             Ok(Installed { sha256: agents.keep(&path)?, path })

@@ -170,7 +170,8 @@ impl InitialProvider {
             self.settings.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
         let mut commands = Vec::new();
         for (setting, value) in &self.secrets {
-            let (secret, named) = (SecretId(Uuid::now_v7().as_u128()), format!("{name}/{setting}"));
+            let secret = SecretId(Uuid::now_v7().as_u128());
+            let named = format!("{name}/{setting}");
             let Ok(sealed) = acting.key_ring.seal(&state, &named, secret, value.reveal().as_bytes()) else {
                 return false;
             };

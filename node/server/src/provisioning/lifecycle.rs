@@ -47,7 +47,8 @@ pub(super) async fn run(acting: Provisioner, id: WorkerId, engine: EngineResult)
     let mut polls = POLL_BACKOFF;
     let mut removals =
         Backoff::new(RETRY_DELAY, if is_custom { MAX_CUSTOM_REMOVAL_BACKOFF } else { MAX_REMOVAL_BACKOFF });
-    let (mut watch, mut has_removal_failed) = (None, false);
+    let mut watch = None;
+    let mut has_removal_failed = false;
     let mut may_upload = true;
     loop {
         changes.borrow_and_update();
@@ -357,7 +358,8 @@ impl Lifecycle<'_> {
 
     /// Waits until the agent has closed its session or the engine has seen it end, for at most [`EXIT_TIMEOUT`].
     async fn await_exit(&self, provider: &dyn Provider) -> Option<Observed> {
-        let (worker, mut changes) = (self.id.to_string(), self.acting.handle.subscribe(Topic::Worker(self.id)));
+        let worker = self.id.to_string();
+        let mut changes = self.acting.handle.subscribe(Topic::Worker(self.id));
         // A worker that was removed is terminated, whatever its agent does.
         let has_closed = |state: &State| {
             state.worker(self.id).is_some_and(|it| it.state == WorkerState::Terminated && it.removed_at.is_none())

@@ -60,7 +60,8 @@ mod tests {
 
     #[test]
     fn a_note_is_there_as_long_as_its_worker_waits() {
-        let (notes, worker) = (Notes::default(), WorkerId(1));
+        let notes = Notes::default();
+        let worker = WorkerId(1);
         let note = notes.begin(worker);
         note.write("no room".to_owned());
         assert_eq!(notes.of(worker).as_deref(), Some("no room"));

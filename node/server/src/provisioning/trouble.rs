@@ -108,7 +108,9 @@ mod tests {
     fn news<const N: usize>(failure: Option<Kind>, took: Duration, lists: [bool; N]) -> [bool; N] {
         let trouble =
             |failure| Trouble { failure, message: String::new(), times: 6, at: Millis(0), next_try: Millis(32_000) };
-        let (trouble, mut seen, mut now) = (failure.map(trouble), Lists::default(), Instant::now());
+        let trouble = failure.map(trouble);
+        let mut seen = Lists::default();
+        let mut now = Instant::now();
         lists.map(|fails| {
             now += Duration::from_secs(20);
             seen.is_news(trouble.as_ref(), fails, now - took, now)

@@ -50,7 +50,9 @@ impl Sources {
         let Some(first) = wanted.pop() else { return Ok(Vec::new()) };
         let others = wanted.iter().map(|(link, _)| link.reference.clone()).collect();
         let Values { value, others } = self.read_reference(recipient, &first, others, end_by).await?;
-        let (mut values, mut left_out, mut reads) = (vec![(&first, value)], Vec::new(), Vec::new());
+        let mut values = vec![(&first, value)];
+        let mut left_out = Vec::new();
+        let mut reads = Vec::new();
         for next in &wanted {
             if let Some(value) = others.get(&next.0.reference) {
                 values.push((next, value.clone()));
@@ -74,7 +76,9 @@ impl Sources {
         others: Vec<String>,
         end_by: Instant,
     ) -> Result<Values, Failed> {
-        let (job_id, attempt, owner) = (attempt.job.to_string(), attempt.attempt, owner.to_string());
+        let job_id = attempt.job.to_string();
+        let attempt = attempt.attempt;
+        let owner = owner.to_string();
         let request = FetchLinkedSecretRequest { job_id, attempt, owner, others, ..request(link) };
         let deadline = Deadline::at(end_by);
         loop {

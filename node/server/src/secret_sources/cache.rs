@@ -30,7 +30,8 @@ impl LinkedValues {
         let ids = names.iter().filter_map(|name| Some(state.secret_named(name)?.id));
         let links: BTreeMap<_, _> = ids.filter_map(|id| Some((id, state.secret_link(id)?))).collect();
         self.values.retain(|id, _| links.contains_key(id));
-        let (sources, end_by) = (&self.sources, Instant::now() + READ_TIMEOUT);
+        let sources = &self.sources;
+        let end_by = Instant::now() + READ_TIMEOUT;
         let mut reads = Vec::new();
         for (id, link) in links {
             if self.values.get(&id).is_none_or(|(_, read_at)| read_at.elapsed() >= REFRESH_INTERVAL) {

@@ -102,7 +102,8 @@ impl Sources {
     /// The working directory is unknown.
     pub fn new(handle: Handle, dialer: Arc<dyn Dialer>, warnings: Arc<Warnings>, data_dir: &Path) -> io::Result<Self> {
         // Sources run in another working directory.
-        let (directory, pki) = (absolute(secret_source::directory())?, absolute(data_dir.join("pki"))?);
+        let directory = absolute(secret_source::directory())?;
+        let pki = absolute(data_dir.join("pki"))?;
         Ok(Self(Arc::new(Shared {
             handle,
             dialer,

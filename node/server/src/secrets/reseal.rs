@@ -24,7 +24,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs for as long as the leadership of `term` lasts.
 pub async fn run(handle: &Handle, key_ring: &KeyRing, term: u64) {
-    let (mut secrets, mut cas) = (handle.subscribe(Topic::Secrets), handle.subscribe(Topic::Members));
+    let mut secrets = handle.subscribe(Topic::Secrets);
+    let mut cas = handle.subscribe(Topic::Members);
     let mut unreadable = BTreeSet::new();
     loop {
         let commands = next_batch(key_ring, &handle.view().state, &mut unreadable);

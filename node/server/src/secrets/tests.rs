@@ -61,7 +61,8 @@ impl Cluster {
 
     /// Does the leader's work, and returns what it could not open.
     fn reseal_all(&mut self) -> BTreeSet<SealedItem> {
-        let (ring, mut unreadable) = (self.ring(), BTreeSet::new());
+        let ring = self.ring();
+        let mut unreadable = BTreeSet::new();
         loop {
             let commands = reseal::next_batch(&ring, &self.state, &mut unreadable);
             if commands.is_empty() {
@@ -175,8 +176,10 @@ fn secrets_keep_their_values_whatever_crosses_a_rotation() {
     for seed in 0..10 {
         let mut random = StdRng::seed_from_u64(seed);
         let mut cluster = Cluster::new(*new_key());
-        let (ring, mut delayed) = (cluster.ring(), Vec::new());
-        let (mut expected, mut rotations) = (BTreeMap::new(), BTreeSet::new());
+        let ring = cluster.ring();
+        let mut delayed = Vec::new();
+        let mut expected = BTreeMap::new();
+        let mut rotations = BTreeSet::new();
         let value = |SecretId(id)| id.to_string().repeat(if id % 9 == 0 { 1_000 } else { 1 }).into_bytes();
         for id in 1..=150 {
             let name = format!("s{}", random.random_range(0..5));

@@ -55,7 +55,8 @@ impl Session {
         let state = self.gateway.handle.view().state;
         self.check_current(&state)?;
         self.dismiss(!self.attempts.is_empty()).await?;
-        let (now, mut ids) = (Instant::now(), Vec::new());
+        let now = Instant::now();
+        let mut ids = Vec::new();
         for id in state.owned_attempts(self.on) {
             if let Entry::Vacant(vacant) = self.attempts.entry(id) {
                 vacant.insert(Box::new(Attempt::new(id, now)));
@@ -84,7 +85,8 @@ impl Session {
         if ids.is_empty() {
             return Ok(());
         }
-        let (state, now) = (self.gateway.handle.view().state, Instant::now());
+        let state = self.gateway.handle.view().state;
+        let now = Instant::now();
         for id in ids {
             self.pump(&state, id, now).await?;
         }

@@ -46,7 +46,8 @@ impl Session {
                 self.reported(ended.attempt.as_ref(), |attempt| attempt.process_ended.want(Instant::now())).await
             }
             Kind::JobResult(result) => {
-                let (id, at) = (result.attempt.clone(), self.next_results());
+                let id = result.attempt.clone();
+                let at = self.next_results();
                 self.reported(id.as_ref(), |attempt| attempt.reported(result, at)).await
             }
             // Usage comes with heartbeats, and a stream attaches only once.

@@ -94,8 +94,10 @@ impl Session {
 
     /// The order to run an attempt, or to decline it if a secret is unavailable. `None`: the order is not ready.
     async fn run_job(&mut self, state: &State, id: AttemptRef) -> Option<Kind> {
-        let (spec, attempt) = (state.spec(id.job)?, state.attempt(id.job, id.attempt)?);
-        let (wire, session_id) = (Some(to_proto::attempt_ref(&id)), self.on.session.to_string());
+        let spec = state.spec(id.job)?;
+        let attempt = state.attempt(id.job, id.attempt)?;
+        let wire = Some(to_proto::attempt_ref(&id));
+        let session_id = self.on.session.to_string();
         let secrets = match self.secrets(state, id, &spec) {
             Ok(secrets) => secrets,
             Err(NotReady::Reading) => return None,
@@ -157,7 +159,8 @@ impl Session {
 
     /// Passes the leader's questions on, whether the worker could start these jobs.
     pub(super) async fn check_starts(&mut self, orders: Vec<v1::CheckOrder>) -> Result<(), SessionEnd> {
-        let (state, by) = (self.gateway.handle.view().state, Instant::now() + EXECUTION_TIMEOUT);
+        let state = self.gateway.handle.view().state;
+        let by = Instant::now() + EXECUTION_TIMEOUT;
         for v1::CheckOrder { job_id, key, round, .. } in orders {
             let Some((id, spec)) = job_id.parse().ok().and_then(|id| Some((id, state.spec(id)?))) else { continue };
             let Ok(Ok(execution)) = timeout_at(by, self.gateway.handle.execution(&spec)).await else { continue };

@@ -56,7 +56,8 @@ impl Session {
         let holder = self.gateway.handle.node_id();
         let here = PlacePart { holder, first_sequence: 1 };
         let by = self.on;
-        let (mut begun, mut outputs) = (Vec::new(), None);
+        let mut begun = Vec::new();
+        let mut outputs = None;
         let Some(attempt) = self.attempts.get_mut(&id) else { return };
         if attempt.started.begin(now) {
             begun.push((ProposalKind::Started, Command::JobStarted { attempt: id, by, part: None }));

@@ -111,9 +111,12 @@ impl Session {
 
     /// Starts the task that reads all linked secrets of an attempt.
     fn read_linked(&mut self, state: &State, recipient: Recipient, named: &[SecretRef], within: Duration) {
-        let (id, sources, end_by) = (recipient.0, self.gateway.sources.clone(), Instant::now() + within);
+        let id = recipient.0;
+        let sources = self.gateway.sources.clone();
+        let end_by = Instant::now() + within;
         let secrets = named.iter().filter_map(|named| state.secret_named(&named.name));
-        let (mut names, mut links) = (BTreeMap::new(), BTreeMap::new());
+        let mut names = BTreeMap::new();
+        let mut links = BTreeMap::new();
         for (secret, link) in secrets.filter_map(|secret| Some((secret, state.secret_link(secret.id)?))) {
             names.insert(secret.id, secret.name.clone());
             links.insert(secret.id, link.clone());

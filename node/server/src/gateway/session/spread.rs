@@ -170,7 +170,8 @@ fn moves(own: usize, others: &[(Load, usize)]) -> Vec<NodeId> {
 
 impl Gateway {
     fn loads(&self) -> Vec<Load> {
-        let (state, me) = (self.handle.view().state, self.handle.node_id());
+        let state = self.handle.view().state;
+        let me = self.handle.node_id();
         let is_well = |node| {
             self.hub.upstream().unhealthy_for(node) < PEER_SILENCE_TIMEOUT && !self.warnings.has_full_logs(me, node)
         };
@@ -189,7 +190,8 @@ impl Session {
     pub(super) async fn spread(&mut self) -> Result<(), SessionEnd> {
         let Gateway { spread, handle, .. } = &self.gateway;
         let (destination, reconnect_window_ms) = {
-            let (mut rounds, now) = (spread.0.lock(), Instant::now());
+            let mut rounds = spread.0.lock();
+            let now = Instant::now();
             if rounds.is_due(now) {
                 rounds.begin(handle.node_id(), &self.gateway.loads(), now);
             }

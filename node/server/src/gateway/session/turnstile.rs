@@ -28,9 +28,11 @@ mod tests {
 
     #[tokio::test]
     async fn other_tasks_run_between_those_that_pass() {
-        let (turnstile, passed) = (Turnstile::default(), Arc::new(AtomicUsize::new(0)));
+        let turnstile = Turnstile::default();
+        let passed = Arc::new(AtomicUsize::new(0));
         for _ in 0..100 {
-            let (turnstile, passed) = (turnstile.clone(), passed.clone());
+            let turnstile = turnstile.clone();
+            let passed = passed.clone();
             tokio::spawn(async move {
                 turnstile.pass().await;
                 passed.fetch_add(1, Ordering::Relaxed);

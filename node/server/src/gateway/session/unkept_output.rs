@@ -117,7 +117,8 @@ impl Session {
         if !hub.is_full() {
             return Ok(());
         }
-        let (state, me) = (handle.view().state, handle.node_id());
+        let state = handle.view().state;
+        let me = handle.node_id();
         let has_none =
             |node| warnings.has_full_logs(me, node) || hub.upstream().unhealthy_for(node) > PEER_SILENCE_TIMEOUT;
         let Some(next) = partner(&state, me, has_none).filter(|_| sent_away.send(self.on.worker, Instant::now()))
