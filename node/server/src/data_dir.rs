@@ -2,19 +2,19 @@
 //!
 //! ```text
 //! lock             held while a process uses the directory
-//! identity.toml    who this node is; written last, so a directory without it is not prepared
+//! identity.toml    the node's identity; written last, so a directory without it is not prepared
 //! upgrade.toml     when the node was upgraded, until the upgrade is finalized
-//! settings.toml    what the node was made with
+//! settings.toml    the settings that the node was created with
 //! address.toml     where the node ran last
 //! peers.toml       the last known addresses of the other members
 //! backup.toml      the directory in which the node has seen backups
-//! alerts           the findings that the alert command was told
+//! alerts           the findings that were sent to the alert command
 //! log-owner.toml   says that wal/owner.toml exists and names this node
 //! pki/             ca.pem ca.key node.pem node.key secrets.key http.pem; enrolment.toml while joining
 //! admin/           the first administrator: ca.pem cert.pem key.pem (after `init` or `restore`)
 //! wal/ db/ snapshots/ payloads/ logs/ audit/
 //! recovering/      a new replica, while a node is recovered or restored
-//! backup/          a backup, while it is made
+//! backup/          a backup in progress
 //! ```
 
 use std::{
@@ -35,7 +35,7 @@ use parking_lot::Mutex;
 /// What error messages call the directory.
 const WHAT: &str = "data directory";
 
-/// Files that preparing a directory may have written before it was refused. [`DataDir::discard`] removes them.
+/// The files that a refused initialization or join may have left. [`DataDir::discard`] removes them.
 const PREPARED: [&str; 10] = [
     "settings.toml",
     "pki/ca.pem",
@@ -49,8 +49,7 @@ const PREPARED: [&str; 10] = [
     "admin/key.pem",
 ];
 
-/// What a directory that is not prepared may contain: leftovers of an earlier attempt to prepare it, and what a new
-/// file system brings along.
+/// The entries allowed in an unprepared directory: leftovers of an earlier initialization, and `lost+found`.
 const UNPREPARED: [&str; 10] = [
     "lock",
     "pki",
@@ -64,7 +63,7 @@ const UNPREPARED: [&str; 10] = [
     "lost+found",
 ];
 
-/// Where a backup is put together.
+/// The directory in which a backup is assembled.
 pub const MAKING: &str = "backup";
 
 /// Directories that may be mounted before the first start.
@@ -74,7 +73,7 @@ const MOUNTS: [&str; 5] = ["wal", "db", "snapshots", "payloads", "logs"];
 #[derive(Debug)]
 pub struct DataDir {
     files: Files,
-    /// The directories that this process created for it, innermost first.
+    /// The directories that [`DataDir::open`] had to create, innermost first.
     made: Vec<PathBuf>,
     /// Held while `identity.toml` is changed.
     changing: Mutex<()>,
@@ -98,6 +97,7 @@ impl DataDir {
         let fail = |error: io::Error| Files::new(WHAT, path).not_writable(&error);
         check_ours(path)?;
         let made = durable::make_directory(path).map_err(fail)?;
+
         loop {
             let lock = OpenOptions::new()
                 .read(true)
@@ -108,6 +108,7 @@ impl DataDir {
                 .open(path.join("lock"))
                 .map_err(fail)?;
             let held = lock.metadata().map_err(fail)?.ino();
+
             let lock = match FileLock::exclusive(lock) {
                 Ok(lock) => lock,
                 Err(TryLockError::WouldBlock) => {
@@ -118,8 +119,8 @@ impl DataDir {
                 }
                 Err(TryLockError::Error(error)) => return Err(fail(error)),
             };
-            // A process that gives up deletes its lock file. A lock on a deleted file keeps nobody out, so try again
-            // then.
+
+            // Another process's `discard` may have deleted the file meanwhile. Then the lock excludes nobody: retry.
             if fs::metadata(path.join("lock")).is_ok_and(|named| named.ino() == held) {
                 make_private(path)?;
                 return Ok(Self { files: Files::new(WHAT, path), made, changing: Mutex::new(()), _lock: lock });
@@ -127,7 +128,7 @@ impl DataDir {
         }
     }
 
-    /// Who the node is; `None`: the directory is not prepared.
+    /// Reads the node's identity; `None` if the directory is not prepared.
     ///
     /// # Errors
     /// The file cannot be read or understood, or a newer release wrote it.
@@ -142,7 +143,7 @@ impl DataDir {
         }
     }
 
-    /// Writes who the node is. After this the directory is prepared.
+    /// Writes the node's identity, which marks the directory as prepared.
     ///
     /// # Errors
     /// Bad input: not writable.
@@ -150,8 +151,7 @@ impl DataDir {
         self.write_toml("identity.toml", identity)
     }
 
-    /// Changes `identity.toml` and returns the result. Tasks that do this at the same time do not undo each other's
-    /// changes.
+    /// Changes `identity.toml` and returns the new identity. Concurrent updates are serialized.
     ///
     /// # Errors
     /// The file cannot be read or written.
@@ -159,20 +159,22 @@ impl DataDir {
         let _changing = self.changing.lock();
         let missing = || Failure::other(format!("{} is missing", self.join("identity.toml").display()));
         let mut identity = self.identity()?.ok_or_else(missing)?;
+
         change(&mut identity);
         self.write_identity(&identity)?;
         Ok(identity)
     }
 
-    /// Removes what a refused attempt to prepare the directory has left. Call it only after a definite refusal: if the
-    /// cluster may have let the node in, the next attempt needs these files. Only files that this program writes are
-    /// removed, because the directory may contain others.
+    /// Cleans up after a refused initialization or join. Call it only after a definite refusal: if the cluster may have
+    /// admitted the node, the retry needs these files. Only files that this program writes are removed, because the
+    /// directory may contain others.
     pub fn discard(self) {
         // Best effort: the caller has an error to report already, and leftovers do no harm.
         for name in PREPARED {
             let _ = durable::remove(&self.join(name));
         }
         let _ = fs::remove_dir_all(self.join("recovering"));
+
         // These succeed only for empty directories.
         let _ = fs::remove_dir(self.join("pki"));
         let _ = fs::remove_dir(self.join("admin"));
@@ -190,12 +192,14 @@ fn check_ours(path: &Path) -> Result<(), Failure> {
     if path.join("identity.toml").exists() {
         return Ok(());
     }
+
     if path.join("wal").exists() && !is_empty(&path.join("wal")) {
         return refuse("holds a log but no identity.toml: it is damaged");
     }
     if path.join("attempts").exists() {
         return refuse("is the directory of an agent");
     }
+
     let mut names = entries.flatten().map(|entry| entry.file_name());
     let mount_point = |name: &OsString| MOUNTS.iter().any(|known| name == *known) && is_empty(&path.join(name));
     let foreign = names.find(|name| !UNPREPARED.iter().any(|known| name == *known) && !mount_point(name));
@@ -208,17 +212,17 @@ fn is_empty(path: &Path) -> bool {
     fs::read_dir(path).is_ok_and(|mut entries| entries.all(nothing))
 }
 
-/// Removes everybody's access to the directory but its owner's. The permissions of the files in it stay as they are.
+/// Restricts the directory to its owner. The permissions of the files in it do not change.
 fn make_private(path: &Path) -> Result<(), Failure> {
-    let made = fs::metadata(path).and_then(|found| {
-        let mut permissions = found.permissions();
+    let result = fs::metadata(path).and_then(|metadata| {
+        let mut permissions = metadata.permissions();
         if permissions.mode() & 0o077 == 0 {
             return Ok(());
         }
         permissions.set_mode(0o700);
         fs::set_permissions(path, permissions)
     });
-    made.map_err(|error| {
+    result.map_err(|error| {
         Failure::bad_input(format!("the data directory {} cannot be made private: {error}", path.display()))
     })
 }

@@ -1,7 +1,7 @@
-//! Jobs as clients see them: the rows of the state together with what the job executes, which is not in the state.
+//! Describes jobs to clients, by combining their rows with the payloads that hold their commands.
 //!
-//! A description has the values of a captured environment only if its `reader` is the job's owner. One that is stored or passed on
-//! has no reader, nor has one for an API key of scope `read`.
+//! A description includes the values of a captured environment only if `reader` is the job's owner. `reader` is `None`
+//! for descriptions that are stored or forwarded, and for API keys of scope `read`.
 
 use std::io;
 
@@ -17,9 +17,9 @@ use hodei_state::{
     retention::Shortage,
 };
 
-/// The most bytes of entries that are shown with their array.
+/// An array's description omits its entries if they exceed this many bytes.
 const MAX_SHOWN_ENTRIES: u64 = 256 << 10;
-/// The name under which captured values are in `Job.omitted`.
+/// The name for captured environment values in `Job.omitted`.
 const ENV: &str = "env";
 
 /// A job as clients see it. The command is absent if its payload is not on this node.
@@ -34,6 +34,7 @@ pub async fn job(handle: &Handle, state: &State, job: JobId, reader: Option<Call
             .ok(),
         None => None,
     };
+
     let spec = submission.map(|submission| submissions::to_wire(submission, execution.as_ref()));
     let mut wire = with_spec(state, row, spec);
     if !reader.is_some_and(|reader| state.may_use_env(reader, job)) {
@@ -42,7 +43,7 @@ pub async fn job(handle: &Handle, state: &State, job: JobId, reader: Option<Call
     Some(wire)
 }
 
-/// A job without what it executes and without its values. No payload is read.
+/// Describes a job without its command and values, so that no payload has to be read.
 #[must_use]
 pub fn brief_job(state: &State, job: JobId) -> Option<Job> {
     let row = state.job(job)?;
@@ -65,7 +66,7 @@ fn with_spec(state: &State, row: &Row, spec: Option<JobSpec>) -> Job {
     wire
 }
 
-/// What the processes of an ended attempt used, if that was measured.
+/// The resource usage of an ended attempt, if it was measured.
 #[must_use]
 pub fn usage(state: &State, job: JobId, attempt: u32) -> Option<AttemptUsage> {
     let usage = state.attempt_usage(job, attempt)?;
@@ -80,12 +81,13 @@ fn omit_captured_values(job: &mut Job) {
     job.omitted.push(ENV.to_owned());
 }
 
-/// As [`job`], with the entry of a task, or the entries of an array if they are few. Lists go without entries, which can be long.
+/// Like [`job`], but includes a task's entry or a small array's entries. Lists omit entries, which can be long.
 pub async fn job_with_entry(handle: &Handle, state: &State, id: JobId, reader: Option<Caller>) -> Option<Job> {
     let mut wire = job(handle, state, id, reader).await?;
     if let Some((array, number)) = state.task(id) {
         wire.task = Some(task_of(handle, state, array, number).await);
     }
+
     if let Some(array) = wire.spec.as_mut().and_then(|spec| spec.array.as_mut())
         && let Some(entries) = few_entries(handle, state, id).await
     {
@@ -120,6 +122,7 @@ pub async fn open_task(
 ) -> Option<Job> {
     let whole = job(handle, state, array, reader).await?;
     let never_starts = state.job(array)?.state.is_terminal() || state.array(array)?.starts_no_more();
+
     Some(Job {
         id: format!("{array}[{number}]"),
         name: whole.name,
@@ -147,6 +150,7 @@ async fn task_of(handle: &Handle, state: &State, array: JobId, number: u32) -> T
 pub async fn entry(handle: &Handle, state: &State, array: JobId, number: u32) -> io::Result<Option<String>> {
     let position = state.array(array).and_then(|array| array.position(number));
     let Some((entries, at)) = position.and_then(|position| state.entries_at(array, position)) else { return Ok(None) };
+
     let body = handle.body(&entries.body).await?;
     let missing = || io::Error::new(io::ErrorKind::InvalidData, format!("task {number} has no entry"));
     Ok(Some(entry_at(&body, at).ok_or_else(missing)?.to_owned()))
@@ -165,7 +169,7 @@ pub fn position(position: hodei_raft::Position) -> Position {
     Position { term: position.term, index: position.index }
 }
 
-/// Says why results may be missing, for a day after jobs were removed before their time.
+/// A notice that explains missing results, for one day after jobs were removed ahead of their retention.
 #[must_use]
 pub fn early_removal(state: &State, now: Millis) -> Option<String> {
     let (at, shortage) = state.retention_policy().early.filter(|(at, _)| now < at.plus(86_400_000))?;
@@ -173,6 +177,7 @@ pub fn early_removal(state: &State, now: Millis) -> Option<String> {
         Shortage::Space => "the nodes' log_space was used up, or their disks were full",
         Shortage::Memory => "the nodes were short of memory",
     };
+
     let minutes = now.0.saturating_sub(at.0) / 60_000;
     Some(format!("the oldest jobs were removed early, last {minutes} minutes ago, because {why}"))
 }

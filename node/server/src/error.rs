@@ -4,7 +4,7 @@ pub use hodei_api_types::error::*;
 use hodei_raft::{Full, NotDone, ProposeError, ReadError};
 use tonic::{Code, Status};
 
-/// The error for a command that was not carried out, or perhaps not.
+/// The error for a proposal that failed or whose outcome is unknown.
 #[must_use]
 pub fn propose(error: ProposeError) -> Status {
     match error {
@@ -18,12 +18,12 @@ pub fn propose(error: ProposeError) -> Status {
     }
 }
 
-/// The error for new work.
+/// The error with which a full cluster rejects new work.
 #[must_use]
 pub fn full(Full { why, of_memory, .. }: &Full) -> Status {
-    let what = if *of_memory { "memory" } else { "disk space" };
+    let resource = if *of_memory { "memory" } else { "disk space" };
     let message =
-        format!("the cluster is full: {why}. Submit again when jobs have ended, or give the nodes more {what}");
+        format!("the cluster is full: {why}. Submit again when jobs have ended, or give the nodes more {resource}");
     refused(Code::ResourceExhausted, code::CLUSTER_FULL, message)
 }
 

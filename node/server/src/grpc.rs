@@ -80,6 +80,7 @@ pub fn routes(services: &Services, raft: &Handle, unready: health::Unready) -> R
     let Services { cluster, files, jobs, keys, limits, logs, metrics, pipelines, peer, providers, .. } = services;
     let Services { schedules, scheduler, secrets, templates, terminals, workers, .. } = services;
     let raft = RaftServiceServer::new(raft.service());
+
     let mut routes = Routes::builder();
     routes.add_service(ClusterServiceServer::from_arc(cluster.clone()).accept_compressed(Gzip));
     routes.add_service(PeerServiceServer::new(peer.clone()).max_decoding_message_size(MAX_MESSAGE));
@@ -102,6 +103,7 @@ pub fn routes(services: &Services, raft: &Handle, unready: health::Unready) -> R
     routes.add_service(TerminalServiceServer::new(terminals.clone()));
     // A heartbeat lists every attempt of its worker, so it can be large.
     routes.add_service(WorkerAgentServiceServer::new(workers.clone()).max_decoding_message_size(MAX_MESSAGE));
+
     routes.add_service(HealthServer::new(health::Service::new(unready)).accept_compressed(Gzip));
     add_reflection(&mut routes);
     routes.routes()
@@ -129,7 +131,7 @@ fn key<T>(request: &Request<T>) -> Result<[u8; 32], Status> {
     Ok(auth::peer(request)?.key)
 }
 
-/// Says whether the caller may send further requests on its stream.
+/// Lets a streaming handler recheck the caller's rights for each further request.
 fn rights<T>(request: &Request<T>) -> Result<Rights, Status> {
     auth::rights(request)
 }
@@ -139,15 +141,18 @@ fn by<T>(request: &Request<T>) -> Result<Instant, Status> {
     Ok(deadline::of(request))
 }
 
-/// What tonic expects of an RPC.
+/// The return type of tonic's service methods.
 type Answer<'a, T> = Pin<Box<dyn Future<Output = Result<Response<T>, Status>> + Send + 'a>>;
 
-/// Implements a service: each RPC calls the handler of the same name. An `async` block around the handler's future would hold
-/// the request and that future twice.
+/// Implements a service: each RPC calls the handler of the same name. It avoids wrapping the handler's future in an
+/// `async` block, which would store the request and that future twice.
 ///
-/// Before the `;` stand the functions above that get the handler's first arguments from the request. An RPC that
-/// answers with a stream has the name of tonic's type for it in front. These RPCs stand last. If the handler makes a
-/// stream of its own type, which answers what it took before it ends, the RPC stands behind all others with that type.
+/// RPCs have three forms, which must appear in this order. `extractors` are functions such as [`call`] that take the
+/// handler's first arguments from the request, and `Name` is tonic's associated type for the response stream.
+///
+/// - `rpc(extractors; Request) -> Response;` has a single response.
+/// - `[Name] rpc(extractors; Request) -> Item;` streams from a channel that the handler returns.
+/// - `{Name = Type} rpc(extractors; Request);` returns the handler's own stream type, marked with [`EndsByItself`].
 macro_rules! serve {
     ($service:ident for $handlers:ident {
         $($rpc:ident($($about:ident),+; $message:ty) -> $answer:ty;)*

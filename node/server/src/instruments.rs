@@ -1,5 +1,5 @@
-//! Counters and histograms that other modules write to. They belong to the process, which is one node, so that no
-//! module needs to be given them.
+//! Counters and histograms that other modules write to. A process runs one node, so they are global and need not be
+//! passed around.
 
 use std::{
     fmt::{self, Write as _},
@@ -15,19 +15,19 @@ use prometheus_client::{
 use tokio::sync::mpsc;
 use tonic::Status;
 
-/// Most pairs of route and code that have series of their own. Further ones count as [`OTHER`].
+/// How many pairs of route and code get their own series. Further pairs count as [`OTHER`].
 const PAIRS: usize = 130;
 /// The HTTP statuses that clients get from a node.
 const STATUSES: [u16; 16] = [200, 201, 204, 400, 401, 403, 404, 405, 409, 410, 413, 415, 429, 500, 503, 504];
 const RPC_CODES: i32 = 17;
-/// The route of requests that have none, or none of their own.
+/// The route label for requests with an unknown route or beyond [`PAIRS`].
 pub const OTHER: &str = "other";
 
 const CODE: &str = "code";
 
 #[derive(Default)]
 pub struct Instruments {
-    /// Messages of agents, or to them, that were dropped.
+    /// Dropped messages from or to agents.
     pub dropped_messages: Counter,
     /// Heartbeats that the leader answered late, or never.
     pub late_heartbeats: Counter,
@@ -62,8 +62,8 @@ pub struct Request {
 }
 
 pub struct Requests {
-    /// The number of requests by code. All codes are there from the start, so that a burst of a new one counts as an
-    /// increase; there are too many pairs of route and code for that.
+    /// The number of requests by code. Every series starts at zero, so that Prometheus sees a code's first burst as an
+    /// increase. The histograms have too many label pairs to be initialized that way.
     pub answered: Family<[(&'static str, Code); 1], Counter>,
     /// The histograms by route and code.
     pub family: Family<Request, Histogram, fn() -> Histogram>,
@@ -73,8 +73,9 @@ pub struct Requests {
 
 impl Default for Requests {
     fn default() -> Self {
-        // Few limits, because there are many pairs of route and code.
+        // Few buckets, because there are many pairs of route and code.
         let family = Family::new_with_constructor((|| Histogram::new([0.005, 0.05, 0.5, 5.0])) as fn() -> Histogram);
+
         let answered = Family::default();
         let http = STATUSES.into_iter().map(Code::Http);
         for code in http.chain((0..RPC_CODES).map(|code| Code::Rpc(code.into()))) {
@@ -92,12 +93,14 @@ impl Requests {
         self.family.get_or_create(&labels).observe(seconds);
     }
 
-    /// Whether the pair has series of its own. It gets them if there are not too many yet.
+    /// Whether these labels have their own series. Creates the series if the limit allows.
     fn has_series(&self, own: &Request) -> bool {
         if self.family.get(own).is_some() {
             return true;
         }
+
         let mut pairs = self.pairs.lock();
+        // Another thread may have created the series meanwhile.
         if self.family.get(own).is_none() {
             if *pairs == PAIRS {
                 return false;
@@ -125,7 +128,7 @@ impl Queues {
         queues.push(queue.downgrade());
     }
 
-    /// The free places of the fullest queue, and all its places; `None` without agents.
+    /// The free and total capacity of the fullest queue; `None` without agents.
     pub fn fullest(&self) -> Option<(usize, usize)> {
         let queues = self.0.lock();
         let open = queues.iter().filter_map(mpsc::WeakSender::upgrade);

@@ -1,4 +1,4 @@
-//! The program's own log. It goes to standard error; `HODEI_LOG`, or else `RUST_LOG`, is its filter.
+//! The node's own log. It goes to stderr, filtered by `HODEI_LOG` or else `RUST_LOG`.
 
 use std::{
     collections::VecDeque,
@@ -18,9 +18,9 @@ static BUFFER: Mutex<VecDeque<u8>> = Mutex::new(VecDeque::new());
 const DEFAULT_FILTER: &str =
     "info,openraft=error,openraft::raft::api::management=off,h2=warn,hyper=warn,rustls=warn,sled=warn";
 
-/// What filters may call all crates of the program.
+/// In a filter, this target also stands for all [`CRATES`].
 const PROGRAM: &str = "hodei_node";
-/// Those that log.
+/// The library crates of the node that write log lines.
 const CRATES: [&str; 6] = ["hodei_server", "hodei_logs", "hodei_http", "hodei_client", "hodei_api_types", "hodei_web"];
 
 /// Starts logging. Later calls do nothing.
@@ -30,20 +30,20 @@ pub fn start() {
     let filter = wanted
         .and_then(|text| EnvFilter::try_new(with_crates(text)).ok())
         .unwrap_or_else(|| EnvFilter::new(DEFAULT_FILTER));
+
     let started = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(io::stderr.and(|| BufferWriter))
         .with_ansi(io::stderr().is_terminal() && env::var_os("NO_COLOR").is_none_or(|value| value.is_empty()))
         .with_target(false)
-        // tracing-subscriber reports a failed write with `eprintln!`, which panics if standard error is a file on a
-        // full disk.
+        // tracing-subscriber reports a failed write with `eprintln!`, which panics if stderr is a file on a full disk.
         .log_internal_errors(false)
         .try_init();
     // Fails only if logging was started before.
     drop(started);
 }
 
-/// Keeps what is written in memory, as far as there is room.
+/// Keeps the last [`BUFFER_BYTES`] of the log in memory.
 struct BufferWriter;
 
 impl Write for BufferWriter {
@@ -65,6 +65,7 @@ impl Write for BufferWriter {
 pub fn newest() -> String {
     let kept: Vec<u8> = BUFFER.lock().iter().copied().collect();
     let text = String::from_utf8_lossy(&kept);
+    // A full buffer may start in the middle of a line.
     let whole = if kept.len() < BUFFER_BYTES { &text } else { text.split_once('\n').map_or("", |(_, rest)| rest) };
     without_colours(whole)
 }
@@ -75,7 +76,8 @@ fn without_colours(text: &str) -> String {
     parts.fold(first, |text, part| text + part.split_once('m').map_or(part, |(_, rest)| rest))
 }
 
-/// Repeats a filter for `hodei_node` for each crate of the program. What it says of a crate itself comes later and counts.
+/// Repeats the directives for [`PROGRAM`] for each of [`CRATES`]. The original filter comes last, so that a directive
+/// for a specific crate wins.
 fn with_crates(filter: String) -> String {
     if !filter.contains(PROGRAM) {
         return filter;

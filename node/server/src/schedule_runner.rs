@@ -4,11 +4,11 @@
 //! next ≤ now ─ Fire, in this term ─ due ─ submit for the owner ─ Fired
 //! ```
 //!
-//! [`step()`] in the core decides; the loop carries it out. If the leader dies in between, the next one finds the time still due and submits
-//! the same run again, which changes nothing if it exists.
+//! The scheduler's [`step()`] decides, and this loop carries it out. If the leader dies midway, the next leader finds
+//! the run still due and submits it again, which is idempotent.
 //!
-//! The time is that of a majority's clocks. The log's own time never goes back, so a clock that was wrong for a moment could
-//! hold up all schedules for a year.
+//! Schedules follow the majority's wall clock. The log's stamp never goes back, so a clock that was briefly a year
+//! ahead would otherwise stall all schedules for a year.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -35,14 +35,14 @@ use crate::{
 /// How often live runs are checked for their end.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const CLOCK_INTERVAL: Duration = Duration::from_secs(60);
-/// How long to wait if no majority tells its time, or a run could not be submitted.
+/// The delay after the majority's clock could not be read or a run could not be submitted.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const SUBMIT_TIMEOUT: Duration = Duration::from_secs(120);
-/// The most runs that are submitted at once.
+/// The maximum number of concurrent submissions and cancellations.
 const AT_ONCE: usize = 16;
 
-/// The times of a stored schedule. Every put has parsed them, so `None` does not occur.
+/// A schedule's parsed cron expression. It was validated when it was stored, so `None` does not occur.
 struct Cron(Option<Times>);
 
 impl Calendar for Cron {
@@ -55,13 +55,13 @@ impl Calendar for Cron {
     }
 }
 
-/// The time of a majority's clocks.
+/// The majority's wall clock, extrapolated from its last reading.
 struct Clock {
     read: Option<(WallTime, Instant)>,
 }
 
 impl Clock {
-    /// Reads the clocks if that was long ago. `None`: no majority answers.
+    /// The current time. Refreshes the reading every [`CLOCK_INTERVAL`], and returns `None` if no majority answers.
     async fn now(&mut self, handle: &Handle) -> Option<WallTime> {
         if self.read.is_none_or(|(_, at)| at.elapsed() >= CLOCK_INTERVAL) {
             self.read = handle.majority_clock().await.map(|now| (now, Instant::now()));
@@ -80,6 +80,7 @@ async fn run(handle: Handle, schedules: Schedules, term: u64) {
     let mut changes = handle.subscribe(Topic::Schedules);
     let mut clock = Clock { read: None };
     let mut tasks = Tasks { schedules, running: JoinSet::new(), under_way: Arc::default() };
+
     loop {
         changes.borrow_and_update();
         while tasks.running.try_join_next().is_some() {}
@@ -87,12 +88,14 @@ async fn run(handle: Handle, schedules: Schedules, term: u64) {
             None => (RETRY_DELAY, Vec::new()),
             Some(now) => tasks.pass(&handle, term, now).await,
         };
+
         // A change of a schedule, or the end of a run, ends the wait early.
         let until = Instant::now() + wait;
         let has_ended = |state: &State| live.iter().any(|(name, run)| state.run_end(name, *run).is_some());
         loop {
             let by = if live.is_empty() { until } else { until.min(Instant::now() + POLL_INTERVAL) };
-            if timeout_at(by, changes.changed()).await.is_ok() || by == until || has_ended(&handle.view().state) {
+            let has_changed = timeout_at(by, changes.changed()).await.is_ok();
+            if has_changed || by == until || has_ended(&handle.view().state) {
                 break;
             }
         }
@@ -113,12 +116,14 @@ impl Tasks {
         let mut next = None;
         let mut commands = Vec::new();
         let mut live = Vec::new();
+
         for schedule in state.schedules() {
             live.extend(state.live_runs(schedule).into_iter().map(|run| (schedule.name.clone(), run)));
             let cron = Cron(Times::new(&schedule.timing.cron, &schedule.timing.timezone).ok());
             let schedules = self.schedules.clone();
             let name = schedule.name.clone();
             let call = Call::new(schedule.owner, Instant::now() + SUBMIT_TIMEOUT);
+
             match step(&state, schedule, &cron, now) {
                 Step::Wait(at) => next = next.into_iter().chain(at).min(),
                 Step::Propose(command) => commands.push(command),
@@ -126,14 +131,18 @@ impl Tasks {
                 Step::Cancel(runs) => self.spawn(schedule, cancel(schedules, call, state.clone(), name, runs)),
             }
         }
+
         let is_busy = !commands.is_empty() || !self.running.is_empty();
         if !commands.is_empty()
             && let Err(error) = handle.propose_in_term(term, commands, handle.deadline(PROPOSE_TIMEOUT)).await
         {
             tracing::debug!(%error, "cannot advance schedules yet");
         }
-        let until = next.map_or(CLOCK_INTERVAL, |next: WallTime| Duration::from_millis(next.0.saturating_sub(now.0)));
-        (until.min(if is_busy { RETRY_DELAY } else { CLOCK_INTERVAL }), live)
+
+        let until_next =
+            next.map_or(CLOCK_INTERVAL, |next: WallTime| Duration::from_millis(next.0.saturating_sub(now.0)));
+        let max_wait = if is_busy { RETRY_DELAY } else { CLOCK_INTERVAL };
+        (until_next.min(max_wait), live)
     }
 
     fn spawn(&mut self, schedule: &Schedule, task: impl Future<Output = ()> + Send + 'static) {
@@ -148,7 +157,7 @@ impl Tasks {
     }
 }
 
-/// Submits a run for the owner of its schedule, and notes what became of it. If nobody knows that yet, the schedule stays due.
+/// Submits a run as the schedule's owner, and records the outcome. After a transient error, the run stays due.
 async fn submit(schedules: Schedules, call: Call, state: State, name: String, at: WallTime) {
     hodei_state::failpoint!("schedule::before-submit");
     let (result, problem) = match schedules.start(call, &state, &name, at).await {
@@ -159,13 +168,14 @@ async fn submit(schedules: Schedules, call: Call, state: State, name: String, at
             return sleep(RETRY_DELAY).await;
         }
     };
+
     if let Err(error) = schedules.note(call, &name, Run { at, result }, problem).await {
         tracing::warn!(schedule = name, %error, "cannot record the outcome of a scheduled run yet");
         sleep(RETRY_DELAY).await;
     }
 }
 
-/// Cancels the runs that a due run replaces, unless that one would be refused.
+/// Cancels the runs that a due run replaces, unless the due run would be refused.
 async fn cancel(schedules: Schedules, call: Call, state: State, name: String, runs: Vec<Run>) {
     let Some(at) = state.schedule(&name).and_then(|schedule| schedule.due) else { return };
     if let Err(status) = schedules.check_run(call, &state, &name, at).await {
@@ -176,6 +186,7 @@ async fn cancel(schedules: Schedules, call: Call, state: State, name: String, ru
         }
         return sleep(RETRY_DELAY).await;
     }
+
     for run in runs {
         if let Err(error) = schedules.cancel(call, &name, run).await {
             tracing::warn!(schedule = name, %error, "cannot cancel an earlier run yet");

@@ -1,12 +1,12 @@
-//! Seals secrets and the private keys of CAs before they go into the replicated state, and opens them where they are needed.
+//! Seals (encrypts) secrets and the private keys of CAs before they enter the replicated state, and opens them for use.
 //!
 //! The first key is created with the cluster. It is in each node's data directory (`pki/secrets.key`, mode 0600), and a
-//! joining node gets it when it enrols. That file never changes. Later keys are in the state, each sealed with the one
+//! joining node gets it when it enrolls. That file never changes. Later keys are in the state, each sealed with the one
 //! before it ([`hodei_state::secrets_key`]). So a [`KeyRing`] has all keys of any state that it is given, and a node
-//! never has a sealed value before it has its key. After a rotation, the leader seals everything anew ([`reseal`]).
+//! never has a sealed value before it has its key. After a rotation, the leader re-encrypts everything ([`reseal`]).
 //!
-//! A sealed value is a random nonce, the ciphertext and a tag (ChaCha20-Poly1305). It is bound to the cluster and to what it
-//! is, such as a secret's name and the id of its version, and cannot be opened as anything else.
+//! A sealed value is a random nonce, the ciphertext and a tag (ChaCha20-Poly1305). It is bound to the cluster and to
+//! its purpose, such as a secret's name and version, and cannot be opened for any other.
 
 mod key;
 pub mod reseal;
@@ -31,7 +31,7 @@ pub struct KeyRing {
     cluster: ClusterId,
     /// The key in the node's file.
     first: Arc<Key>,
-    /// That key, and those that were found with it so far.
+    /// The first key, and all keys that have been decrypted from the state so far.
     known: Mutex<BTreeMap<SecretsKeyId, Arc<Key>>>,
 }
 
@@ -46,7 +46,7 @@ impl fmt::Debug for KeyRing {
 pub enum UnsealError {
     #[error("this node does not have the secrets key that it needs")]
     OtherKey,
-    /// The value is damaged, or was sealed for another secret or version. Which of these is not told.
+    /// The value is damaged, or was sealed for another secret or version. The cases are indistinguishable.
     #[error("it is damaged")]
     Damaged,
 }
@@ -58,14 +58,14 @@ impl KeyRing {
         Self { cluster, known: Mutex::new([(first.id, first.clone())].into()), first }
     }
 
-    /// The first key. Only for files of mode 0600 and for nodes that enrol.
+    /// The first key. It may only be written to files of mode 0600 or sent to enrolling nodes.
     #[must_use]
     pub fn key(&self) -> &[u8; KEY_BYTES] {
         &self.first.bytes
     }
 
-    /// Identifies the founding of the cluster. The founder draws the first key at random and every member gets it, so
-    /// clusters of all releases have this id, and no rotation changes it.
+    /// Identifies the founding of the cluster by the id of its first key. That key is random and shared by all members,
+    /// exists in clusters of every release, and survives rotations.
     #[must_use]
     pub fn founding(&self) -> hodei_raft::Founding {
         hodei_raft::Founding(u64::from_be_bytes(self.first.id))
@@ -115,7 +115,7 @@ impl KeyRing {
         self.find(state, sealed.key)?.open(Purpose::CaKey { certificate }, sealed.bytes.clone())
     }
 
-    /// An item of the state, sealed anew with the newest key.
+    /// Re-encrypts an item of the state with the newest key.
     ///
     /// # Errors
     /// See [`UnsealError`]. An item that does not exist counts as damaged.
@@ -133,7 +133,7 @@ impl KeyRing {
         }
     }
 
-    /// Draws a successor of the newest key. The ring learns it from the state, once the link is there.
+    /// Generates the successor of the newest key. The ring uses it only once the returned link is committed.
     ///
     /// # Errors
     /// The ring does not [fit](Self::fits) the state.
@@ -143,7 +143,7 @@ impl KeyRing {
         Ok(KeyLink { new: old.seal(Purpose::SecretsKey, &*new.bytes), old: new.seal(Purpose::SecretsKey, &*old.bytes) })
     }
 
-    /// The secret by which a new worker of a pool enrols. Every node can compute it, so the state has only its hash.
+    /// The secret with which a provisioned worker enrolls. Every node can derive it, so the state stores only its hash.
     ///
     /// # Errors
     /// The ring does not [fit](Self::fits) the state.
@@ -151,7 +151,7 @@ impl KeyRing {
         Ok(self.newest(state)?.worker_secret(worker))
     }
 
-    /// The secret of a worker's token, which may be older than the newest key. `None` if the state has no such token.
+    /// The secret of a worker's existing token, which may derive from an older key. `None` if there is no such token.
     #[must_use]
     pub fn worker_secret(&self, state: &State, worker: WorkerId) -> Option<token::Secret> {
         let hash = state.token(TokenId(worker.0))?.secret;
@@ -167,8 +167,10 @@ impl KeyRing {
     fn find(&self, state: &State, id: SecretsKeyId) -> Result<Arc<Key>, UnsealError> {
         let mut known = self.known.lock();
         if !known.contains_key(&id) {
+            // Adjacent keys are sealed with each other, so walk the chain in both directions from the known keys.
             let forward = state.secrets_keys().map(|key| &key.link.new);
-            for sealed in forward.chain(state.secrets_keys().rev().map(|key| &key.link.old)) {
+            let backward = state.secrets_keys().rev().map(|key| &key.link.old);
+            for sealed in forward.chain(backward) {
                 if let Some(key) = known.get(&sealed.key).and_then(|opener| opener.open_key(sealed)) {
                     known.insert(key.id, Arc::new(key));
                 }

@@ -2,12 +2,12 @@
 
 use prost::Message;
 
-/// Bytes of the repeated items in one message. The rest of the 4 MiB is for its other fields.
+/// The maximum size of the repeated items in one message. The rest of the 4 MiB is for its other fields.
 pub const MOST: usize = (4 << 20) - (64 << 10);
-/// Tag and length of an item within its message.
+/// The bytes for an item's protobuf tag and length.
 const FRAME: usize = 6;
 
-/// Splits items over several messages. An item that is larger than a message by itself gets its own.
+/// Splits items over several messages. An oversized item gets a message of its own.
 pub fn split<T: Message>(items: impl IntoIterator<Item = T>) -> Vec<Vec<T>> {
     let mut parts = Vec::new();
     let mut bytes = MOST;
@@ -23,7 +23,7 @@ pub fn split<T: Message>(items: impl IntoIterator<Item = T>) -> Vec<Vec<T>> {
 }
 
 /// One page of a list: at most `limit` items, and no more than fit in a message. Returns the token of the last item if
-/// there are more items after it, and an empty text otherwise.
+/// more items follow, and an empty string otherwise.
 pub fn page<R, T: Message>(
     rows: impl IntoIterator<Item = R>,
     limit: usize,
@@ -33,6 +33,7 @@ pub fn page<R, T: Message>(
     let mut items = Vec::new();
     let mut bytes = 0;
     let mut last = None;
+
     for row in rows {
         let item = describe(&row);
         bytes += item.encoded_len() + FRAME;

@@ -1,7 +1,7 @@
-//! What a gateway knows of one attempt: what the agent has said and was told, this node's copy of the log, and which
-//! commands still have to be committed.
+//! A gateway's view of one attempt: the agent's reports, the orders sent to it, this node's copy of the log, and the
+//! commands that still have to be committed.
 //!
-//! Here are only data and decisions; [`session`](super::session) carries them out.
+//! This module only holds data and makes decisions; [`session`](super::session) carries them out.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,16 +21,15 @@ use super::{
     session::{LinkedSecrets, UnkeptOutput},
 };
 
-/// How long the command that places a log waits. If a result comes meanwhile, its command places the log as well.
+/// Delays the command that records a log's location. If the result arrives meanwhile, one command records both.
 pub const PLACE_DELAY: Duration = Duration::from_millis(20);
-/// How long the command with the start of a process waits. If the process ends meanwhile, the command with its result says
-/// both.
+/// Delays the command that records a process's start. If the result arrives meanwhile, one command records both.
 pub const START_DELAY: Duration = Duration::from_millis(20);
-/// How long the outputs in a result may take to be stored before the state learns that the job's timeout no longer counts.
+/// If storing a result's outputs takes longer than this, `ProcessEnded` is proposed to stop the job's timeout.
 const PROCESS_ENDED_DELAY: Duration = Duration::from_secs(1);
-/// How long nothing may come of a log before its missing entries are asked for again.
+/// Missing log entries are requested again if none has arrived for this long.
 const RESEND_REQUEST_INTERVAL: Duration = Duration::from_secs(2);
-/// How long to wait before a failed proposal is made again.
+/// The delay before a failed proposal is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// A proposal that is repeated until it is known to be committed.
@@ -47,7 +46,7 @@ pub enum Proposal {
 }
 
 impl Proposal {
-    /// Makes the proposal due at `at`, unless it is due earlier, under way or settled.
+    /// Schedules the proposal for `at`, unless it is due earlier, running or settled.
     pub fn want(&mut self, at: Instant) {
         match self {
             Self::Idle => *self = Self::Due(at),
@@ -56,22 +55,20 @@ impl Proposal {
         }
     }
 
-    /// Returns whether to make the proposal now. If so, it counts as under way.
+    /// Marks the proposal as running if it is due. Returns whether the caller should propose it now.
     pub fn begin(&mut self, now: Instant) -> bool {
-        let begin = matches!(self, Self::Due(due) if *due <= now);
-        if begin {
+        let is_due = matches!(self, Self::Due(due) if *due <= now);
+        if is_due {
             *self = Self::Running;
         }
-        begin
+        is_due
     }
 
-    /// The proposal was not done, or its outcome is unknown. It is repeated in both cases, because these commands may
-    /// be repeated.
+    /// Schedules a retry. The commands are idempotent, so this is safe even if the outcome is unknown.
     pub fn failed(&mut self, now: Instant) {
         *self = Self::Due(now + RETRY_DELAY);
     }
 
-    /// From when on to make the proposal, if it is neither under way nor settled.
     fn due(self) -> Option<Instant> {
         match self {
             Self::Due(due) => Some(due),
@@ -80,16 +77,12 @@ impl Proposal {
     }
 }
 
-/// What the agent was last told about its log and its end.
+/// The fields of the last [`v1::Ack`] that was sent for an attempt.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Acknowledged {
-    /// See `Ack` on the wire.
     pub received: u64,
-    /// See `Ack` on the wire.
     pub durable: u64,
-    /// See `Ack` on the wire.
     pub started: bool,
-    /// See `Ack` on the wire.
     pub ended: bool,
 }
 
@@ -98,35 +91,34 @@ pub struct Attempt {
     pub id: AttemptRef,
     pub said: ReportedPhase,
     pub told: SentOrders,
-    /// The proposal that commits its start.
+    /// Commits that the process has started.
     pub started: Proposal,
-    /// The proposal that commits that the agent declined it.
+    /// Commits that the agent has declined the attempt.
     pub declined: Proposal,
     pub decline_reason: String,
-    /// The agent declined it because its machine lacks something.
-    pub lacks: bool,
-    /// The agent gave it back because there was no room for it in time.
-    pub no_room: bool,
+    /// The agent declined the attempt because its machine lacks something that the job needs.
+    pub worker_unfit: bool,
+    /// The agent declined the attempt because no capacity became free in time.
+    pub no_capacity: bool,
     pub linked: LinkedSecrets,
-    /// The proposal that commits that its process has ended, while its outputs are uploaded.
+    /// Commits that the process has ended, while the outputs are still being uploaded.
     pub process_ended: Proposal,
-    /// The proposal that commits its result.
+    /// Commits the result in `report`.
     pub result: Proposal,
-    /// Boxed, because nearly all attempts of a large fleet have none.
+    /// The result that the agent has reported. Boxed, because nearly all attempts of a large fleet have none.
     pub report: Option<Box<v1::JobResult>>,
-    /// The proposal that commits that its log lies on this node.
+    /// Commits that this node holds the log.
     pub place: Proposal,
-    /// This node's copy of its log; `None` if there is none or it was not opened yet.
+    /// This node's copy of the log; `None` if there is none or it was not opened yet.
     pub file: Option<Arc<LogFile>>,
-    /// The last try to open the copy failed.
+    /// Whether `file` could not be opened the last time.
     pub cannot_open: bool,
-    /// Since when nothing of the log could be kept.
     pub room: UnkeptOutput,
-    /// The sequence of the next entry to hand to the file.
+    /// The sequence number of the next log entry to append to `file`.
     pub next: u64,
     /// The highest sequence that the agent is known to have.
     pub known_last: u64,
-    /// When entries last came, or were last asked for.
+    /// When log entries were last received or requested.
     pub log_activity: Instant,
     pub acknowledged: Acknowledged,
     /// When to repeat the last order, if the agent does not answer.
@@ -143,8 +135,8 @@ impl Attempt {
             started: Proposal::Idle,
             declined: Proposal::Idle,
             decline_reason: String::new(),
-            lacks: false,
-            no_room: false,
+            worker_unfit: false,
+            no_capacity: false,
             linked: LinkedSecrets::default(),
             process_ended: Proposal::Idle,
             result: Proposal::Idle,
@@ -161,8 +153,7 @@ impl Attempt {
         }
     }
 
-    /// Updates the proposals from the state: what is committed already need not be proposed any more. Drops the values
-    /// of linked secrets once the agent has them.
+    /// Settles the proposals that the state already reflects. Drops the values of linked secrets once the agent has them.
     pub fn learn(&mut self, state: &State, truth: &CommittedState, me: NodeId, now: Instant) {
         if !matches!(truth, CommittedState::Owned { started: false, .. }) {
             self.started = Proposal::Settled;
@@ -170,72 +161,76 @@ impl Attempt {
         if self.said != ReportedPhase::Nothing {
             self.linked = LinkedSecrets::default();
         }
-        // If the agent has come back to an earlier holder, that node is the last holder again.
+
+        // Being an earlier holder is not enough: if the agent has returned here, this node must become the last holder.
         let placed = state.log_location(self.id.job, self.id.attempt).last == Some(me);
         if placed || *truth == CommittedState::Unknown {
             self.place = Proposal::Settled;
         } else if self.place == Proposal::Settled && self.known_last > 0 {
-            // A late command of an earlier gateway has made that node the last holder. The end is not acknowledged
-            // before this node is the last holder again.
+            // A delayed command from a previous gateway has made that node the last holder. Propose the location again:
+            // the attempt's end is not acknowledged until this node is the last holder.
             self.place.failed(now);
         }
     }
 
-    /// The agent reported the end. The result is proposed at `at`.
+    /// Records the agent's result, and schedules its proposal for `at`.
     pub fn reported(&mut self, report: v1::JobResult, at: Instant) {
         self.said = ReportedPhase::Ended;
         self.known_last = self.known_last.max(report.log.as_ref().map_or(0, |log| log.last_sequence));
         if report.bundle.is_some() && self.result != Proposal::Settled {
             self.process_ended.want(at + PROCESS_ENDED_DELAY);
         }
+
         self.report = Some(Box::new(report));
+        // The result's command also records the start.
         if matches!(self.started, Proposal::Due(_)) {
             self.started = Proposal::Idle;
         }
         self.result.want(at);
     }
 
-    /// Whether the command with the result should place the log as well: on this node, because the agent delivers it
-    /// here.
+    /// Whether the result's command should also record this node as the log's holder.
     #[must_use]
     pub fn result_places_log(&self) -> bool {
         self.place != Proposal::Settled && self.known_last > 0
     }
 
-    /// The final figures of the log, as the agent reported them.
+    /// The final totals of the log, as the agent reported them.
     #[must_use]
     pub fn figures(&self) -> Option<LogEnd> {
         let report = self.report.as_ref()?;
         Some(hodei_api_types::convert::from_proto::log_end(report.log.as_ref()))
     }
 
-    /// The acknowledgement to send now; `None` if it would say nothing new.
+    /// The acknowledgement to send now; `None` if it would equal the previous one.
     #[must_use]
     pub fn acknowledgement(&self) -> Option<v1::Ack> {
         let progress = self.file.as_ref().map(|file| file.progress()).unwrap_or_default();
         let received = progress.tally.last_sequence;
         let durable = progress.durable;
-        let last = self.figures().map(|figures| figures.last_sequence);
-        let placed = self.place == Proposal::Settled;
-        let copied = |last| progress.copied >= last || !progress.awaits_copy;
-        let safe = |last: u64| {
+
+        // The agent deletes its spool once the end is acknowledged, so the whole log must be safe by then.
+        let is_placed = self.place == Proposal::Settled;
+        let is_log_safe = self.figures().is_some_and(|end| {
+            let last = end.last_sequence;
+            let is_copied = progress.copied >= last || !progress.awaits_copy;
             last == 0
-                || (durable >= last && placed && copied(last))
+                || (durable >= last && is_placed && is_copied)
                 || hodei_state::armed!("bug::end-acknowledged-without-log")
-        };
-        let whole = last.is_some_and(safe);
-        let now = Acknowledged {
+        });
+
+        let current = Acknowledged {
             received,
             durable,
             started: self.started == Proposal::Settled,
-            ended: self.result == Proposal::Settled && whole,
+            ended: self.result == Proposal::Settled && is_log_safe,
         };
-        (now != self.acknowledged).then(|| v1::Ack {
+        (current != self.acknowledged).then(|| v1::Ack {
             attempt: Some(to_proto::attempt_ref(&self.id)),
-            received: now.received,
-            durable: now.durable,
-            started: now.started,
-            ended: now.ended,
+            received: current.received,
+            durable: current.durable,
+            started: current.started,
+            ended: current.ended,
         })
     }
 
@@ -246,13 +241,13 @@ impl Attempt {
         self.said == ReportedPhase::Ended && durable < self.known_last
     }
 
-    /// The acknowledgement was sent.
+    /// Records that `ack` was sent.
     pub fn acknowledge(&mut self, ack: &v1::Ack) {
         let v1::Ack { received, durable, started, ended, .. } = *ack;
         self.acknowledged = Acknowledged { received, durable, started, ended };
     }
 
-    /// The sequence from which to ask again: entries are known to be missing, and nothing has come for a while.
+    /// The sequence from which to request the log again, if entries are missing and none has arrived for a while.
     #[must_use]
     pub fn wanted(&self, now: Instant) -> Option<u64> {
         let due = self.wanted_at().is_some_and(|at| at <= now);
@@ -260,28 +255,28 @@ impl Attempt {
     }
 
     fn wanted_at(&self) -> Option<Instant> {
-        // Entries that were handed to a file before it failed are not in it, although `next` counts them. The agent may
-        // have no further entry to send that would reveal this.
+        // `next` also counts entries that were lost when the file failed. The agent may have no further entry whose
+        // arrival would reveal the loss, so check the file.
         let lost = |file: &Arc<LogFile>| file.progress().failed && file.progress().durable < self.known_last;
-        let lacks = self.next <= self.known_last || self.file.as_ref().is_some_and(lost);
-        lacks.then(|| self.log_activity + RESEND_REQUEST_INTERVAL)
+        let has_missing_entries = self.next <= self.known_last || self.file.as_ref().is_some_and(lost);
+        has_missing_entries.then(|| self.log_activity + RESEND_REQUEST_INTERVAL)
     }
 
-    /// When to act on this attempt next, if nothing happens before.
+    /// The earliest of this attempt's timers.
     #[must_use]
     pub fn due(&self) -> Option<Instant> {
         let proposals = [self.started, self.declined, self.process_ended, self.result, self.place];
         proposals.into_iter().filter_map(Proposal::due).chain(self.wanted_at()).chain(self.quiet_until).min()
     }
 
-    /// Whether nothing more has to be done about it on this stream.
+    /// Whether the session can forget this attempt.
     #[must_use]
     pub fn is_over(&self) -> bool {
         self.acknowledged.ended || (self.declined == Proposal::Settled && self.said == ReportedPhase::Nothing)
     }
 }
 
-/// The span for log lines about an attempt. It is made for each line, so that attempts without any cost nothing.
+/// The tracing span of an attempt. It is created per log line, so attempts that log nothing cost nothing.
 pub fn span(id: AttemptRef) -> Span {
     tracing::error_span!("attempt", job = %id.job, attempt = id.attempt)
 }

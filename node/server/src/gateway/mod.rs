@@ -1,12 +1,12 @@
 //! The gateway: what this node does for the workers whose streams it holds.
 //!
-//! Each stream has a task of its own ([`session`]). It compares what the replicated state says of the worker's attempts
-//! with what the agent says that it has, and sends what is needed to bring the two together. [`reconcile`], a pure
-//! function, decides that. Changes of the state wake the task, but do not tell it what has changed: a replica that
-//! installs a snapshot skips events, so the task derives everything from the state anew.
+//! Each stream has its own task ([`session`]). The task compares the worker's attempts in the replicated state with
+//! those that the agent reports, and sends the orders that make them match. [`reconcile`] chooses these orders in a
+//! pure function. State changes wake the task but carry no details: a replica that installs a snapshot skips events,
+//! so the task always derives its work from the state.
 //!
-//! - What the agent reports becomes a command ([`attempt`] keeps track of them).
-//! - What its jobs print goes to the log plane.
+//! - The agent's reports become commands, which [`attempt`] tracks.
+//! - The output of jobs goes to this node's log files.
 //! - Heartbeats go to the leader, and its lease extensions come back ([`relay`]). Neither touches the state or the
 //!   disk.
 //!

@@ -1,4 +1,4 @@
-//! Decides what to do about one attempt, from what the state and the agent say of it. Pure functions over plain data.
+//! Pure functions that choose the next action for an attempt from its committed state and the agent's reports.
 
 use std::time::Duration;
 
@@ -13,39 +13,39 @@ use tokio::time::Instant;
 
 /// An order to run an attempt is repeated after this time if the agent does not answer.
 pub const RUN_RESEND_INTERVAL: Duration = Duration::from_secs(1);
-/// The same for an order to cancel. It takes effect slowly, because of the grace period, but must not be lost.
+/// An order to cancel is repeated after this time in case it was lost. It is longer to allow for the grace period.
 pub const CANCEL_RESEND_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What the state says of an attempt, as it concerns this session.
+/// An attempt's status in the replicated state, from the viewpoint of one session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CommittedState {
-    /// It is live and belongs to this session.
+    /// The attempt is live and belongs to this session.
     Owned {
         /// Its start is committed.
         started: bool,
-        /// The attempt has to stop, because its job was cancelled or the attempt was taken back: reason, and grace
-        /// period in milliseconds.
+        /// The reason and the grace period in milliseconds, if the job was cancelled or the attempt evicted.
         cancel: Option<(String, u64)>,
-        /// It was assigned before a recovery. If the agent does not have it, it may have ended, and only the lost members
-        /// knew.
+        /// The attempt was assigned before a recovery. If the agent does not have it, it may have ended with a result
+        /// that only the lost members stored.
         recovered: bool,
     },
-    /// It ended with a result.
+    /// The attempt ended with a result.
     Reported,
-    /// It ended without a result: lost or declined.
+    /// The attempt was lost or declined, and has no result.
     Freed,
-    /// It is live and belongs to another session.
+    /// The attempt is live and belongs to another session.
     Foreign,
     /// There is no such attempt, or its job was removed.
     Unknown,
 }
 
 impl CommittedState {
-    /// What `state` says of the attempt `id` to the session `on`.
+    /// Looks up the attempt `id` for the session `on`.
     #[must_use]
     pub fn of(state: &State, on: SessionRef, id: AttemptRef) -> Self {
         let attempt = state.attempt(id.job, id.attempt).filter(|attempt| attempt.id == id);
         let Some(attempt) = attempt else { return Self::Unknown };
+
         match &attempt.end {
             Some(end) if end.by == EndedBy::Result => Self::Reported,
             Some(_) => Self::Freed,
@@ -53,17 +53,19 @@ impl CommittedState {
             None => {
                 let cancelled = state.job(id.job).and_then(|job| job.cancel.as_ref());
                 let cancelled = cancelled.map(|cancel| cancel.reason.clone());
+
                 // An attempt that only uploads its outputs is left to finish.
-                let taken_back = attempt.taken_back.filter(|_| !state.has_process_ended(id.job, id.attempt));
-                let taken_back = taken_back.map(|why| match why {
+                let eviction = attempt.taken_back.filter(|_| !state.has_process_ended(id.job, id.attempt));
+                let evicted = eviction.map(|eviction| match eviction {
                     TakenBack::Drained => requeue::DRAINED.to_owned(),
                     TakenBack::Lacking => requeue::LACKING.to_owned(),
                     TakenBack::NoRoom => requeue::NO_ROOM.to_owned(),
                     TakenBack::RoundEnded => hodei_proto::ROUND_ENDED.to_owned(),
                     TakenBack::Preempted { for_job } => format!("{}{for_job}", requeue::PREEMPTED),
                 });
+
                 let grace = || state.spec(id.job).map_or(0, |spec| spec.grace_period_ms);
-                let cancel = cancelled.or(taken_back).map(|reason| (reason, grace()));
+                let cancel = cancelled.or(evicted).map(|reason| (reason, grace()));
                 let recovered = state.is_from_before_recovery(attempt);
                 Self::Owned { started: attempt.started_at.is_some(), cancel, recovered }
             }
@@ -71,10 +73,10 @@ impl CommittedState {
     }
 }
 
-/// What the agent says of an attempt.
+/// The phase of an attempt according to the agent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ReportedPhase {
-    /// Nothing. As far as is known, the agent does not have it.
+    /// The agent is not known to have the attempt.
     #[default]
     Nothing,
     /// The agent has written to its disk that it will start the attempt.
@@ -85,20 +87,20 @@ pub enum ReportedPhase {
     Ended,
 }
 
-/// What the agent was told of an attempt on this stream, and when.
+/// The orders that were sent for an attempt on this stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SentOrders {
-    /// To run it.
+    /// When the order to run was last sent.
     pub run: Option<Instant>,
-    /// To cancel it.
+    /// When the order to cancel was last sent.
     pub cancel: Option<Instant>,
-    /// That it no longer belongs to this session.
+    /// Whether the agent was told that the attempt no longer belongs to its session.
     pub released: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Nothing before this time. `None`: nothing until something changes.
+    /// Wait until this time or, if `None`, until something changes.
     Nothing(Option<Instant>),
     Run,
     Cancel {
@@ -106,7 +108,7 @@ pub enum Action {
         /// Milliseconds between SIGTERM and SIGKILL.
         grace_period_ms: u64,
     },
-    /// Propose that the process has started: the agent says so, and the state does not know it yet.
+    /// Commit the start that the agent has reported.
     Started,
     /// Tell the agent that the attempt no longer belongs to its session.
     Release(&'static str),
@@ -116,14 +118,14 @@ pub enum Action {
 
 #[must_use]
 pub fn decide(truth: &CommittedState, said: ReportedPhase, told: SentOrders, now: Instant) -> Action {
-    let due = |last: Option<Instant>, every: Duration| last.is_none_or(|last| now >= last + every);
+    let due = |last: Option<Instant>, interval: Duration| last.is_none_or(|last| now >= last + interval);
     match (truth, said) {
-        // The result is committed or will be. Only the log may still be missing.
-        // If the agent has forgotten an attempt from before a recovery, the lease ends, and the budget decides about the job.
+        // An ended attempt needs no order. Nor does one from before a recovery that the agent has forgotten: its lease
+        // will expire, and the job's retry budget decides whether it runs again.
         (CommittedState::Owned { .. } | CommittedState::Reported, ReportedPhase::Ended)
         | (CommittedState::Owned { recovered: true, .. }, ReportedPhase::Nothing) => Action::Nothing(None),
-        // This comes before the order to run: an agent that does not have the attempt declines it when it is told to
-        // cancel it.
+
+        // Cancelling takes precedence over running. An agent that does not have the attempt answers by declining it.
         (CommittedState::Owned { cancel: Some((reason, grace_period_ms)), .. }, _)
             if due(told.cancel, CANCEL_RESEND_INTERVAL) =>
         {
@@ -132,9 +134,10 @@ pub fn decide(truth: &CommittedState, said: ReportedPhase, told: SentOrders, now
         (CommittedState::Owned { cancel: Some(_), .. }, _) => {
             Action::Nothing(told.cancel.map(|at| at + CANCEL_RESEND_INTERVAL))
         }
+
         (CommittedState::Owned { started: false, .. }, ReportedPhase::Running) => Action::Started,
-        // The attempt may be one that the agent once reported as running and no longer lists. The order is the same
-        // then: the agent starts no attempt twice, and its answer says what became of the attempt.
+        // This is safe even if the agent once ran the attempt and no longer lists it: the agent never starts an attempt
+        // twice, and answers with the attempt's status.
         (CommittedState::Owned { .. }, ReportedPhase::Nothing | ReportedPhase::Starting)
             if due(told.run, RUN_RESEND_INTERVAL) =>
         {
@@ -144,6 +147,8 @@ pub fn decide(truth: &CommittedState, said: ReportedPhase, told: SentOrders, now
             Action::Nothing(told.run.map(|at| at + RUN_RESEND_INTERVAL))
         }
         (CommittedState::Owned { .. }, ReportedPhase::Running) | (_, ReportedPhase::Nothing) => Action::Nothing(None),
+
+        // The agent has an attempt that its session does not own.
         (CommittedState::Unknown, _) => Action::Forget("the cluster does not know it"),
         (CommittedState::Reported | CommittedState::Freed | CommittedState::Foreign, _) if told.released => {
             Action::Nothing(None)

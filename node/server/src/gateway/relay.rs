@@ -1,10 +1,10 @@
 //! Passes the heartbeats of this node's workers to the leader, and the leader's lease extensions back.
 //!
 //! One task per node keeps one link to the leader. The link is a call over the network or, if this node leads, the
-//! leader's [`LeaderClient`]. A heartbeat waits for others for at most [`BATCH_DELAY`], an urgent one only if a batch has
-//! just left. The relay keeps only the newest heartbeat of each worker. What is lost with a broken link is not repeated: as
-//! soon as a new link stands, every agent is asked for a new heartbeat. The relay itself extends no lease. The leader does,
-//! after a read index.
+//! leader's [`LeaderClient`]. Heartbeats are batched for up to [`BATCH_DELAY`]; urgent ones only observe
+//! [`MIN_BATCH_INTERVAL`]. The relay keeps only the newest heartbeat of each worker. Heartbeats that are lost with a
+//! broken link are not resent: after reconnecting, the relay asks every agent for a new one. Only the leader extends
+//! leases, after a read index.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -35,16 +35,15 @@ use crate::{
 
 /// How long a heartbeat may wait for others.
 const BATCH_DELAY: Duration = Duration::from_millis(500);
-/// The least time between two batches. Each costs the leader a read index.
+/// The minimum time between two batches. Each batch costs the leader a read index.
 const MIN_BATCH_INTERVAL: Duration = Duration::from_millis(25);
-/// Most messages of streams that may wait for the relay.
+/// How many messages from sessions may wait for the relay.
 const QUEUE: usize = 1024;
-/// How long it may take to make a link, or to send a message over one.
+/// The timeout for connecting to the leader, and for sending it a message.
 const LINK_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long to wait before a broken link is made again.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 const MAX_BATCH: usize = 4096;
-/// Most answers to start checks that a heartbeat passes on.
+/// The maximum number of start check results in one heartbeat.
 const MAX_CHECKED: usize = 512;
 
 /// What the leader or a handler asks of a worker's session.
@@ -53,7 +52,7 @@ pub enum WorkerOrder {
     ListUndeliveredLogs(tokio::sync::oneshot::Sender<Vec<hodei_state::ids::AttemptRef>>),
     AskHeartbeat,
     CheckStarts(Vec<CheckOrder>),
-    /// Somebody runs a command inside a job.
+    /// A user runs a command inside a job.
     OpenTerminal(Box<OpenTerminal>),
     /// The answer to a heartbeat of this session: the leases that were extended or refused.
     Grants(SessionId, LeaseExtended),
@@ -114,6 +113,7 @@ impl Relay {
             rests_until: Instant::now(),
             link: Link::None,
         };
+
         let run = async move {
             tokio::select! {
                 () = stop.cancelled() => {}
@@ -191,8 +191,11 @@ impl Task {
             tokio::select! {
                 up = queue.recv() => match up {
                     Some(up) => {
-                        let waiting = std::iter::from_fn(|| queue.try_recv().ok()).take(QUEUE);
-                        std::iter::once(up).chain(waiting).for_each(|up| self.take(up));
+                        self.take(up);
+                        for _ in 0..QUEUE {
+                            let Ok(input) = queue.try_recv() else { break };
+                            self.take(input);
+                        }
                     }
                     None => return,
                 },
@@ -200,7 +203,7 @@ impl Task {
                     Ok(()) => self.connect(Duration::ZERO),
                     Err(_) => return,
                 },
-                news = self.link.news() => match news {
+                event = self.link.news() => match event {
                     LinkEvent::Linked(uplink, responses) => self.linked(uplink, responses),
                     LinkEvent::Response(response) => self.hand_out(response),
                     LinkEvent::Broken => self.connect(RECONNECT_DELAY),
@@ -216,9 +219,13 @@ impl Task {
                 self.workers.insert(worker, Stream { ticket, down });
             }
             RelayInput::Heartbeat { worker, mut heartbeat, urgent } => {
-                heartbeat.checked.extend(self.pending.remove(&worker).into_iter().flat_map(|older| older.checked));
+                // The new heartbeat replaces an unsent one, but inherits its start check results.
+                if let Some(older) = self.pending.remove(&worker) {
+                    heartbeat.checked.extend(older.checked);
+                }
                 heartbeat.checked.truncate(MAX_CHECKED);
                 self.pending.insert(worker, heartbeat);
+
                 let at = if urgent { self.rests_until } else { Instant::now() + BATCH_DELAY };
                 self.flush_at = Some(self.flush_at.map_or(at, |flush_at| flush_at.min(at)));
             }
@@ -231,7 +238,7 @@ impl Task {
         }
     }
 
-    /// Begins to make a link to the current leader, in place of the old link.
+    /// Drops the link, and starts connecting to the current leader after `after`.
     fn connect(&mut self, after: Duration) {
         let leadership = *self.leadership.borrow_and_update();
         self.link = match leadership {
@@ -253,10 +260,7 @@ impl Task {
                 Link::Connecting(
                     async move {
                         sleep(after).await;
-                        match timeout(patience, dial(&*dialer, leader)).await {
-                            Ok(Some(link)) => Some(link),
-                            _ => None,
-                        }
+                        timeout(patience, dial(&*dialer, leader)).await.ok().flatten()
                     }
                     .boxed(),
                 )
@@ -269,23 +273,27 @@ impl Task {
     fn linked(&mut self, uplink: Uplink, responses: Responses) {
         self.link = Link::Open(uplink, responses);
         for stream in self.workers.values() {
-            // If the queue is full, the agent does not read. Its next heartbeat comes without being asked for.
+            // A full queue means that the agent is not reading. It will send its next regular heartbeat anyway.
             let _ = stream.down.try_send(WorkerOrder::AskHeartbeat);
         }
+
         if !self.pending.is_empty() {
             self.flush_at = Some(Instant::now());
         }
     }
 
     async fn flush(&mut self) {
-        (self.flush_at, self.rests_until) = (None, Instant::now() + MIN_BATCH_INTERVAL);
+        self.flush_at = None;
+        self.rests_until = Instant::now() + MIN_BATCH_INTERVAL;
         let Link::Open(uplink, _) = &self.link else { return };
+
         while !self.pending.is_empty() {
             let workers: Vec<WorkerId> = self.pending.keys().copied().take(MAX_BATCH).collect();
             let heartbeats = workers.into_iter().filter_map(|worker| {
                 let heartbeat = Some(self.pending.remove(&worker)?);
                 Some(RelayedHeartbeat { worker_id: worker.to_string(), heartbeat })
             });
+
             for heartbeats in size::split(heartbeats.collect::<Vec<_>>()) {
                 let request = LivenessRequest { heartbeats };
                 let sent = match uplink {
@@ -310,11 +318,13 @@ impl Task {
             };
             self.tell(worker, WorkerOrder::Grants(session, grants.extended.unwrap_or_default()));
         }
+
         for worker in response.ask_heartbeat {
             if let Ok(worker) = worker.parse() {
                 self.tell(worker, WorkerOrder::AskHeartbeat);
             }
         }
+
         let mut checks: HashMap<WorkerId, Vec<CheckOrder>> = HashMap::new();
         for check in response.checks {
             if let Ok(worker) = check.worker_id.parse() {
@@ -326,12 +336,12 @@ impl Task {
         }
     }
 
-    fn tell(&self, worker: WorkerId, down: WorkerOrder) {
-        if let Some(stream) = self.workers.get(&worker) {
-            // See `linked`.
-            if stream.down.try_send(down).is_err() {
-                instruments().dropped_messages.inc();
-            }
+    /// Passes an order to a worker's session. Drops it if the queue is full, so that one slow agent cannot block the relay.
+    fn tell(&self, worker: WorkerId, order: WorkerOrder) {
+        if let Some(stream) = self.workers.get(&worker)
+            && stream.down.try_send(order).is_err()
+        {
+            instruments().dropped_messages.inc();
         }
     }
 }
@@ -341,9 +351,11 @@ async fn dial(dialer: &dyn Dialer, leader: NodeId) -> Option<(Uplink, Responses)
     let (requests, body) = mpsc::channel(8);
     // An empty first message opens the call. Without it, the leader's headers would only come with its first answer.
     requests.try_send(LivenessRequest::default()).ok()?;
+
     let mut client = PeerServiceClient::new(channel).max_decoding_message_size(hodei_proto::MAX_MESSAGE);
     let call = client.liveness(ReceiverStream::new(body)).await;
     let responses = call.inspect_err(|status| tracing::debug!(leader, %status, "no link to the leader")).ok()?;
+
     let responses = stream::unfold(responses.into_inner(), |mut responses| async move {
         let response = responses.message().await.ok().flatten()?;
         Some((response, responses))

@@ -1,8 +1,7 @@
 //! The task that serves one worker's stream.
 //!
-//! It keeps everything that is known of the worker's attempts on this stream, and no other task touches that. Once the
-//! worker is attached, the task never waits for a commit: proposals run beside it, so that heartbeats and log lines are
-//! not held up.
+//! The task exclusively owns the gateway's view of the worker's attempts. Once the worker is attached, the task never
+//! waits for a commit: proposals run concurrently, so that they delay neither heartbeats nor log lines.
 
 mod additions;
 mod compare;
@@ -64,19 +63,20 @@ use crate::{
     secret_sources::Sources, secrets::KeyRing,
 };
 
-/// Most messages that may wait for the agent to read them.
+/// How many messages may wait for the agent to read them.
 pub const OUT_QUEUE: usize = 256;
 /// An agent that reads nothing for this long counts as gone.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the agent's first message and the commit of its attachment may take together.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a proposal may take before it is made again.
+/// How long a proposal may take before it is retried.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the last proposal, to detach a worker, may take when the node stops.
+/// The timeout for committing a worker's detachment while the node shuts down.
 const DETACH_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a node that is not healthy for lack of a leader keeps its agents, and how long in a large cluster, where thousands of new
-/// connections would make a slow election slower.
-const LEADERLESS_TIMEOUTS: [Duration; 2] = [Duration::from_secs(9), Duration::from_secs(30)];
+/// How long a node without a leader keeps its agents.
+const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(9);
+/// [`LEADERLESS_TIMEOUT`] for a large cluster, where thousands of reconnections would slow the election further.
+const LARGE_CLUSTER_LEADERLESS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What all streams of a node share.
 #[derive(Clone)]
@@ -91,7 +91,7 @@ pub struct Gateway {
     pub key_ring: Arc<KeyRing>,
     pub sources: Sources,
     pub warnings: Arc<Warnings>,
-    /// The agents that this node has sent away because it cannot keep their logs.
+    /// The agents that this node has redirected because it cannot store their logs.
     pub sent_away: SentAway,
     pub spread: Spread,
     pub turnstile: Turnstile,
@@ -106,6 +106,7 @@ impl Gateway {
     pub fn serve(&self, worker: WorkerId, inbound: Inbound) -> mpsc::Receiver<Result<NodeMessage, Status>> {
         let (out, receiver) = mpsc::channel(OUT_QUEUE);
         instruments().agents.watch(&out);
+
         let gateway = self.clone();
         let _span = tracing::error_span!(parent: None, "session", %worker).entered();
         self.background.spawn(async move {
@@ -125,68 +126,54 @@ impl Gateway {
     ) -> Result<(), Status> {
         let deadline = self.handle.deadline(ATTACH_TIMEOUT);
         let attach = first_message(&mut inbound, deadline).await?;
-        if let Some(why) = self.unfit(Duration::MAX) {
-            return Err(not_healthy(why));
+        if let Some(reason) = self.unfit(Duration::MAX) {
+            return Err(not_healthy(reason));
         }
+
         let on = SessionRef { worker, session: from_proto::id(&attach.session_id, "session_id")? };
         let stream = attach.stream;
         self.attach(on, &attach, deadline).await?;
         tracing::info!(stream, attempts = attach.attempts.len(), "worker attached");
+
         let (down, orders) = mpsc::channel(64);
         self.terminals.attached(worker, down.clone());
-        let own = down.clone();
-        let mut session = Session {
-            gateway: self.clone(),
-            on,
-            stream,
-            out: out.clone(),
-            attempts: BTreeMap::new(),
-            touched: Vec::new(),
-            timers: Timers::default(),
-            compared: AttemptRef::default(),
-            proposals: FuturesUnordered::new(),
-            reads: JoinSet::new(),
-            jobs: self.handle.watch_jobs(),
-            log_progress: Arc::new(Notify::new()),
-            nodes: Vec::new(),
-            removed_cas: 0,
-            reconnect_window_ms: 0,
-            reported: Default::default(),
-            results_at: Instant::now(),
-            sent_bundles: SentBundles::default(),
-            asked: true,
-            uploads: None,
-            enlisted: self.relay.enlist(worker, down).await,
-        };
+        let registration = self.relay.enlist(worker, down.clone()).await;
+        let mut session = Session::new(self.clone(), on, stream, out.clone(), registration);
+
         let ended = session.live(inbound, orders, attach).await;
-        self.terminals.left(worker, &own);
-        let (superseded, result) = match ended {
-            SessionEnd::Superseded => (true, Err(Status::aborted("a newer stream of this worker is attached"))),
-            SessionEnd::Stopping => (false, Err(error::unavailable("the node is stopping"))),
-            SessionEnd::NoRoom => (false, Err(error::unavailable("this node cannot write logs to its disk"))),
-            SessionEnd::Unhealthy(why) => {
+        self.terminals.left(worker, &down);
+
+        let result = match ended {
+            // The worker has a newer stream, so there is nothing to detach.
+            SessionEnd::Superseded => return Err(Status::aborted("a newer stream of this worker is attached")),
+            SessionEnd::Stopping => Err(error::unavailable("the node is stopping")),
+            SessionEnd::NoRoom => Err(error::unavailable("this node cannot write logs to its disk")),
+            SessionEnd::Unhealthy(reason) => {
                 // The agent must not wait for the detachment, which this node may be unable to commit.
-                let _ = out.try_send(Err(not_healthy(why)));
-                (false, Err(not_healthy(why)))
+                let _ = out.try_send(Err(not_healthy(reason)));
+                Err(not_healthy(reason))
             }
-            SessionEnd::Dismissed => (false, Err(dismissal::refusal())),
-            SessionEnd::Gone => (false, Ok(())),
+            SessionEnd::Dismissed => Err(dismissal::refusal()),
+            SessionEnd::Gone => Ok(()),
         };
-        if !superseded {
-            self.detach(on, stream).await;
-        }
+        self.detach(on, stream).await;
+
         result
     }
 
-    /// Why agents are better off at another node. A node without a leader cannot know how the others are.
+    /// Why this node is too unhealthy to keep its agents; `None` if it is not, or if no other node could take them.
     fn unfit(&self, leaderless_timeout: Duration) -> Option<Unhealthy> {
-        let (why, time) = self.handle.unhealthy()?;
-        let skips = |node| why == Unhealthy::DiskHangs && self.hub.upstream().unhealthy_for(node) > STAND_IN_DELAY;
+        let (reason, duration) = self.handle.unhealthy()?;
+        let disk_hangs = reason == Unhealthy::DiskHangs;
+
+        // A node without a leader cannot judge the health of the others, so it skips none of them.
+        let skips = |node| disk_hangs && self.hub.upstream().unhealthy_for(node) > STAND_IN_DELAY;
         partner(&self.handle.view().state, self.handle.node_id(), skips)?;
-        (why == Unhealthy::DiskHangs || time > leaderless_timeout).then_some(why)
+
+        (disk_hangs || duration > leaderless_timeout).then_some(reason)
     }
 
-    /// Commits that the worker is attached through this stream. Returns when this node has applied that.
+    /// Commits that the worker is attached through this stream, and waits until this node has applied the command.
     async fn attach(&self, on: SessionRef, attach: &v1::Attach, deadline: Instant) -> Result<(), Status> {
         let state = self.handle.read(deadline).await.map_err(error::read)?.state;
         if attach.attempts.is_empty() && dismissal::must_refuse(&state, on.worker) {
@@ -196,6 +183,7 @@ impl Gateway {
             self.reopen(&state, on, attach, deadline).await?;
         }
         drop(state);
+
         hodei_state::failpoint!("gateway::before-attach");
         let command = Command::AttachWorker { worker: on, stream: attach.stream, gateway: self.handle.node_id() };
         let envelope = Envelope { caller: Caller::Agent(on.worker), command };
@@ -207,7 +195,7 @@ impl Gateway {
         }
     }
 
-    /// Opens a session again that a recovery or a restore has lost. An agent registers only once, so it cannot do this itself.
+    /// Reopens a session that was lost in a recovery or a restore. The agent cannot, because it registers only once.
     async fn reopen(
         &self,
         state: &State,
@@ -219,6 +207,7 @@ impl Gateway {
         if !state.may_have_lost(on) {
             return Err(not_open());
         }
+
         let info = match attach.registration.clone() {
             Some(registration) => from_proto::session(registration, on.worker)?.info,
             None => state.worker(on.worker).ok_or_else(not_open)?.info(),
@@ -226,6 +215,7 @@ impl Gateway {
         let adopted = attach.attempts.iter().filter_map(|status| from_proto::attempt(status.attempt.as_ref()).ok());
         let open = OpenSession { on, previous: None, info, adopted: adopted.collect(), dead: Vec::new() };
         let envelope = Envelope { caller: Caller::Agent(on.worker), command: Command::OpenSession(Box::new(open)) };
+
         match self.handle.propose(envelope, deadline).await.map_err(error::propose)?.outcome {
             Outcome::Refused(refusal) => Err(error::refusal(&refusal)),
             _ => Ok(()),
@@ -235,6 +225,7 @@ impl Gateway {
     /// Commits that the stream broke. The state refuses this if the worker already has a newer stream.
     async fn detach(&self, on: SessionRef, stream: u64) {
         let within = if self.background.stop().is_cancelled() { DETACH_TIMEOUT } else { PROPOSE_TIMEOUT };
+
         hodei_state::failpoint!("gateway::before-detach");
         let command = Command::DetachWorker { worker: on, stream };
         let envelope = Envelope { caller: Caller::Node(self.handle.node_id()), command };
@@ -244,8 +235,8 @@ impl Gateway {
     }
 }
 
-fn not_healthy(why: Unhealthy) -> Status {
-    error::unavailable(format!("this node is not healthy: {why}"))
+fn not_healthy(reason: Unhealthy) -> Status {
+    error::unavailable(format!("this node is not healthy: {reason}"))
 }
 
 async fn first_message(inbound: &mut Inbound, deadline: Instant) -> Result<v1::Attach, Status> {
@@ -264,11 +255,11 @@ enum SessionEnd {
     Gone,
     /// Another stream of the worker is attached, or another session.
     Superseded,
-    /// The worker is released, and its agent must be refused to exit.
+    /// The worker is released, and its agent is of an old release that only exits when it is refused.
     Dismissed,
     /// The node stops.
     Stopping,
-    /// This node cannot keep the logs of the agent's jobs, but another node may.
+    /// This node cannot store the agent's logs, but another node may be able to.
     NoRoom,
     /// This node is not healthy, but another node may be.
     Unhealthy(Unhealthy),
@@ -280,29 +271,31 @@ struct Session {
     on: SessionRef,
     stream: u64,
     out: mpsc::Sender<Result<NodeMessage, Status>>,
-    /// Boxed, because the nodes of the map are half empty.
+    /// Attempts are boxed, because half of the slots in the B-tree's nodes are empty.
     attempts: BTreeMap<AttemptRef, Box<Attempt>>,
-    /// Whatever changes an attempt adds it here, so that it gets a timer.
+    /// The attempts whose timers must be recomputed. Any code that changes an attempt adds it here.
     touched: Vec<AttemptRef>,
     /// When attempts are [due](Attempt::due).
     timers: Timers,
-    /// The attempt that a heartbeat has compared last.
+    /// The last attempt that [`Self::reconcile_in_turn`] has visited.
     compared: AttemptRef,
     proposals: FuturesUnordered<BoxFuture<'static, ProposalOutcome>>,
-    /// The tasks that read linked secrets. `None`: its attempt was forgotten.
+    /// The tasks that read linked secrets. A task returns `None` if the session has dropped its attempt.
     reads: JoinSet<Option<(AttemptRef, LinkedSecrets)>>,
-    /// The jobs of the attempts. A change may be a request to cancel.
+    /// Watches the attempts' jobs for changes, such as a cancellation.
     jobs: JobWatch,
     log_progress: Arc<Notify>,
-    /// The addresses of the cluster's nodes as the agent was told them.
+    /// The node addresses that were last sent to the agent.
     nodes: Vec<String>,
     /// How many removed CAs the agent was told of.
     removed_cas: usize,
-    /// As the agent was told it.
+    /// The reconnect window that was last sent to the agent.
     reconnect_window_ms: u32,
-    /// The attempts in the agent's last heartbeat: as messages, and packed.
-    reported: (Vec<v1::AttemptRef>, Vec<u8>),
-    /// When results were proposed last, or will be next.
+    /// The attempts in the agent's last heartbeat, if it was not packed.
+    heartbeat_attempts: Vec<v1::AttemptRef>,
+    /// The attempts in the agent's last heartbeat, if it was packed.
+    heartbeat_packed_attempts: Vec<u8>,
+    /// The time of the next batch of results, or of the last batch if none is scheduled.
     results_at: Instant,
     sent_bundles: SentBundles,
     /// The leader waits for a heartbeat, so the next one is passed on at once.
@@ -313,6 +306,41 @@ struct Session {
 }
 
 impl Session {
+    fn new(
+        gateway: Gateway,
+        on: SessionRef,
+        stream: u64,
+        out: mpsc::Sender<Result<NodeMessage, Status>>,
+        enlisted: Registration,
+    ) -> Self {
+        let jobs = gateway.handle.watch_jobs();
+        Self {
+            gateway,
+            on,
+            stream,
+            out,
+            attempts: BTreeMap::new(),
+            touched: Vec::new(),
+            timers: Timers::default(),
+            compared: AttemptRef::default(),
+            proposals: FuturesUnordered::new(),
+            reads: JoinSet::new(),
+            jobs,
+            log_progress: Arc::new(Notify::new()),
+            nodes: Vec::new(),
+            removed_cas: 0,
+            reconnect_window_ms: 0,
+            heartbeat_attempts: Vec::new(),
+            heartbeat_packed_attempts: Vec::new(),
+            results_at: Instant::now(),
+            sent_bundles: SentBundles::default(),
+            asked: true,
+            uploads: None,
+            enlisted,
+        }
+    }
+
+    /// The session's event loop.
     async fn live(
         &mut self,
         mut inbound: Inbound,
@@ -325,12 +353,16 @@ impl Session {
         if let Err(ended) = self.introduce().await {
             return ended;
         }
+
+        // Resuming the agent's attempts is expensive, so it waits for this session's turn.
         let mut listed = self.note_listed(attach);
+
         let turnstile = self.gateway.turnstile.clone();
         let mut turn = pin!(turnstile.pass());
         let progress = self.log_progress.clone();
-        // All sessions share the token, so each registers with it only once.
+        // All sessions contend for the token's lock, so register with it once and not in every iteration.
         let mut stopped = pin!(stop.cancelled());
+
         loop {
             let due = self.due();
             let step = tokio::select! {
@@ -359,8 +391,8 @@ impl Session {
         }
     }
 
-    /// Tells the agent that it is attached and where all nodes are, and again if one has moved: otherwise it would look for them in vain
-    /// once this node is gone. Also tells it again when a CA is removed.
+    /// Sends `Attached` at the start, and again whenever a node's address changes or a CA is removed. The agent needs
+    /// current addresses to fail over when this node is gone.
     async fn introduce(&mut self) -> Result<(), SessionEnd> {
         let nodes: Vec<_> = self.gateway.handle.inspect(|state| {
             let members = state.members().filter(|member| member.removed_at.is_none());
@@ -370,19 +402,22 @@ impl Session {
         if nodes == self.nodes && removed_cas == self.removed_cas {
             return Ok(());
         }
-        (self.nodes, self.removed_cas) = (nodes, removed_cas);
+
+        self.nodes = nodes;
+        self.removed_cas = removed_cas;
         let state = self.gateway.handle.view().state;
         let attached = self.attached(&state, working_partner(&self.gateway.hub, &state, |_| None));
         self.send(node_message::Kind::Attached(attached)).await
     }
 
-    /// An idle agent would stay for ever, because it has no lease that tells it of this node's trouble.
+    /// Ends the session if this node is unhealthy. An idle agent would never notice, because it has no lease to expire.
     fn check_health(&self) -> Result<(), SessionEnd> {
-        let timeout = LEADERLESS_TIMEOUTS[usize::from(self.reconnect_window_ms > 0)];
-        self.gateway.unfit(timeout).map_or(Ok(()), |why| Err(SessionEnd::Unhealthy(why)))
+        let is_large_cluster = self.reconnect_window_ms > 0;
+        let timeout = if is_large_cluster { LARGE_CLUSTER_LEADERLESS_TIMEOUT } else { LEADERLESS_TIMEOUT };
+        self.gateway.unfit(timeout).map_or(Ok(()), |reason| Err(SessionEnd::Unhealthy(reason)))
     }
 
-    /// Where all nodes are, and which is the best after this one.
+    /// Builds the `Attached` message. `next` is the node that the agent should try first when it loses this one.
     fn attached(&self, state: &State, next: Option<NodeId>) -> v1::Attached {
         let recovered_at = state.cluster().and_then(|cluster| cluster.recovered_at).unwrap_or_default();
         let next = next.and_then(|next| state.member(next)).map(|member| member.address.clone());
@@ -396,7 +431,7 @@ impl Session {
         }
     }
 
-    /// Notes which attempts the agent says that it has, and returns them.
+    /// Starts tracking the attempts that the agent lists in its `Attach`, and returns their ids.
     fn note_listed(&mut self, v1::Attach { attempts, .. }: v1::Attach) -> Vec<AttemptRef> {
         let now = Instant::now();
         for status in attempts {
@@ -410,32 +445,37 @@ impl Session {
             attempt.known_last = status.last_sequence;
             self.attempts.insert(id, attempt);
         }
+
         self.attempts.keys().copied().collect()
     }
 
-    /// Asks for the logs of the attempts that the agent had when it attached, and compares these attempts with the state.
+    /// Requests the logs of the attempts that the agent had when it attached, and reconciles these attempts.
     async fn resume(&mut self, listed: Vec<AttemptRef>) -> Result<(), SessionEnd> {
         let state = self.gateway.handle.view().state;
         for &id in &listed {
             let Some(mut attempt) = self.attempts.remove(&id) else { continue };
+
             if CommittedState::of(&state, self.on, id) != CommittedState::Unknown {
                 let has_log = || attempt.known_last > 0 || state.log_location(id.job, id.attempt).last.is_some();
                 if attempt.file.is_none() && has_log() {
                     self.open_log(&mut attempt, Open::Existing).await;
                 }
+
                 let from_sequence = attempt.next;
                 let wanted = v1::LogWanted { attempt: Some(to_proto::attempt_ref(&id)), from_sequence };
                 self.send(node_message::Kind::LogWanted(wanted)).await?;
             }
+
             self.attempts.insert(id, attempt);
             self.jobs.add(id.job);
         }
+
         self.bring_forward(listed).await
     }
 
-    /// Checks that the state still knows this stream as the worker's. If another stream has taken over, this node must
-    /// not say anything more about the worker's attempts: a late command would name this node as the last holder of a
-    /// log, although the agent has delivered newer lines to the other node.
+    /// Checks that this is still the worker's current stream. If another has taken over, this node must propose nothing
+    /// more for the worker's attempts: a late command would record this node as the last holder of a log, although the
+    /// agent has delivered newer lines to the other node.
     fn check_current(&self, state: &State) -> Result<(), SessionEnd> {
         let current = state.worker(self.on.worker).is_some_and(|worker| {
             worker.session == self.on.session
@@ -453,7 +493,7 @@ impl Session {
         }
     }
 
-    /// Opens this node's copy of an attempt's log, to continue it.
+    /// Opens this node's copy of an attempt's log for appending.
     async fn open_log(&mut self, attempt: &mut Attempt, open: Open) {
         let key = LogKey { job: attempt.id.job, attempt: attempt.id.attempt };
         match self.gateway.hub.copy(key, open).await {
@@ -464,19 +504,24 @@ impl Session {
                 attempt.file = Some(file);
                 attempt.cannot_open = false;
             }
-            Ok(None) => (attempt.file, attempt.next, attempt.cannot_open) = (None, 1, false),
+            Ok(None) => {
+                attempt.file = None;
+                attempt.next = 1;
+                attempt.cannot_open = false;
+            }
             // A file that has failed stays in `attempt.file`, so that every further batch tries to open it again.
-            Err(error) if std::mem::replace(&mut attempt.cannot_open, true) => {
+            Err(error) if attempt.cannot_open => {
                 tracing::debug!(parent: &span(attempt.id), %error, "still cannot open the copy of a log");
             }
             Err(error) => {
+                attempt.cannot_open = true;
                 tracing::error!(parent: &span(attempt.id), %error, "cannot open the copy of a log");
             }
         }
     }
 }
 
-/// A placeholder for the case that no time is due. The branch that waits for it is disabled then.
+/// A placeholder deadline for a disabled `select!` branch.
 fn far() -> Instant {
     Instant::now() + Duration::from_secs(86_400)
 }

@@ -1,11 +1,11 @@
-//! Commands that people run inside running jobs.
+//! Commands that users run inside running jobs.
 //!
 //! ```text
 //! client ══ Open ══► any node ══ OpenTerminal ══► the worker's gateway ── ticket ──► agent
 //!                                                        ◄═══════ Terminal ═══════════╝
 //! ```
 //!
-//! The agent connects once more for each command. So a command that is not read holds up neither heartbeats nor output.
+//! The agent opens a separate connection for each command, so a slow reader delays neither heartbeats nor logs.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -23,7 +23,7 @@ use tonic::Status;
 use super::relay::WorkerOrder;
 use crate::error;
 
-/// Most messages that may wait for a slow reader.
+/// How many messages may wait for a slow reader.
 const QUEUE: usize = 64;
 /// How long an agent may take to connect for a command.
 const AGENT_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -33,7 +33,7 @@ pub type Inputs = BoxStream<'static, Result<TerminalInput, Status>>;
 /// The messages of an agent.
 pub type Outputs = BoxStream<'static, Result<TerminalOutput, Status>>;
 
-/// Brings clients and agents together; cheap to clone.
+/// Pairs clients with agents. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Terminals {
     inner: Arc<Mutex<Inner>>,
@@ -54,12 +54,12 @@ struct Client {
 }
 
 impl Terminals {
-    /// A worker's stream is on this node now.
+    /// Registers the session of a worker that has attached to this node.
     pub fn attached(&self, worker: WorkerId, orders: mpsc::Sender<WorkerOrder>) {
         self.inner.lock().agents.insert(worker, orders);
     }
 
-    /// That stream has ended.
+    /// Unregisters a worker's session, unless a newer one has replaced it.
     pub fn left(&self, worker: WorkerId, orders: &mpsc::Sender<WorkerOrder>) {
         let mut inner = self.inner.lock();
         if inner.agents.get(&worker).is_some_and(|known| known.same_channel(orders)) {
@@ -73,7 +73,7 @@ impl Terminals {
         self.inner.lock().agents.get(&worker).cloned()
     }
 
-    /// Has an agent run a command.
+    /// Orders an agent to run a command, and returns the command's output.
     ///
     /// # Errors
     /// The worker is not connected to this node.
@@ -87,13 +87,15 @@ impl Terminals {
         let (outputs, answers) = mpsc::channel(QUEUE);
         let ticket = format!("{:032x}", rand::random::<u128>());
         let agent = self.session(worker);
-        let away = || error::unavailable(format!("worker {worker} is not connected now"));
         self.inner.lock().waiting.insert(ticket.clone(), Client { worker, inputs, outputs });
+
         let order = OpenTerminal { ticket: ticket.clone(), ..order };
         if agent.is_none_or(|agent| agent.try_send(WorkerOrder::OpenTerminal(Box::new(order))).is_err()) {
             self.inner.lock().waiting.remove(&ticket);
-            return Err(away());
+            return Err(error::unavailable(format!("worker {worker} is not connected now")));
         }
+
+        // Fail the client's request if the agent does not claim the ticket in time.
         let terminals = self.clone();
         let stop = background.stop().clone();
         background.spawn(async move {
@@ -109,7 +111,7 @@ impl Terminals {
         Ok(answers)
     }
 
-    /// An agent has connected for a command. Returns what the client sends.
+    /// Serves the connection that an agent has opened for a command. Returns the client's input for the agent.
     pub fn serve(
         &self,
         background: &Background,
@@ -119,42 +121,22 @@ impl Terminals {
         let (to_agent, answers) = mpsc::channel(QUEUE);
         let terminals = self.clone();
         let stop = background.stop().clone();
+
         let serving = async move {
             let Ok(Some(Ok(TerminalOutput { kind: Some(Kind::Ticket(ticket)) }))) =
                 timeout(AGENT_CONNECT_TIMEOUT, outputs.next()).await
             else {
                 return;
             };
+
             let client = terminals.inner.lock().waiting.remove(&ticket);
             let Some(client) = client.filter(|client| client.worker == worker) else {
                 let _ = to_agent.send(Err(error::failed_precondition("no client is waiting for this command"))).await;
                 return;
             };
-            let mut inputs = client.inputs;
-            // When the client is gone, the agent's stream ends, and the command is hung up.
-            let feeding = async move {
-                while let Some(Ok(input)) = inputs.next().await {
-                    if to_agent.send(Ok(input)).await.is_err() {
-                        break;
-                    }
-                }
-                drop(to_agent);
-                std::future::pending::<()>().await;
-            };
-            let showing = async {
-                while let Some(Ok(output)) = outputs.next().await {
-                    if client.outputs.send(Ok(output)).await.is_err() {
-                        break;
-                    }
-                }
-            };
-            tokio::select! {
-                () = feeding => {}
-                () = showing => {}
-                // A command that neither reads nor writes ends, too.
-                () = client.outputs.closed() => {}
-            }
+            forward(client, outputs, to_agent).await;
         };
+
         background.spawn(async move {
             tokio::select! {
                 () = stop.cancelled() => {}
@@ -162,5 +144,35 @@ impl Terminals {
             }
         });
         answers
+    }
+}
+
+/// Forwards messages in both directions until the agent's output ends or the client disconnects.
+async fn forward(client: Client, mut outputs: Outputs, to_agent: mpsc::Sender<Result<TerminalInput, Status>>) {
+    let mut inputs = client.inputs;
+    let forward_input = async move {
+        while let Some(Ok(input)) = inputs.next().await {
+            if to_agent.send(Ok(input)).await.is_err() {
+                break;
+            }
+        }
+        // Closing the agent's stream hangs up the command. Its remaining output is still forwarded.
+        drop(to_agent);
+        std::future::pending::<()>().await;
+    };
+
+    let forward_output = async {
+        while let Some(Ok(output)) = outputs.next().await {
+            if client.outputs.send(Ok(output)).await.is_err() {
+                break;
+            }
+        }
+    };
+
+    tokio::select! {
+        () = forward_input => {}
+        () = forward_output => {}
+        // Notices a disconnected client even if the command neither reads nor writes.
+        () = client.outputs.closed() => {}
     }
 }

@@ -1,5 +1,5 @@
-//! How gateways reach the leader's task ([`Term`](super::term::Term)). The [`LeaderClient`] is open while this node leads. When
-//! it closes, every gateway that is connected through it looks for the next leader.
+//! How gateways reach the leader's task ([`Term`](super::term::Term)). The [`LeaderClient`] is open while this node
+//! leads. When it closes, the connected gateways look for the next leader.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,19 +16,19 @@ use tonic::Status;
 
 use crate::error;
 
-/// Most messages, of all gateways together, that may wait for the leader's task.
+/// How many messages from all gateways together may wait for the leader's task.
 const INBOX: usize = 256;
-/// How long the leader's task may take to say what it has heard. It answers at once unless it is overloaded.
+/// The timeout of [`LeaderClient::heard`]. The leader's task answers at once unless it is overloaded.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
-/// Most answers that may wait for one gateway.
+/// How many responses may wait for one gateway.
 const ANSWERS: usize = 64;
 
 pub enum Message {
     Connected {
         node: NodeId,
-        /// The number of this connection, higher than all numbers before it.
+        /// Identifies the connection. Newer connections have higher numbers.
         connection: u64,
-        /// Takes the leader's answers to this gateway.
+        /// The channel for the leader's responses to this gateway.
         answers: mpsc::Sender<LivenessResponse>,
     },
     Heartbeats {
@@ -39,9 +39,9 @@ pub enum Message {
         /// later.
         received: Instant,
     },
-    /// The question what the leader has heard of the workers.
+    /// Requests a copy of the leader's in-memory view of the workers.
     Heard {
-        /// Takes the answer, together with the time by the leader's clocks.
+        /// Receives the copy and the leader's current time.
         answer: oneshot::Sender<(LeaderMemory, Now)>,
     },
 }
@@ -79,8 +79,8 @@ impl LeaderClient {
         Some((Connection { connection, inbox }, receiver))
     }
 
-    /// What the leader has heard of the workers in this term, and the time by its clocks. `None` if this node does not
-    /// lead, or if its task does not answer in time.
+    /// The leader's in-memory view of the workers, and its current time. `None` if this node does not lead, or if the
+    /// leader's task does not answer in time.
     pub async fn heard(&self) -> Option<(LeaderMemory, Now)> {
         let inbox = self.inbox.borrow().clone()?;
         let (answer, heard) = oneshot::channel();
@@ -104,6 +104,7 @@ impl LeaderClient {
     ) -> Result<mpsc::Receiver<Result<LivenessResponse, Status>>, Status> {
         let not_leading = || error::unavailable("this node is not the leader");
         let (connection, mut answers) = self.connect(node).await.ok_or_else(not_leading)?;
+
         let (out, receiver) = mpsc::channel(1);
         let stop = background.stop().clone();
         background.spawn(async move {

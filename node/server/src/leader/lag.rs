@@ -1,15 +1,16 @@
-//! Tells whether the leader is behind. Then it cannot tell a silent worker from one whose messages it has not read, so it
-//! waits before it gives up attempts and workers. That is always safe: agents end their attempts by their own clocks.
+//! Detects that the leader is lagging. A lagging leader cannot distinguish a silent worker from one whose messages it
+//! has not read, so it postpones declaring attempts and workers lost. This is always safe: agents stop their attempts
+//! by their own clocks.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The leader is behind if something has waited for it for so long.
+/// The leader counts as lagging if a heartbeat or a timer is handled later than this.
 pub const MAX_LAG: Duration = Duration::from_secs(1);
-/// How long it then takes for the reports that wait in gateways and sockets to get through.
+/// The time allowed after a lag for the reports that are queued in gateways and sockets to arrive.
 const CATCH_UP_PERIOD: Duration = Duration::from_secs(2);
-/// A leader that stays behind must still retry the jobs of dead workers.
+/// Bounds the postponement, because a leader that keeps lagging must still retry the jobs of dead workers.
 const MAX_POSTPONEMENT: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
@@ -24,23 +25,26 @@ impl Lag {
         Self { since: now, caught_up_at: now }
     }
 
-    /// Notes that the leader had not done by `now` what was due at `due`.
+    /// Records that work that was due at `due` had to wait until `now`.
     pub fn note(&mut self, due: Instant, now: Instant) {
         if now <= due + MAX_LAG {
             return;
         }
+
         if self.caught_up_at <= now {
             self.since = now;
         }
+
         let limit = self.since + MAX_POSTPONEMENT;
         let caught_up_at = now + CATCH_UP_PERIOD;
+        // Warn once, when the lag outlasts the maximum postponement.
         if self.caught_up_at <= limit && limit < caught_up_at {
             tracing::warn!("the leader stays behind with heartbeats: the nodes need more CPU time, or faster disks");
         }
         self.caught_up_at = caught_up_at;
     }
 
-    /// The leader gives nobody up before this time.
+    /// No attempt or worker is declared lost before this time.
     pub fn postponed_until(&self) -> Instant {
         self.caught_up_at.min(self.since + MAX_POSTPONEMENT)
     }

@@ -1,8 +1,8 @@
 //! What only the leader does: schedule jobs, expire leases and remove old jobs.
 //!
-//! [`while_leading`] watches who leads. While this node leads, one [`Term`](term::Term) owns the table of leases and runs
-//! the scheduler. It ends with the leadership, so that nothing decided in one term is proposed in another. What it
-//! knows apart from the state is rebuilt after the next election. Gateways reach it through the [`client`].
+//! [`while_leading`] watches the leadership. While this node leads, one [`Term`](term::Term) owns the table of leases
+//! and runs the scheduler. It ends with the leadership, so that nothing decided in one term is proposed in another.
+//! Its in-memory data is rebuilt after the next election. Gateways reach it through the [`client`].
 
 pub mod client;
 mod lag;
@@ -36,6 +36,7 @@ pub async fn supervise(
     let leader = &leader;
     let key_ring = &key_ring;
     let warnings = &warnings;
+
     let lead = |term| async move {
         tracing::info!(term, "leading");
         let inbox = leader.open();
@@ -50,7 +51,8 @@ pub async fn supervise(
     while_leading(handle, &stop, lead, || leader.close()).await;
 }
 
-/// Runs `lead` in each term in which this node leads, until `stop`. A change of the leadership drops it and calls `resign`.
+/// Runs `lead` in each term in which this node leads, until `stop`. When the leadership changes, drops the future of
+/// `lead` and calls `resign`.
 pub async fn while_leading<F: Future<Output = ()>>(
     handle: &Handle,
     stop: &CancellationToken,
@@ -59,11 +61,12 @@ pub async fn while_leading<F: Future<Output = ()>>(
 ) {
     let mut leadership = handle.leadership();
     loop {
-        let now = *leadership.borrow_and_update();
-        let leading = match now {
+        let current = *leadership.borrow_and_update();
+        let leading = match current {
             Leadership::Leading { term } => Either::Left(lead(term)),
             _ => Either::Right(pending()),
         };
+
         tokio::select! {
             () = stop.cancelled() => return,
             changed = leadership.changed() => if changed.is_err() { return },

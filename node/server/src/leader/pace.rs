@@ -1,36 +1,36 @@
-//! Limits the CPU time that the leader spends on rounds of decisions that decide little.
+//! Limits the CPU time that the leader spends on scheduling rounds that produce few commands.
 //!
-//! A round looks at every worker, whether it assigns one job or a thousand, and each heartbeat and each log entry asks
-//! for another round. So on a large fleet the leader rests between rounds, and each round gets more jobs. A small
+//! A round visits every worker, whether it assigns one job or a thousand, and each heartbeat and each log entry
+//! triggers another round. So on a large fleet the leader pauses between rounds, and each round gets more jobs. A small
 //! cluster, or a single job on an idle fleet, stays within the budget and never waits.
 //!
-//! The cost of a round is the CPU time of its thread: a leader that had to wait for a core does not rest for that, too.
+//! A round is charged its thread's CPU time, so time spent waiting for a core does not lengthen the pause.
 
 use std::time::Duration;
 
 use nix::time::{ClockId, clock_gettime};
 use tokio::time::Instant;
 
-/// Rounds may take one part in so many of the time, beyond what their commands pay for.
+/// Rounds may use `1 / DUTY_CYCLE` of the time, in addition to [`TIME_PER_COMMAND`].
 const DUTY_CYCLE: u32 = 10;
-/// What a round may cost for each command that it proposes.
+/// The CPU time that a round gets for free for each command that it proposes.
 const TIME_PER_COMMAND: Duration = Duration::from_micros(10);
-/// The unused budget of at most this much time is saved.
+/// Unused budget accumulates for at most this long.
 const BURST_WINDOW: Duration = Duration::from_millis(200);
-/// Bounds the delay of assignments and of lost leases.
+/// Bounds how long a pause delays assignments and lease expiry.
 const MAX_REST: Duration = Duration::from_millis(250);
-/// The rest while memory is critically short. A round assigns about a thousand jobs at most.
+/// The pause per command while memory is critically short. A round assigns about a thousand jobs at most.
 const SPARING_REST_PER_COMMAND: Duration = Duration::from_millis(1);
 const MAX_SPARING_REST: Duration = Duration::from_secs(1);
 
 /// The budget of the rounds of one term.
 #[derive(Debug, Default)]
 pub struct Pace {
-    /// When the rounds so far will have been paid for.
+    /// When the budget will have caught up with the CPU time used so far.
     paid_at: Option<Instant>,
 }
 
-/// The CPU time of the thread when a round began. Do not await until its end: the task may go to another thread.
+/// The thread's CPU time at the start of a round. Do not await during a round: the task may change threads.
 #[derive(Clone, Copy, Debug)]
 pub struct Round(Duration);
 
@@ -39,12 +39,12 @@ impl Pace {
         Round(thread_time())
     }
 
-    /// Charges a round that has made so many commands.
+    /// Charges a finished round that has produced this many commands.
     pub fn end(&mut self, Round(began): Round, commands: usize) {
         self.charge(thread_time().saturating_sub(began), commands, Instant::now());
     }
 
-    /// Rests after a round of so many commands, so that retention, snapshots and sled keep up with the jobs that start and end.
+    /// Adds a pause for each command, so that retention, snapshots and sled keep up with the jobs that start and end.
     pub fn spare_memory(&mut self, commands: usize) {
         let rest = SPARING_REST_PER_COMMAND.saturating_mul(u32::try_from(commands).unwrap_or(u32::MAX));
         self.paid_at = self.paid_at.max(Some(Instant::now() + rest.min(MAX_SPARING_REST)));

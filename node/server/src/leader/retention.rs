@@ -19,19 +19,19 @@ use tokio::time::{Instant, sleep};
 use crate::members::peers::warnings::Warnings;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How often to look for jobs that are due, unless the settings are shorter. They are then removed in batches, one after the other.
+/// How often to check for expired jobs, unless a short retention requires more. They are then removed batch by batch.
 const RETENTION_INTERVAL: Duration = Duration::from_secs(60);
-/// The same while the cluster is full.
+/// Replaces [`RETENTION_INTERVAL`] while the cluster is short of memory.
 const FULL_INTERVAL: Duration = Duration::from_secs(3);
-/// A full cluster keeps at least so many ended jobs.
+/// A full cluster keeps at least this many ended jobs.
 const MIN_ENDED_JOBS: u64 = 1_000;
-/// Until an upload is refused, results stay for so long however short the space is: their owners may be reading them.
+/// Jobs younger than this are not removed for disk space unless uploads are refused: users may be reading the results.
 const MIN_AGE_MS: u64 = 60_000;
-/// Freeing space no longer waits for an archive that has failed for so long.
+/// Once archiving has been failing for this long, jobs are removed for disk space even if they are not archived.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(30);
-/// What is freed in each [`RETENTION_INTERVAL`] for a node before 0.5.0, which names no figure.
+/// The bytes to free per [`RETENTION_INTERVAL`] for a node older than 0.5.0, which does not report its excess.
 const UNKNOWN_EXCESS: u64 = 64 << 20;
-/// After a search for room, the leader rests so many times as long.
+/// After a search that finds nothing to remove, the leader pauses for this multiple of the search's duration.
 const REST: u32 = 10;
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -39,22 +39,25 @@ fn ended(counts: &Counts) -> u64 {
     counts.succeeded + counts.failed + counts.cancelled + counts.timeout
 }
 
-/// How many ended jobs a full cluster keeps in this turn. A quarter goes, but only while they outnumber the other jobs: a flood of
-/// submissions must not cost anybody's results. In a critical shortage they go while they are more than a tenth of the others, because
-/// a job grows when it ends.
+/// How many ended jobs a full cluster keeps in one pass. A pass removes a quarter of them, but keeps as many as there
+/// are unfinished jobs, so that a flood of submissions does not wipe out results. In a critical shortage that floor
+/// drops to a tenth, because a job needs more memory once it ends.
 fn kept_when_full(counts: &Counts, is_critical: bool) -> u64 {
     let ended = ended(counts);
-    let others = counts.jobs() - ended;
-    (ended - ended / 4).max(if is_critical { others / 10 } else { others }).max(MIN_ENDED_JOBS)
+    let unfinished = counts.jobs() - ended;
+    let floor = if is_critical { unfinished / 10 } else { unfinished };
+    (ended - ended / 4).max(floor).max(MIN_ENDED_JOBS)
 }
 
-/// The pressure to relieve, so that two nodes have room, or the only one: logs and files need two copies.
+/// The disk pressure to relieve. Logs and files need two copies, so it is that of the node with the second lowest
+/// pressure, or of the only node.
 fn decisive(mut nodes: Vec<Option<Pressure>>) -> Option<Pressure> {
     nodes.sort_by_key(|pressure| pressure.map(|pressure| pressure.excess));
     let refuses_files = nodes.iter().flatten().any(|pressure| pressure.refuses_files);
     nodes.truncate(2);
     let swept_at = nodes.iter().flatten().map(|pressure| pressure.swept_at).min()?;
-    Some(Pressure { excess: nodes.pop()??.excess, swept_at, refuses_files })
+    let excess = nodes.pop().flatten()?.excess;
+    Some(Pressure { excess, swept_at, refuses_files })
 }
 
 /// Runs for as long as the leadership of `term` lasts.
@@ -80,7 +83,9 @@ impl Remover {
             if keep == applied && last.elapsed() < interval.min(Duration::from_millis(keep.age_ms / 4)) {
                 continue;
             }
-            (last, applied) = (Instant::now(), keep);
+
+            last = Instant::now();
+            applied = keep;
             self.remove_due(keep).await;
             if let Some(full) = full {
                 let count = kept_when_full(&self.handle.inspect(State::counts), full.is_critical);
@@ -105,7 +110,7 @@ impl Remover {
     }
 
     async fn free_space(&self, warnings: &Warnings) {
-        // A node's figure counts only if it knows of the last removal. Otherwise the same bytes would be freed twice.
+        // A node's excess counts only if it was measured after the last removal, or the same bytes would be freed twice.
         let mut removed_at = self.handle.inspect(State::stamp);
         let mut guessed = Instant::now();
         loop {
@@ -113,7 +118,9 @@ impl Remover {
             let Some(pressure) = decisive(warnings.pressures(self.handle.node_id()).into_values().collect()) else {
                 continue;
             };
+
             let bytes = match pressure.excess {
+                // An old node reports pressure without an amount.
                 0 if guessed.elapsed() >= RETENTION_INTERVAL => {
                     guessed = Instant::now();
                     UNKNOWN_EXCESS
@@ -121,16 +128,15 @@ impl Remover {
                 1.. if pressure.swept_at >= removed_at => pressure.excess,
                 _ => continue,
             };
+
             let now = self.handle.next_stamp().unwrap_or_default();
-            let room = Room {
-                bytes,
-                ended_before: if pressure.refuses_files { now } else { Millis(now.0.saturating_sub(MIN_AGE_MS)) },
-                awaits_archive: warnings
-                    .archive_fails_since
-                    .lock()
-                    .is_none_or(|since| since.elapsed() < ARCHIVE_TIMEOUT),
-            };
-            // What owners have released goes first.
+            let ended_before = if pressure.refuses_files { now } else { Millis(now.0.saturating_sub(MIN_AGE_MS)) };
+            let awaits_archive =
+                warnings.archive_fails_since.lock().is_none_or(|since| since.elapsed() < ARCHIVE_TIMEOUT);
+            let room = Room { bytes, ended_before, awaits_archive };
+
+            // Prefer data that its owners have already released.
+
             if self.remove_garbage().await || self.remove_for(room).await {
                 removed_at = self.handle.inspect(State::stamp);
             }
@@ -141,7 +147,7 @@ impl Remover {
         self.remove_due(Retention { age_ms: u64::MAX, count: u64::MAX, awaits_archive: true }).await
     }
 
-    /// Returns whether anything may go.
+    /// Removes the oldest jobs to free disk space. Returns whether any job was eligible.
     async fn remove_for(&self, room: Room) -> bool {
         let state = self.handle.view().state;
         let begun = Instant::now();
@@ -150,6 +156,7 @@ impl Remover {
             sleep(begun.elapsed() * REST).await;
             return false;
         }
+
         tracing::warn!(bytes = room.bytes, "too few nodes have space for logs and files: the oldest jobs are removed");
         self.note(Shortage::Space).await;
         for command in removals {
@@ -167,12 +174,9 @@ impl Remover {
 
     /// Proposes a command, and returns whether it is known to have changed anything.
     async fn changes(&self, command: Command) -> bool {
-        match self
-            .handle
-            .propose_in_term(self.term, vec![command], self.handle.deadline(PROPOSE_TIMEOUT))
-            .await
-            .as_deref()
-        {
+        let outcomes =
+            self.handle.propose_in_term(self.term, vec![command], self.handle.deadline(PROPOSE_TIMEOUT)).await;
+        match outcomes.as_deref() {
             Ok([Outcome::Unchanged]) => false,
             Ok([Outcome::Refused(refusal)]) => {
                 tracing::warn!(%refusal, "the removal of expired records is refused");

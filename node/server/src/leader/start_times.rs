@@ -6,9 +6,9 @@ use hodei_raft::Handle;
 use hodei_state::{State, command::Command, ids::WallTime, more::More};
 use tokio::time::{Instant, sleep};
 
-/// How often to look at the state for an earlier start time.
+/// How often to check the state for an earlier start time.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The longest time between two readings of the wall clocks while a job waits, because they can jump.
+/// While a job waits, the wall clocks are read at least this often, because they can jump.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(5);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -20,6 +20,7 @@ pub async fn run(handle: Handle, term: u64) {
             Some(next) => reach(&handle, term, next).await,
             None => POLL_INTERVAL,
         };
+
         let until = Instant::now() + wait;
         while Instant::now() < until && handle.inspect(State::next_start_time) == next {
             sleep(POLL_INTERVAL.min(until - Instant::now())).await;
@@ -27,12 +28,13 @@ pub async fn run(handle: Handle, term: u64) {
     }
 }
 
-/// Proposes the time if it has reached `next`. Returns how long to wait before the next reading.
+/// Proposes `ReachTime` if the majority's clock has reached `next`. Returns how long to wait before checking again.
 async fn reach(handle: &Handle, term: u64, next: WallTime) -> Duration {
     let Some(now) = handle.majority_clock().await else { return POLL_INTERVAL };
     if now < next {
         return Duration::from_millis(next.0 - now.0).min(CLOCK_INTERVAL);
     }
+
     let command = Command::ReachTime { now, more: More::default() };
     if let Err(error) = handle.propose_in_term(term, vec![command], handle.deadline(PROPOSE_TIMEOUT)).await {
         tracing::debug!(%error, "cannot queue the jobs that reached their start time yet");

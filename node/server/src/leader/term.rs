@@ -4,7 +4,7 @@
 //! heartbeats that arrive meanwhile wait for the next read index. A heartbeat extends leases only after a read index
 //! that began after the heartbeat had arrived. So a node that no longer leads cannot extend a lease.
 //!
-//! Heartbeats go before placement: the task takes all that wait before it plans. See also [`Lag`] and [`Pace`].
+//! Heartbeats take priority over placement: the task drains its inbox before it plans. See also [`Lag`] and [`Pace`].
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -44,9 +44,9 @@ use super::{
 };
 use crate::{instruments::instruments, members::peers::warnings::Warnings, secret_sources, secrets::KeyRing, size};
 
-/// Long, because a late extension is better than none.
+/// The timeout of a read index. It is long, because a late lease extension is better than none.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// The feature level from which on all nodes understand packed heartbeats.
+/// The first feature level at which all nodes understand packed heartbeats.
 const PACKED_LEVEL: u32 = 4;
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A worker is asked for a heartbeat at most this often.
@@ -54,12 +54,12 @@ const MIN_HEARTBEAT_REQUEST_INTERVAL: Duration = Duration::from_millis(500);
 const SILENCE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long to wait after a proposal that failed.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Most heartbeats that may wait for a read index. Further ones are dropped; the agents' next heartbeats replace them.
+/// How many heartbeats may wait for a read index. Further ones are dropped; the agents' next heartbeats replace them.
 const MAX_WAITING: usize = 100_000;
-/// So many attempts may run however short memory is, so that the queue gets shorter.
+/// This many attempts may run however short memory is, so that the queue still drains.
 const MIN_ATTEMPT_CAP: u64 = 1_000;
 
-/// A heartbeat in the core's terms.
+/// A heartbeat, converted to the core's types.
 struct Beat {
     connection: u64,
     on: SessionRef,
@@ -82,7 +82,7 @@ struct Link {
 /// One term as leader; see the module.
 pub struct Term {
     handle: Handle,
-    /// Makes the tokens of wanted workers.
+    /// Derives the enrollment tokens of provisioned workers.
     key_ring: Arc<KeyRing>,
     /// Knows on which nodes the secret sources work.
     warnings: Arc<Warnings>,
@@ -90,7 +90,7 @@ pub struct Term {
     clock: Clock,
     liveness: Liveness,
     streams: Streams,
-    /// When to look for silent workers and outages of secret sources next.
+    /// When to check next for silent workers and outages of secret sources.
     look_at: Instant,
     links: BTreeMap<u64, Link>,
     waiting: Vec<Beat>,
@@ -130,9 +130,10 @@ impl Term {
     pub fn new(handle: Handle, key_ring: Arc<KeyRing>, warnings: Arc<Warnings>, term: u64) -> Self {
         let state = handle.view().state;
         let now = Instant::now();
-        // The origin lies a little in the past, so that no time is 0.
+        // The origin is slightly in the past, so that no `Mono` is 0.
         let clock = Clock { origin: now - Duration::from_millis(1) };
         let liveness = Liveness::elected(term, &state, clock.mono(now));
+
         Self {
             handle,
             key_ring,
@@ -161,9 +162,13 @@ impl Term {
         let mut upcoming = self.handle.upcoming();
         loop {
             for _ in 0..inbox.len() {
-                inbox.try_recv().into_iter().for_each(|message| self.take(message));
+                if let Ok(message) = inbox.try_recv() {
+                    self.take(message);
+                }
             }
-            self.begin();
+            self.start_read_index();
+            self.plan_if_due();
+
             let wake_at = self.wake_at;
             let unconfirmed_since = self.unconfirmed_since;
             tokio::select! {
@@ -172,7 +177,9 @@ impl Term {
                 outcome = under_way(&mut self.proposing) => self.proposed(outcome),
                 Ok(()) = upcoming.changed() => {
                     let newest = upcoming.borrow_and_update().clone();
-                    newest.into_iter().for_each(|newest| self.foresee(&newest));
+                    if let Some(newest) = newest {
+                        self.foresee(&newest);
+                    }
                 }
                 message = inbox.recv() => match message {
                     Some(message) => self.take(message),
@@ -183,12 +190,12 @@ impl Term {
                     Err(_) => return,
                 },
                 () = sleep_until(wake_at.unwrap_or_else(Instant::now)), if wake_at.is_some() => {
-                    // Clear the time, or this branch would fire again and again while a proposal is under way. The next
-                    // plan sets it anew.
+                    // Clear the timer, or it would fire in a loop while a proposal is in flight. The next plan sets it.
                     self.wake_at = None;
                     self.plan_due = true;
                 }
             }
+
             for due in wake_at.into_iter().chain(unconfirmed_since) {
                 self.lag.note(due, Instant::now());
             }
@@ -202,33 +209,40 @@ impl Term {
         }
     }
 
-    /// Starts a read index and a plan, if they are needed and none is under way.
-    fn begin(&mut self) {
-        if self.reading.is_none() && !self.waiting.is_empty() {
-            hodei_state::failpoint!("lease::before-read-index");
-            let handle = self.handle.clone();
-            let beats = std::mem::take(&mut self.waiting);
-            self.unconfirmed_since = beats.first().map(|beat| self.clock.instant(beat.received));
-            let deadline = handle.deadline(READ_TIMEOUT);
-            self.reading = Some(
-                async move {
-                    let view = if hodei_state::armed!("bug::lease-not-confirmed") {
-                        Ok(handle.view())
-                    } else {
-                        handle.read(deadline).await
-                    };
-                    (view, beats)
-                }
-                .boxed(),
-            );
+    /// Starts a read index for the waiting heartbeats, unless one is in flight.
+    fn start_read_index(&mut self) {
+        if self.reading.is_some() || self.waiting.is_empty() {
+            return;
         }
-        if self.proposing.is_none() && self.plan_due {
-            if let Some(until) = self.pace.rests_until() {
-                return self.wake_by(until);
-            }
-            self.plan_due = false;
-            self.decide();
+
+        hodei_state::failpoint!("lease::before-read-index");
+        let handle = self.handle.clone();
+        let beats = std::mem::take(&mut self.waiting);
+        self.unconfirmed_since = beats.first().map(|beat| self.clock.instant(beat.received));
+
+        let deadline = handle.deadline(READ_TIMEOUT);
+        let read = async move {
+            let view = if hodei_state::armed!("bug::lease-not-confirmed") {
+                Ok(handle.view())
+            } else {
+                handle.read(deadline).await
+            };
+            (view, beats)
+        };
+        self.reading = Some(read.boxed());
+    }
+
+    /// Runs a scheduling round if one is due, no proposal is in flight, and the CPU budget allows it.
+    fn plan_if_due(&mut self) {
+        if self.proposing.is_some() || !self.plan_due {
+            return;
         }
+        if let Some(until) = self.pace.rests_until() {
+            return self.wake_by(until);
+        }
+
+        self.plan_due = false;
+        self.decide();
     }
 
     fn take(&mut self, message: Message) {
@@ -241,32 +255,36 @@ impl Term {
             }
             Message::Heard { answer } => {
                 let now = self.now(&self.handle.view().state, Instant::now());
-                // Fails if the asker has given up.
+                // Fails if the caller has timed out.
                 let _ = answer.send((self.liveness.memory().clone(), now));
             }
             Message::Heartbeats { connection, request, received } => {
                 let received = self.clock.mono(received);
                 let room = MAX_WAITING.saturating_sub(self.waiting.len());
-                let beats = request.heartbeats.into_iter().filter_map(|relayed| beat(connection, relayed, received));
+                let beats =
+                    request.heartbeats.into_iter().filter_map(|relayed| parse_heartbeat(connection, relayed, received));
                 self.waiting.extend(beats.take(room));
             }
         }
     }
 
-    /// Extends leases after a read index. If it succeeded, this node still led when these heartbeats had arrived.
+    /// Extends leases after a read index. Its success proves that this node still led when these heartbeats arrived.
     fn confirmed(&mut self, view: Result<View, ReadError>, beats: Vec<Beat>) {
-        (self.reading, self.unconfirmed_since) = (None, None);
+        self.reading = None;
+        self.unconfirmed_since = None;
         let is_late = |beat: &&Beat| view.is_err() || self.clock.instant(beat.received).elapsed() > MAX_LAG;
         instruments().late_heartbeats.inc_by(beats.iter().filter(is_late).count() as u64);
+
         let state = match view {
             Ok(view) => view.state,
             Err(error) => {
                 tracing::warn!(heartbeats = beats.len(), %error, "heartbeats could not be confirmed");
-                // These workers did send heartbeats, so they must not count as silent. Start to measure silence anew.
+                // These workers did send heartbeats, so they must not count as silent. Restart the silence timers.
                 self.streams = Streams::default();
                 return;
             }
         };
+
         hodei_state::failpoint!("lease::after-read-index");
         let now = self.clock.mono(Instant::now());
         let mut answers: BTreeMap<u64, Vec<WorkerGrants>> = BTreeMap::new();
@@ -283,9 +301,11 @@ impl Term {
             for StartChecked { key, round, can_start } in beat.checked {
                 self.liveness.start_checked(on.worker, (key, round), can_start);
             }
+
             self.asked.remove(&on.worker);
             answers.entry(beat.connection).or_default().push(worker_grants(on, &grants, beat.is_packed, may_pack));
         }
+
         hodei_state::failpoint!("lease::before-grant");
         for (connection, grants) in answers {
             for grants in size::split(grants) {
@@ -298,8 +318,8 @@ impl Term {
     fn answer(&mut self, connection: u64, response: LivenessResponse) {
         let Some(link) = self.links.get(&connection) else { return };
         match link.answers.try_send(response) {
-            // A gateway that does not read its answers misses this one, and gets the next.
             Ok(()) => {}
+            // A gateway that does not read its responses misses this one, and gets the next.
             Err(mpsc::error::TrySendError::Full(_)) => {
                 instruments().dropped_messages.inc();
             }
@@ -326,12 +346,14 @@ impl Term {
         }
     }
 
-    /// Expires leases and schedules jobs, by the state that this node has applied.
+    /// Runs one round on the applied state: expires leases, schedules jobs and provisions workers.
     fn decide(&mut self) {
         let round = self.pace.begin();
         let state = self.handle.view().state;
         let at = Instant::now();
         let now = self.now(&state, at);
+
+        // Expire leases and detect silent workers, unless their heartbeats may just be unread.
         let postponed_until = self.lag.postponed_until();
         let is_behind = at < postponed_until;
         let mut commands = if is_behind { Vec::new() } else { self.liveness.expire(&state, now.mono) };
@@ -343,27 +365,35 @@ impl Term {
             self.warnings.found_defects(self.liveness.memory().defects());
             self.look_at = at + SILENCE_CHECK_INTERVAL;
         }
+
         let is_critical = self.handle.full().is_some_and(|full| full.is_critical);
         self.liveness.cap_attempts(&state, is_critical.then_some(MIN_ATTEMPT_CAP));
+
         let (questions, failures) = self.liveness.check_starts(&state, now);
         self.ask_about_starts(&state, questions);
         commands.extend(failures);
+
         let plan = plan(&state, &self.liveness, now);
         self.liveness.planned(&state, &plan, now.mono);
+
         let connected = self.links.values().filter(|link| !link.answers.is_closed()).map(|link| link.node);
         self.liveness.connected(connected, now.mono);
         let provision = provision(&state, self.liveness.memory(), now, &plan);
         self.liveness.provisioned(&provision);
+
         commands.extend(plan.commands);
         self.ask(&state, plan.ask_heartbeat, at);
         commands.extend(provision.wants.into_iter().filter_map(|want| self.want(&state, want)));
         commands.extend(provision.commands);
+
+        // Set the timer for the next round.
         let deadline = self.liveness.next_deadline(&state).map(|mono| self.clock.instant(mono).max(postponed_until));
-        let wake = plan.wake_at.into_iter().chain(provision.wake_at).min();
-        let wake = wake.map(|wake| at + Duration::from_millis(wake.0.saturating_sub(now.stamp.0)));
-        // A deadline that has passed was handled above, or waits for the commands that are proposed now.
-        let wakes = deadline.into_iter().chain(wake).chain([self.look_at]);
-        self.wake_at = wakes.min().map(|wake| wake.max(at + Duration::from_millis(1)));
+        let wake_stamp = plan.wake_at.into_iter().chain(provision.wake_at).min();
+        let wake = wake_stamp.map(|stamp| at + Duration::from_millis(stamp.0.saturating_sub(now.stamp.0)));
+        let earliest = [deadline, wake, Some(self.look_at)].into_iter().flatten().min();
+        // A deadline in the past needs no immediate round: the commands of this round handle it.
+        self.wake_at = earliest.map(|wake| wake.max(at + Duration::from_millis(1)));
+
         self.pace.end(round, commands.len());
         if is_critical {
             self.pace.spare_memory(commands.len());
@@ -371,17 +401,19 @@ impl Term {
         self.propose(commands, at);
     }
 
-    /// Adds the assignment of a job to the entry with its submission, if the job may be assigned at once.
+    /// Plans on the state that the next log entry will produce, so that a job's submission and assignment share one entry.
     fn foresee(&mut self, upcoming: &Upcoming) {
         if self.proposing.is_some() || self.pace.rests_until().is_some() {
             return upcoming.add_nothing();
         }
+
         let at = Instant::now();
         let next = upcoming.next();
         let now = self.now(next, at);
         let round = self.pace.begin();
         let plan = plan(next, &self.liveness, now);
         self.pace.end(round, plan.commands.len());
+
         if plan.commands.is_empty() {
             return upcoming.add_nothing();
         }
@@ -393,6 +425,7 @@ impl Term {
         if commands.is_empty() {
             return;
         }
+
         hodei_state::failpoint!("decide::before-propose");
         let handle = self.handle.clone();
         let term = self.term;
@@ -400,7 +433,7 @@ impl Term {
         self.proposing = Some(async move { handle.propose_in_term(term, commands, deadline).await }.boxed());
     }
 
-    /// The command for a wanted worker, with its new id and the hash of its token's secret.
+    /// Builds the command that orders a worker, with a new id and the hash of its token's secret.
     fn want(&self, state: &State, want: Want) -> Option<Command> {
         let worker = WorkerId(uuid::Uuid::now_v7().as_u128());
         let Want { pool, number, provider, image, size } = want;
@@ -419,6 +452,7 @@ impl Term {
             self.asked.insert(worker, now);
             by_connection.entry(connection).or_default().push(worker.to_string());
         }
+
         for (connection, ask_heartbeat) in by_connection {
             self.answer(connection, LivenessResponse { term: self.term, ask_heartbeat, ..LivenessResponse::default() });
         }
@@ -431,6 +465,7 @@ impl Term {
             let order = CheckOrder { worker_id: worker.to_string(), job_id: job.to_string(), key, round };
             by_connection.entry(connection).or_default().push(order);
         }
+
         for (connection, checks) in by_connection {
             for checks in size::split(checks) {
                 self.answer(connection, LivenessResponse { term: self.term, checks, ..LivenessResponse::default() });
@@ -449,7 +484,7 @@ impl Term {
     }
 }
 
-/// Waits for the operation that is under way; for ever if there is none. The caller has to clear `future` afterwards.
+/// Waits for the operation, or forever if there is none. The caller has to clear `future` afterwards.
 async fn under_way<T>(future: &mut UnderWay<T>) -> T {
     match future {
         Some(running) => running.await,
@@ -457,19 +492,22 @@ async fn under_way<T>(future: &mut UnderWay<T>) -> T {
     }
 }
 
-/// Translates a heartbeat; `None` if it is malformed.
-fn beat(connection: u64, relayed: RelayedHeartbeat, received: Mono) -> Option<Beat> {
+/// Returns `None` if the heartbeat is malformed.
+fn parse_heartbeat(connection: u64, relayed: RelayedHeartbeat, received: Mono) -> Option<Beat> {
     let heartbeat = relayed.heartbeat?;
     let worker = from_proto::id(&relayed.worker_id, "worker_id").ok()?;
     let session = from_proto::id(&heartbeat.session_id, "session_id").ok()?;
+
     let mut attempts = from_proto::attempts(&heartbeat.attempts).ok()?;
     let unpacked = packed::unpack(&heartbeat.packed_attempts)?;
     let is_packed = !unpacked.is_empty();
     attempts.extend(unpacked.into_iter().map(|(job, attempt, fence)| AttemptRef { job: JobId(job), attempt, fence }));
+
     let usage = heartbeat.stats.as_ref().map(from_proto::usage);
     let WorkerHeartbeat { sequence, lacks, waiting_room, progress, checked, .. } = heartbeat;
-    let said = |said: Progress| Some((from_proto::attempt(said.attempt.as_ref()).ok()?.job, said.text));
-    let progress = progress.into_iter().filter_map(said).collect();
+    let by_job = |progress: Progress| Some((from_proto::attempt(progress.attempt.as_ref()).ok()?.job, progress.text));
+    let progress = progress.into_iter().filter_map(by_job).collect();
+
     let on = SessionRef { worker, session };
     Some(Beat {
         connection,
@@ -486,7 +524,7 @@ fn beat(connection: u64, relayed: RelayedHeartbeat, received: Mono) -> Option<Be
     })
 }
 
-/// The answer to a packed heartbeat names only the attempts that it refuses.
+/// Builds the response to a heartbeat. For a packed heartbeat, it lists only the refused attempts.
 fn worker_grants(on: SessionRef, grants: &Grants, is_packed: bool, may_pack: bool) -> WorkerGrants {
     let refs = |attempts: &[AttemptRef]| attempts.iter().map(to_proto::attempt_ref).collect();
     WorkerGrants {

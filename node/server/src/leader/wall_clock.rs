@@ -1,5 +1,8 @@
-//! Tells the state the time on the majority's wall clock: when the stamp has to follow it ([`ClockWatch`]), and when
-//! [`hodei_state::usage`] needs it, because the two have drifted apart or attempts run while nothing else is written.
+//! Commits the majority's wall clock time. The state needs it in three cases:
+//!
+//! - The stamp has fallen behind and must step forward ([`ClockWatch`]).
+//! - The clock of [`hodei_state::usage`] has drifted from the wall clock.
+//! - Attempts are running, but no other log entry advances their usage.
 
 use std::time::Duration;
 
@@ -21,6 +24,7 @@ pub async fn run(handle: &Handle, term: u64) {
         {
             tracing::debug!(%error, "cannot record the time yet");
         }
+
         let interval_ms = if watch.is_behind() { POLL_INTERVAL_WHILE_BEHIND_MS } else { POLL_INTERVAL_MS };
         sleep(Duration::from_millis(interval_ms)).await;
     }
@@ -30,6 +34,7 @@ async fn due(handle: &Handle, watch: &mut ClockWatch) -> Option<Command> {
     let clock = handle.inspect(|state| state.usage_clock().cloned())?;
     let now = handle.majority_clock().await?;
     let stamp = handle.next_stamp()?;
+
     if let Some(target) = watch.observe(handle.inspect(State::feature_level), stamp, now) {
         tracing::warn!(
             step_ms = target.0 - stamp.0,
@@ -37,6 +42,7 @@ async fn due(handle: &Handle, watch: &mut ClockWatch) -> Option<Command> {
         );
         return Some(Command::ReachTime { now, more: More::default().with(Command::STEP_TO, &target) });
     }
+
     let is_silent = handle.inspect(|state| {
         state.counts().live_attempts > 0 && state.stamp().plus(TICK_INTERVAL_MS - POLL_INTERVAL_MS) <= stamp
     });

@@ -1,5 +1,5 @@
-//! The operations of a node, and how a request finds its own. [`table`] is the one place that says who may call what at
-//! the ports. The core checks the caller of each command again, because a command can come from any node.
+//! The operations of a node, and their lookup by request path. [`table`] alone defines who may call what at the ports.
+//! The core checks the caller of each command again, because a command can come from any node.
 
 mod table;
 
@@ -21,7 +21,7 @@ pub struct Operation {
     pub rpc: Option<&'static str>,
     pub access: Access,
     pub shows: Shows,
-    /// Whether a user changes something with it, so that the audit log has a line for each call.
+    /// Whether each call is written to the audit log. True for changes that users request.
     pub is_audited: bool,
     /// Completes "role user may not …". Set for each operation that only administrators may call.
     pub action: Option<&'static str>,
@@ -29,7 +29,7 @@ pub struct Operation {
 }
 
 impl Operation {
-    /// The least scope that a caller of its routes needs.
+    /// The minimum scope that a caller of the operation's routes needs.
     #[must_use]
     pub fn scope(&self) -> Scope {
         match self.access {
@@ -44,21 +44,21 @@ impl Operation {
         }
     }
 
-    /// Who may use its routes with a certificate. The HTTP API is not for nodes and agents.
+    /// Who may use the operation's routes with a certificate. The HTTP API is not for nodes and agents.
     #[must_use]
     pub fn http_access(&self) -> Access {
         Access::Roles(if self.scope() == Scope::Admin { &[Role::Admin] } else { &[Role::User, Role::Admin] })
     }
 }
 
-/// What an operation shows under private rights to a caller who may call it. `api/privacy.rs` applies this.
+/// How much an operation reveals to an authorized caller under private rights. `api/privacy.rs` applies this.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shows {
-    /// The same to every such caller.
+    /// Every authorized caller sees the same.
     Public,
     /// Every object, but the content only of those that the caller may read.
     Summary,
-    /// Only objects that the caller may read. An open answer ends when the caller loses any such right.
+    /// Only objects that the caller may read. A streaming response ends when the caller loses any read permission.
     Content,
 }
 
@@ -89,8 +89,8 @@ pub struct Route {
     is_short: bool,
 }
 
-/// An extension of a response that ends by itself soon after the node was told to stop, because it still has to answer
-/// what it took.
+/// Marks a streaming response that shutdown must not cut off. The stream answers the requests that it has accepted,
+/// and then ends by itself.
 #[derive(Clone, Copy, Debug)]
 pub struct EndsByItself;
 
@@ -123,8 +123,9 @@ pub fn find_route(method: &Method, path: &str) -> Result<Option<(&'static Route,
     if (page::has(path) || path.starts_with(AGENTS)) && method == "GET" {
         return Ok(None);
     }
+
     let mut found: Vec<_> = matching(path).collect();
-    // `/jobs/check` is not a job with this id.
+    // Literal routes take precedence: `/jobs/check` must not match `/jobs/{id}`.
     let below = path.strip_prefix(BASE).unwrap_or(path);
     if found.iter().any(|(route, _)| route.path == below) {
         found.retain(|(route, _)| route.path == below);
@@ -132,6 +133,7 @@ pub fn find_route(method: &Method, path: &str) -> Result<Option<(&'static Route,
     if let Some(route) = found.iter().find(|(route, _)| route.method == method) {
         return Ok(Some(*route));
     }
+
     if found.is_empty() {
         return Err(error::not_found("unknown_path", format!("there is no {path}")).into());
     }
@@ -153,7 +155,7 @@ fn matching(path: &str) -> impl Iterator<Item = (&'static Route, &'static Operat
     routes().filter(move |(route, _)| (route.is_short || has_base) && fits(route.path, below))
 }
 
-/// Whether a path is one of a route. A name in braces stands for one part that is not empty.
+/// Whether a path matches a route. A parameter in braces matches one non-empty segment.
 fn fits(route: &str, path: &str) -> bool {
     let mut parts = path.split('/');
     let same = route

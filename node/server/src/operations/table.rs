@@ -1,5 +1,5 @@
-//! Every operation of a node: its RPC, its routes in the HTTP API, who may call it, and what it shows. What is not here,
-//! nobody may call.
+//! Every operation of a node: its RPC, its HTTP routes, who may call it, and what it reveals. Calls that are not
+//! listed here are refused.
 
 use hodei_state::ids::Role;
 
@@ -200,7 +200,7 @@ const fn write(rpc: &'static str, access: Access) -> Operation {
     Operation { is_audited: true, ..read(rpc, access, Public) }
 }
 
-/// A call of a node or an agent.
+/// A call that only nodes or agents make.
 const fn internal(rpc: &'static str, access: Access) -> Operation {
     read(rpc, access, Public)
 }
@@ -209,6 +209,7 @@ const fn route(method: &'static str, path: &'static str) -> Route {
     Route { method, path, is_short: false }
 }
 
+/// A route that also works without the API's path prefix.
 const fn short(method: &'static str, path: &'static str) -> Route {
     Route { method, path, is_short: true }
 }

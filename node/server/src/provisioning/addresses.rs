@@ -19,8 +19,8 @@ use crate::config::Reach;
 
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Opens this node's port on more addresses. A node that listens on loopback only cannot be reached from a container, so it
-/// also listens on the address that its machine has on the engine's network.
+/// Opens this node's port on more addresses. A node that listens only on loopback is unreachable from a container, so
+/// it also listens on its machine's address in the engine's network.
 #[derive(Clone)]
 pub struct WorkerListeners {
     port: u16,
@@ -28,7 +28,7 @@ pub struct WorkerListeners {
 }
 
 impl WorkerListeners {
-    /// `port` is the node's port for gRPC. The server takes connections from all listeners that it is sent.
+    /// `port` is the node's gRPC port. The server accepts connections on every listener sent through `listeners`.
     #[must_use]
     pub const fn new(port: u16, listeners: mpsc::Sender<TcpListener>) -> Self {
         Self { port, listeners }
@@ -53,8 +53,7 @@ impl WorkerListeners {
     }
 }
 
-/// The addresses of nodes that a worker of this engine can reach. Names are resolved here, so that the worker's image needs no
-/// name service.
+/// The node addresses that a worker of this engine can reach. Names are resolved here, so that the worker needs no DNS.
 pub(super) async fn for_workers(
     state: &State,
     listeners: &WorkerListeners,
@@ -62,31 +61,36 @@ pub(super) async fn for_workers(
 ) -> Result<Vec<SocketAddr>, Failure> {
     let mut addresses = Vec::new();
     let machine = engine.machine_address().await?;
-    // The network of an engine without root, or in a virtual machine, is not this machine's.
+    // The address is not local if the engine is rootless or runs in a virtual machine.
     if let Some(address) = machine.filter(|address| is_local(*address)) {
         addresses.push(listeners.open(address).await?);
     }
+
     let mut others = BTreeSet::new();
     for member in state.members().filter(|member| member.removed_at.is_none()) {
         if let Ok(Ok(found)) = timeout(RESOLVE_TIMEOUT, lookup_host(&member.address)).await {
             others.extend(found.filter(|address| !address.ip().is_loopback() && !address.ip().is_unspecified()));
         }
     }
-    addresses.extend(others.into_iter().filter(|other| !addresses.contains(other)).collect::<Vec<_>>());
+    others.retain(|other| !addresses.contains(other));
+    addresses.extend(others);
+
     if addresses.is_empty() && machine.is_some() {
-        // The nodes listen on loopback only, as those of `dev`.
+        // The nodes listen only on loopback, as with `dev`. Open the port on this machine's external address.
         let own = Reach::Any { port: listeners.port, v6: false }.find(&[], None, None).await;
         let own = own.ok().and_then(|own| own.parse::<SocketAddr>().ok()).filter(|own| !own.ip().is_loopback());
         if let Some(own) = own {
             addresses.push(listeners.open(own.ip()).await?);
         }
     }
-    // An administrator has named this address, and the network translates it to one of this machine.
+
+    // A custom provider's non-local address was configured by an administrator, and reaches this machine through NAT.
     if let Some(public) = machine.filter(|address| engine.kind() == "custom" && !is_local(*address)) {
         let public = SocketAddr::new(public, listeners.port);
         addresses.retain(|other| *other != public);
         addresses.insert(0, public);
     }
+
     if addresses.is_empty() {
         let words = "no node has an address that a worker can reach: start the nodes with --advertise";
         let on_machine = if engine.kind() == "custom" {

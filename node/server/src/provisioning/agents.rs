@@ -1,8 +1,8 @@
-//! The agents that this node serves to the machines of custom providers.
+//! The agent binaries that this node serves to the machines of custom providers.
 //!
-//! Agents lie beside the node's program: `hodei-agent-ARCHITECTURE`, or `hodei-agent` for the node's own architecture. A bootstrap
-//! script asks for one SHA-256, and its machine may be queued while the nodes are upgraded. So the node serves copies, which are
-//! named by their hash and kept as long as a machine may wait.
+//! They are installed next to the node's binary: `hodei-agent-ARCHITECTURE`, or `hodei-agent` for the node's own
+//! architecture. A bootstrap script requests a specific SHA-256, and its machine may stay queued while the nodes are
+//! upgraded. So the node serves copies, which are named by their hash and kept as long as a machine may wait.
 
 use std::{
     collections::BTreeMap,
@@ -23,10 +23,10 @@ use parking_lot::Mutex;
 /// How long a copy is kept after its last use.
 const UNUSED_COPY_RETENTION: Duration = Duration::from_millis(Pool::MAX_START_WITHIN_MS);
 
-/// The inode, size and change time of a file, which tell that it was replaced.
+/// A file's inode, size and change time (seconds, nanoseconds). They differ once the file is replaced.
 type Version = (u64, u64, i64, i64);
 
-/// Cheap to clone.
+/// The cache of agent binaries. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Agents {
     copies: PathBuf,
@@ -36,7 +36,7 @@ pub struct Agents {
 
 /// The installed agent for an architecture.
 pub(super) struct Installed {
-    /// Where it is, or should be.
+    /// The expected path, even if the file is missing.
     pub(super) path: PathBuf,
     /// In hex; `None` if the file is missing.
     pub(super) sha256: Option<String>,
@@ -46,7 +46,7 @@ impl Agents {
     /// Keeps the copies below `directory`.
     #[must_use]
     pub fn new(directory: &Path) -> Self {
-        // No provider has this name.
+        // Providers have their directories here too, but none can have this name.
         Self { copies: directory.join(".agents"), hashes: Arc::default() }
     }
 
@@ -62,7 +62,7 @@ impl Agents {
         .map_err(io::Error::other)?
     }
 
-    /// Opens the agent with this hash; `None` if this node neither has it installed nor kept it.
+    /// Opens the agent binary with this hash; `None` if it is neither installed nor cached.
     ///
     /// # Errors
     /// A file cannot be read or written.
@@ -71,6 +71,7 @@ impl Agents {
         if !is_name(architecture) || !is_name(sha256) {
             return Ok(None);
         }
+
         let copy = self.copies.join(sha256);
         if !tokio::fs::try_exists(&copy).await? && self.installed(architecture).await?.sha256.as_deref() != Some(sha256)
         {
@@ -79,18 +80,23 @@ impl Agents {
         tokio::fs::File::open(copy).await.map(Some)
     }
 
-    /// Returns the hash of the agent in a file, and makes sure that there is a copy. Blocking.
+    /// Ensures that the binary at `path` is cached, and returns its hash; `None` if it is missing. Blocking.
     fn keep(&self, path: &Path) -> io::Result<Option<String>> {
         let version = match fs::metadata(path) {
             Ok(file) => (file.ino(), file.size(), file.ctime(), file.ctime_nsec()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error),
         };
+
         let mut hashes = self.hashes.lock();
         let touch = |hash: &str| File::open(self.copies.join(hash))?.set_modified(SystemTime::now());
-        if let Some((_, hash)) = hashes.get(path).filter(|(known, hash)| *known == version && touch(hash).is_ok()) {
+        if let Some((cached_version, hash)) = hashes.get(path)
+            && *cached_version == version
+            && touch(hash).is_ok()
+        {
             return Ok(Some(hash.clone()));
         }
+
         let binary = fs::read(path)?;
         let hash = hex(&sha256(&binary));
         fs::create_dir_all(&self.copies)?;

@@ -1,4 +1,4 @@
-//! The engines for which this node acts, built from the rows of their providers.
+//! The engines that this node manages, built from the rows of their providers.
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
@@ -10,14 +10,14 @@ use crate::{
     secrets::KeyRing,
 };
 
-/// An engine, or why its provider's settings are of no use.
+/// An engine, or why it cannot be built from its provider's settings.
 pub(super) type EngineResult = Result<Arc<dyn Engine>, Failure>;
 
-/// What an engine is built from. If it changes, the engine is built again.
+/// A provider's kind and resolved settings. The engine is rebuilt when they change.
 type Plan = (String, Settings);
 
-/// Builds each engine once for each change of its provider's settings or of a secret that they name. One that could not be built
-/// is tried each time.
+/// Caches each engine until its provider's settings, or a secret that they name, change. A failed build is retried on
+/// every access.
 pub(super) struct Engines {
     cluster: String,
     key_ring: Arc<KeyRing>,
@@ -43,7 +43,8 @@ impl Engines {
             providers.iter().flat_map(|provider| secret_settings(provider)).map(|(_, name)| name).collect();
         self.linked.refresh(state, &names).await;
     }
-    /// The engine of a provider, and whether it was built anew.
+
+    /// Returns a provider's engine, and whether the result differs from the previous one.
     pub(super) fn of(&mut self, state: &State, provider: &Provider) -> (EngineResult, bool) {
         let plan = self.plan(state, provider);
         let known =
@@ -51,7 +52,8 @@ impl Engines {
         if let Some(Ok(engine)) = known {
             return (Ok(engine), false);
         }
-        // What was missing on this machine may have been installed meanwhile.
+
+        // Retry a failed build even with the same settings: a missing program may have been installed meanwhile.
         let engine = plan.as_ref().map_err(Clone::clone).and_then(|plan| self.build(&provider.name, plan));
         let is_new = match (known, &engine) {
             (Some(Err(known)), Err(failure)) => known != *failure,
@@ -93,6 +95,7 @@ pub fn secret_settings(provider: &Provider) -> impl Iterator<Item = (&'static st
         .filter(|setting| setting.is_secret)
         .filter_map(|setting| Some((setting.name, provider.settings.get(setting.name)?.as_str())))
 }
+
 /// The content of a secret that the cluster stores.
 pub(super) fn secret(key_ring: &KeyRing, state: &State, name: &str) -> Result<Secret, String> {
     let secret = state.secret_named(name).ok_or_else(|| format!("there is no secret {name}"))?;

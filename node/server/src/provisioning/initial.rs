@@ -1,20 +1,20 @@
-//! A node's first providers, from its environment.
+//! Registers a node's initial providers from its environment variables.
 //!
 //! | variable | meaning |
 //! | --- | --- |
-//! | `HODEI_DOCKER_ENABLED` | `true`: the Docker engine on this machine makes workers, or the one that Docker's own client would use |
-//! | `HODEI_K8S_ENABLED` | `true`: a Kubernetes cluster makes workers |
+//! | `HODEI_DOCKER_ENABLED` | `true`: create workers on the engine that Docker's client would use, or the local one |
+//! | `HODEI_K8S_ENABLED` | `true`: create workers in a Kubernetes cluster |
 //! | `HODEI_K8S_AGENT_IMAGE` | the image with the static agent |
-//! | `HODEI_K8S_NAMESPACE` | where to make workers; default: the context's namespace |
-//! | `HODEI_K8S_KUBECONFIG` | a file that becomes a secret of the cluster; default: the service account of the node's Pod |
-//! | `HODEI_FC_ENABLED` | `true`: Firecracker on this machine makes workers |
+//! | `HODEI_K8S_NAMESPACE` | where to create workers; default: the context's namespace |
+//! | `HODEI_K8S_KUBECONFIG` | a file to store as a secret; default: the service account of the node's Pod |
+//! | `HODEI_FC_ENABLED` | `true`: create workers with Firecracker on this machine |
 //! | `HODEI_FC_KERNEL_PATH`, `HODEI_FC_ROOTFS_PATH` | the kernel and the root file system |
 //! | `HODEI_FC_USE_JAILER` | `false`: without the jailer, which is for tests only |
 //! | `HODEI_WORKER_IMAGE` | the image of workers for jobs that name none |
 //!
-//! Each kind makes a provider and a pool of the same name, such as `docker-1` for node 1. Any node can reach a Kubernetes cluster,
-//! so there is one `kubernetes` for all nodes. This happens once in a node's life. Afterwards users may change or remove them,
-//! and a restart does not undo that.
+//! Each enabled kind gets a provider and a pool of the same name, such as `docker-1` for node 1. Any node can reach a
+//! Kubernetes cluster, so all nodes share one `kubernetes`. A node registers each kind only once, so a restart does
+//! not undo a user's later changes.
 
 use std::{collections::BTreeMap, env, fmt::Display, fs, time::Duration};
 
@@ -63,7 +63,7 @@ const fn optional(name: &'static str, setting: &'static str) -> Variable {
     Variable { name, setting, is_required: false }
 }
 
-/// For each kind the variable that wants it, and those with its settings.
+/// Each provider kind, the variable that enables it, and the variables for its settings.
 const KINDS: [(&str, &str, &[Variable]); 3] = [
     ("docker", "HODEI_DOCKER_ENABLED", &[]),
     (
@@ -78,10 +78,10 @@ const KINDS: [(&str, &str, &[Variable]); 3] = [
     ),
 ];
 
-/// What the environment asks for.
+/// The providers that the environment enables.
 ///
 /// # Errors
-/// If a variable has a value that it cannot have, or one is missing that another one needs.
+/// A variable has an invalid value, or a required one is missing.
 pub fn wanted() -> Result<Vec<InitialProvider>, Failure> {
     from(|name| env::var(name).ok().filter(|value| !value.is_empty()))
 }
@@ -93,11 +93,13 @@ fn from(variable: impl Fn(&str) -> Option<String>) -> Result<Vec<InitialProvider
         Some("false" | "0" | "no") => Ok(false),
         Some(other) => Err(Failure::bad_input(format!("{name}: expected true or false, not {other}"))),
     };
+
     let mut wanted = Vec::new();
     for (kind, enabled, variables) in KINDS {
         if !is_true(enabled, false)? {
             continue;
         }
+
         let mut settings = BTreeMap::new();
         for Variable { name, setting, is_required } in variables {
             match variable(name) {
@@ -109,18 +111,24 @@ fn from(variable: impl Fn(&str) -> Option<String>) -> Result<Vec<InitialProvider
         if kind == "firecracker" && !is_true("HODEI_FC_USE_JAILER", true)? {
             settings.insert("jailer", "no".to_owned());
         }
-        let kubeconfig = variable("HODEI_K8S_KUBECONFIG").filter(|_| kind == "kubernetes");
-        let kubeconfig = kubeconfig.map(|path| Ok(("kubeconfig", Secret::from(read(&path)?)))).transpose()?;
-        let mut secrets = Vec::from_iter(kubeconfig);
+
+        let mut secrets = Vec::new();
+        if kind == "kubernetes"
+            && let Some(path) = variable("HODEI_K8S_KUBECONFIG")
+        {
+            secrets.push(("kubeconfig", Secret::from(read(&path)?)));
+        }
         if kind == "docker" {
-            let found = docker::find(&variable);
-            let found =
-                found.inspect_err(|failure| tracing::warn!(%failure, "falling back to the local Docker engine"));
-            if let Ok(Some(found)) = found {
-                secrets.extend(found.tls.into_iter().flat_map(Tls::secrets));
-                settings.insert("host", found.host);
+            match docker::find(&variable) {
+                Ok(Some(engine)) => {
+                    secrets.extend(engine.tls.into_iter().flat_map(Tls::secrets));
+                    settings.insert("host", engine.host);
+                }
+                Ok(None) => {}
+                Err(failure) => tracing::warn!(%failure, "falling back to the local Docker engine"),
             }
         }
+
         wanted.push(InitialProvider { kind, settings, secrets, image: variable("HODEI_WORKER_IMAGE") });
     }
     Ok(wanted)
@@ -133,20 +141,22 @@ fn read(path: &str) -> Result<String, Failure> {
     Ok(text)
 }
 
-/// Makes the providers that this node has never made. Until the cluster's feature level allows providers, it tries again.
+/// Registers the providers that this node has never registered. Retries until the feature level allows them.
 pub(super) async fn make(acting: &Provisioner, wanted: Vec<InitialProvider>) {
     for first in wanted {
         let made = acting.directory.join(format!("made-{}", first.kind));
         if made.exists() {
             continue;
         }
+
         let name = first.name(acting.handle.node_id());
-        // At the start of a cluster, it takes a moment until providers are allowed.
+        // A new cluster takes a moment to reach the feature level of providers.
         let mut backoff = RETRY_BACKOFF;
         while !first.put(acting, &name).await {
             tokio::time::sleep(backoff.next_delay()).await;
         }
         tracing::info!(provider = name, "registered a provider from the environment");
+
         let remembered = durable::make_directory(&acting.directory).and_then(|_| fs::write(&made, ""));
         if let Err(error) = remembered {
             tracing::warn!(%error, "the next start will register the provider {name} again");
@@ -159,13 +169,14 @@ impl InitialProvider {
         if self.kind == "kubernetes" { self.kind.to_owned() } else { format!("{}-{node}", self.kind) }
     }
 
-    /// Whether the provider and its pool are there.
+    /// Commits the provider with its secrets and its pool. Returns false if the caller has to retry.
     async fn put(&self, acting: &Provisioner, name: &str) -> bool {
         let state = acting.handle.view().state;
-        // Another node has made it, or a user.
+        // Another node or a user has already registered it.
         if state.provider(name).is_some() {
             return true;
         }
+
         let mut settings: BTreeMap<_, _> =
             self.settings.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
         let mut commands = Vec::new();
@@ -179,6 +190,7 @@ impl InitialProvider {
             let put = PutSecret { secret, name: named, key: sealed.key, sealed: sealed.bytes };
             commands.push(Command::PutSecret(Box::new(put)));
         }
+
         let known = Settings { plain: settings.clone(), ..Settings::default() };
         let is_local = Kind::named(self.kind).is_some_and(|kind| (kind.is_local)(&known));
         let provider = put_provider(v1::RegisterProviderRequest {
@@ -194,17 +206,20 @@ impl InitialProvider {
             ..v1::Pool::default()
         });
         commands.extend([Command::PutProvider(Box::new(provider)), Command::PutPool(Box::new(pool))]);
-        // Nodes may put secrets only where they may put providers.
+
+        // Check all commands first: a node may store secrets only at a feature level that also allows providers.
         if commands.iter().any(|command| command.feature_level() > state.feature_level()) {
             tracing::warn!(provider = name, "cannot register the provider until the upgrade is finalized");
             return false;
         }
+
         for command in commands {
             if let Outcome::Refused(refusal) = acting.commit(command).await {
                 tracing::warn!(provider = name, %refusal, "cannot register the provider yet");
                 return false;
             }
         }
+
         if !self.secrets.is_empty() && state.feature_level() < WITHHOLDING_LEVEL {
             tracing::warn!(
                 provider = name,

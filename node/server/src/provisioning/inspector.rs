@@ -17,7 +17,7 @@ use tonic::Code;
 use super::{PROPOSE_TIMEOUT, RETRY_DELAY, engines::Engines, lifecycle::kind};
 use crate::{describe, secret_sources::Sources, secrets::KeyRing};
 
-/// How long the caller waits. A custom provider may take longer, and then the sweep reports a failure (`trouble`).
+/// How long the caller waits for a check. If a custom provider takes longer, the sweep reports any failure later.
 pub(super) const ENGINE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Asks engines whether they can be used.
@@ -32,7 +32,7 @@ pub struct Inspector {
 }
 
 impl Inspector {
-    /// `dialer` reaches other nodes, `key_ring` and `sources` give the secrets that settings name, and providers keep files in `directory`.
+    /// `key_ring` and `sources` supply the secrets that settings name. Providers keep files in `directory`.
     #[must_use]
     pub fn new(
         handle: Handle,
@@ -45,19 +45,20 @@ impl Inspector {
         Self { handle, dialer, cluster, key_ring, sources, directory }
     }
 
-    /// Asks a provider's engine, by way of the node on whose machine it is. A failure becomes the provider's trouble. Then this
-    /// returns where in the log that stands. `None`: there is nothing to report.
+    /// Checks a provider's engine, through the node on the engine's machine. Commits a failure as the provider's error,
+    /// and returns the log position of that commit. `None` if there is nothing to report.
     pub async fn inspect(&self, provider: &str) -> Option<RegisterProviderResponse> {
         let state = self.handle.view().state;
         let node = state.provider(provider)?.node.map(|node| state.data_holder(node));
         let Some(node) = node.filter(|node| *node != self.handle.node_id()) else {
             return self.ask(&state, provider).await;
         };
+
         let request = GetProviderHealthRequest { name: provider.to_owned() };
         let mut client = PeerServiceClient::new(self.dialer.channel(node)?);
         match timeout(ENGINE_TIMEOUT + RETRY_DELAY, client.inspect_provider(request)).await {
             Ok(Ok(answer)) => Some(answer.into_inner()),
-            // It may be of an earlier release, which does not know the question.
+            // The node may run an earlier release that lacks this RPC.
             Ok(Err(status)) if status.code() != Code::Unavailable => None,
             _ => {
                 let words = format!("node {node}, on whose machine the engine is, does not answer");
@@ -66,16 +67,18 @@ impl Inspector {
         }
     }
 
-    /// Asks an engine that this node can reach.
+    /// Checks an engine that this node can reach.
     pub async fn ask(&self, state: &State, provider: &str) -> Option<RegisterProviderResponse> {
         let mut engines =
             Engines::new(self.cluster, self.key_ring.clone(), self.sources.clone(), self.directory.clone());
         engines.read_links(state, &[state.provider(provider)?]).await;
         let (engine, _) = engines.of(state, state.provider(provider)?);
+
         let asked = timeout(ENGINE_TIMEOUT, async { engine?.check().await }).await;
         if asked.is_err() && state.provider(provider)?.is_custom() {
             return Some(RegisterProviderResponse { position: None, check_pending: true });
         }
+
         let late = |_| Err(Failure::new(FailureKind::Unreachable, format!("no answer within {ENGINE_TIMEOUT:?}")));
         let failure = asked.unwrap_or_else(late).err().filter(|failure| failure.kind != FailureKind::Throttled)?;
         self.note(provider, failure).await
@@ -86,11 +89,9 @@ impl Inspector {
         let failed = Some((kind(failure.kind), failure.words));
         let command = Command::ProviderHealth { provider: provider.to_owned(), failed, more: More::default() };
         let envelope = Envelope { caller: Caller::Node(self.handle.node_id()), command };
-        let told = self.handle.propose(envelope, self.handle.deadline(PROPOSE_TIMEOUT)).await;
-        let told = told.inspect_err(|error| tracing::debug!(%error, "cannot record an engine's failure"));
-        told.ok().map(|told| RegisterProviderResponse {
-            position: Some(describe::position(told.position)),
-            check_pending: false,
-        })
+
+        let reply = self.handle.propose(envelope, self.handle.deadline(PROPOSE_TIMEOUT)).await;
+        let reply = reply.inspect_err(|error| tracing::debug!(%error, "cannot record an engine's failure")).ok()?;
+        Some(RegisterProviderResponse { position: Some(describe::position(reply.position)), check_pending: false })
     }
 }

@@ -1,8 +1,8 @@
 //! The lifecycle of one provisioned worker: create it, monitor it, and remove it from its engine.
 //!
-//! The task reads how far the state says the worker has come and does the next thing, so it can begin anywhere. What it sees
-//! on the engine it reports as a command, and then reads the state again. If the provider cannot list, the task only creates the
-//! worker, and the leader decides when it is gone.
+//! The task reads the worker's phase from the state and performs the next step, so it can resume at any point. It
+//! commits its observations of the engine as commands, and then reads the state again. If the provider cannot list its
+//! workers, the task only creates the worker, and the leader decides when it is gone.
 
 use std::{mem, time::Duration};
 
@@ -27,9 +27,10 @@ use tokio::{
 use super::{Provisioner, RETRY_DELAY, engines::EngineResult, notes::Note, uploads};
 
 const POLL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(5));
-/// Between two messages about what a worker waits for. Each one is an entry of the log.
+/// Spaces out a worker's progress messages, because each one costs a Raft log entry.
 const MESSAGE_BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(120));
-/// Between two reads of the console of a machine that runs and has not enrolled. After a failed start, it may delete itself.
+/// How often to read the console of a running machine that has not enrolled. Reading it after a failed start may be
+/// too late, because the machine may delete itself.
 const CONSOLE_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_MESSAGE_CHARS: usize = 400;
 const MAX_REMOVAL_BACKOFF: Duration = Duration::from_secs(5);
@@ -39,21 +40,25 @@ const APPEARANCE_TIMEOUT: Duration = Duration::from_secs(240);
 /// How long an agent may take to exit after a `stop` that has returned early.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// Does what the state wants of the worker, until it is gone.
+/// Drives the worker through its phases until it is gone.
 pub(super) async fn run(acting: Provisioner, id: WorkerId, engine: EngineResult) {
     let mut changes = acting.handle.subscribe(Topic::Worker(id));
     let life = Lifecycle { acting: &acting, engine: &engine, id, note: acting.notes.begin(id) };
     let is_custom = life.provider().is_ok_and(|provider| provider.kind() == "custom");
+
     let mut polls = POLL_BACKOFF;
     let mut removals =
         Backoff::new(RETRY_DELAY, if is_custom { MAX_CUSTOM_REMOVAL_BACKOFF } else { MAX_REMOVAL_BACKOFF });
     let mut watch = None;
     let mut has_removal_failed = false;
     let mut may_upload = true;
+
     loop {
         changes.borrow_and_update();
         let state = acting.handle.view().state;
         let Some(made) = state.made_worker(id).filter(|made| made.gone_at.is_none()).cloned() else { return };
+
+        // In the phase `Created`, `create` may have been interrupted, or have returned with a queued machine.
         let is_queued = made.phase == Phase::Created && (made.engine_id.is_some() || watch.is_some());
         let pause = match &made.phase {
             Phase::Wanted | Phase::Pulling | Phase::Created if !is_queued => {
@@ -76,21 +81,22 @@ pub(super) async fn run(acting: Provisioner, id: WorkerId, engine: EngineResult)
                 removals.next_delay()
             }
             _ => {
-                // A poll may wait for its turn, and must not keep an old state in memory meanwhile.
+                // A poll may be rate-limited, and must not keep an old state in memory while it waits.
                 drop(state);
                 life.poll(&made, watch.get_or_insert_with(|| Watch::new(is_custom)), &mut changes).await;
                 polls.next_delay()
             }
         };
+
         if life.is_in(&made.phase) {
             let _ = timeout(pause, changes.changed()).await;
         }
     }
 }
 
-/// What one poll of a created worker leaves for the next.
+/// The state that is kept between polls of a created worker.
 struct Watch {
-    /// From when a worker that the engine does not show has been removed.
+    /// After this time, a worker that the engine does not list counts as removed.
     missed_at: Instant,
     next_message_at: Instant,
     messages: Backoff,
@@ -112,13 +118,14 @@ impl Watch {
         }
     }
 
-    /// Polls the engine, and from time to time the console of a worker that is still awaited.
+    /// Polls the engine. Until the worker has enrolled, also reads its console periodically.
     async fn poll(&mut self, provider: &dyn Provider, made: &MadeWorker) -> Result<Option<Polled>, Failure> {
         let worker = made.id.to_string();
         let Some(mut polled) = provider.poll(&worker).await? else { return Ok(None) };
         if !made.is_coming() {
             return Ok(Some(polled));
         }
+
         let is_due = made.phase == Phase::Started && Instant::now() >= self.next_console_at;
         if is_due
             && polled.observed.phase == Seen::Running
@@ -127,6 +134,7 @@ impl Watch {
             self.next_console_at = Instant::now() + CONSOLE_INTERVAL;
             polled = with_console;
         }
+
         self.last_line = polled.last_line.take().or(self.last_line.take());
         polled.observed.words = self.with_last_line(&polled.observed.words);
         Ok(Some(polled))
@@ -161,45 +169,33 @@ impl Lifecycle<'_> {
         self.acting.handle.view().state.feature_level() >= POOL_SHAPES_LEVEL
     }
 
-    /// Makes the worker, unless it is released meanwhile.
+    /// Creates the worker, unless it is released meanwhile.
     async fn make(&self, state: State, made: &MadeWorker, changes: &mut watch::Receiver<u64>) {
         let (steps, mut said) = mpsc::unbounded_channel();
         let making = async {
             let provider = self.provider()?;
             let spec = self.acting.worker_spec(&state, made, provider).await?;
-            // An order may wait for its turn, and must not keep an old state in memory meanwhile.
+            // Creation may be rate-limited, and must not keep an old state in memory while it waits.
             drop(state);
             self.acting.describe(&made.provider, provider).await?;
+
             hodei_state::failpoint!("provision::before-create");
             let say = move |step| {
                 if matches!(step, Step::Created) {
                     hodei_state::failpoint!("provision::between-create-and-start");
                 }
-                // Fails only if nobody listens any more.
+                // Fails only if the receiver was dropped.
                 let _ = steps.send(step);
             };
             provider.create(&spec, &say).await
         };
+
         let told = async {
             while let Some(step) = said.recv().await {
-                match step {
-                    Step::Pulling => self.report(Phase::Pulling, None, None).await,
-                    Step::Created => self.report(Phase::Created, None, None).await,
-                    // The engine's own id is reported with this step, below.
-                    Step::Started => {}
-                    Step::Waits(words) if self.has_stored_messages() => {
-                        self.report(Phase::Wanted, None, Some(&words)).await;
-                    }
-                    Step::Waits(words) => self.note.write(one_line(&words)),
-                    Step::EndsIn(time) => {
-                        let more =
-                            More::default().with(MadeWorker::ENDS_IN, &time.as_millis().try_into().unwrap_or(u64::MAX));
-                        let phase = Phase::Created;
-                        self.acting.commit(Command::WorkerStep { worker: self.id, phase, engine_id: None, more }).await;
-                    }
-                }
+                self.report_step(step).await;
             }
         };
+
         let released = async {
             while changes.changed().await.is_ok() {
                 let state = self.acting.handle.view().state;
@@ -208,10 +204,12 @@ impl Lifecycle<'_> {
                 }
             }
         };
+
         let result = tokio::select! {
             (result, ()) = async { tokio::join!(making, told) } => result,
             () = released => return,
         };
+
         match result {
             Ok(observed) => {
                 hodei_state::failpoint!("provision::before-report");
@@ -220,6 +218,25 @@ impl Lifecycle<'_> {
                 self.clear_provider_failure(made).await;
             }
             Err(failure) => self.failed(made, failure).await,
+        }
+    }
+
+    /// Reports the progress of [`Provider::create`].
+    async fn report_step(&self, step: Step) {
+        match step {
+            Step::Pulling => self.report(Phase::Pulling, None, None).await,
+            Step::Created => self.report(Phase::Created, None, None).await,
+            // Reported once `create` has returned the engine's id for the worker.
+            Step::Started => {}
+            Step::Waits(words) if self.has_stored_messages() => {
+                self.report(Phase::Wanted, None, Some(&words)).await;
+            }
+            Step::Waits(words) => self.note.write(one_line(&words)),
+            Step::EndsIn(time) => {
+                let more = More::default().with(MadeWorker::ENDS_IN, &time.as_millis().try_into().unwrap_or(u64::MAX));
+                let phase = Phase::Created;
+                self.acting.commit(Command::WorkerStep { worker: self.id, phase, engine_id: None, more }).await;
+            }
         }
     }
 
@@ -232,12 +249,14 @@ impl Lifecycle<'_> {
             () = moved_on => return,
             polled = watch.poll(provider, made) => polled,
         };
+
         let Polled { observed, cause, is_lost, .. } = match polled {
             Ok(Some(polled)) => polled,
             Ok(None) if Instant::now() >= watch.missed_at => return self.vanished(made, watch).await,
             Ok(None) => return,
             Err(failure) => return self.waits(made, watch, &failure.words).await,
         };
+
         watch.missed_at = Instant::now();
         match observed.phase {
             Seen::Running if is_lost => self.lost(made, &observed.words).await,
@@ -252,7 +271,8 @@ impl Lifecycle<'_> {
                     return self.failed(made, Failure::new(cause, words)).await;
                 }
                 tracing::info!(worker = %self.id, code = exit.code, "a worker has exited");
-                self.exited(words, exit.code == Exit::TAKEN_AWAY && !exit.out_of_memory).await;
+                let is_taken_away = exit.code == Exit::TAKEN_AWAY && !exit.out_of_memory;
+                self.exited(words, is_taken_away).await;
             }
         }
     }
@@ -265,7 +285,7 @@ impl Lifecycle<'_> {
         }
     }
 
-    /// Reports what a worker waits for, if that has changed. A message may have a clock in it, so reports get rarer.
+    /// Reports a changed progress message. Backs off, because a message that contains a time changes with every poll.
     async fn waits(&self, made: &MadeWorker, watch: &mut Watch, words: &str) {
         self.note.write(one_line(words));
         let is_news = made.is_coming() && made.message().unwrap_or_default() != one_line(words);
@@ -275,33 +295,36 @@ impl Lifecycle<'_> {
         }
     }
 
-    /// Somebody has removed the worker from its engine. Its attempts have ended if its agent has said that it was told to end.
+    /// Handles a worker that was removed from its engine externally. Its attempts count as ended only if its agent has
+    /// announced its shutdown.
     async fn vanished(&self, made: &MadeWorker, watch: &Watch) {
         if made.is_coming() && watch.last_line.is_some() {
             return self.lost(made, &watch.with_last_line("it was deleted before it enrolled")).await;
         }
+
         let has_ended = said_goodbye(&self.acting.handle.view().state, self.id);
         if !has_ended {
             return self.lost(made, "somebody has removed it from its engine").await;
         }
+
         tracing::info!(worker = %self.id, "a worker was stopped and removed from its engine externally");
         self.exited("its worker was removed".to_owned(), false).await;
     }
 
-    /// The engine has no proof that the worker's processes have ended, so only leases end its attempts. Without attempts, the jobs
-    /// that wait for this worker need another one.
+    /// Handles a worker whose processes may still be running, so that its attempts end only when their leases expire.
+    /// A worker without attempts is given up at once, so that waiting jobs get a replacement.
     async fn lost(&self, made: &MadeWorker, why: &str) {
         let is_idle = self.acting.handle.view().state.live_attempts(self.id).next().is_none();
         if made.phase != Phase::Enrolled {
-            self.report(Phase::Failed { failure: provider::Failure::StartTimeout, message: one_line(why) }, None, None)
-                .await;
+            let phase = Phase::Failed { failure: provider::Failure::StartTimeout, message: one_line(why) };
+            self.report(phase, None, None).await;
         } else if is_idle {
             tracing::info!(worker = %self.id, why, "an engine has lost a worker");
             self.acting.commit(Command::ReleaseWorker { worker: self.id, more: More::default() }).await;
         }
     }
 
-    /// Ends the worker's agent, removes what the engine has of the worker, and says so. While that fails, the provider has trouble.
+    /// Stops and destroys the worker, and commits that it is gone. Repeated failures become the provider's error.
     async fn remove(&self, made: &MadeWorker, has_failed: &mut bool) {
         if let Err(failure) = self.clear(made, *has_failed).await {
             tracing::warn!(worker = %self.id, %failure, "cannot remove a worker yet");
@@ -311,6 +334,7 @@ impl Lifecycle<'_> {
             }
             return;
         }
+
         if mem::take(has_failed) {
             self.clear_provider_failure(made).await;
         }
@@ -326,12 +350,13 @@ impl Lifecycle<'_> {
         let mut observed = match (provider.status(&worker).await, &made.engine_id) {
             (Ok(Some(observed)), _) => observed,
             (Ok(None), _) => return Ok(()),
-            // A cloud that cannot search, as with one zone down, may still delete by id.
+            // A cloud that cannot list machines, for example while a zone is down, may still delete by id.
             (Err(_), Some(id)) if is_retry && provider.kind() == "custom" => return provider.destroy(id).await,
             (Err(failure), _) => return Err(failure),
         };
+
         hodei_state::failpoint!("provision::before-stop");
-        // An agent that has not connected has nothing to finish, and a machine that boots may not react.
+        // Stop gracefully only if the agent has connected. Before that it has no jobs, and may ignore the request.
         if observed.phase == Seen::Running && self.acting.handle.view().state.worker(self.id).is_some() {
             let stopped = provider.stop(&observed.id).await;
             if let Err(failure) = &stopped {
@@ -344,12 +369,14 @@ impl Lifecycle<'_> {
                 now => observed = now.unwrap_or(observed),
             }
         }
-        // Somebody has removed the worker although it ran jobs.
+
+        // A user has removed the worker while it ran jobs. Reporting the exit ends their attempts.
         if matches!(observed.phase, Seen::Exited(_))
             && self.acting.handle.view().state.live_attempts(self.id).next().is_some()
         {
             self.exited("its worker was removed".to_owned(), false).await;
         }
+
         hodei_state::failpoint!("provision::before-destroy");
         provider.destroy(&observed.id).await?;
         hodei_state::failpoint!("provision::after-destroy");
@@ -360,11 +387,15 @@ impl Lifecycle<'_> {
     async fn await_exit(&self, provider: &dyn Provider) -> Option<Observed> {
         let worker = self.id.to_string();
         let mut changes = self.acting.handle.subscribe(Topic::Worker(self.id));
-        // A worker that was removed is terminated, whatever its agent does.
+
+        // Removing a worker also marks it as terminated, which says nothing about its agent.
         let has_closed = |state: &State| {
-            state.worker(self.id).is_some_and(|it| it.state == WorkerState::Terminated && it.removed_at.is_none())
+            state
+                .worker(self.id)
+                .is_some_and(|worker| worker.state == WorkerState::Terminated && worker.removed_at.is_none())
         };
         let closed = async { while !self.acting.handle.inspect(has_closed) && changes.changed().await.is_ok() {} };
+
         let ended = async {
             loop {
                 match provider.poll(&worker).await {
@@ -376,6 +407,7 @@ impl Lifecycle<'_> {
                 }
             }
         };
+
         tokio::select! {
             biased;
             () = closed => None,
@@ -383,7 +415,7 @@ impl Lifecycle<'_> {
         }
     }
 
-    /// Reports a step. With a phase that the worker has reached already, only the `message` counts.
+    /// Commits a phase. If the worker has already reached it, only `message` is updated.
     async fn report(&self, phase: Phase, engine_id: Option<String>, message: Option<&str>) {
         self.note.write(message.map(one_line).unwrap_or_default());
         let message = message.filter(|_| self.has_stored_messages());
@@ -405,25 +437,26 @@ impl Lifecycle<'_> {
     async fn failed(&self, made: &MadeWorker, failure: Failure) {
         tracing::warn!(worker = %self.id, provider = made.provider, %failure, "cannot create a worker");
         let kind = kind(failure.kind);
-        if !kind.is_of_image() && !kind.is_of_size() && !kind.is_passing() {
+        let is_provider_fault = !kind.is_of_image() && !kind.is_of_size() && !kind.is_passing();
+        if is_provider_fault {
             self.acting.report_failure(made, &failure).await;
         }
         self.report(Phase::Failed { failure: kind, message: failure.words }, None, None).await;
     }
 }
 
-/// An engine's words as users may be shown them.
+/// Sanitizes and truncates an engine's message for display.
 fn one_line(words: &str) -> String {
     Failure::new(FailureKind::Refused, words).words.chars().take(MAX_MESSAGE_CHARS).collect()
 }
 
-/// Whether a worker's agent has said that it was told to end, and is gone.
+/// Whether a worker's agent has drained itself for a shutdown and then disconnected.
 fn said_goodbye(state: &State, worker: WorkerId) -> bool {
     let worker = state.worker(worker).filter(|worker| worker.gateway.is_none());
     worker.is_some_and(|worker| worker.drain.is_some_and(|drain| drain.by == Caller::Agent(worker.id)))
 }
 
-/// A provider's failure in the core's terms.
+/// Converts a provider's failure kind to the core's type.
 pub(super) fn kind(kind: FailureKind) -> provider::Failure {
     use provider::Failure as F;
     match kind {

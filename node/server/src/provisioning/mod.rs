@@ -1,11 +1,11 @@
-//! Creates and removes the workers that the state wants, on the engines for which this node acts.
+//! Creates and removes the workers that the state asks for, on the engines that this node manages.
 //!
-//! The leader decides which workers there should be (`leader::term`, [`hodei_scheduler::provision()`]). Each node compares the
-//! state that it has applied with what its engines have, and nobody calls it. A node acts for an engine on its own machine,
-//! and the leader acts for engines that any node can reach.
+//! The leader decides which workers should exist (`leader::term`, [`hodei_scheduler::provision()`]), but calls no
+//! other node. Each node reconciles its engines with the state that it has applied. A node manages the engines on its
+//! own machine, and the leader manages those that any node can reach.
 //!
-//! [`run`] makes the node's first providers ([`initial`]). It keeps one task for each wanted worker ([`lifecycle`]) and one sweep for
-//! each provider ([`sweep`]). All of them can be dropped and begun again at any point, here or on another node.
+//! [`run`] registers the node's initial providers ([`initial`]). It keeps one task per worker ([`lifecycle`]) and one
+//! per provider ([`sweep`]). All of them can be dropped and restarted at any point, here or on another node.
 
 mod addresses;
 mod agents;
@@ -50,21 +50,21 @@ pub use self::{
 use crate::{pki::authorities::Authorities, secret_sources::Sources, secrets::KeyRing};
 
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often to look again though nothing seems to have changed.
+/// How often to reconcile even without a change notification.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
-/// How long to wait after a proposal or an engine's call that failed.
+/// The delay after a failed proposal or engine call.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// What the tasks share.
 #[derive(Clone)]
 pub struct Provisioner {
     pub handle: Handle,
-    /// The cluster, whose containers are told from those of others by its id.
+    /// Distinguishes this cluster's workers from others on the same engine.
     pub cluster: ClusterId,
-    /// Knows the tokens of wanted workers.
+    /// Derives the enrollment tokens of workers.
     pub key_ring: Arc<KeyRing>,
     pub sources: Sources,
-    /// Knows the CA that the tokens name.
+    /// Supplies the CA whose hash is part of each token.
     pub authorities: Authorities,
     /// Providers may keep files here, each in a directory of its own.
     pub directory: PathBuf,
@@ -74,7 +74,7 @@ pub struct Provisioner {
     pub notes: Notes,
 }
 
-/// Makes the node's first providers, and keeps the tasks of its engines, until `stop`.
+/// Registers the initial providers, and runs the tasks of this node's engines until `stop`.
 pub async fn run(acting: Provisioner, first: Vec<InitialProvider>, stop: CancellationToken) {
     tokio::select! {
         () = stop.cancelled() => {}
@@ -82,13 +82,14 @@ pub async fn run(acting: Provisioner, first: Vec<InitialProvider>, stop: Cancell
     }
 }
 
-/// Ends only with the replica.
+/// Keeps the tasks in line with the state and the leadership, until the replica stops.
 async fn follow(acting: &Provisioner) {
     let mut leadership = acting.handle.leadership();
     let mut changes = acting.handle.subscribe(Topic::Providers);
     let mut engines =
         Engines::new(acting.cluster, acting.key_ring.clone(), acting.sources.clone(), acting.directory.clone());
     let mut tasks = Tasks::default();
+
     loop {
         changes.borrow_and_update();
         let leads = matches!(*leadership.borrow_and_update(), Leadership::Leading { .. });
@@ -96,7 +97,8 @@ async fn follow(acting: &Provisioner) {
         let mine: Vec<_> =
             state.providers().filter(|provider| acts(&state, provider, acting.handle.node_id(), leads)).collect();
         engines.read_links(&state, &mine).await;
-        tasks.follow(&state, &mut engines, acting, leads);
+        tasks.follow(&state, &mut engines, acting, &mine);
+
         tokio::select! {
             changed = changes.changed() => if changed.is_err() { return },
             changed = leadership.changed() => if changed.is_err() { return },
@@ -107,43 +109,41 @@ async fn follow(acting: &Provisioner) {
     }
 }
 
-/// Whether this node acts for a provider.
+/// Whether this node manages a provider's engine.
 fn acts(state: &State, provider: &Provider, me: NodeId, leads: bool) -> bool {
     provider.node.map_or(leads, |node| state.data_holder(node) == me)
 }
 
-/// One task per worker and per provider. Dropping this ends them.
+/// One task per worker and per provider. They are aborted on drop.
 #[derive(Default)]
 struct Tasks {
     running: JoinSet<()>,
-    /// Each with its provider.
+    /// The provider's name and the task, by worker.
     workers: BTreeMap<WorkerId, (String, AbortHandle)>,
     sweeps: BTreeMap<String, AbortHandle>,
 }
 
 impl Tasks {
-    /// Begins the tasks that are missing, and ends those that are no longer this node's.
-    fn follow(&mut self, state: &State, engines: &mut Engines, acting: &Provisioner, leads: bool) {
-        let me = acting.handle.node_id();
-        let mine: BTreeSet<&str> = state
-            .providers()
-            .filter(|provider| acts(state, provider, me, leads))
-            .map(|provider| provider.name.as_str())
-            .collect();
+    /// Starts the missing tasks for these providers and their workers, and aborts all others.
+    fn follow(&mut self, state: &State, engines: &mut Engines, acting: &Provisioner, providers: &[&Provider]) {
+        let mine: BTreeSet<&str> = providers.iter().map(|provider| provider.name.as_str()).collect();
         let wanted: BTreeMap<WorkerId, &str> = state
             .made_workers()
             .filter(|made| made.gone_at.is_none() && mine.contains(made.provider.as_str()))
             .map(|made| (made.id, made.provider.as_str()))
             .collect();
+
         let mut built = BTreeMap::new();
         for provider in mine.iter().filter_map(|name| state.provider(name)) {
             let (engine, is_new) = engines.of(state, provider);
-            // Tasks keep their engine, so they begin again with the new one.
+            // A task holds on to its engine, so it must restart to use a new one.
             if is_new {
                 self.forget(&provider.name);
             }
             built.insert(provider.name.as_str(), engine);
         }
+
+        // Abort obsolete tasks. Forget finished ones, so that they restart below.
         self.workers.retain(|id, (_, task)| {
             if !wanted.contains_key(id) {
                 task.abort();
@@ -156,6 +156,7 @@ impl Tasks {
             }
             built.contains_key(name.as_str()) && !task.is_finished()
         });
+
         for (name, engine) in &built {
             self.sweeps
                 .entry((*name).to_owned())
@@ -169,9 +170,11 @@ impl Tasks {
         }
     }
 
-    /// Ends the tasks of a provider.
+    /// Aborts the tasks of a provider and its workers.
     fn forget(&mut self, provider: &str) {
-        self.sweeps.remove(provider).iter().for_each(AbortHandle::abort);
+        if let Some(sweep) = self.sweeps.remove(provider) {
+            sweep.abort();
+        }
         self.workers.retain(|_, (name, task)| {
             if name == provider {
                 task.abort();
@@ -182,27 +185,27 @@ impl Tasks {
 }
 
 impl Provisioner {
-    /// Proposes a command until its outcome is known, and waits until this node's own state shows it. Otherwise a task on a node
-    /// that does not lead would do the last step again.
+    /// Proposes a command until its outcome is known, and waits until this node has applied it. Without the wait, a
+    /// task on a follower would read a stale state and repeat its last step.
     async fn commit(&self, command: Command) -> Outcome {
         let caller = Caller::Node(self.handle.node_id());
-        loop {
+        let reply = loop {
             let envelope = Envelope { caller, command: command.clone() };
             match self.handle.propose(envelope, self.handle.deadline(PROPOSE_TIMEOUT)).await {
-                Ok(reply) => {
-                    while let Err(error) =
-                        self.handle.wait_applied(reply.position.index, self.handle.deadline(PROPOSE_TIMEOUT)).await
-                    {
-                        tracing::debug!(%error, "this node is behind");
-                        tokio::time::sleep(RETRY_DELAY).await;
-                    }
-                    return reply.outcome;
-                }
+                Ok(reply) => break reply,
                 Err(error) => {
                     tracing::debug!(%error, "cannot commit a worker report; retrying");
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
+        };
+
+        while let Err(error) =
+            self.handle.wait_applied(reply.position.index, self.handle.deadline(PROPOSE_TIMEOUT)).await
+        {
+            tracing::debug!(%error, "this node is behind");
+            tokio::time::sleep(RETRY_DELAY).await;
         }
+        reply.outcome
     }
 }

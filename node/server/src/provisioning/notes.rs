@@ -1,6 +1,6 @@
 //! Progress messages from engines about the workers that this node is creating.
 //!
-//! `job explain` shows them. The state has them too, for all nodes, but with a delay and only from feature level 4 on.
+//! `job explain` shows them. From feature level 4 they are also replicated, but with a delay.
 
 use std::{
     collections::BTreeMap,
@@ -9,7 +9,7 @@ use std::{
 
 use hodei_state::ids::WorkerId;
 
-/// Cheap to clone.
+/// The latest progress message of each worker. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Notes(Arc<Mutex<BTreeMap<WorkerId, String>>>);
 
@@ -24,20 +24,20 @@ impl Notes {
         self.lock().get(&worker).cloned()
     }
 
-    /// The note of one worker, which is empty at first.
+    /// Returns the handle that writes one worker's message.
     pub(super) fn begin(&self, worker: WorkerId) -> Note<'_> {
         Note { notes: self, worker }
     }
 }
 
-/// Removes what was noted when it is dropped.
+/// Writes one worker's message, and removes it on drop.
 pub(super) struct Note<'a> {
     notes: &'a Notes,
     worker: WorkerId,
 }
 
 impl Note<'_> {
-    /// Without words, the worker waits for nothing.
+    /// Replaces the message. An empty string removes it.
     pub(super) fn write(&self, words: String) {
         let mut notes = self.notes.lock();
         if words.is_empty() {

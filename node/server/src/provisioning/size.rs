@@ -3,11 +3,12 @@
 use hodei_providers::{Capabilities, Failure, FailureKind, Size};
 use hodei_state::registry::Capacity;
 
-/// What a machine must have free for a worker if nobody has said what its jobs need: half a core and 1 GiB.
-const MIN_FREE: (u64, u64) = (500, 1 << 30);
+// What a machine must have free for a worker if neither its jobs nor its pool request the resource.
+const MIN_FREE_CPU_MILLIS: u64 = 500;
+const MIN_FREE_MEMORY_BYTES: u64 = 1 << 30;
 
-/// The size for the engine. `made` is what the cluster wants. `named` is what its jobs or its pool have asked for. The rest is
-/// only a default, which a smaller machine may undercut.
+/// Fits a worker's `made` size to the engine's machine. A resource that neither its jobs nor its pool have
+/// `named` only has a default size, which is reduced if the machine is smaller.
 ///
 /// # Errors
 /// If the machine is too small.
@@ -21,6 +22,7 @@ pub(super) fn size(made: &Capacity, named: &Capacity, machine: &Capabilities) ->
         }
         _ => Ok(wanted),
     };
+
     let cpu_is_default = named.cpu_millis == 0 && made.cpu_millis == default.cpu_millis;
     let memory_is_default = named.memory_mb == 0 && made.memory_mb == default.memory_mb;
     let memory = machine.memory.map(|bytes| bytes >> 20);
@@ -31,12 +33,14 @@ pub(super) fn size(made: &Capacity, named: &Capacity, machine: &Capabilities) ->
     })
 }
 
-/// What a machine must have free for a worker of this size, whose jobs have `asked` for so much at least.
+/// The resources that a machine must have free for a worker: the full `size` of those that its jobs or its pool
+/// request, and a small minimum of the others.
 pub(super) fn least(size: &Size, asked: &Capacity, pool: &Capacity) -> Size {
-    let least = |asked: u64, pool: u64, size: u64, least: u64| if asked + pool > 0 { size } else { size.min(least) };
+    let required =
+        |asked: u64, pool: u64, size: u64, minimum: u64| if asked + pool > 0 { size } else { size.min(minimum) };
     Size {
-        cpu_millis: least(asked.cpu_millis, pool.cpu_millis, size.cpu_millis, MIN_FREE.0),
-        memory: least(asked.memory_mb, pool.memory_mb, size.memory, MIN_FREE.1),
+        cpu_millis: required(asked.cpu_millis, pool.cpu_millis, size.cpu_millis, MIN_FREE_CPU_MILLIS),
+        memory: required(asked.memory_mb, pool.memory_mb, size.memory, MIN_FREE_MEMORY_BYTES),
         gpus: size.gpus,
     }
 }

@@ -16,7 +16,7 @@ use super::{Provisioner, addresses, agents::Installed, engines, size};
 use crate::{operations::AGENTS, secret_sources::SourceError};
 
 impl Provisioner {
-    /// What an engine is told about a worker to create.
+    /// Builds the specification from which an engine creates the worker.
     pub(super) async fn worker_spec(
         &self,
         state: &State,
@@ -26,7 +26,8 @@ impl Provisioner {
         let refused = |words: String| Failure::new(FailureKind::Refused, words);
         let pool = state.pool(&made.pool).ok_or_else(|| refused(format!("the pool {} was removed", made.pool)))?;
         let provider = state.provider(&made.provider).ok_or_else(|| refused("the provider was removed".to_owned()))?;
-        // An executable that runs no images rejects the pool's.
+
+        // A custom provider always gets the image, so that it can reject it if it does not support images.
         let image =
             made.image.clone().or_else(|| pool.image.clone()).filter(|_| provider.has_images() || provider.is_custom());
         if image.is_none() && provider.needs_image() {
@@ -34,12 +35,15 @@ impl Provisioner {
         }
         let image = image.unwrap_or_default();
         let credential = self.credential(state, &image).await?;
+
         let asked = pools::asked(state, made);
         let size = size::size(&made.size, &pool.size.or_more(&asked), &engine.capabilities().await?)?;
         let addresses = addresses::for_workers(state, &self.listeners, engine).await?;
+
         let secret = self.key_ring.worker_secret(state, made.id);
         let secret = secret.ok_or_else(|| refused("the token of the worker has expired".to_owned()))?;
         let token = Token::new(Role::Agent, self.authorities.current().hash(), secret).reveal();
+
         let mut labels = pool.labels.clone();
         labels.insert(Pool::LABEL.to_owned(), pool.name.clone());
         let mut spec = WorkerSpec {
@@ -61,6 +65,7 @@ impl Provisioner {
             token: Secret::from(token),
             machine: Machine::default(),
         };
+
         if provider.is_custom() {
             spec.machine.architecture = pool.architecture().unwrap_or_else(|| ARCH.to_owned());
             spec.machine.storage = made.size.storage_mb.saturating_mul(1 << 20);
@@ -75,6 +80,7 @@ impl Provisioner {
         let Installed { path, sha256 } = self.agents.installed(architecture).await.map_err(|error| {
             Failure::new(FailureKind::Refused, format!("cannot keep a copy of the agent for {architecture}: {error}"))
         })?;
+
         let members = state.members().filter(|member| member.removed_at.is_none());
         let node_keys: Vec<_> = members.map(|member| member.key).collect();
         let authority = self.authorities.current();
@@ -89,7 +95,9 @@ impl Provisioner {
             }
             .script(spec)
         });
-        (spec.machine.agent, spec.machine.bootstrap) = (path, script);
+
+        spec.machine.agent = path;
+        spec.machine.bootstrap = script;
         Ok(())
     }
 
@@ -97,6 +105,7 @@ impl Provisioner {
     async fn credential(&self, state: &State, image: &str) -> Result<Option<Credential>, Failure> {
         let name = hodei_state::access::registry_secret(image);
         let Some(named) = state.secret_named(&name).filter(|_| !image.is_empty()) else { return Ok(None) };
+
         let denied = |why| Failure::new(FailureKind::ImageDenied, why);
         let secret = match state.secret_link(named.id) {
             None => engines::secret(&self.key_ring, state, &name).map_err(denied)?,
@@ -104,13 +113,14 @@ impl Provisioner {
                 let end_by = tokio::time::Instant::now() + 2 * hodei_providers::secret_source::CALL_TIMEOUT;
                 self.sources.read(link, end_by).await.map_err(|error| match error {
                     SourceError::Refused(why) => denied(format!("the secret {name}: {why}")),
-                    // The jobs of this image wait, and do not fail.
+                    // With this failure kind, the jobs that need the image keep waiting instead of failing.
                     SourceError::Busy(why) | SourceError::Unavailable(why) => {
                         Failure::new(FailureKind::StartTimeout, format!("the secret {name}: {why}"))
                     }
                 })?
             }
         };
+
         let parts = secret.reveal().trim_end().split_once(':');
         let (user, password) = parts.ok_or_else(|| denied(format!("the secret {name}: expected user:password")))?;
         Ok(Some(Credential { user: user.to_owned(), password: password.into() }))

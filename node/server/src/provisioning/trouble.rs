@@ -1,5 +1,5 @@
-//! Keeps a provider's trouble up to date with what its sweeps see, even if no worker is created, and records what its
-//! executable says of itself.
+//! Keeps a provider's error in the state up to date from its sweeps, even while no worker is created. Also records the
+//! features that a custom provider's executable declares.
 
 use std::time::Duration;
 
@@ -21,24 +21,27 @@ impl Provisioner {
         self.commit(Command::ProviderHealth { provider: provider.to_owned(), failed, more: More::default() }).await;
     }
 
-    /// Records that an engine has failed for a worker. The workers that were ordered before the last failure count with it.
+    /// Records that an engine has failed for a worker. If the worker was ordered before the last recorded failure, both
+    /// count as one.
     pub(super) async fn report_failure(&self, made: &MadeWorker, failure: &Failure) {
         let (level, last) = self.handle.inspect(|state| {
-            (state.feature_level(), state.provider(&made.provider).and_then(|it| Some(it.trouble.as_ref()?.at)))
+            let error = state.provider(&made.provider).and_then(|provider| provider.trouble.as_ref());
+            (state.feature_level(), error.map(|error| error.at))
         });
         if last.is_some_and(|at| made.wanted_at <= at) {
             return;
         }
+
         let more = More::default();
         let more = if level >= COST_CONTROL_LEVEL { more.with(Command::ORDERED_AT, &made.wanted_at) } else { more };
         let failed = Some((kind(failure.kind), failure.words.clone()));
         self.commit(Command::ProviderHealth { provider: made.provider.clone(), failed, more }).await;
     }
 
-    /// Records what a provider says of itself. Returns whether it can list its workers.
+    /// Records the features that a provider declares. Returns whether it can list its workers.
     ///
     /// # Errors
-    /// If it cannot, and the state cannot hold that yet.
+    /// The provider cannot list, and the feature level is too low to record that.
     pub(super) async fn describe(&self, name: &str, engine: &dyn Provider) -> Result<bool, Failure> {
         let said = engine.describe().await;
         let (level, known) = self.handle.inspect(|state| {
@@ -46,6 +49,7 @@ impl Provisioner {
             (state.feature_level(), known.unwrap_or_default())
         });
         let Some(Description { images, list }) = said.filter(|said| *said != known) else { return Ok(known.list) };
+
         if level >= COST_CONTROL_LEVEL {
             let more = More::default().with(Command::DESCRIPTION, &(images, list));
             self.commit(Command::ProviderHealth { provider: name.to_owned(), failed: None, more }).await;
@@ -56,47 +60,59 @@ impl Provisioner {
     }
 }
 
-/// What the earlier lists of one engine have shown.
+/// The history of listing one engine's workers.
 #[derive(Default)]
 pub(super) struct Lists {
-    /// Whether the last one failed; `None` before the first.
+    /// Whether the last listing failed; `None` before the first.
     has_failed: Option<bool>,
-    /// The time of the provider's trouble, and when this node first saw it.
+    /// The stamp of the provider's error, and when this node first saw the error.
     seen: Option<(Millis, Instant)>,
 }
 
 impl Lists {
-    /// Sets or clears the provider's trouble after a list that started at `began`.
+    /// Sets or clears the provider's error after a listing that started at `began`.
     pub(super) async fn report(&mut self, acting: &Provisioner, name: &str, failure: Option<&Failure>, began: Instant) {
         if failure.is_some_and(|failure| failure.kind == FailureKind::Throttled) {
             return;
         }
+
         let state = acting.handle.view().state;
-        // The trouble may be that of a worker that cannot be removed.
+        // Keep the error while a worker awaits removal, because a failing removal may be its cause.
         if failure.is_none()
             && state.made_workers().any(|made| made.provider == name && made.is_over() && made.gone_at.is_none())
         {
             return;
         }
+
         let trouble = state.provider(name).and_then(|provider| provider.trouble.clone());
-        // The inspector asks a built-in engine for more than a list, so its first list disproves nothing.
+        // The inspector checks more than listing on a built-in engine, so the first listing must not clear its error.
         if failure.is_none() && state.provider(name).is_some_and(|provider| !provider.is_custom()) {
             self.has_failed.get_or_insert(false);
         }
         drop(state);
+
         if self.is_news(trouble.as_ref(), failure.is_some(), began, Instant::now()) {
             acting.report_health(name, failure).await;
         }
     }
 
-    /// The inspector reports a first list that fails in time. `create` may fail although lists work, so a success ends only an outage
-    /// of the lists, trouble from before this engine was built, as with an old secret, or an unreachable engine's backoff that has passed.
+    /// Records the result of a listing, and returns whether it should set or clear the provider's error.
     fn is_news(&mut self, trouble: Option<&Trouble>, fails: bool, began: Instant, now: Instant) -> bool {
         let has_failed = self.has_failed.replace(fails);
-        let Some(trouble) = trouble else { return fails && (has_failed.is_some() || now >= began + ENGINE_TIMEOUT) };
-        let (_, since) = *self.seen.insert(self.seen.filter(|(at, _)| *at == trouble.at).unwrap_or((trouble.at, now)));
+        let Some(trouble) = trouble else {
+            // If the first listing fails quickly, the inspector has seen and reported the same failure.
+            return fails && (has_failed.is_some() || now >= began + ENGINE_TIMEOUT);
+        };
+
+        let since = self.seen.filter(|(at, _)| *at == trouble.at).map_or(now, |(_, since)| since);
+        self.seen = Some((trouble.at, since));
+
+        // `create` may fail although listing works, so a success does not clear every error. The first listing does,
+        // because the error then predates this engine, which may have been rebuilt with a new secret.
+        let is_first_or_recovered = has_failed != Some(false);
         let backoff = Duration::from_millis(trouble.next_try.0.saturating_sub(trouble.at.0));
-        !fails && (has_failed != Some(false) || (trouble.failure == Kind::Unreachable && now >= since + backoff))
+        let is_reachable_again = trouble.failure == Kind::Unreachable && now >= since + backoff;
+        !fails && (is_first_or_recovered || is_reachable_again)
     }
 }
 

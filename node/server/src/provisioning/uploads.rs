@@ -1,8 +1,8 @@
-//! Keeps a released worker while its agent still uploads. Its disk goes with it.
+//! Delays the deletion of a released worker while its agent is still uploading, because its disk is deleted with it.
 //!
-//! Outputs travel before an attempt's result, and no worker with a live attempt is released. Logs may lag far behind the result.
-//! The gateway sees them arrive, and tells the agent to exit when its [`UploadWatch`] ends. The node that acts for the provider
-//! may be another one, so it waits for that exit ([`await_agent`]) before it deletes the worker.
+//! Outputs are uploaded before an attempt's result, and a worker with a live attempt is never released. But logs may
+//! lag far behind the result. The gateway sees them arrive, and tells the agent to exit when its [`UploadWatch`] ends.
+//! Another node may manage the provider, so that node waits for the exit ([`await_agent`]) before deleting the worker.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use super::RETRY_DELAY;
 
 /// How long after its release a worker may upload.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(600);
-/// How long uploads may make no progress, or the agent have no connection.
+/// How long to wait while uploads make no progress or the agent is disconnected.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a worker may still upload. It counts from the release, so another node does not start over.
@@ -73,16 +73,18 @@ fn session(state: &State, id: WorkerId) -> Session {
     }
 }
 
-/// Waits until the agent of a released worker has exited or stays away, for at most [`time_left`].
+/// Waits until the agent of a released worker has exited or stays disconnected, for at most [`time_left`].
 pub(super) async fn await_agent(handle: &Handle, id: WorkerId, provider: &dyn Provider) {
     let mut changes = handle.subscribe(Topic::Worker(id));
     let current = || handle.inspect(|state| session(state, id));
+
     let left = async {
         loop {
             let before = current();
             if before == Session::Closed {
                 return;
             }
+
             let changed = async {
                 while current() == before {
                     changes.changed().await.ok()?;
@@ -96,6 +98,7 @@ pub(super) async fn await_agent(handle: &Handle, id: WorkerId, provider: &dyn Pr
             }
         }
     };
+
     let time_left = handle.inspect(|state| time_left(state, id));
     if !time_left.is_zero() && timeout(time_left, left).await.is_err() {
         tracing::warn!(worker = %id, "a released worker has not finished its uploads in time");

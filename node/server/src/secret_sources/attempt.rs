@@ -1,7 +1,7 @@
 //! Reads all linked secrets of one attempt with few calls.
 //!
-//! References that differ only after `#` have the same path. The source is asked for one of them, and may answer with the values of the
-//! others, too. It is asked for those that it has left out, so a source need not know of paths.
+//! References that differ only after `#` share a path. The source is asked for one of them, and may also return the
+//! others. Any that it omits are requested separately, so a source need not know about paths.
 
 use std::collections::BTreeMap;
 
@@ -13,13 +13,17 @@ use tokio::time::{Instant, sleep};
 
 use super::{Deadline, RETRY_DELAY, Recipient, SourceError, Sources, health::Suspicion, request};
 
-/// A link, and all secrets that have it.
-type Wanted<'a> = (&'a SecretLink, Vec<SecretId>);
+/// A link, and all secrets that point to it.
+struct Wanted<'a> {
+    link: &'a SecretLink,
+    secrets: Vec<SecretId>,
+}
+
 /// The secret that could not be read, and why.
 type Failed = (SecretId, SourceError);
 
 impl Sources {
-    /// Reads the values for an attempt. Tries again until `end_by`, or until a source is known to be down.
+    /// Reads the values for an attempt. Retries until `end_by`, or until a source is known to be down.
     ///
     /// # Errors
     /// The first secret for which [`Sources::read`] would fail.
@@ -31,9 +35,12 @@ impl Sources {
     ) -> Result<BTreeMap<SecretId, Secret>, Failed> {
         let mut paths: BTreeMap<_, BTreeMap<&str, Wanted<'_>>> = BTreeMap::new();
         for (secret, link) in links {
-            let references = paths.entry((&link.source, link.reference.split('#').next())).or_default();
-            references.entry(&link.reference).or_insert_with(|| (link, Vec::new())).1.push(*secret);
+            let path = link.reference.split('#').next();
+            let references = paths.entry((&link.source, path)).or_default();
+            let group = references.entry(&link.reference).or_insert_with(|| Wanted { link, secrets: Vec::new() });
+            group.secrets.push(*secret);
         }
+
         let mut reads = Vec::new();
         for references in paths.into_values() {
             reads.push(self.read_path(recipient, references.into_values().collect(), end_by));
@@ -48,31 +55,34 @@ impl Sources {
         end_by: Instant,
     ) -> Result<Vec<(SecretId, Secret)>, Failed> {
         let Some(first) = wanted.pop() else { return Ok(Vec::new()) };
-        let others = wanted.iter().map(|(link, _)| link.reference.clone()).collect();
+        let others = wanted.iter().map(|group| group.link.reference.clone()).collect();
         let Values { value, others } = self.read_reference(recipient, &first, others, end_by).await?;
+
+        // Read separately the references that the source did not return along with the first.
         let mut values = vec![(&first, value)];
         let mut left_out = Vec::new();
         let mut reads = Vec::new();
         for next in &wanted {
-            if let Some(value) = others.get(&next.0.reference) {
+            if let Some(value) = others.get(&next.link.reference) {
                 values.push((next, value.clone()));
             } else {
                 left_out.push(next);
                 reads.push(self.read_reference(recipient, next, Vec::new(), end_by));
             }
         }
+
         let read = try_join_all(reads).await?;
         values.extend(left_out.into_iter().zip(read.into_iter().map(|read| read.value)));
         Ok(values
             .iter()
-            .flat_map(|((_, secrets), value)| secrets.iter().map(|secret| (*secret, value.clone())))
+            .flat_map(|(group, value)| group.secrets.iter().map(|secret| (*secret, value.clone())))
             .collect())
     }
 
     async fn read_reference(
         &self,
         (attempt, owner): Recipient,
-        (link, secrets): &Wanted<'_>,
+        Wanted { link, secrets }: &Wanted<'_>,
         others: Vec<String>,
         end_by: Instant,
     ) -> Result<Values, Failed> {
@@ -80,6 +90,7 @@ impl Sources {
         let attempt = attempt.attempt;
         let owner = owner.to_string();
         let request = FetchLinkedSecretRequest { job_id, attempt, owner, others, ..request(link) };
+
         let deadline = Deadline::at(end_by);
         loop {
             let (read, was_down) = match self.candidates(link) {
@@ -90,6 +101,7 @@ impl Sources {
                 Ok(values) => return Ok(values),
                 Err(error) => error,
             };
+
             match error {
                 SourceError::Unavailable(_) if Instant::now() + RETRY_DELAY < deadline.start_by => {
                     sleep(RETRY_DELAY).await;
@@ -97,7 +109,7 @@ impl Sources {
                         continue;
                     }
                 }
-                // The throttling lasts, so further jobs should wait in the queue and not on workers.
+                // The throttling persists. Flag the reference, so that further jobs wait in the queue, not on workers.
                 SourceError::Busy(_) => drop(Suspicion::new(self, link.source.clone(), link.reference.clone())),
                 SourceError::Refused(_) | SourceError::Unavailable(_) => {}
             }

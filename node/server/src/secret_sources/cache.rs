@@ -13,7 +13,7 @@ use super::{SourceError, Sources};
 const REFRESH_INTERVAL: Duration = Duration::from_secs(25);
 const READ_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Keeps values in memory. A value outlasts an outage of its source, so that a provider can still delete its workers.
+/// Caches values in memory. A value outlasts an outage of its source, so that a provider can still delete its workers.
 pub struct LinkedValues {
     sources: Sources,
     values: BTreeMap<SecretId, (Result<Secret, SourceError>, Instant)>,
@@ -25,11 +25,12 @@ impl LinkedValues {
         Self { sources, values: BTreeMap::new() }
     }
 
-    /// Reads those of these secrets that are linked, unless they were read lately. Forgets all others.
+    /// Reads the linked secrets among `names`, unless they were read recently. Evicts all other secrets.
     pub async fn refresh(&mut self, state: &State, names: &[&str]) {
         let ids = names.iter().filter_map(|name| Some(state.secret_named(name)?.id));
         let links: BTreeMap<_, _> = ids.filter_map(|id| Some((id, state.secret_link(id)?))).collect();
         self.values.retain(|id, _| links.contains_key(id));
+
         let sources = &self.sources;
         let end_by = Instant::now() + READ_TIMEOUT;
         let mut reads = Vec::new();
@@ -38,6 +39,7 @@ impl LinkedValues {
                 reads.push(async move { (id, sources.read(link, end_by).await) });
             }
         }
+
         for (id, read) in join_all(reads).await {
             let value = match (read, self.values.remove(&id)) {
                 (Err(SourceError::Busy(_) | SourceError::Unavailable(_)), Some((Ok(last), _))) => Ok(last),

@@ -1,4 +1,5 @@
-//! Which source, and which reference that has failed, works on which node.
+//! Tracks on which nodes each secret source works. A reference whose read has failed is a *suspect*, and is tracked
+//! individually until it works again.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,19 +20,21 @@ use super::{MAX_CALLS, Sources};
 use crate::members::peers::warnings::Warnings;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// The same while a source fails, so that jobs start soon after an outage.
+/// The check interval while a source fails. It is short, so that jobs start soon after an outage.
 const FAILING_CHECK_INTERVAL: Duration = Duration::from_secs(4);
-/// Keeps failing reads from causing one check after the other.
+/// Limits the rate of the checks that failed reads trigger.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Errors travel in each Hello.
+/// Errors are truncated, because every Hello between nodes carries them.
 const MAX_ERROR_CHARS: usize = 300;
-/// If so many references of a source fail, the source counts as failing: each further one would cost a worker's slot to find out.
+/// With this many failing references, the whole source counts as failing. Discovering each further one would occupy a
+/// worker's slot.
 const MAX_SUSPECTS: usize = MAX_CALLS;
 
-/// The error on each node that has checked; empty: it works.
+/// The result of each node's check: an error, or an empty string on success.
 type Errors = BTreeMap<NodeId, String>;
 
-/// Has a reference checked unless its source answers. A read that is given up counts as failed: the source may hang.
+/// A guard that marks a reference as a suspect on drop, unless its source has answered. So a cancelled read counts as
+/// failed, because the source may be hanging.
 pub(super) struct Suspicion<'a> {
     sources: &'a Sources,
     suspect: Option<(String, String)>,
@@ -61,7 +64,7 @@ impl Drop for Suspicion<'_> {
 }
 
 impl Sources {
-    /// Checks the sources that links name on this node. Ends only with the replica.
+    /// Periodically checks on this node every source that a link names, until the replica stops.
     pub async fn monitor(self) {
         let mut secrets = self.0.handle.subscribe(Topic::Secrets);
         let mut errors = BTreeMap::new();
@@ -74,15 +77,18 @@ impl Sources {
                 stream::iter(checks).buffer_unordered(MAX_CALLS).collect().await;
             let failing = self.check_suspects(&checked).await;
             add_references(&mut checked, &failing);
+
             for (source, error) in &checked {
-                match (errors.get(source).is_none_or(String::is_empty), error.is_empty()) {
-                    (true, false) => tracing::warn!(source, error, "a secret source does not work"),
-                    (false, true) => tracing::info!(source, "a secret source works again"),
-                    _ => {}
+                let worked_before = errors.get(source).is_none_or(String::is_empty);
+                if worked_before && !error.is_empty() {
+                    tracing::warn!(source, error, "a secret source does not work");
+                } else if !worked_before && error.is_empty() {
+                    tracing::info!(source, "a secret source works again");
                 }
             }
             errors = checked;
             self.0.warnings.checked_sources(errors.clone());
+
             let interval = if errors.values().all(String::is_empty) { CHECK_INTERVAL } else { FAILING_CHECK_INTERVAL };
             sleep(MIN_CHECK_INTERVAL).await;
             tokio::select! {
@@ -93,15 +99,16 @@ impl Sources {
         }
     }
 
-    /// Returns the source with its error; empty: it works.
+    /// Returns the source's name and its error, which is empty if the source works.
     async fn check(&self, source: String) -> (String, String) {
         let checked = secret_source::check(&self.0.directory.join(&source), &self.calling_node()).await;
-        // A source that throttles is not down. If that lasts, reads give up, and their references are checked.
+        // A throttling source is not down. If the throttling persists, reads fail and their references become suspects.
         let error = checked.err().filter(|error| !matches!(error, SourceError::Busy(_)));
         (source, error.map(|error| reported(&error)).unwrap_or_default())
     }
 
-    /// Reads the suspects of the sources that work, and returns those that still fail. Forgets the others, and those that no link names.
+    /// Rereads the suspects of working sources, and returns the key and error of those that still fail. Forgets
+    /// suspects that work again or are no longer linked.
     async fn check_suspects(&self, sources: &BTreeMap<String, String>) -> Vec<(String, String)> {
         let state = self.0.handle.view().state;
         let mut reads = Vec::new();
@@ -127,12 +134,13 @@ impl Sources {
         None
     }
 
-    /// The nodes on which to read a link, this one first, or why there are none. This node counts until it has checked.
+    /// The nodes that can read a link, or a description of the outage. This node comes first, unless its check failed.
     pub(super) fn candidates(&self, link: &SecretLink) -> Result<Vec<NodeId>, String> {
         let me = self.0.handle.node_id();
         let mut all = health(&self.0.warnings, me);
         let of_reference = all.remove_entry(&reference_key(&link.source, &link.reference));
         let (key, errors) = of_reference.or_else(|| all.remove_entry(&link.source)).unwrap_or_default();
+
         let here = errors.get(&me).is_none_or(String::is_empty).then_some(me);
         let others = errors.iter().filter(|(node, error)| **node != me && error.is_empty()).map(|(node, _)| *node);
         let nodes: Vec<_> = here.into_iter().chain(others).collect();
@@ -152,19 +160,19 @@ fn add_references(errors: &mut BTreeMap<String, String>, failing: &[(String, Str
     }
 }
 
-/// An error as a Hello carries it: short, and not empty.
+/// Formats an error for a Hello. The result is never empty, because that would mean success.
 fn reported(error: &SourceError) -> String {
     let text: String = error.to_string().chars().take(MAX_ERROR_CHARS).collect();
     if text.is_empty() { "it fails without a message".to_owned() } else { text }
 }
 
-/// The errors of all sources, and of the references that fail on some node, by the keys of [`Outages`].
+/// Each node's check results for all sources and all failing references, keyed like [`Outages`].
 #[must_use]
 pub fn health(warnings: &Warnings, me: NodeId) -> BTreeMap<String, BTreeMap<NodeId, String>> {
     with_sources(&warnings.secret_sources(me))
 }
 
-/// A node that reports nothing about a reference reads it if its source works.
+/// Completes the reports on references: for a node that reports nothing on one, the result of its source applies.
 fn with_sources(reports: &BTreeMap<String, Errors>) -> BTreeMap<String, Errors> {
     let complete = |(key, own): (&String, &Errors)| {
         let mut errors = key.split_once(' ').and_then(|(source, _)| reports.get(source)).cloned().unwrap_or_default();
@@ -174,14 +182,15 @@ fn with_sources(reports: &BTreeMap<String, Errors>) -> BTreeMap<String, Errors> 
     reports.iter().map(complete).collect()
 }
 
-/// The sources and references that fail on all nodes that have checked them lately.
+/// The sources and references that fail on every node that has checked them recently.
 #[must_use]
 pub fn outages(warnings: &Warnings, me: NodeId) -> Outages {
     let all = health(warnings, me).into_iter();
     all.filter_map(|(key, errors)| outage(&key, &errors).map(|error| (key, error))).collect()
 }
 
-/// Describes an outage with each distinct error: a node that lacks the source must not hide why it fails on the others.
+/// Describes an outage; `None` unless all nodes fail. Lists each distinct error, so that a node on which the source is
+/// not installed does not hide why it fails on the others.
 fn outage(key: &str, errors: &Errors) -> Option<String> {
     let mut nodes: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for (node, error) in errors {
@@ -190,6 +199,7 @@ fn outage(key: &str, errors: &Errors) -> Option<String> {
     if nodes.is_empty() || nodes.contains_key("") {
         return None;
     }
+
     let errors: Vec<_> = nodes.iter().map(|(error, nodes)| format!("{error} (node {})", nodes.join(", "))).collect();
     Some(match key.split_once(' ') {
         None => format!("source {key} is down: {}", errors.join("; ")),

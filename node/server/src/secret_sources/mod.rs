@@ -1,12 +1,12 @@
 //! Reads linked secrets from their sources, such as Vault.
 //!
-//! Each node checks the sources that links name, and tells the others with each Hello ([`mod@health`]). [`Sources::read`] calls a source on
-//! this node or, if it does not work here, on a node where it does. So a source is down only if it works on no node. Then the leader
-//! assigns no jobs that need it ([`outages`]). A source may also fail for only one reference. So a node checks each reference whose read
-//! has failed, until it works again, and the same rules hold for it.
+//! Each node checks the sources that links name, and sends the results with each Hello ([`mod@health`]).
+//! [`Sources::read`] calls a source on this node or, if it fails here, on a node where it works. So a source is down
+//! only if it works on no node. The leader then assigns no jobs that need it ([`outages`]). A source may also fail for
+//! a single reference, so the same checks and rules apply to each reference whose read has failed.
 //!
-//! An attempt asks a source once for all its references with the same path ([`mod@attempt`]). A source that throttles is not failing: the
-//! read waits and asks again.
+//! An attempt calls a source once for all its references with the same path ([`mod@attempt`]). Throttling is not a
+//! failure: the read backs off and retries.
 //!
 //! Values are never written anywhere. Only providers keep theirs in memory ([`LinkedValues`]).
 
@@ -51,10 +51,10 @@ pub use self::{
 };
 use crate::members::peers::warnings::Warnings;
 
-/// Most calls of one source that run on a node at once.
+/// The maximum number of concurrent calls per source and node.
 const MAX_CALLS: usize = 16;
-/// The time between two tries. It is longer than the leader needs to learn of an outage, so that a slot that is given back does not go
-/// to the next job that needs the same source.
+/// The delay before a read is retried. It gives the leader time to learn of an outage, so that a freed slot does not
+/// go to another job that needs the same source.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 const THROTTLE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(4));
 
@@ -72,15 +72,15 @@ struct Shared {
     directory: PathBuf,
     /// The directory with the node's certificate and key.
     pki: PathBuf,
-    /// By source, so that one that hangs does not hold up the others.
+    /// Limits concurrent calls per source, so that a hanging source does not block the others.
     permits: Mutex<BTreeMap<String, Arc<Semaphore>>>,
     /// Source and reference of each read that has failed here, until a read succeeds.
     suspects: Mutex<BTreeSet<(String, String)>>,
-    /// Has the sources checked before their time.
+    /// Triggers an early check of the sources.
     check_now: Notify,
 }
 
-/// When a read has to end. No call starts after `start_by`: in a long queue, each call would start just before its deadline, and none
+/// The deadlines of a read. Without `start_by`, each call in a long queue would start just before `end_by`, and none
 /// would finish.
 #[derive(Clone, Copy, Debug)]
 struct Deadline {
@@ -96,7 +96,7 @@ impl Deadline {
 }
 
 impl Sources {
-    /// `data_dir` has the certificate with which sources may authenticate. Spawn [`Sources::monitor`].
+    /// `data_dir` holds the certificate with which sources may authenticate. The caller must spawn [`Sources::monitor`].
     ///
     /// # Errors
     /// The working directory is unknown.
@@ -125,10 +125,10 @@ impl Sources {
         Ok(self.try_nodes(nodes, &request(link), Deadline::at(end_by)).await?.value)
     }
 
-    /// Finds out whether a link works. Any node counts, because nodes check only the sources that stored links name.
+    /// Tests a new link. Tries every node, because a source that no stored link names has not been checked yet.
     ///
     /// # Errors
-    /// [`SourceError::Busy`] if that is still unknown at `end_by`. Otherwise the link is known to fail.
+    /// [`SourceError::Busy`] if there is no result by `end_by`. Any other error means that the link fails.
     pub async fn try_out(&self, link: &SecretLink, end_by: Instant) -> Result<(), SourceError> {
         let candidates = self.candidates(link);
         let mut nodes = candidates.clone().unwrap_or_else(|_| vec![self.0.handle.node_id()]);
@@ -137,6 +137,7 @@ impl Sources {
             members.map(|member| member.id).filter(|node| !nodes.contains(node)).collect()
         });
         nodes.extend(others);
+
         match (self.try_nodes(nodes, &request(link), Deadline::at(end_by)).await, candidates) {
             (Err(SourceError::Busy(_)), Err(outage)) => Err(SourceError::Unavailable(outage)),
             (read, _) => read.map(drop),
@@ -155,7 +156,7 @@ impl Sources {
         self.call(request, start_by).await
     }
 
-    /// Fails with the error of the first node, unless the source refuses.
+    /// Tries the nodes in order until the source returns a value or refuses. If all fail, returns the first error.
     async fn try_nodes(
         &self,
         nodes: Vec<NodeId>,
@@ -167,12 +168,14 @@ impl Sources {
         for node in nodes {
             let read = timeout_at(deadline.end_by, self.read_on(node, request, deadline)).await;
             let on_node = |why| format!("source {source} on node {node}: {why}");
-            first_error.get_or_insert(match read.unwrap_or_else(|_| Err(timed_out())) {
+            let error = match read.unwrap_or_else(|_| Err(timed_out())) {
                 Ok(values) => return Ok(values),
                 Err(SourceError::Refused(why)) => return Err(SourceError::Refused(format!("source {source}: {why}"))),
                 Err(SourceError::Busy(why)) => SourceError::Busy(on_node(why)),
                 Err(SourceError::Unavailable(why)) => SourceError::Unavailable(on_node(why)),
-            });
+            };
+            first_error.get_or_insert(error);
+
             if Instant::now() >= deadline.start_by {
                 break;
             }
@@ -194,6 +197,7 @@ impl Sources {
             } else {
                 self.ask(node, request, deadline).await
             };
+
             let delay = backoff.next_jittered(0.5);
             match read {
                 Err(SourceError::Busy(_)) if Instant::now() + delay < deadline.start_by => sleep(delay).await,
@@ -211,6 +215,7 @@ impl Sources {
         let _permit = timeout_at(start_by, permits.acquire())
             .await
             .map_err(|_| SourceError::Busy("too many calls are waiting".to_owned()))?;
+
         let get = Get {
             reference: &reference,
             job: Some(request.job_id.as_str()).filter(|job| !job.is_empty()),
@@ -220,6 +225,7 @@ impl Sources {
         let suspicion = Suspicion::new(self, source, reference.clone());
         let read = secret_source::get(&command, &self.calling_node(), get).await;
         suspicion.judge(&read);
+
         let Values { value, mut others } = read?;
         check_value(value.reveal().as_bytes()).map_err(|bad| SourceError::Refused(bad.to_string()))?;
         others.retain(|reference, value| {
@@ -235,17 +241,19 @@ impl Sources {
         deadline: Deadline,
     ) -> Result<Values, SourceError> {
         let channel = self.0.dialer.channel(node).ok_or_else(|| unavailable("its address is not known"))?;
-        // A node that hangs must leave time for the next one.
+        // Cap the timeout, so that a hanging node leaves time to try the next one.
         let within = deadline.end_by.saturating_duration_since(Instant::now()).min(CALL_TIMEOUT + RETRY_DELAY);
         let mut request = tonic::Request::new(request.clone());
         request.set_timeout(within);
+
         let response = SecretServiceClient::new(channel).fetch_linked_secret(request).await;
         let response = match response {
             Ok(response) => response.into_inner(),
-            // The request's timeout can expire together with the read's, which says nothing about the source.
+            // The read's own deadline has passed, which does not show that the source is unavailable.
             Err(_) if Instant::now() >= deadline.end_by => return Err(timed_out()),
             Err(status) => return Err(unavailable(status.message())),
         };
+
         let others = response.others.into_iter().map(|other| (other.name, other.value.into())).collect();
         match response.result {
             Some(Fetched::Value(fetched)) => Ok(Values { value: fetched.value.into(), others }),
@@ -266,7 +274,7 @@ impl Sources {
     }
 }
 
-/// The request for a value that is not for a job.
+/// Builds a request without a job's details.
 fn request(SecretLink { source, reference, .. }: &SecretLink) -> FetchLinkedSecretRequest {
     let link = v1::SecretLink { source: source.clone(), reference: reference.clone() };
     FetchLinkedSecretRequest { link: Some(link), ..FetchLinkedSecretRequest::default() }

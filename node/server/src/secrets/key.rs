@@ -1,4 +1,4 @@
-//! One secrets key, and all that is computed from it.
+//! One secrets key: encryption, decryption and derived worker tokens.
 
 use hodei_common::{sha256, token};
 use hodei_state::{
@@ -23,7 +23,7 @@ pub fn new_key() -> Zeroizing<[u8; KEY_BYTES]> {
     key
 }
 
-/// What a value is sealed as.
+/// The context that a sealed value is bound to. The value cannot be opened for another purpose.
 #[derive(Clone, Copy)]
 pub(super) enum Purpose<'a> {
     Secret { name: &'a str, version: SecretId },
@@ -54,9 +54,11 @@ impl Key {
     pub(super) fn seal(&self, purpose: Purpose<'_>, value: &[u8]) -> Sealed {
         let mut nonce = [0; NONCE_LEN];
         rand::rng().fill_bytes(&mut nonce);
+
         let mut bytes = Vec::with_capacity(NONCE_LEN + value.len() + CHACHA20_POLY1305.tag_len());
         bytes.extend_from_slice(&nonce);
         bytes.extend_from_slice(value);
+
         let (_, text) = bytes.split_at_mut(NONCE_LEN);
         let tag = self
             .cipher
@@ -74,13 +76,14 @@ impl Key {
         opened.map(|value| Zeroizing::new(value.to_vec())).map_err(|_| UnsealError::Damaged)
     }
 
-    /// Another key that is sealed with this one.
+    /// Opens another key that was sealed with this one.
     pub(super) fn open_key(&self, sealed: &Sealed) -> Option<Self> {
         let bytes = self.open(Purpose::SecretsKey, sealed.bytes.clone()).ok()?;
         Some(Self::new(self.cluster, Zeroizing::new(bytes[..].try_into().ok()?)))
     }
 
-    /// No label is a prefix of another, and only the last part has no fixed length. So two purposes never have the same bytes.
+    /// The associated data for a purpose. The encoding is unambiguous: no label is a prefix of another, and only the
+    /// last part varies in length.
     fn bound_to(&self, purpose: Purpose<'_>) -> Aad<Vec<u8>> {
         let cluster = &self.cluster.0.to_be_bytes()[..];
         Aad::from(match purpose {

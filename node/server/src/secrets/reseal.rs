@@ -1,7 +1,7 @@
-//! The leader's loop that seals anew whatever an older key than the newest one seals.
+//! The leader's loop that re-encrypts every value that is not sealed with the newest key.
 //!
-//! It reads only the state. So it also finishes the work of a dead leader or of a restored backup, and takes care of a secret
-//! that was put with the old key during a rotation.
+//! The loop derives its work from the state alone. So it also resumes after a leader change or a restore, and covers
+//! a secret that was stored with the old key during a rotation.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -17,7 +17,7 @@ use tokio::time::sleep;
 
 use super::KeyRing;
 
-/// Most items in one proposal: 1 MiB if all have the largest size. The commands of jobs get their turn between two proposals.
+/// Limits a proposal to 1 MiB even with the largest secrets, so that it does not delay the commands of jobs.
 const BATCH_SIZE: usize = 16;
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -27,6 +27,7 @@ pub async fn run(handle: &Handle, key_ring: &KeyRing, term: u64) {
     let mut secrets = handle.subscribe(Topic::Secrets);
     let mut cas = handle.subscribe(Topic::Members);
     let mut unreadable = BTreeSet::new();
+
     loop {
         let commands = next_batch(key_ring, &handle.view().state, &mut unreadable);
         if commands.is_empty() {
@@ -39,6 +40,7 @@ pub async fn run(handle: &Handle, key_ring: &KeyRing, term: u64) {
             }
             continue;
         }
+
         hodei_state::failpoint!("reseal::before-propose");
         let outcomes = handle.propose_in_term(term, commands, handle.deadline(PROPOSE_TIMEOUT)).await;
         if !outcomes.as_ref().is_ok_and(|outcomes| outcomes.contains(&Outcome::Done)) {
@@ -48,7 +50,7 @@ pub async fn run(handle: &Handle, key_ring: &KeyRing, term: u64) {
     }
 }
 
-/// The next commands. An item that cannot be opened is logged once and skipped from then on, so that it holds up no other.
+/// The next batch of commands. An item that cannot be opened is logged once and then skipped, so it blocks no others.
 pub(super) fn next_batch(key_ring: &KeyRing, state: &State, unreadable: &mut BTreeSet<SealedItem>) -> Vec<Command> {
     let mut commands = Vec::new();
     for item in state.stale_seals() {
@@ -58,6 +60,7 @@ pub(super) fn next_batch(key_ring: &KeyRing, state: &State, unreadable: &mut BTr
         if unreadable.contains(&item) {
             continue;
         }
+
         match key_ring.resealed(state, item) {
             Ok(sealed) => commands.push(Command::Reseal(Box::new(Reseal { item, sealed, more: More::default() }))),
             Err(error) => {
@@ -69,7 +72,7 @@ pub(super) fn next_batch(key_ring: &KeyRing, state: &State, unreadable: &mut BTr
     commands
 }
 
-/// How messages name an item.
+/// An item's name for messages.
 #[must_use]
 pub fn describe(state: &State, item: SealedItem) -> String {
     match item {

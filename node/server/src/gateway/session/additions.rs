@@ -1,5 +1,5 @@
-//! What a job gets besides its own spec when it is sent to its worker: variables about its cores, its pipeline and its task,
-//! and values that earlier jobs of its pipeline wrote.
+//! Extends a job's spec before it is sent to the worker: adds variables about its cores, pipeline and task, and fills
+//! in the values that its upstream jobs wrote.
 
 use std::io;
 
@@ -25,7 +25,7 @@ use hodei_state::{
 
 use crate::describe;
 
-/// The most failed jobs that a job is told about.
+/// The maximum number of failed jobs in `HODEI_FAILURES` and related variables.
 const MAX_FAILURES: usize = 50;
 
 /// Adds the variables that tell a job its teams, its pipeline, what has failed before it, and which task or rank it is.
@@ -34,18 +34,20 @@ const MAX_FAILURES: usize = 50;
 /// The task's entry cannot be read.
 pub async fn add_variables(handle: &Handle, state: &State, job: JobId, spec: &mut v1::JobSpec) -> io::Result<()> {
     let task = state.task(job);
-    for (name, value) in
-        team_variables(state, job).chain(pipeline_variables(state, task.map_or(job, |(array, _)| array)))
-    {
+    let submitted_job = task.map_or(job, |(array, _)| array);
+    for (name, value) in team_variables(state, job).chain(pipeline_variables(state, submitted_job)) {
         // A job that sets such a variable itself keeps its value.
         spec.env.entry(name.to_owned()).or_insert(value);
     }
+
     let Some((array, number)) = task else { return Ok(()) };
     let mut add = |name: &str, value: String| drop(spec.env.insert(name.to_owned(), value));
     add("HODEI_ARRAY_ID", array.to_string());
     add("HODEI_TASK_ID", number.to_string());
-    for (name, value) in SET_FOR_RANKS.into_iter().zip(rank_values(state, array, number).into_iter().flatten()) {
-        add(name, value);
+    if let Some(values) = rank_values(state, array, number) {
+        for (name, value) in SET_FOR_RANKS.into_iter().zip(values) {
+            add(name, value);
+        }
     }
     if let Some(entry) = describe::entry(handle, state, array, number).await? {
         add("HODEI_ENTRY", entry);
@@ -53,7 +55,7 @@ pub async fn add_variables(handle: &Handle, state: &State, job: JobId, spec: &mu
     Ok(())
 }
 
-/// The values of [`SET_FOR_RANKS`]; `None` if the array is no gang.
+/// The values of [`SET_FOR_RANKS`]; `None` if the array is not a gang.
 fn rank_values(state: &State, gang: JobId, rank: u32) -> Option<[String; 5]> {
     let port = state.array(gang)?.port()?;
     let address = |attempt: &Attempt| Some(state.worker(attempt.worker)?.address());
@@ -61,18 +63,20 @@ fn rank_values(state: &State, gang: JobId, rank: u32) -> Option<[String; 5]> {
     Some([hosts.len().to_string(), rank.to_string(), hosts.join(","), (*hosts.first()?).to_owned(), port.to_string()])
 }
 
-/// Gives a job the cores and GPUs that it holds. Its memory limit stays what it has requested. Tells it how many cores it may keep busy:
-/// what it holds, rounded up, or else a slot's share of its worker.
+/// Sets the spec's CPU and GPUs to those that the job holds. The memory limit stays as requested.
+///
+/// `HODEI_CPUS` is the held CPU rounded up to whole cores or, if the job holds none, one slot's share of the worker.
 pub fn add_resources(held: Capacity, worker: Capacity, spec: &mut v1::JobSpec) {
     let resources = spec.resources.get_or_insert_default();
     resources.cpu_millis = held.cpu_millis;
     resources.gpu = held.gpu;
+
     let share = worker.cpu_millis / 1_000 / u64::from(worker.slots.max(1));
     let cores = if held.cpu_millis > 0 { held.cpu_millis.div_ceil(1_000) } else { share.max(1) };
     spec.env.entry("HODEI_CPUS".to_owned()).or_insert_with(|| cores.to_string());
 }
 
-/// Whose job this is, so that an isolating agent knows as whom it runs.
+/// The job's owner, from which an isolating agent chooses the account that runs the job.
 pub fn owner(state: &State, job: JobId) -> Option<v1::JobOwner> {
     let owner = state.job(job)?.owner;
     Some(v1::JobOwner {
@@ -96,26 +100,31 @@ fn pipeline_variables(state: &State, job: JobId) -> Vec<(&'static str, String)> 
         variables.push(("HODEI_PIPELINE_ID", pipeline.id.to_string()));
         variables.push(("HODEI_PIPELINE_NAME", one_line(&pipeline.name)));
     }
+
     let Some(failed) = state.failures_before(job, MAX_FAILURES) else { return variables };
-    variables.extend(pipeline.map(|it| ("HODEI_PIPELINE_RESULT", state.pipeline_result(it).name().to_owned())));
+    if let Some(pipeline) = pipeline {
+        variables.push(("HODEI_PIPELINE_RESULT", state.pipeline_result(pipeline).name().to_owned()));
+    }
+
     let name =
         |job: &Job| one_line(&state.spec(job.id).and_then(|spec| spec.name).unwrap_or_else(|| job.id.to_string()));
     let owner = state.job(job).map(|job| job.owner);
-    let why = |job: &Job| {
+    let reason = |job: &Job| {
         let mut reason = to_proto::reason(job.reason.as_deref()?);
         if !state.may_read_job(owner?.into(), job.id) {
             reason.message.clear();
         }
         Some(one_line(&reason_text(&reason)))
     };
+
     let lines = |line: &dyn Fn(&Job) -> String| failed.iter().map(|job| line(job)).collect::<Vec<_>>().join("\n");
     variables.push(("HODEI_FAILED_JOBS", lines(&name)));
     variables.push(("HODEI_FAILED_JOB_IDS", lines(&|job| job.id.to_string())));
-    variables.push(("HODEI_FAILURES", lines(&|job| format!("{}: {}", name(job), why(job).unwrap_or_default()))));
+    variables.push(("HODEI_FAILURES", lines(&|job| format!("{}: {}", name(job), reason(job).unwrap_or_default()))));
     variables
 }
 
-/// A variable has no NUL, and line breaks separate its items.
+/// Replaces control characters: a variable cannot contain NUL, and line breaks separate its items.
 fn one_line(text: &str) -> String {
     text.replace(char::is_control, " ")
 }
@@ -123,7 +132,7 @@ fn one_line(text: &str) -> String {
 /// Fills in the values of earlier jobs where the spec refers to them.
 ///
 /// # Errors
-/// One of them is missing. The text is for people.
+/// A value is missing. The message is shown to the user.
 pub fn add_values(state: &State, job: JobId, spec: &mut v1::JobSpec) -> Result<(), String> {
     // A task has the spec of its array.
     let job = state.task(job).map_or(job, |(array, _)| array);

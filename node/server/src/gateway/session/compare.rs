@@ -1,5 +1,6 @@
-//! Chooses which attempts to compare with the state, and when. A worker may have hundreds, and nearly all just run. So an
-//! attempt is compared when it is new, when its job changes, when the agent reports on it, and when something of it is due.
+//! Chooses which attempts to reconcile with the state, and when. A worker may have hundreds, and nearly all of them
+//! need no action. So an attempt is reconciled when it is new, its job changes, the agent reports on it, or its timer
+//! fires.
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
@@ -14,10 +15,10 @@ use tokio::time::Instant;
 
 use super::{Attempt, Session, SessionEnd};
 
-/// How many attempts each heartbeat compares, in turn, so that a missed change does no lasting harm.
+/// Each heartbeat reconciles this many attempts, round-robin, so that a missed change does no lasting harm.
 const COMPARED_PER_HEARTBEAT: usize = 4;
 
-/// At most one time for each attempt.
+/// At most one deadline per attempt, indexed by attempt and by time.
 #[derive(Default)]
 pub(super) struct Timers {
     by_attempt: BTreeMap<AttemptRef, Instant>,
@@ -41,20 +42,21 @@ impl Timers {
 }
 
 impl Session {
-    /// Compares what the state says of the next few attempts with what the agent says, and does what follows.
+    /// Reconciles the next few attempts in round-robin order.
     pub(super) async fn reconcile_in_turn(&mut self) -> Result<(), SessionEnd> {
-        let turn =
-            self.attempts.range((Excluded(self.compared), Unbounded)).chain(self.attempts.range(..=self.compared));
-        let ids: Vec<_> = turn.map(|(id, _)| *id).take(COMPARED_PER_HEARTBEAT).collect();
+        let after_cursor = self.attempts.range((Excluded(self.compared), Unbounded));
+        let up_to_cursor = self.attempts.range(..=self.compared);
+        let ids: Vec<_> = after_cursor.chain(up_to_cursor).map(|(id, _)| *id).take(COMPARED_PER_HEARTBEAT).collect();
         self.compared = ids.last().copied().unwrap_or_default();
         self.bring_forward(ids).await
     }
 
-    /// The same for attempts that are new here, after the worker has changed.
+    /// Reconciles newly assigned attempts after the worker's row has changed.
     pub(super) async fn reconcile_new(&mut self) -> Result<(), SessionEnd> {
         let state = self.gateway.handle.view().state;
         self.check_current(&state)?;
         self.dismiss(!self.attempts.is_empty()).await?;
+
         let now = Instant::now();
         let mut ids = Vec::new();
         for id in state.owned_attempts(self.on) {
@@ -67,24 +69,25 @@ impl Session {
         self.bring_forward(ids).await
     }
 
-    /// The same for attempts of which something is due.
+    /// Reconciles the attempts whose timers have fired.
     pub(super) async fn reconcile_due(&mut self) -> Result<(), SessionEnd> {
         let now = Instant::now();
         let ids = self.timers.by_time.iter().take_while(|(at, _)| *at <= now).map(|(_, id)| *id).collect();
         self.bring_forward(ids).await
     }
 
-    /// The same for the attempts of jobs that have changed.
+    /// Reconciles the attempts of jobs that have changed.
     pub(super) async fn reconcile_jobs(&mut self, jobs: BTreeSet<JobId>) -> Result<(), SessionEnd> {
         let ids = jobs.into_iter().flat_map(|job| self.attempts.range(attempts_of(job))).map(|(id, _)| *id).collect();
         self.bring_forward(ids).await
     }
 
-    /// Brings these attempts forward. Reads the state again, because a job may have changed before this session watched it.
+    /// Reconciles these attempts with a fresh state, because a job may have changed before the session watched it.
     pub(super) async fn bring_forward(&mut self, ids: Vec<AttemptRef>) -> Result<(), SessionEnd> {
         if ids.is_empty() {
             return Ok(());
         }
+
         let state = self.gateway.handle.view().state;
         let now = Instant::now();
         for id in ids {
@@ -93,7 +96,7 @@ impl Session {
         Ok(())
     }
 
-    /// When to act next, if nothing happens before. Stops watching the jobs whose attempts are over.
+    /// Updates the timers and returns the earliest. Stops watching jobs that have no attempts left.
     pub(super) fn due(&mut self) -> Option<Instant> {
         for id in self.touched.drain(..) {
             self.timers.set(id, self.attempts.get(&id).and_then(|attempt| attempt.due()));

@@ -1,5 +1,5 @@
-//! Ends the agent of a provisioned worker that the cluster has released. Its provider may be unable to, and the machine is billed
-//! as long as the agent runs. The order waits for the agent's last logs ([`uploads`]).
+//! Stops the agent of a provisioned worker that the cluster has released. Its provider may be unable to, and the
+//! machine is billed as long as the agent runs. The order to exit waits for the agent's last logs ([`uploads`]).
 //!
 //! An agent of release 0.4.0 knows no such order, but exits when the nodes have refused it for ten seconds.
 
@@ -14,7 +14,7 @@ use crate::{
     provisioning::uploads::{self, UploadWatch},
 };
 
-/// Whether the worker's agent should exit, and only a refusal makes it.
+/// Whether the worker's agent should exit, but is too old to understand the order and has to be refused instead.
 pub(super) fn must_refuse(state: &State, id: WorkerId) -> bool {
     state.is_dismissed(id) && state.worker(id).is_some_and(|worker| agent::version(&worker.labels) < agent::DISMISSAL)
 }
@@ -24,21 +24,31 @@ pub(super) fn refusal() -> Status {
 }
 
 impl Session {
-    /// Tells the agent to exit if its worker is released. An agent `has_attempts` until their logs are safe on the nodes.
-    ///
-    /// A drained worker only loses its idle warm processes, by a `Release` without an attempt: `Drain` could not be undone.
+    /// Tells the agent to exit if its worker is released. `has_attempts` includes ended attempts whose logs are not
+    /// safe on the nodes yet.
     pub(super) async fn dismiss(&mut self, has_attempts: bool) -> Result<(), SessionEnd> {
         let id = self.on.worker;
-        let is_drained = |state: &State| state.worker(id).is_some_and(|worker| worker.drain.is_some());
-        let standing = |state: &State| (state.is_dismissed(id), must_refuse(state, id), is_drained(state));
-        let standing = self.gateway.handle.inspect(standing);
-        match standing {
-            (true, false, _) if has_attempts && self.is_uploading() => Ok(()),
-            (true, false, _) => self.send(Kind::Drain(Drain { exit: true, ..Drain::default() })).await,
-            (true, true, _) if self.attempts.is_empty() => Err(SessionEnd::Dismissed),
-            (false, _, true) => self.send(Kind::Release(Release::default())).await,
-            _ => Ok(()),
+        let (is_dismissed, needs_refusal, is_drained) = self.gateway.handle.inspect(|state| {
+            let is_drained = state.worker(id).is_some_and(|worker| worker.drain.is_some());
+            (state.is_dismissed(id), must_refuse(state, id), is_drained)
+        });
+
+        if needs_refusal {
+            return if self.attempts.is_empty() { Err(SessionEnd::Dismissed) } else { Ok(()) };
         }
+
+        if is_dismissed {
+            if has_attempts && self.is_uploading() {
+                return Ok(());
+            }
+            return self.send(Kind::Drain(Drain { exit: true, ..Drain::default() })).await;
+        }
+
+        if is_drained {
+            // A `Release` without an attempt stops the idle warm processes. Unlike `Drain`, it allows an undrain.
+            self.send(Kind::Release(Release::default())).await?;
+        }
+        Ok(())
     }
 
     fn is_uploading(&mut self) -> bool {

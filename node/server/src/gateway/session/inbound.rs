@@ -19,11 +19,20 @@ use crate::{
 
 /// How long a batch may wait for the disk. After that it is dropped here; the agent keeps it and sends it again.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time between two proposals of results while further attempts wait in the agent, unless half of its attempts have ended.
-/// It must not run out of attempts meanwhile.
+/// How long results are batched while further attempts are queued in the agent.
 const RESULT_BATCH_INTERVAL: Duration = Duration::from_millis(40);
 /// The agent is asked for missing entries at most this often.
 const MIN_RESEND_REQUEST_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Where a batch of log entries comes from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BatchOrigin {
+    /// The batch must directly follow the stored entries. This includes the agent's own gap records, which use one
+    /// sequence number like any line.
+    Agent,
+    /// A gap record that this gateway has created for entries that the agent no longer has. It may skip their numbers.
+    Gateway,
+}
 
 impl Session {
     pub(super) async fn take(&mut self, kind: Kind) -> Result<(), SessionEnd> {
@@ -37,7 +46,8 @@ impl Session {
                 self.reported(declined.attempt.as_ref(), |attempt| {
                     attempt.said = ReportedPhase::Nothing;
                     attempt.decline_reason = declined.reason;
-                    (attempt.lacks, attempt.no_room) = (declined.lacks, declined.no_room);
+                    attempt.worker_unfit = declined.lacks;
+                    attempt.no_capacity = declined.no_room;
                     attempt.declined.want(now);
                 })
                 .await
@@ -55,7 +65,7 @@ impl Session {
         }
     }
 
-    /// An agent repeats every start on a new stream, although its `Attach` has said the same.
+    /// Handles `JobStarted`. Ignores duplicates: an agent repeats every start on a new stream, after its `Attach`.
     async fn started(&mut self, wire: Option<&v1::AttemptRef>) -> Result<(), SessionEnd> {
         let known = from_proto::attempt(wire).ok().and_then(|id| self.attempts.get(&id));
         if known.is_some_and(|attempt| attempt.said == ReportedPhase::Running) {
@@ -64,17 +74,23 @@ impl Session {
         self.reported(wire, |attempt| attempt.said = ReportedPhase::Running).await
     }
 
-    /// When to propose a result that has just come: at once, unless further attempts wait in the agent. Then it has time,
-    /// and the results of many short jobs share few log entries.
+    /// Chooses when to propose a result that has just arrived. If further attempts are queued in the agent, a delay
+    /// idles no slot, so results are batched into fewer log entries. Otherwise the result is proposed at once.
     fn next_results(&mut self) -> Instant {
         let now = Instant::now();
-        let slots = |state: &State| state.worker(self.on.worker).map(|it| (it.used.slots, it.capacity.slots));
+        let slots =
+            |state: &State| state.worker(self.on.worker).map(|worker| (worker.used.slots, worker.capacity.slots));
         let Some((used, capacity)) = self.gateway.handle.inspect(slots) else { return now };
+
         if self.results_at <= now {
-            let busy = used > capacity;
-            self.results_at = now.max(self.results_at + if busy { RESULT_BATCH_INTERVAL } else { Duration::ZERO });
+            let has_queued_attempts = used > capacity;
+            let interval = if has_queued_attempts { RESULT_BATCH_INTERVAL } else { Duration::ZERO };
+            self.results_at = now.max(self.results_at + interval);
         }
-        let waits = |id: &AttemptRef| self.attempts.get(id).is_some_and(|one| matches!(one.result, Proposal::Due(_)));
+
+        // Flush the batch early once half of the agent's attempts have ended, so that it does not run out of work.
+        let waits =
+            |id: &AttemptRef| self.attempts.get(id).is_some_and(|attempt| matches!(attempt.result, Proposal::Due(_)));
         let waiting: Vec<_> = self.timers.attempts().filter(waits).collect();
         if 2 * (waiting.len() + 1) >= used as usize {
             for id in waiting {
@@ -88,7 +104,7 @@ impl Session {
         self.results_at
     }
 
-    /// Notes what the agent says of an attempt and does what follows from it.
+    /// Applies an agent's report to an attempt through `note`, and reconciles the attempt.
     async fn reported(
         &mut self,
         id: Option<&v1::AttemptRef>,
@@ -98,6 +114,7 @@ impl Session {
         let now = Instant::now();
         note(self.attempts.entry(id).or_insert_with(|| Box::new(Attempt::new(id, now))));
         self.jobs.add(id.job);
+
         let state = self.gateway.handle.view().state;
         self.pump(&state, id, now).await
     }
@@ -111,13 +128,18 @@ impl Session {
             return Ok(());
         }
         self.gateway.warnings.heard_agent(self.on.worker, heartbeat.certificate_age_s, &heartbeat.lacks);
-        let changed = self.reported.0 != heartbeat.attempts || self.reported.1 != heartbeat.packed_attempts;
+
+        let changed = self.heartbeat_attempts != heartbeat.attempts
+            || self.heartbeat_packed_attempts != heartbeat.packed_attempts;
         if changed {
-            self.reported = (heartbeat.attempts.clone(), heartbeat.packed_attempts.clone());
+            self.heartbeat_attempts = heartbeat.attempts.clone();
+            self.heartbeat_packed_attempts = heartbeat.packed_attempts.clone();
         }
         let urgent = std::mem::take(&mut self.asked) || changed || !heartbeat.checked.is_empty();
         let has_attempts = !heartbeat.attempts.is_empty() || !heartbeat.packed_attempts.is_empty();
         self.enlisted.heartbeat(heartbeat, urgent).await;
+
+        // Heartbeats also drive the session's periodic checks.
         self.check_health()?;
         self.dismiss(has_attempts).await?;
         self.make_room().await?;
@@ -148,47 +170,49 @@ impl Session {
 
     async fn log_batch(&mut self, batch: v1::LogBatch) -> Result<(), SessionEnd> {
         let Some(id) = self.known(batch.attempt.as_ref()) else { return Ok(()) };
-        // An attempt that is not here was acknowledged to its end. The agent repeated this batch before it read that.
+        // An untracked attempt is fully acknowledged. The agent resent this batch before it read the acknowledgement.
         let Some(mut attempt) = self.attempts.remove(&id) else { return Ok(()) };
+
         let result = match log_entries::check(&batch) {
-            Ok(()) => self.append(&mut attempt, batch, false).await,
+            Ok(()) => self.append(&mut attempt, batch, BatchOrigin::Agent).await,
             Err(error) => {
                 tracing::warn!(parent: &span(id), %error, "dropped a batch");
                 instruments().dropped_messages.inc();
                 Ok(())
             }
         };
+
         self.attempts.insert(id, attempt);
         self.touched.push(id);
         result
     }
 
-    /// `stands_for_missing`: the batch is a gap record that this gateway made in place of entries that the agent no
-    /// longer has. Any other batch is only appended if no entry before it is missing. That holds for a gap record of the
-    /// agent too: it stands for lines that never got a sequence, and has a sequence of its own like any line.
+    /// Appends a batch to this node's copy of the log. Ignores duplicates, and requests entries that are missing.
     async fn append(
         &mut self,
         attempt: &mut Attempt,
         batch: v1::LogBatch,
-        stands_for_missing: bool,
+        origin: BatchOrigin,
     ) -> Result<(), SessionEnd> {
         let now = Instant::now();
         let last = log_entries::last_sequence(&batch);
         attempt.known_last = attempt.known_last.max(last);
+
         self.open_again(attempt, Open::OrCreate, now).await?;
         let Some(file) = attempt.file.clone().filter(|file| !file.progress().failed) else { return Ok(()) };
         if last < attempt.next {
             return Ok(());
         }
-        let stands = stands_for_missing && !log_entries::leaves_hole(&batch, attempt.next);
-        if batch.first_sequence > attempt.next && !stands {
+
+        let fills_gap = origin == BatchOrigin::Gateway && !log_entries::leaves_hole(&batch, attempt.next);
+        if batch.first_sequence > attempt.next && !fills_gap {
             return self.ask_again(attempt, now).await;
         }
+
         let truth = self.gateway.handle.inspect(|state| CommittedState::of(state, self.on, attempt.id));
         let flags = if truth == CommittedState::Freed { FLAG_LATE } else { 0 };
-        if let Ok(Ok(())) =
-            timeout(self.gateway.hub.patience(APPEND_TIMEOUT), self.gateway.hub.append(&file, batch, flags)).await
-        {
+        let hub = &self.gateway.hub;
+        if let Ok(Ok(())) = timeout(hub.patience(APPEND_TIMEOUT), hub.append(&file, batch, flags)).await {
             attempt.next = last + 1;
             attempt.log_activity = now;
             attempt.place.want(now + PLACE_DELAY);
@@ -198,7 +222,7 @@ impl Session {
         Ok(())
     }
 
-    /// Asks the agent for the entries that are missing before the batch that has just come.
+    /// Requests the entries that are missing before a received batch, at a limited rate.
     async fn ask_again(&mut self, attempt: &mut Attempt, now: Instant) -> Result<(), SessionEnd> {
         if now < attempt.log_activity + MIN_RESEND_REQUEST_INTERVAL {
             return Ok(());
@@ -206,19 +230,21 @@ impl Session {
         self.request_entries(attempt, now).await
     }
 
-    /// The agent no longer has the entries that it was asked for. A gap record takes their place.
+    /// Appends a gap record in place of requested entries that the agent no longer has.
     async fn log_resume(&mut self, resume: &v1::LogResume) -> Result<(), SessionEnd> {
         let Some(id) = self.known(resume.attempt.as_ref()) else { return Ok(()) };
         let Some(mut attempt) = self.attempts.remove(&id) else { return Ok(()) };
         self.open_again(&mut attempt, Open::OrCreate, Instant::now()).await?;
+
         let result = if resume.first_available > attempt.next {
             tracing::warn!(parent: &span(id), from = attempt.next, to = resume.first_available, "a part of a log is lost");
             let now_ms = i64::try_from(self.gateway.handle.view().state.stamp().0).unwrap_or(i64::MAX);
             let gap = log_entries::gap(attempt.next, resume.first_available, now_ms);
-            self.append(&mut attempt, gap, true).await
+            self.append(&mut attempt, gap, BatchOrigin::Gateway).await
         } else {
             Ok(())
         };
+
         self.attempts.insert(id, attempt);
         self.touched.push(id);
         result

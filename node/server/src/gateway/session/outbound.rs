@@ -5,7 +5,12 @@ use std::time::Duration;
 use hodei_api_types::convert::{self, to_proto};
 use hodei_logs::hub::Open;
 use hodei_proto::v1::{self, node_message::Kind};
-use hodei_state::{State, files::STORED_BUNDLE_LEVEL, ids::AttemptRef, pipeline::Terms};
+use hodei_state::{
+    State,
+    files::STORED_BUNDLE_LEVEL,
+    ids::{AttemptRef, JobId},
+    pipeline::Terms,
+};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{
@@ -15,18 +20,19 @@ use super::{
 };
 use crate::gateway::{
     attempt::{START_DELAY, span},
-    reconcile::{Action, decide},
+    reconcile::{Action, CANCEL_RESEND_INTERVAL, RUN_RESEND_INTERVAL, decide},
 };
 
 /// How long reading a payload from disk may take.
 const EXECUTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Session {
-    /// Brings one attempt forward: tells the agent what it has to know, and proposes what the state has to know.
+    /// Reconciles one attempt: sends the orders and acknowledgements that are due, and starts the due proposals.
     pub(super) async fn pump(&mut self, state: &State, id: AttemptRef, now: Instant) -> Result<(), SessionEnd> {
         self.check_current(state)?;
         self.touched.push(id);
         let Some(attempt) = self.attempts.get_mut(&id) else { return Ok(()) };
+
         let truth = CommittedState::of(state, self.on, id);
         attempt.learn(state, &truth, self.gateway.handle.node_id(), now);
         let action = decide(&truth, attempt.said, attempt.told, now);
@@ -34,15 +40,18 @@ impl Session {
             Action::Nothing(until) => until,
             _ => None,
         };
+
         self.carry_out(state, id, action, now).await?;
         self.run_proposals(id, now);
         self.ask_for_log(id, now).await?;
         self.acknowledge(id).await?;
-        let over = self.attempts.get(&id).is_some_and(|attempt| {
-            attempt.is_over()
-                || (attempt.said == ReportedPhase::Nothing && !matches!(truth, CommittedState::Owned { .. }))
-        });
-        if over {
+
+        let is_owned = matches!(truth, CommittedState::Owned { .. });
+        let can_forget = self
+            .attempts
+            .get(&id)
+            .is_some_and(|attempt| attempt.is_over() || (attempt.said == ReportedPhase::Nothing && !is_owned));
+        if can_forget {
             self.attempts.remove(&id);
         }
         Ok(())
@@ -58,6 +67,7 @@ impl Session {
         let session = self.on.session;
         let wire = || Some(to_proto::attempt_ref(&id));
         let Some(attempt) = self.attempts.get_mut(&id) else { return Ok(()) };
+
         let kind = match action {
             Action::Nothing(_) => return Ok(()),
             Action::Started => {
@@ -66,7 +76,7 @@ impl Session {
             }
             Action::Run => {
                 attempt.told.run = Some(now);
-                attempt.quiet_until = Some(now + crate::gateway::reconcile::RUN_RESEND_INTERVAL);
+                attempt.quiet_until = Some(now + RUN_RESEND_INTERVAL);
                 match self.run_job(state, id).await {
                     Some(order) => order,
                     None => return Ok(()),
@@ -74,7 +84,7 @@ impl Session {
             }
             Action::Cancel { reason, grace_period_ms } => {
                 attempt.told.cancel = Some(now);
-                attempt.quiet_until = Some(now + crate::gateway::reconcile::CANCEL_RESEND_INTERVAL);
+                attempt.quiet_until = Some(now + CANCEL_RESEND_INTERVAL);
                 let session_id = session.to_string();
                 Kind::Cancel(v1::CancelAttempt { attempt: wire(), session_id, reason, grace_period_ms })
             }
@@ -86,18 +96,20 @@ impl Session {
                 attempt.said = ReportedPhase::Nothing;
                 let last = attempt.known_last;
                 self.send(Kind::Release(v1::Release { attempt: wire(), reason: reason.into() })).await?;
+                // Acknowledge everything, so that the agent discards the log.
                 Kind::Ack(v1::Ack { attempt: wire(), received: last, durable: last, started: true, ended: true })
             }
         };
         self.send(kind).await
     }
 
-    /// The order to run an attempt, or to decline it if a secret is unavailable. `None`: the order is not ready.
+    /// Builds the order to run an attempt, or to cancel it if a secret is unavailable. `None` if it cannot be built yet.
     async fn run_job(&mut self, state: &State, id: AttemptRef) -> Option<Kind> {
         let spec = state.spec(id.job)?;
         let attempt = state.attempt(id.job, id.attempt)?;
         let wire = Some(to_proto::attempt_ref(&id));
         let session_id = self.on.session.to_string();
+
         let secrets = match self.secrets(state, id, &spec) {
             Ok(secrets) => secrets,
             Err(NotReady::Reading) => return None,
@@ -110,6 +122,7 @@ impl Session {
                 }));
             }
         };
+
         let execution = match timeout(EXECUTION_TIMEOUT, self.gateway.handle.execution(&spec)).await {
             Ok(Ok(execution)) => execution,
             Ok(Err(error)) => {
@@ -118,25 +131,22 @@ impl Session {
             }
             Err(_) => return None,
         };
+
         let mut sent = to_proto::spec(&spec, Some(&execution));
-        // Fill in values first: an entry may contain what looks like a reference.
-        let taken = add_values(state, id.job, &mut sent).and(state.check_inputs(id.job).map_err(|why| why.to_string()));
-        let cannot_start = taken.err().unwrap_or(secrets.cannot_start);
+        // Fill in upstream values before adding variables: a task's entry may look like a reference to a value.
+        let values = add_values(state, id.job, &mut sent);
+        let inputs = state.check_inputs(id.job).map_err(|error| error.to_string());
+        let cannot_start = values.and(inputs).err().unwrap_or(secrets.cannot_start);
         if let Err(error) = add_variables(&self.gateway.handle, state, id.job, &mut sent).await {
             tracing::error!(parent: &span(id), %error, "cannot read the entry of a task");
             return None;
         }
-        add_resources(
-            state.needed_on(id.job, &spec, attempt.worker),
-            state.worker(attempt.worker)?.capacity,
-            &mut sent,
-        );
-        let attended = state.terms(id.job).and_then(Terms::attended);
-        sent.attended = attended.as_ref().map(convert::attended::to_wire);
-        sent.warm = state.warm_key(id.job).unwrap_or_default();
-        sent.setup_timeout_ms = state.terms(id.job).and_then(Terms::setup_timeout).unwrap_or_default();
-        sent.files = convert::files::of_job(state, id.job);
+        let footprint = state.needed_on(id.job, &spec, attempt.worker);
+        add_resources(footprint, state.worker(attempt.worker)?.capacity, &mut sent);
+        add_options(state, id.job, &mut sent);
+
         let bundles = self.small_inputs(state, sent.files.as_ref().filter(|_| cannot_start.is_empty())).await;
+        let default_memory_limit = state.memory_limit_mb(id.job).filter(|_| spec.resources.memory_mb == 0);
         hodei_state::failpoint!("gateway::before-run");
         Some(Kind::RunJob(v1::RunJob {
             attempt: wire,
@@ -150,20 +160,18 @@ impl Session {
             owner: owner(state, id.job),
             bundles,
             takes_small_outputs: state.feature_level() >= STORED_BUNDLE_LEVEL,
-            memory_limit_mb: state
-                .memory_limit_mb(id.job)
-                .filter(|_| spec.resources.memory_mb == 0)
-                .unwrap_or_default(),
+            memory_limit_mb: default_memory_limit.unwrap_or_default(),
         }))
     }
 
-    /// Passes the leader's questions on, whether the worker could start these jobs.
+    /// Forwards the leader's start checks, which ask whether the worker could start these jobs.
     pub(super) async fn check_starts(&mut self, orders: Vec<v1::CheckOrder>) -> Result<(), SessionEnd> {
         let state = self.gateway.handle.view().state;
         let by = Instant::now() + EXECUTION_TIMEOUT;
         for v1::CheckOrder { job_id, key, round, .. } in orders {
             let Some((id, spec)) = job_id.parse().ok().and_then(|id| Some((id, state.spec(id)?))) else { continue };
             let Ok(Ok(execution)) = timeout_at(by, self.gateway.handle.execution(&spec)).await else { continue };
+
             let mut spec = v1::JobSpec { secrets: Vec::new(), ..to_proto::spec(&spec, Some(&execution)) };
             if add_values(&state, id, &mut spec).is_ok() {
                 let job = Some(v1::RunJob { spec: Some(spec), owner: owner(&state, id), ..v1::RunJob::default() });
@@ -178,6 +186,7 @@ impl Session {
         if self.attempts.get(&id).is_none_or(|attempt| attempt.wanted(now).is_none()) {
             return Ok(());
         }
+
         let Some(mut attempt) = self.attempts.remove(&id) else { return Ok(()) };
         self.open_again(&mut attempt, Open::Existing, now).await?;
         self.request_entries(&mut attempt, now).await?;
@@ -186,9 +195,10 @@ impl Session {
     }
 
     pub(super) async fn acknowledge_all(&mut self) -> Result<(), SessionEnd> {
-        let ids: Vec<_> = self.attempts.values().filter(|one| one.file.is_some()).map(|one| one.id).collect();
+        let ids: Vec<_> =
+            self.attempts.values().filter(|attempt| attempt.file.is_some()).map(|attempt| attempt.id).collect();
         for id in ids {
-            // A file that has failed makes its entries due again.
+            // Recompute the timer: if the file has failed, its entries must be requested again.
             self.touched.push(id);
             self.acknowledge(id).await?;
             if self.attempts.get(&id).is_some_and(|attempt| attempt.is_over()) {
@@ -199,17 +209,20 @@ impl Session {
     }
 
     async fn acknowledge(&mut self, id: AttemptRef) -> Result<(), SessionEnd> {
-        let ack = self.attempts.get_mut(&id).and_then(|attempt| {
-            let ack = attempt.acknowledgement()?;
-            attempt.acknowledge(&ack);
-            Some(ack)
-        });
-        match ack {
-            Some(ack) => {
-                hodei_state::failpoint!("gateway::before-acknowledge");
-                self.send(Kind::Ack(ack)).await
-            }
-            None => Ok(()),
-        }
+        let Some(attempt) = self.attempts.get_mut(&id) else { return Ok(()) };
+        let Some(ack) = attempt.acknowledgement() else { return Ok(()) };
+        attempt.acknowledge(&ack);
+
+        hodei_state::failpoint!("gateway::before-acknowledge");
+        self.send(Kind::Ack(ack)).await
     }
+}
+
+/// Adds the options and files that the state stores apart from a job's spec.
+fn add_options(state: &State, job: JobId, spec: &mut v1::JobSpec) {
+    let interactive = state.terms(job).and_then(Terms::attended);
+    spec.attended = interactive.as_ref().map(convert::attended::to_wire);
+    spec.warm = state.warm_key(job).unwrap_or_default();
+    spec.setup_timeout_ms = state.terms(job).and_then(Terms::setup_timeout).unwrap_or_default();
+    spec.files = convert::files::of_job(state, job);
 }

@@ -17,15 +17,15 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::{PROPOSE_TIMEOUT, Session, SessionEnd, small_bundles::Storing};
-use crate::gateway::attempt::{Proposal, span};
+use crate::gateway::attempt::{Attempt, Proposal, span};
 
-/// The feature level from which on the state keeps what jobs write for later jobs.
+/// The first feature level that stores the values that jobs write for their dependents.
 const VALUES_LEVEL: u32 = 3;
-/// The feature level from which on the state keeps what attempts used.
+/// The first feature level that stores the resource usage of attempts.
 const USAGE_LEVEL: u32 = 4;
-/// The feature level from which on a job goes elsewhere if its worker is unfit for it, and runs again if a warm process was.
+/// The first feature level that retries a job if its worker or its warm process was unfit for it.
 const UNFIT_LEVEL: u32 = 5;
-/// The cause of `worker_lost` with which an agent reports an attempt that was stopped with the agent or its machine.
+/// The `worker_lost` cause for an attempt that ended because its agent or machine was stopped.
 const STOPPED: &str = "stopped";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,25 +33,24 @@ pub(super) enum ProposalKind {
     Started,
     Declined,
     ProcessEnded,
-    /// `places`: the command also says where the log lies.
+    /// With `places`, the command also records this node as the log's holder.
     Result {
         places: bool,
     },
     Place,
 }
 
-/// The end of a proposal.
 pub(super) struct ProposalOutcome {
     id: AttemptRef,
     what: ProposalKind,
-    /// `None`: the command was not done, or its outcome is unknown.
+    /// `None` if the command was not committed, or its outcome is unknown.
     outcome: Option<Outcome>,
-    /// Why the outputs in a result were not stored, so that it was not proposed.
+    /// Set if the result's outputs could not be stored. The result was not proposed then.
     unstored: Option<Status>,
 }
 
 impl Session {
-    /// Makes the proposals that are due for an attempt.
+    /// Starts the proposals that are due for an attempt.
     pub(super) fn run_proposals(&mut self, id: AttemptRef, now: Instant) {
         let holder = self.gateway.handle.node_id();
         let here = PlacePart { holder, first_sequence: 1 };
@@ -59,29 +58,18 @@ impl Session {
         let mut begun = Vec::new();
         let mut outputs = None;
         let Some(attempt) = self.attempts.get_mut(&id) else { return };
+
         if attempt.started.begin(now) {
             begun.push((ProposalKind::Started, Command::JobStarted { attempt: id, by, part: None }));
         }
         if attempt.declined.begin(now) {
-            let free_of_charge = match (attempt.linked.source_error(), attempt.no_room, attempt.lacks) {
-                (Some(error), ..) => Some(Command::JobGivenBack {
-                    attempt: id,
-                    by,
-                    more: More::default().with(Command::SOURCE_ERROR, error),
-                }),
-                (_, true, _) => Some(Command::JobGivenBack { attempt: id, by, more: More::default() }),
-                (.., true) => Some(Command::JobTurnedAway { attempt: id, by, more: More::default() }),
-                _ => None,
-            };
             let level = self.gateway.handle.inspect(State::feature_level);
-            let command = free_of_charge.filter(|command| level >= command.feature_level());
-            let declined = || Command::JobDeclined { attempt: id, by, reason: attempt.decline_reason.clone() };
-            let command = command.unwrap_or_else(declined);
-            begun.push((ProposalKind::Declined, command));
+            begun.push((ProposalKind::Declined, decline_command(attempt, by, level)));
         }
         if attempt.process_ended.begin(now) {
             begun.push((ProposalKind::ProcessEnded, Command::ProcessEnded { attempt: id, by, more: More::default() }));
         }
+
         if attempt.result.begin(now) {
             let places = attempt.result_places_log() && attempt.place != Proposal::Running;
             match attempt.report.clone() {
@@ -91,10 +79,8 @@ impl Session {
                         attempt.place = Proposal::Running;
                     }
                     let level = self.gateway.handle.inspect(State::feature_level);
-                    begun.push((
-                        ProposalKind::Result { places },
-                        result(*report, id, by, places.then_some(here), level),
-                    ));
+                    let command = result_command(*report, id, by, places.then_some(here), level);
+                    begun.push((ProposalKind::Result { places }, command));
                 }
                 None => attempt.result = Proposal::Settled,
             }
@@ -102,15 +88,18 @@ impl Session {
         if attempt.place.begin(now) {
             begun.push((ProposalKind::Place, Command::PlaceLog { attempt: id, part: here }));
         }
+
         for (what, command) in begun {
             let outputs = outputs.take_if(|_| matches!(what, ProposalKind::Result { .. }));
-            self.propose(id, what, command, outputs.and_then(|outputs| self.store_outputs(id, *outputs)));
+            let storing = outputs.and_then(|outputs| self.store_outputs(id, *outputs));
+            self.propose(id, what, command, storing);
         }
     }
 
     fn propose(&mut self, id: AttemptRef, what: ProposalKind, mut command: Command, storing: Option<Storing>) {
         let handle = self.gateway.handle.clone();
         let caller = if what == ProposalKind::Place { Caller::Node(handle.node_id()) } else { self.on.worker.into() };
+
         let proposal = async move {
             if let Some(storing) = storing {
                 match storing.await {
@@ -118,6 +107,7 @@ impl Session {
                     Err(why) => return ProposalOutcome { id, what, outcome: None, unstored: Some(why) },
                 }
             }
+
             let deadline = handle.deadline(PROPOSE_TIMEOUT);
             hodei_state::failpoint!("report::before-commit");
             let reply = handle.propose(Envelope { caller, command }, deadline).await;
@@ -136,7 +126,7 @@ impl Session {
         self.proposals.push(proposal.boxed());
     }
 
-    /// Notes how a proposal ended. A refused proposal is settled too, and is not repeated.
+    /// Records a proposal's outcome. A refused proposal counts as settled and is not retried.
     pub(super) async fn finished(
         &mut self,
         ProposalOutcome { id, what, outcome, unstored }: ProposalOutcome,
@@ -147,6 +137,7 @@ impl Session {
         if let Some(Outcome::Refused(refusal)) = &outcome {
             tracing::info!(parent: &span(id), ?what, %refusal, "a report was refused");
         }
+
         let settle = |proposal: &mut Proposal| match outcome {
             Some(_) => *proposal = Proposal::Settled,
             None => proposal.failed(now),
@@ -161,14 +152,15 @@ impl Session {
                 if outcome.is_some() {
                     attempt.process_ended = Proposal::Settled;
                 }
-                let refused = matches!(outcome, None | Some(Outcome::Refused(_)));
-                match (places, refused) {
-                    (true, true) => attempt.place.failed(now),
-                    (true, false) => attempt.place = Proposal::Settled,
-                    (false, _) => {}
+                if places {
+                    match outcome {
+                        None | Some(Outcome::Refused(_)) => attempt.place.failed(now),
+                        Some(_) => attempt.place = Proposal::Settled,
+                    }
                 }
             }
         }
+
         if let Some(why) = unstored {
             self.ask_for_upload(id, &why).await?;
         }
@@ -177,12 +169,39 @@ impl Session {
     }
 }
 
-/// The command for the agent's report, in a cluster of this feature level. If the core does not understand the report, for
-/// example because the agent is newer than this node, the attempt counts as lost. Otherwise its job would run for ever.
-fn result(report: v1::JobResult, attempt: AttemptRef, by: SessionRef, part: Option<PlacePart>, level: u32) -> Command {
+/// The command for a declined attempt. If the cause and the feature level allow, it costs the job no retry.
+fn decline_command(attempt: &Attempt, by: SessionRef, level: u32) -> Command {
+    let id = attempt.id;
+    let more = More::default();
+    let free_retry = if let Some(error) = attempt.linked.source_error() {
+        Some(Command::JobGivenBack { attempt: id, by, more: more.with(Command::SOURCE_ERROR, error) })
+    } else if attempt.no_capacity {
+        Some(Command::JobGivenBack { attempt: id, by, more })
+    } else if attempt.worker_unfit {
+        Some(Command::JobTurnedAway { attempt: id, by, more })
+    } else {
+        None
+    };
+
+    free_retry.filter(|command| level >= command.feature_level()).unwrap_or_else(|| Command::JobDeclined {
+        attempt: id,
+        by,
+        reason: attempt.decline_reason.clone(),
+    })
+}
+
+/// Converts the agent's result to a command of this feature level.
+fn result_command(
+    report: v1::JobResult,
+    attempt: AttemptRef,
+    by: SessionRef,
+    part: Option<PlacePart>,
+    level: u32,
+) -> Command {
     let v1::JobResult { attempt: _, bundle: _, reason, log, values, usage, outputs, unfit, retry_cold, ran_ms } =
         report;
     let log = from_proto::log_end(log.as_ref());
+
     let reason = match reason.unwrap_or_default() {
         v1::Reason { cause, exit_code, signal, .. } if cause == STOPPED && level >= STOPPED_LEVEL => {
             Ok(Reason::TakenBack { why: TakenBack::Drained, exit_code, signal })
@@ -190,11 +209,14 @@ fn result(report: v1::JobResult, attempt: AttemptRef, by: SessionRef, part: Opti
         reason => from_proto::reason(reason, by.worker.into()),
     };
     let understood = reason.and_then(|reason| {
-        Ok((reason.at_level(level), (!outputs.is_empty()).then(|| files::digest(&outputs, "outputs")).transpose()?))
+        let outputs = if outputs.is_empty() { None } else { Some(files::digest(&outputs, "outputs")?) };
+        Ok((reason.at_level(level), outputs))
     });
+    // A result that cannot be parsed, such as one from a newer agent, must still end the attempt.
     let (reason, outputs) = understood.unwrap_or_else(|bad| {
         (Reason::WorkerLost { message: format!("the agent's report is not understood: {bad}") }, None)
     });
+
     let mut more = More::default();
     if let Some(v1::AttemptUsage { cpu_ms, peak_memory_kib }) = usage.filter(|_| level >= USAGE_LEVEL) {
         more = more.with(JobFinished::USAGE, &AttemptUsage { cpu_ms, peak_memory_kib, more: More::default() });
@@ -211,6 +233,7 @@ fn result(report: v1::JobResult, attempt: AttemptRef, by: SessionRef, part: Opti
     if retry_cold && level >= UNFIT_LEVEL {
         more = more.with(JobFinished::RETRY_COLD, &());
     }
+
     if (values.is_empty() && more == More::default()) || level < VALUES_LEVEL {
         return Command::JobResult { attempt, by, reason, log, part };
     }

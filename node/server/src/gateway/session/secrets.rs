@@ -1,9 +1,11 @@
 //! The secrets that a job gets in addition to its spec.
 //!
-//! Stored secrets are opened for each RunJob. Linked secrets are read from their sources by a task beside the session, and RunJob waits
-//! for it. Nothing extends the lease of an attempt that the agent does not have, so the task gets only a part of the lease. If a source
-//! stays unavailable, the agent is told to cancel the attempt. It declines, and so the attempt is given back on the word of the only one
-//! who knows that no other gateway has delivered it.
+//! Stored secrets are decrypted for each RunJob. Linked secrets are read from their sources by a separate task, and
+//! RunJob waits for it. The lease is not extended until the agent has the attempt, so the task may use only a part of
+//! the lease.
+//!
+//! If a source stays unavailable, the gateway tells the agent to cancel the attempt. The agent declines it, which
+//! requeues the job. The detour is needed because only the agent knows that no other gateway has delivered the attempt.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -23,38 +25,41 @@ use crate::{
     secret_sources::{Recipient, SourceError},
 };
 
-/// How long the sources may take for an attempt with a long lease.
+/// The maximum time for reading linked secrets, however long the lease is.
 const MAX_READ_TIME: Duration = Duration::from_secs(60);
 
-/// What the gateway has of an attempt's linked secrets. It keeps values only until the agent has the attempt.
+/// The progress of reading an attempt's linked secrets. Values are kept only until the agent has the attempt.
 #[derive(Default)]
 pub enum LinkedSecrets {
     #[default]
     Unread,
     Reading {
-        /// Ends the task when the attempt is forgotten.
+        /// Cancels the task when the attempt is dropped.
         _task: DropGuard,
     },
     Read(BTreeMap<SecretId, Secret>),
-    /// The name of a secret that its source refuses, and why.
-    Refused(String, String),
+    /// The source has refused to return the secret `name`.
+    Refused {
+        name: String,
+        message: String,
+    },
     Unavailable(String),
 }
 
 impl LinkedSecrets {
-    /// Why the attempt is given back, if a source is the cause.
+    /// The error of an unavailable source, which is the reason for requeueing the job.
     pub fn source_error(&self) -> Option<&String> {
         if let Self::Unavailable(error) = self { Some(error) } else { None }
     }
 }
 
-/// What RunJob says about secrets.
+/// The fields of RunJob that concern secrets.
 #[derive(Default)]
 pub(super) struct JobSecrets {
     pub values: Vec<SecretValue>,
     /// The name of a secret that the job does not get.
     pub missing: String,
-    /// Why the job cannot start, unless it is that the missing secret does not exist.
+    /// Why the job cannot start. Empty if it can, or if the secret in `missing` simply does not exist.
     pub cannot_start: String,
 }
 
@@ -65,8 +70,8 @@ pub(super) enum NotReady {
 }
 
 impl Session {
-    /// The newest values of the secrets that a job names. Begins to read those that are linked. The state recorded that the job gets them
-    /// when the attempt was assigned.
+    /// The current values of a job's secrets. Starts reading the linked ones if necessary. Their use was already
+    /// recorded in the state when the attempt was assigned.
     pub(super) fn secrets(&mut self, state: &State, id: AttemptRef, spec: &JobSpec) -> Result<JobSecrets, NotReady> {
         let (Some(extras), Some(job), Some(attempt)) = (&spec.extras, state.job(id.job), self.attempts.get(&id)) else {
             return Ok(JobSecrets::default());
@@ -74,13 +79,14 @@ impl Session {
         if let Err(refusal) = state.check_secret_recipient(spec, job.owner) {
             return Ok(JobSecrets { cannot_start: refusal.to_string(), ..JobSecrets::default() });
         }
+
         let mut values = Vec::new();
         for named in &extras.secrets {
             let missing = || JobSecrets { missing: named.name.clone(), ..JobSecrets::default() };
             let Some(secret) = state.secret_named(&named.name) else { return Ok(missing()) };
             let value = match &attempt.linked {
                 _ if !secret.is_linked() => self.open(state, secret),
-                // The agent has the attempt with its values. It answers RunJob without reading it.
+                // The agent already has the attempt and its secrets, and ignores the content of a repeated RunJob.
                 _ if attempt.said != ReportedPhase::Nothing => None,
                 LinkedSecrets::Read(read) if read.contains_key(&secret.id) => {
                     read.get(&secret.id).map(|value| value.reveal().to_owned())
@@ -91,10 +97,11 @@ impl Session {
                 }
                 LinkedSecrets::Reading { .. } => return Err(NotReady::Reading),
                 LinkedSecrets::Unavailable(error) => return Err(NotReady::Unavailable(error.clone())),
-                LinkedSecrets::Refused(name, why) => {
-                    return Ok(JobSecrets { missing: name.clone(), cannot_start: why.clone(), values: Vec::new() });
+                LinkedSecrets::Refused { name, message } => {
+                    return Ok(JobSecrets { missing: name.clone(), cannot_start: message.clone(), values: Vec::new() });
                 }
             };
+
             let Some(value) = value else { return Ok(missing()) };
             values.push(SecretValue { name: named.name.clone(), env: named.env.clone().unwrap_or_default(), value });
         }
@@ -114,42 +121,49 @@ impl Session {
         let id = recipient.0;
         let sources = self.gateway.sources.clone();
         let end_by = Instant::now() + within;
+
         let secrets = named.iter().filter_map(|named| state.secret_named(&named.name));
         let mut names = BTreeMap::new();
         let mut links = BTreeMap::new();
-        for (secret, link) in secrets.filter_map(|secret| Some((secret, state.secret_link(secret.id)?))) {
+        for secret in secrets {
+            let Some(link) = state.secret_link(secret.id) else { continue };
             names.insert(secret.id, secret.name.clone());
             links.insert(secret.id, link.clone());
         }
+
         let read = async move {
             let (secret, error) = match sources.read_for(recipient, &links, end_by).await {
                 Ok(values) => return (id, LinkedSecrets::Read(values)),
                 Err(failed) => failed,
             };
+
             let name = names.remove(&secret).unwrap_or_default();
             tracing::info!(parent: &span(id), secret = name, %error, "cannot read a linked secret");
             let message = format!("secret {name}: {error}");
             match error {
-                SourceError::Refused(_) => (id, LinkedSecrets::Refused(name, message)),
+                SourceError::Refused(_) => (id, LinkedSecrets::Refused { name, message }),
                 SourceError::Busy(_) | SourceError::Unavailable(_) => (id, LinkedSecrets::Unavailable(message)),
             }
         };
+
         let Some(attempt) = self.attempts.get_mut(&id) else { return };
         let task = CancellationToken::new();
         self.reads.spawn(task.clone().run_until_cancelled_owned(read));
         attempt.linked = LinkedSecrets::Reading { _task: task.drop_guard() };
     }
 
-    /// Takes the result of that task, and sends the order that has waited for it.
+    /// Stores the result of [`Self::read_linked`], and sends the order that was waiting for it.
     pub(super) async fn linked_read(&mut self, read: Option<(AttemptRef, LinkedSecrets)>) -> Result<(), SessionEnd> {
         let Some((id, linked)) = read else { return Ok(()) };
         let Some(attempt) = self.attempts.get_mut(&id) else { return Ok(()) };
-        (attempt.linked, attempt.told.run) = (linked, None);
+        attempt.linked = linked;
+        attempt.told.run = None;
         self.bring_forward(vec![id]).await
     }
 }
 
-/// How long the sources may still take. A third of the lease may have passed at the assignment, and the last third is left to the agent.
+/// The time left for reading linked secrets. They get a third of the lease: one third may already have passed at the
+/// assignment, and the last is reserved for the agent.
 fn read_time(state: &State, id: AttemptRef, spec: &JobSpec) -> Duration {
     let passed_ms =
         state.attempt(id.job, id.attempt).map_or(0, |attempt| state.stamp().0.saturating_sub(attempt.assigned_at.0));

@@ -1,6 +1,6 @@
 //! Small bundles travel on the agent's stream: uploads with `RunJob`, outputs with `JobResult`.
 //!
-//! Both are shortcuts. Whatever stands in their way, the agent moves the bundle through `FileService`, which has the rules for failures.
+//! Both are optimizations. On any problem, the agent falls back to `FileService`, which handles failures.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -22,17 +22,17 @@ use crate::{
     gateway::attempt::{Proposal, span},
 };
 
-/// Half of the entries of an agent's cache.
+/// How many sent bundles a session remembers: half of the capacity of an agent's cache.
 const REMEMBERED_BUNDLES: usize = 32;
 /// How long the session waits for the bytes of a job's uploads.
 const READ_TIMEOUT: Duration = Duration::from_millis(50);
-/// How long it reads none after that has failed.
+/// After a failed read, the session sends no small bundles for this long.
 const READ_BACKOFF: Duration = Duration::from_secs(2);
 
-/// The small uploads that the agent has got on this stream.
+/// The small uploads that were recently sent on this stream.
 #[derive(Default)]
 pub(super) struct SentBundles {
-    /// The one that a job has needed last is at the end.
+    /// Least recently used first.
     digests: VecDeque<Digest>,
     failed_at: Option<Instant>,
 }
@@ -41,45 +41,55 @@ impl SentBundles {
     /// Notes that a job needs a bundle. Returns whether it is new to the agent.
     fn insert(&mut self, digest: Digest) -> bool {
         let known = self.digests.iter().position(|known| *known == digest);
-        if let Some(at) = known.or((self.digests.len() == REMEMBERED_BUNDLES).then_some(0)) {
-            self.digests.remove(at);
+        if let Some(index) = known {
+            self.digests.remove(index);
+        } else if self.digests.len() == REMEMBERED_BUNDLES {
+            self.digests.pop_front();
         }
         self.digests.push_back(digest);
         known.is_none()
     }
 }
 
-/// Makes the outputs in a result durable.
+/// A future that durably stores the outputs that came with a result.
 pub(super) type Storing = BoxFuture<'static, Result<StoredBundle, Status>>;
 
 impl Session {
     /// The bundles to send with the order to run a job.
     pub(super) async fn small_inputs(&mut self, state: &State, wanted: Option<&v1::JobFiles>) -> Vec<SmallBundle> {
         let sent = &mut self.sent_bundles;
-        let Some(wanted) = wanted.filter(|_| sent.failed_at.is_none_or(|at| at.elapsed() > READ_BACKOFF)) else {
+        let Some(wanted) = wanted else { return Vec::new() };
+        if sent.failed_at.is_some_and(|at| at.elapsed() <= READ_BACKOFF) {
             return Vec::new();
-        };
+        }
+
         let uploads = wanted.bundles.iter().filter_map(|text| state.bundle(&files::digest(text, "").ok()?));
-        let new: Vec<_> =
-            uploads.map(|it| it.info).filter(|info| info.size <= SMALL_BYTES && sent.insert(info.digest)).collect();
+        let new: Vec<_> = uploads
+            .map(|upload| upload.info)
+            .filter(|info| info.size <= SMALL_BYTES && sent.insert(info.digest))
+            .collect();
         if new.is_empty() {
             return Vec::new();
         }
+
         let chunks = self.gateway.bundles.read(new.iter().map(|info| Span::whole(*info, None)).collect());
         let read = timeout(READ_TIMEOUT, chunks.collect::<Vec<_>>()).await.unwrap_or_default();
-        let whole =
-            |(info, data): (_, Result<_, _>)| Some(SmallBundle { bundle: Some(files::bundle(info)), data: data.ok()? });
-        let bundles: Vec<_> = new.iter().zip(read).map_while(whole).collect();
+        let mut bundles = Vec::new();
+        for (info, data) in new.iter().zip(read) {
+            let Ok(data) = data else { break };
+            bundles.push(SmallBundle { bundle: Some(files::bundle(info)), data });
+        }
         sent.failed_at = (bundles.len() < new.len()).then(Instant::now);
         bundles
     }
 
-    /// `None`: the attempt may leave no outputs, so the command is proposed without them.
+    /// Returns the future that stores a result's outputs; `None` if the attempt is not live or declares no outputs.
     pub(super) fn store_outputs(&self, id: AttemptRef, SmallBundle { bundle, data }: SmallBundle) -> Option<Storing> {
         let level = self.gateway.handle.inspect(|state| {
             let is_live = matches!(CommittedState::of(state, self.on, id), CommittedState::Owned { .. });
             (is_live && !state.job_files(id.job)?.outputs.is_empty()).then(|| state.feature_level())
         })?;
+
         let bundles = self.gateway.bundles.clone();
         Some(Box::pin(async move {
             if level < STORED_BUNDLE_LEVEL {
@@ -89,11 +99,14 @@ impl Session {
         }))
     }
 
-    /// Takes the attempt back to where the agent has its outputs to upload.
-    pub(super) async fn ask_for_upload(&mut self, id: AttemptRef, why: &Status) -> Result<(), SessionEnd> {
+    /// Discards a result whose outputs could not be stored, and tells the agent to upload them separately.
+    pub(super) async fn ask_for_upload(&mut self, id: AttemptRef, error: &Status) -> Result<(), SessionEnd> {
         let Some(attempt) = self.attempts.get_mut(&id) else { return Ok(()) };
-        tracing::info!(parent: &span(id), why = why.message(), "cannot store the outputs in a result");
-        (attempt.said, attempt.report, attempt.result) = (ReportedPhase::Running, None, Proposal::Idle);
+        tracing::info!(parent: &span(id), why = error.message(), "cannot store the outputs in a result");
+
+        attempt.said = ReportedPhase::Running;
+        attempt.report = None;
+        attempt.result = Proposal::Idle;
         self.send(Kind::UploadOutputs(v1::UploadOutputs { attempt: Some(to_proto::attempt_ref(&id)) })).await
     }
 }

@@ -1,10 +1,10 @@
 //! Spreads the agents evenly over the nodes, and their reconnections over time.
 //!
-//! An agent attaches to the first node that answers. Every few seconds, each node counts the workers of all nodes in its
-//! state. If it has too many, it asks some agents to move to the nodes that have too few, when their next heartbeat comes. An
-//! agent that cannot reach that node, or does not know the request, stays. The next round counts again and asks others.
+//! An agent attaches to the first node that answers. In a round every few seconds, each node counts the workers of all
+//! nodes in its state. If it has too many, it answers some heartbeats with a request to move to a node that has too
+//! few. An agent stays if it cannot reach that node or does not understand the request. The next round asks others.
 //!
-//! Nodes do not agree on anything: each fills its share of what another one lacks.
+//! Nodes do not coordinate: each divides its surplus among the others in proportion to their deficits.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -19,42 +19,42 @@ use tokio::time::Instant;
 
 use super::{Gateway, Session, SessionEnd};
 
-/// Long enough for the moves of a round to be in the state when the next one counts.
+/// Long enough for one round's moves to be committed before the next round counts the workers.
 const ROUND_INTERVAL: Duration = Duration::from_secs(3);
 /// A node with no more workers than this keeps them all.
 const FEW_WORKERS: usize = 32;
-/// In a round, a node is sent twice as many workers as it has gained in the last one, within these bounds. So the moves to a node that
-/// is slow to take them hold up only a few.
+/// The bounds on the moves to one node per round. Within them, the node is sent twice as many workers as it gained in
+/// the last round, so a node that accepts workers slowly delays only a few.
 const MIN_MOVES: usize = 16;
 const MAX_MOVES: usize = 256;
-/// A round moves no further busy worker once it has moved this many attempts. Each attempt costs the new node a few messages.
+/// A round stops moving busy workers after this many attempts. Each attempt costs the new node a few messages.
 const MAX_MOVED_ATTEMPTS: usize = 8_192;
-/// Nobody moves in a round if one in so many workers has lost its connection since the last one.
+/// A round moves no worker if more than `1 / LOSS_SHARE` of all workers have disconnected since the last round.
 const LOSS_SHARE: usize = 50;
 /// A node asks the same agent at most this often.
 const MIN_MOVE_INTERVAL: Duration = Duration::from_secs(30);
-/// A node that was silent for so long is in trouble.
+/// A node that has been silent for this long counts as unhealthy.
 const PEER_SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a node gets no workers after trouble. The time doubles if the trouble returns before the longest one has passed.
+/// How long a node gets no workers after it was unhealthy. Doubles if it relapses within [`MAX_PROBATION`].
 const MIN_PROBATION: Duration = Duration::from_secs(10);
 const MAX_PROBATION: Duration = Duration::from_secs(600);
-/// An agent sends the output of its attempts again to a new node. With more than this, it stays until they have ended.
+/// An agent resends its attempts' output to the new node, so an agent with more output than this is not moved.
 const MAX_RESENT_BYTES: u64 = 1 << 20;
 /// In a cluster with fewer workers, agents reconnect at once.
 const CROWD: usize = 256;
-/// Larger clusters let about so many agents reconnect in a millisecond.
+/// The approximate rate at which the agents of a large cluster reconnect.
 const RECONNECTS_PER_MS: usize = 4;
 
-/// What the streams of a node share; cheap to clone.
+/// The rebalancing state that a node's sessions share. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Spread(Arc<Mutex<Rounds>>);
 
-/// A member at the start of a round.
+/// A member's load at the start of a round.
 #[derive(Clone, Copy, Debug)]
 struct Load {
     node: NodeId,
     workers: usize,
-    /// Whether it answers and has disk space for logs.
+    /// Whether the node answers and has disk space for logs.
     is_well: bool,
 }
 
@@ -62,20 +62,21 @@ struct Load {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mobility {
     Idle,
-    /// With this many attempts.
+    /// The worker has this many attempts.
     Busy(usize),
+    /// The worker may have too much output to resend.
     Pinned,
 }
 
 #[derive(Default)]
 struct Rounds {
     began: Option<Instant>,
-    /// The workers of all nodes.
+    /// The number of workers attached to any node.
     workers: usize,
     /// The destinations of the moves that are left in this round.
     moves: Vec<NodeId>,
     moved_attempts: usize,
-    /// Whether the idle workers have turned out to be too few.
+    /// Whether busy workers are moved too, because an earlier round found too few idle ones.
     moves_busy: bool,
     asked: HashMap<WorkerId, Instant>,
     peers: BTreeMap<NodeId, Peer>,
@@ -84,7 +85,7 @@ struct Rounds {
 /// What earlier rounds have shown of another node.
 struct Peer {
     workers: usize,
-    /// When it was in trouble last, and for how long after that it gets no workers.
+    /// When the node was last unhealthy, and for how long after that it gets no workers.
     probation: Option<(Instant, Duration)>,
 }
 
@@ -92,7 +93,7 @@ impl Peer {
     /// Returns how many workers the node may get in this round; `None` if it is on probation.
     fn observe(&mut self, load: Load, now: Instant) -> Option<usize> {
         let before = std::mem::replace(&mut self.workers, load.workers);
-        // This also shows a node that has restarted between two rounds.
+        // This also detects a node that has restarted between two rounds.
         let has_lost_workers = load.workers < before / 2;
         if !load.is_well || has_lost_workers {
             let length = match self.probation {
@@ -102,6 +103,7 @@ impl Peer {
             };
             self.probation = Some((now, length));
         }
+
         let allowance = (2 * load.workers.saturating_sub(before)).clamp(MIN_MOVES, MAX_MOVES);
         self.probation.is_none_or(|(at, length)| now >= at + length).then_some(allowance)
     }
@@ -113,26 +115,31 @@ impl Rounds {
     }
 
     fn begin(&mut self, me: NodeId, loads: &[Load], now: Instant) {
-        (self.began, self.moved_attempts) = (Some(now), 0);
+        self.began = Some(now);
+        self.moved_attempts = 0;
         let before = std::mem::replace(&mut self.workers, loads.iter().map(|load| load.workers).sum());
         self.asked.retain(|_, at| now < *at + MIN_MOVE_INTERVAL);
         self.peers.retain(|node, _| loads.iter().any(|load| load.node == *node));
+
         let own = loads.iter().find(|load| load.node == me).map_or(0, |load| load.workers);
         let observe = |load: &Load| {
             let peer = self.peers.entry(load.node).or_insert(Peer { workers: load.workers, probation: None });
             Some((*load, peer.observe(*load, now)?))
         };
         let others: Vec<_> = loads.iter().filter(|load| load.node != me).filter_map(observe).collect();
-        let is_calm = self.workers >= before - before / LOSS_SHARE;
-        let left_over = std::mem::replace(&mut self.moves, if is_calm { moves(own, &others) } else { Vec::new() });
+
+        let is_stable = self.workers >= before - before / LOSS_SHARE;
+        let planned = if is_stable { moves(own, &others) } else { Vec::new() };
+        let left_over = std::mem::replace(&mut self.moves, planned);
         self.moves_busy = !self.moves.is_empty() && (self.moves_busy || !left_over.is_empty());
     }
 
-    /// The node to which this worker is to move.
+    /// Picks a destination for this worker; `None` if it should stay.
     fn destination(&mut self, worker: WorkerId, mobility: impl FnOnce() -> Mobility, now: Instant) -> Option<NodeId> {
         if self.moves.is_empty() || self.asked.contains_key(&worker) {
             return None;
         }
+
         match mobility() {
             Mobility::Idle => {}
             Mobility::Busy(attempts) if self.moves_busy && self.moved_attempts < MAX_MOVED_ATTEMPTS => {
@@ -140,32 +147,36 @@ impl Rounds {
             }
             Mobility::Busy(_) | Mobility::Pinned => return None,
         }
+
         self.asked.insert(worker, now);
-        // The last bits of an id are random, so all destinations get some, also in a round that ends early.
+        // An id's low bits are random, so the moves spread over all destinations even if the round ends early.
         Some(self.moves.swap_remove(usize::from(worker.0 as u16) % self.moves.len()))
     }
 
-    /// Rounded, so that agents are seldom told a new value.
+    /// The time over which agents spread their reconnections. Rounded, so that it rarely changes and has to be resent.
     fn reconnect_window_ms(&self) -> u32 {
         let window = if self.workers < CROWD { 0 } else { self.workers.next_power_of_two() / RECONNECTS_PER_MS };
         u32::try_from(window).unwrap_or(u32::MAX)
     }
 }
 
-/// The destinations of one round's moves from a node with `own` workers. Differences up to a tenth of the mean stay.
-/// Each of the `others` comes with the most workers that it may get.
+/// Plans one round for a node with `own` workers, and returns the destination of each move. `others` pairs each node
+/// with the maximum number of workers that it may get. Imbalances of up to a tenth of the mean are tolerated.
 fn moves(own: usize, others: &[(Load, usize)]) -> Vec<NodeId> {
     let mean = (own + others.iter().map(|(other, _)| other.workers).sum::<usize>()) / (others.len() + 1);
     if own <= FEW_WORKERS.max(mean) || others.iter().all(|(other, _)| own <= other.workers + mean / 10) {
         return Vec::new();
     }
-    let lacking = || others.iter().filter(|(other, _)| other.workers < mean);
-    let all_lack: usize = lacking().map(|(other, _)| mean - other.workers).sum();
-    let share = |&(other, allowance): &(Load, usize)| {
-        let lack = mean - other.workers;
-        std::iter::repeat_n(other.node, ((own - mean) * lack).div_ceil(all_lack).min(lack).min(allowance))
+
+    let surplus = own - mean;
+    let underloaded = || others.iter().filter(|(other, _)| other.workers < mean);
+    let total_deficit: usize = underloaded().map(|(other, _)| mean - other.workers).sum();
+    let moves_to = |&(other, allowance): &(Load, usize)| {
+        let deficit = mean - other.workers;
+        let share = (surplus * deficit).div_ceil(total_deficit);
+        std::iter::repeat_n(other.node, share.min(deficit).min(allowance))
     };
-    lacking().flat_map(share).collect()
+    underloaded().flat_map(moves_to).collect()
 }
 
 impl Gateway {
@@ -175,18 +186,22 @@ impl Gateway {
         let is_well = |node| {
             self.hub.upstream().unhealthy_for(node) < PEER_SILENCE_TIMEOUT && !self.warnings.has_full_logs(me, node)
         };
+
         let members = state.members().filter(|member| member.removed_at.is_none());
         let mut loads: Vec<_> =
             members.map(|member| Load { node: member.id, workers: 0, is_well: is_well(member.id) }).collect();
+
         for gateway in state.workers().filter_map(|worker| worker.gateway) {
-            loads.iter_mut().filter(|load| load.node == gateway).for_each(|load| load.workers += 1);
+            if let Some(load) = loads.iter_mut().find(|load| load.node == gateway) {
+                load.workers += 1;
+            }
         }
         loads
     }
 }
 
 impl Session {
-    /// Tells the agent if it is to move, or if the cluster has another size.
+    /// Sends `Spread` if the agent should move or the reconnect window has changed.
     pub(super) async fn spread(&mut self) -> Result<(), SessionEnd> {
         let Gateway { spread, handle, .. } = &self.gateway;
         let (destination, reconnect_window_ms) = {
@@ -197,10 +212,12 @@ impl Session {
             }
             (rounds.destination(self.on.worker, || self.mobility(), now), rounds.reconnect_window_ms())
         };
+
         let move_to = destination.and_then(|node| handle.inspect(|state| Some(state.member(node)?.address.clone())));
         if move_to.is_none() && reconnect_window_ms == self.reconnect_window_ms {
             return Ok(());
         }
+
         self.reconnect_window_ms = reconnect_window_ms;
         let spread = v1::Spread { move_to: move_to.unwrap_or_default(), reconnect_window_ms };
         self.send(node_message::Kind::Spread(spread)).await
@@ -210,8 +227,9 @@ impl Session {
         let mut bytes = 0;
         for attempt in self.attempts.values() {
             bytes += attempt.file.as_ref().map_or(0, |file| file.progress().tally.bytes);
-            // Nobody knows the size of output that has not arrived.
-            if bytes > MAX_RESENT_BYTES || attempt.known_last >= attempt.next.max(1) {
+            // Output that has not arrived yet may have any size.
+            let has_pending_output = attempt.known_last >= attempt.next.max(1);
+            if bytes > MAX_RESENT_BYTES || has_pending_output {
                 return Mobility::Pinned;
             }
         }

@@ -1,15 +1,15 @@
-//! Keeps a crowd of agents that attach at once from holding up everything else on a node.
+//! Keeps many agents that attach at once from starving the node's other tasks.
 //!
-//! When a node dies, its agents come to the others, and each has hundreds of attempts to compare. If all their tasks ran at
-//! once, Raft's tasks would wait behind them for longer than an election timeout.
+//! When a node dies, its agents move to the others, each with hundreds of attempts to reconcile. If all their tasks
+//! ran at once, Raft's tasks would wait behind them for longer than an election timeout.
 //!
-//! The wait has no deadline, because the whole crowd would reach it at once. A session serves its stream while it waits.
+//! The wait has no deadline, because all sessions would reach it at once. A session serves its stream while it waits.
 
 use std::sync::Arc;
 
 use tokio::{sync::Mutex, task::yield_now};
 
-/// Lets one task pass each time the runtime has run others; cheap to clone.
+/// Admits one task at a time, and yields to the runtime in between. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Turnstile(Arc<Mutex<()>>);
 

@@ -1,8 +1,8 @@
-//! Decides when an agent is sent to another node because this node cannot keep its logs: its disk is full or broken, or the
-//! logs take more of it than they may.
+//! Redirects an agent to another node if this node cannot store its logs, because the disk is full or broken or the
+//! logs exceed their quota.
 //!
-//! Such an agent would not leave by itself, because its heartbeats still work here. But nobody could read what its jobs
-//! print, although another node may have room.
+//! The agent would not leave by itself, because its heartbeats still work here. But the output of its jobs would be
+//! unreadable, although another node may have disk space.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -15,14 +15,14 @@ use tokio::time::Instant;
 
 use super::{Attempt, Gateway, Session, SessionEnd};
 
-/// How long this node may fail to keep anything of a log before it sends the agent away.
+/// How long writes to a log may keep failing before the agent is redirected.
 const WRITE_FAILURE_TIMEOUT: Duration = Duration::from_secs(1);
-/// A node sends the same agent away at most this often. If no node has room, the agent must not go round in circles.
+/// A node redirects the same agent at most this often, so that the agent does not cycle when all nodes are full.
 const MIN_REDIRECT_INTERVAL: Duration = Duration::from_secs(30);
-/// A node that was silent for so long may have no room either.
+/// A node that has been silent for this long is not offered as a destination, because its disk may be full too.
 const PEER_SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Since when nothing of a log could be kept.
+/// Tracks how long writes to a log have been failing.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct UnkeptOutput {
     lacking: Option<Lack>,
@@ -31,14 +31,14 @@ pub struct UnkeptOutput {
 #[derive(Clone, Copy, Debug)]
 struct Lack {
     since: Instant,
-    /// The last entry that was durable then.
+    /// The last durable entry when the failure began.
     durable: u64,
 }
 
 impl UnkeptOutput {
-    /// Notes that the entries after `durable` could not be kept. Returns whether that has lasted too long. The time
-    /// starts anew once a further entry has become durable. The agent is asked for the next entry every two seconds,
-    /// and no later one can become durable before it.
+    /// Records that the entries after `durable` could not be stored, and returns whether the failure has lasted for
+    /// [`WRITE_FAILURE_TIMEOUT`]. Entries become durable in order and the next one is requested every two seconds, so
+    /// an unchanged `durable` means that the same failure continues.
     fn lacks(&mut self, durable: u64, now: Instant) -> bool {
         let since = self.lacking.filter(|lack| lack.durable == durable).map_or(now, |lack| lack.since);
         self.lacking = Some(Lack { since, durable });
@@ -46,12 +46,12 @@ impl UnkeptOutput {
     }
 }
 
-/// The agents that a node has sent away lately.
+/// The agents that this node has recently redirected.
 #[derive(Clone, Debug, Default)]
 pub struct SentAway(Arc<Mutex<HashMap<WorkerId, Instant>>>);
 
 impl SentAway {
-    /// Returns whether to send a worker away now. If so, notes the time.
+    /// Records a redirect and returns true, unless the worker was redirected recently.
     fn send(&self, worker: WorkerId, now: Instant) -> bool {
         let mut sent = self.0.lock();
         sent.retain(|_, at| now < *at + MIN_REDIRECT_INTERVAL);
@@ -64,9 +64,8 @@ impl SentAway {
 }
 
 impl Session {
-    /// Opens this node's copy of an attempt's log, unless it is open. A copy that has failed is opened again, and may
-    /// then contain less than was handed to it. That counts as a failure even if it can be opened, because a file on a
-    /// full disk can be opened but not written.
+    /// Opens this node's copy of an attempt's log, unless it is open. A failed copy is reopened, and may have lost
+    /// entries. Reopening counts as a write failure even if it succeeds, because a full disk only fails the writes.
     pub(super) async fn open_again(
         &mut self,
         attempt: &mut Attempt,
@@ -77,19 +76,21 @@ impl Session {
         if before.is_some_and(|before| !before.failed) {
             return Ok(());
         }
+
         self.open_log(attempt, open).await;
         if before.is_none() && !attempt.cannot_open {
             return Ok(());
         }
+
         let durable = before.map_or(0, |before| before.durable);
         self.note_unkept(attempt, durable, now)
     }
 
-    /// Asks the agent for the next entries of a log, unless the log is held back. The agent would send a whole window in vain.
+    /// Requests the next entries of a log, unless the hub would reject them for lack of disk space.
     pub(super) async fn request_entries(&mut self, attempt: &mut Attempt, now: Instant) -> Result<(), SessionEnd> {
         attempt.log_activity = now;
 
-        // Only after a failed write, because small logs are kept even on a full disk.
+        // Ask the hub only after a failed write, because small logs are stored even on a full disk.
         let progress = attempt.file.as_ref().map(|file| file.progress()).unwrap_or_default();
         if attempt.room.lacking.is_some() && self.gateway.hub.hold_back(attempt.id.job, progress.len) {
             return self.note_unkept(attempt, progress.durable, now);
@@ -99,7 +100,7 @@ impl Session {
         self.send(node_message::Kind::LogWanted(wanted)).await
     }
 
-    /// Notes that the entries after `durable` cannot be kept, and sends the agent away if that lasts.
+    /// Records that the entries after `durable` cannot be stored, and redirects the agent if the failure persists.
     fn note_unkept(&self, attempt: &mut Attempt, durable: u64, now: Instant) -> Result<(), SessionEnd> {
         let is_too_long = attempt.file.as_ref().is_some_and(|file| self.gateway.hub.is_too_long(file));
         if attempt.room.lacks(durable, now)
@@ -111,27 +112,30 @@ impl Session {
         Ok(())
     }
 
-    /// Sends the agent to another node if this node has no more room for logs, and another one has.
+    /// Redirects the agent if this node has no space left for logs and another node has some.
     pub(super) async fn make_room(&mut self) -> Result<(), SessionEnd> {
         let Gateway { hub, warnings, handle, sent_away, .. } = &self.gateway;
         if !hub.is_full() {
             return Ok(());
         }
+
         let state = handle.view().state;
         let me = handle.node_id();
         let has_none =
             |node| warnings.has_full_logs(me, node) || hub.upstream().unhealthy_for(node) > PEER_SILENCE_TIMEOUT;
-        let Some(next) = partner(&state, me, has_none).filter(|_| sent_away.send(self.on.worker, Instant::now()))
-        else {
+        let Some(next) = partner(&state, me, has_none) else { return Ok(()) };
+        if !sent_away.send(self.on.worker, Instant::now()) {
             return Ok(());
-        };
+        }
+
         tracing::info!(next, "the logs take too much of this node's disk");
         let attached = self.attached(&state, Some(next));
         self.send(node_message::Kind::Attached(attached)).await?;
         Err(SessionEnd::NoRoom)
     }
 
-    /// Whether another node may keep the log. One that is too long must not drive its worker's other jobs from node to node.
+    /// Whether another node might store the log. For an oversized log, nodes that are short of disk space do not count:
+    /// the log would drag the worker's other jobs from node to node.
     fn has_choice(&self, is_too_long: bool) -> bool {
         let Gateway { handle, warnings, .. } = &self.gateway;
         let state = handle.view().state;
