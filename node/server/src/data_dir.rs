@@ -33,10 +33,10 @@ use hodei_state::FEATURE_LEVEL;
 use parking_lot::Mutex;
 
 /// What error messages call the directory.
-const WHAT: &str = "data directory";
+const DESCRIPTION: &str = "data directory";
 
 /// The files that a refused initialization or join may have left. [`DataDir::discard`] removes them.
-const PREPARED: [&str; 10] = [
+const INITIAL_FILES: [&str; 10] = [
     "settings.toml",
     "pki/ca.pem",
     "pki/ca.key",
@@ -50,7 +50,7 @@ const PREPARED: [&str; 10] = [
 ];
 
 /// The entries allowed in an unprepared directory: leftovers of an earlier initialization, and `lost+found`.
-const UNPREPARED: [&str; 10] = [
+const ALLOWED_BEFORE_INIT: [&str; 10] = [
     "lock",
     "pki",
     "admin",
@@ -74,9 +74,9 @@ const MOUNTS: [&str; 5] = ["wal", "db", "snapshots", "payloads", "logs"];
 pub struct DataDir {
     files: Files,
     /// The directories that [`DataDir::open`] had to create, innermost first.
-    made: Vec<PathBuf>,
+    created_directories: Vec<PathBuf>,
     /// Held while `identity.toml` is changed.
-    changing: Mutex<()>,
+    identity_lock: Mutex<()>,
     _lock: FileLock,
 }
 
@@ -94,9 +94,9 @@ impl DataDir {
     /// # Errors
     /// Bad input: not writable, not a node's directory, or in use by another process.
     pub fn open(path: &Path) -> Result<Self, Failure> {
-        let fail = |error: io::Error| Files::new(WHAT, path).not_writable(&error);
+        let fail = |error: io::Error| Files::new(DESCRIPTION, path).not_writable(&error);
         check_ours(path)?;
-        let made = durable::make_directory(path).map_err(fail)?;
+        let created_directories = durable::make_directory(path).map_err(fail)?;
 
         loop {
             let lock = OpenOptions::new()
@@ -107,7 +107,7 @@ impl DataDir {
                 .mode(durable::SECRET)
                 .open(path.join("lock"))
                 .map_err(fail)?;
-            let held = lock.metadata().map_err(fail)?.ino();
+            let locked_inode = lock.metadata().map_err(fail)?.ino();
 
             let lock = match FileLock::exclusive(lock) {
                 Ok(lock) => lock,
@@ -121,9 +121,14 @@ impl DataDir {
             };
 
             // Another process's `discard` may have deleted the file meanwhile. Then the lock excludes nobody: retry.
-            if fs::metadata(path.join("lock")).is_ok_and(|named| named.ino() == held) {
+            if fs::metadata(path.join("lock")).is_ok_and(|named| named.ino() == locked_inode) {
                 make_private(path)?;
-                return Ok(Self { files: Files::new(WHAT, path), made, changing: Mutex::new(()), _lock: lock });
+                return Ok(Self {
+                    files: Files::new(DESCRIPTION, path),
+                    created_directories,
+                    identity_lock: Mutex::new(()),
+                    _lock: lock,
+                });
             }
         }
     }
@@ -156,7 +161,7 @@ impl DataDir {
     /// # Errors
     /// The file cannot be read or written.
     pub fn update_identity(&self, change: impl FnOnce(&mut Identity)) -> Result<Identity, Failure> {
-        let _changing = self.changing.lock();
+        let _guard = self.identity_lock.lock();
         let missing = || Failure::other(format!("{} is missing", self.join("identity.toml").display()));
         let mut identity = self.identity()?.ok_or_else(missing)?;
 
@@ -170,7 +175,7 @@ impl DataDir {
     /// directory may contain others.
     pub fn discard(self) {
         // Best effort: the caller has an error to report already, and leftovers do no harm.
-        for name in PREPARED {
+        for name in INITIAL_FILES {
             let _ = durable::remove(&self.join(name));
         }
         let _ = fs::remove_dir_all(self.join("recovering"));
@@ -179,14 +184,14 @@ impl DataDir {
         let _ = fs::remove_dir(self.join("pki"));
         let _ = fs::remove_dir(self.join("admin"));
         let _ = durable::remove(&self.join("lock"));
-        durable::unmake_directories(&self.made);
+        durable::unmake_directories(&self.created_directories);
     }
 }
 
 /// Refuses a directory that has a Raft log but no `identity.toml`, the directory of an agent, and one with files that
 /// this program does not write. Must run before anything is written or removed there.
 fn check_ours(path: &Path) -> Result<(), Failure> {
-    let refuse = |why: &str| Err(Failure::bad_input(format!("the data directory {} {why}", path.display())));
+    let refuse = |reason: &str| Err(Failure::bad_input(format!("the data directory {} {reason}", path.display())));
     // A missing directory is fine. One that cannot be read is refused when it is written to.
     let Ok(entries) = fs::read_dir(path) else { return Ok(()) };
     if path.join("identity.toml").exists() {
@@ -202,14 +207,15 @@ fn check_ours(path: &Path) -> Result<(), Failure> {
 
     let mut names = entries.flatten().map(|entry| entry.file_name());
     let mount_point = |name: &OsString| MOUNTS.iter().any(|known| name == *known) && is_empty(&path.join(name));
-    let foreign = names.find(|name| !UNPREPARED.iter().any(|known| name == *known) && !mount_point(name));
+    let foreign = names.find(|name| !ALLOWED_BEFORE_INIT.iter().any(|known| name == *known) && !mount_point(name));
     foreign.map_or(Ok(()), |name| refuse(&format!("is not empty, it holds {}", name.display())))
 }
 
 /// Whether a directory is empty, apart from the `lost+found` of a new file system.
 fn is_empty(path: &Path) -> bool {
-    let nothing = |entry: io::Result<fs::DirEntry>| entry.is_ok_and(|entry| entry.file_name() == "lost+found");
-    fs::read_dir(path).is_ok_and(|mut entries| entries.all(nothing))
+    let is_lost_and_found =
+        |entry: io::Result<fs::DirEntry>| entry.is_ok_and(|entry| entry.file_name() == "lost+found");
+    fs::read_dir(path).is_ok_and(|mut entries| entries.all(is_lost_and_found))
 }
 
 /// Restricts the directory to its owner. The permissions of the files in it do not change.
@@ -260,7 +266,8 @@ mod tests {
 
     #[test]
     fn somebody_elses_directory_is_refused_and_left_alone() {
-        for (name, why) in [("attempts", "of an agent"), ("important", "it holds important"), ("wal", "is damaged")] {
+        for (name, reason) in [("attempts", "of an agent"), ("important", "it holds important"), ("wal", "is damaged")]
+        {
             let base = tempfile::tempdir().unwrap();
             let path = base.path();
             fs::create_dir(path.join("pki")).unwrap();
@@ -270,7 +277,7 @@ mod tests {
             fs::create_dir_all(path.join(name).join("something")).unwrap();
             let failure = DataDir::open(path).unwrap_err();
             assert_eq!(failure.exit, 2);
-            assert!(failure.message.contains(why), "{failure}");
+            assert!(failure.message.contains(reason), "{failure}");
             assert!(!path.join("lock").exists());
             assert_eq!(fs::read_to_string(path.join("pki/ca.pem")).unwrap(), "theirs");
         }

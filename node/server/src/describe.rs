@@ -89,7 +89,7 @@ pub async fn job_with_entry(handle: &Handle, state: &State, id: JobId, reader: O
     }
 
     if let Some(array) = wire.spec.as_mut().and_then(|spec| spec.array.as_mut())
-        && let Some(entries) = few_entries(handle, state, id).await
+        && let Some(entries) = entries_if_small(handle, state, id).await
     {
         array.entries = entries;
         wire.omitted.retain(|field| field != pipelines::ENTRIES);
@@ -98,7 +98,7 @@ pub async fn job_with_entry(handle: &Handle, state: &State, id: JobId, reader: O
 }
 
 /// All entries of an array, unless there are none, or they exceed [`MAX_SHOWN_ENTRIES`] or cannot be read.
-async fn few_entries(handle: &Handle, state: &State, array: JobId) -> Option<Vec<String>> {
+async fn entries_if_small(handle: &Handle, state: &State, array: JobId) -> Option<Vec<String>> {
     let mut all = Vec::new();
     let mut bytes = 0;
     while all.len() < state.array(array)?.tasks.all as usize {
@@ -173,11 +173,11 @@ pub fn position(position: hodei_raft::Position) -> Position {
 #[must_use]
 pub fn early_removal(state: &State, now: Millis) -> Option<String> {
     let (at, shortage) = state.retention_policy().early.filter(|(at, _)| now < at.plus(86_400_000))?;
-    let why = match shortage {
+    let reason = match shortage {
         Shortage::Space => "the nodes' log_space was used up, or their disks were full",
         Shortage::Memory => "the nodes were short of memory",
     };
 
     let minutes = now.0.saturating_sub(at.0) / 60_000;
-    Some(format!("the oldest jobs were removed early, last {minutes} minutes ago, because {why}"))
+    Some(format!("the oldest jobs were removed early, last {minutes} minutes ago, because {reason}"))
 }

@@ -137,12 +137,12 @@ fn rights<T>(request: &Request<T>) -> Result<Rights, Status> {
 }
 
 /// Only the deadline, for an RPC that needs no certificate.
-fn by<T>(request: &Request<T>) -> Result<Instant, Status> {
+fn deadline_only<T>(request: &Request<T>) -> Result<Instant, Status> {
     Ok(deadline::of(request))
 }
 
 /// The return type of tonic's service methods.
-type Answer<'a, T> = Pin<Box<dyn Future<Output = Result<Response<T>, Status>> + Send + 'a>>;
+type ResponseFuture<'a, T> = Pin<Box<dyn Future<Output = Result<Response<T>, Status>> + Send + 'a>>;
 
 /// Implements a service: each RPC calls the handler of the same name. It avoids wrapping the handler's future in an
 /// `async` block, which would store the request and that future twice.
@@ -155,17 +155,17 @@ type Answer<'a, T> = Pin<Box<dyn Future<Output = Result<Response<T>, Status>> + 
 /// - `{Name = Type} rpc(extractors; Request);` returns the handler's own stream type, marked with [`EndsByItself`].
 macro_rules! serve {
     ($service:ident for $handlers:ident {
-        $($rpc:ident($($about:ident),+; $message:ty) -> $answer:ty;)*
-        $([$stream:ident] $streaming:ident($($known:ident),+; $request:ty) -> $item:ty;)*
-        $({$own:ident = $type:ty} $answering:ident($($told:ident),+; $requests:ty);)*
+        $($rpc:ident($($extractor:ident),+; $message:ty) -> $answer:ty;)*
+        $([$stream:ident] $streaming:ident($($stream_extractor:ident),+; $request:ty) -> $item:ty;)*
+        $({$custom_stream:ident = $type:ty} $custom_rpc:ident($($custom_extractor:ident),+; $requests:ty);)*
     }) => {
         impl $service for $handlers {
-            $(fn $rpc<'s, 'a>(&'s self, request: Request<$message>) -> Answer<'a, $answer>
+            $(fn $rpc<'s, 'a>(&'s self, request: Request<$message>) -> ResponseFuture<'a, $answer>
             where
                 's: 'a,
             {
-                fn answer(handlers: &$handlers, request: Request<$message>) -> Answer<'_, $answer> {
-                    let begin = || Ok($handlers::$rpc(handlers, $($about(&request)?),+, request.into_inner()));
+                fn answer(handlers: &$handlers, request: Request<$message>) -> ResponseFuture<'_, $answer> {
+                    let begin = || Ok($handlers::$rpc(handlers, $($extractor(&request)?),+, request.into_inner()));
                     match begin() {
                         Ok(answer) => Box::pin(answer.map_ok(Response::new)),
                         Err(status) => Box::pin(ready(Err(status))),
@@ -175,12 +175,12 @@ macro_rules! serve {
             })*
             $(type $stream = ReceiverStream<Result<$item, Status>>;
 
-            fn $streaming<'s, 'a>(&'s self, request: Request<$request>) -> Answer<'a, Self::$stream>
+            fn $streaming<'s, 'a>(&'s self, request: Request<$request>) -> ResponseFuture<'a, Self::$stream>
             where
                 's: 'a,
             {
-                fn answer(handlers: &$handlers, request: Request<$request>) -> Answer<'_, ReceiverStream<Result<$item, Status>>> {
-                    let begin = || Ok($handlers::$streaming(handlers, $($known(&request)?),+, request.into_inner()));
+                fn answer(handlers: &$handlers, request: Request<$request>) -> ResponseFuture<'_, ReceiverStream<Result<$item, Status>>> {
+                    let begin = || Ok($handlers::$streaming(handlers, $($stream_extractor(&request)?),+, request.into_inner()));
                     match begin() {
                         Ok(answers) => Box::pin(answers.map_ok(|answers| Response::new(ReceiverStream::new(answers)))),
                         Err(status) => Box::pin(ready(Err(status))),
@@ -188,14 +188,14 @@ macro_rules! serve {
                 }
                 answer(self, request)
             })*
-            $(type $own = $type;
+            $(type $custom_stream = $type;
 
-            fn $answering<'s, 'a>(&'s self, request: Request<$requests>) -> Answer<'a, Self::$own>
+            fn $custom_rpc<'s, 'a>(&'s self, request: Request<$requests>) -> ResponseFuture<'a, Self::$custom_stream>
             where
                 's: 'a,
             {
                 fn answer(handlers: &$handlers, request: Request<$requests>) -> Result<Response<$type>, Status> {
-                    let mut response = Response::new($handlers::$answering(handlers, $($told(&request)?),+, request.into_inner()));
+                    let mut response = Response::new($handlers::$custom_rpc(handlers, $($custom_extractor(&request)?),+, request.into_inner()));
                     response.extensions_mut().insert(EndsByItself);
                     Ok(response)
                 }
@@ -207,7 +207,7 @@ macro_rules! serve {
 
 serve! {
     ClusterService for Cluster {
-        enroll(by; EnrollRequest) -> EnrollResponse;
+        enroll(deadline_only; EnrollRequest) -> EnrollResponse;
         replace(call; ReplaceRequest) -> EnrollResponse;
         status(call; StatusRequest) -> StatusResponse;
         members(call; MembersRequest) -> MembersResponse;

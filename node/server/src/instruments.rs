@@ -16,11 +16,11 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 /// How many pairs of route and code get their own series. Further pairs count as [`OTHER`].
-const PAIRS: usize = 130;
+const MAX_LABEL_PAIRS: usize = 130;
 /// The HTTP statuses that clients get from a node.
 const STATUSES: [u16; 16] = [200, 201, 204, 400, 401, 403, 404, 405, 409, 410, 413, 415, 429, 500, 503, 504];
 const RPC_CODES: i32 = 17;
-/// The route label for requests with an unknown route or beyond [`PAIRS`].
+/// The route label for requests with an unknown route or beyond [`MAX_LABEL_PAIRS`].
 pub const OTHER: &str = "other";
 
 const CODE: &str = "code";
@@ -102,7 +102,7 @@ impl Requests {
         let mut pairs = self.pairs.lock();
         // Another thread may have created the series meanwhile.
         if self.family.get(own).is_none() {
-            if *pairs == PAIRS {
+            if *pairs == MAX_LABEL_PAIRS {
                 return false;
             }
             *pairs += 1;
@@ -147,7 +147,7 @@ mod tests {
             requests.observe("/a", Code::Http(code), 0.1);
         }
         let has = |route, code| requests.family.get(&Request { route, code: Code::Http(code) }).is_some();
-        assert_eq!((0..1_000).filter(|&code| has("/a", code)).count(), PAIRS);
+        assert_eq!((0..1_000).filter(|&code| has("/a", code)).count(), MAX_LABEL_PAIRS);
         assert!(has(OTHER, 999));
     }
 

@@ -40,7 +40,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const SUBMIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// The maximum number of concurrent submissions and cancellations.
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENT_TASKS: usize = 16;
 
 /// A schedule's parsed cron expression. It was validated when it was stored, so `None` does not occur.
 struct Cron(Option<Times>);
@@ -79,23 +79,23 @@ pub async fn supervise(handle: Handle, schedules: Schedules, stop: CancellationT
 async fn run(handle: Handle, schedules: Schedules, term: u64) {
     let mut changes = handle.subscribe(Topic::Schedules);
     let mut clock = Clock { read: None };
-    let mut tasks = Tasks { schedules, running: JoinSet::new(), under_way: Arc::default() };
+    let mut tasks = Tasks { schedules, running: JoinSet::new(), busy_schedules: Arc::default() };
 
     loop {
         changes.borrow_and_update();
         while tasks.running.try_join_next().is_some() {}
         let (wait, live) = match clock.now(&handle).await {
             None => (RETRY_DELAY, Vec::new()),
-            Some(now) => tasks.pass(&handle, term, now).await,
+            Some(now) => tasks.step_all(&handle, term, now).await,
         };
 
         // A change of a schedule, or the end of a run, ends the wait early.
         let until = Instant::now() + wait;
         let has_ended = |state: &State| live.iter().any(|(name, run)| state.run_end(name, *run).is_some());
         loop {
-            let by = if live.is_empty() { until } else { until.min(Instant::now() + POLL_INTERVAL) };
-            let has_changed = timeout_at(by, changes.changed()).await.is_ok();
-            if has_changed || by == until || has_ended(&handle.view().state) {
+            let wake_at = if live.is_empty() { until } else { until.min(Instant::now() + POLL_INTERVAL) };
+            let has_changed = timeout_at(wake_at, changes.changed()).await.is_ok();
+            if has_changed || wake_at == until || has_ended(&handle.view().state) {
                 break;
             }
         }
@@ -106,12 +106,12 @@ async fn run(handle: Handle, schedules: Schedules, term: u64) {
 struct Tasks {
     schedules: Schedules,
     running: JoinSet<()>,
-    under_way: Arc<Mutex<BTreeSet<String>>>,
+    busy_schedules: Arc<Mutex<BTreeSet<String>>>,
 }
 
 impl Tasks {
     /// Takes one step for each schedule. Returns how long to wait, and the live runs with their schedules.
-    async fn pass(&mut self, handle: &Handle, term: u64, now: WallTime) -> (Duration, Vec<(String, Run)>) {
+    async fn step_all(&mut self, handle: &Handle, term: u64, now: WallTime) -> (Duration, Vec<(String, Run)>) {
         let state = handle.view().state;
         let mut next = None;
         let mut commands = Vec::new();
@@ -147,11 +147,11 @@ impl Tasks {
 
     fn spawn(&mut self, schedule: &Schedule, task: impl Future<Output = ()> + Send + 'static) {
         let name = schedule.name.clone();
-        let under_way = self.under_way.clone();
-        if self.running.len() < AT_ONCE && under_way.lock().insert(name.clone()) {
+        let busy_schedules = self.busy_schedules.clone();
+        if self.running.len() < MAX_CONCURRENT_TASKS && busy_schedules.lock().insert(name.clone()) {
             self.running.spawn(async move {
                 task.await;
-                under_way.lock().remove(&name);
+                busy_schedules.lock().remove(&name);
             });
         }
     }

@@ -5,17 +5,17 @@ use prost::Message;
 /// The maximum size of the repeated items in one message. The rest of the 4 MiB is for its other fields.
 pub const MOST: usize = (4 << 20) - (64 << 10);
 /// The bytes for an item's protobuf tag and length.
-const FRAME: usize = 6;
+const ITEM_OVERHEAD: usize = 6;
 
 /// Splits items over several messages. An oversized item gets a message of its own.
 pub fn split<T: Message>(items: impl IntoIterator<Item = T>) -> Vec<Vec<T>> {
     let mut parts = Vec::new();
     let mut bytes = MOST;
     for item in items {
-        bytes += item.encoded_len() + FRAME;
+        bytes += item.encoded_len() + ITEM_OVERHEAD;
         if bytes > MOST {
             parts.push(Vec::new());
-            bytes = item.encoded_len() + FRAME;
+            bytes = item.encoded_len() + ITEM_OVERHEAD;
         }
         parts.last_mut().expect("the first item begins a part").push(item);
     }
@@ -36,7 +36,7 @@ pub fn page<R, T: Message>(
 
     for row in rows {
         let item = describe(&row);
-        bytes += item.encoded_len() + FRAME;
+        bytes += item.encoded_len() + ITEM_OVERHEAD;
         if let Some(last) = last.as_ref().filter(|_| items.len() >= limit || bytes > MOST) {
             return (items, token(last));
         }

@@ -18,7 +18,7 @@ use tracing::Span;
 
 use super::{
     reconcile::{CommittedState, ReportedPhase, SentOrders},
-    session::{LinkedSecrets, UnkeptOutput},
+    session::{LinkedSecrets, WriteFailures},
 };
 
 /// Delays the command that records a log's location. If the result arrives meanwhile, one command records both.
@@ -47,7 +47,7 @@ pub enum Proposal {
 
 impl Proposal {
     /// Schedules the proposal for `at`, unless it is due earlier, running or settled.
-    pub fn want(&mut self, at: Instant) {
+    pub fn schedule(&mut self, at: Instant) {
         match self {
             Self::Idle => *self = Self::Due(at),
             Self::Due(due) => *due = at.min(*due),
@@ -89,8 +89,8 @@ pub struct Acknowledged {
 pub struct Attempt {
     /// Job, number and fence.
     pub id: AttemptRef,
-    pub said: ReportedPhase,
-    pub told: SentOrders,
+    pub reported_phase: ReportedPhase,
+    pub sent_orders: SentOrders,
     /// Commits that the process has started.
     pub started: Proposal,
     /// Commits that the agent has declined the attempt.
@@ -113,16 +113,16 @@ pub struct Attempt {
     pub file: Option<Arc<LogFile>>,
     /// Whether `file` could not be opened the last time.
     pub cannot_open: bool,
-    pub room: UnkeptOutput,
+    pub write_failures: WriteFailures,
     /// The sequence number of the next log entry to append to `file`.
     pub next: u64,
     /// The highest sequence that the agent is known to have.
-    pub known_last: u64,
+    pub agent_last_sequence: u64,
     /// When log entries were last received or requested.
     pub log_activity: Instant,
     pub acknowledged: Acknowledged,
     /// When to repeat the last order, if the agent does not answer.
-    pub quiet_until: Option<Instant>,
+    pub resend_at: Option<Instant>,
 }
 
 impl Attempt {
@@ -130,8 +130,8 @@ impl Attempt {
     pub fn new(id: AttemptRef, now: Instant) -> Self {
         Self {
             id,
-            said: ReportedPhase::Nothing,
-            told: SentOrders::default(),
+            reported_phase: ReportedPhase::Nothing,
+            sent_orders: SentOrders::default(),
             started: Proposal::Idle,
             declined: Proposal::Idle,
             decline_reason: String::new(),
@@ -144,29 +144,29 @@ impl Attempt {
             place: Proposal::Idle,
             file: None,
             cannot_open: false,
-            room: UnkeptOutput::default(),
+            write_failures: WriteFailures::default(),
             next: 1,
-            known_last: 0,
+            agent_last_sequence: 0,
             log_activity: now,
             acknowledged: Acknowledged::default(),
-            quiet_until: None,
+            resend_at: None,
         }
     }
 
     /// Settles the proposals that the state already reflects. Drops the values of linked secrets once the agent has them.
-    pub fn learn(&mut self, state: &State, truth: &CommittedState, me: NodeId, now: Instant) {
-        if !matches!(truth, CommittedState::Owned { started: false, .. }) {
+    pub fn sync_with_state(&mut self, state: &State, committed: &CommittedState, me: NodeId, now: Instant) {
+        if !matches!(committed, CommittedState::Owned { started: false, .. }) {
             self.started = Proposal::Settled;
         }
-        if self.said != ReportedPhase::Nothing {
+        if self.reported_phase != ReportedPhase::Nothing {
             self.linked = LinkedSecrets::default();
         }
 
         // Being an earlier holder is not enough: if the agent has returned here, this node must become the last holder.
         let placed = state.log_location(self.id.job, self.id.attempt).last == Some(me);
-        if placed || *truth == CommittedState::Unknown {
+        if placed || *committed == CommittedState::Unknown {
             self.place = Proposal::Settled;
-        } else if self.place == Proposal::Settled && self.known_last > 0 {
+        } else if self.place == Proposal::Settled && self.agent_last_sequence > 0 {
             // A delayed command from a previous gateway has made that node the last holder. Propose the location again:
             // the attempt's end is not acknowledged until this node is the last holder.
             self.place.failed(now);
@@ -174,11 +174,11 @@ impl Attempt {
     }
 
     /// Records the agent's result, and schedules its proposal for `at`.
-    pub fn reported(&mut self, report: v1::JobResult, at: Instant) {
-        self.said = ReportedPhase::Ended;
-        self.known_last = self.known_last.max(report.log.as_ref().map_or(0, |log| log.last_sequence));
+    pub fn record_result(&mut self, report: v1::JobResult, at: Instant) {
+        self.reported_phase = ReportedPhase::Ended;
+        self.agent_last_sequence = self.agent_last_sequence.max(report.log.as_ref().map_or(0, |log| log.last_sequence));
         if report.bundle.is_some() && self.result != Proposal::Settled {
-            self.process_ended.want(at + PROCESS_ENDED_DELAY);
+            self.process_ended.schedule(at + PROCESS_ENDED_DELAY);
         }
 
         self.report = Some(Box::new(report));
@@ -186,18 +186,18 @@ impl Attempt {
         if matches!(self.started, Proposal::Due(_)) {
             self.started = Proposal::Idle;
         }
-        self.result.want(at);
+        self.result.schedule(at);
     }
 
     /// Whether the result's command should also record this node as the log's holder.
     #[must_use]
     pub fn result_places_log(&self) -> bool {
-        self.place != Proposal::Settled && self.known_last > 0
+        self.place != Proposal::Settled && self.agent_last_sequence > 0
     }
 
     /// The final totals of the log, as the agent reported them.
     #[must_use]
-    pub fn figures(&self) -> Option<LogEnd> {
+    pub fn log_end(&self) -> Option<LogEnd> {
         let report = self.report.as_ref()?;
         Some(hodei_api_types::convert::from_proto::log_end(report.log.as_ref()))
     }
@@ -211,7 +211,7 @@ impl Attempt {
 
         // The agent deletes its spool once the end is acknowledged, so the whole log must be safe by then.
         let is_placed = self.place == Proposal::Settled;
-        let is_log_safe = self.figures().is_some_and(|end| {
+        let is_log_safe = self.log_end().is_some_and(|end| {
             let last = end.last_sequence;
             let is_copied = progress.copied >= last || !progress.awaits_copy;
             last == 0
@@ -238,7 +238,7 @@ impl Attempt {
     #[must_use]
     pub fn has_undelivered_log(&self) -> bool {
         let durable = self.file.as_ref().map_or(0, |file| file.progress().durable);
-        self.said == ReportedPhase::Ended && durable < self.known_last
+        self.reported_phase == ReportedPhase::Ended && durable < self.agent_last_sequence
     }
 
     /// Records that `ack` was sent.
@@ -249,16 +249,16 @@ impl Attempt {
 
     /// The sequence from which to request the log again, if entries are missing and none has arrived for a while.
     #[must_use]
-    pub fn wanted(&self, now: Instant) -> Option<u64> {
-        let due = self.wanted_at().is_some_and(|at| at <= now);
+    pub fn resend_from(&self, now: Instant) -> Option<u64> {
+        let due = self.resend_request_at().is_some_and(|at| at <= now);
         due.then_some(self.next)
     }
 
-    fn wanted_at(&self) -> Option<Instant> {
+    fn resend_request_at(&self) -> Option<Instant> {
         // `next` also counts entries that were lost when the file failed. The agent may have no further entry whose
         // arrival would reveal the loss, so check the file.
-        let lost = |file: &Arc<LogFile>| file.progress().failed && file.progress().durable < self.known_last;
-        let has_missing_entries = self.next <= self.known_last || self.file.as_ref().is_some_and(lost);
+        let lost = |file: &Arc<LogFile>| file.progress().failed && file.progress().durable < self.agent_last_sequence;
+        let has_missing_entries = self.next <= self.agent_last_sequence || self.file.as_ref().is_some_and(lost);
         has_missing_entries.then(|| self.log_activity + RESEND_REQUEST_INTERVAL)
     }
 
@@ -266,13 +266,13 @@ impl Attempt {
     #[must_use]
     pub fn due(&self) -> Option<Instant> {
         let proposals = [self.started, self.declined, self.process_ended, self.result, self.place];
-        proposals.into_iter().filter_map(Proposal::due).chain(self.wanted_at()).chain(self.quiet_until).min()
+        proposals.into_iter().filter_map(Proposal::due).chain(self.resend_request_at()).chain(self.resend_at).min()
     }
 
     /// Whether the session can forget this attempt.
     #[must_use]
-    pub fn is_over(&self) -> bool {
-        self.acknowledged.ended || (self.declined == Proposal::Settled && self.said == ReportedPhase::Nothing)
+    pub fn is_finished(&self) -> bool {
+        self.acknowledged.ended || (self.declined == Proposal::Settled && self.reported_phase == ReportedPhase::Nothing)
     }
 }
 
@@ -300,46 +300,46 @@ mod tests {
     fn the_end_is_acknowledged_when_result_place_and_log_are_safe() {
         let now = Instant::now();
         let mut attempt = Attempt::new(AttemptRef::default(), now);
-        attempt.reported(report(3), now);
+        attempt.record_result(report(3), now);
         assert!(attempt.result_places_log() && attempt.acknowledgement().is_none());
         attempt.result = Proposal::Settled;
         assert!(attempt.acknowledgement().is_none(), "the log is not here");
-        assert_eq!(attempt.wanted(now + RESEND_REQUEST_INTERVAL), Some(1));
+        assert_eq!(attempt.resend_from(now + RESEND_REQUEST_INTERVAL), Some(1));
 
         let mut silent = Attempt::new(AttemptRef::default(), now);
-        silent.reported(report(0), now);
+        silent.record_result(report(0), now);
         assert!(!silent.result_places_log());
         silent.result = Proposal::Settled;
         let ack = silent.acknowledgement().unwrap();
         assert!(ack.ended);
         silent.acknowledge(&ack);
-        assert!(silent.acknowledgement().is_none() && silent.is_over());
+        assert!(silent.acknowledgement().is_none() && silent.is_finished());
     }
 
     #[test]
     fn the_end_is_not_acknowledged_while_another_node_is_the_last_holder() {
         let replica = Replica::new();
         let now = Instant::now();
-        let truth = CommittedState::Freed;
+        let committed = CommittedState::Freed;
         let id = replica.assigned();
         let place = |holder| {
             let part = PlacePart { holder, first_sequence: 1 };
             replica.done(Caller::Node(holder), Command::PlaceLog { attempt: id, part });
         };
         let mut attempt = Attempt::new(id, now);
-        attempt.reported(report(3), now);
+        attempt.record_result(report(3), now);
         place(1);
-        attempt.learn(&replica.state(), &truth, 1, now);
+        attempt.sync_with_state(&replica.state(), &committed, 1, now);
         assert_eq!(attempt.place, Proposal::Settled);
         // Node 2 had the worker's stream in between, and its word comes while the worker has none.
         replica.detach(1);
         place(2);
-        attempt.learn(&replica.state(), &truth, 1, now);
+        attempt.sync_with_state(&replica.state(), &committed, 1, now);
         assert!(attempt.place.begin(now + RETRY_DELAY));
         attempt.place = Proposal::Settled;
         replica.attach(2, 1);
         place(1);
-        attempt.learn(&replica.state(), &truth, 1, now);
+        attempt.sync_with_state(&replica.state(), &committed, 1, now);
         assert_eq!(attempt.place, Proposal::Settled);
     }
 
@@ -348,9 +348,9 @@ mod tests {
         let now = Instant::now();
         let mut proposal = Proposal::default();
         assert!(!proposal.begin(now));
-        proposal.want(now);
+        proposal.schedule(now);
         assert!(proposal.begin(now) && !proposal.begin(now));
-        proposal.want(now);
+        proposal.schedule(now);
         assert_eq!(proposal, Proposal::Running);
         proposal.failed(now);
         assert!(!proposal.begin(now) && proposal.begin(now + RETRY_DELAY));

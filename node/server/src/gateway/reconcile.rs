@@ -117,9 +117,14 @@ pub enum Action {
 }
 
 #[must_use]
-pub fn decide(truth: &CommittedState, said: ReportedPhase, told: SentOrders, now: Instant) -> Action {
+pub fn decide(
+    committed: &CommittedState,
+    reported_phase: ReportedPhase,
+    sent_orders: SentOrders,
+    now: Instant,
+) -> Action {
     let due = |last: Option<Instant>, interval: Duration| last.is_none_or(|last| now >= last + interval);
-    match (truth, said) {
+    match (committed, reported_phase) {
         // An ended attempt needs no order. Nor does one from before a recovery that the agent has forgotten: its lease
         // will expire, and the job's retry budget decides whether it runs again.
         (CommittedState::Owned { .. } | CommittedState::Reported, ReportedPhase::Ended)
@@ -127,30 +132,30 @@ pub fn decide(truth: &CommittedState, said: ReportedPhase, told: SentOrders, now
 
         // Cancelling takes precedence over running. An agent that does not have the attempt answers by declining it.
         (CommittedState::Owned { cancel: Some((reason, grace_period_ms)), .. }, _)
-            if due(told.cancel, CANCEL_RESEND_INTERVAL) =>
+            if due(sent_orders.cancel, CANCEL_RESEND_INTERVAL) =>
         {
             Action::Cancel { reason: reason.clone(), grace_period_ms: *grace_period_ms }
         }
         (CommittedState::Owned { cancel: Some(_), .. }, _) => {
-            Action::Nothing(told.cancel.map(|at| at + CANCEL_RESEND_INTERVAL))
+            Action::Nothing(sent_orders.cancel.map(|at| at + CANCEL_RESEND_INTERVAL))
         }
 
         (CommittedState::Owned { started: false, .. }, ReportedPhase::Running) => Action::Started,
         // This is safe even if the agent once ran the attempt and no longer lists it: the agent never starts an attempt
         // twice, and answers with the attempt's status.
         (CommittedState::Owned { .. }, ReportedPhase::Nothing | ReportedPhase::Starting)
-            if due(told.run, RUN_RESEND_INTERVAL) =>
+            if due(sent_orders.run, RUN_RESEND_INTERVAL) =>
         {
             Action::Run
         }
         (CommittedState::Owned { .. }, ReportedPhase::Nothing | ReportedPhase::Starting) => {
-            Action::Nothing(told.run.map(|at| at + RUN_RESEND_INTERVAL))
+            Action::Nothing(sent_orders.run.map(|at| at + RUN_RESEND_INTERVAL))
         }
         (CommittedState::Owned { .. }, ReportedPhase::Running) | (_, ReportedPhase::Nothing) => Action::Nothing(None),
 
         // The agent has an attempt that its session does not own.
         (CommittedState::Unknown, _) => Action::Forget("the cluster does not know it"),
-        (CommittedState::Reported | CommittedState::Freed | CommittedState::Foreign, _) if told.released => {
+        (CommittedState::Reported | CommittedState::Freed | CommittedState::Foreign, _) if sent_orders.released => {
             Action::Nothing(None)
         }
         (CommittedState::Reported, _) => Action::Release("its result is known"),
@@ -207,19 +212,23 @@ mod tests {
             (CommittedState::Unknown, ReportedPhase::Ended, none, Action::Forget("the cluster does not know it")),
             (CommittedState::Unknown, ReportedPhase::Nothing, none, Action::Nothing(None)),
         ];
-        for (truth, said, told, expected) in cases {
-            assert_eq!(decide(&truth, said, told, later), expected, "{truth:?} {said:?} {told:?}");
+        for (committed, reported_phase, sent_orders, expected) in cases {
+            assert_eq!(
+                decide(&committed, reported_phase, sent_orders, later),
+                expected,
+                "{committed:?} {reported_phase:?} {sent_orders:?}"
+            );
         }
     }
 
     #[test]
     fn orders_are_repeated_until_they_are_answered() {
         let now = Instant::now();
-        let told = SentOrders { run: Some(now), ..SentOrders::default() };
-        assert_eq!(decide(&owned(false), ReportedPhase::Nothing, told, now + RUN_RESEND_INTERVAL), Action::Run);
-        let told = SentOrders { cancel: Some(now), ..SentOrders::default() };
+        let sent_orders = SentOrders { run: Some(now), ..SentOrders::default() };
+        assert_eq!(decide(&owned(false), ReportedPhase::Nothing, sent_orders, now + RUN_RESEND_INTERVAL), Action::Run);
+        let sent_orders = SentOrders { cancel: Some(now), ..SentOrders::default() };
         assert!(matches!(
-            decide(&cancelled(), ReportedPhase::Running, told, now + CANCEL_RESEND_INTERVAL),
+            decide(&cancelled(), ReportedPhase::Running, sent_orders, now + CANCEL_RESEND_INTERVAL),
             Action::Cancel { .. }
         ));
     }
@@ -235,16 +244,16 @@ mod tests {
 
         let replica = Replica::new();
         let id = replica.assigned();
-        let truth = |on| CommittedState::of(&replica.state(), on, id);
-        assert_eq!(truth(ON), owned(false));
-        assert_eq!(truth(SessionRef { session: SessionId(1), ..ON }), CommittedState::Foreign);
+        let committed = |on| CommittedState::of(&replica.state(), on, id);
+        assert_eq!(committed(ON), owned(false));
+        assert_eq!(committed(SessionRef { session: SessionId(1), ..ON }), CommittedState::Foreign);
         let stale = AttemptRef { fence: id.fence + 1, ..id };
         assert_eq!(CommittedState::of(&replica.state(), ON, stale), CommittedState::Unknown);
         replica.done(Caller::Node(1), Command::Recover { survivor: 1 });
-        assert_eq!(truth(ON), CommittedState::Owned { started: false, cancel: None, recovered: true });
+        assert_eq!(committed(ON), CommittedState::Owned { started: false, cancel: None, recovered: true });
         replica.done(Caller::Admin(ADMIN), Command::CancelJob { job: JOB, reason: "enough".into() });
-        assert!(matches!(truth(ON), CommittedState::Owned { started: false, cancel: Some(_), recovered: true }));
+        assert!(matches!(committed(ON), CommittedState::Owned { started: false, cancel: Some(_), recovered: true }));
         replica.result(id, LogEnd::default());
-        assert_eq!(truth(ON), CommittedState::Reported);
+        assert_eq!(committed(ON), CommittedState::Reported);
     }
 }

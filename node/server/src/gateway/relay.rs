@@ -38,7 +38,7 @@ const BATCH_DELAY: Duration = Duration::from_millis(500);
 /// The minimum time between two batches. Each batch costs the leader a read index.
 const MIN_BATCH_INTERVAL: Duration = Duration::from_millis(25);
 /// How many messages from sessions may wait for the relay.
-const QUEUE: usize = 1024;
+const QUEUE_CAPACITY: usize = 1024;
 /// The timeout for connecting to the leader, and for sending it a message.
 const LINK_TIMEOUT: Duration = Duration::from_secs(1);
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
@@ -61,35 +61,36 @@ pub enum WorkerOrder {
 /// Gives streams access to the relay; cheap to clone.
 #[derive(Clone)]
 pub struct Relay {
-    up: mpsc::Sender<RelayInput>,
+    inputs: mpsc::Sender<RelayInput>,
 }
 
 #[expect(clippy::large_enum_variant, reason = "nearly all inputs are heartbeats")]
 enum RelayInput {
-    Enlist { worker: WorkerId, ticket: u64, down: mpsc::Sender<WorkerOrder> },
+    Register { worker: WorkerId, registration_id: u64, orders: mpsc::Sender<WorkerOrder> },
     Heartbeat { worker: WorkerId, heartbeat: WorkerHeartbeat, urgent: bool },
-    Leave { worker: WorkerId, ticket: u64 },
+    Unregister { worker: WorkerId, registration_id: u64 },
 }
 
 /// The registration of a stream with the relay. Dropping it ends the registration.
 pub struct Registration {
-    up: mpsc::Sender<RelayInput>,
+    inputs: mpsc::Sender<RelayInput>,
     worker: WorkerId,
-    ticket: u64,
+    registration_id: u64,
 }
 
 impl Registration {
     /// Passes a heartbeat on; as soon as possible if it is `urgent`.
     pub async fn heartbeat(&self, heartbeat: WorkerHeartbeat, urgent: bool) {
         // Fails only when the node stops.
-        let _ = self.up.send(RelayInput::Heartbeat { worker: self.worker, heartbeat, urgent }).await;
+        let _ = self.inputs.send(RelayInput::Heartbeat { worker: self.worker, heartbeat, urgent }).await;
     }
 }
 
 impl Drop for Registration {
     fn drop(&mut self) {
         // If the queue is full, the registration stays until the worker's next stream replaces it.
-        let _ = self.up.try_send(RelayInput::Leave { worker: self.worker, ticket: self.ticket });
+        let _ =
+            self.inputs.try_send(RelayInput::Unregister { worker: self.worker, registration_id: self.registration_id });
     }
 }
 
@@ -101,8 +102,8 @@ impl Relay {
         leader: LeaderClient,
         stop: CancellationToken,
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
-        let (up, queue) = mpsc::channel(QUEUE);
-        let task = Task {
+        let (inputs, queue) = mpsc::channel(QUEUE_CAPACITY);
+        let task = RelayTask {
             leadership: handle.leadership(),
             handle: handle.clone(),
             dialer,
@@ -110,7 +111,7 @@ impl Relay {
             workers: HashMap::new(),
             pending: HashMap::new(),
             flush_at: None,
-            rests_until: Instant::now(),
+            earliest_flush_at: Instant::now(),
             link: Link::None,
         };
 
@@ -120,23 +121,23 @@ impl Relay {
                 () = task.run(queue) => {}
             }
         };
-        (Self { up }, run)
+        (Self { inputs }, run)
     }
 
-    /// Registers a worker's stream. `down` receives what the leader sends for the worker.
-    pub async fn enlist(&self, worker: WorkerId, down: mpsc::Sender<WorkerOrder>) -> Registration {
-        let ticket = rand::random();
-        let _ = self.up.send(RelayInput::Enlist { worker, ticket, down }).await;
-        Registration { up: self.up.clone(), worker, ticket }
+    /// Registers a worker's stream. `orders` receives what the leader sends for the worker.
+    pub async fn register(&self, worker: WorkerId, orders: mpsc::Sender<WorkerOrder>) -> Registration {
+        let registration_id = rand::random();
+        let _ = self.inputs.send(RelayInput::Register { worker, registration_id, orders }).await;
+        Registration { inputs: self.inputs.clone(), worker, registration_id }
     }
 }
 
 struct Stream {
-    ticket: u64,
-    down: mpsc::Sender<WorkerOrder>,
+    registration_id: u64,
+    orders: mpsc::Sender<WorkerOrder>,
 }
 
-struct Task {
+struct RelayTask {
     leadership: watch::Receiver<Leadership>,
     handle: Handle,
     dialer: Arc<dyn Dialer>,
@@ -146,7 +147,7 @@ struct Task {
     pending: HashMap<WorkerId, WorkerHeartbeat>,
     flush_at: Option<Instant>,
     /// The earliest time for the next batch.
-    rests_until: Instant,
+    earliest_flush_at: Instant,
     link: Link,
 }
 
@@ -165,17 +166,17 @@ enum Link {
 
 /// What can happen to the link.
 enum LinkEvent {
-    Linked(Uplink, Responses),
+    Connected(Uplink, Responses),
     Response(LivenessResponse),
     Broken,
 }
 
 impl Link {
-    async fn news(&mut self) -> LinkEvent {
+    async fn next_event(&mut self) -> LinkEvent {
         match self {
             Self::None => std::future::pending().await,
             Self::Connecting(connecting) => match connecting.await {
-                Some((uplink, responses)) => LinkEvent::Linked(uplink, responses),
+                Some((uplink, responses)) => LinkEvent::Connected(uplink, responses),
                 None => LinkEvent::Broken,
             },
             Self::Open(_, responses) => responses.next().await.map_or(LinkEvent::Broken, LinkEvent::Response),
@@ -183,18 +184,18 @@ impl Link {
     }
 }
 
-impl Task {
+impl RelayTask {
     async fn run(mut self, mut queue: mpsc::Receiver<RelayInput>) {
         self.connect(Duration::ZERO);
         loop {
             let flush_at = self.flush_at;
             tokio::select! {
-                up = queue.recv() => match up {
-                    Some(up) => {
-                        self.take(up);
-                        for _ in 0..QUEUE {
+                input = queue.recv() => match input {
+                    Some(input) => {
+                        self.handle_input(input);
+                        for _ in 0..QUEUE_CAPACITY {
                             let Ok(input) = queue.try_recv() else { break };
-                            self.take(input);
+                            self.handle_input(input);
                         }
                     }
                     None => return,
@@ -203,9 +204,9 @@ impl Task {
                     Ok(()) => self.connect(Duration::ZERO),
                     Err(_) => return,
                 },
-                event = self.link.news() => match event {
-                    LinkEvent::Linked(uplink, responses) => self.linked(uplink, responses),
-                    LinkEvent::Response(response) => self.hand_out(response),
+                event = self.link.next_event() => match event {
+                    LinkEvent::Connected(uplink, responses) => self.on_connected(uplink, responses),
+                    LinkEvent::Response(response) => self.dispatch(response),
                     LinkEvent::Broken => self.connect(RECONNECT_DELAY),
                 },
                 () = sleep_until(flush_at.unwrap_or_else(Instant::now)), if flush_at.is_some() => self.flush().await,
@@ -213,10 +214,10 @@ impl Task {
         }
     }
 
-    fn take(&mut self, up: RelayInput) {
-        match up {
-            RelayInput::Enlist { worker, ticket, down } => {
-                self.workers.insert(worker, Stream { ticket, down });
+    fn handle_input(&mut self, input: RelayInput) {
+        match input {
+            RelayInput::Register { worker, registration_id, orders } => {
+                self.workers.insert(worker, Stream { registration_id, orders });
             }
             RelayInput::Heartbeat { worker, mut heartbeat, urgent } => {
                 // The new heartbeat replaces an unsent one, but inherits its start check results.
@@ -226,11 +227,11 @@ impl Task {
                 heartbeat.checked.truncate(MAX_CHECKED);
                 self.pending.insert(worker, heartbeat);
 
-                let at = if urgent { self.rests_until } else { Instant::now() + BATCH_DELAY };
+                let at = if urgent { self.earliest_flush_at } else { Instant::now() + BATCH_DELAY };
                 self.flush_at = Some(self.flush_at.map_or(at, |flush_at| flush_at.min(at)));
             }
-            RelayInput::Leave { worker, ticket } => {
-                if self.workers.get(&worker).is_some_and(|stream| stream.ticket == ticket) {
+            RelayInput::Unregister { worker, registration_id } => {
+                if self.workers.get(&worker).is_some_and(|stream| stream.registration_id == registration_id) {
                     self.workers.remove(&worker);
                     self.pending.remove(&worker);
                 }
@@ -238,8 +239,8 @@ impl Task {
         }
     }
 
-    /// Drops the link, and starts connecting to the current leader after `after`.
-    fn connect(&mut self, after: Duration) {
+    /// Drops the link, and starts connecting to the current leader after `delay`.
+    fn connect(&mut self, delay: Duration) {
         let leadership = *self.leadership.borrow_and_update();
         self.link = match leadership {
             Leadership::Leading { .. } => {
@@ -247,7 +248,7 @@ impl Task {
                 let node = self.handle.node_id();
                 Link::Connecting(
                     async move {
-                        sleep(after).await;
+                        sleep(delay).await;
                         let (connection, responses) = leader.connect(node).await?;
                         Some((Uplink::Local(connection), ReceiverStream::new(responses).boxed()))
                     }
@@ -256,11 +257,11 @@ impl Task {
             }
             Leadership::Following { leader: Some(leader) } => {
                 let dialer = self.dialer.clone();
-                let patience = LINK_TIMEOUT + self.handle.slack();
+                let connect_timeout = LINK_TIMEOUT + self.handle.slack();
                 Link::Connecting(
                     async move {
-                        sleep(after).await;
-                        timeout(patience, dial(&*dialer, leader)).await.ok().flatten()
+                        sleep(delay).await;
+                        timeout(connect_timeout, dial(&*dialer, leader)).await.ok().flatten()
                     }
                     .boxed(),
                 )
@@ -270,11 +271,11 @@ impl Task {
     }
 
     /// Starts to use a new link. A new leader knows nothing of any worker, so every agent is asked for a heartbeat.
-    fn linked(&mut self, uplink: Uplink, responses: Responses) {
+    fn on_connected(&mut self, uplink: Uplink, responses: Responses) {
         self.link = Link::Open(uplink, responses);
         for stream in self.workers.values() {
             // A full queue means that the agent is not reading. It will send its next regular heartbeat anyway.
-            let _ = stream.down.try_send(WorkerOrder::AskHeartbeat);
+            let _ = stream.orders.try_send(WorkerOrder::AskHeartbeat);
         }
 
         if !self.pending.is_empty() {
@@ -284,7 +285,7 @@ impl Task {
 
     async fn flush(&mut self) {
         self.flush_at = None;
-        self.rests_until = Instant::now() + MIN_BATCH_INTERVAL;
+        self.earliest_flush_at = Instant::now() + MIN_BATCH_INTERVAL;
         let Link::Open(uplink, _) = &self.link else { return };
 
         while !self.pending.is_empty() {
@@ -309,19 +310,19 @@ impl Task {
         }
     }
 
-    fn hand_out(&self, response: LivenessResponse) {
+    fn dispatch(&self, response: LivenessResponse) {
         for grants in response.grants {
             let (Ok(worker), Ok(session)) =
                 (from_proto::id(&grants.worker_id, "worker_id"), from_proto::id(&grants.session_id, "session_id"))
             else {
                 continue;
             };
-            self.tell(worker, WorkerOrder::Grants(session, grants.extended.unwrap_or_default()));
+            self.send_order(worker, WorkerOrder::Grants(session, grants.extended.unwrap_or_default()));
         }
 
         for worker in response.ask_heartbeat {
             if let Ok(worker) = worker.parse() {
-                self.tell(worker, WorkerOrder::AskHeartbeat);
+                self.send_order(worker, WorkerOrder::AskHeartbeat);
             }
         }
 
@@ -332,14 +333,14 @@ impl Task {
             }
         }
         for (worker, checks) in checks {
-            self.tell(worker, WorkerOrder::CheckStarts(checks));
+            self.send_order(worker, WorkerOrder::CheckStarts(checks));
         }
     }
 
     /// Passes an order to a worker's session. Drops it if the queue is full, so that one slow agent cannot block the relay.
-    fn tell(&self, worker: WorkerId, order: WorkerOrder) {
+    fn send_order(&self, worker: WorkerId, order: WorkerOrder) {
         if let Some(stream) = self.workers.get(&worker)
-            && stream.down.try_send(order).is_err()
+            && stream.orders.try_send(order).is_err()
         {
             instruments().dropped_messages.inc();
         }

@@ -50,7 +50,7 @@ pub use self::{
     secrets::LinkedSecrets,
     spread::Spread,
     turnstile::Turnstile,
-    unkept_output::{SentAway, UnkeptOutput},
+    unkept_output::{SentAway, WriteFailures},
 };
 use super::{
     attempt::{Attempt, span},
@@ -126,7 +126,7 @@ impl Gateway {
     ) -> Result<(), Status> {
         let deadline = self.handle.deadline(ATTACH_TIMEOUT);
         let attach = first_message(&mut inbound, deadline).await?;
-        if let Some(reason) = self.unfit(Duration::MAX) {
+        if let Some(reason) = self.reason_to_shed_agents(Duration::MAX) {
             return Err(not_healthy(reason));
         }
 
@@ -135,19 +135,19 @@ impl Gateway {
         self.attach(on, &attach, deadline).await?;
         tracing::info!(stream, attempts = attach.attempts.len(), "worker attached");
 
-        let (down, orders) = mpsc::channel(64);
-        self.terminals.attached(worker, down.clone());
-        let registration = self.relay.enlist(worker, down.clone()).await;
+        let (order_sender, orders) = mpsc::channel(64);
+        self.terminals.attached(worker, order_sender.clone());
+        let registration = self.relay.register(worker, order_sender.clone()).await;
         let mut session = Session::new(self.clone(), on, stream, out.clone(), registration);
 
-        let ended = session.live(inbound, orders, attach).await;
-        self.terminals.left(worker, &down);
+        let ended = session.run(inbound, orders, attach).await;
+        self.terminals.left(worker, &order_sender);
 
         let result = match ended {
             // The worker has a newer stream, so there is nothing to detach.
             SessionEnd::Superseded => return Err(Status::aborted("a newer stream of this worker is attached")),
             SessionEnd::Stopping => Err(error::unavailable("the node is stopping")),
-            SessionEnd::NoRoom => Err(error::unavailable("this node cannot write logs to its disk")),
+            SessionEnd::CannotStoreLogs => Err(error::unavailable("this node cannot write logs to its disk")),
             SessionEnd::Unhealthy(reason) => {
                 // The agent must not wait for the detachment, which this node may be unable to commit.
                 let _ = out.try_send(Err(not_healthy(reason)));
@@ -162,7 +162,7 @@ impl Gateway {
     }
 
     /// Why this node is too unhealthy to keep its agents; `None` if it is not, or if no other node could take them.
-    fn unfit(&self, leaderless_timeout: Duration) -> Option<Unhealthy> {
+    fn reason_to_shed_agents(&self, leaderless_timeout: Duration) -> Option<Unhealthy> {
         let (reason, duration) = self.handle.unhealthy()?;
         let disk_hangs = reason == Unhealthy::DiskHangs;
 
@@ -224,12 +224,12 @@ impl Gateway {
 
     /// Commits that the stream broke. The state refuses this if the worker already has a newer stream.
     async fn detach(&self, on: SessionRef, stream: u64) {
-        let within = if self.background.stop().is_cancelled() { DETACH_TIMEOUT } else { PROPOSE_TIMEOUT };
+        let timeout = if self.background.stop().is_cancelled() { DETACH_TIMEOUT } else { PROPOSE_TIMEOUT };
 
         hodei_state::failpoint!("gateway::before-detach");
         let command = Command::DetachWorker { worker: on, stream };
         let envelope = Envelope { caller: Caller::Node(self.handle.node_id()), command };
-        if let Err(error) = self.handle.propose(envelope, Instant::now() + within).await {
+        if let Err(error) = self.handle.propose(envelope, Instant::now() + timeout).await {
             tracing::warn!(%error, "cannot record that a worker disconnected");
         }
     }
@@ -260,7 +260,7 @@ enum SessionEnd {
     /// The node stops.
     Stopping,
     /// This node cannot store the agent's logs, but another node may be able to.
-    NoRoom,
+    CannotStoreLogs,
     /// This node is not healthy, but another node may be.
     Unhealthy(Unhealthy),
 }
@@ -277,8 +277,8 @@ struct Session {
     touched: Vec<AttemptRef>,
     /// When attempts are [due](Attempt::due).
     timers: Timers,
-    /// The last attempt that [`Self::reconcile_in_turn`] has visited.
-    compared: AttemptRef,
+    /// The last attempt that [`Self::reconcile_round_robin`] has visited.
+    reconcile_cursor: AttemptRef,
     proposals: FuturesUnordered<BoxFuture<'static, ProposalOutcome>>,
     /// The tasks that read linked secrets. A task returns `None` if the session has dropped its attempt.
     reads: JoinSet<Option<(AttemptRef, LinkedSecrets)>>,
@@ -299,10 +299,10 @@ struct Session {
     results_at: Instant,
     sent_bundles: SentBundles,
     /// The leader waits for a heartbeat, so the next one is passed on at once.
-    asked: bool,
+    heartbeat_requested: bool,
     /// Set once the worker is released.
     uploads: Option<UploadWatch>,
-    enlisted: Registration,
+    registration: Registration,
 }
 
 impl Session {
@@ -311,7 +311,7 @@ impl Session {
         on: SessionRef,
         stream: u64,
         out: mpsc::Sender<Result<NodeMessage, Status>>,
-        enlisted: Registration,
+        registration: Registration,
     ) -> Self {
         let jobs = gateway.handle.watch_jobs();
         Self {
@@ -322,7 +322,7 @@ impl Session {
             attempts: BTreeMap::new(),
             touched: Vec::new(),
             timers: Timers::default(),
-            compared: AttemptRef::default(),
+            reconcile_cursor: AttemptRef::default(),
             proposals: FuturesUnordered::new(),
             reads: JoinSet::new(),
             jobs,
@@ -334,14 +334,14 @@ impl Session {
             heartbeat_packed_attempts: Vec::new(),
             results_at: Instant::now(),
             sent_bundles: SentBundles::default(),
-            asked: true,
+            heartbeat_requested: true,
             uploads: None,
-            enlisted,
+            registration,
         }
     }
 
     /// The session's event loop.
-    async fn live(
+    async fn run(
         &mut self,
         mut inbound: Inbound,
         mut orders: mpsc::Receiver<WorkerOrder>,
@@ -350,12 +350,12 @@ impl Session {
         let stop = self.gateway.background.stop().clone();
         let mut worker = self.gateway.handle.subscribe(Topic::Worker(self.on.worker));
         worker.mark_changed();
-        if let Err(ended) = self.introduce().await {
+        if let Err(ended) = self.send_attached().await {
             return ended;
         }
 
         // Resuming the agent's attempts is expensive, so it waits for this session's turn.
-        let mut listed = self.note_listed(attach);
+        let mut listed = self.track_listed_attempts(attach);
 
         let turnstile = self.gateway.turnstile.clone();
         let mut turn = pin!(turnstile.pass());
@@ -369,7 +369,7 @@ impl Session {
                 () = &mut stopped => Err(SessionEnd::Stopping),
                 () = &mut turn, if !listed.is_empty() => self.resume(std::mem::take(&mut listed)).await,
                 message = inbound.next() => match message {
-                    Some(Ok(WorkerMessage { kind: Some(kind) })) => self.take(kind).await,
+                    Some(Ok(WorkerMessage { kind: Some(kind) })) => self.handle_message(kind).await,
                     Some(Ok(WorkerMessage { kind: None })) => Ok(()),
                     Some(Err(_)) | None => Err(SessionEnd::Gone),
                 },
@@ -378,11 +378,11 @@ impl Session {
                     Err(_) => Err(SessionEnd::Stopping),
                 },
                 jobs = self.jobs.changed() => self.reconcile_jobs(jobs).await,
-                Some(finished) = self.proposals.next() => self.finished(finished).await,
-                Some(read) = self.reads.join_next() => self.linked_read(read.ok().flatten()).await,
+                Some(finished) = self.proposals.next() => self.handle_proposal_outcome(finished).await,
+                Some(read) = self.reads.join_next() => self.handle_linked_secrets(read.ok().flatten()).await,
                 () = progress.notified() => self.acknowledge_all().await,
-                Some(order) = orders.recv() => self.order(order).await,
-                () = sleep_until(due.unwrap_or_else(far)), if due.is_some() => self.reconcile_due().await,
+                Some(order) = orders.recv() => self.handle_order(order).await,
+                () = sleep_until(due.unwrap_or_else(far_future)), if due.is_some() => self.reconcile_due().await,
                 () = self.out.closed() => Err(SessionEnd::Gone),
             };
             if let Err(ended) = step {
@@ -393,7 +393,7 @@ impl Session {
 
     /// Sends `Attached` at the start, and again whenever a node's address changes or a CA is removed. The agent needs
     /// current addresses to fail over when this node is gone.
-    async fn introduce(&mut self) -> Result<(), SessionEnd> {
+    async fn send_attached(&mut self) -> Result<(), SessionEnd> {
         let nodes: Vec<_> = self.gateway.handle.inspect(|state| {
             let members = state.members().filter(|member| member.removed_at.is_none());
             members.map(|member| member.address.clone()).collect()
@@ -414,7 +414,7 @@ impl Session {
     fn check_health(&self) -> Result<(), SessionEnd> {
         let is_large_cluster = self.reconnect_window_ms > 0;
         let timeout = if is_large_cluster { LARGE_CLUSTER_LEADERLESS_TIMEOUT } else { LEADERLESS_TIMEOUT };
-        self.gateway.unfit(timeout).map_or(Ok(()), |reason| Err(SessionEnd::Unhealthy(reason)))
+        self.gateway.reason_to_shed_agents(timeout).map_or(Ok(()), |reason| Err(SessionEnd::Unhealthy(reason)))
     }
 
     /// Builds the `Attached` message. `next` is the node that the agent should try first when it loses this one.
@@ -432,17 +432,17 @@ impl Session {
     }
 
     /// Starts tracking the attempts that the agent lists in its `Attach`, and returns their ids.
-    fn note_listed(&mut self, v1::Attach { attempts, .. }: v1::Attach) -> Vec<AttemptRef> {
+    fn track_listed_attempts(&mut self, v1::Attach { attempts, .. }: v1::Attach) -> Vec<AttemptRef> {
         let now = Instant::now();
         for status in attempts {
             let Ok(id) = from_proto::attempt(status.attempt.as_ref()) else { continue };
             let mut attempt = Box::new(Attempt::new(id, now));
-            attempt.said = match status.phase() {
+            attempt.reported_phase = match status.phase() {
                 v1::attempt_status::Phase::Running => ReportedPhase::Running,
                 v1::attempt_status::Phase::Ended => ReportedPhase::Ended,
                 _ => ReportedPhase::Starting,
             };
-            attempt.known_last = status.last_sequence;
+            attempt.agent_last_sequence = status.last_sequence;
             self.attempts.insert(id, attempt);
         }
 
@@ -456,7 +456,8 @@ impl Session {
             let Some(mut attempt) = self.attempts.remove(&id) else { continue };
 
             if CommittedState::of(&state, self.on, id) != CommittedState::Unknown {
-                let has_log = || attempt.known_last > 0 || state.log_location(id.job, id.attempt).last.is_some();
+                let has_log =
+                    || attempt.agent_last_sequence > 0 || state.log_location(id.job, id.attempt).last.is_some();
                 if attempt.file.is_none() && has_log() {
                     self.open_log(&mut attempt, Open::Existing).await;
                 }
@@ -470,7 +471,7 @@ impl Session {
             self.jobs.add(id.job);
         }
 
-        self.bring_forward(listed).await
+        self.reconcile_attempts(listed).await
     }
 
     /// Checks that this is still the worker's current stream. If another has taken over, this node must propose nothing
@@ -522,6 +523,6 @@ impl Session {
 }
 
 /// A placeholder deadline for a disabled `select!` branch.
-fn far() -> Instant {
+fn far_future() -> Instant {
     Instant::now() + Duration::from_secs(86_400)
 }

@@ -24,7 +24,7 @@ use super::relay::WorkerOrder;
 use crate::error;
 
 /// How many messages may wait for a slow reader.
-const QUEUE: usize = 64;
+const QUEUE_CAPACITY: usize = 64;
 /// How long an agent may take to connect for a command.
 const AGENT_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -84,7 +84,7 @@ impl Terminals {
         order: OpenTerminal,
         inputs: Inputs,
     ) -> Result<mpsc::Receiver<Result<TerminalOutput, Status>>, Status> {
-        let (outputs, answers) = mpsc::channel(QUEUE);
+        let (outputs, receiver) = mpsc::channel(QUEUE_CAPACITY);
         let ticket = format!("{:032x}", rand::random::<u128>());
         let agent = self.session(worker);
         self.inner.lock().waiting.insert(ticket.clone(), Client { worker, inputs, outputs });
@@ -108,7 +108,7 @@ impl Terminals {
                 let _ = client.outputs.try_send(Err(error::unavailable(format!("worker {worker} does not answer"))));
             }
         });
-        Ok(answers)
+        Ok(receiver)
     }
 
     /// Serves the connection that an agent has opened for a command. Returns the client's input for the agent.
@@ -118,7 +118,7 @@ impl Terminals {
         worker: WorkerId,
         mut outputs: Outputs,
     ) -> mpsc::Receiver<Result<TerminalInput, Status>> {
-        let (to_agent, answers) = mpsc::channel(QUEUE);
+        let (to_agent, receiver) = mpsc::channel(QUEUE_CAPACITY);
         let terminals = self.clone();
         let stop = background.stop().clone();
 
@@ -143,7 +143,7 @@ impl Terminals {
                 () = serving => {}
             }
         });
-        answers
+        receiver
     }
 }
 

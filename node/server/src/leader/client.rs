@@ -17,11 +17,11 @@ use tonic::Status;
 use crate::error;
 
 /// How many messages from all gateways together may wait for the leader's task.
-const INBOX: usize = 256;
+const INBOX_CAPACITY: usize = 256;
 /// The timeout of [`LeaderClient::heard`]. The leader's task answers at once unless it is overloaded.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many responses may wait for one gateway.
-const ANSWERS: usize = 64;
+const RESPONSE_QUEUE_CAPACITY: usize = 64;
 
 pub enum Message {
     Connected {
@@ -40,7 +40,7 @@ pub enum Message {
         received: Instant,
     },
     /// Requests a copy of the leader's in-memory view of the workers.
-    Heard {
+    GetMemory {
         /// Receives the copy and the leader's current time.
         answer: oneshot::Sender<(LeaderMemory, Now)>,
     },
@@ -61,7 +61,7 @@ impl Default for LeaderClient {
 
 impl LeaderClient {
     pub(super) fn open(&self) -> mpsc::Receiver<Message> {
-        let (sender, inbox) = mpsc::channel(INBOX);
+        let (sender, inbox) = mpsc::channel(INBOX_CAPACITY);
         self.inbox.send_replace(Some(sender));
         inbox
     }
@@ -74,7 +74,7 @@ impl LeaderClient {
     pub async fn connect(&self, node: NodeId) -> Option<(Connection, mpsc::Receiver<LivenessResponse>)> {
         let inbox = self.inbox.borrow().clone()?;
         let connection = self.connections.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-        let (answers, receiver) = mpsc::channel(ANSWERS);
+        let (answers, receiver) = mpsc::channel(RESPONSE_QUEUE_CAPACITY);
         inbox.send(Message::Connected { node, connection, answers }).await.ok()?;
         Some((Connection { connection, inbox }, receiver))
     }
@@ -85,7 +85,7 @@ impl LeaderClient {
         let inbox = self.inbox.borrow().clone()?;
         let (answer, heard) = oneshot::channel();
         timeout(REPLY_TIMEOUT, async {
-            inbox.send(Message::Heard { answer }).await.ok()?;
+            inbox.send(Message::GetMemory { answer }).await.ok()?;
             heard.await.ok()
         })
         .await

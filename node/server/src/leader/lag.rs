@@ -26,7 +26,7 @@ impl Lag {
     }
 
     /// Records that work that was due at `due` had to wait until `now`.
-    pub fn note(&mut self, due: Instant, now: Instant) {
+    pub fn record(&mut self, due: Instant, now: Instant) {
         if now <= due + MAX_LAG {
             return;
         }
@@ -59,10 +59,10 @@ mod tests {
         let begun = Instant::now();
         let at = |ms| begun + Duration::from_millis(ms);
         let mut lag = Lag::new(begun);
-        lag.note(at(500), at(1_500));
+        lag.record(at(500), at(1_500));
         assert_eq!(lag.postponed_until(), begun);
-        lag.note(at(2_000), at(60_000));
-        lag.note(at(60_500), at(61_000));
+        lag.record(at(2_000), at(60_000));
+        lag.record(at(60_500), at(61_000));
         assert_eq!(lag.postponed_until(), at(62_000));
     }
 
@@ -71,9 +71,9 @@ mod tests {
         let begun = Instant::now();
         let at = |seconds| begun + Duration::from_secs(seconds);
         let mut lag = Lag::new(begun);
-        (10..100).for_each(|now| lag.note(at(now - 2), at(now)));
+        (10..100).for_each(|now| lag.record(at(now - 2), at(now)));
         assert_eq!(lag.postponed_until(), at(40));
-        lag.note(at(110), at(120));
+        lag.record(at(110), at(120));
         assert_eq!(lag.postponed_until(), at(122));
     }
 }

@@ -18,16 +18,16 @@ const TIME_PER_COMMAND: Duration = Duration::from_micros(10);
 /// Unused budget accumulates for at most this long.
 const BURST_WINDOW: Duration = Duration::from_millis(200);
 /// Bounds how long a pause delays assignments and lease expiry.
-const MAX_REST: Duration = Duration::from_millis(250);
+const MAX_PAUSE: Duration = Duration::from_millis(250);
 /// The pause per command while memory is critically short. A round assigns about a thousand jobs at most.
-const SPARING_REST_PER_COMMAND: Duration = Duration::from_millis(1);
-const MAX_SPARING_REST: Duration = Duration::from_secs(1);
+const LOW_MEMORY_PAUSE_PER_COMMAND: Duration = Duration::from_millis(1);
+const MAX_LOW_MEMORY_PAUSE: Duration = Duration::from_secs(1);
 
 /// The budget of the rounds of one term.
 #[derive(Debug, Default)]
 pub struct Pace {
     /// When the budget will have caught up with the CPU time used so far.
-    paid_at: Option<Instant>,
+    next_round_at: Option<Instant>,
 }
 
 /// The thread's CPU time at the start of a round. Do not await during a round: the task may change threads.
@@ -45,21 +45,21 @@ impl Pace {
     }
 
     /// Adds a pause for each command, so that retention, snapshots and sled keep up with the jobs that start and end.
-    pub fn spare_memory(&mut self, commands: usize) {
-        let rest = SPARING_REST_PER_COMMAND.saturating_mul(u32::try_from(commands).unwrap_or(u32::MAX));
-        self.paid_at = self.paid_at.max(Some(Instant::now() + rest.min(MAX_SPARING_REST)));
+    pub fn pause_for_memory(&mut self, commands: usize) {
+        let pause = LOW_MEMORY_PAUSE_PER_COMMAND.saturating_mul(u32::try_from(commands).unwrap_or(u32::MAX));
+        self.next_round_at = self.next_round_at.max(Some(Instant::now() + pause.min(MAX_LOW_MEMORY_PAUSE)));
     }
 
     /// When the next round may begin; `None`: now.
-    pub fn rests_until(&self) -> Option<Instant> {
-        self.paid_at.filter(|at| *at > Instant::now())
+    pub fn paused_until(&self) -> Option<Instant> {
+        self.next_round_at.filter(|at| *at > Instant::now())
     }
 
     fn charge(&mut self, cost: Duration, commands: usize, now: Instant) {
         let earned = TIME_PER_COMMAND.saturating_mul(u32::try_from(commands).unwrap_or(u32::MAX));
         let earliest = now.checked_sub(BURST_WINDOW).unwrap_or(now);
-        let from = self.paid_at.map_or(earliest, |at| at.max(earliest));
-        self.paid_at = Some((from + cost.saturating_sub(earned) * DUTY_CYCLE).min(now + MAX_REST));
+        let from = self.next_round_at.map_or(earliest, |at| at.max(earliest));
+        self.next_round_at = Some((from + cost.saturating_sub(earned) * DUTY_CYCLE).min(now + MAX_PAUSE));
     }
 }
 
@@ -83,8 +83,8 @@ mod tests {
         while now < end {
             now += cost;
             pace.charge(cost, commands, now);
-            let rest = pace.paid_at.unwrap().saturating_duration_since(now);
-            (now, rounds, longest) = (now + rest.max(gap), rounds + 1, longest.max(rest));
+            let pause = pace.next_round_at.unwrap().saturating_duration_since(now);
+            (now, rounds, longest) = (now + pause.max(gap), rounds + 1, longest.max(pause));
         }
         (rounds, longest)
     }
@@ -93,8 +93,8 @@ mod tests {
     async fn a_leader_that_spares_memory_starts_a_thousand_jobs_a_second() {
         for (commands, ms) in [(0, None), (200, Some(200)), (5_000, Some(1_000))] {
             let mut pace = Pace::default();
-            pace.spare_memory(commands);
-            assert_eq!(pace.rests_until().map(|at| (at - Instant::now()).as_millis()), ms);
+            pace.pause_for_memory(commands);
+            assert_eq!(pace.paused_until().map(|at| (at - Instant::now()).as_millis()), ms);
         }
     }
 
@@ -104,6 +104,6 @@ mod tests {
         assert_eq!(rounds(8_000, 1, 100_000).1, Duration::ZERO, "single jobs on a large fleet");
         assert_eq!(rounds(8_000, 1_000, 0).1, Duration::ZERO, "full rounds");
         assert!((200..=210).contains(&rounds(5_000, 0, 0).0), "a tenth of the time");
-        assert_eq!(rounds(1_000_000, 0, 0).1, MAX_REST);
+        assert_eq!(rounds(1_000_000, 0, 0).1, MAX_PAUSE);
     }
 }

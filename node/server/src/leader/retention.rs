@@ -32,7 +32,7 @@ const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The bytes to free per [`RETENTION_INTERVAL`] for a node older than 0.5.0, which does not report its excess.
 const UNKNOWN_EXCESS: u64 = 64 << 20;
 /// After a search that finds nothing to remove, the leader pauses for this multiple of the search's duration.
-const REST: u32 = 10;
+const SEARCH_PAUSE_FACTOR: u32 = 10;
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn ended(counts: &Counts) -> u64 {
@@ -51,7 +51,7 @@ fn kept_when_full(counts: &Counts, is_critical: bool) -> u64 {
 
 /// The disk pressure to relieve. Logs and files need two copies, so it is that of the node with the second lowest
 /// pressure, or of the only node.
-fn decisive(mut nodes: Vec<Option<Pressure>>) -> Option<Pressure> {
+fn pressure_to_relieve(mut nodes: Vec<Option<Pressure>>) -> Option<Pressure> {
     nodes.sort_by_key(|pressure| pressure.map(|pressure| pressure.excess));
     let refuses_files = nodes.iter().flatten().any(|pressure| pressure.refuses_files);
     nodes.truncate(2);
@@ -90,7 +90,7 @@ impl Remover {
             if let Some(full) = full {
                 let count = kept_when_full(&self.handle.inspect(State::counts), full.is_critical);
                 if self.remove_due(Retention { count: count.min(keep.count), ..keep }).await {
-                    self.note(Shortage::Memory).await;
+                    self.record_shortage(Shortage::Memory).await;
                 }
             }
         }
@@ -102,7 +102,7 @@ impl Remover {
         let mut has_removed = false;
         while let Some(command) =
             self.handle.next_stamp().and_then(|now| retention(&self.handle.view().state, now, keep))
-            && self.changes(command).await
+            && self.propose_change(command).await
         {
             has_removed = true;
         }
@@ -112,17 +112,18 @@ impl Remover {
     async fn free_space(&self, warnings: &Warnings) {
         // A node's excess counts only if it was measured after the last removal, or the same bytes would be freed twice.
         let mut removed_at = self.handle.inspect(State::stamp);
-        let mut guessed = Instant::now();
+        let mut last_guess_at = Instant::now();
         loop {
             sleep(POLL_INTERVAL).await;
-            let Some(pressure) = decisive(warnings.pressures(self.handle.node_id()).into_values().collect()) else {
+            let Some(pressure) = pressure_to_relieve(warnings.pressures(self.handle.node_id()).into_values().collect())
+            else {
                 continue;
             };
 
             let bytes = match pressure.excess {
                 // An old node reports pressure without an amount.
-                0 if guessed.elapsed() >= RETENTION_INTERVAL => {
-                    guessed = Instant::now();
+                0 if last_guess_at.elapsed() >= RETENTION_INTERVAL => {
+                    last_guess_at = Instant::now();
                     UNKNOWN_EXCESS
                 }
                 1.. if pressure.swept_at >= removed_at => pressure.excess,
@@ -133,11 +134,11 @@ impl Remover {
             let ended_before = if pressure.refuses_files { now } else { Millis(now.0.saturating_sub(MIN_AGE_MS)) };
             let awaits_archive =
                 warnings.archive_fails_since.lock().is_none_or(|since| since.elapsed() < ARCHIVE_TIMEOUT);
-            let room = Room { bytes, ended_before, awaits_archive };
+            let target = Room { bytes, ended_before, awaits_archive };
 
             // Prefer data that its owners have already released.
 
-            if self.remove_garbage().await || self.remove_for(room).await {
+            if self.remove_garbage().await || self.remove_for_space(target).await {
                 removed_at = self.handle.inspect(State::stamp);
             }
         }
@@ -148,32 +149,35 @@ impl Remover {
     }
 
     /// Removes the oldest jobs to free disk space. Returns whether any job was eligible.
-    async fn remove_for(&self, room: Room) -> bool {
+    async fn remove_for_space(&self, target: Room) -> bool {
         let state = self.handle.view().state;
-        let begun = Instant::now();
-        let removals = spawn_blocking(move || make_room(&state, room)).await.unwrap_or_default();
+        let started_at = Instant::now();
+        let removals = spawn_blocking(move || make_room(&state, target)).await.unwrap_or_default();
         if removals.is_empty() {
-            sleep(begun.elapsed() * REST).await;
+            sleep(started_at.elapsed() * SEARCH_PAUSE_FACTOR).await;
             return false;
         }
 
-        tracing::warn!(bytes = room.bytes, "too few nodes have space for logs and files: the oldest jobs are removed");
-        self.note(Shortage::Space).await;
+        tracing::warn!(
+            bytes = target.bytes,
+            "too few nodes have space for logs and files: the oldest jobs are removed"
+        );
+        self.record_shortage(Shortage::Space).await;
         for command in removals {
-            while self.changes(command.clone()).await {}
+            while self.propose_change(command.clone()).await {}
         }
         self.remove_garbage().await;
         true
     }
 
-    async fn note(&self, of: Shortage) {
+    async fn record_shortage(&self, of: Shortage) {
         if self.handle.inspect(State::feature_level) >= RETENTION_LEVEL {
-            self.changes(RetentionCommand::NoteShortage { of, more: More::default() }.into()).await;
+            self.propose_change(RetentionCommand::NoteShortage { of, more: More::default() }.into()).await;
         }
     }
 
     /// Proposes a command, and returns whether it is known to have changed anything.
-    async fn changes(&self, command: Command) -> bool {
+    async fn propose_change(&self, command: Command) -> bool {
         let outcomes =
             self.handle.propose_in_term(self.term, vec![command], self.handle.deadline(PROPOSE_TIMEOUT)).await;
         match outcomes.as_deref() {
@@ -199,7 +203,7 @@ mod tests {
     fn room_is_made_for_the_two_nodes_that_need_least() {
         let excess = |nodes: &[u64]| {
             let pressure = |excess: &u64| (*excess > 0).then(|| Pressure { excess: *excess, ..Pressure::default() });
-            decisive(nodes.iter().map(pressure).collect()).map(|pressure| pressure.excess)
+            pressure_to_relieve(nodes.iter().map(pressure).collect()).map(|pressure| pressure.excess)
         };
         assert_eq!([excess(&[0]), excess(&[9, 0, 0])], [None; 2]);
         assert_eq!([excess(&[9]), excess(&[0, 9]), excess(&[9, 0, 5]), excess(&[9, 3, 5])], [9, 9, 5, 5].map(Some));

@@ -17,7 +17,7 @@ pub async fn run(handle: Handle, term: u64) {
     loop {
         let next = handle.inspect(State::next_start_time);
         let wait = match next {
-            Some(next) => reach(&handle, term, next).await,
+            Some(next) => propose_if_reached(&handle, term, next).await,
             None => POLL_INTERVAL,
         };
 
@@ -29,7 +29,7 @@ pub async fn run(handle: Handle, term: u64) {
 }
 
 /// Proposes `ReachTime` if the majority's clock has reached `next`. Returns how long to wait before checking again.
-async fn reach(handle: &Handle, term: u64, next: WallTime) -> Duration {
+async fn propose_if_reached(handle: &Handle, term: u64, next: WallTime) -> Duration {
     let Some(now) = handle.majority_clock().await else { return POLL_INTERVAL };
     if now < next {
         return Duration::from_millis(next.0 - now.0).min(CLOCK_INTERVAL);

@@ -60,7 +60,7 @@ const MAX_WAITING: usize = 100_000;
 const MIN_ATTEMPT_CAP: u64 = 1_000;
 
 /// A heartbeat, converted to the core's types.
-struct Beat {
+struct Heartbeat {
     connection: u64,
     on: SessionRef,
     sequence: u64,
@@ -91,15 +91,15 @@ pub struct Term {
     liveness: Liveness,
     streams: Streams,
     /// When to check next for silent workers and outages of secret sources.
-    look_at: Instant,
+    silence_check_at: Instant,
     links: BTreeMap<u64, Link>,
-    waiting: Vec<Beat>,
-    reading: UnderWay<(Result<View, ReadError>, Vec<Beat>)>,
+    waiting: Vec<Heartbeat>,
+    reading: InFlight<(Result<View, ReadError>, Vec<Heartbeat>)>,
     /// When the oldest heartbeat of `reading` arrived.
     unconfirmed_since: Option<Instant>,
     lag: Lag,
-    proposing: UnderWay<Result<Vec<Outcome>, ProposeError>>,
-    asked: HashMap<WorkerId, Instant>,
+    proposing: InFlight<Result<Vec<Outcome>, ProposeError>>,
+    heartbeat_requested_at: HashMap<WorkerId, Instant>,
     /// Whether to plan as soon as no proposal is under way.
     plan_due: bool,
     pace: Pace,
@@ -108,7 +108,7 @@ pub struct Term {
 }
 
 /// An operation of which at most one is under way at a time.
-type UnderWay<T> = Option<BoxFuture<'static, T>>;
+type InFlight<T> = Option<BoxFuture<'static, T>>;
 
 struct Clock {
     origin: Instant,
@@ -142,14 +142,14 @@ impl Term {
             clock,
             liveness,
             streams: Streams::default(),
-            look_at: now,
+            silence_check_at: now,
             links: BTreeMap::new(),
             waiting: Vec::new(),
             reading: None,
             unconfirmed_since: None,
             lag: Lag::new(now),
             proposing: None,
-            asked: HashMap::new(),
+            heartbeat_requested_at: HashMap::new(),
             plan_due: true,
             pace: Pace::default(),
             wake_at: None,
@@ -163,7 +163,7 @@ impl Term {
         loop {
             for _ in 0..inbox.len() {
                 if let Ok(message) = inbox.try_recv() {
-                    self.take(message);
+                    self.handle_message(message);
                 }
             }
             self.start_read_index();
@@ -173,16 +173,16 @@ impl Term {
             let unconfirmed_since = self.unconfirmed_since;
             tokio::select! {
                 biased;
-                (view, beats) = under_way(&mut self.reading) => self.confirmed(view, beats),
-                outcome = under_way(&mut self.proposing) => self.proposed(outcome),
+                (view, heartbeats) = in_flight(&mut self.reading) => self.handle_read_index(view, heartbeats),
+                outcome = in_flight(&mut self.proposing) => self.handle_proposal_outcome(outcome),
                 Ok(()) = upcoming.changed() => {
                     let newest = upcoming.borrow_and_update().clone();
                     if let Some(newest) = newest {
-                        self.foresee(&newest);
+                        self.plan_upcoming(&newest);
                     }
                 }
                 message = inbox.recv() => match message {
-                    Some(message) => self.take(message),
+                    Some(message) => self.handle_message(message),
                     None => return,
                 },
                 changed = queue.changed() => match changed {
@@ -197,7 +197,7 @@ impl Term {
             }
 
             for due in wake_at.into_iter().chain(unconfirmed_since) {
-                self.lag.note(due, Instant::now());
+                self.lag.record(due, Instant::now());
             }
         }
     }
@@ -217,8 +217,8 @@ impl Term {
 
         hodei_state::failpoint!("lease::before-read-index");
         let handle = self.handle.clone();
-        let beats = std::mem::take(&mut self.waiting);
-        self.unconfirmed_since = beats.first().map(|beat| self.clock.instant(beat.received));
+        let heartbeats = std::mem::take(&mut self.waiting);
+        self.unconfirmed_since = heartbeats.first().map(|heartbeat| self.clock.instant(heartbeat.received));
 
         let deadline = handle.deadline(READ_TIMEOUT);
         let read = async move {
@@ -227,7 +227,7 @@ impl Term {
             } else {
                 handle.read(deadline).await
             };
-            (view, beats)
+            (view, heartbeats)
         };
         self.reading = Some(read.boxed());
     }
@@ -237,7 +237,7 @@ impl Term {
         if self.proposing.is_some() || !self.plan_due {
             return;
         }
-        if let Some(until) = self.pace.rests_until() {
+        if let Some(until) = self.pace.paused_until() {
             return self.wake_by(until);
         }
 
@@ -245,7 +245,7 @@ impl Term {
         self.decide();
     }
 
-    fn take(&mut self, message: Message) {
+    fn handle_message(&mut self, message: Message) {
         match message {
             Message::Connected { node, connection, answers } => {
                 // Keep one link per node. An older one is broken, or soon will be.
@@ -253,32 +253,33 @@ impl Term {
                 self.links.insert(connection, Link { node, answers });
                 self.plan_due = true;
             }
-            Message::Heard { answer } => {
+            Message::GetMemory { answer } => {
                 let now = self.now(&self.handle.view().state, Instant::now());
                 // Fails if the caller has timed out.
                 let _ = answer.send((self.liveness.memory().clone(), now));
             }
             Message::Heartbeats { connection, request, received } => {
                 let received = self.clock.mono(received);
-                let room = MAX_WAITING.saturating_sub(self.waiting.len());
-                let beats =
+                let free_capacity = MAX_WAITING.saturating_sub(self.waiting.len());
+                let heartbeats =
                     request.heartbeats.into_iter().filter_map(|relayed| parse_heartbeat(connection, relayed, received));
-                self.waiting.extend(beats.take(room));
+                self.waiting.extend(heartbeats.take(free_capacity));
             }
         }
     }
 
     /// Extends leases after a read index. Its success proves that this node still led when these heartbeats arrived.
-    fn confirmed(&mut self, view: Result<View, ReadError>, beats: Vec<Beat>) {
+    fn handle_read_index(&mut self, view: Result<View, ReadError>, heartbeats: Vec<Heartbeat>) {
         self.reading = None;
         self.unconfirmed_since = None;
-        let is_late = |beat: &&Beat| view.is_err() || self.clock.instant(beat.received).elapsed() > MAX_LAG;
-        instruments().late_heartbeats.inc_by(beats.iter().filter(is_late).count() as u64);
+        let is_late =
+            |heartbeat: &&Heartbeat| view.is_err() || self.clock.instant(heartbeat.received).elapsed() > MAX_LAG;
+        instruments().late_heartbeats.inc_by(heartbeats.iter().filter(is_late).count() as u64);
 
         let state = match view {
             Ok(view) => view.state,
             Err(error) => {
-                tracing::warn!(heartbeats = beats.len(), %error, "heartbeats could not be confirmed");
+                tracing::warn!(heartbeats = heartbeats.len(), %error, "heartbeats could not be confirmed");
                 // These workers did send heartbeats, so they must not count as silent. Restart the silence timers.
                 self.streams = Streams::default();
                 return;
@@ -289,21 +290,27 @@ impl Term {
         let now = self.clock.mono(Instant::now());
         let mut answers: BTreeMap<u64, Vec<WorkerGrants>> = BTreeMap::new();
         let may_pack = state.feature_level() >= PACKED_LEVEL;
-        for beat in beats {
-            let on = beat.on;
-            let grants = self.liveness.confirm(&state, on, beat.sequence, &beat.attempts, beat.received, now);
-            if let Some(usage) = beat.usage {
+        for heartbeat in heartbeats {
+            let on = heartbeat.on;
+            let grants =
+                self.liveness.confirm(&state, on, heartbeat.sequence, &heartbeat.attempts, heartbeat.received, now);
+            if let Some(usage) = heartbeat.usage {
                 self.liveness.report(on, usage);
             }
-            self.liveness.lacks(on, &beat.lacks);
-            self.liveness.waiting_room(on, beat.waiting_room);
-            self.liveness.progress(on, beat.progress);
-            for StartChecked { key, round, can_start } in beat.checked {
+            self.liveness.lacks(on, &heartbeat.lacks);
+            self.liveness.waiting_room(on, heartbeat.waiting_room);
+            self.liveness.progress(on, heartbeat.progress);
+            for StartChecked { key, round, can_start } in heartbeat.checked {
                 self.liveness.start_checked(on.worker, (key, round), can_start);
             }
 
-            self.asked.remove(&on.worker);
-            answers.entry(beat.connection).or_default().push(worker_grants(on, &grants, beat.is_packed, may_pack));
+            self.heartbeat_requested_at.remove(&on.worker);
+            answers.entry(heartbeat.connection).or_default().push(worker_grants(
+                on,
+                &grants,
+                heartbeat.is_packed,
+                may_pack,
+            ));
         }
 
         hodei_state::failpoint!("lease::before-grant");
@@ -329,7 +336,7 @@ impl Term {
         }
     }
 
-    fn proposed(&mut self, outcome: Result<Vec<Outcome>, ProposeError>) {
+    fn handle_proposal_outcome(&mut self, outcome: Result<Vec<Outcome>, ProposeError>) {
         self.proposing = None;
         match outcome {
             Ok(outcomes) => {
@@ -357,20 +364,20 @@ impl Term {
         let postponed_until = self.lag.postponed_until();
         let is_behind = at < postponed_until;
         let mut commands = if is_behind { Vec::new() } else { self.liveness.expire(&state, now.mono) };
-        if self.look_at <= at {
+        if self.silence_check_at <= at {
             if !is_behind {
                 commands.extend(self.streams.silent(&state, self.liveness.memory(), now.mono));
             }
             self.liveness.outages(secret_sources::outages(&self.warnings, self.handle.node_id()));
             self.warnings.found_defects(self.liveness.memory().defects());
-            self.look_at = at + SILENCE_CHECK_INTERVAL;
+            self.silence_check_at = at + SILENCE_CHECK_INTERVAL;
         }
 
         let is_critical = self.handle.full().is_some_and(|full| full.is_critical);
         self.liveness.cap_attempts(&state, is_critical.then_some(MIN_ATTEMPT_CAP));
 
         let (questions, failures) = self.liveness.check_starts(&state, now);
-        self.ask_about_starts(&state, questions);
+        self.send_start_checks(&state, questions);
         commands.extend(failures);
 
         let plan = plan(&state, &self.liveness, now);
@@ -382,7 +389,7 @@ impl Term {
         self.liveness.provisioned(&provision);
 
         commands.extend(plan.commands);
-        self.ask(&state, plan.ask_heartbeat, at);
+        self.request_heartbeats(&state, plan.ask_heartbeat, at);
         commands.extend(provision.wants.into_iter().filter_map(|want| self.want(&state, want)));
         commands.extend(provision.commands);
 
@@ -390,20 +397,20 @@ impl Term {
         let deadline = self.liveness.next_deadline(&state).map(|mono| self.clock.instant(mono).max(postponed_until));
         let wake_stamp = plan.wake_at.into_iter().chain(provision.wake_at).min();
         let wake = wake_stamp.map(|stamp| at + Duration::from_millis(stamp.0.saturating_sub(now.stamp.0)));
-        let earliest = [deadline, wake, Some(self.look_at)].into_iter().flatten().min();
+        let earliest = [deadline, wake, Some(self.silence_check_at)].into_iter().flatten().min();
         // A deadline in the past needs no immediate round: the commands of this round handle it.
         self.wake_at = earliest.map(|wake| wake.max(at + Duration::from_millis(1)));
 
         self.pace.end(round, commands.len());
         if is_critical {
-            self.pace.spare_memory(commands.len());
+            self.pace.pause_for_memory(commands.len());
         }
         self.propose(commands, at);
     }
 
     /// Plans on the state that the next log entry will produce, so that a job's submission and assignment share one entry.
-    fn foresee(&mut self, upcoming: &Upcoming) {
-        if self.proposing.is_some() || self.pace.rests_until().is_some() {
+    fn plan_upcoming(&mut self, upcoming: &Upcoming) {
+        if self.proposing.is_some() || self.pace.paused_until().is_some() {
             return upcoming.add_nothing();
         }
 
@@ -443,13 +450,16 @@ impl Term {
     }
 
     /// Asks these workers for heartbeats, through their gateways.
-    fn ask(&mut self, state: &State, workers: Vec<WorkerId>, now: Instant) {
-        self.asked.retain(|_, asked| now < *asked + MIN_HEARTBEAT_REQUEST_INTERVAL);
+    fn request_heartbeats(&mut self, state: &State, workers: Vec<WorkerId>, now: Instant) {
+        self.heartbeat_requested_at
+            .retain(|_, heartbeat_requested_at| now < *heartbeat_requested_at + MIN_HEARTBEAT_REQUEST_INTERVAL);
         let mut by_connection: BTreeMap<u64, Vec<String>> = BTreeMap::new();
         for worker in workers {
             let connection = self.connection_to(state, worker);
-            let Some(connection) = connection.filter(|_| !self.asked.contains_key(&worker)) else { continue };
-            self.asked.insert(worker, now);
+            let Some(connection) = connection.filter(|_| !self.heartbeat_requested_at.contains_key(&worker)) else {
+                continue;
+            };
+            self.heartbeat_requested_at.insert(worker, now);
             by_connection.entry(connection).or_default().push(worker.to_string());
         }
 
@@ -458,7 +468,7 @@ impl Term {
         }
     }
 
-    fn ask_about_starts(&mut self, state: &State, questions: Vec<StartQuestion>) {
+    fn send_start_checks(&mut self, state: &State, questions: Vec<StartQuestion>) {
         let mut by_connection: BTreeMap<u64, Vec<CheckOrder>> = BTreeMap::new();
         for StartQuestion { worker, job, key, round } in questions {
             let Some(connection) = self.connection_to(state, worker) else { continue };
@@ -485,7 +495,7 @@ impl Term {
 }
 
 /// Waits for the operation, or forever if there is none. The caller has to clear `future` afterwards.
-async fn under_way<T>(future: &mut UnderWay<T>) -> T {
+async fn in_flight<T>(future: &mut InFlight<T>) -> T {
     match future {
         Some(running) => running.await,
         None => std::future::pending().await,
@@ -493,7 +503,7 @@ async fn under_way<T>(future: &mut UnderWay<T>) -> T {
 }
 
 /// Returns `None` if the heartbeat is malformed.
-fn parse_heartbeat(connection: u64, relayed: RelayedHeartbeat, received: Mono) -> Option<Beat> {
+fn parse_heartbeat(connection: u64, relayed: RelayedHeartbeat, received: Mono) -> Option<Heartbeat> {
     let heartbeat = relayed.heartbeat?;
     let worker = from_proto::id(&relayed.worker_id, "worker_id").ok()?;
     let session = from_proto::id(&heartbeat.session_id, "session_id").ok()?;
@@ -509,7 +519,7 @@ fn parse_heartbeat(connection: u64, relayed: RelayedHeartbeat, received: Mono) -
     let progress = progress.into_iter().filter_map(by_job).collect();
 
     let on = SessionRef { worker, session };
-    Some(Beat {
+    Some(Heartbeat {
         connection,
         on,
         sequence,

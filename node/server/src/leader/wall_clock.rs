@@ -19,7 +19,7 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 pub async fn run(handle: &Handle, term: u64) {
     let mut watch = ClockWatch::default();
     loop {
-        if let Some(command) = due(handle, &mut watch).await
+        if let Some(command) = due_command(handle, &mut watch).await
             && let Err(error) = handle.propose_in_term(term, vec![command], handle.deadline(PROPOSE_TIMEOUT)).await
         {
             tracing::debug!(%error, "cannot record the time yet");
@@ -30,7 +30,7 @@ pub async fn run(handle: &Handle, term: u64) {
     }
 }
 
-async fn due(handle: &Handle, watch: &mut ClockWatch) -> Option<Command> {
+async fn due_command(handle: &Handle, watch: &mut ClockWatch) -> Option<Command> {
     let clock = handle.inspect(|state| state.usage_clock().cloned())?;
     let now = handle.majority_clock().await?;
     let stamp = handle.next_stamp()?;
@@ -43,8 +43,8 @@ async fn due(handle: &Handle, watch: &mut ClockWatch) -> Option<Command> {
         return Some(Command::ReachTime { now, more: More::default().with(Command::STEP_TO, &target) });
     }
 
-    let is_silent = handle.inspect(|state| {
+    let needs_tick = handle.inspect(|state| {
         state.counts().live_attempts > 0 && state.stamp().plus(TICK_INTERVAL_MS - POLL_INTERVAL_MS) <= stamp
     });
-    (is_silent || !clock.is_right(stamp, now)).then(|| Command::ReachTime { now, more: More::default() })
+    (needs_tick || !clock.is_right(stamp, now)).then(|| Command::ReachTime { now, more: More::default() })
 }

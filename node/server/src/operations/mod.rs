@@ -124,20 +124,20 @@ pub fn find_route(method: &Method, path: &str) -> Result<Option<(&'static Route,
         return Ok(None);
     }
 
-    let mut found: Vec<_> = matching(path).collect();
+    let mut candidates: Vec<_> = matching(path).collect();
     // Literal routes take precedence: `/jobs/check` must not match `/jobs/{id}`.
-    let below = path.strip_prefix(BASE).unwrap_or(path);
-    if found.iter().any(|(route, _)| route.path == below) {
-        found.retain(|(route, _)| route.path == below);
+    let relative = path.strip_prefix(BASE).unwrap_or(path);
+    if candidates.iter().any(|(route, _)| route.path == relative) {
+        candidates.retain(|(route, _)| route.path == relative);
     }
-    if let Some(route) = found.iter().find(|(route, _)| route.method == method) {
+    if let Some(route) = candidates.iter().find(|(route, _)| route.method == method) {
         return Ok(Some(*route));
     }
 
-    if found.is_empty() {
+    if candidates.is_empty() {
         return Err(error::not_found("unknown_path", format!("there is no {path}")).into());
     }
-    let allowed = |method: &&str| found.iter().any(|(route, _)| route.method == *method);
+    let allowed = |method: &&str| candidates.iter().any(|(route, _)| route.method == *method);
     Err(Failed::other_method(["GET", "POST", "PUT", "PATCH", "DELETE"].into_iter().filter(allowed).collect()))
 }
 
@@ -151,12 +151,12 @@ pub fn label(path: &str) -> Option<&'static str> {
 }
 
 fn matching(path: &str) -> impl Iterator<Item = (&'static Route, &'static Operation)> {
-    let (below, has_base) = path.strip_prefix(BASE).map_or((path, false), |below| (below, true));
-    routes().filter(move |(route, _)| (route.is_short || has_base) && fits(route.path, below))
+    let (relative, has_base) = path.strip_prefix(BASE).map_or((path, false), |relative| (relative, true));
+    routes().filter(move |(route, _)| (route.is_short || has_base) && matches_route(route.path, relative))
 }
 
 /// Whether a path matches a route. A parameter in braces matches one non-empty segment.
-fn fits(route: &str, path: &str) -> bool {
+fn matches_route(route: &str, path: &str) -> bool {
     let mut parts = path.split('/');
     let same = route
         .split('/')
@@ -172,7 +172,7 @@ mod tests {
     fn a_path_has_one_answer() {
         let ask = |method: &str, path: &str| {
             find_route(&method.parse().unwrap(), path)
-                .map(|found| found.map(|(_, operation)| operation.scope()))
+                .map(|candidates| candidates.map(|(_, operation)| operation.scope()))
                 .map_err(|error| format!("{error:?}"))
         };
         assert_eq!(ask("GET", "/jobs/1"), Ok(Some(Scope::Read)));

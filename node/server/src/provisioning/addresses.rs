@@ -45,8 +45,9 @@ impl WorkerListeners {
             }
             Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {}
             Err(error) => {
-                let words = format!("workers would reach this node at {address}, but it cannot listen there: {error}");
-                return Err(Failure::new(FailureKind::Refused, words));
+                let message =
+                    format!("workers would reach this node at {address}, but it cannot listen there: {error}");
+                return Err(Failure::new(FailureKind::Refused, message));
             }
         }
         Ok(address)
@@ -92,13 +93,13 @@ pub(super) async fn for_workers(
     }
 
     if addresses.is_empty() {
-        let words = "no node has an address that a worker can reach: start the nodes with --advertise";
+        let message = "no node has an address that a worker can reach: start the nodes with --advertise";
         let on_machine = if engine.kind() == "custom" {
             ", or set address=127.0.0.1 if the workers run on this machine"
         } else {
             ""
         };
-        return Err(Failure::new(FailureKind::Refused, format!("{words}{on_machine}")));
+        return Err(Failure::new(FailureKind::Refused, format!("{message}{on_machine}")));
     }
     Ok(addresses)
 }

@@ -56,7 +56,7 @@ impl Agents {
         let architecture = architecture.to_owned();
         spawn_blocking(move || {
             let path = locate(&env::current_exe()?, &architecture);
-            Ok(Installed { sha256: agents.keep(&path)?, path })
+            Ok(Installed { sha256: agents.cache(&path)?, path })
         })
         .await
         .map_err(io::Error::other)?
@@ -81,7 +81,7 @@ impl Agents {
     }
 
     /// Ensures that the binary at `path` is cached, and returns its hash; `None` if it is missing. Blocking.
-    fn keep(&self, path: &Path) -> io::Result<Option<String>> {
+    fn cache(&self, path: &Path) -> io::Result<Option<String>> {
         let version = match fs::metadata(path) {
             Ok(file) => (file.ino(), file.size(), file.ctime(), file.ctime_nsec()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -132,11 +132,11 @@ mod tests {
         let path = locate(&directory.path().join("hodei-node"), "riscv64");
         assert_eq!(path, directory.path().join("hodei-agent-riscv64"));
         let agents = Agents::new(directory.path());
-        assert_eq!(agents.keep(&path).unwrap(), None);
+        assert_eq!(agents.cache(&path).unwrap(), None);
         fs::write(&path, "old").unwrap();
-        let old = agents.keep(&path).unwrap().unwrap();
+        let old = agents.cache(&path).unwrap().unwrap();
         fs::write(&path, "newer").unwrap();
-        assert_eq!(agents.keep(&path).unwrap(), Some(hex(&sha256(b"newer"))));
+        assert_eq!(agents.cache(&path).unwrap(), Some(hex(&sha256(b"newer"))));
 
         let restarted = Agents::new(directory.path());
         let served = restarted.open("riscv64", &old).await.unwrap().unwrap();
@@ -149,7 +149,7 @@ mod tests {
             .unwrap()
             .set_modified(SystemTime::now() - UNUSED_COPY_RETENTION * 2)
             .unwrap();
-        restarted.keep(&path).unwrap();
+        restarted.cache(&path).unwrap();
         assert_eq!(fs::read_dir(&agents.copies).unwrap().count(), 1, "no machine can wait for the old one");
     }
 }

@@ -14,7 +14,7 @@ use crate::{
 pub(super) type EngineResult = Result<Arc<dyn Engine>, Failure>;
 
 /// A provider's kind and resolved settings. The engine is rebuilt when they change.
-type Plan = (String, Settings);
+type EngineConfig = (String, Settings);
 
 /// Caches each engine until its provider's settings, or a secret that they name, change. A failed build is retried on
 /// every access.
@@ -23,7 +23,7 @@ pub(super) struct Engines {
     key_ring: Arc<KeyRing>,
     linked: LinkedValues,
     directory: PathBuf,
-    built: BTreeMap<String, (Result<Plan, Failure>, EngineResult)>,
+    built: BTreeMap<String, (Result<EngineConfig, Failure>, EngineResult)>,
 }
 
 impl Engines {
@@ -46,36 +46,38 @@ impl Engines {
 
     /// Returns a provider's engine, and whether the result differs from the previous one.
     pub(super) fn of(&mut self, state: &State, provider: &Provider) -> (EngineResult, bool) {
-        let plan = self.plan(state, provider);
-        let known =
-            self.built.get(&provider.name).filter(|(known, _)| *known == plan).map(|(_, engine)| engine.clone());
-        if let Some(Ok(engine)) = known {
+        let config = self.config(state, provider);
+        let cached =
+            self.built.get(&provider.name).filter(|(cached, _)| *cached == config).map(|(_, engine)| engine.clone());
+        if let Some(Ok(engine)) = cached {
             return (Ok(engine), false);
         }
 
         // Retry a failed build even with the same settings: a missing program may have been installed meanwhile.
-        let engine = plan.as_ref().map_err(Clone::clone).and_then(|plan| self.build(&provider.name, plan));
-        let is_new = match (known, &engine) {
-            (Some(Err(known)), Err(failure)) => known != *failure,
+        let engine = config.as_ref().map_err(Clone::clone).and_then(|config| self.build(&provider.name, config));
+        let is_new = match (cached, &engine) {
+            (Some(Err(cached)), Err(failure)) => cached != *failure,
             _ => true,
         };
-        self.built.insert(provider.name.clone(), (plan, engine.clone()));
+        self.built.insert(provider.name.clone(), (config, engine.clone()));
         (engine, is_new)
     }
 
-    fn plan(&self, state: &State, provider: &Provider) -> Result<Plan, Failure> {
+    fn config(&self, state: &State, provider: &Provider) -> Result<EngineConfig, Failure> {
         let mut settings = Settings { plain: provider.settings.clone(), secret: BTreeMap::new() };
         for (setting, name) in secret_settings(provider) {
             let content = match state.secret_named(name).and_then(|secret| self.linked.get(secret.id)) {
                 Some(read) => read.map_err(|error| format!("the secret {name}: {error}")),
                 None => secret(&self.key_ring, state, name),
             };
-            settings.secret.insert(setting.to_owned(), content.map_err(|why| refused(format!("{setting}: {why}")))?);
+            settings
+                .secret
+                .insert(setting.to_owned(), content.map_err(|reason| refused(format!("{setting}: {reason}")))?);
         }
         Ok((provider.kind.clone(), settings))
     }
 
-    fn build(&self, name: &str, (kind, settings): &Plan) -> EngineResult {
+    fn build(&self, name: &str, (kind, settings): &EngineConfig) -> EngineResult {
         let kind = Kind::named(kind).ok_or_else(|| refused(format!("this node knows no providers of kind {kind}")))?;
         let program = std::env::current_exe().map_err(|error| refused(format!("this program's place: {error}")))?;
         let kit = Kit {
@@ -89,8 +91,8 @@ impl Engines {
 
 /// The settings of a provider that name secrets, each with the name of its secret.
 pub fn secret_settings(provider: &Provider) -> impl Iterator<Item = (&'static str, &str)> {
-    let known = Kind::named(&provider.kind).map_or(&[][..], |kind| kind.settings);
-    known
+    let settings = Kind::named(&provider.kind).map_or(&[][..], |kind| kind.settings);
+    settings
         .iter()
         .filter(|setting| setting.is_secret)
         .filter_map(|setting| Some((setting.name, provider.settings.get(setting.name)?.as_str())))
@@ -104,6 +106,6 @@ pub(super) fn secret(key_ring: &KeyRing, state: &State, name: &str) -> Result<Se
     Ok(Secret::from(text))
 }
 
-fn refused(words: String) -> Failure {
-    Failure::new(FailureKind::Refused, words)
+fn refused(message: String) -> Failure {
+    Failure::new(FailureKind::Refused, message)
 }

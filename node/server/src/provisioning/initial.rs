@@ -87,8 +87,8 @@ pub fn wanted() -> Result<Vec<InitialProvider>, Failure> {
 }
 
 fn from(variable: impl Fn(&str) -> Option<String>) -> Result<Vec<InitialProvider>, Failure> {
-    let is_true = |name: &str, otherwise: bool| match variable(name).as_deref() {
-        None => Ok(otherwise),
+    let is_true = |name: &str, default: bool| match variable(name).as_deref() {
+        None => Ok(default),
         Some("true" | "1" | "yes") => Ok(true),
         Some("false" | "0" | "no") => Ok(false),
         Some(other) => Err(Failure::bad_input(format!("{name}: expected true or false, not {other}"))),
@@ -135,30 +135,30 @@ fn from(variable: impl Fn(&str) -> Option<String>) -> Result<Vec<InitialProvider
 }
 
 fn read(path: &str) -> Result<String, Failure> {
-    let refused = |why: &dyn Display| Failure::bad_input(format!("HODEI_K8S_KUBECONFIG: {path}: {why}"));
+    let refused = |reason: &dyn Display| Failure::bad_input(format!("HODEI_K8S_KUBECONFIG: {path}: {reason}"));
     let text = bounded::read_settings(path).map_err(|error| refused(&error))?;
     check_value(text.as_bytes()).map_err(|_| refused(&"expected up to 64 KiB of text"))?;
     Ok(text)
 }
 
 /// Registers the providers that this node has never registered. Retries until the feature level allows them.
-pub(super) async fn make(acting: &Provisioner, wanted: Vec<InitialProvider>) {
-    for first in wanted {
-        let made = acting.directory.join(format!("made-{}", first.kind));
-        if made.exists() {
+pub(super) async fn register(provisioner: &Provisioner, wanted: Vec<InitialProvider>) {
+    for initial in wanted {
+        let marker = provisioner.directory.join(format!("made-{}", initial.kind));
+        if marker.exists() {
             continue;
         }
 
-        let name = first.name(acting.handle.node_id());
+        let name = initial.name(provisioner.handle.node_id());
         // A new cluster takes a moment to reach the feature level of providers.
         let mut backoff = RETRY_BACKOFF;
-        while !first.put(acting, &name).await {
+        while !initial.put(provisioner, &name).await {
             tokio::time::sleep(backoff.next_delay()).await;
         }
         tracing::info!(provider = name, "registered a provider from the environment");
 
-        let remembered = durable::make_directory(&acting.directory).and_then(|_| fs::write(&made, ""));
-        if let Err(error) = remembered {
+        let written = durable::make_directory(&provisioner.directory).and_then(|_| fs::write(&marker, ""));
+        if let Err(error) = written {
             tracing::warn!(%error, "the next start will register the provider {name} again");
         }
     }
@@ -170,8 +170,8 @@ impl InitialProvider {
     }
 
     /// Commits the provider with its secrets and its pool. Returns false if the caller has to retry.
-    async fn put(&self, acting: &Provisioner, name: &str) -> bool {
-        let state = acting.handle.view().state;
+    async fn put(&self, provisioner: &Provisioner, name: &str) -> bool {
+        let state = provisioner.handle.view().state;
         // Another node or a user has already registered it.
         if state.provider(name).is_some() {
             return true;
@@ -182,12 +182,12 @@ impl InitialProvider {
         let mut commands = Vec::new();
         for (setting, value) in &self.secrets {
             let secret = SecretId(Uuid::now_v7().as_u128());
-            let named = format!("{name}/{setting}");
-            let Ok(sealed) = acting.key_ring.seal(&state, &named, secret, value.reveal().as_bytes()) else {
+            let secret_name = format!("{name}/{setting}");
+            let Ok(sealed) = provisioner.key_ring.seal(&state, &secret_name, secret, value.reveal().as_bytes()) else {
                 return false;
             };
-            settings.insert((*setting).to_owned(), named.clone());
-            let put = PutSecret { secret, name: named, key: sealed.key, sealed: sealed.bytes };
+            settings.insert((*setting).to_owned(), secret_name.clone());
+            let put = PutSecret { secret, name: secret_name, key: sealed.key, sealed: sealed.bytes };
             commands.push(Command::PutSecret(Box::new(put)));
         }
 
@@ -197,7 +197,7 @@ impl InitialProvider {
             name: name.to_owned(),
             kind: self.kind.to_owned(),
             settings,
-            node_id: if is_local { acting.handle.node_id() } else { 0 },
+            node_id: if is_local { provisioner.handle.node_id() } else { 0 },
         });
         let pool = pool::put(v1::Pool {
             name: name.to_owned(),
@@ -214,7 +214,7 @@ impl InitialProvider {
         }
 
         for command in commands {
-            if let Outcome::Refused(refusal) = acting.commit(command).await {
+            if let Outcome::Refused(refusal) = provisioner.commit(command).await {
                 tracing::warn!(provider = name, %refusal, "cannot register the provider yet");
                 return false;
             }
@@ -244,8 +244,8 @@ mod tests {
     fn only_clear_values_are_taken() {
         let docker = |value| with(&[("HODEI_DOCKER_ENABLED", value), ("HODEI_WORKER_IMAGE", "debian:12")]);
         let image = Some("debian:12".to_owned());
-        let first = InitialProvider { kind: "docker", settings: BTreeMap::new(), secrets: Vec::new(), image };
-        assert_eq!(docker("true"), Ok(vec![first]));
+        let initial = InitialProvider { kind: "docker", settings: BTreeMap::new(), secrets: Vec::new(), image };
+        assert_eq!(docker("true"), Ok(vec![initial]));
         assert_eq!(docker("false"), Ok(Vec::new()));
         assert_eq!(docker(""), Ok(Vec::new()));
         assert_eq!(docker("maybe"), Err("HODEI_DOCKER_ENABLED: expected true or false, not maybe".to_owned()));

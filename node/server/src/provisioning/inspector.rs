@@ -61,8 +61,8 @@ impl Inspector {
             // The node may run an earlier release that lacks this RPC.
             Ok(Err(status)) if status.code() != Code::Unavailable => None,
             _ => {
-                let words = format!("node {node}, on whose machine the engine is, does not answer");
-                self.note(provider, Failure::new(FailureKind::Unreachable, words)).await
+                let message = format!("node {node}, on whose machine the engine is, does not answer");
+                self.record_failure(provider, Failure::new(FailureKind::Unreachable, message)).await
             }
         }
     }
@@ -74,17 +74,18 @@ impl Inspector {
         engines.read_links(state, &[state.provider(provider)?]).await;
         let (engine, _) = engines.of(state, state.provider(provider)?);
 
-        let asked = timeout(ENGINE_TIMEOUT, async { engine?.check().await }).await;
-        if asked.is_err() && state.provider(provider)?.is_custom() {
+        let checked = timeout(ENGINE_TIMEOUT, async { engine?.check().await }).await;
+        if checked.is_err() && state.provider(provider)?.is_custom() {
             return Some(RegisterProviderResponse { position: None, check_pending: true });
         }
 
-        let late = |_| Err(Failure::new(FailureKind::Unreachable, format!("no answer within {ENGINE_TIMEOUT:?}")));
-        let failure = asked.unwrap_or_else(late).err().filter(|failure| failure.kind != FailureKind::Throttled)?;
-        self.note(provider, failure).await
+        let timed_out = |_| Err(Failure::new(FailureKind::Unreachable, format!("no answer within {ENGINE_TIMEOUT:?}")));
+        let failure =
+            checked.unwrap_or_else(timed_out).err().filter(|failure| failure.kind != FailureKind::Throttled)?;
+        self.record_failure(provider, failure).await
     }
 
-    async fn note(&self, provider: &str, failure: Failure) -> Option<RegisterProviderResponse> {
+    async fn record_failure(&self, provider: &str, failure: Failure) -> Option<RegisterProviderResponse> {
         tracing::warn!(provider, %failure, "an engine cannot be used");
         let failed = Some((kind(failure.kind), failure.words));
         let command = Command::ProviderHealth { provider: provider.to_owned(), failed, more: More::default() };

@@ -7,7 +7,7 @@
 use std::{mem, time::Duration};
 
 use hodei_common::retry::Backoff;
-use hodei_providers::{Exit, Failure, FailureKind, Observed, Phase as Seen, Polled, Provider, Step};
+use hodei_providers::{Exit, Failure, FailureKind, Observed, Phase as EnginePhase, Polled, Provider, Step};
 use hodei_raft::Topic;
 use hodei_scheduler::pools;
 use hodei_state::{
@@ -41,10 +41,10 @@ const APPEARANCE_TIMEOUT: Duration = Duration::from_secs(240);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// Drives the worker through its phases until it is gone.
-pub(super) async fn run(acting: Provisioner, id: WorkerId, engine: EngineResult) {
-    let mut changes = acting.handle.subscribe(Topic::Worker(id));
-    let life = Lifecycle { acting: &acting, engine: &engine, id, note: acting.notes.begin(id) };
-    let is_custom = life.provider().is_ok_and(|provider| provider.kind() == "custom");
+pub(super) async fn run(provisioner: Provisioner, id: WorkerId, engine: EngineResult) {
+    let mut changes = provisioner.handle.subscribe(Topic::Worker(id));
+    let lifecycle = Lifecycle { provisioner: &provisioner, engine: &engine, id, note: provisioner.notes.begin(id) };
+    let is_custom = lifecycle.provider().is_ok_and(|provider| provider.kind() == "custom");
 
     let mut polls = POLL_BACKOFF;
     let mut removals =
@@ -55,49 +55,54 @@ pub(super) async fn run(acting: Provisioner, id: WorkerId, engine: EngineResult)
 
     loop {
         changes.borrow_and_update();
-        let state = acting.handle.view().state;
-        let Some(made) = state.made_worker(id).filter(|made| made.gone_at.is_none()).cloned() else { return };
+        let state = provisioner.handle.view().state;
+        let Some(provisioned) = state.made_worker(id).filter(|provisioned| provisioned.gone_at.is_none()).cloned()
+        else {
+            return;
+        };
 
         // In the phase `Created`, `create` may have been interrupted, or have returned with a queued machine.
-        let is_queued = made.phase == Phase::Created && (made.engine_id.is_some() || watch.is_some());
-        let pause = match &made.phase {
+        let is_queued = provisioned.phase == Phase::Created && (provisioned.engine_id.is_some() || watch.is_some());
+        let pause = match &provisioned.phase {
             Phase::Wanted | Phase::Pulling | Phase::Created if !is_queued => {
-                life.make(state, &made, &mut changes).await;
-                watch = Some(Watch::new(is_custom));
+                lifecycle.create(state, &provisioned, &mut changes).await;
+                watch = Some(PollState::new(is_custom));
                 Duration::ZERO
             }
-            _ if state.provider(&made.provider).is_some_and(|provider| !provider.can_list()) => {
+            _ if state.provider(&provisioned.provider).is_some_and(|provider| !provider.can_list()) => {
                 drop(state);
                 polls.next_delay()
             }
             Phase::Failed { .. } | Phase::Released => {
                 drop(state);
                 if mem::take(&mut may_upload)
-                    && let Ok(provider) = life.provider()
+                    && let Ok(provider) = lifecycle.provider()
                 {
-                    uploads::await_agent(&acting.handle, id, provider).await;
+                    uploads::await_agent(&provisioner.handle, id, provider).await;
                 }
-                life.remove(&made, &mut has_removal_failed).await;
+                lifecycle.remove(&provisioned, &mut has_removal_failed).await;
                 removals.next_delay()
             }
             _ => {
                 // A poll may be rate-limited, and must not keep an old state in memory while it waits.
                 drop(state);
-                life.poll(&made, watch.get_or_insert_with(|| Watch::new(is_custom)), &mut changes).await;
+                lifecycle
+                    .poll(&provisioned, watch.get_or_insert_with(|| PollState::new(is_custom)), &mut changes)
+                    .await;
                 polls.next_delay()
             }
         };
 
-        if life.is_in(&made.phase) {
+        if lifecycle.is_in(&provisioned.phase) {
             let _ = timeout(pause, changes.changed()).await;
         }
     }
 }
 
 /// The state that is kept between polls of a created worker.
-struct Watch {
+struct PollState {
     /// After this time, a worker that the engine does not list counts as removed.
-    missed_at: Instant,
+    missing_after: Instant,
     next_message_at: Instant,
     messages: Backoff,
     next_console_at: Instant,
@@ -105,12 +110,12 @@ struct Watch {
     last_line: Option<String>,
 }
 
-impl Watch {
+impl PollState {
     fn new(is_custom: bool) -> Self {
         let now = Instant::now();
-        let missed_at = if is_custom { now + APPEARANCE_TIMEOUT } else { now };
+        let missing_after = if is_custom { now + APPEARANCE_TIMEOUT } else { now };
         Self {
-            missed_at,
+            missing_after,
             next_message_at: now,
             messages: MESSAGE_BACKOFF,
             next_console_at: now + CONSOLE_INTERVAL,
@@ -119,16 +124,16 @@ impl Watch {
     }
 
     /// Polls the engine. Until the worker has enrolled, also reads its console periodically.
-    async fn poll(&mut self, provider: &dyn Provider, made: &MadeWorker) -> Result<Option<Polled>, Failure> {
-        let worker = made.id.to_string();
+    async fn poll(&mut self, provider: &dyn Provider, provisioned: &MadeWorker) -> Result<Option<Polled>, Failure> {
+        let worker = provisioned.id.to_string();
         let Some(mut polled) = provider.poll(&worker).await? else { return Ok(None) };
-        if !made.is_coming() {
+        if !provisioned.is_coming() {
             return Ok(Some(polled));
         }
 
-        let is_due = made.phase == Phase::Started && Instant::now() >= self.next_console_at;
+        let is_due = provisioned.phase == Phase::Started && Instant::now() >= self.next_console_at;
         if is_due
-            && polled.observed.phase == Seen::Running
+            && polled.observed.phase == EnginePhase::Running
             && let Ok(Some(with_console)) = provider.poll_console(&worker).await
         {
             self.next_console_at = Instant::now() + CONSOLE_INTERVAL;
@@ -140,17 +145,17 @@ impl Watch {
         Ok(Some(polled))
     }
 
-    fn with_last_line(&self, words: &str) -> String {
-        match self.last_line.as_deref().filter(|line| !words.contains(line)) {
-            Some(line) if words.is_empty() => line.to_owned(),
-            Some(line) => format!("{words}: {line}"),
-            None => words.to_owned(),
+    fn with_last_line(&self, message: &str) -> String {
+        match self.last_line.as_deref().filter(|line| !message.contains(line)) {
+            Some(line) if message.is_empty() => line.to_owned(),
+            Some(line) => format!("{message}: {line}"),
+            None => message.to_owned(),
         }
     }
 }
 
 struct Lifecycle<'a> {
-    acting: &'a Provisioner,
+    provisioner: &'a Provisioner,
     engine: &'a EngineResult,
     id: WorkerId,
     note: Note<'a>,
@@ -162,43 +167,43 @@ impl Lifecycle<'_> {
     }
 
     fn is_in(&self, phase: &Phase) -> bool {
-        self.acting.handle.view().state.made_worker(self.id).is_some_and(|made| made.phase == *phase)
+        self.provisioner.handle.view().state.made_worker(self.id).is_some_and(|provisioned| provisioned.phase == *phase)
     }
 
     fn has_stored_messages(&self) -> bool {
-        self.acting.handle.view().state.feature_level() >= POOL_SHAPES_LEVEL
+        self.provisioner.handle.view().state.feature_level() >= POOL_SHAPES_LEVEL
     }
 
     /// Creates the worker, unless it is released meanwhile.
-    async fn make(&self, state: State, made: &MadeWorker, changes: &mut watch::Receiver<u64>) {
-        let (steps, mut said) = mpsc::unbounded_channel();
-        let making = async {
+    async fn create(&self, state: State, provisioned: &MadeWorker, changes: &mut watch::Receiver<u64>) {
+        let (steps, mut step_receiver) = mpsc::unbounded_channel();
+        let creating = async {
             let provider = self.provider()?;
-            let spec = self.acting.worker_spec(&state, made, provider).await?;
+            let spec = self.provisioner.worker_spec(&state, provisioned, provider).await?;
             // Creation may be rate-limited, and must not keep an old state in memory while it waits.
             drop(state);
-            self.acting.describe(&made.provider, provider).await?;
+            self.provisioner.describe(&provisioned.provider, provider).await?;
 
             hodei_state::failpoint!("provision::before-create");
-            let say = move |step| {
+            let on_step = move |step| {
                 if matches!(step, Step::Created) {
                     hodei_state::failpoint!("provision::between-create-and-start");
                 }
                 // Fails only if the receiver was dropped.
                 let _ = steps.send(step);
             };
-            provider.create(&spec, &say).await
+            provider.create(&spec, &on_step).await
         };
 
-        let told = async {
-            while let Some(step) = said.recv().await {
+        let reporting = async {
+            while let Some(step) = step_receiver.recv().await {
                 self.report_step(step).await;
             }
         };
 
         let released = async {
             while changes.changed().await.is_ok() {
-                let state = self.acting.handle.view().state;
+                let state = self.provisioner.handle.view().state;
                 if state.made_worker(self.id).is_none_or(MadeWorker::is_over) {
                     return;
                 }
@@ -206,18 +211,18 @@ impl Lifecycle<'_> {
         };
 
         let result = tokio::select! {
-            (result, ()) = async { tokio::join!(making, told) } => result,
+            (result, ()) = async { tokio::join!(creating, reporting) } => result,
             () = released => return,
         };
 
         match result {
             Ok(observed) => {
                 hodei_state::failpoint!("provision::before-report");
-                let phase = if observed.phase == Seen::Created { Phase::Created } else { Phase::Started };
+                let phase = if observed.phase == EnginePhase::Created { Phase::Created } else { Phase::Started };
                 self.report(phase, Some(observed.id), Some(&observed.words)).await;
-                self.clear_provider_failure(made).await;
+                self.clear_provider_failure(provisioned).await;
             }
-            Err(failure) => self.failed(made, failure).await,
+            Err(failure) => self.handle_failure(provisioned, failure).await,
         }
     }
 
@@ -228,83 +233,85 @@ impl Lifecycle<'_> {
             Step::Created => self.report(Phase::Created, None, None).await,
             // Reported once `create` has returned the engine's id for the worker.
             Step::Started => {}
-            Step::Waits(words) if self.has_stored_messages() => {
-                self.report(Phase::Wanted, None, Some(&words)).await;
+            Step::Waits(message) if self.has_stored_messages() => {
+                self.report(Phase::Wanted, None, Some(&message)).await;
             }
-            Step::Waits(words) => self.note.write(one_line(&words)),
+            Step::Waits(message) => self.note.write(one_line(&message)),
             Step::EndsIn(time) => {
                 let more = More::default().with(MadeWorker::ENDS_IN, &time.as_millis().try_into().unwrap_or(u64::MAX));
                 let phase = Phase::Created;
-                self.acting.commit(Command::WorkerStep { worker: self.id, phase, engine_id: None, more }).await;
+                self.provisioner.commit(Command::WorkerStep { worker: self.id, phase, engine_id: None, more }).await;
             }
         }
     }
 
     /// Asks the engine about the worker and reports what has changed, unless the worker's phase changes meanwhile.
-    async fn poll(&self, made: &MadeWorker, watch: &mut Watch, changes: &mut watch::Receiver<u64>) {
+    async fn poll(&self, provisioned: &MadeWorker, watch: &mut PollState, changes: &mut watch::Receiver<u64>) {
         let Ok(provider) = self.provider() else { return };
-        let moved_on = async { while changes.changed().await.is_ok() && self.is_in(&made.phase) {} };
+        let phase_changed = async { while changes.changed().await.is_ok() && self.is_in(&provisioned.phase) {} };
         let polled = tokio::select! {
             biased;
-            () = moved_on => return,
-            polled = watch.poll(provider, made) => polled,
+            () = phase_changed => return,
+            polled = watch.poll(provider, provisioned) => polled,
         };
 
         let Polled { observed, cause, is_lost, .. } = match polled {
             Ok(Some(polled)) => polled,
-            Ok(None) if Instant::now() >= watch.missed_at => return self.vanished(made, watch).await,
+            Ok(None) if Instant::now() >= watch.missing_after => return self.handle_vanished(provisioned, watch).await,
             Ok(None) => return,
-            Err(failure) => return self.waits(made, watch, &failure.words).await,
+            Err(failure) => return self.report_waiting(provisioned, watch, &failure.words).await,
         };
 
-        watch.missed_at = Instant::now();
+        watch.missing_after = Instant::now();
         match observed.phase {
-            Seen::Running if is_lost => self.lost(made, &observed.words).await,
-            Seen::Running if made.phase == Phase::Created => {
+            EnginePhase::Running if is_lost => self.handle_lost(provisioned, &observed.words).await,
+            EnginePhase::Running if provisioned.phase == Phase::Created => {
                 self.report(Phase::Started, None, Some(&observed.words)).await;
             }
-            Seen::Created | Seen::Running => self.waits(made, watch, &observed.words).await,
-            Seen::Exited(exit) => {
-                let words =
+            EnginePhase::Created | EnginePhase::Running => {
+                self.report_waiting(provisioned, watch, &observed.words).await
+            }
+            EnginePhase::Exited(exit) => {
+                let message =
                     observed.failure().map_or_else(|| "its agent has ended".to_owned(), |failure| failure.words);
-                if made.phase != Phase::Enrolled {
-                    return self.failed(made, Failure::new(cause, words)).await;
+                if provisioned.phase != Phase::Enrolled {
+                    return self.handle_failure(provisioned, Failure::new(cause, message)).await;
                 }
                 tracing::info!(worker = %self.id, code = exit.code, "a worker has exited");
-                let is_taken_away = exit.code == Exit::TAKEN_AWAY && !exit.out_of_memory;
-                self.exited(words, is_taken_away).await;
+                let is_reclaimed = exit.code == Exit::TAKEN_AWAY && !exit.out_of_memory;
+                self.exited(message, is_reclaimed).await;
             }
         }
     }
 
-    async fn exited(&self, message: String, is_taken_away: bool) {
-        let decide = |state: &State| Some(pools::exited(state, state.made_worker(self.id)?, message, is_taken_away));
-        let command = decide(&self.acting.handle.view().state);
+    async fn exited(&self, message: String, is_reclaimed: bool) {
+        let decide = |state: &State| Some(pools::exited(state, state.made_worker(self.id)?, message, is_reclaimed));
+        let command = decide(&self.provisioner.handle.view().state);
         if let Some(command) = command {
-            self.acting.commit(command).await;
+            self.provisioner.commit(command).await;
         }
     }
 
     /// Reports a changed progress message. Backs off, because a message that contains a time changes with every poll.
-    async fn waits(&self, made: &MadeWorker, watch: &mut Watch, words: &str) {
-        self.note.write(one_line(words));
-        let is_news = made.is_coming() && made.message().unwrap_or_default() != one_line(words);
-        if is_news && self.has_stored_messages() && Instant::now() >= watch.next_message_at {
+    async fn report_waiting(&self, provisioned: &MadeWorker, watch: &mut PollState, message: &str) {
+        self.note.write(one_line(message));
+        let has_changed = provisioned.is_coming() && provisioned.message().unwrap_or_default() != one_line(message);
+        if has_changed && self.has_stored_messages() && Instant::now() >= watch.next_message_at {
             watch.next_message_at = Instant::now() + watch.messages.next_delay();
-            self.report(made.phase.clone(), None, Some(words)).await;
+            self.report(provisioned.phase.clone(), None, Some(message)).await;
         }
     }
 
     /// Handles a worker that was removed from its engine externally. Its attempts count as ended only if its agent has
     /// announced its shutdown.
-    async fn vanished(&self, made: &MadeWorker, watch: &Watch) {
-        if made.is_coming() && watch.last_line.is_some() {
-            return self.lost(made, &watch.with_last_line("it was deleted before it enrolled")).await;
+    async fn handle_vanished(&self, provisioned: &MadeWorker, watch: &PollState) {
+        if provisioned.is_coming() && watch.last_line.is_some() {
+            return self.handle_lost(provisioned, &watch.with_last_line("it was deleted before it enrolled")).await;
         }
 
-        let has_ended = said_goodbye(&self.acting.handle.view().state, self.id);
+        let has_ended = has_shut_down(&self.provisioner.handle.view().state, self.id);
         if !has_ended {
-            return self.lost(made, "somebody has removed it from its engine").await;
+            return self.handle_lost(provisioned, "somebody has removed it from its engine").await;
         }
 
         tracing::info!(worker = %self.id, "a worker was stopped and removed from its engine externally");
@@ -313,41 +320,41 @@ impl Lifecycle<'_> {
 
     /// Handles a worker whose processes may still be running, so that its attempts end only when their leases expire.
     /// A worker without attempts is given up at once, so that waiting jobs get a replacement.
-    async fn lost(&self, made: &MadeWorker, why: &str) {
-        let is_idle = self.acting.handle.view().state.live_attempts(self.id).next().is_none();
-        if made.phase != Phase::Enrolled {
-            let phase = Phase::Failed { failure: provider::Failure::StartTimeout, message: one_line(why) };
+    async fn handle_lost(&self, provisioned: &MadeWorker, reason: &str) {
+        let is_idle = self.provisioner.handle.view().state.live_attempts(self.id).next().is_none();
+        if provisioned.phase != Phase::Enrolled {
+            let phase = Phase::Failed { failure: provider::Failure::StartTimeout, message: one_line(reason) };
             self.report(phase, None, None).await;
         } else if is_idle {
-            tracing::info!(worker = %self.id, why, "an engine has lost a worker");
-            self.acting.commit(Command::ReleaseWorker { worker: self.id, more: More::default() }).await;
+            tracing::info!(worker = %self.id, why = reason, "an engine has lost a worker");
+            self.provisioner.commit(Command::ReleaseWorker { worker: self.id, more: More::default() }).await;
         }
     }
 
     /// Stops and destroys the worker, and commits that it is gone. Repeated failures become the provider's error.
-    async fn remove(&self, made: &MadeWorker, has_failed: &mut bool) {
-        if let Err(failure) = self.clear(made, *has_failed).await {
+    async fn remove(&self, provisioned: &MadeWorker, has_failed: &mut bool) {
+        if let Err(failure) = self.stop_and_destroy(provisioned, *has_failed).await {
             tracing::warn!(worker = %self.id, %failure, "cannot remove a worker yet");
             // A single failure may be a race with the engine.
             if failure.kind != FailureKind::Throttled && mem::replace(has_failed, true) {
-                self.acting.report_failure(made, &failure).await;
+                self.provisioner.report_failure(provisioned, &failure).await;
             }
             return;
         }
 
         if mem::take(has_failed) {
-            self.clear_provider_failure(made).await;
+            self.clear_provider_failure(provisioned).await;
         }
         let command = Command::WorkerGone { worker: self.id, more: More::default() };
-        if let Outcome::Refused(refusal) = self.acting.commit(command).await {
+        if let Outcome::Refused(refusal) = self.provisioner.commit(command).await {
             tracing::debug!(worker = %self.id, %refusal, "a worker is not gone yet");
         }
     }
 
-    async fn clear(&self, made: &MadeWorker, is_retry: bool) -> Result<(), Failure> {
+    async fn stop_and_destroy(&self, provisioned: &MadeWorker, is_retry: bool) -> Result<(), Failure> {
         let provider = self.provider()?;
         let worker = self.id.to_string();
-        let mut observed = match (provider.status(&worker).await, &made.engine_id) {
+        let mut observed = match (provider.status(&worker).await, &provisioned.engine_id) {
             (Ok(Some(observed)), _) => observed,
             (Ok(None), _) => return Ok(()),
             // A cloud that cannot list machines, for example while a zone is down, may still delete by id.
@@ -357,13 +364,13 @@ impl Lifecycle<'_> {
 
         hodei_state::failpoint!("provision::before-stop");
         // Stop gracefully only if the agent has connected. Before that it has no jobs, and may ignore the request.
-        if observed.phase == Seen::Running && self.acting.handle.view().state.worker(self.id).is_some() {
+        if observed.phase == EnginePhase::Running && self.provisioner.handle.view().state.worker(self.id).is_some() {
             let stopped = provider.stop(&observed.id).await;
             if let Err(failure) = &stopped {
                 tracing::warn!(worker = %self.id, %failure, "cannot stop a worker; destroying it");
             }
             match provider.status(&worker).await? {
-                Some(now) if now.phase == Seen::Running && stopped.is_ok() => {
+                Some(now) if now.phase == EnginePhase::Running && stopped.is_ok() => {
                     observed = self.await_exit(provider).await.unwrap_or(now);
                 }
                 now => observed = now.unwrap_or(observed),
@@ -371,8 +378,8 @@ impl Lifecycle<'_> {
         }
 
         // A user has removed the worker while it ran jobs. Reporting the exit ends their attempts.
-        if matches!(observed.phase, Seen::Exited(_))
-            && self.acting.handle.view().state.live_attempts(self.id).next().is_some()
+        if matches!(observed.phase, EnginePhase::Exited(_))
+            && self.provisioner.handle.view().state.live_attempts(self.id).next().is_some()
         {
             self.exited("its worker was removed".to_owned(), false).await;
         }
@@ -386,7 +393,7 @@ impl Lifecycle<'_> {
     /// Waits until the agent has closed its session or the engine has seen it end, for at most [`EXIT_TIMEOUT`].
     async fn await_exit(&self, provider: &dyn Provider) -> Option<Observed> {
         let worker = self.id.to_string();
-        let mut changes = self.acting.handle.subscribe(Topic::Worker(self.id));
+        let mut changes = self.provisioner.handle.subscribe(Topic::Worker(self.id));
 
         // Removing a worker also marks it as terminated, which says nothing about its agent.
         let has_closed = |state: &State| {
@@ -394,12 +401,12 @@ impl Lifecycle<'_> {
                 .worker(self.id)
                 .is_some_and(|worker| worker.state == WorkerState::Terminated && worker.removed_at.is_none())
         };
-        let closed = async { while !self.acting.handle.inspect(has_closed) && changes.changed().await.is_ok() {} };
+        let closed = async { while !self.provisioner.handle.inspect(has_closed) && changes.changed().await.is_ok() {} };
 
         let ended = async {
             loop {
                 match provider.poll(&worker).await {
-                    Ok(Some(Polled { observed, is_lost, .. })) if is_lost || observed.phase != Seen::Running => {
+                    Ok(Some(Polled { observed, is_lost, .. })) if is_lost || observed.phase != EnginePhase::Running => {
                         return Some(observed);
                     }
                     Ok(None) => return None,
@@ -420,38 +427,43 @@ impl Lifecycle<'_> {
         self.note.write(message.map(one_line).unwrap_or_default());
         let message = message.filter(|_| self.has_stored_messages());
         let more =
-            message.map_or_else(More::default, |words| More::default().with(MadeWorker::MESSAGE, &one_line(words)));
-        self.acting.commit(Command::WorkerStep { worker: self.id, phase, engine_id, more }).await;
+            message.map_or_else(More::default, |message| More::default().with(MadeWorker::MESSAGE, &one_line(message)));
+        self.provisioner.commit(Command::WorkerStep { worker: self.id, phase, engine_id, more }).await;
     }
 
-    fn has_trouble(&self, made: &MadeWorker) -> bool {
-        self.acting.handle.view().state.provider(&made.provider).is_some_and(|provider| provider.trouble.is_some())
+    fn has_provider_error(&self, provisioned: &MadeWorker) -> bool {
+        self.provisioner
+            .handle
+            .view()
+            .state
+            .provider(&provisioned.provider)
+            .is_some_and(|provider| provider.trouble.is_some())
     }
 
-    async fn clear_provider_failure(&self, made: &MadeWorker) {
-        if self.has_trouble(made) {
-            self.acting.report_health(&made.provider, None).await;
+    async fn clear_provider_failure(&self, provisioned: &MadeWorker) {
+        if self.has_provider_error(provisioned) {
+            self.provisioner.report_health(&provisioned.provider, None).await;
         }
     }
 
-    async fn failed(&self, made: &MadeWorker, failure: Failure) {
-        tracing::warn!(worker = %self.id, provider = made.provider, %failure, "cannot create a worker");
+    async fn handle_failure(&self, provisioned: &MadeWorker, failure: Failure) {
+        tracing::warn!(worker = %self.id, provider = provisioned.provider, %failure, "cannot create a worker");
         let kind = kind(failure.kind);
         let is_provider_fault = !kind.is_of_image() && !kind.is_of_size() && !kind.is_passing();
         if is_provider_fault {
-            self.acting.report_failure(made, &failure).await;
+            self.provisioner.report_failure(provisioned, &failure).await;
         }
         self.report(Phase::Failed { failure: kind, message: failure.words }, None, None).await;
     }
 }
 
 /// Sanitizes and truncates an engine's message for display.
-fn one_line(words: &str) -> String {
-    Failure::new(FailureKind::Refused, words).words.chars().take(MAX_MESSAGE_CHARS).collect()
+fn one_line(message: &str) -> String {
+    Failure::new(FailureKind::Refused, message).words.chars().take(MAX_MESSAGE_CHARS).collect()
 }
 
 /// Whether a worker's agent has drained itself for a shutdown and then disconnected.
-fn said_goodbye(state: &State, worker: WorkerId) -> bool {
+fn has_shut_down(state: &State, worker: WorkerId) -> bool {
     let worker = state.worker(worker).filter(|worker| worker.gateway.is_none());
     worker.is_some_and(|worker| worker.drain.is_some_and(|drain| drain.by == Caller::Agent(worker.id)))
 }
@@ -490,15 +502,15 @@ mod tests {
         };
         let replica = Replica::new();
         replica.done(Caller::Agent(WORKER), drain(Some(ON.session)));
-        assert!(!said_goodbye(&replica.state(), WORKER), "it is still there");
+        assert!(!has_shut_down(&replica.state(), WORKER), "it is still there");
         replica.detach(1);
-        assert!(said_goodbye(&replica.state(), WORKER));
+        assert!(has_shut_down(&replica.state(), WORKER));
 
         // Its machine may be cut off, and its jobs go on.
         let replica = Replica::new();
         replica.detach(1);
-        assert!(!said_goodbye(&replica.state(), WORKER));
+        assert!(!has_shut_down(&replica.state(), WORKER));
         replica.done(Caller::Admin(ADMIN), drain(None));
-        assert!(!said_goodbye(&replica.state(), WORKER), "somebody else wants it to be drained");
+        assert!(!has_shut_down(&replica.state(), WORKER), "somebody else wants it to be drained");
     }
 }

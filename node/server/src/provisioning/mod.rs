@@ -75,29 +75,35 @@ pub struct Provisioner {
 }
 
 /// Registers the initial providers, and runs the tasks of this node's engines until `stop`.
-pub async fn run(acting: Provisioner, first: Vec<InitialProvider>, stop: CancellationToken) {
+pub async fn run(provisioner: Provisioner, providers: Vec<InitialProvider>, stop: CancellationToken) {
     tokio::select! {
         () = stop.cancelled() => {}
-        ((), ()) = async { tokio::join!(initial::make(&acting, first), follow(&acting)) } => {}
+        ((), ()) = async { tokio::join!(initial::register(&provisioner, providers), reconcile(&provisioner)) } => {}
     }
 }
 
 /// Keeps the tasks in line with the state and the leadership, until the replica stops.
-async fn follow(acting: &Provisioner) {
-    let mut leadership = acting.handle.leadership();
-    let mut changes = acting.handle.subscribe(Topic::Providers);
-    let mut engines =
-        Engines::new(acting.cluster, acting.key_ring.clone(), acting.sources.clone(), acting.directory.clone());
+async fn reconcile(provisioner: &Provisioner) {
+    let mut leadership = provisioner.handle.leadership();
+    let mut changes = provisioner.handle.subscribe(Topic::Providers);
+    let mut engines = Engines::new(
+        provisioner.cluster,
+        provisioner.key_ring.clone(),
+        provisioner.sources.clone(),
+        provisioner.directory.clone(),
+    );
     let mut tasks = Tasks::default();
 
     loop {
         changes.borrow_and_update();
-        let leads = matches!(*leadership.borrow_and_update(), Leadership::Leading { .. });
-        let state = acting.handle.view().state;
-        let mine: Vec<_> =
-            state.providers().filter(|provider| acts(&state, provider, acting.handle.node_id(), leads)).collect();
-        engines.read_links(&state, &mine).await;
-        tasks.follow(&state, &mut engines, acting, &mine);
+        let is_leader = matches!(*leadership.borrow_and_update(), Leadership::Leading { .. });
+        let state = provisioner.handle.view().state;
+        let managed: Vec<_> = state
+            .providers()
+            .filter(|provider| manages(&state, provider, provisioner.handle.node_id(), is_leader))
+            .collect();
+        engines.read_links(&state, &managed).await;
+        tasks.reconcile(&state, &mut engines, provisioner, &managed);
 
         tokio::select! {
             changed = changes.changed() => if changed.is_err() { return },
@@ -110,8 +116,8 @@ async fn follow(acting: &Provisioner) {
 }
 
 /// Whether this node manages a provider's engine.
-fn acts(state: &State, provider: &Provider, me: NodeId, leads: bool) -> bool {
-    provider.node.map_or(leads, |node| state.data_holder(node) == me)
+fn manages(state: &State, provider: &Provider, me: NodeId, is_leader: bool) -> bool {
+    provider.node.map_or(is_leader, |node| state.data_holder(node) == me)
 }
 
 /// One task per worker and per provider. They are aborted on drop.
@@ -125,16 +131,16 @@ struct Tasks {
 
 impl Tasks {
     /// Starts the missing tasks for these providers and their workers, and aborts all others.
-    fn follow(&mut self, state: &State, engines: &mut Engines, acting: &Provisioner, providers: &[&Provider]) {
-        let mine: BTreeSet<&str> = providers.iter().map(|provider| provider.name.as_str()).collect();
+    fn reconcile(&mut self, state: &State, engines: &mut Engines, provisioner: &Provisioner, providers: &[&Provider]) {
+        let managed: BTreeSet<&str> = providers.iter().map(|provider| provider.name.as_str()).collect();
         let wanted: BTreeMap<WorkerId, &str> = state
             .made_workers()
-            .filter(|made| made.gone_at.is_none() && mine.contains(made.provider.as_str()))
-            .map(|made| (made.id, made.provider.as_str()))
+            .filter(|provisioned| provisioned.gone_at.is_none() && managed.contains(provisioned.provider.as_str()))
+            .map(|provisioned| (provisioned.id, provisioned.provider.as_str()))
             .collect();
 
         let mut built = BTreeMap::new();
-        for provider in mine.iter().filter_map(|name| state.provider(name)) {
+        for provider in managed.iter().filter_map(|name| state.provider(name)) {
             let (engine, is_new) = engines.of(state, provider);
             // A task holds on to its engine, so it must restart to use a new one.
             if is_new {
@@ -158,14 +164,14 @@ impl Tasks {
         });
 
         for (name, engine) in &built {
-            self.sweeps
-                .entry((*name).to_owned())
-                .or_insert_with(|| self.running.spawn(sweep::run(acting.clone(), (*name).to_owned(), engine.clone())));
+            self.sweeps.entry((*name).to_owned()).or_insert_with(|| {
+                self.running.spawn(sweep::run(provisioner.clone(), (*name).to_owned(), engine.clone()))
+            });
         }
         for (id, name) in wanted {
             let Some(engine) = built.get(name) else { continue };
             self.workers.entry(id).or_insert_with(|| {
-                (name.to_owned(), self.running.spawn(lifecycle::run(acting.clone(), id, engine.clone())))
+                (name.to_owned(), self.running.spawn(lifecycle::run(provisioner.clone(), id, engine.clone())))
             });
         }
     }

@@ -38,12 +38,12 @@ pub(super) struct Note<'a> {
 
 impl Note<'_> {
     /// Replaces the message. An empty string removes it.
-    pub(super) fn write(&self, words: String) {
+    pub(super) fn write(&self, message: String) {
         let mut notes = self.notes.lock();
-        if words.is_empty() {
+        if message.is_empty() {
             notes.remove(&self.worker);
         } else {
-            notes.insert(self.worker, words);
+            notes.insert(self.worker, message);
         }
     }
 }

@@ -7,29 +7,29 @@ use hodei_state::registry::Capacity;
 const MIN_FREE_CPU_MILLIS: u64 = 500;
 const MIN_FREE_MEMORY_BYTES: u64 = 1 << 30;
 
-/// Fits a worker's `made` size to the engine's machine. A resource that neither its jobs nor its pool have
-/// `named` only has a default size, which is reduced if the machine is smaller.
+/// Fits a worker's `ordered` size to the engine's machine. A resource that neither its jobs nor its pool have
+/// `requested` only has a default size, which is reduced if the machine is smaller.
 ///
 /// # Errors
 /// If the machine is too small.
-pub(super) fn size(made: &Capacity, named: &Capacity, machine: &Capabilities) -> Result<Size, Failure> {
+pub(super) fn size(ordered: &Capacity, requested: &Capacity, machine: &Capabilities) -> Result<Size, Failure> {
     let default = hodei_scheduler::pools::with_default(Capacity::default());
-    let fit = |what: &str, wanted: u64, is_default: bool, there: Option<u64>| match there {
-        Some(there) if wanted > there && is_default => Ok(there),
-        Some(there) if wanted > there => {
-            let words = format!("a worker needs {wanted} {what}, and the engine's machine has {there}");
-            Err(Failure::new(FailureKind::Unschedulable, words))
+    let fit = |unit: &str, wanted: u64, is_default: bool, available: Option<u64>| match available {
+        Some(available) if wanted > available && is_default => Ok(available),
+        Some(available) if wanted > available => {
+            let message = format!("a worker needs {wanted} {unit}, and the engine's machine has {available}");
+            Err(Failure::new(FailureKind::Unschedulable, message))
         }
         _ => Ok(wanted),
     };
 
-    let cpu_is_default = named.cpu_millis == 0 && made.cpu_millis == default.cpu_millis;
-    let memory_is_default = named.memory_mb == 0 && made.memory_mb == default.memory_mb;
+    let cpu_is_default = requested.cpu_millis == 0 && ordered.cpu_millis == default.cpu_millis;
+    let memory_is_default = requested.memory_mb == 0 && ordered.memory_mb == default.memory_mb;
     let memory = machine.memory.map(|bytes| bytes >> 20);
     Ok(Size {
-        cpu_millis: fit("thousandths of a core", made.cpu_millis, cpu_is_default, machine.cpu_millis)?,
-        memory: fit("MiB of memory", made.memory_mb, memory_is_default, memory)? << 20,
-        gpus: made.gpu,
+        cpu_millis: fit("thousandths of a core", ordered.cpu_millis, cpu_is_default, machine.cpu_millis)?,
+        memory: fit("MiB of memory", ordered.memory_mb, memory_is_default, memory)? << 20,
+        gpus: ordered.gpu,
     })
 }
 
@@ -56,7 +56,7 @@ mod tests {
         let none = Capacity::default();
         let fits = size(&wanted(2_000, 4_096), &none, &machine);
         assert_eq!(fits, Ok(Size { cpu_millis: 1_000, memory: 2 << 30, gpus: 0 }));
-        let refused = |made, pool| size(&made, &pool, &machine).map_err(|failure| failure.to_string());
+        let refused = |ordered, pool| size(&ordered, &pool, &machine).map_err(|failure| failure.to_string());
         let cores = "unschedulable: a worker needs 3000 thousandths of a core, and the engine's machine has 1000";
         assert_eq!(refused(wanted(3_000, 512), none), Err(cores.to_owned()));
         let memory = "unschedulable: a worker needs 4096 MiB of memory, and the engine's machine has 2048";

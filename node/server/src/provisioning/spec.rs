@@ -20,34 +20,40 @@ impl Provisioner {
     pub(super) async fn worker_spec(
         &self,
         state: &State,
-        made: &MadeWorker,
+        provisioned: &MadeWorker,
         engine: &dyn Provider,
     ) -> Result<WorkerSpec, Failure> {
-        let refused = |words: String| Failure::new(FailureKind::Refused, words);
-        let pool = state.pool(&made.pool).ok_or_else(|| refused(format!("the pool {} was removed", made.pool)))?;
-        let provider = state.provider(&made.provider).ok_or_else(|| refused("the provider was removed".to_owned()))?;
+        let refused = |message: String| Failure::new(FailureKind::Refused, message);
+        let pool = state
+            .pool(&provisioned.pool)
+            .ok_or_else(|| refused(format!("the pool {} was removed", provisioned.pool)))?;
+        let provider =
+            state.provider(&provisioned.provider).ok_or_else(|| refused("the provider was removed".to_owned()))?;
 
         // A custom provider always gets the image, so that it can reject it if it does not support images.
-        let image =
-            made.image.clone().or_else(|| pool.image.clone()).filter(|_| provider.has_images() || provider.is_custom());
+        let image = provisioned
+            .image
+            .clone()
+            .or_else(|| pool.image.clone())
+            .filter(|_| provider.has_images() || provider.is_custom());
         if image.is_none() && provider.needs_image() {
             return Err(refused(format!("the pool {} has no image of its own", pool.name)));
         }
         let image = image.unwrap_or_default();
         let credential = self.credential(state, &image).await?;
 
-        let asked = pools::asked(state, made);
-        let size = size::size(&made.size, &pool.size.or_more(&asked), &engine.capabilities().await?)?;
+        let asked = pools::asked(state, provisioned);
+        let size = size::size(&provisioned.size, &pool.size.or_more(&asked), &engine.capabilities().await?)?;
         let addresses = addresses::for_workers(state, &self.listeners, engine).await?;
 
-        let secret = self.key_ring.worker_secret(state, made.id);
+        let secret = self.key_ring.worker_secret(state, provisioned.id);
         let secret = secret.ok_or_else(|| refused("the token of the worker has expired".to_owned()))?;
         let token = Token::new(Role::Agent, self.authorities.current().hash(), secret).reveal();
 
         let mut labels = pool.labels.clone();
         labels.insert(Pool::LABEL.to_owned(), pool.name.clone());
         let mut spec = WorkerSpec {
-            worker: made.id.to_string(),
+            worker: provisioned.id.to_string(),
             image,
             pull: match pool.pull {
                 Pull::Missing => PullPolicy::Missing,
@@ -57,8 +63,8 @@ impl Provisioner {
             credential,
             size,
             least: size::least(&size, &asked, &pool.size),
-            may_wait: !pools::has_alternative(state, made),
-            capacity: made.size.slots,
+            may_wait: !pools::has_alternative(state, provisioned),
+            capacity: provisioned.size.slots,
             labels,
             environment: [].into(),
             addresses,
@@ -68,7 +74,7 @@ impl Provisioner {
 
         if provider.is_custom() {
             spec.machine.architecture = pool.architecture().unwrap_or_else(|| ARCH.to_owned());
-            spec.machine.storage = made.size.storage_mb.saturating_mul(1 << 20);
+            spec.machine.storage = provisioned.size.storage_mb.saturating_mul(1 << 20);
             self.add_agent(state, &mut spec).await?;
         }
         Ok(spec)
@@ -83,13 +89,13 @@ impl Provisioner {
 
         let members = state.members().filter(|member| member.removed_at.is_none());
         let node_keys: Vec<_> = members.map(|member| member.key).collect();
-        let authority = self.authorities.current();
+        let ca = self.authorities.current();
         let script = sha256.map(|sha256| {
             let path = format!("{AGENTS}{architecture}/{sha256}");
             Bootstrap {
                 path: &path,
                 sha256: &sha256,
-                ca_pem: authority.bundle_pem(),
+                ca_pem: ca.bundle_pem(),
                 node_name: ANY_NODE,
                 node_keys: &node_keys,
             }
@@ -106,16 +112,16 @@ impl Provisioner {
         let name = hodei_state::access::registry_secret(image);
         let Some(named) = state.secret_named(&name).filter(|_| !image.is_empty()) else { return Ok(None) };
 
-        let denied = |why| Failure::new(FailureKind::ImageDenied, why);
+        let denied = |reason| Failure::new(FailureKind::ImageDenied, reason);
         let secret = match state.secret_link(named.id) {
             None => engines::secret(&self.key_ring, state, &name).map_err(denied)?,
             Some(link) => {
                 let end_by = tokio::time::Instant::now() + 2 * hodei_providers::secret_source::CALL_TIMEOUT;
                 self.sources.read(link, end_by).await.map_err(|error| match error {
-                    SourceError::Refused(why) => denied(format!("the secret {name}: {why}")),
+                    SourceError::Refused(reason) => denied(format!("the secret {name}: {reason}")),
                     // With this failure kind, the jobs that need the image keep waiting instead of failing.
-                    SourceError::Busy(why) | SourceError::Unavailable(why) => {
-                        Failure::new(FailureKind::StartTimeout, format!("the secret {name}: {why}"))
+                    SourceError::Busy(reason) | SourceError::Unavailable(reason) => {
+                        Failure::new(FailureKind::StartTimeout, format!("the secret {name}: {reason}"))
                     }
                 })?
             }

@@ -6,7 +6,7 @@ use hodei_providers::{Failure, WorkerEntry};
 use hodei_state::ids::WorkerId;
 use tokio::time::{Instant, interval};
 
-use super::{Provisioner, RETRY_DELAY, engines::EngineResult, trouble::Lists};
+use super::{Provisioner, RETRY_DELAY, engines::EngineResult, trouble::ListHistory};
 
 /// Orphans must be removed within 30 seconds, which includes the time that the sweep takes.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(20);
@@ -19,16 +19,16 @@ enum SweepOutcome {
 }
 
 /// Sweeps one engine at once and then every [`SWEEP_INTERVAL`]. Never ends by itself.
-pub(super) async fn run(acting: Provisioner, name: String, engine: EngineResult) {
-    let mut every = interval(SWEEP_INTERVAL);
-    every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut lists = Lists::default();
+pub(super) async fn run(provisioner: Provisioner, name: String, engine: EngineResult) {
+    let mut ticks = interval(SWEEP_INTERVAL);
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut history = ListHistory::default();
 
     loop {
-        every.tick().await;
-        match sweep(&acting, &name, &engine, &mut lists).await {
+        ticks.tick().await;
+        match sweep(&provisioner, &name, &engine, &mut history).await {
             Ok(SweepOutcome::Completed) => {}
-            Ok(SweepOutcome::StateUnavailable) => every.reset_after(RETRY_DELAY),
+            Ok(SweepOutcome::StateUnavailable) => ticks.reset_after(RETRY_DELAY),
             Err(failure) => tracing::debug!(provider = name, %failure, "cannot sweep an engine"),
         }
     }
@@ -37,40 +37,40 @@ pub(super) async fn run(acting: Provisioner, name: String, engine: EngineResult)
 /// Lists the engine's workers before reading the state. In the opposite order, a node that stalls in between could
 /// remove a worker that was ordered after its read.
 async fn sweep(
-    acting: &Provisioner,
+    provisioner: &Provisioner,
     name: &str,
     engine: &EngineResult,
-    lists: &mut Lists,
+    history: &mut ListHistory,
 ) -> Result<SweepOutcome, Failure> {
     let began = Instant::now();
     let listed: Result<_, Failure> = async {
         let provider = engine.as_deref().map_err(Clone::clone)?;
-        let can_list = acting.describe(name, provider).await?;
+        let can_list = provisioner.describe(name, provider).await?;
         let listed = if can_list { provider.list().await? } else { Vec::new() };
         Ok((provider, listed))
     }
     .await;
-    lists.report(acting, name, listed.as_ref().err(), began).await;
+    history.report(provisioner, name, listed.as_ref().err(), began).await;
 
     let (provider, listed) = listed?;
     if listed.is_empty() {
         return Ok(SweepOutcome::Completed);
     }
 
-    let Ok(view) = acting.handle.read(acting.handle.deadline(READ_TIMEOUT)).await else {
+    let Ok(view) = provisioner.handle.read(provisioner.handle.deadline(READ_TIMEOUT)).await else {
         return Ok(SweepOutcome::StateUnavailable);
     };
-    let unwanted = |one: &WorkerEntry| {
-        let id = one.worker.parse::<WorkerId>().ok();
-        id.and_then(|id| view.state.made_worker(id)).is_none_or(|made| made.gone_at.is_some())
+    let is_orphan = |entry: &WorkerEntry| {
+        let id = entry.worker.parse::<WorkerId>().ok();
+        id.and_then(|id| view.state.made_worker(id)).is_none_or(|provisioned| provisioned.gone_at.is_some())
     };
 
     let mut swept = Ok(SweepOutcome::Completed);
-    for one in listed.into_iter().filter(unwanted) {
-        tracing::info!(worker = one.worker, "removing an orphaned worker");
+    for entry in listed.into_iter().filter(is_orphan) {
+        tracing::info!(worker = entry.worker, "removing an orphaned worker");
         hodei_state::failpoint!("provision::before-sweep");
         // Continue after a failure, so that one stuck worker does not block the others.
-        if let Err(failure) = provider.destroy(&one.id).await {
+        if let Err(failure) = provider.destroy(&entry.id).await {
             swept = Err(failure);
         }
     }

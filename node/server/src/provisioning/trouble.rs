@@ -23,19 +23,20 @@ impl Provisioner {
 
     /// Records that an engine has failed for a worker. If the worker was ordered before the last recorded failure, both
     /// count as one.
-    pub(super) async fn report_failure(&self, made: &MadeWorker, failure: &Failure) {
+    pub(super) async fn report_failure(&self, provisioned: &MadeWorker, failure: &Failure) {
         let (level, last) = self.handle.inspect(|state| {
-            let error = state.provider(&made.provider).and_then(|provider| provider.trouble.as_ref());
+            let error = state.provider(&provisioned.provider).and_then(|provider| provider.trouble.as_ref());
             (state.feature_level(), error.map(|error| error.at))
         });
-        if last.is_some_and(|at| made.wanted_at <= at) {
+        if last.is_some_and(|at| provisioned.wanted_at <= at) {
             return;
         }
 
         let more = More::default();
-        let more = if level >= COST_CONTROL_LEVEL { more.with(Command::ORDERED_AT, &made.wanted_at) } else { more };
+        let more =
+            if level >= COST_CONTROL_LEVEL { more.with(Command::ORDERED_AT, &provisioned.wanted_at) } else { more };
         let failed = Some((kind(failure.kind), failure.words.clone()));
-        self.commit(Command::ProviderHealth { provider: made.provider.clone(), failed, more }).await;
+        self.commit(Command::ProviderHealth { provider: provisioned.provider.clone(), failed, more }).await;
     }
 
     /// Records the features that a provider declares. Returns whether it can list its workers.
@@ -43,12 +44,16 @@ impl Provisioner {
     /// # Errors
     /// The provider cannot list, and the feature level is too low to record that.
     pub(super) async fn describe(&self, name: &str, engine: &dyn Provider) -> Result<bool, Failure> {
-        let said = engine.describe().await;
+        let declared = engine.describe().await;
         let (level, known) = self.handle.inspect(|state| {
-            let known = state.provider(name).map(|it| Description { images: it.has_images(), list: it.can_list() });
+            let known = state
+                .provider(name)
+                .map(|provider| Description { images: provider.has_images(), list: provider.can_list() });
             (state.feature_level(), known.unwrap_or_default())
         });
-        let Some(Description { images, list }) = said.filter(|said| *said != known) else { return Ok(known.list) };
+        let Some(Description { images, list }) = declared.filter(|declared| *declared != known) else {
+            return Ok(known.list);
+        };
 
         if level >= COST_CONTROL_LEVEL {
             let more = More::default().with(Command::DESCRIPTION, &(images, list));
@@ -62,24 +67,32 @@ impl Provisioner {
 
 /// The history of listing one engine's workers.
 #[derive(Default)]
-pub(super) struct Lists {
+pub(super) struct ListHistory {
     /// Whether the last listing failed; `None` before the first.
     has_failed: Option<bool>,
     /// The stamp of the provider's error, and when this node first saw the error.
     seen: Option<(Millis, Instant)>,
 }
 
-impl Lists {
+impl ListHistory {
     /// Sets or clears the provider's error after a listing that started at `began`.
-    pub(super) async fn report(&mut self, acting: &Provisioner, name: &str, failure: Option<&Failure>, began: Instant) {
+    pub(super) async fn report(
+        &mut self,
+        provisioner: &Provisioner,
+        name: &str,
+        failure: Option<&Failure>,
+        began: Instant,
+    ) {
         if failure.is_some_and(|failure| failure.kind == FailureKind::Throttled) {
             return;
         }
 
-        let state = acting.handle.view().state;
+        let state = provisioner.handle.view().state;
         // Keep the error while a worker awaits removal, because a failing removal may be its cause.
         if failure.is_none()
-            && state.made_workers().any(|made| made.provider == name && made.is_over() && made.gone_at.is_none())
+            && state.made_workers().any(|provisioned| {
+                provisioned.provider == name && provisioned.is_over() && provisioned.gone_at.is_none()
+            })
         {
             return;
         }
@@ -91,13 +104,13 @@ impl Lists {
         }
         drop(state);
 
-        if self.is_news(trouble.as_ref(), failure.is_some(), began, Instant::now()) {
-            acting.report_health(name, failure).await;
+        if self.should_report(trouble.as_ref(), failure.is_some(), began, Instant::now()) {
+            provisioner.report_health(name, failure).await;
         }
     }
 
     /// Records the result of a listing, and returns whether it should set or clear the provider's error.
-    fn is_news(&mut self, trouble: Option<&Trouble>, fails: bool, began: Instant, now: Instant) -> bool {
+    fn should_report(&mut self, trouble: Option<&Trouble>, fails: bool, began: Instant, now: Instant) -> bool {
         let has_failed = self.has_failed.replace(fails);
         let Some(trouble) = trouble else {
             // If the first listing fails quickly, the inspector has seen and reported the same failure.
@@ -121,15 +134,15 @@ mod tests {
     use super::*;
 
     /// For lists that end 20 seconds apart, each with whether it fails: whether it is news.
-    fn news<const N: usize>(failure: Option<Kind>, took: Duration, lists: [bool; N]) -> [bool; N] {
+    fn news<const N: usize>(failure: Option<Kind>, took: Duration, history: [bool; N]) -> [bool; N] {
         let trouble =
             |failure| Trouble { failure, message: String::new(), times: 6, at: Millis(0), next_try: Millis(32_000) };
         let trouble = failure.map(trouble);
-        let mut seen = Lists::default();
+        let mut seen = ListHistory::default();
         let mut now = Instant::now();
-        lists.map(|fails| {
+        history.map(|fails| {
             now += Duration::from_secs(20);
-            seen.is_news(trouble.as_ref(), fails, now - took, now)
+            seen.should_report(trouble.as_ref(), fails, now - took, now)
         })
     }
 

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use hodei_providers::{Phase as Seen, Provider};
+use hodei_providers::{Phase as EnginePhase, Provider};
 use hodei_raft::{Handle, Topic};
 use hodei_state::{
     State,
@@ -25,10 +25,12 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a worker may still upload. It counts from the release, so another node does not start over.
 pub fn time_left(state: &State, id: WorkerId) -> Duration {
-    let Some(made) = state.made_worker(id).filter(|made| made.phase == Phase::Released && made.assigned > 0) else {
+    let Some(provisioned) =
+        state.made_worker(id).filter(|provisioned| provisioned.phase == Phase::Released && provisioned.assigned > 0)
+    else {
         return Duration::ZERO;
     };
-    let since_release = Duration::from_millis(state.stamp().0.saturating_sub(made.active_at.0));
+    let since_release = Duration::from_millis(state.stamp().0.saturating_sub(provisioned.active_at.0));
     UPLOAD_TIMEOUT.saturating_sub(since_release)
 }
 
@@ -110,7 +112,7 @@ async fn has_ended(provider: &dyn Provider, id: WorkerId) {
     let worker = id.to_string();
     loop {
         match provider.poll(&worker).await {
-            Ok(Some(polled)) if polled.is_lost || matches!(polled.observed.phase, Seen::Exited(_)) => return,
+            Ok(Some(polled)) if polled.is_lost || matches!(polled.observed.phase, EnginePhase::Exited(_)) => return,
             Ok(None) => return,
             Ok(Some(_)) | Err(_) => sleep(RETRY_DELAY).await,
         }

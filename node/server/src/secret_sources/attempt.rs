@@ -11,16 +11,16 @@ use hodei_providers::{Secret, secret_source::Values};
 use hodei_state::{ids::SecretId, secret_link::SecretLink};
 use tokio::time::{Instant, sleep};
 
-use super::{Deadline, RETRY_DELAY, Recipient, SourceError, Sources, health::Suspicion, request};
+use super::{Deadline, RETRY_DELAY, Recipient, SourceError, Sources, health::SuspectGuard, request};
 
 /// A link, and all secrets that point to it.
-struct Wanted<'a> {
+struct LinkGroup<'a> {
     link: &'a SecretLink,
     secrets: Vec<SecretId>,
 }
 
 /// The secret that could not be read, and why.
-type Failed = (SecretId, SourceError);
+type FailedRead = (SecretId, SourceError);
 
 impl Sources {
     /// Reads the values for an attempt. Retries until `end_by`, or until a source is known to be down.
@@ -32,12 +32,12 @@ impl Sources {
         recipient: Recipient,
         links: &BTreeMap<SecretId, SecretLink>,
         end_by: Instant,
-    ) -> Result<BTreeMap<SecretId, Secret>, Failed> {
-        let mut paths: BTreeMap<_, BTreeMap<&str, Wanted<'_>>> = BTreeMap::new();
+    ) -> Result<BTreeMap<SecretId, Secret>, FailedRead> {
+        let mut paths: BTreeMap<_, BTreeMap<&str, LinkGroup<'_>>> = BTreeMap::new();
         for (secret, link) in links {
             let path = link.reference.split('#').next();
             let references = paths.entry((&link.source, path)).or_default();
-            let group = references.entry(&link.reference).or_insert_with(|| Wanted { link, secrets: Vec::new() });
+            let group = references.entry(&link.reference).or_insert_with(|| LinkGroup { link, secrets: Vec::new() });
             group.secrets.push(*secret);
         }
 
@@ -51,18 +51,18 @@ impl Sources {
     async fn read_path(
         &self,
         recipient: Recipient,
-        mut wanted: Vec<Wanted<'_>>,
+        mut groups: Vec<LinkGroup<'_>>,
         end_by: Instant,
-    ) -> Result<Vec<(SecretId, Secret)>, Failed> {
-        let Some(first) = wanted.pop() else { return Ok(Vec::new()) };
-        let others = wanted.iter().map(|group| group.link.reference.clone()).collect();
+    ) -> Result<Vec<(SecretId, Secret)>, FailedRead> {
+        let Some(first) = groups.pop() else { return Ok(Vec::new()) };
+        let others = groups.iter().map(|group| group.link.reference.clone()).collect();
         let Values { value, others } = self.read_reference(recipient, &first, others, end_by).await?;
 
         // Read separately the references that the source did not return along with the first.
         let mut values = vec![(&first, value)];
         let mut left_out = Vec::new();
         let mut reads = Vec::new();
-        for next in &wanted {
+        for next in &groups {
             if let Some(value) = others.get(&next.link.reference) {
                 values.push((next, value.clone()));
             } else {
@@ -82,10 +82,10 @@ impl Sources {
     async fn read_reference(
         &self,
         (attempt, owner): Recipient,
-        Wanted { link, secrets }: &Wanted<'_>,
+        LinkGroup { link, secrets }: &LinkGroup<'_>,
         others: Vec<String>,
         end_by: Instant,
-    ) -> Result<Values, Failed> {
+    ) -> Result<Values, FailedRead> {
         let job_id = attempt.job.to_string();
         let attempt = attempt.attempt;
         let owner = owner.to_string();
@@ -110,7 +110,7 @@ impl Sources {
                     }
                 }
                 // The throttling persists. Flag the reference, so that further jobs wait in the queue, not on workers.
-                SourceError::Busy(_) => drop(Suspicion::new(self, link.source.clone(), link.reference.clone())),
+                SourceError::Busy(_) => drop(SuspectGuard::new(self, link.source.clone(), link.reference.clone())),
                 SourceError::Refused(_) | SourceError::Unavailable(_) => {}
             }
             return Err((secrets[0], error));

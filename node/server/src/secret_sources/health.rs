@@ -35,24 +35,24 @@ type Errors = BTreeMap<NodeId, String>;
 
 /// A guard that marks a reference as a suspect on drop, unless its source has answered. So a cancelled read counts as
 /// failed, because the source may be hanging.
-pub(super) struct Suspicion<'a> {
+pub(super) struct SuspectGuard<'a> {
     sources: &'a Sources,
     suspect: Option<(String, String)>,
 }
 
-impl<'a> Suspicion<'a> {
+impl<'a> SuspectGuard<'a> {
     pub(super) fn new(sources: &'a Sources, source: String, reference: String) -> Self {
         Self { sources, suspect: Some((source, reference)) }
     }
 
-    pub(super) fn judge(mut self, read: &Result<Values, SourceError>) {
+    pub(super) fn finish(mut self, read: &Result<Values, SourceError>) {
         if !matches!(read, Err(SourceError::Unavailable(_))) {
             self.suspect = None;
         }
     }
 }
 
-impl Drop for Suspicion<'_> {
+impl Drop for SuspectGuard<'_> {
     fn drop(&mut self) {
         let Some(suspect) = self.suspect.take() else { return };
         let mut suspects = self.sources.0.suspects.lock();
@@ -104,7 +104,7 @@ impl Sources {
         let checked = secret_source::check(&self.0.directory.join(&source), &self.calling_node()).await;
         // A throttling source is not down. If the throttling persists, reads fail and their references become suspects.
         let error = checked.err().filter(|error| !matches!(error, SourceError::Busy(_)));
-        (source, error.map(|error| reported(&error)).unwrap_or_default())
+        (source, error.map(|error| error_message(&error)).unwrap_or_default())
     }
 
     /// Rereads the suspects of working sources, and returns the key and error of those that still fail. Forgets
@@ -128,7 +128,7 @@ impl Sources {
         let get = Get { reference, job: None, attempt: None, owner: None };
         let read = secret_source::get(&self.0.directory.join(source), &self.calling_node(), get).await;
         if let Err(error @ (SourceError::Busy(_) | SourceError::Unavailable(_))) = read {
-            return Some((reference_key(source, reference), reported(&error)));
+            return Some((reference_key(source, reference), error_message(&error)));
         }
         self.0.suspects.lock().remove(&suspect);
         None
@@ -161,7 +161,7 @@ fn add_references(errors: &mut BTreeMap<String, String>, failing: &[(String, Str
 }
 
 /// Formats an error for a Hello. The result is never empty, because that would mean success.
-fn reported(error: &SourceError) -> String {
+fn error_message(error: &SourceError) -> String {
     let text: String = error.to_string().chars().take(MAX_ERROR_CHARS).collect();
     if text.is_empty() { "it fails without a message".to_owned() } else { text }
 }

@@ -44,7 +44,7 @@ use tokio::{
     time::{Instant, sleep, timeout_at},
 };
 
-use self::health::Suspicion;
+use self::health::SuspectGuard;
 pub use self::{
     cache::LinkedValues,
     health::{health, outages},
@@ -167,12 +167,14 @@ impl Sources {
         let mut first_error = None;
         for node in nodes {
             let read = timeout_at(deadline.end_by, self.read_on(node, request, deadline)).await;
-            let on_node = |why| format!("source {source} on node {node}: {why}");
+            let on_node = |reason| format!("source {source} on node {node}: {reason}");
             let error = match read.unwrap_or_else(|_| Err(timed_out())) {
                 Ok(values) => return Ok(values),
-                Err(SourceError::Refused(why)) => return Err(SourceError::Refused(format!("source {source}: {why}"))),
-                Err(SourceError::Busy(why)) => SourceError::Busy(on_node(why)),
-                Err(SourceError::Unavailable(why)) => SourceError::Unavailable(on_node(why)),
+                Err(SourceError::Refused(reason)) => {
+                    return Err(SourceError::Refused(format!("source {source}: {reason}")));
+                }
+                Err(SourceError::Busy(reason)) => SourceError::Busy(on_node(reason)),
+                Err(SourceError::Unavailable(reason)) => SourceError::Unavailable(on_node(reason)),
             };
             first_error.get_or_insert(error);
 
@@ -195,7 +197,7 @@ impl Sources {
             let read = if node == self.0.handle.node_id() {
                 self.call(request, deadline.start_by).await
             } else {
-                self.ask(node, request, deadline).await
+                self.call_remote(node, request, deadline).await
             };
 
             let delay = backoff.next_jittered(0.5);
@@ -222,19 +224,19 @@ impl Sources {
             attempt: Some(request.attempt).filter(|attempt| *attempt > 0),
             owner: Some(request.owner.as_str()).filter(|owner| !owner.is_empty()),
         };
-        let suspicion = Suspicion::new(self, source, reference.clone());
+        let guard = SuspectGuard::new(self, source, reference.clone());
         let read = secret_source::get(&command, &self.calling_node(), get).await;
-        suspicion.judge(&read);
+        guard.finish(&read);
 
         let Values { value, mut others } = read?;
-        check_value(value.reveal().as_bytes()).map_err(|bad| SourceError::Refused(bad.to_string()))?;
+        check_value(value.reveal().as_bytes()).map_err(|error| SourceError::Refused(error.to_string()))?;
         others.retain(|reference, value| {
             request.others.contains(reference) && check_value(value.reveal().as_bytes()).is_ok()
         });
         Ok(Values { value, others })
     }
 
-    async fn ask(
+    async fn call_remote(
         &self,
         node: NodeId,
         request: &FetchLinkedSecretRequest,
@@ -257,8 +259,8 @@ impl Sources {
         let others = response.others.into_iter().map(|other| (other.name, other.value.into())).collect();
         match response.result {
             Some(Fetched::Value(fetched)) => Ok(Values { value: fetched.value.into(), others }),
-            Some(Fetched::Refused(why)) => Err(SourceError::Refused(why)),
-            Some(Fetched::Unavailable(why)) => Err(SourceError::failed(why)),
+            Some(Fetched::Refused(reason)) => Err(SourceError::Refused(reason)),
+            Some(Fetched::Unavailable(reason)) => Err(SourceError::failed(reason)),
             None => Err(unavailable("empty response")),
         }
     }
@@ -284,6 +286,6 @@ fn timed_out() -> SourceError {
     SourceError::Busy("timed out".to_owned())
 }
 
-fn unavailable(why: &str) -> SourceError {
-    SourceError::Unavailable(why.to_owned())
+fn unavailable(reason: &str) -> SourceError {
+    SourceError::Unavailable(reason.to_owned())
 }

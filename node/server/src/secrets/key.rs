@@ -62,7 +62,7 @@ impl Key {
         let (_, text) = bytes.split_at_mut(NONCE_LEN);
         let tag = self
             .cipher
-            .seal_in_place_separate_tag(Nonce::assume_unique_for_key(nonce), self.bound_to(purpose), text)
+            .seal_in_place_separate_tag(Nonce::assume_unique_for_key(nonce), self.associated_data(purpose), text)
             .expect("a secret is far shorter than what the algorithm can seal");
         bytes.extend_from_slice(tag.as_ref());
         Sealed { key: self.id, bytes }
@@ -72,7 +72,7 @@ impl Key {
         let mut sealed = Zeroizing::new(sealed);
         let (nonce, text) = sealed.split_at_mut_checked(NONCE_LEN).ok_or(UnsealError::Damaged)?;
         let nonce = Nonce::try_assume_unique_for_key(nonce).map_err(|_| UnsealError::Damaged)?;
-        let opened = self.cipher.open_in_place(nonce, self.bound_to(purpose), text);
+        let opened = self.cipher.open_in_place(nonce, self.associated_data(purpose), text);
         opened.map(|value| Zeroizing::new(value.to_vec())).map_err(|_| UnsealError::Damaged)
     }
 
@@ -84,7 +84,7 @@ impl Key {
 
     /// The associated data for a purpose. The encoding is unambiguous: no label is a prefix of another, and only the
     /// last part varies in length.
-    fn bound_to(&self, purpose: Purpose<'_>) -> Aad<Vec<u8>> {
+    fn associated_data(&self, purpose: Purpose<'_>) -> Aad<Vec<u8>> {
         let cluster = &self.cluster.0.to_be_bytes()[..];
         Aad::from(match purpose {
             Purpose::Secret { name, version } => {

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::{Attempt, Session, SessionEnd};
 
 /// Each heartbeat reconciles this many attempts, round-robin, so that a missed change does no lasting harm.
-const COMPARED_PER_HEARTBEAT: usize = 4;
+const RECONCILED_PER_HEARTBEAT: usize = 4;
 
 /// At most one deadline per attempt, indexed by attempt and by time.
 #[derive(Default)]
@@ -43,12 +43,12 @@ impl Timers {
 
 impl Session {
     /// Reconciles the next few attempts in round-robin order.
-    pub(super) async fn reconcile_in_turn(&mut self) -> Result<(), SessionEnd> {
-        let after_cursor = self.attempts.range((Excluded(self.compared), Unbounded));
-        let up_to_cursor = self.attempts.range(..=self.compared);
-        let ids: Vec<_> = after_cursor.chain(up_to_cursor).map(|(id, _)| *id).take(COMPARED_PER_HEARTBEAT).collect();
-        self.compared = ids.last().copied().unwrap_or_default();
-        self.bring_forward(ids).await
+    pub(super) async fn reconcile_round_robin(&mut self) -> Result<(), SessionEnd> {
+        let after_cursor = self.attempts.range((Excluded(self.reconcile_cursor), Unbounded));
+        let up_to_cursor = self.attempts.range(..=self.reconcile_cursor);
+        let ids: Vec<_> = after_cursor.chain(up_to_cursor).map(|(id, _)| *id).take(RECONCILED_PER_HEARTBEAT).collect();
+        self.reconcile_cursor = ids.last().copied().unwrap_or_default();
+        self.reconcile_attempts(ids).await
     }
 
     /// Reconciles newly assigned attempts after the worker's row has changed.
@@ -66,24 +66,24 @@ impl Session {
                 ids.push(id);
             }
         }
-        self.bring_forward(ids).await
+        self.reconcile_attempts(ids).await
     }
 
     /// Reconciles the attempts whose timers have fired.
     pub(super) async fn reconcile_due(&mut self) -> Result<(), SessionEnd> {
         let now = Instant::now();
         let ids = self.timers.by_time.iter().take_while(|(at, _)| *at <= now).map(|(_, id)| *id).collect();
-        self.bring_forward(ids).await
+        self.reconcile_attempts(ids).await
     }
 
     /// Reconciles the attempts of jobs that have changed.
     pub(super) async fn reconcile_jobs(&mut self, jobs: BTreeSet<JobId>) -> Result<(), SessionEnd> {
         let ids = jobs.into_iter().flat_map(|job| self.attempts.range(attempts_of(job))).map(|(id, _)| *id).collect();
-        self.bring_forward(ids).await
+        self.reconcile_attempts(ids).await
     }
 
     /// Reconciles these attempts with a fresh state, because a job may have changed before the session watched it.
-    pub(super) async fn bring_forward(&mut self, ids: Vec<AttemptRef>) -> Result<(), SessionEnd> {
+    pub(super) async fn reconcile_attempts(&mut self, ids: Vec<AttemptRef>) -> Result<(), SessionEnd> {
         if ids.is_empty() {
             return Ok(());
         }
@@ -91,7 +91,7 @@ impl Session {
         let state = self.gateway.handle.view().state;
         let now = Instant::now();
         for id in ids {
-            self.pump(&state, id, now).await?;
+            self.reconcile_attempt(&state, id, now).await?;
         }
         Ok(())
     }

@@ -35,30 +35,31 @@ enum BatchOrigin {
 }
 
 impl Session {
-    pub(super) async fn take(&mut self, kind: Kind) -> Result<(), SessionEnd> {
+    pub(super) async fn handle_message(&mut self, kind: Kind) -> Result<(), SessionEnd> {
         match kind {
-            Kind::Heartbeat(heartbeat) => self.heartbeat(heartbeat).await,
-            Kind::LogBatch(batch) => self.log_batch(batch).await,
-            Kind::LogResume(resume) => self.log_resume(&resume).await,
-            Kind::JobStarted(started) => self.started(started.attempt.as_ref()).await,
+            Kind::Heartbeat(heartbeat) => self.handle_heartbeat(heartbeat).await,
+            Kind::LogBatch(batch) => self.handle_log_batch(batch).await,
+            Kind::LogResume(resume) => self.handle_log_resume(&resume).await,
+            Kind::JobStarted(started) => self.handle_started(started.attempt.as_ref()).await,
             Kind::JobDeclined(declined) => {
                 let now = Instant::now();
-                self.reported(declined.attempt.as_ref(), |attempt| {
-                    attempt.said = ReportedPhase::Nothing;
+                self.apply_report(declined.attempt.as_ref(), |attempt| {
+                    attempt.reported_phase = ReportedPhase::Nothing;
                     attempt.decline_reason = declined.reason;
                     attempt.worker_unfit = declined.lacks;
                     attempt.no_capacity = declined.no_room;
-                    attempt.declined.want(now);
+                    attempt.declined.schedule(now);
                 })
                 .await
             }
             Kind::ProcessEnded(ended) => {
-                self.reported(ended.attempt.as_ref(), |attempt| attempt.process_ended.want(Instant::now())).await
+                self.apply_report(ended.attempt.as_ref(), |attempt| attempt.process_ended.schedule(Instant::now()))
+                    .await
             }
             Kind::JobResult(result) => {
                 let id = result.attempt.clone();
-                let at = self.next_results();
-                self.reported(id.as_ref(), |attempt| attempt.reported(result, at)).await
+                let at = self.next_result_batch();
+                self.apply_report(id.as_ref(), |attempt| attempt.record_result(result, at)).await
             }
             // Usage comes with heartbeats, and a stream attaches only once.
             Kind::Stats(_) | Kind::Attach(_) => Ok(()),
@@ -66,17 +67,17 @@ impl Session {
     }
 
     /// Handles `JobStarted`. Ignores duplicates: an agent repeats every start on a new stream, after its `Attach`.
-    async fn started(&mut self, wire: Option<&v1::AttemptRef>) -> Result<(), SessionEnd> {
+    async fn handle_started(&mut self, wire: Option<&v1::AttemptRef>) -> Result<(), SessionEnd> {
         let known = from_proto::attempt(wire).ok().and_then(|id| self.attempts.get(&id));
-        if known.is_some_and(|attempt| attempt.said == ReportedPhase::Running) {
+        if known.is_some_and(|attempt| attempt.reported_phase == ReportedPhase::Running) {
             return Ok(());
         }
-        self.reported(wire, |attempt| attempt.said = ReportedPhase::Running).await
+        self.apply_report(wire, |attempt| attempt.reported_phase = ReportedPhase::Running).await
     }
 
     /// Chooses when to propose a result that has just arrived. If further attempts are queued in the agent, a delay
     /// idles no slot, so results are batched into fewer log entries. Otherwise the result is proposed at once.
-    fn next_results(&mut self) -> Instant {
+    fn next_result_batch(&mut self) -> Instant {
         let now = Instant::now();
         let slots =
             |state: &State| state.worker(self.on.worker).map(|worker| (worker.used.slots, worker.capacity.slots));
@@ -89,13 +90,13 @@ impl Session {
         }
 
         // Flush the batch early once half of the agent's attempts have ended, so that it does not run out of work.
-        let waits =
+        let has_due_result =
             |id: &AttemptRef| self.attempts.get(id).is_some_and(|attempt| matches!(attempt.result, Proposal::Due(_)));
-        let waiting: Vec<_> = self.timers.attempts().filter(waits).collect();
+        let waiting: Vec<_> = self.timers.attempts().filter(has_due_result).collect();
         if 2 * (waiting.len() + 1) >= used as usize {
             for id in waiting {
                 if let Some(attempt) = self.attempts.get_mut(&id) {
-                    attempt.result.want(now);
+                    attempt.result.schedule(now);
                     self.touched.push(id);
                 }
             }
@@ -104,26 +105,26 @@ impl Session {
         self.results_at
     }
 
-    /// Applies an agent's report to an attempt through `note`, and reconciles the attempt.
-    async fn reported(
+    /// Applies an agent's report to an attempt through `update`, and reconciles the attempt.
+    async fn apply_report(
         &mut self,
         id: Option<&v1::AttemptRef>,
-        note: impl FnOnce(&mut Attempt),
+        update: impl FnOnce(&mut Attempt),
     ) -> Result<(), SessionEnd> {
-        let Some(id) = self.known(id) else { return Ok(()) };
+        let Some(id) = self.parse_attempt(id) else { return Ok(()) };
         let now = Instant::now();
-        note(self.attempts.entry(id).or_insert_with(|| Box::new(Attempt::new(id, now))));
+        update(self.attempts.entry(id).or_insert_with(|| Box::new(Attempt::new(id, now))));
         self.jobs.add(id.job);
 
         let state = self.gateway.handle.view().state;
-        self.pump(&state, id, now).await
+        self.reconcile_attempt(&state, id, now).await
     }
 
-    fn known(&self, id: Option<&v1::AttemptRef>) -> Option<AttemptRef> {
+    fn parse_attempt(&self, id: Option<&v1::AttemptRef>) -> Option<AttemptRef> {
         from_proto::attempt(id).inspect_err(|bad| tracing::warn!(%bad, "the agent's message has no attempt")).ok()
     }
 
-    async fn heartbeat(&mut self, heartbeat: v1::WorkerHeartbeat) -> Result<(), SessionEnd> {
+    async fn handle_heartbeat(&mut self, heartbeat: v1::WorkerHeartbeat) -> Result<(), SessionEnd> {
         if heartbeat.session_id != self.on.session.to_string() {
             return Ok(());
         }
@@ -135,23 +136,23 @@ impl Session {
             self.heartbeat_attempts = heartbeat.attempts.clone();
             self.heartbeat_packed_attempts = heartbeat.packed_attempts.clone();
         }
-        let urgent = std::mem::take(&mut self.asked) || changed || !heartbeat.checked.is_empty();
+        let urgent = std::mem::take(&mut self.heartbeat_requested) || changed || !heartbeat.checked.is_empty();
         let has_attempts = !heartbeat.attempts.is_empty() || !heartbeat.packed_attempts.is_empty();
-        self.enlisted.heartbeat(heartbeat, urgent).await;
+        self.registration.heartbeat(heartbeat, urgent).await;
 
         // Heartbeats also drive the session's periodic checks.
         self.check_health()?;
         self.dismiss(has_attempts).await?;
-        self.make_room().await?;
+        self.redirect_if_full().await?;
         self.spread().await?;
-        self.introduce().await?;
-        self.reconcile_in_turn().await
+        self.send_attached().await?;
+        self.reconcile_round_robin().await
     }
 
-    pub(super) async fn order(&mut self, order: WorkerOrder) -> Result<(), SessionEnd> {
+    pub(super) async fn handle_order(&mut self, order: WorkerOrder) -> Result<(), SessionEnd> {
         match order {
             WorkerOrder::AskHeartbeat => {
-                self.asked = true;
+                self.heartbeat_requested = true;
                 self.send(v1::node_message::Kind::KeepAlive(v1::KeepAlive {})).await
             }
             WorkerOrder::Grants(session, grants) if session == self.on.session => {
@@ -168,8 +169,8 @@ impl Session {
         }
     }
 
-    async fn log_batch(&mut self, batch: v1::LogBatch) -> Result<(), SessionEnd> {
-        let Some(id) = self.known(batch.attempt.as_ref()) else { return Ok(()) };
+    async fn handle_log_batch(&mut self, batch: v1::LogBatch) -> Result<(), SessionEnd> {
+        let Some(id) = self.parse_attempt(batch.attempt.as_ref()) else { return Ok(()) };
         // An untracked attempt is fully acknowledged. The agent resent this batch before it read the acknowledgement.
         let Some(mut attempt) = self.attempts.remove(&id) else { return Ok(()) };
 
@@ -196,9 +197,9 @@ impl Session {
     ) -> Result<(), SessionEnd> {
         let now = Instant::now();
         let last = log_entries::last_sequence(&batch);
-        attempt.known_last = attempt.known_last.max(last);
+        attempt.agent_last_sequence = attempt.agent_last_sequence.max(last);
 
-        self.open_again(attempt, Open::OrCreate, now).await?;
+        self.reopen_log(attempt, Open::OrCreate, now).await?;
         let Some(file) = attempt.file.clone().filter(|file| !file.progress().failed) else { return Ok(()) };
         if last < attempt.next {
             return Ok(());
@@ -206,16 +207,16 @@ impl Session {
 
         let fills_gap = origin == BatchOrigin::Gateway && !log_entries::leaves_hole(&batch, attempt.next);
         if batch.first_sequence > attempt.next && !fills_gap {
-            return self.ask_again(attempt, now).await;
+            return self.request_missing_entries(attempt, now).await;
         }
 
-        let truth = self.gateway.handle.inspect(|state| CommittedState::of(state, self.on, attempt.id));
-        let flags = if truth == CommittedState::Freed { FLAG_LATE } else { 0 };
+        let committed = self.gateway.handle.inspect(|state| CommittedState::of(state, self.on, attempt.id));
+        let flags = if committed == CommittedState::Freed { FLAG_LATE } else { 0 };
         let hub = &self.gateway.hub;
         if let Ok(Ok(())) = timeout(hub.patience(APPEND_TIMEOUT), hub.append(&file, batch, flags)).await {
             attempt.next = last + 1;
             attempt.log_activity = now;
-            attempt.place.want(now + PLACE_DELAY);
+            attempt.place.schedule(now + PLACE_DELAY);
         } else {
             instruments().dropped_messages.inc();
         }
@@ -223,7 +224,7 @@ impl Session {
     }
 
     /// Requests the entries that are missing before a received batch, at a limited rate.
-    async fn ask_again(&mut self, attempt: &mut Attempt, now: Instant) -> Result<(), SessionEnd> {
+    async fn request_missing_entries(&mut self, attempt: &mut Attempt, now: Instant) -> Result<(), SessionEnd> {
         if now < attempt.log_activity + MIN_RESEND_REQUEST_INTERVAL {
             return Ok(());
         }
@@ -231,10 +232,10 @@ impl Session {
     }
 
     /// Appends a gap record in place of requested entries that the agent no longer has.
-    async fn log_resume(&mut self, resume: &v1::LogResume) -> Result<(), SessionEnd> {
-        let Some(id) = self.known(resume.attempt.as_ref()) else { return Ok(()) };
+    async fn handle_log_resume(&mut self, resume: &v1::LogResume) -> Result<(), SessionEnd> {
+        let Some(id) = self.parse_attempt(resume.attempt.as_ref()) else { return Ok(()) };
         let Some(mut attempt) = self.attempts.remove(&id) else { return Ok(()) };
-        self.open_again(&mut attempt, Open::OrCreate, Instant::now()).await?;
+        self.reopen_log(&mut attempt, Open::OrCreate, Instant::now()).await?;
 
         let result = if resume.first_available > attempt.next {
             tracing::warn!(parent: &span(id), from = attempt.next, to = resume.first_available, "a part of a log is lost");

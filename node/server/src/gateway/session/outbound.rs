@@ -28,36 +28,40 @@ const EXECUTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Session {
     /// Reconciles one attempt: sends the orders and acknowledgements that are due, and starts the due proposals.
-    pub(super) async fn pump(&mut self, state: &State, id: AttemptRef, now: Instant) -> Result<(), SessionEnd> {
+    pub(super) async fn reconcile_attempt(
+        &mut self,
+        state: &State,
+        id: AttemptRef,
+        now: Instant,
+    ) -> Result<(), SessionEnd> {
         self.check_current(state)?;
         self.touched.push(id);
         let Some(attempt) = self.attempts.get_mut(&id) else { return Ok(()) };
 
-        let truth = CommittedState::of(state, self.on, id);
-        attempt.learn(state, &truth, self.gateway.handle.node_id(), now);
-        let action = decide(&truth, attempt.said, attempt.told, now);
-        attempt.quiet_until = match action {
+        let committed = CommittedState::of(state, self.on, id);
+        attempt.sync_with_state(state, &committed, self.gateway.handle.node_id(), now);
+        let action = decide(&committed, attempt.reported_phase, attempt.sent_orders, now);
+        attempt.resend_at = match action {
             Action::Nothing(until) => until,
             _ => None,
         };
 
-        self.carry_out(state, id, action, now).await?;
+        self.execute_action(state, id, action, now).await?;
         self.run_proposals(id, now);
-        self.ask_for_log(id, now).await?;
+        self.request_log_if_due(id, now).await?;
         self.acknowledge(id).await?;
 
-        let is_owned = matches!(truth, CommittedState::Owned { .. });
-        let can_forget = self
-            .attempts
-            .get(&id)
-            .is_some_and(|attempt| attempt.is_over() || (attempt.said == ReportedPhase::Nothing && !is_owned));
+        let is_owned = matches!(committed, CommittedState::Owned { .. });
+        let can_forget = self.attempts.get(&id).is_some_and(|attempt| {
+            attempt.is_finished() || (attempt.reported_phase == ReportedPhase::Nothing && !is_owned)
+        });
         if can_forget {
             self.attempts.remove(&id);
         }
         Ok(())
     }
 
-    async fn carry_out(
+    async fn execute_action(
         &mut self,
         state: &State,
         id: AttemptRef,
@@ -71,30 +75,30 @@ impl Session {
         let kind = match action {
             Action::Nothing(_) => return Ok(()),
             Action::Started => {
-                attempt.started.want(now + START_DELAY);
+                attempt.started.schedule(now + START_DELAY);
                 return Ok(());
             }
             Action::Run => {
-                attempt.told.run = Some(now);
-                attempt.quiet_until = Some(now + RUN_RESEND_INTERVAL);
+                attempt.sent_orders.run = Some(now);
+                attempt.resend_at = Some(now + RUN_RESEND_INTERVAL);
                 match self.run_job(state, id).await {
                     Some(order) => order,
                     None => return Ok(()),
                 }
             }
             Action::Cancel { reason, grace_period_ms } => {
-                attempt.told.cancel = Some(now);
-                attempt.quiet_until = Some(now + CANCEL_RESEND_INTERVAL);
+                attempt.sent_orders.cancel = Some(now);
+                attempt.resend_at = Some(now + CANCEL_RESEND_INTERVAL);
                 let session_id = session.to_string();
                 Kind::Cancel(v1::CancelAttempt { attempt: wire(), session_id, reason, grace_period_ms })
             }
             Action::Release(reason) => {
-                attempt.told.released = true;
+                attempt.sent_orders.released = true;
                 Kind::Release(v1::Release { attempt: wire(), reason: reason.into() })
             }
             Action::Forget(reason) => {
-                attempt.said = ReportedPhase::Nothing;
-                let last = attempt.known_last;
+                attempt.reported_phase = ReportedPhase::Nothing;
+                let last = attempt.agent_last_sequence;
                 self.send(Kind::Release(v1::Release { attempt: wire(), reason: reason.into() })).await?;
                 // Acknowledge everything, so that the agent discards the log.
                 Kind::Ack(v1::Ack { attempt: wire(), received: last, durable: last, started: true, ended: true })
@@ -132,26 +136,26 @@ impl Session {
             Err(_) => return None,
         };
 
-        let mut sent = to_proto::spec(&spec, Some(&execution));
+        let mut wire_spec = to_proto::spec(&spec, Some(&execution));
         // Fill in upstream values before adding variables: a task's entry may look like a reference to a value.
-        let values = add_values(state, id.job, &mut sent);
+        let values = add_values(state, id.job, &mut wire_spec);
         let inputs = state.check_inputs(id.job).map_err(|error| error.to_string());
         let cannot_start = values.and(inputs).err().unwrap_or(secrets.cannot_start);
-        if let Err(error) = add_variables(&self.gateway.handle, state, id.job, &mut sent).await {
+        if let Err(error) = add_variables(&self.gateway.handle, state, id.job, &mut wire_spec).await {
             tracing::error!(parent: &span(id), %error, "cannot read the entry of a task");
             return None;
         }
         let footprint = state.needed_on(id.job, &spec, attempt.worker);
-        add_resources(footprint, state.worker(attempt.worker)?.capacity, &mut sent);
-        add_options(state, id.job, &mut sent);
+        add_resources(footprint, state.worker(attempt.worker)?.capacity, &mut wire_spec);
+        add_options(state, id.job, &mut wire_spec);
 
-        let bundles = self.small_inputs(state, sent.files.as_ref().filter(|_| cannot_start.is_empty())).await;
+        let bundles = self.small_inputs(state, wire_spec.files.as_ref().filter(|_| cannot_start.is_empty())).await;
         let default_memory_limit = state.memory_limit_mb(id.job).filter(|_| spec.resources.memory_mb == 0);
         hodei_state::failpoint!("gateway::before-run");
         Some(Kind::RunJob(v1::RunJob {
             attempt: wire,
             session_id,
-            spec: Some(sent),
+            spec: Some(wire_spec),
             heartbeat: attempt.heartbeat,
             lost_after_ms: spec.lost_after_ms,
             secrets: secrets.values,
@@ -167,10 +171,10 @@ impl Session {
     /// Forwards the leader's start checks, which ask whether the worker could start these jobs.
     pub(super) async fn check_starts(&mut self, orders: Vec<v1::CheckOrder>) -> Result<(), SessionEnd> {
         let state = self.gateway.handle.view().state;
-        let by = Instant::now() + EXECUTION_TIMEOUT;
+        let deadline = Instant::now() + EXECUTION_TIMEOUT;
         for v1::CheckOrder { job_id, key, round, .. } in orders {
             let Some((id, spec)) = job_id.parse().ok().and_then(|id| Some((id, state.spec(id)?))) else { continue };
-            let Ok(Ok(execution)) = timeout_at(by, self.gateway.handle.execution(&spec)).await else { continue };
+            let Ok(Ok(execution)) = timeout_at(deadline, self.gateway.handle.execution(&spec)).await else { continue };
 
             let mut spec = v1::JobSpec { secrets: Vec::new(), ..to_proto::spec(&spec, Some(&execution)) };
             if add_values(&state, id, &mut spec).is_ok() {
@@ -182,13 +186,13 @@ impl Session {
     }
 
     /// Asks the agent again for entries that are known to be missing.
-    async fn ask_for_log(&mut self, id: AttemptRef, now: Instant) -> Result<(), SessionEnd> {
-        if self.attempts.get(&id).is_none_or(|attempt| attempt.wanted(now).is_none()) {
+    async fn request_log_if_due(&mut self, id: AttemptRef, now: Instant) -> Result<(), SessionEnd> {
+        if self.attempts.get(&id).is_none_or(|attempt| attempt.resend_from(now).is_none()) {
             return Ok(());
         }
 
         let Some(mut attempt) = self.attempts.remove(&id) else { return Ok(()) };
-        self.open_again(&mut attempt, Open::Existing, now).await?;
+        self.reopen_log(&mut attempt, Open::Existing, now).await?;
         self.request_entries(&mut attempt, now).await?;
         self.attempts.insert(id, attempt);
         Ok(())
@@ -201,7 +205,7 @@ impl Session {
             // Recompute the timer: if the file has failed, its entries must be requested again.
             self.touched.push(id);
             self.acknowledge(id).await?;
-            if self.attempts.get(&id).is_some_and(|attempt| attempt.is_over()) {
+            if self.attempts.get(&id).is_some_and(|attempt| attempt.is_finished()) {
                 self.attempts.remove(&id);
             }
         }

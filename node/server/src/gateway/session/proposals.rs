@@ -16,7 +16,7 @@ use hodei_state::{
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::{PROPOSE_TIMEOUT, Session, SessionEnd, small_bundles::Storing};
+use super::{PROPOSE_TIMEOUT, Session, SessionEnd, small_bundles::StoreOutputs};
 use crate::gateway::attempt::{Attempt, Proposal, span};
 
 /// The first feature level that stores the values that jobs write for their dependents.
@@ -33,20 +33,20 @@ pub(super) enum ProposalKind {
     Started,
     Declined,
     ProcessEnded,
-    /// With `places`, the command also records this node as the log's holder.
+    /// With `places_log`, the command also records this node as the log's holder.
     Result {
-        places: bool,
+        places_log: bool,
     },
     Place,
 }
 
 pub(super) struct ProposalOutcome {
     id: AttemptRef,
-    what: ProposalKind,
+    kind: ProposalKind,
     /// `None` if the command was not committed, or its outcome is unknown.
     outcome: Option<Outcome>,
     /// Set if the result's outputs could not be stored. The result was not proposed then.
-    unstored: Option<Status>,
+    store_error: Option<Status>,
 }
 
 impl Session {
@@ -55,56 +55,57 @@ impl Session {
         let holder = self.gateway.handle.node_id();
         let here = PlacePart { holder, first_sequence: 1 };
         let by = self.on;
-        let mut begun = Vec::new();
+        let mut commands = Vec::new();
         let mut outputs = None;
         let Some(attempt) = self.attempts.get_mut(&id) else { return };
 
         if attempt.started.begin(now) {
-            begun.push((ProposalKind::Started, Command::JobStarted { attempt: id, by, part: None }));
+            commands.push((ProposalKind::Started, Command::JobStarted { attempt: id, by, part: None }));
         }
         if attempt.declined.begin(now) {
             let level = self.gateway.handle.inspect(State::feature_level);
-            begun.push((ProposalKind::Declined, decline_command(attempt, by, level)));
+            commands.push((ProposalKind::Declined, decline_command(attempt, by, level)));
         }
         if attempt.process_ended.begin(now) {
-            begun.push((ProposalKind::ProcessEnded, Command::ProcessEnded { attempt: id, by, more: More::default() }));
+            commands
+                .push((ProposalKind::ProcessEnded, Command::ProcessEnded { attempt: id, by, more: More::default() }));
         }
 
         if attempt.result.begin(now) {
-            let places = attempt.result_places_log() && attempt.place != Proposal::Running;
+            let places_log = attempt.result_places_log() && attempt.place != Proposal::Running;
             match attempt.report.clone() {
                 Some(mut report) => {
                     outputs = report.bundle.take();
-                    if places {
+                    if places_log {
                         attempt.place = Proposal::Running;
                     }
                     let level = self.gateway.handle.inspect(State::feature_level);
-                    let command = result_command(*report, id, by, places.then_some(here), level);
-                    begun.push((ProposalKind::Result { places }, command));
+                    let command = result_command(*report, id, by, places_log.then_some(here), level);
+                    commands.push((ProposalKind::Result { places_log }, command));
                 }
                 None => attempt.result = Proposal::Settled,
             }
         }
         if attempt.place.begin(now) {
-            begun.push((ProposalKind::Place, Command::PlaceLog { attempt: id, part: here }));
+            commands.push((ProposalKind::Place, Command::PlaceLog { attempt: id, part: here }));
         }
 
-        for (what, command) in begun {
-            let outputs = outputs.take_if(|_| matches!(what, ProposalKind::Result { .. }));
+        for (kind, command) in commands {
+            let outputs = outputs.take_if(|_| matches!(kind, ProposalKind::Result { .. }));
             let storing = outputs.and_then(|outputs| self.store_outputs(id, *outputs));
-            self.propose(id, what, command, storing);
+            self.propose(id, kind, command, storing);
         }
     }
 
-    fn propose(&mut self, id: AttemptRef, what: ProposalKind, mut command: Command, storing: Option<Storing>) {
+    fn propose(&mut self, id: AttemptRef, kind: ProposalKind, mut command: Command, storing: Option<StoreOutputs>) {
         let handle = self.gateway.handle.clone();
-        let caller = if what == ProposalKind::Place { Caller::Node(handle.node_id()) } else { self.on.worker.into() };
+        let caller = if kind == ProposalKind::Place { Caller::Node(handle.node_id()) } else { self.on.worker.into() };
 
         let proposal = async move {
             if let Some(storing) = storing {
                 match storing.await {
                     Ok(stored) => command = command.with_bundle(&stored),
-                    Err(why) => return ProposalOutcome { id, what, outcome: None, unstored: Some(why) },
+                    Err(error) => return ProposalOutcome { id, kind, outcome: None, store_error: Some(error) },
                 }
             }
 
@@ -117,42 +118,42 @@ impl Session {
                     handle.wait_applied(reply.position.index, deadline).await.ok().map(|()| reply.outcome)
                 }
                 Err(error) => {
-                    tracing::debug!(parent: &span(id), ?what, %error, "a report is not committed yet");
+                    tracing::debug!(parent: &span(id), what = ?kind, %error, "a report is not committed yet");
                     None
                 }
             };
-            ProposalOutcome { id, what, outcome, unstored: None }
+            ProposalOutcome { id, kind, outcome, store_error: None }
         };
         self.proposals.push(proposal.boxed());
     }
 
     /// Records a proposal's outcome. A refused proposal counts as settled and is not retried.
-    pub(super) async fn finished(
+    pub(super) async fn handle_proposal_outcome(
         &mut self,
-        ProposalOutcome { id, what, outcome, unstored }: ProposalOutcome,
+        ProposalOutcome { id, kind, outcome, store_error }: ProposalOutcome,
     ) -> Result<(), SessionEnd> {
         hodei_state::failpoint!("report::after-commit");
         let now = Instant::now();
         let Some(attempt) = self.attempts.get_mut(&id) else { return Ok(()) };
         if let Some(Outcome::Refused(refusal)) = &outcome {
-            tracing::info!(parent: &span(id), ?what, %refusal, "a report was refused");
+            tracing::info!(parent: &span(id), what = ?kind, %refusal, "a report was refused");
         }
 
         let settle = |proposal: &mut Proposal| match outcome {
             Some(_) => *proposal = Proposal::Settled,
             None => proposal.failed(now),
         };
-        match what {
+        match kind {
             ProposalKind::Started => settle(&mut attempt.started),
             ProposalKind::Declined => settle(&mut attempt.declined),
             ProposalKind::ProcessEnded => settle(&mut attempt.process_ended),
             ProposalKind::Place => settle(&mut attempt.place),
-            ProposalKind::Result { places } => {
+            ProposalKind::Result { places_log } => {
                 settle(&mut attempt.result);
                 if outcome.is_some() {
                     attempt.process_ended = Proposal::Settled;
                 }
-                if places {
+                if places_log {
                     match outcome {
                         None | Some(Outcome::Refused(_)) => attempt.place.failed(now),
                         Some(_) => attempt.place = Proposal::Settled,
@@ -161,11 +162,11 @@ impl Session {
             }
         }
 
-        if let Some(why) = unstored {
-            self.ask_for_upload(id, &why).await?;
+        if let Some(error) = store_error {
+            self.ask_for_upload(id, &error).await?;
         }
         let state = self.gateway.handle.view().state;
-        self.pump(&state, id, now).await
+        self.reconcile_attempt(&state, id, now).await
     }
 }
 
@@ -208,13 +209,13 @@ fn result_command(
         }
         reason => from_proto::reason(reason, by.worker.into()),
     };
-    let understood = reason.and_then(|reason| {
+    let parsed = reason.and_then(|reason| {
         let outputs = if outputs.is_empty() { None } else { Some(files::digest(&outputs, "outputs")?) };
         Ok((reason.at_level(level), outputs))
     });
     // A result that cannot be parsed, such as one from a newer agent, must still end the attempt.
-    let (reason, outputs) = understood.unwrap_or_else(|bad| {
-        (Reason::WorkerLost { message: format!("the agent's report is not understood: {bad}") }, None)
+    let (reason, outputs) = parsed.unwrap_or_else(|error| {
+        (Reason::WorkerLost { message: format!("the agent's report is not understood: {error}") }, None)
     });
 
     let mut more = More::default();

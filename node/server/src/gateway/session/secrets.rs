@@ -87,7 +87,7 @@ impl Session {
             let value = match &attempt.linked {
                 _ if !secret.is_linked() => self.open(state, secret),
                 // The agent already has the attempt and its secrets, and ignores the content of a repeated RunJob.
-                _ if attempt.said != ReportedPhase::Nothing => None,
+                _ if attempt.reported_phase != ReportedPhase::Nothing => None,
                 LinkedSecrets::Read(read) if read.contains_key(&secret.id) => {
                     read.get(&secret.id).map(|value| value.reveal().to_owned())
                 }
@@ -153,12 +153,15 @@ impl Session {
     }
 
     /// Stores the result of [`Self::read_linked`], and sends the order that was waiting for it.
-    pub(super) async fn linked_read(&mut self, read: Option<(AttemptRef, LinkedSecrets)>) -> Result<(), SessionEnd> {
+    pub(super) async fn handle_linked_secrets(
+        &mut self,
+        read: Option<(AttemptRef, LinkedSecrets)>,
+    ) -> Result<(), SessionEnd> {
         let Some((id, linked)) = read else { return Ok(()) };
         let Some(attempt) = self.attempts.get_mut(&id) else { return Ok(()) };
         attempt.linked = linked;
-        attempt.told.run = None;
-        self.bring_forward(vec![id]).await
+        attempt.sent_orders.run = None;
+        self.reconcile_attempts(vec![id]).await
     }
 }
 

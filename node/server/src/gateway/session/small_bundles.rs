@@ -52,7 +52,7 @@ impl SentBundles {
 }
 
 /// A future that durably stores the outputs that came with a result.
-pub(super) type Storing = BoxFuture<'static, Result<StoredBundle, Status>>;
+pub(super) type StoreOutputs = BoxFuture<'static, Result<StoredBundle, Status>>;
 
 impl Session {
     /// The bundles to send with the order to run a job.
@@ -84,7 +84,11 @@ impl Session {
     }
 
     /// Returns the future that stores a result's outputs; `None` if the attempt is not live or declares no outputs.
-    pub(super) fn store_outputs(&self, id: AttemptRef, SmallBundle { bundle, data }: SmallBundle) -> Option<Storing> {
+    pub(super) fn store_outputs(
+        &self,
+        id: AttemptRef,
+        SmallBundle { bundle, data }: SmallBundle,
+    ) -> Option<StoreOutputs> {
         let level = self.gateway.handle.inspect(|state| {
             let is_live = matches!(CommittedState::of(state, self.on, id), CommittedState::Owned { .. });
             (is_live && !state.job_files(id.job)?.outputs.is_empty()).then(|| state.feature_level())
@@ -104,7 +108,7 @@ impl Session {
         let Some(attempt) = self.attempts.get_mut(&id) else { return Ok(()) };
         tracing::info!(parent: &span(id), why = error.message(), "cannot store the outputs in a result");
 
-        attempt.said = ReportedPhase::Running;
+        attempt.reported_phase = ReportedPhase::Running;
         attempt.report = None;
         attempt.result = Proposal::Idle;
         self.send(Kind::UploadOutputs(v1::UploadOutputs { attempt: Some(to_proto::attempt_ref(&id)) })).await

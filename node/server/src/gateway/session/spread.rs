@@ -22,15 +22,15 @@ use super::{Gateway, Session, SessionEnd};
 /// Long enough for one round's moves to be committed before the next round counts the workers.
 const ROUND_INTERVAL: Duration = Duration::from_secs(3);
 /// A node with no more workers than this keeps them all.
-const FEW_WORKERS: usize = 32;
+const MIN_WORKERS_TO_REBALANCE: usize = 32;
 /// The bounds on the moves to one node per round. Within them, the node is sent twice as many workers as it gained in
 /// the last round, so a node that accepts workers slowly delays only a few.
 const MIN_MOVES: usize = 16;
 const MAX_MOVES: usize = 256;
 /// A round stops moving busy workers after this many attempts. Each attempt costs the new node a few messages.
 const MAX_MOVED_ATTEMPTS: usize = 8_192;
-/// A round moves no worker if more than `1 / LOSS_SHARE` of all workers have disconnected since the last round.
-const LOSS_SHARE: usize = 50;
+/// A round moves no worker if more than `1 / DISCONNECT_DIVISOR` of all workers have disconnected since the last round.
+const DISCONNECT_DIVISOR: usize = 50;
 /// A node asks the same agent at most this often.
 const MIN_MOVE_INTERVAL: Duration = Duration::from_secs(30);
 /// A node that has been silent for this long counts as unhealthy.
@@ -41,13 +41,13 @@ const MAX_PROBATION: Duration = Duration::from_secs(600);
 /// An agent resends its attempts' output to the new node, so an agent with more output than this is not moved.
 const MAX_RESENT_BYTES: u64 = 1 << 20;
 /// In a cluster with fewer workers, agents reconnect at once.
-const CROWD: usize = 256;
+const LARGE_CLUSTER_WORKERS: usize = 256;
 /// The approximate rate at which the agents of a large cluster reconnect.
 const RECONNECTS_PER_MS: usize = 4;
 
 /// The rebalancing state that a node's sessions share. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Spread(Arc<Mutex<Rounds>>);
+pub struct Spread(Arc<Mutex<Rebalancer>>);
 
 /// A member's load at the start of a round.
 #[derive(Clone, Copy, Debug)]
@@ -55,7 +55,7 @@ struct Load {
     node: NodeId,
     workers: usize,
     /// Whether the node answers and has disk space for logs.
-    is_well: bool,
+    is_healthy: bool,
 }
 
 /// Whether a worker can move.
@@ -69,7 +69,7 @@ enum Mobility {
 }
 
 #[derive(Default)]
-struct Rounds {
+struct Rebalancer {
     began: Option<Instant>,
     /// The number of workers attached to any node.
     workers: usize,
@@ -95,7 +95,7 @@ impl Peer {
         let before = std::mem::replace(&mut self.workers, load.workers);
         // This also detects a node that has restarted between two rounds.
         let has_lost_workers = load.workers < before / 2;
-        if !load.is_well || has_lost_workers {
+        if !load.is_healthy || has_lost_workers {
             let length = match self.probation {
                 Some((at, length)) if now < at + length => length,
                 Some((at, length)) if now < at + length + MAX_PROBATION => (length * 2).min(MAX_PROBATION),
@@ -109,7 +109,7 @@ impl Peer {
     }
 }
 
-impl Rounds {
+impl Rebalancer {
     fn is_due(&self, now: Instant) -> bool {
         self.began.is_none_or(|began| now >= began + ROUND_INTERVAL)
     }
@@ -128,7 +128,7 @@ impl Rounds {
         };
         let others: Vec<_> = loads.iter().filter(|load| load.node != me).filter_map(observe).collect();
 
-        let is_stable = self.workers >= before - before / LOSS_SHARE;
+        let is_stable = self.workers >= before - before / DISCONNECT_DIVISOR;
         let planned = if is_stable { moves(own, &others) } else { Vec::new() };
         let left_over = std::mem::replace(&mut self.moves, planned);
         self.moves_busy = !self.moves.is_empty() && (self.moves_busy || !left_over.is_empty());
@@ -155,7 +155,8 @@ impl Rounds {
 
     /// The time over which agents spread their reconnections. Rounded, so that it rarely changes and has to be resent.
     fn reconnect_window_ms(&self) -> u32 {
-        let window = if self.workers < CROWD { 0 } else { self.workers.next_power_of_two() / RECONNECTS_PER_MS };
+        let window =
+            if self.workers < LARGE_CLUSTER_WORKERS { 0 } else { self.workers.next_power_of_two() / RECONNECTS_PER_MS };
         u32::try_from(window).unwrap_or(u32::MAX)
     }
 }
@@ -164,7 +165,7 @@ impl Rounds {
 /// with the maximum number of workers that it may get. Imbalances of up to a tenth of the mean are tolerated.
 fn moves(own: usize, others: &[(Load, usize)]) -> Vec<NodeId> {
     let mean = (own + others.iter().map(|(other, _)| other.workers).sum::<usize>()) / (others.len() + 1);
-    if own <= FEW_WORKERS.max(mean) || others.iter().all(|(other, _)| own <= other.workers + mean / 10) {
+    if own <= MIN_WORKERS_TO_REBALANCE.max(mean) || others.iter().all(|(other, _)| own <= other.workers + mean / 10) {
         return Vec::new();
     }
 
@@ -183,13 +184,13 @@ impl Gateway {
     fn loads(&self) -> Vec<Load> {
         let state = self.handle.view().state;
         let me = self.handle.node_id();
-        let is_well = |node| {
+        let is_healthy = |node| {
             self.hub.upstream().unhealthy_for(node) < PEER_SILENCE_TIMEOUT && !self.warnings.has_full_logs(me, node)
         };
 
         let members = state.members().filter(|member| member.removed_at.is_none());
         let mut loads: Vec<_> =
-            members.map(|member| Load { node: member.id, workers: 0, is_well: is_well(member.id) }).collect();
+            members.map(|member| Load { node: member.id, workers: 0, is_healthy: is_healthy(member.id) }).collect();
 
         for gateway in state.workers().filter_map(|worker| worker.gateway) {
             if let Some(load) = loads.iter_mut().find(|load| load.node == gateway) {
@@ -205,12 +206,12 @@ impl Session {
     pub(super) async fn spread(&mut self) -> Result<(), SessionEnd> {
         let Gateway { spread, handle, .. } = &self.gateway;
         let (destination, reconnect_window_ms) = {
-            let mut rounds = spread.0.lock();
+            let mut rebalancer = spread.0.lock();
             let now = Instant::now();
-            if rounds.is_due(now) {
-                rounds.begin(handle.node_id(), &self.gateway.loads(), now);
+            if rebalancer.is_due(now) {
+                rebalancer.begin(handle.node_id(), &self.gateway.loads(), now);
             }
-            (rounds.destination(self.on.worker, || self.mobility(), now), rounds.reconnect_window_ms())
+            (rebalancer.destination(self.on.worker, || self.mobility(), now), rebalancer.reconnect_window_ms())
         };
 
         let move_to = destination.and_then(|node| handle.inspect(|state| Some(state.member(node)?.address.clone())));
@@ -228,7 +229,7 @@ impl Session {
         for attempt in self.attempts.values() {
             bytes += attempt.file.as_ref().map_or(0, |file| file.progress().tally.bytes);
             // Output that has not arrived yet may have any size.
-            let has_pending_output = attempt.known_last >= attempt.next.max(1);
+            let has_pending_output = attempt.agent_last_sequence >= attempt.next.max(1);
             if bytes > MAX_RESENT_BYTES || has_pending_output {
                 return Mobility::Pinned;
             }

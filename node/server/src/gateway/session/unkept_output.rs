@@ -24,24 +24,24 @@ const PEER_SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Tracks how long writes to a log have been failing.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct UnkeptOutput {
-    lacking: Option<Lack>,
+pub struct WriteFailures {
+    current: Option<WriteFailure>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Lack {
+struct WriteFailure {
     since: Instant,
     /// The last durable entry when the failure began.
     durable: u64,
 }
 
-impl UnkeptOutput {
+impl WriteFailures {
     /// Records that the entries after `durable` could not be stored, and returns whether the failure has lasted for
     /// [`WRITE_FAILURE_TIMEOUT`]. Entries become durable in order and the next one is requested every two seconds, so
     /// an unchanged `durable` means that the same failure continues.
-    fn lacks(&mut self, durable: u64, now: Instant) -> bool {
-        let since = self.lacking.filter(|lack| lack.durable == durable).map_or(now, |lack| lack.since);
-        self.lacking = Some(Lack { since, durable });
+    fn record(&mut self, durable: u64, now: Instant) -> bool {
+        let since = self.current.filter(|failure| failure.durable == durable).map_or(now, |failure| failure.since);
+        self.current = Some(WriteFailure { since, durable });
         now >= since + WRITE_FAILURE_TIMEOUT
     }
 }
@@ -66,7 +66,7 @@ impl SentAway {
 impl Session {
     /// Opens this node's copy of an attempt's log, unless it is open. A failed copy is reopened, and may have lost
     /// entries. Reopening counts as a write failure even if it succeeds, because a full disk only fails the writes.
-    pub(super) async fn open_again(
+    pub(super) async fn reopen_log(
         &mut self,
         attempt: &mut Attempt,
         open: Open,
@@ -83,7 +83,7 @@ impl Session {
         }
 
         let durable = before.map_or(0, |before| before.durable);
-        self.note_unkept(attempt, durable, now)
+        self.record_write_failure(attempt, durable, now)
     }
 
     /// Requests the next entries of a log, unless the hub would reject them for lack of disk space.
@@ -92,8 +92,8 @@ impl Session {
 
         // Ask the hub only after a failed write, because small logs are stored even on a full disk.
         let progress = attempt.file.as_ref().map(|file| file.progress()).unwrap_or_default();
-        if attempt.room.lacking.is_some() && self.gateway.hub.hold_back(attempt.id.job, progress.len) {
-            return self.note_unkept(attempt, progress.durable, now);
+        if attempt.write_failures.current.is_some() && self.gateway.hub.hold_back(attempt.id.job, progress.len) {
+            return self.record_write_failure(attempt, progress.durable, now);
         }
 
         let wanted = LogWanted { attempt: Some(to_proto::attempt_ref(&attempt.id)), from_sequence: attempt.next };
@@ -101,19 +101,19 @@ impl Session {
     }
 
     /// Records that the entries after `durable` cannot be stored, and redirects the agent if the failure persists.
-    fn note_unkept(&self, attempt: &mut Attempt, durable: u64, now: Instant) -> Result<(), SessionEnd> {
+    fn record_write_failure(&self, attempt: &mut Attempt, durable: u64, now: Instant) -> Result<(), SessionEnd> {
         let is_too_long = attempt.file.as_ref().is_some_and(|file| self.gateway.hub.is_too_long(file));
-        if attempt.room.lacks(durable, now)
-            && self.has_choice(is_too_long)
+        if attempt.write_failures.record(durable, now)
+            && self.has_alternative_node(is_too_long)
             && self.gateway.sent_away.send(self.on.worker, now)
         {
-            return Err(SessionEnd::NoRoom);
+            return Err(SessionEnd::CannotStoreLogs);
         }
         Ok(())
     }
 
     /// Redirects the agent if this node has no space left for logs and another node has some.
-    pub(super) async fn make_room(&mut self) -> Result<(), SessionEnd> {
+    pub(super) async fn redirect_if_full(&mut self) -> Result<(), SessionEnd> {
         let Gateway { hub, warnings, handle, sent_away, .. } = &self.gateway;
         if !hub.is_full() {
             return Ok(());
@@ -121,9 +121,9 @@ impl Session {
 
         let state = handle.view().state;
         let me = handle.node_id();
-        let has_none =
+        let lacks_space =
             |node| warnings.has_full_logs(me, node) || hub.upstream().unhealthy_for(node) > PEER_SILENCE_TIMEOUT;
-        let Some(next) = partner(&state, me, has_none) else { return Ok(()) };
+        let Some(next) = partner(&state, me, lacks_space) else { return Ok(()) };
         if !sent_away.send(self.on.worker, Instant::now()) {
             return Ok(());
         }
@@ -131,12 +131,12 @@ impl Session {
         tracing::info!(next, "the logs take too much of this node's disk");
         let attached = self.attached(&state, Some(next));
         self.send(node_message::Kind::Attached(attached)).await?;
-        Err(SessionEnd::NoRoom)
+        Err(SessionEnd::CannotStoreLogs)
     }
 
     /// Whether another node might store the log. For an oversized log, nodes that are short of disk space do not count:
     /// the log would drag the worker's other jobs from node to node.
-    fn has_choice(&self, is_too_long: bool) -> bool {
+    fn has_alternative_node(&self, is_too_long: bool) -> bool {
         let Gateway { handle, warnings, .. } = &self.gateway;
         let state = handle.view().state;
         let mut others = state.members().filter(|member| member.removed_at.is_none() && member.id != handle.node_id());
@@ -150,20 +150,32 @@ mod tests {
 
     #[test]
     fn what_fails_for_a_second_is_too_long_and_what_failed_once_is_not() {
-        let begun = Instant::now();
-        let at = |ms| begun + Duration::from_millis(ms);
-        let mut room = UnkeptOutput::default();
-        assert!(!room.lacks(7, at(0)) && !room.lacks(7, at(900)) && room.lacks(7, at(1_000)));
+        let commands = Instant::now();
+        let at = |ms| commands + Duration::from_millis(ms);
+        let mut write_failures = WriteFailures::default();
+        assert!(
+            !write_failures.record(7, at(0))
+                && !write_failures.record(7, at(900))
+                && write_failures.record(7, at(1_000))
+        );
         // Where something was kept meanwhile it begins anew.
-        assert!(!room.lacks(8, at(12_900)) && !room.lacks(9, at(14_900)) && room.lacks(9, at(15_900)));
+        assert!(
+            !write_failures.record(8, at(12_900))
+                && !write_failures.record(9, at(14_900))
+                && write_failures.record(9, at(15_900))
+        );
     }
 
     #[test]
     fn an_agent_is_not_sent_round_in_circles() {
-        let begun = Instant::now();
+        let commands = Instant::now();
         let sent = SentAway::default();
         let [one, other] = [1, 2].map(WorkerId);
-        assert!(sent.send(one, begun) && !sent.send(one, begun + MIN_REDIRECT_INTERVAL / 2) && sent.send(other, begun));
-        assert!(sent.send(one, begun + MIN_REDIRECT_INTERVAL));
+        assert!(
+            sent.send(one, commands)
+                && !sent.send(one, commands + MIN_REDIRECT_INTERVAL / 2)
+                && sent.send(other, commands)
+        );
+        assert!(sent.send(one, commands + MIN_REDIRECT_INTERVAL));
     }
 }

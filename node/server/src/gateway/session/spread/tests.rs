@@ -14,7 +14,7 @@ struct Agent {
 }
 
 struct Fleet {
-    nodes: Vec<Rounds>,
+    nodes: Vec<Rebalancer>,
     down: Option<usize>,
     agents: Vec<Agent>,
     now: Instant,
@@ -26,7 +26,7 @@ impl Fleet {
     fn new(nodes: usize, agents: u128, seed: u64) -> Self {
         let agent = |id| Agent { id: WorkerId(id), at: 0, mobility: Mobility::Idle, obeys: true, moves: 0 };
         Self {
-            nodes: (0..nodes).map(|_| Rounds::default()).collect(),
+            nodes: (0..nodes).map(|_| Rebalancer::default()).collect(),
             down: None,
             agents: (0..agents).map(agent).collect(),
             now: Instant::now(),
@@ -50,17 +50,17 @@ impl Fleet {
     /// The node loses its agents and its memory.
     fn restart(&mut self, node: usize) {
         let next = (node + 1) % self.nodes.len();
-        self.nodes[node] = Rounds::default();
+        self.nodes[node] = Rebalancer::default();
         self.agents.iter_mut().filter(|agent| agent.at == node).for_each(|agent| agent.at = next);
     }
 
-    fn run(&mut self, rounds: usize) {
-        for _ in 0..rounds {
+    fn run(&mut self, rebalancer: usize) {
+        for _ in 0..rebalancer {
             self.now += ROUND_INTERVAL;
-            let load = |(node, workers)| Load { node: node as NodeId, workers, is_well: self.down != Some(node) };
+            let load = |(node, workers)| Load { node: node as NodeId, workers, is_healthy: self.down != Some(node) };
             let loads: Vec<_> = self.counts().into_iter().enumerate().map(load).collect();
-            for (node, rounds) in self.nodes.iter_mut().enumerate().filter(|(node, _)| loads[*node].workers > 0) {
-                rounds.begin(node as NodeId, &loads, self.now);
+            for (node, rebalancer) in self.nodes.iter_mut().enumerate().filter(|(node, _)| loads[*node].workers > 0) {
+                rebalancer.begin(node as NodeId, &loads, self.now);
             }
             for agent in &mut self.agents {
                 let to = self.nodes[agent.at].destination(agent.id, || agent.mobility, self.now);
@@ -126,12 +126,12 @@ fn a_node_that_keeps_restarting_gets_workers_ever_more_seldom() {
     let waits: Vec<_> = (0..5)
         .map(|_| {
             fleet.restart(2);
-            let rounds = (1..100).find(|_| {
+            let rebalancer = (1..100).find(|_| {
                 fleet.run(1);
                 fleet.counts()[2] > 0
             });
             fleet.run(5);
-            rounds.unwrap()
+            rebalancer.unwrap()
         })
         .collect();
     assert_eq!(waits, [5, 8, 15, 28, 55]);
