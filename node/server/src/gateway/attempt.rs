@@ -153,7 +153,7 @@ impl Attempt {
         }
     }
 
-    /// Settles the proposals that the state already reflects. Drops the values of linked secrets once the agent has them.
+    /// Settles the proposals that the state already reflects. Drops linked secrets once the agent has them.
     pub fn sync_with_state(&mut self, state: &State, committed: &CommittedState, me: NodeId, now: Instant) {
         if !matches!(committed, CommittedState::Owned { started: false, .. }) {
             self.started = Proposal::Settled;

@@ -337,7 +337,7 @@ impl RelayTask {
         }
     }
 
-    /// Passes an order to a worker's session. Drops it if the queue is full, so that one slow agent cannot block the relay.
+    /// Passes an order to a worker's session. Drops it if the queue is full, so a slow agent cannot block the relay.
     fn send_order(&self, worker: WorkerId, order: WorkerOrder) {
         if let Some(stream) = self.workers.get(&worker)
             && stream.orders.try_send(order).is_err()

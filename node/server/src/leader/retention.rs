@@ -110,7 +110,7 @@ impl Remover {
     }
 
     async fn free_space(&self, warnings: &Warnings) {
-        // A node's excess counts only if it was measured after the last removal, or the same bytes would be freed twice.
+        // A node's excess counts only if it was measured after the last removal, or bytes would be freed twice.
         let mut removed_at = self.handle.inspect(State::stamp);
         let mut last_guess_at = Instant::now();
         loop {

@@ -408,7 +408,7 @@ impl Term {
         self.propose(commands, at);
     }
 
-    /// Plans on the state that the next log entry will produce, so that a job's submission and assignment share one entry.
+    /// Plans on the state that the next log entry will produce, so a submission and its assignment share an entry.
     fn plan_upcoming(&mut self, upcoming: &Upcoming) {
         if self.proposing.is_some() || self.pace.paused_until().is_some() {
             return upcoming.add_nothing();

@@ -96,7 +96,7 @@ impl Deadline {
 }
 
 impl Sources {
-    /// `data_dir` holds the certificate with which sources may authenticate. The caller must spawn [`Sources::monitor`].
+    /// `data_dir` holds the certificate that sources may log in with. The caller must spawn [`Sources::monitor`].
     ///
     /// # Errors
     /// The working directory is unknown.

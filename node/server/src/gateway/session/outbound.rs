@@ -107,7 +107,7 @@ impl Session {
         self.send(kind).await
     }
 
-    /// Builds the order to run an attempt, or to cancel it if a secret is unavailable. `None` if it cannot be built yet.
+    /// Builds the order to run an attempt, or to cancel it if a secret is unavailable. `None` if it is not ready yet.
     async fn run_job(&mut self, state: &State, id: AttemptRef) -> Option<Kind> {
         let spec = state.spec(id.job)?;
         let attempt = state.attempt(id.job, id.attempt)?;
