@@ -39,7 +39,7 @@ impl Lag {
         let caught_up_at = now + CATCH_UP_PERIOD;
         // Warn once, when the lag outlasts the maximum postponement.
         if self.caught_up_at <= limit && limit < caught_up_at {
-            tracing::warn!("the leader stays behind with heartbeats: the nodes need more CPU time, or faster disks");
+            tracing::warn!("the leader cannot keep up with heartbeats: the nodes need more CPU time, or faster disks");
         }
         self.caught_up_at = caught_up_at;
     }

@@ -78,8 +78,10 @@ impl Engines {
     }
 
     fn build(&self, name: &str, (kind, settings): &EngineConfig) -> EngineResult {
-        let kind = Kind::named(kind).ok_or_else(|| refused(format!("this node knows no providers of kind {kind}")))?;
-        let program = std::env::current_exe().map_err(|error| refused(format!("this program's place: {error}")))?;
+        let kind =
+            Kind::named(kind).ok_or_else(|| refused(format!("this node does not support providers of kind {kind}")))?;
+        let program = std::env::current_exe()
+            .map_err(|error| refused(format!("cannot locate the node's executable: {error}")))?;
         let kit = Kit {
             owner: Owner { cluster: self.cluster.clone(), provider: name.to_owned() },
             agent: program.with_file_name("hodei-agent"),

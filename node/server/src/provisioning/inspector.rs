@@ -61,7 +61,7 @@ impl Inspector {
             // The node may run an earlier release that lacks this RPC.
             Ok(Err(status)) if status.code() != Code::Unavailable => None,
             _ => {
-                let message = format!("node {node}, on whose machine the engine is, does not answer");
+                let message = format!("node {node}, which hosts the engine, does not answer");
                 self.record_failure(provider, Failure::new(FailureKind::Unreachable, message)).await
             }
         }
