@@ -173,13 +173,12 @@ impl Session {
 /// The command for a declined attempt. If the cause and the feature level allow, it costs the job no retry.
 fn decline_command(attempt: &Attempt, by: SessionRef, level: u32) -> Command {
     let id = attempt.id;
-    let more = More::default();
     let free_retry = if let Some(error) = attempt.linked.source_error() {
-        Some(Command::JobGivenBack { attempt: id, by, more: more.with(Command::SOURCE_ERROR, error) })
+        Some(Command::JobGivenBack { attempt: id, by, more: More::default().with(Command::SOURCE_ERROR, error) })
     } else if attempt.no_capacity {
-        Some(Command::JobGivenBack { attempt: id, by, more })
+        Some(Command::JobGivenBack { attempt: id, by, more: More::default() })
     } else if attempt.worker_unfit {
-        Some(Command::JobTurnedAway { attempt: id, by, more })
+        Some(Command::JobTurnedAway { attempt: id, by, more: More::default() })
     } else {
         None
     };
