@@ -4,6 +4,8 @@
 //! its disk takes for a write, and how long its peers take to confirm the leader or to vote. The measured RPCs use the
 //! longest possible timeout, so that a slow response becomes a sample instead of a failure. All other timeouts are
 //! extended by a multiple of the delay ([`Timeouts`]).
+//!
+//! Other crates get such a timeout from `Handle::deadline`.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 

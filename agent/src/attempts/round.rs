@@ -6,6 +6,9 @@
 //!
 //! The agent, not the job, names the attempt in the request, so a job cannot reach another gang or round. The agent
 //! only relays the data. After a broken connection, the two processes retransmit what was lost.
+//!
+//! A job reaches another machine of its gang only through its own agent, and a node relays only for the agent of a live
+//! attempt in that round. So `srun` needs no identity.
 
 use std::{convert::Infallible, io, time::Duration};
 

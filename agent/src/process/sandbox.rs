@@ -17,6 +17,9 @@
 //! A short-lived thread of the agent builds the [`Sandbox`]. The watchdog gets its [`Entrance`], for the job and for
 //! `job exec`. Building takes longer than a short job, so the next job may reuse a sandbox that
 //! [is empty](Sandbox::is_empty).
+//!
+//! A sandbox relies only on directories that the agent owns. A job can change the modes of its own directories, and a
+//! mount vanishes when an administrator replaces the file below it.
 
 use std::{
     ffi::OsStr,

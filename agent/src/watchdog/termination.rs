@@ -1,4 +1,7 @@
 //! Decides when a job must end, and why. This module only has rules; callers pass in the time.
+//!
+//! A stopped job gets SIGKILL at the end of its grace period or lease, even if its main process has exited before.
+//! Otherwise its other processes could run beside the next attempt.
 
 use std::time::Duration;
 

@@ -2,6 +2,9 @@
 //!
 //! Raft needs a majority of the new voters from the moment that a change is appended, and cannot undo the change. So no
 //! change starts unless that majority responds ([`Handle::require_majority_of`]).
+//!
+//! No change of voters begins unless a majority of the new voters is healthy, because nothing could be committed
+//! without them. `Handle::unhealthy` defines health.
 
 use std::{collections::BTreeSet, time::Duration};
 

@@ -15,6 +15,9 @@
 //!   way, the reservation binds them too.
 //!
 //! A reservation never binds a job with an earlier reservation, so two jobs never wait for each other.
+//!
+//! Backfill, preemption and gangs share this one kind of reservation. Placement, provisioning and explanations all ask
+//! this module, so they agree.
 
 use std::{
     cmp::Reverse,
