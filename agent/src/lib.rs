@@ -12,7 +12,7 @@
 //! **Data flow.** [`startup::run`] does this:
 //!
 //! 1. It locks the data directory ([`store::data_dir`]). On the first start it exchanges a token for a certificate
-//!    ([`link::enrol`]).
+//!    ([`link::enroll`]).
 //! 2. It takes over the jobs of an earlier process ([`attempts::recover`]) and opens a session ([`session`]).
 //! 3. The node sends `RunJob`. The roster and the lease table admit the attempt ([`attempts`]), and the executor
 //!    runs it, captures its output ([`log`]), moves its files and writes its result to disk.

@@ -12,8 +12,8 @@ use std::{
 
 use hodei_agent::{
     attempts::{files, shutdown::Shutdown},
-    host::{error::Exit, holder, lifetime, users},
-    process::terminal::{self, attend},
+    host::{error::FatalError, holder, lifetime, users},
+    process::terminal::{self, interactive},
     slurm,
     startup::config::Config,
     watchdog,
@@ -39,7 +39,7 @@ fn main() -> ExitCode {
         Some(command) if command == watchdog::COMMAND => watchdog::main(),
         Some(command) if command == holder::COMMAND => holder::main(),
         Some(command) if command == terminal::command::COMMAND => terminal::command::main(),
-        Some(command) if command == attend::COMMAND => attend::main(),
+        Some(command) if command == interactive::COMMAND => interactive::main(),
         Some(command) if command == terminal::program::COMMAND => terminal::program::main(),
         Some(command) if command == files::task::COMMAND => files::task::main(),
         _ => run_agent(),
@@ -54,11 +54,11 @@ fn run_agent() -> ExitCode {
 
     log_to_stderr();
     if hodei_common::verify::crypto_provider().install_default().is_err() {
-        return fail(&Exit::other("another TLS provider is installed"));
+        return fail(&FatalError::other("another TLS provider is installed"));
     }
     let runtime = match runtime() {
         Ok(runtime) => runtime,
-        Err(error) => return fail(&Exit::other(format!("cannot start: {error}"))),
+        Err(error) => return fail(&FatalError::other(format!("cannot start: {error}"))),
     };
 
     let ended = runtime.block_on(async {
@@ -82,7 +82,7 @@ fn runtime() -> std::io::Result<Runtime> {
     Builder::new_current_thread().thread_stack_size(1 << 20).enable_all().build()
 }
 
-fn fail(exit: &Exit) -> ExitCode {
+fn fail(exit: &FatalError) -> ExitCode {
     eprintln!("hodei-agent: {exit}");
     ExitCode::from(exit.code)
 }

@@ -11,11 +11,11 @@ use crate::victim::{
     is_in_journal, key, note_in_slot, record, relative,
 };
 use hodei_agent::{
-    attempts::{attempt::Next, recover::recover},
+    attempts::{attempt::NextMessage, recover::recover},
     host::disk,
     link::identity::Identity,
     log::{
-        Figures,
+        LogTotals,
         batch::{GAP, UNKNOWN_GAP_SIZE},
         entries,
     },
@@ -40,7 +40,7 @@ struct Reported {
     /// The entries with sequence and kind.
     log: Vec<(u64, u32, Vec<u8>)>,
     /// The figures of the entries in `log`.
-    sum: Figures,
+    sum: LogTotals,
 }
 
 /// The content of an agent's identity files.
@@ -193,15 +193,15 @@ fn read_contents(root: &Path) -> Result<Contents, String> {
     assert!(found.alive.is_empty());
     let mut attempts = BTreeMap::new();
     for attempt in found.ended {
-        attempt.attached();
-        attempt.log.wanted(1);
+        attempt.resend_all();
+        attempt.log.send_from(1);
         let mut reported =
-            Reported { attempt: None, reason: None, figures: None, log: Vec::new(), sum: Figures::default() };
+            Reported { attempt: None, reason: None, figures: None, log: Vec::new(), sum: LogTotals::default() };
         loop {
-            match attempt.next() {
-                Next::Nothing => break,
-                Next::Read(wanted) => attempt.log.replayed(wanted.from, wanted.read().unwrap_or_default()),
-                Next::Message(message) => match message.kind.unwrap() {
+            match attempt.next_message() {
+                NextMessage::Nothing => break,
+                NextMessage::Read(wanted) => attempt.log.finish_replay(wanted.from, wanted.read().unwrap_or_default()),
+                NextMessage::Message(message) => match message.kind.unwrap() {
                     Kind::JobResult(result) => {
                         (reported.attempt, reported.reason, reported.figures) =
                             (result.attempt, result.reason, result.log);
@@ -222,13 +222,13 @@ fn read_contents(root: &Path) -> Result<Contents, String> {
     let (mut adopted, mut dead) = (found.adopted, found.dead);
     adopted.sort_by_key(|attempt| attempt.fence);
     dead.sort_by_key(|attempt| attempt.fence);
-    let previous = dir.journal().previous().filter(|_| !found.doubt);
+    let previous = dir.journal().previous_session().filter(|_| !found.may_have_unknown_processes);
     Ok(Contents {
         attempts,
         adopted,
         dead,
         previous,
-        peers: dir.remembered().peers,
+        peers: dir.known_cluster().peers,
         identity: identity_files(root),
         nonce,
     })

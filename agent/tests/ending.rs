@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use hodei_agent::{
-    host::{clock::Boot, lifetime::Lifetime},
+    host::{clock::BootTime, lifetime::Lifetime},
     store::key::AttemptKey,
 };
 use hodei_proto::v1::{CancelAttempt, JobSpec, node_message::Kind};
@@ -157,7 +157,7 @@ async fn an_agent_with_an_end_takes_only_jobs_that_fit_and_hands_back_the_rest()
     let node = Node::start(&cluster);
     let start =
         |lifetime| Agent::changed(dir.path(), vec![node.address.clone()], |options| options.lifetime = lifetime);
-    let agent = start(Lifetime::new(Boot::now(), LONG_LIFETIME, Duration::ZERO));
+    let agent = start(Lifetime::new(BootTime::now(), LONG_LIFETIME, Duration::ZERO));
     let with_timeout = |seconds: u64| JobSpec { timeout_ms: seconds * 1_000, ..script("exec sleep 600") };
     let (fits, too_long) = (cluster.run(with_timeout(3_000)).await, cluster.run(with_timeout(3_541)).await);
     started(&cluster, fits).await;
@@ -168,8 +168,8 @@ async fn an_agent_with_an_end_takes_only_jobs_that_fit_and_hands_back_the_rest()
 
     // The next process adopts the job when its time is almost over. Nobody asks it to end.
     drop(agent);
-    let now = Boot::now();
-    let mut agent = start(Lifetime { drain_at: now, hand_back_at: now, end: now.plus(LONG_LIFETIME) });
+    let now = BootTime::now();
+    let mut agent = start(Lifetime { drain_at: now, evict_at: now, end: now.plus(LONG_LIFETIME) });
     assert_eq!(agent.ended().await, Ok(()));
     let reason = cluster.result(fits).await.reason.unwrap();
     assert_eq!((reason.cause.as_str(), reason.signal), ("stopped", Some(15)));

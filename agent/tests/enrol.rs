@@ -5,8 +5,8 @@ use std::{os::unix::fs::PermissionsExt as _, path::Path, sync::Arc};
 
 use crate::nodes::{Ca, NODE_URI, Node, good_node, node};
 use hodei_agent::{
-    host::error::Exit,
-    link::{enrol::enrol, identity::Identity, tls},
+    host::error::FatalError,
+    link::{enroll::enroll, identity::Identity, tls},
 };
 use rcgen::ExtendedKeyUsagePurpose;
 use tonic::Status;
@@ -22,7 +22,7 @@ async fn a_token_gives_an_agent_one_identity() {
     // The first answer is an error that can pass, so the agent sends the same request again.
     *node.enroller.refusal.lock() = Some(Status::unavailable("no quorum"));
     let pki = dir.path().join("pki");
-    let identity = enrol(&pki, &ca.token(), std::slice::from_ref(&node.address), "").await.unwrap();
+    let identity = enroll(&pki, &ca.token(), std::slice::from_ref(&node.address), "").await.unwrap();
     assert_eq!(identity.worker_id, "w-7");
     let asked = node.enroller.asked.lock().clone();
     assert_eq!((asked.len(), asked[0].nonce.len()), (2, 16));
@@ -48,10 +48,10 @@ async fn a_token_gives_an_agent_one_identity() {
     tls::connect(&foreign.address, config).await.unwrap_err();
 }
 
-async fn refused(ca: &Ca, node: &Node) -> Exit {
+async fn refused(ca: &Ca, node: &Node) -> FatalError {
     let dir = tempfile::tempdir().unwrap();
     let pki = dir.path().join("pki");
-    let exit = enrol(&pki, &ca.token(), std::slice::from_ref(&node.address), "").await.err().unwrap();
+    let exit = enroll(&pki, &ca.token(), std::slice::from_ref(&node.address), "").await.err().unwrap();
     assert!(!pki.exists(), "no files are left");
     exit
 }
@@ -61,7 +61,7 @@ async fn a_refused_enrolment_has_a_clear_message_and_leaves_no_files() {
     let ca = Ca::new();
     let node = good_node(&ca).await;
     *node.enroller.refusal.lock() = Some(Status::permission_denied("the token has been used"));
-    assert_eq!(refused(&ca, &node).await, Exit::not_allowed("enrollment refused: the token has been used"));
+    assert_eq!(refused(&ca, &node).await, FatalError::not_allowed("enrollment refused: the token has been used"));
     *node.enroller.refusal.lock() = Some(Status::invalid_argument("csr"));
     assert_eq!(refused(&ca, &node).await.code, 2);
 }

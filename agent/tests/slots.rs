@@ -17,15 +17,15 @@ use crate::{
     timing,
 };
 use hodei_agent::{
-    host::clock::Boot,
+    host::clock::BootTime,
     log::capture::WhenFull,
     process::{
-        not_started::Obstacle,
         spawn::{Image, Program, c_string},
+        start_error::StartErrorKind,
     },
     store::{
         data_dir::DataDir,
-        intent::{Intent, Terms},
+        intent::{AttemptOptions, Intent},
         key::AttemptKey,
     },
     watchdog::{
@@ -51,7 +51,7 @@ pub fn launch(script: &str, lease: Duration) -> Launch {
         directory: c_string("/").unwrap(),
         user: None,
     };
-    let (deadline, limits, masked) = (Boot::now().plus(lease), Vec::new(), Vec::new());
+    let (deadline, limits, masked) = (BootTime::now().plus(lease), Vec::new(), Vec::new());
     Launch {
         image,
         cgroup: None,
@@ -60,13 +60,13 @@ pub fn launch(script: &str, lease: Duration) -> Launch {
         deadline,
         timeout: None,
         setup_timeout: None,
-        warmth: None,
+        warm: None,
         grace: EXPIRING_LEASE,
         masked,
         private: "/".into(),
         is_isolated: false,
         no_new_privs: false,
-        memory_part: None,
+        memory_permille: None,
     }
 }
 
@@ -75,11 +75,11 @@ fn sleeps(time: Duration, lease: Duration) -> Launch {
 }
 
 /// Why a job has ended, or why it was not started.
-async fn end(reports: &mut Reports) -> Result<Cause, Obstacle> {
+async fn end(reports: &mut Reports) -> Result<Cause, StartErrorKind> {
     loop {
         match reports.next().await.expect("the watchdog lives") {
             (Report::Ended(end), _) => return Ok(end.cause),
-            (Report::NotStarted(why), _) => return Err(why.obstacle),
+            (Report::NotStarted(why), _) => return Err(why.kind),
             (Report::Launched { .. }, _) => {}
             (other, _) => panic!("{other:?}"),
         }
@@ -100,11 +100,11 @@ async fn a_late_extension_does_not_prolong_the_next_job() {
         (watchdog.orders(Some(&name)), reports)
     };
     let (first, mut reports) = order(1, Duration::ZERO, LONG_LEASE);
-    assert_eq!(end(&mut reports).await, Ok(Cause::Itself));
+    assert_eq!(end(&mut reports).await, Ok(Cause::Exited));
 
     let (second, mut reports) = order(2, 3 * SHORT_LEASE, SHORT_LEASE);
     assert!(matches!(reports.next().await, Some((Report::Launched { .. }, _))));
-    first.extend(Boot::now().plus(LONG_LEASE));
+    first.extend(BootTime::now().plus(LONG_LEASE));
     first.send(&Order::Kill(Cause::HandedBack));
     let begun = Instant::now();
     assert_eq!(end(&mut reports).await, Ok(Cause::LeaseLost));
@@ -113,9 +113,9 @@ async fn a_late_extension_does_not_prolong_the_next_job() {
     first.send(&Order::Forget);
 
     let (third, mut reports) = order(3, SHORT_LEASE + Duration::from_millis(200), SHORT_LEASE);
-    third.extend(Boot::now().plus(LONG_LEASE));
-    assert_eq!(end(&mut reports).await, Ok(Cause::Itself), "the third job's own extension is applied");
-    watchdog.end();
+    third.extend(BootTime::now().plus(LONG_LEASE));
+    assert_eq!(end(&mut reports).await, Ok(Cause::Exited), "the third job's own extension is applied");
+    watchdog.shut_down();
 }
 
 #[tokio::test]
@@ -141,18 +141,24 @@ async fn queued_jobs_run_in_order_unless_they_are_withdrawn_or_their_lease_has_e
     jobs[2].0.send(&Order::Withdraw);
     jobs[3].0.send(&Order::Terminate { reason: "enough".into(), grace_ms: 1 });
     // Of the queued jobs, only 2 and 6 have a lease that outlasts job 1.
-    [1, 5].into_iter().for_each(|at: usize| jobs[at].0.extend(Boot::now().plus(LONG_LEASE)));
+    [1, 5].into_iter().for_each(|at: usize| jobs[at].0.extend(BootTime::now().plus(LONG_LEASE)));
     tokio::time::sleep(EXPIRING_LEASE).await;
     fs::write(&gate, "").unwrap();
     let mut ends = Vec::new();
     for (_, reports) in &mut jobs {
         ends.push(end(reports).await);
     }
-    let withdrawn = Err(Obstacle::Withdrawn);
-    let expected =
-        [Ok(Cause::Itself), Ok(Cause::Itself), withdrawn.clone(), withdrawn, Err(Obstacle::TooLate), Ok(Cause::Itself)];
+    let withdrawn = Err(StartErrorKind::Withdrawn);
+    let expected = [
+        Ok(Cause::Exited),
+        Ok(Cause::Exited),
+        withdrawn.clone(),
+        withdrawn,
+        Err(StartErrorKind::LeaseExpired),
+        Ok(Cause::Exited),
+    ];
     assert_eq!(ends, expected);
-    watchdog.end();
+    watchdog.shut_down();
 }
 
 /// The names of the watchdogs' directories. There is one for each slot.
@@ -312,14 +318,14 @@ async fn attempts_queued_in_a_dead_watchdog_are_declined() {
     let slot = slots(&root).into_iter().next().unwrap();
     let intents = |dir: &DataDir| {
         let queued = AttemptKey { job: uuid::Uuid::from_u128(7), attempt: 1, fence: 9 };
-        let terms = Terms {
+        let terms = AttemptOptions {
             lost_after: Duration::from_secs(60),
             when_full: WhenFull::Block,
             has_terminal: false,
             has_secrets: false,
             batch: None,
         };
-        let written = dir.journal().intend(&Intent::new(queued, "s", terms, None, &[]).in_slot(&slot)).unwrap();
+        let written = dir.journal().write_intent(&Intent::new(queued, "s", terms, None, &[]).in_slot(&slot)).unwrap();
         dir.journal().sync(written).unwrap();
         queued
     };

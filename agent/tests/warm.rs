@@ -10,14 +10,14 @@ use std::{
 };
 
 use hodei_agent::{
-    host::{clock::Boot, gpu::Gpus},
-    process::{not_started::Obstacle, spawn::c_string},
+    host::{clock::BootTime, gpu::Gpus},
+    process::{spawn::c_string, start_error::StartErrorKind},
     startup::serve::Options,
     store::key::AttemptKey,
     watchdog::{
         handle::WatchdogHandle,
-        launch::{Launch, Warmth},
-        wire::{Cause, End, Order, Report},
+        launch::{Launch, WarmOptions},
+        wire::{Cause, JobEnd, Order, Report},
     },
 };
 use hodei_proto::v1::{
@@ -523,11 +523,11 @@ impl Bare {
         entry: &str,
         lease: Duration,
         meanwhile: impl Fn(&WatchdogHandle),
-    ) -> Result<(u32, End), Obstacle> {
+    ) -> Result<(u32, JobEnd), StartErrorKind> {
         self.attempts += 1;
         let name = format!("job-{}", self.attempts);
-        let warmth = Some(Warmth { is_reused: self.attempts > 1, idle_timeout: self.idle_timeout });
-        let mut launch = Launch { warmth, ..slots::launch("exec bash -c \"$SERVER\"", lease) };
+        let warmth = Some(WarmOptions { is_reused: self.attempts > 1, idle_timeout: self.idle_timeout });
+        let mut launch = Launch { warm: warmth, ..slots::launch("exec bash -c \"$SERVER\"", lease) };
         let variables =
             [("SERVER", SERVER), ("HODEI_ENTRY", entry), ("HODEI_WARM_FD", "3"), ("HODEI_WARM_ATTEMPT", &name)];
         launch.image.environment = variables.map(|(name, value)| c_string(format!("{name}={value}")).unwrap()).into();
@@ -545,7 +545,7 @@ impl Bare {
                     self.watchdog.orders(Some(&name)).send(&Order::Forget);
                     return Ok((pid, end));
                 }
-                (Report::NotStarted(why), _) => return Err(why.obstacle),
+                (Report::NotStarted(why), _) => return Err(why.kind),
                 (other, _) => panic!("{other:?}"),
             }
         }
@@ -580,7 +580,7 @@ async fn a_process_that_is_idle_for_too_long_or_is_continued_is_killed() {
             signal(pid, Signal::SIGCONT);
         }
         until_gone(pid).await;
-        assert_eq!(bare.run("", LONG_LEASE, |_| ()).await, Err(Obstacle::Withdrawn));
+        assert_eq!(bare.run("", LONG_LEASE, |_| ()).await, Err(StartErrorKind::Withdrawn));
     }
 }
 
@@ -598,15 +598,18 @@ async fn each_attempt_has_only_its_own_lease_and_its_own_orders() {
     };
     let (same, end) =
         bare.run(&format!("until [ -e {} ]; do :; done", gate.display()), LONG_LEASE, late).await.unwrap();
-    assert_eq!((same, end.cause, end.warm.stays), (pid, Cause::Itself, true));
+    assert_eq!((same, end.cause, end.warm.stays), (pid, Cause::Exited, true));
 
     let ran = bare.dir.path().join("ran");
-    assert_eq!(bare.run(&format!(": >{}", ran.display()), Duration::ZERO, |_| ()).await, Err(Obstacle::TooLate));
-    let extends = |watchdog: &WatchdogHandle| watchdog.orders(Some("job-2")).extend(Boot::now().plus(LONG_LEASE));
+    assert_eq!(
+        bare.run(&format!(": >{}", ran.display()), Duration::ZERO, |_| ()).await,
+        Err(StartErrorKind::LeaseExpired)
+    );
+    let extends = |watchdog: &WatchdogHandle| watchdog.orders(Some("job-2")).extend(BootTime::now().plus(LONG_LEASE));
     match bare.run("sleep 600", Duration::from_millis(300), extends).await {
         Ok((_, end)) => assert_eq!((end.cause, exists(pid)), (Cause::LeaseLost, false)),
         // The machine is very busy.
-        Err(obstacle) => assert_eq!(obstacle, Obstacle::TooLate),
+        Err(obstacle) => assert_eq!(obstacle, StartErrorKind::LeaseExpired),
     }
     assert!(!ran.exists());
 }

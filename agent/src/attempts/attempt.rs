@@ -17,9 +17,9 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use crate::{
-    log::{Log, NextOutput, SpoolRange, addressed, mask::Mask},
+    log::{Log, NextOutput, SpoolRange, mask::Mask, with_attempt},
     process::notes,
-    store::{intent::Needs, key::AttemptKey},
+    store::{intent::ResourceRequest, key::AttemptKey},
     watchdog::handle::OrderSender,
 };
 
@@ -46,7 +46,7 @@ pub enum Phase {
 
 /// A request to the executor to stop a running attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Stop {
+pub enum StopRequest {
     /// No stop was requested.
     No,
     /// SIGTERM, then SIGKILL after the grace period.
@@ -82,7 +82,7 @@ struct State {
     /// The status of the job's file transfer, shown to users.
     transfer: Option<String>,
     /// Whether uploading the outputs takes so long that the process's exit is reported ahead of the result.
-    upload_lasts: bool,
+    is_upload_slow: bool,
     must_send_process_ended: bool,
     result: Option<JobResult>,
     must_send_result: bool,
@@ -95,21 +95,21 @@ pub struct Attempt {
     /// The same key, as it is sent to nodes.
     pub wire: AttemptRef,
     pub log: Arc<Log>,
-    pub needs: Needs,
+    pub request: ResourceRequest,
     gpus: OnceLock<Vec<String>>,
     private: OnceLock<PathBuf>,
     /// Masks the job's secrets. Set at the latest when the capture of its output starts.
     mask: OnceLock<Mask>,
     peak_memory_kib: AtomicU64,
     state: Mutex<State>,
-    stop: watch::Sender<Stop>,
+    stop: watch::Sender<StopRequest>,
     /// Notified when the attempt leaves [`Phase::Waiting`].
-    turn: Notify,
+    wait_ended: Notify,
 }
 
 /// The next step for an attempt when the stream is ready to send.
 #[allow(clippy::large_enum_variant, reason = "it is returned and used at once")]
-pub enum Next {
+pub enum NextMessage {
     /// Send this message. There may be more.
     Message(WorkerMessage),
     /// Read a part of the log from disk first.
@@ -120,14 +120,14 @@ pub enum Next {
 impl Attempt {
     /// An attempt that waits until it is given a lane.
     #[must_use]
-    pub fn waiting(key: AttemptKey, needs: Needs) -> Self {
-        Self { needs, ..Self::new(key, Log::new(), Phase::Waiting, None) }
+    pub fn waiting(key: AttemptKey, needs: ResourceRequest) -> Self {
+        Self { request: needs, ..Self::new(key, Log::new(), Phase::Waiting, None) }
     }
 
     /// An attempt that an earlier process has started and that continues in this one.
     #[must_use]
-    pub fn adopted(key: AttemptKey, log: Log, pid: u32, needs: Needs, gpus: Vec<String>) -> Self {
-        let attempt = Self { needs, gpus: gpus.into(), ..Self::new(key, log, Phase::Running, None) };
+    pub fn adopted(key: AttemptKey, log: Log, pid: u32, needs: ResourceRequest, gpus: Vec<String>) -> Self {
+        let attempt = Self { request: needs, gpus: gpus.into(), ..Self::new(key, log, Phase::Running, None) };
         attempt.state.lock().pid = pid;
         attempt
     }
@@ -151,24 +151,24 @@ impl Attempt {
             key,
             wire: key.to_wire(),
             log: Arc::new(log),
-            needs: Needs::default(),
+            request: ResourceRequest::default(),
             gpus: OnceLock::new(),
             private: OnceLock::new(),
             mask: OnceLock::new(),
             peak_memory_kib: AtomicU64::new(0),
             state: Mutex::new(state),
-            stop: watch::Sender::new(Stop::No),
-            turn: Notify::new(),
+            stop: watch::Sender::new(StopRequest::No),
+            wait_ended: Notify::new(),
         }
     }
 
-    pub fn works_in(&self, private: &Path) {
+    pub fn set_private_dir(&self, private: &Path) {
         self.private.get_or_init(|| private.to_owned());
     }
 
     /// The private directory of the job, once it has one.
     #[must_use]
-    pub fn private(&self) -> Option<&Path> {
+    pub fn private_dir(&self) -> Option<&Path> {
         self.private.get().map(PathBuf::as_path)
     }
 
@@ -230,11 +230,11 @@ impl Attempt {
         state.phase = phase;
         state.lane = Some(lane);
         drop(state);
-        self.turn.notify_one();
+        self.wait_ended.notify_one();
     }
 
     /// Returns an attempt that its watchdog did not start to [`Phase::Waiting`]. It is never queued behind a job again.
-    pub fn step_back(&self) {
+    pub fn return_to_waiting(&self) {
         let mut state = self.state.lock();
         state.phase = Phase::Waiting;
         state.lane = None;
@@ -244,7 +244,7 @@ impl Attempt {
 
     /// Records that the watchdog was ordered to start the attempt. Returns false if the attempt is still queued behind
     /// another job.
-    pub fn ordered(&self) -> bool {
+    pub fn mark_ordered(&self) -> bool {
         let mut state = self.state.lock();
         state.is_ordered = true;
         state.phase == Phase::Starting
@@ -272,10 +272,10 @@ impl Attempt {
 
     /// Waits until the attempt has a lane or is queued. Returns the number of the lane; `None` if the attempt was
     /// declined. Only one task may wait.
-    pub async fn turn(&self) -> Option<usize> {
+    pub async fn await_lane(&self) -> Option<usize> {
         loop {
             match self.lane() {
-                (Phase::Waiting, _) => self.turn.notified().await,
+                (Phase::Waiting, _) => self.wait_ended.notified().await,
                 (Phase::Queued | Phase::Starting, lane) => return lane,
                 (Phase::Running | Phase::Ending | Phase::Ended, _) => return None,
             }
@@ -293,7 +293,7 @@ impl Attempt {
     }
 
     /// Records that the attempt has a process now.
-    pub fn started(&self, pid: u32) {
+    pub fn mark_started(&self, pid: u32) {
         let mut state = self.state.lock();
         state.phase = Phase::Running;
         state.pid = pid;
@@ -308,11 +308,11 @@ impl Attempt {
     }
 
     /// Records a sample of the total memory of the job's processes.
-    pub fn note_memory(&self, kib: u64) {
+    pub fn record_memory(&self, kib: u64) {
         self.peak_memory_kib.fetch_max(kib, Ordering::Relaxed);
     }
 
-    /// The highest [memory sample](Self::note_memory) that this agent process has taken.
+    /// The highest [memory sample](Self::record_memory) that this agent process has taken.
     #[must_use]
     pub fn peak_memory_kib(&self) -> u64 {
         self.peak_memory_kib.load(Ordering::Relaxed)
@@ -324,22 +324,22 @@ impl Attempt {
         self.state.lock().has_record
     }
 
-    pub fn gets_record(&self) {
+    pub fn mark_has_record(&self) {
         self.state.lock().has_record = true;
     }
 
-    pub fn upload_lasts(&self) {
+    pub fn mark_upload_slow(&self) {
         let mut state = self.state.lock();
-        state.upload_lasts = true;
+        state.is_upload_slow = true;
         state.must_send_process_ended = true;
     }
 
-    pub fn processes_gone(&self) {
+    pub fn mark_processes_gone(&self) {
         self.state.lock().phase = Phase::Ending;
     }
 
     /// Records that the attempt has ended with this result. Returns whether the attempt still had its lane.
-    pub fn ended(&self, result: JobResult) -> bool {
+    pub fn mark_ended(&self, result: JobResult) -> bool {
         let mut state = self.state.lock();
         let had_lane = state.phase != Phase::Ending;
         state.phase = Phase::Ended;
@@ -360,12 +360,12 @@ impl Attempt {
 
     /// Records that the attempt is over without a known result. Some of its processes may be left, so its lease must
     /// expire.
-    pub fn given_up(&self) {
+    pub fn mark_abandoned(&self) {
         let mut state = self.state.lock();
         state.phase = Phase::Ended;
         state.must_send_started = false;
         drop(state);
-        self.turn.notify_one();
+        self.wait_ended.notify_one();
     }
 
     /// Whether the agent asks the leader to extend the lease of this attempt.
@@ -376,21 +376,21 @@ impl Attempt {
     }
 
     /// Schedules the attempt's start or result to be sent again.
-    pub fn asked_again(&self) {
+    pub fn resend_status(&self) {
         let mut state = self.state.lock();
         state.must_send_started = state.phase == Phase::Running;
-        state.must_send_process_ended = state.upload_lasts;
+        state.must_send_process_ended = state.is_upload_slow;
         state.must_send_result = state.result.is_some() && state.released.is_none();
     }
 
     /// Schedules everything unacknowledged to be sent again, because a new stream has opened.
-    pub fn attached(&self) {
+    pub fn resend_all(&self) {
         self.log.detach();
-        self.asked_again();
+        self.resend_status();
     }
 
     /// Stops sending the start, because the cluster has committed it.
-    pub fn start_known(&self) {
+    pub fn acknowledge_start(&self) {
         self.state.lock().must_send_started = false;
     }
 
@@ -410,17 +410,17 @@ impl Attempt {
     /// Whether the attempt can be forgotten: it was released and has ended, and its log is durable on the nodes or has
     /// been kept for long enough.
     #[must_use]
-    pub fn is_done_for(&self) -> bool {
+    pub fn can_be_forgotten(&self) -> bool {
         let state = self.state.lock();
         let Some(released) = state.released else { return false };
         state.phase == Phase::Ended && (self.log.all_durable() || released.elapsed() > RELEASED_RETENTION_PERIOD)
     }
 
     /// Asks the executor to stop the attempt. The first request counts, except that `HandBack` replaces a `Cancel`.
-    pub fn stop(&self, stop: Stop) {
+    pub fn stop(&self, stop: StopRequest) {
         self.stop.send_if_modified(|current| {
-            let hands_back = |stop: &Stop| matches!(stop, Stop::HandBack { .. });
-            let replaces = *current == Stop::No || (hands_back(&stop) && !hands_back(current));
+            let hands_back = |stop: &StopRequest| matches!(stop, StopRequest::HandBack { .. });
+            let replaces = *current == StopRequest::No || (hands_back(&stop) && !hands_back(current));
             if replaces {
                 *current = stop;
             }
@@ -430,7 +430,7 @@ impl Attempt {
 
     /// Subscribes to stop requests.
     #[must_use]
-    pub fn stops(&self) -> watch::Receiver<Stop> {
+    pub fn stop_requests(&self) -> watch::Receiver<StopRequest> {
         let mut stops = self.stop.subscribe();
         // A request from before the process was started counts too.
         stops.mark_changed();
@@ -450,20 +450,20 @@ impl Attempt {
 
     /// The next message about the attempt: its start, then its end, then its output.
     #[must_use]
-    pub fn next(&self) -> Next {
+    pub fn next_message(&self) -> NextMessage {
         if let Some(kind) = self.next_event() {
-            return Next::Message(WorkerMessage { kind: Some(kind) });
+            return NextMessage::Message(WorkerMessage { kind: Some(kind) });
         }
 
         let attempt = Some(self.wire.clone());
-        let kind = match self.log.take() {
-            NextOutput::Batch(batch) => Kind::LogBatch(addressed(batch, &self.wire)),
+        let kind = match self.log.next_output() {
+            NextOutput::Batch(batch) => Kind::LogBatch(with_attempt(batch, &self.wire)),
             NextOutput::Resume(first_available) => Kind::LogResume(LogResume { attempt, first_available }),
-            NextOutput::Read(range) => return Next::Read(range),
-            NextOutput::Nothing => return Next::Nothing,
+            NextOutput::Read(range) => return NextMessage::Read(range),
+            NextOutput::Nothing => return NextMessage::Nothing,
         };
 
-        Next::Message(WorkerMessage { kind: Some(kind) })
+        NextMessage::Message(WorkerMessage { kind: Some(kind) })
     }
 
     fn next_event(&self) -> Option<Kind> {

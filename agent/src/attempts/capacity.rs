@@ -3,7 +3,7 @@
 use hodei_proto::v1::Capacity;
 
 use super::attempt::{Attempt, Phase};
-use crate::store::intent::Needs;
+use crate::store::intent::ResourceRequest;
 
 /// How many attempts may wait for free capacity.
 pub const MAX_WAITING: usize = 64;
@@ -15,7 +15,7 @@ pub const MAX_QUEUED: usize = 8;
 #[derive(Default)]
 pub struct WorkerCapacity {
     slots: usize,
-    total: Needs,
+    total: ResourceRequest,
     gpus: Vec<Gpu>,
     /// Counts allocations. It is the logical clock for finding the least recently used GPU.
     starts: u64,
@@ -29,7 +29,7 @@ struct Gpu {
 
 #[derive(Clone, Copy)]
 struct WarmUse {
-    /// The attempt's [`Needs::warm`].
+    /// The attempt's [`ResourceRequest::warm`].
     hash: u64,
     /// The value of [`WorkerCapacity::starts`] when the attempt got the GPU.
     start: u64,
@@ -38,7 +38,7 @@ struct WarmUse {
 impl Gpu {
     /// The sort key for choosing GPUs. A GPU with a matching warm process comes first, then one without a process, then
     /// the least recently used.
-    fn cost(&self, needs: &Needs) -> (u8, u64) {
+    fn cost(&self, needs: &ResourceRequest) -> (u8, u64) {
         match self.warm {
             Some(WarmUse { hash, start }) if Some(hash) == needs.warm => (0, u64::MAX - start),
             None => (1, 0),
@@ -52,7 +52,7 @@ impl WorkerCapacity {
     #[must_use]
     pub fn new(capacity: &Capacity, gpus: Vec<String>) -> Self {
         let Capacity { cpu_millis, memory_mb, storage_mb, .. } = *capacity;
-        let total = Needs { cpu_millis, memory_mb, storage_mb, ..Needs::default() };
+        let total = ResourceRequest { cpu_millis, memory_mb, storage_mb, ..ResourceRequest::default() };
         let mut this = Self { slots: usize::try_from(capacity.slots).unwrap_or(usize::MAX), total, ..Self::default() };
         this.set_gpus(gpus);
         this
@@ -76,7 +76,7 @@ impl WorkerCapacity {
 
     /// Whether an attempt with this request would fit if nothing else ran.
     #[must_use]
-    pub fn could_hold(&self, needs: &Needs) -> bool {
+    pub fn could_hold(&self, needs: &ResourceRequest) -> bool {
         self.total.cpu_millis >= needs.cpu_millis
             && self.total.memory_mb >= needs.memory_mb
             && self.total.storage_mb >= needs.storage_mb
@@ -84,8 +84,9 @@ impl WorkerCapacity {
     }
 
     /// Whether all these requests fit at the same time, with one slot each.
-    pub fn could_hold_all(&self, requests: impl Iterator<Item = Needs>) -> bool {
-        let (count, sum) = requests.fold((0, Needs::default()), |(count, sum), needs| (count + 1, sum.plus(&needs)));
+    pub fn could_hold_all(&self, requests: impl Iterator<Item = ResourceRequest>) -> bool {
+        let (count, sum) =
+            requests.fold((0, ResourceRequest::default()), |(count, sum), needs| (count + 1, sum.plus(&needs)));
         count <= self.slots && self.could_hold(&sum)
     }
 
@@ -93,10 +94,10 @@ impl WorkerCapacity {
     ///
     /// Attempts whose processes have exited do not count. The leader frees their capacity later than the agent does, so
     /// an attempt that fits in the leader's view also fits here.
-    pub fn fit_beside<'a>(
+    pub fn try_allocate<'a>(
         &mut self,
         attempts: impl Iterator<Item = &'a Attempt>,
-        needs: &Needs,
+        needs: &ResourceRequest,
     ) -> Option<Vec<String>> {
         // Add up the requests of the new attempt and the running ones.
         let mut slots = 1;
@@ -104,7 +105,7 @@ impl WorkerCapacity {
         let mut busy_gpus = Vec::new();
         for attempt in attempts.filter(|attempt| matches!(attempt.phase(), Phase::Starting | Phase::Running)) {
             slots += 1;
-            taken = taken.plus(&attempt.needs);
+            taken = taken.plus(&attempt.request);
             busy_gpus.extend(attempt.gpus());
         }
 
@@ -126,7 +127,7 @@ impl WorkerCapacity {
 
     /// The indexes of the free GPUs with the lowest [cost](Gpu::cost), in ascending order. Returns fewer than requested
     /// if too few are free.
-    fn cheapest_gpus(&self, needs: &Needs, busy: &[&String]) -> Vec<usize> {
+    fn cheapest_gpus(&self, needs: &ResourceRequest, busy: &[&String]) -> Vec<usize> {
         if needs.gpu == 0 {
             return Vec::new();
         }

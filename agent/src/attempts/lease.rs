@@ -19,7 +19,7 @@ use hodei_proto::{
     v1::{AttemptRef, LeaseExtended, WorkerHeartbeat},
 };
 
-use crate::{host::clock::Boot, store::key::AttemptKey};
+use crate::{host::clock::BootTime, store::key::AttemptKey};
 
 /// How many send times are kept. Old ones are not needed: a job is assigned on a heartbeat that is at most
 /// `lost_after / 3` old.
@@ -40,7 +40,7 @@ pub enum NotAdmitted {
 #[derive(Debug)]
 struct Lease {
     lost_after: Duration,
-    deadline: Boot,
+    deadline: BootTime,
     state: LeaseState,
     /// The sequence numbers of the latest run of consecutive heartbeats that listed the attempt.
     listed_in: Range<u64>,
@@ -50,7 +50,7 @@ struct Lease {
 enum LeaseState {
     Running,
     /// Refused by the leader or past its deadline: the attempt must not run.
-    Over,
+    Lost,
     /// No process of the attempt is left. Heartbeats list the attempt until its end is acknowledged.
     Ended,
 }
@@ -58,7 +58,7 @@ enum LeaseState {
 /// The send times of heartbeats, and the lease of each attempt.
 #[derive(Debug, Default)]
 pub struct LeaseTable {
-    sent: VecDeque<(u64, Boot)>,
+    send_times: VecDeque<(u64, BootTime)>,
     leases: BTreeMap<AttemptKey, Lease>,
     /// The shortest `lost_after` of all leases. Cached, because it is read for each message.
     shortest: Option<Duration>,
@@ -73,9 +73,9 @@ impl LeaseTable {
     }
 
     /// Lists `attempts` in a heartbeat that is about to be sent, and records its send time.
-    pub fn sign_off(&mut self, heartbeat: &mut WorkerHeartbeat, attempts: &[AttemptKey], now: Boot) {
+    pub fn fill_heartbeat(&mut self, heartbeat: &mut WorkerHeartbeat, attempts: &[AttemptKey], now: BootTime) {
         let sequence = heartbeat.sequence;
-        self.sent(sequence, now);
+        self.record_send_time(sequence, now);
 
         for key in attempts {
             if let Some(Lease { listed_in, .. }) = self.leases.get_mut(key) {
@@ -93,7 +93,7 @@ impl LeaseTable {
     }
 
     /// Applies the leader's answer to a heartbeat. Returns the deadlines that have moved.
-    pub fn answered(&mut self, answer: &LeaseExtended, now: Boot) -> Vec<(AttemptKey, Boot)> {
+    pub fn answered(&mut self, answer: &LeaseExtended, now: BootTime) -> Vec<(AttemptKey, BootTime)> {
         self.may_pack = answer.may_pack;
         let key = |wire: &AttemptRef| AttemptKey::from_wire(Some(wire));
         for refused in answer.refused.iter().filter_map(key) {
@@ -110,13 +110,15 @@ impl LeaseTable {
     }
 
     /// Records the send time of heartbeat `sequence`, and drops old send times. Sequence numbers must increase.
-    fn sent(&mut self, sequence: u64, now: Boot) {
-        debug_assert!(self.sent.back().is_none_or(|(last, _)| *last < sequence), "heartbeat sequences grow");
-        self.sent.push_back((sequence, now));
+    fn record_send_time(&mut self, sequence: u64, now: BootTime) {
+        debug_assert!(self.send_times.back().is_none_or(|(last, _)| *last < sequence), "heartbeat sequences grow");
+        self.send_times.push_back((sequence, now));
 
         let retention = self.longest().unwrap_or_default().max(SEND_TIME_RETENTION_PERIOD);
-        while self.sent.len() > MAX_SEND_TIMES || self.sent.front().is_some_and(|(_, at)| at.plus(retention) < now) {
-            self.sent.pop_front();
+        while self.send_times.len() > MAX_SEND_TIMES
+            || self.send_times.front().is_some_and(|(_, at)| at.plus(retention) < now)
+        {
+            self.send_times.pop_front();
         }
     }
 
@@ -126,8 +128,8 @@ impl LeaseTable {
         key: AttemptKey,
         sequence: u64,
         lost_after: Duration,
-        now: Boot,
-    ) -> Result<Boot, NotAdmitted> {
+        now: BootTime,
+    ) -> Result<BootTime, NotAdmitted> {
         let deadline = self.send_time(sequence).ok_or(NotAdmitted::UnknownHeartbeat)?.plus(lost_after);
         if deadline <= now {
             return Err(NotAdmitted::TooLate);
@@ -139,13 +141,13 @@ impl LeaseTable {
 
     /// Adds an attempt that an earlier process has started. It may run until `deadline`, which that process was
     /// granted.
-    pub fn adopt(&mut self, key: AttemptKey, lost_after: Duration, deadline: Boot) {
+    pub fn adopt(&mut self, key: AttemptKey, lost_after: Duration, deadline: BootTime) {
         self.leases.insert(key, Lease { lost_after, deadline, state: LeaseState::Running, listed_in: 0..0 });
         self.shortest = self.shortest.into_iter().chain([lost_after]).min();
     }
 
     /// Applies the leader's extension of a lease for heartbeat `sequence`. Returns the new deadline if it has moved.
-    fn extend(&mut self, key: AttemptKey, sequence: u64, now: Boot) -> Option<Boot> {
+    fn extend(&mut self, key: AttemptKey, sequence: u64, now: BootTime) -> Option<BootTime> {
         let sent = if crate::armed!("bug::lease-counts-from-the-answer") { now } else { self.send_time(sequence)? };
         let lease = self.leases.get_mut(&key)?;
         let deadline = sent.plus(lease.lost_after);
@@ -161,7 +163,7 @@ impl LeaseTable {
 
     /// The deadline of the attempt's lease; `None` if the attempt may not run now.
     #[must_use]
-    pub fn deadline(&self, key: AttemptKey, now: Boot) -> Option<Boot> {
+    pub fn deadline(&self, key: AttemptKey, now: BootTime) -> Option<BootTime> {
         let lease = self.leases.get(&key)?;
         (lease.state == LeaseState::Running && lease.deadline > now).then_some(lease.deadline)
     }
@@ -171,28 +173,28 @@ impl LeaseTable {
         if let Some(lease) = self.leases.get_mut(&key)
             && lease.state == LeaseState::Running
         {
-            lease.state = LeaseState::Over;
+            lease.state = LeaseState::Lost;
         }
     }
 
     /// Ends every lease whose deadline has passed.
-    pub fn expire(&mut self, now: Boot) {
+    pub fn expire(&mut self, now: BootTime) {
         for lease in self.leases.values_mut() {
             if lease.state == LeaseState::Running && lease.deadline <= now {
-                lease.state = LeaseState::Over;
+                lease.state = LeaseState::Lost;
             }
         }
     }
 
     /// The attempts to kill: their lease is over, and they have not ended yet.
-    pub fn over(&self) -> impl Iterator<Item = AttemptKey> + '_ {
-        self.leases.iter().filter(|(_, lease)| lease.state == LeaseState::Over).map(|(key, _)| *key)
+    pub fn lost(&self) -> impl Iterator<Item = AttemptKey> + '_ {
+        self.leases.iter().filter(|(_, lease)| lease.state == LeaseState::Lost).map(|(key, _)| *key)
     }
 
     /// Records that no process of `key` is left. Returns whether the attempt had lost its lease before.
-    pub fn ended(&mut self, key: AttemptKey) -> bool {
+    pub fn mark_ended(&mut self, key: AttemptKey) -> bool {
         let Some(lease) = self.leases.get_mut(&key) else { return false };
-        let was_lost = lease.state == LeaseState::Over;
+        let was_lost = lease.state == LeaseState::Lost;
         lease.state = LeaseState::Ended;
         was_lost
     }
@@ -204,7 +206,7 @@ impl LeaseTable {
 
     /// The earliest deadline of the running attempts.
     #[must_use]
-    pub fn next_deadline(&self) -> Option<Boot> {
+    pub fn next_deadline(&self) -> Option<BootTime> {
         self.leases.values().filter(|lease| lease.state == LeaseState::Running).map(|lease| lease.deadline).min()
     }
 
@@ -222,9 +224,9 @@ impl LeaseTable {
         self.leases.values().map(|lease| lease.lost_after).max()
     }
 
-    fn send_time(&self, sequence: u64) -> Option<Boot> {
-        let at = self.sent.binary_search_by_key(&sequence, |(sent, _)| *sent).ok()?;
-        Some(self.sent[at].1)
+    fn send_time(&self, sequence: u64) -> Option<BootTime> {
+        let at = self.send_times.binary_search_by_key(&sequence, |(sent, _)| *sent).ok()?;
+        Some(self.send_times[at].1)
     }
 }
 
@@ -239,16 +241,16 @@ mod tests {
         AttemptKey { job: uuid::Uuid::nil(), attempt, fence: 7 }
     }
 
-    fn at(seconds: u64) -> Boot {
-        Boot(Duration::from_secs(seconds))
+    fn at(seconds: u64) -> BootTime {
+        BootTime(Duration::from_secs(seconds))
     }
 
     const LEASE_DURATION: Duration = Duration::from_secs(10);
 
     fn table() -> LeaseTable {
         let mut table = LeaseTable::default();
-        table.sent(1, at(100));
-        table.sent(2, at(103));
+        table.record_send_time(1, at(100));
+        table.record_send_time(2, at(103));
         table
     }
 
@@ -259,9 +261,9 @@ mod tests {
         assert_eq!(table.deadline(key(1), at(109)), Some(at(110)));
         assert_eq!(table.deadline(key(1), at(110)), None);
         table.expire(at(109));
-        assert_eq!(table.over().count(), 0);
+        assert_eq!(table.lost().count(), 0);
         table.expire(at(110));
-        assert_eq!(table.over().collect::<Vec<_>>(), [key(1)]);
+        assert_eq!(table.lost().collect::<Vec<_>>(), [key(1)]);
     }
 
     #[test]
@@ -288,12 +290,12 @@ mod tests {
         table.adopt(key(2), LEASE_DURATION, at(104));
         assert_eq!(table.extend(key(2), 2, at(104)), None, "too late");
         table.expire(at(104));
-        assert_eq!(table.over().collect::<Vec<_>>(), [key(2)]);
+        assert_eq!(table.lost().collect::<Vec<_>>(), [key(2)]);
     }
 
-    fn heartbeat(table: &mut LeaseTable, sequence: u64, attempts: &[AttemptKey], now: Boot) -> WorkerHeartbeat {
+    fn heartbeat(table: &mut LeaseTable, sequence: u64, attempts: &[AttemptKey], now: BootTime) -> WorkerHeartbeat {
         let mut heartbeat = WorkerHeartbeat { sequence, ..WorkerHeartbeat::default() };
-        table.sign_off(&mut heartbeat, attempts, now);
+        table.fill_heartbeat(&mut heartbeat, attempts, now);
         heartbeat
     }
 
@@ -309,7 +311,7 @@ mod tests {
         let answer = LeaseExtended { sequence: 4, refused: vec![key(2).to_wire()], ..LeaseExtended::default() };
         assert_eq!(table.answered(&answer, at(107)), []);
         assert_eq!(table.answered(&LeaseExtended { rest_extended: true, ..answer }, at(107)), [(key(1), at(115))]);
-        assert_eq!(table.over().collect::<Vec<_>>(), [key(2)]);
+        assert_eq!(table.lost().collect::<Vec<_>>(), [key(2)]);
     }
 
     #[test]
@@ -339,7 +341,7 @@ mod tests {
         table.refuse(key(2));
         table.extend(key(2), 2, at(104));
         assert_eq!(table.deadline(key(2), at(104)), None);
-        assert_eq!(table.over().count(), 2);
+        assert_eq!(table.lost().count(), 2);
     }
 
     #[test]
@@ -354,10 +356,10 @@ mod tests {
     fn an_ended_attempt_is_not_killed_but_still_limits_the_heartbeat_interval() {
         let mut table = table();
         table.admit(key(1), 1, LEASE_DURATION, at(104)).unwrap();
-        assert!(!table.ended(key(1)));
+        assert!(!table.mark_ended(key(1)));
         table.expire(at(200));
         table.refuse(key(1));
-        assert_eq!(table.over().count(), 0);
+        assert_eq!(table.lost().count(), 0);
         assert_eq!(table.shortest(), Some(LEASE_DURATION));
         table.forget(key(1));
         assert_eq!(table.shortest(), None);
@@ -367,10 +369,10 @@ mod tests {
     fn send_times_are_bounded() {
         let mut table = LeaseTable::default();
         for sequence in 1..=70_000 {
-            table.sent(sequence, at(1));
+            table.record_send_time(sequence, at(1));
         }
-        assert_eq!(table.sent.len(), MAX_SEND_TIMES);
-        table.sent(70_001, at(1_000));
-        assert_eq!(table.sent.len(), 1);
+        assert_eq!(table.send_times.len(), MAX_SEND_TIMES);
+        table.record_send_time(70_001, at(1_000));
+        assert_eq!(table.send_times.len(), 1);
     }
 }

@@ -18,7 +18,7 @@ use parking_lot::{Condvar, Mutex};
 
 use super::lease::{LeaseTable, NotAdmitted};
 use crate::{
-    host::{cgroup::Cgroup, clock::Boot},
+    host::{cgroup::Cgroup, clock::BootTime},
     store::key::AttemptKey,
     watchdog::{
         handle::OrderSender,
@@ -34,25 +34,25 @@ const KILL_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The process tree of an attempt. The agent reaches it through the watchdog, and also through the cgroup,
 /// because the watchdog may be stopped.
-pub struct Tree {
+pub struct TreeHandle {
     watchdog: OrderSender,
     cgroup: Option<Cgroup>,
     has_ended: Mutex<bool>,
 }
 
-impl Tree {
+impl TreeHandle {
     #[must_use]
     pub fn new(watchdog: OrderSender, cgroup: Option<Cgroup>) -> Self {
         Self { watchdog, cgroup, has_ended: Mutex::new(false) }
     }
 
     /// Tells the watchdog that the leader has extended the lease.
-    pub fn extend(&self, to: Boot) {
+    pub fn extend(&self, to: BootTime) {
         self.watchdog.extend(to);
     }
 
-    /// Disables [`Tree::kill`] once no process is left, because the next attempt may reuse the cgroup.
-    pub fn ended(&self) {
+    /// Disables [`TreeHandle::kill`] once no process is left, because the next attempt may reuse the cgroup.
+    pub fn mark_ended(&self) {
         *self.has_ended.lock() = true;
     }
 
@@ -74,9 +74,9 @@ impl Tree {
 #[derive(Default)]
 struct State {
     table: LeaseTable,
-    trees: BTreeMap<AttemptKey, Arc<Tree>>,
+    trees: BTreeMap<AttemptKey, Arc<TreeHandle>>,
     /// When the thread next checks the table, unless it is woken earlier.
-    next_check: Boot,
+    next_check: BootTime,
     stop: bool,
 }
 
@@ -102,7 +102,7 @@ impl LeaseKeeper {
     pub fn start() -> io::Result<Self> {
         let leases = Leases { shared: Arc::default() };
         let shared = Arc::clone(&leases.shared);
-        let thread = thread::Builder::new().name("keeper".into()).spawn(move || watch(&shared))?;
+        let thread = thread::Builder::new().name("keeper".into()).spawn(move || enforce_leases(&shared))?;
         Ok(Self { leases, thread: Some(thread) })
     }
 
@@ -129,20 +129,20 @@ impl Leases {
         self.shared.state.lock().table.new_stream();
     }
 
-    /// See [`LeaseTable::sign_off`]; the clock is read here.
-    pub fn sign_off(&self, heartbeat: &mut WorkerHeartbeat, attempts: &[AttemptKey]) {
-        self.shared.state.lock().table.sign_off(heartbeat, attempts, Boot::now());
+    /// See [`LeaseTable::fill_heartbeat`]; the clock is read here.
+    pub fn fill_heartbeat(&self, heartbeat: &mut WorkerHeartbeat, attempts: &[AttemptKey]) {
+        self.shared.state.lock().table.fill_heartbeat(heartbeat, attempts, BootTime::now());
     }
 
     /// See [`LeaseTable::admit`].
-    pub fn admit(&self, key: AttemptKey, sequence: u64, lost_after: Duration) -> Result<Boot, NotAdmitted> {
-        self.update(|state| state.table.admit(key, sequence, lost_after, Boot::now()))
+    pub fn admit(&self, key: AttemptKey, sequence: u64, lost_after: Duration) -> Result<BootTime, NotAdmitted> {
+        self.update(|state| state.table.admit(key, sequence, lost_after, BootTime::now()))
     }
 
     /// Applies the leader's answer to a heartbeat.
     pub fn answered(&self, answer: &LeaseExtended) {
         self.update(|state| {
-            for (key, to) in state.table.answered(answer, Boot::now()) {
+            for (key, to) in state.table.answered(answer, BootTime::now()) {
                 if let Some(tree) = state.trees.get(&key) {
                     tree.extend(to);
                 }
@@ -151,7 +151,7 @@ impl Leases {
     }
 
     /// See [`LeaseTable::adopt`].
-    pub fn adopt(&self, key: AttemptKey, lost_after: Duration, deadline: Boot) {
+    pub fn adopt(&self, key: AttemptKey, lost_after: Duration, deadline: BootTime) {
         self.update(|state| state.table.adopt(key, lost_after, deadline));
     }
 
@@ -162,15 +162,15 @@ impl Leases {
 
     /// Until when `key` may run; `None` if it may not run, or not any more.
     #[must_use]
-    pub fn deadline(&self, key: AttemptKey) -> Option<Boot> {
-        self.shared.state.lock().table.deadline(key, Boot::now())
+    pub fn deadline(&self, key: AttemptKey) -> Option<BootTime> {
+        self.shared.state.lock().table.deadline(key, BootTime::now())
     }
 
     /// Registers the process tree of `key`, so that its watchdog receives lease extensions. If the current deadline
     /// differs from `known_deadline`, it is sent at once.
-    pub fn watch(&self, key: AttemptKey, tree: Arc<Tree>, known_deadline: Option<Boot>) {
+    pub fn watch(&self, key: AttemptKey, tree: Arc<TreeHandle>, known_deadline: Option<BootTime>) {
         self.update(|state| {
-            if let Some(to) = state.table.deadline(key, Boot::now()).filter(|to| Some(*to) != known_deadline) {
+            if let Some(to) = state.table.deadline(key, BootTime::now()).filter(|to| Some(*to) != known_deadline) {
                 tree.extend(to);
             }
             state.trees.insert(key, tree);
@@ -181,16 +181,16 @@ impl Leases {
     /// The lease is kept.
     pub fn unwatch(&self, key: AttemptKey) {
         if let Some(tree) = self.update(|state| state.trees.remove(&key)) {
-            tree.ended();
+            tree.mark_ended();
         }
     }
 
     /// Records that no process of `key` is left, or that there never was one. Returns whether the lease had been lost
     /// before.
-    pub fn ended(&self, key: AttemptKey) -> bool {
-        let (tree, was_lost) = self.update(|state| (state.trees.remove(&key), state.table.ended(key)));
+    pub fn mark_ended(&self, key: AttemptKey) -> bool {
+        let (tree, was_lost) = self.update(|state| (state.trees.remove(&key), state.table.mark_ended(key)));
         if let Some(tree) = tree {
-            tree.ended();
+            tree.mark_ended();
         }
         was_lost
     }
@@ -225,7 +225,7 @@ impl Leases {
         let result = modify(&mut state);
 
         let is_due = state.table.next_deadline().is_some_and(|deadline| deadline < state.next_check);
-        if is_due || state.table.over().next().is_some() {
+        if is_due || state.table.lost().next().is_some() {
             self.shared.changed.notify_all();
         }
         result
@@ -233,23 +233,23 @@ impl Leases {
 }
 
 /// The keeper's thread: kills the jobs whose lease is lost, and otherwise sleeps until the next deadline.
-fn watch(shared: &Shared) {
+fn enforce_leases(shared: &Shared) {
     let mut state = shared.state.lock();
     while !state.stop {
-        state.table.expire(Boot::now());
+        state.table.expire(BootTime::now());
         let to_kill: Vec<_> =
-            state.table.over().filter_map(|key| Some((key, Arc::clone(state.trees.get(&key)?)))).collect();
+            state.table.lost().filter_map(|key| Some((key, Arc::clone(state.trees.get(&key)?)))).collect();
 
         if to_kill.is_empty() {
             match state.table.next_deadline() {
                 Some(deadline) => {
-                    let now = Boot::now();
+                    let now = BootTime::now();
                     let wait = deadline.until(now).min(CLOCK_POLL_INTERVAL);
                     state.next_check = now.plus(wait);
                     shared.changed.wait_for(&mut state, wait);
                 }
                 None => {
-                    state.next_check = Boot::MAX;
+                    state.next_check = BootTime::MAX;
                     shared.changed.wait(&mut state);
                 }
             }

@@ -27,20 +27,20 @@ use prost::Message as _;
 use super::{
     attempt::Attempt,
     executor::{
-        orphans::{kill_orphans, never_began},
+        orphans::{kill_orphans, never_started},
         outcome,
         slots::{group_name, scratch_name},
-        transfers::Exit,
+        transfers::PreliminaryResult,
     },
     roster::Decline,
 };
 use crate::{
     host::{
-        clock::Boot,
+        clock::BootTime,
         disk,
         job_dir::{self, gate},
     },
-    log::{Log, mask::Mask, progress::Progress, rest, spool},
+    log::{Log, mask::Mask, progress::Progress, remainder, spool},
     process::notes,
     store::{
         data_dir::{DataDir, discard},
@@ -49,7 +49,7 @@ use crate::{
         key::AttemptKey,
     },
     watchdog::{
-        final_report::{AttemptOutcome, FinalReport, Note},
+        final_report::{AttemptOutcome, FinalReport, PreliminaryReport},
         handle::{self, LiveJob, WatchdogAddress},
         recovery_timeout::RecoveryTimeout,
     },
@@ -78,10 +78,10 @@ pub struct Recovered {
     /// The attempts that never had a process. Their jobs lose no retries.
     pub declined: Vec<(AttemptKey, Decline)>,
     /// The name prefixes of cgroups to remove: those of attempts that never started, and those of idle slots.
-    pub unbegun: Vec<String>,
+    pub stale_cgroups: Vec<String>,
     /// Whether some attempts may have processes that this agent does not know of: a file cannot be read, a watchdog
     /// cannot be reached, or a watchdog is gone and its job may be alive.
-    pub doubt: bool,
+    pub may_have_unknown_processes: bool,
     /// The ids of the slots whose directories are kept, because they may hold evidence about an attempt without a
     /// result.
     slots: Vec<String>,
@@ -92,7 +92,7 @@ pub struct LiveAttempt {
     pub attempt: Attempt,
     pub live_job: LiveJob,
     /// Until when the attempt may run.
-    pub deadline: Boot,
+    pub deadline: BootTime,
     pub intent: Intent,
 }
 
@@ -100,7 +100,7 @@ pub struct LiveAttempt {
 pub struct ExitedAttempt {
     pub attempt: Attempt,
     pub intent: Intent,
-    pub exit: Exit,
+    pub exit: PreliminaryResult,
 }
 
 /// The record directories of attempts that have no known result, with their intents.
@@ -113,12 +113,12 @@ pub fn recover(dir: &DataDir) -> io::Result<Recovered> {
     let known = read_journal(dir, &mut recovered, &mut unfinished)?;
     let damaged = scan_record_dirs(dir, &known, &mut recovered, &mut unfinished)?;
 
-    recovered.add(recover_in_parallel(dir, unfinished)?);
+    recovered.merge(recover_in_parallel(dir, unfinished)?);
 
-    recovered.doubt |= !damaged.is_empty();
+    recovered.may_have_unknown_processes |= !damaged.is_empty();
     for (record, error) in damaged {
         tracing::error!(%error, "cannot read the record of an attempt");
-        recovered.add(without_intent(&record)?);
+        recovered.merge(without_intent(&record)?);
     }
 
     remove_unused(&dir.work(), &recovered.work_dirs_in_use(dir))?;
@@ -135,32 +135,32 @@ fn read_journal(
 ) -> io::Result<BTreeSet<PathBuf>> {
     let mut known = BTreeSet::new();
     for (key, intent, result) in dir.journal().attempts() {
-        let record = dir.of(key).record;
+        let record = dir.attempt_dirs(key).record;
         known.insert(record.clone());
 
         match (intent, result) {
             (Some(intent), Some(result)) if dir.journal().awaits_outputs(key) => {
-                recovered.add(with_pending_outputs(dir, intent, result)?);
+                recovered.merge(with_pending_outputs(dir, intent, result)?);
             }
             (_, Some(result)) => {
                 let delivered = with_result(&record, key, result)?;
-                if let (Some(short), [attempt]) = (dir.journal().output(key), &delivered.ended[..]) {
-                    attempt.log.keep(short);
+                if let (Some(short), [attempt]) = (dir.journal().short_log(key), &delivered.ended[..]) {
+                    attempt.log.publish_short(short);
                 }
-                recovered.add(delivered);
+                recovered.merge(delivered);
             }
             (Some(intent), None) => unfinished.push((record, intent)),
             (None, None) => {}
         }
     }
 
-    for key in dir.journal().waited() {
+    for key in dir.journal().waiting_attempts() {
         // A copied journal may lack the record that the attempt was started later.
-        let certainly_never_started = dir.journal().previous().is_some();
+        let certainly_never_started = dir.journal().previous_session().is_some();
         if certainly_never_started {
-            recovered.add(as_declined(key, None, NEVER_STARTED));
+            recovered.merge(as_declined(key, None, NEVER_STARTED));
         } else {
-            recovered.add(without_result(&dir.of(key).record, key, Processes::Gone)?);
+            recovered.merge(without_result(&dir.attempt_dirs(key).record, key, Processes::Gone)?);
         }
     }
     Ok(known)
@@ -184,7 +184,7 @@ fn scan_record_dirs(
         match Intent::read(&record) {
             // A directory whose removal was interrupted, or a record that cannot be attributed to an attempt.
             _ if is_hidden(&record) => {
-                recovered.doubt |=
+                recovered.may_have_unknown_processes |=
                     record.file_name().is_some_and(|name| name.to_string_lossy().starts_with(DAMAGED_PREFIX));
                 remove(&record);
             }
@@ -201,7 +201,7 @@ fn scan_record_dirs(
             }
             // No process was started, or the attempt is forgotten.
             Ok(None) => {
-                recovered.unbegun.extend(record.file_name().map(|name| name.to_string_lossy().into_owned()));
+                recovered.stale_cgroups.extend(record.file_name().map(|name| name.to_string_lossy().into_owned()));
                 remove(&record);
             }
             Err(error) => damaged.push((record, error)),
@@ -218,7 +218,7 @@ fn remove_unused_slots(dir: &DataDir, recovered: &mut Recovered) -> io::Result<(
         if !recovered.slots.contains(&name) {
             // This may fail while an idle watchdog is still exiting. The agent's next start then removes the rest.
             let _ = fs::remove_dir_all(entry.path());
-            recovered.unbegun.push(group_name(&name));
+            recovered.stale_cgroups.push(group_name(&name));
         }
     }
     Ok(())
@@ -258,7 +258,7 @@ fn recover_in_parallel(dir: &DataDir, records: Unfinished) -> io::Result<Recover
         let mut recovered = Recovered::default();
         for thread in threads {
             let result = thread.join().map_err(|_| io::Error::other("the thread that recovers an attempt panicked"))?;
-            recovered.add(result?);
+            recovered.merge(result?);
         }
         Ok(recovered)
     })
@@ -354,7 +354,7 @@ fn recover_watchdog(
         match read_result(&attempt.record)? {
             Some(result) => {
                 attempt.intent.remove_cgroups();
-                recovered.add(with_result(&attempt.record, attempt.intent.key(), result)?);
+                recovered.merge(with_result(&attempt.record, attempt.intent.key(), result)?);
             }
             None => unresolved.push(attempt),
         }
@@ -369,7 +369,7 @@ fn recover_watchdog(
         Err(error) => {
             tracing::error!(dir = %watchdog.display(), %error, "a watchdog cannot be reached");
             for attempt in unresolved {
-                recovered.add(without_watchdog(&attempt.record, &attempt.intent, Processes::MayRemain)?);
+                recovered.merge(without_watchdog(&attempt.record, &attempt.intent, Processes::MayRemain)?);
             }
             return Ok(recovered);
         }
@@ -377,10 +377,10 @@ fn recover_watchdog(
 
     let watchdog_is_alive = running.is_some();
     if let Some((attempt, live_job, deadline)) = running {
-        recovered.add(adopt_running(&attempt.record, &attempt.intent, live_job, deadline)?);
+        recovered.merge(adopt_running(&attempt.record, &attempt.intent, live_job, deadline)?);
     }
     for attempt in unresolved {
-        recovered.add(recover_ended(dir, attempt, watchdog_is_alive, timeout)?);
+        recovered.merge(recover_ended(dir, attempt, watchdog_is_alive, timeout)?);
     }
     Ok(recovered)
 }
@@ -391,9 +391,9 @@ fn find_running<'a>(
     watchdog: &Path,
     unresolved: &mut Vec<&'a UnfinishedAttempt>,
     timeout: &RecoveryTimeout,
-) -> io::Result<Option<(&'a UnfinishedAttempt, LiveJob, Boot)>> {
+) -> io::Result<Option<(&'a UnfinishedAttempt, LiveJob, BootTime)>> {
     let is_legacy = unresolved.iter().any(|attempt| attempt.watchdog.attempt.is_none());
-    let handle::FoundWatchdog::Alive(live_job, deadline) = handle::find(watchdog, is_legacy, timeout)? else {
+    let handle::WatchdogState::Alive(live_job, deadline) = handle::find(watchdog, is_legacy, timeout)? else {
         return Ok(None);
     };
 
@@ -415,12 +415,12 @@ fn recover_ended(
     let _span = key.span().entered();
 
     // A missing result is evidence only if the journal is intact and is not a copy.
-    let mut left_no_trace = dir.journal().previous().is_some() && !record.exists();
+    let mut left_no_trace = dir.journal().previous_session().is_some() && !record.exists();
 
     // Read the final report, or else the preliminary one.
     let mut report = FinalReport::read(record);
     if let (Ok(None), Some(name)) = (&report, &watchdog.attempt) {
-        report = match Note::read(&watchdog.dir, name) {
+        report = match PreliminaryReport::read(&watchdog.dir, name) {
             // Most preliminary reports are not synced, so a power cut may tear one.
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                 tracing::warn!(%error, "cannot read the preliminary report of its watchdog");
@@ -466,7 +466,7 @@ fn recover_ended(
 
     // A watchdog writes a report for each job before it starts the next one. So if it has moved on and this attempt
     // left no trace, the attempt never started.
-    if left_no_trace && (watchdog_is_alive || never_began(intent, watchdog, record)) {
+    if left_no_trace && (watchdog_is_alive || never_started(intent, watchdog, record)) {
         return Ok(as_declined(key, intent.slot(), NEVER_STARTED));
     }
     without_watchdog(record, intent, if are_gone { Processes::Gone } else { Processes::MayRemain })
@@ -490,19 +490,19 @@ fn result_from_report(
     };
 
     // This process does not know the job's secrets. Without a mask, the values are not accepted.
-    let private = dir.work().join(unfinished.intent.private());
-    let is_free_of_secrets = !unfinished.intent.terms.has_secrets || final_report.values_checked;
+    let private = dir.work().join(unfinished.intent.private_dir());
+    let is_free_of_secrets = !unfinished.intent.options.has_secrets || final_report.values_checked;
     let values = notes::Values::read(&private, is_free_of_secrets.then(Mask::default).as_ref());
 
     let mut result =
         JobResult { attempt: Some(key.to_wire()), reason: Some(reason), log: Some(log), usage, ..JobResult::default() };
     if let AttemptOutcome::Ended(end) = &final_report.outcome {
-        outcome::add_end(end, &unfinished.intent.terms, &mut result);
+        outcome::add_end(end, &unfinished.intent.options, &mut result);
     }
 
     let has_outputs = unfinished.intent.outputs.is_some() && Outputs::are_kept_after(result.reason.as_ref());
     outcome::add_values(values, &mut result);
-    let write = if has_outputs { Journal::exited } else { Journal::conclude };
+    let write = if has_outputs { Journal::write_preliminary_result } else { Journal::write_result };
 
     dir.journal().sync(write(dir.journal(), key, &result, None)?)?;
     Ok(result)
@@ -512,19 +512,22 @@ fn result_from_report(
 /// incomplete.
 fn finish_log(record: &Path, final_report: &FinalReport) -> io::Result<LogEnd> {
     if let Some(progress) = &final_report.progress {
-        match final_report.rest(record).and_then(|unspooled| rest::complete(record, progress, unspooled)) {
+        match final_report
+            .unspooled_output(record)
+            .and_then(|unspooled| remainder::complete(record, progress, unspooled))
+        {
             Ok((_, end)) => return Ok(end),
             Err(error) if error.kind() != io::ErrorKind::InvalidData => return Err(error),
             Err(error) => tracing::error!(%error, "the job's log is incomplete"),
         }
     }
 
-    let (_, end) = rest::incomplete(record)?;
+    let (_, end) = remainder::complete_with_gap(record)?;
     Ok(end)
 }
 
 impl Recovered {
-    fn add(&mut self, other: Self) {
+    fn merge(&mut self, other: Self) {
         self.ended.extend(other.ended);
         self.alive.extend(other.alive);
         self.exited.extend(other.exited);
@@ -532,13 +535,13 @@ impl Recovered {
         self.dead.extend(other.dead);
         self.declined.extend(other.declined);
         self.slots.extend(other.slots);
-        self.doubt |= other.doubt;
+        self.may_have_unknown_processes |= other.may_have_unknown_processes;
     }
 
     /// The private and scratch directories of the attempts that are running or still have outputs to upload.
     fn work_dirs_in_use(&self, dir: &DataDir) -> Vec<PathBuf> {
-        let running = self.alive.iter().map(|alive| alive.intent.private());
-        let uploading = self.exited.iter().map(|exited| exited.intent.private());
+        let running = self.alive.iter().map(|alive| alive.intent.private_dir());
+        let uploading = self.exited.iter().map(|exited| exited.intent.private_dir());
         let scratch = self.alive.iter().filter_map(|alive| alive.intent.slot()).map(scratch_name);
         running.chain(uploading).chain(scratch).map(|path| dir.work().join(path)).collect()
     }
@@ -555,13 +558,13 @@ fn with_result(record: &Path, key: AttemptKey, result: JobResult) -> io::Result<
 /// Recovers an attempt that has only a preliminary result, because its outputs are not uploaded yet.
 fn with_pending_outputs(dir: &DataDir, intent: Intent, result: JobResult) -> io::Result<Recovered> {
     let key = intent.key();
-    let short = dir.journal().output(intent.key());
+    let short = dir.journal().short_log(intent.key());
     let spooled = if short.is_some() { 0 } else { result.log.unwrap_or_default().last_sequence };
-    let (index, last) = spool::recover(&dir.of(key).record, spooled)?;
+    let (index, last) = spool::recover(&dir.attempt_dirs(key).record, spooled)?;
     tracing::info!(parent: &key.span(), last, "found an attempt whose outputs are not uploaded");
 
     let attempt = Attempt::exited(key, Log::recovered(index, last, spooled));
-    let exited = vec![ExitedAttempt { attempt, intent, exit: Exit { result, short } }];
+    let exited = vec![ExitedAttempt { attempt, intent, exit: PreliminaryResult { result, short } }];
     Ok(Recovered { exited, adopted: vec![key.to_wire()], ..Recovered::default() })
 }
 
@@ -584,11 +587,11 @@ fn without_result(record: &Path, key: AttemptKey, processes: Processes) -> io::R
     let ended = vec![Attempt::recovered(key, Log::recovered(index, last, 0), None)];
     Ok(match processes {
         Processes::Gone => Recovered { ended, dead: vec![key.to_wire()], ..Recovered::default() },
-        Processes::MayRemain => Recovered { ended, doubt: true, ..Recovered::default() },
+        Processes::MayRemain => Recovered { ended, may_have_unknown_processes: true, ..Recovered::default() },
     })
 }
 
-fn adopt_running(record: &Path, intent: &Intent, live_job: LiveJob, deadline: Boot) -> io::Result<Recovered> {
+fn adopt_running(record: &Path, intent: &Intent, live_job: LiveJob, deadline: BootTime) -> io::Result<Recovered> {
     crate::failpoint!("recover::before-adopt");
     let key = intent.key();
     let progress = Progress::read(&live_job.output.progress)?;
@@ -597,7 +600,7 @@ fn adopt_running(record: &Path, intent: &Intent, live_job: LiveJob, deadline: Bo
 
     // The gateway records a gap for the entries that a damaged spool has lost.
     let log = Log::recovered(index, progress.last_sequence, 0);
-    let attempt = Attempt::adopted(key, log, live_job.pid, intent.needs, intent.gpus.clone());
+    let attempt = Attempt::adopted(key, log, live_job.pid, intent.request, intent.gpus.clone());
     let alive = vec![LiveAttempt { attempt, live_job, deadline, intent: intent.clone() }];
     let slots = intent.slot().map(str::to_owned).into_iter().collect();
     Ok(Recovered { alive, adopted: vec![key.to_wire()], slots, ..Recovered::default() })

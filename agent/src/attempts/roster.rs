@@ -23,12 +23,12 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::Notify, time::Instant};
 
 use super::{
-    attempt::{Attempt, Next, Phase},
+    attempt::{Attempt, NextMessage, Phase},
     capacity::{MAX_QUEUED, MAX_WAITING, WorkerCapacity},
 };
 use crate::{
-    process::not_started::{NotStarted, Obstacle},
-    store::{intent::Needs, key::AttemptKey},
+    process::start_error::{StartError, StartErrorKind},
+    store::{intent::ResourceRequest, key::AttemptKey},
 };
 
 /// How many attempts are remembered after they are over, so that a repeated `RunJob` does not start one of them twice.
@@ -39,7 +39,7 @@ const CHANGE_DELAY_PER_ATTEMPT: Duration = Duration::from_millis(100);
 /// The reason with which a draining agent declines attempts.
 pub const DRAINING: &str = "the agent is draining";
 /// The reason with which attempts are declined that were cancelled before their start.
-pub const UNSTARTED: &str = "cancelled before it started";
+pub const CANCELLED_BEFORE_START: &str = "cancelled before it started";
 
 /// Why the agent declines an attempt that never had a process.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -47,39 +47,43 @@ pub struct Decline {
     /// The reason, shown to users.
     pub reason: String,
     /// The machine is short of a resource that every job needs. This does not count against the job's retries.
-    pub lacks: bool,
+    pub is_shortage: bool,
     /// The attempt has waited for free capacity too long. This does not count against the job's retries.
-    pub no_room: bool,
+    pub no_capacity: bool,
 }
 
 impl Decline {
     /// A decline because of a resource shortage, which `shortage` describes.
     #[must_use]
-    pub fn lacking(shortage: &str) -> Self {
-        Self { reason: format!("the worker is short of resources: {shortage}"), lacks: true, no_room: false }
+    pub fn shortage(shortage: &str) -> Self {
+        Self { reason: format!("the worker is short of resources: {shortage}"), is_shortage: true, no_capacity: false }
     }
 
     /// Converts a failed start into a decline. Returns `None` if the failure may be the job's fault, or if a process
     /// may have been started.
     #[must_use]
-    pub fn of(cause: &NotStarted) -> Option<Self> {
-        match cause.obstacle {
-            Obstacle::TooLate | Obstacle::Withdrawn => Some(cause.message.clone().into()),
-            Obstacle::Lacking => Some(Self::lacking(&cause.message)),
+    pub fn of(cause: &StartError) -> Option<Self> {
+        match cause.kind {
+            StartErrorKind::LeaseExpired | StartErrorKind::Withdrawn => Some(cause.message.clone().into()),
+            StartErrorKind::Shortage => Some(Self::shortage(&cause.message)),
             _ => None,
         }
     }
 
     /// A decline because no capacity became free in time.
     #[must_use]
-    pub fn no_room() -> Self {
-        Self { reason: "timed out waiting for free capacity on the worker".to_owned(), lacks: false, no_room: true }
+    pub fn no_capacity() -> Self {
+        Self {
+            reason: "timed out waiting for free capacity on the worker".to_owned(),
+            is_shortage: false,
+            no_capacity: true,
+        }
     }
 }
 
 impl From<String> for Decline {
     fn from(reason: String) -> Self {
-        Self { reason, lacks: false, no_room: false }
+        Self { reason, is_shortage: false, no_capacity: false }
     }
 }
 
@@ -91,7 +95,7 @@ impl From<&str> for Decline {
 
 /// The answer to a request to run an attempt.
 pub enum Admission {
-    /// The attempt is new. The caller runs it once it [has a lane](Attempt::turn).
+    /// The attempt is new. The caller runs it once it [has a lane](Attempt::wait_ended).
     New(Arc<Attempt>),
     /// The agent has the attempt, or had it before. There is nothing to do.
     Known,
@@ -128,11 +132,11 @@ struct Inner {
 
 /// Why a heartbeat is due before its regular time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Heartbeat {
+pub enum HeartbeatTrigger {
     /// An attempt was added, removed or changed.
     Changed,
     /// The node requested a heartbeat, or the session needs a reply.
-    Asked,
+    Requested,
 }
 
 /// The next step when the stream is ready to send.
@@ -163,15 +167,15 @@ impl Roster {
     }
 
     /// Decides on a request to run `key`.
-    pub fn admit(&self, key: AttemptKey, needs: Needs) -> Admission {
+    pub fn admit(&self, key: AttemptKey, needs: ResourceRequest) -> Admission {
         let mut inner = self.inner.lock();
 
         // The request is a duplicate, so send the attempt's state again.
         if let Some(attempt) = inner.attempts.get(&key) {
-            attempt.asked_again();
+            attempt.resend_status();
             let attempt = Arc::clone(attempt);
             drop(inner);
-            self.ready(&attempt);
+            self.mark_ready(&attempt);
             return Admission::Known;
         }
 
@@ -200,7 +204,7 @@ impl Roster {
         inner.assign_lanes();
         drop(inner);
 
-        self.heartbeat(Heartbeat::Changed);
+        self.schedule_heartbeat(HeartbeatTrigger::Changed);
         // A short lease makes the regular heartbeat due earlier.
         self.wake.notify_one();
         Admission::New(attempt)
@@ -209,7 +213,7 @@ impl Roster {
     /// Adds an attempt that an earlier process has started.
     pub fn insert(&self, attempt: Arc<Attempt>) {
         self.inner.lock().attempts.insert(attempt.key, attempt);
-        self.heartbeat(Heartbeat::Changed);
+        self.schedule_heartbeat(HeartbeatTrigger::Changed);
     }
 
     /// Declines `key`, which was never started and never will be.
@@ -223,7 +227,7 @@ impl Roster {
 
         self.changed.notify_waiters();
         self.wake.notify_one();
-        self.heartbeat(Heartbeat::Changed);
+        self.schedule_heartbeat(HeartbeatTrigger::Changed);
     }
 
     /// The recently declined attempts.
@@ -284,13 +288,13 @@ impl Roster {
     }
 
     /// See [`WorkerCapacity::could_hold_all`].
-    pub fn could_hold_all(&self, all: impl Iterator<Item = Needs>) -> bool {
+    pub fn could_hold_all(&self, all: impl Iterator<Item = ResourceRequest>) -> bool {
         self.inner.lock().capacity.could_hold_all(all)
     }
 
     /// The attempts that heartbeats list.
     #[must_use]
-    pub fn refs(&self) -> Vec<AttemptKey> {
+    pub fn leased_attempts(&self) -> Vec<AttemptKey> {
         let inner = self.inner.lock();
         inner.attempts.values().filter(|attempt| attempt.needs_lease()).map(|attempt| attempt.key).collect()
     }
@@ -306,7 +310,7 @@ impl Roster {
         drop(inner);
 
         self.changed.notify_waiters();
-        self.heartbeat(Heartbeat::Changed);
+        self.schedule_heartbeat(HeartbeatTrigger::Changed);
         Some(removed)
     }
 
@@ -314,14 +318,14 @@ impl Roster {
     pub fn attach(&self) -> Vec<AttemptStatus> {
         let mut inner = self.inner.lock();
         for attempt in inner.attempts.values() {
-            attempt.attached();
+            attempt.resend_all();
         }
         inner.ready = inner.attempts.keys().copied().collect();
         inner.attempts.values().map(|attempt| attempt.status()).collect()
     }
 
     /// Records that the attempt may have something to send.
-    pub fn ready(&self, attempt: &Attempt) {
+    pub fn mark_ready(&self, attempt: &Attempt) {
         let mut inner = self.inner.lock();
         if !inner.ready.contains(&attempt.key) {
             inner.ready.push_back(attempt.key);
@@ -331,10 +335,10 @@ impl Roster {
     }
 
     /// Records a change of an attempt that the leader should learn of soon.
-    pub fn changed(&self, attempt: &Attempt) {
-        self.ready(attempt);
+    pub fn mark_changed(&self, attempt: &Attempt) {
+        self.mark_ready(attempt);
         self.changed.notify_waiters();
-        self.heartbeat(Heartbeat::Changed);
+        self.schedule_heartbeat(HeartbeatTrigger::Changed);
     }
 
     /// Whether attempts wait for free capacity or are queued.
@@ -346,9 +350,9 @@ impl Roster {
 
     /// Puts an attempt that its watchdog did not start at the front of the waiting list. A draining agent declines it
     /// instead.
-    pub fn step_back(&self, attempt: &Attempt) {
+    pub fn return_to_waiting(&self, attempt: &Attempt) {
         let mut inner = self.inner.lock();
-        attempt.step_back();
+        attempt.return_to_waiting();
         inner.queued.retain(|queued| *queued != attempt.key);
         inner.waiting.push_front(attempt.key);
 
@@ -361,13 +365,14 @@ impl Roster {
     }
 
     /// Starts or queues waiting attempts. Call this when a lane has become free, or can take queued attempts.
-    pub fn place_freed(&self) {
+    pub fn assign_lanes(&self) {
         self.inner.lock().assign_lanes();
     }
 
-    pub fn heartbeat(&self, cause: Heartbeat) {
+    pub fn schedule_heartbeat(&self, cause: HeartbeatTrigger) {
         let mut inner = self.inner.lock();
-        let delay = if cause == Heartbeat::Changed { change_delay(inner.attempts.len()) } else { Duration::ZERO };
+        let delay =
+            if cause == HeartbeatTrigger::Changed { change_delay(inner.attempts.len()) } else { Duration::ZERO };
         let at = Instant::now() + delay;
         if inner.heartbeat_at.is_some_and(|due| due <= at) {
             return;
@@ -388,7 +393,7 @@ impl Roster {
     #[must_use]
     pub fn take_heartbeat(&self) -> Vec<AttemptKey> {
         self.inner.lock().heartbeat_at = None;
-        self.refs()
+        self.leased_attempts()
     }
 
     /// The latest progress of each running job.
@@ -406,20 +411,21 @@ impl Roster {
     pub fn next(&self) -> Outgoing {
         let mut inner = self.inner.lock();
         if let Some(key) = inner.declines.pop_front() {
-            let Decline { reason, lacks, no_room } = inner.settled.get(&key).cloned().flatten().unwrap_or_default();
+            let Decline { reason, is_shortage: lacks, no_capacity: no_room } =
+                inner.settled.get(&key).cloned().flatten().unwrap_or_default();
             let kind = Kind::JobDeclined(JobDeclined { attempt: Some(key.to_wire()), reason, lacks, no_room });
             return Outgoing::Message(WorkerMessage { kind: Some(kind) });
         }
 
         while let Some(key) = inner.ready.pop_front() {
             let Some(attempt) = inner.attempts.get(&key).cloned() else { continue };
-            match attempt.next() {
-                Next::Message(message) => {
+            match attempt.next_message() {
+                NextMessage::Message(message) => {
                     inner.ready.push_back(key);
                     return Outgoing::Message(message);
                 }
-                Next::Read(range) => return Outgoing::Read(attempt, range),
-                Next::Nothing => {}
+                NextMessage::Read(range) => return Outgoing::Read(attempt, range),
+                NextMessage::Nothing => {}
             }
         }
         Outgoing::Nothing
@@ -439,7 +445,7 @@ impl Roster {
     }
 
     /// Waits until no attempt is left.
-    pub async fn empty(&self) {
+    pub async fn await_empty(&self) {
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
@@ -454,7 +460,7 @@ impl Roster {
 }
 
 impl Inner {
-    fn refusal(&self, key: AttemptKey, needs: &Needs) -> Option<&'static str> {
+    fn refusal(&self, key: AttemptKey, needs: &ResourceRequest) -> Option<&'static str> {
         let same = |other: &AttemptKey| other.job == key.job && other.attempt == key.attempt;
         if self.draining {
             Some(DRAINING)
@@ -500,7 +506,7 @@ impl Inner {
         while let Some(key) = self.waiting.front() {
             if let Some(attempt) = self.attempts.get(key) {
                 let others = self.attempts.values().map(|attempt| &**attempt);
-                let Some(gpus) = self.capacity.fit_beside(others, &attempt.needs) else { break };
+                let Some(gpus) = self.capacity.try_allocate(others, &attempt.request) else { break };
                 let free =
                     (0..).find(|lane| !occupied.contains_key(lane)).expect("there are more numbers than attempts");
                 attempt.start_at(free, gpus);
@@ -535,7 +541,8 @@ impl Inner {
             return None;
         }
 
-        let is_short = |occupant: &Attempt| occupant.is_about_to_start() && attempt.needs.can_follow(&occupant.needs);
+        let is_short =
+            |occupant: &Attempt| occupant.is_about_to_start() && attempt.request.can_follow(&occupant.request);
         let length = |lane: usize| {
             let queued = self.queued.iter().filter_map(|key| self.attempts.get(key));
             queued.filter(|attempt| attempt.lane().1 == Some(lane)).count()
@@ -550,7 +557,7 @@ impl Inner {
         self.waiting.retain(|waiting| *waiting != key);
         self.queued.retain(|queued| *queued != key);
         if let Some(attempt) = self.attempts.remove(&key) {
-            attempt.given_up();
+            attempt.mark_abandoned();
         }
 
         self.settle(key, Some(reason));

@@ -21,7 +21,7 @@ use tonic::{Code, Status};
 
 use super::{
     attempt::Attempt,
-    files::nodes::{Nodes, Tries, requests},
+    files::nodes::{Nodes, RetryState, requests},
 };
 use crate::{
     link::{rpc, servers::MIN_DELAY_SHARE},
@@ -32,7 +32,7 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration:
 const LISTEN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 pub async fn attach(nodes: &Nodes, attempt: &Attempt) -> Infallible {
-    let mut tries = nodes.tries(attempt);
+    let mut tries = nodes.retry_state(attempt);
     let mut backoff = RETRY_BACKOFF;
     loop {
         let mut member = connect(attempt).await;
@@ -44,7 +44,7 @@ pub async fn attach(nodes: &Nodes, attempt: &Attempt) -> Infallible {
             }
             Err(status) => {
                 tracing::debug!(%status, "cannot reach rank 0");
-                tries.move_on();
+                tries.fail_over();
             }
         }
 
@@ -71,7 +71,7 @@ async fn connect(attempt: &Attempt) -> Connection {
 }
 
 /// Relays data in both directions until either side disconnects.
-async fn relay(tries: &mut Tries<'_>, member: &mut Connection, backoff: &mut Backoff) -> Result<(), Status> {
+async fn relay(tries: &mut RetryState<'_>, member: &mut Connection, backoff: &mut Backoff) -> Result<(), Status> {
     let open = OpenTerminal { attempt: Some(tries.attempt.wire.clone()), ..OpenTerminal::default() };
     let (to_node, body) = requests(&TerminalInput { kind: Some(Kind::Open(open)) });
     let mut from_node = tries.call(rpc::ATTACH_TO_ROUND, body).await?;

@@ -12,10 +12,10 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::{attempt::Stop, roster::Roster};
+use super::{attempt::StopRequest, roster::Roster};
 use crate::{
     host::{
-        clock::{self, Boot},
+        clock::{self, BootTime},
         lifetime::Lifetime,
     },
     watchdog::termination::{MAX_GRACE_PERIOD, SIGTERM_WINDOW},
@@ -26,11 +26,11 @@ const HAND_BACK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How the process ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ending {
+pub enum ShutdownMode {
     /// The drain is complete: all jobs have ended or were handed back.
     Drained,
     /// A second request came before the drain was complete.
-    AtOnce,
+    Immediate,
 }
 
 /// Counts shutdown requests. Cheap to clone.
@@ -60,7 +60,7 @@ impl Shutdown {
 
     /// Whether a shutdown was first requested during the past `period`, give or take [`SIGTERM_WINDOW`]. Waits up to
     /// that window for a request.
-    pub async fn coincides(&self, period: Duration) -> bool {
+    pub async fn was_requested_within(&self, period: Duration) -> bool {
         let now = Instant::now();
         timeout(SIGTERM_WINDOW, self.requested()).await.is_ok()
             && self.requested_at.get().is_some_and(|at| now <= *at + period + SIGTERM_WINDOW)
@@ -86,9 +86,9 @@ impl Shutdown {
         &self,
         roster: &Roster,
         drain_timeout: Duration,
-        end: Boot,
+        end: BootTime,
         announcement: impl Future<Output = ()>,
-    ) -> Ending {
+    ) -> ShutdownMode {
         tracing::info!("draining: no new jobs, running ones may finish");
         let drained = async {
             let started_at = Instant::now();
@@ -102,10 +102,10 @@ impl Shutdown {
         };
 
         tokio::select! {
-            () = drained => Ending::Drained,
+            () = drained => ShutdownMode::Drained,
             () = second_request => {
                 tracing::warn!("asked to stop again: exiting immediately");
-                Ending::AtOnce
+                ShutdownMode::Immediate
             }
         }
     }
@@ -118,21 +118,21 @@ impl Shutdown {
     }
 }
 
-async fn hand_back(roster: &Roster, drain_timeout: Duration, end: Boot) {
-    if timeout(drain_timeout, roster.empty()).await.is_ok() {
+async fn hand_back(roster: &Roster, drain_timeout: Duration, end: BootTime) {
+    if timeout(drain_timeout, roster.await_empty()).await.is_ok() {
         return;
     }
 
     tracing::warn!("drain timed out: the remaining jobs are stopped and handed back");
     // Of the time until the end, half is for the jobs, a quarter for their results, and the rest for leaving the
     // cluster.
-    let remaining = end.until(Boot::now());
+    let remaining = end.until(BootTime::now());
     let within = MAX_GRACE_PERIOD.min(remaining / 2);
     for attempt in roster.all() {
-        attempt.stop(Stop::HandBack { within });
+        attempt.stop(StopRequest::HandBack { within });
     }
 
-    if timeout(within + HAND_BACK_TIMEOUT.min(remaining / 4), roster.empty()).await.is_err() {
+    if timeout(within + HAND_BACK_TIMEOUT.min(remaining / 4), roster.await_empty()).await.is_err() {
         tracing::warn!("the nodes have not acknowledged everything; the rest stays on disk for the next start");
     }
 }

@@ -49,9 +49,9 @@ fn sample_all(attempts: &[Arc<Attempt>]) -> Duration {
 }
 
 fn sample_peak(attempt: &Attempt) {
-    let Some(processes) = processes_of(attempt).filter(JobProcesses::are_several) else { return };
+    let Some(processes) = processes_of(attempt).filter(JobProcesses::has_multiple) else { return };
     if processes.resident_kib() > attempt.peak_memory_kib() {
-        attempt.note_memory(processes.memory_kib());
+        attempt.record_memory(processes.memory_kib());
     }
 }
 
@@ -62,7 +62,7 @@ fn processes_of(attempt: &Attempt) -> Option<JobProcesses> {
 /// Measures an attempt's current usage; `None` if it is not running.
 pub async fn measure(attempt: Arc<Attempt>) -> Option<LiveUsage> {
     let ids = attempt.gpus().to_vec();
-    let gpus = timeout(gpu_usage::QUERY_TIMEOUT, blocking(move || gpu_usage::of(&ids)));
+    let gpus = timeout(gpu_usage::QUERY_TIMEOUT, blocking(move || gpu_usage::read(&ids)));
     let (usage, gpus) = tokio::join!(blocking(move || measure_processes(&attempt)), gpus);
     Some(LiveUsage { gpus: gpus.unwrap_or_default(), ..usage? })
 }
@@ -75,7 +75,7 @@ fn measure_processes(attempt: &Attempt) -> Option<LiveUsage> {
     let processes = processes_of(attempt)?;
 
     let memory_kib = processes.memory_kib();
-    attempt.note_memory(memory_kib);
+    attempt.record_memory(memory_kib);
     Some(LiveUsage {
         cpu_millis: processes.cpu_ms.saturating_sub(before.cpu_ms) * 1_000 / window_ms,
         memory_kib,

@@ -35,7 +35,7 @@ const ABANDONED_GROUP_AGE: Duration = Duration::from_secs(600);
 const NAME_PREFIX: &str = "hodei-";
 /// The cgroup that the agent moves itself into when its original cgroup must have no processes, as cgroup v2 demands
 /// of a cgroup that delegates controllers. The cgroups of attempts are its siblings.
-pub const LEAF: &str = "hodei-agent";
+pub const AGENT_LEAF_CGROUP: &str = "hodei-agent";
 /// The extended attribute of a group that [`Cgroup::excuse_oom_kills`] writes.
 const EXCUSED_KILLS_XATTR: &str = "user.hodei.excused";
 
@@ -49,25 +49,25 @@ impl CgroupRoot {
     /// Finds out where this process may create groups; `None` if it may not.
     #[must_use]
     pub fn detect() -> Option<Self> {
-        Self::best_of(&Mounts::read())
+        Self::detect_in(&Mounts::read())
     }
 
     /// The preferred directory in which this process may create cgroups.
     #[must_use]
-    pub fn best_of(mounts: &Mounts) -> Option<Self> {
+    pub fn detect_in(mounts: &Mounts) -> Option<Self> {
         Self::usable_in(mounts).next()
     }
 
     /// All directories in which this process may create cgroups, in order of preference. Panics if there is none.
     #[cfg(test)]
-    pub(crate) fn usable_ones() -> Vec<Self> {
+    pub(crate) fn all_usable() -> Vec<Self> {
         let roots: Vec<_> = Self::usable_in(&Mounts::read()).collect();
         assert!(!roots.is_empty(), "this test needs the permission to create cgroups");
         roots
     }
 
     fn usable_in(mounts: &Mounts) -> impl Iterator<Item = Self> + use<> {
-        mounts.candidates().into_iter().map(Self::at).filter(Self::usable)
+        mounts.candidates().into_iter().map(Self::at).filter(Self::is_usable)
     }
 
     #[must_use]
@@ -92,7 +92,8 @@ impl CgroupRoot {
 
         for entry in entries.flatten() {
             let name = entry.file_name();
-            let Some(attempt) = name.to_str().and_then(|name| name.strip_prefix(NAME_PREFIX)).filter(|_| name != LEAF)
+            let Some(attempt) =
+                name.to_str().and_then(|name| name.strip_prefix(NAME_PREFIX)).filter(|_| name != AGENT_LEAF_CGROUP)
             else {
                 continue;
             };
@@ -139,7 +140,7 @@ impl CgroupRoot {
 
     /// Whether this process can create groups here and move processes into them. With cgroup v2, a process can be moved
     /// only with write access to the `cgroup.procs` of the common ancestor too.
-    pub(crate) fn usable(&self) -> bool {
+    pub(crate) fn is_usable(&self) -> bool {
         let Ok(probe) = self.create(&format!("probe-{}", std::process::id())) else { return false };
         let domain = fs::read_to_string(probe.dir.join("cgroup.type")).map_or(true, |kind| kind.trim() == "domain");
         let writable = |dir: &Path| access(&dir.join("cgroup.procs"), AccessFlags::W_OK).is_ok();
@@ -177,14 +178,14 @@ impl Mounts {
 
     /// The `cgroup.procs` files that a process writes to in order to join all of these groups.
     #[must_use]
-    pub fn entrances(&self) -> Vec<PathBuf> {
+    pub fn procs_files(&self) -> Vec<PathBuf> {
         let controllers = self.own.lines().filter_map(|line| line.split(':').nth(1)?.split(',').next());
         controllers.filter_map(|hierarchy| self.own_in(hierarchy)).map(|group| group.join("cgroup.procs")).collect()
     }
 
     /// Puts jobs below the cgroup `configured`, if there is one. Otherwise the agent's own cgroup has to delegate its
     /// controllers to its children. The kernel then lets no process join that cgroup, not even a restarted agent.
-    pub fn with(mut self, configured: Option<&str>) -> io::Result<Self> {
+    pub fn with_configured(mut self, configured: Option<&str>) -> io::Result<Self> {
         let Some(configured) = configured else { return Ok(self) };
         self.configured = Some(configured.trim_start_matches('/').to_owned());
 
@@ -198,19 +199,22 @@ impl Mounts {
     /// The directories to create groups in, in the order of preference: v2, then the v1 hierarchies that every system
     /// has.
     fn candidates(&self) -> Vec<PathBuf> {
-        ["", "freezer", "pids", "name=systemd"].into_iter().filter_map(|hierarchy| self.group(hierarchy)).collect()
+        ["", "freezer", "pids", "name=systemd"]
+            .into_iter()
+            .filter_map(|hierarchy| self.jobs_parent(hierarchy))
+            .collect()
     }
 
     /// The parent of the jobs' cgroups in the hierarchy of the v1 controller `hierarchy`. An empty string selects
     /// cgroup v2.
     #[must_use]
-    pub fn group(&self, hierarchy: &str) -> Option<PathBuf> {
+    pub fn jobs_parent(&self, hierarchy: &str) -> Option<PathBuf> {
         self.configured_in(hierarchy).or_else(|| self.own_in(hierarchy))
     }
 
     /// Whether `dir` is the v2 cgroup that `--cgroup` names.
     #[must_use]
-    pub fn is_given(&self, dir: &Path) -> bool {
+    pub fn is_configured(&self, dir: &Path) -> bool {
         self.configured_in("").is_some_and(|configured| configured == dir)
     }
 
@@ -233,7 +237,11 @@ impl Mounts {
         let (root, mount_point) = self.mount(hierarchy)?;
         let below = path.strip_prefix(root.trim_end_matches('/')).unwrap_or(path).trim_start_matches('/');
         // If the agent has moved itself into the leaf, use the cgroup that it came from.
-        let own = if below == LEAF { "" } else { below.strip_suffix(&format!("/{LEAF}")).unwrap_or(below) };
+        let own = if below == AGENT_LEAF_CGROUP {
+            ""
+        } else {
+            below.strip_suffix(&format!("/{AGENT_LEAF_CGROUP}")).unwrap_or(below)
+        };
         Some(Path::new(mount_point).join(own))
     }
 
@@ -290,7 +298,7 @@ impl Cgroup {
     }
 
     /// Opens `cgroup.procs`. A process that cannot be created inside the group joins it by writing `0` to this file.
-    pub fn entrance(&self) -> io::Result<File> {
+    pub fn open_procs_file(&self) -> io::Result<File> {
         OpenOptions::new().write(true).open(self.dir.join("cgroup.procs"))
     }
 
@@ -322,7 +330,7 @@ impl Cgroup {
 
     #[must_use]
     pub fn is_frozen(&self) -> bool {
-        let events = self.shared.events.text(self.dir.join("cgroup.events"));
+        let events = self.shared.events.read(self.dir.join("cgroup.events"));
         events.is_some_and(|events| events.lines().any(|line| line == "frozen 1"))
     }
 
@@ -344,7 +352,7 @@ impl Cgroup {
     /// Whether the group has no processes; `None` if it cannot be read.
     #[must_use]
     pub fn is_empty(&self) -> Option<bool> {
-        match self.shared.events.text(self.dir.join("cgroup.events")) {
+        match self.shared.events.read(self.dir.join("cgroup.events")) {
             Some(events) => Some(events.lines().any(|line| line == "populated 0")),
             None => {
                 fs::read_to_string(self.dir.join("cgroup.procs")).ok()?;
@@ -375,7 +383,7 @@ impl Cgroup {
     fn all_oom_kills(&self) -> Option<u64> {
         let files = ["memory.events", "memory.oom_control"];
         self.shared.oom_kills.iter().zip(files).find_map(|(counter, file)| {
-            let events = counter.text(self.dir.join(file))?;
+            let events = counter.read(self.dir.join(file))?;
             events.lines().find_map(|line| line.strip_prefix("oom_kill ")?.trim().parse().ok())
         })
     }
@@ -392,15 +400,15 @@ impl Cgroup {
     }
 }
 
-/// The capacity of [`KnownGroups`]. Consecutive jobs use the same few groups.
+/// The capacity of [`CgroupCache`]. Consecutive jobs use the same few groups.
 const MAX_CACHED_GROUPS: usize = 16;
 
 /// A cache of the groups that earlier jobs have used, which keeps their files open.
 #[derive(Default)]
-pub struct KnownGroups(BTreeMap<PathBuf, Cgroup>);
+pub struct CgroupCache(BTreeMap<PathBuf, Cgroup>);
 
-impl KnownGroups {
-    pub fn at(&mut self, dir: PathBuf) -> Cgroup {
+impl CgroupCache {
+    pub fn get_or_open(&mut self, dir: PathBuf) -> Cgroup {
         if self.0.len() >= MAX_CACHED_GROUPS && !self.0.contains_key(&dir) {
             self.0.clear();
         }
@@ -457,15 +465,15 @@ mod tests {
         let own = "12:pids:/agent\n0::/agent\n".to_owned();
         let mounts = Mounts { mounts, own, configured: None };
         fs::create_dir_all(dir.path().join("unified/jobs")).unwrap();
-        let mounts = mounts.with(Some("/jobs")).unwrap();
+        let mounts = mounts.with_configured(Some("/jobs")).unwrap();
         assert_eq!(mounts.candidates(), [dir.path().join("unified/jobs"), dir.path().join("pids/agent")]);
-        assert!(mounts.with(Some("/gone")).is_err_and(|error| error.to_string().contains("--cgroup /gone")));
+        assert!(mounts.with_configured(Some("/gone")).is_err_and(|error| error.to_string().contains("--cgroup /gone")));
     }
 
     #[test]
     #[ignore = "needs root"]
     fn groups_of_attempts_that_never_began_are_swept_and_no_others() {
-        for root in CgroupRoot::usable_ones() {
+        for root in CgroupRoot::all_usable() {
             let job = format!("unbegun-{}", std::process::id());
             let [unstarted, other, young] =
                 ["1-7", "11-7", "2-8"].map(|attempt| root.create(&format!("{job}-{attempt}")).unwrap());
@@ -479,7 +487,7 @@ mod tests {
     #[test]
     #[ignore = "needs root"]
     fn groups_that_a_job_has_made_inside_its_own_are_killed_and_removed_with_it() {
-        for root in CgroupRoot::usable_ones() {
+        for root in CgroupRoot::all_usable() {
             let group = root.create(&format!("nested-{}", std::process::id())).unwrap();
             let inner = Cgroup::at(group.dir().join("inner"));
             fs::create_dir(inner.dir()).unwrap();

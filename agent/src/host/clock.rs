@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 
 /// A moment on this machine's boot-time clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Boot(pub Duration);
+pub struct BootTime(pub Duration);
 
-impl Boot {
+impl BootTime {
     /// Later than any other moment.
     pub const MAX: Self = Self(Duration::MAX);
 
@@ -35,7 +35,7 @@ impl Boot {
 /// Detects that this machine was paused. While a virtual machine is paused, its boot-time clock stops too, so leases
 /// seem to last longer than they do. The pause shows afterwards, when the wall clock is corrected and jumps ahead.
 #[derive(Debug)]
-pub struct Jumps {
+pub struct ClockJumpDetector {
     /// How far the wall clock is ahead of the boot-time clock.
     ahead_ms: i64,
 }
@@ -43,7 +43,7 @@ pub struct Jumps {
 /// A smaller jump is a normal adjustment of the wall clock.
 const MIN_JUMP_MS: i64 = 2_000;
 
-impl Jumps {
+impl ClockJumpDetector {
     #[must_use]
     pub fn new() -> Self {
         Self { ahead_ms: ahead_ms() }
@@ -60,21 +60,21 @@ impl Jumps {
     }
 }
 
-impl Default for Jumps {
+impl Default for ClockJumpDetector {
     fn default() -> Self {
         Self::new()
     }
 }
 
 fn ahead_ms() -> i64 {
-    wall_ms() - i64::try_from(Boot::now().0.as_millis()).unwrap_or_default()
+    wall_ms() - i64::try_from(BootTime::now().0.as_millis()).unwrap_or_default()
 }
 
 /// Sleeps until `moment`. The runtime's timer stops while the machine is suspended, so this checks the boot-time clock
 /// every second.
-pub async fn sleep_until(moment: Boot) {
+pub async fn sleep_until(moment: BootTime) {
     loop {
-        let left = moment.until(Boot::now());
+        let left = moment.until(BootTime::now());
         if left.is_zero() {
             return;
         }
@@ -95,9 +95,9 @@ mod tests {
 
     #[test]
     fn only_a_jump_ahead_counts_and_only_once() {
-        let mut jumps = Jumps { ahead_ms: 1_000 };
+        let mut jumps = ClockJumpDetector { ahead_ms: 1_000 };
         let found = [1_500, 60_000, 60_100, 100, 3_000].map(|ahead| jumps.moved_to(ahead));
         assert_eq!(found, [false, true, false, false, true]);
-        assert!(!Jumps::new().has_jumped());
+        assert!(!ClockJumpDetector::new().has_jumped());
     }
 }

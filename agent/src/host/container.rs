@@ -61,7 +61,7 @@ fn image_variables(variables: impl Iterator<Item = (OsString, OsString)>) -> BTr
 /// When this process was started, in clock ticks after boot, if it is the first process of a container. This value
 /// identifies the container among all others since the machine has booted.
 #[must_use]
-pub fn first_process() -> Option<u64> {
+pub fn init_start_time() -> Option<u64> {
     if std::process::id() == 1 && is_in_container() { start_time(1) } else { None }
 }
 
@@ -84,6 +84,6 @@ mod tests {
 
     #[test]
     fn a_test_process_is_not_taken_for_a_container() {
-        assert_eq!((first_process(), Container::of_this_process()), (None, None));
+        assert_eq!((init_start_time(), Container::of_this_process()), (None, None));
     }
 }

@@ -34,13 +34,13 @@ pub fn create(path: &Path) -> io::Result<File> {
 }
 
 /// Creates a directory with the given mode, and its parents. A directory that exists is left as it is.
-pub fn make_dir(path: &Path, mode: u32) -> io::Result<()> {
+pub fn create_dir(path: &Path, mode: u32) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(mode).create(path)
 }
 
-/// Like [`make_dir`], but the directory gets this mode whatever the umask is, and also if it exists.
+/// Like [`create_dir`], but the directory gets this mode whatever the umask is, and also if it exists.
 pub fn ensure_dir(path: &Path, mode: u32) -> io::Result<()> {
-    make_dir(path, mode)?;
+    create_dir(path, mode)?;
     if fs::metadata(path)?.permissions().mode() & 0o777 == mode {
         return Ok(());
     }
@@ -48,7 +48,7 @@ pub fn ensure_dir(path: &Path, mode: u32) -> io::Result<()> {
 }
 
 /// Writes a sealed file without fsync, for data that is useless after a reboot.
-pub fn write_for_now(path: &Path, bytes: &[u8]) -> io::Result<()> {
+pub fn write_unsynced(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temporary = path.with_extension("new");
     fs::write(&temporary, seal::seal(bytes))?;
     fs::rename(temporary, path)

@@ -10,13 +10,13 @@ pub const NOT_ALLOWED: u8 = 77;
 /// An error that makes the process exit with `code`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
-pub struct Exit {
+pub struct FatalError {
     pub code: u8,
     /// One line, without a full stop.
     pub message: String,
 }
 
-impl Exit {
+impl FatalError {
     /// Bad usage, bad input, or something that belongs to another cluster.
     pub fn bad_input(message: impl Into<String>) -> Self {
         Self { code: BAD_INPUT, message: message.into() }

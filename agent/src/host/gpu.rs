@@ -4,7 +4,7 @@
 //! ([`crate::attempts::roster`]): GPUs that no other live attempt has. The attempt's intent names them, so that the
 //! next agent process knows them too.
 //!
-//! **Late GPUs.** Device files may appear long after boot, so the agent keeps [polling](Choice::watch). GPUs that
+//! **Late GPUs.** Device files may appear long after boot, so the agent keeps [polling](GpuSelection::watch). GPUs that
 //! disappear stay in the list: they come back when their driver is reloaded.
 //!
 //! **The model.** The driver reports it in `/proc`. It becomes the worker's label [`LABEL`].
@@ -49,7 +49,7 @@ pub struct Gpus {
 impl Gpus {
     /// Adds the model to a worker's labels, unless the operator has set that label, or the cluster would then reject
     /// the worker.
-    pub fn label(&self, labels: &mut BTreeMap<String, String>) {
+    pub fn add_model_label(&self, labels: &mut BTreeMap<String, String>) {
         let Some(model) = &self.model else { return };
         let bytes: usize = labels.iter().map(|(key, value)| key.len() + value.len()).sum();
         let fits = labels.len() < MAX_LABELS
@@ -63,14 +63,14 @@ impl Gpus {
 
 /// The value of `--gpus`: which GPUs the agent offers to jobs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Choice {
+pub enum GpuSelection {
     /// The GPUs that the agent finds.
     Auto,
-    These(Vec<String>),
+    Listed(Vec<String>),
 }
 
 /// Parses `auto`, a number of GPUs, or a list of GPUs.
-pub fn parse(text: &str) -> Result<Choice, String> {
+pub fn parse(text: &str) -> Result<GpuSelection, String> {
     let expected = || {
         format!(
             "expected auto, a count (at most {MAX_GPUS}), or a list such as 0,1 or GPU-…; a list of one ends with a comma: 1,"
@@ -78,27 +78,31 @@ pub fn parse(text: &str) -> Result<Choice, String> {
     };
 
     if text == "auto" {
-        return Ok(Choice::Auto);
+        return Ok(GpuSelection::Auto);
     }
     if let Ok(count) = text.parse::<u32>() {
-        return if count <= MAX_GPUS { Ok(Choice::These(sequential_ids(count as usize))) } else { Err(expected()) };
+        return if count <= MAX_GPUS {
+            Ok(GpuSelection::Listed(sequential_ids(count as usize)))
+        } else {
+            Err(expected())
+        };
     }
 
     let list = text.strip_suffix(',').unwrap_or(text);
     let ids: Vec<String> = list.split(',').map(|id| id.trim().to_owned()).collect();
     let distinct: BTreeSet<_> = ids.iter().collect();
     let is_valid = ids.iter().all(|id| is_id(id)) && distinct.len() == ids.len() && ids.len() <= MAX_GPUS as usize;
-    if is_valid { Ok(Choice::These(ids)) } else { Err(expected()) }
+    if is_valid { Ok(GpuSelection::Listed(ids)) } else { Err(expected()) }
 }
 
-impl Choice {
+impl GpuSelection {
     /// The GPUs that jobs get. Blocking.
     #[must_use]
     pub fn resolve(&self) -> Gpus {
         let root = Path::new("/");
         let visible = env::var(VISIBLE_DEVICES).ok();
         let ids = match self {
-            Self::These(ids) => ids.clone(),
+            Self::Listed(ids) => ids.clone(),
             Self::Auto => detect(root, visible.as_deref()),
         };
 
@@ -234,14 +238,14 @@ fn is_id(text: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn these(ids: &[&str]) -> Choice {
-        Choice::These(ids.iter().map(|id| (*id).to_owned()).collect())
+    fn these(ids: &[&str]) -> GpuSelection {
+        GpuSelection::Listed(ids.iter().map(|id| (*id).to_owned()).collect())
     }
 
     #[test]
     fn gpus_can_be_given_as_a_number_or_a_list() {
         for (text, expected) in [
-            ("auto", Choice::Auto),
+            ("auto", GpuSelection::Auto),
             ("0", these(&[])),
             ("3", these(&["0", "1", "2"])),
             ("3,", these(&["3"])),
@@ -352,7 +356,7 @@ mod tests {
     fn the_label_yields_to_those_of_the_operator() {
         let gpus = Gpus { ids: sequential_ids(1), model: Some("Tesla T4".to_owned()) };
         let beside = |mut labels: BTreeMap<String, String>| {
-            gpus.label(&mut labels);
+            gpus.add_model_label(&mut labels);
             labels.remove(LABEL)
         };
         let many = |count: usize, len: usize| (0..count).map(|key| (key.to_string(), "x".repeat(len))).collect();

@@ -23,7 +23,7 @@ static REPORT: Mutex<Option<(Instant, String)>> = Mutex::new(None);
 
 /// The usage of these GPUs. Omits any that `nvidia-smi` does not report. Blocking.
 #[must_use]
-pub fn of(ids: &[String]) -> Vec<GpuUsage> {
+pub fn read(ids: &[String]) -> Vec<GpuUsage> {
     if ids.is_empty() {
         return Vec::new();
     }

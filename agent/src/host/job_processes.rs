@@ -40,7 +40,7 @@ impl JobProcesses {
     }
 
     #[must_use]
-    pub fn are_several(&self) -> bool {
+    pub fn has_multiple(&self) -> bool {
         self.pids.len() > 1
     }
 
@@ -59,7 +59,7 @@ impl JobProcesses {
     /// The total resident memory. Shared pages, such as those of forked workers, count once if the PSS is readable.
     #[must_use]
     pub fn memory_kib(&self) -> u64 {
-        if !self.are_several() {
+        if !self.has_multiple() {
             return self.resident_kib();
         }
         self.pids.iter().filter_map(|pid| procfs::proportional_kib(*pid).or_else(|| procfs::resident_kib(*pid))).sum()

@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use super::clock::Boot;
+use super::clock::BootTime;
 
 /// The worker label that gives the number of seconds, counted from registration, for which the session runs jobs.
 pub const LABEL: &str = "hodei.lifetime";
@@ -19,27 +19,27 @@ const MAX_MARGIN: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lifetime {
-    pub drain_at: Boot,
-    pub hand_back_at: Boot,
+    pub drain_at: BootTime,
+    pub evict_at: BootTime,
     /// When the agent must have exited.
-    pub end: Boot,
+    pub end: BootTime,
 }
 
 impl Lifetime {
     /// The lifetime of an agent without a known end.
-    pub const UNLIMITED: Self = Self { drain_at: Boot::MAX, hand_back_at: Boot::MAX, end: Boot::MAX };
+    pub const UNLIMITED: Self = Self { drain_at: BootTime::MAX, evict_at: BootTime::MAX, end: BootTime::MAX };
 
     #[must_use]
-    pub fn new(start: Boot, length: Duration, drain_timeout: Duration) -> Self {
+    pub fn new(start: BootTime, length: Duration, drain_timeout: Duration) -> Self {
         let for_jobs = length - (length / 10).min(MAX_MARGIN);
         let for_new_jobs = for_jobs - drain_timeout.min(length / 4);
-        Self { drain_at: start.plus(for_new_jobs), hand_back_at: start.plus(for_jobs), end: start.plus(length) }
+        Self { drain_at: start.plus(for_new_jobs), evict_at: start.plus(for_jobs), end: start.plus(length) }
     }
 
     /// How long jobs may still run.
     #[must_use]
-    pub fn left(&self) -> Duration {
-        self.hand_back_at.until(Boot::now())
+    pub fn remaining(&self) -> Duration {
+        self.evict_at.until(BootTime::now())
     }
 }
 
@@ -67,8 +67,8 @@ mod tests {
             [(14_400, 10, [14_330, 14_340]), (14_400, 600, [13_740, 14_340]), (60, 10, [44, 54]), (60, 80, [39, 54])]
         {
             let lifetime =
-                Lifetime::new(Boot::default(), Duration::from_secs(length), Duration::from_secs(drain_timeout));
-            assert_eq!([lifetime.drain_at, lifetime.hand_back_at].map(|at| at.0.as_secs()), expected);
+                Lifetime::new(BootTime::default(), Duration::from_secs(length), Duration::from_secs(drain_timeout));
+            assert_eq!([lifetime.drain_at, lifetime.evict_at].map(|at| at.0.as_secs()), expected);
             assert_eq!(lifetime.end.0.as_secs(), length);
         }
     }

@@ -12,7 +12,7 @@ use hodei_proto::v1::WorkerStats;
 use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
 
-use super::{clock::wall_ms, procfs::number};
+use super::{clock::wall_ms, procfs::read_number};
 
 const SAMPLE_MAX_AGE: Duration = Duration::from_secs(35);
 
@@ -103,12 +103,12 @@ fn memory() -> (u64, u64) {
 /// The memory limit and usage of a cgroup in bytes; `None` if it has no limit.
 fn cgroup_memory(dir: &str, limit_file: &str, usage_file: &str, inactive_key: &str) -> Option<(u64, u64)> {
     let dir = Path::new(dir);
-    let limit = number(dir.join(limit_file)).filter(|limit| *limit < 1 << 50)?;
+    let limit = read_number(dir.join(limit_file)).filter(|limit| *limit < 1 << 50)?;
 
     // Inactive file cache does not count as used, because the kernel frees it when memory is needed.
     let stat = fs::read_to_string(dir.join("memory.stat")).unwrap_or_default();
     let inactive = stat.lines().find_map(|line| line.strip_prefix(inactive_key)?.trim().parse::<u64>().ok());
-    let used = number(dir.join(usage_file))?.saturating_sub(inactive.unwrap_or_default());
+    let used = read_number(dir.join(usage_file))?.saturating_sub(inactive.unwrap_or_default());
     Some((limit, used))
 }
 
@@ -125,7 +125,7 @@ fn cpu_micros() -> Option<u64> {
     {
         return Some(micros);
     }
-    if let Some(nanos) = number("/sys/fs/cgroup/cpuacct/cpuacct.usage") {
+    if let Some(nanos) = read_number("/sys/fs/cgroup/cpuacct/cpuacct.usage") {
         return Some(nanos / 1_000);
     }
 

@@ -29,7 +29,7 @@ impl KernelFile {
     }
 
     /// The current content; `None` if the file cannot be read. Later calls ignore `path`.
-    pub fn text(&self, path: impl AsRef<Path>) -> Option<String> {
+    pub fn read(&self, path: impl AsRef<Path>) -> Option<String> {
         let file = self.0.get_or_init(|| File::open(path).ok()).as_ref()?;
         read(file).ok()
     }
@@ -171,7 +171,7 @@ pub fn processes() -> impl Iterator<Item = Pid> {
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).map(Pid::from_raw)
 }
 
-pub fn number(path: impl AsRef<Path>) -> Option<u64> {
+pub fn read_number(path: impl AsRef<Path>) -> Option<u64> {
     fs::read_to_string(path).ok()?.trim().parse().ok()
 }
 
@@ -186,9 +186,9 @@ mod tests {
         let counter = KernelFile::new();
         for text in ["1".repeat(3 * READ_CHUNK_BYTES), "2".to_owned()] {
             fs::write(&path, &text).unwrap();
-            assert_eq!(counter.text(&path), Some(text));
+            assert_eq!(counter.read(&path), Some(text));
         }
         let absent = KernelFile::new();
-        assert_eq!(absent.text(dir.path().join("absent")), None);
+        assert_eq!(absent.read(dir.path().join("absent")), None);
     }
 }

@@ -1,8 +1,8 @@
 //! Disk space and inodes that the agent keeps for its own records.
 //!
 //! A job can fill the disk that its agent works on. The agent still has to record how the job ended. So it allocates a
-//! few placeholder files ([`Reserve::take`]). If one of its own writes finds no space, it removes these files and
-//! retries ([`Reserve::retry_when_full`]). [`crate::host::shortage`] restores the reserve once there is space again.
+//! few placeholder files ([`DiskReserve::allocate`]). If one of its own writes finds no space, it removes these files and
+//! retries ([`DiskReserve::retry_when_full`]). [`crate::host::shortage`] restores the reserve once there is space again.
 
 use std::{
     fs, io,
@@ -29,18 +29,18 @@ const FREE_SPACE_FACTOR: u64 = 3;
 
 /// The agent's reserve of disk space and inodes.
 #[derive(Clone, Debug)]
-pub struct Reserve {
+pub struct DiskReserve {
     dir: PathBuf,
 }
 
-impl Reserve {
+impl DiskReserve {
     #[must_use]
     pub fn of(root: &Path) -> Self {
         Self { dir: root.join(DIR_NAME) }
     }
 
     /// Creates the reserve if it does not exist and there is enough space. Blocking.
-    pub fn take(&self) -> io::Result<()> {
+    pub fn allocate(&self) -> io::Result<()> {
         if self.dir.exists() {
             return Ok(());
         }
@@ -51,7 +51,7 @@ impl Reserve {
             return Ok(());
         }
 
-        disk::make_dir(&self.dir, 0o700)?;
+        disk::create_dir(&self.dir, 0o700)?;
         let allocated =
             (0..FILE_COUNT).try_for_each(|file| allocate(&self.dir.join(file.to_string()), size / FILE_COUNT));
         if allocated.is_err() {
@@ -97,8 +97,8 @@ mod tests {
     #[test]
     fn the_reserve_is_used_once_and_only_for_want_of_space() {
         let dir = tempfile::tempdir().unwrap();
-        let reserve = Reserve::of(dir.path());
-        reserve.take().unwrap();
+        let reserve = DiskReserve::of(dir.path());
+        reserve.allocate().unwrap();
         let held: u64 = fs::read_dir(&reserve.dir).unwrap().map(|file| file.unwrap().metadata().unwrap().len()).sum();
         assert!(held > 0 && held <= MAX_BYTES, "{held}");
         let mut writes = 0;
@@ -114,7 +114,7 @@ mod tests {
         assert_eq!(fail(io::ErrorKind::PermissionDenied), (1, true));
         assert_eq!(fail(io::ErrorKind::StorageFull), (2, false));
         assert_eq!(fail(io::ErrorKind::StorageFull), (1, false));
-        reserve.take().unwrap();
+        reserve.allocate().unwrap();
         assert!(reserve.dir.exists());
     }
 }

@@ -2,7 +2,7 @@
 //! disk.
 //!
 //! While one of these resources is short, the agent accepts no jobs, and each heartbeat names the resource
-//! ([`Shortage::current`]). A resource becomes short when less than its floor is free, and stays short until twice the
+//! ([`ShortageMonitor::current`]). A resource becomes short when less than its floor is free, and stays short until twice the
 //! floor is free (`Gauge::is_short`). This hysteresis keeps the worker from flapping.
 //!
 //! A blocking task measures the resources, at most once a second. Heartbeats never wait for it. The agent tests whether
@@ -28,8 +28,8 @@ use parking_lot::Mutex;
 use super::{
     job_dir::{gate, size},
     metrics,
-    procfs::number,
-    reserve::{Reserve, is_full},
+    procfs::read_number,
+    reserve::{DiskReserve, is_full},
 };
 
 /// The minimum time between two measurements.
@@ -96,25 +96,25 @@ type Callback<T> = Arc<dyn Fn() -> T + Send + Sync>;
 
 /// Tracks which resources the machine is short of. Cheap to clone.
 #[derive(Clone)]
-pub struct Shortage {
+pub struct ShortageMonitor {
     state: Arc<Mutex<ShortageState>>,
     /// The parent of the jobs' directories.
     dir: PathBuf,
     homes: PathBuf,
-    reserve: Reserve,
+    reserve: DiskReserve,
     /// Called to free disk space before a shortage is reported. Returns whether it has freed anything.
     clear_cache: Callback<bool>,
     /// Called when the agent stops or resumes accepting jobs.
     on_change: Callback<()>,
 }
 
-impl Shortage {
+impl ShortageMonitor {
     /// Takes the first measurement. `dir` is the parent of the jobs' directories.
     #[must_use]
     pub fn new(
         dir: PathBuf,
         homes: PathBuf,
-        reserve: Reserve,
+        reserve: DiskReserve,
         clear_cache: Callback<bool>,
         on_change: Callback<()>,
     ) -> Self {
@@ -146,14 +146,14 @@ impl Shortage {
     }
 
     /// Records that a job could not be started because the machine lacks a resource.
-    pub fn failed(&self, reason: &str) {
+    pub fn record_start_failure(&self, reason: &str) {
         self.state.lock().failed = Some((reason.to_owned(), Instant::now()));
         (self.on_change)();
     }
 
     /// Whether an error was caused by a shortage of the machine.
     #[must_use]
-    pub fn caused(error: &io::Error) -> bool {
+    pub fn is_shortage_error(error: &io::Error) -> bool {
         let shortage_errors = [Errno::ENOSPC, Errno::EDQUOT, Errno::EMFILE, Errno::ENFILE, Errno::EAGAIN];
         error.raw_os_error().is_some_and(|code| shortage_errors.contains(&Errno::from_raw(code)))
     }
@@ -195,7 +195,7 @@ impl Shortage {
         state.is_measuring = false;
         drop(state);
 
-        if is_disk_usable && let Err(error) = self.reserve.take() {
+        if is_disk_usable && let Err(error) = self.reserve.allocate() {
             tracing::debug!(%error, "cannot reserve disk space");
         }
 
@@ -298,9 +298,10 @@ fn descriptors() -> Option<(u64, u64)> {
 
 /// The process ids of the container, or of the machine: how many are left, and the limit.
 fn process_ids() -> Option<(u64, u64)> {
-    let group = |dir: &str| Some((number(format!("{dir}/pids.max"))?, number(format!("{dir}/pids.current"))?));
+    let group =
+        |dir: &str| Some((read_number(format!("{dir}/pids.max"))?, read_number(format!("{dir}/pids.current"))?));
     let machine = || {
-        let limit = number("/proc/sys/kernel/pid_max")?.min(number("/proc/sys/kernel/threads-max")?);
+        let limit = read_number("/proc/sys/kernel/pid_max")?.min(read_number("/proc/sys/kernel/threads-max")?);
         let load = fs::read_to_string("/proc/loadavg").ok()?;
         // The fourth field is `runnable/all` threads.
         Some((limit, load.split_whitespace().nth(3)?.split_once('/')?.1.parse().ok()?))
@@ -380,13 +381,18 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let work = root.path().join("work");
         fs::create_dir(&work).unwrap();
-        let shortage =
-            Shortage::new(work.clone(), PathBuf::new(), Reserve::of(root.path()), Arc::new(|| false), Arc::new(|| ()));
+        let shortage = ShortageMonitor::new(
+            work.clone(),
+            PathBuf::new(),
+            DiskReserve::of(root.path()),
+            Arc::new(|| false),
+            Arc::new(|| ()),
+        );
         let lacks = || shortage.state.lock().short.contains(WRITABLE);
         fs::remove_dir(&work).unwrap();
         shortage.measure();
         assert!(!lacks(), "nobody has tried to write there");
-        shortage.failed("no private directory");
+        shortage.record_start_failure("no private directory");
         shortage.measure();
         let text = shortage.current();
         assert!(lacks() && text.contains("a writable disk: ") && text.contains("No such file"), "{text}");
@@ -401,14 +407,14 @@ mod tests {
     #[tokio::test]
     async fn a_failed_start_keeps_jobs_away_for_a_while() {
         let dir = tempfile::tempdir().unwrap();
-        let shortage = Shortage::new(
+        let shortage = ShortageMonitor::new(
             dir.path().to_owned(),
             PathBuf::new(),
-            Reserve::of(dir.path()),
+            DiskReserve::of(dir.path()),
             Arc::new(|| false),
             Arc::new(|| ()),
         );
-        shortage.failed("cannot start jobs: no space");
+        shortage.record_start_failure("cannot start jobs: no space");
         assert!(shortage.current().contains(':'));
         let long_ago = Instant::now().checked_sub(START_FAILURE_BACKOFF).unwrap();
         shortage.state.lock().failed = Some((String::new(), long_ago));

@@ -34,7 +34,7 @@ pub struct Socket(OwnedFd);
 
 /// A message, and the descriptors that came with it.
 #[derive(Debug)]
-pub struct Received {
+pub struct ReceivedMessage {
     pub bytes: Vec<u8>,
     /// In the order in which they were sent.
     pub descriptors: Vec<OwnedFd>,
@@ -94,7 +94,7 @@ impl Socket {
     }
 
     /// Shuts the connection down, even if other processes have this end of it open.
-    pub fn end(&self) {
+    pub fn shutdown(&self) {
         // This fails if the other side has already closed the connection.
         let _ = shutdown(self.0.as_raw_fd(), Shutdown::Both);
     }
@@ -111,7 +111,7 @@ impl Socket {
 
     /// The next message; `None` if the other side has closed the connection and all its messages have been read. Fails
     /// with `WouldBlock` if there is no message yet.
-    pub fn receive(&self) -> io::Result<Option<Received>> {
+    pub fn receive(&self) -> io::Result<Option<ReceivedMessage>> {
         let mut buffer = vec![0; MAX_MESSAGE_BYTES];
         let mut space = nix::cmsg_space!([RawFd; MAX_DESCRIPTORS]);
         let mut descriptors = Vec::new();
@@ -135,11 +135,11 @@ impl Socket {
         };
 
         buffer.truncate(len);
-        Ok((len > 0).then_some(Received { bytes: buffer, descriptors }))
+        Ok((len > 0).then_some(ReceivedMessage { bytes: buffer, descriptors }))
     }
 
     /// Waits for the next message, but no longer than `max_wait`. Blocking.
-    pub fn receive_within(&self, max_wait: Duration) -> io::Result<Option<Received>> {
+    pub fn receive_within(&self, max_wait: Duration) -> io::Result<Option<ReceivedMessage>> {
         let deadline = Instant::now() + max_wait;
         loop {
             match self.receive() {

@@ -8,7 +8,7 @@ use rustls::{CertificateError, Error, RootCertStore, server::WebPkiClientVerifie
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::{
-    host::error::Exit,
+    host::error::FatalError,
     store::data_dir::{CA, CERT, KEY},
 };
 
@@ -36,12 +36,12 @@ impl Clone for Identity {
 
 impl Identity {
     /// Reads the identity; `None` if the agent has not enrolled yet.
-    pub fn load(pki: &Path) -> Result<Option<Self>, Exit> {
+    pub fn load(pki: &Path) -> Result<Option<Self>, FatalError> {
         let read = |name: &str| {
             let path = pki.join(name);
             pem::read(&path).map_err(|error| match error.kind() {
-                io::ErrorKind::InvalidData => Exit::bad_input(error.to_string()),
-                _ => Exit::bad_input(format!("{}: {error}", path.display())),
+                io::ErrorKind::InvalidData => FatalError::bad_input(error.to_string()),
+                _ => FatalError::bad_input(format!("{}: {error}", path.display())),
             })
         };
         let Some(cert) = read(CERT)? else { return Ok(None) };
@@ -50,7 +50,7 @@ impl Identity {
             read(name)?.ok_or_else(|| {
                 let missing = pki.join(name);
                 let cert = pki.join(CERT);
-                Exit::bad_input(format!(
+                FatalError::bad_input(format!(
                     "{} is missing, but {} exists; restore the missing file",
                     missing.display(),
                     cert.display()
@@ -62,7 +62,7 @@ impl Identity {
         let key = read_required(KEY)?;
         Self::from_pem(&ca, &cert, &key)
             .map(Some)
-            .map_err(|reason| Exit::bad_input(format!("{}: {reason}", pki.display())))
+            .map_err(|reason| FatalError::bad_input(format!("{}: {reason}", pki.display())))
     }
 
     /// Parses and validates an identity, which comes from files or from a node's response.
@@ -104,10 +104,10 @@ impl Identity {
 
     /// Rejects a token of another cluster, which indicates a mistake. An enrolled agent has no other use for its token.
     /// The token may name a CA that has since been removed, so this also searches the chain, which still has that CA.
-    pub fn check_token(&self, text: &str) -> Result<(), Exit> {
+    pub fn check_token(&self, text: &str) -> Result<(), FatalError> {
         match text.parse::<Token>() {
             Ok(token) if !self.ca.iter().chain(&self.chain).any(|der| sha256(der) == token.authority) => {
-                Err(Exit::bad_input("the token's CA differs from the CA in the data directory"))
+                Err(FatalError::bad_input("the token's CA differs from the CA in the data directory"))
             }
             _ => Ok(()),
         }

@@ -1,6 +1,6 @@
 //! Connections to the nodes: the agent's identity, its enrollment and renewal, TLS, and the choice of the next node.
 
-pub mod enrol;
+pub mod enroll;
 pub mod identity;
 pub mod renewal;
 pub mod rpc;
@@ -19,15 +19,15 @@ pub type RemovedCas = Vec<Vec<u8>>;
 
 /// How long the agent waits for a node before it drops the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Patience {
+pub struct Timeouts {
     /// Covers the TCP connection, the TLS handshake, and the node's acceptance of the agent.
     pub connect: Duration,
     /// The timeout of a keep-alive ping.
     pub ping: Duration,
 }
 
-impl Patience {
-    pub const USUAL: Self = Self { connect: Duration::from_secs(2), ping: Duration::from_secs(1) };
+impl Timeouts {
+    pub const DEFAULT: Self = Self { connect: Duration::from_secs(2), ping: Duration::from_secs(1) };
     /// Long enough that a busy node does not lose thousands of agents at once.
     pub const LARGE_CLUSTER: Self = Self { connect: Duration::from_secs(10), ping: Duration::from_secs(10) };
 }
@@ -38,7 +38,7 @@ pub trait Dial: Send + Sync + 'static {
     fn dial(&self, address: &str) -> impl Future<Output = io::Result<Channel>> + Send;
 
     /// Like [`Dial::dial`], for a node or a link that may be slow.
-    fn dial_patiently(&self, address: &str, _: Patience) -> impl Future<Output = io::Result<Channel>> + Send {
+    fn dial_with_timeouts(&self, address: &str, _: Timeouts) -> impl Future<Output = io::Result<Channel>> + Send {
         self.dial(address)
     }
 

@@ -257,7 +257,7 @@ fn prepare(dir: &DataDir) -> io::Result<RenewalInputs> {
     let key = pem::read(&path)?.ok_or_else(|| io::Error::other(format!("{} is missing", path.display())))?;
     let csr = pem::key_pair(&key).and_then(|key| Ok(request::create(&key)?));
     let csr_der = csr.map_err(|error| io::Error::other(format!("{}: {error}", path.display())))?;
-    Ok(RenewalInputs { key, csr_der, remembered: dir.remembered().peers })
+    Ok(RenewalInputs { key, csr_der, remembered: dir.known_cluster().peers })
 }
 
 fn now() -> i64 {

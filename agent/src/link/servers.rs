@@ -24,7 +24,7 @@ pub struct Servers {
     /// The node to try first if the current one fails.
     next: String,
     /// Failures since the last success. The first round over all nodes has no backoff.
-    failed: usize,
+    failures: usize,
     backoff: Backoff,
     /// Whether the current node has served the agent.
     is_attached: bool,
@@ -39,17 +39,17 @@ impl Servers {
             configured,
             rotation: Rotation::default(),
             next: String::new(),
-            failed: 0,
+            failures: 0,
             backoff: RECONNECT_BACKOFF,
             is_attached: false,
             reconnect_window: Duration::ZERO,
         };
-        servers.learn(remembered);
+        servers.update_members(remembered);
         servers
     }
 
     /// Updates the list with the members that a node has reported. Returns whether the list has changed.
-    pub fn learn(&mut self, members: &[String]) -> bool {
+    pub fn update_members(&mut self, members: &[String]) -> bool {
         let before = std::mem::replace(&mut self.rotation, Rotation::new(self.configured.clone()));
         self.rotation.add(members);
         if let Some(current) = before.current() {
@@ -59,7 +59,7 @@ impl Servers {
     }
 
     /// Sets the node to fail over to. The gateway picks the node that can best continue the agent's logs.
-    pub fn go_on_at(&mut self, next: String) {
+    pub fn set_failover(&mut self, next: String) {
         self.next = next;
     }
 
@@ -76,8 +76,8 @@ impl Servers {
 
     /// Applies the gateway's load-balancing advice. Returns the addresses to move to, in order of preference. If the
     /// cluster has just become large, they include the current node, so that the agent reconnects to it with
-    /// [longer timeouts](super::Dial::dial_patiently).
-    pub fn spread(&mut self, Spread { move_to, reconnect_window_ms }: Spread) -> Vec<String> {
+    /// [longer timeouts](super::Dial::dial_with_timeouts).
+    pub fn apply_spread(&mut self, Spread { move_to, reconnect_window_ms }: Spread) -> Vec<String> {
         let was_large = self.is_large();
         let current = self.current();
         self.reconnect_window = Duration::from_millis(reconnect_window_ms.into());
@@ -95,14 +95,14 @@ impl Servers {
 
     /// Whether there is more than one node.
     #[must_use]
-    pub fn has_choice(&self) -> bool {
+    pub fn has_alternative(&self) -> bool {
         self.rotation.all().len() > 1
     }
 
     /// Whether there is another node that has not failed since the last success.
     #[must_use]
     pub fn has_untried(&self) -> bool {
-        self.failed + 1 < self.rotation.all().len()
+        self.failures + 1 < self.rotation.all().len()
     }
 
     #[must_use]
@@ -111,36 +111,36 @@ impl Servers {
     }
 
     /// Records that the current node has accepted this agent.
-    pub fn succeeded(&mut self) {
-        self.failed = 0;
+    pub fn record_success(&mut self) {
+        self.failures = 0;
         self.is_attached = true;
         self.backoff = RECONNECT_BACKOFF;
     }
 
     /// Records that the current node has failed, and advances to the next one. Returns the delay before connecting.
-    pub fn failed(&mut self) -> Duration {
+    pub fn record_failure(&mut self) -> Duration {
         self.rotation.put_next(&std::mem::take(&mut self.next));
         self.rotation.advance();
-        self.failed += 1;
-        if self.failed < self.rotation.all().len() {
+        self.failures += 1;
+        if self.failures < self.rotation.all().len() {
             Duration::ZERO
         } else {
             self.backoff.next_jittered(MIN_DELAY_SHARE)
         }
     }
 
-    /// Like [`Servers::failed`], for the stream of a session. When a node dies, all its agents lose their streams at
+    /// Like [`Servers::failures`], for the stream of a session. When a node dies, all its agents lose their streams at
     /// once. So the first delay, and the one after each round over all nodes, includes a random part of the reconnect
     /// window.
-    pub fn lost(&mut self, shortest_lease: Option<Duration>) -> Duration {
+    pub fn record_stream_loss(&mut self, shortest_lease: Option<Duration>) -> Duration {
         let was_attached = std::mem::take(&mut self.is_attached);
-        let delay = self.failed();
-        let is_round_complete = self.failed.is_multiple_of(self.rotation.all().len());
+        let delay = self.record_failure();
+        let is_round_complete = self.failures.is_multiple_of(self.rotation.all().len());
         if !was_attached && !is_round_complete {
             return delay;
         }
 
-        let rounds = (self.failed / self.rotation.all().len().max(1)).min(16);
+        let rounds = (self.failures / self.rotation.all().len().max(1)).min(16);
         let max_window =
             shortest_lease.map_or(MAX_RECONNECT_WINDOW, |lease| MAX_RECONNECT_WINDOW.min(lease / LEASE_DIVISOR));
         let window = (self.reconnect_window * (1_u32 << rounds)).min(max_window);
@@ -161,7 +161,7 @@ mod tests {
         for _ in 0..4 {
             tried.push(servers.current().unwrap());
             untried.push(servers.has_untried());
-            pauses.push(servers.failed());
+            pauses.push(servers.record_failure());
         }
         assert_eq!(
             (tried, untried),
@@ -172,10 +172,10 @@ mod tests {
             pauses[2] >= MIN_RECONNECT_DELAY / 2 && pauses[2] < MIN_RECONNECT_DELAY && pauses[3] >= MIN_RECONNECT_DELAY
         );
         assert_eq!(servers.current().unwrap(), "b");
-        assert!(servers.learn(&["b".into(), "d".into()]));
+        assert!(servers.update_members(&["b".into(), "d".into()]));
         assert_eq!(servers.current().unwrap(), "b", "learning does not move the agent");
-        servers.succeeded();
-        assert_eq!(servers.failed(), Duration::ZERO);
+        servers.record_success();
+        assert_eq!(servers.record_failure(), Duration::ZERO);
     }
 
     #[test]
@@ -183,10 +183,10 @@ mod tests {
         let first_pauses = |lease| -> Vec<Duration> {
             let delay = || {
                 let mut servers = Servers::new(["a", "b", "c"].map(str::to_owned).to_vec(), &[]);
-                servers.spread(Spread { move_to: String::new(), reconnect_window_ms: 4_000 });
-                servers.succeeded();
-                let delay = servers.lost(lease);
-                assert_eq!(servers.lost(lease), Duration::ZERO, "the next node is tried at once");
+                servers.apply_spread(Spread { move_to: String::new(), reconnect_window_ms: 4_000 });
+                servers.record_success();
+                let delay = servers.record_stream_loss(lease);
+                assert_eq!(servers.record_stream_loss(lease), Duration::ZERO, "the next node is tried at once");
                 delay
             };
             std::iter::repeat_with(delay).take(200).collect()
@@ -204,20 +204,21 @@ mod tests {
     #[test]
     fn a_crowd_that_no_node_serves_waits_ever_longer() {
         let mut servers = Servers::new(vec!["a".to_owned()], &[]);
-        servers.spread(Spread { move_to: String::new(), reconnect_window_ms: 250 });
-        let max_window = (0..200).map(|_| servers.lost(Some(Duration::from_secs(120)))).max().unwrap();
+        servers.apply_spread(Spread { move_to: String::new(), reconnect_window_ms: 250 });
+        let max_window = (0..200).map(|_| servers.record_stream_loss(Some(Duration::from_secs(120)))).max().unwrap();
         assert!(max_window > Duration::from_secs(10) && max_window <= Duration::from_secs(15) + MAX_RECONNECT_DELAY);
     }
 
     #[test]
     fn a_failed_move_leads_back_at_once() {
         let mut servers = Servers::new(["a", "b", "c"].map(str::to_owned).to_vec(), &[]);
-        servers.succeeded();
-        let mut told = |address: &str| servers.spread(Spread { move_to: address.into(), reconnect_window_ms: 4_000 });
+        servers.record_success();
+        let mut told =
+            |address: &str| servers.apply_spread(Spread { move_to: address.into(), reconnect_window_ms: 4_000 });
         assert_eq!(told("b"), ["b", "a"], "the first connection is not patient");
         assert_eq!((told("b"), told("a"), told("")), (vec!["b".into()], vec![], vec![]));
         assert!(!servers.move_to("unknown") && servers.move_to("b"));
-        assert_eq!((servers.lost(None), servers.current().unwrap()), (Duration::ZERO, "a".to_owned()));
+        assert_eq!((servers.record_stream_loss(None), servers.current().unwrap()), (Duration::ZERO, "a".to_owned()));
     }
 
     #[test]
@@ -225,12 +226,12 @@ mod tests {
         for (current, next) in [(0, "d"), (3, "b"), (1, "c"), (2, "gone")] {
             let mut servers = Servers::new(["a", "b", "c", "d"].map(str::to_owned).to_vec(), &[]);
             for _ in 0..current {
-                servers.failed();
+                servers.record_failure();
             }
-            servers.go_on_at(next.to_owned());
+            servers.set_failover(next.to_owned());
             let mut tried: Vec<_> = std::iter::repeat_with(|| {
                 let tried = servers.current().unwrap();
-                servers.failed();
+                servers.record_failure();
                 tried
             })
             .take(4)

@@ -15,8 +15,8 @@ use tokio::sync::watch;
 use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
 
-use super::{Dial, Patience, RemovedCas, identity::Identity};
-use crate::host::error::Exit;
+use super::{Dial, RemovedCas, Timeouts, identity::Identity};
+use crate::host::error::FatalError;
 
 /// The timeout for connections that no lease depends on. A link that carries files may be slow.
 const SLOW_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -55,7 +55,7 @@ impl Dial for TlsDialer {
         connect(address, config).await
     }
 
-    async fn dial_patiently(&self, address: &str, timeouts: Patience) -> io::Result<Channel> {
+    async fn dial_with_timeouts(&self, address: &str, timeouts: Timeouts) -> io::Result<Channel> {
         let config = Arc::clone(&self.config.borrow());
         connect_with(address, config, http2::agent_endpoint(timeouts.ping)?, timeouts.connect).await
     }
@@ -67,8 +67,8 @@ impl Dial for TlsDialer {
 }
 
 /// The TLS configuration of an agent that has an identity.
-pub fn client_config(identity: Identity) -> Result<Arc<ClientConfig>, Exit> {
-    let failed = |error: String| Exit::bad_input(format!("identity: {error}"));
+pub fn client_config(identity: Identity) -> Result<Arc<ClientConfig>, FatalError> {
+    let failed = |error: String| FatalError::bad_input(format!("identity: {error}"));
     let verifier = NodeVerifier::trusting(identity.ca).map_err(|error| failed(error.to_string()))?;
     let own = Some((identity.chain, identity.key));
     verifier.client_config(own).map(Arc::new).map_err(|error| failed(error.to_string()))
@@ -76,15 +76,15 @@ pub fn client_config(identity: Identity) -> Result<Arc<ClientConfig>, Exit> {
 
 /// The TLS configuration of an agent that has only a token. After a failed handshake, the verifier reports whether
 /// the node's CA differed from the token's.
-pub fn enrolling_config(token: &Token) -> Result<(Arc<ClientConfig>, Arc<NodeVerifier>), Exit> {
+pub fn enrolling_config(token: &Token) -> Result<(Arc<ClientConfig>, Arc<NodeVerifier>), FatalError> {
     let verifier = NodeVerifier::pinned(token.authority);
-    let config = verifier.client_config(None).map_err(|error| Exit::other(error.to_string()))?;
+    let config = verifier.client_config(None).map_err(|error| FatalError::other(error.to_string()))?;
     Ok((Arc::new(config), verifier))
 }
 
 /// Connects to a node and waits until it has accepted this agent. Errors have a one-line message.
 pub async fn connect(address: &str, config: Arc<ClientConfig>) -> io::Result<Channel> {
-    connect_with(address, config, http2::agent_endpoint(Patience::USUAL.ping)?, SLOW_CONNECT_TIMEOUT).await
+    connect_with(address, config, http2::agent_endpoint(Timeouts::DEFAULT.ping)?, SLOW_CONNECT_TIMEOUT).await
 }
 
 async fn connect_with(
@@ -99,11 +99,11 @@ async fn connect_with(
 }
 
 /// Runs HTTP/2 over an established connection. The channel never reconnects, so the caller notices a disconnect.
-pub async fn over<S>(stream: TokioIo<S>) -> io::Result<Channel>
+pub async fn channel_from_stream<S>(stream: TokioIo<S>) -> io::Result<Channel>
 where
     S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin + 'static,
 {
-    channel_over(stream, http2::agent_endpoint(Patience::USUAL.ping)?).await
+    channel_over(stream, http2::agent_endpoint(Timeouts::DEFAULT.ping)?).await
 }
 
 async fn channel_over<S>(stream: TokioIo<S>, endpoint: Endpoint) -> io::Result<Channel>

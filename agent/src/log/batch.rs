@@ -4,7 +4,7 @@
 use bytes::BytesMut;
 use hodei_proto::v1::{LogBatch, LogEnd};
 
-use super::{Figures, progress::Progress};
+use super::{LogTotals, progress::Progress};
 
 /// `LogBatch.kinds`: the job's stdout.
 pub const STDOUT: u32 = 1;
@@ -28,10 +28,10 @@ pub struct Batcher {
     data: BytesMut,
     /// The time of the previous entry in the open batch. Each entry's time is stored as a delta.
     previous_time_ms: i64,
-    figures: Figures,
+    totals: LogTotals,
     dropped: u64,
     /// How many bytes of each stream are numbered or dropped.
-    taken: [u64; 2],
+    consumed: [u64; 2],
     /// The progress at the moment when the last batch was closed.
     closed: Progress,
     full: Vec<LogBatch>,
@@ -41,14 +41,20 @@ impl Batcher {
     /// Continues from the progress that an earlier agent process has recorded.
     #[must_use]
     pub fn resume(from: &Progress) -> Self {
-        Self { figures: from.figures(), dropped: from.owed, taken: from.taken, closed: *from, ..Self::default() }
+        Self {
+            totals: from.totals(),
+            dropped: from.unreported_drops,
+            consumed: from.consumed,
+            closed: *from,
+            ..Self::default()
+        }
     }
 
     /// Adds an entry with the time `now_ms` (Unix milliseconds).
     pub fn push(&mut self, kind: u32, entry: &[u8], now_ms: i64) {
         self.push_gap(now_ms);
-        if self.figures.end.lines % 50 == 49 && crate::armed!("bug::line-lost") {
-            self.figures.end.lines += 1;
+        if self.totals.end.lines % 50 == 49 && crate::armed!("bug::line-lost") {
+            self.totals.end.lines += 1;
             return self.count(kind, entry);
         }
         self.append_entry(kind, entry, now_ms);
@@ -63,7 +69,7 @@ impl Batcher {
     }
 
     /// Adds a gap record for an unknown number of lost entries.
-    pub fn lose(&mut self, now_ms: i64) {
+    pub fn push_unknown_gap(&mut self, now_ms: i64) {
         self.push_gap(now_ms);
         self.append_entry(GAP, &UNKNOWN_GAP_SIZE, now_ms);
     }
@@ -81,7 +87,7 @@ impl Batcher {
     }
 
     /// Removes and returns the closed batches.
-    pub fn take_full(&mut self) -> Vec<LogBatch> {
+    pub fn take_closed(&mut self) -> Vec<LogBatch> {
         std::mem::take(&mut self.full)
     }
 
@@ -93,8 +99,8 @@ impl Batcher {
 
     /// The totals of all entries so far.
     #[must_use]
-    pub fn figures(&self) -> LogEnd {
-        self.figures.end
+    pub fn totals(&self) -> LogEnd {
+        self.totals.end
     }
 
     /// The progress up to the end of the last closed batch.
@@ -115,7 +121,7 @@ impl Batcher {
 
     fn count(&mut self, kind: u32, entry: &[u8]) {
         let stream = if kind == STDERR { 1 } else { 0 };
-        self.taken[stream] += entry.len() as u64;
+        self.consumed[stream] += entry.len() as u64;
     }
 
     fn append_entry(&mut self, kind: u32, entry: &[u8], now_ms: i64) {
@@ -123,8 +129,8 @@ impl Batcher {
             self.close_full();
         }
 
-        let sequence = self.figures.end.last_sequence + 1;
-        self.figures.add(sequence, kind, entry);
+        let sequence = self.totals.end.last_sequence + 1;
+        self.totals.add(sequence, kind, entry);
         if !self.is_open() {
             self.open.first_sequence = sequence;
             self.previous_time_ms = 0;
@@ -158,7 +164,7 @@ impl Batcher {
         if self.is_open() {
             self.open.data = self.data.split().freeze();
             self.full.push(std::mem::take(&mut self.open));
-            self.closed = Progress::of(&self.figures, self.dropped, self.taken);
+            self.closed = Progress::of(&self.totals, self.dropped, self.consumed);
         }
     }
 }
@@ -173,13 +179,13 @@ mod tests {
         for _ in 0..6_500 {
             batcher.push(STDOUT, b"line\n", 5);
         }
-        let full = batcher.take_full();
+        let full = batcher.take_closed();
         assert_eq!(
             full.iter().map(|batch| (batch.first_sequence, batch.lens.len())).collect::<Vec<_>>(),
             [(1, 3_000), (3_001, 3_000)]
         );
         batcher.push(STDOUT, &vec![0; MAX_BYTES], 5);
-        let sizes: Vec<_> = batcher.take_full().iter().map(|batch| (batch.lens.len(), batch.data.len())).collect();
+        let sizes: Vec<_> = batcher.take_closed().iter().map(|batch| (batch.lens.len(), batch.data.len())).collect();
         assert_eq!(sizes, [(500, 2_500), (1, MAX_BYTES)]);
         assert!(!batcher.is_open());
     }
@@ -191,7 +197,7 @@ mod tests {
         batcher.push(STDERR, b"b", 1_007);
         batcher.push(STDOUT, b"c", 1_005);
         batcher.flush(1_010);
-        let batch = batcher.take_full().remove(0);
+        let batch = batcher.take_closed().remove(0);
         assert_eq!((batch.kinds.as_slice(), batch.times_ms.as_slice()), (&[1, 2, 1][..], &[1_000, 7, -2][..]));
         let texts: Vec<_> = entries(&batch).unwrap().into_iter().map(|entry| (entry.sequence, entry.data)).collect();
         assert_eq!(texts, [(1, "a\n".into()), (2, "b".into()), (3, "c".into())]);
@@ -208,7 +214,7 @@ mod tests {
         let mut whole = Batcher::default();
         feed(&mut whole, 0);
         let progress = whole.progress();
-        assert!(progress.last_sequence == 3_000 && progress.taken[1] > 0, "{progress:?}");
+        assert!(progress.last_sequence == 3_000 && progress.consumed[1] > 0, "{progress:?}");
         whole.flush(1);
         let mut resumed = Batcher::resume(&progress);
         // The first line that is not in a closed batch. It is found by the number of bytes that were taken of each
@@ -216,10 +222,10 @@ mod tests {
         let sizes = |at: usize, stream: usize| {
             (0..at).filter(|at| (at % 7 == 0) == (stream == 1)).map(|at| line(at).len() as u64).sum::<u64>()
         };
-        let from = (0..3_300).find(|at| [sizes(*at, 0), sizes(*at, 1)] == progress.taken).unwrap();
+        let from = (0..3_300).find(|at| [sizes(*at, 0), sizes(*at, 1)] == progress.consumed).unwrap();
         feed(&mut resumed, from);
         resumed.flush(1);
-        assert_eq!(resumed.figures(), whole.figures());
+        assert_eq!(resumed.totals(), whole.totals());
     }
 
     #[test]
@@ -231,11 +237,11 @@ mod tests {
         batcher.push(STDOUT, b"b", 2);
         batcher.drop_entry(STDOUT, b"z");
         batcher.flush(3);
-        let batch = batcher.take_full().remove(0);
+        let batch = batcher.take_closed().remove(0);
         assert_eq!(batch.kinds, [STDOUT, GAP, STDOUT, GAP]);
-        let end = batcher.figures();
+        let end = batcher.totals();
         assert_eq!((end.last_sequence, end.lines, end.dropped, end.bytes), (4, 2, 3, 2));
-        let mut again = Figures::default();
+        let mut again = LogTotals::default();
         for entry in entries(&batch).unwrap() {
             again.add(entry.sequence, entry.kind, &entry.data);
         }

@@ -18,15 +18,15 @@ use tokio_util::sync::CancellationToken;
 use super::{
     Log,
     batch::{Batcher, STDERR, STDOUT},
+    flush_timer::FlushTimer,
     mask::{Mask, Masker},
     output::Output,
-    pace::Pace,
     progress::Progress,
     split::Splitter,
     spool::{FramePosition, Writer},
     stream_buffer::StreamBuffer,
 };
-use crate::host::{blocking_queue::blocking, clock::wall_ms, reserve::Reserve};
+use crate::host::{blocking_queue::blocking, clock::wall_ms, reserve::DiskReserve};
 
 /// How long a partial line, such as a prompt, is held back before it is sent.
 const PARTIAL_LINE_DELAY: Duration = Duration::from_millis(500);
@@ -42,7 +42,7 @@ const MAX_SHORT_LOG_BYTES: u64 = 4 << 10;
 
 /// A log whose capture has ended.
 #[derive(Debug, Default)]
-pub struct Captured {
+pub struct CapturedLog {
     /// The totals and the checksum of the log.
     pub end: LogEnd,
     /// The whole log, if it has no spool. It is not published yet: until it is durable, the next agent process would
@@ -66,7 +66,7 @@ pub struct Capture<F> {
     pub when_full: WhenFull,
     pub has_terminal: bool,
     /// Wakes the session.
-    pub published: F,
+    pub on_publish: F,
     /// Cancelled when the job's main process has ended. From then on a full spool must not hold up the rest of the
     /// output.
     pub ended: CancellationToken,
@@ -75,7 +75,7 @@ pub struct Capture<F> {
     /// Cancelled to stop reading the pipes, even if a process still holds them open.
     pub give_up: CancellationToken,
     /// Disk space for the output that is left after the job's end. A running job must not use it up.
-    pub reserve: Reserve,
+    pub reserve: DiskReserve,
 }
 
 /// What happened to the closed batches.
@@ -139,7 +139,7 @@ impl Cutter {
 impl<F: Fn() + Send> Capture<F> {
     /// Runs until both streams have ended or `give_up` is cancelled, then syncs the spool. Resumes where an earlier
     /// agent process has stopped.
-    pub async fn run(mut self, output: Output) -> io::Result<Captured> {
+    pub async fn run(mut self, output: Output) -> io::Result<CapturedLog> {
         let Output { pipes: [out_pipe, err_pipe], buffers: [out_buffer, err_buffer], progress: progress_file, mask } =
             output;
         let mask = Mask::read(&mask)?;
@@ -147,11 +147,11 @@ impl<F: Fn() + Send> Capture<F> {
         let mut batcher = Batcher::resume(&start);
         let start = if crate::armed!("bug::handed-over-lines-doubled") { Progress::default() } else { start };
 
-        let out_buffer = StreamBuffer::open(out_pipe, out_buffer, start.taken[0], self.frozen.clone())?;
-        let err_buffer = StreamBuffer::open(err_pipe, err_buffer, start.taken[1], self.frozen.clone())?;
+        let out_buffer = StreamBuffer::open(out_pipe, out_buffer, start.consumed[0], self.frozen.clone())?;
+        let err_buffer = StreamBuffer::open(err_pipe, err_buffer, start.consumed[1], self.frozen.clone())?;
         let mut out = Stream { kind: STDOUT, buffer: out_buffer, cutter: self.new_cutter(&mask) };
         let mut err = Stream { kind: STDERR, buffer: err_buffer, cutter: self.new_cutter(&mask) };
-        let mut pace = Pace::new(self.has_terminal);
+        let mut pace = FlushTimer::new(self.has_terminal);
 
         while out.buffer.is_open() || err.buffer.is_open() {
             self.wait_for_space().await;
@@ -178,9 +178,9 @@ impl<F: Fn() + Send> Capture<F> {
             match self.write(&mut batcher, &progress_file).await? {
                 WriteOutcome::Nothing => {}
                 WriteOutcome::Written => {
-                    pace.sent(Instant::now());
-                    out.buffer.taken(batcher.progress().taken[0]);
-                    err.buffer.taken(batcher.progress().taken[1]);
+                    pace.batches_sent(Instant::now());
+                    out.buffer.release_up_to(batcher.progress().consumed[0]);
+                    err.buffer.release_up_to(batcher.progress().consumed[1]);
                 }
                 WriteOutcome::Lost => return Ok(self.lose_rest(batcher)),
             }
@@ -202,14 +202,14 @@ impl<F: Fn() + Send> Capture<F> {
     }
 
     /// Writes the last entries and makes the spool durable, unless the log needs none.
-    async fn close(mut self, mut batcher: Batcher, progress: &File) -> io::Result<Captured> {
+    async fn close(mut self, mut batcher: Batcher, progress: &File) -> io::Result<CapturedLog> {
         batcher.flush(wall_ms());
-        let end = batcher.figures();
+        let end = batcher.totals();
         if self.ended.is_cancelled()
             && end.bytes <= MAX_SHORT_LOG_BYTES
             && let Some(whole) = batcher.take_whole()
         {
-            return Ok(Captured { end, short: Some(whole) });
+            return Ok(CapturedLog { end, short: Some(whole) });
         }
 
         if self.write(&mut batcher, progress).await? == WriteOutcome::Lost {
@@ -219,23 +219,23 @@ impl<F: Fn() + Send> Capture<F> {
         crate::failpoint!("spool::before-fsync");
         let mut writer = self.writer;
         blocking(move || writer.sync()).await?;
-        Ok(Captured { end, short: None })
+        Ok(CapturedLog { end, short: None })
     }
 
     /// Ends a log whose last entries could not be spooled. Its totals claim one more entry than exists, so that the
     /// gateway records a gap.
-    fn lose_rest(&self, mut batcher: Batcher) -> Captured {
-        batcher.lose(wall_ms());
-        let end = batcher.figures();
-        self.log.promise(end.last_sequence);
-        (self.published)();
-        Captured { end, short: None }
+    fn lose_rest(&self, mut batcher: Batcher) -> CapturedLog {
+        batcher.push_unknown_gap(wall_ms());
+        let end = batcher.totals();
+        self.log.set_final_sequence(end.last_sequence);
+        (self.on_publish)();
+        CapturedLog { end, short: None }
     }
 
     async fn wait_for_space(&self) {
         if self.when_full == WhenFull::Block && !self.ended.is_cancelled() && !self.log.has_space() {
             tokio::select! {
-                () = self.log.space() => {}
+                () = self.log.wait_for_space() => {}
                 () = self.ended.cancelled() => {}
             }
         }
@@ -258,7 +258,7 @@ impl<F: Fn() + Send> Capture<F> {
     /// Writes the closed batches to disk, records the progress, and then offers them to the session. This order must
     /// hold.
     async fn write(&mut self, batcher: &mut Batcher, progress: &File) -> io::Result<WriteOutcome> {
-        let batches = batcher.take_full();
+        let batches = batcher.take_closed();
         if batches.is_empty() {
             return Ok(WriteOutcome::Nothing);
         }
@@ -273,7 +273,7 @@ impl<F: Fn() + Send> Capture<F> {
 
         crate::failpoint!("spool::before-publish");
         let obsolete_files = self.log.publish(batches, positions);
-        (self.published)();
+        (self.on_publish)();
 
         if !obsolete_files.is_empty() {
             blocking(move || {
@@ -317,7 +317,7 @@ impl<F: Fn() + Send> Capture<F> {
     async fn append(
         &mut self,
         batches: Arc<Vec<LogBatch>>,
-        reserve: Option<Reserve>,
+        reserve: Option<DiskReserve>,
     ) -> io::Result<Vec<FramePosition>> {
         // The blocking task must own the writer, so leave a placeholder until it returns.
         let (placeholder, _) = Writer::new("".as_ref());

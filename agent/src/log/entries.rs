@@ -7,7 +7,7 @@ use hodei_proto::v1::{AttemptRef, LogBatch, LogEnd};
 use super::batch::{GAP, STDERR};
 
 #[must_use]
-pub fn last_of(batch: &LogBatch) -> u64 {
+pub fn last_sequence_of(batch: &LogBatch) -> u64 {
     batch.first_sequence + batch.lens.len() as u64 - 1
 }
 
@@ -21,7 +21,7 @@ pub(super) fn starting_at(mut batch: LogBatch, from: u64) -> Option<LogBatch> {
     if from == batch.first_sequence {
         return Some(batch);
     }
-    if from < batch.first_sequence || from > last_of(&batch) {
+    if from < batch.first_sequence || from > last_sequence_of(&batch) {
         return None;
     }
 
@@ -43,7 +43,7 @@ pub(super) fn starting_at(mut batch: LogBatch, from: u64) -> Option<LogBatch> {
 
 /// Sets the attempt of a batch before it is sent.
 #[must_use]
-pub fn addressed(mut batch: LogBatch, attempt: &AttemptRef) -> LogBatch {
+pub fn with_attempt(mut batch: LogBatch, attempt: &AttemptRef) -> LogBatch {
     batch.attempt = Some(attempt.clone());
     batch
 }
@@ -78,14 +78,14 @@ pub fn entries(batch: &LogBatch) -> Option<Vec<Entry>> {
 
 /// The running totals of a log.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Figures {
+pub struct LogTotals {
     /// The counts and the checksum, as `job.proto` defines them.
     pub end: LogEnd,
     /// Whether stdout and stderr end in the middle of a line.
     pub unfinished: [bool; 2],
 }
 
-impl Figures {
+impl LogTotals {
     pub fn add(&mut self, sequence: u64, kind: u32, data: &[u8]) {
         let Self { end, unfinished } = self;
         end.checksum = checksum::add(end.checksum, sequence, u8::try_from(kind).unwrap_or(u8::MAX), data);

@@ -8,7 +8,7 @@
 //! - **Derived** patterns are the forms in which scripts commonly print a secret: trimmed lines, shell-quoted lines,
 //!   and the strings inside a JSON secret. They may be harmless, such as the name of a region, so they are only masked.
 //!
-//! Patterns that are shorter than [`SHORTEST`] or mere punctuation are not masked, because they would match everywhere.
+//! Patterns that are shorter than [`MIN_PATTERN_LEN`] or mere punctuation are not masked, because they would match everywhere.
 //! A secret that a job writes in another form, such as base64, is not masked either.
 //!
 //! The watchdog keeps the list of patterns in memory, beside the output, for the next agent process.
@@ -23,11 +23,11 @@ use std::{
 use aho_corasick::{AhoCorasick, AhoCorasickKind};
 use serde::de::IgnoredAny;
 
-use super::{split::MAX_ENTRY, stream_buffer::memory};
+use super::{split::MAX_ENTRY, stream_buffer::new_memory_file};
 use crate::host::disk;
 
 /// Shorter patterns are not masked.
-pub const SHORTEST: usize = 4;
+pub const MIN_PATTERN_LEN: usize = 4;
 /// Shorter strings inside a JSON secret are not masked.
 const MIN_JSON_STRING_LEN: usize = 8;
 /// The prefix that marks a derived pattern in the list. No pattern contains a newline, and agents of earlier releases
@@ -68,7 +68,7 @@ impl Needle {
 
 /// The patterns to search the output for, given the values of a job's secrets.
 #[must_use]
-pub fn texts<'a>(values: impl IntoIterator<Item = &'a str>) -> BTreeSet<String> {
+pub fn patterns<'a>(values: impl IntoIterator<Item = &'a str>) -> BTreeSet<String> {
     let mut literal = BTreeSet::new();
     let mut derived = BTreeSet::new();
     let mut marked = Vec::new();
@@ -84,24 +84,26 @@ pub fn texts<'a>(values: impl IntoIterator<Item = &'a str>) -> BTreeSet<String> 
     }
 
     marked.extend(derived.into_iter().filter(|text| !literal.contains(text) && !is_punctuation(text.as_bytes())));
-    literal.retain(|text| text.len() >= SHORTEST);
-    literal.extend(marked.iter().filter(|text| text.len() >= SHORTEST).map(|text| format!("{DERIVED_MARKER}{text}")));
+    literal.retain(|text| text.len() >= MIN_PATTERN_LEN);
+    literal.extend(
+        marked.iter().filter(|text| text.len() >= MIN_PATTERN_LEN).map(|text| format!("{DERIVED_MARKER}{text}")),
+    );
     literal
 }
 
 fn derive(value: &str, texts: &mut BTreeSet<String>) {
-    texts.insert(json_escaped(value.trim()));
+    patterns.insert(json_escaped(value.trim()));
     // Also split at NUL: a JSON string may contain it, but it terminates a pattern in the list.
-    for line in value.split(['\n', '\0']).map(str::trim).filter(|line| line.len() >= SHORTEST) {
-        texts.insert(line.to_owned());
-        texts.extend(shell_quoted(line));
+    for line in value.split(['\n', '\0']).map(str::trim).filter(|line| line.len() >= MIN_PATTERN_LEN) {
+        patterns.insert(line.to_owned());
+        patterns.extend(shell_quoted(line));
     }
 
     for quoted in json_strings(value) {
         let string = serde_json::from_slice::<String>(quoted.as_bytes());
         if let Some(string) = string.ok().filter(|string| string.len() >= MIN_JSON_STRING_LEN) {
-            texts.insert(quoted[1..quoted.len() - 1].to_owned());
-            derive(&string, texts);
+            patterns.insert(quoted[1..quoted.len() - 1].to_owned());
+            derive(&string, patterns);
         }
     }
 }
@@ -172,8 +174,8 @@ fn ansi_c_quoted(line: &str, is_printable: fn(char) -> bool) -> String {
 
 /// Writes NUL-terminated patterns to an in-memory file that can be passed to another process.
 pub fn write<T: AsRef<[u8]>>(texts: impl IntoIterator<Item = T>) -> io::Result<File> {
-    let mut file = memory()?;
-    for text in texts {
+    let mut file = new_memory_file()?;
+    for text in patterns {
         file.write_all(&[text.as_ref(), b"\0"].concat())?;
     }
     Ok(file)
@@ -185,19 +187,19 @@ impl Mask {
         Self::of(disk::read_all(file)?.split(|byte| *byte == 0))
     }
 
-    /// Builds the mask from the result of [`texts`].
+    /// Builds the mask from the result of [`patterns`].
     pub fn of<'a>(texts: impl Iterator<Item = &'a [u8]>) -> io::Result<Self> {
-        let texts: Vec<_> = texts.map(Needle::of).filter(|needle| !needle.text.is_empty()).collect();
-        if texts.is_empty() {
+        let texts: Vec<_> = patterns.map(Needle::of).filter(|needle| !needle.text.is_empty()).collect();
+        if patterns.is_empty() {
             return Ok(Self(None));
         }
 
-        let patterns: Vec<&[u8]> = texts.iter().map(|needle| needle.text.as_slice()).collect();
+        let patterns: Vec<&[u8]> = patterns.iter().map(|needle| needle.text.as_slice()).collect();
         let longest = patterns.iter().map(|text| text.len()).max().unwrap_or_default();
         let is_large = patterns.iter().map(|text| text.len()).sum::<usize>() > MAX_DFA_BYTES;
         let kind = is_large.then_some(AhoCorasickKind::ContiguousNFA);
         let automaton = AhoCorasick::builder().kind(kind).build(&patterns).map_err(io::Error::other)?;
-        Ok(Self(Some(Arc::new(Needles { automaton, longest, texts }))))
+        Ok(Self(Some(Arc::new(Needles { automaton, longest, patterns }))))
     }
 
     /// Whether the bytes contain a literal pattern of a secret.
@@ -326,7 +328,7 @@ mod tests {
     use super::*;
 
     fn mask(values: &[&str]) -> Mask {
-        Mask::read(&write(texts(values.iter().copied())).unwrap()).unwrap()
+        Mask::read(&write(patterns(values.iter().copied())).unwrap()).unwrap()
     }
 
     fn masked(values: &[&str], chunks: &[&[u8]]) -> Vec<u8> {
@@ -372,7 +374,7 @@ mod tests {
         {
             assert_eq!(shown(json, hidden), "*".repeat(hidden.len()), "{hidden}");
         }
-        assert!(!texts([json]).iter().any(|text| text.contains('\0')));
+        assert!(!patterns([json]).iter().any(|text| text.contains('\0')));
         assert_eq!(shown(json, "long-name 7-bytes 123456789"), "long-name 7-bytes 123456789");
         assert_eq!(shown("say \"no JSON here\"", "no JSON here"), "no JSON here");
     }
@@ -442,12 +444,12 @@ mod tests {
         let word =
             |bits: u32| (0..bits.ilog2()).map(|at| b"ab"[usize::from((bits >> at) & 1 == 1)]).collect::<Vec<_>>();
         for texts in (2..64).map(|bits| [word(bits), b"aba".to_vec()]) {
-            let needles = Mask::of(texts.iter().map(Vec::as_slice)).unwrap().0.unwrap();
+            let needles = Mask::of(patterns.iter().map(Vec::as_slice)).unwrap().0.unwrap();
             for raw in (1..256).map(word) {
                 let mut masked = raw.clone();
                 let mut expected = raw.clone();
                 needles.mask_matches(&raw, &mut masked);
-                for text in &texts {
+                for text in &patterns {
                     let starts = (0..raw.len()).filter(|at| raw[*at..].starts_with(text));
                     starts.for_each(|at| expected[at..at + text.len()].fill(b'*'));
                 }

@@ -6,26 +6,26 @@
 //!    totals and the checksum that the end of the log is checked against.
 //! 4. Each batch is written to the [`spool`] on disk. [`progress`] then records how far the spool goes, so that the
 //!    next agent process can continue from there.
-//! 5. [`Log::publish`] offers the batch to the session, which takes the next one with [`Log::take`]. New batches are in
+//! 5. [`Log::publish`] offers the batch to the session, which takes the next one with [`Log::next_output`]. New batches are in
 //!    memory; older ones are read back from the spool.
 //!
-//! The short log of a job that has ended skips steps 4 and 5: the journal has it, and [`Log::keep`] offers it.
+//! The short log of a job that has ended skips steps 4 and 5: the journal has it, and [`Log::publish_short`] offers it.
 //!
 //! There are two bounds:
 //!
-//! - [`SPOOL_BOUND`] is for bytes that are not durable on the nodes yet. When the spool is full, the job waits or lines
+//! - [`MAX_UNDURABLE_BYTES`] is for bytes that are not durable on the nodes yet. When the spool is full, the job waits or lines
 //!   are dropped, as the job has chosen.
-//! - [`WINDOW`] is for bytes that are sent and not received yet, so that one noisy job cannot starve the others.
+//! - [`SEND_WINDOW_BYTES`] is for bytes that are sent and not received yet, so that one noisy job cannot starve the others.
 
 pub mod batch;
 pub mod capture;
 mod entries;
+mod flush_timer;
 pub mod mask;
 pub mod output;
-mod pace;
 pub mod pending_bytes;
 pub mod progress;
-pub mod rest;
+pub mod remainder;
 pub mod split;
 pub mod spool;
 pub mod stream_buffer;
@@ -36,7 +36,7 @@ use hodei_proto::v1::LogBatch;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-pub use self::entries::{Entry, Figures, addressed, entries, last_of};
+pub use self::entries::{Entry, LogTotals, entries, last_sequence_of, with_attempt};
 use self::{
     entries::{starting_at, weight},
     pending_bytes::PendingBytes,
@@ -44,9 +44,9 @@ use self::{
 };
 
 /// The spool is full when this many bytes are not yet durable on the nodes.
-pub const SPOOL_BOUND: u64 = 64 << 20;
+pub const MAX_UNDURABLE_BYTES: u64 = 64 << 20;
 /// The maximum number of bytes that are sent but not yet acknowledged as received.
-pub const WINDOW: u64 = 4 << 20;
+pub const SEND_WINDOW_BYTES: u64 = 4 << 20;
 /// How many bytes of new batches are kept in memory for the session.
 const MAX_RECENT_BYTES: u64 = 2 << 20;
 /// About how many bytes one read from the spool returns.
@@ -81,16 +81,16 @@ struct Inner {
     skip: Option<u64>,
     /// The last sequence according to the job's result. It exceeds `last` only if the end of the spool was lost to a
     /// crash or a full disk.
-    promised: u64,
+    final_sequence: u64,
 }
 
-/// The result of [`Log::take`].
+/// The result of [`Log::next_output`].
 #[derive(Debug)]
 pub enum NextOutput {
     Batch(LogBatch),
     /// The agent no longer has the entries that the gateway wants. The log continues at this sequence.
     Resume(u64),
-    /// Read this part of the spool and pass it to [`Log::replayed`].
+    /// Read this part of the spool and pass it to [`Log::finish_replay`].
     Read(SpoolRange),
     Nothing,
 }
@@ -122,11 +122,11 @@ impl Log {
     }
 
     fn with(index: Index, last: u64, promised: u64, cursor: Option<u64>) -> Self {
-        let inner = Inner { index, cursor, last, promised, ..Inner::default() };
+        let inner = Inner { index, cursor, last, final_sequence: promised, ..Inner::default() };
         Self { inner: Mutex::new(inner), space: Notify::new() }
     }
 
-    pub fn begin(&self, index: Index) {
+    pub fn set_index(&self, index: Index) {
         self.inner.lock().index = index;
     }
 
@@ -134,7 +134,7 @@ impl Log {
     #[must_use]
     pub fn last_sequence(&self) -> u64 {
         let inner = self.inner.lock();
-        inner.last.max(inner.promised)
+        inner.last.max(inner.final_sequence)
     }
 
     /// Whether `last` is the sequence of the newest published entry.
@@ -144,8 +144,8 @@ impl Log {
     }
 
     /// Records that the job's result gives `last` as the final sequence, although the spool ends earlier.
-    pub fn promise(&self, last: u64) {
-        self.inner.lock().promised = last;
+    pub fn set_final_sequence(&self, last: u64) {
+        self.inner.lock().final_sequence = last;
     }
 
     /// Whether everything in the spool is durable on the nodes.
@@ -157,11 +157,11 @@ impl Log {
 
     #[must_use]
     pub fn has_space(&self) -> bool {
-        self.inner.lock().not_yet_durable.total() < SPOOL_BOUND
+        self.inner.lock().not_yet_durable.total() < MAX_UNDURABLE_BYTES
     }
 
     /// Waits until the spool has space.
-    pub async fn space(&self) {
+    pub async fn wait_for_space(&self) {
         loop {
             let notified = self.space.notified();
             if self.has_space() {
@@ -176,8 +176,8 @@ impl Log {
         let mut inner = self.inner.lock();
         for (batch, location) in batches.into_iter().zip(positions) {
             debug_assert_eq!(batch.first_sequence, inner.last + 1, "batches are contiguous");
-            inner.last = last_of(&batch);
-            inner.index.note(location);
+            inner.last = last_sequence_of(&batch);
+            inner.index.add_frame(location);
 
             let last = inner.last;
             let bytes = weight(&batch);
@@ -191,9 +191,9 @@ impl Log {
     }
 
     /// Publishes a complete log that has no spool. It stays in memory, because the next gateway may ask for it again.
-    pub fn keep(&self, whole: LogBatch) {
+    pub fn publish_short(&self, whole: LogBatch) {
         let mut inner = self.inner.lock();
-        inner.last = last_of(&whole);
+        inner.last = last_sequence_of(&whole);
         inner.short = Some(whole);
     }
 
@@ -203,12 +203,12 @@ impl Log {
     }
 
     /// Resumes sending at the sequence `from`, as the gateway has requested.
-    pub fn wanted(&self, from: u64) {
+    pub fn send_from(&self, from: u64) {
         self.inner.lock().restart(Some(from.max(1)));
     }
 
     /// Records how much of the log the nodes have received, and how much of it is durable there.
-    pub fn acknowledged(&self, received: u64, durable: u64) {
+    pub fn acknowledge(&self, received: u64, durable: u64) {
         let mut inner = self.inner.lock();
         inner.received = inner.received.max(received);
         inner.durable = inner.durable.max(durable);
@@ -217,7 +217,7 @@ impl Log {
         let durable = inner.durable;
         inner.in_flight.acknowledge(received);
         inner.not_yet_durable.acknowledge(durable);
-        while inner.recent.front().is_some_and(|batch| last_of(batch) <= received) {
+        while inner.recent.front().is_some_and(|batch| last_sequence_of(batch) <= received) {
             inner.pop_recent();
         }
 
@@ -226,12 +226,12 @@ impl Log {
     }
 
     /// What to send next on the current stream.
-    pub fn take(&self) -> NextOutput {
+    pub fn next_output(&self) -> NextOutput {
         self.inner.lock().take()
     }
 
     /// Accepts the batches that were read for [`NextOutput::Read`]. Discards them if the cursor has moved meanwhile.
-    pub fn replayed(&self, from: u64, batches: Vec<LogBatch>) {
+    pub fn finish_replay(&self, from: u64, batches: Vec<LogBatch>) {
         let mut inner = self.inner.lock();
         inner.reading = false;
         if inner.cursor != Some(from) {
@@ -289,13 +289,13 @@ impl Inner {
         if cursor > self.last {
             return self.take_past_the_end(cursor);
         }
-        if self.in_flight.total() >= WINDOW {
+        if self.in_flight.total() >= SEND_WINDOW_BYTES {
             return NextOutput::Nothing;
         }
 
         let found = self.take_from_replay(cursor).or_else(|| self.take_from_recent(cursor));
         if let Some(batch) = found {
-            let next = last_of(&batch) + 1;
+            let next = last_sequence_of(&batch) + 1;
             self.in_flight.add(next - 1, weight(&batch));
             self.cursor = Some(next);
             return NextOutput::Batch(batch);
@@ -305,16 +305,16 @@ impl Inner {
 
     /// Skips entries that the job's result counts but that a crash has cut from the spool. The gateway records a gap.
     fn take_past_the_end(&mut self, cursor: u64) -> NextOutput {
-        if cursor > self.promised {
+        if cursor > self.final_sequence {
             return NextOutput::Nothing;
         }
-        self.cursor = Some(self.promised + 1);
-        NextOutput::Resume(self.promised + 1)
+        self.cursor = Some(self.final_sequence + 1);
+        NextOutput::Resume(self.final_sequence + 1)
     }
 
     fn take_from_replay(&mut self, cursor: u64) -> Option<LogBatch> {
         while let Some(batch) = self.replay.pop_front() {
-            if last_of(&batch) >= cursor {
+            if last_sequence_of(&batch) >= cursor {
                 return starting_at(batch, cursor);
             }
         }
@@ -322,7 +322,7 @@ impl Inner {
     }
 
     fn take_from_recent(&self, cursor: u64) -> Option<LogBatch> {
-        let at = self.recent.partition_point(|batch| last_of(batch) < cursor);
+        let at = self.recent.partition_point(|batch| last_sequence_of(batch) < cursor);
         starting_at(self.recent.get(at).or(self.short.as_ref())?.clone(), cursor)
     }
 
@@ -366,7 +366,7 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let (writer, index) = Writer::new(dir.path());
             let log = Log::new();
-            log.begin(index);
+            log.set_index(index);
             Self { _dir: dir, log, writer, batcher: Batcher::default() }
         }
 
@@ -375,7 +375,7 @@ mod tests {
                 self.batcher.push(STDOUT, &vec![b'x'; len], 1);
             }
             self.batcher.flush(1);
-            let batches = self.batcher.take_full();
+            let batches = self.batcher.take_closed();
             let positions = self.writer.append(&batches).unwrap();
             self.log.publish(batches, positions);
         }
@@ -384,9 +384,9 @@ mod tests {
         fn sent(&self) -> Vec<(u64, u64)> {
             let mut ranges = Vec::new();
             loop {
-                match self.log.take() {
-                    NextOutput::Batch(batch) => ranges.push((batch.first_sequence, last_of(&batch))),
-                    NextOutput::Read(wanted) => self.log.replayed(wanted.from, wanted.read().unwrap()),
+                match self.log.next_output() {
+                    NextOutput::Batch(batch) => ranges.push((batch.first_sequence, last_sequence_of(&batch))),
+                    NextOutput::Read(wanted) => self.log.finish_replay(wanted.from, wanted.read().unwrap()),
                     NextOutput::Resume(_) => panic!("nothing is missing"),
                     NextOutput::Nothing => return ranges,
                 }
@@ -402,7 +402,7 @@ mod tests {
         fixture.log.detach();
         fixture.write(10, 10);
         assert_eq!(fixture.sent(), []);
-        fixture.log.wanted(42);
+        fixture.log.send_from(42);
         assert_eq!(fixture.sent(), [(42, 3_000), (3_001, 3_500), (3_501, 3_510)]);
     }
 
@@ -414,7 +414,7 @@ mod tests {
         let last = first.last().unwrap().1;
         assert!((60..80).contains(&last), "4 MiB are about 70 lines of 60,000 bytes, got {last}");
         assert_eq!(fixture.sent(), []);
-        fixture.log.acknowledged(last, 0);
+        fixture.log.acknowledge(last, 0);
         assert_eq!(fixture.sent().first().unwrap().0, last + 1);
     }
 
@@ -422,14 +422,14 @@ mod tests {
     fn older_batches_are_read_from_disk_without_gap_or_repetition() {
         let mut fixture = Fixture::new();
         fixture.write(5_000, 1_000);
-        fixture.log.wanted(7);
+        fixture.log.send_from(7);
         let mut next = 7;
         while next <= 5_000 {
             for (first, last) in fixture.sent() {
                 assert_eq!(first, next);
                 next = last + 1;
             }
-            fixture.log.acknowledged(next - 1, next - 1);
+            fixture.log.acknowledge(next - 1, next - 1);
         }
         assert!(fixture.log.all_durable());
     }
@@ -437,13 +437,13 @@ mod tests {
     #[test]
     fn a_full_spool_has_space_again_when_it_is_durable() {
         let mut fixture = Fixture::new();
-        for _ in 0..SPOOL_BOUND / (64 << 10) {
+        for _ in 0..MAX_UNDURABLE_BYTES / (64 << 10) {
             fixture.write(1, 64 << 10);
         }
         assert!(!fixture.log.has_space());
-        fixture.log.acknowledged(500, 0);
+        fixture.log.acknowledge(500, 0);
         assert!(!fixture.log.has_space(), "received is not durable");
-        fixture.log.acknowledged(500, 500);
+        fixture.log.acknowledge(500, 500);
         assert!(fixture.log.has_space());
     }
 
@@ -453,11 +453,11 @@ mod tests {
         (0..3).for_each(|_| fixture.batcher.push(STDOUT, b"line\n", 1));
         assert_eq!(fixture.batcher.take_whole(), None, "the batch is still open");
         fixture.batcher.flush(1);
-        fixture.log.keep(fixture.batcher.take_whole().unwrap());
+        fixture.log.publish_short(fixture.batcher.take_whole().unwrap());
         assert_eq!((fixture.sent(), fixture.log.all_durable()), (vec![(1, 3)], false));
-        fixture.log.acknowledged(3, 3);
+        fixture.log.acknowledge(3, 3);
         assert_eq!((fixture.sent(), fixture.log.all_durable()), (vec![], true));
-        fixture.log.wanted(2);
+        fixture.log.send_from(2);
         assert_eq!(fixture.sent(), [(2, 3)]);
         fixture.batcher.push(STDOUT, b"more\n", 1);
         fixture.batcher.flush(1);
@@ -467,8 +467,8 @@ mod tests {
     #[test]
     fn a_tail_lost_in_a_crash_is_reported_as_a_gap() {
         let log = Log::recovered(Index::default(), 0, 12);
-        log.wanted(1);
-        assert!(matches!(log.take(), NextOutput::Resume(13)));
-        assert!(matches!(log.take(), NextOutput::Nothing));
+        log.send_from(1);
+        assert!(matches!(log.next_output(), NextOutput::Resume(13)));
+        assert!(matches!(log.next_output(), NextOutput::Nothing));
     }
 }

@@ -39,26 +39,26 @@ pub struct Output {
 }
 
 /// The part of an [`Output`] that is created before the process is started.
-pub struct Memory {
+pub struct OutputBuffers {
     buffers: [File; 2],
     progress: File,
     mask: File,
 }
 
-impl Memory {
+impl OutputBuffers {
     /// Creates empty buffers, and the file with the patterns to mask.
     pub fn new(masked: &[CString]) -> io::Result<Self> {
         let mask = mask::write(masked.iter().map(CString::as_bytes))?;
         Ok(Self {
-            buffers: [stream_buffer::memory()?, stream_buffer::memory()?],
-            progress: stream_buffer::memory()?,
+            buffers: [stream_buffer::new_memory_file()?, stream_buffer::new_memory_file()?],
+            progress: stream_buffer::new_memory_file()?,
             mask,
         })
     }
 
     /// Combines the files with the read ends of a process's pipes.
     #[must_use]
-    pub fn of(self, stdout: OwnedFd, stderr: OwnedFd) -> Output {
+    pub fn with_pipes(self, stdout: OwnedFd, stderr: OwnedFd) -> Output {
         Output { pipes: [stdout, stderr], buffers: self.buffers, progress: self.progress, mask: self.mask }
     }
 }
@@ -67,14 +67,14 @@ impl Output {
     /// Returns the in-memory files for reuse by the next job. This is allowed only if they were never passed to an
     /// agent and there were no patterns to mask.
     #[must_use]
-    pub fn into_memory(self) -> Memory {
-        Memory { buffers: self.buffers, progress: self.progress, mask: self.mask }
+    pub fn into_buffers(self) -> OutputBuffers {
+        OutputBuffers { buffers: self.buffers, progress: self.progress, mask: self.mask }
     }
 
     /// Replaces the buffers and the progress record, for the next attempt of a warm process.
-    pub fn start_over(&mut self) -> io::Result<()> {
-        self.buffers = [stream_buffer::memory()?, stream_buffer::memory()?];
-        self.progress = stream_buffer::memory()?;
+    pub fn reset_buffers(&mut self) -> io::Result<()> {
+        self.buffers = [stream_buffer::new_memory_file()?, stream_buffer::new_memory_file()?];
+        self.progress = stream_buffer::new_memory_file()?;
         Ok(())
     }
 
@@ -88,7 +88,7 @@ impl Output {
 
     /// The output from the descriptors that an agent has received; `None` if there are more or fewer than expected.
     #[must_use]
-    pub fn received(descriptors: Vec<OwnedFd>) -> Option<Self> {
+    pub fn from_descriptors(descriptors: Vec<OwnedFd>) -> Option<Self> {
         let [out, err, out_buffer, err_buffer, progress, mask] = <[OwnedFd; 6]>::try_from(descriptors).ok()?;
         let buffers = [out_buffer.into(), err_buffer.into()];
         Some(Self { pipes: [out, err], buffers, progress: progress.into(), mask: mask.into() })
@@ -96,13 +96,13 @@ impl Output {
 
     /// Saves the output that is not yet in the spool to files in `dir`, and returns the spool's progress. The job must
     /// have exited, and no agent may be reading the output. Idempotent.
-    pub fn leave(&self, dir: &Path) -> io::Result<Progress> {
+    pub fn save_remainder(&self, dir: &Path) -> io::Result<Progress> {
         let progress = Progress::read(&self.progress)?;
         let mask = Mask::read(&self.mask)?;
 
         for (stream, name) in REST_FILES.into_iter().enumerate() {
             let buffer = &self.buffers[stream];
-            let taken = progress.taken[stream];
+            let taken = progress.consumed[stream];
             drain(&self.pipes[stream], buffer)?;
 
             let mut rest = vec![0; usize::try_from(buffer.metadata()?.len().saturating_sub(taken)).unwrap_or_default()];
@@ -137,8 +137,8 @@ fn drain(pipe: &OwnedFd, buffer: &File) -> io::Result<()> {
 /// The files with the unspooled remainder of stdout and stderr.
 const REST_FILES: [&str; 2] = ["rest-out", "rest-err"];
 
-/// Reads the files that [`Output::leave`] has written. Fails with `InvalidData` if they are damaged.
-pub fn left(dir: &Path) -> io::Result<[Vec<u8>; 2]> {
+/// Reads the files that [`Output::save_remainder`] has written. Fails with `InvalidData` if they are damaged.
+pub fn read_remainder(dir: &Path) -> io::Result<[Vec<u8>; 2]> {
     let read = |name: &str| Ok::<_, io::Error>(disk::read_if_there(&dir.join(name))?.unwrap_or_default());
     let [out, err] = REST_FILES;
     Ok([read(out)?, read(err)?])

@@ -10,7 +10,7 @@ use std::{fs::File, io, os::unix::fs::FileExt as _};
 use hodei_proto::v1::LogEnd;
 use serde::{Deserialize, Serialize};
 
-use super::Figures;
+use super::LogTotals;
 
 const LEN: usize = 72;
 /// The length of a record from version 0.1.0, which lacks the last word.
@@ -29,10 +29,10 @@ pub struct Progress {
     pub checksum: u32,
     /// The number of dropped lines that have no gap record yet.
     #[serde(rename = "owed")]
-    pub owed: u64,
+    pub unreported_drops: u64,
     /// How many bytes of stdout and of stderr are in the spool or were dropped.
     #[serde(rename = "taken")]
-    pub taken: [u64; 2],
+    pub consumed: [u64; 2],
     /// Whether the captured stdout and stderr end in the middle of a line.
     #[serde(default)]
     pub unfinished: [bool; 2],
@@ -40,24 +40,42 @@ pub struct Progress {
 
 impl Progress {
     #[must_use]
-    pub fn figures(&self) -> Figures {
+    pub fn totals(&self) -> LogTotals {
         let Self { last_sequence, lines, dropped, bytes, checksum, unfinished, .. } = *self;
-        Figures { end: LogEnd { last_sequence, lines, dropped, bytes, checksum }, unfinished }
+        LogTotals { end: LogEnd { last_sequence, lines, dropped, bytes, checksum }, unfinished }
     }
 
     #[must_use]
-    pub fn of(totals: &Figures, owed: u64, taken: [u64; 2]) -> Self {
+    pub fn of(totals: &LogTotals, owed: u64, taken: [u64; 2]) -> Self {
         let LogEnd { last_sequence, lines, dropped, bytes, checksum } = totals.end;
-        Self { last_sequence, lines, dropped, bytes, checksum, owed, taken, unfinished: totals.unfinished }
+        Self {
+            last_sequence,
+            lines,
+            dropped,
+            bytes,
+            checksum,
+            unreported_drops: owed,
+            consumed: taken,
+            unfinished: totals.unfinished,
+        }
     }
 
     /// Replaces the record in the file. A single small write to an in-memory file is atomic.
     pub fn write(&self, file: &File) -> io::Result<()> {
-        let [out, err] = self.taken;
+        let [out, err] = self.consumed;
         let unfinished = u64::from(self.unfinished[0]) | u64::from(self.unfinished[1]) << 1;
         let checksum = u64::from(self.checksum);
-        let words =
-            [self.last_sequence, self.lines, self.dropped, self.bytes, checksum, self.owed, out, err, unfinished];
+        let words = [
+            self.last_sequence,
+            self.lines,
+            self.dropped,
+            self.bytes,
+            checksum,
+            self.unreported_drops,
+            out,
+            err,
+            unfinished,
+        ];
         let bytes: Vec<u8> = words.into_iter().flat_map(u64::to_le_bytes).collect();
         file.write_all_at(&bytes, 0)
     }
@@ -79,8 +97,8 @@ impl Progress {
             dropped: next(),
             bytes: next(),
             checksum: u32::try_from(next()).unwrap_or_default(),
-            owed: next(),
-            taken: [next(), next()],
+            unreported_drops: next(),
+            consumed: [next(), next()],
             unfinished: [false; 2],
         };
 
@@ -99,11 +117,11 @@ mod tests {
         let file = tempfile::tempfile().unwrap();
         assert_eq!(Progress::read(&file).unwrap(), Progress::default());
         let end = LogEnd { last_sequence: 7, lines: 6, dropped: 5, bytes: 4, checksum: u32::MAX };
-        let totals = Figures { end, unfinished: [false, true] };
+        let totals = LogTotals { end, unfinished: [false, true] };
         let progress = Progress::of(&totals, 3, [2, 1]);
         progress.write(&file).unwrap();
         assert_eq!(Progress::read(&file).unwrap(), progress);
-        assert_eq!(progress.figures(), totals);
+        assert_eq!(progress.totals(), totals);
         file.set_len(OLD_LEN as u64).unwrap();
         assert_eq!(Progress::read(&file).unwrap(), Progress { unfinished: [false; 2], ..progress });
     }

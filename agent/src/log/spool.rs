@@ -22,7 +22,7 @@ use hodei_proto::v1::LogBatch;
 use prost::Message as _;
 use rustix::fs::{Advice, fadvise};
 
-use super::{SPOOL_BOUND, last_of};
+use super::{MAX_UNDURABLE_BYTES, last_sequence_of};
 use crate::host::disk;
 
 const HEADER_BYTES: usize = 8;
@@ -33,7 +33,7 @@ const CHUNK_BYTES: u64 = 32 << 20;
 /// If a spool is larger than this, its oldest file is deleted.
 const MAX_SPOOL_BYTES: u64 = 1 << 30;
 /// How many full files stay in the page cache. Older ones are durable on the nodes, and are read only after a failover.
-const CACHED_FILES: usize = (SPOOL_BOUND / CHUNK_BYTES) as usize;
+const CACHED_FILES: usize = (MAX_UNDURABLE_BYTES / CHUNK_BYTES) as usize;
 /// The minimum distance between two points of the sparse index, in bytes.
 const INDEX_SPACING_BYTES: u64 = 256 << 10;
 
@@ -77,7 +77,7 @@ impl Index {
         self.chunks.front().map(|chunk| chunk.first)
     }
 
-    pub fn note(&mut self, position: FramePosition) {
+    pub fn add_frame(&mut self, position: FramePosition) {
         let FramePosition { chunk, first, offset, len } = position;
         if self.chunks.back().is_none_or(|last| last.first != chunk) {
             self.chunks.push_back(Chunk { first: chunk, len: 0, points: Vec::new() });
@@ -199,7 +199,7 @@ impl Writer {
             let _ = fadvise(old, 0, None, Advice::DontNeed);
         }
 
-        disk::make_dir(&self.dir, 0o700)?;
+        disk::create_dir(&self.dir, 0o700)?;
         let path = chunk_path(&self.dir, first);
         let file = disk::create(&path)?;
         self.file = Some(file);
@@ -232,7 +232,7 @@ pub fn read(location: &Location, from: u64, budget: u64) -> io::Result<Vec<LogBa
     let mut bytes_read = 0;
     while bytes_read < budget {
         let Some((batch, len)) = next_frame(&mut reader)? else { break };
-        if last_of(&batch) >= from {
+        if last_sequence_of(&batch) >= from {
             bytes_read += len;
             batches.push(batch);
         }
@@ -315,11 +315,11 @@ fn recover_chunk(dir: &Path, chunk: u64, mut last: u64, upto: u64, index: &mut I
     let mut offset = 0;
 
     while let Some((batch, len)) = next_frame(&mut reader)? {
-        if batch.first_sequence != last + 1 || last_of(&batch) > upto {
+        if batch.first_sequence != last + 1 || last_sequence_of(&batch) > upto {
             break;
         }
-        last = last_of(&batch);
-        index.note(FramePosition { chunk, first: batch.first_sequence, offset, len });
+        last = last_sequence_of(&batch);
+        index.add_frame(FramePosition { chunk, first: batch.first_sequence, offset, len });
         offset += len;
     }
 
@@ -343,7 +343,7 @@ mod tests {
             }
         }
         batcher.flush(1);
-        batcher.take_full()
+        batcher.take_closed()
     }
 
     #[test]
@@ -352,12 +352,12 @@ mod tests {
         let (mut writer, mut index) = Writer::new(dir.path());
         let all = batches(5_000);
         for positions in writer.append(&all).unwrap() {
-            index.note(positions);
+            index.add_frame(positions);
         }
         for from in [1, 2, 100, 101, 2_345, 5_000] {
             let read = read(&index.locate(from).unwrap(), from, u64::MAX).unwrap();
-            assert!(read[0].first_sequence <= from && last_of(&read[0]) >= from);
-            assert_eq!(last_of(read.last().unwrap()), 5_000);
+            assert!(read[0].first_sequence <= from && last_sequence_of(&read[0]) >= from);
+            assert_eq!(last_sequence_of(read.last().unwrap()), 5_000);
         }
         let (again, last) = recover(dir.path(), u64::MAX).unwrap();
         assert_eq!((again.locate(4_000), last), (index.locate(4_000), 5_000));

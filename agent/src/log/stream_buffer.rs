@@ -31,7 +31,7 @@ const DEFAULT_PIPE_BYTES: u64 = 64 << 10;
 /// The memory of bytes that are in the spool is released in pieces of this size.
 const RELEASE_STEP_BYTES: u64 = 1 << 20;
 
-pub fn memory() -> io::Result<File> {
+pub fn new_memory_file() -> io::Result<File> {
     disk::memory_file(c"hodei-output", &[])
 }
 
@@ -116,7 +116,7 @@ impl StreamBuffer {
     }
 
     /// Releases the memory of the first `taken` bytes, which are now in the spool.
-    pub fn taken(&mut self, taken: u64) {
+    pub fn release_up_to(&mut self, taken: u64) {
         let upto = taken - taken % RELEASE_STEP_BYTES;
         let Ok(len) = i64::try_from(upto.saturating_sub(self.released)) else { return };
         let Ok(from) = i64::try_from(self.released) else { return };
@@ -173,7 +173,7 @@ mod tests {
     #[tokio::test]
     async fn a_new_reader_continues_at_the_end_of_the_spool() {
         let (pipe, end) = pipe2(OFlag::O_CLOEXEC | OFlag::O_NONBLOCK).unwrap();
-        let file = memory().unwrap();
+        let file = new_memory_file().unwrap();
         let mut end = File::from(end);
         let again = pipe.try_clone().unwrap();
         let kept = file.try_clone().unwrap();
@@ -192,14 +192,14 @@ mod tests {
     #[tokio::test]
     async fn the_buffer_frees_output_that_is_in_the_spool() {
         let (pipe, end) = pipe2(OFlag::O_CLOEXEC | OFlag::O_NONBLOCK).unwrap();
-        let mut store = StreamBuffer::open(pipe, memory().unwrap(), 0, CancellationToken::new()).unwrap();
+        let mut store = StreamBuffer::open(pipe, new_memory_file().unwrap(), 0, CancellationToken::new()).unwrap();
         let mut end = File::from(end);
         let chunk = vec![7; 60_000];
         let mut total = 0;
         for _ in 0..100 {
             end.write_all(&chunk).unwrap();
             total += read(&mut store, chunk.len()).await.len() as u64;
-            store.taken(total);
+            store.release_up_to(total);
         }
         let held = std::os::unix::fs::MetadataExt::blocks(&store.file.metadata().unwrap()) * 512;
         assert!(held <= 2 * RELEASE_STEP_BYTES, "{held} of {total} bytes are still held");

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, io, path::Path, sync::OnceLock};
 
 use nix::unistd::{User, geteuid};
 
-use super::not_started::NotStarted;
+use super::start_error::StartError;
 use crate::host::{job_dir, users};
 
 /// A user of this machine.
@@ -51,7 +51,7 @@ impl Login {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Accounts {
     /// The user for jobs that specify none. If absent, jobs run as the agent's user and may specify any user.
-    pub by_default: Option<String>,
+    pub default_user: Option<String>,
     /// The other users that jobs may name. Only used together with `by_default`.
     pub allowed: Vec<String>,
 }
@@ -61,9 +61,9 @@ impl Accounts {
     ///
     /// # Errors
     /// The user is not known on this machine or not allowed, or the agent cannot start a process as this user.
-    pub fn of(&self, requested: &str) -> Result<Option<Account>, NotStarted> {
-        let account = of(requested, self.by_default.as_deref())?;
-        let Some(by_default) = &self.by_default else { return Ok(account) };
+    pub fn resolve(&self, requested: &str) -> Result<Option<Account>, StartError> {
+        let account = resolve(requested, self.default_user.as_deref())?;
+        let Some(by_default) = &self.default_user else { return Ok(account) };
 
         // Several names may stand for the same user, so compare the ids.
         let uid = account.as_ref().map_or_else(|| geteuid().as_raw(), |account| account.ids.uid);
@@ -73,35 +73,35 @@ impl Accounts {
         }
 
         let names = self.names().join(", ");
-        Err(NotStarted::not_permitted(format!("user {requested}: on this worker jobs run as {names} only")))
+        Err(StartError::not_permitted(format!("user {requested}: on this worker jobs run as {names} only")))
     }
 
     /// The names of all users that jobs may run as. Empty if jobs may name any user.
     #[must_use]
     pub fn names(&self) -> Vec<&str> {
-        let Some(by_default) = &self.by_default else { return Vec::new() };
+        let Some(by_default) = &self.default_user else { return Vec::new() };
         [by_default].into_iter().chain(&self.allowed).map(String::as_str).collect()
     }
 
     /// An error for each configured user that is unknown or that the agent cannot switch to, with the flag that names
     /// the user. Blocking.
-    pub fn unusable(&self) -> impl Iterator<Item = (&'static str, NotStarted)> {
-        let default = self.by_default.iter().map(|name| ("--job-user", name));
+    pub fn unusable(&self) -> impl Iterator<Item = (&'static str, StartError)> {
+        let default = self.default_user.iter().map(|name| ("--job-user", name));
         let all = default.chain(self.allowed.iter().map(|name| ("--allow-user", name)));
-        all.filter_map(|(flag, name)| Some((flag, of(name, None).err()?)))
+        all.filter_map(|(flag, name)| Some((flag, resolve(name, None).err()?)))
     }
 
     /// The uids that any job may run as. A job that may run as root can also become every other user. Blocking.
     #[must_use]
     pub fn uids(&self) -> BTreeSet<u32> {
-        if self.by_default.is_none() {
+        if self.default_user.is_none() {
             return [geteuid().as_raw()].into();
         }
         self.names().into_iter().filter_map(|name| Some(users::by_name(name).ok()??.uid.as_raw())).collect()
     }
 }
 
-pub(super) fn of(requested: &str, by_default: Option<&str>) -> Result<Option<Account>, NotStarted> {
+pub(super) fn resolve(requested: &str, by_default: Option<&str>) -> Result<Option<Account>, StartError> {
     let name = Some(requested).filter(|requested| !requested.is_empty()).or(by_default);
     let Some(name) = name else { return Ok(None) };
 
@@ -110,10 +110,10 @@ pub(super) fn of(requested: &str, by_default: Option<&str>) -> Result<Option<Acc
         found if requested.is_empty() => {
             // Jobs that name no user are not at fault: the operator has named the default user.
             let error = found.err().unwrap_or_else(|| io::Error::other("not known on this machine"));
-            return Err(NotStarted::lacking(&format!("user {name}"), &error));
+            return Err(StartError::shortage(&format!("user {name}"), &error));
         }
-        Ok(None) => return Err(NotStarted::no_account(name)),
-        Err(error) => return Err(NotStarted::other(format!("user {name}: {error}"))),
+        Ok(None) => return Err(StartError::no_account(name)),
+        Err(error) => return Err(StartError::other(format!("user {name}: {error}"))),
     };
 
     let own = geteuid();
@@ -121,10 +121,10 @@ pub(super) fn of(requested: &str, by_default: Option<&str>) -> Result<Option<Acc
         return Ok(None);
     }
     if !own.is_root() {
-        return Err(NotStarted::not_permitted(format!("user {name}: this agent does not run as root")));
+        return Err(StartError::not_permitted(format!("user {name}: this agent does not run as root")));
     }
 
-    let groups = users::groups(&user).map_err(|error| NotStarted::other(format!("groups of user {name}: {error}")))?;
+    let groups = users::groups(&user).map_err(|error| StartError::other(format!("groups of user {name}: {error}")))?;
     let ids = job_dir::User { uid: user.uid.as_raw(), gid: user.gid.as_raw(), groups };
     Ok(Some(Account {
         login: Login::of(&user),
@@ -137,45 +137,45 @@ pub(super) fn of(requested: &str, by_default: Option<&str>) -> Result<Option<Acc
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::process::not_started::Obstacle;
+    use crate::process::start_error::StartErrorKind;
 
     #[test]
     fn unknown_and_unreachable_users_are_refused() {
-        assert_eq!(of("", None), Ok(None));
-        let unknown = of("no-user-of-that-name", Some("root")).unwrap_err();
-        assert_eq!(unknown.obstacle, Obstacle::NoAccount);
-        let gone = of("", Some("no-user-of-that-name")).unwrap_err();
-        assert_eq!(gone.obstacle, Obstacle::Lacking, "no fault of jobs that name nobody");
+        assert_eq!(resolve("", None), Ok(None));
+        let unknown = resolve("no-user-of-that-name", Some("root")).unwrap_err();
+        assert_eq!(unknown.kind, StartErrorKind::NoAccount);
+        let gone = resolve("", Some("no-user-of-that-name")).unwrap_err();
+        assert_eq!(gone.kind, StartErrorKind::Shortage, "no fault of jobs that name nobody");
         if !geteuid().is_root() {
-            assert_eq!(of("root", None).unwrap_err().obstacle, Obstacle::NotPermitted);
+            assert_eq!(resolve("root", None).unwrap_err().kind, StartErrorKind::NotPermitted);
         }
     }
 
     #[test]
     #[ignore = "needs root"]
     fn the_jobs_user_comes_before_the_default() {
-        assert_eq!(of("root", Some("nobody")), Ok(None), "its own user");
-        let nobody = of("", Some("nobody")).unwrap().unwrap();
+        assert_eq!(resolve("root", Some("nobody")), Ok(None), "its own user");
+        let nobody = resolve("", Some("nobody")).unwrap().unwrap();
         assert_eq!((nobody.login.name.as_str(), nobody.ids.uid), ("nobody", 65_534));
         assert_eq!(nobody.login.shell, "/bin/sh", "not the shell that refuses everybody");
         assert!(nobody.ids.groups.contains(&nobody.ids.gid) && !nobody.ids.groups.contains(&0), "{nobody:?}");
-        assert_eq!(of("nobody", None).unwrap(), Some(nobody));
+        assert_eq!(resolve("nobody", None).unwrap(), Some(nobody));
     }
 
     #[test]
     #[ignore = "needs root"]
     fn with_a_default_user_jobs_run_only_as_listed_users() {
         let bound = |allowed: &[&str]| Accounts {
-            by_default: Some("nobody".to_owned()),
+            default_user: Some("nobody".to_owned()),
             allowed: allowed.iter().map(|&name| name.to_owned()).collect(),
         };
-        let refused = bound(&["daemon"]).of("root").unwrap_err();
-        assert_eq!(refused.obstacle, Obstacle::NotPermitted);
+        let refused = bound(&["daemon"]).resolve("root").unwrap_err();
+        assert_eq!(refused.kind, StartErrorKind::NotPermitted);
         assert_eq!(refused.message, "user root: on this worker jobs run as nobody, daemon only");
-        assert_eq!(bound(&["daemon"]).of("daemon").unwrap().unwrap().login.name, "daemon");
-        assert_eq!(bound(&[]).of("nobody").unwrap(), bound(&[]).of("").unwrap());
-        assert_eq!(bound(&["root"]).of("root"), Ok(None), "its own user");
-        assert_eq!(Accounts::default().of("root"), Ok(None), "as jobs that name nobody");
+        assert_eq!(bound(&["daemon"]).resolve("daemon").unwrap().unwrap().login.name, "daemon");
+        assert_eq!(bound(&[]).resolve("nobody").unwrap(), bound(&[]).resolve("").unwrap());
+        assert_eq!(bound(&["root"]).resolve("root"), Ok(None), "its own user");
+        assert_eq!(Accounts::default().resolve("root"), Ok(None), "as jobs that name nobody");
         assert_eq!(bound(&["no-user-of-that-name"]).unusable().next().unwrap().0, "--allow-user");
     }
 }

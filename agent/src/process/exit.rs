@@ -17,7 +17,7 @@ pub struct Usage {
     pub system_ms: u64,
     /// The highest peak memory of any single process, in KiB.
     #[serde(rename = "largest_kib")]
-    pub largest_kib: u64,
+    pub peak_memory_kib: u64,
 }
 
 impl Usage {
@@ -37,7 +37,7 @@ impl Usage {
         Self {
             user_ms: self.user_ms + other.user_ms,
             system_ms: self.system_ms + other.system_ms,
-            largest_kib: self.largest_kib.max(other.largest_kib),
+            peak_memory_kib: self.peak_memory_kib.max(other.peak_memory_kib),
         }
     }
 }
@@ -49,7 +49,7 @@ pub fn reap(pid: Pid) -> io::Result<(i32, Usage)> {
 }
 
 /// Reaps `child`, or any child if it is `None`, without blocking. Returns `None` if no such child has exited.
-pub fn reap_ended(child: Option<Pid>) -> io::Result<Option<Usage>> {
+pub fn try_reap(child: Option<Pid>) -> io::Result<Option<Usage>> {
     Ok(wait(child.map_or(-1, Pid::as_raw), libc::WNOHANG)?.map(|(_, usage)| usage))
 }
 
@@ -70,11 +70,11 @@ fn wait(pid: libc::pid_t, options: c_int) -> io::Result<Option<(i32, Usage)>> {
 
     let ms = |time: libc::timeval| (time.tv_sec.unsigned_abs()) * 1_000 + time.tv_usec.unsigned_abs() / 1_000;
     let largest_kib = used.ru_maxrss.unsigned_abs();
-    Ok(Some((status, Usage { user_ms: ms(used.ru_utime), system_ms: ms(used.ru_stime), largest_kib })))
+    Ok(Some((status, Usage { user_ms: ms(used.ru_utime), system_ms: ms(used.ru_stime), peak_memory_kib: largest_kib })))
 }
 
 /// Kills this process with `signal`, even if it handles or ignores that signal. Writes no core dump.
-pub fn die_of(signal: c_int) {
+pub fn die_of_signal(signal: c_int) {
     // SAFETY: system calls with integers, and a pointer to a value that outlives the call.
     unsafe {
         libc::setrlimit(libc::RLIMIT_CORE, &libc::rlimit { rlim_cur: 0, rlim_max: 0 });

@@ -25,7 +25,7 @@ pub fn path(homes: &Path, user: &User) -> PathBuf {
 }
 
 /// Returns the user's home, and creates what is missing: the operator may remove a home to free its space.
-pub fn provide(homes: &Path, user: &User) -> io::Result<PathBuf> {
+pub fn ensure(homes: &Path, user: &User) -> io::Result<PathBuf> {
     gate::create(homes, Some(user))?;
     let home = path(homes, user);
     let old = homes.join(user.uid.to_string());

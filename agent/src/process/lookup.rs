@@ -12,7 +12,7 @@ use rustix::{
     io::Errno,
 };
 
-use super::not_started::{NotStarted, is_unreachable};
+use super::start_error::{StartError, is_unreachable};
 use crate::host::job_dir::User;
 
 /// Finds the program `name` as execvp does, but distinguishes "not found" from "not permitted", and never falls back to
@@ -24,8 +24,8 @@ use crate::host::job_dir::User;
 /// - The mode bits allow it, but this process cannot see the file. FUSE shows files only to its owner's processes.
 ///
 /// If such a doubtful candidate is followed by another one, the result is just `name`, and the job's process
-/// [searches PATH itself](super::terminal::program::searching).
-pub fn program(name: &str, path: &str, dir: &Path, user: Option<&User>) -> Result<PathBuf, NotStarted> {
+/// [searches PATH itself](super::terminal::program::with_path_search).
+pub fn program(name: &str, path: &str, dir: &Path, user: Option<&User>) -> Result<PathBuf, StartError> {
     if name.contains('/') {
         let found = dir.join(name);
         return match check(&found) {
@@ -92,11 +92,11 @@ enum Unusable {
 }
 
 impl Unusable {
-    fn into_error(self, name: &str) -> NotStarted {
+    fn into_error(self, name: &str) -> StartError {
         match self {
-            Self::Missing => NotStarted::not_found(format!("{name}: command not found")),
-            Self::NotExecutable | Self::Inaccessible => NotStarted::not_permitted(format!("{name}: permission denied")),
-            Self::Unreachable(error) => NotStarted::io(name, &error),
+            Self::Missing => StartError::not_found(format!("{name}: command not found")),
+            Self::NotExecutable | Self::Inaccessible => StartError::not_permitted(format!("{name}: permission denied")),
+            Self::Unreachable(error) => StartError::io(name, &error),
         }
     }
 }
@@ -115,19 +115,19 @@ fn check(path: &Path) -> Result<(), Unusable> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::process::not_started::Obstacle;
+    use crate::process::start_error::StartErrorKind;
 
     #[test]
     fn tells_not_found_from_not_permitted() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("plain"), "").unwrap();
         let path = dir.path().to_str().unwrap();
-        let cause = |name: &str| program(name, path, Path::new("/"), None).map_err(|error| error.obstacle);
-        assert_eq!(cause("absent"), Err(Obstacle::NotFound));
-        assert_eq!(cause("plain"), Err(Obstacle::NotPermitted));
-        assert_eq!(cause(path), Err(Obstacle::NotPermitted));
+        let cause = |name: &str| program(name, path, Path::new("/"), None).map_err(|error| error.kind);
+        assert_eq!(cause("absent"), Err(StartErrorKind::NotFound));
+        assert_eq!(cause("plain"), Err(StartErrorKind::NotPermitted));
+        assert_eq!(cause(path), Err(StartErrorKind::NotPermitted));
         assert_eq!(program("sh", "/nowhere:/bin", Path::new("/"), None).unwrap(), Path::new("/bin/sh"));
-        assert_eq!(program("./plain", "", dir.path(), None).unwrap_err().obstacle, Obstacle::NotPermitted);
+        assert_eq!(program("./plain", "", dir.path(), None).unwrap_err().kind, StartErrorKind::NotPermitted);
     }
 
     #[test]

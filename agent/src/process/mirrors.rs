@@ -34,7 +34,7 @@ use crate::host::disk;
 
 pub const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// The directory in a mirror that stands for the machine's `/`.
-pub const MACHINE: &str = ".machine";
+pub const MACHINE_DIR: &str = ".machine";
 const COPIED_FILES: [&str; 2] = ["/etc/passwd", "/etc/group"];
 const NSCD_DIRECTORY: &str = "/run/nscd";
 const NSCD_CONFIG: &str = "/etc/nscd.conf";
@@ -53,7 +53,7 @@ pub struct Mirrors {
 
 /// The names of the directories in `/` that a new sandbox covers with mirrors.
 #[must_use]
-pub fn needed() -> &'static [&'static str] {
+pub fn mirrored_dirs() -> &'static [&'static str] {
     let has_nscd = [NSCD_DIRECTORY, NSCD_CONFIG].iter().any(|path| Path::new(path).exists());
     if has_nscd { &["etc", "run"] } else { &["etc"] }
 }
@@ -65,7 +65,7 @@ impl Mirrors {
     }
 
     /// Creates or updates the account's mirrors of the directories `names`. Returns the parent of the mirrors.
-    pub fn provide(&self, account: &Account, names: &[&str]) -> io::Result<PathBuf> {
+    pub fn ensure(&self, account: &Account, names: &[&str]) -> io::Result<PathBuf> {
         let Account { login, home, ids, .. } = account;
         let entries = [
             format!("{}:x:{}:{}::{home}:{}", login.name, ids.uid, ids.gid, login.shell),
@@ -102,7 +102,7 @@ impl Mirrors {
                 continue;
             };
             let entries = [user, group];
-            if let Err(error) = update(&root, needed(), &entries) {
+            if let Err(error) = update(&root, mirrored_dirs(), &entries) {
                 tracing::debug!(dir = %root.display(), %error, "cannot update a mirror");
             } else if let Some(version) = &version {
                 known.insert(root, (entries, version.clone()));
@@ -119,7 +119,7 @@ fn version() -> Option<Version> {
         let meta = fs::metadata(Path::new("/").join(name)).ok()?;
         (meta.ctime().abs_diff(now) > 1).then(|| (meta.ino(), meta.ctime(), meta.ctime_nsec()))
     };
-    needed().iter().chain(&COPIED_FILES).chain(&["/"]).map(version_of).collect()
+    mirrored_dirs().iter().chain(&COPIED_FILES).chain(&["/"]).map(version_of).collect()
 }
 
 fn copy_of(file: &str, root: &Path) -> PathBuf {
@@ -137,15 +137,15 @@ fn update(root: &Path, names: &[&str], entries: &Entries) -> io::Result<()> {
 
     for name in names {
         let mirror = root.join(name);
-        let mounted = Path::new(MACHINE).join(name);
-        for dir in [&mirror, &mirror.join(MACHINE), &mirror.join(&mounted)] {
+        let mounted = Path::new(MACHINE_DIR).join(name);
+        for dir in [&mirror, &mirror.join(MACHINE_DIR), &mirror.join(&mounted)] {
             disk::ensure_dir(dir, 0o755)?;
         }
 
         // Link the other top-level directories into `.machine`, and the mirrored entries into the mirror.
         let mut siblings = links_to(Path::new("/"), Path::new("/"))?;
         siblings.retain(|other, _| other != name);
-        set_links(&mirror.join(MACHINE), &siblings, &staged)?;
+        set_links(&mirror.join(MACHINE_DIR), &siblings, &staged)?;
         set_links(&mirror, &links_to(&Path::new("/").join(name), &mounted)?, &staged)?;
     }
 
@@ -168,7 +168,8 @@ fn links_to(source: &Path, through: &Path) -> io::Result<BTreeMap<OsString, Path
     for entry in fs::read_dir(source)? {
         let entry = entry?;
         let path = entry.path();
-        if path.ends_with(MACHINE) || COPIED_FILES.iter().chain([&NSCD_DIRECTORY]).any(|own| path == Path::new(own)) {
+        if path.ends_with(MACHINE_DIR) || COPIED_FILES.iter().chain([&NSCD_DIRECTORY]).any(|own| path == Path::new(own))
+        {
             continue;
         }
 

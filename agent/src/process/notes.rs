@@ -13,14 +13,14 @@ use std::{
 use crate::{host::job_dir::JobDir, log::mask::Mask};
 
 /// The file with values for later jobs: a line `name=value` for each. Its path is in `HODEI_VALUES`.
-pub const VALUES: &str = ".hodei-values";
+pub const VALUES_FILE: &str = ".hodei-values";
 /// The file in which the job reports its progress. Its path is in `HODEI_PROGRESS`.
-pub const PROGRESS: &str = ".hodei-progress";
+pub const PROGRESS_FILE: &str = ".hodei-progress";
 /// The file that says why the worker is unfit for the job. Its path is in `HODEI_DECLINE`.
-pub const DECLINE: &str = ".hodei-decline";
+pub const DECLINE_FILE: &str = ".hodei-decline";
 
 /// The maximum total size of a job's values, in bytes. The cluster rejects more.
-pub const MOST_VALUES: usize = 2_000;
+pub const MAX_VALUES_BYTES: usize = 2_000;
 /// The size limit of the file with values, in bytes. A job may write the same name many times.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 /// A value's name is truncated to this many bytes in error messages.
@@ -44,7 +44,7 @@ impl Values {
     #[must_use]
     pub fn read(private: &Path, mask: Option<&Mask>) -> Self {
         let mut values = Self { decline: decline(private, mask), ..Self::default() };
-        let text = read(private, VALUES, MAX_FILE_BYTES).and_then(|(bytes, is_whole)| {
+        let text = read_tail(private, VALUES_FILE, MAX_FILE_BYTES).and_then(|(bytes, is_whole)| {
             if !is_whole {
                 return Err(io::Error::other("it is larger than 1 MiB"));
             }
@@ -77,7 +77,7 @@ impl Values {
         let mut bytes = 0;
         for (name, value) in last {
             let len = name.len() + value.len() + 2;
-            if bytes + len <= MOST_VALUES {
+            if bytes + len <= MAX_VALUES_BYTES {
                 bytes += len;
                 self.accepted.insert(name.to_owned(), value.to_owned());
             } else {
@@ -100,7 +100,7 @@ impl Values {
 
 /// The job's reason for declining its worker, truncated and with secrets masked.
 fn decline(private: &Path, mask: Option<&Mask>) -> Option<String> {
-    let (mut bytes, is_whole) = read(private, DECLINE, MAX_FILE_BYTES).ok()?;
+    let (mut bytes, is_whole) = read_tail(private, DECLINE_FILE, MAX_FILE_BYTES).ok()?;
     match mask.filter(|_| is_whole) {
         Some(mask) => mask.apply(&mut bytes),
         None => bytes.clear(),
@@ -114,7 +114,7 @@ fn decline(private: &Path, mask: Option<&Mask>) -> Option<String> {
 /// The last line that a job wrote about its progress, with its secrets masked.
 #[must_use]
 pub fn progress(private: &Path, mask: &Mask) -> Option<String> {
-    let (mut bytes, is_whole) = read(private, PROGRESS, 4 << 10).ok()?;
+    let (mut bytes, is_whole) = read_tail(private, PROGRESS_FILE, 4 << 10).ok()?;
     mask.apply(&mut bytes);
     let text = String::from_utf8_lossy(&bytes);
     // Skip a truncated first line: it may start with the tail of a secret, which the mask would not match.
@@ -124,7 +124,7 @@ pub fn progress(private: &Path, mask: &Mask) -> Option<String> {
 }
 
 /// Reads at most `max_bytes` bytes from the end of a file. Also returns whether that is the whole file.
-fn read(private: &Path, name: &str, max_bytes: u64) -> io::Result<(Vec<u8>, bool)> {
+fn read_tail(private: &Path, name: &str, max_bytes: u64) -> io::Result<(Vec<u8>, bool)> {
     let file = JobDir::open(private)?.file(name)?;
     let mut bytes = Vec::new();
     let from = file.metadata()?.len().saturating_sub(max_bytes);
@@ -141,14 +141,14 @@ mod tests {
     use crate::log::mask;
 
     fn mask() -> Mask {
-        Mask::read(&mask::write(mask::texts(["hunter2"])).unwrap()).unwrap()
+        Mask::read(&mask::write(mask::patterns(["hunter2"])).unwrap()).unwrap()
     }
 
     #[test]
     fn the_progress_is_the_last_line_without_secrets() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(progress(dir.path(), &mask()), None);
-        fs::write(dir.path().join(PROGRESS), "1/9 reading\n2/9 \x07writing hunter2\n\n").unwrap();
+        fs::write(dir.path().join(PROGRESS_FILE), "1/9 reading\n2/9 \x07writing hunter2\n\n").unwrap();
         assert_eq!(progress(dir.path(), &mask()).unwrap(), "2/9 writing *******");
     }
 
@@ -157,10 +157,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let secret = dir.path().join("secret");
         fs::write(&secret, "key=secret\n").unwrap();
-        symlink(&secret, dir.path().join(VALUES)).unwrap();
+        symlink(&secret, dir.path().join(VALUES_FILE)).unwrap();
         assert!(Values::read(dir.path(), Some(&mask())).accepted.is_empty());
-        fs::remove_file(dir.path().join(VALUES)).unwrap();
-        fs::hard_link(&secret, dir.path().join(VALUES)).unwrap();
+        fs::remove_file(dir.path().join(VALUES_FILE)).unwrap();
+        fs::hard_link(&secret, dir.path().join(VALUES_FILE)).unwrap();
         assert!(Values::read(dir.path(), Some(&mask())).accepted.is_empty());
     }
 }

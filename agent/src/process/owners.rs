@@ -22,7 +22,7 @@ use super::{
     account::{self, Account, Accounts, Login},
     homes,
     mirrors::Mirrors,
-    not_started::NotStarted,
+    start_error::StartError,
 };
 use crate::host::{disk, job_dir::User, users};
 
@@ -82,13 +82,13 @@ impl Owners {
         owner: Option<&JobOwner>,
         requested: &str,
         listed: &Accounts,
-    ) -> Result<Option<Account>, NotStarted> {
+    ) -> Result<Option<Account>, StartError> {
         if let Some(cached) = self.cached(owner, requested) {
             return Ok(cached);
         }
 
         let account = match owner {
-            Some(owner) => self.of(owner, requested, listed)?,
+            Some(owner) => self.with_owner(owner, requested, listed)?,
             None => self.without_owner(requested, listed)?,
         };
 
@@ -108,52 +108,52 @@ impl Owners {
         cached.account.as_ref().is_none_or(is_usable).then(|| cached.account.clone())
     }
 
-    fn of(&self, owner: &JobOwner, requested: &str, listed: &Accounts) -> Result<Option<Account>, NotStarted> {
+    fn with_owner(&self, owner: &JobOwner, requested: &str, listed: &Accounts) -> Result<Option<Account>, StartError> {
         let own_name = if owner.account.is_empty() { login_name(&owner.name) } else { owner.account.clone() };
         if !requested.is_empty() && requested != own_name {
             let refusal =
                 format!("user {requested}: only administrators may name another user; this job can run as {own_name}");
-            return if owner.is_admin { listed.of(requested) } else { Err(NotStarted::not_permitted(refusal)) };
+            return if owner.is_admin { listed.resolve(requested) } else { Err(StartError::not_permitted(refusal)) };
         }
 
         if owner.account.is_empty() {
             return self.generated(&owner.id, own_name).map(Some);
         }
-        match account::of(&own_name, None)? {
+        match account::resolve(&own_name, None)? {
             Some(account) => Ok(Some(account)),
             // The account is root. A worker that lists its users allows that only if root is among them.
-            None => listed.of(&own_name),
+            None => listed.resolve(&own_name),
         }
     }
 
     /// The account for a job from an older node, which does not send the owner. Any user may have submitted the job.
-    fn without_owner(&self, requested: &str, listed: &Accounts) -> Result<Option<Account>, NotStarted> {
-        let account = match (&listed.by_default, requested) {
-            (Some(_), _) => listed.of(requested)?,
+    fn without_owner(&self, requested: &str, listed: &Accounts) -> Result<Option<Account>, StartError> {
+        let account = match (&listed.default_user, requested) {
+            (Some(_), _) => listed.resolve(requested)?,
             (None, "") => Some(self.generated(UNKNOWN_OWNER, login_name(UNKNOWN_OWNER))?),
             (None, _) => None,
         };
 
         let reason = "this worker isolates jobs, and cannot check the job's owner until the nodes are upgraded";
         let requested = if requested.is_empty() { "root" } else { requested };
-        account.map(Some).ok_or_else(|| NotStarted::not_permitted(format!("user {requested}: {reason}")))
+        account.map(Some).ok_or_else(|| StartError::not_permitted(format!("user {requested}: {reason}")))
     }
 
-    fn generated(&self, owner: &str, name: String) -> Result<Account, NotStarted> {
+    fn generated(&self, owner: &str, name: String) -> Result<Account, StartError> {
         let account = self.uid(owner).and_then(|uid| self.with_home(uid, name));
-        account.map_err(|error| NotStarted::lacking("cannot create an account for the job's owner", &error))
+        account.map_err(|error| StartError::shortage("cannot create an account for the job's owner", &error))
     }
 
     fn with_home(&self, uid: u32, name: String) -> io::Result<Account> {
         let account = self.with_uid(uid, name);
         let _guard = self.homes_lock.lock();
-        let home = homes::provide(&self.homes, &account.ids)?;
+        let home = homes::ensure(&self.homes, &account.ids)?;
         homes::label(&self.homes, &account.ids, &account.login.name);
         Ok(Account { home: home.to_string_lossy().into_owned(), ..account })
     }
 
     /// Moves the homes of version 0.5.0 behind gates, also those whose owners run no more jobs. Blocking.
-    pub fn adopt_homes(&self) {
+    pub fn migrate_homes(&self) {
         let entries = fs::read_dir(&self.homes).into_iter().flatten().flatten();
         let dirs = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
         let uids: Vec<u32> = dirs.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
@@ -166,7 +166,7 @@ impl Owners {
 
     /// A generated account for testing the sandbox. Its uid is never given to an owner.
     #[must_use]
-    pub fn sample(&self) -> Account {
+    pub fn test_account(&self) -> Account {
         self.with_uid(self.uids.start, login_name(""))
     }
 
@@ -230,7 +230,7 @@ fn is_mapped(map: &str, uids: &Range<u32>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::process::not_started::Obstacle;
+    use crate::process::start_error::StartErrorKind;
 
     fn owners(dir: &Path) -> Owners {
         Owners::new(dir.join("users"), dir.join("homes"), dir.join("mirrors"))
@@ -242,7 +242,7 @@ mod tests {
         // Three uids and the sample's, so owners collide.
         let few = || Owners { uids: UIDS.start..UIDS.start + 4, ..owners(dir.path()) };
         let [a, b, c] = ["a", "b", "c"].map(|owner| few().uid(owner).unwrap());
-        assert!(a != b && b != c && a != c && ![a, b, c].contains(&few().sample().ids.uid));
+        assert!(a != b && b != c && a != c && ![a, b, c].contains(&few().test_account().ids.uid));
         assert_eq!(few().uid("d").unwrap_err().to_string(), "no uid is free");
         assert_eq!(["c", "b", "a"].map(|owner| few().uid(owner).unwrap()), [c, b, a]);
     }
@@ -257,14 +257,14 @@ mod tests {
     #[test]
     #[ignore = "needs root"]
     fn who_a_job_runs_as() {
-        use Obstacle::{NoAccount, NotPermitted};
+        use StartErrorKind::{NoAccount, NotPermitted};
         let dir = tempfile::tempdir().unwrap();
         let owner = |account: &str, is_admin| {
             Some(JobOwner { id: "1".into(), name: "ana".into(), account: account.into(), is_admin })
         };
         let any = Accounts::default();
-        let listed = Accounts { by_default: Some("nobody".into()), allowed: Vec::new() };
-        let root = Accounts { by_default: Some("root".into()), allowed: Vec::new() };
+        let listed = Accounts { default_user: Some("nobody".into()), allowed: Vec::new() };
+        let root = Accounts { default_user: Some("root".into()), allowed: Vec::new() };
         for (owner, requested, listed, expected) in [
             (owner("", false), "", &any, Ok("hodei-ana")),
             (owner("", true), "", &listed, Ok("hodei-ana")),
@@ -283,8 +283,7 @@ mod tests {
             (None, "", &listed, Ok("nobody")),
             (None, "", &root, Err(NotPermitted)),
         ] {
-            let account =
-                owners(dir.path()).account(owner.as_ref(), requested, listed).map_err(|reason| reason.obstacle);
+            let account = owners(dir.path()).account(owner.as_ref(), requested, listed).map_err(|reason| reason.kind);
             let name = account.map(|account| account.map_or("root".to_owned(), |account| account.login.name));
             assert_eq!(name, expected.map(str::to_owned), "{owner:?} names {requested:?} on {listed:?}");
         }

@@ -14,7 +14,7 @@
 //! [`job_dir::gate`]. Nothing is mounted on a file or on a service's directory, because Linux drops such a mount when
 //! the machine replaces the mount point.
 //!
-//! A short-lived thread of the agent builds the [`Sandbox`]. The watchdog gets its [`Entrance`], for the job and for
+//! A short-lived thread of the agent builds the [`Sandbox`]. The watchdog gets its [`SandboxHandle`], for the job and for
 //! `job exec`. Building takes longer than a short job, so the next job may reuse a sandbox that
 //! [is empty](Sandbox::is_empty).
 //!
@@ -49,9 +49,9 @@ use super::{
     exit::reap,
     lookup,
     mirrors::{self, Mirrors},
-    not_started::NotStarted,
     owners::Owners,
-    spawn::{Entrance, Image, Program, SpawnOptions, c_string},
+    spawn::{Image, Program, SandboxHandle, SpawnOptions, c_string},
+    start_error::StartError,
 };
 use crate::host::{
     disk,
@@ -97,13 +97,13 @@ impl Layout {
         let mounted = visible.iter().filter(|path| *path == named || covers(path));
         let inodes = mounted.map(as_job).chain(TEMP_DIRS.map(Path::new).map(inode)).collect();
 
-        let mirrored = if is_generated { mirrors::needed() } else { &[] };
+        let mirrored = if is_generated { mirrors::mirrored_dirs() } else { &[] };
         Self { account: account.cloned(), visible, inodes, mirrored }
     }
 }
 
 pub struct Sandbox {
-    pub entrance: Entrance,
+    pub handle: SandboxHandle,
     /// The directory behind the job's `/tmp` and `/var/tmp`. The agent owns it, and the job sees only those mounts.
     pub scratch: PathBuf,
     layout: Layout,
@@ -116,7 +116,7 @@ pub struct Sandbox {
 
 impl Sandbox {
     /// Builds a sandbox. `scratch` must not exist. Blocking.
-    pub fn build(layout: Layout, mirrors: &Mirrors, scratch: &Path) -> Result<Self, NotStarted> {
+    pub fn build(layout: Layout, mirrors: &Mirrors, scratch: &Path) -> Result<Self, StartError> {
         let built = thread::scope(|scope| {
             let builder =
                 thread::Builder::new().spawn_scoped(scope, || Self::build_on_this_thread(layout, mirrors, scratch));
@@ -126,13 +126,13 @@ impl Sandbox {
     }
 
     /// Builds the sandbox on the calling thread, which stays in the new namespaces permanently.
-    fn build_on_this_thread(layout: Layout, mirrors: &Mirrors, scratch: &Path) -> Result<Self, NotStarted> {
+    fn build_on_this_thread(layout: Layout, mirrors: &Mirrors, scratch: &Path) -> Result<Self, StartError> {
         let mounts = open("/proc/thread-self/mountinfo")?;
         unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWIPC).map_err(failed("new namespaces"))?;
         // After `unshare`, the umask affects only this thread.
         umask(Mode::empty());
         mount("none", "/", "none", MsFlags::MS_REC | MsFlags::MS_SLAVE, "")?;
-        disk::make_dir(scratch, 0o700).map_err(failed("scratch directory"))?;
+        disk::create_dir(scratch, 0o700).map_err(failed("scratch directory"))?;
 
         let generated = layout.account.as_ref().filter(|account| account.is_generated);
         if let Some(account) = generated {
@@ -155,7 +155,7 @@ impl Sandbox {
         let measure = |store: TempStore| store.size().map(|size| (store, size));
         let namespaces = [open("/proc/thread-self/ns/mnt")?.into(), open("/proc/thread-self/ns/ipc")?.into()];
         Ok(Self {
-            entrance: Entrance { namespaces: Arc::new(namespaces), no_new_privs: generated.is_some() },
+            handle: SandboxHandle { namespaces: Arc::new(namespaces), no_new_privs: generated.is_some() },
             scratch: scratch.to_owned(),
             stores: stores.into_iter().map(measure).collect::<io::Result<_>>().map_err(failed("temporary files"))?,
             layout,
@@ -192,8 +192,8 @@ pub fn covers(path: &Path) -> bool {
 }
 
 /// Runs `program --version` in a sandbox, as a job of a generated account would run. Blocking.
-pub fn try_out(program: &Program, owners: &Owners, work: &Path) -> Result<(), String> {
-    let account = owners.sample();
+pub fn self_test(program: &Program, owners: &Owners, work: &Path) -> Result<(), String> {
+    let account = owners.test_account();
     let is_closed = |dir: &&Path| !as_user(Some(&account.ids), || lookup::may_enter(dir, None)).unwrap_or(true);
     if let Some(closed) = work.ancestors().filter(is_closed).last() {
         return Err(format!("jobs cannot reach their directories; run `chmod o+x {}`", closed.display()));
@@ -211,7 +211,7 @@ pub fn try_out(program: &Program, owners: &Owners, work: &Path) -> Result<(), St
             directory: c_string(work)?,
             user: Some(account.ids.clone()),
         };
-        let options = SpawnOptions { sandbox: Some(sandbox.entrance), ..SpawnOptions::default() };
+        let options = SpawnOptions { sandbox: Some(sandbox.handle), ..SpawnOptions::default() };
         let spawned = image.spawn(&options).map_err(|error| io::Error::other(error.message))?;
         reap(spawned.pid).map(drop)
     };
@@ -219,13 +219,13 @@ pub fn try_out(program: &Program, owners: &Owners, work: &Path) -> Result<(), St
 }
 
 /// Covers directories of the machine with the account's mirrors.
-fn mount_mirrors(mirrors: &Mirrors, account: &Account, names: &[&str]) -> Result<(), NotStarted> {
-    let root = mirrors.provide(account, names).map_err(failed("mirror of /etc"))?;
+fn mount_mirrors(mirrors: &Mirrors, account: &Account, names: &[&str]) -> Result<(), StartError> {
+    let root = mirrors.ensure(account, names).map_err(failed("mirror of /etc"))?;
     let flags = MsFlags::MS_BIND | MsFlags::MS_REC;
     for name in names {
         let original = Path::new("/").join(name);
         let mirror = root.join(name);
-        mount(&original, mirror.join(mirrors::MACHINE).join(name), "none", flags, "")?;
+        mount(&original, mirror.join(mirrors::MACHINE_DIR).join(name), "none", flags, "")?;
         mount(mirror, original, "none", flags, "")?;
     }
     Ok(())
@@ -239,7 +239,7 @@ enum Exposure {
 }
 
 /// Resolves the directories that stay visible, omitting those that the user cannot reach. Parents come first.
-fn resolve_visible(layout: &Layout) -> Result<Vec<(PathBuf, Exposure)>, NotStarted> {
+fn resolve_visible(layout: &Layout) -> Result<Vec<(PathBuf, Exposure)>, StartError> {
     let user = layout.account.as_ref().map(|account| &account.ids);
     let mut exposures = Vec::new();
     for named in &layout.visible {
@@ -258,12 +258,12 @@ fn resolve_visible(layout: &Layout) -> Result<Vec<(PathBuf, Exposure)>, NotStart
 
 /// Mounts private directories for temporary files, except on paths that stay visible. Returns the covered paths, and
 /// the places where a job can leave data.
-fn cover(scratch: &Path, stays: impl Fn(&PathBuf) -> bool) -> Result<(Vec<PathBuf>, Vec<TempStore>), NotStarted> {
+fn cover(scratch: &Path, stays: impl Fn(&PathBuf) -> bool) -> Result<(Vec<PathBuf>, Vec<TempStore>), StartError> {
     let mut temporary = Vec::new();
     // Open the sources before mounting anything, because a mount may hide the scratch directory.
     for (name, target) in TEMP_DIRS.iter().flat_map(fs::canonicalize).filter(|target| !stays(target)).enumerate() {
         let source = scratch.join(name.to_string());
-        disk::make_dir(&source, 0o1777).map_err(failed("scratch directory"))?;
+        disk::create_dir(&source, 0o1777).map_err(failed("scratch directory"))?;
         temporary.push((open(&source)?, target));
     }
 
@@ -294,7 +294,7 @@ fn cover(scratch: &Path, stays: impl Fn(&PathBuf) -> bool) -> Result<(Vec<PathBu
 
 /// Makes the needed directories below `covered` visible again. Nothing is created below a restored directory, so root
 /// follows no path that a job could write.
-fn uncover(exposures: Vec<(PathBuf, Exposure)>, covered: &[PathBuf]) -> Result<(), NotStarted> {
+fn uncover(exposures: Vec<(PathBuf, Exposure)>, covered: &[PathBuf]) -> Result<(), StartError> {
     let mut restored: Vec<PathBuf> = Vec::new();
     for (path, exposure) in exposures {
         let is_covered = covered.iter().any(|dir| path.starts_with(dir));
@@ -304,17 +304,17 @@ fn uncover(exposures: Vec<(PathBuf, Exposure)>, covered: &[PathBuf]) -> Result<(
 
         let restore = || match exposure {
             Exposure::Mount(dir) => {
-                disk::make_dir(&path, 0o755)?;
+                disk::create_dir(&path, 0o755)?;
                 let flags = MsFlags::MS_BIND | MsFlags::MS_REC;
                 Ok(nix::mount::mount(Some(&path_of(&dir)), &path, None::<&str>, flags, None::<&str>)?)
             }
             Exposure::Link(real) => {
-                disk::make_dir(path.parent().unwrap_or(&path), 0o755).and_then(|()| symlink(real, &path))
+                disk::create_dir(path.parent().unwrap_or(&path), 0o755).and_then(|()| symlink(real, &path))
             }
         };
 
         // The path comes from the job, so a failure must fail the job and not pause the worker.
-        restore().map_err(|error| NotStarted::io(&format!("directory {}", path.display()), &error))?;
+        restore().map_err(|error| StartError::io(&format!("directory {}", path.display()), &error))?;
         restored.push(path);
     }
     Ok(())
@@ -355,11 +355,11 @@ fn path_of(file: &File) -> PathBuf {
     format!("/proc/thread-self/fd/{}", file.as_raw_fd()).into()
 }
 
-fn open(path: impl AsRef<Path>) -> Result<File, NotStarted> {
+fn open(path: impl AsRef<Path>) -> Result<File, StartError> {
     File::open(&path).map_err(failed(&path.as_ref().to_string_lossy()))
 }
 
-fn bind(source: impl AsRef<OsStr>, target: impl AsRef<Path>) -> Result<(), NotStarted> {
+fn bind(source: impl AsRef<OsStr>, target: impl AsRef<Path>) -> Result<(), StartError> {
     mount(source, target, "none", MsFlags::MS_BIND, "")
 }
 
@@ -369,13 +369,13 @@ fn mount(
     kind: &str,
     flags: MsFlags,
     options: &str,
-) -> Result<(), NotStarted> {
+) -> Result<(), StartError> {
     let source = source.as_ref();
     let target = target.as_ref();
     nix::mount::mount(Some(source), target, Some(kind), flags, Some(options))
         .map_err(failed(format!("mount {} {options}", target.display()).trim_end()))
 }
 
-fn failed<E: Into<io::Error>>(step: &str) -> impl FnOnce(E) -> NotStarted {
-    move |error| NotStarted::lacking(&format!("cannot isolate jobs: {step}"), &error.into())
+fn failed<E: Into<io::Error>>(step: &str) -> impl FnOnce(E) -> StartError {
+    move |error| StartError::shortage(&format!("cannot isolate jobs: {step}"), &error.into())
 }

@@ -39,7 +39,7 @@ pub struct Strays {
 impl Strays {
     /// Ignores `sessions`, which the caller signals in another way.
     #[must_use]
-    pub fn outside(sessions: &[Pid]) -> Self {
+    pub fn excluding(sessions: &[Pid]) -> Self {
         Self { signalled: sessions.to_vec() }
     }
 
@@ -56,7 +56,7 @@ impl Strays {
 }
 
 /// Kills all processes in the session of `leader`, except the calling one. Blocking.
-pub fn end(leader: i32) {
+pub fn kill_session(leader: i32) {
     for _ in 0..MAX_KILL_ROUNDS {
         let members: Vec<i32> = members(leader).filter(|pid| *pid != Pid::this().as_raw()).collect();
         if members.is_empty() {

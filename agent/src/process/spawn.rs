@@ -51,7 +51,7 @@ use nix::{
 };
 use parking_lot::Mutex;
 
-use super::{exit::reap, not_started::NotStarted, sandbox};
+use super::{exit::reap, sandbox, start_error::StartError};
 use crate::host::{
     cgroup::Cgroup,
     function,
@@ -106,12 +106,12 @@ pub struct SpawnOptions {
     /// The process' `oom_score_adj`: how soon the kernel kills it when memory runs out. `None`: the same as the
     /// watchdog's.
     pub oom_score: Option<String>,
-    pub sandbox: Option<Entrance>,
+    pub sandbox: Option<SandboxHandle>,
 }
 
 /// What a process needs to run in a [sandbox].
 #[derive(Clone, Debug)]
-pub struct Entrance {
+pub struct SandboxHandle {
     /// The mount namespace and the IPC namespace.
     pub namespaces: Arc<[OwnedFd; 2]>,
     /// Whether to set `PR_SET_NO_NEW_PRIVS`, which disables setuid programs such as `sudo`.
@@ -120,7 +120,7 @@ pub struct Entrance {
 
 /// A started process, with the non-blocking read ends of its stdout and stderr.
 #[derive(Debug)]
-pub struct Spawned {
+pub struct SpawnedProcess {
     /// The pid is not reused until the process is reaped.
     pub pid: Pid,
     pub stdout: OwnedFd,
@@ -129,12 +129,12 @@ pub struct Spawned {
 
 impl Image {
     /// Starts the process in a new session and process group. Returns once its `exec` has succeeded or failed.
-    pub fn spawn(&self, options: &SpawnOptions) -> Result<Spawned, NotStarted> {
-        self.start_child(options).map_err(|error| NotStarted::lacking("cannot start a process", &error))?
+    pub fn spawn(&self, options: &SpawnOptions) -> Result<SpawnedProcess, StartError> {
+        self.start_child(options).map_err(|error| StartError::shortage("cannot start a process", &error))?
     }
 
     /// The outer error is a failure of this process, and the inner one explains why the child could not start.
-    fn start_child(&self, options: &SpawnOptions) -> io::Result<Result<Spawned, NotStarted>> {
+    fn start_child(&self, options: &SpawnOptions) -> io::Result<Result<SpawnedProcess, StartError>> {
         let stdin = match &options.stdin {
             Some(stdin) => stdin.as_raw_fd(),
             None => dev_null()?.as_raw_fd(),
@@ -160,7 +160,7 @@ impl Image {
 
         let arguments = pointers(&self.arguments);
         let environment = pointers(&self.environment);
-        let limits = options.limits.iter().map(|dir| Cgroup::at(dir.clone()).entrance());
+        let limits = options.limits.iter().map(|dir| Cgroup::at(dir.clone()).open_procs_file());
         let setup = ChildSetup {
             image: self,
             arguments: &arguments,
@@ -177,7 +177,7 @@ impl Image {
 
         let (pid, failure) = setup.start_child(options.cgroup.as_ref())?;
         Ok(match failure {
-            None => Ok(Spawned { pid, stdout, stderr }),
+            None => Ok(SpawnedProcess { pid, stdout, stderr }),
             Some(Failure(step, error)) => {
                 reap(pid)?;
                 Err(self.explain_failure(step, &error, options))
@@ -185,13 +185,13 @@ impl Image {
         })
     }
 
-    fn explain_failure(&self, step: SetupStep, error: &io::Error, options: &SpawnOptions) -> NotStarted {
+    fn explain_failure(&self, step: SetupStep, error: &io::Error, options: &SpawnOptions) -> StartError {
         let program = self.program.to_string_lossy();
         let directory = self.directory.to_string_lossy();
         let is_covered = options.sandbox.is_some() && sandbox::covers(Path::new(&*program));
 
         match (step, error.raw_os_error()) {
-            (SetupStep::Exec, Some(libc::ENOENT | libc::ENOTDIR)) if is_covered => NotStarted::not_found(format!(
+            (SetupStep::Exec, Some(libc::ENOENT | libc::ENOTDIR)) if is_covered => StartError::not_found(format!(
                 "{program}: the program or its interpreter does not exist; an isolated job has its own /tmp"
             )),
             (SetupStep::Exec, Some(libc::ENOENT | libc::ENOTDIR)) => {
@@ -199,19 +199,19 @@ impl Image {
                 // missing.
                 let is_there = as_user(self.user.as_ref(), || Path::new(&*program).exists()).unwrap_or(false);
                 let missing = if is_there { "its interpreter" } else { "the program or its interpreter" };
-                NotStarted::not_found(format!("{program}: {missing} does not exist"))
+                StartError::not_found(format!("{program}: {missing} does not exist"))
             }
             (SetupStep::Exec, Some(libc::ENOEXEC)) => {
-                NotStarted::not_permitted(format!("{program}: neither a program nor a script that begins with #!"))
+                StartError::not_permitted(format!("{program}: neither a program nor a script that begins with #!"))
             }
-            (SetupStep::Exec, _) => NotStarted::io(&program, error),
+            (SetupStep::Exec, _) => StartError::io(&program, error),
             (SetupStep::Directory, Some(libc::ENOENT | libc::ENOTDIR)) => {
-                NotStarted::no_directory(format!("working directory {directory}: does not exist"))
+                StartError::no_directory(format!("working directory {directory}: does not exist"))
             }
-            (SetupStep::Directory, _) => NotStarted::io(&format!("working directory {directory}"), error),
-            (SetupStep::User, _) => NotStarted::not_permitted(format!("cannot run as another user: {error}")),
-            (SetupStep::Groups, _) => NotStarted::lacking("cannot join the cgroup", error),
-            (SetupStep::Other, _) => NotStarted::lacking("cannot start a process", error),
+            (SetupStep::Directory, _) => StartError::io(&format!("working directory {directory}"), error),
+            (SetupStep::User, _) => StartError::not_permitted(format!("cannot run as another user: {error}")),
+            (SetupStep::Groups, _) => StartError::shortage("cannot join the cgroup", error),
+            (SetupStep::Other, _) => StartError::shortage("cannot start a process", error),
         }
     }
 }
@@ -230,10 +230,10 @@ impl Default for Program {
 /// Held while a [`Program`] is started, and while a script is written, so that the two never overlap. A child that is
 /// forked while a script is open for writing keeps the script open until its own exec. Until then, executing the script
 /// fails with "text file busy".
-pub static FORK: Mutex<()> = Mutex::new(());
+pub static FORK_LOCK: Mutex<()> = Mutex::new(());
 
 /// How many bytes can be read from a pipe.
-pub fn readable(pipe: &OwnedFd) -> u64 {
+pub fn readable_bytes(pipe: &OwnedFd) -> u64 {
     let mut bytes = 0;
     // SAFETY: FIONREAD writes one int, which outlives the call.
     let result = unsafe { libc::ioctl(pipe.as_raw_fd(), libc::FIONREAD, &raw mut bytes) };
@@ -254,7 +254,7 @@ struct ChildSetup<'a> {
     /// The `cgroup.procs` files of the cgroups that limit the job's resources.
     limits: &'a [File],
     oom_score: Option<&'a [u8]>,
-    sandbox: Option<&'a Entrance>,
+    sandbox: Option<&'a SandboxHandle>,
     /// The pid of the watchdog, which starts the process.
     parent: libc::pid_t,
     /// The signals that the watchdog ignores.
@@ -268,7 +268,7 @@ impl ChildSetup<'_> {
         let result = match cgroup {
             None => self.fork(None),
             // `clone3` fails with an old kernel, cgroup v1 or a seccomp filter. The child then joins the cgroup itself.
-            Some(cgroup) => self.clone_into(cgroup).or_else(|_| self.fork(Some(&cgroup.entrance()?))),
+            Some(cgroup) => self.clone_into(cgroup).or_else(|_| self.fork(Some(&cgroup.open_procs_file()?))),
         };
         before.thread_set_mask()?;
         result

@@ -14,7 +14,7 @@ use tracing::Instrument as _;
 use super::{Shared, start_checks};
 use crate::{
     attempts::{
-        attempt::{Phase, Stop},
+        attempt::{Phase, StopRequest},
         executor::{
             plan::{DEFAULT_GRACE_PERIOD, Job},
             secrets::Secrets,
@@ -22,9 +22,9 @@ use crate::{
             warm,
         },
         files,
-        roster::{Admission, Decline, Heartbeat, UNSTARTED},
+        roster::{Admission, CANCELLED_BEFORE_START, Decline, HeartbeatTrigger},
     },
-    store::{data_dir::discard, intent::Needs, key::AttemptKey},
+    store::{data_dir::discard, intent::ResourceRequest, key::AttemptKey},
 };
 
 /// The `lost_after` of an attempt if `RunJob` does not name one.
@@ -36,13 +36,15 @@ pub fn handle_message(shared: &Arc<Shared>, kind: Kind) {
         Kind::RunJob(run) => run_job(shared, run),
         Kind::Cancel(cancel) => cancel_attempt(shared, cancel),
         Kind::Ack(ack) => acknowledged(shared, &ack),
-        Kind::KeepAlive(_) => shared.roster.heartbeat(Heartbeat::Asked),
+        Kind::KeepAlive(_) => shared.roster.schedule_heartbeat(HeartbeatTrigger::Requested),
         Kind::LeaseExtended(grants) => lease_extended(shared, &grants),
         Kind::Drain(drain) if drain.exit => shared.dismissal.notify_one(),
         Kind::Drain(_) => shared.roster.drain(),
         Kind::LogWanted(wanted) => log_wanted(shared, &wanted),
         Kind::UploadOutputs(order) => upload_outputs(shared, &order),
-        Kind::Release(Release { attempt: None, .. }) => end_slots(shared, shared.executor.warm.unused(Duration::ZERO)),
+        Kind::Release(Release { attempt: None, .. }) => {
+            end_slots(shared, shared.executor.warm.remove_idle(Duration::ZERO))
+        }
         Kind::Release(release) => released(shared, &release),
         Kind::CheckStart(check) => start_checks::check(shared, check),
         // `Session` handles these itself.
@@ -59,18 +61,18 @@ fn run_job(shared: &Arc<Shared>, run: RunJob) {
 
     // Admit the attempt to the roster, unless it is already known.
     crate::failpoint!("agent::before-admit");
-    let requested = Needs::of(run.spec.as_ref().and_then(|spec| spec.resources.as_ref()));
+    let requested = ResourceRequest::of(run.spec.as_ref().and_then(|spec| spec.resources.as_ref()));
     let needs = requested.with_secrets(run.spec.as_ref().is_some_and(|spec| !spec.secrets.is_empty()));
     let needs = needs.with_inputs(run.spec.as_ref().is_some_and(files::has_inputs));
     let warm = run.spec.as_ref().and_then(|spec| warm::hash(spec, run.owner.as_ref()));
-    let needs = Needs { warm, memory_limit_mb: run.memory_limit_mb, ..needs };
+    let needs = ResourceRequest { warm, memory_limit_mb: run.memory_limit_mb, ..needs };
     let Admission::New(attempt) = shared.roster.admit(key, needs) else { return };
     let Some(mut spec) = run.spec else {
         return shared.roster.decline(key, "the request contains no job");
     };
 
     // The scheduler checks this, too, unless the leader is of an older release or its clock is wrong.
-    if Duration::from_millis(spec.timeout_ms) > shared.lifetime.left() {
+    if Duration::from_millis(spec.timeout_ms) > shared.lifetime.remaining() {
         return shared.roster.decline(key, "the worker ends before the job's timeout would pass");
     }
 
@@ -80,11 +82,11 @@ fn run_job(shared: &Arc<Shared>, run: RunJob) {
         return shared.roster.decline(key, reason.to_string());
     }
     // The lease counts from a heartbeat that the leader has just confirmed, so the agent still reaches the leader.
-    *shared.answered.lock() = Instant::now();
+    *shared.last_leader_reply.lock() = Instant::now();
 
     crate::failpoint!("agent::after-admit");
     if attempt.phase() != Phase::Starting {
-        shared.dir.journal().waits(key);
+        shared.dir.journal().write_waiting(key);
     }
 
     // Hand it to the executor.
@@ -108,16 +110,16 @@ fn cancel_attempt(shared: &Shared, cancel: CancelAttempt) {
         return;
     }
 
-    if shared.roster.decline_waiting(key, UNSTARTED) {
+    if shared.roster.decline_waiting(key, CANCELLED_BEFORE_START) {
         return;
     }
     match shared.roster.get(key) {
         Some(attempt) => {
             let grace = duration_or(cancel.grace_period_ms, DEFAULT_GRACE_PERIOD);
-            attempt.stop(Stop::Cancel { reason: cancel.reason, grace });
+            attempt.stop(StopRequest::Cancel { reason: cancel.reason, grace });
         }
         // `RunJob` may still arrive, and must then be declined too.
-        None => shared.roster.decline_unseen(key, UNSTARTED),
+        None => shared.roster.decline_unseen(key, CANCELLED_BEFORE_START),
     }
 }
 
@@ -126,20 +128,20 @@ fn acknowledged(shared: &Shared, ack: &Ack) {
         return;
     };
 
-    attempt.log.acknowledged(ack.received, ack.durable);
+    attempt.log.acknowledge(ack.received, ack.durable);
     if ack.started {
-        attempt.start_known();
+        attempt.acknowledge_start();
     }
 
-    if (ack.ended && attempt.has_result()) || attempt.is_done_for() {
+    if (ack.ended && attempt.has_result()) || attempt.can_be_forgotten() {
         forget(shared, attempt.key);
     } else {
-        shared.roster.ready(&attempt);
+        shared.roster.mark_ready(&attempt);
     }
 }
 
 fn lease_extended(shared: &Shared, grants: &LeaseExtended) {
-    *shared.answered.lock() = Instant::now();
+    *shared.last_leader_reply.lock() = Instant::now();
     crate::failpoint!("agent::before-extend");
     shared.leases.answered(grants);
     for key in grants.refused.iter().filter_map(|wire| AttemptKey::from_wire(Some(wire))) {
@@ -159,8 +161,8 @@ fn upload_outputs(shared: &Shared, order: &UploadOutputs) {
 
 fn log_wanted(shared: &Shared, wanted: &LogWanted) {
     if let Some(attempt) = AttemptKey::from_wire(wanted.attempt.as_ref()).and_then(|key| shared.roster.get(key)) {
-        attempt.log.wanted(wanted.from_sequence);
-        shared.roster.ready(&attempt);
+        attempt.log.send_from(wanted.from_sequence);
+        shared.roster.mark_ready(&attempt);
     }
 }
 
@@ -176,7 +178,7 @@ fn released(shared: &Shared, release: &Release) {
     if let Some(attempt) = shared.roster.get(key) {
         tracing::info!(parent: &key.span(), reason = release.reason, "released");
         attempt.release();
-        if attempt.is_done_for() {
+        if attempt.can_be_forgotten() {
             forget(shared, key);
         }
     }
@@ -185,18 +187,18 @@ fn released(shared: &Shared, release: &Release) {
 /// Periodic cleanup: closes idle slots, declines attempts whose lease expired while they waited for capacity, and
 /// forgets released attempts that have nothing left to deliver.
 pub fn sweep(shared: &Shared) {
-    end_slots(shared, shared.executor.slots.unused(SLOT_IDLE_TIMEOUT));
+    end_slots(shared, shared.executor.slots.remove_idle(SLOT_IDLE_TIMEOUT));
     let idle_timeout = if shared.roster.is_draining() { Duration::ZERO } else { warm::IDLE_TIMEOUT };
-    end_slots(shared, shared.executor.warm.unused(idle_timeout));
+    end_slots(shared, shared.executor.warm.remove_idle(idle_timeout));
 
     for key in shared.roster.waiting() {
         if shared.leases.deadline(key).is_none() {
-            shared.roster.decline_waiting(key, Decline::no_room());
+            shared.roster.decline_waiting(key, Decline::no_capacity());
         }
     }
 
     for attempt in shared.roster.all() {
-        if attempt.is_done_for() {
+        if attempt.can_be_forgotten() {
             forget(shared, attempt.key);
         }
     }
@@ -204,7 +206,7 @@ pub fn sweep(shared: &Shared) {
 
 fn end_slots(shared: &Shared, unused: Vec<Arc<Slot>>) {
     if !unused.is_empty() {
-        shared.tasks.spawn_blocking(move || unused.iter().for_each(|slot| slot.end()));
+        shared.tasks.spawn_blocking(move || unused.iter().for_each(|slot| slot.shut_down()));
     }
 }
 
@@ -214,7 +216,7 @@ fn forget(shared: &Shared, key: AttemptKey) {
         shared.leases.forget(key);
         shared.dir.journal().forget(key);
         if attempt.has_record() {
-            let record = shared.dir.of(key).record;
+            let record = shared.dir.attempt_dirs(key).record;
             shared.tasks.spawn_blocking(move || discard(&record));
         }
     }

@@ -8,12 +8,12 @@
 //! another node (`moving`). A process replaces its session only when new GPUs appear (`new_gpus`).
 
 pub mod inbound;
-mod lateness;
 mod moving;
 mod new_gpus;
 pub mod outbound;
 pub mod start_checks;
 mod terminal;
+mod timeouts;
 
 use std::{
     future::pending,
@@ -42,22 +42,22 @@ use tokio_util::task::TaskTracker;
 use tonic::{Code, Status, Streaming, transport::Channel};
 use tracing::{Instrument as _, Span};
 
-use self::lateness::AdaptiveTimeouts;
+use self::timeouts::AdaptiveTimeouts;
 use crate::{
     attempts::{
         attempt::Phase,
         executor::Executor,
         lease_keeper::Leases,
-        roster::{Heartbeat, Roster},
+        roster::{HeartbeatTrigger, Roster},
     },
     host::{
-        clock::Jumps,
-        error::{Exit, NOT_ALLOWED},
+        clock::ClockJumpDetector,
+        error::{FatalError, NOT_ALLOWED},
         gpu::Gpus,
         lifetime::{self, Lifetime},
         metrics::Metrics,
     },
-    link::{Dial, Patience, renewal::IssueTime, rpc, servers::Servers},
+    link::{Dial, Timeouts, renewal::IssueTime, rpc, servers::Servers},
     store::data_dir::{DataDir, KnownCluster, discard},
 };
 
@@ -70,7 +70,7 @@ const FAST_ATTACH_TIMEOUT: Duration = Duration::from_secs(2);
 const SLOW_ATTACH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The attach timeout in a large cluster. If thousands of agents gave up on a busy node, its work for them would be
 /// wasted, and they would overload the next node.
-pub const PATIENT_ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
+pub const LARGE_CLUSTER_ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 /// With a shorter lease, the agent neither moves nor uses a large cluster's timeouts: a hung node could cost it its
 /// jobs.
 const MIN_LONG_LEASE: Duration = Duration::from_secs(60);
@@ -103,7 +103,7 @@ pub struct Shared {
     /// The number of the newest heartbeat.
     pub sequence: AtomicU64,
     /// When the leader last answered a heartbeat.
-    pub answered: Mutex<Instant>,
+    pub last_leader_reply: Mutex<Instant>,
     pub allows_exec: bool,
     pub lifetime: Lifetime,
     pub start_checks: start_checks::StartChecks,
@@ -139,7 +139,7 @@ enum StreamEnd {
     /// The node did not respond in time.
     TimedOut(&'static str),
     /// The node refuses this agent.
-    Refused(Exit),
+    Refused(FatalError),
     /// The agent is moving to another node, to which it already has this connection.
     Moved(Channel),
     /// The machine has more GPUs than the session has registered, or their model has become known.
@@ -149,9 +149,9 @@ enum StreamEnd {
 impl From<Status> for StreamEnd {
     fn from(status: Status) -> Self {
         match status.code() {
-            Code::PermissionDenied | Code::Unauthenticated => Self::Refused(Exit::not_allowed(status.message())),
+            Code::PermissionDenied | Code::Unauthenticated => Self::Refused(FatalError::not_allowed(status.message())),
             // Another process has opened a newer session for the same worker, so this one is over.
-            Code::FailedPrecondition => Self::Refused(Exit::other(status.message())),
+            Code::FailedPrecondition => Self::Refused(FatalError::other(status.message())),
             // HTTP/2 drops the connection if a ping is not answered, and its streams see only that.
             _ if is_dropped(&status) => Self::TimedOut("the node did not answer a ping in time"),
             code => Self::Broken(format!("{code:?}: {}", status.message())),
@@ -184,19 +184,19 @@ impl<D: Dial> Session<D> {
             gpus,
             connected: Mutex::new(None),
             disconnected_at: Mutex::new(Instant::now()),
-            cluster: Mutex::new(shared.dir.remembered()),
+            cluster: Mutex::new(shared.dir.known_cluster()),
             shared,
             timeouts: Mutex::default(),
         }
     }
 
     /// Keeps a stream open, reconnecting as needed. Returns when the cluster has permanently refused this agent.
-    pub async fn run(&self) -> Exit {
+    pub async fn run(&self) -> FatalError {
         let mut history = StreamHistory::default();
         let mut dialed = None;
         loop {
             let Some(server) = self.servers.lock().current() else {
-                return Exit::bad_input("no server to connect to");
+                return FatalError::bad_input("no server to connect to");
             };
 
             // At level `ERROR`, so that warnings name the node even if `INFO` is filtered out.
@@ -218,7 +218,7 @@ impl<D: Dial> Session<D> {
                 StreamEnd::Moved(channel) => dialed = Some(channel),
                 StreamEnd::Broken(_) | StreamEnd::TimedOut(_) | StreamEnd::Refused(_) => {
                     let shortest_lease = self.shared.leases.shortest();
-                    let delay = self.servers.lock().lost(shortest_lease);
+                    let delay = self.servers.lock().record_stream_loss(shortest_lease);
                     sleep(delay).await;
                 }
             }
@@ -262,7 +262,7 @@ impl<D: Dial> Session<D> {
     }
 
     /// Logs why a stream has ended. Returns an error if the agent must exit.
-    fn handle_stream_end(&self, server: &str, end: &StreamEnd, history: &mut StreamHistory) -> Option<Exit> {
+    fn handle_stream_end(&self, server: &str, end: &StreamEnd, history: &mut StreamHistory) -> Option<FatalError> {
         match end {
             StreamEnd::Broken(reason) => tracing::info!(why = reason, "not connected to this node"),
             StreamEnd::TimedOut(reason) => tracing::info!(why = reason, "not connected to this node"),
@@ -273,7 +273,7 @@ impl<D: Dial> Session<D> {
         None
     }
 
-    fn handle_refusal(&self, server: &str, refusal: &Exit, history: &mut StreamHistory) -> Option<Exit> {
+    fn handle_refusal(&self, server: &str, refusal: &FatalError, history: &mut StreamHistory) -> Option<FatalError> {
         tracing::warn!(why = refusal.message, "this node refuses the agent");
         let since = *history.refused_since.get_or_insert_with(Instant::now);
 
@@ -286,7 +286,7 @@ impl<D: Dial> Session<D> {
             NOT_ALLOWED => "; to enroll this machine again, start the agent with a new --token",
             _ => "",
         };
-        Some(Exit { code: refusal.code, message: format!("refused by {server}: {}{hint}", refusal.message) })
+        Some(FatalError { code: refusal.code, message: format!("refused by {server}: {}{hint}", refusal.message) })
     }
 
     /// Opens a stream and serves it until it is lost.
@@ -348,11 +348,11 @@ impl<D: Dial> Session<D> {
     }
 
     async fn dial(&self, server: &str) -> io::Result<Channel> {
-        self.dialer.dial_patiently(server, self.link_timeouts()).await
+        self.dialer.dial_with_timeouts(server, self.link_timeouts()).await
     }
 
-    fn link_timeouts(&self) -> Patience {
-        let usual = if self.uses_long_timeouts() { Patience::LARGE_CLUSTER } else { Patience::USUAL };
+    fn link_timeouts(&self) -> Timeouts {
+        let usual = if self.uses_long_timeouts() { Timeouts::LARGE_CLUSTER } else { Timeouts::DEFAULT };
         let lease = self.shared.leases.shortest();
         self.timeouts.lock().link_timeouts(usual, lease)
     }
@@ -367,7 +367,7 @@ impl<D: Dial> Session<D> {
 
     fn attach_timeout(&self) -> Duration {
         let usual = if self.uses_long_timeouts() {
-            PATIENT_ATTACH_TIMEOUT
+            LARGE_CLUSTER_ATTACH_TIMEOUT
         } else if self.servers.lock().has_untried() {
             FAST_ATTACH_TIMEOUT
         } else {
@@ -382,9 +382,11 @@ impl<D: Dial> Session<D> {
         let mut registration = self.registration.lock().clone();
         if self.shared.lifetime != Lifetime::UNLIMITED {
             // The cluster counts the lifetime from the registration, so recompute it for each try.
-            registration.labels.insert(lifetime::LABEL.to_owned(), self.shared.lifetime.left().as_secs().to_string());
+            registration
+                .labels
+                .insert(lifetime::LABEL.to_owned(), self.shared.lifetime.remaining().as_secs().to_string());
         }
-        self.gpus.lock().label(&mut registration.labels);
+        self.gpus.lock().add_model_label(&mut registration.labels);
         registration
     }
 
@@ -397,13 +399,13 @@ impl<D: Dial> Session<D> {
         let dir = Arc::clone(&self.shared.dir);
         let declined = self.shared.roster.declined();
         self.shared.tasks.spawn_blocking(move || {
-            if let Err(error) = dir.reserve().retry_when_full(|| dir.journal().registered()) {
+            if let Err(error) = dir.reserve().retry_when_full(|| dir.journal().mark_registered()) {
                 tracing::warn!(%error, "cannot start a new journal yet");
                 return;
             }
             for key in declined {
                 dir.journal().forget(key);
-                discard(&dir.of(key).record);
+                discard(&dir.attempt_dirs(key).record);
             }
         });
         Ok(())
@@ -439,23 +441,23 @@ impl<D: Dial> Session<D> {
     ) -> StreamEnd {
         tracing::info!(stream = history.stream, "attached");
         history.refused_since = None;
-        self.servers.lock().succeeded();
+        self.servers.lock().record_success();
         self.shared.executor.files.nodes.follow(self.servers.lock().clone());
-        *self.shared.answered.lock() = Instant::now();
-        self.shared.roster.heartbeat(Heartbeat::Asked);
+        *self.shared.last_leader_reply.lock() = Instant::now();
+        self.shared.roster.schedule_heartbeat(HeartbeatTrigger::Requested);
 
         let pump = outbound::pump(Arc::clone(&self.shared), messages.clone());
         tokio::pin!(pump);
         let mut check_timer = interval(STREAM_CHECK_INTERVAL);
         check_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut jumps = Jumps::new();
+        let mut jumps = ClockJumpDetector::new();
         let mut moving: BoxFuture<'_, Channel> = Box::pin(pending());
 
         loop {
             tokio::select! {
                 message = incoming.message() => match message {
                     Ok(Some(NodeMessage { kind: Some(node_message::Kind::Spread(spread)) })) => {
-                        let addresses = self.servers.lock().spread(spread);
+                        let addresses = self.servers.lock().apply_spread(spread);
                         if !addresses.is_empty() {
                             moving = Box::pin(self.move_to(addresses));
                         }
@@ -486,12 +488,12 @@ impl<D: Dial> Session<D> {
     }
 
     /// Runs the periodic checks of an open stream. Returns the reason if the stream should be closed.
-    fn check_stream(&self, jumps: &mut Jumps) -> Option<StreamEnd> {
+    fn check_stream(&self, jumps: &mut ClockJumpDetector) -> Option<StreamEnd> {
         inbound::sweep(&self.shared);
 
         // Leases may have expired while the machine was paused. The leader's answer to a heartbeat stops such attempts.
         if jumps.has_jumped() {
-            self.shared.roster.heartbeat(Heartbeat::Asked);
+            self.shared.roster.schedule_heartbeat(HeartbeatTrigger::Requested);
         }
 
         if self.has_new_gpus() {
@@ -547,8 +549,8 @@ impl<D: Dial> Session<D> {
 
         let changed = {
             let mut servers = self.servers.lock();
-            servers.go_on_at(next);
-            servers.learn(&peers)
+            servers.set_failover(next);
+            servers.update_members(&peers)
         };
 
         let reported = KnownCluster { peers, recovered_at_ms };
@@ -561,7 +563,7 @@ impl<D: Dial> Session<D> {
 
         let dir = Arc::clone(&self.shared.dir);
         self.shared.tasks.spawn_blocking(move || {
-            if let Err(error) = dir.remember(&reported) {
+            if let Err(error) = dir.save_known_cluster(&reported) {
                 tracing::warn!(%error, "cannot save the node addresses");
             }
         });
@@ -577,14 +579,14 @@ impl<D: Dial> Session<D> {
         // If a large cluster is merely slow, thousands of new connections would make it slower.
         let longest = Duration::from_secs(if servers.is_large() { 30 } else { 12 }).max(3 * ping);
         let max_silence = (shortest / 2).clamp(Duration::from_secs(2), longest);
-        servers.has_choice() && self.shared.answered.lock().elapsed() > max_silence
+        servers.has_alternative() && self.shared.last_leader_reply.lock().elapsed() > max_silence
     }
 
     /// Returns once the agent has had neither a job nor a connection to a node for `idle_timeout`; never if that is
     /// `None`. A provisioned machine that has lost its cluster must not cost money forever.
     ///
     /// The agent also waits out its longest lease, because the leader accepts an unacknowledged result until then.
-    pub async fn abandoned(&self, idle_timeout: Option<Duration>) -> Exit {
+    pub async fn wait_until_abandoned(&self, idle_timeout: Option<Duration>) -> FatalError {
         let Some(idle_timeout) = idle_timeout else { return pending().await };
         let mut last_job_at = Instant::now();
         loop {
@@ -597,7 +599,9 @@ impl<D: Dial> Session<D> {
             let idle_time = last_job_at.elapsed().min(without_node);
             if idle_time >= idle_timeout && without_node >= self.shared.leases.longest().unwrap_or_default() {
                 let minutes = idle_time.as_secs() / 60;
-                return Exit::unreachable(format!("no job and no node for {minutes} minutes: the cluster is lost"));
+                return FatalError::unreachable(format!(
+                    "no job and no node for {minutes} minutes: the cluster is lost"
+                ));
             }
         }
     }

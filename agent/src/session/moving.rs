@@ -11,7 +11,7 @@ use tokio::{sync::mpsc, time::timeout};
 use tonic::{Streaming, transport::Channel};
 use tracing::Instrument as _;
 
-use super::{PATIENT_ATTACH_TIMEOUT, Session};
+use super::{LARGE_CLUSTER_ATTACH_TIMEOUT, Session};
 use crate::link::Dial;
 
 impl<D: Dial> Session<D> {
@@ -51,6 +51,6 @@ impl<D: Dial> Session<D> {
                 }
             }
         };
-        self.shared.tasks.spawn(timeout(PATIENT_ATTACH_TIMEOUT, reading).in_current_span());
+        self.shared.tasks.spawn(timeout(LARGE_CLUSTER_ATTACH_TIMEOUT, reading).in_current_span());
     }
 }

@@ -97,7 +97,7 @@ fn heartbeat(shared: &Shared) -> WorkerMessage {
         checked: shared.start_checks.take_answers(),
     };
 
-    shared.leases.sign_off(&mut heartbeat, &attempts);
+    shared.leases.fill_heartbeat(&mut heartbeat, &attempts);
     WorkerMessage { kind: Some(Kind::Heartbeat(heartbeat)) }
 }
 
@@ -108,11 +108,11 @@ fn replay_from_spool(shared: &Arc<Shared>, attempt: Arc<Attempt>, wanted: SpoolR
         loop {
             let range = wanted.clone();
             match spawn_blocking(move || range.read()).await {
-                Ok(Ok(batches)) => break attempt.log.replayed(from, batches),
+                Ok(Ok(batches)) => break attempt.log.finish_replay(from, batches),
                 Ok(Err(error)) if error.kind() == std::io::ErrorKind::NotFound => {
                     // The spool file was deleted meanwhile, because the spool grew too large or the attempt was
                     // forgotten.
-                    break attempt.log.replayed(from, Vec::new());
+                    break attempt.log.finish_replay(from, Vec::new());
                 }
                 Ok(Err(error)) => tracing::error!(parent: &attempt.key.span(), %error, "cannot read a spool"),
                 Err(_) => return,
@@ -120,6 +120,6 @@ fn replay_from_spool(shared: &Arc<Shared>, attempt: Arc<Attempt>, wanted: SpoolR
             sleep(DISK_RETRY_DELAY).await;
         }
 
-        roster.ready(&attempt);
+        roster.mark_ready(&attempt);
     });
 }

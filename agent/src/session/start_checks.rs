@@ -10,9 +10,9 @@ use super::Shared;
 use crate::{
     attempts::{
         executor::{plan::Job, secrets::Secrets},
-        roster::Heartbeat,
+        roster::HeartbeatTrigger,
     },
-    store::intent::Needs,
+    store::intent::ResourceRequest,
 };
 
 /// Limits concurrent checks, because each can hang on a file system. Excess requests are dropped; the leader retries.
@@ -38,7 +38,7 @@ impl StartChecks {
 
 pub(super) fn check(shared: &Arc<Shared>, CheckStart { key, round, job }: CheckStart) {
     let Some(RunJob { spec: Some(spec), owner, secrets, missing_secret, cannot_start, .. }) = job else { return };
-    let requested = Needs::of(spec.resources.as_ref());
+    let requested = ResourceRequest::of(spec.resources.as_ref());
     let secrets = Secrets::new(secrets, missing_secret);
     let job = Job { spec, requested, owner, secrets, cannot_start, lost_after: Duration::ZERO };
 
@@ -54,6 +54,6 @@ pub(super) fn check(shared: &Arc<Shared>, CheckStart { key, round, job }: CheckS
         }
         drop(answers);
 
-        shared.roster.heartbeat(Heartbeat::Asked);
+        shared.roster.schedule_heartbeat(HeartbeatTrigger::Requested);
     }));
 }

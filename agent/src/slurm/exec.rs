@@ -24,7 +24,7 @@ use tokio::{
     signal::unix::{SignalKind, signal},
 };
 
-use super::protocol::Inherited;
+use super::protocol::InheritedLimits;
 use crate::process::{sessions, spawn::die_with_parent};
 
 /// The subcommand that applies inherited limits and executes a program: `batch-exec INHERITED PROGRAM ARGUMENT…`.
@@ -42,7 +42,7 @@ const LIMITS: [Resource; 9] = [
     Resource::RLIMIT_STACK,
 ];
 
-impl Inherited {
+impl InheritedLimits {
     pub fn of_this_process() -> Self {
         // The umask can only be read by setting it.
         let mask = umask(Mode::S_IRWXG | Mode::S_IRWXO);
@@ -62,7 +62,7 @@ impl Inherited {
 }
 
 /// Builds the command for a program that dies with this process. Its environment starts empty.
-pub fn command(inherited: &Inherited, words: impl IntoIterator<Item: AsRef<OsStr>>) -> Command {
+pub fn command(inherited: &InheritedLimits, words: impl IntoIterator<Item: AsRef<OsStr>>) -> Command {
     let mut command = Command::new("/proc/self/exe");
     command.arg(COMMAND).arg(serde_json::to_string(inherited).expect("numbers can be encoded"));
     command.args(words).env_clear();
@@ -87,7 +87,7 @@ pub fn main(words: &[OsString]) -> ExitCode {
     let become_program = || -> io::Result<()> {
         die_with_parent()?;
         setsid()?;
-        serde_json::from_slice::<Inherited>(inherited.as_encoded_bytes())?.apply()?;
+        serde_json::from_slice::<InheritedLimits>(inherited.as_encoded_bytes())?.apply()?;
         let mut command = process::Command::new(find(name));
         Err(command.arg0(name).args(arguments).env("SLURM_TASK_PID", process::id().to_string()).exec())
     };

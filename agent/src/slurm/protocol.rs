@@ -136,7 +136,7 @@ pub enum Memory {
 
 /// The process attributes that tasks inherit from `srun`, besides variables and descriptors.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Inherited {
+pub struct InheritedLimits {
     pub umask: u32,
     /// The soft limits, in the order of `exec::LIMITS`.
     pub limits: Vec<u64>,
@@ -148,7 +148,7 @@ pub struct Program {
     pub words: Vec<OsString>,
     pub directory: OsString,
     pub variables: Vec<(OsString, OsString)>,
-    pub inherited: Inherited,
+    pub inherited: InheritedLimits,
     pub input: Input,
     /// The file name pattern for the stream. `None` sends the output to `srun`.
     pub stdout: Option<String>,
@@ -174,7 +174,7 @@ pub enum Input {
 
 /// The tasks and resources of a step on one machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Part {
+pub struct StepPart {
     pub rank: Rank,
     /// The numbers of the tasks on this machine.
     pub tasks: Vec<u64>,
@@ -186,11 +186,11 @@ pub struct Part {
 
 /// The order to start a step's tasks on one machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Start {
+pub struct StartStep {
     pub program: Program,
     pub gpus: Gpus,
     /// The step's parts on all machines.
-    pub parts: Vec<Part>,
+    pub parts: Vec<StepPart>,
     /// Slurm's variables that are the same for all tasks of the step.
     pub variables: BTreeMap<String, String>,
     /// Set if the step's only task runs on the machine of `srun`. The task then inherits the stdin of `srun` directly,
@@ -260,7 +260,7 @@ pub enum Reply {
     Waiting,
     Started {
         step: StepId,
-        parts: Vec<Part>,
+        parts: Vec<StepPart>,
         wants_input: bool,
     },
     Event(Rank, Event),
@@ -283,7 +283,7 @@ pub enum Up {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Down {
     Reply(ClientId, Reply),
-    Start(StepId, Box<Start>),
+    Start(StepId, Box<StartStep>),
     Order(StepId, Order),
     /// Send SIGTERM to all processes that have not received it yet.
     Stop,

@@ -16,7 +16,7 @@ use nix::unistd::{getgid, getuid};
 
 use super::{
     directory::Directory,
-    protocol::{Gpus, Machine, Rank, Start},
+    protocol::{Gpus, Machine, Rank, StartStep},
 };
 use crate::host::gpu;
 
@@ -170,7 +170,7 @@ impl Allocation {
 
     /// The environment of a task. `node` is this machine's index in `start.parts`, and `local` is the task's index on
     /// this machine.
-    pub fn task_variables(&self, start: &Start, node: usize, local: usize) -> Variables {
+    pub fn task_variables(&self, start: &StartStep, node: usize, local: usize) -> Variables {
         let part = &start.parts[node];
         let mut variables = Variables(start.program.variables.iter().cloned().collect());
         variables.0.extend(start.variables.iter().map(|(name, value)| (name.into(), value.into())));

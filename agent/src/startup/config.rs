@@ -56,7 +56,7 @@ pub struct Config {
     pub memory_mb: Option<u32>,
     /// GPUs for jobs: auto (detect NVIDIA GPUs), a count, or a list (0,1 or GPU-…); a list of one ends with a comma: 1,
     #[arg(long, env = "HODEI_GPUS", value_parser = gpu::parse, default_value = "auto", value_name = "GPUS")]
-    pub gpus: gpu::Choice,
+    pub gpus: gpu::GpuSelection,
     /// A worker label, key=value; may be repeated
     #[arg(long = "label", value_parser = label, value_name = "K=V")]
     pub labels: Vec<(String, String)>,
@@ -136,7 +136,7 @@ impl Config {
     /// The users that jobs may run as.
     #[must_use]
     pub fn accounts(&self) -> Accounts {
-        Accounts { by_default: self.job_user.clone(), allowed: self.allow_users.clone() }
+        Accounts { default_user: self.job_user.clone(), allowed: self.allow_users.clone() }
     }
 
     /// Whether a provider has provisioned this agent. Only providers set both variables with the worker id.

@@ -17,14 +17,14 @@ use self::{
 };
 use crate::{
     attempts::shutdown::Shutdown,
-    host::{clock::Boot, container::Container, error::Exit, function, lifetime::Lifetime},
+    host::{clock::BootTime, container::Container, error::FatalError, function, lifetime::Lifetime},
     link::{
-        enrol,
+        enroll,
         identity::Identity,
         renewal::{self, IssueTime, Renewal},
         tls,
     },
-    process::{not_started::Obstacle, sandbox, spawn::Program},
+    process::{sandbox, spawn::Program, start_error::StartErrorKind},
     store::data_dir::{CERT, DataDir},
 };
 
@@ -35,9 +35,9 @@ const ABANDONED_FUNCTION_TIMEOUT: Duration = Duration::from_secs(60);
 const CAPACITY_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs the agent, from its configuration to the end of the process.
-pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), Exit> {
+pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), FatalError> {
     let (container, abandoned_after) = if config.function {
-        function::enter(getpid()).map_err(|error| Exit::bad_input(format!("--function: {error}")))?;
+        function::enter(getpid()).map_err(|error| FatalError::bad_input(format!("--function: {error}")))?;
         (Some(Container::of_function()), ABANDONED_FUNCTION_TIMEOUT)
     } else {
         // Only a provisioned agent passes its container's settings on to jobs. Any other behaves as on a plain machine.
@@ -46,12 +46,12 @@ pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), Exit> {
 
     let servers = config.servers();
     if servers.is_empty() {
-        return Err(Exit::bad_input("--server names no node"));
+        return Err(FatalError::bad_input("--server names no node"));
     }
     let lifetime = match config.ends_in {
         None => Lifetime::UNLIMITED,
-        Some(Duration::ZERO) => return Err(Exit::bad_input("--ends-in: expected a duration above zero")),
-        Some(length) => Lifetime::new(Boot::now(), length, config.drain_timeout),
+        Some(Duration::ZERO) => return Err(FatalError::bad_input("--ends-in: expected a duration above zero")),
+        Some(length) => Lifetime::new(BootTime::now(), length, config.drain_timeout),
     };
     check_accounts(&config)?;
 
@@ -59,7 +59,7 @@ pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), Exit> {
     // user.
     let isolates = config.isolate && container.is_none();
     if isolates && !geteuid().is_root() {
-        return Err(Exit::bad_input("--isolate: the agent must run as root"));
+        return Err(FatalError::bad_input("--isolate: the agent must run as root"));
     }
 
     let dir_existed = config.data_dir.exists();
@@ -81,7 +81,7 @@ pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), Exit> {
     let gpus = config.gpus.clone();
     let gpus = spawn_blocking(move || gpus.resolve())
         .await
-        .map_err(|error| Exit::other(format!("cannot detect GPUs: {error}")))?;
+        .map_err(|error| FatalError::other(format!("cannot detect GPUs: {error}")))?;
     let (found_gpus, gpus) = watch::channel(gpus);
 
     // The dialer picks up each renewed certificate through this channel.
@@ -120,7 +120,7 @@ pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), Exit> {
     }
 }
 
-fn open_data_dir(config: &Config, isolates: bool) -> Result<Arc<DataDir>, Exit> {
+fn open_data_dir(config: &Config, isolates: bool) -> Result<Arc<DataDir>, FatalError> {
     let dir = Arc::new(DataDir::open(&config.data_dir)?);
 
     let switches_user = isolates || config.job_user.is_some();
@@ -137,10 +137,10 @@ fn open_data_dir(config: &Config, isolates: bool) -> Result<Arc<DataDir>, Exit> 
 /// Checks the users named in flags. At the first start, an unknown user is probably a typo, and is an error. Later it
 /// only causes a warning: the account may be deleted or its directory service down, and other users' jobs must still
 /// run.
-fn check_accounts(config: &Config) -> Result<(), Exit> {
+fn check_accounts(config: &Config) -> Result<(), FatalError> {
     for (flag, error) in config.accounts().unusable() {
-        if error.obstacle == Obstacle::NotPermitted || !is_enrolled(config) {
-            return Err(Exit::bad_input(format!("{flag}: {}", error.message)));
+        if error.kind == StartErrorKind::NotPermitted || !is_enrolled(config) {
+            return Err(FatalError::bad_input(format!("{flag}: {}", error.message)));
         }
         tracing::warn!("{flag}: {}; no job can run as this user", error.message);
     }
@@ -148,25 +148,25 @@ fn check_accounts(config: &Config) -> Result<(), Exit> {
 }
 
 /// Tests that jobs can be isolated here, before enrollment consumes the token. This blocks, which is harmless so early.
-fn prepare_isolation(dir: &DataDir) -> Result<(), Exit> {
+fn prepare_isolation(dir: &DataDir) -> Result<(), FatalError> {
     // Raise the limit of open files, because each sandbox uses ten descriptors.
     let _ = getrlimit(Resource::RLIMIT_NOFILE).and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
-    sandbox::try_out(&Program::default(), &dir.owners(), &dir.work())
-        .map_err(|error| Exit::bad_input(format!("--isolate: {error}")))
+    sandbox::self_test(&Program::default(), &dir.owners(), &dir.work())
+        .map_err(|error| FatalError::bad_input(format!("--isolate: {error}")))
 }
 
 /// Reads the token file, and rejects a missing or malformed token before the data directory is created. An enrolled
 /// agent needs no token.
-fn load_token(config: &mut Config) -> Result<(), Exit> {
+fn load_token(config: &mut Config) -> Result<(), FatalError> {
     let file_read = config.read_token_file();
     if is_enrolled(config) {
         return Ok(());
     }
 
-    file_read.map_err(Exit::bad_input)?;
+    file_read.map_err(FatalError::bad_input)?;
     match config.token.as_deref().filter(|token| !token.trim().is_empty()) {
-        Some(token) => enrol::parse_token(token).map(drop),
-        None => Err(Exit::bad_input(format!(
+        Some(token) => enroll::parse_token(token).map(drop),
+        None => Err(FatalError::bad_input(format!(
             "{} holds no identity yet: the first start needs --token or HODEI_TOKEN",
             config.data_dir.display()
         ))),
@@ -178,13 +178,13 @@ fn is_enrolled(config: &Config) -> bool {
 }
 
 /// Loads the agent's identity. Enrolls if there is none, or if the cluster has removed the worker and the token is new.
-async fn load_or_enroll(config: &Config, dir: &Arc<DataDir>, servers: &[String]) -> Result<Identity, Exit> {
+async fn load_or_enroll(config: &Config, dir: &Arc<DataDir>, servers: &[String]) -> Result<Identity, FatalError> {
     let token = config.token.as_deref().unwrap_or_default();
     if let Some(identity) = Identity::load(&dir.pki())? {
         identity.check_token(token)?;
         dir.check_worker(&identity.worker_id)?;
 
-        let is_new_token = token.parse().is_ok_and(|token| enrol::is_new(&dir.pki(), &token));
+        let is_new_token = token.parse().is_ok_and(|token| enroll::is_new_token(&dir.pki(), &token));
         if !is_new_token {
             return Ok(identity);
         }
@@ -200,11 +200,11 @@ async fn load_or_enroll(config: &Config, dir: &Arc<DataDir>, servers: &[String])
         // Remove the certificate first: without it there is no identity, even if a crash leaves the other files.
         fs::remove_file(pki.join(CERT))
             .and_then(|()| fs::remove_dir_all(&pki))
-            .map_err(|error| Exit::bad_input(format!("{}: {error}", pki.display())))?;
+            .map_err(|error| FatalError::bad_input(format!("{}: {error}", pki.display())))?;
     }
 
     let requested_id = config.worker_id.map(|id| id.to_string()).unwrap_or_default();
-    let identity = enrol::enrol(&dir.pki(), token, servers, &requested_id).await?;
+    let identity = enroll::enroll(&dir.pki(), token, servers, &requested_id).await?;
     dir.set_worker(Some(&identity.worker_id))?;
     Ok(identity)
 }

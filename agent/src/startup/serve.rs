@@ -25,21 +25,21 @@ use crate::{
         files::{Files, cache::Cache, nodes::Nodes},
         lease_keeper::LeaseKeeper,
         recover::{self, ExitedAttempt, LiveAttempt, Recovered},
-        roster::{Heartbeat, Roster},
-        shutdown::{Ending, Shutdown},
+        roster::{HeartbeatTrigger, Roster},
+        shutdown::{Shutdown, ShutdownMode},
         usage,
     },
     host::{
         blocking_queue::{BlockingQueue, blocking},
         cgroup::{CgroupRoot, Mounts},
-        clock::Boot,
+        clock::BootTime,
         container::Container,
-        error::Exit,
+        error::FatalError,
         gpu::Gpus,
         lifetime::Lifetime,
         metrics::{self, Metrics},
         procfs,
-        shortage::Shortage,
+        shortage::ShortageMonitor,
     },
     link::{Dial, VERSION, renewal::IssueTime, servers::Servers},
     process::{account::Accounts, mirrors, spawn::Program},
@@ -108,8 +108,13 @@ pub struct Options {
 }
 
 /// Serves one session: takes over from an earlier process, runs jobs, and returns when the agent should exit.
-pub async fn serve<D: Dial>(dir: Arc<DataDir>, dialer: D, options: Options, shutdown: Shutdown) -> Result<(), Exit> {
-    let start_error = |error: std::io::Error| Exit::other(format!("cannot start: {error}"));
+pub async fn serve<D: Dial>(
+    dir: Arc<DataDir>,
+    dialer: D,
+    options: Options,
+    shutdown: Shutdown,
+) -> Result<(), FatalError> {
+    let start_error = |error: std::io::Error| FatalError::other(format!("cannot start: {error}"));
     let keeper = LeaseKeeper::start().map_err(start_error)?;
 
     // Recover the previous process's attempts, and detect how jobs can be isolated.
@@ -117,7 +122,7 @@ pub async fn serve<D: Dial>(dir: Arc<DataDir>, dialer: D, options: Options, shut
     let cgroup_path = options.cgroup.clone();
     let (recovered, cgroups, limiter) = spawn_blocking(move || recover_and_detect(&recovering, cgroup_path.as_deref()))
         .await
-        .map_err(|error| Exit::other(format!("cannot recover: {error}")))?
+        .map_err(|error| FatalError::other(format!("cannot recover: {error}")))?
         .map_err(start_error)?;
     if cgroups.is_none() {
         tracing::warn!(
@@ -126,7 +131,7 @@ pub async fn serve<D: Dial>(dir: Arc<DataDir>, dialer: D, options: Options, shut
     }
     if options.isolates {
         let owners = dir.owners();
-        blocking(move || owners.adopt_homes()).await;
+        blocking(move || owners.migrate_homes()).await;
     }
 
     let id = dir.journal().session().to_string();
@@ -138,7 +143,7 @@ pub async fn serve<D: Dial>(dir: Arc<DataDir>, dialer: D, options: Options, shut
     let capacity = registration.capacity.unwrap_or_default();
     let worker_capacity = WorkerCapacity::new(&capacity, gpus);
     let dialer = Arc::new(dialer);
-    let servers = Servers::new(options.servers.clone(), &dir.remembered().peers);
+    let servers = Servers::new(options.servers.clone(), &dir.known_cluster().peers);
     let files = Files {
         nodes: Nodes::new(Arc::clone(&dialer), servers.clone()),
         cache: Arc::new(Cache::new(options.input_cache_mb, capacity.storage_mb)),
@@ -161,18 +166,18 @@ async fn run_session<D: Dial>(
     shared: &Shared,
     options: &Options,
     shutdown: &Shutdown,
-) -> Result<(), Exit> {
+) -> Result<(), FatalError> {
     let drained = async {
         tokio::select! {
             () = shutdown.due(&options.lifetime) => {}
             () = shared.dismissal.notified() => tracing::info!("the cluster has released this worker"),
         }
-        let drain_timeout = options.drain_timeout.min(options.lifetime.left());
+        let drain_timeout = options.drain_timeout.min(options.lifetime.remaining());
         shutdown.drain(&shared.roster, drain_timeout, options.lifetime.end, session.announce_drain(drain_timeout)).await
     };
     let ended = tokio::select! {
         exit = session.run() => Err(exit),
-        exit = session.abandoned(options.abandoned_after) => Err(exit),
+        exit = session.wait_until_abandoned(options.abandoned_after) => Err(exit),
         ending = drained => Ok(ending),
         never = usage::sample_peaks(&shared.roster) => match never {},
         never = refresh_mirrors(&shared.executor.settings), if options.isolates => match never {},
@@ -180,13 +185,14 @@ async fn run_session<D: Dial>(
 
     // No job may outlive an orderly exit. The next agent process reports the jobs that are killed here.
     shared.leases.kill_all();
-    if ended == Ok(Ending::AtOnce) {
+    if ended == Ok(ShutdownMode::Immediate) {
         return Ok(());
     }
 
     session.unregister().await;
-    let unused = [shared.executor.slots.unused(Duration::ZERO), shared.executor.warm.unused(Duration::ZERO)].concat();
-    shared.tasks.spawn_blocking(move || unused.iter().for_each(|slot| slot.end()));
+    let unused =
+        [shared.executor.slots.remove_idle(Duration::ZERO), shared.executor.warm.remove_idle(Duration::ZERO)].concat();
+    shared.tasks.spawn_blocking(move || unused.iter().for_each(|slot| slot.shut_down()));
     shared.tasks.close();
     let _ = timeout(TASK_SHUTDOWN_TIMEOUT, shared.tasks.wait()).await;
     ended.map(|_| ())
@@ -211,13 +217,13 @@ fn recover_and_detect(
     dir: &DataDir,
     cgroup_path: Option<&str>,
 ) -> std::io::Result<(Recovered, Option<CgroupRoot>, Limiter)> {
-    let mounts = Mounts::read().with(cgroup_path)?;
+    let mounts = Mounts::read().with_configured(cgroup_path)?;
     let recovered = dir.reserve().retry_when_full(|| recover::recover(dir))?;
 
-    let cgroups = CgroupRoot::best_of(&mounts);
+    let cgroups = CgroupRoot::detect_in(&mounts);
     let limiter = Limiter::detect(&mounts, cgroups.as_ref());
     for root in cgroups.iter().chain(limiter.roots()) {
-        root.sweep(&recovered.unbegun);
+        root.sweep(&recovered.stale_cgroups);
     }
     Ok((recovered, cgroups, limiter))
 }
@@ -243,7 +249,7 @@ fn resume_attempts(shared: &Arc<Shared>, recovered: Recovered) {
 fn adopt(shared: &Arc<Shared>, alive: LiveAttempt) {
     let LiveAttempt { attempt, live_job, deadline, intent } = alive;
     let attempt = Arc::new(attempt);
-    shared.leases.adopt(attempt.key, intent.terms.lost_after, deadline);
+    shared.leases.adopt(attempt.key, intent.options.lost_after, deadline);
     shared.roster.insert(Arc::clone(&attempt));
 
     let executor = Arc::clone(&shared.executor);
@@ -255,8 +261,8 @@ fn adopt(shared: &Arc<Shared>, alive: LiveAttempt) {
 /// because its `lost_after` determines the heartbeat interval.
 fn resume_outputs(shared: &Arc<Shared>, ExitedAttempt { attempt, intent, exit }: ExitedAttempt) {
     let attempt = Arc::new(attempt);
-    shared.leases.adopt(attempt.key, intent.terms.lost_after, Boot::now());
-    shared.leases.ended(attempt.key);
+    shared.leases.adopt(attempt.key, intent.options.lost_after, BootTime::now());
+    shared.leases.mark_ended(attempt.key);
     shared.roster.insert(Arc::clone(&attempt));
 
     let executor = Arc::clone(&shared.executor);
@@ -299,7 +305,7 @@ fn build_shared(
     let cache = Arc::clone(&files.cache);
     let clear_cache = Arc::new(move || cache.clear());
     let heartbeats = Arc::clone(&roster);
-    let on_change = Arc::new(move || heartbeats.heartbeat(Heartbeat::Asked));
+    let on_change = Arc::new(move || heartbeats.schedule_heartbeat(HeartbeatTrigger::Requested));
 
     let executor = Executor {
         dir: Arc::clone(dir),
@@ -310,7 +316,7 @@ fn build_shared(
         roster: Arc::clone(&roster),
         shutdown: shutdown.clone(),
         capacity_wait: options.capacity_wait,
-        shortage: Shortage::new(dir.work(), dir.homes(), dir.reserve(), clear_cache, on_change),
+        shortage: ShortageMonitor::new(dir.work(), dir.homes(), dir.reserve(), clear_cache, on_change),
         disk_queue: BlockingQueue::default(),
         files,
     };
@@ -324,7 +330,7 @@ fn build_shared(
         executor: Arc::new(executor),
         metrics: Metrics::new(dir.work()),
         sequence: AtomicU64::new(0),
-        answered: Mutex::new(Instant::now()),
+        last_leader_reply: Mutex::new(Instant::now()),
         allows_exec: options.allows_exec,
         lifetime: options.lifetime,
         start_checks: StartChecks::default(),
@@ -369,7 +375,7 @@ fn registration(
         |name: &str| fs::read_to_string(format!("/proc/sys/kernel/{name}")).unwrap_or_default().trim().to_owned();
     let (memory_mb, storage_mb) = metrics::capacity(&dir.work());
     // Naming the previous session tells the cluster that its unlisted attempts never had a process.
-    let previous = dir.journal().previous().filter(|_| !recovered.doubt);
+    let previous = dir.journal().previous_session().filter(|_| !recovered.may_have_unknown_processes);
 
     RegisterRequest {
         session_id: id.to_owned(),

@@ -31,7 +31,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{journal::Journal, key::AttemptKey};
 use crate::{
-    host::{disk, error::Exit, job_dir, reserve::Reserve},
+    host::{disk, error::FatalError, job_dir, reserve::DiskReserve},
     process::owners::Owners,
 };
 
@@ -76,9 +76,9 @@ pub struct KnownCluster {
 
 impl DataDir {
     /// Creates missing directories, takes the lock, and removes the permissions of other users.
-    pub fn open(root: &Path) -> Result<Self, Exit> {
-        let to_exit = |error: &io::Error| Exit::bad_input(format!("data directory {}: {error}", root.display()));
-        disk::make_dir(root, mode()).map_err(|error| to_exit(&error))?;
+    pub fn open(root: &Path) -> Result<Self, FatalError> {
+        let to_exit = |error: &io::Error| FatalError::bad_input(format!("data directory {}: {error}", root.display()));
+        disk::create_dir(root, mode()).map_err(|error| to_exit(&error))?;
         let root = root.canonicalize().map_err(|error| to_exit(&error))?;
         check_is_agent_dir(&root)?;
 
@@ -87,7 +87,10 @@ impl DataDir {
         let lock = match FileLock::exclusive(lock) {
             Ok(lock) => lock,
             Err(TryLockError::WouldBlock) => {
-                return Err(Exit::bad_input(format!("data directory {}: in use by another process", root.display())));
+                return Err(FatalError::bad_input(format!(
+                    "data directory {}: in use by another process",
+                    root.display()
+                )));
             }
             Err(TryLockError::Error(error)) => return Err(to_exit(&error)),
         };
@@ -99,7 +102,7 @@ impl DataDir {
         let dir = Self { root, journal, _lock: lock };
         for (subdir, mode) in [(dir.attempts(), 0o700), (dir.work(), 0o711), (dir.slots(), 0o700)] {
             let existed = subdir.exists();
-            disk::make_dir(&subdir, mode).map_err(|error| to_exit(&error))?;
+            disk::create_dir(&subdir, mode).map_err(|error| to_exit(&error))?;
             // Correct the mode: the umask may have been too strict, and a mount may be world-writable. If this is not
             // permitted, `open_to_others` reports a directory that stays writable.
             if fs::metadata(&subdir).is_ok_and(|meta| is_writable_by_others(&meta) || !existed) {
@@ -165,24 +168,24 @@ impl DataDir {
 
     /// Disk space for the agent's own records.
     #[must_use]
-    pub fn reserve(&self) -> Reserve {
-        Reserve::of(&self.root)
+    pub fn reserve(&self) -> DiskReserve {
+        DiskReserve::of(&self.root)
     }
 
     /// The directories of one attempt.
     #[must_use]
-    pub fn of(&self, key: AttemptKey) -> AttemptDirs {
+    pub fn attempt_dirs(&self, key: AttemptKey) -> AttemptDirs {
         let name = key.dir_name();
         AttemptDirs { record: self.attempts().join(&name), private: self.work().join(name) }
     }
 
     /// Checks that the data directory belongs to `worker`. If another agent's `pki` were mounted by mistake, both
     /// agents would keep replacing each other's session.
-    pub fn check_worker(&self, worker: &str) -> Result<(), Exit> {
+    pub fn check_worker(&self, worker: &str) -> Result<(), FatalError> {
         let path = self.root.join(FINGERPRINT);
-        let known = disk::read_json::<Fingerprint>(&path).map_err(|error| Exit::bad_input(error.to_string()))?;
+        let known = disk::read_json::<Fingerprint>(&path).map_err(|error| FatalError::bad_input(error.to_string()))?;
         match known.and_then(|known| known.worker) {
-            Some(known) if known != worker => Err(Exit::bad_input(format!(
+            Some(known) if known != worker => Err(FatalError::bad_input(format!(
                 "{} is the identity of worker {worker}, and the data directory is that of worker {known}; mount the right \
                  one, or remove {} if this is to be worker {worker}",
                 self.pki().display(),
@@ -194,16 +197,16 @@ impl DataDir {
     }
 
     /// Records which worker the directory belongs to. `None` frees it for the next enrollment.
-    pub fn set_worker(&self, worker: Option<&str>) -> Result<(), Exit> {
+    pub fn set_worker(&self, worker: Option<&str>) -> Result<(), FatalError> {
         let path = self.root.join(FINGERPRINT);
-        let to_exit = |error: io::Error| Exit::bad_input(format!("{}: {error}", path.display()));
+        let to_exit = |error: io::Error| FatalError::bad_input(format!("{}: {error}", path.display()));
         let Some(known) = disk::read_json::<Fingerprint>(&path).map_err(to_exit)? else { return Ok(()) };
         disk::write_json(&path, &Fingerprint { worker: worker.map(str::to_owned), ..known }).map_err(to_exit)
     }
 
     /// Loads the saved facts about the cluster, or the defaults if they cannot be read.
     #[must_use]
-    pub fn remembered(&self) -> KnownCluster {
+    pub fn known_cluster(&self) -> KnownCluster {
         let remembered = disk::read_json::<KnownCluster>(&self.root.join("state")).unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot read the saved node addresses; using those of --server");
             None
@@ -212,14 +215,14 @@ impl DataDir {
     }
 
     /// Saves the facts about the cluster for the next agent process. Blocking.
-    pub fn remember(&self, cluster: &KnownCluster) -> io::Result<()> {
+    pub fn save_known_cluster(&self, cluster: &KnownCluster) -> io::Result<()> {
         disk::write_json(&self.root.join("state"), cluster)
     }
 }
 
 /// Rejects the directory of a node, and a directory that no agent has used yet but that holds other files.
-fn check_is_agent_dir(root: &Path) -> Result<(), Exit> {
-    let reject = |reason: String| Err(Exit::bad_input(format!("data directory {}: {reason}", root.display())));
+fn check_is_agent_dir(root: &Path) -> Result<(), FatalError> {
+    let reject = |reason: String| Err(FatalError::bad_input(format!("data directory {}: {reason}", root.display())));
     if root.join("identity.toml").exists() || root.join("wal").exists() {
         return reject("it belongs to a node".to_owned());
     }
@@ -251,8 +254,8 @@ struct Fingerprint {
 
 /// Rejects a data directory that was copied. Two agents with one identity would keep replacing each other's session and
 /// jobs, and neither they nor the cluster could tell which one is the original.
-fn reject_copy(root: &Path) -> Result<(), Exit> {
-    let to_exit = |error: io::Error| Exit::bad_input(format!("data directory {}: {error}", root.display()));
+fn reject_copy(root: &Path) -> Result<(), FatalError> {
+    let to_exit = |error: io::Error| FatalError::bad_input(format!("data directory {}: {error}", root.display()));
     let machine = fs::read_to_string("/etc/machine-id").unwrap_or_default().trim().to_owned();
     let here = Fingerprint { machine, inode: fs::metadata(root).map_err(to_exit)?.ino(), worker: None };
 
@@ -261,7 +264,7 @@ fn reject_copy(root: &Path) -> Result<(), Exit> {
         Some(known) if (&known.machine, known.inode) == (&here.machine, here.inode) => Ok(()),
         Some(known) => {
             let from = if known.machine == here.machine { "elsewhere on this machine" } else { "another machine" };
-            Err(Exit::bad_input(format!(
+            Err(FatalError::bad_input(format!(
                 "data directory {}: it was copied or moved from {from}, and an agent may still run there with the same \
                  identity; if the original will never be used again, remove {}",
                 root.display(),
@@ -318,9 +321,9 @@ mod tests {
         let refused = DataDir::open(dir.path()).err().unwrap();
         assert!(refused.message.contains("in use"), "{refused}");
         let cluster = KnownCluster { peers: vec!["a:1".into()], recovered_at_ms: 7 };
-        first.remember(&cluster).unwrap();
+        first.save_known_cluster(&cluster).unwrap();
         drop(first);
-        assert_eq!(DataDir::open(dir.path()).unwrap().remembered(), cluster);
+        assert_eq!(DataDir::open(dir.path()).unwrap().known_cluster(), cluster);
     }
 
     #[test]

@@ -1,5 +1,5 @@
 //! The records that the agent writes about an unfinished attempt: the [`Intent`] before the process starts, and the
-//! [`ProcessMark`] afterwards. The next agent process uses them to find and kill leftover processes, without killing an
+//! [`ProcessIdentity`] afterwards. The next agent process uses them to find and kill leftover processes, without killing an
 //! unrelated process that has reused a pid.
 //!
 //! **Format.** Both are JSON. Fields are never removed or given another meaning. A new field is optional, because
@@ -32,7 +32,7 @@ use crate::{
 
 /// The file in which version 0.1.0 stored an [`Intent`]. Later versions use the [journal](crate::store::journal).
 pub const INTENT: &str = "intent";
-/// The file of a [`ProcessMark`].
+/// The file of a [`ProcessIdentity`].
 pub const PROCESS: &str = "process";
 
 /// Everything that the next agent must know about an attempt. It is synced to disk before the process is started.
@@ -48,19 +48,19 @@ pub struct Intent {
     limits: Vec<PathBuf>,
     /// The settings that the next agent process needs for the job.
     #[serde(rename = "terms")]
-    pub terms: Terms,
+    pub options: AttemptOptions,
     #[serde(default)]
     pub gpus: Vec<String>,
     /// The requested resources besides GPUs.
     #[serde(rename = "needs", default, skip_serializing_if = "Needs::is_nothing")]
-    pub needs: Needs,
+    pub request: ResourceRequest,
     /// The id of the watchdog's slot. Version 0.1.0 has no slots: its watchdogs run in the record directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     slot: Option<String>,
     /// The path of the private directory relative to `work`, if it differs from [`AttemptKey::dir_name`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     private: Option<String>,
-    /// The agent's container, if the agent is its first process; see [`container::first_process`].
+    /// The agent's container, if the agent is its first process; see [`container::init_start_time`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     container: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -69,7 +69,7 @@ pub struct Intent {
 
 /// The settings of a job that the agent needs while the job runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Terms {
+pub struct AttemptOptions {
     /// How long the lease lasts after the last extension.
     pub lost_after: Duration,
     /// What happens to output when the spool is full.
@@ -85,7 +85,7 @@ pub struct Terms {
 
 /// The resources that an attempt requests besides its slot. GPUs are only counted here; the roster picks the devices.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Needs {
+pub struct ResourceRequest {
     pub cpu_millis: u64,
     pub memory_mb: u64,
     pub storage_mb: u64,
@@ -105,7 +105,7 @@ pub struct Needs {
     pub memory_limit_mb: u64,
 }
 
-impl Needs {
+impl ResourceRequest {
     #[must_use]
     pub fn of(resources: Option<&Resources>) -> Self {
         let Some(&Resources { cpu_millis, memory_mb, storage_mb, gpu, .. }) = resources else { return Self::default() };
@@ -158,7 +158,7 @@ pub struct Outputs {
     pub excluded: Vec<String>,
     /// Whether the job is a gang member, so that another rank may provide an output that is missing here.
     #[serde(rename = "is_of_rank", default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_of_rank: bool,
+    pub is_gang_member: bool,
     /// A limit on the total file size. Set when the cluster lacks the disk space for all files.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_bytes: Option<u64>,
@@ -166,7 +166,7 @@ pub struct Outputs {
     pub user: Option<User>,
     /// Whether the job is kept for inspection after a failure.
     #[serde(rename = "stays")]
-    pub stays: bool,
+    pub keep_on_failure: bool,
     /// Set if the outputs were uploaded while the failed job was kept: the bundle's digest, and a message if outputs
     /// are missing. They are not packed again, because the user may have changed them since.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -181,10 +181,10 @@ impl Outputs {
         Some(Self {
             patterns: files.outputs.iter().map(|output| (output.path.clone(), output.optional)).collect(),
             excluded: files.excluded_outputs.clone(),
-            is_of_rank: spec.env.contains_key("HODEI_MAIN_PORT"),
+            is_gang_member: spec.env.contains_key("HODEI_MAIN_PORT"),
             max_bytes: None,
             user: user.cloned(),
-            stays: spec.attended.as_ref().is_some_and(|attended| attended.keep_on_failure_ms > 0),
+            keep_on_failure: spec.attended.as_ref().is_some_and(|attended| attended.keep_on_failure_ms > 0),
             uploaded: None,
         })
     }
@@ -202,7 +202,13 @@ impl Outputs {
 
 impl Intent {
     #[must_use]
-    pub fn new(key: AttemptKey, session: &str, terms: Terms, cgroup: Option<&Cgroup>, limits: &[Cgroup]) -> Self {
+    pub fn new(
+        key: AttemptKey,
+        session: &str,
+        terms: AttemptOptions,
+        cgroup: Option<&Cgroup>,
+        limits: &[Cgroup],
+    ) -> Self {
         Self {
             job: key.job,
             attempt: key.attempt,
@@ -211,20 +217,20 @@ impl Intent {
             boot_id: boot_id(),
             cgroup: cgroup.map(|cgroup| cgroup.dir().to_owned()),
             limits: limits.iter().map(|group| group.dir().to_owned()).collect(),
-            terms,
+            options: terms,
             gpus: Vec::new(),
-            needs: Needs::default(),
+            request: ResourceRequest::default(),
             slot: None,
             private: None,
-            container: container::first_process(),
+            container: container::init_start_time(),
             outputs: None,
         }
     }
 
     /// Adds the resources of the attempt.
     #[must_use]
-    pub fn having(self, needs: Needs, gpus: &[String]) -> Self {
-        Self { needs, gpus: gpus.to_owned(), ..self }
+    pub fn with_resources(self, needs: ResourceRequest, gpus: &[String]) -> Self {
+        Self { request: needs, gpus: gpus.to_owned(), ..self }
     }
 
     #[must_use]
@@ -234,13 +240,14 @@ impl Intent {
 
     /// Sets the private directory.
     #[must_use]
-    pub fn working_in(self, private: &Path) -> Self {
-        let name = private.strip_prefix(job_dir::work_of(private)).ok().map(|name| name.to_string_lossy().into_owned());
+    pub fn with_private_dir(self, private: &Path) -> Self {
+        let name =
+            private.strip_prefix(job_dir::work_dir_of(private)).ok().map(|name| name.to_string_lossy().into_owned());
         Self { private: name.filter(|name| *name != self.key().dir_name()), ..self }
     }
 
     #[must_use]
-    pub fn private(&self) -> String {
+    pub fn private_dir(&self) -> String {
         self.private.clone().unwrap_or_else(|| self.key().dir_name())
     }
 
@@ -283,7 +290,7 @@ impl Intent {
     /// moved while the old container still runs.
     #[must_use]
     pub fn ended_with_its_container(&self) -> bool {
-        self.ended_before(container::first_process(), &boot_id())
+        self.ended_before(container::init_start_time(), &boot_id())
     }
 
     fn ended_before(&self, container: Option<u64>, boot_id: &str) -> bool {
@@ -312,12 +319,12 @@ impl Intent {
 
 /// Identifies the main process. Its start time distinguishes it from any later process with the same pid.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ProcessMark {
+pub struct ProcessIdentity {
     pid: i32,
     started: u64,
 }
 
-impl ProcessMark {
+impl ProcessIdentity {
     /// The mark of an existing process. It may be a zombie.
     pub fn of(pid: u32) -> io::Result<Self> {
         let pid = i32::try_from(pid).map_err(io::Error::other)?;
@@ -327,7 +334,7 @@ impl ProcessMark {
     /// Writes the mark without a sync, because a pid is meaningless after a reboot.
     pub fn write(&self, record: &Path) -> io::Result<()> {
         let text = serde_json::to_vec(self).map_err(io::Error::other)?;
-        disk::write_for_now(&record.join(PROCESS), &text)
+        disk::write_unsynced(&record.join(PROCESS), &text)
     }
 
     /// Reads the mark. `None` if there is none or if it is damaged, because a damaged mark could name another process.
@@ -341,7 +348,7 @@ impl ProcessMark {
 
     /// The process, if it still exists.
     #[must_use]
-    pub fn living(&self) -> Option<Pid> {
+    pub fn live_pid(&self) -> Option<Pid> {
         (self.pid > 1 && start_time(self.pid) == Some(self.started)).then(|| Pid::from_raw(self.pid))
     }
 
@@ -366,7 +373,7 @@ mod tests {
     fn a_record_of_version_0_1_0_is_read_and_does_not_prove_that_a_container_ended() {
         let intent: Intent = serde_json::from_str(RELEASED).unwrap();
         assert_eq!(intent.key(), AttemptKey { job: uuid::Uuid::from_u128(7), attempt: 2, fence: 9 });
-        assert_eq!((intent.gpus.as_slice(), intent.terms.lost_after.as_secs()), (&["3".to_owned()][..], 120));
+        assert_eq!((intent.gpus.as_slice(), intent.options.lost_after.as_secs()), (&["3".to_owned()][..], 120));
         assert!(!intent.ended_before(Some(5), "b"));
         let written: serde_json::Value = serde_json::to_value(&intent).unwrap();
         assert_eq!(written, serde_json::from_str::<serde_json::Value>(RELEASED).unwrap(), "as the release writes it");
@@ -393,8 +400,10 @@ mod tests {
                 "outputs":{"patterns":[["*.csv", true]], "excluded":["tmp"], "is_of_rank":true, "max_bytes":9,
                 "user":{"uid":1000, "gid":100, "groups":[4]}, "stays":true, "uploaded":["digest", "missing"]}}"#,
         );
-        assert_round_trip::<Terms>(r#"{"lost_after":{"secs":1, "nanos":0}, "when_full":"Block", "batch":"Holder"}"#);
+        assert_round_trip::<AttemptOptions>(
+            r#"{"lost_after":{"secs":1, "nanos":0}, "when_full":"Block", "batch":"Holder"}"#,
+        );
         assert_round_trip::<Outputs>(r#"{"patterns":[["*.csv", true]], "user":null, "stays":false}"#);
-        assert_round_trip::<ProcessMark>(r#"{"pid":7, "started":8}"#);
+        assert_round_trip::<ProcessIdentity>(r#"{"pid":7, "started":8}"#);
     }
 }

@@ -95,13 +95,13 @@ struct Shared {
 
 /// A record that is written, and has to be [made durable](Journal::sync).
 #[must_use]
-pub struct Written(oneshot::Receiver<io::Result<()>>);
+pub struct UnsyncedRecord(oneshot::Receiver<io::Result<()>>);
 
 /// The payloads of one attempt's records.
 #[derive(Clone, Default)]
 struct Records {
     /// Set only while there is no other record.
-    waits: Option<Vec<u8>>,
+    waiting: Option<Vec<u8>>,
     intent: Option<Vec<u8>>,
     result: Option<Vec<u8>>,
 }
@@ -135,7 +135,7 @@ impl Journal {
         // The journal has all attempts of its session only if the file is intact and is not a copy.
         let is_intact = damage.is_none() && content.len() >= MIN_FILE_LEN;
         let inode = fs::metadata(&path).ok().map(|file| file.ino());
-        let previous = match record(&content, 0).and_then(|(payload, _)| session_of(payload)) {
+        let previous = match parse_record(&content, 0).and_then(|(payload, _)| session_of(payload)) {
             Some((session, recorded_inode)) if is_intact && inode == Some(recorded_inode) => Some(session),
             _ => None,
         };
@@ -144,13 +144,13 @@ impl Journal {
             let error = disk::damaged(&path, &format!("the records from byte {offset} on cannot be read"));
             tracing::error!(%error, "the journal is damaged; attempts that are recorded only in the damaged part are lost");
             // The intent of a waiting attempt may be lost, so the attempt may have had a process.
-            live.retain(|_, records| records.waits.is_none());
+            live.retain(|_, records| records.waiting.is_none());
         }
 
         let state = Mutex::new(State { live, named_session: previous, ..State::default() });
         let shared = Arc::new(Shared { path, state, wake: Condvar::new(), syncing: Mutex::default() });
         let for_syncer = Arc::clone(&shared);
-        let syncer = thread::Builder::new().name("journal".to_owned()).spawn(move || for_syncer.sync_all())?;
+        let syncer = thread::Builder::new().name("journal".to_owned()).spawn(move || for_syncer.sync_loop())?;
         Ok(Self { shared, session: Mutex::new(Uuid::now_v7()), previous, syncer: Some(syncer) })
     }
 
@@ -167,11 +167,11 @@ impl Journal {
 
     /// The short log that was stored with an attempt's result.
     #[must_use]
-    pub fn output(&self, key: AttemptKey) -> Option<LogBatch> {
+    pub fn short_log(&self, key: AttemptKey) -> Option<LogBatch> {
         self.result_extensions(key)?.short
     }
 
-    /// Whether an attempt's result is only [preliminary](Self::exited).
+    /// Whether an attempt's result is only [preliminary](Self::write_preliminary_result).
     #[must_use]
     pub fn awaits_outputs(&self, key: AttemptKey) -> bool {
         self.result_extensions(key).is_some_and(|extensions| extensions.awaits_outputs)
@@ -194,7 +194,7 @@ impl Journal {
 
     /// The previous session, if the journal has all its attempts that may have had a process.
     #[must_use]
-    pub fn previous(&self) -> Option<Uuid> {
+    pub fn previous_session(&self) -> Option<Uuid> {
         self.previous
     }
 
@@ -202,7 +202,7 @@ impl Journal {
     ///
     /// # Errors
     /// The old file is still in use.
-    pub fn registered(&self) -> io::Result<()> {
+    pub fn mark_registered(&self) -> io::Result<()> {
         let mut state = self.shared.state.lock();
         state.named_session = Some(self.session());
         state.rewrite(&self.shared.path)
@@ -210,27 +210,27 @@ impl Journal {
 
     /// The attempts that waited for free capacity and never had a process.
     #[must_use]
-    pub fn waited(&self) -> Vec<AttemptKey> {
+    pub fn waiting_attempts(&self) -> Vec<AttemptKey> {
         let state = self.shared.state.lock();
-        state.live.iter().filter(|(_, records)| records.waits.is_some()).map(|(key, _)| *key).collect()
+        state.live.iter().filter(|(_, records)| records.waiting.is_some()).map(|(key, _)| *key).collect()
     }
 
     /// Records that an attempt waits for free capacity and has no process. The record becomes durable with the next
     /// sync. If the machine crashes before that, the attempt's lease simply expires.
-    pub fn waits(&self, key: AttemptKey) {
+    pub fn write_waiting(&self, key: AttemptKey) {
         let mut state = self.shared.state.lock();
         let payload = key_record(WAITING, key);
         // If the file is full or the write fails, the record is written with the next file.
         let _ = state.try_append(&payload);
-        state.live.insert(key, Records { waits: Some(payload), ..Records::default() });
+        state.live.insert(key, Records { waiting: Some(payload), ..Records::default() });
     }
 
     /// Writes an intent, without a sync.
-    pub fn intend(&self, intent: &Intent) -> io::Result<Written> {
+    pub fn write_intent(&self, intent: &Intent) -> io::Result<UnsyncedRecord> {
         if crate::armed!("bug::intent-not-written") {
             let (done, durable) = oneshot::channel();
             let _ = done.send(Ok(()));
-            return Ok(Written(durable));
+            return Ok(UnsyncedRecord(durable));
         }
 
         let mut payload = vec![INTENT];
@@ -239,16 +239,31 @@ impl Journal {
     }
 
     /// Writes an attempt's result, without a sync. `short` is the whole log if it was too short to be spooled.
-    pub fn conclude(&self, key: AttemptKey, result: &JobResult, short: Option<LogBatch>) -> io::Result<Written> {
+    pub fn write_result(
+        &self,
+        key: AttemptKey,
+        result: &JobResult,
+        short: Option<LogBatch>,
+    ) -> io::Result<UnsyncedRecord> {
         self.append_result(key, result, &ResultExtensions { short, awaits_outputs: false })
     }
 
-    /// Like [`Self::conclude`], for an attempt whose output files are not uploaded yet.
-    pub fn exited(&self, key: AttemptKey, result: &JobResult, short: Option<LogBatch>) -> io::Result<Written> {
+    /// Like [`Self::write_result`], for an attempt whose output files are not uploaded yet.
+    pub fn write_preliminary_result(
+        &self,
+        key: AttemptKey,
+        result: &JobResult,
+        short: Option<LogBatch>,
+    ) -> io::Result<UnsyncedRecord> {
         self.append_result(key, result, &ResultExtensions { short, awaits_outputs: true })
     }
 
-    fn append_result(&self, key: AttemptKey, result: &JobResult, extensions: &ResultExtensions) -> io::Result<Written> {
+    fn append_result(
+        &self,
+        key: AttemptKey,
+        result: &JobResult,
+        extensions: &ResultExtensions,
+    ) -> io::Result<UnsyncedRecord> {
         let mut payload = vec![RESULT];
         result.encode(&mut payload).map_err(io::Error::other)?;
         extensions.encode(&mut payload).map_err(io::Error::other)?;
@@ -256,7 +271,7 @@ impl Journal {
     }
 
     /// Syncs now, unless the record is already durable. Blocking.
-    pub fn sync(&self, Written(mut durable): Written) -> io::Result<()> {
+    pub fn sync(&self, UnsyncedRecord(mut durable): UnsyncedRecord) -> io::Result<()> {
         if let Ok(synced) = durable.try_recv() {
             return synced;
         }
@@ -270,7 +285,7 @@ impl Journal {
     }
 
     /// Waits until the background thread has synced a record. Under load, many records share that sync.
-    pub async fn synced(&self, Written(durable): Written) -> io::Result<()> {
+    pub async fn synced(&self, UnsyncedRecord(durable): UnsyncedRecord) -> io::Result<()> {
         self.sync_soon();
         durable.await.map_err(io::Error::other)?
     }
@@ -288,13 +303,13 @@ impl Journal {
         }
     }
 
-    fn append(&self, key: AttemptKey, payload: Vec<u8>) -> io::Result<Written> {
+    fn append(&self, key: AttemptKey, payload: Vec<u8>) -> io::Result<UnsyncedRecord> {
         let (done, durable) = oneshot::channel();
         let mut state = self.shared.state.lock();
         let was_written = state.try_append(&payload)?;
 
         let records = state.live.entry(key).or_default();
-        records.waits = None;
+        records.waiting = None;
         if payload[0] == INTENT {
             records.intent = Some(payload);
         } else {
@@ -305,7 +320,7 @@ impl Journal {
             state.rewrite(&self.shared.path)?;
         }
         state.waiting.push(done);
-        Ok(Written(durable))
+        Ok(UnsyncedRecord(durable))
     }
 }
 
@@ -321,7 +336,7 @@ impl Drop for Journal {
 
 impl Shared {
     /// Syncs as long as the journal is open.
-    fn sync_all(&self) {
+    fn sync_loop(&self) {
         loop {
             let mut state = self.state.lock();
             while state.waiting.is_empty() {
@@ -362,7 +377,7 @@ impl Shared {
         drop(state);
 
         for done in waiting {
-            let _ = done.send(synced.as_ref().copied().map_err(copy));
+            let _ = done.send(synced.as_ref().copied().map_err(clone_error));
         }
     }
 }
@@ -390,7 +405,7 @@ impl State {
         let session =
             self.named_session.map(|session| [&[SESSION], &session.as_bytes()[..], &inode.to_le_bytes()].concat());
         let payloads =
-            self.live.values().flat_map(|records| records.waits.iter().chain(&records.intent).chain(&records.result));
+            self.live.values().flat_map(|records| records.waiting.iter().chain(&records.intent).chain(&records.result));
         let mut content: Vec<u8> = session.iter().chain(payloads).flat_map(|payload| framed(payload)).collect();
         let end = content.len();
         content.resize(MIN_FILE_LEN.max(end * GROWTH_FACTOR), 0);
@@ -413,7 +428,7 @@ impl State {
 }
 
 /// Clones an error, keeping its errno if it has one.
-fn copy(error: &io::Error) -> io::Error {
+fn clone_error(error: &io::Error) -> io::Error {
     error.raw_os_error().map_or_else(|| io::Error::new(error.kind(), error.to_string()), io::Error::from_raw_os_error)
 }
 
@@ -432,7 +447,7 @@ fn replay(content: &[u8]) -> (BTreeMap<AttemptKey, Records>, Option<usize>) {
     let mut live = BTreeMap::<AttemptKey, Records>::new();
     let mut offset = 0;
     loop {
-        let Some((payload, next)) = record(content, offset) else {
+        let Some((payload, next)) = parse_record(content, offset) else {
             let is_end = content[offset..].iter().all(|byte| *byte == 0);
             return (live, (!is_end).then_some(offset));
         };
@@ -445,14 +460,14 @@ fn replay(content: &[u8]) -> (BTreeMap<AttemptKey, Records>, Option<usize>) {
         let owned = Some(payload.to_vec());
         match payload[0] {
             WAITING => {
-                live.insert(key, Records { waits: owned, ..Records::default() });
+                live.insert(key, Records { waiting: owned, ..Records::default() });
             }
             INTENT => {
                 live.insert(key, Records { intent: owned, ..Records::default() });
             }
             RESULT => {
                 let records = live.entry(key).or_default();
-                records.waits = None;
+                records.waiting = None;
                 records.result = owned;
             }
             // The only other valid kind is `FORGOTTEN`.
@@ -465,7 +480,7 @@ fn replay(content: &[u8]) -> (BTreeMap<AttemptKey, Records>, Option<usize>) {
 }
 
 /// Returns the payload of the record at an offset, and the offset of the next record.
-fn record(content: &[u8], offset: usize) -> Option<(&[u8], usize)> {
+fn parse_record(content: &[u8], offset: usize) -> Option<(&[u8], usize)> {
     let word = |offset: usize| Some(u32::from_le_bytes(content.get(offset..offset + 4)?.try_into().ok()?));
     let len = usize::try_from(word(offset)?).ok()?;
     let crc = word(offset + 4)?;

@@ -116,7 +116,7 @@ impl Channel {
 
     #[must_use]
     pub fn has_unread_attempt(&self) -> bool {
-        spawn::readable(&self.theirs) > 0
+        spawn::readable_bytes(&self.theirs) > 0
     }
 
     /// Sends the next attempt, with the variables that have changed. Fails if the line does not fit into the socket.

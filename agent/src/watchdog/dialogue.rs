@@ -17,13 +17,13 @@ use std::{
 use super::{
     channel::{Answer, Channel, Line},
     freezer::{FreezeState, Freezer},
-    launch::{Launch, Warmth},
+    launch::{Launch, WarmOptions},
     termination::Termination,
-    tree::Tree,
-    wire::{Cause, End, WarmEnd},
+    tree::ProcessTree,
+    wire::{Cause, JobEnd, WarmEnd},
 };
 use crate::{
-    host::clock::Boot,
+    host::clock::BootTime,
     process::{exit::Usage, spawn::Image},
 };
 
@@ -33,7 +33,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Dialogue {
     pub channel: Channel,
     attempt: String,
-    warmth: Option<Warmth>,
+    warmth: Option<WarmOptions>,
     is_in_setup: bool,
     /// The job's timeout, which counts from the end of the setup.
     timeout: Option<Duration>,
@@ -49,14 +49,14 @@ pub struct Dialogue {
 impl Dialogue {
     /// Creates the socket. Returns `None` if the job needs none, because it is not warm and has no setup.
     pub fn open(attempt: &str, launch: &Launch) -> std::io::Result<Option<Self>> {
-        if launch.warmth.is_none() && launch.setup_timeout.is_none() {
+        if launch.warm.is_none() && launch.setup_timeout.is_none() {
             return Ok(None);
         }
 
         Ok(Some(Self {
             channel: Channel::open()?,
             attempt: attempt.to_owned(),
-            warmth: launch.warmth,
+            warmth: launch.warm,
             is_in_setup: launch.setup_timeout.is_some(),
             timeout: launch.timeout,
             answer: None,
@@ -69,13 +69,13 @@ impl Dialogue {
 
     /// The socket to poll, as long as a line is expected.
     #[must_use]
-    pub fn source(&self) -> Option<BorrowedFd<'_>> {
+    pub fn poll_fd(&self) -> Option<BorrowedFd<'_>> {
         (self.answer.is_none() && self.violation.is_none()).then(|| self.channel.as_fd())
     }
 
     /// When to check again whether the processes are frozen.
     #[must_use]
-    pub fn next(&self) -> Option<Boot> {
+    pub fn next_check(&self) -> Option<BootTime> {
         self.freezer.as_ref().map(|freezer| freezer.check_at)
     }
 
@@ -85,8 +85,8 @@ impl Dialogue {
     }
 
     /// Handles the lines that the process has written. Returns whether one of them is the attempt's answer.
-    pub fn listen(&mut self, termination: &mut Termination, now: Boot) -> bool {
-        if self.source().is_none() {
+    pub fn read_lines(&mut self, termination: &mut Termination, now: BootTime) -> bool {
+        if self.poll_fd().is_none() {
             return false;
         }
 
@@ -119,10 +119,16 @@ impl Dialogue {
 
     /// Freezes a process that has answered, or tells it to exit. Returns true once it is frozen, which ends its
     /// attempt.
-    pub fn try_to_keep(&mut self, tree: &Tree, may_stay: bool, termination: &mut Termination, now: Boot) -> bool {
+    pub fn try_to_keep(
+        &mut self,
+        tree: &ProcessTree,
+        may_stay: bool,
+        termination: &mut Termination,
+        now: BootTime,
+    ) -> bool {
         let Some(answer) = self.answer.as_ref().filter(|_| !self.is_dismissed) else { return false };
         let is_reusable = answer.exit_code == 0 || answer.stay;
-        let may_stay = may_stay && is_reusable && *termination.cause() == Cause::Itself;
+        let may_stay = may_stay && is_reusable && *termination.cause() == Cause::Exited;
         if may_stay && self.freezer.is_none() {
             self.freezer = Freezer::start(tree, &answer.keep, now);
         }
@@ -130,8 +136,8 @@ impl Dialogue {
         if may_stay && let Some(freezer) = &mut self.freezer {
             match freezer.check(now) {
                 FreezeState::InProgress => return false,
-                FreezeState::Done if self.channel.is_quiet() => return true,
-                FreezeState::Done | FreezeState::Failed => {}
+                FreezeState::Frozen if self.channel.is_quiet() => return true,
+                FreezeState::Frozen | FreezeState::Failed => {}
             }
         }
 
@@ -146,11 +152,11 @@ impl Dialogue {
         false
     }
 
-    /// Builds the [`End`] of an attempt whose processes are frozen.
-    pub fn end_frozen(&mut self, tree: &Tree) -> End {
+    /// Builds the [`JobEnd`] of an attempt whose processes are frozen.
+    pub fn end_frozen(&mut self, tree: &ProcessTree) -> JobEnd {
         let usage = self.freezer.as_ref().map(Freezer::usage).unwrap_or_default().plus(tree.orphan_usage());
-        let mut end = End { usage, ..End::default() };
-        self.amend(&mut end);
+        let mut end = JobEnd { usage, ..JobEnd::default() };
+        self.adjust_end(&mut end);
 
         self.earlier_usage = usage;
         end.warm.stays = true;
@@ -159,7 +165,7 @@ impl Dialogue {
     }
 
     /// Adjusts `end`, which covers the whole life of the processes, so that it describes only their latest attempt.
-    pub fn amend(&self, end: &mut End) {
+    pub fn adjust_end(&self, end: &mut JobEnd) {
         end.usage = end.usage.since(self.earlier_usage);
         if let Some(answer) = &self.answer {
             // A wait(2) status has the exit code in its second byte.
@@ -177,11 +183,11 @@ impl Dialogue {
 
     /// Sends the frozen process its next attempt, and thaws it. On error, the attempt has not started.
     pub fn resume(&mut self, attempt: &str, previous: &Image, launch: &Launch) -> std::io::Result<()> {
-        let freezer = self.freezer.take().filter(Freezer::is_complete).ok_or(std::io::ErrorKind::NotFound)?;
+        let freezer = self.freezer.take().filter(Freezer::all_alive).ok_or(std::io::ErrorKind::NotFound)?;
         self.channel.send(attempt, previous, &launch.image)?;
 
         attempt.clone_into(&mut self.attempt);
-        self.warmth = launch.warmth;
+        self.warmth = launch.warm;
         self.is_in_setup = false;
         self.answer = None;
 
@@ -191,8 +197,8 @@ impl Dialogue {
 }
 
 /// Schedules SIGKILL, unless the job is already being stopped: such a job keeps its grace period.
-fn kill_after(delay: Duration, termination: &mut Termination, now: Boot) {
-    if *termination.cause() == Cause::Itself {
+fn kill_after(delay: Duration, termination: &mut Termination, now: BootTime) {
+    if *termination.cause() == Cause::Exited {
         termination.kill_at(now.plus(delay));
     }
 }

@@ -1,4 +1,4 @@
-//! The ended attempts that the agent has not confirmed yet. Each has a [`Note`] on disk and, if the agent is gone, a
+//! The ended attempts that the agent has not confirmed yet. Each has a [`PreliminaryReport`] on disk and, if the agent is gone, a
 //! final report.
 
 use std::{
@@ -9,11 +9,11 @@ use std::{
 };
 
 use super::{
-    final_report::{AttemptOutcome, FinalReport, Note},
+    final_report::{AttemptOutcome, FinalReport, PreliminaryReport},
     job::KeptOutput,
     log_error,
 };
-use crate::host::{cgroup::Cgroup, clock::Boot, disk, reserve::Reserve};
+use crate::host::{cgroup::Cgroup, clock::BootTime, disk, reserve::DiskReserve};
 
 /// How long to wait for the agent to confirm a job's end before the preliminary report is synced.
 const REPORT_SYNC_DELAY: Duration = Duration::from_secs(1);
@@ -38,7 +38,7 @@ pub struct EndedAttempt {
     /// The job's cgroups, which are empty.
     pub groups: Vec<Cgroup>,
     /// The deadline of the job's lease.
-    pub until: Boot,
+    pub lease_deadline: BootTime,
 }
 
 /// The ended attempts that the agent has not confirmed yet.
@@ -46,7 +46,7 @@ pub struct EndedAttempt {
 pub struct UnconfirmedEnds {
     ends: Vec<UnconfirmedEnd>,
     /// Preliminary reports that the agent has confirmed. Their files are reused.
-    free_reports: Vec<Note>,
+    free_reports: Vec<PreliminaryReport>,
     report_count: usize,
     /// The threads that write final reports. The next job may already run, and its lease must not wait for a disk.
     writers: Vec<JoinHandle<()>>,
@@ -54,9 +54,9 @@ pub struct UnconfirmedEnds {
 
 struct UnconfirmedEnd {
     attempt: EndedAttempt,
-    report: Note,
+    report: PreliminaryReport,
     /// When to sync the preliminary report; `None` once it is synced.
-    sync_at: Option<Boot>,
+    sync_at: Option<BootTime>,
 }
 
 impl UnconfirmedEnds {
@@ -64,10 +64,10 @@ impl UnconfirmedEnds {
     ///
     /// # Errors
     /// The report was not written. If agent and watchdog are both killed now, the attempt's outcome is lost.
-    pub fn add(&mut self, end: EndedAttempt, now: Boot) -> io::Result<()> {
+    pub fn add(&mut self, end: EndedAttempt, now: BootTime) -> io::Result<()> {
         let mut report = self.free_reports.pop().unwrap_or_else(|| {
             self.report_count += 1;
-            Note::numbered(self.report_count)
+            PreliminaryReport::numbered(self.report_count)
         });
 
         let written = report.write(Path::new(WATCHDOG_DIR), &end.attempt, &end.outcome);
@@ -90,12 +90,12 @@ impl UnconfirmedEnds {
 
     /// When [`UnconfirmedEnds::sync`] must be called next.
     #[must_use]
-    pub fn next(&self) -> Option<Boot> {
+    pub fn next_sync(&self) -> Option<BootTime> {
         self.ends.iter().filter_map(|end| end.sync_at).min()
     }
 
     /// Syncs the preliminary reports that the agent has not confirmed in time. This blocks, so no job may be running.
-    pub fn sync(&mut self, now: Boot) {
+    pub fn sync(&mut self, now: BootTime) {
         for end in self.ends.iter_mut().filter(|end| end.sync_at.is_some_and(|at| now >= at)) {
             end.sync_at = None;
             if let Err(error) = end.report.sync(Path::new(WATCHDOG_DIR)) {
@@ -105,14 +105,14 @@ impl UnconfirmedEnds {
     }
 
     /// Writes the final reports in the background, because the agent is gone. The preliminary reports are kept.
-    pub fn leave(&mut self) {
+    pub fn write_final_reports(&mut self) {
         if self.ends.is_empty() {
             return;
         }
 
         crate::failpoint!("watchdog::before-leave");
         let ends: Vec<EndedAttempt> = self.ends.drain(..).map(|end| end.attempt).collect();
-        match thread::Builder::new().spawn(move || ends.iter().for_each(EndedAttempt::leave)) {
+        match thread::Builder::new().spawn(move || ends.iter().for_each(EndedAttempt::write_final_report)) {
             Ok(writer) => self.writers.push(writer),
             Err(error) => log_error(format_args!("cannot write final reports: {error}")),
         }
@@ -136,9 +136,9 @@ impl UnconfirmedEnds {
 impl EndedAttempt {
     /// Writes the final report, then removes the cgroups, because the report says that they were empty. Gives up
     /// if the data directory is gone, or if writing keeps failing until the lease and the retry timeout have expired.
-    fn leave(&self) {
-        let retry_deadline = self.until.max(Boot::now().plus(DISK_RETRY_TIMEOUT));
-        let reserve = Reserve::of(Path::new(DATA_DIR));
+    fn write_final_report(&self) {
+        let retry_deadline = self.lease_deadline.max(BootTime::now().plus(DISK_RETRY_TIMEOUT));
+        let reserve = DiskReserve::of(Path::new(DATA_DIR));
         // The record directory is named like the attempt, without the fence at the end.
         let dir_name = self.attempt.rsplit_once('-').map_or("", |(name, _fence)| name);
         let record: PathBuf = Path::new(ATTEMPTS_DIR).join(dir_name);
@@ -146,13 +146,13 @@ impl EndedAttempt {
         let values_checked = self.output.as_ref().is_some_and(KeptOutput::check_values);
         let output = self.output.as_ref().map(|kept| &*kept.output);
         let write_report = || {
-            disk::make_dir(&record, 0o700)?;
-            FinalReport::leave(&record, &self.outcome, output, values_checked)?;
+            disk::create_dir(&record, 0o700)?;
+            FinalReport::write(&record, &self.outcome, output, values_checked)?;
             disk::sync_dir(Path::new(ATTEMPTS_DIR))
         };
 
         while let Err(error) = reserve.retry_when_full(write_report) {
-            if error.kind() == io::ErrorKind::NotFound || Boot::now() >= retry_deadline {
+            if error.kind() == io::ErrorKind::NotFound || BootTime::now() >= retry_deadline {
                 log_error(format_args!("cannot write the final report, so the job's result is lost: {error}"));
                 break;
             }

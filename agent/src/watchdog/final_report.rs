@@ -1,5 +1,5 @@
 //! The final report: if no agent is connected when a job ends, the watchdog writes the outcome to the attempt's record
-//! directory for the next agent. Until an agent has confirmed the outcome, the watchdog also keeps a [`Note`] in its
+//! directory for the next agent. Until an agent has confirmed the outcome, the watchdog also keeps a [`PreliminaryReport`] in its
 //! own directory.
 
 use std::{
@@ -11,14 +11,14 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::wire::End;
+use super::wire::JobEnd;
 use crate::{
     host::disk,
     log::{
         output::{self, Output},
         progress::Progress,
     },
-    process::not_started::NotStarted,
+    process::start_error::StartError,
     seal,
 };
 
@@ -33,22 +33,22 @@ const PRELIMINARY_LEN: usize = 480;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AttemptOutcome {
     /// The job ran, and no process of it is left.
-    Ended(End),
+    Ended(JobEnd),
     /// The job was never started and never will be.
-    NotStarted(NotStarted),
+    NotStarted(StartError),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FinalReport {
     #[serde(rename = "fallen")]
     pub outcome: AttemptOutcome,
-    /// How much output is in the spool. The rest is in the files that [`output::left`] reads. `None` in a preliminary
+    /// How much output is in the spool. The rest is in the files that [`output::read_remainder`] reads. `None` in a preliminary
     /// report: agent and watchdog were both killed before all output was stored.
     pub progress: Option<Progress>,
     /// The name of the attempt. Files of older versions lack this field and the checksums.
     #[serde(default)]
     attempt: Option<String>,
-    /// The CRC-32C of both files that [`output::left`] reads, to detect a file that is missing or belongs to another
+    /// The CRC-32C of both files that [`output::read_remainder`] reads, to detect a file that is missing or belongs to another
     /// attempt.
     #[serde(default)]
     rest: Option<[u32; 2]>,
@@ -60,14 +60,14 @@ pub struct FinalReport {
 
 impl FinalReport {
     /// Writes the final report durably, with the output that no agent has read.
-    pub fn leave(
+    pub fn write(
         dir: &Path,
         outcome: &AttemptOutcome,
         output: Option<&Output>,
         values_checked: bool,
     ) -> io::Result<()> {
-        let progress = output.map(|output| output.leave(dir)).transpose()?.unwrap_or_default();
-        let rest = Some(checksums(&output::left(dir)?));
+        let progress = output.map(|output| output.save_remainder(dir)).transpose()?.unwrap_or_default();
+        let rest = Some(checksums(&output::read_remainder(dir)?));
 
         let report = Self {
             outcome: outcome.clone(),
@@ -98,8 +98,8 @@ impl FinalReport {
     ///
     /// # Errors
     /// Of kind `InvalidData` if a part of it is missing, is damaged or belongs to another attempt.
-    pub fn rest(&self, dir: &Path) -> io::Result<[Vec<u8>; 2]> {
-        let rest = output::left(dir)?;
+    pub fn unspooled_output(&self, dir: &Path) -> io::Result<[Vec<u8>; 2]> {
+        let rest = output::read_remainder(dir)?;
         if self.rest.is_some_and(|written| written != checksums(&rest)) {
             return Err(disk::damaged(dir, "rest-out or rest-err is missing or was changed"));
         }
@@ -108,15 +108,15 @@ impl FinalReport {
 }
 
 /// A preliminary report. It exists until the agent has confirmed the end of the job, in case both processes are killed
-/// before that. It survives a crash of the machine only after [`Note::sync`].
+/// before that. It survives a crash of the machine only after [`PreliminaryReport::sync`].
 #[derive(Debug)]
-pub struct Note {
+pub struct PreliminaryReport {
     name: String,
     /// The file, if it can be overwritten.
     file: Option<File>,
 }
 
-impl Note {
+impl PreliminaryReport {
     /// `number` distinguishes the report from others in the same directory.
     #[must_use]
     pub fn numbered(number: usize) -> Self {
@@ -138,7 +138,7 @@ impl Note {
         }
 
         let path = dir.join(&self.name);
-        disk::write_for_now(&path, &json)?;
+        disk::write_unsynced(&path, &json)?;
         self.file = if fits { Some(File::options().write(true).open(path)?) } else { None };
         Ok(())
     }

@@ -12,11 +12,11 @@ use nix::{
     unistd::Pid,
 };
 
-use super::tree::{self, Tree};
+use super::tree::{self, ProcessTree};
 use crate::{
     host::{
         cgroup::Cgroup,
-        clock::Boot,
+        clock::BootTime,
         procfs::{self, Stat},
     },
     process::exit::Usage,
@@ -34,14 +34,14 @@ pub struct Freezer {
     /// The allowed processes that are alive.
     members: Vec<Pid>,
     backoff: Backoff,
-    deadline: Boot,
-    pub check_at: Boot,
+    deadline: BootTime,
+    pub check_at: BootTime,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FreezeState {
     InProgress,
-    Done,
+    Frozen,
     /// The job has left other processes behind, or freezing has timed out.
     Failed,
 }
@@ -50,8 +50,8 @@ impl Freezer {
     /// Starts to freeze a process tree. The pids in `keep` come from the job and are not trusted, so only those found
     /// in the tree get a signal.
     #[must_use]
-    pub fn start(tree: &Tree, keep: &[i32], now: Boot) -> Option<Self> {
-        let allowed: Vec<_> = keep.iter().copied().chain([tree.main().cast_signed()]).map(Pid::from_raw).collect();
+    pub fn start(tree: &ProcessTree, keep: &[i32], now: BootTime) -> Option<Self> {
+        let allowed: Vec<_> = keep.iter().copied().chain([tree.main_pid().cast_signed()]).map(Pid::from_raw).collect();
         let group = tree.cgroup().filter(|group| group.set_frozen(true).is_ok()).cloned();
         let members = if group.is_some() { Vec::new() } else { find_members(&allowed)? };
 
@@ -61,7 +61,7 @@ impl Freezer {
         Some(freezer)
     }
 
-    pub fn check(&mut self, now: Boot) -> FreezeState {
+    pub fn check(&mut self, now: BootTime) -> FreezeState {
         let is_stopped =
             |pid: &Pid| procfs::threads(*pid).all(|thread| Stat::of(thread).is_none_or(|stat| stat.is_halted()));
         let is_frozen = match &self.group {
@@ -76,7 +76,7 @@ impl Freezer {
         match find_members(&self.allowed) {
             Some(members) if self.group.is_some() || members == self.members => {
                 self.members = members;
-                FreezeState::Done
+                FreezeState::Frozen
             }
             _ => FreezeState::Failed,
         }
@@ -84,7 +84,7 @@ impl Freezer {
 
     /// Whether all frozen processes are still alive.
     #[must_use]
-    pub fn is_complete(&self) -> bool {
+    pub fn all_alive(&self) -> bool {
         self.members.iter().all(|pid| is_alive(*pid))
     }
 
@@ -93,7 +93,7 @@ impl Freezer {
     pub fn usage(&self) -> Usage {
         let usage_of = |pid: &Pid| {
             let [user_ms, system_ms] = Stat::of(pid).map(|stat| stat.cpu_ms()).unwrap_or_default();
-            Usage { user_ms, system_ms, largest_kib: procfs::peak_memory_kib(*pid).unwrap_or(0) }
+            Usage { user_ms, system_ms, peak_memory_kib: procfs::peak_memory_kib(*pid).unwrap_or(0) }
         };
         self.members.iter().map(usage_of).fold(Usage::default(), Usage::plus)
     }

@@ -7,7 +7,7 @@
 //!   is left.
 //! - If the watchdog ends in any other way, the kernel makes all its descendants children of the guardian, which is the
 //!   next subreaper above. The guardian kills them and the cgroup until nothing is left, and records this in its
-//!   directory ([`saw_the_end`]). It knows the cgroup from the [`CurrentJob`].
+//!   directory ([`confirmed_cleanup`]). It knows the cgroup from the [`CurrentJob`].
 //! - If the guardian dies first, the watchdog notices it by a pipe that only the guardian holds open, and ends the job.
 //!
 //! So any one of agent, watchdog and guardian is enough to end the job.
@@ -133,7 +133,7 @@ impl CurrentJob {
     fn save_last_started(&self, dir: &Path) {
         let _ = self.read().and_then(|[attempt, _]| {
             let bytes = serde_json::to_vec(&String::from_utf8_lossy(&attempt))?;
-            disk::write_for_now(&dir.join(LAST_STARTED), &bytes)
+            disk::write_unsynced(&dir.join(LAST_STARTED), &bytes)
         });
     }
 }
@@ -199,7 +199,7 @@ fn guard(watchdog: Pid, current_job: &CurrentJob) -> ExitCode {
     if crate::armed!("bug::guardian-kills-nothing") {
         return ExitCode::SUCCESS;
     }
-    if Descendants::new(current_job.group()).end() {
+    if Descendants::new(current_job.group()).kill_until_gone() {
         // An error means that the directory was removed, so no agent needs the file.
         let _ = fs::write(NOTHING_LEFT, "");
     }
@@ -238,7 +238,7 @@ fn lock() -> io::Result<File> {
 /// Waits until the guardian in `dir` has exited, or until the timeout. Returns true if no guardian is running.
 /// Blocking.
 #[must_use]
-pub fn outlast(dir: &Path, timeout: &RecoveryTimeout) -> bool {
+pub fn await_exit(dir: &Path, timeout: &RecoveryTimeout) -> bool {
     let file = match File::options().write(true).open(dir.join(LOCK)) {
         Ok(file) => file,
         Err(error) => return error.kind() == io::ErrorKind::NotFound,
@@ -248,7 +248,7 @@ pub fn outlast(dir: &Path, timeout: &RecoveryTimeout) -> bool {
         let mut lock_state = whole_file_lock();
         match fcntl(&file, FcntlArg::F_GETLK(&mut lock_state)) {
             Ok(_) if i32::from(lock_state.l_type) == libc::F_UNLCK => return true,
-            Ok(_) if !timeout.left().is_zero() => thread::sleep(EXIT_POLL_INTERVAL),
+            Ok(_) if !timeout.remaining().is_zero() => thread::sleep(EXIT_POLL_INTERVAL),
             Ok(_) => {
                 tracing::warn!(pid = lock_state.l_pid, "a guardian does not exit");
                 return false;
@@ -264,7 +264,7 @@ pub fn outlast(dir: &Path, timeout: &RecoveryTimeout) -> bool {
 /// Whether the guardian in `dir` has cleaned up after its watchdog and verified that no process is left. This covers
 /// every job that the watchdog has ever run.
 #[must_use]
-pub fn saw_the_end(dir: &Path) -> bool {
+pub fn confirmed_cleanup(dir: &Path) -> bool {
     dir.join(NOTHING_LEFT).exists()
 }
 

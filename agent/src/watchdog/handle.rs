@@ -29,9 +29,9 @@ use super::{
     wire::{Addressed, Order, Report, parse_report, send_message},
 };
 use crate::{
-    host::{clock::Boot, disk, function, procfs::Stat, socket::Socket},
+    host::{clock::BootTime, disk, function, procfs::Stat, socket::Socket},
     log::output::Output,
-    process::{not_started::NotStarted, spawn::FORK},
+    process::{spawn::FORK_LOCK, start_error::StartError},
 };
 
 /// How long a watchdog may take to get ready, and to start a process. Only a very busy machine needs so long.
@@ -71,7 +71,7 @@ pub struct OrderSender {
 
 impl OrderSender {
     /// Sends the new deadline of an extended lease.
-    pub fn extend(&self, to: Boot) {
+    pub fn extend(&self, to: BootTime) {
         self.send(&Order::Extend(to));
     }
 
@@ -114,7 +114,7 @@ impl WatchdogHandle {
         }
 
         let spawned = {
-            let _fork_guard = FORK.lock();
+            let _fork_guard = FORK_LOCK.lock();
             command.spawn()?
         };
         // Close our copy of the watchdog's socket, so that we get EOF if the watchdog exits.
@@ -156,8 +156,8 @@ impl WatchdogHandle {
         attempt: &str,
         launch: &Launch,
         descriptors: impl IntoIterator<Item = &'a OwnedFd>,
-    ) -> Result<(), NotStarted> {
-        let start_error = |error: io::Error| NotStarted::io("cannot start it", &error);
+    ) -> Result<(), StartError> {
+        let start_error = |error: io::Error| StartError::io("cannot start it", &error);
         let order = Addressed { attempt, message: Order::Launch };
         let mut message = serde_json::to_vec(&order).map_err(|error| start_error(error.into()))?;
         message.push(0);
@@ -175,7 +175,7 @@ impl WatchdogHandle {
         attached.splice(..0, file.iter().map(OwnedFd::as_fd));
         self.socket.send(&message, &attached).map_err(|error| {
             tracing::error!(%error, "a watchdog does not accept an order");
-            NotStarted::closed()
+            StartError::watchdog_closed()
         })
     }
 
@@ -231,8 +231,8 @@ impl WatchdogHandle {
     }
 
     /// Makes an idle watchdog exit. If this process started the watchdog, also reaps its guardian. Blocking.
-    pub fn end(&self) {
-        self.socket.end();
+    pub fn shut_down(&self) {
+        self.socket.shutdown();
         if let Some(guardian) = self.guardian.lock().take() {
             guardian.reap();
         }
@@ -281,23 +281,23 @@ pub struct LiveJob {
 }
 
 /// The state of a watchdog that an earlier agent process started.
-pub enum FoundWatchdog {
+pub enum WatchdogState {
     /// The watchdog and some processes of its job are running. The job may run until the given deadline. The watchdog's
     /// other jobs have no processes left.
-    Alive(Box<LiveJob>, Boot),
+    Alive(Box<LiveJob>, BootTime),
     /// The watchdog is gone.
     Gone,
 }
 
 /// Takes over the watchdog in `dir`, or kills it if it does not reply before the timeout. `is_legacy` selects the
 /// protocol of version 0.1.0. Blocking.
-pub fn find(dir: &Path, is_legacy: bool, timeout: &RecoveryTimeout) -> io::Result<FoundWatchdog> {
+pub fn find(dir: &Path, is_legacy: bool, timeout: &RecoveryTimeout) -> io::Result<WatchdogState> {
     loop {
         let socket = match Socket::connect(dir, SOCKET) {
             Ok(socket) => Arc::new(socket),
             Err(error) => match error.kind() {
                 // A watchdog listens on this socket until it exits.
-                io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => return Ok(FoundWatchdog::Gone),
+                io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => return Ok(WatchdogState::Gone),
                 // Too many connections wait to be accepted: the watchdog is stuck.
                 _ => return Err(error),
             },
@@ -308,10 +308,10 @@ pub fn find(dir: &Path, is_legacy: bool, timeout: &RecoveryTimeout) -> io::Resul
             let watchdog_pid = socket.peer()?.pid();
             let watchdog = WatchdogHandle::new(socket, watchdog_pid, None);
             let live_job = LiveJob { watchdog, attempt: reply.attempt, pid: reply.pid, output };
-            return Ok(FoundWatchdog::Alive(Box::new(live_job), reply.deadline));
+            return Ok(WatchdogState::Alive(Box::new(live_job), reply.deadline));
         }
 
-        if timeout.left().is_zero() {
+        if timeout.remaining().is_zero() {
             let peer = socket.peer()?.pid();
             tracing::warn!(pid = peer, "a watchdog does not answer; killing it");
             kill_watchdog(peer);
@@ -327,7 +327,7 @@ pub fn find(dir: &Path, is_legacy: bool, timeout: &RecoveryTimeout) -> io::Resul
 struct AdoptReply {
     attempt: Option<String>,
     pid: u32,
-    deadline: Boot,
+    deadline: BootTime,
 }
 
 /// Sends [`Order::Adopt`] and waits for the reply. Returns `None` if the watchdog exits or the timeout expires.
@@ -346,14 +346,14 @@ fn request_adoption(
     }
 
     loop {
-        let received = match socket.receive_within(ANSWER_POLL_INTERVAL.min(timeout.left())) {
+        let received = match socket.receive_within(ANSWER_POLL_INTERVAL.min(timeout.remaining())) {
             Ok(Some(received)) => received,
-            Err(error) if error.kind() == io::ErrorKind::TimedOut && !timeout.left().is_zero() => continue,
+            Err(error) if error.kind() == io::ErrorKind::TimedOut && !timeout.remaining().is_zero() => continue,
             Ok(None) | Err(_) => return Ok(None),
         };
 
-        if let Some((attempt, Report::Standing { pid, deadline }, descriptors)) = parse_report(received) {
-            let output = Output::received(descriptors)
+        if let Some((attempt, Report::Adopted { pid, deadline }, descriptors)) = parse_report(received) {
+            let output = Output::from_descriptors(descriptors)
                 .ok_or_else(|| io::Error::other("it sent no file descriptors for the job's output"))?;
             return Ok(Some((AdoptReply { attempt, pid, deadline }, output)));
         }

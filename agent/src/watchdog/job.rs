@@ -9,19 +9,19 @@ use super::{
     launch::Launch,
     log_error,
     memory::OomKills,
-    tree::Tree,
-    wire::{Cause, End, Report},
+    tree::ProcessTree,
+    wire::{Cause, JobEnd, Report},
 };
 use crate::{
-    host::{cgroup::Cgroup, clock::Boot},
+    host::{cgroup::Cgroup, clock::BootTime},
     log::{
         mask::Mask,
-        output::{Memory, Output},
+        output::{Output, OutputBuffers},
     },
     process::{
-        not_started::NotStarted,
         notes::Values,
-        spawn::{self, Entrance, Image, SpawnOptions},
+        spawn::{self, Image, SandboxHandle, SpawnOptions},
+        start_error::StartError,
         terminal::command,
     },
 };
@@ -31,7 +31,7 @@ const START_REPORT_DELAY: Duration = Duration::from_millis(20);
 
 /// A job that runs, or whose processes have not all ended.
 pub struct Job {
-    pub tree: Tree,
+    pub tree: ProcessTree,
     pub output: Arc<Output>,
     /// `None` unless the job is warm or has a setup.
     pub dialogue: Option<Dialogue>,
@@ -40,13 +40,13 @@ pub struct Job {
     /// Counts the job's processes that the kernel has killed because memory had run out.
     pub oom_kills: OomKills,
     /// When to report to the agent that the job runs. `None` after the report.
-    pub report_at: Option<Boot>,
-    pub started_at: Boot,
+    pub report_at: Option<BootTime>,
+    pub started_at: BootTime,
     /// When a SIGTERM from outside ended the main process, if other processes were left.
-    pub signalled_at: Option<Boot>,
+    pub signalled_at: Option<BootTime>,
     /// The program, arguments and environment that the job was started with.
     image: Image,
-    sandbox: Option<Entrance>,
+    sandbox: Option<SandboxHandle>,
     /// The job's private directory, which holds its values. Set only if the job has secrets.
     private: Option<PathBuf>,
 }
@@ -72,18 +72,18 @@ impl Job {
     pub fn start(
         image: Image,
         options: SpawnOptions,
-        memory: Memory,
+        memory: OutputBuffers,
         private: Option<PathBuf>,
         dialogue: Option<Dialogue>,
-        now: Boot,
-    ) -> Result<Self, NotStarted> {
+        now: BootTime,
+    ) -> Result<Self, StartError> {
         let limits: Vec<_> = options.limits.iter().cloned().map(Cgroup::at).collect();
-        let oom_kills = OomKills::before(options.cgroup.iter().chain(&limits), options.is_alone);
+        let oom_kills = OomKills::baseline(options.cgroup.iter().chain(&limits), options.is_alone);
 
         crate::failpoint!("watchdog::before-spawn");
         let child = image.spawn(&options)?;
-        let tree = Tree::new(child.pid, options.cgroup);
-        let output = memory.of(child.stdout, child.stderr);
+        let tree = ProcessTree::new(child.pid, options.cgroup);
+        let output = memory.with_pipes(child.stdout, child.stderr);
 
         Ok(Self {
             tree,
@@ -101,16 +101,16 @@ impl Job {
     }
 
     /// Gives a frozen job its next attempt. On error, the attempt has not started.
-    pub fn resume(&mut self, attempt: &str, launch: &Launch, now: Boot) -> io::Result<()> {
+    pub fn resume(&mut self, attempt: &str, launch: &Launch, now: BootTime) -> io::Result<()> {
         // The output can be reused only if the pipes are empty and no pending final report still refers to it.
         let is_drained = !self.has_output();
         let is_unreported = self.is_unreported();
         let output = Arc::get_mut(&mut self.output).filter(|_| is_drained).ok_or(io::ErrorKind::ResourceBusy)?;
         if !is_unreported {
-            output.start_over()?;
+            output.reset_buffers()?;
         }
 
-        self.oom_kills = OomKills::before(self.tree.cgroup().into_iter().chain(&self.limits), launch.is_alone);
+        self.oom_kills = OomKills::baseline(self.tree.cgroup().into_iter().chain(&self.limits), launch.is_alone);
         self.dialogue.as_mut().ok_or(io::ErrorKind::NotFound)?.resume(attempt, &self.image, launch)?;
 
         self.image.clone_from(&launch.image);
@@ -120,7 +120,7 @@ impl Job {
     }
 
     /// Starts one more process of the job, which runs a [`command`].
-    pub fn enter(&self, connection: OwnedFd) -> Result<(), NotStarted> {
+    pub fn enter(&self, connection: OwnedFd) -> Result<(), StartError> {
         let cgroup = self.tree.cgroup().cloned();
         let limits = self.limits.iter().map(|group| group.dir().to_owned());
         let stdin = Some(connection);
@@ -130,14 +130,14 @@ impl Job {
     }
 
     /// Reaps the main process, which has ended or was killed.
-    pub fn reap(&mut self, cause: Cause) -> End {
+    pub fn reap(&mut self, cause: Cause) -> JobEnd {
         if let Err(error) = self.tree.reap_main() {
             log_error(format_args!("cannot wait for the process: {error}"));
         }
 
-        let (status, usage) = self.tree.end().unwrap_or_default();
-        let outlived_by = self.signalled_at.map(|at| Boot::now().until(at));
-        End { cause, status, usage, outlived_by, ..End::default() }
+        let (status, usage) = self.tree.main_exit().unwrap_or_default();
+        let outlived_by = self.signalled_at.map(|at| BootTime::now().until(at));
+        JobEnd { cause, status, usage, outlived_by, ..JobEnd::default() }
     }
 
     /// The job's output, if it was passed to an agent.
@@ -148,7 +148,7 @@ impl Job {
 
     /// The report that the job runs, unless it was sent already.
     pub fn start_report(&mut self) -> Option<Report> {
-        self.report_at.take().map(|_| Report::Launched { pid: self.tree.main() })
+        self.report_at.take().map(|_| Report::Launched { pid: self.tree.main_pid() })
     }
 
     /// Whether the job's start has not been reported to the agent yet.
@@ -160,8 +160,8 @@ impl Job {
     /// The poll timeout until the start report is due or until `next`, whichever comes first; `None` if the start was
     /// reported. Using the timer instead would cause a needless wake-up after each short job.
     #[must_use]
-    pub fn report_timeout(&self, next: Boot) -> Option<PollTimeout> {
-        let remaining = self.report_at?.min(next).until(Boot::now()) + Duration::from_millis(1);
+    pub fn report_timeout(&self, next: BootTime) -> Option<PollTimeout> {
+        let remaining = self.report_at?.min(next).until(BootTime::now()) + Duration::from_millis(1);
         remaining.try_into().ok()
     }
 
@@ -172,13 +172,13 @@ impl Job {
 
     #[must_use]
     pub fn has_output(&self) -> bool {
-        self.output.pipes.iter().any(|pipe| spawn::readable(pipe) > 0)
+        self.output.pipes.iter().any(|pipe| spawn::readable_bytes(pipe) > 0)
     }
 
     /// Returns the output buffers if the next job can reuse them: no agent has received them, and they hold no secrets.
     #[must_use]
-    pub fn into_unused_memory(self) -> Option<Memory> {
+    pub fn into_unused_memory(self) -> Option<OutputBuffers> {
         let is_unused = self.is_unreported() && self.private.is_none();
-        Arc::into_inner(self.output).filter(|_| is_unused).map(Output::into_memory)
+        Arc::into_inner(self.output).filter(|_| is_unused).map(Output::into_buffers)
     }
 }

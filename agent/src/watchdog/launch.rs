@@ -17,8 +17,8 @@ use serde::{Deserialize, Serialize};
 
 use super::wire::Order;
 use crate::{
-    host::{cgroup::Cgroup, clock::Boot, disk, job_dir::User},
-    process::spawn::{Entrance, Image, c_string},
+    host::{cgroup::Cgroup, clock::BootTime, disk, job_dir::User},
+    process::spawn::{Image, SandboxHandle, c_string},
 };
 
 /// A process to start, and the limits under which it runs.
@@ -32,13 +32,13 @@ pub struct Launch {
     /// Whether no other job runs in the same container at the same time.
     pub is_alone: bool,
     /// Until when the process may run, unless the lease is extended.
-    pub deadline: Boot,
+    pub deadline: BootTime,
     /// How long the process may run, from its start or from the end of its setup.
     pub timeout: Option<Duration>,
     /// How long a new process may take to report that it is ready.
     pub setup_timeout: Option<Duration>,
     /// Set if the process may be kept warm for further attempts.
-    pub warmth: Option<Warmth>,
+    pub warm: Option<WarmOptions>,
     /// The time between SIGTERM and SIGKILL after the timeout, or when the agent stops.
     pub grace: Duration,
     /// The strings to mask in the output.
@@ -47,14 +47,14 @@ pub struct Launch {
     pub private: PathBuf,
     /// Whether the namespaces of a sandbox come with the order, before the stdin.
     pub is_isolated: bool,
-    /// See [`Entrance::no_new_privs`].
+    /// See [`SandboxHandle::no_new_privs`].
     pub no_new_privs: bool,
-    /// See [`super::oom_score::requested_part`].
-    pub memory_part: Option<u16>,
+    /// See [`super::oom_score::requested_permille`].
+    pub memory_permille: Option<u16>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Warmth {
+pub struct WarmOptions {
     /// Whether to run the attempt in the watchdog's frozen process. If that process is gone, the attempt is not
     /// started.
     pub is_reused: bool,
@@ -74,10 +74,10 @@ struct Header {
     is_isolated: bool,
     no_new_privs: bool,
     user: Option<User>,
-    deadline: Boot,
+    deadline: BootTime,
     timeout: Option<Duration>,
     setup_timeout: Option<Duration>,
-    warmth: Option<Warmth>,
+    warmth: Option<WarmOptions>,
     grace: Duration,
     memory_part: Option<u16>,
 }
@@ -85,7 +85,7 @@ struct Header {
 impl Launch {
     #[must_use]
     pub fn reuses_process(&self) -> bool {
-        self.warmth.is_some_and(|warmth| warmth.is_reused)
+        self.warm.is_some_and(|warmth| warmth.is_reused)
     }
 
     /// Encodes the launch for [`Launch::read`].
@@ -103,9 +103,9 @@ impl Launch {
             deadline: self.deadline,
             timeout: self.timeout,
             setup_timeout: self.setup_timeout,
-            warmth: self.warmth,
+            warmth: self.warm,
             grace: self.grace,
-            memory_part: self.memory_part,
+            memory_part: self.memory_permille,
         };
         let mut bytes = serde_json::to_vec(&header).map_err(io::Error::other)?;
         bytes.push(0);
@@ -153,13 +153,13 @@ impl Launch {
             deadline,
             timeout,
             setup_timeout,
-            warmth,
+            warm: warmth,
             grace,
             masked,
             private,
             is_isolated,
             no_new_privs,
-            memory_part: header.memory_part,
+            memory_permille: header.memory_part,
         })
     }
 }
@@ -174,7 +174,7 @@ pub struct QueuedLaunch {
     pub launch: Launch,
     /// The stdin of the process, if it has one.
     pub stdin: Option<OwnedFd>,
-    pub sandbox: Option<Entrance>,
+    pub sandbox: Option<SandboxHandle>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -201,7 +201,7 @@ impl LaunchQueue {
 
         let mut next = || descriptors.next().ok_or(io::ErrorKind::UnexpectedEof);
         let namespaces = if launch.is_isolated { Some(Arc::new([next()?, next()?])) } else { None };
-        let sandbox = namespaces.map(|namespaces| Entrance { namespaces, no_new_privs: launch.no_new_privs });
+        let sandbox = namespaces.map(|namespaces| SandboxHandle { namespaces, no_new_privs: launch.no_new_privs });
 
         self.0.push_back(QueuedLaunch { attempt, launch, stdin: descriptors.next(), sandbox });
         Ok(())
@@ -258,16 +258,16 @@ mod tests {
             cgroup: Some("/sys/fs/cgroup/hodei-x".into()),
             limits: vec!["/a".into(), "/b".into()],
             is_alone: true,
-            deadline: Boot(Duration::from_nanos(1_234_567_890_123)),
+            deadline: BootTime(Duration::from_nanos(1_234_567_890_123)),
             timeout: Some(Duration::from_millis(5)),
             setup_timeout: Some(Duration::from_secs(7)),
-            warmth: Some(Warmth { is_reused: true, idle_timeout: Duration::from_secs(60) }),
+            warm: Some(WarmOptions { is_reused: true, idle_timeout: Duration::from_secs(60) }),
             grace: Duration::from_secs(10),
             masked: vec![c"hunter2".to_owned()],
             private: "/work/1".into(),
             is_isolated: true,
             no_new_privs: true,
-            memory_part: Some(250),
+            memory_permille: Some(250),
         };
         let bytes = whole.to_bytes().unwrap();
         assert_eq!(Launch::read(&bytes).unwrap(), whole);

@@ -22,13 +22,13 @@ impl OomKills {
     /// Reads the counters of the job's own `groups`, or else the counter of this process's cgroup. `is_alone` says that
     /// no other job, and no other large process, is in that cgroup at the same time.
     #[must_use]
-    pub fn before<'a>(groups: impl Iterator<Item = &'a Cgroup>, is_alone: bool) -> Self {
+    pub fn baseline<'a>(groups: impl Iterator<Item = &'a Cgroup>, is_alone: bool) -> Self {
         // Cached, because the list of mounts is long, and this process never changes its cgroup.
         static ENCLOSING: OnceLock<Vec<Cgroup>> = OnceLock::new();
         let enclosing = || {
             let mounts = Mounts::read();
             // With version 1, memory has a hierarchy of its own.
-            ["memory", ""].into_iter().filter_map(|controller| mounts.group(controller)).map(Cgroup::at).collect()
+            ["memory", ""].into_iter().filter_map(|controller| mounts.jobs_parent(controller)).map(Cgroup::at).collect()
         };
         Self::from_groups(groups, is_alone, || ENCLOSING.get_or_init(enclosing).clone())
     }

@@ -13,14 +13,14 @@ const MIN_MARGIN: i32 = 50;
 
 /// A job's request in thousandths of its worker's memory, rounded up. `None` if it requests none.
 #[must_use]
-pub fn requested_part(requested_mb: u64, worker_mb: u64) -> Option<u16> {
+pub fn requested_permille(requested_mb: u64, worker_mb: u64) -> Option<u16> {
     let part = requested_mb.saturating_mul(1_000).div_ceil(worker_mb.max(1)).min(1_000);
     u16::try_from(part).ok().filter(|part| *part > 0)
 }
 
-/// The `oom_score_adj` for a job with this [`requested_part`].
+/// The `oom_score_adj` for a job with this [`requested_permille`].
 pub(super) fn of_job(agent_score: i32, requested_part: Option<u16>) -> i32 {
-    let Some(part) = requested_part else { return MAX_SCORE };
+    let Some(part) = requested_permille else { return MAX_SCORE };
     // Subtract the request, so that a large job within its request is not killed before small jobs without a request.
     let score = (MAX_SCORE - i32::from(part)).clamp(agent_score + MIN_MARGIN, agent_score + USUAL_MARGIN);
     score.clamp(0, MAX_SCORE)
@@ -40,9 +40,9 @@ mod tests {
     fn a_job_without_a_request_is_killed_before_one_that_uses_all_of_its_request() {
         for agent in [-1_000, -500, 0] {
             for requested_mb in [1, 400, 600, 760] {
-                let part = requested_part(requested_mb, 800);
+                let part = requested_permille(requested_mb, 800);
                 let badness = of_job(agent, part) + i32::from(part.unwrap());
-                assert!(badness <= of_job(agent, requested_part(0, 800)), "{agent}, {requested_mb}");
+                assert!(badness <= of_job(agent, requested_permille(0, 800)), "{agent}, {requested_mb}");
             }
         }
     }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::host::clock::Boot;
+use crate::host::clock::BootTime;
 
 /// The longest wait. A process that takes longer to answer is stopped or stuck.
 const MAX_TIMEOUT: Duration = Duration::from_secs(5);
@@ -32,8 +32,8 @@ impl RecoveryTimeout {
     }
 
     /// Shortens the time limit for a running job, which is killed at `deadline` unless its lease is extended.
-    pub fn limit_to_lease(&self, deadline: Boot) {
-        self.limit(deadline.until(Boot::now()), Instant::now());
+    pub fn limit_to_lease(&self, deadline: BootTime) {
+        self.limit(deadline.until(BootTime::now()), Instant::now());
     }
 
     fn limit(&self, lease: Duration, now: Instant) {
@@ -44,7 +44,7 @@ impl RecoveryTimeout {
 
     /// How much time is left.
     #[must_use]
-    pub fn left(&self) -> Duration {
+    pub fn remaining(&self) -> Duration {
         self.until.lock().saturating_duration_since(Instant::now())
     }
 }
@@ -70,7 +70,7 @@ mod tests {
         assert_eq!(after_lease(4), Duration::from_secs(2));
         assert_eq!(after_lease(60), Duration::from_secs(2), "it never grows");
         assert_eq!(after_lease(0), MIN_TIMEOUT, "what is only slow has its moment");
-        let left = timeout.left();
+        let left = timeout.remaining();
         assert!(left <= MIN_TIMEOUT && left + timeout.started_at.elapsed() >= MIN_TIMEOUT, "{left:?}");
     }
 }

@@ -9,8 +9,8 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::wire::{Report, parse_report};
 use crate::{
-    host::socket::{self, Received, Socket},
-    process::not_started::NotStarted,
+    host::socket::{self, ReceivedMessage, Socket},
+    process::start_error::StartError,
 };
 
 /// How many unread reports about one attempt are kept. A watchdog sends at most two.
@@ -85,11 +85,11 @@ async fn read_reports(socket: AsyncFd<Arc<Socket>>, subscribers: Arc<Subscribers
     // the first of the remaining attempts.
     let remaining = subscribers.lock().take().unwrap_or_default();
     for (_, sender) in remaining.into_iter().filter(|(_, sender)| !sender.is_closed()).skip(1) {
-        let _ = sender.try_send((Report::NotStarted(NotStarted::withdrawn()), Vec::new()));
+        let _ = sender.try_send((Report::NotStarted(StartError::withdrawn()), Vec::new()));
     }
 }
 
-fn deliver(subscribers: &Subscribers, received: Received) {
+fn deliver(subscribers: &Subscribers, received: ReceivedMessage) {
     let Some((attempt, report, descriptors)) = parse_report(received) else { return };
     let attempt = attempt.unwrap_or_default();
     let is_last = matches!(report, Report::Ended(_) | Report::NotStarted(_));

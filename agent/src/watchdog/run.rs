@@ -29,25 +29,25 @@ use super::{
     launch::{Launch, LaunchQueue, OrderEffect, QueuedLaunch},
     log_error,
     signals::Signals,
-    silence::Silence,
+    silence::SilenceDetector,
     termination::{DueSignal, MAX_GRACE_PERIOD, Termination},
     timer::Timer,
     tree::{self, POLL_BACKOFF},
-    wire::{Addressed, Cause, End, Order, Report, send_message},
+    wire::{Addressed, Cause, JobEnd, Order, Report, send_message},
 };
 use crate::{
     host::{
-        cgroup::{Cgroup, KnownGroups},
-        clock::Boot,
+        cgroup::{Cgroup, CgroupCache},
+        clock::BootTime,
         function,
         job_processes::WATCHDOG_NAME,
-        socket::{Received, Socket},
+        socket::{ReceivedMessage, Socket},
     },
-    log::output::Memory,
+    log::output::OutputBuffers,
     process::{
-        not_started::NotStarted,
         sessions::STRAY_POLL_INTERVAL,
-        spawn::{Entrance, SpawnOptions},
+        spawn::{SandboxHandle, SpawnOptions},
+        start_error::StartError,
     },
 };
 
@@ -85,7 +85,7 @@ enum Phase {
     Running(Box<Job>, Termination),
     /// The main process has ended by itself, but other processes may still write its last output. The main process is
     /// not reaped yet, so that its process group id cannot be reused.
-    Lingering(Box<Job>, Termination, Silence),
+    Lingering(Box<Job>, Termination, SilenceDetector),
     /// The main process of a stopped job has exited and is not reaped yet. The job's other processes may use the rest
     /// of the grace period.
     Stopping(Box<Job>, Termination),
@@ -96,11 +96,11 @@ enum Phase {
 /// A job whose remaining processes have been sent SIGKILL.
 struct KilledJob {
     job: Box<Job>,
-    end: End,
+    end: JobEnd,
     /// The deadline of the job's lease.
-    until: Boot,
+    lease_deadline: BootTime,
     backoff: Backoff,
-    check_at: Boot,
+    check_at: BootTime,
 }
 
 /// The events that one poll has found for the main loop.
@@ -145,14 +145,14 @@ struct Watchdog {
     /// See [`Inherited::oom_score`].
     oom_score: Option<i32>,
     current_job: CurrentJob,
-    groups: KnownGroups,
+    groups: CgroupCache,
     /// Output buffers that the last job did not use, kept for the next one.
-    memory: Option<Memory>,
+    memory: Option<OutputBuffers>,
     /// The full name of the current or the last attempt.
     attempt: String,
     phase: Phase,
     /// The last attempt's frozen warm process, and the time at which it is killed. Set only in [`Phase::Idle`].
-    frozen: Option<(Box<Job>, Boot)>,
+    frozen: Option<(Box<Job>, BootTime)>,
     /// Whether the agent that started this watchdog is gone. Later agents would not know of a warm process, so none is
     /// kept.
     has_lost_agent: bool,
@@ -163,7 +163,7 @@ struct Watchdog {
     is_closed: bool,
     /// The deadline for replying to a pending [`Order::Adopt`]. The reply is sent earlier if all final reports are
     /// written.
-    adoption_deadline: Option<Boot>,
+    adoption_deadline: Option<BootTime>,
 }
 
 impl Watchdog {
@@ -182,7 +182,7 @@ impl Watchdog {
             timer: Timer::new()?,
             oom_score,
             current_job,
-            groups: KnownGroups::default(),
+            groups: CgroupCache::default(),
             memory: None,
             attempt: String::new(),
             phase: Phase::Idle,
@@ -211,7 +211,7 @@ impl Watchdog {
                 self.accept();
             }
 
-            self.advance(Boot::now());
+            self.advance(BootTime::now());
             self.is_closed |= self.signals.has_sigterm;
             if self.is_closed {
                 self.evict();
@@ -235,12 +235,12 @@ impl Watchdog {
     /// and the orders for those would cause needless wake-ups.
     fn wait(&mut self) -> io::Result<Events> {
         let (report_timeout, dialogue) = match &self.phase {
-            Phase::Running(job, termination) => (job.report_timeout(termination.next()), job.dialogue.as_ref()),
+            Phase::Running(job, termination) => (job.report_timeout(termination.next_due()), job.dialogue.as_ref()),
             _ => (None, None),
         };
 
         // Freezing takes microseconds. The timeout of poll(2) is too coarse for that, so use the timer.
-        let is_freezing = dialogue.and_then(Dialogue::next).is_some();
+        let is_freezing = dialogue.and_then(Dialogue::next_check).is_some();
         let timeout = if is_freezing { None } else { report_timeout };
         let polls_everything = timeout.is_none();
         if polls_everything {
@@ -258,7 +258,7 @@ impl Watchdog {
         let listener = polls_everything.then(|| add(self.listener.as_fd()));
         let timer = polls_everything.then(|| add(self.timer.as_fd()));
         let agent = self.agent.as_ref().filter(|_| polls_everything).map(|agent| add(agent.as_fd()));
-        if let Some(job_socket) = dialogue.and_then(Dialogue::source) {
+        if let Some(job_socket) = dialogue.and_then(Dialogue::poll_fd) {
             add(job_socket);
         }
 
@@ -283,18 +283,20 @@ impl Watchdog {
         Ok(events)
     }
 
-    fn next_wakeup(&self) -> Option<Boot> {
+    fn next_wakeup(&self) -> Option<BootTime> {
         let due = match &self.phase {
             Phase::Running(job, termination) => {
-                job.dialogue.as_ref().and_then(Dialogue::next).into_iter().chain([termination.next()]).min()
+                job.dialogue.as_ref().and_then(Dialogue::next_check).into_iter().chain([termination.next_due()]).min()
             }
-            Phase::Lingering(_, termination, silence) => Some(termination.next().min(silence.next())),
-            Phase::Stopping(_, termination) => Some(termination.next().min(Boot::now().plus(STRAY_POLL_INTERVAL))),
+            Phase::Lingering(_, termination, silence) => Some(termination.next_due().min(silence.next_check())),
+            Phase::Stopping(_, termination) => {
+                Some(termination.next_due().min(BootTime::now().plus(STRAY_POLL_INTERVAL)))
+            }
             Phase::Ending(killed) => Some(killed.check_at),
-            Phase::Idle => self.ends.next().into_iter().chain(self.frozen.as_ref().map(|(_, until)| *until)).min(),
+            Phase::Idle => self.ends.next_sync().into_iter().chain(self.frozen.as_ref().map(|(_, until)| *until)).min(),
         };
 
-        let reports_check = self.adoption_deadline.map(|_| Boot::now().plus(REPORTS_POLL_INTERVAL));
+        let reports_check = self.adoption_deadline.map(|_| BootTime::now().plus(REPORTS_POLL_INTERVAL));
         due.into_iter().chain(reports_check).min()
     }
 
@@ -322,7 +324,7 @@ impl Watchdog {
         self.is_closed = true;
         log_error(format_args!("the guardian died; stopping the job"));
         if let Some(termination) = self.phase.termination() {
-            termination.kill(Cause::Unguarded, Boot::now());
+            termination.kill(Cause::GuardianDied, BootTime::now());
         }
     }
 
@@ -336,11 +338,17 @@ impl Watchdog {
         while let Some(queued) = self.queue.pop() {
             let groups = queued.groups();
             let until = queued.launch.deadline;
-            let outcome = AttemptOutcome::NotStarted(NotStarted::withdrawn());
-            self.record_end(EndedAttempt { attempt: queued.attempt, outcome, output: None, groups, until });
+            let outcome = AttemptOutcome::NotStarted(StartError::withdrawn());
+            self.record_end(EndedAttempt {
+                attempt: queued.attempt,
+                outcome,
+                output: None,
+                groups,
+                lease_deadline: until,
+            });
         }
 
-        self.ends.leave();
+        self.ends.write_final_reports();
     }
 
     /// Kills the frozen process, if there is one. This may block, because no job runs.
@@ -350,8 +358,8 @@ impl Watchdog {
         }
     }
 
-    fn handle_order(&mut self, received: Received) {
-        let Received { bytes, descriptors } = received;
+    fn handle_order(&mut self, received: ReceivedMessage) {
+        let ReceivedMessage { bytes, descriptors } = received;
         // The order is JSON. A zero byte and an encoded launch may follow.
         let end = memchr::memchr(0, &bytes).unwrap_or(bytes.len());
         let Ok(Addressed { attempt, message }) = serde_json::from_slice::<Addressed<String, Order>>(&bytes[..end])
@@ -361,16 +369,16 @@ impl Watchdog {
 
         match message {
             Order::Launch => self.enqueue(attempt, bytes.get(end + 1..).unwrap_or_default(), descriptors),
-            Order::Adopt => self.adoption_deadline = Some(Boot::now().plus(FINAL_REPORTS_TIMEOUT)),
+            Order::Adopt => self.adoption_deadline = Some(BootTime::now().plus(FINAL_REPORTS_TIMEOUT)),
             Order::Enter => self.phase.enter(descriptors, attempt == self.attempt),
             Order::Forget => self.ends.forget(&attempt),
             Order::Evict => self.evict(),
             // The job is about to start, so there is no need to withdraw it.
             Order::Withdraw if matches!(self.phase, Phase::Idle) && self.queue.is_next(&attempt) => {}
             order => match self.queue.apply(&attempt, &order) {
-                OrderEffect::Removed => self.report(&attempt, &Report::NotStarted(NotStarted::withdrawn())),
+                OrderEffect::Removed => self.report(&attempt, &Report::NotStarted(StartError::withdrawn())),
                 OrderEffect::NotQueued if attempt == self.attempt || crate::armed!("bug::late-order-obeyed") => {
-                    self.apply_order(order, Boot::now());
+                    self.apply_order(order, BootTime::now());
                 }
                 OrderEffect::NotQueued | OrderEffect::StillQueued => {}
             },
@@ -380,15 +388,21 @@ impl Watchdog {
     /// Handles [`Order::Launch`].
     fn enqueue(&mut self, attempt: String, encoded: &[u8], descriptors: Vec<OwnedFd>) {
         if let Err(error) = self.queue.add(attempt.clone(), encoded, descriptors) {
-            let outcome = AttemptOutcome::NotStarted(NotStarted::lacking("cannot read the order to start", &error));
-            self.report_end(EndedAttempt { attempt, outcome, output: None, groups: Vec::new(), until: Boot::now() });
+            let outcome = AttemptOutcome::NotStarted(StartError::shortage("cannot read the order to start", &error));
+            self.report_end(EndedAttempt {
+                attempt,
+                outcome,
+                output: None,
+                groups: Vec::new(),
+                lease_deadline: BootTime::now(),
+            });
         }
     }
 
     /// Applies an order to the running job.
-    fn apply_order(&mut self, order: Order, now: Boot) {
+    fn apply_order(&mut self, order: Order, now: BootTime) {
         if let (Order::Extend(to), Phase::Ending(killed)) = (&order, &mut self.phase) {
-            killed.until = killed.until.max(*to);
+            killed.lease_deadline = killed.lease_deadline.max(*to);
         }
 
         let Some(termination) = self.phase.termination() else { return };
@@ -426,7 +440,7 @@ impl Watchdog {
             }
 
             if self.is_closed {
-                self.report(&queued.attempt, &Report::NotStarted(NotStarted::closed()));
+                self.report(&queued.attempt, &Report::NotStarted(StartError::watchdog_closed()));
             } else {
                 self.launch(queued);
             }
@@ -440,12 +454,12 @@ impl Watchdog {
         self.attempt.clone_from(&attempt);
 
         let started =
-            if Boot::now() < until { self.start(launch, stdin, sandbox) } else { Err(NotStarted::too_late()) };
+            if BootTime::now() < until { self.start(launch, stdin, sandbox) } else { Err(StartError::lease_expired()) };
         match started {
             Ok((job, termination)) => self.phase = Phase::Running(Box::new(job), termination),
             Err(error) => {
                 let outcome = AttemptOutcome::NotStarted(error);
-                self.report_end(EndedAttempt { attempt, outcome, output: None, groups, until });
+                self.report_end(EndedAttempt { attempt, outcome, output: None, groups, lease_deadline: until });
             }
         }
     }
@@ -454,21 +468,21 @@ impl Watchdog {
         &mut self,
         launch: Launch,
         stdin: Option<OwnedFd>,
-        sandbox: Option<Entrance>,
-    ) -> Result<(Job, Termination), NotStarted> {
+        sandbox: Option<SandboxHandle>,
+    ) -> Result<(Job, Termination), StartError> {
         // The guardian must know the cgroup before it contains a process.
         let written = self.current_job.write(&self.attempt, launch.cgroup.as_deref());
-        written.map_err(|error| NotStarted::lacking("cannot notify the guardian", &error))?;
+        written.map_err(|error| StartError::shortage("cannot notify the guardian", &error))?;
 
         if launch.reuses_process() {
             return self.resume(&launch);
         }
 
         let dialogue = Dialogue::open(&self.attempt, &launch)
-            .map_err(|error| NotStarted::lacking("cannot create a socket", &error))?;
+            .map_err(|error| StartError::shortage("cannot create a socket", &error))?;
         let socket = dialogue.as_ref().map(|dialogue| Arc::clone(&dialogue.channel.theirs));
-        let cgroup = launch.cgroup.map(|dir| self.groups.at(dir));
-        let oom_score = self.oom_score.map(|agent| super::oom_score::of_job(agent, launch.memory_part).to_string());
+        let cgroup = launch.cgroup.map(|dir| self.groups.get_or_open(dir));
+        let oom_score = self.oom_score.map(|agent| super::oom_score::of_job(agent, launch.memory_permille).to_string());
         let Launch { limits, is_alone, .. } = launch;
         let options = SpawnOptions { cgroup, limits, is_alone, stdin, socket, oom_score, sandbox };
 
@@ -476,29 +490,29 @@ impl Watchdog {
         let has_secrets = !launch.masked.is_empty();
         let memory = match self.memory.take().filter(|_| !has_secrets) {
             Some(memory) => memory,
-            None => Memory::new(&launch.masked)
-                .map_err(|error| NotStarted::lacking("cannot create memory for the output", &error))?,
+            None => OutputBuffers::new(&launch.masked)
+                .map_err(|error| StartError::shortage("cannot create memory for the output", &error))?,
         };
 
         let private = has_secrets.then_some(launch.private);
-        let job = Job::start(launch.image, options, memory, private, dialogue, Boot::now())?;
+        let job = Job::start(launch.image, options, memory, private, dialogue, BootTime::now())?;
         crate::failpoint!("watchdog::after-spawn");
 
         let timeout = launch.setup_timeout.or(launch.timeout);
-        Ok((job, Termination::new(launch.deadline, timeout, launch.grace, Boot::now())))
+        Ok((job, Termination::new(launch.deadline, timeout, launch.grace, BootTime::now())))
     }
 
     /// Runs the attempt in the frozen process. If that fails, the agent retries the attempt with a new process.
-    fn resume(&mut self, launch: &Launch) -> Result<(Job, Termination), NotStarted> {
-        self.check_frozen(Boot::now());
-        let (mut job, _) = self.frozen.take().ok_or_else(NotStarted::withdrawn)?;
-        if job.resume(&self.attempt, launch, Boot::now()).is_err() {
+    fn resume(&mut self, launch: &Launch) -> Result<(Job, Termination), StartError> {
+        self.check_frozen(BootTime::now());
+        let (mut job, _) = self.frozen.take().ok_or_else(StartError::withdrawn)?;
+        if job.resume(&self.attempt, launch, BootTime::now()).is_err() {
             job.tree.destroy();
-            return Err(NotStarted::withdrawn());
+            return Err(StartError::withdrawn());
         }
 
         crate::failpoint!("watchdog::after-spawn");
-        Ok((*job, Termination::new(launch.deadline, launch.timeout, launch.grace, Boot::now())))
+        Ok((*job, Termination::new(launch.deadline, launch.timeout, launch.grace, BootTime::now())))
     }
 
     /// Replies to a new agent that wants to adopt the job. If there is no job, the watchdog exits.
@@ -508,13 +522,13 @@ impl Watchdog {
             Phase::Running(job, termination)
             | Phase::Stopping(job, termination)
             | Phase::Lingering(job, termination, _) => (job, termination.deadline()),
-            Phase::Ending(KilledJob { job, until, .. }) => (job, *until),
+            Phase::Ending(KilledJob { job, lease_deadline: until, .. }) => (job, *until),
             // The job has just ended. The new agent finds the final report when this process is gone.
             Phase::Idle => return self.handle_agent_disconnect(),
         };
 
         job.report_at = None;
-        let report = Report::Standing { pid: job.tree.main(), deadline };
+        let report = Report::Adopted { pid: job.tree.main_pid(), deadline };
         send_report(&mut self.agent, &attempt, &report, &job.output.descriptors());
     }
 
@@ -526,7 +540,7 @@ impl Watchdog {
     }
 
     /// Replies to a pending adoption, and advances the job's [`Phase`].
-    fn advance(&mut self, now: Boot) {
+    fn advance(&mut self, now: BootTime) {
         if self.adoption_deadline.is_some_and(|until| now >= until || self.ends.are_reports_written()) {
             self.adoption_deadline = None;
             self.answer_adoption();
@@ -546,7 +560,7 @@ impl Watchdog {
 
     /// Kills the frozen process if it has been idle for too long, has exited, or was thawed from outside. A thawed
     /// process would run without a lease.
-    fn check_frozen(&mut self, now: Boot) {
+    fn check_frozen(&mut self, now: BootTime) {
         if let Some((job, until)) = &mut self.frozen
             && (now >= *until || job.tree.main_has_ended() || job.tree.main_was_continued())
         {
@@ -575,12 +589,12 @@ impl Watchdog {
 
         self.report(&attempt, &report);
         if self.agent.is_none() {
-            self.ends.leave();
+            self.ends.write_final_reports();
         }
     }
 
     fn record_end(&mut self, end: EndedAttempt) {
-        if let Err(error) = self.ends.add(end, Boot::now()) {
+        if let Err(error) = self.ends.add(end, BootTime::now()) {
             log_error(format_args!("cannot write a preliminary report, so this watchdog takes no more jobs: {error}"));
             self.is_closed = true;
         }
@@ -590,11 +604,11 @@ impl Watchdog {
         send_report(&mut self.agent, attempt, report, &[]);
     }
 
-    fn check_running(&mut self, mut job: Box<Job>, mut termination: Termination, now: Boot) {
+    fn check_running(&mut self, mut job: Box<Job>, mut termination: Termination, now: BootTime) {
         let has_ended = job.tree.main_has_ended();
-        let has_answered = job.dialogue.as_mut().is_some_and(|dialogue| dialogue.listen(&mut termination, now));
+        let has_answered = job.dialogue.as_mut().is_some_and(|dialogue| dialogue.read_lines(&mut termination, now));
         if has_ended || has_answered {
-            self.signals.await_sigterm(now.until(job.started_at), termination.next());
+            self.signals.await_sigterm(now.until(job.started_at), termination.next_due());
         }
         if self.signals.has_sigterm {
             termination.hand_back(MAX_GRACE_PERIOD, now);
@@ -604,7 +618,7 @@ impl Watchdog {
             return self.handle_main_exit(job, termination, now);
         }
 
-        match termination.due(now) {
+        match termination.due_signal(now) {
             Some(DueSignal::Terminate) => job.tree.terminate(),
             Some(DueSignal::Kill) => job.tree.kill(),
             None => {}
@@ -632,15 +646,15 @@ impl Watchdog {
     }
 
     /// Decides how long the job's other processes may run, now that its main process has exited.
-    fn handle_main_exit(&mut self, mut job: Box<Job>, mut termination: Termination, now: Boot) {
+    fn handle_main_exit(&mut self, mut job: Box<Job>, mut termination: Termination, now: BootTime) {
         crate::failpoint!("watchdog::before-reap");
-        if *termination.cause() != Cause::Itself {
+        if *termination.cause() != Cause::Exited {
             return self.check_stopping(job, termination, now);
         }
 
         if job.tree.has_only_main() {
             // No process is left that could fork, so there is nothing to kill.
-            let end = job.reap(Cause::Itself);
+            let end = job.reap(Cause::Exited);
             return self.finish_job(job, end, termination.deadline());
         }
 
@@ -652,15 +666,15 @@ impl Watchdog {
         }
 
         self.report_start(&mut job);
-        let silence = Silence::new(&job.output, now);
+        let silence = SilenceDetector::new(&job.output, now);
         self.check_lingering(job, termination, silence, now);
     }
 
     /// When a job is stopped, SIGKILL comes at the end of the grace period or of the lease, not when the main process
     /// exits: a shell dies of SIGTERM at once, while its child writes a checkpoint.
-    fn check_stopping(&mut self, mut job: Box<Job>, mut termination: Termination, now: Boot) {
+    fn check_stopping(&mut self, mut job: Box<Job>, mut termination: Termination, now: BootTime) {
         let is_finished = termination.has_killed() || job.tree.has_only_main();
-        if !is_finished && termination.due(now) == Some(DueSignal::Terminate) {
+        if !is_finished && termination.due_signal(now) == Some(DueSignal::Terminate) {
             job.tree.terminate();
         }
 
@@ -676,24 +690,30 @@ impl Watchdog {
 
     /// Lets the remaining processes run while they write output. One of them may be a filter that still has to write
     /// the last lines, which often contain the error message.
-    fn check_lingering(&mut self, job: Box<Job>, mut termination: Termination, mut silence: Silence, now: Boot) {
-        let must_kill = termination.due(now).is_some() || silence.has_expired(&job.output, now);
+    fn check_lingering(
+        &mut self,
+        job: Box<Job>,
+        mut termination: Termination,
+        mut silence: SilenceDetector,
+        now: BootTime,
+    ) {
+        let must_kill = termination.due_signal(now).is_some() || silence.has_expired(&job.output, now);
         if must_kill || job.tree.has_only_main() {
-            return self.kill_remaining(job, Cause::Itself, termination.deadline(), now);
+            return self.kill_remaining(job, Cause::Exited, termination.deadline(), now);
         }
         self.phase = Phase::Lingering(job, termination, silence);
     }
 
-    fn kill_remaining(&mut self, mut job: Box<Job>, cause: Cause, until: Boot, now: Boot) {
+    fn kill_remaining(&mut self, mut job: Box<Job>, cause: Cause, until: BootTime, now: BootTime) {
         job.tree.kill();
         let end = job.reap(cause);
-        self.check_killed(KilledJob { job, end, until, backoff: POLL_BACKOFF, check_at: now }, now);
+        self.check_killed(KilledJob { job, end, lease_deadline: until, backoff: POLL_BACKOFF, check_at: now }, now);
     }
 
     /// Kills the remaining processes until none is left.
-    fn check_killed(&mut self, mut killed: KilledJob, now: Boot) {
+    fn check_killed(&mut self, mut killed: KilledJob, now: BootTime) {
         if killed.job.tree.is_empty() {
-            return self.finish_job(killed.job, killed.end, killed.until);
+            return self.finish_job(killed.job, killed.end, killed.lease_deadline);
         }
 
         killed.job.tree.kill();
@@ -704,10 +724,10 @@ impl Watchdog {
     }
 
     /// Reports the end of a job that has no processes left.
-    fn finish_job(&mut self, mut job: Box<Job>, mut end: End, until: Boot) {
+    fn finish_job(&mut self, mut job: Box<Job>, mut end: JobEnd, until: BootTime) {
         end.usage = end.usage.plus(job.tree.orphan_usage());
         if let Some(dialogue) = &job.dialogue {
-            dialogue.amend(&mut end);
+            dialogue.adjust_end(&mut end);
         }
         end.out_of_memory = job.oom_kills.hit_job(end.status());
         end.group_killed = job.tree.cgroup().is_some_and(Cgroup::was_killed);
@@ -720,15 +740,15 @@ impl Watchdog {
     }
 
     /// Passes the job's output to the agent if there is any, and returns the attempt to report.
-    fn ended_attempt(&mut self, job: &mut Job, mut end: End, until: Boot) -> EndedAttempt {
-        end.ran_ms = Boot::now().until(job.started_at).as_millis().try_into().ok();
+    fn ended_attempt(&mut self, job: &mut Job, mut end: JobEnd, until: BootTime) -> EndedAttempt {
+        end.ran_ms = BootTime::now().until(job.started_at).as_millis().try_into().ok();
         if job.has_output() {
             self.report_start(job);
         }
 
         let attempt = self.attempt.clone();
         let outcome = AttemptOutcome::Ended(end);
-        EndedAttempt { attempt, outcome, output: job.kept_output(), groups: job.groups(), until }
+        EndedAttempt { attempt, outcome, output: job.kept_output(), groups: job.groups(), lease_deadline: until }
     }
 }
 

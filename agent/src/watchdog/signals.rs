@@ -15,7 +15,7 @@ use nix::{
 };
 
 use super::termination::SIGTERM_WINDOW;
-use crate::host::clock::Boot;
+use crate::host::clock::BootTime;
 
 /// The longest time that the watchdog waits for SIGTERM after the end of a job, unless SIGCONT has announced it.
 const MAX_SIGTERM_DELAY: Duration = Duration::from_millis(20);
@@ -26,7 +26,7 @@ pub struct Signals {
     fd: SignalFd,
     pub has_sigterm: bool,
     /// SIGTERM is expected until this time. Set on SIGCONT, which Slurm sends to every process just before SIGTERM.
-    expected_until: Boot,
+    expected_until: BootTime,
 }
 
 impl Signals {
@@ -34,7 +34,7 @@ impl Signals {
     pub fn new() -> io::Result<Self> {
         let signals = Signal::SIGCHLD | Signal::SIGTERM | Signal::SIGCONT;
         let fd = SignalFd::with_flags(&signals, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?;
-        Ok(Self { fd, has_sigterm: false, expected_until: Boot::default() })
+        Ok(Self { fd, has_sigterm: false, expected_until: BootTime::default() })
     }
 
     /// Reads one signal. Returns whether one was pending.
@@ -42,7 +42,7 @@ impl Signals {
         let Ok(Some(info)) = self.fd.read_signal() else { return false };
         self.has_sigterm |= info.ssi_signo == Signal::SIGTERM as u32;
         if info.ssi_signo == Signal::SIGCONT as u32 {
-            self.expected_until = Boot::now().plus(SIGTERM_WINDOW);
+            self.expected_until = BootTime::now().plus(SIGTERM_WINDOW);
         }
         true
     }
@@ -50,12 +50,12 @@ impl Signals {
     /// Waits briefly for SIGTERM after the main process of a job has ended, but not beyond `limit`. Processes are
     /// signalled one after the other, so a shell may lose its child and exit with 0 before the watchdog has its own
     /// signal.
-    pub fn await_sigterm(&mut self, run_time: Duration, limit: Boot) {
-        let default_deadline = Boot::now().plus((run_time / RUN_TIME_PER_DELAY).min(MAX_SIGTERM_DELAY));
+    pub fn await_sigterm(&mut self, run_time: Duration, limit: BootTime) {
+        let default_deadline = BootTime::now().plus((run_time / RUN_TIME_PER_DELAY).min(MAX_SIGTERM_DELAY));
         loop {
             while self.read() {}
 
-            let remaining = default_deadline.max(self.expected_until).min(limit).until(Boot::now());
+            let remaining = default_deadline.max(self.expected_until).min(limit).until(BootTime::now());
             let remaining = PollTimeout::try_from(remaining).unwrap_or(PollTimeout::ZERO);
             if self.has_sigterm || remaining == PollTimeout::ZERO {
                 return;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use nix::fcntl::{FcntlArg, fcntl};
 
-use crate::{host::clock::Boot, log::output::Output, process::spawn};
+use crate::{host::clock::BootTime, log::output::Output, process::spawn};
 
 const OUTPUT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How many consecutive polls must find no new output before the remaining processes are killed. This takes 200 ms, or
@@ -20,17 +20,17 @@ const PIPE_BUF: u64 = 4096;
 const MAX_LINGER_TIME: Duration = Duration::from_secs(5);
 
 /// Notices when the remaining processes of a job have written nothing for a while.
-pub struct Silence {
+pub struct SilenceDetector {
     written: Option<u64>,
     quiet_polls: u32,
-    check_at: Boot,
-    deadline: Boot,
+    check_at: BootTime,
+    deadline: BootTime,
 }
 
-impl Silence {
+impl SilenceDetector {
     /// Starts to observe the output. Call this when the main process has exited.
     #[must_use]
-    pub fn new(output: &Output, now: Boot) -> Self {
+    pub fn new(output: &Output, now: BootTime) -> Self {
         Self {
             written: written(output),
             quiet_polls: 0,
@@ -40,7 +40,7 @@ impl Silence {
     }
 
     /// Whether the remaining processes must be killed now.
-    pub fn has_expired(&mut self, output: &Output, now: Boot) -> bool {
+    pub fn has_expired(&mut self, output: &Output, now: BootTime) -> bool {
         if now >= self.check_at {
             let written = written(output);
             self.quiet_polls = if written.is_some() && written == self.written { self.quiet_polls + 1 } else { 0 };
@@ -52,7 +52,7 @@ impl Silence {
 
     /// When to check again.
     #[must_use]
-    pub fn next(&self) -> Boot {
+    pub fn next_check(&self) -> BootTime {
         self.check_at.min(self.deadline)
     }
 }
@@ -62,7 +62,7 @@ impl Silence {
 fn written(output: &Output) -> Option<u64> {
     let mut written = 0;
     for (pipe, buffer) in output.pipes.iter().zip(&output.buffers) {
-        let unread = spawn::readable(pipe);
+        let unread = spawn::readable_bytes(pipe);
         let capacity = fcntl(pipe, FcntlArg::F_GETPIPE_SZ).map_or(u64::MAX, |size| u64::try_from(size).unwrap_or(0));
         if unread + PIPE_BUF > capacity {
             return None;

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use super::wire::Cause;
-use crate::host::clock::Boot;
+use crate::host::clock::BootTime;
 
 /// The longest grace period for jobs that are handed back. It bounds how long the agent's shutdown takes.
 pub const MAX_GRACE_PERIOD: Duration = Duration::from_secs(30);
@@ -26,10 +26,10 @@ pub enum DueSignal {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Termination {
     /// The end of the lease.
-    deadline: Boot,
-    timeout: Option<Boot>,
+    deadline: BootTime,
+    timeout: Option<BootTime>,
     grace: Duration,
-    kill_at: Option<Boot>,
+    kill_at: Option<BootTime>,
     is_sigterm_due: bool,
     has_killed: bool,
     cause: Cause,
@@ -37,14 +37,14 @@ pub struct Termination {
 
 impl Termination {
     #[must_use]
-    pub fn new(deadline: Boot, timeout: Option<Duration>, grace: Duration, now: Boot) -> Self {
+    pub fn new(deadline: BootTime, timeout: Option<Duration>, grace: Duration, now: BootTime) -> Self {
         let timeout = timeout.map(|timeout| now.plus(timeout));
-        Self { deadline, timeout, grace, kill_at: None, is_sigterm_due: false, has_killed: false, cause: Cause::Itself }
+        Self { deadline, timeout, grace, kill_at: None, is_sigterm_due: false, has_killed: false, cause: Cause::Exited }
     }
 
     /// Until when the job may run.
     #[must_use]
-    pub fn deadline(&self) -> Boot {
+    pub fn deadline(&self) -> BootTime {
         self.deadline
     }
 
@@ -54,7 +54,7 @@ impl Termination {
         &self.cause
     }
 
-    /// Whether [`Termination::due`] has returned SIGKILL at least once.
+    /// Whether [`Termination::due_signal`] has returned SIGKILL at least once.
     #[must_use]
     pub fn has_killed(&self) -> bool {
         self.has_killed
@@ -62,22 +62,22 @@ impl Termination {
 
     /// Extends the lease. This applies even if the order is read after the old deadline, because the leader granted the
     /// extension in time. It does not revoke a kill that has already been decided.
-    pub fn extend(&mut self, to: Boot) {
+    pub fn extend(&mut self, to: BootTime) {
         self.deadline = self.deadline.max(to);
     }
 
     /// Replaces the setup timeout with the job's own, which counts from `now`.
-    pub fn restart_timeout(&mut self, timeout: Option<Duration>, now: Boot) {
+    pub fn restart_timeout(&mut self, timeout: Option<Duration>, now: BootTime) {
         self.timeout = timeout.map(|timeout| now.plus(timeout));
     }
 
     /// Schedules SIGKILL without changing the cause.
-    pub fn kill_at(&mut self, at: Boot) {
+    pub fn kill_at(&mut self, at: BootTime) {
         self.kill_at = Some(at);
     }
 
-    pub fn cancel(&mut self, reason: String, grace: Duration, now: Boot) {
-        if self.cause == Cause::Itself {
+    pub fn cancel(&mut self, reason: String, grace: Duration, now: BootTime) {
+        if self.cause == Cause::Exited {
             self.cause = Cause::Cancelled(reason);
             self.is_sigterm_due = true;
             self.kill_at = Some(now.plus(grace)).filter(|_| !crate::armed!("bug::cancel-never-kills"));
@@ -86,8 +86,8 @@ impl Termination {
 
     /// Stops the job because the agent shuts down, with a grace period of at most `within`. Does nothing if the job is
     /// already being stopped.
-    pub fn hand_back(&mut self, within: Duration, now: Boot) {
-        if self.cause == Cause::Itself {
+    pub fn hand_back(&mut self, within: Duration, now: BootTime) {
+        if self.cause == Cause::Exited {
             self.cause = Cause::HandedBack;
             self.is_sigterm_due = true;
             self.kill_at = Some(now.plus(self.grace.min(within)));
@@ -96,21 +96,21 @@ impl Termination {
 
     /// Starts the grace period after a SIGTERM from outside, so only SIGKILL remains to be sent. The cause is
     /// unchanged, because only the agent can determine whether the machine is shutting down.
-    pub fn begin_grace(&mut self, within: Duration, now: Boot) {
+    pub fn begin_grace(&mut self, within: Duration, now: BootTime) {
         self.kill_at = Some(now.plus(self.grace.min(within)));
     }
 
     /// Makes SIGKILL due now. `cause` replaces an earlier cause, with two exceptions: a lost lease is never replaced,
     /// and a dead guardian never replaces another cause.
-    pub fn kill(&mut self, cause: Cause, now: Boot) {
-        if self.cause == Cause::Itself || (self.cause != Cause::LeaseLost && cause != Cause::Unguarded) {
+    pub fn kill(&mut self, cause: Cause, now: BootTime) {
+        if self.cause == Cause::Exited || (self.cause != Cause::LeaseLost && cause != Cause::GuardianDied) {
             self.cause = cause;
         }
         self.kill_at = Some(now);
     }
 
     /// Returns the signal that the caller must send now, if any.
-    pub fn due(&mut self, now: Boot) -> Option<DueSignal> {
+    pub fn due_signal(&mut self, now: BootTime) -> Option<DueSignal> {
         if now >= self.deadline && crate::armed!("bug::deadline-passed-over") {
             // With a deadline in the past, the watchdog would spin.
             self.deadline = now.plus(Duration::from_secs(1));
@@ -134,9 +134,9 @@ impl Termination {
         std::mem::take(&mut self.is_sigterm_due).then_some(DueSignal::Terminate)
     }
 
-    /// When [`Termination::due`] must be called next.
+    /// When [`Termination::due_signal`] must be called next.
     #[must_use]
-    pub fn next(&self) -> Boot {
+    pub fn next_due(&self) -> BootTime {
         let deadline = (self.cause != Cause::LeaseLost).then_some(self.deadline);
         let timeout = self.timeout.filter(|_| self.kill_at.is_none());
         deadline.into_iter().chain(timeout).chain(self.kill_at).min().unwrap_or(self.deadline)
@@ -147,8 +147,8 @@ impl Termination {
 mod tests {
     use super::*;
 
-    const fn at(seconds: u64) -> Boot {
-        Boot(Duration::from_secs(seconds))
+    const fn at(seconds: u64) -> BootTime {
+        BootTime(Duration::from_secs(seconds))
     }
 
     const GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -160,10 +160,10 @@ mod tests {
     #[test]
     fn a_job_is_killed_at_its_deadline_and_again_until_it_is_gone() {
         let mut termination = termination(None);
-        assert_eq!((termination.due(at(99)), termination.next()), (None, at(100)));
-        assert_eq!(termination.due(at(100)), Some(DueSignal::Kill));
-        assert_eq!((termination.due(at(100)), termination.next()), (None, at(101)));
-        assert_eq!(termination.due(at(101)), Some(DueSignal::Kill));
+        assert_eq!((termination.due_signal(at(99)), termination.next_due()), (None, at(100)));
+        assert_eq!(termination.due_signal(at(100)), Some(DueSignal::Kill));
+        assert_eq!((termination.due_signal(at(100)), termination.next_due()), (None, at(101)));
+        assert_eq!(termination.due_signal(at(101)), Some(DueSignal::Kill));
         assert_eq!(*termination.cause(), Cause::LeaseLost);
     }
 
@@ -172,30 +172,33 @@ mod tests {
         let mut termination = termination(None);
         termination.extend(at(120));
         termination.extend(at(110));
-        assert_eq!((termination.due(at(119)), termination.next()), (None, at(120)));
-        assert_eq!(termination.due(at(120)), Some(DueSignal::Kill));
+        assert_eq!((termination.due_signal(at(119)), termination.next_due()), (None, at(120)));
+        assert_eq!(termination.due_signal(at(120)), Some(DueSignal::Kill));
         termination.extend(at(200));
-        assert_eq!(termination.due(at(121)), Some(DueSignal::Kill));
+        assert_eq!(termination.due_signal(at(121)), Some(DueSignal::Kill));
     }
 
     #[test]
     fn a_cancellation_sends_sigterm_first_and_outranks_a_timeout() {
         let mut termination = termination(Some(5));
         termination.cancel("enough".into(), GRACE_PERIOD, at(1));
-        assert_eq!((termination.due(at(1)), termination.next()), (Some(DueSignal::Terminate), at(11)));
-        assert_eq!(termination.due(at(6)), None);
+        assert_eq!((termination.due_signal(at(1)), termination.next_due()), (Some(DueSignal::Terminate), at(11)));
+        assert_eq!(termination.due_signal(at(6)), None);
         termination.cancel("again".into(), Duration::ZERO, at(7));
-        assert_eq!(termination.due(at(7)), None);
-        assert_eq!(termination.due(at(11)), Some(DueSignal::Kill));
+        assert_eq!(termination.due_signal(at(7)), None);
+        assert_eq!(termination.due_signal(at(11)), Some(DueSignal::Kill));
         assert_eq!(*termination.cause(), Cause::Cancelled("enough".into()));
     }
 
     #[test]
     fn a_timeout_sends_sigterm_first_and_the_lease_can_end_its_grace_period() {
         let mut termination = termination(Some(95));
-        assert_eq!((termination.due(at(95)), termination.cause()), (Some(DueSignal::Terminate), &Cause::Timeout));
-        assert_eq!(termination.next(), at(100));
-        assert_eq!((termination.due(at(100)), termination.cause()), (Some(DueSignal::Kill), &Cause::LeaseLost));
+        assert_eq!(
+            (termination.due_signal(at(95)), termination.cause()),
+            (Some(DueSignal::Terminate), &Cause::Timeout)
+        );
+        assert_eq!(termination.next_due(), at(100));
+        assert_eq!((termination.due_signal(at(100)), termination.cause()), (Some(DueSignal::Kill), &Cause::LeaseLost));
     }
 
     #[test]
@@ -203,22 +206,22 @@ mod tests {
         let mut termination = termination(None);
         termination.cancel("enough".into(), GRACE_PERIOD, at(1));
         termination.kill(Cause::HandedBack, at(2));
-        assert_eq!((termination.due(at(2)), termination.cause()), (Some(DueSignal::Kill), &Cause::HandedBack));
+        assert_eq!((termination.due_signal(at(2)), termination.cause()), (Some(DueSignal::Kill), &Cause::HandedBack));
         termination.kill(Cause::LeaseLost, at(3));
         termination.kill(Cause::HandedBack, at(3));
-        assert_eq!((termination.due(at(3)), termination.cause()), (Some(DueSignal::Kill), &Cause::LeaseLost));
+        assert_eq!((termination.due_signal(at(3)), termination.cause()), (Some(DueSignal::Kill), &Cause::LeaseLost));
     }
 
     #[test]
     fn a_job_that_loses_its_guardian_is_killed_and_keeps_an_earlier_cause() {
         let mut lost = termination(None);
-        lost.kill(Cause::Unguarded, at(1));
-        assert_eq!((lost.due(at(1)), lost.cause()), (Some(DueSignal::Kill), &Cause::Unguarded));
+        lost.kill(Cause::GuardianDied, at(1));
+        assert_eq!((lost.due_signal(at(1)), lost.cause()), (Some(DueSignal::Kill), &Cause::GuardianDied));
         let mut cancelled = termination(None);
         cancelled.cancel("enough".into(), GRACE_PERIOD, at(1));
-        cancelled.kill(Cause::Unguarded, at(2));
+        cancelled.kill(Cause::GuardianDied, at(2));
         assert_eq!(
-            (cancelled.due(at(2)), cancelled.cause()),
+            (cancelled.due_signal(at(2)), cancelled.cause()),
             (Some(DueSignal::Kill), &Cause::Cancelled("enough".into()))
         );
     }
@@ -228,16 +231,22 @@ mod tests {
         for (within, killed) in [(30, 12), (4, 6)] {
             let mut termination = Termination::new(at(60), None, GRACE_PERIOD, at(0));
             termination.hand_back(Duration::from_secs(within), at(2));
-            assert_eq!((termination.due(at(2)), termination.cause()), (Some(DueSignal::Terminate), &Cause::HandedBack));
-            assert_eq!((termination.due(at(killed - 1)), termination.due(at(killed))), (None, Some(DueSignal::Kill)));
+            assert_eq!(
+                (termination.due_signal(at(2)), termination.cause()),
+                (Some(DueSignal::Terminate), &Cause::HandedBack)
+            );
+            assert_eq!(
+                (termination.due_signal(at(killed - 1)), termination.due_signal(at(killed))),
+                (None, Some(DueSignal::Kill))
+            );
         }
         let mut termination = Termination::new(at(60), None, GRACE_PERIOD, at(0));
         termination.cancel("wished".to_owned(), Duration::from_secs(5), at(1));
         termination.hand_back(Duration::from_secs(1), at(2));
         assert_eq!(
-            (termination.due(at(2)), termination.cause()),
+            (termination.due_signal(at(2)), termination.cause()),
             (Some(DueSignal::Terminate), &Cause::Cancelled("wished".to_owned()))
         );
-        assert_eq!((termination.due(at(5)), termination.due(at(6))), (None, Some(DueSignal::Kill)));
+        assert_eq!((termination.due_signal(at(5)), termination.due_signal(at(6))), (None, Some(DueSignal::Kill)));
     }
 }

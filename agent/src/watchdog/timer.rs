@@ -8,38 +8,38 @@ use std::{
 
 use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
 
-use crate::host::clock::Boot;
+use crate::host::clock::BootTime;
 
 /// A timer that can be polled. It may fire too early, but never too late. Setting it costs more than an unnecessary
 /// check, so it is set only if it would fire after the requested moment.
 pub struct Timer {
     fd: TimerFd,
-    set: Option<Boot>,
+    armed_for: Option<BootTime>,
 }
 
 impl Timer {
     /// A timer that is not set.
     pub fn new() -> io::Result<Self> {
         let fd = TimerFd::new(ClockId::CLOCK_BOOTTIME, TimerFlags::TFD_CLOEXEC | TimerFlags::TFD_NONBLOCK)?;
-        Ok(Self { fd, set: None })
+        Ok(Self { fd, armed_for: None })
     }
 
     /// Ensures that the timer fires no later than `moment`. Does nothing for `None`.
-    pub fn fire_by(&mut self, moment: Option<Boot>) -> io::Result<()> {
+    pub fn fire_by(&mut self, moment: Option<BootTime>) -> io::Result<()> {
         let Some(moment) = moment else { return Ok(()) };
-        if self.set.is_some_and(|armed_for| armed_for <= moment) {
+        if self.armed_for.is_some_and(|armed_for| armed_for <= moment) {
             return Ok(());
         }
 
         // A time of zero would disarm the timer.
         let at = moment.0.max(Duration::from_nanos(1));
         self.fd.set(Expiration::OneShot(at.into()), TimerSetTimeFlags::TFD_TIMER_ABSTIME)?;
-        self.set = Some(moment);
+        self.armed_for = Some(moment);
         Ok(())
     }
 
     pub fn stop(&mut self) -> io::Result<()> {
-        self.set = None;
+        self.armed_for = None;
         Ok(self.fd.unset()?)
     }
 }

@@ -78,7 +78,7 @@ impl Descendants {
     /// Kills processes until none is left, however long that takes. False if the cgroup does not exist any more,
     /// because another process has killed and removed it. Blocking.
     #[must_use]
-    pub fn end(&self) -> bool {
+    pub fn kill_until_gone(&self) -> bool {
         let mut backoff = POLL_BACKOFF;
         loop {
             if no_child_is_left() {
@@ -96,7 +96,7 @@ impl Descendants {
 }
 
 /// A process tree and its main process.
-pub struct Tree {
+pub struct ProcessTree {
     main: Pid,
     /// How the main process ended, once it is reaped. From then on another process may get its pid.
     ended: Option<(i32, Usage)>,
@@ -104,15 +104,15 @@ pub struct Tree {
     strays: Strays,
 }
 
-impl Tree {
+impl ProcessTree {
     /// `main` must be a session leader.
     #[must_use]
     pub fn new(main: Pid, cgroup: Option<Cgroup>) -> Self {
-        Self { main, ended: None, descendants: Descendants::new(cgroup), strays: Strays::outside(&[main]) }
+        Self { main, ended: None, descendants: Descendants::new(cgroup), strays: Strays::excluding(&[main]) }
     }
 
     #[must_use]
-    pub fn main(&self) -> u32 {
+    pub fn main_pid(&self) -> u32 {
         self.main.as_raw().unsigned_abs()
     }
 
@@ -128,7 +128,7 @@ impl Tree {
         self.strays.terminate(&children());
     }
 
-    /// Kills the processes that exist now. To be repeated until [`Tree::is_empty`].
+    /// Kills the processes that exist now. To be repeated until [`ProcessTree::is_empty`].
     pub fn kill(&self) {
         if self.ended.is_none() {
             // The process group may have exited already.
@@ -141,7 +141,7 @@ impl Tree {
     pub fn destroy(self) {
         self.kill();
         // Ignore a missing cgroup: only an empty one can have been removed.
-        let _ = self.descendants.end();
+        let _ = self.descendants.kill_until_gone();
     }
 
     /// Whether the main process has received SIGCONT since it was last stopped.
@@ -184,7 +184,7 @@ impl Tree {
 
     /// The wait(2) status and resource usage of the main process, once it is reaped.
     #[must_use]
-    pub fn end(&self) -> Option<(i32, Usage)> {
+    pub fn main_exit(&self) -> Option<(i32, Usage)> {
         self.ended
     }
 
@@ -222,7 +222,7 @@ impl Tree {
     /// Reaps all children that have ended, except the main process.
     fn reap_others(&self) {
         for child in children().into_iter().filter(|child| *child != self.main) {
-            if let Ok(Some(usage)) = exit::reap_ended(Some(child)) {
+            if let Ok(Some(usage)) = exit::try_reap(Some(child)) {
                 self.descendants.add_usage(usage);
             }
         }
@@ -237,7 +237,7 @@ pub fn no_child_is_left() -> bool {
 
 fn reap_all(mut add_usage: impl FnMut(Usage)) -> bool {
     loop {
-        match exit::reap_ended(None) {
+        match exit::try_reap(None) {
             Ok(Some(usage)) => add_usage(usage),
             Ok(None) => return false,
             Err(error) => return error.raw_os_error() == Some(Errno::ECHILD as i32) && function::orphans().is_empty(),
@@ -251,7 +251,7 @@ pub fn children() -> Vec<Pid> {
     // The file can stay open, because this process does not fork a copy of itself after the first call.
     static LIST: KernelFile = KernelFile::new();
     let own_pid = getpid();
-    let mut children: Vec<Pid> = match LIST.text(format!("/proc/self/task/{own_pid}/children")) {
+    let mut children: Vec<Pid> = match LIST.read(format!("/proc/self/task/{own_pid}/children")) {
         Some(list) => list.split_whitespace().filter_map(|pid| pid.parse().ok()).map(Pid::from_raw).collect(),
         // This kernel has no such list.
         None => children_of(own_pid),

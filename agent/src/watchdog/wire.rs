@@ -17,10 +17,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     host::{
-        clock::Boot,
-        socket::{Received, Socket},
+        clock::BootTime,
+        socket::{ReceivedMessage, Socket},
     },
-    process::{exit::Usage, not_started::NotStarted},
+    process::{exit::Usage, start_error::StartError},
 };
 
 /// An order or a report, and the attempt that it is about. A watchdog ignores orders about an attempt that it no longer
@@ -42,10 +42,10 @@ pub enum Order {
     Launch,
     /// Remove the attempt from the queue. The watchdog ignores this if the process is running or about to start.
     Withdraw,
-    /// A new agent takes over. The watchdog answers with [`Report::Standing`].
+    /// A new agent takes over. The watchdog answers with [`Report::Adopted`].
     Adopt,
     /// The lease was extended to this moment.
-    Extend(Boot),
+    Extend(BootTime),
     /// SIGTERM, then SIGKILL.
     Terminate {
         /// The reason given when the job was cancelled.
@@ -81,15 +81,15 @@ pub enum Report {
     Launched { pid: u32 },
     /// The answer to [`Order::Adopt`]. The message comes with the [`Output`](crate::log::output::Output).
     #[serde(rename = "Standing")]
-    Standing {
+    Adopted {
         pid: u32,
         /// The deadline of the job's lease.
-        deadline: Boot,
+        deadline: BootTime,
     },
     /// The process was not started and never will be.
-    NotStarted(NotStarted),
+    NotStarted(StartError),
     /// Nothing of the job is left, or its warm process is frozen.
-    Ended(End),
+    Ended(JobEnd),
 }
 
 /// Why a job ended.
@@ -98,7 +98,7 @@ pub enum Cause {
     /// The main process exited without being stopped by Hodei.
     #[default]
     #[serde(rename = "Itself")]
-    Itself,
+    Exited,
     Cancelled(String),
     Timeout,
     /// The agent or its machine shut down before the job finished.
@@ -107,12 +107,12 @@ pub enum Cause {
     LeaseLost,
     /// The watchdog's guardian died.
     #[serde(rename = "Unguarded")]
-    Unguarded,
+    GuardianDied,
 }
 
 /// How a job ended.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct End {
+pub struct JobEnd {
     pub cause: Cause,
     /// The status, as wait(2) returns it.
     pub status: i32,
@@ -155,7 +155,7 @@ impl WarmEnd {
     }
 }
 
-impl End {
+impl JobEnd {
     #[must_use]
     pub fn status(&self) -> ExitStatus {
         ExitStatus::from_raw(self.status)
@@ -176,8 +176,8 @@ pub fn send_message(socket: &Socket, message: &impl Serialize, descriptors: &[Bo
 /// Parses a report. Returns the full name of its attempt, the report, and the file descriptors that came with it;
 /// `None` if this version does not know the report. Watchdogs of version 0.1.0 do not name the attempt.
 #[must_use]
-pub fn parse_report(received: Received) -> Option<(Option<String>, Report, Vec<OwnedFd>)> {
-    let Received { bytes, descriptors } = received;
+pub fn parse_report(received: ReceivedMessage) -> Option<(Option<String>, Report, Vec<OwnedFd>)> {
+    let ReceivedMessage { bytes, descriptors } = received;
     match serde_json::from_slice::<Addressed<String, Report>>(&bytes) {
         Ok(Addressed { attempt, message }) => Some((Some(attempt), message, descriptors)),
         Err(_) => Some((None, serde_json::from_slice(&bytes).ok()?, descriptors)),
@@ -214,7 +214,7 @@ mod tests {
         assert_round_trip::<Vec<Cause>>(
             r#"["Itself", {"Cancelled":"r"}, "Timeout", "HandedBack", "LeaseLost", "Unguarded"]"#,
         );
-        assert_round_trip::<Vec<crate::process::not_started::Obstacle>>(
+        assert_round_trip::<Vec<crate::process::start_error::StartErrorKind>>(
             r#"["NotFound", "NotPermitted", "NoAccount", "Other", "TooLate", "Withdrawn", "NoSecret",
                 "NoDirectory", "NoInput", "Unclear", "NoWatchdog", "Lacking", "Unreachable"]"#,
         );
@@ -222,7 +222,7 @@ mod tests {
 
     #[test]
     fn a_report_without_the_newer_fields_is_read() {
-        assert_rewritten::<End>(
+        assert_rewritten::<JobEnd>(
             r#"{"cause":"Itself", "status":0, "out_of_memory":false, "usage":{"user_ms":1, "system_ms":2,
                 "largest_kib":3}}"#,
             r#"{"cause":"Itself", "status":0, "out_of_memory":false, "usage":{"user_ms":1, "system_ms":2,

@@ -21,9 +21,9 @@ use std::{
 use futures::Stream;
 use hodei_agent::{
     attempts::shutdown::Shutdown,
-    host::{container::Container, error::Exit, gpu::Gpus, lifetime::Lifetime},
+    host::{container::Container, error::FatalError, gpu::Gpus, lifetime::Lifetime},
     link::{Dial, renewal::IssueTime, tls},
-    log::{Figures, entries},
+    log::{LogTotals, entries},
     process::{account::Accounts, spawn::Program},
     startup::serve::Options,
     store::{data_dir::DataDir, key::AttemptKey},
@@ -79,7 +79,7 @@ pub const COOPERATIVE: Behaviour =
 #[derive(Clone, Default)]
 pub struct NodeLog {
     pub last: u64,
-    pub sum: Figures,
+    pub sum: LogTotals,
     pub figures: LogEnd,
     pub out: Vec<u8>,
     pub err: Vec<u8>,
@@ -411,7 +411,7 @@ pub struct WithoutTls;
 
 impl Dial for WithoutTls {
     async fn dial(&self, address: &str) -> io::Result<Channel> {
-        tls::over(TokioIo::new(TcpStream::connect(address).await?)).await
+        tls::channel_from_stream(TokioIo::new(TcpStream::connect(address).await?)).await
     }
 
     /// Without pings, so that a busy machine breaks no transfer.
@@ -425,7 +425,7 @@ impl Dial for WithoutTls {
 pub struct Agent {
     runtime: Option<Runtime>,
     pub shutdown: watch::Sender<u32>,
-    ended: Option<oneshot::Receiver<Result<(), Exit>>>,
+    ended: Option<oneshot::Receiver<Result<(), FatalError>>>,
 }
 
 impl Agent {
@@ -478,7 +478,7 @@ impl Agent {
         Self { runtime: Some(runtime), shutdown: requests, ended: Some(ended) }
     }
 
-    pub async fn ended(&mut self) -> Result<(), Exit> {
+    pub async fn ended(&mut self) -> Result<(), FatalError> {
         timeout(WAIT_TIMEOUT, self.ended.take().unwrap()).await.expect("the agent ends").unwrap()
     }
 }

@@ -21,26 +21,26 @@ use hodei_agent::{
     log::{
         batch::{Batcher, STDERR, STDOUT},
         capture::WhenFull,
-        output::Memory,
+        output::OutputBuffers,
         spool::Writer,
     },
     process::exit::Usage,
     store::{
         data_dir::{DataDir, KnownCluster},
-        intent::{INTENT, Intent, Terms},
+        intent::{AttemptOptions, INTENT, Intent},
         journal::Journal,
         key::AttemptKey,
     },
     watchdog::{
-        final_report::{AttemptOutcome, FinalReport, Note},
-        wire::{Cause, End},
+        final_report::{AttemptOutcome, FinalReport, PreliminaryReport},
+        wire::{Cause, JobEnd},
     },
 };
 use hodei_proto::v1::{JobResult, LogEnd};
 use prost::Message as _;
 use rcgen::{CertificateParams, DnType, KeyPair, SanType};
 
-pub const TERMS: Terms = Terms {
+pub const TERMS: AttemptOptions = AttemptOptions {
     lost_after: Duration::from_secs(60),
     when_full: WhenFull::Block,
     has_terminal: false,
@@ -93,19 +93,19 @@ pub fn record(root: &Path, job: u128) -> PathBuf {
 
 /// Writes the note about the end of an attempt as version 0.1.0 did: as the file `ended` in the attempt's directory.
 pub fn write_old_note(record: &Path, job: u128) {
-    Note::numbered(1).write(record, &key(job).dir_name(), &end()).unwrap();
+    PreliminaryReport::numbered(1).write(record, &key(job).dir_name(), &end()).unwrap();
     fs::rename(record.join("note-1"), record.join("ended")).unwrap();
 }
 
 /// The content of a note about the end of this attempt, as it is in a slot.
 pub fn note_in_slot(job: u128) -> Vec<u8> {
     let dir = tempfile::tempdir().unwrap();
-    Note::numbered(1).write(dir.path(), &key(job).full_name(), &end()).unwrap();
+    PreliminaryReport::numbered(1).write(dir.path(), &key(job).full_name(), &end()).unwrap();
     fs::read(dir.path().join("note-1")).unwrap()
 }
 
 pub fn result(job: u128, log: LogEnd) -> JobResult {
-    let AttemptOutcome::Ended(End { cause, .. }) = end() else { unreachable!() };
+    let AttemptOutcome::Ended(JobEnd { cause, .. }) = end() else { unreachable!() };
     let status = std::os::unix::process::ExitStatusExt::from_raw(3 << 8);
     let reason = Some(outcome::reason(cause, status, false));
     JobResult { attempt: Some(key(job).to_wire()), reason, log: Some(log), ..JobResult::default() }
@@ -122,14 +122,14 @@ pub fn journal_without_zeros(root: &Path) -> Vec<u8> {
 pub fn foreign_journal() -> Vec<u8> {
     let dir = tempfile::tempdir().unwrap();
     let journal = Journal::open(dir.path()).unwrap();
-    _ = journal.intend(&Intent::new(key(FOREIGN_ATTEMPT), "session", TERMS, None, &[])).unwrap();
-    _ = journal.conclude(key(FOREIGN_ATTEMPT), &result(FOREIGN_ATTEMPT, LogEnd::default()), None).unwrap();
+    _ = journal.write_intent(&Intent::new(key(FOREIGN_ATTEMPT), "session", TERMS, None, &[])).unwrap();
+    _ = journal.write_result(key(FOREIGN_ATTEMPT), &result(FOREIGN_ATTEMPT, LogEnd::default()), None).unwrap();
     journal_without_zeros(dir.path())
 }
 
 pub fn end() -> AttemptOutcome {
-    AttemptOutcome::Ended(End {
-        cause: Cause::Itself,
+    AttemptOutcome::Ended(JobEnd {
+        cause: Cause::Exited,
         status: 3 << 8,
         out_of_memory: false,
         usage: Usage::default(),
@@ -148,7 +148,7 @@ pub fn spool(record: &Path, job: u128) -> Batcher {
         batcher.push(if line % 7 == 0 { STDERR } else { STDOUT }, format!("line {line} of job {job}\n").as_bytes(), 1);
         if line % 20 == 19 {
             batcher.flush(1);
-            writer.append(&batcher.take_full()).unwrap();
+            writer.append(&batcher.take_closed()).unwrap();
         }
     }
     batcher
@@ -161,7 +161,7 @@ impl Victim {
         let mut older: BTreeMap<String, Vec<Vec<u8>>> = BTreeMap::new();
         let remember = |peers: &[&str]| {
             let peers = peers.iter().map(|peer| (*peer).to_owned()).collect();
-            dir.remember(&KnownCluster { peers, ..KnownCluster::default() }).unwrap();
+            dir.save_known_cluster(&KnownCluster { peers, ..KnownCluster::default() }).unwrap();
         };
         remember(&["10.0.0.1:1", "10.0.0.2:1"]);
         older.insert("state".into(), vec![fs::read(root.path().join("state")).unwrap()]);
@@ -174,13 +174,13 @@ impl Victim {
         fs::write(dir.slots().join(SLOT).join("note-1"), note_in_slot(NOTE_IN_SLOT)).unwrap();
         older.insert(format!("slots/{SLOT}/note-1"), vec![note_in_slot(WITH_NOTE)]);
         let intent = |job| Intent::new(key(job), "session", TERMS, None, &[]);
-        dir.journal().registered().unwrap();
-        _ = dir.journal().intend(&intent(IN_JOURNAL)).unwrap();
-        _ = dir.journal().intend(&intent(NOTE_IN_SLOT).in_slot(SLOT)).unwrap();
+        dir.journal().mark_registered().unwrap();
+        _ = dir.journal().write_intent(&intent(IN_JOURNAL)).unwrap();
+        _ = dir.journal().write_intent(&intent(NOTE_IN_SLOT).in_slot(SLOT)).unwrap();
         older.insert("journal".into(), vec![journal_without_zeros(root.path())]);
         fs::create_dir(record(root.path(), IN_JOURNAL)).unwrap();
-        let log = spool(&record(root.path(), IN_JOURNAL), IN_JOURNAL).figures();
-        _ = dir.journal().conclude(key(IN_JOURNAL), &result(IN_JOURNAL, log), None).unwrap();
+        let log = spool(&record(root.path(), IN_JOURNAL), IN_JOURNAL).totals();
+        _ = dir.journal().write_result(key(IN_JOURNAL), &result(IN_JOURNAL, log), None).unwrap();
         fs::write(root.path().join("journal"), journal_without_zeros(root.path())).unwrap();
         for job in [WITH_NOTE, WITHOUT_NOTE, WITHOUT_AGENT, ONLY_PROCESS] {
             let record = record(root.path(), job);
@@ -195,19 +195,19 @@ impl Victim {
             older.insert(name, vec![spool[..spool.len() / 2].to_vec(), Vec::new()]);
             if job == WITHOUT_AGENT {
                 let (mut out, mut err) = (std::io::pipe().unwrap(), std::io::pipe().unwrap());
-                let taken = batcher.progress().taken.map(|taken| vec![b'x'; usize::try_from(taken).unwrap()]);
+                let taken = batcher.progress().consumed.map(|taken| vec![b'x'; usize::try_from(taken).unwrap()]);
                 out.1.write_all(&[&taken[0], &b"output that no agent has read\n".repeat(5)[..]].concat()).unwrap();
                 err.1.write_all(&[&taken[1], &b"unread error\n".repeat(9)[..]].concat()).unwrap();
                 drop((out.1, err.1));
-                let output = Memory::new(&[]).unwrap().of(out.0.into(), err.0.into());
+                let output = OutputBuffers::new(&[]).unwrap().with_pipes(out.0.into(), err.0.into());
                 batcher.progress().write(&output.progress).unwrap();
                 write_old_note(&record, job);
                 let note = record.join("ended");
                 older.insert(relative(root.path(), &note), vec![fs::read(note).unwrap()]);
-                FinalReport::leave(&record, &end(), Some(&output), false).unwrap();
+                FinalReport::write(&record, &end(), Some(&output), false).unwrap();
                 continue;
             }
-            disk::write_durably(&record.join("result"), &result(job, batcher.figures()).encode_to_vec()).unwrap();
+            disk::write_durably(&record.join("result"), &result(job, batcher.totals()).encode_to_vec()).unwrap();
             if job == WITH_NOTE {
                 write_old_note(&record, job);
             }
@@ -240,7 +240,7 @@ pub fn start_time(pid: u32) -> u64 {
 }
 
 pub fn identity(pki: &Path) {
-    disk::make_dir(pki, 0o700).unwrap();
+    disk::create_dir(pki, 0o700).unwrap();
     let (key, authority) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
     let mut its = CertificateParams::default();
     its.distinguished_name.push(DnType::CommonName, format!("authority of {}", pki.display()));

@@ -10,7 +10,7 @@ use std::{
 
 use hodei_agent::{
     attempts::{capacity::MAX_WAITING, lease::LeaseTable, roster::change_delay},
-    host::clock::{Boot, wall_ms},
+    host::clock::{BootTime, wall_ms},
     session::outbound::heartbeat_interval,
     store::key::AttemptKey,
 };
@@ -30,18 +30,18 @@ pub struct Attempts {
     leases: LeaseTable,
     held: BTreeMap<AttemptKey, Attempt>,
     /// When the running attempts end, the earliest first.
-    ends: BTreeSet<(Boot, AttemptKey)>,
+    ends: BTreeSet<(BootTime, AttemptKey)>,
     pub launcher: Option<Launcher>,
     children: BTreeMap<AttemptKey, Child>,
     unsent: VecDeque<Kind>,
     sequence: u64,
-    heartbeat_at: Boot,
+    heartbeat_at: BootTime,
     /// When the leader last answered.
-    answered_at: Boot,
+    answered_at: BootTime,
 }
 
 struct Attempt {
-    ends_at: Boot,
+    ends_at: BootTime,
     outcome: Option<Outcome>,
 }
 
@@ -66,13 +66,13 @@ impl Attempts {
             children: BTreeMap::new(),
             unsent: VecDeque::new(),
             sequence: 0,
-            heartbeat_at: Boot::now(),
-            answered_at: Boot::now(),
+            heartbeat_at: BootTime::now(),
+            answered_at: BootTime::now(),
         }
     }
 
     /// A new stream opens: the start or the result of each attempt is sent again. Returns the status of each attempt.
-    pub fn attach(&mut self, now: Boot) -> Vec<AttemptStatus> {
+    pub fn attach(&mut self, now: BootTime) -> Vec<AttemptStatus> {
         self.leases.new_stream();
         self.expire(now);
         (self.heartbeat_at, self.answered_at) = (now, now);
@@ -92,19 +92,19 @@ impl Attempts {
     }
 
     /// For how long the leader has not answered.
-    pub fn silence(&self, now: Boot) -> Duration {
+    pub fn silence(&self, now: BootTime) -> Duration {
         now.until(self.answered_at)
     }
 
     /// When [`Attempts::next`] has a message at the latest.
-    pub fn due(&self, now: Boot) -> Boot {
-        let next_end = self.ends.first().map_or(Boot::MAX, |(at, _)| *at);
+    pub fn due(&self, now: BootTime) -> BootTime {
+        let next_end = self.ends.first().map_or(BootTime::MAX, |(at, _)| *at);
         let has_news = !self.unsent.is_empty() || self.children.values().any(Child::has_news);
         if has_news { now } else { self.heartbeat_at.min(next_end) }
     }
 
     /// The next message for the node. Heartbeats come first.
-    pub fn next(&mut self, now: Boot) -> Option<Kind> {
+    pub fn next(&mut self, now: BootTime) -> Option<Kind> {
         while let Some(&(at, key)) = self.ends.first()
             && at <= now
         {
@@ -119,7 +119,7 @@ impl Attempts {
     }
 
     /// Notes the processes that have ended.
-    fn reap(&mut self, now: Boot) {
+    fn reap(&mut self, now: BootTime) {
         let ends: Vec<_> = self.children.iter().filter_map(|(key, child)| Some((*key, child.take_end()?))).collect();
         for (key, end) in ends {
             match end {
@@ -130,7 +130,7 @@ impl Attempts {
         }
     }
 
-    pub fn obey(&mut self, order: node_message::Kind, now: Boot) {
+    pub fn obey(&mut self, order: node_message::Kind, now: BootTime) {
         use node_message::Kind::{Ack, Cancel, KeepAlive, LeaseExtended, LogWanted, Release, RunJob, UploadOutputs};
         self.reap(now);
         match order {
@@ -176,7 +176,7 @@ impl Attempts {
         self.children.get_mut(&AttemptKey::from_wire(attempt)?)
     }
 
-    fn start(&mut self, run: RunJob, now: Boot) {
+    fn start(&mut self, run: RunJob, now: BootTime) {
         let Some(key) = AttemptKey::from_wire(run.attempt.as_ref()).filter(|_| run.session_id == self.session_id)
         else {
             return;
@@ -192,7 +192,7 @@ impl Attempts {
         let ends_at = match &self.launcher {
             Some(launcher) => {
                 self.children.insert(key, launcher.launch(run, deadline));
-                Boot::MAX
+                BootTime::MAX
             }
             None => now.plus(run.spec.as_ref().and_then(sleep_duration).unwrap_or_default()),
         };
@@ -205,7 +205,7 @@ impl Attempts {
         let mut tally = self.tally.borrow_mut();
         tally.started += 1;
         tally.running += 1;
-        tally.extended_at.get_or_insert(Boot(deadline.0.saturating_sub(lost_after)));
+        tally.extended_at.get_or_insert(BootTime(deadline.0.saturating_sub(lost_after)));
     }
 
     fn decline(&mut self, key: AttemptKey, reason: String) {
@@ -214,7 +214,7 @@ impl Attempts {
         self.unsent.push_back(Kind::JobDeclined(declined));
     }
 
-    fn acknowledged(&mut self, ack: &Ack, now: Boot) {
+    fn acknowledged(&mut self, ack: &Ack, now: BootTime) {
         let Some(key) = AttemptKey::from_wire(ack.attempt.as_ref()) else { return };
         if ack.ended && self.held.get(&key).is_some_and(|attempt| attempt.outcome.is_some()) {
             self.forget(key, now);
@@ -222,7 +222,7 @@ impl Attempts {
     }
 
     /// Does nothing unless the attempt runs.
-    fn end(&mut self, key: AttemptKey, outcome: Outcome, now: Boot) {
+    fn end(&mut self, key: AttemptKey, outcome: Outcome, now: BootTime) {
         let Some(attempt) = self.held.get_mut(&key).filter(|attempt| attempt.outcome.is_none()) else { return };
         attempt.outcome = Some(outcome);
         self.ends.remove(&(attempt.ends_at, key));
@@ -230,7 +230,7 @@ impl Attempts {
         if let Some(child) = self.children.get_mut(&key).filter(|_| !matches!(outcome, Outcome::Succeeded)) {
             child.kill();
         }
-        self.leases.ended(key);
+        self.leases.mark_ended(key);
         self.changed(now);
         let Tally { running, expired, stopped, .. } = &mut *self.tally.borrow_mut();
         *running -= 1;
@@ -241,33 +241,33 @@ impl Attempts {
         }
     }
 
-    fn expire(&mut self, now: Boot) {
+    fn expire(&mut self, now: BootTime) {
         self.reap(now);
         self.leases.expire(now);
         self.end_without_lease(Outcome::Expired, now);
     }
 
-    fn end_without_lease(&mut self, outcome: Outcome, now: Boot) {
-        let over: Vec<_> = self.leases.over().collect();
+    fn end_without_lease(&mut self, outcome: Outcome, now: BootTime) {
+        let over: Vec<_> = self.leases.lost().collect();
         over.into_iter().for_each(|key| self.end(key, outcome, now));
         let oldest = self.leases.next_deadline().zip(self.leases.shortest());
         self.tally.borrow_mut().extended_at =
-            oldest.map(|(deadline, lost_after)| Boot(deadline.0.saturating_sub(lost_after)));
+            oldest.map(|(deadline, lost_after)| BootTime(deadline.0.saturating_sub(lost_after)));
     }
 
-    fn forget(&mut self, key: AttemptKey, now: Boot) {
+    fn forget(&mut self, key: AttemptKey, now: BootTime) {
         self.held.remove(&key);
         self.children.remove(&key);
         self.leases.forget(key);
         self.changed(now);
     }
 
-    fn changed(&mut self, now: Boot) {
+    fn changed(&mut self, now: BootTime) {
         self.tally.borrow_mut().held = self.held.len();
         self.heartbeat_at = self.heartbeat_at.min(now.plus(change_delay(self.held.len())));
     }
 
-    fn heartbeat(&mut self, now: Boot) -> WorkerHeartbeat {
+    fn heartbeat(&mut self, now: BootTime) -> WorkerHeartbeat {
         self.expire(now);
         self.sequence += 1;
         self.heartbeat_at = now.plus(heartbeat_interval(self.leases.shortest()));
@@ -280,7 +280,7 @@ impl Attempts {
             ..WorkerHeartbeat::default()
         };
         let attempts: Vec<_> = self.held.keys().copied().collect();
-        self.leases.sign_off(&mut heartbeat, &attempts, now);
+        self.leases.fill_heartbeat(&mut heartbeat, &attempts, now);
         heartbeat
     }
 

@@ -13,8 +13,8 @@ use std::{
 use clap::Parser;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use hodei_agent::{
-    host::error::Exit,
-    link::{enrol::enrol, identity::Identity},
+    host::error::FatalError,
+    link::{enroll::enroll, identity::Identity},
 };
 use hodei_fleet::{tally::Report, worker::Worker};
 use tokio::{
@@ -55,11 +55,11 @@ struct Options {
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<(), Exit> {
+async fn main() -> Result<(), FatalError> {
     LocalSet::new().run_until(run(&Options::parse())).await
 }
 
-async fn run(options: &Options) -> Result<(), Exit> {
+async fn run(options: &Options) -> Result<(), FatalError> {
     // Enrolment blocks the thread while it writes files, so all of it comes before the first stream.
     let enrolling = stream::iter(0..options.workers).map(|_| identify(options));
     let identities: Vec<_> = enrolling.buffer_unordered(options.at_once.into()).try_collect().await?;
@@ -73,18 +73,18 @@ async fn run(options: &Options) -> Result<(), Exit> {
     let mut report = Report::default();
     loop {
         tokio::select! {
-            Some(Err(panic)) = tasks.join_next() => return Err(Exit::other(panic.to_string())),
+            Some(Err(panic)) = tasks.join_next() => return Err(FatalError::other(panic.to_string())),
             () = sleep(REPORT_INTERVAL) => {}
         }
         report = report.next(&tallies);
         let line = serde_json::to_string(&report).expect("numbers are valid JSON");
-        writeln!(io::stdout(), "{line}").map_err(|error| Exit::other(format!("stdout: {error}")))?;
+        writeln!(io::stdout(), "{line}").map_err(|error| FatalError::other(format!("stdout: {error}")))?;
     }
 }
 
-async fn identify(options: &Options) -> Result<Identity, Exit> {
+async fn identify(options: &Options) -> Result<Identity, FatalError> {
     let pki = options.scratch.join(format!("hodei-fleet-{}", Uuid::now_v7()));
-    let identity = enrol(&pki, &options.token, &options.server, "").await;
+    let identity = enroll(&pki, &options.token, &options.server, "").await;
     let _ = fs::remove_dir_all(pki);
     identity
 }

@@ -4,7 +4,7 @@ use std::{cell::RefCell, future::pending, rc::Rc};
 
 use futures::future::LocalBoxFuture;
 use hodei_agent::{
-    host::clock::{Boot, wall_ms},
+    host::clock::{BootTime, wall_ms},
     store::key::AttemptKey,
 };
 use hodei_common::checksum;
@@ -108,14 +108,14 @@ pub(crate) struct Launcher {
 /// A process, as its worker sees it.
 pub(crate) struct Child {
     shared: Rc<Shared>,
-    deadline: watch::Sender<Boot>,
+    deadline: watch::Sender<BootTime>,
     task: JoinSet<()>,
     /// How many lines the gateway has got, or has not asked for.
     sent: usize,
 }
 
 impl Launcher {
-    pub fn launch(&self, run: RunJob, deadline: Boot) -> Child {
+    pub fn launch(&self, run: RunJob, deadline: BootTime) -> Child {
         let changed = Rc::clone(&self.changed);
         let shared = Rc::new(Shared { spool: RefCell::default(), upload_wanted: Notify::new(), changed });
         let running = (self.program)(Process { run, gateway: self.gateway.clone(), shared: Rc::clone(&shared) });
@@ -134,9 +134,9 @@ impl Launcher {
 }
 
 /// Ends when the lease does, unless the process has exited.
-async fn watchdog(shared: Rc<Shared>, deadline: watch::Receiver<Boot>) {
+async fn watchdog(shared: Rc<Shared>, deadline: watch::Receiver<BootTime>) {
     loop {
-        let left = deadline.borrow().until(Boot::now());
+        let left = deadline.borrow().until(BootTime::now());
         if left.is_zero() {
             break;
         }
@@ -150,7 +150,7 @@ async fn watchdog(shared: Rc<Shared>, deadline: watch::Receiver<Boot>) {
 }
 
 impl Child {
-    pub fn extend(&self, deadline: Boot) {
+    pub fn extend(&self, deadline: BootTime) {
         self.deadline.send_replace(deadline);
     }
 

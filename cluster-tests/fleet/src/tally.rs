@@ -2,7 +2,7 @@
 
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
 
-use hodei_agent::host::clock::Boot;
+use hodei_agent::host::clock::BootTime;
 use serde::Serialize;
 
 pub type SharedTally = Rc<RefCell<Tally>>;
@@ -13,7 +13,7 @@ pub struct Tally {
     /// The address of the node to which it is attached.
     pub gateway: Option<String>,
     /// When it sent the heartbeat from which its oldest lease counts.
-    pub extended_at: Option<Boot>,
+    pub extended_at: Option<BootTime>,
     pub streams_lost: u64,
     /// Attempts that run, or whose end is not acknowledged.
     pub held: usize,
@@ -52,7 +52,7 @@ impl Report {
     /// The report that follows this one.
     #[must_use]
     pub fn next(&self, tallies: &[SharedTally]) -> Self {
-        let (mut sum, now) = (Self::default(), Boot::now());
+        let (mut sum, now) = (Self::default(), BootTime::now());
         for tally in tallies.iter().map(|tally| tally.borrow()) {
             if let Some(node) = &tally.gateway {
                 sum.attached += 1;

@@ -4,14 +4,14 @@ use std::{error::Error, future::pending, rc::Rc, time::Duration};
 
 use futures::future::LocalBoxFuture;
 use hodei_agent::{
-    host::{clock::Boot, error::Exit},
+    host::{clock::BootTime, error::FatalError},
     link::{
-        Dial as _, Patience, VERSION,
+        Dial as _, Timeouts, VERSION,
         identity::Identity,
         servers::Servers,
         tls::{TlsDialer, client_config},
     },
-    session::PATIENT_ATTACH_TIMEOUT,
+    session::LARGE_CLUSTER_ATTACH_TIMEOUT,
     startup::serve::{ISOLATION, KIND, LIMITS},
 };
 use hodei_proto::v1::{
@@ -65,7 +65,7 @@ struct Stream {
 }
 
 impl Worker {
-    pub fn new(number: usize, identity: Identity, servers: &[String], slots: u32) -> Result<Self, Exit> {
+    pub fn new(number: usize, identity: Identity, servers: &[String], slots: u32) -> Result<Self, FatalError> {
         let (session_id, tally, scale) = (Uuid::now_v7().to_string(), SharedTally::default(), u64::from(slots));
         let labels = [KIND, (ISOLATION, "process-tree"), (LIMITS, "none")];
         let registration = RegisterRequest {
@@ -131,7 +131,7 @@ impl Worker {
                     eprintln!("{} is not connected to {server}: {failure}", self.registration.hostname);
                     self.tally.borrow_mut().gateway = None;
                     self.gateway.send_replace(None);
-                    sleep(self.servers.lost(self.attempts.shortest_lease())).await;
+                    sleep(self.servers.record_stream_loss(self.attempts.shortest_lease())).await;
                 }
             }
         }
@@ -145,7 +145,7 @@ impl Worker {
         };
         let mut client = WorkerAgentServiceClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
         let patience = if self.servers.is_large() {
-            PATIENT_ATTACH_TIMEOUT
+            LARGE_CLUSTER_ATTACH_TIMEOUT
         } else {
             ATTACH_TIMEOUTS[usize::from(!self.servers.has_untried())]
         };
@@ -163,7 +163,7 @@ impl Worker {
         let attach = Attach {
             session_id: self.registration.session_id.clone(),
             stream: self.stream,
-            attempts: self.attempts.attach(Boot::now()),
+            attempts: self.attempts.attach(BootTime::now()),
             registration: Some(self.registration.clone()),
         };
         let (outgoing, messages) = mpsc::channel(AHEAD);
@@ -172,13 +172,13 @@ impl Worker {
         loop {
             match receive(&mut incoming).await? {
                 node_message::Kind::Attached(attached) => {
-                    self.servers.go_on_at(attached.next);
-                    self.servers.learn(&attached.peers);
-                    self.servers.succeeded();
+                    self.servers.set_failover(attached.next);
+                    self.servers.update_members(&attached.peers);
+                    self.servers.record_success();
                     self.tally.borrow_mut().gateway = self.servers.current();
                     return Ok(Stream { outgoing, incoming });
                 }
-                order => self.attempts.obey(order, Boot::now()),
+                order => self.attempts.obey(order, BootTime::now()),
             }
         }
     }
@@ -187,7 +187,7 @@ impl Worker {
     async fn serve(&mut self, Stream { outgoing, mut incoming }: Stream) -> Result<Channel, Failure> {
         let mut moving: LocalBoxFuture<'_, (String, Channel)> = Box::pin(pending());
         let channel = loop {
-            let now = Boot::now();
+            let now = BootTime::now();
             let longest = ANSWER_TIMEOUTS[usize::from(self.servers.is_large())];
             if self.attempts.shortest_lease().is_some_and(|lease| self.attempts.silence(now) > longest.min(lease / 2)) {
                 return Err("the leader does not answer heartbeats through this node".into());
@@ -202,14 +202,14 @@ impl Worker {
             tokio::select! {
                 order = receive(&mut incoming) => match order? {
                     node_message::Kind::Spread(spread) => {
-                        let addresses = self.servers.spread(spread);
+                        let addresses = self.servers.apply_spread(spread);
                         if !addresses.is_empty() {
                             moving = Box::pin(dial_any(self.dialer.clone(), addresses, self.servers.is_large()));
                         }
                     }
-                    order => self.attempts.obey(order, Boot::now()),
+                    order => self.attempts.obey(order, BootTime::now()),
                 },
-                room = room => if let (room, Some(kind)) = (room?, self.attempts.next(Boot::now())) {
+                room = room => if let (room, Some(kind)) = (room?, self.attempts.next(BootTime::now())) {
                     room.send(WorkerMessage { kind: Some(kind) });
                 },
                 () = self.changed.notified() => {}
@@ -224,7 +224,8 @@ impl Worker {
         self.leaving = JoinSet::new();
         self.leaving.spawn_local(async move {
             let _open = outgoing;
-            let _ = timeout(PATIENT_ATTACH_TIMEOUT, async { while receive(&mut incoming).await.is_ok() {} }).await;
+            let _ =
+                timeout(LARGE_CLUSTER_ATTACH_TIMEOUT, async { while receive(&mut incoming).await.is_ok() {} }).await;
         });
         Ok(channel)
     }
@@ -236,7 +237,7 @@ async fn receive(incoming: &mut Streaming<NodeMessage>) -> Result<node_message::
 }
 
 async fn dial(dialer: &TlsDialer, address: &str, is_large: bool) -> std::io::Result<Channel> {
-    dialer.dial_patiently(address, if is_large { Patience::LARGE_CLUSTER } else { Patience::USUAL }).await
+    dialer.dial_with_timeouts(address, if is_large { Timeouts::LARGE_CLUSTER } else { Timeouts::DEFAULT }).await
 }
 
 /// Connects to the first of these nodes that answers. Never returns if none does.

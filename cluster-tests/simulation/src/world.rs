@@ -271,7 +271,7 @@ impl World {
         // Each agent begins at another node.
         servers.rotate_left(index % self.nodes.len());
         let id = Uuid::now_v7().to_string();
-        let enrolling = hodei_agent::link::enrol::enrol(&self.dir_of(machine), &token, &servers, &id).await;
+        let enrolling = hodei_agent::link::enroll::enroll(&self.dir_of(machine), &token, &servers, &id).await;
         let worker =
             enrolling.and_then(|identity| Worker::new(index, identity, &servers, u32::try_from(SLOTS).expect("few")));
         let worker = worker.map_err(|exit| format!("{machine}: {exit:?}"))?.running(self.programs.on(&id, OFFERED));

@@ -14,7 +14,7 @@ use std::{
 use hodei_proto::v1::Resources;
 
 use crate::{
-    host::cgroup::{Cgroup, CgroupRoot, LEAF, Mounts},
+    host::cgroup::{AGENT_LEAF_CGROUP, Cgroup, CgroupRoot, Mounts},
     watchdog::{self, guardian},
 };
 
@@ -52,10 +52,10 @@ impl Limiter {
     pub fn detect(mounts: &Mounts, root: Option<&CgroupRoot>) -> Self {
         let unified = root.filter(|root| root.kind() == "cgroup2");
         let limit_group = |controller: &str| {
-            if unified.is_some_and(|root| enable_controller(root.dir(), controller, mounts.is_given(root.dir()))) {
+            if unified.is_some_and(|root| enable_controller(root.dir(), controller, mounts.is_configured(root.dir()))) {
                 return Some(LimitGroup::Own);
             }
-            let separate = mounts.group(controller).map(CgroupRoot::at).filter(CgroupRoot::usable)?;
+            let separate = mounts.jobs_parent(controller).map(CgroupRoot::at).filter(CgroupRoot::is_usable)?;
             Some(LimitGroup::Below(separate))
         };
         Self { memory: limit_group("memory"), cpu: limit_group("cpu") }
@@ -196,7 +196,7 @@ fn move_to_leaf(root: &Path, is_dedicated: bool) -> io::Result<()> {
         return Err(ErrorKind::ResourceBusy.into());
     }
 
-    let leaf: PathBuf = root.join(LEAF);
+    let leaf: PathBuf = root.join(AGENT_LEAF_CGROUP);
     match fs::create_dir(&leaf) {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
         _ => {}
@@ -245,9 +245,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("cgroup.procs"), "1\n").unwrap();
         assert_eq!(move_to_leaf(dir.path(), false).unwrap_err().kind(), ErrorKind::ResourceBusy);
-        assert!(!dir.path().join(LEAF).exists());
+        assert!(!dir.path().join(AGENT_LEAF_CGROUP).exists());
         move_to_leaf(dir.path(), true).unwrap();
-        assert_eq!(fs::read_to_string(dir.path().join(LEAF).join("cgroup.procs")).unwrap(), "1");
+        assert_eq!(fs::read_to_string(dir.path().join(AGENT_LEAF_CGROUP).join("cgroup.procs")).unwrap(), "1");
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Runs one attempt from its admission to its result on disk.
 //!
-//! [`Executor::run`] takes these steps: it waits for the attempt's [turn], takes a [slot](slots), writes the intent,
+//! [`Executor::run`] takes these steps: it waits for the attempt's [start], takes a [slot](slots), writes the intent,
 //! lets the slot's watchdog start the process ([`plan`]), captures the output if there is any
 //! ([`crate::log::capture`]), waits until the watchdog reports the end, reads the rest of the output, and writes the
 //! result. [`Executor::adopt`] continues an attempt that an earlier agent process has started.
@@ -19,8 +19,8 @@ mod reader;
 mod script;
 pub mod secrets;
 pub mod slots;
+pub mod start;
 pub mod transfers;
-pub mod turn;
 pub mod warm;
 
 use std::{io, os::unix::process::ExitStatusExt as _, sync::Arc, time::Duration};
@@ -33,18 +33,18 @@ use tokio::{
 };
 
 use self::{
-    orphans::{kill_orphans, never_began},
+    orphans::{kill_orphans, never_started},
     plan::JobSettings,
     reader::{Reader, Spool},
     slots::{Slot, Slots, Workspace, scratch_name},
-    transfers::Exit,
-    turn::{SlotAction, StartAborted},
+    start::{SlotAction, StartAborted},
+    transfers::PreliminaryResult,
     warm::WarmProcesses,
 };
 use super::{
-    attempt::{Attempt, Stop},
-    files::{Files, outputs::Packed},
-    lease_keeper::{Leases, Tree},
+    attempt::{Attempt, StopRequest},
+    files::{Files, outputs::PackedOutputs},
+    lease_keeper::{Leases, TreeHandle},
     roster::{Decline, Roster},
     round,
     shutdown::Shutdown,
@@ -52,21 +52,21 @@ use super::{
 use crate::{
     host::{
         blocking_queue::{BlockingQueue, blocking},
-        disk::make_dir,
+        disk::create_dir,
         job_dir,
-        shortage::Shortage,
+        shortage::ShortageMonitor,
     },
-    log::{capture::Captured, mask::Mask, output::Output},
+    log::{capture::CapturedLog, mask::Mask, output::Output},
     process::{
-        not_started::{NotStarted, Obstacle},
         notes::Values,
-        terminal::attend,
+        start_error::{StartError, StartErrorKind},
+        terminal::interactive,
     },
     slurm::Role,
     store::{
         data_dir::{AttemptDirs, DataDir, discard},
-        intent::{Intent, ProcessMark},
-        journal::Written,
+        intent::{Intent, ProcessIdentity},
+        journal::UnsyncedRecord,
         key::AttemptKey,
     },
     watchdog::{
@@ -75,7 +75,7 @@ use crate::{
         recovery_timeout::RecoveryTimeout,
         reports::Reports,
         termination::SIGTERM_WINDOW,
-        wire::{Cause, End, Order, Report},
+        wire::{Cause, JobEnd, Order, Report},
     },
 };
 
@@ -100,7 +100,7 @@ pub struct Executor {
     pub shutdown: Shutdown,
     pub capacity_wait: Duration,
     /// Tracks the machine's resource shortages.
-    pub shortage: Shortage,
+    pub shortage: ShortageMonitor,
     /// Runs the small disk writes of short jobs.
     pub disk_queue: BlockingQueue,
     pub files: Files,
@@ -117,7 +117,7 @@ struct SupervisedJob {
     /// Whether the job's private directory is gone.
     cleared: bool,
     /// Whether the job's warm process is frozen, and can be reused.
-    stays: bool,
+    is_frozen: bool,
 }
 
 enum Supervisor {
@@ -133,11 +133,11 @@ impl Executor {
         let LiveJob { watchdog, attempt: name, output, .. } = live_job;
         let orders = watchdog.orders(name.as_deref());
         let mut reports = watchdog.reports(name.as_deref());
-        self.leases.watch(attempt.key, Tree::new(orders.clone(), intent.cgroup()).into(), None);
+        self.leases.watch(attempt.key, TreeHandle::new(orders.clone(), intent.cgroup()).into(), None);
 
-        let mut dirs = self.dir.of(attempt.key);
-        dirs.private = self.dir.work().join(intent.private());
-        attempt.works_in(&dirs.private);
+        let mut dirs = self.dir.attempt_dirs(attempt.key);
+        dirs.private = self.dir.work().join(intent.private_dir());
+        attempt.set_private_dir(&dirs.private);
         let job = SupervisedJob {
             dirs,
             intent,
@@ -145,7 +145,7 @@ impl Executor {
             orders,
             cgroup_is_dirty: true,
             cleared: false,
-            stays: false,
+            is_frozen: false,
         };
 
         // An adopted job is already running, so its start cannot be aborted.
@@ -163,10 +163,10 @@ impl Executor {
     ) -> Result<(), StartAborted> {
         // Wait for the job to end. Meanwhile, upload its outputs if it fails and is kept for inspection, and connect a
         // member of a batch job to rank 0.
-        let mut reader = output.map(|output| self.read(attempt, &job, output, Spool::Recovered));
+        let mut reader = output.map(|output| self.start_reader(attempt, &job, output, Spool::Recovered));
         attempt.set_orders(Some(job.orders.clone()));
         let mut packed = None;
-        let is_holder = job.intent.terms.batch == Some(Role::Holder);
+        let is_holder = job.intent.options.batch == Some(Role::Holder);
         let mut outcome = tokio::select! {
             biased;
             outcome = self.await_outcome(attempt, &job, reports, &mut reader) => outcome,
@@ -178,32 +178,32 @@ impl Executor {
         // A job that was kept for inspection had already failed. Stopping it does not change that result.
         if let Some(AttemptOutcome::Ended(end)) = &mut outcome
             && matches!(end.cause, Cause::Cancelled(_) | Cause::HandedBack)
-            && attend::was_kept(&job.dirs.private)
+            && interactive::was_kept(&job.dirs.private)
         {
-            end.cause = Cause::Itself;
+            end.cause = Cause::Exited;
         }
 
         // These failures are not the job's fault, so the attempt waits for a lane again.
         if let Some(AttemptOutcome::NotStarted(error)) = &outcome
-            && matches!(error.obstacle, Obstacle::Withdrawn | Obstacle::NoWatchdog)
+            && matches!(error.kind, StartErrorKind::Withdrawn | StartErrorKind::NoWatchdog)
         {
             let slot_action =
-                if error.obstacle == Obstacle::NoWatchdog { SlotAction::Close } else { SlotAction::Reuse };
+                if error.kind == StartErrorKind::NoWatchdog { SlotAction::Close } else { SlotAction::Reuse };
             return self.abort_start(attempt, job, slot_action).await;
         }
 
         job.update_warm_state(outcome.as_ref());
         if let Some(reader) = &reader {
-            reader.job_ended(job.stays);
+            reader.job_ended(job.is_frozen);
         }
 
         // No outcome means that the watchdog has died, possibly before it started the job.
         let all_exited = outcome.is_some() || self.clean_up_orphans(&job).await;
-        if outcome.is_none() && reader.is_none() && self.never_began(&job).await {
+        if outcome.is_none() && reader.is_none() && self.never_started(&job).await {
             return self.abort_start(attempt, job, SlotAction::Close).await;
         }
 
-        let lease_lost = self.leases.ended(attempt.key);
+        let lease_lost = self.leases.mark_ended(attempt.key);
         if lease_lost && let Some(AttemptOutcome::Ended(end)) = &mut outcome {
             end.cause = Cause::LeaseLost;
         }
@@ -224,7 +224,7 @@ impl Executor {
         mut job: SupervisedJob,
         outcome: Option<AttemptOutcome>,
         reader: Option<Reader>,
-        packed: Option<Packed>,
+        packed: Option<PackedOutputs>,
     ) {
         // Clear the private directory before the rest of the log is written, because the job's files may fill the disk.
         let mut values = Values::default();
@@ -232,17 +232,17 @@ impl Executor {
             let mask = attempt.mask().cloned();
             (values, job) = blocking(move || (job.take_values_and_clear(mask.as_ref()), job)).await;
         }
-        attempt.processes_gone();
-        self.roster.place_freed();
+        attempt.mark_processes_gone();
+        self.roster.assign_lanes();
 
         // Omit the usage of very short jobs: it is meaningless, and storing it would slow them down by 5%.
         let usage = outcome
             .as_ref()
             .and_then(|outcome| outcome::usage(outcome, attempt.peak_memory_kib()))
             .filter(|usage| reader.is_some() || usage.cpu_ms >= MIN_REPORTED_CPU_MS);
-        let Captured { end: log, short } = match reader {
+        let CapturedLog { end: log, short } = match reader {
             Some(reader) => reader.drain().await,
-            None => Captured::default(),
+            None => CapturedLog::default(),
         };
 
         let (reason, end) = match outcome {
@@ -253,7 +253,7 @@ impl Executor {
             }
             Some(AttemptOutcome::NotStarted(error)) => {
                 let unfit = false;
-                return self.not_started(attempt, error, unfit, Some(job)).await;
+                return self.report_not_started(attempt, error, unfit, Some(job)).await;
             }
             None => (outcome::lost("its watchdog died, and its remaining processes were killed"), None),
         };
@@ -262,12 +262,12 @@ impl Executor {
         let reason = Some(reason);
         let mut result = JobResult { attempt: wire, reason, log: Some(log), usage, ..JobResult::default() };
         if let Some(end) = end {
-            outcome::add_end(&end, &job.intent.terms, &mut result);
+            outcome::add_end(&end, &job.intent.options, &mut result);
         }
         outcome::add_values(values, &mut result);
 
         if job.intent.outputs.is_some() {
-            Box::pin(self.keep_outputs(attempt, Exit { result, short }, job, packed)).await;
+            Box::pin(self.keep_outputs(attempt, PreliminaryResult { result, short }, job, packed)).await;
         } else {
             self.conclude(attempt, result, short, Some(job)).await;
         }
@@ -281,7 +281,7 @@ impl Executor {
         reports: &mut Reports,
         reader: &mut Option<Reader>,
     ) -> Option<AttemptOutcome> {
-        let mut stops = attempt.stops();
+        let mut stops = attempt.stop_requests();
         let mut reply_deadline = reader.is_none().then(|| Instant::now() + QUEUE_TIMEOUT);
         let mut is_withdrawn = false;
 
@@ -292,14 +292,14 @@ impl Executor {
                     (Report::Launched { pid }, descriptors) => {
                         reply_deadline = None;
                         self.record_start(attempt, job, pid).await;
-                        match Output::received(descriptors) {
-                            Some(output) => *reader = Some(self.read(attempt, job, output, Spool::New)),
+                        match Output::from_descriptors(descriptors) {
+                            Some(output) => *reader = Some(self.start_reader(attempt, job, output, Spool::New)),
                             None => tracing::error!("the watchdog sent no file descriptors for the job's output"),
                         }
                     }
                     (Report::Ended(end), _) => return Some(AttemptOutcome::Ended(end)),
                     (Report::NotStarted(error), _) => return Some(AttemptOutcome::NotStarted(error)),
-                    (Report::Ready { .. } | Report::Standing { .. }, _) => {}
+                    (Report::Ready { .. } | Report::Adopted { .. }, _) => {}
                 },
 
                 Ok(()) = stops.changed() => job.request_stop(stops.borrow_and_update().clone()),
@@ -327,17 +327,17 @@ impl Executor {
             self.write_pid(job, pid).await;
         }
 
-        attempt.works_in(&job.dirs.private);
-        attempt.started(pid);
-        self.roster.changed(attempt);
+        attempt.set_private_dir(&job.dirs.private);
+        attempt.mark_started(pid);
+        self.roster.mark_changed(attempt);
     }
 
     /// Writes the job's pid to disk, so that its processes can be found without a cgroup.
     async fn write_pid(&self, job: &SupervisedJob, pid: u32) {
         let record = job.dirs.record.clone();
         let written = blocking(move || {
-            make_dir(&record, 0o700)?;
-            ProcessMark::of(pid)?.write(&record)
+            create_dir(&record, 0o700)?;
+            ProcessIdentity::of(pid)?.write(&record)
         })
         .await;
 
@@ -361,19 +361,25 @@ impl Executor {
     }
 
     /// Whether the watchdog has died before it started the job.
-    async fn never_began(&self, job: &SupervisedJob) -> bool {
+    async fn never_started(&self, job: &SupervisedJob) -> bool {
         let intent = job.intent.clone();
         let record = job.dirs.record.clone();
         let slots = self.dir.slots();
-        blocking(move || never_began(&intent, &intent.watchdog(&slots, &record), &record)).await
+        blocking(move || never_started(&intent, &intent.watchdog(&slots, &record), &record)).await
     }
 
     /// Declines an attempt that never had a process, or reports the error as its result. `unfit` says that the job
     /// might start on another machine.
-    async fn not_started(&self, attempt: &Arc<Attempt>, error: NotStarted, unfit: bool, job: Option<SupervisedJob>) {
+    async fn report_not_started(
+        &self,
+        attempt: &Arc<Attempt>,
+        error: StartError,
+        unfit: bool,
+        job: Option<SupervisedJob>,
+    ) {
         if let Some(declined) = Decline::of(&error) {
-            if declined.lacks {
-                self.shortage.failed(&error.message);
+            if declined.is_shortage {
+                self.shortage.record_start_failure(&error.message);
             }
             blocking(move || {
                 if let Some(job) = job {
@@ -384,7 +390,7 @@ impl Executor {
             return self.decline(attempt, declined).await;
         }
 
-        self.leases.ended(attempt.key);
+        self.leases.mark_ended(attempt.key);
         let reason = Some(outcome::could_not_start(error));
         let wire = Some(attempt.wire.clone());
         let log = Some(LogEnd::default());
@@ -397,15 +403,15 @@ impl Executor {
         if let Some(reader) = reader
             && let Some(short) = reader.drain().await.short
         {
-            attempt.log.keep(short);
+            attempt.log.publish_short(short);
         }
         blocking(move || job.abandon()).await;
 
         tracing::error!("some processes may still run; letting the lease expire");
-        self.leases.ended(attempt.key);
-        attempt.given_up();
-        self.roster.place_freed();
-        self.roster.changed(attempt);
+        self.leases.mark_ended(attempt.key);
+        attempt.mark_abandoned();
+        self.roster.assign_lanes();
+        self.roster.mark_changed(attempt);
     }
 
     /// Writes the result to disk, releases the slot, and reports the result, in this order. If the cgroups were removed
@@ -423,7 +429,7 @@ impl Executor {
     ) {
         crate::failpoint!("agent::before-result");
         let deadline = Instant::now() + DISK_RETRY_TIMEOUT;
-        while let Err(error) = self.record(attempt, &mut result, short.clone(), &mut job).await {
+        while let Err(error) = self.persist_result(attempt, &mut result, short.clone(), &mut job).await {
             if Instant::now() >= deadline {
                 tracing::error!(%error, "cannot write the result to disk; reporting it anyway");
                 break;
@@ -433,13 +439,13 @@ impl Executor {
         }
 
         if let Some(short) = short {
-            attempt.log.keep(short);
+            attempt.log.publish_short(short);
         }
-        let held_lane = attempt.ended(result);
+        let held_lane = attempt.mark_ended(result);
         if held_lane {
-            self.roster.place_freed();
+            self.roster.assign_lanes();
         }
-        self.roster.changed(attempt);
+        self.roster.mark_changed(attempt);
 
         // The job was released only if its result is on disk.
         if let Some(job) = job {
@@ -449,7 +455,7 @@ impl Executor {
 
     /// Adds the job's values to its result, writes the result durably, and releases the job's slot. On error, `result`
     /// and `job` are left in place for a retry.
-    async fn record(
+    async fn persist_result(
         &self,
         attempt: &Attempt,
         result: &mut JobResult,
@@ -458,8 +464,8 @@ impl Executor {
     ) -> io::Result<()> {
         // A job that was not short, or that has inputs, may have left many files to remove.
         let needs_clearing = job.as_ref().is_some_and(|job| !job.cleared);
-        let may_take_long = (attempt.has_record() || attempt.needs.has_inputs) && needs_clearing;
-        let is_warm = job.as_ref().is_some_and(|job| job.stays);
+        let may_take_long = (attempt.has_record() || attempt.request.has_inputs) && needs_clearing;
+        let is_warm = job.as_ref().is_some_and(|job| job.is_frozen);
 
         // Move the result and the job to another thread for the write, and take them back afterwards.
         let key = attempt.key;
@@ -484,8 +490,8 @@ impl Executor {
         // Reuse a warm process only if its own answer became the result. Otherwise the job may run again elsewhere, so
         // the process must never be thawed.
         let Some(mut job) = job.take() else { return Ok(()) };
-        job.stays &= result.reason.as_ref().is_some_and(|reason| reason.kind == "exited");
-        if job.cgroup_is_dirty && !job.stays {
+        job.is_frozen &= result.reason.as_ref().is_some_and(|reason| reason.kind == "exited");
+        if job.cgroup_is_dirty && !job.is_frozen {
             // Removing a cgroup is slow.
             blocking(move || job.release()).await;
         } else {
@@ -496,15 +502,15 @@ impl Executor {
 
     /// Records a resource shortage that the periodic measurements have missed, so that the agent takes no jobs for a
     /// while. Returns the matching decline.
-    fn lacks(&self, message: &str) -> Decline {
-        self.shortage.failed(message);
-        Decline::lacking(message)
+    fn report_shortage(&self, message: &str) -> Decline {
+        self.shortage.record_start_failure(message);
+        Decline::shortage(message)
     }
 
     /// Declines an attempt whose resources are already released.
     async fn decline(&self, attempt: &Attempt, decline: Decline) {
         if attempt.has_record() {
-            let record = self.dir.of(attempt.key).record;
+            let record = self.dir.attempt_dirs(attempt.key).record;
             blocking(move || discard(&record)).await;
         }
 
@@ -521,13 +527,15 @@ impl Executor {
     /// - If the job dies first, the agent's own SIGTERM shows that the job did not fail by itself.
     /// - If the watchdog gets it but the agent does not, the machine is not shutting down. The job itself may have sent
     ///   the signal, so the attempt counts as lost and uses a retry.
-    async fn final_reason(&self, end: End, is_adopted: bool) -> Reason {
+    async fn final_reason(&self, end: JobEnd, is_adopted: bool) -> Reason {
         let status = end.status();
         let out_of_memory = end.out_of_memory;
         let by_sigterm = status.signal() == Some(SIGTERM) || status.code() == Some(128 + SIGTERM);
 
         let was_interrupted = match end.cause {
-            Cause::Itself => by_sigterm && self.shutdown.coincides(end.outlived_by.unwrap_or_default()).await,
+            Cause::Exited => {
+                by_sigterm && self.shutdown.was_requested_within(end.outlived_by.unwrap_or_default()).await
+            }
             Cause::HandedBack => true,
             _ => false,
         };
@@ -559,7 +567,7 @@ fn write_result_and_clear(
     short: Option<&LogBatch>,
     mut job: Option<&mut SupervisedJob>,
     mask: Option<&Mask>,
-) -> io::Result<Option<Written>> {
+) -> io::Result<Option<UnsyncedRecord>> {
     // Clear the directory first, because its files may fill the disk. Output files must stay until after the write:
     // without a result, the next agent process would pack them again.
     if let Some(job) = &mut job
@@ -567,10 +575,10 @@ fn write_result_and_clear(
     {
         outcome::add_values(job.take_values_and_clear(mask), result);
     }
-    let written = dir.reserve().retry_when_full(|| dir.journal().conclude(key, result, short.cloned()));
+    let written = dir.reserve().retry_when_full(|| dir.journal().write_result(key, result, short.cloned()));
 
     // The next attempt of a warm process waits for this sync, so start it while the directory is being cleared.
-    let is_warm = job.as_ref().is_some_and(|job| job.stays);
+    let is_warm = job.as_ref().is_some_and(|job| job.is_frozen);
     if is_warm {
         dir.journal().sync_soon();
     }
@@ -602,12 +610,14 @@ impl SupervisedJob {
     }
 
     /// Forwards a stop request to the watchdog.
-    fn request_stop(&self, stop: Stop) {
+    fn request_stop(&self, stop: StopRequest) {
         let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         match stop {
-            Stop::No => {}
-            Stop::Cancel { reason, grace } => self.orders.send(&Order::Terminate { reason, grace_ms: millis(grace) }),
-            Stop::HandBack { within } => self.orders.send(&Order::HandBack { within_ms: millis(within) }),
+            StopRequest::No => {}
+            StopRequest::Cancel { reason, grace } => {
+                self.orders.send(&Order::Terminate { reason, grace_ms: millis(grace) })
+            }
+            StopRequest::HandBack { within } => self.orders.send(&Order::HandBack { within_ms: millis(within) }),
         }
     }
 
@@ -626,9 +636,9 @@ impl SupervisedJob {
 
         match outcome {
             Some(AttemptOutcome::Ended(end)) if end.warm.stays => {
-                self.stays = true;
+                self.is_frozen = true;
                 warm_state.keep(&end.warm.keep_files);
-                slot.set_idle_memory_mb(end.usage.largest_kib >> 10);
+                slot.set_idle_memory_mb(end.usage.peak_memory_kib >> 10);
             }
             _ => {
                 warm_state.keep(&[]);
@@ -646,7 +656,7 @@ impl SupervisedJob {
 
     /// Reads the values that the job has written. Blocking.
     fn values(&self, mask: Option<&Mask>) -> Values {
-        let no_secrets = (!self.intent.terms.has_secrets).then(Mask::default);
+        let no_secrets = (!self.intent.options.has_secrets).then(Mask::default);
         Values::read(&self.dirs.private, mask.or(no_secrets.as_ref()))
     }
 
@@ -658,7 +668,7 @@ impl SupervisedJob {
             Supervisor::Own(..) => true,
             Supervisor::Inherited(_) => {
                 if let Some(slot) = self.intent.slot() {
-                    discard(&job_dir::work_of(private).join(scratch_name(slot)));
+                    discard(&job_dir::work_dir_of(private).join(scratch_name(slot)));
                 }
                 self.cleared
             }
@@ -679,7 +689,7 @@ impl SupervisedJob {
         match self.supervisor {
             Supervisor::Own(slot, mut workspace) => {
                 match &mut workspace.warm_state {
-                    Some(warm_state) if self.stays => warm_state.is_reused = true,
+                    Some(warm_state) if self.is_frozen => warm_state.is_reused = true,
                     Some(_) => {
                         slot.evict();
                         let _ = slot.close();
@@ -690,13 +700,13 @@ impl SupervisedJob {
                     }
                 }
 
-                let must_shut_down = slot.put(*workspace);
+                let must_shut_down = slot.release(*workspace);
                 if must_shut_down {
-                    end(slot);
+                    shut_down_in_background(slot);
                 }
             }
             Supervisor::Inherited(watchdog) => {
-                watchdog.end();
+                watchdog.shut_down();
                 self.intent.remove_cgroups();
             }
         }
@@ -705,14 +715,14 @@ impl SupervisedJob {
     /// Leaves the job to the next agent process. The watchdog writes a final report when this connection ends.
     fn abandon(self) {
         match self.supervisor {
-            Supervisor::Own(slot, _) if slot.keep() => end(slot),
+            Supervisor::Own(slot, _) if slot.abandon() => shut_down_in_background(slot),
             Supervisor::Own(..) => {}
-            Supervisor::Inherited(watchdog) => watchdog.end(),
+            Supervisor::Inherited(watchdog) => watchdog.shut_down(),
         }
     }
 }
 
 /// Shuts a slot down in the background, because a suspended guardian would block the caller.
-fn end(slot: Arc<Slot>) {
-    drop(spawn_blocking(move || slot.end()));
+fn shut_down_in_background(slot: Arc<Slot>) {
+    drop(spawn_blocking(move || slot.shut_down()));
 }

@@ -8,10 +8,10 @@ use super::warm::ID_VARIABLE;
 use crate::{
     host::{function, procfs},
     store::{
-        intent::{Intent, ProcessMark},
+        intent::{Intent, ProcessIdentity},
         key::AttemptKey,
     },
-    watchdog::{final_report::Note, guardian, handle::WatchdogAddress, recovery_timeout::RecoveryTimeout},
+    watchdog::{final_report::PreliminaryReport, guardian, handle::WatchdogAddress, recovery_timeout::RecoveryTimeout},
 };
 
 /// Waits for the guardian to kill the attempt's remaining processes, and kills them itself if the guardian has failed.
@@ -21,8 +21,8 @@ use crate::{
 /// processes can leave it. A changed boot id is no proof either.
 #[must_use]
 pub fn kill_orphans(intent: &Intent, watchdog: &WatchdogAddress, record: &Path, timeout: &RecoveryTimeout) -> bool {
-    let guardian_exited = guardian::outlast(&watchdog.dir, timeout);
-    if guardian_exited && (guardian::saw_the_end(&watchdog.dir) || intent.ended_with_its_container()) {
+    let guardian_exited = guardian::await_exit(&watchdog.dir, timeout);
+    if guardian_exited && (guardian::confirmed_cleanup(&watchdog.dir) || intent.ended_with_its_container()) {
         intent.remove_cgroups();
         return true;
     }
@@ -34,7 +34,7 @@ pub fn kill_orphans(intent: &Intent, watchdog: &WatchdogAddress, record: &Path, 
         return function::kill_orphans();
     }
 
-    if let Some(main) = ProcessMark::read(record).and_then(|mark| mark.living()) {
+    if let Some(main) = ProcessIdentity::read(record).and_then(|mark| mark.live_pid()) {
         // The process may have exited already.
         let _ = killpg(main, Signal::SIGKILL);
     }
@@ -50,14 +50,14 @@ pub fn kill_orphans(intent: &Intent, watchdog: &WatchdogAddress, record: &Path, 
 /// Whether a dead watchdog certainly never started this attempt. That is the case if the last attempt it started was
 /// another one, and it has written no report for this one.
 #[must_use]
-pub fn never_began(intent: &Intent, watchdog: &WatchdogAddress, record: &Path) -> bool {
+pub fn never_started(intent: &Intent, watchdog: &WatchdogAddress, record: &Path) -> bool {
     let Some(name) = &watchdog.attempt else { return false };
     let started_another = guardian::last_started(&watchdog.dir).is_some_and(|last| last != *name);
     // Preliminary reports may be lost in a reboot, so their absence counts only within the same boot.
     started_another
         && intent.is_of_this_boot()
         && !record.exists()
-        && matches!(Note::read(&watchdog.dir, name), Ok(None))
+        && matches!(PreliminaryReport::read(&watchdog.dir, name), Ok(None))
 }
 
 /// Kills processes that have left the process group, or that started just before the agent died. They are recognized by
@@ -85,9 +85,9 @@ mod tests {
     use std::{os::unix::process::CommandExt as _, process::Command, time::Duration};
 
     use super::*;
-    use crate::{log::capture::WhenFull, store::intent::Terms};
+    use crate::{log::capture::WhenFull, store::intent::AttemptOptions};
 
-    const TERMS: Terms = Terms {
+    const TERMS: AttemptOptions = AttemptOptions {
         lost_after: Duration::from_secs(5),
         when_full: WhenFull::Block,
         has_terminal: false,
@@ -101,7 +101,7 @@ mod tests {
         let key = AttemptKey { job: uuid::Uuid::now_v7(), attempt: 1, fence: 9 };
         let intent = Intent::new(key, "s", TERMS, None, &[]);
         let mut child = Command::new("sleep").arg("600").process_group(0).spawn().unwrap();
-        let mark = ProcessMark::of(child.id()).unwrap();
+        let mark = ProcessIdentity::of(child.id()).unwrap();
         mark.of_a_later_process().write(dir.path()).unwrap();
         let watchdog = intent.watchdog(dir.path(), dir.path());
         assert!(!kill_orphans(&intent, &watchdog, dir.path(), &RecoveryTimeout::new()));

@@ -6,14 +6,14 @@ use hodei_proto::v1::{AttemptUsage, JobResult, Reason};
 
 use crate::{
     process::{
-        not_started::{NotStarted, Obstacle},
         notes::Values,
+        start_error::{StartError, StartErrorKind},
     },
     slurm,
-    store::intent::Terms,
+    store::intent::AttemptOptions,
     watchdog::{
         final_report::AttemptOutcome,
-        wire::{Cause, End, was_killed},
+        wire::{Cause, JobEnd, was_killed},
     },
 };
 
@@ -22,15 +22,15 @@ use crate::{
 pub fn reason(cause: Cause, status: ExitStatus, out_of_memory: bool) -> Reason {
     let reason = Reason { exit_code: status.code(), signal: status.signal(), ..Reason::default() };
     let (kind, message, deadline) = match cause {
-        Cause::Itself if out_of_memory && was_killed(status) => ("out_of_memory", String::new(), ""),
+        Cause::Exited if out_of_memory && was_killed(status) => ("out_of_memory", String::new(), ""),
         // Only a child process was killed, and the job continued. The exit code decides the result, but users should
         // see the OOM kill.
-        Cause::Itself if out_of_memory && status.code().is_some() => {
+        Cause::Exited if out_of_memory && status.code().is_some() => {
             let cause = "out_of_memory".to_owned();
             return Reason { kind: "exited".to_owned(), cause, ..reason };
         }
-        Cause::Itself if status.signal().is_some() => ("signaled", String::new(), ""),
-        Cause::Itself => ("exited", String::new(), ""),
+        Cause::Exited if status.signal().is_some() => ("signaled", String::new(), ""),
+        Cause::Exited => ("exited", String::new(), ""),
         Cause::Cancelled(message) => ("cancelled", message, ""),
         Cause::Timeout => ("timeout", String::new(), "timeout"),
         Cause::HandedBack => {
@@ -42,7 +42,7 @@ pub fn reason(cause: Cause, status: ExitStatus, out_of_memory: bool) -> Reason {
             };
         }
         Cause::LeaseLost => ("worker_lost", "the lease was lost".to_owned(), ""),
-        Cause::Unguarded => ("worker_lost", "the guardian of its watchdog died".to_owned(), ""),
+        Cause::GuardianDied => ("worker_lost", "the guardian of its watchdog died".to_owned(), ""),
     };
 
     Reason { kind: kind.to_owned(), message, deadline: deadline.to_owned(), ..reason }
@@ -56,26 +56,29 @@ pub fn is_success(reason: &Reason) -> bool {
 /// The resource usage of an attempt, if it ran. `sampled_kib` is the highest sample of its processes' total memory.
 #[must_use]
 pub fn usage(outcome: &AttemptOutcome, sampled_kib: u64) -> Option<AttemptUsage> {
-    let AttemptOutcome::Ended(End { usage, .. }) = outcome else { return None };
-    Some(AttemptUsage { cpu_ms: usage.user_ms + usage.system_ms, peak_memory_kib: usage.largest_kib.max(sampled_kib) })
+    let AttemptOutcome::Ended(JobEnd { usage, .. }) = outcome else { return None };
+    Some(AttemptUsage {
+        cpu_ms: usage.user_ms + usage.system_ms,
+        peak_memory_kib: usage.peak_memory_kib.max(sampled_kib),
+    })
 }
 
 /// The reason of an attempt that never had a process.
 #[must_use]
-pub fn could_not_start(error: NotStarted) -> Reason {
-    let cause = match error.obstacle {
-        Obstacle::NotFound => "not_found",
-        Obstacle::NotPermitted | Obstacle::NoAccount => "not_permitted",
-        Obstacle::Other => "other",
-        Obstacle::NoSecret => "no_secret",
-        Obstacle::NoDirectory => "no_directory",
-        Obstacle::NoInput => "no_input",
-        Obstacle::TooLate
-        | Obstacle::Withdrawn
-        | Obstacle::Unclear
-        | Obstacle::NoWatchdog
-        | Obstacle::Lacking
-        | Obstacle::Unreachable => return lost(error.message),
+pub fn could_not_start(error: StartError) -> Reason {
+    let cause = match error.kind {
+        StartErrorKind::NotFound => "not_found",
+        StartErrorKind::NotPermitted | StartErrorKind::NoAccount => "not_permitted",
+        StartErrorKind::Other => "other",
+        StartErrorKind::NoSecret => "no_secret",
+        StartErrorKind::NoDirectory => "no_directory",
+        StartErrorKind::NoInput => "no_input",
+        StartErrorKind::LeaseExpired
+        | StartErrorKind::Withdrawn
+        | StartErrorKind::Unknown
+        | StartErrorKind::NoWatchdog
+        | StartErrorKind::Shortage
+        | StartErrorKind::Unreachable => return lost(error.message),
     };
 
     let kind = "could_not_start".to_owned();
@@ -91,17 +94,17 @@ pub fn lost(message: impl Into<String>) -> Reason {
 
 /// Completes a result with the run time, a batch job's outcome, and failures of the warm-process protocol. The run time
 /// is omitted if the result has no usage.
-pub fn add_end(end: &End, terms: &Terms, result: &mut JobResult) {
+pub fn add_end(end: &JobEnd, terms: &AttemptOptions, result: &mut JobResult) {
     if terms.batch.is_some() {
         result.reason = result.reason.take().map(slurm::outcome);
     }
     result.ran_ms = result.usage.and(end.ran_ms);
 
-    if end.cause != Cause::Itself {
+    if end.cause != Cause::Exited {
         return;
     }
     if let Some(violation) = &end.warm.violation {
-        result.reason = Some(could_not_start(NotStarted::other(format!("it wrote to descriptor 3 {violation}"))));
+        result.reason = Some(could_not_start(StartError::other(format!("it wrote to descriptor 3 {violation}"))));
     } else if end.warm.is_unread {
         result.reason = Some(lost("its warm process ended before it read the attempt"));
         result.retry_cold = true;
@@ -120,7 +123,7 @@ pub fn add_values(values: Values, result: &mut JobResult) {
         && !is_success(reason)
         && !result.retry_cold
     {
-        *reason = Reason { cause: "declined".to_owned(), ..could_not_start(NotStarted::other(message)) };
+        *reason = Reason { cause: "declined".to_owned(), ..could_not_start(StartError::other(message)) };
         result.unfit = true;
     }
 
@@ -133,7 +136,7 @@ pub fn add_values(values: Values, result: &mut JobResult) {
     {
         // `could_not_start` is the only kind of failure with a message that nodes of all releases know.
         let message = format!("{}: {refusal}", hodei_common::VALUES_REFUSED);
-        *reason = could_not_start(NotStarted { obstacle: Obstacle::Other, message });
+        *reason = could_not_start(StartError { kind: StartErrorKind::Other, message });
     }
 }
 
@@ -142,33 +145,38 @@ mod tests {
     use super::*;
     use crate::{
         log::mask::Mask,
-        process::notes::{MOST_VALUES, VALUES},
+        process::notes::{MAX_VALUES_BYTES, VALUES_FILE},
     };
 
     #[test]
     fn the_death_of_a_watchdog_is_reported_as_a_lost_worker() {
-        let told = |obstacle| could_not_start(NotStarted { obstacle, message: "why".to_owned() });
-        for obstacle in [Obstacle::TooLate, Obstacle::NoWatchdog, Obstacle::Lacking, Obstacle::Unreachable] {
+        let told = |obstacle| could_not_start(StartError { kind: obstacle, message: "why".to_owned() });
+        for obstacle in [
+            StartErrorKind::LeaseExpired,
+            StartErrorKind::NoWatchdog,
+            StartErrorKind::Shortage,
+            StartErrorKind::Unreachable,
+        ] {
             assert_eq!(told(obstacle).kind, "worker_lost", "{obstacle:?}");
         }
         assert_eq!(
-            (told(Obstacle::Other).kind, told(Obstacle::NoSecret).cause),
+            (told(StartErrorKind::Other).kind, told(StartErrorKind::NoSecret).cause),
             ("could_not_start".to_owned(), "no_secret".to_owned())
         );
     }
 
     #[test]
     fn the_exit_code_is_kept_whatever_the_cause() {
-        let exited = reason(Cause::Itself, ExitStatus::from_raw(7 << 8), false);
+        let exited = reason(Cause::Exited, ExitStatus::from_raw(7 << 8), false);
         assert_eq!((exited.kind.as_str(), exited.exit_code, exited.signal), ("exited", Some(7), None));
-        let killed = reason(Cause::Itself, ExitStatus::from_raw(9), false);
+        let killed = reason(Cause::Exited, ExitStatus::from_raw(9), false);
         assert_eq!((killed.kind.as_str(), killed.exit_code, killed.signal), ("signaled", None, Some(9)));
         let cancelled = reason(Cause::Cancelled("enough".into()), ExitStatus::from_raw(0), false);
         assert_eq!((cancelled.kind.as_str(), cancelled.exit_code), ("cancelled", Some(0)));
         for status in [9, 137 << 8] {
-            assert_eq!(reason(Cause::Itself, ExitStatus::from_raw(status), true).kind, "out_of_memory");
+            assert_eq!(reason(Cause::Exited, ExitStatus::from_raw(status), true).kind, "out_of_memory");
         }
-        let went_on = reason(Cause::Itself, ExitStatus::from_raw(3 << 8), true);
+        let went_on = reason(Cause::Exited, ExitStatus::from_raw(3 << 8), true);
         assert_eq!(
             (went_on.kind.as_str(), went_on.exit_code, went_on.cause.as_str()),
             ("exited", Some(3), "out_of_memory")
@@ -179,7 +187,7 @@ mod tests {
     /// The values and the end of a job that wrote this text and exited with this code.
     fn result(text: &str, mask: Option<&Mask>, code: i32) -> String {
         let dir = tempfile::tempdir().unwrap();
-        std::fs::write(dir.path().join(VALUES), text).unwrap();
+        std::fs::write(dir.path().join(VALUES_FILE), text).unwrap();
         let reason = Reason { kind: "exited".to_owned(), exit_code: Some(code), ..Reason::default() };
         let mut result = JobResult { reason: Some(reason), ..JobResult::default() };
         add_values(Values::read(dir.path(), mask), &mut result);
@@ -191,7 +199,7 @@ mod tests {
     fn a_value_is_delivered_or_the_job_fails() {
         let mask = Mask::of([&b"hunter2"[..]].into_iter()).unwrap();
         let many: String = (0..10_000).map(|at| format!("at={at}\n")).collect();
-        let idle_time = format!("a=1\nlong={}\n", "x".repeat(MOST_VALUES));
+        let idle_time = format!("a=1\nlong={}\n", "x".repeat(MAX_VALUES_BYTES));
         for (text, expected) in [
             ("v=1\n\nv=a=b\n", r#"{"v": "a=b"} exited"#),
             (&format!("first=1\n{many}"), r#"{"at": "9999", "first": "1"} exited"#),

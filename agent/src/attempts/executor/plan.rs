@@ -27,7 +27,7 @@ use super::{
 use crate::{
     attempts::{
         files,
-        lease_keeper::{Leases, Tree},
+        lease_keeper::{Leases, TreeHandle},
     },
     host::{
         cgroup::Cgroup,
@@ -38,24 +38,23 @@ use crate::{
     log::capture::WhenFull,
     process::{
         account::{Account, Accounts, Login},
-        lookup,
-        not_started::{NotStarted, Obstacle},
-        notes,
+        lookup, notes,
         owners::Owners,
         sandbox::Layout,
-        spawn::{FORK, Image, SOCKET_FD, c_string},
-        terminal::{attend, program::searching},
+        spawn::{FORK_LOCK, Image, SOCKET_FD, c_string},
+        start_error::{StartError, StartErrorKind},
+        terminal::{interactive, program::with_path_search},
     },
     slurm,
     store::{
         data_dir::{AttemptDirs, discard},
-        intent::{Intent, Needs, Outputs, Terms},
-        journal::{Journal, Written},
+        intent::{AttemptOptions, Intent, Outputs, ResourceRequest},
+        journal::{Journal, UnsyncedRecord},
         key::AttemptKey,
     },
     watchdog::{
         handle::OrderSender,
-        launch::{Launch, Warmth},
+        launch::{Launch, WarmOptions},
         oom_score,
         reports::Reports,
     },
@@ -69,7 +68,7 @@ pub const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 pub struct Job {
     pub spec: JobSpec,
     /// The resources that count against the capacity. They can differ from the spec, whose memory may be only a limit.
-    pub requested: Needs,
+    pub requested: ResourceRequest,
     /// `None` if the node's release does not send the owner.
     pub owner: Option<JobOwner>,
     pub secrets: Secrets,
@@ -120,21 +119,21 @@ pub struct Allocation {
 }
 
 /// An attempt whose intent is written.
-pub struct Prepared {
+pub struct PreparedAttempt {
     pub allocation: Allocation,
     pub intent: Intent,
     /// An error says why the process cannot be started.
-    pub ready: Result<Readiness, NotStarted>,
+    pub ready: Result<Readiness, StartError>,
 }
 
 pub enum Readiness {
-    Ready(Ready),
-    /// The private directory exists and belongs to this user. Fetch the inputs, then call [`Plan::ready`].
+    Ready(ProcessSpec),
+    /// The private directory exists and belongs to this user. Fetch the inputs, then call [`Plan::process_spec`].
     AwaitsInputs(Option<Account>),
 }
 
 /// The input from which the watchdog starts the process.
-pub struct Ready {
+pub struct ProcessSpec {
     image: Image,
     stdin: Option<OwnedFd>,
     pub masked: Vec<CString>,
@@ -144,7 +143,7 @@ impl Plan {
     /// The identity that a warm process must have to run this attempt; `None` if the job is not warm. Blocking.
     #[must_use]
     pub fn identity(&self) -> Option<Identity> {
-        if !warm::may_stay(&self.job.spec) {
+        if !warm::may_stay_warm(&self.job.spec) {
             return None;
         }
 
@@ -159,7 +158,7 @@ impl Plan {
         &mut self,
         (slot, workspace): (Arc<Slot>, Workspace),
         journal: &Journal,
-    ) -> io::Result<(Prepared, Written)> {
+    ) -> io::Result<(PreparedAttempt, UnsyncedRecord)> {
         self.dirs.private.clone_from(&workspace.reusable_dir);
         self.warm_slot = Some(slot.id.clone());
         self.prepare_in((slot, workspace), journal)
@@ -169,7 +168,12 @@ impl Plan {
     ///
     /// # Errors
     /// The attempt has no record on disk, and so no process.
-    pub fn prepare(&mut self, lane: usize, journal: &Journal, slots: &Slots) -> io::Result<(Prepared, Written)> {
+    pub fn prepare(
+        &mut self,
+        lane: usize,
+        journal: &Journal,
+        slots: &Slots,
+    ) -> io::Result<(PreparedAttempt, UnsyncedRecord)> {
         self.prepare_in(slots.take(lane)?, journal)
     }
 
@@ -180,7 +184,7 @@ impl Plan {
         lane: usize,
         journal: &Journal,
         slots: &Slots,
-    ) -> io::Result<Option<(Prepared, Written)>> {
+    ) -> io::Result<Option<(PreparedAttempt, UnsyncedRecord)>> {
         let Some((slot, workspace)) = slots.take_ready(lane) else { return Ok(None) };
         self.dirs.private.clone_from(&workspace.reusable_dir);
         self.prepare_in((slot, workspace), journal).map(Some)
@@ -190,7 +194,7 @@ impl Plan {
         &mut self,
         (slot, mut workspace): (Arc<Slot>, Workspace),
         journal: &Journal,
-    ) -> io::Result<(Prepared, Written)> {
+    ) -> io::Result<(PreparedAttempt, UnsyncedRecord)> {
         // A warm process keeps the limits of its first attempt.
         let limits = match &mut workspace.warm_state {
             Some(warm_state) => {
@@ -212,22 +216,22 @@ impl Plan {
 
         crate::failpoint!("agent::before-intent");
         let mut intent =
-            Intent::new(self.key, &self.settings.session, self.terms(), workspace.cgroup.as_ref(), &limits)
+            Intent::new(self.key, &self.settings.session, self.attempt_options(), workspace.cgroup.as_ref(), &limits)
                 .in_slot(&slot.id)
-                .working_in(&self.dirs.private)
-                .having(self.job.requested, self.gpus.as_deref().unwrap_or_default());
+                .with_private_dir(&self.dirs.private)
+                .with_resources(self.job.requested, self.gpus.as_deref().unwrap_or_default());
         if let Ok(user) = &user {
             intent.outputs = Outputs::of(&self.job.spec, user.as_ref().map(|user| &user.ids));
         }
 
         let mut allocation = Allocation { slot, workspace, limits };
-        match journal.intend(&intent) {
+        match journal.write_intent(&intent) {
             Ok(written) => {
                 let ready = user.and_then(|user| self.prepare_workspace(&mut allocation, user));
-                Ok((Prepared { allocation, intent, ready }, written))
+                Ok((PreparedAttempt { allocation, intent, ready }, written))
             }
             Err(error) => {
-                self.give_back(allocation);
+                self.release(allocation);
                 Err(error)
             }
         }
@@ -235,7 +239,7 @@ impl Plan {
 
     /// Changes the path of an isolated job's private directory to lie inside its user's [`gate`] directory.
     fn move_behind_gate(&mut self, workspace: &mut Workspace, user: Option<&Account>) {
-        let mut private = gate::path(job_dir::work_of(&self.dirs.private), user.map(|user| &user.ids));
+        let mut private = gate::path(job_dir::work_dir_of(&self.dirs.private), user.map(|user| &user.ids));
         private.extend(self.dirs.private.file_name());
         if self.dirs.private == workspace.reusable_dir {
             workspace.set_reusable_dir(&private);
@@ -251,15 +255,15 @@ impl Plan {
     pub fn order(
         &self,
         allocation: &Allocation,
-        ready: Ready,
+        ready: ProcessSpec,
         leases: &Leases,
-    ) -> Result<(OrderSender, Reports), NotStarted> {
+    ) -> Result<(OrderSender, Reports), StartError> {
         crate::failpoint!("agent::after-intent");
-        let deadline = leases.deadline(self.key).ok_or_else(NotStarted::too_late)?;
+        let deadline = leases.deadline(self.key).ok_or_else(StartError::lease_expired)?;
 
         let ms = |value: u64| (value > 0).then(|| Duration::from_millis(value));
         let dir = |group: &Cgroup| group.dir().to_owned();
-        let sandbox = allocation.workspace.sandbox.as_ref().map(|sandbox| &sandbox.entrance);
+        let sandbox = allocation.workspace.sandbox.as_ref().map(|sandbox| &sandbox.handle);
         let warm_state = allocation.workspace.warm_state.as_ref();
         let launch = Launch {
             image: ready.image,
@@ -269,14 +273,14 @@ impl Plan {
             deadline,
             timeout: ms(self.job.spec.timeout_ms),
             setup_timeout: self.setup_timeout(),
-            warmth: warm_state
-                .map(|warm_state| Warmth { is_reused: warm_state.is_reused, idle_timeout: warm::IDLE_TIMEOUT }),
+            warm: warm_state
+                .map(|warm_state| WarmOptions { is_reused: warm_state.is_reused, idle_timeout: warm::IDLE_TIMEOUT }),
             grace: ms(self.job.spec.grace_period_ms).unwrap_or(DEFAULT_GRACE_PERIOD),
             masked: ready.masked,
             private: self.dirs.private.clone(),
             is_isolated: sandbox.is_some(),
             no_new_privs: sandbox.is_some_and(|sandbox| sandbox.no_new_privs),
-            memory_part: oom_score::requested_part(self.job.requested.memory_mb, self.settings.memory_mb),
+            memory_permille: oom_score::requested_permille(self.job.requested.memory_mb, self.settings.memory_mb),
         };
 
         let name = self.key.full_name();
@@ -290,12 +294,16 @@ impl Plan {
         let orders = watchdog.orders(Some(&name));
         // From now on, the lease keeper tells the watchdog of lease extensions, and kills the process tree if the lease
         // is lost. It works even if the async runtime is stuck.
-        leases.watch(self.key, Tree::new(orders.clone(), allocation.workspace.cgroup.clone()).into(), Some(deadline));
+        leases.watch(
+            self.key,
+            TreeHandle::new(orders.clone(), allocation.workspace.cgroup.clone()).into(),
+            Some(deadline),
+        );
         Ok((orders, reports))
     }
 
     /// Releases the resources of an attempt that was not started. Blocking.
-    pub fn give_back(&self, Allocation { slot, mut workspace, limits }: Allocation) {
+    pub fn release(&self, Allocation { slot, mut workspace, limits }: Allocation) {
         if workspace.warm_state.is_some() {
             slot.evict();
             let _ = slot.close();
@@ -307,9 +315,9 @@ impl Plan {
         }
 
         workspace.discard_cgroup_if_dirty(self.is_limited());
-        let must_shut_down = slot.put(workspace);
+        let must_shut_down = slot.release(workspace);
         if must_shut_down {
-            slot.end();
+            slot.shut_down();
         }
     }
 
@@ -337,9 +345,9 @@ impl Plan {
 
     /// The settings of the job that the agent needs while the job runs.
     #[must_use]
-    pub fn terms(&self) -> Terms {
+    pub fn attempt_options(&self) -> AttemptOptions {
         let drop = self.job.spec.output_policy() == OutputPolicy::Drop;
-        Terms {
+        AttemptOptions {
             lost_after: self.job.lost_after,
             when_full: if drop { WhenFull::Drop } else { WhenFull::Block },
             has_terminal: self.job.spec.attended.as_ref().is_some_and(|attended| attended.tty),
@@ -349,13 +357,13 @@ impl Plan {
     }
 
     /// Checks that the job may be started, and returns its account; `None` for the agent's own.
-    fn user(&self) -> Result<Option<Account>, NotStarted> {
+    fn user(&self) -> Result<Option<Account>, StartError> {
         let secrets = self.job.secrets.check(&self.job.spec);
         if !self.job.cannot_start.is_empty() {
             // Report the node's message, but classify it as a missing secret if that applies.
-            let mut error = NotStarted::other(self.job.cannot_start.clone());
+            let mut error = StartError::other(self.job.cannot_start.clone());
             if let Err(missing) = secrets {
-                error.obstacle = missing.obstacle;
+                error.kind = missing.kind;
             }
             return Err(error);
         }
@@ -363,7 +371,7 @@ impl Plan {
 
         let accounts = &self.settings.accounts;
         let requested = &self.job.spec.user;
-        let Some(owners) = &self.settings.owners else { return accounts.of(requested) };
+        let Some(owners) = &self.settings.owners else { return accounts.resolve(requested) };
         let user = owners.account(self.job.owner.as_ref(), requested, accounts)?;
 
         let uses_owner_home = requested.is_empty() && !self.job.spec.env.contains_key("HOME");
@@ -377,7 +385,7 @@ impl Plan {
     }
 
     /// Creates the job's private directory and sandbox.
-    fn prepare_workspace(&self, allocation: &mut Allocation, user: Option<Account>) -> Result<Readiness, NotStarted> {
+    fn prepare_workspace(&self, allocation: &mut Allocation, user: Option<Account>) -> Result<Readiness, StartError> {
         let Allocation { slot, workspace, .. } = allocation;
         let ids = user.as_ref().map(|user| &user.ids);
         let is_reused = workspace.warm_state.as_ref().is_some_and(|warm_state| warm_state.is_reused);
@@ -388,12 +396,12 @@ impl Plan {
 
         created.map_err(|error| match &user {
             // An earlier attempt may have left conflicting files. Retry with a new process, which gets a new directory.
-            _ if is_reused => NotStarted::closed(),
+            _ if is_reused => StartError::watchdog_closed(),
             // In a container, the agent may not be permitted to change owners, or the user's id may not exist.
             Some(user) if matches!(error.raw_os_error(), Some(libc::EPERM | libc::EINVAL)) => {
-                NotStarted::not_permitted(format!("user {}: {error}", user.login.name))
+                StartError::not_permitted(format!("user {}: {error}", user.login.name))
             }
-            _ => NotStarted::lacking("private directory", &error),
+            _ => StartError::shortage("private directory", &error),
         })?;
 
         if !is_reused && let Some(owners) = &self.settings.owners {
@@ -404,14 +412,14 @@ impl Plan {
         if files::has_inputs(&self.job.spec) {
             return Ok(Readiness::AwaitsInputs(user));
         }
-        self.ready(user.as_ref()).map(Readiness::Ready)
+        self.process_spec(user.as_ref()).map(Readiness::Ready)
     }
 
     /// The sandbox of the job, if the agent isolates jobs.
     fn layout(&self, user: Option<&Account>) -> Option<Layout> {
         let owners = self.settings.owners.as_ref()?;
         let requested = Path::new(&self.job.spec.working_directory);
-        Some(Layout::new(user, job_dir::work_of(&self.dirs.private), &owners.homes, requested))
+        Some(Layout::new(user, job_dir::work_dir_of(&self.dirs.private), &owners.homes, requested))
     }
 
     /// The folder for the job's inputs and outputs; `None` if it has neither.
@@ -420,15 +428,19 @@ impl Plan {
     }
 
     /// Resolves the job's program, environment and secrets. Blocking.
-    pub fn ready(&self, user: Option<&Account>) -> Result<Ready, NotStarted> {
-        Ok(Ready { image: self.image(user)?, stdin: self.job.secrets.stdin()?, masked: self.job.secrets.masked()? })
+    pub fn process_spec(&self, user: Option<&Account>) -> Result<ProcessSpec, StartError> {
+        Ok(ProcessSpec {
+            image: self.image(user)?,
+            stdin: self.job.secrets.stdin()?,
+            masked: self.job.secrets.masked()?,
+        })
     }
 
     /// Checks that this machine has the job's account, home directory, working directory and program. Blocking.
     ///
     /// # Errors
     /// One of them is missing.
-    pub fn check_machine(&self) -> Result<(), NotStarted> {
+    pub fn check_machine(&self) -> Result<(), StartError> {
         let user = self.user()?;
         let ids = user.as_ref().map(|user| &user.ids);
         let dir = access_as(ids, || self.working_directory(user.as_ref()))?;
@@ -450,14 +462,14 @@ impl Plan {
         if is_in_private_dir || program.is_empty() { Ok(()) } else { find(&program).map(drop) }
     }
 
-    fn image(&self, user: Option<&Account>) -> Result<Image, NotStarted> {
+    fn image(&self, user: Option<&Account>) -> Result<Image, StartError> {
         let ids = user.map(|user| &user.ids);
         let dir = access_as(ids, || self.working_directory(user))?;
         let env = self.environment(user);
         let path = env.get("PATH").map_or("", String::as_str);
         let (program, arguments) = self.command_line(path, &dir, ids)?;
 
-        let (program, arguments) = self.attended(program, arguments).map_err(|error| exec_error(&error))?;
+        let (program, arguments) = self.wrap_command(program, arguments).map_err(|error| exec_error(&error))?;
         let environment: io::Result<_> = env.iter().map(|(name, value)| c_string(format!("{name}={value}"))).collect();
         let environment = environment.map_err(|error| exec_error(&error))?;
         let directory = c_string(dir).map_err(|error| exec_error(&error))?;
@@ -466,7 +478,7 @@ impl Plan {
 
     /// Resolves the job's command to a program and its arguments, given the job's `PATH` and working directory. A
     /// script is written to the private directory.
-    fn command_line(&self, path: &str, dir: &Path, ids: Option<&User>) -> Result<(CString, Vec<CString>), NotStarted> {
+    fn command_line(&self, path: &str, dir: &Path, ids: Option<&User>) -> Result<(CString, Vec<CString>), StartError> {
         let kind = self.job.spec.command.as_ref().and_then(|command| command.kind.as_ref());
         let find = |name: &str, path: &str| access_as(ids, || lookup::program(name, path, dir, ids));
 
@@ -474,15 +486,15 @@ impl Plan {
             Some(Kind::Shell(shell)) if !shell.cmd.is_empty() => {
                 (find(&shell.cmd, path)?, [&shell.cmd].into_iter().chain(&shell.args).map(c_string).collect())
             }
-            Some(Kind::Script(script)) if self.terms().batch.is_some() => {
-                slurm::main_process(&self.script(&script.content, ids)?)
+            Some(Kind::Script(script)) if self.attempt_options().batch.is_some() => {
+                slurm::main_process(&self.write_script(&script.content, ids)?)
             }
             Some(Kind::Script(script)) => {
                 let text = script::text(script, |name| find(name, path).ok().filter(|found| found.is_absolute()));
-                let file = self.script(script::file(script, &text), ids)?;
+                let file = self.write_script(script::file(script, &text), ids)?;
 
                 let words = script::interpreter(&text);
-                let program = words.first().ok_or_else(|| NotStarted::not_found("the script names no interpreter"))?;
+                let program = words.first().ok_or_else(|| StartError::not_found("the script names no interpreter"))?;
                 let (program, words) = match (find(program, ""), script::without_env(&words)) {
                     // The image has no `env`, so search PATH for the interpreter directly.
                     (Err(_), Some(rest)) => (find(&rest[0], path)?, rest),
@@ -490,7 +502,7 @@ impl Plan {
                 };
                 (program, words.iter().map(c_string).chain([c_string(&file)]).collect())
             }
-            _ => return Err(NotStarted::other("the job names no command")),
+            _ => return Err(StartError::other("the job names no command")),
         };
 
         let program = c_string(program).map_err(|error| exec_error(&error))?;
@@ -498,19 +510,19 @@ impl Plan {
         Ok((program, arguments))
     }
 
-    /// Wraps the command line in a helper process if necessary: [`attend`] for an interactive job, or [`searching`] for
+    /// Wraps the command line in a helper process if necessary: [`interactive`] for an interactive job, or [`with_path_search`] for
     /// a program whose path is not resolved yet.
-    fn attended(&self, program: CString, arguments: Vec<CString>) -> io::Result<(CString, Vec<CString>)> {
+    fn wrap_command(&self, program: CString, arguments: Vec<CString>) -> io::Result<(CString, Vec<CString>)> {
         let Some(attended) = &self.job.spec.attended else {
             return if program.as_bytes().contains(&b'/') {
                 Ok((program, arguments))
             } else {
-                searching(program, arguments)
+                with_path_search(program, arguments)
             };
         };
 
         let v1::Attended { input, tty, term, rows, columns, keep_on_failure_ms } = attended.clone();
-        let settings = attend::Settings {
+        let settings = interactive::Settings {
             private: self.dirs.private.clone(),
             agent: nix::unistd::geteuid().as_raw(),
             input,
@@ -520,25 +532,25 @@ impl Plan {
         };
         let settings = serde_json::to_string(&settings).map_err(io::Error::other)?;
 
-        let words = [c_string("hodei-agent")?, c_string(attend::COMMAND)?, c_string(settings)?, program];
+        let words = [c_string("hodei-agent")?, c_string(interactive::COMMAND)?, c_string(settings)?, program];
         Ok((c"/proc/self/exe".to_owned(), words.into_iter().chain(arguments).collect()))
     }
 
-    fn script(&self, text: &str, user: Option<&User>) -> Result<PathBuf, NotStarted> {
-        let _fork_guard = FORK.lock();
+    fn write_script(&self, text: &str, user: Option<&User>) -> Result<PathBuf, StartError> {
+        let _fork_guard = FORK_LOCK.lock();
         match JobDir::open(&self.dirs.private).and_then(|dir| dir.write_new(script::NAME, text.as_bytes(), user)) {
             Ok(()) => Ok(self.dirs.private.join(script::NAME)),
             // Another process of the job's user has created the file. Fail only this job: a shortage would pause the
             // whole worker.
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Err(NotStarted::io("script", &error)),
-            Err(error) => Err(NotStarted::lacking("script", &error)),
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Err(StartError::io("script", &error)),
+            Err(error) => Err(StartError::shortage("script", &error)),
         }
     }
 
     /// Checks the working directory before the start, because exec reports a missing directory and a missing program
     /// with the same error. A directory that the agent may not access is accepted, because FUSE may show it only to its
     /// owner's processes.
-    fn working_directory(&self, user: Option<&Account>) -> Result<PathBuf, NotStarted> {
+    fn working_directory(&self, user: Option<&Account>) -> Result<PathBuf, StartError> {
         let requested = self.job.spec.working_directory.as_str();
         if requested.is_empty() {
             let image_dir = self.settings.container.as_ref().and_then(|container| container.directory.as_ref());
@@ -549,7 +561,7 @@ impl Plan {
         }
 
         let dir = Path::new(requested);
-        let invalid = |error: &str| NotStarted::no_directory(format!("working directory {requested}: {error}"));
+        let invalid = |error: &str| StartError::no_directory(format!("working directory {requested}: {error}"));
         match fs::metadata(dir) {
             Ok(meta) if meta.is_dir() && dir.is_absolute() => Ok(dir.to_owned()),
             Ok(_) if dir.is_absolute() => Err(invalid("not a directory")),
@@ -557,7 +569,7 @@ impl Plan {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Err(invalid("does not exist")),
             Err(error) if error.kind() == io::ErrorKind::NotADirectory => Err(invalid("not a directory")),
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied && dir.is_absolute() => Ok(dir.to_owned()),
-            Err(error) => Err(NotStarted::io(&format!("working directory {requested}"), &error)),
+            Err(error) => Err(StartError::io(&format!("working directory {requested}"), &error)),
         }
     }
 
@@ -596,9 +608,9 @@ impl Plan {
         }
 
         let private_file = |name: &str| self.dirs.private.join(name).to_string_lossy().into_owned();
-        env.insert("HODEI_VALUES".to_owned(), private_file(notes::VALUES));
-        env.insert("HODEI_PROGRESS".to_owned(), private_file(notes::PROGRESS));
-        env.insert("HODEI_DECLINE".to_owned(), private_file(notes::DECLINE));
+        env.insert("HODEI_VALUES".to_owned(), private_file(notes::VALUES_FILE));
+        env.insert("HODEI_PROGRESS".to_owned(), private_file(notes::PROGRESS_FILE));
+        env.insert("HODEI_DECLINE".to_owned(), private_file(notes::DECLINE_FILE));
         env
     }
 
@@ -619,7 +631,7 @@ impl Plan {
             ("HODEI_WORKER_ID".to_owned(), self.settings.worker_id.clone()),
         ]);
 
-        if self.terms().batch.is_some() {
+        if self.attempt_options().batch.is_some() {
             env.extend([slurm::directory_variable(&self.dirs.private)]);
         }
         if self.setup_timeout().is_some() {
@@ -636,25 +648,25 @@ impl Plan {
     }
 }
 
-fn exec_error(error: &io::Error) -> NotStarted {
-    NotStarted::io("exec", error)
+fn exec_error(error: &io::Error) -> StartError {
+    StartError::io("exec", error)
 }
 
 /// Checks that an account's home directory is available, so that jobs do not run on a machine that has lost the mount.
 /// A missing path directly below `/`, such as `/nonexistent`, is accepted: it marks an account without a home.
-fn check_home(Account { home, ids, login, .. }: &Account) -> Result<(), NotStarted> {
+fn check_home(Account { home, ids, login, .. }: &Account) -> Result<(), StartError> {
     let subject = format!("home directory {home} of {}", login.name);
-    access_as(Some(ids), || match fs::metadata(home).map_err(|error| NotStarted::io(&subject, &error)) {
-        Err(error) if error.obstacle == Obstacle::Unreachable => Err(error),
-        Err(error) if error.obstacle == Obstacle::NotFound && Path::new(home).components().count() > 2 => {
-            Err(NotStarted::no_directory(format!("{subject}: does not exist; create it, or give the job another HOME")))
+    access_as(Some(ids), || match fs::metadata(home).map_err(|error| StartError::io(&subject, &error)) {
+        Err(error) if error.kind == StartErrorKind::Unreachable => Err(error),
+        Err(error) if error.kind == StartErrorKind::NotFound && Path::new(home).components().count() > 2 => {
+            Err(StartError::no_directory(format!("{subject}: does not exist; create it, or give the job another HOME")))
         }
         _ => Ok(()),
     })
 }
 
 /// Runs `access` with the file permissions of the job's user. Use this for paths that a job names.
-fn access_as<T>(user: Option<&User>, access: impl FnOnce() -> Result<T, NotStarted>) -> Result<T, NotStarted> {
+fn access_as<T>(user: Option<&User>, access: impl FnOnce() -> Result<T, StartError>) -> Result<T, StartError> {
     job_dir::as_user(user, access)
-        .map_err(|error| NotStarted::not_permitted(format!("cannot run as another user: {error}")))?
+        .map_err(|error| StartError::not_permitted(format!("cannot run as another user: {error}")))?
 }

@@ -10,7 +10,7 @@ use super::{Executor, SupervisedJob};
 use crate::{
     attempts::attempt::Attempt,
     log::{
-        capture::{Capture, Captured},
+        capture::{Capture, CapturedLog},
         mask::Mask,
         output::Output,
         spool::Writer,
@@ -21,7 +21,7 @@ use crate::{
 const PIPE_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct Reader {
-    task: JoinHandle<io::Result<Captured>>,
+    task: JoinHandle<io::Result<CapturedLog>>,
     ended: CancellationToken,
     frozen: CancellationToken,
     give_up: CancellationToken,
@@ -37,17 +37,23 @@ pub(super) enum Spool {
 
 impl Executor {
     /// Starts to read a job's output into its spool.
-    pub(super) fn read(&self, attempt: &Arc<Attempt>, job: &SupervisedJob, output: Output, spool: Spool) -> Reader {
+    pub(super) fn start_reader(
+        &self,
+        attempt: &Arc<Attempt>,
+        job: &SupervisedJob,
+        output: Output,
+        spool: Spool,
+    ) -> Reader {
         let (writer, index) = Writer::new(&job.dirs.record);
 
         // Always read the mask of an adopted job: intents of earlier releases do not say whether it has secrets.
-        let may_have_secrets = job.intent.terms.has_secrets || spool == Spool::Recovered;
+        let may_have_secrets = job.intent.options.has_secrets || spool == Spool::Recovered;
         let mask = if may_have_secrets { Mask::read(&output.mask) } else { Ok(Mask::default()) };
         if let Ok(mask) = mask {
             attempt.set_mask(mask);
         }
         if spool == Spool::New {
-            attempt.log.begin(index);
+            attempt.log.set_index(index);
         }
 
         let ended = CancellationToken::new();
@@ -58,9 +64,9 @@ impl Executor {
         let capture = Capture {
             log: Arc::clone(&attempt.log),
             writer,
-            when_full: job.intent.terms.when_full,
-            has_terminal: job.intent.terms.has_terminal,
-            published: move || roster.ready(&ready),
+            when_full: job.intent.options.when_full,
+            has_terminal: job.intent.options.has_terminal,
+            on_publish: move || roster.mark_ready(&ready),
             ended: ended.clone(),
             frozen: frozen.clone(),
             give_up: give_up.clone(),
@@ -81,7 +87,7 @@ impl Reader {
     }
 
     /// Waits for the rest of the output, for a limited time.
-    pub(super) async fn drain(mut self) -> Captured {
+    pub(super) async fn drain(mut self) -> CapturedLog {
         let captured = match timeout(PIPE_DRAIN_TIMEOUT, &mut self.task).await {
             Ok(captured) => captured,
             Err(_) => {
@@ -94,11 +100,11 @@ impl Reader {
             Ok(Ok(captured)) => captured,
             Ok(Err(error)) => {
                 tracing::error!(%error, "cannot write the output of a job");
-                Captured::default()
+                CapturedLog::default()
             }
             Err(error) => {
                 tracing::error!(%error, "the task that captures the job's output failed");
-                Captured::default()
+                CapturedLog::default()
             }
         }
     }

@@ -9,8 +9,8 @@ use crate::{
     host::disk,
     log::mask,
     process::{
-        not_started::{NotStarted, Obstacle},
         spawn::c_string,
+        start_error::{StartError, StartErrorKind},
     },
 };
 
@@ -28,7 +28,7 @@ impl Secrets {
     }
 
     /// Checks that the node has sent every secret that the spec names.
-    pub fn check(&self, spec: &JobSpec) -> Result<(), NotStarted> {
+    pub fn check(&self, spec: &JobSpec) -> Result<(), StartError> {
         let was_sent = |name: &str, env: &str| self.values.iter().any(|value| value.name == name && value.env == env);
         let first_missing =
             || spec.secrets.iter().find(|named| !was_sent(&named.name, &named.env)).map(|named| &named.name);
@@ -37,7 +37,7 @@ impl Secrets {
         match missing {
             Some(name) => {
                 let message = format!("secret {name}: it was removed, or the node that sent the job cannot decrypt it");
-                Err(NotStarted { obstacle: Obstacle::NoSecret, message })
+                Err(StartError { kind: StartErrorKind::NoSecret, message })
             }
             None => Ok(()),
         }
@@ -50,7 +50,7 @@ impl Secrets {
 
     /// The secrets without an environment variable, as one JSON object for the job's stdin; `None` if there are none.
     /// Unlike a pipe, an in-memory file needs no writer while the job reads, and always ends with EOF.
-    pub fn stdin(&self) -> Result<Option<OwnedFd>, NotStarted> {
+    pub fn stdin(&self) -> Result<Option<OwnedFd>, StartError> {
         let values = self.values.iter().filter(|value| value.env.is_empty());
         let values: BTreeMap<_, _> = values.map(|value| (&value.name, &value.value)).collect();
         if values.is_empty() {
@@ -60,14 +60,14 @@ impl Secrets {
         let write = || disk::memory_file(c"hodei-secrets", (serde_json::to_string(&values)? + "\n").as_bytes());
         write()
             .map(|file| Some(file.into()))
-            .map_err(|error| NotStarted::lacking("cannot write the secrets to memory", &error))
+            .map_err(|error| StartError::shortage("cannot write the secrets to memory", &error))
     }
 
     /// The strings to mask in the job's output.
-    pub fn masked(&self) -> Result<Vec<CString>, NotStarted> {
-        let texts = mask::texts(self.values.iter().map(|value| value.value.as_str()));
+    pub fn masked(&self) -> Result<Vec<CString>, StartError> {
+        let texts = mask::patterns(self.values.iter().map(|value| value.value.as_str()));
         let texts = texts.into_iter().map(c_string).collect::<io::Result<_>>();
-        texts.map_err(|error| NotStarted::io("secrets", &error))
+        texts.map_err(|error| StartError::io("secrets", &error))
     }
 }
 
@@ -103,7 +103,7 @@ mod tests {
     fn a_missing_secret_is_named() {
         let none = Secrets::new(Vec::new(), "db".to_owned());
         let error = none.check(&spec(&[("db", "")])).unwrap_err();
-        assert!(error.obstacle == Obstacle::NoSecret && error.message.contains("db"), "{error:?}");
+        assert!(error.kind == StartErrorKind::NoSecret && error.message.contains("db"), "{error:?}");
         let other = Secrets::new(vec![value("db", "")], String::new());
         assert!(other.check(&spec(&[("db", "")])).is_ok());
         assert!(other.check(&spec(&[("db", ""), ("db", "DB")])).is_err(), "from a node that knows none");

@@ -10,8 +10,8 @@
 //! - A slot that has run a job with secrets gets no other job, because the secrets may remain in the memory of its
 //!   processes.
 //! - The cgroup is reused only if it has no children, has no limits, and was not killed.
-//! - Only queued jobs of the same user share the directory, and only while it is [`Untouched`]: a new one would slow
-//!   them down by a tenth. The [`Folder`] of jobs with files is emptied. Every other job gets a new directory.
+//! - Only queued jobs of the same user share the directory, and only while it is [`PristineDir`]: a new one would slow
+//!   them down by a tenth. The [`PristineFolder`] of jobs with files is emptied. Every other job gets a new directory.
 //! - A [`Sandbox`] is reused only if it is empty, and the next job needs the same layout.
 //!
 //! Idle slots shut down after a few seconds, or with the agent. A [warm process](super::warm) has its own slot outside
@@ -33,13 +33,13 @@ use crate::{
     host::{
         cgroup::{Cgroup, CgroupRoot},
         disk,
-        job_dir::{Folder, JobDir, Untouched, User},
+        job_dir::{JobDir, PristineDir, PristineFolder, User},
     },
     process::{
         mirrors::Mirrors,
-        not_started::NotStarted,
         sandbox::{Layout, Sandbox},
         spawn::Program,
+        start_error::StartError,
     },
     store::data_dir::discard,
     watchdog::{guardian, handle::WatchdogHandle, recovery_timeout::RecoveryTimeout},
@@ -103,7 +103,7 @@ pub struct Workspace {
     /// The path of the empty directory. The directory may not exist yet.
     pub reusable_dir: PathBuf,
     /// The initial state of the directory and its files folder; `None` if there is no reusable directory.
-    created: Option<(Untouched, Option<Folder>)>,
+    created: Option<(PristineDir, Option<PristineFolder>)>,
     /// The sandbox of the current job.
     pub sandbox: Option<Sandbox>,
     /// Set if the workspace belongs to a warm process.
@@ -127,7 +127,7 @@ impl Slots {
             }
             let must_shut_down = slot.close();
             if must_shut_down {
-                slot.end();
+                slot.shut_down();
             }
         }
 
@@ -145,7 +145,7 @@ impl Slots {
     fn create(&self) -> io::Result<(Arc<Slot>, Workspace)> {
         let id = uuid::Uuid::now_v7().simple().to_string();
         let dir = self.dir.join(&id);
-        disk::make_dir(&dir, 0o700)?;
+        disk::create_dir(&dir, 0o700)?;
         let watchdog = WatchdogHandle::start(&self.program.0, &dir, &id).inspect_err(|_| discard(&dir))?;
 
         let state = State {
@@ -163,7 +163,7 @@ impl Slots {
         let slot = Arc::new(Slot { id, watchdog, dir, scratch, state: Mutex::new(state), freed: Condvar::new() });
 
         let Some(workspace) = slot.workspace(&self.work, self.cgroups.as_ref()) else {
-            slot.end();
+            slot.shut_down();
             return Err(io::Error::other("the watchdog exited right after its start"));
         };
         Ok((slot, workspace))
@@ -181,9 +181,9 @@ impl Slots {
         Arc::clone(self.lanes.lock().entry(lane).or_default())
     }
 
-    /// Removes and returns the slots that have been idle for `idle_time`. The caller must [shut them down](Slot::end).
+    /// Removes and returns the slots that have been idle for `idle_time`. The caller must [shut them down](Slot::shut_down).
     #[must_use]
-    pub fn unused(&self, idle_time: Duration) -> Vec<Arc<Slot>> {
+    pub fn remove_idle(&self, idle_time: Duration) -> Vec<Arc<Slot>> {
         let lanes: Vec<_> = self.lanes.lock().values().cloned().collect();
         let unused = |lane: &CurrentSlot| lane.try_lock()?.take_if(|slot| slot.close_if_idle(idle_time));
         lanes.iter().filter_map(unused).collect()
@@ -248,7 +248,7 @@ impl Slot {
     pub(super) fn evict(&self) {
         if !self.watchdog.evict() {
             self.watchdog.kill();
-            let _ = guardian::outlast(&self.dir, &RecoveryTimeout::new());
+            let _ = guardian::await_exit(&self.dir, &RecoveryTimeout::new());
         }
     }
 
@@ -261,7 +261,7 @@ impl Slot {
     }
 
     /// Returns an empty sandbox with this layout, reusing an idle one if possible. Blocking.
-    pub fn sandbox(&self, layout: Layout, mirrors: &Mirrors) -> Result<Sandbox, NotStarted> {
+    pub fn sandbox(&self, layout: Layout, mirrors: &Mirrors) -> Result<Sandbox, StartError> {
         // Take a matching sandbox or, if the pool is full, the oldest one in order to discard it.
         let mut state = self.state.lock();
         let matching = state.sandboxes.iter().rposition(|sandbox| *sandbox.layout() == layout);
@@ -277,10 +277,10 @@ impl Slot {
         Sandbox::build(layout, mirrors, &self.scratch.join(uuid::Uuid::now_v7().simple().to_string()))
     }
 
-    /// Releases a [cleared](Workspace::clear) workspace. Returns whether the caller must [shut down](Self::end) the
+    /// Releases a [cleared](Workspace::clear) workspace. Returns whether the caller must [shut down](Self::shut_down) the
     /// slot.
     #[must_use]
-    pub fn put(&self, mut workspace: Workspace) -> bool {
+    pub fn release(&self, mut workspace: Workspace) -> bool {
         let mut state = self.state.lock();
         if workspace.warm_state.is_none()
             && let Some(sandbox) = workspace.sandbox.take()
@@ -289,20 +289,20 @@ impl Slot {
         }
         state.free.push(workspace);
         self.freed.notify_all();
-        state.freed()
+        state.count_release()
     }
 
     /// Closes the slot after a job was abandoned, and preserves its directory for the next agent process. Returns
-    /// whether the caller must [shut down](Self::end) the slot.
+    /// whether the caller must [shut down](Self::shut_down) the slot.
     #[must_use]
-    pub fn keep(&self) -> bool {
+    pub fn abandon(&self) -> bool {
         let mut state = self.state.lock();
         state.is_closed = true;
         state.is_kept = true;
-        state.freed()
+        state.count_release()
     }
 
-    /// Closes the slot for further jobs. Returns whether the caller must [shut down](Self::end) the slot.
+    /// Closes the slot for further jobs. Returns whether the caller must [shut down](Self::shut_down) the slot.
     #[must_use]
     pub fn close(&self) -> bool {
         let mut state = self.state.lock();
@@ -318,11 +318,11 @@ impl Slot {
     }
 
     /// Stops the watchdog and its guardian, and removes their files and cgroups. Blocking.
-    pub fn end(&self) {
+    pub fn shut_down(&self) {
         if self.state.lock().free.iter().any(|workspace| workspace.warm_state.is_some()) {
             self.evict();
         }
-        self.watchdog.end();
+        self.watchdog.shut_down();
 
         let mut state = self.state.lock();
         for workspace in state.free.drain(..) {
@@ -343,7 +343,7 @@ impl Slot {
 
 impl State {
     /// Counts a workspace as released. Returns whether it was the last one of a closed slot.
-    fn freed(&mut self) -> bool {
+    fn count_release(&mut self) -> bool {
         self.used -= 1;
         self.last_used_at = Instant::now();
         self.is_closed && self.used == 0
@@ -382,8 +382,8 @@ impl Workspace {
             return JobDir::create(private, folder, user);
         }
 
-        let fits = |(dir, old_folder): &(Untouched, Option<Folder>)| {
-            dir.is_of(user) && old_folder.is_some() == folder.is_some()
+        let fits = |(dir, old_folder): &(PristineDir, Option<PristineFolder>)| {
+            dir.is_owned_by(user) && old_folder.is_some() == folder.is_some()
         };
         // Check the directory again, because another job may have written to it since it was cleared.
         if self.created.as_ref().is_some_and(fits) && self.restore() {
@@ -397,11 +397,11 @@ impl Workspace {
 
         // Remember the initial state. If it cannot be read, the directory is not reused.
         let folder_state = match folder {
-            Some(name) => Folder::of(private, name).map(Some),
+            Some(name) => PristineFolder::of(private, name).map(Some),
             None => Some(None),
         };
         let entry_count = usize::from(folder.is_some());
-        self.created = Untouched::of(private, entry_count).zip(folder_state);
+        self.created = PristineDir::of(private, entry_count).zip(folder_state);
         Ok(())
     }
 
@@ -428,7 +428,7 @@ impl Workspace {
     /// Empties the files folder. Returns whether the directory is back in its initial state.
     fn restore(&mut self) -> bool {
         let Some((dir, folder)) = &mut self.created else { return false };
-        dir.holds(&self.reusable_dir) && folder.as_ref().is_none_or(|folder| folder.restore(&self.reusable_dir))
+        dir.is_unchanged(&self.reusable_dir) && folder.as_ref().is_none_or(|folder| folder.restore(&self.reusable_dir))
     }
 
     /// Removes the cgroup if another job cannot use it. `cgroup_is_dirty` says that the group has limits or was killed

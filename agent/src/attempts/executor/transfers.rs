@@ -30,16 +30,16 @@ use tokio_util::sync::CancellationToken;
 use super::{Executor, SupervisedJob, outcome, plan::Plan};
 use crate::{
     attempts::{
-        attempt::{Attempt, Stop},
-        files::{self, Destination, Trouble, outputs::Packed},
-        roster::{DRAINING, UNSTARTED},
+        attempt::{Attempt, StopRequest},
+        files::{self, Destination, TransferError, outputs::PackedOutputs},
+        roster::{CANCELLED_BEFORE_START, DRAINING},
     },
     host::blocking_queue::blocking,
-    log::rest,
+    log::remainder,
     process::{
         account::Account,
-        not_started::{NotStarted, Obstacle},
-        terminal::attend,
+        start_error::{StartError, StartErrorKind},
+        terminal::interactive,
     },
     store::{
         data_dir::discard,
@@ -53,7 +53,7 @@ const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const PROCESS_ENDED_DELAY: Duration = Duration::from_secs(1);
 
 /// An attempt whose processes have ended, and whose outputs the cluster does not have yet.
-pub struct Exit {
+pub struct PreliminaryResult {
     /// The result, if nothing goes wrong with the outputs.
     pub result: JobResult,
     /// The whole log, if it was too short to be spooled.
@@ -78,7 +78,7 @@ impl Executor {
         part: Range<usize>,
         user: Option<&Account>,
         kept: &[PathBuf],
-    ) -> Result<(), NotStarted> {
+    ) -> Result<(), StartError> {
         let stop = CancellationToken::new();
         let no_files = JobFiles::default();
         let wanted = files::of(&plan.job.spec).unwrap_or(&no_files);
@@ -100,22 +100,24 @@ impl Executor {
 
         let (obstacle, message) = match (self.decline_reason(attempt), fetched) {
             (None, Ok(())) => return Ok(()),
-            (Some(reason), _) => (Obstacle::Withdrawn, reason.to_owned()),
+            (Some(reason), _) => (StartErrorKind::Withdrawn, reason.to_owned()),
             // The attempt starts again, with a new process.
-            (None, Err(Trouble::Kept)) => return Err(NotStarted::closed()),
-            (None, Err(Trouble::Refused(message) | Trouble::Damaged(message))) => (Obstacle::NoInput, message),
-            (None, Err(error)) => (Obstacle::Withdrawn, format!("cannot fetch the inputs: {error}")),
+            (None, Err(TransferError::ConflictsWithKeptFile)) => return Err(StartError::watchdog_closed()),
+            (None, Err(TransferError::Permanent(message) | TransferError::Damaged(message))) => {
+                (StartErrorKind::NoInput, message)
+            }
+            (None, Err(error)) => (StartErrorKind::Withdrawn, format!("cannot fetch the inputs: {error}")),
         };
-        Err(NotStarted { obstacle, message })
+        Err(StartError { kind: obstacle, message })
     }
 
     /// The reason to decline an attempt that has no process yet; `None` if it may still start.
     pub(super) fn decline_reason(&self, attempt: &Attempt) -> Option<&'static str> {
-        match &*attempt.stops().borrow() {
+        match &*attempt.stop_requests().borrow() {
             _ if self.leases.deadline(attempt.key).is_none() => Some("its lease expired before it started"),
-            Stop::Cancel { .. } => Some(UNSTARTED),
-            Stop::HandBack { .. } => Some(DRAINING),
-            Stop::No => self.roster.is_draining().then_some(DRAINING),
+            StopRequest::Cancel { .. } => Some(CANCELLED_BEFORE_START),
+            StopRequest::HandBack { .. } => Some(DRAINING),
+            StopRequest::No => self.roster.is_draining().then_some(DRAINING),
         }
     }
 
@@ -124,10 +126,10 @@ impl Executor {
         &self,
         attempt: &Attempt,
         job: &SupervisedJob,
-        packed: &mut Option<Packed>,
+        packed: &mut Option<PackedOutputs>,
     ) -> Infallible {
         if let Some(outputs) = &job.intent.outputs
-            && outputs.stays
+            && outputs.keep_on_failure
             && outputs.uploaded.is_none()
         {
             Box::pin(self.upload_after_failure(attempt, job, outputs, packed)).await;
@@ -140,9 +142,9 @@ impl Executor {
         attempt: &Attempt,
         job: &SupervisedJob,
         outputs: &Outputs,
-        packed: &mut Option<Packed>,
+        packed: &mut Option<PackedOutputs>,
     ) {
-        while !attend::was_kept(&job.dirs.private) {
+        while !interactive::was_kept(&job.dirs.private) {
             sleep(STOP_POLL_INTERVAL).await;
         }
 
@@ -155,7 +157,7 @@ impl Executor {
             intent.outputs = Some(Outputs { uploaded: Some((digest, packed.missing.clone())), ..outputs.clone() });
 
             let dir = Arc::clone(&self.dir);
-            if let Err(error) = self.disk_queue.run(move || dir.journal().intend(&intent)).await {
+            if let Err(error) = self.disk_queue.run(move || dir.journal().write_intent(&intent)).await {
                 tracing::warn!(%error, "cannot record the upload on disk; the next agent process would pack again");
             }
         }
@@ -167,9 +169,9 @@ impl Executor {
     pub(super) async fn keep_outputs(
         &self,
         attempt: &Arc<Attempt>,
-        mut exit: Exit,
+        mut exit: PreliminaryResult,
         mut job: SupervisedJob,
-        packed: Option<Packed>,
+        packed: Option<PackedOutputs>,
     ) {
         let key = attempt.key;
         let dir = Arc::clone(&self.dir);
@@ -179,8 +181,9 @@ impl Executor {
             outcome::add_values(job.values(mask.as_ref()), &mut exit.result);
             if !are_kept {
                 job.intent.outputs = None;
-            } else if let Err(error) =
-                dir.reserve().retry_when_full(|| dir.journal().exited(key, &exit.result, exit.short.clone()))
+            } else if let Err(error) = dir
+                .reserve()
+                .retry_when_full(|| dir.journal().write_preliminary_result(key, &exit.result, exit.short.clone()))
             {
                 tracing::warn!(%error, "cannot write the exit to disk; only the watchdog keeps it");
             }
@@ -193,8 +196,8 @@ impl Executor {
     }
 
     /// Continues an attempt whose outputs an earlier process has not uploaded.
-    pub async fn resume_outputs(&self, attempt: Arc<Attempt>, intent: Intent, mut exit: Exit) {
-        let private = self.dir.work().join(intent.private());
+    pub async fn resume_outputs(&self, attempt: Arc<Attempt>, intent: Intent, mut exit: PreliminaryResult) {
+        let private = self.dir.work().join(intent.private_dir());
         let remark = self.save_outputs(&attempt, &intent, &private, None, &mut exit.result).await;
         self.conclude_with_remark(&attempt, exit, remark, None).await;
         blocking(move || discard(&private)).await;
@@ -207,7 +210,7 @@ impl Executor {
         attempt: &Attempt,
         intent: &Intent,
         private: &Path,
-        packed: Option<Packed>,
+        packed: Option<PackedOutputs>,
         result: &mut JobResult,
     ) -> Option<String> {
         let outputs = intent.outputs.as_ref()?;
@@ -261,8 +264,8 @@ impl Executor {
         attempt: &Attempt,
         outputs: &Outputs,
         private: &Path,
-        packed: Option<Packed>,
-    ) -> Result<StoredOutputs, Trouble> {
+        packed: Option<PackedOutputs>,
+    ) -> Result<StoredOutputs, TransferError> {
         if let Some((digest, missing)) = outputs.uploaded.clone() {
             return Ok(StoredOutputs { digest, inline: None, missing, warnings: Vec::new() });
         }
@@ -273,7 +276,7 @@ impl Executor {
         };
 
         crate::failpoint!("outputs::before-upload");
-        let (digest, inline) = match self.files.for_result(&packed) {
+        let (digest, inline) = match self.files.inline_bundle(&packed) {
             Some((digest, bundle)) => (digest, Some(Box::new(bundle))),
             None => (self.files.upload_what_fits(attempt, outputs, private, &mut packed).await?, None),
         };
@@ -286,8 +289,8 @@ impl Executor {
     /// The journal keeps the original result.
     pub async fn upload_outputs(&self, attempt: Arc<Attempt>, mut result: JobResult) {
         if let Some(small) = result.bundle.take() {
-            let packed = Packed::from(*small);
-            let private = attempt.private().unwrap_or(Path::new(""));
+            let packed = PackedOutputs::from(*small);
+            let private = attempt.private_dir().unwrap_or(Path::new(""));
             let failure = tokio::select! {
                 uploaded = self.files.upload(&attempt, &packed) => {
                     uploaded.err().map(|error| outputs_missing(error.to_string()))
@@ -302,8 +305,8 @@ impl Executor {
             }
         }
 
-        attempt.ended(result);
-        self.roster.changed(&attempt);
+        attempt.mark_ended(result);
+        self.roster.mark_changed(&attempt);
     }
 
     /// Runs beside an upload, and returns when the upload should be aborted. If the upload is slow, reports the
@@ -318,9 +321,9 @@ impl Executor {
 
             // A requeued job runs again, so its outputs are not needed. A failed job that was kept for inspection does
             // not run again.
-            if let Stop::Cancel { reason, .. } = &*attempt.stops().borrow()
+            if let StopRequest::Cancel { reason, .. } = &*attempt.stop_requests().borrow()
                 && requeue::is_reason(reason)
-                && !attend::was_kept(private)
+                && !interactive::was_kept(private)
             {
                 return Reason {
                     kind: "cancelled".to_owned(),
@@ -331,8 +334,8 @@ impl Executor {
             }
 
             if report_at.take_if(|at| *at <= Instant::now()).is_some() {
-                attempt.upload_lasts();
-                self.roster.changed(attempt);
+                attempt.mark_upload_slow();
+                self.roster.mark_changed(attempt);
             }
         }
     }
@@ -342,22 +345,23 @@ impl Executor {
     async fn conclude_with_remark(
         &self,
         attempt: &Arc<Attempt>,
-        exit: Exit,
+        exit: PreliminaryResult,
         remark: Option<String>,
         job: Option<SupervisedJob>,
     ) {
-        let Exit { mut result, mut short } = exit;
+        let PreliminaryResult { mut result, mut short } = exit;
         let end = result.log.unwrap_or_default();
 
         let mut added = None;
         if let Some(remark) = remark
             && (short.is_some() || attempt.log.ends_at(end.last_sequence))
         {
-            let record = self.dir.of(attempt.key).record;
+            let record = self.dir.attempt_dirs(attempt.key).record;
             let reserve = self.dir.reserve();
             let unspooled = short.clone();
-            attempt.gets_record();
-            let append = move || reserve.retry_when_full(|| rest::remark(&record, end, unspooled.clone(), &remark));
+            attempt.mark_has_record();
+            let append =
+                move || reserve.retry_when_full(|| remainder::append_remark(&record, end, unspooled.clone(), &remark));
             match blocking(append).await {
                 Ok(remarked) => {
                     result.log = Some(remarked.end);
@@ -372,7 +376,7 @@ impl Executor {
         self.conclude(attempt, result, short, job).await;
         if let Some(added) = added {
             added.publish(&attempt.log);
-            self.roster.ready(attempt);
+            self.roster.mark_ready(attempt);
         }
     }
 }

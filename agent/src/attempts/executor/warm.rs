@@ -32,7 +32,7 @@ use crate::{
         job_dir::{JobDir, Snapshot, User},
     },
     process::{account::Account, sandbox::Layout},
-    store::{data_dir::discard, intent::Needs, key::AttemptKey},
+    store::{data_dir::discard, intent::ResourceRequest, key::AttemptKey},
 };
 
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -51,15 +51,15 @@ const TASK_VARIABLES: [&str; 3] = ["HODEI_ARRAY_ID", "HODEI_TASK_ID", "HODEI_ENT
 /// Whether a job's process may be kept warm. That is impossible in AWS Lambda, where the watchdog cannot tell which
 /// processes belong to the job.
 #[must_use]
-pub fn may_stay(spec: &JobSpec) -> bool {
+pub fn may_stay_warm(spec: &JobSpec) -> bool {
     !spec.warm.is_empty() && spec.secrets.is_empty() && spec.attended.is_none() && !function::lacks_prctl()
 }
 
-/// Computes [`Needs::warm`]. The hash only guides the choice of GPUs; [`Identity`] decides which process an attempt
+/// Computes [`ResourceRequest::warm`]. The hash only guides the choice of GPUs; [`Identity`] decides which process an attempt
 /// gets.
 #[must_use]
 pub fn hash(spec: &JobSpec, owner: Option<&JobOwner>) -> Option<u64> {
-    may_stay(spec).then(|| {
+    may_stay_warm(spec).then(|| {
         let mut hasher = DefaultHasher::new();
         (&spec.warm, owner.map(|owner| &owner.id)).hash(&mut hasher);
         hasher.finish()
@@ -195,7 +195,7 @@ pub struct WarmProcesses(Mutex<Vec<WarmProcess>>);
 
 struct WarmProcess {
     identity: Identity,
-    needs: Needs,
+    needs: ResourceRequest,
     slot: Arc<Slot>,
     /// The process's latest attempt.
     attempt: AttemptKey,
@@ -220,13 +220,13 @@ impl WarmProcesses {
         evict_for(&mut processes, attempt, roster);
         let Some(identity) = identity else { return Ok(None) };
         let (slot, workspace) = slots.take_for_warm_process()?;
-        processes.push(WarmProcess { identity, needs: attempt.needs, slot: Arc::clone(&slot), attempt: attempt.key });
+        processes.push(WarmProcess { identity, needs: attempt.request, slot: Arc::clone(&slot), attempt: attempt.key });
         Ok(Some((slot, workspace)))
     }
 
-    /// Like [`Slots::unused`], for the slots of warm processes.
+    /// Like [`Slots::remove_idle`], for the slots of warm processes.
     #[must_use]
-    pub fn unused(&self, idle_time: Duration) -> Vec<Arc<Slot>> {
+    pub fn remove_idle(&self, idle_time: Duration) -> Vec<Arc<Slot>> {
         let Some(mut processes) = self.0.try_lock() else { return Vec::new() };
         processes.retain(|process| !process.slot.is_closed());
         processes.extract_if(.., |process| process.slot.close_if_idle(idle_time)).map(|process| process.slot).collect()
@@ -276,14 +276,14 @@ fn evict_for(processes: &mut Vec<WarmProcess>, attempt: &Attempt, roster: &Roste
     let mut running = roster.running();
     running.retain(|other| {
         other.key == attempt.key
-            || other.needs.warm.is_none()
+            || other.request.warm.is_none()
             || processes.iter().any(|process| process.attempt == other.key)
     });
 
     loop {
         let mut idle = processes.iter().enumerate().filter(|(_, process)| !process.is_among(&running));
-        let running_requests = running.iter().map(|other| other.needs);
-        let idle_requests = idle.clone().map(|(_, process)| process.idle_needs());
+        let running_requests = running.iter().map(|other| other.request);
+        let idle_requests = idle.clone().map(|(_, process)| process.idle_request());
         let fits = roster.could_hold_all(running_requests.chain(idle_requests));
 
         let has_gpu = |process: &WarmProcess| process.identity.gpus.iter().any(|gpu| attempt.gpus().contains(gpu));
@@ -295,7 +295,7 @@ fn evict_for(processes: &mut Vec<WarmProcess>, attempt: &Attempt, roster: &Roste
         slot.evict();
         let must_shut_down = slot.close();
         if must_shut_down {
-            slot.end();
+            slot.shut_down();
         }
     }
 }
@@ -306,7 +306,12 @@ impl WarmProcess {
     }
 
     /// A frozen process uses no CPU, and keeps its memory whether it has asked for it or not.
-    fn idle_needs(&self) -> Needs {
-        Needs { cpu_millis: 0, gpu: 0, memory_mb: self.needs.memory_mb.max(self.slot.idle_memory_mb()), ..self.needs }
+    fn idle_request(&self) -> ResourceRequest {
+        ResourceRequest {
+            cpu_millis: 0,
+            gpu: 0,
+            memory_mb: self.needs.memory_mb.max(self.slot.idle_memory_mb()),
+            ..self.needs
+        }
     }
 }

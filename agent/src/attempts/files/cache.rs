@@ -6,7 +6,7 @@ use hodei_bundle::Digest;
 use hodei_proto::v1::{Bundle, SmallBundle};
 use parking_lot::Mutex;
 
-use super::Scratch;
+use super::ScratchFile;
 use crate::host::disk::memory_file;
 
 /// Bounds the number of open files, because each entry holds a file descriptor.
@@ -23,7 +23,7 @@ pub struct Cache {
 pub(super) struct Entry {
     pub bundle: Bundle,
     /// The first task that finds no file downloads it while holding the lock.
-    pub file: tokio::sync::Mutex<Option<Arc<Scratch>>>,
+    pub file: tokio::sync::Mutex<Option<Arc<ScratchFile>>>,
 }
 
 impl Cache {
@@ -88,7 +88,7 @@ impl Cache {
         let unused: Vec<_> = self.entries.lock().extract_if(.., |entry| !is_used(entry)).collect();
         let has_freed = !unused.is_empty();
 
-        // Close the files on this thread. Dropping a `Scratch` would close them in the background.
+        // Close the files on this thread. Dropping a `ScratchFile` would close them in the background.
         let files = unused.into_iter().filter_map(|entry| Arc::into_inner(entry)?.file.into_inner());
         for mut scratch in files.filter_map(Arc::into_inner) {
             drop(scratch.0.take());

@@ -7,8 +7,8 @@ use hodei_proto::v1::{BundleRange, ReadBundlesRequest, ReadBundlesResponse};
 use tonic::Status;
 
 use super::{
-    Files, Scratch, Trouble,
-    nodes::{self, Tries},
+    Files, ScratchFile, TransferError,
+    nodes::{self, RetryState},
     progress, scratch_file,
 };
 use crate::{attempts::attempt::Attempt, host::blocking_queue::blocking, link::rpc};
@@ -29,17 +29,21 @@ struct Position {
 
 impl Files {
     /// Downloads bundles into one scratch file, with retries. Each range must cover a whole bundle.
-    pub(super) async fn download(&self, attempt: &Attempt, bundles: Vec<BundleRange>) -> Result<Arc<Scratch>, Trouble> {
+    pub(super) async fn download(
+        &self,
+        attempt: &Attempt,
+        bundles: Vec<BundleRange>,
+    ) -> Result<Arc<ScratchFile>, TransferError> {
         let work = self.work.clone();
-        let scratch = Arc::new(Scratch::from(blocking(move || scratch_file(&work)).await?));
+        let scratch = Arc::new(ScratchFile::from(blocking(move || scratch_file(&work)).await?));
 
-        let mut tries = self.nodes.tries(attempt);
+        let mut tries = self.nodes.retry_state(attempt);
         let bundles = Arc::from(bundles);
         let mut position = Position::default();
         loop {
             match resume(&mut tries, &bundles, &scratch, &mut position).await {
                 Ok(written) => return written.map(|()| scratch),
-                Err(status) => tries.failed(&status).await?,
+                Err(status) => tries.back_off(&status).await?,
             }
         }
     }
@@ -48,11 +52,11 @@ impl Files {
 /// Downloads everything after `position` with one call. The outer error comes from the node and can be retried. The
 /// inner error is a local write error.
 async fn resume(
-    tries: &mut Tries<'_>,
+    tries: &mut RetryState<'_>,
     bundles: &Arc<[BundleRange]>,
-    scratch: &Arc<Scratch>,
+    scratch: &Arc<ScratchFile>,
     position: &mut Position,
-) -> Result<Result<(), Trouble>, Status> {
+) -> Result<Result<(), TransferError>, Status> {
     let mut ranges = bundles[position.completed..].to_vec();
     let Some(first) = ranges.first_mut() else { return Ok(Ok(())) };
     first.offset = position.offset;
@@ -86,7 +90,7 @@ async fn resume(
 
         crate::failpoint!("inputs::chunk-received");
         let received = position.start + position.offset;
-        tries.reached(received);
+        tries.record_progress(received);
         tries.attempt.set_transfer(Some(progress("fetching inputs", received, size)));
     }
 

@@ -21,16 +21,16 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::{
-    Destination, Files, Scratch, Trouble,
+    Destination, Files, ScratchFile, TransferError,
     cache::Cache,
-    nodes::{self, Tries},
+    nodes::{self, RetryState},
     task::{BundleLocation, Task},
 };
 use crate::{
     attempts::attempt::Attempt,
     host::{blocking_queue::blocking, job_dir::User},
     link::rpc,
-    process::spawn::FORK,
+    process::spawn::FORK_LOCK,
 };
 
 const LIST_BUNDLES: &str = "/hodei.v1.FileService/ListBundles";
@@ -67,7 +67,7 @@ impl Files {
         part: Range<usize>,
         destination: Destination<'_>,
         stop: &CancellationToken,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), TransferError> {
         let Destination { private, user, kept } = destination;
         let mut fetch = Fetch { files: self, attempt, task, private, user, kept, stop, matched: BTreeSet::new() };
         let fetched = fetch.fetch_all(wanted, &part).await;
@@ -80,12 +80,12 @@ impl Files {
         // Every required input must have matched a file.
         let is_missing = |(index, input): &(u32, &Input)| !input.optional && !fetch.matched.contains(index);
         match (0..).zip(&wanted.inputs).find(is_missing) {
-            Some((_, input)) if input.path.is_empty() => Err(Trouble::Refused(format!(
+            Some((_, input)) if input.path.is_empty() => Err(TransferError::Permanent(format!(
                 "job {} has no outputs; if it may be skipped, mark the input `optional`",
                 input.job_id
             ))),
             Some((_, input)) => {
-                Err(Trouble::Refused(format!("no output of job {} matches `{}`", input.job_id, input.path)))
+                Err(TransferError::Permanent(format!("no output of job {} matches `{}`", input.job_id, input.path)))
             }
             None => Ok(()),
         }
@@ -93,7 +93,7 @@ impl Files {
 }
 
 impl Fetch<'_> {
-    async fn fetch_all(&mut self, wanted: &JobFiles, part: &Range<usize>) -> Result<(), Trouble> {
+    async fn fetch_all(&mut self, wanted: &JobFiles, part: &Range<usize>) -> Result<(), TransferError> {
         if let Some(cached) = self.cached(wanted, part) {
             for placed in cached {
                 self.fetch_cached(placed).await?;
@@ -106,7 +106,7 @@ impl Fetch<'_> {
         let mut batch_bytes = 0;
         for page in self.unless_stopped(self.list()).await? {
             let page: ListBundlesResponse =
-                rpc::decode(page).map_err(|status| Trouble::Passing(status.message().into()))?;
+                rpc::decode(page).map_err(|status| TransferError::Transient(status.message().into()))?;
             for placed in page.bundles {
                 let index = next_index;
                 next_index += 1;
@@ -143,21 +143,21 @@ impl Fetch<'_> {
 
     /// Lists the job's bundles. All pages are read at once, because a node does not wait for a slow reader. They stay
     /// encoded to save memory: 200,000 bundles take 30 MB.
-    async fn list(&self) -> Result<Vec<Bytes>, Trouble> {
-        let mut tries = self.files.nodes.tries(self.attempt);
+    async fn list(&self) -> Result<Vec<Bytes>, TransferError> {
+        let mut tries = self.files.nodes.retry_state(self.attempt);
         loop {
             match list(&mut tries).await {
                 Ok(pages) => return Ok(pages),
-                Err(status) => tries.failed(&status).await?,
+                Err(status) => tries.back_off(&status).await?,
             }
         }
     }
 
     /// Unpacks a bundle from the cache, downloading it first if necessary. An unreadable file is downloaded once more.
-    async fn fetch_cached(&mut self, placed: PlacedBundle) -> Result<(), Trouble> {
+    async fn fetch_cached(&mut self, placed: PlacedBundle) -> Result<(), TransferError> {
         let entry = self.files.cache.entry(bundle(&placed));
         let placed = [placed];
-        let mut damaged: Option<Arc<Scratch>> = None;
+        let mut damaged: Option<Arc<ScratchFile>> = None;
         loop {
             let obtain = async {
                 let mut file = entry.file.lock().await;
@@ -175,7 +175,7 @@ impl Fetch<'_> {
 
             match self.unpack(&placed, Arc::clone(&file)).await {
                 // Read errors of the disk count as transient.
-                Err(Trouble::Damaged(message) | Trouble::Passing(message))
+                Err(TransferError::Damaged(message) | TransferError::Transient(message))
                     if damaged.is_none() && !self.stop.is_cancelled() =>
                 {
                     tracing::warn!(
@@ -190,12 +190,12 @@ impl Fetch<'_> {
         }
     }
 
-    async fn fetch_batch(&mut self, batch: &[PlacedBundle]) -> Result<(), Trouble> {
+    async fn fetch_batch(&mut self, batch: &[PlacedBundle]) -> Result<(), TransferError> {
         let file = self.unless_stopped(self.download(batch)).await?;
         self.unpack(batch, file).await
     }
 
-    async fn download(&self, batch: &[PlacedBundle]) -> Result<Arc<Scratch>, Trouble> {
+    async fn download(&self, batch: &[PlacedBundle]) -> Result<Arc<ScratchFile>, TransferError> {
         let range = |placed: &PlacedBundle| {
             let Bundle { digest, size, .. } = bundle(placed);
             BundleRange { digest, job_id: placed.job_id.clone(), offset: 0, length: size }
@@ -210,7 +210,7 @@ impl Fetch<'_> {
     }
 
     /// Unpacks a batch of bundles, which are concatenated in `file`.
-    async fn unpack(&mut self, batch: &[PlacedBundle], file: Arc<Scratch>) -> Result<(), Trouble> {
+    async fn unpack(&mut self, batch: &[PlacedBundle], file: Arc<ScratchFile>) -> Result<(), TransferError> {
         let mut end = 0;
         let piece = |placed: &PlacedBundle| {
             let start = end;
@@ -240,8 +240,8 @@ impl Fetch<'_> {
 
             // Wait for a concurrent fork to exec. Until then its child has the new files open for writing, so executing
             // one would fail with ETXTBSY.
-            drop(FORK.lock());
-            if matches!(result, Err(Trouble::NoSpace(_))) {
+            drop(FORK_LOCK.lock());
+            if matches!(result, Err(TransferError::NoSpace(_))) {
                 cache.clear();
             }
             result
@@ -250,12 +250,15 @@ impl Fetch<'_> {
         Ok(())
     }
 
-    async fn unless_stopped<T>(&self, work: impl Future<Output = Result<T, Trouble>>) -> Result<T, Trouble> {
-        self.stop.run_until_cancelled(work).await.unwrap_or_else(|| Err(Trouble::Passing("stopped".to_owned())))
+    async fn unless_stopped<T>(
+        &self,
+        work: impl Future<Output = Result<T, TransferError>>,
+    ) -> Result<T, TransferError> {
+        self.stop.run_until_cancelled(work).await.unwrap_or_else(|| Err(TransferError::Transient("stopped".to_owned())))
     }
 }
 
-async fn list(tries: &mut Tries<'_>) -> Result<Vec<Bytes>, Status> {
+async fn list(tries: &mut RetryState<'_>) -> Result<Vec<Bytes>, Status> {
     let files = Some(FileSelector { of: Some(Of::Attempt(tries.attempt.wire.clone())), inputs: true });
     let (_, requests) = nodes::requests(&ListBundlesRequest { files });
     let mut responses = tries.call(LIST_BUNDLES, requests).await?;
@@ -277,12 +280,12 @@ fn known_size(batch: &[PlacedBundle]) -> u64 {
 }
 
 /// Checks that the disk has `needed` bytes free, and clears the cache if necessary. Blocking.
-fn ensure_disk_space(work: &Path, cache: &Cache, needed: u64) -> Result<(), Trouble> {
+fn ensure_disk_space(work: &Path, cache: &Cache, needed: u64) -> Result<(), TransferError> {
     let free = || statvfs(work).map_or(u64::MAX, |disk| disk.blocks_available() * disk.fragment_size());
     if free() >= needed || (cache.clear() && free() >= needed) {
         return Ok(());
     }
-    Err(Trouble::NoSpace(format!(
+    Err(TransferError::NoSpace(format!(
         "{} MiB of disk space are needed, and {} MiB are free",
         needed.div_ceil(1 << 20),
         free() >> 20

@@ -6,7 +6,7 @@
 //!
 //! [`inputs`] and [`outputs`] are the two directions. Both use one connection of their own ([`nodes`]), so that
 //! heartbeats never wait behind files. Whatever touches the job's directory is a [`task`], and runs as the job's user.
-//! The executor decides when they run, and what their [`Trouble`] means for the attempt.
+//! The executor decides when they run, and what their [`TransferError`] means for the attempt.
 //!
 //! Small bundles need no call: inputs come with `RunJob` into the cache, and outputs leave with the result.
 //!
@@ -65,11 +65,11 @@ pub struct Destination<'a> {
 
 /// Why a transfer failed. The message is shown to the job's owner.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Trouble {
+pub enum TransferError {
     /// The transfer would fail on any worker.
     #[serde(rename = "Refused")]
     #[error("{0}")]
-    Refused(String),
+    Permanent(String),
     /// A bundle on this machine cannot be read.
     #[error("{0}")]
     Damaged(String),
@@ -80,16 +80,16 @@ pub enum Trouble {
     TooLarge(String),
     #[serde(rename = "Kept")]
     #[error("an input has the name of a file that the warm process keeps")]
-    Kept,
+    ConflictsWithKeptFile,
     /// The transfer may succeed later, or on another worker.
     #[serde(rename = "Passing")]
     #[error("{0}")]
-    Passing(String),
+    Transient(String),
 }
 
-impl From<io::Error> for Trouble {
+impl From<io::Error> for TransferError {
     fn from(error: io::Error) -> Self {
-        if is_full(&error) { Self::NoSpace(error.to_string()) } else { Self::Passing(error.to_string()) }
+        if is_full(&error) { Self::NoSpace(error.to_string()) } else { Self::Transient(error.to_string()) }
     }
 }
 
@@ -113,21 +113,21 @@ fn scratch_file(dir: &Path) -> io::Result<File> {
 }
 
 /// A scratch file that async code may drop: it is closed on a thread that may block.
-struct Scratch(Option<File>);
+struct ScratchFile(Option<File>);
 
-impl Scratch {
+impl ScratchFile {
     fn file(&self) -> &File {
         self.0.as_ref().expect("only the drop takes the file")
     }
 }
 
-impl From<File> for Scratch {
+impl From<File> for ScratchFile {
     fn from(file: File) -> Self {
         Self(Some(file))
     }
 }
 
-impl Drop for Scratch {
+impl Drop for ScratchFile {
     fn drop(&mut self) {
         if let (Ok(runtime), Some(file)) = (tokio::runtime::Handle::try_current(), self.0.take()) {
             drop(runtime.spawn_blocking(move || drop(file)));

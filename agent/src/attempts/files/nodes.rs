@@ -23,9 +23,9 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status, Streaming, client::Grpc, codegen::http::uri::PathAndQuery, transport::Channel};
 
-use super::Trouble;
+use super::TransferError;
 use crate::{
-    attempts::attempt::{Attempt, Stop},
+    attempts::attempt::{Attempt, StopRequest},
     link::{
         Dial,
         rpc::{Encoded, decode},
@@ -64,7 +64,7 @@ struct Route {
 }
 
 /// The retry state of one transfer.
-pub struct Tries<'a> {
+pub struct RetryState<'a> {
     nodes: &'a Nodes,
     pub attempt: &'a Attempt,
     /// The [`Route::generation`] of the last call.
@@ -99,8 +99,8 @@ impl Nodes {
         *route = Route { servers, channel: None, generation: route.generation + 1 };
     }
 
-    pub fn tries<'a>(&'a self, attempt: &'a Attempt) -> Tries<'a> {
-        Tries {
+    pub fn retry_state<'a>(&'a self, attempt: &'a Attempt) -> RetryState<'a> {
+        RetryState {
             nodes: self,
             attempt,
             generation: 0,
@@ -112,7 +112,7 @@ impl Nodes {
     }
 }
 
-impl Tries<'_> {
+impl RetryState<'_> {
     /// Calls a method, and waits for the node to accept the call.
     pub async fn call(
         &mut self,
@@ -150,24 +150,24 @@ impl Tries<'_> {
             }
             Err(error) => {
                 // Fail over while the lock is held, so that waiting calls do not try the same node.
-                self.move_on();
+                self.fail_over();
                 Err(Status::unavailable(error.to_string()))
             }
         }
     }
 
     /// Switches to the next node, unless another call has already done so.
-    pub fn move_on(&self) {
+    pub fn fail_over(&self) {
         let mut route = self.nodes.route.lock();
         if route.generation == self.generation {
-            route.servers.failed();
+            route.servers.record_failure();
             route.channel = None;
             route.generation = self.generation + 1;
         }
     }
 
     /// Records the transfer's position. New progress resets the retry budget and the backoff.
-    pub fn reached(&mut self, position: u64) {
+    pub fn record_progress(&mut self, position: u64) {
         if position > self.furthest {
             self.furthest = position;
             self.spent = 0;
@@ -180,11 +180,11 @@ impl Tries<'_> {
     ///
     /// # Errors
     /// The retry budget is used up.
-    pub async fn failed(&mut self, status: &Status) -> Result<(), Trouble> {
+    pub async fn back_off(&mut self, status: &Status) -> Result<(), TransferError> {
         let code = status.code();
         let message = status.message();
         tracing::info!(?code, why = message, "a file transfer failed");
-        self.move_on();
+        self.fail_over();
 
         // A `no_space` error names a field if the bundle can never fit. Otherwise the node is only full for now.
         let space_error = no_space(status);
@@ -192,7 +192,7 @@ impl Tries<'_> {
         if space_error.is_some() && !is_too_large {
             // Retention or an operator may free space, so retry until a timeout. This also forgives the failures of
             // other nodes.
-            let is_cancelled = matches!(*self.attempt.stops().borrow(), Stop::Cancel { .. });
+            let is_cancelled = matches!(*self.attempt.stop_requests().borrow(), StopRequest::Cancel { .. });
             let limit = if is_cancelled { CANCELLED_NO_SPACE_TIMEOUT } else { NO_SPACE_TIMEOUT };
             self.spent = if self.advanced_at.elapsed() < limit { 0 } else { RETRY_BUDGET };
         } else {
@@ -202,9 +202,9 @@ impl Tries<'_> {
         if self.spent >= RETRY_BUDGET {
             let message = message.to_owned();
             return Err(match code {
-                _ if is_too_large => Trouble::TooLarge(message),
-                Code::NotFound | Code::DataLoss | Code::InvalidArgument => Trouble::Refused(message),
-                _ => Trouble::Passing(message),
+                _ if is_too_large => TransferError::TooLarge(message),
+                Code::NotFound | Code::DataLoss | Code::InvalidArgument => TransferError::Permanent(message),
+                _ => TransferError::Transient(message),
             });
         }
 
@@ -271,14 +271,14 @@ mod tests {
         let detail = ErrorDetail { code: "no_space".to_owned(), ..ErrorDetail::default() };
         let mut full = Status::unavailable("full");
         full.metadata_mut().insert_bin(DETAIL_KEY, MetadataValue::from_bytes(&detail.encode_to_vec()));
-        let cancel = Stop::Cancel { reason: String::new(), grace: Duration::ZERO };
-        for (stop, minutes) in [(Stop::No, 24 * 60), (cancel, 10)] {
+        let cancel = StopRequest::Cancel { reason: String::new(), grace: Duration::ZERO };
+        for (stop, minutes) in [(StopRequest::No, 24 * 60), (cancel, 10)] {
             let key = AttemptKey { job: uuid::Uuid::nil(), attempt: 1, fence: 1 };
             let attempt = Attempt::recovered(key, Log::new(), None);
             attempt.stop(stop);
             let begun = Instant::now();
-            let mut tries = nodes.tries(&attempt);
-            while tries.failed(&full).await.is_ok() {}
+            let mut tries = nodes.retry_state(&attempt);
+            while tries.back_off(&full).await.is_ok() {}
             assert_eq!(begun.elapsed().as_secs() / 60, minutes);
         }
     }

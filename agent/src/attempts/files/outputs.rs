@@ -26,8 +26,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::{
-    Files, Scratch, Trouble,
-    nodes::{self, STALL_TIMEOUT, Tries},
+    Files, ScratchFile, TransferError,
+    nodes::{self, RetryState, STALL_TIMEOUT},
     progress, scratch_file,
     task::{Task, TaskOutput},
 };
@@ -49,7 +49,7 @@ const CHUNK_BYTES: u64 = 256 << 10;
 const MIN_STORED_BYTES_PER_SECOND: u64 = 2 << 20;
 
 /// The outputs of a job, ready for the upload.
-pub struct Packed {
+pub struct PackedOutputs {
     /// `None` if no pattern matches anything.
     bundle: Option<(Bundle, Content)>,
     /// Why the outputs are not complete.
@@ -58,7 +58,7 @@ pub struct Packed {
     pub warnings: Vec<String>,
 }
 
-impl From<SmallBundle> for Packed {
+impl From<SmallBundle> for PackedOutputs {
     fn from(SmallBundle { bundle, data }: SmallBundle) -> Self {
         Self { bundle: bundle.map(|bundle| (bundle, Content::Inline(data))), missing: None, warnings: Vec::new() }
     }
@@ -70,7 +70,7 @@ enum Content {
 }
 
 enum Source {
-    File(Arc<Scratch>),
+    File(Arc<ScratchFile>),
     /// The disk was too full for a scratch file, so the bundle is packed again during the upload.
     Repacked(Arc<Packer>),
 }
@@ -86,7 +86,7 @@ struct Packer {
 
 impl Files {
     /// Packs the outputs in the job's directory. Dropping the future cancels the packing.
-    pub async fn pack(&self, outputs: &Outputs, private: &Path) -> Result<Packed, Trouble> {
+    pub async fn pack(&self, outputs: &Outputs, private: &Path) -> Result<PackedOutputs, TransferError> {
         let packer = Packer { private: private.to_owned(), outputs: outputs.clone(), program: self.program.clone() };
         let work = self.work.clone();
         let stop = CancellationToken::new();
@@ -95,7 +95,7 @@ impl Files {
     }
 
     /// Returns the digest and the bundle if they can be sent inline with the result, instead of being uploaded.
-    pub fn for_result(&self, packed: &Packed) -> Option<(String, SmallBundle)> {
+    pub fn inline_bundle(&self, packed: &PackedOutputs) -> Option<(String, SmallBundle)> {
         let (bundle, Content::Inline(data)) = packed.bundle.as_ref()? else { return None };
         let can_inline = bundle.size <= MAX_RESULT_BYTES && self.nodes.takes_small_outputs.load(Ordering::Relaxed);
         can_inline.then(|| (bundle.digest.clone(), SmallBundle { bundle: Some(bundle.clone()), data: data.clone() }))
@@ -107,12 +107,12 @@ impl Files {
         attempt: &Attempt,
         outputs: &Outputs,
         private: &Path,
-        packed: &mut Packed,
-    ) -> Result<String, Trouble> {
+        packed: &mut PackedOutputs,
+    ) -> Result<String, TransferError> {
         loop {
             let unpacked = packed.bundle.as_ref().map_or(0, |(bundle, _)| bundle.unpacked);
             match self.upload(attempt, packed).await {
-                Err(Trouble::TooLarge(message)) if unpacked > MAX_INLINE_BYTES => {
+                Err(TransferError::TooLarge(message)) if unpacked > MAX_INLINE_BYTES => {
                     *packed = self.pack(&Outputs { max_bytes: Some(unpacked / 2), ..outputs.clone() }, private).await?;
                     packed.warnings.insert(0, message);
                 }
@@ -122,11 +122,11 @@ impl Files {
     }
 
     /// Uploads the bundle, with retries. Returns its digest, or an empty string if there are no outputs.
-    pub async fn upload(&self, attempt: &Attempt, packed: &Packed) -> Result<String, Trouble> {
+    pub async fn upload(&self, attempt: &Attempt, packed: &PackedOutputs) -> Result<String, TransferError> {
         let Some((bundle, content)) = &packed.bundle else { return Ok(String::new()) };
-        let mut tries = self.nodes.tries(attempt);
+        let mut tries = self.nodes.retry_state(attempt);
         while let Err(status) = upload(&mut tries, bundle, content).await {
-            tries.failed(&status).await?;
+            tries.back_off(&status).await?;
         }
         Ok(bundle.digest.clone())
     }
@@ -134,7 +134,7 @@ impl Files {
 
 impl Packer {
     /// Packs into memory or a scratch file. Blocking.
-    fn pack(self, work: &Path, stop: &CancellationToken) -> Result<Packed, Trouble> {
+    fn pack(self, work: &Path, stop: &CancellationToken) -> Result<PackedOutputs, TransferError> {
         // Try memory first: for a short job, creating a file on disk costs more than the packing.
         let mut file = disk::memory_file(c"hodei-outputs", &[])?;
         let mut output = self.run(&file, None, stop)?;
@@ -148,7 +148,7 @@ impl Packer {
         }
 
         let Some((digest, size, unpacked, files)) = output.bundle else {
-            return Ok(Packed { bundle: None, missing: output.missing, warnings: output.warnings });
+            return Ok(PackedOutputs { bundle: None, missing: output.missing, warnings: output.warnings });
         };
         let content = match size {
             _ if !output.is_written => Content::Streamed(Source::Repacked(Arc::new(self))),
@@ -156,11 +156,16 @@ impl Packer {
             _ => Content::Streamed(Source::File(Arc::new(file.into()))),
         };
         let bundle = Some((Bundle { digest, size, unpacked, files }, content));
-        Ok(Packed { bundle, missing: output.missing, warnings: output.warnings })
+        Ok(PackedOutputs { bundle, missing: output.missing, warnings: output.warnings })
     }
 
     /// Runs [`Task::Pack`] as the job's user. Blocking.
-    fn run(&self, file: &File, part: Option<Range<u64>>, stop: &CancellationToken) -> Result<TaskOutput, Trouble> {
+    fn run(
+        &self,
+        file: &File,
+        part: Option<Range<u64>>,
+        stop: &CancellationToken,
+    ) -> Result<TaskOutput, TransferError> {
         let task = Task::Pack { private: self.private.clone(), outputs: self.outputs.clone(), part };
         task.run_as(self.outputs.user.as_ref(), &self.program, file, stop)
     }
@@ -201,7 +206,7 @@ impl Source {
 }
 
 /// Uploads a bundle with one call. The node replies with the offset from which it needs the data.
-async fn upload(tries: &mut Tries<'_>, bundle: &Bundle, content: &Content) -> Result<(), Status> {
+async fn upload(tries: &mut RetryState<'_>, bundle: &Bundle, content: &Content) -> Result<(), Status> {
     let (data, source) = match content {
         Content::Inline(data) => (data.clone(), None),
         Content::Streamed(source) => (Bytes::new(), Some(source)),
@@ -235,7 +240,7 @@ async fn upload(tries: &mut Tries<'_>, bundle: &Bundle, content: &Content) -> Re
 
 /// Sends the bundle from `offset` on. Returns only if that fails, or if the node's answer is overdue.
 async fn send(
-    tries: &mut Tries<'_>,
+    tries: &mut RetryState<'_>,
     sender: mpsc::Sender<Bytes>,
     source: &Source,
     mut offset: u64,
@@ -268,7 +273,7 @@ async fn send(
             Ok(Err(_)) => break,
             Err(_) => return nodes::stalled(),
         }
-        tries.reached(offset);
+        tries.record_progress(offset);
     }
 
     // End the request stream, and give the node time to store the bundle.

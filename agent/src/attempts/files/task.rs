@@ -16,9 +16,9 @@ use nix::libc::{EIO, ENOMEM, EROFS};
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
-use super::{FOLDER, Trouble};
+use super::{FOLDER, TransferError};
 use crate::{
-    host::{job_dir::User, reserve::is_full, shortage::Shortage},
+    host::{job_dir::User, reserve::is_full, shortage::ShortageMonitor},
     process::spawn::{Program, helper},
     store::intent::Outputs,
 };
@@ -91,19 +91,20 @@ impl Task {
         program: &Program,
         file: &File,
         stop: &CancellationToken,
-    ) -> Result<TaskOutput, Trouble> {
+    ) -> Result<TaskOutput, TransferError> {
         let Some(user) = user else { return self.run(file, stop) };
-        helper::run((program, COMMAND), user, self, file, stop)?
-            .map_err(|status| Trouble::Passing(format!("the file transfer helper exited unexpectedly ({status})")))?
+        helper::run((program, COMMAND), user, self, file, stop)?.map_err(|status| {
+            TransferError::Transient(format!("the file transfer helper exited unexpectedly ({status})"))
+        })?
     }
 
-    fn run(&self, file: &File, stop: &CancellationToken) -> Result<TaskOutput, Trouble> {
+    fn run(&self, file: &File, stop: &CancellationToken) -> Result<TaskOutput, TransferError> {
         let (Self::Pack { private, .. } | Self::Unpack { private, .. }) = self;
         let dir = folder(private)?;
 
         let output = match self {
             Self::Unpack { pieces, kept, .. } if pieces.iter().any(|piece| piece.overwrites_any(kept, file, stop)) => {
-                return Err(Trouble::Kept);
+                return Err(TransferError::ConflictsWithKeptFile);
             }
             Self::Unpack { pieces, task, .. } => unpack(pieces, task.as_deref(), &dir, file, stop),
             Self::Pack { outputs, part, .. } => pack(outputs, &dir, part.clone(), file, stop),
@@ -114,16 +115,16 @@ impl Task {
 
 #[must_use]
 pub fn main() -> ExitCode {
-    helper::main(|task: Task, file| task.run(&file, &CancellationToken::new()), Trouble::Refused)
+    helper::main(|task: Task, file| task.run(&file, &CancellationToken::new()), TransferError::Permanent)
 }
 
 /// The job's working directory. Fails if the job has removed it or replaced it with a symlink.
-fn folder(private: &Path) -> Result<PathBuf, Trouble> {
+fn folder(private: &Path) -> Result<PathBuf, TransferError> {
     let folder = private.join(FOLDER);
     if [private, &folder].iter().all(|dir| fs::symlink_metadata(dir).is_ok_and(|found| found.is_dir())) {
         return Ok(folder);
     }
-    Err(Trouble::Refused("the working directory was removed or replaced".to_owned()))
+    Err(TransferError::Permanent("the working directory was removed or replaced".to_owned()))
 }
 
 fn unpack(
@@ -172,7 +173,7 @@ fn pack(
     let Chosen { selection, mut missing, found, warnings } =
         hodei_bundle::Outputs { patterns: &patterns, excluded: &excluded, max_bytes }.choose(dir)?;
 
-    if outputs.is_of_rank
+    if outputs.is_gang_member
         && !found.is_empty()
         && let Some(message) = &mut missing
     {
@@ -201,19 +202,19 @@ fn truncated(mut message: String) -> String {
 }
 
 /// Classifies a bundle error. Paths in the message are made relative to the job's working directory.
-fn classify_error(error: &Error, dir: &Path) -> Trouble {
+fn classify_error(error: &Error, dir: &Path) -> TransferError {
     let message = truncated(error.to_string().replace(&format!("{}/", dir.display()), ""));
     match error {
-        _ if error.is_no_space() => Trouble::NoSpace(message),
-        Error::Damaged(_) => Trouble::Damaged(message),
-        Error::Stream(_) => Trouble::Passing(message),
-        Error::File { error, .. } if is_machine_fault(error) => Trouble::Passing(message),
-        _ => Trouble::Refused(message),
+        _ if error.is_no_space() => TransferError::NoSpace(message),
+        Error::Damaged(_) => TransferError::Damaged(message),
+        Error::Stream(_) => TransferError::Transient(message),
+        Error::File { error, .. } if is_machine_fault(error) => TransferError::Transient(message),
+        _ => TransferError::Permanent(message),
     }
 }
 
 fn is_machine_fault(error: &io::Error) -> bool {
-    Shortage::caused(error) || matches!(error.raw_os_error(), Some(EIO | ENOMEM | EROFS))
+    ShortageMonitor::is_shortage_error(error) || matches!(error.raw_os_error(), Some(EIO | ENOMEM | EROFS))
 }
 
 /// Reads a byte range of a file. It has its own position, because many tasks may read one cached file. Reads fail once
@@ -292,8 +293,10 @@ mod tests {
             let error = io::Error::from_raw_os_error(code);
             classify_error(&Error::File { action: "write", path: "/work/a".into(), error }, Path::new("/work"))
         };
-        assert!(matches!([EIO, EROFS].map(of), [Trouble::Passing(_), Trouble::Passing(_)]));
-        assert!(matches!(of(nix::libc::ENAMETOOLONG), Trouble::Refused(why) if why.starts_with("cannot write a: ")));
+        assert!(matches!([EIO, EROFS].map(of), [TransferError::Transient(_), TransferError::Transient(_)]));
+        assert!(
+            matches!(of(nix::libc::ENAMETOOLONG), TransferError::Permanent(why) if why.starts_with("cannot write a: "))
+        );
     }
 
     #[test]
@@ -311,7 +314,7 @@ mod tests {
             r#"{"matched":[0], "bundle":["digest", 1, 2, 3], "is_written":true, "missing":"m", "warnings":["w"],
                 "needs_disk":true}"#,
         );
-        assert_round_trip::<Vec<Trouble>>(
+        assert_round_trip::<Vec<TransferError>>(
             r#"[{"Refused":"e"}, {"Damaged":"e"}, {"NoSpace":"e"}, {"TooLarge":"e"}, {"Passing":"e"}, "Kept"]"#,
         );
     }

@@ -10,15 +10,15 @@ use super::*;
 const LEASE_DURATION: Duration = Duration::from_secs(10);
 
 /// An answer on its way, the attempts that the leader has extended with it, and their new deadline.
-struct Answer(LeaseExtended, Vec<AttemptKey>, Boot);
+struct Answer(LeaseExtended, Vec<AttemptKey>, BootTime);
 
 struct World {
     random: StdRng,
     table: LeaseTable,
-    now: Boot,
+    now: BootTime,
     sequence: u64,
     /// The latest deadline that was granted to each attempt and has arrived. Zero after a refusal.
-    granted: BTreeMap<AttemptKey, Boot>,
+    granted: BTreeMap<AttemptKey, BootTime>,
     under_way: Vec<Answer>,
     /// Whether the gateway and the leader of this stream know packed heartbeats.
     knows_packing: bool,
@@ -30,7 +30,7 @@ impl World {
         self.sequence += 1;
         let named: Vec<_> = self.granted.keys().copied().filter(|_| !self.random.random_bool(skipped)).collect();
         let mut heartbeat = WorkerHeartbeat { sequence: self.sequence, ..WorkerHeartbeat::default() };
-        self.table.sign_off(&mut heartbeat, &named, self.now);
+        self.table.fill_heartbeat(&mut heartbeat, &named, self.now);
         let rest_extended = !heartbeat.packed_attempts.is_empty();
         assert!(self.knows_packing || !rest_extended, "a node of an earlier release would extend nothing");
         let listed = heartbeat.attempts.iter().filter_map(|wire| AttemptKey::from_wire(Some(wire)));
@@ -67,7 +67,7 @@ impl World {
         assert!(moved.iter().all(|(key, to)| extended.contains(key) && *to == until), "{moved:?} were not all granted");
         for (key, granted) in &mut self.granted {
             if answer.refused.contains(&key.to_wire()) {
-                *granted = Boot::default();
+                *granted = BootTime::default();
             } else if extended.contains(key) && *granted > self.now {
                 *granted = until.max(*granted);
             }
@@ -110,7 +110,7 @@ fn no_lease_lasts_longer_than_a_leader_has_granted() {
         let mut world = World {
             random: StdRng::seed_from_u64(seed),
             table: LeaseTable::default(),
-            now: Boot::default(),
+            now: BootTime::default(),
             sequence: 0,
             granted: BTreeMap::new(),
             under_way: Vec::new(),

@@ -12,13 +12,13 @@ fn roster(slots: u32, gpus: &[&str]) -> Roster {
     Roster::new(WorkerCapacity::new(&capacity, gpus.iter().map(|id| (*id).to_owned()).collect()))
 }
 
-fn gpus(gpu: u32) -> Needs {
-    Needs::of(Some(&Resources { gpu, ..Resources::default() }))
+fn gpus(gpu: u32) -> ResourceRequest {
+    ResourceRequest::of(Some(&Resources { gpu, ..Resources::default() }))
 }
 
-const SLOT: fn() -> Needs = Needs::default;
+const SLOT: fn() -> ResourceRequest = ResourceRequest::default;
 
-fn admitted(roster: &Roster, attempt: u32, needs: Needs) -> Arc<Attempt> {
+fn admitted(roster: &Roster, attempt: u32, needs: ResourceRequest) -> Arc<Attempt> {
     let Admission::New(admitted) = roster.admit(key(attempt), needs) else { panic!("{attempt} is new") };
     admitted
 }
@@ -45,16 +45,17 @@ fn no_attempt_is_admitted_twice() {
 #[test]
 fn attempts_that_do_not_fit_wait_in_order() {
     let roster = roster(2, &[]);
-    let [half, small] = [51, 1].map(|memory_mb| Needs::of(Some(&Resources { memory_mb, ..Resources::default() })));
+    let [half, small] =
+        [51, 1].map(|memory_mb| ResourceRequest::of(Some(&Resources { memory_mb, ..Resources::default() })));
     let first = admitted(&roster, 1, half);
-    first.started(7);
+    first.mark_started(7);
     let others = [half, SLOT(), small].into_iter().zip(2..).map(|(needs, at)| admitted(&roster, at, needs));
     let all: Vec<_> = std::iter::once(first).chain(others).collect();
     let phases = || all.iter().map(|attempt| attempt.phase()).collect::<Vec<_>>();
     assert_eq!(phases(), [Phase::Running, Phase::Waiting, Phase::Waiting, Phase::Waiting], "nobody overtakes");
-    assert_eq!(roster.refs().len(), 4, "heartbeats list all");
-    all[0].given_up();
-    roster.place_freed();
+    assert_eq!(roster.leased_attempts().len(), 4, "heartbeats list all");
+    all[0].mark_abandoned();
+    roster.assign_lanes();
     assert_eq!(phases(), [Phase::Ended, Phase::Starting, Phase::Starting, Phase::Waiting]);
     assert!(!roster.decline_waiting(key(3), "too late"));
     assert!(roster.decline_waiting(key(4), "cancelled"));
@@ -64,7 +65,7 @@ fn attempts_that_do_not_fit_wait_in_order() {
     assert_eq!(declined(&roster), "the agent is full");
     roster.drain();
     assert_eq!((roster.waiting().len(), declined(&roster).as_str()), (0, DRAINING));
-    assert_eq!(roster.refs().len(), 2, "those that have their place go on");
+    assert_eq!(roster.leased_attempts().len(), 2, "those that have their place go on");
 }
 
 #[test]
@@ -72,7 +73,7 @@ fn attempts_with_equal_resources_are_queued_at_a_slot_and_run_in_order() {
     let roster = roster(2, &[]);
     let ordered = |at: u32| {
         let attempt = admitted(&roster, at + 1, SLOT());
-        attempt.ordered();
+        attempt.mark_ordered();
         attempt
     };
     let all: Vec<_> = (0..20).map(ordered).collect();
@@ -82,42 +83,42 @@ fn attempts_with_equal_resources_are_queued_at_a_slot_and_run_in_order() {
     assert_eq!(lanes(&[0, 1, 2, 3, 4, 17]), [holds(0), holds(1), lines(0), lines(1), lines(0), lines(1)]);
     assert_eq!(lanes(&[18, 19]), [(Phase::Waiting, None); 2], "the lines are long enough");
     // No process of the first attempt is left. This frees capacity, although the result is not written yet.
-    all[0].processes_gone();
-    roster.place_freed();
+    all[0].mark_processes_gone();
+    roster.assign_lanes();
     assert_eq!(lanes(&[1, 2, 3, 4, 18]), [holds(1), holds(0), lines(1), lines(0), lines(0)]);
     // The next two have ended as well. The agent learns of their ends in the other order.
-    all[4].processes_gone();
-    all[2].processes_gone();
-    roster.place_freed();
+    all[4].mark_processes_gone();
+    all[2].mark_processes_gone();
+    roster.assign_lanes();
     assert_eq!((lanes(&[6, 8]), all[19].phase()), (vec![holds(0), lines(0)], Phase::Queued));
     assert!(!roster.decline_waiting(key(9), "cancelled"), "its watchdog may have started it");
     // One attempt steps back. It gets the next free lane and is in no line.
-    roster.step_back(&all[8]);
+    roster.return_to_waiting(&all[8]);
     assert_eq!(all[8].lane(), (Phase::Waiting, None));
     for lane in [6, 10, 12, 14, 16, 18, 19] {
-        all[lane].processes_gone();
+        all[lane].mark_processes_gone();
     }
-    roster.place_freed();
+    roster.assign_lanes();
     assert_eq!(all[8].lane(), holds(0));
     roster.drain();
-    roster.step_back(&all[5]);
+    roster.return_to_waiting(&all[5]);
     assert_eq!((all[5].phase(), declined(&roster).as_str()), (Phase::Ended, DRAINING));
 }
 
 #[test]
 fn attempts_are_queued_only_behind_short_jobs_with_equal_resources() {
-    let small = Needs::of(Some(&Resources { memory_mb: 1, ..Resources::default() }));
+    let small = ResourceRequest::of(Some(&Resources { memory_mb: 1, ..Resources::default() }));
     for (first, second) in [(SLOT(), small), (small, SLOT()), (SLOT(), SLOT().with_secrets(true)), (gpus(1), gpus(1))] {
         let roster = roster(1, &["0"]);
-        assert!(admitted(&roster, 1, first).ordered());
+        assert!(admitted(&roster, 1, first).mark_ordered());
         assert_eq!(admitted(&roster, 2, second).phase(), Phase::Waiting, "{first:?}, {second:?}");
         assert_eq!(admitted(&roster, 3, first).phase(), Phase::Waiting, "nobody overtakes");
     }
     let roster = roster(1, &[]);
     let first = admitted(&roster, 1, SLOT());
     assert_eq!(admitted(&roster, 2, SLOT()).phase(), Phase::Waiting, "the first one is not ordered");
-    first.ordered();
-    first.started(7);
+    first.mark_ordered();
+    first.mark_started(7);
     assert_eq!(admitted(&roster, 3, SLOT()).phase(), Phase::Waiting);
 }
 
@@ -133,8 +134,8 @@ fn no_gpu_is_given_to_two_live_attempts() {
     assert_eq!((waits.phase(), waits.gpus().len()), (Phase::Waiting, 0));
     assert!(matches!(roster.admit(key(5), gpus(4)), Admission::Declined));
     let old = roster.get(key(1)).unwrap();
-    old.given_up();
-    roster.place_freed();
+    old.mark_abandoned();
+    roster.assign_lanes();
     assert_eq!(waits.gpus(), ["5"]);
     assert!(roster.forget(key(3)).is_some());
     assert_eq!(admitted(&roster, 6, gpus(1)).gpus(), ["3"]);
@@ -147,7 +148,7 @@ fn the_gpu_of_a_warm_process_goes_to_its_attempts_first_and_to_others_last() {
     let bob = Some(2);
     let turns = [(ana, 1, "0"), (None, 1, "1"), (bob, 1, "1"), (ana, 1, "0"), (None, 2, "1,2"), (ana, 1, "0")];
     for (attempt, (warm, count, expected)) in (1..).zip(turns) {
-        assert_eq!(admitted(&roster, attempt, Needs { warm, ..gpus(count) }).gpus().join(","), expected);
+        assert_eq!(admitted(&roster, attempt, ResourceRequest { warm, ..gpus(count) }).gpus().join(","), expected);
         assert!(roster.forget(key(attempt)).is_some());
     }
 }

@@ -15,7 +15,7 @@ use super::{JobDir, open, removal};
 
 /// The state of a new folder in a private directory.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Folder {
+pub struct PristineFolder {
     name: &'static str,
     file_id: (u64, u64),
     access: [u32; 3],
@@ -24,7 +24,7 @@ pub struct Folder {
     flags: Option<IFlags>,
 }
 
-impl Folder {
+impl PristineFolder {
     /// Records the folder's state; `None` if it has extended attributes, such as ACLs, whose changes would go
     /// unnoticed.
     #[must_use]

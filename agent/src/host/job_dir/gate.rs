@@ -38,7 +38,7 @@ pub fn create(parent: &Path, user: Option<&User>) -> io::Result<()> {
     disk::ensure_dir(parent, 0o711)?;
     let gate = path(parent, user);
     let Some(user) = user else { return disk::ensure_dir(&gate, 0o700) };
-    disk::make_dir(&gate, 0o700)?;
+    disk::create_dir(&gate, 0o700)?;
 
     // Set the group even if ACLs work, because some programs check only the mode bits.
     chown(&gate, None, Some(user.gid))?;

@@ -6,7 +6,7 @@
 //!   [`JobDir`], [`remove`].
 //! - It accesses the paths that a job names only [`as_user`].
 //! - Inputs and outputs are moved by a [process of the job's user](crate::process::spawn::helper).
-//! - A directory is reused only for the same user, and only if it is [`Untouched`] or was restored from a [`Folder`] or
+//! - A directory is reused only for the same user, and only if it is [`PristineDir`] or was restored from a [`PristineFolder`] or
 //!   a [`Snapshot`].
 //! - A job decides the mode of its directories, so an isolating agent puts them behind a [gate].
 //!
@@ -39,7 +39,7 @@ use nix::{
 use rustix::fs::{CWD, Mode, OFlags, llistxattr, mkdirat, openat};
 use serde::{Deserialize, Serialize};
 
-pub use self::{folder::Folder, removal::remove, snapshot::Snapshot};
+pub use self::{folder::PristineFolder, removal::remove, snapshot::Snapshot};
 use super::disk;
 
 /// Several times the longest tick of the clock that Linux uses for file timestamps.
@@ -61,13 +61,13 @@ impl JobDir {
     /// Creates a private directory, its gate if the path has one, and `folder` in it. Ownership passes to `user` last.
     pub fn create(path: &Path, folder: Option<&str>, user: Option<&User>) -> io::Result<()> {
         if path.parent().is_some_and(gate::is_gate) {
-            gate::create(work_of(path), user)?;
+            gate::create(work_dir_of(path), user)?;
         }
 
         let create = || DirBuilder::new().mode(0o700).create(path);
         create().or_else(|error| match path.parent() {
             Some(work) if error.kind() == io::ErrorKind::NotFound => {
-                disk::make_dir(work, 0o711).and_then(|()| create())
+                disk::create_dir(work, 0o711).and_then(|()| create())
             }
             _ => Err(error),
         })?;
@@ -124,7 +124,7 @@ impl JobDir {
 
 /// The parent of a private directory, not counting a gate.
 #[must_use]
-pub fn work_of(private: &Path) -> &Path {
+pub fn work_dir_of(private: &Path) -> &Path {
     private.ancestors().skip(1).find(|dir| !gate::is_gate(dir)).expect("private directories are in the data directory")
 }
 
@@ -150,7 +150,7 @@ fn set_owner(file: &File, user: Option<&User>) -> io::Result<()> {
 /// The state of a new directory, for detecting later changes. The ctime alone would miss a change in the same clock
 /// tick.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Untouched {
+pub struct PristineDir {
     inode: Inode,
     /// The length of the list of extended attributes, which include ACLs.
     attributes: usize,
@@ -172,7 +172,7 @@ impl From<fs::Metadata> for Inode {
     }
 }
 
-impl Untouched {
+impl PristineDir {
     /// `None` unless `path` is a directory with exactly `entries` entries.
     #[must_use]
     pub fn of(path: &Path, entries: usize) -> Option<Self> {
@@ -184,7 +184,7 @@ impl Untouched {
     }
 
     /// Whether the directory is still in this state.
-    pub fn holds(&mut self, path: &Path) -> bool {
+    pub fn is_unchanged(&mut self, path: &Path) -> bool {
         if self.is_settled {
             return fs::symlink_metadata(path).is_ok_and(|meta| self.inode == meta.into());
         }
@@ -201,7 +201,7 @@ impl Untouched {
 
     /// Whether `user` owns the directory. `None` stands for the agent's user.
     #[must_use]
-    pub fn is_of(&self, user: Option<&User>) -> bool {
+    pub fn is_owned_by(&self, user: Option<&User>) -> bool {
         let [_, uid, gid] = self.inode.access;
         user.map_or_else(|| uid == geteuid().as_raw(), |user| (uid, gid) == (user.uid, user.gid))
     }

@@ -129,11 +129,11 @@ fn a_thread_has_the_permissions_of_a_user_and_then_its_own() {
 #[test]
 fn a_change_is_seen_also_once_only_the_inode_is_compared() {
     let dir = tempfile::tempdir().unwrap();
-    let mut untouched = Untouched::of(dir.path(), 0).unwrap();
+    let mut untouched = PristineDir::of(dir.path(), 0).unwrap();
     thread::sleep(2 * MAX_CLOCK_TICK);
-    assert!(untouched.holds(dir.path()) && untouched.holds(dir.path()));
+    assert!(untouched.is_unchanged(dir.path()) && untouched.is_unchanged(dir.path()));
     fs::write(dir.path().join("left"), "").unwrap();
-    assert!(!untouched.holds(dir.path()));
+    assert!(!untouched.is_unchanged(dir.path()));
 }
 
 #[test]

@@ -15,7 +15,7 @@ use nix::sys::signal::{SigSet, Signal};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio_util::sync::CancellationToken;
 
-use super::{FORK, Program, become_user, die_with_parent, take_stdin};
+use super::{FORK_LOCK, Program, become_user, die_with_parent, take_stdin};
 use crate::host::{disk, job_dir::User, socket::Socket};
 
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -38,7 +38,7 @@ pub fn run<Answer: DeserializeOwned>(
         command.arg0("hodei-files").arg(subcommand).env_clear().current_dir("/").stdin(theirs).stdout(Stdio::null());
         // Ctrl-C in the agent's terminal only starts a drain, so it must not reach the helper.
         command.process_group(0);
-        let _no_script_is_written = FORK.lock();
+        let _no_script_is_written = FORK_LOCK.lock();
         command.spawn()?
     };
 

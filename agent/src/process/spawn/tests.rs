@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::*;
-use crate::{host::cgroup::CgroupRoot, process::not_started::Obstacle};
+use crate::{host::cgroup::CgroupRoot, process::start_error::StartErrorKind};
 
 fn image(program: &str, arguments: &[&str]) -> Image {
     Image {
@@ -36,7 +36,7 @@ fn plain(image: &Image) -> (String, ExitStatus) {
 #[test]
 #[ignore = "needs root"]
 fn a_process_is_in_its_control_group_from_the_first_instruction() {
-    for root in CgroupRoot::usable_ones() {
+    for root in CgroupRoot::all_usable() {
         let name = format!("entered-{}", process::id());
         let cgroup = root.create(&name).unwrap();
         let (out, status) = output(&image("/bin/cat", &["/proc/self/cgroup"]), &in_group(&cgroup));
@@ -87,14 +87,14 @@ fn nothing_of_the_agent_is_inherited() {
 
 #[test]
 fn a_failed_start_names_the_obstacle() {
-    let obstacle = |image: &Image| image.spawn(&SpawnOptions::default()).unwrap_err().obstacle;
-    assert_eq!(obstacle(&image("/no/such/program", &[])), Obstacle::NotFound);
-    assert_eq!(obstacle(&image("/etc/passwd", &[])), Obstacle::NotPermitted);
+    let obstacle = |image: &Image| image.spawn(&SpawnOptions::default()).unwrap_err().kind;
+    assert_eq!(obstacle(&image("/no/such/program", &[])), StartErrorKind::NotFound);
+    assert_eq!(obstacle(&image("/etc/passwd", &[])), StartErrorKind::NotPermitted);
     let elsewhere = Image { directory: c"/no/such/directory".to_owned(), ..image("/bin/true", &[]) };
     let why = elsewhere.spawn(&SpawnOptions::default()).unwrap_err();
     assert_eq!(
-        (why.obstacle, why.message.as_str()),
-        (Obstacle::NoDirectory, "working directory /no/such/directory: does not exist")
+        (why.kind, why.message.as_str()),
+        (StartErrorKind::NoDirectory, "working directory /no/such/directory: does not exist")
     );
 }
 
@@ -121,5 +121,5 @@ fn reaping_returns_the_status_and_the_resources_used() {
     let result = image("/bin/sh", &["-c", "exit 7"]).spawn(&SpawnOptions::default()).unwrap();
     let (status, usage) = reap(result.pid).unwrap();
     assert_eq!(ExitStatus::from_raw(status).code(), Some(7));
-    assert!(usage.largest_kib > 0);
+    assert!(usage.peak_memory_kib > 0);
 }

@@ -40,7 +40,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Connection, NOT_RUN, framed,
+    Connection, NOT_RUN_EXIT_CODE, framed,
     output::Output,
     program::{self, Input, Session},
     pty::Terminal,
@@ -49,9 +49,9 @@ use super::{
 use crate::{
     host::socket,
     process::{
-        not_started::NotStarted,
         sessions::{self, STRAY_POLL_INTERVAL},
         spawn::{Image, SpawnOptions, take_stdin},
+        start_error::StartError,
     },
 };
 
@@ -63,7 +63,7 @@ const HANGUP_GRACE_PERIOD: Duration = Duration::from_secs(5);
 const MAX_OOM_SCORE: &str = "1000";
 
 /// Starts the process that runs a command inside `job`. `options` are the job's, with the agent connection as stdin.
-pub fn start(job: &Image, options: SpawnOptions) -> Result<Pid, NotStarted> {
+pub fn start(job: &Image, options: SpawnOptions) -> Result<Pid, StartError> {
     let arguments = vec![c"hodei-agent".to_owned(), std::ffi::CString::new(COMMAND).unwrap_or_default()];
     let image = Image { program: c"/proc/self/exe".to_owned(), arguments, ..job.clone() };
     Ok(image.spawn(&SpawnOptions { oom_score: Some(MAX_OOM_SCORE.to_owned()), ..options })?.pid)
@@ -78,7 +78,7 @@ pub fn main() -> ExitCode {
         runtime.shutdown_background();
         served
     });
-    if served.is_ok() { ExitCode::SUCCESS } else { ExitCode::from(NOT_RUN) }
+    if served.is_ok() { ExitCode::SUCCESS } else { ExitCode::from(NOT_RUN_EXIT_CODE) }
 }
 
 async fn serve(agent: OwnedFd) -> io::Result<()> {
@@ -94,7 +94,7 @@ async fn serve(agent: OwnedFd) -> io::Result<()> {
     let (outputs, mut written) = mpsc::channel(1);
     let running = async move {
         if let Err(error) = run(&request, &mut from_agent, &closing, &outputs).await {
-            let end = TerminalEnd { exit_code: NOT_RUN.into(), message: error.to_string() };
+            let end = TerminalEnd { exit_code: NOT_RUN_EXIT_CODE.into(), message: error.to_string() };
             let _ = outputs.send(Kind::End(end)).await;
         }
     };
@@ -154,7 +154,8 @@ async fn run(
     );
 
     let status = status?;
-    let exit_code = status.code().or_else(|| status.signal().map(|signal| 128 + signal)).unwrap_or(NOT_RUN.into());
+    let exit_code =
+        status.code().or_else(|| status.signal().map(|signal| 128 + signal)).unwrap_or(NOT_RUN_EXIT_CODE.into());
     let _ = outputs.send(Kind::End(TerminalEnd { exit_code, message: String::new() })).await;
 
     // Background processes of the command may keep writing.
@@ -190,7 +191,7 @@ async fn hang_up(child: &mut Child, leader: Pid, is_input_truncated: bool) -> io
     let _ = killpg(leader, Signal::SIGHUP);
     let has_timed_out = timeout(HANGUP_GRACE_PERIOD, child.wait()).await.is_err();
     if is_input_truncated {
-        sessions::end(leader.as_raw());
+        sessions::kill_session(leader.as_raw());
     } else if has_timed_out {
         let _ = killpg(leader, Signal::SIGKILL);
     }

@@ -1,4 +1,4 @@
-//! Accepts the clients of an [interactive](super::attend) job, and passes their input to its program.
+//! Accepts the clients of an [interactive](super::interactive) job, and passes their input to its program.
 //!
 //! Input survives reconnects of agents, nodes and clients: each connection starts with the number of bytes received so
 //! far, and the client resumes there. Only the newest connection is served.

@@ -1,10 +1,10 @@
-//! Interactive access to running jobs: a user runs a command inside one ([`command`]), or types into one ([`attend`]).
+//! Interactive access to running jobs: a user runs a command inside one ([`command`]), or types into one ([`interactive`]).
 //!
 //! Either way, a process inside the job does the work, and the agent only passes messages on between it and a client.
 
-pub mod attend;
 pub mod command;
 pub mod input;
+pub mod interactive;
 pub mod output;
 pub mod program;
 mod pty;
@@ -17,7 +17,7 @@ use tokio::net::UnixStream;
 use tokio_util::codec::{Framed, LengthDelimitedCodec};
 
 /// The exit code if a program could not be run inside the job, or has lost its input.
-pub const NOT_RUN: u8 = 125;
+pub const NOT_RUN_EXIT_CODE: u8 = 125;
 
 /// A connection between the agent and a process inside a job: `TerminalInput` goes in, `TerminalOutput` comes out.
 pub type Connection = Framed<UnixStream, LengthDelimitedCodec>;

@@ -12,7 +12,7 @@ use std::{
 use nix::unistd::setsid;
 use tokio::{io::AsyncWrite, process::Command};
 
-use super::{NOT_RUN, pty::Terminal};
+use super::{NOT_RUN_EXIT_CODE, pty::Terminal};
 use crate::process::spawn::{c_string, die_with_parent};
 
 /// The subcommand that sets up a session and executes a program: `begin-attended SESSION PROGRAM NAME ARGUMENT…`.
@@ -56,7 +56,7 @@ pub(super) fn command(session: Session<'_>, words: impl IntoIterator<Item: AsRef
 }
 
 /// The path and the arguments of a process that searches its own PATH for `name`, and executes that program.
-pub fn searching(name: CString, arguments: Vec<CString>) -> io::Result<(CString, Vec<CString>)> {
+pub fn with_path_search(name: CString, arguments: Vec<CString>) -> io::Result<(CString, Vec<CString>)> {
     let words = [c"hodei-agent".to_owned(), c_string(COMMAND)?, c_string(SAME_SESSION)?, name];
     Ok((c"/proc/self/exe".to_owned(), words.into_iter().chain(arguments).collect()))
 }
@@ -64,10 +64,10 @@ pub fn searching(name: CString, arguments: Vec<CString>) -> io::Result<(CString,
 #[must_use]
 pub fn main() -> ExitCode {
     let words: Vec<OsString> = env::args_os().skip(2).collect();
-    let [session, program, name, arguments @ ..] = &words[..] else { return ExitCode::from(NOT_RUN) };
+    let [session, program, name, arguments @ ..] = &words[..] else { return ExitCode::from(NOT_RUN_EXIT_CODE) };
     if let Err(error) = set_up_session(session) {
         eprintln!("hodei: cannot start {}: {error}", name.display());
-        return ExitCode::from(NOT_RUN);
+        return ExitCode::from(NOT_RUN_EXIT_CODE);
     }
 
     let error = process::Command::new(program).arg0(name).args(arguments).exec();

@@ -23,7 +23,7 @@ use tonic::Streaming;
 use super::{job_has_ended, port};
 use crate::{
     attempts::attempt::{Attempt, Phase},
-    process::terminal::NOT_RUN,
+    process::terminal::NOT_RUN_EXIT_CODE,
 };
 
 /// Limits forwarded connections, because each one needs buffers and two of the agent's file descriptors.
@@ -77,7 +77,7 @@ pub async fn serve(
 
     // Reset the connection. This is common, so the client gets no error message.
     stream.set_zero_linger()?;
-    Ok(TerminalEnd { exit_code: NOT_RUN.into(), message: String::new() })
+    Ok(TerminalEnd { exit_code: NOT_RUN_EXIT_CODE.into(), message: String::new() })
 }
 
 /// Forwards the client's data to the job, until the client closes its side.

@@ -4,10 +4,10 @@
 //!
 //! The agent opens a separate connection to its node for each client, so that a stalled reader blocks nothing else.
 
+mod connect;
 mod forward;
-mod memory;
+mod oom;
 mod port;
-mod reach;
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -24,7 +24,7 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use self::memory::{GroupOomKillPause, OomKillBaseline};
+use self::oom::{GroupOomKillPause, OomKillBaseline};
 use crate::{
     attempts::{
         attempt::{Attempt, Phase},
@@ -32,7 +32,7 @@ use crate::{
         usage,
     },
     link::Dial,
-    process::terminal::{Connection, NOT_RUN, receive, send},
+    process::terminal::{Connection, NOT_RUN_EXIT_CODE, receive, send},
     store::key::AttemptKey,
 };
 
@@ -82,7 +82,8 @@ pub async fn serve(dialer: Arc<impl Dial>, server: String, roster: Arc<Roster>, 
         },
     };
 
-    let end = result.unwrap_or_else(|error| TerminalEnd { exit_code: NOT_RUN.into(), message: error.to_string() });
+    let end =
+        result.unwrap_or_else(|error| TerminalEnd { exit_code: NOT_RUN_EXIT_CODE.into(), message: error.to_string() });
     let _ = outputs.send(TerminalOutput { kind: Some(Kind::End(end)) }).await;
     drop(outputs);
 
@@ -101,7 +102,7 @@ async fn attach(
     inputs: &mut Streaming<TerminalInput>,
     outputs: &mpsc::Sender<TerminalOutput>,
 ) -> io::Result<TerminalEnd> {
-    Ok(relay(reach::input(attempt).await?, inputs, outputs).await.unwrap_or_default())
+    Ok(relay(connect::input(attempt).await?, inputs, outputs).await.unwrap_or_default())
 }
 
 async fn run(
@@ -115,7 +116,7 @@ async fn run(
     let _oom_pause = GroupOomKillPause::job_of(pid);
     let kills = OomKillBaseline::job_of(pid);
 
-    let (mut connection, _own_child) = reach::command(attempt, pid).await?;
+    let (mut connection, _own_child) = connect::command(attempt, pid).await?;
     let order = OpenTerminal { ticket: String::new(), ..order };
     send(&mut connection, TerminalInput { kind: Some(terminal_input::Kind::Open(order)) }).await;
     let end = relay(connection, inputs, outputs).await;

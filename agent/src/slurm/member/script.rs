@@ -19,7 +19,7 @@ use crate::{
     slurm::{
         exec::{self, Leader},
         output_files,
-        protocol::{Inherited, Job, Machine},
+        protocol::{InheritedLimits, Job, Machine},
         variables::Allocation,
     },
 };
@@ -52,7 +52,7 @@ impl Script {
         let interpreter = interpreter(&text);
         let login = bash::prepare(&allocation.directory, &interpreter, batch.logs_in, &mut variables)?;
         let mut command =
-            exec::command(&Inherited::of_this_process(), login.iter().map(String::as_str).chain(interpreter));
+            exec::command(&InheritedLimits::of_this_process(), login.iter().map(String::as_str).chain(interpreter));
         command.arg(allocation.directory.script()).args(&batch.arguments).envs(&variables.0);
         command.stdin(stdin.map_or_else(Stdio::null, Stdio::from)).stdout(stdout).stderr(stderr.try_clone()?);
         let leader = Leader::spawn(&mut command)?;

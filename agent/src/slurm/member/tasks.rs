@@ -36,7 +36,7 @@ use crate::{
         exec::{self, Leader},
         lines::Lines,
         output_files,
-        protocol::{Event, Frame, Input, Order, Start, StepId, Stream, Up},
+        protocol::{Event, Frame, Input, Order, StartStep, StepId, Stream, Up},
         variables::Allocation,
     },
 };
@@ -84,7 +84,7 @@ struct OutputRouter<'a> {
 
 pub async fn run(
     allocation: Rc<Allocation>,
-    start: Start,
+    start: StartStep,
     stdin: Option<OwnedFd>,
     controls: UnboundedReceiver<Control>,
     events: Events,
@@ -103,7 +103,12 @@ pub async fn run(
     events.send(Event::Done, Bytes::new());
 }
 
-fn spawn(allocation: &Allocation, start: &Start, mut stdin: Option<OwnedFd>, tasks: &mut Vec<Task>) -> io::Result<()> {
+fn spawn(
+    allocation: &Allocation,
+    start: &StartStep,
+    mut stdin: Option<OwnedFd>,
+    tasks: &mut Vec<Task>,
+) -> io::Result<()> {
     let program = &start.program;
     let directory = Path::new(&program.directory);
     let node = start.parts.iter().position(|part| part.rank == allocation.rank).ok_or(io::ErrorKind::InvalidData)?;
@@ -137,7 +142,7 @@ fn spawn(allocation: &Allocation, start: &Start, mut stdin: Option<OwnedFd>, tas
 
 async fn follow(
     allocation: &Allocation,
-    start: &Start,
+    start: &StartStep,
     tasks: &mut [Task],
     mut child_exits: tokio::signal::unix::Signal,
     mut controls: UnboundedReceiver<Control>,
@@ -242,7 +247,7 @@ impl OutputRouter<'_> {
     }
 
     /// The futures that copy a task's stdout and stderr.
-    fn copies<'a>(&'a self, start: &Start, task: &mut Task) -> Vec<impl Future<Output = ()> + use<'a>> {
+    fn copies<'a>(&'a self, start: &StartStep, task: &mut Task) -> Vec<impl Future<Output = ()> + use<'a>> {
         let child = &mut task.leader.child;
         let pipes: [Option<Box<dyn AsyncRead + Send + Unpin>>; 2] =
             [child.stdout.take().map(|pipe| Box::new(pipe) as _), child.stderr.take().map(|pipe| Box::new(pipe) as _)];

@@ -1,6 +1,6 @@
 //! Chooses the machines, cores and GPUs of a step.
 
-use crate::slurm::protocol::{Demand, Gpus, Machine, Memory, Part, Rank};
+use crate::slurm::protocol::{Demand, Gpus, Machine, Memory, Rank, StepPart};
 
 /// The resources of one machine that no step holds.
 #[derive(Clone, Debug)]
@@ -12,7 +12,7 @@ pub struct FreeResources {
 
 impl FreeResources {
     /// The free resources of each machine, after subtracting `parts`.
-    pub fn subtracting<'a>(machines: &[Machine], parts: impl Iterator<Item = &'a Part>) -> Vec<Self> {
+    pub fn subtracting<'a>(machines: &[Machine], parts: impl Iterator<Item = &'a StepPart>) -> Vec<Self> {
         let whole = |machine: &Machine| Self {
             cores: machine.cores,
             gpus: (0..machine.gpus.len()).collect(),
@@ -31,7 +31,7 @@ impl FreeResources {
 }
 
 /// Places a step, and returns its parts in rank order; `None` if too few resources are free.
-pub fn place(demand: &Demand, machines: &[Machine], free: &[FreeResources]) -> Option<Vec<Part>> {
+pub fn place(demand: &Demand, machines: &[Machine], free: &[FreeResources]) -> Option<Vec<StepPart>> {
     // Find how many tasks fit on each allowed machine.
     let claim = |rank: Rank, tasks| claim(demand, machines.get(rank)?, &free[rank], tasks);
     let max_tasks = demand.tasks_per_machine.unwrap_or(demand.tasks).min(demand.tasks);
@@ -50,13 +50,13 @@ pub fn place(demand: &Demand, machines: &[Machine], free: &[FreeResources]) -> O
     let mut parts = Vec::new();
     for ((rank, _), tasks) in chosen.into_iter().zip(number_tasks(&counts, demand.is_cyclic)) {
         let resources = claim(rank, tasks.len() as u64)?;
-        parts.push(Part { rank, tasks, ..resources });
+        parts.push(StepPart { rank, tasks, ..resources });
     }
     Some(parts)
 }
 
 /// The resources that `tasks` tasks would hold on a machine; `None` if they are not free.
-fn claim(demand: &Demand, machine: &Machine, free: &FreeResources, tasks: u64) -> Option<Part> {
+fn claim(demand: &Demand, machine: &Machine, free: &FreeResources, tasks: u64) -> Option<StepPart> {
     let cores = (tasks * demand.cores_per_task).min(machine.cores).max(tasks * demand.min_cores_per_task);
     let gpus = match demand.gpus {
         Gpus::Shared => 0,
@@ -72,7 +72,12 @@ fn claim(demand: &Demand, machine: &Machine, free: &FreeResources, tasks: u64) -
     };
 
     let gpus = free.gpus.get(..usize::try_from(gpus).ok()?)?.to_vec();
-    (cores <= free.cores && memory_mb <= free.memory_mb).then(|| Part { cores, gpus, memory_mb, ..Part::default() })
+    (cores <= free.cores && memory_mb <= free.memory_mb).then(|| StepPart {
+        cores,
+        gpus,
+        memory_mb,
+        ..StepPart::default()
+    })
 }
 
 /// How many tasks each machine gets: at least one, and then an even share, or as many as `--ntasks-per-node` says.

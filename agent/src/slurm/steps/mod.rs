@@ -18,7 +18,8 @@ use nix::libc::{SIGKILL, SIGTERM};
 
 use self::layout::{FreeResources, place};
 use super::protocol::{
-    ClientId, Demand, Down, Event, Frame, Input, Job, Order, Part, Program, Rank, Reply, Request, Start, StepId, Up,
+    ClientId, Demand, Down, Event, Frame, Input, Job, Order, Program, Rank, Reply, Request, StartStep, StepId,
+    StepPart, Up,
 };
 
 /// Name prefixes of the variables that tasks get even if the script has unset them.
@@ -36,7 +37,7 @@ struct RunningStep {
     /// `None` after the step's `srun` has disconnected.
     caller: Option<Caller>,
     /// The parts that are still running.
-    parts: Vec<Part>,
+    parts: Vec<StepPart>,
     overlaps: bool,
 }
 
@@ -174,7 +175,7 @@ impl Coordinator {
         }
     }
 
-    fn start(&mut self, caller: Caller, demand: &Demand, program: Program, parts: Vec<Part>) {
+    fn start(&mut self, caller: Caller, demand: &Demand, program: Program, parts: Vec<StepPart>) {
         let step = self.next_step;
         self.next_step += 1;
 
@@ -184,14 +185,14 @@ impl Coordinator {
         self.reply(caller, Reply::Started { step, parts: parts.clone(), wants_input: reads_input && !is_local });
 
         let variables = self.variables(step, caller, demand, &parts);
-        let start = Start { program, gpus: demand.gpus, parts: parts.clone(), variables, stdin_of };
+        let start = StartStep { program, gpus: demand.gpus, parts: parts.clone(), variables, stdin_of };
         for part in &parts {
             self.outbox.push((part.rank, Down::Start(step, Box::new(start.clone())).into()));
         }
         self.running.insert(step, RunningStep { caller: Some(caller), parts, overlaps: demand.overlaps });
     }
 
-    fn variables(&self, step: StepId, caller: Caller, demand: &Demand, parts: &[Part]) -> BTreeMap<String, String> {
+    fn variables(&self, step: StepId, caller: Caller, demand: &Demand, parts: &[StepPart]) -> BTreeMap<String, String> {
         let mut variables = self.job.variables.clone();
         variables.retain(|name, _| JOB_VARIABLES.iter().any(|start| name.starts_with(start)));
         // Keep the value from the environment of `srun`: scripts change it for libraries that read the job's name.

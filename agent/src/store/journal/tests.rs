@@ -1,9 +1,9 @@
 use std::{thread, time::Duration};
 
 use super::*;
-use crate::{log::capture::WhenFull, store::intent::Terms};
+use crate::{log::capture::WhenFull, store::intent::AttemptOptions};
 
-const TERMS: Terms = Terms {
+const TERMS: AttemptOptions = AttemptOptions {
     lost_after: Duration::from_secs(60),
     when_full: WhenFull::Block,
     has_terminal: false,
@@ -16,12 +16,12 @@ fn key(attempt: u32) -> AttemptKey {
 }
 
 fn intend(journal: &Journal, attempt: u32) {
-    journal.sync(journal.intend(&Intent::new(key(attempt), "s", TERMS, None, &[])).unwrap()).unwrap();
+    journal.sync(journal.write_intent(&Intent::new(key(attempt), "s", TERMS, None, &[])).unwrap()).unwrap();
 }
 
 fn conclude(journal: &Journal, attempt: u32) {
     let result = JobResult { attempt: Some(key(attempt).to_wire()), ..JobResult::default() };
-    journal.sync(journal.conclude(key(attempt), &result, None).unwrap()).unwrap();
+    journal.sync(journal.write_result(key(attempt), &result, None).unwrap()).unwrap();
 }
 
 /// Which attempts there are, and whether they have an intent and a result.
@@ -60,11 +60,11 @@ fn output_is_kept_with_its_result_and_changes_nothing_of_it() {
     let journal = Journal::open(dir.path()).unwrap();
     let result = JobResult { attempt: Some(key(1).to_wire()), ..JobResult::default() };
     let line = LogBatch { first_sequence: 1, lens: vec![2], kinds: vec![1], data: "a\n".into(), ..LogBatch::default() };
-    journal.sync(journal.conclude(key(1), &result, Some(line.clone())).unwrap()).unwrap();
+    journal.sync(journal.write_result(key(1), &result, Some(line.clone())).unwrap()).unwrap();
     conclude(&journal, 2);
     drop(journal);
     let next = Journal::open(dir.path()).unwrap();
-    assert_eq!((next.output(key(1)), next.output(key(2))), (Some(line), None));
+    assert_eq!((next.short_log(key(1)), next.short_log(key(2))), (Some(line), None));
     assert_eq!(next.attempts()[0].2, Some(result));
 }
 
@@ -73,46 +73,46 @@ fn an_attempt_that_only_waited_is_known_unless_its_intent_may_be_lost() {
     let dir = tempfile::tempdir().unwrap();
     let journal = Journal::open(dir.path()).unwrap();
     intend(&journal, 1);
-    (2..=5).for_each(|attempt| journal.waits(key(attempt)));
+    (2..=5).for_each(|attempt| journal.write_waiting(key(attempt)));
     intend(&journal, 3);
     conclude(&journal, 4);
     journal.forget(key(5));
     drop(journal);
     let next = Journal::open(dir.path()).unwrap();
-    assert_eq!(next.waited(), [key(2)]);
+    assert_eq!(next.waiting_attempts(), [key(2)]);
     // The next file has the attempt, too.
     intend(&next, 6);
     drop(next);
     let path = dir.path().join(NAME);
     let mut content = fs::read(&path).unwrap();
-    assert_eq!(Journal::open(dir.path()).unwrap().waited(), [key(2)]);
+    assert_eq!(Journal::open(dir.path()).unwrap().waiting_attempts(), [key(2)]);
     let end = content.iter().rposition(|byte| *byte != 0).unwrap();
     content[end] ^= 1;
     fs::write(&path, content).unwrap();
-    assert!(Journal::open(dir.path()).unwrap().waited().is_empty());
+    assert!(Journal::open(dir.path()).unwrap().waiting_attempts().is_empty());
 }
 
 #[test]
 fn the_previous_session_is_known_unless_the_journal_is_damaged_or_a_copy() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join(NAME);
-    let previous = || Journal::open(dir.path()).unwrap().previous();
+    let previous = || Journal::open(dir.path()).unwrap().previous_session();
     let journal = Journal::open(dir.path()).unwrap();
-    assert_eq!(journal.previous(), None);
+    assert_eq!(journal.previous_session(), None);
     intend(&journal, 1);
     assert_eq!(previous(), None, "the cluster does not know it");
-    journal.registered().unwrap();
+    journal.mark_registered().unwrap();
     let first = journal.session();
     drop(journal);
     let journal = Journal::open(dir.path()).unwrap();
-    assert_eq!(journal.previous(), Some(first));
+    assert_eq!(journal.previous_session(), Some(first));
     // A process that never registered keeps the name of the session before it.
     intend(&journal, 2);
     drop(journal);
     assert_eq!(previous(), Some(first));
 
     let whole = fs::read(&path).unwrap();
-    let intent = record(&whole, 0).unwrap().1;
+    let intent = parse_record(&whole, 0).unwrap().1;
     for offset in [9, 20, 30, intent + 9] {
         let mut damaged = whole.clone();
         damaged[offset] ^= 1;
@@ -150,7 +150,7 @@ fn a_damaged_record_is_lost_with_all_records_after_it() {
     (1..=3).for_each(|attempt| intend(&journal, attempt));
     let path = dir.path().join(NAME);
     let whole = fs::read(&path).unwrap();
-    let second = record(&whole, 0).unwrap().1;
+    let second = parse_record(&whole, 0).unwrap().1;
     for offset in [second, second + 5, second + 50] {
         let mut damaged = whole.clone();
         damaged[offset] ^= 1;

@@ -15,7 +15,7 @@ use hodei_slurm::getopt::Parsed;
 use super::{Call, Failure, Outcome, print};
 use crate::slurm::{
     exec,
-    protocol::{Inherited, Job, Rank},
+    protocol::{InheritedLimits, Job, Rank},
     variables::{VISIBLE_GPUS, Variables, gpu_variables},
 };
 
@@ -47,7 +47,7 @@ pub(super) async fn run(call: Call) -> Outcome {
     leave_gpus_to_members(&mut variables, &call.job, call.rank);
     let mut program = options::program(&options, variables, words)?;
     program.directory = env::current_dir()?.into();
-    program.inherited = Inherited::of_this_process();
+    program.inherited = InheritedLimits::of_this_process();
 
     step::run(call, demand, program, options::limits(&options)?, options.has("quiet")).await
 }

@@ -18,7 +18,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{job_has_ended, memory};
+use super::{job_has_ended, oom};
 use crate::{
     attempts::attempt::{Attempt, Phase},
     host::{
@@ -39,11 +39,11 @@ const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(10);
 /// The input socket of a job that version 0.3.0 has started, in its private directory.
 const LEGACY_INPUT_SOCKET: &str = ".hodei-input";
 
-/// Connects to the [main process](crate::process::terminal::attend) of an interactive job, as soon as it listens.
+/// Connects to the [main process](crate::process::terminal::interactive) of an interactive job, as soon as it listens.
 pub async fn input(attempt: &Attempt) -> io::Result<Connection> {
     let connecting = async {
         while attempt.phase() == Phase::Running {
-            if let (Some(pid), Some(private)) = (attempt.pid(), attempt.private())
+            if let (Some(pid), Some(private)) = (attempt.pid(), attempt.private_dir())
                 && let Ok(stream) = try_connect(pid, attempt, private).await
                 // Check the peer, because any process could bind that address.
                 && stream.peer_cred()?.pid() == Some(pid.cast_signed())
@@ -94,7 +94,7 @@ fn pair() -> io::Result<(UnixStream, OwnedFd)> {
 /// Starts the process from the agent, with the job's settings as `/proc` shows them. This is the fallback for watchdogs
 /// of version 0.3.0 and older, which ignore the request.
 async fn without_watchdog(attempt: &Attempt, pid: u32) -> io::Result<(Connection, Option<OwnChild>)> {
-    let private = attempt.private().ok_or_else(job_has_ended)?.to_owned();
+    let private = attempt.private_dir().ok_or_else(job_has_ended)?.to_owned();
     let user = spawn_blocking(move || owner(&private)).await.map_err(io::Error::other)??;
     let variables = fs::read(format!("/proc/{pid}/environ")).map_err(|_| job_has_ended())?;
     let variables = variables.split(|byte| *byte == 0).filter(|variable| !variable.is_empty());
@@ -106,7 +106,7 @@ async fn without_watchdog(attempt: &Attempt, pid: u32) -> io::Result<(Connection
         user: geteuid().is_root().then_some(user),
     };
 
-    let limits = memory::groups_of(pid).filter(|group| Cgroup::at(group.clone()).entrance().is_ok()).collect();
+    let limits = oom::groups_of(pid).filter(|group| Cgroup::at(group.clone()).open_procs_file().is_ok()).collect();
     let (ours, theirs) = pair()?;
     let started = command::start(&job, SpawnOptions { limits, stdin: Some(theirs), ..SpawnOptions::default() });
     let child = OwnChild(started.map_err(|error| io::Error::other(error.message))?);

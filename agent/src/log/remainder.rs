@@ -6,7 +6,7 @@ use std::{io, path::Path};
 use hodei_proto::v1::{LogBatch, LogEnd};
 
 use super::{
-    Figures, Log,
+    Log, LogTotals,
     batch::{Batcher, GAP, STDERR, STDOUT, UNKNOWN_GAP_SIZE},
     entries,
     progress::Progress,
@@ -38,21 +38,21 @@ pub fn complete(dir: &Path, from: &Progress, rest: [Vec<u8>; 2]) -> io::Result<(
 
 /// Completes a spool that lacks an unknown amount of output, by appending a gap record without a count. A guess, such
 /// as one line, could hide the loss of hundreds. Idempotent.
-pub fn incomplete(dir: &Path) -> io::Result<(Index, LogEnd)> {
+pub fn complete_with_gap(dir: &Path) -> io::Result<(Index, LogEnd)> {
     let (mut index, last) = spool::recover(dir, u64::MAX)?;
-    let (figures, ends_with_gap) = figures(&index, last)?;
+    let (figures, ends_with_gap) = read_totals(&index, last)?;
     if ends_with_gap {
         return Ok((index, figures.end));
     }
 
     let mut batcher = Batcher::resume(&Progress::of(&figures, 0, [0; 2]));
-    batcher.lose(wall_ms());
+    batcher.push_unknown_gap(wall_ms());
     let end = append(dir, &mut index, batcher)?;
     Ok((index, end))
 }
 
-/// The end of a log with a [`remark`]. It is durable, and not published yet.
-pub struct Remarked {
+/// The end of a log with a [`append_remark`]. It is durable, and not published yet.
+pub struct PendingRemark {
     pub end: LogEnd,
     batches: Vec<LogBatch>,
     positions: Vec<FramePosition>,
@@ -60,22 +60,22 @@ pub struct Remarked {
 }
 
 /// Appends a line to the stderr of a finished log whose totals are `end`. A `short` log is moved to a new spool.
-pub fn remark(dir: &Path, end: LogEnd, short: Option<LogBatch>, line: &str) -> io::Result<Remarked> {
-    let mut batcher = Batcher::resume(&Progress::of(&Figures { end, ..Figures::default() }, 0, [0; 2]));
+pub fn append_remark(dir: &Path, end: LogEnd, short: Option<LogBatch>, line: &str) -> io::Result<PendingRemark> {
+    let mut batcher = Batcher::resume(&Progress::of(&LogTotals { end, ..LogTotals::default() }, 0, [0; 2]));
     batcher.push(STDERR, line.as_bytes(), wall_ms());
     batcher.flush(wall_ms());
-    let batches: Vec<_> = short.into_iter().chain(batcher.take_full()).collect();
+    let batches: Vec<_> = short.into_iter().chain(batcher.take_closed()).collect();
 
     let (mut writer, index) = Writer::new(dir);
     let positions = writer.append(&batches)?;
     writer.sync()?;
-    Ok(Remarked { end: batcher.figures(), batches, positions, index })
+    Ok(PendingRemark { end: batcher.totals(), batches, positions, index })
 }
 
-impl Remarked {
+impl PendingRemark {
     pub fn publish(self, log: &Log) {
         if log.ends_at(0) {
-            log.begin(self.index);
+            log.set_index(self.index);
         }
         // Obsolete spool files need no removal here: they are deleted with the attempt's record.
         log.publish(self.batches, self.positions);
@@ -83,8 +83,8 @@ impl Remarked {
 }
 
 /// The totals of the readable part of a spool, and whether it ends with a gap record without a count.
-fn figures(index: &Index, last: u64) -> io::Result<(Figures, bool)> {
-    let mut figures = Figures::default();
+fn read_totals(index: &Index, last: u64) -> io::Result<(LogTotals, bool)> {
+    let mut figures = LogTotals::default();
     let mut ends_with_gap = false;
     let mut from = index.first_available().unwrap_or(last + 1);
 
@@ -98,7 +98,7 @@ fn figures(index: &Index, last: u64) -> io::Result<(Figures, bool)> {
             }
         }
         match batches.last() {
-            Some(batch) => from = super::last_of(batch) + 1,
+            Some(batch) => from = super::last_sequence_of(batch) + 1,
             None => break,
         }
     }
@@ -110,11 +110,11 @@ fn figures(index: &Index, last: u64) -> io::Result<(Figures, bool)> {
 fn append(dir: &Path, index: &mut Index, mut batcher: Batcher) -> io::Result<LogEnd> {
     batcher.flush(wall_ms());
     let (mut writer, _) = Writer::new(dir);
-    for position in writer.append(&batcher.take_full())? {
-        index.note(position);
+    for position in writer.append(&batcher.take_closed())? {
+        index.add_frame(position);
     }
     writer.sync()?;
-    Ok(batcher.figures())
+    Ok(batcher.totals())
 }
 
 #[cfg(test)]
@@ -131,13 +131,13 @@ mod tests {
         // These entries are in the spool, but were never published.
         batcher.push(STDOUT, b"two\n", 1);
         batcher.flush(1);
-        Writer::new(dir.path()).0.append(&batcher.take_full()).unwrap();
+        Writer::new(dir.path()).0.append(&batcher.take_closed()).unwrap();
         let mut whole = batcher;
         whole.push(STDOUT, b"three", 1);
         whole.push(STDERR, b"err\n", 1);
         for _ in 0..2 {
             let (index, end) = complete(dir.path(), &progress, [b"two\nthree".to_vec(), b"err\n".to_vec()]).unwrap();
-            assert_eq!(end, whole.figures());
+            assert_eq!(end, whole.totals());
             let all: Vec<_> = (1..=4).map(|at| index.locate(at).is_some()).collect();
             assert_eq!(all, [true; 4]);
         }
@@ -149,18 +149,18 @@ mod tests {
         let mut batcher = Batcher::default();
         batcher.push(STDOUT, b"one\n", 1);
         batcher.flush(1);
-        Writer::new(dir.path()).0.append(&batcher.take_full()).unwrap();
-        batcher.lose(1);
+        Writer::new(dir.path()).0.append(&batcher.take_closed()).unwrap();
+        batcher.push_unknown_gap(1);
         for _ in 0..2 {
-            let (index, end) = incomplete(dir.path()).unwrap();
-            assert_eq!(end, batcher.figures());
+            let (index, end) = complete_with_gap(dir.path()).unwrap();
+            assert_eq!(end, batcher.totals());
             assert_eq!((end.last_sequence, end.lines, end.dropped), (2, 1, 0));
             let batches = spool::read(&index.locate(2).unwrap(), 2, u64::MAX).unwrap();
             let last = entries(batches.last().unwrap()).unwrap().pop().unwrap();
             assert_eq!((last.sequence, last.kind, &*last.data), (2, GAP, &UNKNOWN_GAP_SIZE[..]));
         }
         let empty = tempfile::tempdir().unwrap();
-        assert_eq!(incomplete(empty.path()).unwrap().1.last_sequence, 1);
+        assert_eq!(complete_with_gap(empty.path()).unwrap().1.last_sequence, 1);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::link::Patience;
+use crate::link::Timeouts;
 
 const MAX_TIMEOUT: Duration = Duration::from_secs(20);
 /// No timeout grows beyond the shortest lease divided by this.
@@ -21,8 +21,8 @@ pub struct AdaptiveTimeouts {
 }
 
 impl AdaptiveTimeouts {
-    pub fn link_timeouts(self, usual: Patience, lease: Option<Duration>) -> Patience {
-        Patience { connect: self.attach_timeout(usual.connect, lease), ping: adapt(usual.ping, self.ping, lease) }
+    pub fn link_timeouts(self, usual: Timeouts, lease: Option<Duration>) -> Timeouts {
+        Timeouts { connect: self.attach_timeout(usual.connect, lease), ping: adapt(usual.ping, self.ping, lease) }
     }
 
     pub fn attach_timeout(self, usual: Duration, lease: Option<Duration>) -> Duration {
@@ -55,13 +55,13 @@ mod tests {
             let mut lateness = AdaptiveTimeouts::default();
             let lease = lease.map(Duration::from_secs);
             let timeouts = expected.map(|_| {
-                let ping = lateness.link_timeouts(Patience::USUAL, lease).ping;
+                let ping = lateness.link_timeouts(Timeouts::DEFAULT, lease).ping;
                 lateness.stream_ended(Duration::from_secs(3), Some(ping));
                 ping.as_secs()
             });
             assert_eq!(timeouts, expected);
             lateness.stream_ended(STABLE_STREAM_AGE, None);
-            assert_eq!(lateness.link_timeouts(Patience::USUAL, lease), Patience::USUAL);
+            assert_eq!(lateness.link_timeouts(Timeouts::DEFAULT, lease), Timeouts::DEFAULT);
         }
     }
 }

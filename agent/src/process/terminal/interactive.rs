@@ -29,7 +29,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    NOT_RUN,
+    NOT_RUN_EXIT_CODE,
     input::{self, CLIENT_RECONNECT_TIMEOUT, InputServer, Screen},
     output::Output,
     program::{self, Input, Session},
@@ -38,7 +38,7 @@ use super::{
 use crate::{
     host::procfs::children_of,
     process::{
-        exit::die_of,
+        exit::die_of_signal,
         notes,
         sessions::{self, STRAY_POLL_INTERVAL, Strays},
     },
@@ -81,27 +81,27 @@ pub fn main() -> ExitCode {
     let mut arguments = env::args_os().skip(2);
     let settings = arguments.next().and_then(|text| serde_json::from_slice(text.as_encoded_bytes()).ok());
     let (Some(settings), Ok(runtime)) = (settings, Builder::new_current_thread().enable_all().build()) else {
-        return ExitCode::from(NOT_RUN);
+        return ExitCode::from(NOT_RUN_EXIT_CODE);
     };
 
-    let status = runtime.block_on(attend(&settings, arguments.collect()));
+    let status = runtime.block_on(supervise(&settings, arguments.collect()));
     runtime.shutdown_background();
 
     match status {
         Ok(status) => {
             if let Some(signal) = status.signal() {
-                die_of(signal);
+                die_of_signal(signal);
             }
-            ExitCode::from(status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(NOT_RUN))
+            ExitCode::from(status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(NOT_RUN_EXIT_CODE))
         }
         Err(error) => {
             eprintln!("hodei: cannot run the job: {error}");
-            ExitCode::from(NOT_RUN)
+            ExitCode::from(NOT_RUN_EXIT_CODE)
         }
     }
 }
 
-async fn attend(settings: &Settings, command: Vec<OsString>) -> io::Result<ExitStatus> {
+async fn supervise(settings: &Settings, command: Vec<OsString>) -> io::Result<ExitStatus> {
     let started_at = Instant::now();
     let job = env::var("HODEI_JOB_ID").unwrap_or_default();
     let mut terminate = signal(SignalKind::terminate())?;
@@ -147,7 +147,7 @@ async fn attend(settings: &Settings, command: Vec<OsString>) -> io::Result<ExitS
                     let seconds = CLIENT_RECONNECT_TIMEOUT.as_secs();
                     eprintln!("hodei: the client was disconnected for {seconds} s, and the rest of the input is lost");
                     // A wait status has the exit code in its second byte.
-                    break ExitStatus::from_raw(i32::from(NOT_RUN) << 8);
+                    break ExitStatus::from_raw(i32::from(NOT_RUN_EXIT_CODE) << 8);
                 }
                 result = &mut copying, if !is_output_done => {
                     result?;
@@ -162,7 +162,7 @@ async fn attend(settings: &Settings, command: Vec<OsString>) -> io::Result<ExitS
     // mistakes the truncated input for complete.
     let is_still_running = child.id().is_some();
     if screen.is_none() && server.input.is_some() && is_still_running {
-        sessions::end(Pid::this().as_raw());
+        sessions::kill_session(Pid::this().as_raw());
     }
 
     // Copy the remaining output, without waiting for the client to display it.
@@ -193,7 +193,7 @@ async fn keep_for_inspection(private: &Path, job: &str, status: ExitStatus, keep
     let _ = write_marker();
 
     let notice = format!("the command has failed ({status}), and the job stays for {}", format_duration(keep));
-    let _ = fs::write(private.join(notes::PROGRESS), format!("{notice}\n"));
+    let _ = fs::write(private.join(notes::PROGRESS_FILE), format!("{notice}\n"));
     eprintln!("hodei: {notice}");
     eprintln!("hodei: to inspect the job, run `hodei-node job exec -it {job} -- sh` in another terminal");
     eprintln!("hodei: Ctrl-C or `hodei-node job cancel {job}` ends it");
@@ -210,7 +210,7 @@ async fn keep_for_inspection(private: &Path, job: &str, status: ExitStatus, keep
 /// exited, so this process signals them instead.
 async fn wait_for_other_processes(leader: Pid) {
     // A child that the watchdog is just starting is still in the watchdog's session.
-    let mut strays = Strays::outside(&[Pid::this(), leader, Pid::parent()]);
+    let mut strays = Strays::excluding(&[Pid::this(), leader, Pid::parent()]);
     loop {
         let remaining = children_of(Pid::parent());
         if remaining.iter().all(|pid| *pid == Pid::this()) {

@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{
     Executor, SupervisedJob, Supervisor,
-    plan::{Allocation, Job, Plan, Prepared, Readiness, Ready},
+    plan::{Allocation, Job, Plan, PreparedAttempt, ProcessSpec, Readiness},
     slots::Workspace,
     warm,
 };
@@ -24,9 +24,9 @@ use crate::{
     log::mask::Mask,
     process::{
         account::Account,
-        not_started::{NotStarted, Obstacle},
+        start_error::{StartError, StartErrorKind},
     },
-    store::{journal::Written, key::AttemptKey},
+    store::{journal::UnsyncedRecord, key::AttemptKey},
 };
 
 /// The attempt was not started, and must wait for a lane again.
@@ -47,9 +47,9 @@ impl Executor {
         let job = Arc::new(job);
 
         loop {
-            let Ok(lane) = timeout_at(deadline, attempt.turn()).await else {
+            let Ok(lane) = timeout_at(deadline, attempt.await_lane()).await else {
                 // The next iteration sees either the decline, or a lane that was assigned just in time.
-                self.roster.decline_waiting(attempt.key, Decline::no_room());
+                self.roster.decline_waiting(attempt.key, Decline::no_capacity());
                 continue;
             };
             let Some(lane) = lane else {
@@ -60,17 +60,17 @@ impl Executor {
 
             let shortage = self.shortage.current();
             if !shortage.is_empty() {
-                return self.decline(&attempt, Decline::lacking(&shortage)).await;
+                return self.decline(&attempt, Decline::shortage(&shortage)).await;
             }
 
             match self.start(&attempt, &job, lane).await {
                 Ok(()) => return,
                 Err(StartAborted) if Instant::now() >= deadline => {
-                    return self.decline(&attempt, Decline::no_room()).await;
+                    return self.decline(&attempt, Decline::no_capacity()).await;
                 }
                 Err(StartAborted) => {
-                    self.dir.journal().waits(attempt.key);
-                    self.roster.step_back(&attempt);
+                    self.dir.journal().write_waiting(attempt.key);
+                    self.roster.return_to_waiting(&attempt);
                 }
             }
         }
@@ -84,7 +84,7 @@ impl Executor {
     }
 
     fn plan(&self, key: AttemptKey, job: Arc<Job>, gpus: Option<Vec<String>>) -> Plan {
-        Plan { key, job, dirs: self.dir.of(key), gpus, settings: self.settings.clone(), warm_slot: None }
+        Plan { key, job, dirs: self.dir.attempt_dirs(key), gpus, settings: self.settings.clone(), warm_slot: None }
     }
 
     /// Prepares the attempt, orders its start, and supervises it to its end.
@@ -96,13 +96,13 @@ impl Executor {
         let is_queued = attempt.phase() == Phase::Queued;
         let prepared =
             if is_queued { self.prepare_queued(plan, lane).await } else { self.prepare(attempt, plan, lane).await };
-        let (plan, Prepared { mut allocation, intent, ready }, unsynced) = match prepared {
+        let (plan, PreparedAttempt { mut allocation, intent, ready }, unsynced) = match prepared {
             Ok(Some(prepared)) => prepared,
             Ok(None) => return Err(StartAborted),
             Err(error) => {
                 tracing::error!(%error, "cannot write the record of an attempt to disk; the attempt is declined");
                 let message = format!("the agent cannot write its record to disk: {error}");
-                self.decline(attempt, self.lacks(&message)).await;
+                self.decline(attempt, self.report_shortage(&message)).await;
                 return Ok(());
             }
         };
@@ -130,10 +130,10 @@ impl Executor {
             Err(error) => return self.handle_failed_start(attempt, plan, allocation, error, is_queued).await,
         };
 
-        let holds_lane = attempt.ordered();
+        let holds_lane = attempt.mark_ordered();
         if holds_lane {
             // Other attempts can now be queued behind this one.
-            self.roster.place_freed();
+            self.roster.assign_lanes();
             tracing::info!(name = job.spec.name, "starting");
         } else {
             tracing::debug!(name = job.spec.name, "queued behind another job");
@@ -152,7 +152,7 @@ impl Executor {
             orders,
             cgroup_is_dirty,
             cleared: false,
-            stays: false,
+            is_frozen: false,
         };
         self.supervise(attempt, job, &mut reports, None).await
     }
@@ -164,16 +164,16 @@ impl Executor {
         attempt: &Arc<Attempt>,
         plan: Plan,
         allocation: Allocation,
-        error: NotStarted,
+        error: StartError,
         is_queued: bool,
     ) -> Result<(), StartAborted> {
-        let watchdog_failed = error.obstacle == Obstacle::NoWatchdog;
-        let may_be_unfit = !is_queued && error.obstacle.may_be_of_machine();
+        let watchdog_failed = error.kind == StartErrorKind::NoWatchdog;
+        let may_be_unfit = !is_queued && error.kind.may_be_machine_specific();
         let is_unfit = blocking(move || {
             if watchdog_failed {
                 let _ = allocation.slot.close();
             }
-            plan.give_back(allocation);
+            plan.release(allocation);
 
             // Other workers will be asked to run this check, so blame the machine only if the check fails here.
             may_be_unfit && plan.check_machine().is_err()
@@ -183,7 +183,7 @@ impl Executor {
         if is_queued || watchdog_failed {
             return Err(StartAborted);
         }
-        self.not_started(attempt, error, is_unfit, None).await;
+        self.report_not_started(attempt, error, is_unfit, None).await;
         Ok(())
     }
 
@@ -195,8 +195,8 @@ impl Executor {
         plan: &Plan,
         workspace: &mut Workspace,
         user: Option<Account>,
-        unsynced: Option<Written>,
-    ) -> Result<Ready, NotStarted> {
+        unsynced: Option<UnsyncedRecord>,
+    ) -> Result<ProcessSpec, StartError> {
         let retained = workspace.warm_state.as_ref().map_or(0, |_| warm::retained_uploads(&plan.job.spec).len());
         let kept = workspace.warm_state.as_ref().map(|warm_state| warm_state.kept.clone()).unwrap_or_default();
 
@@ -216,10 +216,10 @@ impl Executor {
         let plan = plan.clone();
         let dir = Arc::clone(&self.dir);
         blocking(move || {
-            let ready = plan.ready(user.as_ref())?;
+            let ready = plan.process_spec(user.as_ref())?;
             if let Some(written) = unsynced {
                 let synced = dir.journal().sync(written);
-                synced.map_err(|error| NotStarted::lacking("the agent cannot write its record to disk", &error))?;
+                synced.map_err(|error| StartError::shortage("the agent cannot write its record to disk", &error))?;
             }
             Ok(ready)
         })
@@ -233,7 +233,7 @@ impl Executor {
         attempt: &Arc<Attempt>,
         mut plan: Plan,
         lane: usize,
-    ) -> io::Result<Option<(Plan, Prepared, Option<Written>)>> {
+    ) -> io::Result<Option<(Plan, PreparedAttempt, Option<UnsyncedRecord>)>> {
         let dir = Arc::clone(&self.dir);
         let slots = Arc::clone(&self.slots);
         let attempt = Arc::clone(attempt);
@@ -253,7 +253,7 @@ impl Executor {
             match dir.journal().sync(written) {
                 Ok(()) => Ok(Some((plan, prepared, None))),
                 Err(error) => {
-                    plan.give_back(prepared.allocation);
+                    plan.release(prepared.allocation);
                     Err(error)
                 }
             }
@@ -267,14 +267,14 @@ impl Executor {
         &self,
         mut plan: Plan,
         lane: usize,
-    ) -> io::Result<Option<(Plan, Prepared, Option<Written>)>> {
+    ) -> io::Result<Option<(Plan, PreparedAttempt, Option<UnsyncedRecord>)>> {
         let dir = Arc::clone(&self.dir);
         let slots = Arc::clone(&self.slots);
         let prepare = move || io::Result::Ok((plan.prepare_queued(lane, dir.journal(), &slots)?, plan));
         let (Some((prepared, written)), plan) = self.disk_queue.run(prepare).await? else { return Ok(None) };
 
         if let Err(error) = self.dir.journal().synced(written).await {
-            blocking(move || plan.give_back(prepared.allocation)).await;
+            blocking(move || plan.release(prepared.allocation)).await;
             return Err(error);
         }
         Ok(Some((plan, prepared, None)))

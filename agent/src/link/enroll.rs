@@ -22,7 +22,7 @@ use super::{
     tls,
 };
 use crate::{
-    host::{disk, error::Exit},
+    host::{disk, error::FatalError},
     store::data_dir::{CA, CERT, KEY},
 };
 
@@ -46,7 +46,7 @@ struct PendingEnrollment {
 }
 
 /// Enrolls with any of `servers`, and stores the new identity in `pki`.
-pub async fn enrol(pki: &Path, token: &str, servers: &[String], worker_id: &str) -> Result<Identity, Exit> {
+pub async fn enroll(pki: &Path, token: &str, servers: &[String], worker_id: &str) -> Result<Identity, FatalError> {
     let token = parse_token(token)?;
     let pending = prepare(pki, &token, worker_id).map_err(|error| unwritable(pki, &error))?;
 
@@ -67,29 +67,29 @@ pub async fn enrol(pki: &Path, token: &str, servers: &[String], worker_id: &str)
 /// wants a removed agent back: the old one may be reusable, and may still be in a unit file. False for agents of
 /// version 0.1.0, which did not record their token.
 #[must_use]
-pub fn is_new(pki: &Path, token: &Token) -> bool {
+pub fn is_new_token(pki: &Path, token: &Token) -> bool {
     let known = disk::read_if_there(&pki.join(TOKEN_FILE)).ok().flatten();
     known.is_some_and(|known| known != token.secret_hash())
 }
 
 /// Parses a token, which must have the agent role.
-pub fn parse_token(text: &str) -> Result<Token, Exit> {
-    let token: Token = text.parse().map_err(|error| Exit::bad_input(format!("token: {error}")))?;
+pub fn parse_token(text: &str) -> Result<Token, FatalError> {
+    let token: Token = text.parse().map_err(|error| FatalError::bad_input(format!("token: {error}")))?;
     match token.role {
         Role::Agent => Ok(token),
-        role => Err(Exit::not_allowed(format!(
+        role => Err(FatalError::not_allowed(format!(
             "the token is for the role {role}; create one for an agent with `token create --role agent`"
         ))),
     }
 }
 
-fn unwritable(pki: &Path, error: &std::io::Error) -> Exit {
-    Exit::bad_input(format!("{}: {error}", pki.display()))
+fn unwritable(pki: &Path, error: &std::io::Error) -> FatalError {
+    FatalError::bad_input(format!("{}: {error}", pki.display()))
 }
 
 /// Reads the key and the nonce of an earlier try, or creates them. Both are durable before this returns.
 fn prepare(pki: &Path, token: &Token, worker_id: &str) -> std::io::Result<PendingEnrollment> {
-    disk::make_dir(pki, 0o700)?;
+    disk::create_dir(pki, 0o700)?;
     let key_path = pki.join(KEY);
     let nonce_path = pki.join(NONCE_FILE);
 
@@ -125,7 +125,7 @@ async fn request_with_retries(
     token: &Token,
     request: &EnrollRequest,
     servers: &[String],
-) -> Result<EnrollResponse, Exit> {
+) -> Result<EnrollResponse, FatalError> {
     let deadline = Instant::now() + ENROLL_TIMEOUT;
     let mut backoff = RECONNECT_BACKOFF;
     let mut overload_backoff = OVERLOAD_BACKOFF;
@@ -147,11 +147,11 @@ async fn request_with_retries(
         tracing::info!(reason = last_error, "not enrolled yet; retrying");
         tokio::time::sleep(backoff.next_jittered(MIN_DELAY_SHARE)).await;
     }
-    Err(Exit::unreachable(format!("no node could enroll this agent: {last_error}")))
+    Err(FatalError::unreachable(format!("no node could enroll this agent: {last_error}")))
 }
 
 enum EnrollError {
-    Fatal(Exit),
+    Fatal(FatalError),
     Retryable(String),
     /// The node has accepted the connection, and closed it without an answer.
     Dropped(String),
@@ -160,7 +160,7 @@ enum EnrollError {
 async fn request_once(token: &Token, request: &EnrollRequest, server: &str) -> Result<EnrollResponse, EnrollError> {
     let (config, verifier) = tls::enrolling_config(token).map_err(EnrollError::Fatal)?;
     let channel = tls::connect(server, config).await.map_err(|error| match verifier.mismatched() {
-        true => EnrollError::Fatal(Exit::bad_input(format!("{server}: {OtherAuthority}"))),
+        true => EnrollError::Fatal(FatalError::bad_input(format!("{server}: {OtherAuthority}"))),
         false => EnrollError::Retryable(error.to_string()),
     })?;
 
@@ -173,22 +173,22 @@ async fn request_once(token: &Token, request: &EnrollRequest, server: &str) -> R
 fn classify(status: &Status) -> EnrollError {
     let message = format!("enrollment refused: {}", status.message());
     match status.code() {
-        Code::PermissionDenied | Code::Unauthenticated => EnrollError::Fatal(Exit::not_allowed(message)),
-        Code::InvalidArgument => EnrollError::Fatal(Exit::bad_input(message)),
+        Code::PermissionDenied | Code::Unauthenticated => EnrollError::Fatal(FatalError::not_allowed(message)),
+        Code::InvalidArgument => EnrollError::Fatal(FatalError::bad_input(message)),
         Code::NotFound | Code::AlreadyExists | Code::FailedPrecondition | Code::OutOfRange | Code::Unimplemented => {
-            EnrollError::Fatal(Exit::other(message))
+            EnrollError::Fatal(FatalError::other(message))
         }
         _ if status.source().is_some() => EnrollError::Dropped(status.message().to_owned()),
         _ => EnrollError::Retryable(status.message().to_owned()),
     }
 }
 
-fn store(pki: &Path, token: &Token, key: &KeyPair, response: &EnrollResponse) -> Result<Identity, Exit> {
+fn store(pki: &Path, token: &Token, key: &KeyPair, response: &EnrollResponse) -> Result<Identity, FatalError> {
     let key_pem = key.serialize_pem();
     let ca = response.ca_bundle_pem.as_bytes();
     let cert = response.certificate_pem.as_bytes();
     let identity = Identity::from_pem(ca, cert, key_pem.as_bytes())
-        .map_err(|reason| Exit::other(format!("invalid enrollment response: {reason}")))?;
+        .map_err(|reason| FatalError::other(format!("invalid enrollment response: {reason}")))?;
 
     let written = disk::write_durably(&pki.join(TOKEN_FILE), &token.secret_hash())
         .and_then(|()| disk::write_durably(&pki.join(CA), ca))

@@ -6,19 +6,19 @@ use std::io;
 use nix::errno::Errno;
 use serde::{Deserialize, Serialize};
 
-use crate::host::shortage::Shortage;
+use crate::host::shortage::ShortageMonitor;
 
 /// Why a process could not be started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NotStarted {
+pub struct StartError {
     #[serde(rename = "obstacle")]
-    pub obstacle: Obstacle,
+    pub kind: StartErrorKind,
     pub message: String,
 }
 
 /// The kind of a start failure. [`crate::attempts::executor::outcome::could_not_start`] translates it for the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Obstacle {
+pub enum StartErrorKind {
     /// No such command or interpreter.
     NotFound,
     /// The program is not executable, or permission was denied.
@@ -28,7 +28,7 @@ pub enum Obstacle {
     Other,
     /// The lease expired before the start.
     #[serde(rename = "TooLate")]
-    TooLate,
+    LeaseExpired,
     /// The job was stopped, or its watchdog exited, while the job was still queued. Also used if the agent has given up
     /// fetching the inputs, which another worker may be able to get.
     Withdrawn,
@@ -40,85 +40,85 @@ pub enum Obstacle {
     NoInput,
     /// It is not known whether the attempt has a process. Only watchdogs of version 0.1.0 report this.
     #[serde(rename = "Unclear")]
-    Unclear,
+    Unknown,
     /// The watchdog did not start, has died, or accepts no more jobs. It is not known whether the attempt has a
     /// process.
     NoWatchdog,
     /// The machine lacks a resource that every process needs. This is not the job's fault.
     #[serde(rename = "Lacking")]
-    Lacking,
+    Shortage,
     /// A path of the job is on a file system that does not respond. It may work on another machine.
     Unreachable,
 }
 
-impl Obstacle {
+impl StartErrorKind {
     /// Whether the failure may be specific to this machine.
     #[must_use]
-    pub fn may_be_of_machine(self) -> bool {
+    pub fn may_be_machine_specific(self) -> bool {
         matches!(self, Self::NotFound | Self::NotPermitted | Self::NoAccount | Self::NoDirectory | Self::Unreachable)
     }
 }
 
-impl NotStarted {
+impl StartError {
     #[must_use]
     pub fn not_found(message: impl Into<String>) -> Self {
-        Self { obstacle: Obstacle::NotFound, message: message.into() }
+        Self { kind: StartErrorKind::NotFound, message: message.into() }
     }
 
     #[must_use]
     pub fn not_permitted(message: impl Into<String>) -> Self {
-        Self { obstacle: Obstacle::NotPermitted, message: message.into() }
+        Self { kind: StartErrorKind::NotPermitted, message: message.into() }
     }
 
     #[must_use]
     pub fn no_directory(message: impl Into<String>) -> Self {
-        Self { obstacle: Obstacle::NoDirectory, message: message.into() }
+        Self { kind: StartErrorKind::NoDirectory, message: message.into() }
     }
 
     #[must_use]
     pub fn no_account(name: &str) -> Self {
-        Self { obstacle: Obstacle::NoAccount, message: format!("user {name}: not known on this machine") }
+        Self { kind: StartErrorKind::NoAccount, message: format!("user {name}: not known on this machine") }
     }
 
     #[must_use]
-    pub fn too_late() -> Self {
-        Self { obstacle: Obstacle::TooLate, message: "its lease had already run out".to_owned() }
+    pub fn lease_expired() -> Self {
+        Self { kind: StartErrorKind::LeaseExpired, message: "its lease had already run out".to_owned() }
     }
 
     /// The start was cancelled while the job was still queued.
     #[must_use]
     pub fn withdrawn() -> Self {
-        Self { obstacle: Obstacle::Withdrawn, message: "its watchdog did not start it in time".to_owned() }
+        Self { kind: StartErrorKind::Withdrawn, message: "its watchdog did not start it in time".to_owned() }
     }
 
     #[must_use]
-    pub fn closed() -> Self {
-        Self { obstacle: Obstacle::NoWatchdog, message: "its watchdog takes no further job".to_owned() }
+    pub fn watchdog_closed() -> Self {
+        Self { kind: StartErrorKind::NoWatchdog, message: "its watchdog takes no further job".to_owned() }
     }
 
     #[must_use]
     pub fn other(message: impl Into<String>) -> Self {
-        Self { obstacle: Obstacle::Other, message: message.into() }
+        Self { kind: StartErrorKind::Other, message: message.into() }
     }
 
     /// Classifies an I/O error on a path that the job specifies.
     #[must_use]
     pub fn io(subject: &str, error: &io::Error) -> Self {
         let obstacle = match error.kind() {
-            io::ErrorKind::NotFound => Obstacle::NotFound,
-            io::ErrorKind::PermissionDenied => Obstacle::NotPermitted,
-            _ if Shortage::caused(error) => Obstacle::Lacking,
-            _ if is_unreachable(error) => Obstacle::Unreachable,
-            _ => Obstacle::Other,
+            io::ErrorKind::NotFound => StartErrorKind::NotFound,
+            io::ErrorKind::PermissionDenied => StartErrorKind::NotPermitted,
+            _ if ShortageMonitor::is_shortage_error(error) => StartErrorKind::Shortage,
+            _ if is_unreachable(error) => StartErrorKind::Unreachable,
+            _ => StartErrorKind::Other,
         };
-        Self { obstacle, message: format!("{subject}: {error}") }
+        Self { kind: obstacle, message: format!("{subject}: {error}") }
     }
 
     /// An I/O error on a resource that every job needs, which makes the worker pause. The error must not depend on the
     /// job's spec, or one job could stop all workers.
     #[must_use]
-    pub fn lacking(subject: &str, error: &io::Error) -> Self {
-        Self { obstacle: Obstacle::Lacking, message: format!("{subject}: {error}") }
+    pub fn shortage(subject: &str, error: &io::Error) -> Self {
+        Self { kind: StartErrorKind::Shortage, message: format!("{subject}: {error}") }
     }
 }
 

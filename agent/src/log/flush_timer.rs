@@ -12,7 +12,7 @@ const BATCH_DELAY: Duration = Duration::from_millis(100);
 const SHORT_BATCH_DELAY: Duration = Duration::from_millis(2);
 
 /// The flush timer of one log.
-pub struct Pace {
+pub struct FlushTimer {
     has_terminal: bool,
     /// When a batch was last sent.
     sent: Option<Instant>,
@@ -23,7 +23,7 @@ pub struct Pace {
     was_immediate: bool,
 }
 
-impl Pace {
+impl FlushTimer {
     pub fn new(has_terminal: bool) -> Self {
         Self { has_terminal, sent: None, last_line_at: None, due: None, was_immediate: false }
     }
@@ -34,7 +34,7 @@ impl Pace {
     }
 
     /// Records that all closed batches were sent.
-    pub fn sent(&mut self, now: Instant) {
+    pub fn batches_sent(&mut self, now: Instant) {
         self.sent = Some(now);
         self.due = None;
     }
@@ -69,12 +69,12 @@ mod tests {
 
     /// How many milliseconds each line waits, if they come at these times.
     fn waits(has_terminal: bool, lines: &[u64]) -> Vec<u128> {
-        let mut pace = Pace::new(has_terminal);
+        let mut pace = FlushTimer::new(has_terminal);
         let begun = Instant::now();
         let wait = |ms: &u64| {
             let now = begun + Duration::from_millis(*ms);
             if let Some(due) = pace.due().filter(|due| *due <= now) {
-                pace.sent(due);
+                pace.batches_sent(due);
             }
             pace.lines_added(now, false);
             (pace.due().unwrap() - now).as_millis()
