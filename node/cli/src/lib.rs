@@ -95,7 +95,8 @@ impl<C: Subcommand> Cli<C> {
     pub fn read() -> Self {
         let command = without_empty_variables(help::arrange(Self::command()), is_empty);
         let args = for_clap(&command, expand_slurm_symlink(std::env::args_os().collect()));
-        let read = command.try_get_matches_from(args).and_then(|matches| {
+
+        let parsed = command.try_get_matches_from(args).and_then(|matches| {
             let cli = Self::from_arg_matches(&matches)?;
             let has_csv = matches.subcommand_name() == Some("usage")
                 || matches.subcommand_matches("job").and_then(clap::ArgMatches::subcommand_name) == Some("tasks");
@@ -108,7 +109,8 @@ impl<C: Subcommand> Cli<C> {
             }
             Ok(cli)
         });
-        read.unwrap_or_else(|error| match usage::failure(&error, &Self::command()) {
+
+        parsed.unwrap_or_else(|error| match usage::failure(&error, &Self::command()) {
             Some(failure) => {
                 let words = std::env::args_os().map(|arg| arg.to_string_lossy().into_owned());
                 exit::tell(&failure, wanted_format(words));

@@ -35,8 +35,10 @@ pub fn failure(error: &clap::Error, root: &Command) -> Option<Failure> {
         let line = one_line(block);
         if let Some(usage) = line.strip_prefix("Usage: ") {
             lines.push(format!("usage: {usage} (more with --help)"));
-        } else if line.starts_with("tip: ") && !line.contains("as a value, use") {
-            lines.push(line);
+        } else if line.starts_with("tip: ") {
+            // One block can hold both a similar flag and the advice to pass the typo as a value.
+            let tips = block.lines().filter(|tip| !tip.contains("as a value, use"));
+            lines.extend(tips.map(one_line));
         }
     }
 
@@ -133,6 +135,7 @@ mod tests {
         for (line, tip) in [
             ("hodei-node job run echo hi", "tip: the job's command goes after --, as in `-- echo`"),
             ("hodei-node job submit --name x make", "tip: the job's command goes after --, as in `-- make`"),
+            ("hodei-node job submit --timout 3 -- true", "tip: a similar argument exists: '--timeout'"),
             ("hodei-node status", "tip: there is `hodei-node cluster status`"),
             ("hodei-node remove", "tip: there is `hodei-node job remove`, `hodei-node pipeline remove`"),
             ("hodei-node worker cancel", "tip: there is `hodei-node job cancel`"),
