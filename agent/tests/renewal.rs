@@ -78,7 +78,7 @@ impl Agent {
     }
 
     fn is_due(&self) -> bool {
-        self.identity().certificate.dates.is_due(time::OffsetDateTime::now_utc().unix_timestamp())
+        self.identity().certificate.validity.needs_renewal(time::OffsetDateTime::now_utc().unix_timestamp())
     }
 }
 

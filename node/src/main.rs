@@ -58,6 +58,6 @@ fn main() -> ExitCode {
 }
 
 fn report_failure(failure: &Failure, format: Format) -> ExitCode {
-    exit::tell(failure, format);
+    exit::print_failure(failure, format);
     ExitCode::from(failure.exit)
 }

@@ -14,7 +14,7 @@ use std::{
 };
 
 use hodei_cli::Proxy;
-use hodei_client::{Client, pki::person_files::read_identity};
+use hodei_client::{Client, pki::user_files::read_identity};
 use hodei_common::verify::ANY_NODE;
 use hodei_server::{
     config::{Audit, Config, FinalizeAfter, Http, Raft, sources::Sources, web::Web},
@@ -70,9 +70,9 @@ fn start() -> Started {
     hodei_client::install_crypto();
     let root = tempfile::tempdir().unwrap();
     let dir = DataDir::open(root.path()).unwrap();
-    let identity = prepare::found(&dir).unwrap();
+    let identity = prepare::found_cluster(&dir).unwrap();
     let tls = read_identity(&root.path().join("admin")).unwrap();
-    let authority = Credentials::load(&dir, &identity, None).unwrap().authority.hash();
+    let authority = Credentials::load(&dir, &identity, None).unwrap().ca.hash();
     let [grpc, http] = [0; 2].map(|port| TcpListener::bind(("127.0.0.1", port)).unwrap());
     let [secure, plain] = [&grpc, &http].map(|socket| socket.local_addr().unwrap());
     grpc.set_nonblocking(true).unwrap();
@@ -103,7 +103,7 @@ async fn the_api_is_served_on_all_ways() {
     let Started { secure, plain, tls, authority, node, root: _root } = start();
 
     // Through the proxy, over HTTP/2. The first server of the list does not exist.
-    let client = Client::to(vec!["127.0.0.1:1".to_owned(), secure.to_string()], tls.clone(), RESPONSE_TIMEOUT);
+    let client = Client::new(vec!["127.0.0.1:1".to_owned(), secure.to_string()], tls.clone(), RESPONSE_TIMEOUT);
     let proxy = Proxy::open(client, 0).await.unwrap();
     let (address, key) = proxy.url().strip_prefix("http://").unwrap().split_once("/#key=").unwrap();
     let (address, key) = (address.to_owned(), format!("Authorization: Bearer {key}\r\n"));

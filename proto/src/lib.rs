@@ -54,7 +54,7 @@ pub const DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/hode
 
 /// The size limit of a gRPC message, in bytes. A Raft message holds at most one batch of log entries, or one larger
 /// entry.
-pub const MAX_MESSAGE: usize = 64 << 20;
+pub const MAX_MESSAGE_BYTES: usize = 64 << 20;
 
 /// The reason in [`v1::CancelAttempt`] for a gang member that is stopped because another member has ended the round.
 /// Such an attempt still returns its outputs.
@@ -64,15 +64,15 @@ pub const ROUND_ENDED: &str = "another rank has ended the round";
 /// they must not change.
 pub mod requeue {
     pub const DRAINED: &str = "its worker is drained";
-    pub const LACKING: &str = "its worker cannot run jobs";
-    pub const NO_ROOM: &str = "its worker has no free capacity";
+    pub const WORKER_UNUSABLE: &str = "its worker cannot run jobs";
+    pub const NO_CAPACITY: &str = "its worker has no free capacity";
     /// A prefix, followed by the id of the preempting job.
     pub const PREEMPTED: &str = "it is preempted for job ";
 
     /// Whether `reason` means that the job is requeued. The cluster keeps no outputs of such an attempt.
     #[must_use]
     pub fn is_reason(reason: &str) -> bool {
-        [DRAINED, LACKING, NO_ROOM].contains(&reason) || reason.starts_with(PREEMPTED)
+        [DRAINED, WORKER_UNUSABLE, NO_CAPACITY].contains(&reason) || reason.starts_with(PREEMPTED)
     }
 }
 

@@ -33,7 +33,7 @@ use openraft::{
 
 fn as_installed(config: &mut Config) {
     config.timing = hodei_raft::Timing::default();
-    config.storage = hodei_raft::Storage::default();
+    config.storage = hodei_raft::StorageConfig::default();
 }
 
 #[tokio::main]

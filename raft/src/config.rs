@@ -16,9 +16,9 @@ use crate::{
 /// Distinguishes clusters that were founded from the same bootstrap files. Such clusters share the cluster id and the
 /// CA, but their logs have different entries at the same index and term, which Raft cannot detect. 0 means unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Founding(pub u64);
+pub struct FoundingId(pub u64);
 
-impl Founding {
+impl FoundingId {
     /// Whether both ids are known and differ. Releases before 0.4.0 send no founding id.
     #[must_use]
     pub fn differs_from(self, other: Self) -> bool {
@@ -34,11 +34,11 @@ pub struct Config {
     /// Peers with a different cluster id are rejected.
     pub cluster_id: ClusterId,
     /// Peers with a different founding id are rejected.
-    pub founding: Founding,
+    pub founding: FoundingId,
     /// The directory that contains `wal/`, `db/`, `snapshots/` and `payloads/`.
     pub dir: PathBuf,
     pub timing: Timing,
-    pub storage: Storage,
+    pub storage: StorageConfig,
     /// This node's clock. Timestamps follow the median of a majority's wall clocks, not this one alone.
     pub clock: Arc<dyn Clock>,
 }
@@ -50,10 +50,10 @@ impl Config {
         Self {
             node_id,
             cluster_id,
-            founding: Founding::default(),
+            founding: FoundingId::default(),
             dir,
             timing: Timing::default(),
-            storage: Storage::for_process(),
+            storage: StorageConfig::for_process(),
             clock: Arc::new(SystemClock::default()),
         }
     }
@@ -72,7 +72,7 @@ impl fmt::Debug for Config {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub struct Storage {
+pub struct StorageConfig {
     pub log: log_store::Options,
     /// A snapshot is due after this many bytes of log, or after the size of the last snapshot if that is larger.
     pub snapshot_log_bytes: u64,
@@ -86,7 +86,7 @@ pub struct Storage {
     pub write_interval: Duration,
 }
 
-impl Default for Storage {
+impl Default for StorageConfig {
     fn default() -> Self {
         Self {
             log: log_store::Options::default(),
@@ -99,7 +99,7 @@ impl Default for Storage {
     }
 }
 
-impl Storage {
+impl StorageConfig {
     /// Returns the defaults. The failpoint `tune::small-logs` shrinks them, so that tests get new snapshots and
     /// segments every few seconds.
     fn for_process() -> Self {

@@ -82,7 +82,7 @@ pub enum MembershipError {
     Refused(String),
     /// Leadership changed, but to another node than requested.
     #[error("node {leader} was elected instead, in term {term}")]
-    OtherLeads {
+    OtherElected {
         /// The node that leads now.
         leader: NodeId,
         /// The term in which it leads.
@@ -120,7 +120,7 @@ impl StartError {
     /// on its disk is worth keeping, and the node can only rejoin as a new member. Data that is unreadable because a
     /// newer version wrote it does not count as lost.
     #[must_use]
-    pub fn is_loss(&self) -> bool {
+    pub fn is_data_loss(&self) -> bool {
         match self {
             Self::Log(OpenError::Quarantined { reason, .. }) => *reason != Quarantine::Newer,
             Self::Unrebuildable(_) => true,

@@ -58,7 +58,7 @@ pub mod error;
 pub mod handle;
 pub mod log_store;
 mod machine;
-pub mod measured;
+pub mod metrics;
 pub mod network;
 pub mod os;
 mod service;
@@ -66,16 +66,17 @@ mod timing;
 pub mod types;
 pub mod wal;
 
-pub use config::{Config, Dialer, Founding, Storage};
+pub use config::{Config, Dialer, FoundingId, StorageConfig};
 pub use error::{Fatal, MembershipError, NotDone, ProposeError, ReadError, StartError};
 pub use handle::{
-    Full, Handle, LeaderTerm, Leadership, PeerStatus, Reply, Status, Unhealthy, Upcoming, View, start, start_simulated,
+    ClusterFull, Handle, LeaderTerm, Leadership, PeerStatus, Reply, Status, Unhealthy, UpcomingEntry, View, start,
+    start_simulated,
 };
 pub use machine::{
     INLINE_LIMIT, JobWatch, Topic,
-    copy::Copied,
-    salvage::{Backup, SalvagedReplica},
+    copy::StateCopy,
+    salvage::{RestoreOptions, SalvagedReplica},
 };
 pub use service::Service;
-pub use timing::{Samples, Timing};
+pub use timing::{LatencySamples, Timing};
 pub use types::Position;

@@ -33,7 +33,7 @@ use crate::{
     os::{Entropy, Fs, RealFs, blocking},
     timing::WriteLatency,
     types::{Entry, LogId, TypeConfig, Vote},
-    wal::{self, DurableCallback, EntryId, OpenError, Permit, Record, Recovered, Wal, steps::Steps},
+    wal::{self, DurableCallback, EntryId, OpenError, Permit, Record, Recovered, Wal, steps::WalStepper},
 };
 
 /// Maximum number of bytes that are read for one replication message, unless one entry is larger.
@@ -162,7 +162,7 @@ impl<F: Fs> LogStore<F> {
         Ok((Self::new(wal, &recovered, options), recovered))
     }
 
-    /// Like [`LogStore::open`], but starts no threads. The caller performs the writes through [`Steps`].
+    /// Like [`LogStore::open`], but starts no threads. The caller performs the writes through [`WalStepper`].
     ///
     /// # Errors
     /// See [`LogStore::open`].
@@ -171,7 +171,7 @@ impl<F: Fs> LogStore<F> {
         dir: &Path,
         options: &Options,
         entropy: Arc<dyn Entropy>,
-    ) -> Result<(Self, Recovered, Steps<F>), OpenError> {
+    ) -> Result<(Self, Recovered, WalStepper<F>), OpenError> {
         let (wal, recovered, steps) = Wal::open_stepped(fs, dir, &options.wal, entropy)?;
         Ok((Self::new(wal, &recovered, options), recovered, steps))
     }

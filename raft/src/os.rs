@@ -37,7 +37,7 @@ const BACKGROUND_NICENESS: i32 = 10;
 ///
 /// # Errors
 /// If the thread cannot be spawned, or if the work panics.
-pub async fn at_leisure<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+pub async fn run_at_low_priority<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     let (sender, receiver) = oneshot::channel();
     std::thread::Builder::new().name("at-leisure".to_owned()).spawn(move || {
         // On Linux, this affects only the calling thread. If it fails, the work runs at normal priority.

@@ -70,10 +70,10 @@ impl Default for Timing {
 
 /// The most recent latency measurements of one operation.
 #[derive(Debug, Default)]
-pub struct Samples(VecDeque<(Instant, Duration)>);
+pub struct LatencySamples(VecDeque<(Instant, Duration)>);
 
-impl Samples {
-    pub fn note(&mut self, latency: Duration) {
+impl LatencySamples {
+    pub fn record(&mut self, latency: Duration) {
         match self.0.back_mut() {
             Some((at, longest)) if at.elapsed() < SAMPLE_INTERVAL => *longest = latency.max(*longest),
             _ => self.0.push_back((Instant::now(), latency)),
@@ -101,7 +101,7 @@ impl Samples {
 
     /// The sustained latency: the minimum of the last few samples, or zero if there are too few.
     #[must_use]
-    pub fn lasting(&self) -> Duration {
+    pub fn sustained(&self) -> Duration {
         let newest = self.0.iter().rev().map(|(_, latency)| *latency).chain(std::iter::repeat(Duration::ZERO));
         newest.take(MAX_SAMPLES / 2).min().unwrap_or_default()
     }
@@ -111,7 +111,7 @@ impl Samples {
 #[derive(Debug, Default)]
 pub(crate) struct WriteLatency {
     in_flight: VecDeque<Instant>,
-    pub(crate) latencies: Samples,
+    pub(crate) latencies: LatencySamples,
 }
 
 impl WriteLatency {
@@ -121,7 +121,7 @@ impl WriteLatency {
 
     pub(crate) fn end(&mut self) {
         if let Some(started) = self.in_flight.pop_front() {
-            self.latencies.note(started.elapsed());
+            self.latencies.record(started.elapsed());
         }
     }
 
@@ -135,7 +135,7 @@ impl WriteLatency {
 #[derive(Clone)]
 pub(crate) struct Timeouts {
     base: Timing,
-    rpc_latencies: Arc<Mutex<Samples>>,
+    rpc_latencies: Arc<Mutex<LatencySamples>>,
     pub(crate) writes: Arc<Mutex<WriteLatency>>,
 }
 
@@ -148,7 +148,7 @@ impl Timeouts {
     pub(crate) async fn measure<T, E>(&self, call: impl Future<Output = Result<T, E>>) -> Result<T, E> {
         let started = Instant::now();
         let response = call.await?;
-        self.rpc_latencies.lock().note(started.elapsed());
+        self.rpc_latencies.lock().record(started.elapsed());
         Ok(response)
     }
 
@@ -204,6 +204,6 @@ mod tests {
         assert_eq!((after(&[1]).await, timeouts.is_last_rpc_outlier()), (1, false));
         assert_eq!([after(&[600; 6]).await, after(&[1]).await, after(&[1; 4]).await], [600, 600, 1]);
         assert_eq!(after(&[60_000]).await, MAX_DELAY.as_millis());
-        assert_eq!(timeouts.rpc_latencies.lock().lasting(), Duration::from_millis(1));
+        assert_eq!(timeouts.rpc_latencies.lock().sustained(), Duration::from_millis(1));
     }
 }

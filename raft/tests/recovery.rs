@@ -22,9 +22,9 @@ use hodei_raft::{
 };
 use hodei_state::{
     RowKey, State,
-    command::{Command, Envelope, StartJob, SubmitOnTerms},
+    command::{Command, Envelope, StartJob, SubmitWithOptions},
+    extensions::Extensions,
     ids::JobId,
-    more::More,
 };
 
 fn as_is(_: &mut Config) {}
@@ -51,7 +51,7 @@ async fn stored(handle: &Handle) {
 
 async fn restart(cluster: &mut Cluster, id: u64) {
     cluster.run(id).await;
-    assert!(cluster.node(id).recovered(Some(OPERATION_TIMEOUT)).await);
+    assert!(cluster.node(id).wait_for_recovery(Some(OPERATION_TIMEOUT)).await);
 }
 
 /// Submits jobs with scripts of this size until node 1 has a new snapshot and has purged its log. Returns the number of
@@ -92,7 +92,7 @@ async fn a_restarted_node_has_the_same_state() {
         assert_eq!((status.applied, status.hash), (before.applied, before.hash), "node {id} read its store");
     }
     for id in 1..=3 {
-        assert!(cluster.node(id).recovered(Some(OPERATION_TIMEOUT)).await);
+        assert!(cluster.node(id).wait_for_recovery(Some(OPERATION_TIMEOUT)).await);
     }
     cluster.submit(2, 1000).await;
     assert_eq!(cluster.read(3).await.state.counts().pending, 51);
@@ -178,16 +178,22 @@ async fn the_large_body_that_replaces_another_becomes_a_payload_file() {
         Command::SubmitJob(submitted) => *submitted,
         other => panic!("{other:?}"),
     };
-    let held = SubmitOnTerms { job: spec(10), pipeline: None, description: None, hold: true, more: More::default() };
+    let held = SubmitWithOptions {
+        job: spec(10),
+        pipeline: None,
+        description: None,
+        hold: true,
+        extensions: Extensions::default(),
+    };
     let start = StartJob {
         job: JobId(1),
         request: JobId(2),
-        again: false,
+        rerun_if_ended: false,
         spec: Some(spec(5000).spec),
         constraints: Vec::new(),
-        more: More::default(),
+        extensions: Extensions::default(),
     };
-    for command in [Command::SubmitOnTerms(Box::new(held)), Command::StartJob(Box::new(start))] {
+    for command in [Command::SubmitWithOptions(Box::new(held)), Command::StartJob(Box::new(start))] {
         cluster.propose(1, Envelope { caller: ADMIN, command }).await;
     }
     let spec = cluster.read(1).await.state.spec(JobId(1)).unwrap();

@@ -100,7 +100,7 @@ async fn no_acknowledged_write_is_lost_with_the_leader() {
     }
     // The old leader comes back and follows.
     cluster.run(old).await;
-    assert!(cluster.node(old).recovered(Some(nodes::OPERATION_TIMEOUT)).await);
+    assert!(cluster.node(old).wait_for_recovery(Some(nodes::OPERATION_TIMEOUT)).await);
     cluster.submit(old, 1_000_000).await;
     cluster.converged().await;
     cluster.shutdown().await;
@@ -328,7 +328,7 @@ async fn leadership_is_not_handed_over_to_a_silent_node() {
     let asked = 6 - old - dead;
     let heard = || {
         let peers = cluster.nodes.values().flat_map(|node| node.handle.status().peers);
-        peers.into_iter().find(|peer| peer.node == dead).and_then(|peer| peer.heard)
+        peers.into_iter().find(|peer| peer.node == dead).and_then(|peer| peer.since_last_response)
     };
     until("it is silent", || heard().is_some_and(|silent| silent > Duration::from_secs(2))).await;
     for node in [old, asked] {
@@ -396,7 +396,7 @@ async fn no_change_begins_unless_a_majority_of_the_new_voters_answers() {
             let changed = match change {
                 "remove" => leader.remove_member(follower).await,
                 "promote" => leader.promote([4]).await,
-                _ => leader.swap(follower, 4).await,
+                _ => leader.replace_voter(follower, 4).await,
             };
             match changed.unwrap_err() {
                 error @ MembershipError::NotLeader { .. } => Err(error),
@@ -440,10 +440,11 @@ async fn the_next_leader_finishes_a_membership_change() {
         .await;
     let dead = cluster.leader().await;
     cluster.stop(dead).await;
-    until("the first step is committed", || cluster.nodes.values().all(|node| node.handle.status().half_changed)).await;
-    let status = cluster.on_leader(async |leader| leader.finish_change().await.map(|()| leader.status())).await;
-    assert!(!status.half_changed && status.voters == [1, 2, 3, 4, 5], "{status:?}");
-    until("all of it", || cluster.nodes.values().all(|node| !node.handle.status().changing)).await;
+    until("the first step is committed", || cluster.nodes.values().all(|node| node.handle.status().is_joint_committed))
+        .await;
+    let status = cluster.on_leader(async |leader| leader.leave_joint_config().await.map(|()| leader.status())).await;
+    assert!(!status.is_joint_committed && status.voters == [1, 2, 3, 4, 5], "{status:?}");
+    until("all of it", || cluster.nodes.values().all(|node| !node.handle.status().is_membership_changing)).await;
     cluster.on_leader(async |leader| leader.remove_member(dead).await).await;
     cluster.submit(cluster.leader().await, 1).await;
     cluster.shutdown().await;

@@ -86,7 +86,7 @@ async fn victim(cluster: ClusterId, first: u128) -> Victim {
         copy_dir(&cluster.dir_of(1), &copy);
         past.push((copy, status));
         cluster.run(1).await;
-        assert!(cluster.node(1).recovered(Some(OPERATION_TIMEOUT)).await);
+        assert!(cluster.node(1).wait_for_recovery(Some(OPERATION_TIMEOUT)).await);
     }
     unreachable!("the last life returns")
 }
@@ -162,7 +162,7 @@ impl Victim {
             let mut config = Config::new(1, CLUSTER, dir.path().to_owned());
             small(&mut config);
             let handle = start(config, Arc::<Net>::default()).await.unwrap();
-            assert!(handle.recovered(Some(OPERATION_TIMEOUT)).await);
+            assert!(handle.wait_for_recovery(Some(OPERATION_TIMEOUT)).await);
             assert_eq!(handle.status().hash, self.status.hash);
             handle.shutdown().await;
         }
@@ -187,7 +187,7 @@ impl Victim {
             Err(error) => return Verdict::Silent(format!("refused without a code: {error}")),
         };
         let found = handle.status();
-        assert!(handle.recovered(Some(OPERATION_TIMEOUT)).await, "it does not come up");
+        assert!(handle.wait_for_recovery(Some(OPERATION_TIMEOUT)).await, "it does not come up");
         let (view, now) = (handle.view(), handle.status());
         let mut verdict = match () {
             () if now.hash != was.hash => Verdict::Silent("another state".to_owned()),

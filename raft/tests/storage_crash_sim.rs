@@ -15,11 +15,11 @@ use crate::{
 };
 use hodei_raft::{
     os::Entropy,
-    wal::{EntryId, Lsn, Record, recover::Opened},
+    wal::{EntryId, Lsn, Record, recover::OpenedLog},
 };
 
 /// Opens a disk after a crash and compares it with the model.
-fn check(fs: &SimFs, states: &[Model], acknowledged: Lsn, case: &str) -> Opened<SimFs> {
+fn check(fs: &SimFs, states: &[Model], acknowledged: Lsn, case: &str) -> OpenedLog<SimFs> {
     let opened = open(fs, 77).unwrap_or_else(|error| panic!("{case}: refused: {error}"));
     let lsn = opened.recovered.lsn;
     assert!(lsn >= acknowledged, "{case}: {lsn} remembered, {acknowledged} acknowledged");

@@ -22,8 +22,8 @@ use hodei_raft::{
     os::Fs,
     wal::{
         EntryId, Lsn, OpenError, Record, mark,
-        recover::Opened,
-        salvage::{self, Salvaged},
+        recover::OpenedLog,
+        salvage::{self, SalvagedLog},
         segment,
     },
 };
@@ -215,7 +215,13 @@ fn judge(victim: &Victim, fs: &SimFs, damage: Damage, intact: &Model, case: &str
 
 /// If the log opens, salvaging must return the same contents. If it does not, salvaging must name the damage and return
 /// only entries that were once in the log.
-fn judge_salvage(victim: &Victim, salvaged: &Salvaged, damage: Damage, opened: Option<&Opened<SimFs>>, case: &str) {
+fn judge_salvage(
+    victim: &Victim,
+    salvaged: &SalvagedLog,
+    damage: Damage,
+    opened: Option<&OpenedLog<SimFs>>,
+    case: &str,
+) {
     if let Some(opened) = opened {
         assert_eq!(salvaged.damage, Vec::<String>::new(), "{case}");
         let last = salvaged.intact_parts.last().unwrap();
@@ -236,7 +242,7 @@ fn judge_salvage(victim: &Victim, salvaged: &Salvaged, damage: Damage, opened: O
 }
 
 /// Whether opening had nothing to repair.
-fn opened_alike(opened: &Opened<SimFs>) -> bool {
+fn opened_alike(opened: &OpenedLog<SimFs>) -> bool {
     opened.recovered.above_mark == 0 && !opened.recovered.torn
 }
 

@@ -26,7 +26,7 @@ async fn messages_for_another_cluster_or_node_are_refused() {
 
 #[tokio::test]
 async fn messages_of_another_founding_are_refused() {
-    let cluster = Cluster::start(1, |config| config.founding = hodei_raft::Founding(7)).await;
+    let cluster = Cluster::start(1, |config| config.founding = hodei_raft::FoundingId(7)).await;
     let mut client = RaftServiceClient::new(cluster.net.channel(1).unwrap());
     // A message that passes the check fails on its empty payload.
     for (founding, code) in [(8, Code::FailedPrecondition), (7, Code::InvalidArgument), (0, Code::InvalidArgument)] {

@@ -9,8 +9,8 @@ use hodei_raft::{
 };
 use hodei_state::{
     command::{Command, Envelope},
+    extensions::Extensions,
     ids::{Caller, Millis, Mono, WallTime},
-    more::More,
 };
 
 #[tokio::test]
@@ -76,7 +76,10 @@ async fn stamps_continue_from_a_step_under_this_leader_and_the_next() {
     let cluster = Cluster::start(3, slow_elections).await;
     let before = cluster.read(1).await.state;
     let target = before.stamp().plus(HOUR_MS);
-    let command = Command::ReachTime { now: WallTime(target.0), more: More::default().with(Command::STEP_TO, &target) };
+    let command = Command::ReachTime {
+        now: WallTime(target.0),
+        extensions: Extensions::default().with(Command::STEP_TO, &target),
+    };
     cluster.propose(1, Envelope { caller: Caller::Node(1), command }).await;
     assert!(cluster.node(1).next_stamp_of(&before) < Some(target), "an older state has older timers");
 

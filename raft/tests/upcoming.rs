@@ -61,7 +61,7 @@ async fn an_assignment_goes_into_the_entry_of_its_submission() {
         let early = tokio::select! {
             biased;
             newest = upcoming.wait_for(Option::is_some) => {
-                assert!(newest.unwrap().as_ref().unwrap().next().job(job).is_some());
+                assert!(newest.unwrap().as_ref().unwrap().next_state().job(job).is_some());
                 None
             }
             written = &mut write => Some(written),

@@ -6,7 +6,7 @@
 
 use std::{error::Error as _, fs, path::Path, time::Duration};
 
-use hodei_common::{request, retry::Backoff, role::Role, token::Token, verify::OtherAuthority};
+use hodei_common::{request, retry::Backoff, role::Role, token::Token, verify::CaMismatch};
 use hodei_proto::v1::{EnrollRequest, EnrollResponse};
 use prost::Message as _;
 use rand::RngCore as _;
@@ -160,7 +160,7 @@ enum EnrollError {
 async fn request_once(token: &Token, request: &EnrollRequest, server: &str) -> Result<EnrollResponse, EnrollError> {
     let (config, verifier) = tls::enrolling_config(token).map_err(EnrollError::Fatal)?;
     let channel = tls::connect(server, config).await.map_err(|error| match verifier.mismatched() {
-        true => EnrollError::Fatal(FatalError::bad_input(format!("{server}: {OtherAuthority}"))),
+        true => EnrollError::Fatal(FatalError::bad_input(format!("{server}: {CaMismatch}"))),
         false => EnrollError::Retryable(error.to_string()),
     })?;
 

@@ -71,7 +71,7 @@ impl Identity {
         let chain = pem::certificates("", cert).map_err(|_| "no certificate in PEM")?;
         let key = pem::private_key(key).map_err(|_| "no private key in PEM")?;
 
-        let certificate = Certificate::read(&chain[0]).ok().filter(|found| found.dates.role == Role::Agent);
+        let certificate = Certificate::parse(&chain[0]).ok().filter(|found| found.validity.role == Role::Agent);
         let certificate = certificate.ok_or("the certificate is not an agent's")?;
         let worker_id = certificate.id().to_owned();
         let identity = Self { ca, chain, key, certificate, worker_id };
@@ -93,7 +93,7 @@ impl Identity {
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), crypto).build();
         let verifier = verifier.map_err(|_| "no CA certificate in ca.pem")?;
 
-        match verifier.verify_client_cert(&self.chain[0], &self.chain[1..], self.certificate.dates.within()) {
+        match verifier.verify_client_cert(&self.chain[0], &self.chain[1..], self.certificate.validity.valid_time()) {
             Err(Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature)) => {
                 Err("ca.pem does not hold the CA of cert.pem; restore the matching file")
             }
@@ -106,7 +106,7 @@ impl Identity {
     /// The token may name a CA that has since been removed, so this also searches the chain, which still has that CA.
     pub fn check_token(&self, text: &str) -> Result<(), FatalError> {
         match text.parse::<Token>() {
-            Ok(token) if !self.ca.iter().chain(&self.chain).any(|der| sha256(der) == token.authority) => {
+            Ok(token) if !self.ca.iter().chain(&self.chain).any(|der| sha256(der) == token.ca_hash) => {
                 Err(FatalError::bad_input("the token's CA differs from the CA in the data directory"))
             }
             _ => Ok(()),

@@ -65,7 +65,7 @@ impl IssueTime {
     /// The moment at which the certificate's validity starts.
     #[must_use]
     pub fn of(certificate: &Certificate) -> Self {
-        Self(Arc::new(certificate.dates.not_before.into()))
+        Self(Arc::new(certificate.validity.not_before.into()))
     }
 
     /// The age of the certificate in seconds; 0 if it is not known.
@@ -134,7 +134,7 @@ impl Renewal {
     }
 
     fn is_due(&self) -> bool {
-        self.current.dates.is_due(now()) || self.trusts_removed_ca()
+        self.current.validity.needs_renewal(now()) || self.trusts_removed_ca()
     }
 
     fn trusts_removed_ca(&self) -> bool {
@@ -186,12 +186,12 @@ impl Renewal {
         if (&renewed.uri, renewed.key) != (&self.current.uri, self.current.key) {
             return Err("the node returned another agent's certificate".to_owned());
         }
-        if renewed.dates.is_due(now()) && !self.trusts_removed_ca() {
+        if renewed.validity.needs_renewal(now()) && !self.trusts_removed_ca() {
             // The new certificate is already due, so the old one is as good. Keep it, because nodes of version 0.1.0
             // would reject a certificate that is dated in the future.
             return Err(format!(
                 "the new certificate is dated {} and this machine's clock says {}: check both clocks",
-                date(renewed.dates.not_before),
+                date(renewed.validity.not_before),
                 date(now())
             ));
         }
@@ -208,7 +208,7 @@ impl Renewal {
         written.map_err(|error| format!("{}: {error}", self.dir.pki().display()))?;
 
         self.config.send_replace(config);
-        self.issued.0.store(renewed.dates.not_before, Ordering::Relaxed);
+        self.issued.0.store(renewed.validity.not_before, Ordering::Relaxed);
         self.current = renewed;
         self.trusted = cas;
         Ok(())

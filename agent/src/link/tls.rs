@@ -77,7 +77,7 @@ pub fn client_config(identity: Identity) -> Result<Arc<ClientConfig>, FatalError
 /// The TLS configuration of an agent that has only a token. After a failed handshake, the verifier reports whether
 /// the node's CA differed from the token's.
 pub fn enrolling_config(token: &Token) -> Result<(Arc<ClientConfig>, Arc<NodeVerifier>), FatalError> {
-    let verifier = NodeVerifier::pinned(token.authority);
+    let verifier = NodeVerifier::pinned(token.ca_hash);
     let config = verifier.client_config(None).map_err(|error| FatalError::other(error.to_string()))?;
     Ok((Arc::new(config), verifier))
 }
@@ -95,7 +95,7 @@ async fn connect_with(
 ) -> io::Result<Channel> {
     let name = ServerName::try_from(ANY_NODE).map_err(io::Error::other)?;
     let connected = connection::dial(address, name, config, timeout.min(TCP_CONNECT_TIMEOUT), timeout).await;
-    channel_over(TokioIo::new(connected.map_err(|error| ConnectError::of(&error))?), endpoint).await
+    channel_over(TokioIo::new(connected.map_err(|error| ConnectError::from_error(&error))?), endpoint).await
 }
 
 /// Runs HTTP/2 over an established connection. The channel never reconnects, so the caller notices a disconnect.

@@ -47,7 +47,7 @@ struct Needles {
     automaton: AhoCorasick,
     longest: usize,
     /// In the order of the automaton's patterns.
-    texts: Vec<Needle>,
+    patterns: Vec<Needle>,
 }
 
 #[derive(Debug)]
@@ -91,7 +91,7 @@ pub fn patterns<'a>(values: impl IntoIterator<Item = &'a str>) -> BTreeSet<Strin
     literal
 }
 
-fn derive(value: &str, texts: &mut BTreeSet<String>) {
+fn derive(value: &str, patterns: &mut BTreeSet<String>) {
     patterns.insert(json_escaped(value.trim()));
     // Also split at NUL: a JSON string may contain it, but it terminates a pattern in the list.
     for line in value.split(['\n', '\0']).map(str::trim).filter(|line| line.len() >= MIN_PATTERN_LEN) {
@@ -173,7 +173,7 @@ fn ansi_c_quoted(line: &str, is_printable: fn(char) -> bool) -> String {
 }
 
 /// Writes NUL-terminated patterns to an in-memory file that can be passed to another process.
-pub fn write<T: AsRef<[u8]>>(texts: impl IntoIterator<Item = T>) -> io::Result<File> {
+pub fn write<T: AsRef<[u8]>>(patterns: impl IntoIterator<Item = T>) -> io::Result<File> {
     let mut file = new_memory_file()?;
     for text in patterns {
         file.write_all(&[text.as_ref(), b"\0"].concat())?;
@@ -188,8 +188,8 @@ impl Mask {
     }
 
     /// Builds the mask from the result of [`patterns`].
-    pub fn of<'a>(texts: impl Iterator<Item = &'a [u8]>) -> io::Result<Self> {
-        let texts: Vec<_> = patterns.map(Needle::of).filter(|needle| !needle.text.is_empty()).collect();
+    pub fn of<'a>(patterns: impl Iterator<Item = &'a [u8]>) -> io::Result<Self> {
+        let patterns: Vec<_> = patterns.map(Needle::of).filter(|needle| !needle.text.is_empty()).collect();
         if patterns.is_empty() {
             return Ok(Self(None));
         }
@@ -207,7 +207,7 @@ impl Mask {
     pub fn matches(&self, bytes: &[u8]) -> bool {
         let Some(needles) = &self.0 else { return false };
         let mut matches = needles.automaton.find_overlapping_iter(bytes);
-        matches.any(|found| needles.texts[found.pattern().as_usize()].is_literal)
+        matches.any(|found| needles.patterns[found.pattern().as_usize()].is_literal)
     }
 
     /// Masks secrets in bytes that are complete: no secret continues before or after them.
@@ -226,7 +226,7 @@ impl Needles {
         // already masked instead of filling it again each time.
         let mut filled = 0..0;
         let found = self.automaton.find_overlapping_iter(raw);
-        for found in found.filter(|found| self.texts[found.pattern().as_usize()].is_masked) {
+        for found in found.filter(|found| self.patterns[found.pattern().as_usize()].is_masked) {
             if !filled.contains(&found.start()) {
                 filled = found.start()..found.start();
             }
@@ -237,7 +237,7 @@ impl Needles {
 
     /// How many bytes at the end of `raw` could be the start of a pattern.
     fn partial_match_len(&self, raw: &[u8]) -> usize {
-        let masked = self.texts.iter().filter(|needle| needle.is_masked);
+        let masked = self.patterns.iter().filter(|needle| needle.is_masked);
         masked.map(|Needle { text, .. }| overlap(raw, &text[..text.len() - 1])).max().unwrap_or(0)
     }
 }
@@ -443,7 +443,7 @@ mod tests {
         // The bits below the highest one are the letters.
         let word =
             |bits: u32| (0..bits.ilog2()).map(|at| b"ab"[usize::from((bits >> at) & 1 == 1)]).collect::<Vec<_>>();
-        for texts in (2..64).map(|bits| [word(bits), b"aba".to_vec()]) {
+        for patterns in (2..64).map(|bits| [word(bits), b"aba".to_vec()]) {
             let needles = Mask::of(patterns.iter().map(Vec::as_slice)).unwrap().0.unwrap();
             for raw in (1..256).map(word) {
                 let mut masked = raw.clone();
@@ -457,8 +457,8 @@ mod tests {
                     |text: &Vec<u8>| (0..text.len()).rfind(|length| raw.ends_with(&text[..*length]));
                 assert_eq!(
                     (masked, Some(needles.partial_match_len(&raw))),
-                    (expected, texts.iter().filter_map(partial_match_len).max()),
-                    "{texts:?} {raw:?}"
+                    (expected, patterns.iter().filter_map(partial_match_len).max()),
+                    "{patterns:?} {raw:?}"
                 );
             }
         }

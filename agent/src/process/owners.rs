@@ -195,7 +195,7 @@ impl Owners {
                     continue;
                 }
 
-                hodei_common::durable::make_directory(&self.table)?;
+                hodei_common::durable::create_directory(&self.table)?;
                 // Another thread may have created the link first.
                 if let Err(error) = symlink(owner, &link)
                     && fs::symlink_metadata(&link).is_err()

@@ -232,7 +232,7 @@ fn cgroup(text: &str) -> Result<String, String> {
 
 /// The width at which `--help` wraps. In a pipe it is 0, which disables wrapping.
 fn help_width() -> usize {
-    rustix::termios::tcgetwinsize(std::io::stdout()).map_or(0, |size| size.ws_col.into())
+    rustix::termios::tcgetwinsize(io::stdout()).map_or(0, |size| size.ws_col.into())
 }
 
 /// Prints a short usage error, as the node does, and exits. `--help` and `--version` exit successfully.

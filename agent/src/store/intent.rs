@@ -52,7 +52,7 @@ pub struct Intent {
     #[serde(default)]
     pub gpus: Vec<String>,
     /// The requested resources besides GPUs.
-    #[serde(rename = "needs", default, skip_serializing_if = "Needs::is_nothing")]
+    #[serde(rename = "needs", default, skip_serializing_if = "ResourceRequest::is_nothing")]
     pub request: ResourceRequest,
     /// The id of the watchdog's slot. Version 0.1.0 has no slots: its watchdogs run in the record directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]

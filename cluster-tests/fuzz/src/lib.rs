@@ -66,7 +66,10 @@ fn range(input: &[u8]) {
 fn log_batch(input: &[u8]) {
     let Some(batch) = LogBatch::decode(input).ok().filter(|batch| log_entries::check(batch).is_ok()) else { return };
     let last = log_entries::last_sequence(&batch);
-    let time = log_entries::timed(&batch).map(|(at, entry)| (at, entry.lost())).last().map_or(0, |(at, _)| at);
+    let time = log_entries::entries_with_times(&batch)
+        .map(|(at, entry)| (at, entry.lost_lines()))
+        .last()
+        .map_or(0, |(at, _)| at);
     let _ = log_entries::leaves_hole(&batch, 1);
     let before = (last > batch.first_sequence).then(|| log_entries::before(batch.clone(), last));
     for part in [before, log_entries::from_sequence(batch.clone(), last), log_entries::since(batch, time)] {

@@ -29,7 +29,7 @@ pub struct Packed {
 pub fn pack(name: &str, content: Vec<u8>) -> Packed {
     let mut bytes = Vec::new();
     let summary = hodei_bundle::from_contents(&[(name.to_owned(), content)], &mut bytes).expect("memory takes it");
-    Packed { bundle: files::bundle(&files::packed(summary)), bytes: bytes.into() }
+    Packed { bundle: files::bundle(&files::bundle_info_from_summary(summary)), bytes: bytes.into() }
 }
 
 /// `attempt`: whose outputs these are.

@@ -10,14 +10,14 @@ use hodei_raft::{
     Dialer, Handle, StartError,
     log_store::LogStore,
     os::{RealFs, SystemEntropy},
-    wal::steps::Steps,
+    wal::steps::WalStepper,
 };
 use hodei_server::{
-    config::{Config, Reach, archive::ArchiveSettings, sources::Settings},
+    config::{AdvertisedAddress, Config, archive::ArchiveSettings, sources::Settings},
     data_dir::{DataDir, Identity},
     startup::{
         app::{
-            self, Opened, Ready,
+            self, PreparedNode, Ready,
             platform::{Platform, Ports},
         },
         prepare,
@@ -75,17 +75,17 @@ pub async fn run(start: Start) -> CommandResult {
     let port = Port::bind(address).await.map_err(|error| Failure::other(error.to_string()))?;
     let bucket = start.archive.unwrap_or_default();
     let platform = Platform {
-        ports: Ports { grpc: Box::new(port), grpc_number: address.port(), http: None },
+        ports: Ports { grpc: Box::new(port), grpc_port: address.port(), http: None },
         start_replica: Box::new(move |config, dialer| start_replica(config, dialer, start.has_small_log).boxed()),
-        open_archive: Box::new(move |place| Ok(Store::on(bucket.clone(), place))),
+        open_archive: Box::new(move |place| Ok(Store::with_backend(bucket.clone(), place))),
         listen_for_stop: Box::new(move || Ok(start.stop.notified_owned().boxed())),
     };
-    let node = Opened { config, dir, identity, reach: Reach::At(address.to_string()) };
+    let node = PreparedNode { config, dir, identity, reach: AdvertisedAddress::At(address.to_string()) };
     app::serve_on(platform, node, Ready::Never, |_| axum::Router::new()).await
 }
 
 async fn enter(dir: &DataDir, start: &Start) -> Result<Identity, Failure> {
-    let Some(Join { servers, token }) = &start.join else { return prepare::found(dir) };
+    let Some(Join { servers, token }) = &start.join else { return prepare::found_cluster(dir) };
     let token: Token = token.parse().expect("it is a token");
     let address = start.machine.address().to_string();
     prepare::join(dir, servers, &token, &address, JOIN_TIMEOUT).await.map_err(|refused| refused.failure)
@@ -110,7 +110,7 @@ async fn start_replica(
 }
 
 /// Does the work of the threads of the write-ahead log.
-async fn keep_log(mut steps: Steps<RealFs>) {
+async fn keep_log(mut steps: WalStepper<RealFs>) {
     loop {
         if steps.write().expect("the disk works").is_some() {
             sleep(disk_delay()).await;

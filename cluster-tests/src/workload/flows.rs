@@ -13,7 +13,7 @@ use std::{
 };
 
 use futures::{StreamExt as _, stream};
-use hodei_state::{array::task_id, ids::JobId, needs::planned_job};
+use hodei_state::{array::task_id, dependencies::planned_job_id, ids::JobId};
 use rand::{RngCore as _, SeedableRng as _, rngs::SmallRng};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
@@ -378,7 +378,7 @@ impl Flows {
 }
 
 fn job_of(pipeline: &str, name: &str) -> JobId {
-    planned_job(pipeline.parse().expect("it is the id of a pipeline"), name)
+    planned_job_id(pipeline.parse().expect("it is the id of a pipeline"), name)
 }
 
 fn json(text: &str) -> Result<Value, String> {

@@ -125,7 +125,7 @@ async fn no_job_stream_or_submission_notices_a_rotation() {
 fn forge(stolen: &Path, victim: &Path, into: PathBuf) -> PathBuf {
     let read = |name: &str| fs::read_to_string(stolen.join("pki").join(name)).unwrap();
     let issuer = Issuer::from_ca_cert_pem(&read("ca.pem"), KeyPair::from_pem(&read("ca.key")).unwrap()).unwrap();
-    let uri = Certificate::read(&certificates(&victim.join("cert.pem"))[0]).unwrap().uri;
+    let uri = Certificate::parse(&certificates(&victim.join("cert.pem"))[0]).unwrap().uri;
     let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
     params.subject_alt_names = vec![SanType::URI(uri.try_into().unwrap())];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];

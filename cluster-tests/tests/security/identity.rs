@@ -31,7 +31,7 @@ async fn start(clock: &impl Fn(&Path) -> Clock) -> (Cluster, Clock) {
 fn age(path: &Path, ahead: i64) -> i64 {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs().cast_signed();
     let leaf = pem::certificates("", &fs::read(path).unwrap()).unwrap().remove(0);
-    (now + ahead * DAY - Certificate::read(&leaf).unwrap().dates.not_before) / DAY
+    (now + ahead * DAY - Certificate::parse(&leaf).unwrap().validity.not_before) / DAY
 }
 
 async fn runs_jobs(cluster: &Cluster) {
@@ -163,7 +163,7 @@ async fn renewal_wants_the_same_key(cluster: &Cluster) {
     for _ in 0..2 {
         let answer = renew(&own).await.unwrap().into_inner();
         let leaf = pem::certificates("", answer.certificate_pem.as_bytes()).unwrap().remove(0);
-        assert_eq!(Certificate::read(&leaf).unwrap().key, request::key_hash(&own));
+        assert_eq!(Certificate::parse(&leaf).unwrap().key, request::key_hash(&own));
     }
     let refused = renew(&KeyPair::generate().unwrap()).await.unwrap_err();
     assert_eq!(refused.code(), Code::InvalidArgument, "{}", refused.message());

@@ -80,7 +80,7 @@ async fn ca_use_ends_the_open_connections_of_a_stolen_ca_key_and_no_others() {
     let mut cluster = Cluster::one().await;
     cluster.agent(&[0], &[]).await;
     let job = cluster.submit(&[], &["sleep", "600"]).await;
-    let uri = |file: &Path| Certificate::read(&certificates(file)[0]).unwrap().uri;
+    let uri = |file: &Path| Certificate::parse(&certificates(file)[0]).unwrap().uri;
     let node = uri(&cluster.nodes[0].data.join("pki/node.pem"));
     let (admin, agent) = (uri(&cluster.admin().join("cert.pem")), uri(&cluster.agents[0].data.join("pki/cert.pem")));
     let unknown_node = format!("{node}9");

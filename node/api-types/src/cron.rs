@@ -12,7 +12,7 @@ use hodei_proto::v1;
 use hodei_state::ids::WallTime;
 use jiff::{Timestamp, tz::TimeZone};
 
-use crate::convert::from_proto::Bad;
+use crate::convert::from_proto::FieldError;
 
 /// The valid values of each field of an expression, for error messages.
 const FIELD_DESCRIPTIONS: [&str; 5] = [
@@ -27,18 +27,18 @@ const FIELD_DESCRIPTIONS: [&str; 5] = [
 const FIELD_RANGES: [(u32, u32); 5] = [(0, 59), (0, 23), (1, 31), (1, 12), (0, 6)];
 
 #[derive(Clone, Debug)]
-pub struct Times {
+pub struct CronSchedule {
     cron: Cron,
     zone: TimeZone,
 }
 
-impl Times {
-    /// Parses a new expression. Unlike [`Times::new`], rejects steps that would not mean what their author expects.
+impl CronSchedule {
+    /// Parses a new expression. Unlike [`CronSchedule::new`], rejects steps that would not mean what their author expects.
     ///
     /// # Errors
     /// The expression or the time zone is invalid. For a misleading step, the error suggests what to write instead.
-    pub fn checked(cron: &str, timezone: &str) -> Result<Self, Bad> {
-        check_steps(cron).map_err(|expected| Bad::new("cron", expected))?;
+    pub fn new_strict(cron: &str, timezone: &str) -> Result<Self, FieldError> {
+        check_steps(cron).map_err(|expected| FieldError::new("cron", expected))?;
         Self::new(cron, timezone)
     }
 
@@ -46,16 +46,16 @@ impl Times {
     ///
     /// # Errors
     /// The expression or the time zone is invalid.
-    pub fn new(cron: &str, timezone: &str) -> Result<Self, Bad> {
-        let cron = parse(cron).map_err(|expected| Bad::new("cron", expected))?;
+    pub fn new(cron: &str, timezone: &str) -> Result<Self, FieldError> {
+        let cron = parse(cron).map_err(|expected| FieldError::new("cron", expected))?;
         let zone = if timezone.is_empty() { Ok(TimeZone::UTC) } else { TimeZone::get(timezone) };
-        let zone = zone.map_err(|_| Bad::new("timezone", "a time zone such as Europe/Madrid or UTC"))?;
+        let zone = zone.map_err(|_| FieldError::new("timezone", "a time zone such as Europe/Madrid or UTC"))?;
         Ok(Self { cron, zone })
     }
 
     /// The first due time after `at`, if any.
     #[must_use]
-    pub fn after(&self, at: WallTime) -> Option<WallTime> {
+    pub fn next_after(&self, at: WallTime) -> Option<WallTime> {
         let from = Timestamp::from_millisecond(i64::try_from(at.0).ok()?).ok()?.to_zoned_datetime(self.zone.clone());
         let next = self.cron.find_next_occurrence(&from, false).ok()?;
         u64::try_from(next.timestamp().as_millisecond()).ok().map(WallTime)
@@ -63,24 +63,24 @@ impl Times {
 
     /// The latest due time after `since`, up to and including `until`.
     #[must_use]
-    pub fn last(&self, since: WallTime, until: WallTime) -> Option<WallTime> {
+    pub fn last_between(&self, since: WallTime, until: WallTime) -> Option<WallTime> {
         let from = Timestamp::from_millisecond(i64::try_from(until.0).ok()?).ok()?.to_zoned_datetime(self.zone.clone());
         let last = self.cron.find_previous_occurrence(&from, true).ok()?;
         let last = u64::try_from(last.timestamp().as_millisecond()).ok().map(WallTime)?;
 
         // The backward search misses due times that a clock change has skipped, so search forward from its result.
         let mut last = Some(last).filter(|last| *last > since);
-        let mut next = self.after(last.unwrap_or(since));
+        let mut next = self.next_after(last.unwrap_or(since));
         while let Some(later) = next.filter(|next| *next <= until) {
             last = Some(later);
-            next = self.after(later);
+            next = self.next_after(later);
         }
         last
     }
 
     /// Describes a due time: its local time, and whether a clock change has shifted it.
     #[must_use]
-    pub fn shown(&self, at: WallTime) -> v1::DueTime {
+    pub fn describe(&self, at: WallTime) -> v1::DueTime {
         let at_ms = i64::try_from(at.0).unwrap_or(i64::MAX);
         let zoned = Timestamp::from_millisecond(at_ms).unwrap_or_default().to_zoned_datetime(self.zone.clone());
         let shifted = !self.cron.is_time_matching(&zoned).unwrap_or(true);
@@ -90,9 +90,9 @@ impl Times {
 
     /// Up to `count` due times after `from`.
     #[must_use]
-    pub fn next(&self, from: WallTime, count: usize) -> Vec<v1::DueTime> {
-        let times = std::iter::successors(self.after(from), |last| self.after(*last));
-        times.take(count).map(|at| self.shown(at)).collect()
+    pub fn upcoming(&self, from: WallTime, count: usize) -> Vec<v1::DueTime> {
+        let times = std::iter::successors(self.next_after(from), |last| self.next_after(*last));
+        times.take(count).map(|at| self.describe(at)).collect()
     }
 }
 
@@ -164,7 +164,7 @@ mod tests {
 
     fn due(cron: &str, timezone: &str, from: &str, count: usize) -> Vec<String> {
         let from = from.parse::<Timestamp>().unwrap().as_millisecond();
-        let times = Times::new(cron, timezone).unwrap().next(WallTime(from.try_into().unwrap()), count);
+        let times = CronSchedule::new(cron, timezone).unwrap().upcoming(WallTime(from.try_into().unwrap()), count);
         times.into_iter().map(|time| time.local + if time.shifted { " shifted" } else { "" }).collect()
     }
 
@@ -210,13 +210,13 @@ mod tests {
 
     #[test]
     fn the_last_time_is_found_in_a_gap_too() {
-        let times = Times::new("30 2 * * *", "Europe/Madrid").unwrap();
+        let times = CronSchedule::new("30 2 * * *", "Europe/Madrid").unwrap();
         let ms = |text: &str| WallTime(text.parse::<Timestamp>().unwrap().as_millisecond().try_into().unwrap());
         let since = ms("2027-03-25T00:00:00Z");
         let until = ms("2027-03-28T05:00:00Z");
-        assert_eq!(times.last(since, until), Some(ms("2027-03-28T01:00:00Z")));
-        assert_eq!(times.last(since, ms("2027-03-28T00:59:59Z")), Some(ms("2027-03-27T01:30:00Z")));
-        assert_eq!(times.last(until, ms("2027-03-28T06:00:00Z")), None);
+        assert_eq!(times.last_between(since, until), Some(ms("2027-03-28T01:00:00Z")));
+        assert_eq!(times.last_between(since, ms("2027-03-28T00:59:59Z")), Some(ms("2027-03-27T01:30:00Z")));
+        assert_eq!(times.last_between(until, ms("2027-03-28T06:00:00Z")), None);
     }
 
     #[test]
@@ -224,18 +224,18 @@ mod tests {
         for (cron, advice) in
             [("0 3 1-7 * */7", "SUN#1"), ("*/90 * * * *", "30 1-22/3 * * *"), ("5/15 * * * *", "write 5-59/15")]
         {
-            assert!(Times::checked(cron, "").unwrap_err().to_string().contains(advice), "{cron}");
+            assert!(CronSchedule::new_strict(cron, "").unwrap_err().to_string().contains(advice), "{cron}");
         }
         for cron in
             ["5-59/15 * * * *", "*/60 */24 */2 * *", "30 1-22/3 * * *", "0 0 1-31/2 * MON", "0 0 */2 * +MON", "@daily"]
         {
-            Times::checked(cron, "").unwrap();
+            CronSchedule::new_strict(cron, "").unwrap();
         }
         for cron in ["0 3 * * SUN#1", "0 3 1-7 * +SUN"] {
             let firsts = ["2027-01-03T03:00:00+00:00", "2027-02-07T03:00:00+00:00"];
             assert_eq!(due(cron, "", "2027-01-01T00:00:00Z", 2), firsts);
         }
-        assert!(Times::new("*/90 * * * *", "").is_ok(), "a stored schedule keeps running");
+        assert!(CronSchedule::new("*/90 * * * *", "").is_ok(), "a stored schedule keeps running");
     }
 
     #[test]
@@ -250,10 +250,12 @@ mod tests {
             ("0 0 0 * * *", "cron: expected five parts"),
             ("", "cron: expected five parts"),
         ] {
-            let wrong = Times::new(cron, "").unwrap_err().to_string();
+            let wrong = CronSchedule::new(cron, "").unwrap_err().to_string();
             assert!(wrong.starts_with(expected), "{cron}: {wrong}");
         }
-        assert!(Times::new("@daily", "Europe/Madrid").is_ok());
-        assert!(Times::new("0 0 * * *", "Europe/Madird").unwrap_err().to_string().starts_with("timezone: expected"));
+        assert!(CronSchedule::new("@daily", "Europe/Madrid").is_ok());
+        assert!(
+            CronSchedule::new("0 0 * * *", "Europe/Madird").unwrap_err().to_string().starts_with("timezone: expected")
+        );
     }
 }

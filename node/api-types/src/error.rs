@@ -9,7 +9,7 @@
 
 use hodei_proto::v1::{ErrorDetail, RequestError};
 use hodei_state::{
-    events::Compacted,
+    events::EventsCompacted,
     ids::{Caller, JobId},
     outcome::Refusal,
 };
@@ -142,13 +142,13 @@ pub fn detail(status: &Status) -> Option<ErrorDetail> {
 
 /// Converts a status to the error for a single request on a stream of requests.
 #[must_use]
-pub fn of_one(status: &Status) -> RequestError {
+pub fn to_request_error(status: &Status) -> RequestError {
     RequestError { code: status.code().into(), message: status.message().to_owned(), detail: detail(status) }
 }
 
-/// The inverse of [`of_one`].
+/// The inverse of [`to_request_error`].
 #[must_use]
-pub fn status(RequestError { code, message, detail }: RequestError) -> Status {
+pub fn from_request_error(RequestError { code, message, detail }: RequestError) -> Status {
     match detail {
         Some(detail) => with_detail(Code::from(code), message, &detail),
         None => Status::new(Code::from(code), message),
@@ -157,13 +157,13 @@ pub fn status(RequestError { code, message, detail }: RequestError) -> Status {
 
 /// Whether the request had no effect and a retry would be rejected too.
 #[must_use]
-pub fn is_lasting(status: &Status) -> bool {
+pub fn is_permanent(status: &Status) -> bool {
     status.code() != Code::Unavailable && detail(status).is_some_and(|detail| detail.not_done)
 }
 
 /// Prefixes an error's field and message with `part`, which names the part of the request that caused it.
 #[must_use]
-pub fn of_part(part: &str, status: &Status) -> Status {
+pub fn with_prefix(part: &str, status: &Status) -> Status {
     let detail = detail(status).unwrap_or_default();
     if detail.field.is_empty() {
         with_detail(status.code(), format!("{part}: {}", status.message()), &detail)
@@ -249,7 +249,7 @@ pub fn failed_precondition(message: impl Into<String>) -> Status {
 
 /// The requested events are no longer kept. The message names the position up to which they were compacted.
 #[must_use]
-pub fn compacted(compacted: &Compacted) -> Status {
+pub fn compacted(compacted: &EventsCompacted) -> Status {
     refused(Code::OutOfRange, code::COMPACTED, compacted.to_string())
 }
 
@@ -274,13 +274,13 @@ pub fn unavailable(message: impl Into<String>) -> Status {
 
 /// This node cannot reach the nodes that hold the requested output.
 #[must_use]
-pub fn output_away(message: impl Into<String>) -> Status {
+pub fn output_unreachable(message: impl Into<String>) -> Status {
     refused(Code::Unavailable, code::OUTPUT_AWAY, message)
 }
 
 /// The request had an effect, but not the requested one.
 #[must_use]
-pub fn done_otherwise(message: impl Into<String>) -> Status {
+pub fn unintended_effect(message: impl Into<String>) -> Status {
     let detail = ErrorDetail { code: code::REFUSED.into(), not_done: false, ..Default::default() };
     with_detail(Code::FailedPrecondition, message, &detail)
 }
@@ -326,8 +326,8 @@ pub fn refusal(refusal: &Refusal) -> Status {
         R::NotAllowed { .. } | R::Forbidden { .. } => not_allowed(message),
         R::UnknownJob { .. } => not_found(code::UNKNOWN_JOB, message),
         R::UnknownWorker { .. } => not_found(code::UNKNOWN_WORKER, message),
-        R::UnknownPerson { .. } => not_found(code::UNKNOWN_USER, message),
-        R::Unknown { what } => {
+        R::UnknownUser { .. } => not_found(code::UNKNOWN_USER, message),
+        R::Unknown { object: what } => {
             let code = match what.split(' ').next() {
                 Some("bundle") => code::UNKNOWN_BUNDLE,
                 Some("CA") => code::UNKNOWN_CA,
@@ -375,7 +375,7 @@ mod tests {
     #[test]
     fn an_error_on_a_stream_is_that_of_a_call() {
         for sent in [invalid("name", "shorter"), outcome_unknown("late"), Status::internal("transport")] {
-            let received = status(of_one(&sent));
+            let received = from_request_error(to_request_error(&sent));
             assert_eq!((received.code(), received.message()), (sent.code(), sent.message()));
             assert_eq!(detail(&received), detail(&sent));
         }

@@ -1,7 +1,6 @@
 //! The user-facing formats (JSON objects, job and pipeline files, units, errors), and their conversion to and from the
 //! gRPC messages and the types of the core.
 
-pub mod bad_toml;
 pub mod clock;
 pub mod convert;
 pub mod cron;
@@ -16,5 +15,6 @@ pub mod pool;
 pub mod reason;
 pub mod summary;
 mod text;
+pub mod toml_error;
 pub mod upgrade;
 pub mod usage;

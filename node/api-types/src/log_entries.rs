@@ -18,43 +18,43 @@ pub const MAX_BATCH_BYTES: usize = 1 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed log batch: {0}")]
-pub struct Malformed(pub &'static str);
+pub struct MalformedBatch(pub &'static str);
 
 /// Checks that the columns of a batch match each other.
 ///
 /// # Errors
 /// The columns do not match, or the batch is empty or too large.
-pub fn check(batch: &LogBatch) -> Result<(), Malformed> {
+pub fn check(batch: &LogBatch) -> Result<(), MalformedBatch> {
     if batch.first_sequence == 0 {
-        return Err(Malformed("sequences begin at 1"));
+        return Err(MalformedBatch("sequences begin at 1"));
     }
     if batch.lens.is_empty() {
-        return Err(Malformed("no entries"));
+        return Err(MalformedBatch("no entries"));
     }
     let has_valid_times = batch.times_ms.is_empty() || batch.times_ms.len() == batch.lens.len();
     if batch.kinds.len() != batch.lens.len() || !has_valid_times {
-        return Err(Malformed("columns of different lengths"));
+        return Err(MalformedBatch("columns of different lengths"));
     }
     if batch.data.len() > MAX_BATCH_BYTES || batch.lens.len() > MAX_BATCH_BYTES {
-        return Err(Malformed("too large"));
+        return Err(MalformedBatch("too large"));
     }
 
     let bytes: u64 = batch.lens.iter().map(|&len| u64::from(len)).sum();
     if bytes != batch.data.len() as u64 {
-        return Err(Malformed("lengths do not add up to the data"));
+        return Err(MalformedBatch("lengths do not add up to the data"));
     }
 
     for (kind, len) in batch.kinds.iter().zip(&batch.lens) {
         match *kind {
             STDOUT | STDERR => {}
             GAP if *len == 8 => {}
-            GAP => return Err(Malformed("a gap carries one u64")),
-            _ => return Err(Malformed("unknown kind of entry")),
+            GAP => return Err(MalformedBatch("a gap carries one u64")),
+            _ => return Err(MalformedBatch("unknown kind of entry")),
         }
     }
 
     if batch.first_sequence.checked_add(batch.lens.len() as u64).is_none() {
-        return Err(Malformed("sequence out of range"));
+        return Err(MalformedBatch("sequence out of range"));
     }
     Ok(())
 }
@@ -70,7 +70,7 @@ pub fn last_sequence(batch: &LogBatch) -> u64 {
 #[must_use]
 pub fn leaves_hole(batch: &LogBatch, next: u64) -> bool {
     let missing = batch.first_sequence.saturating_sub(next);
-    let gap_size = || entries(batch).next().map_or(0, |first| first.lost());
+    let gap_size = || entries(batch).next().map_or(0, |first| first.lost_lines());
     missing > 0 && gap_size() <= missing
 }
 
@@ -162,7 +162,7 @@ pub struct Entry<'a> {
 impl Entry<'_> {
     /// The number of lost lines; 0 if it is unknown or the entry is not a gap.
     #[must_use]
-    pub fn lost(&self) -> u64 {
+    pub fn lost_lines(&self) -> u64 {
         match <[u8; 8]>::try_from(self.data) {
             Ok(count) if self.kind == GAP => u64::from_le_bytes(count),
             _ => 0,
@@ -181,7 +181,7 @@ pub fn entries(batch: &LogBatch) -> impl Iterator<Item = Entry<'_>> {
 }
 
 /// The entries of a batch with their times.
-pub fn timed(batch: &LogBatch) -> impl Iterator<Item = (i64, Entry<'_>)> {
+pub fn entries_with_times(batch: &LogBatch) -> impl Iterator<Item = (i64, Entry<'_>)> {
     let mut at = 0i64;
     let times = batch.times_ms.iter().map(move |delta| {
         at = at.saturating_add(*delta);
@@ -226,7 +226,7 @@ mod tests {
         let gap = gap(3, 10, 0);
         assert_eq!(check(&gap), Ok(()));
         assert_eq!((gap.first_sequence, last_sequence(&gap)), (9, 9));
-        assert_eq!(entries(&gap).next().unwrap().lost(), 7);
+        assert_eq!(entries(&gap).next().unwrap().lost_lines(), 7);
         assert!([3, 4, 9, 10].iter().all(|next| !leaves_hole(&gap, *next)));
         assert!(leaves_hole(&gap, 2), "one entry more is missing");
         assert!(leaves_hole(&lines(3, &["c\n"]), 2) && !leaves_hole(&lines(3, &["c\n"]), 3));

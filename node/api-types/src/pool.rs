@@ -151,7 +151,7 @@ impl From<Pull> for v1::PullPolicy {
 impl NewPool {
     /// Converts the settings to the protobuf message of the pool `name`.
     #[must_use]
-    pub fn named(self, name: String) -> v1::Pool {
+    pub fn into_proto(self, name: String) -> v1::Pool {
         let Self { cpu_millis, memory_mb, storage_mb, gpu, .. } = self;
         v1::Pool {
             name,
@@ -210,7 +210,7 @@ impl From<&v1::Pool> for Pool {
 
 /// The command for a new or changed pool, with defaults filled in.
 #[must_use]
-pub fn put(pool: v1::Pool) -> PutPool {
+pub fn put_command(pool: v1::Pool) -> PutPool {
     let pull = match pool.pull() {
         v1::PullPolicy::Unspecified | v1::PullPolicy::Missing => provider::Pull::Missing,
         v1::PullPolicy::Always => provider::Pull::Always,
@@ -222,7 +222,7 @@ pub fn put(pool: v1::Pool) -> PutPool {
     let (default_slots, default_jobs) = if pool.fixed_size { (cores, 0) } else { (1, 1) };
 
     PutPool {
-        more: extension_fields(&pool),
+        extensions: extension_fields(&pool),
         name: pool.name,
         providers: pool.providers,
         image: Some(pool.image).filter(|image| !image.is_empty()),

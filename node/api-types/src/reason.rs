@@ -94,7 +94,9 @@ pub fn reason_text(reason: &Reason) -> String {
         "out_of_memory" => "out of memory".to_owned(),
         "worker_lost" => with_message("worker lost"),
         "not_provisioned" => with_message("not provisioned"),
-        "cancelled" if was_cut_off(reason) => format!("{}; killed after its grace period", with_message("cancelled")),
+        "cancelled" if was_killed_after_grace(reason) => {
+            format!("{}; killed after its grace period", with_message("cancelled"))
+        }
         "cancelled" => with_message("cancelled"),
         "skipped" => with_message("skipped"),
         "taken_back" => with_message(&with_exit_status("evicted", reason)),
@@ -108,7 +110,7 @@ pub fn reason_text(reason: &Reason) -> String {
 
 /// Whether a cancelled job was killed because it outlasted its grace period.
 #[must_use]
-pub fn was_cut_off(reason: &Reason) -> bool {
+pub fn was_killed_after_grace(reason: &Reason) -> bool {
     const SIGKILL: i32 = 9;
     reason.kind == "cancelled" && reason.signal == Some(SIGKILL)
 }

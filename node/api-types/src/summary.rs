@@ -34,7 +34,7 @@ pub fn summarize(job: &v1::Job, Context { wait, host, now_ms, live }: Context) -
     let is_skipped = job.reason.as_ref().is_some_and(|reason| reason.kind == "skipped");
 
     v1::JobSummary {
-        state: state_word(json::state(job.state()), job.hold.is_some(), is_skipped).to_owned(),
+        state: state_label(json::state(job.state()), job.hold.is_some(), is_skipped).to_owned(),
         fits_nothing: wait.as_ref().is_some_and(|wait| wait.fits_nothing),
         reason: match wait {
             Some(wait) if job.redacted => blocker_text(&wait.blocker).to_owned(),
@@ -56,7 +56,7 @@ pub fn summarize(job: &v1::Job, Context { wait, host, now_ms, live }: Context) -
 
 /// The label of a job in this [state](json::state). The dashboard uses the same labels (`node/dashboard/page/lib/status.js`).
 #[must_use]
-pub fn state_word(state: &str, is_held: bool, is_skipped: bool) -> &str {
+pub fn state_label(state: &str, is_held: bool, is_skipped: bool) -> &str {
     match state {
         _ if is_skipped => "Skipped",
         _ if is_held => "Held",
@@ -123,15 +123,15 @@ fn gpu_text(gpu: &v1::GpuUsage) -> Option<String> {
 
 /// Describes why a pending job waits.
 #[must_use]
-pub fn wait(state: &State, wait: &Wait) -> v1::JobWait {
+pub fn describe_wait(state: &State, wait: &Wait) -> v1::JobWait {
     let blocker = explanation::blocker(wait.blocker);
     let reason = match (&wait.misfit, &wait.limit) {
         (Some(misfit), _) => format!("fits no worker: {}", misfit_text(misfit)),
-        (None, Some(limit)) => limits::full_text(state, limit),
+        (None, Some(limit)) => limits::blocking_limit_text(state, limit),
         (None, None) => blocker_text(blocker).to_owned(),
     };
     let fits_nothing =
-        wait.misfit.is_some() || wait.limit.as_ref().is_some_and(hodei_state::limit::FullLimit::never_fits);
+        wait.misfit.is_some() || wait.limit.as_ref().is_some_and(hodei_state::limit::BlockingLimit::never_fits);
     v1::JobWait { blocker: blocker.to_owned(), reason, fits_nothing }
 }
 
@@ -145,9 +145,11 @@ fn misfit_text(misfit: &Misfit) -> String {
     match misfit {
         Misfit::TooSmall(shortages) if shortages.is_empty() => "none has all the requested resources".to_owned(),
         Misfit::TooSmall(shortages) => shortages.iter().map(shortage_text).collect::<Vec<_>>().join("; "),
-        Misfit::TooFewWorkers { needed, there } => format!("it needs {needed} machines, and only {there} could run it"),
+        Misfit::TooFewWorkers { needed, available: there } => {
+            format!("it needs {needed} machines, and only {there} could run it")
+        }
         Misfit::EndTooSoon => "its timeout is longer than the workers' lifetime".to_owned(),
-        Misfit::Barred => "the suitable workers are restricted; `job explain` shows how".to_owned(),
+        Misfit::Restricted => "the suitable workers are restricted; `job explain` shows how".to_owned(),
         Misfit::NoneSuits(Some(constraint)) => {
             format!("it needs {}", constraint_text(&to_proto::constraint(constraint)))
         }
@@ -155,7 +157,7 @@ fn misfit_text(misfit: &Misfit) -> String {
     }
 }
 
-fn shortage_text(&Shortage { what, needed, there }: &Shortage) -> String {
+fn shortage_text(&Shortage { resource: what, needed, available: there }: &Shortage) -> String {
     let [needed_text, available_text] = [needed, there].map(|amount| amount_text(what, amount));
     match what {
         // Rounding can hide the difference: a machine with 16 GiB offers slightly less than 16 GiB.
@@ -253,7 +255,7 @@ mod tests {
 
     #[test]
     fn amounts_that_round_alike_are_given_exactly() {
-        let text = |needed, there| shortage_text(&Shortage { what: "memory_mb", needed, there });
+        let text = |needed, there| shortage_text(&Shortage { resource: "memory_mb", needed, available: there });
         assert_eq!(text(65_536, 16_000), "it needs 64 GiB of memory, and the largest has 15.6 GiB");
         assert_eq!(text(16_384, 16_380), "it needs 16384 MiB of memory, and the largest has 16380 MiB");
     }

@@ -27,7 +27,7 @@ pub fn role(role: Role) -> &'static str {
 
 /// Formats an identity as `role/id`.
 #[must_use]
-pub fn party(identity: &Identity) -> String {
+pub fn role_and_id(identity: &Identity) -> String {
     format!("{}/{}", role(identity.role()), identity.id)
 }
 
@@ -39,8 +39,8 @@ pub fn name(identity: Option<&Identity>) -> Option<String> {
 
 /// Formats an identity for tables: its name if it has one, and otherwise `role/id`.
 #[must_use]
-pub fn shown(identity: &Identity) -> String {
-    text(&identity.name).unwrap_or_else(|| party(identity))
+pub fn display_name(identity: &Identity) -> String {
+    text(&identity.name).unwrap_or_else(|| role_and_id(identity))
 }
 
 /// Converts a protobuf string to an `Option`: empty means unset.

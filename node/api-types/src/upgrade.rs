@@ -2,7 +2,7 @@
 
 /// Describes the offline and outdated nodes that block finalization; `None` if there are none.
 #[must_use]
-pub fn waits_for(offline: &[u64], outdated: &[u64]) -> Option<String> {
+pub fn describe_blocking_nodes(offline: &[u64], outdated: &[u64]) -> Option<String> {
     let describe = |nodes: &[u64], singular: &str, plural: &str| match nodes {
         [] => None,
         [node] => Some(format!("node {node} {singular}")),
@@ -24,8 +24,11 @@ mod tests {
 
     #[test]
     fn nodes_that_are_waited_for_are_named() {
-        assert_eq!(waits_for(&[], &[]), None);
-        assert_eq!(waits_for(&[3], &[]).unwrap(), "node 3 is off");
-        assert_eq!(waits_for(&[3], &[1, 2]).unwrap(), "node 3 is off and nodes 1, 2 run an older release");
+        assert_eq!(describe_blocking_nodes(&[], &[]), None);
+        assert_eq!(describe_blocking_nodes(&[3], &[]).unwrap(), "node 3 is off");
+        assert_eq!(
+            describe_blocking_nodes(&[3], &[1, 2]).unwrap(),
+            "node 3 is off and nodes 1, 2 run an older release"
+        );
     }
 }

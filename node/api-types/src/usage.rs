@@ -49,7 +49,7 @@ pub fn report(
 
     let by = or_default(&request.by, "user");
     let name: &dyn Fn(&DailyUsage, Day) -> String = match by.as_str() {
-        "user" => &|row, _| state.shown(row.account.owner),
+        "user" => &|row, _| state.display_name(row.account.owner),
         "team" => &|row, _| row.account.team.clone().unwrap_or_default(),
         "queue" => &|row, day| state.visible_queue(viewer, row, day).to_owned(),
         "pool" => &|row, _| row.account.pool.clone().unwrap_or_default(),

@@ -8,6 +8,6 @@ impl Global {
     /// Reads the identity and the servers. Does not connect yet.
     pub fn client(&self) -> Result<Client, Failure> {
         let Target { servers, known, tls, .. } = Target::resolve(self)?;
-        Ok(Client::to(servers, tls, self.request_timeout).with_known(known))
+        Ok(Client::new(servers, tls, self.request_timeout).with_known_servers(known))
     }
 }

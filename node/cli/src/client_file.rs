@@ -17,7 +17,7 @@ use std::{
 use futures::future::BoxFuture;
 use hodei_client::{
     net::{connector, tls},
-    pki::person::Person,
+    pki::user::UserIdentity,
 };
 use hodei_common::durable;
 use serde::{Deserialize, Serialize};
@@ -124,7 +124,7 @@ fn write(path: &Path, header: &str, file: &ClientFile) -> io::Result<String> {
     let body = toml::to_string(file).map_err(io::Error::other)?;
     let text = format!("{header}{body}");
     if let Some(parent) = path.parent() {
-        durable::make_directory(parent)?;
+        durable::create_directory(parent)?;
     }
     durable::write(path, text.as_bytes(), durable::PUBLIC)?;
 
@@ -143,7 +143,7 @@ pub fn exports(servers: &[String], identity: &Path) -> String {
 
 /// The user's file, if `dev` wrote it and `identity` belongs to another cluster.
 fn dev_of_another_cluster(path: &Path, identity: &Path) -> Option<ClientFile> {
-    let cluster = |identity: &Path| Some(Person::read(identity).ok()?.subject().ok()?.cluster);
+    let cluster = |identity: &Path| Some(UserIdentity::read(identity).ok()?.subject().ok()?.cluster);
     let text = fs::read_to_string(path).ok().filter(|text| text.starts_with(DEV_HEADER))?;
     let file: ClientFile = toml::from_str(&text).ok()?;
     let is_other = cluster(file.identity.as_deref()?)? != cluster(identity)?;
@@ -210,7 +210,7 @@ async fn is_replaceable(path: &Path) -> bool {
 /// Whether any server answers and belongs to the identity's cluster. Another program may have taken the port.
 async fn is_reachable(file: &ClientFile) -> bool {
     let Some(identity) = &file.identity else { return false };
-    let Ok(tls) = hodei_client::pki::person_files::read_identity(identity) else { return false };
+    let Ok(tls) = hodei_client::pki::user_files::read_identity(identity) else { return false };
 
     for server in &file.servers {
         if connector::connect(server, tls::ANY_NODE, tls.clone()).await.is_ok() {

@@ -11,7 +11,7 @@ use super::output::{self, Format};
 pub type CommandFuture<'a> = LocalBoxFuture<'a, CommandResult>;
 
 /// Prints a failure on stderr, as text or as one JSON object.
-pub fn tell(failure: &Failure, format: Format) {
+pub fn print_failure(failure: &Failure, format: Format) {
     if format == Format::Json {
         let Failure { code, message, field, .. } = failure.clone();
         return output::note(json::value(json::Error { code, message, field }));

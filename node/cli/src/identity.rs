@@ -3,7 +3,7 @@
 
 use std::{path::PathBuf, sync::Arc};
 
-use hodei_client::{known_servers::KnownServers, pki::person_files::read_identity, with_default_port};
+use hodei_client::{known_servers::KnownServers, pki::user_files::read_identity, with_default_port};
 use rustls::ClientConfig;
 
 use super::{
@@ -46,7 +46,7 @@ impl Target {
 
         // Use cached addresses only with the default identity, because another identity may belong to another cluster.
         let is_default = global.server.is_empty() && global.identity.is_none();
-        let known = path.filter(|_| is_default).map(|path| KnownServers::beside(&path, &servers));
+        let known = path.filter(|_| is_default).map(|path| KnownServers::load(&path, &servers));
         let servers = known.as_ref().map_or(servers, KnownServers::all);
 
         let identity = global.identity.clone().or(file.identity).ok_or_else(no_identity)?;

@@ -104,7 +104,7 @@ impl<C: Subcommand> Cli<C> {
                 let failure = exit::Failure::bad_input(
                     "output: expected table, json or quiet; only `job tasks` and `usage` have csv",
                 );
-                exit::tell(&failure, Format::Table);
+                exit::print_failure(&failure, Format::Table);
                 std::process::exit(failure.exit.into());
             }
             Ok(cli)
@@ -113,7 +113,7 @@ impl<C: Subcommand> Cli<C> {
         parsed.unwrap_or_else(|error| match usage::failure(&error, &Self::command()) {
             Some(failure) => {
                 let words = std::env::args_os().map(|arg| arg.to_string_lossy().into_owned());
-                exit::tell(&failure, wanted_format(words));
+                exit::print_failure(&failure, wanted_format(words));
                 std::process::exit(failure.exit.into())
             }
             None => error.exit(),

@@ -24,7 +24,7 @@ pub async fn client(global: &Global, data_dir: &Path) -> Result<Client, Failure>
     let node = NodeFiles::read(data_dir)?;
     let servers = servers(global, &node)?;
 
-    let all_users = users(&Client::to(servers.clone(), node.as_node()?, global.request_timeout)).await?;
+    let all_users = users(&Client::new(servers.clone(), node.as_node()?, global.request_timeout)).await?;
     let mut active = all_users.into_iter().filter(|user| user.revoked_at_ms == 0).filter_map(|user| user.identity);
     let admin = active.find(|identity| identity.role() == Role::Admin).ok_or_else(|| {
         // This never happens, because the last administrator cannot be revoked.
@@ -33,7 +33,7 @@ pub async fn client(global: &Global, data_dir: &Path) -> Result<Client, Failure>
 
     let subject = format!("spiffe://{}/admin/{}", node.cluster, admin.id).parse();
     let subject = subject.map_err(|_| Failure::other("invalid response from the node"))?;
-    Ok(Client::to(servers, node.as_other(subject)?, global.request_timeout))
+    Ok(Client::new(servers, node.as_subject(subject)?, global.request_timeout))
 }
 
 /// All users and administrators.

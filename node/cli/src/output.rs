@@ -26,7 +26,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use serde::Serialize;
 use tokio::time::sleep;
 
-pub use hodei_api_types::json::{role, shown as party};
+pub use hodei_api_types::json::{display_name as party, role};
 
 #[cfg(test)]
 pub use self::terminal::as_on_terminal;
@@ -213,7 +213,7 @@ pub fn csv_record<T: AsRef<str>>(cells: impl IntoIterator<Item = T>) -> String {
 /// | `HOST?` | if it has a value, so a cluster that does not use a feature prints the table that scripts know |
 /// | `+HOST` | only on a terminal |
 /// | `-HOST` | only in a pipe |
-/// | `CPU=FREE CPU` | as `CPU` in a pipe, and as `FREE CPU` on a terminal |
+/// | `CPU=MIN_FREE_PERCENT CPU` | as `CPU` in a pipe, and as `MIN_FREE_PERCENT CPU` on a terminal |
 #[must_use]
 pub fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
     render_table(&header, &mut rows.into_iter().map(Vec::from))

@@ -7,7 +7,7 @@
 use std::{fs, path::Path, time::Duration};
 
 use hodei_api_types::clock;
-use hodei_client::pki::person::Person;
+use hodei_client::pki::user::UserIdentity;
 use hodei_common::durable;
 use hodei_proto::v1::{RenewRequest, RenewResponse};
 use serde::{Deserialize, Serialize};
@@ -54,17 +54,17 @@ impl RenewalState {
 /// itself reports an unusable identity.
 pub async fn renew_if_due(global: &Global) {
     let Ok(target) = Target::resolve(global) else { return };
-    let Ok(mut user) = Person::read(&target.identity) else { return };
+    let Ok(mut user) = UserIdentity::read(&target.identity) else { return };
     let mut state = RenewalState::read(&user.dir);
     let now = clock::unix_seconds();
     let is_backing_off = (0..RETRY_DELAY_SECONDS).contains(&now.saturating_sub(state.failed_at));
-    if !user.is_due() || user.seconds_left() <= 0 || is_backing_off {
+    if !user.is_renewal_due() || user.seconds_left() <= 0 || is_backing_off {
         return;
     }
 
-    let client = Client::to(target.servers, target.tls, global.request_timeout.min(RENEWAL_TIMEOUT));
+    let client = Client::new(target.servers, target.tls, global.request_timeout.min(RENEWAL_TIMEOUT));
     let renewed = timeout(RENEWAL_TIMEOUT, renew(&client, &mut user)).await;
-    if user.is_due() {
+    if user.is_renewal_due() {
         state.failed_at = now;
         state.write(&user.dir);
     }
@@ -78,9 +78,9 @@ pub async fn renew_if_due(global: &Global) {
 }
 
 /// Warns about a failed renewal, once for each entry of [`WARNING_DAYS`].
-fn warn_of_expiry(user: &Person, state: &mut RenewalState, reason: &str) {
+fn warn_of_expiry(user: &UserIdentity, state: &mut RenewalState, reason: &str) {
     let Some(days) = warning(user.seconds_left()) else { return };
-    let expires_at = user.certificate.dates.not_after;
+    let expires_at = user.certificate.validity.not_after;
     if state.warned != (expires_at, days) {
         output::note(format_args!(
             "warning: the identity in {} expires on {} and could not be renewed: {reason}",
@@ -96,7 +96,7 @@ fn warn_of_expiry(user: &Person, state: &mut RenewalState, reason: &str) {
 ///
 /// # Errors
 /// As for [`Client::read`]; or the directory is not writable.
-pub async fn renew(client: &Client, user: &mut Person) -> Result<(), Failure> {
+pub async fn renew(client: &Client, user: &mut UserIdentity) -> Result<(), Failure> {
     let request = RenewRequest { csr_der: user.request()? };
     let RenewResponse { certificate_pem, ca_bundle_pem } = client.read(&request).await?;
     user.store(&ca_bundle_pem, &certificate_pem)

@@ -42,9 +42,9 @@ pub fn failure(error: &clap::Error, root: &Command) -> Option<Failure> {
         }
     }
 
-    let failure = Failure::bad_input(lines.join("\n")).coded("usage");
+    let failure = Failure::bad_input(lines.join("\n")).with_code("usage");
     Some(match flag(error) {
-        Some(flag) => failure.of(flag),
+        Some(flag) => failure.with_field(flag),
         None => failure,
     })
 }

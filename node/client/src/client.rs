@@ -123,7 +123,7 @@ struct Route {
 impl Client {
     /// Creates a client. `servers` must not be empty.
     #[must_use]
-    pub fn to(servers: Vec<String>, tls: Arc<ClientConfig>, request_timeout: Duration) -> Self {
+    pub fn new(servers: Vec<String>, tls: Arc<ClientConfig>, request_timeout: Duration) -> Self {
         Self {
             route: Mutex::new(Route { servers: Rotation::new(servers), channel: None, abandoned: None }),
             known: Mutex::new(None),
@@ -138,19 +138,19 @@ impl Client {
 
     /// Makes the client learn the cluster's members from responses, and save them in `known`.
     #[must_use]
-    pub fn with_known(self, known: Option<KnownServers>) -> Self {
+    pub fn with_known_servers(self, known: Option<KnownServers>) -> Self {
         Self { known: Mutex::new(known), ..self }
     }
 
     /// Caps the request timeout.
     #[must_use]
-    pub fn at_most(self, request_timeout: Duration) -> Self {
+    pub fn with_max_timeout(self, request_timeout: Duration) -> Self {
         Self { request_timeout: self.request_timeout.min(request_timeout), ..self }
     }
 
     /// Raises the request timeout to at least the given value.
     #[must_use]
-    pub fn at_least(self, request_timeout: Duration) -> Self {
+    pub fn with_min_timeout(self, request_timeout: Duration) -> Self {
         Self { request_timeout: self.request_timeout.max(request_timeout), ..self }
     }
 
@@ -168,7 +168,7 @@ impl Client {
 
     /// The error of the latest try, while the cluster is not responding.
     #[must_use]
-    pub fn trouble(&self) -> Option<String> {
+    pub fn last_error(&self) -> Option<String> {
         self.last_error.lock().clone()
     }
 
@@ -183,7 +183,7 @@ impl Client {
         let mut known = self.known.lock();
         let known = known.as_mut()?;
         let is_new = members.is_some_and(|members| known.learn(members));
-        if !known.answered(server) && !is_new {
+        if !known.record_response(server) && !is_new {
             return None;
         }
 
@@ -204,7 +204,7 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::read`].
-    pub async fn read_sound<R: Rpc>(
+    pub async fn read_from_healthy_node<R: Rpc>(
         &self,
         request: &R,
         is_healthy: fn(&R::Response) -> bool,
@@ -367,7 +367,7 @@ impl Client {
                 show_notes(response.metadata());
                 if let Some(known) = self.learn(&server, response.metadata()) {
                     // A failed write is harmless: the next command learns the members again.
-                    let _ = timeout_at(deadline, spawn_blocking(move || known.keep())).await;
+                    let _ = timeout_at(deadline, spawn_blocking(move || known.save())).await;
                 }
                 Ok(response.into_inner())
             }
@@ -427,7 +427,7 @@ impl Client {
 fn classify_connect_error(server: &str, error: ConnectError) -> TryError {
     match error {
         ConnectError::Identity(AlertDescription::CertificateExpired) => {
-            TryError::AskAnother(Failure::not_allowed(format!("{server}: {error}")).coded(error::code::EXPIRED))
+            TryError::AskAnother(Failure::not_allowed(format!("{server}: {error}")).with_code(error::code::EXPIRED))
         }
         ConnectError::Identity(_) => TryError::Definite(Failure::not_allowed(format!("{server}: {error}"))),
         ConnectError::Foreign => {
@@ -511,7 +511,7 @@ impl FailedTries {
         } else {
             let failure = Failure::unreachable(format!("no answer within the request timeout: {reason}"));
             match self.code {
-                Some(code) => failure.coded(code),
+                Some(code) => failure.with_code(code),
                 None => failure,
             }
         }

@@ -44,13 +44,13 @@ impl Failure {
     }
 
     #[must_use]
-    pub fn coded(self, code: impl Into<String>) -> Self {
+    pub fn with_code(self, code: impl Into<String>) -> Self {
         Self { code: code.into(), ..self }
     }
 
     /// Sets the invalid field. An empty string clears it.
     #[must_use]
-    pub fn of(self, field: impl Into<String>) -> Self {
+    pub fn with_field(self, field: impl Into<String>) -> Self {
         Self { field: Some(field.into()).filter(|field| !field.is_empty()), ..self }
     }
 
@@ -100,7 +100,7 @@ impl Failure {
         if !detail.candidates.is_empty() {
             message = format!("{message}: {}", detail.candidates.join(", "));
         }
-        Self::new(exit, detail.code, message).of(detail.field)
+        Self::new(exit, detail.code, message).with_field(detail.field)
     }
 }
 

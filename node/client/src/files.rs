@@ -47,7 +47,7 @@ impl Files {
     /// Bad input: not writable.
     pub fn write(&self, name: &str, bytes: &[u8], mode: u32) -> Result<(), Failure> {
         let path = self.join(name);
-        let created = path.parent().map_or(Ok(Vec::new()), durable::make_directory);
+        let created = path.parent().map_or(Ok(Vec::new()), durable::create_directory);
         created.and_then(|_| seal::write(&path, bytes, mode)).map_err(|error| self.not_writable(&error))
     }
 

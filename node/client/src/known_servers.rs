@@ -40,7 +40,7 @@ struct ServersFile {
 impl KnownServers {
     /// Loads the cache beside `client_file`. A cache for other `configured` servers is ignored.
     #[must_use]
-    pub fn beside(client_file: &Path, configured: &[String]) -> Self {
+    pub fn load(client_file: &Path, configured: &[String]) -> Self {
         let path = path(client_file);
         let cache = fs::read_to_string(&path).ok().and_then(|text| toml::from_str::<ServersFile>(&text).ok());
         let cache = cache.filter(|cache| cache.of == configured);
@@ -59,8 +59,8 @@ impl KnownServers {
         all
     }
 
-    /// Records which server has responded. Returns whether the order has changed and must be [saved](Self::keep).
-    pub fn answered(&mut self, server: &str) -> bool {
+    /// Records which server has responded. Returns whether the order has changed and must be [saved](Self::save).
+    pub fn record_response(&mut self, server: &str) -> bool {
         if self.all().first().is_some_and(|first| first == server) {
             return false;
         }
@@ -68,7 +68,7 @@ impl KnownServers {
         true
     }
 
-    /// Records the members that a response names. Returns whether they have changed and must be [saved](Self::keep).
+    /// Records the members that a response names. Returns whether they have changed and must be [saved](Self::save).
     pub fn learn(&mut self, members: &str) -> bool {
         let members: Vec<_> =
             members.split(',').take(MAX_SERVERS).filter_map(|member| super::with_default_port(member).ok()).collect();
@@ -83,7 +83,7 @@ impl KnownServers {
     ///
     /// # Errors
     /// The file cannot be written. This is harmless, because the next command learns the members again.
-    pub fn keep(&self) -> io::Result<()> {
+    pub fn save(&self) -> io::Result<()> {
         let text = toml::to_string(&self.cache).map_err(io::Error::other)?;
         durable::write(&self.path, text.as_bytes(), durable::PUBLIC)
     }
@@ -110,24 +110,24 @@ mod tests {
         let base = tempfile::tempdir().unwrap();
         let file = base.path().join("client.toml");
         let configured = ["a:1".to_owned()];
-        let mut known = KnownServers::beside(&file, &configured);
+        let mut known = KnownServers::load(&file, &configured);
         assert_eq!(known.all(), ["a:1"]);
         assert!(known.learn("b:1,a:1,c:1") && !known.learn("b:1,a:1,c:1") && !known.learn(" , "));
-        known.keep().unwrap();
-        assert_eq!(KnownServers::beside(&file, &configured).all(), ["a:1", "b:1", "c:1"]);
+        known.save().unwrap();
+        assert_eq!(KnownServers::load(&file, &configured).all(), ["a:1", "b:1", "c:1"]);
         assert!(known.learn("a:1,c:1"), "one was removed");
-        known.keep().unwrap();
-        assert_eq!(KnownServers::beside(&file, &configured).all(), ["a:1", "c:1"]);
-        assert!(!known.answered("a:1"), "it is the first one anyway");
-        assert!(known.answered("c:1") && !known.answered("c:1"));
-        known.keep().unwrap();
-        assert_eq!(KnownServers::beside(&file, &configured).all(), ["c:1", "a:1"]);
-        assert_eq!(KnownServers::beside(&file, &["z:1".to_owned()]).all(), ["z:1"]);
+        known.save().unwrap();
+        assert_eq!(KnownServers::load(&file, &configured).all(), ["a:1", "c:1"]);
+        assert!(!known.record_response("a:1"), "it is the first one anyway");
+        assert!(known.record_response("c:1") && !known.record_response("c:1"));
+        known.save().unwrap();
+        assert_eq!(KnownServers::load(&file, &configured).all(), ["c:1", "a:1"]);
+        assert_eq!(KnownServers::load(&file, &["z:1".to_owned()]).all(), ["z:1"]);
         assert!(known.learn("a:1,d:1"));
         assert_eq!(known.all(), ["a:1", "d:1"], "the one that answered has left");
         for _ in 0..2 {
             forget(&file).unwrap();
-            assert_eq!(KnownServers::beside(&file, &configured).all(), ["a:1"]);
+            assert_eq!(KnownServers::load(&file, &configured).all(), ["a:1"]);
         }
     }
 }

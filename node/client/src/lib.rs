@@ -1,11 +1,11 @@
 //! Connections to a cluster, and user identities.
 //!
 //! [`Client`] tries all servers within one deadline; [`listing`] and [`download`] read the files of jobs with it.
-//! [`enrol`] gets an identity for a token, [`pki`] reads, checks and renews identities, and [`net`] opens connections.
+//! [`enroll`] gets an identity for a token, [`pki`] reads, checks and renews identities, and [`net`] opens connections.
 
 pub mod bounded;
 mod client;
-pub mod enrol;
+pub mod enroll;
 pub mod failure;
 pub mod files;
 pub mod known_servers;

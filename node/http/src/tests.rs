@@ -33,7 +33,7 @@ use axum::{
     body::Body,
     http::{Request, StatusCode, header},
 };
-use hodei_client::pki::book::Book;
+use hodei_client::pki::address_book::AddressBook;
 use hodei_raft::Handle;
 use hodei_server::{
     api::{
@@ -56,7 +56,7 @@ use hodei_server::{
     },
     metrics::{Metrics, of_node::Sources},
     operations::{self, BASE},
-    pki::{authorities::Authorities, credentials::Credentials},
+    pki::{ca_tracker::CaTracker, credentials::Credentials},
     ports::auth::Peer,
     provisioning::Inspector,
     startup::{
@@ -120,10 +120,10 @@ impl Node {
         hodei_client::install_crypto();
         let root = tempfile::tempdir().unwrap();
         let dir = Arc::new(DataDir::open(root.path()).unwrap());
-        let identity = prepare::found(&dir).unwrap();
+        let identity = prepare::found_cluster(&dir).unwrap();
         let credentials = Credentials::load(&dir, &identity, None).unwrap();
         let tls = watch::channel(Arc::new(credentials.client_config().unwrap())).1;
-        let peers = Arc::new(Peers::new(1, tls, Book::default(), Duration::from_secs(1)));
+        let peers = Arc::new(Peers::new(1, tls, AddressBook::default(), Duration::from_secs(1)));
         let config = hodei_raft::Config::new(1, identity.cluster_id, root.path().to_owned());
         let handle = hodei_raft::start(config, peers.clone()).await.unwrap();
         handle.initialize().await.unwrap();
@@ -146,10 +146,10 @@ impl Node {
             cluster: identity.cluster_id,
             founding: credentials.key_ring.founding(),
             node: 1,
-            own,
+            announcer: own,
         });
         let finalizer = Finalizer { myself: myself.clone(), handle: handle.clone(), peers: peers.clone(), dir };
-        let authorities = Authorities::new(handle.clone(), &credentials);
+        let authorities = CaTracker::new(handle.clone(), &credentials);
         let background = work.peer.background.clone();
         let backups = Backups::new(
             handle.clone(),
@@ -172,7 +172,7 @@ impl Node {
             handle: handle.clone(),
             warnings: peers.warnings.clone(),
             dir: root.path().to_owned(),
-            authorities: authorities.clone(),
+            cas: authorities.clone(),
             doctor: doctor.clone(),
         };
         let metrics = Arc::new(Metrics::new(sources, work.peer.leader.clone()));

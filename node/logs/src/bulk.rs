@@ -107,7 +107,7 @@ impl BulkReader {
             for (mut wanted, frames) in answers.drain(..) {
                 let is_candidate = !frames.is_empty() || wanted.totals.last_sequence == 0;
                 let log = is_candidate.then(|| LogFile::small(PathBuf::new(), wanted.key, frames));
-                if let Some(log) = log.filter(|log| log.progress().tally.is(&wanted.totals)) {
+                if let Some(log) = log.filter(|log| log.progress().tally.matches(&wanted.totals)) {
                     complete.insert(wanted.key, Arc::new(log));
                 } else if let Some(node) = wanted.nodes.pop() {
                     by_node.entry(node).or_default().push(wanted);
@@ -132,7 +132,8 @@ impl BulkReader {
         }
 
         let request = PullSmallLogsRequest { attempts: keys.into_iter().map(AttemptRef::from).collect() };
-        let answer = timeout(self.hub.patience(RESPONSE_TIMEOUT), self.hub.upstream().pull_small(node, request)).await;
+        let answer =
+            timeout(self.hub.extend_timeout(RESPONSE_TIMEOUT), self.hub.upstream().pull_small(node, request)).await;
 
         let logs = answer.ok().and_then(Result::ok).map(|answer| answer.logs);
         if logs.is_none() {

@@ -37,7 +37,7 @@ impl Cursor {
         let reading = file.clone();
         let offset = self.offset;
         // A reader that keeps up reads from the page cache, which is faster than switching to a blocking thread.
-        let (batches, offset) = match file.read_end(offset, READ_CHUNK_BYTES) {
+        let (batches, offset) = match file.read_cached(offset, READ_CHUNK_BYTES) {
             Some(read) => read,
             None => blocking(move || reading.read(offset, READ_CHUNK_BYTES)).await?,
         };

@@ -16,7 +16,7 @@ use hodei_state::ids::JobId;
 use hodei_test_support::batches::lines;
 
 use crate::{
-    file::{Kind, LogFile},
+    file::{LogFile, LogFileKind},
     frame::{self, LogKey},
     store::Store,
     tally::Tally,
@@ -47,10 +47,10 @@ fn output() -> (Vec<u8>, usize) {
 
 fn read_log(path: &Path) -> std::io::Result<Output> {
     if !path.exists() {
-        // Then this node holds nothing of it: `Hub::copy`.
+        // Then this node holds nothing of it: `Hub::open_copy`.
         return Ok((Vec::new(), Tally::default()));
     }
-    entries(&LogFile::open(path, LOG, Kind::Copy)?)
+    entries(&LogFile::open(path, LOG, LogFileKind::Copy)?)
 }
 
 fn entries(file: &LogFile) -> std::io::Result<Output> {
@@ -75,7 +75,7 @@ fn judge(root: &Path, found: std::io::Result<Output>, intact: &Output) -> Verdic
     match found {
         Ok(found) if found == *intact => Verdict::Harmless,
         Ok((entries, tally))
-            if intact.0.starts_with(&entries) && tally.last_sequence < last_sequence && !tally.is(&end) =>
+            if intact.0.starts_with(&entries) && tally.last_sequence < last_sequence && !tally.matches(&end) =>
         {
             Verdict::Refused
         }
@@ -94,7 +94,7 @@ fn write_segments(logs: &Path, word: &str) -> BTreeMap<PathBuf, Vec<Vec<u8>>> {
         let mut frames = Vec::new();
         for sequence in 1..=2 {
             frame::write(&lines(sequence, &[&format!("{word} {sequence} of job {job}\n")]), 0, &mut frames);
-            store.segments.write(|| vec![(LogKey { job: JobId(job), attempt: 1 }, frames.clone())]).unwrap();
+            store.pack_files.write(|| vec![(LogKey { job: JobId(job), attempt: 1 }, frames.clone())]).unwrap();
         }
         for path in fs::read_dir(logs.join("segments")).unwrap().map(|entry| entry.unwrap().path()) {
             versions.entry(path.clone()).or_default().push(fs::read(path).unwrap());

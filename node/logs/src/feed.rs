@@ -30,8 +30,8 @@ pub struct Feed {
     pub pulled: u64,
     /// The error if this node cannot cache a holder's entries. That holder does not count as missing, because
     /// another node may be able to read the log from it.
-    pub broken: Option<String>,
-    pub silent: Option<Silent>,
+    pub cache_error: Option<String>,
+    pub silent: Option<SilentGateway>,
 }
 
 impl Feed {
@@ -43,12 +43,12 @@ impl Feed {
 
 /// The gateway of a running attempt that does not answer this node. Other nodes may still be able to read from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Silent {
+pub struct SilentGateway {
     pub gateway: NodeId,
     /// When the first of the consecutive failed requests failed.
     pub since: Instant,
     /// When the latest request failed.
-    pub asked: Instant,
+    pub last_failed_at: Instant,
 }
 
 /// Keeps the task of a [`source`](crate::source) running.

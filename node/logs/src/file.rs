@@ -68,14 +68,14 @@ pub struct Progress {
 
 impl Progress {
     /// The sequence up to which the entries outlive this process.
-    pub(super) fn kept(&self) -> u64 {
+    pub(super) fn persisted_sequence(&self) -> u64 {
         if self.is_small { self.durable } else { self.tally.last_sequence }
     }
 
     /// Advances past a frame that holds `batch`, and offers the frame's start to the index as a checkpoint.
     pub(super) fn add_frame(&mut self, batch: &LogBatch, frame_len: u64, index: &Index) {
         if batch.first_sequence == self.tally.next() {
-            index.note(self.len, self.tally);
+            index.add_checkpoint(self.len, self.tally);
         }
         self.len += frame_len;
         self.tally.add(batch);
@@ -88,16 +88,16 @@ pub struct LogFile {
     path: PathBuf,
     file: OnceLock<File>,
     small: Mutex<Small>,
-    kind: Kind,
+    kind: LogFileKind,
     index: Index,
-    unread: u64,
+    unverified_len: u64,
     progress: watch::Sender<Progress>,
     /// The appending tasks, which are notified of progress. Each serves many files, so it does not use their watches.
     /// There can be several: when an agent moves, both its old and its new gateway may send the log here.
     listeners: Mutex<Vec<Weak<Notify>>>,
     /// Set once the directory entry is synced, which happens together with the first data.
     is_name_synced: OnceLock<()>,
-    is_cut: AtomicBool,
+    is_truncated: AtomicBool,
     /// Set if the log is replicated to another node as it grows.
     follower: OnceLock<ReplicationHandle>,
     is_second: AtomicBool,
@@ -105,7 +105,7 @@ pub struct LogFile {
 
 /// Whether a file is this node's copy of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum LogFileKind {
     /// A durable replica of the log.
     Copy,
     /// Pulled for readers: not synced, removed with the last of them.
@@ -118,7 +118,7 @@ impl LogFile {
     ///
     /// # Errors
     /// The file cannot be read, created or cut, or it belongs to another log.
-    pub fn open(path: &Path, key: LogKey, kind: Kind) -> io::Result<Self> {
+    pub fn open(path: &Path, key: LogKey, kind: LogFileKind) -> io::Result<Self> {
         Self::open_synced(path, key, kind, 0)
     }
 
@@ -126,13 +126,13 @@ impl LogFile {
     ///
     /// # Errors
     /// As [`LogFile::open`].
-    pub fn open_synced(path: &Path, key: LogKey, kind: Kind, synced: u64) -> io::Result<Self> {
+    pub fn open_synced(path: &Path, key: LogKey, kind: LogFileKind, synced: u64) -> io::Result<Self> {
         if let Some(parent) = path.parent() {
             std::fs::create_dir_all(parent)?;
         }
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
 
-        let index = Index::new(key, (kind == Kind::Copy).then(|| path.with_extension("index")));
+        let index = Index::new(key, (kind == LogFileKind::Copy).then(|| path.with_extension("index")));
         let (progress, unread) = recover(&file, key, path, &index)?;
         if progress.durable > 0 && progress.len != synced {
             // An earlier process wrote this, perhaps without a sync. Sync it before any of it is acknowledged as
@@ -143,11 +143,11 @@ impl LogFile {
 
         let mut log = Self::new(key, path.to_owned(), kind, index, progress);
         log.file = file.into();
-        log.unread = unread;
+        log.unverified_len = unread;
         Ok(log)
     }
 
-    fn new(key: LogKey, path: PathBuf, kind: Kind, index: Index, progress: Progress) -> Self {
+    fn new(key: LogKey, path: PathBuf, kind: LogFileKind, index: Index, progress: Progress) -> Self {
         Self {
             key,
             path,
@@ -155,11 +155,11 @@ impl LogFile {
             small: Mutex::default(),
             kind,
             index,
-            unread: 0,
+            unverified_len: 0,
             progress: watch::Sender::new(progress),
             listeners: Mutex::default(),
             is_name_synced: OnceLock::new(),
-            is_cut: AtomicBool::new(false),
+            is_truncated: AtomicBool::new(false),
             follower: OnceLock::new(),
             is_second: AtomicBool::new(false),
         }
@@ -172,8 +172,8 @@ impl LogFile {
 
     /// The length of the prefix that recovery did not verify, because the index covers it.
     #[must_use]
-    pub fn unread(&self) -> u64 {
-        self.unread
+    pub fn unverified_len(&self) -> u64 {
+        self.unverified_len
     }
 
     /// How far the file is written.
@@ -184,8 +184,8 @@ impl LogFile {
 
     /// Whether the file has lost entries that its progress counts, by truncation or damage. Readers must reopen it.
     #[must_use]
-    pub fn is_cut(&self) -> bool {
-        self.is_cut.load(Ordering::Relaxed)
+    pub fn is_truncated(&self) -> bool {
+        self.is_truncated.load(Ordering::Relaxed)
     }
 
     /// Waits until a write or a sync has failed.
@@ -229,7 +229,7 @@ impl LogFile {
         if hodei_state::armed!("bug::line-durable-before-synced") {
             self.update(|current| current.durable = current.tally.last_sequence);
         }
-        self.kind == Kind::Copy
+        self.kind == LogFileKind::Copy
     }
 
     /// Rejects further appends until the log is reopened.
@@ -260,7 +260,7 @@ impl LogFile {
     /// file was created, and are skipped.
     pub(super) fn sync(&self, directories: &mut HashSet<PathBuf>) {
         // Never sync a truncated file: a concurrent append may have written entries whose predecessors are gone.
-        let Some(file) = self.file.get().filter(|_| !self.is_cut()) else { return };
+        let Some(file) = self.file.get().filter(|_| !self.is_truncated()) else { return };
         let Progress { len, tally, failed, .. } = self.progress();
 
         hodei_state::failpoint!("output::before-fsync");
@@ -290,7 +290,7 @@ impl LogFile {
     /// The kernel now treats the unsynced pages as clean, so reopening the file would find them and consider them
     /// durable. The agent is asked for the dropped entries again.
     pub(crate) fn truncate_unsynced(&self) {
-        self.is_cut.store(true, Ordering::Relaxed);
+        self.is_truncated.store(true, Ordering::Relaxed);
         let durable = self.progress().durable_len;
         if let Some(Err(error)) = self.file.get().map(|file| file.set_len(durable)) {
             tracing::error!(path = %self.path.display(), %error, "cannot truncate the copy of a log to its durable length");
@@ -324,7 +324,7 @@ impl LogFile {
 
     /// Whether the agent delivers the log to this file.
     pub(super) fn is_first_copy(&self) -> bool {
-        self.kind == Kind::Copy && !self.is_second.load(Ordering::Relaxed)
+        self.kind == LogFileKind::Copy && !self.is_second.load(Ordering::Relaxed)
     }
 
     /// Marks the file as a second copy. Its lines are left out of the metrics, because the gateway counts them.
@@ -357,7 +357,7 @@ impl LogFile {
     }
 
     /// Records that another node has the same entries up to `sequence`.
-    pub(super) fn copied(&self, sequence: u64) {
+    pub(super) fn set_copied(&self, sequence: u64) {
         self.publish(|progress| {
             if sequence == progress.tally.last_sequence {
                 progress.copied_bytes = progress.tally.bytes;
@@ -368,7 +368,7 @@ impl LogFile {
 
     /// Marks the file as removed, so that its users reopen the log.
     pub(super) fn abandon(&self) {
-        self.is_cut.store(true, Ordering::Relaxed);
+        self.is_truncated.store(true, Ordering::Relaxed);
         self.publish(|progress| progress.failed = true);
     }
 
@@ -400,7 +400,7 @@ impl LogFile {
 
 impl Drop for LogFile {
     fn drop(&mut self) {
-        if self.kind == Kind::Cache
+        if self.kind == LogFileKind::Cache
             && let Err(error) = std::fs::remove_file(&self.path)
         {
             tracing::debug!(path = %self.path.display(), %error, "cannot remove a cached log");
@@ -414,7 +414,7 @@ fn record_line_metrics(batch: &LogBatch) {
     instruments().log_lines.inc_by(lines as u64);
     if lines < batch.kinds.len() {
         let gaps = log_entries::entries(batch).filter(|entry| entry.kind == log_entries::GAP);
-        instruments().log_lost_lines.inc_by(gaps.map(|gap| gap.lost().max(1)).sum());
+        instruments().log_lost_lines.inc_by(gaps.map(|gap| gap.lost_lines().max(1)).sum());
     }
 }
 
@@ -523,7 +523,7 @@ impl LogFile {
     /// Reads all frames from `offset` on, if they have at most `max` bytes and are in the kernel's cache. Never waits
     /// for the disk. `None`: use [`LogFile::read`], which also deals with damage.
     #[must_use]
-    pub fn read_end(&self, offset: u64, max: usize) -> Option<(Vec<LogBatch>, u64)> {
+    pub fn read_cached(&self, offset: u64, max: usize) -> Option<(Vec<LogBatch>, u64)> {
         let offset = offset.max(FILE_HEADER);
         let end = self.progress().len;
         let len = usize::try_from(end.checked_sub(offset)?).ok().filter(|len| *len <= max)?;
@@ -556,7 +556,7 @@ impl LogFile {
     /// damage from recovery. The next open then scans the whole file and truncates it at the damage.
     fn damaged(&self, offset: u64) -> io::Error {
         let message = format!("{} is damaged at {offset}", self.path.display());
-        if !self.is_cut.swap(true, Ordering::Relaxed) {
+        if !self.is_truncated.swap(true, Ordering::Relaxed) {
             tracing::error!("{message}");
             self.index.discard();
             self.update(|progress| progress.failed = true);

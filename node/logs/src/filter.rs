@@ -16,7 +16,7 @@ use tonic::Status;
 const MAX_REGEX_BYTES: usize = 1 << 20;
 /// A longer line is searched in parts of this many bytes.
 const MAX_LINE_BYTES: usize = 512 << 10;
-/// The memory limit of [`Last`], in bytes.
+/// The memory limit of [`TailBuffer`], in bytes.
 const MAX_TAIL_BYTES: usize = 64 << 20;
 /// The approximate memory that a buffered batch needs besides its data.
 const BATCH_OVERHEAD_BYTES: usize = 256;
@@ -50,13 +50,13 @@ impl Filter {
 
     /// Whether everything passes.
     #[must_use]
-    pub fn is_all(&self) -> bool {
+    pub fn passes_all(&self) -> bool {
         self.pattern.is_none() && self.kind.is_none()
     }
 
     /// The `grep` and `stream` arguments that would recreate this filter.
     #[must_use]
-    pub fn terms(&self) -> (String, u32) {
+    pub fn to_arguments(&self) -> (String, u32) {
         (self.pattern.as_ref().map(|pattern| pattern.as_str().to_owned()).unwrap_or_default(), self.kind.unwrap_or(0))
     }
 
@@ -65,14 +65,14 @@ impl Filter {
     }
 
     fn matches(&self, line: &[u8]) -> bool {
-        self.pattern.as_ref().is_none_or(|pattern| finds(pattern, line))
+        self.pattern.as_ref().is_none_or(|pattern| matches_line(pattern, line))
     }
 }
 
 /// Whether `pattern` matches a line, either raw or as a terminal shows it: without control sequences and without text
 /// that a carriage return has overwritten.
 #[must_use]
-pub fn finds(pattern: &Regex, line: &[u8]) -> bool {
+pub fn matches_line(pattern: &Regex, line: &[u8]) -> bool {
     static CONTROL_SEQUENCE: LazyLock<Regex> =
         LazyLock::new(|| Regex::new(r"\x1b\[[0-9;:?]*[@-~]").expect("it is valid"));
 
@@ -86,7 +86,7 @@ pub fn finds(pattern: &Regex, line: &[u8]) -> bool {
 
 /// Applies a [`Filter`] to the batches of one attempt, in their order.
 #[derive(Debug)]
-pub struct Sieve {
+pub struct LineMatcher {
     filter: Filter,
     /// For stdout and stderr: the line whose end has not come yet.
     unfinished: [Option<LogBatch>; 2],
@@ -94,16 +94,16 @@ pub struct Sieve {
     passed: u64,
 }
 
-impl Sieve {
+impl LineMatcher {
     /// The first batch must begin at the start of a line.
     #[must_use]
     pub fn new(filter: Filter) -> Self {
         Self { filter, unfinished: [None, None], passed: 0 }
     }
 
-    /// The entries that may belong to a matching line, unchanged. The receiving node applies [`Sieve::lines`] to them.
+    /// The entries that may belong to a matching line, unchanged. The receiving node applies [`LineMatcher::lines`] to them.
     pub fn candidates(&mut self, batch: LogBatch) -> Vec<LogBatch> {
-        if self.filter.is_all() {
+        if self.filter.passes_all() {
             return vec![batch];
         }
 
@@ -131,7 +131,7 @@ impl Sieve {
 
         let mut passes = Vec::with_capacity(batch.lens.len());
         let mut joined = Vec::new();
-        for (at, entry) in log_entries::timed(&batch) {
+        for (at, entry) in log_entries::entries_with_times(&batch) {
             let unfinished = &mut self.unfinished[usize::from(entry.kind == STDERR)];
             let is_wanted = entry.kind != GAP && self.filter.has_stream(entry.kind);
             let is_whole = unfinished.is_none() && entry.data.ends_with(b"\n");
@@ -203,14 +203,14 @@ fn select(batch: &LogBatch, passes: &[bool]) -> Vec<LogBatch> {
 
 /// Keeps the last entries of those that have passed a filter.
 #[derive(Debug, Default)]
-pub struct Last {
+pub struct TailBuffer {
     wanted: u64,
     entries: u64,
     bytes: usize,
     parts: VecDeque<LogBatch>,
 }
 
-impl Last {
+impl TailBuffer {
     /// Keeps `wanted` entries, or fewer if they exceed 64 MiB.
     #[must_use]
     pub fn new(wanted: u64) -> Self {
@@ -253,8 +253,8 @@ mod tests {
         parts.into_iter().map(|part| (part.first_sequence, String::from_utf8_lossy(&part.data).into_owned())).collect()
     }
 
-    fn sieve(grep: &str, stream: u32) -> Sieve {
-        Sieve::new(Filter::new(grep, stream).unwrap())
+    fn sieve(grep: &str, stream: u32) -> LineMatcher {
+        LineMatcher::new(Filter::new(grep, stream).unwrap())
     }
 
     #[test]
@@ -263,7 +263,7 @@ mod tests {
         let parts = sieve("error [123]$", 0).lines(batch.clone());
         assert_eq!(told(parts.clone()), [(5, "error 1\n".into()), (7, "error 2\nerror 3\n".into())]);
         for (wanted, expected) in [(1, (8, "error 3\n")), (2, (7, "error 2\nerror 3\n"))] {
-            let mut last = Last::new(wanted);
+            let mut last = TailBuffer::new(wanted);
             parts.iter().cloned().for_each(|part| last.push(part));
             assert_eq!(told(last.take()), [(expected.0, expected.1.into())]);
         }

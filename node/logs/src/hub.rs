@@ -21,11 +21,11 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::{
-    contact::{self, QuorumLoss},
     feed::Source,
     file::{LogFile, Progress, blocking},
     frame::LogKey,
     ledger::Ledger,
+    quorum::{self, QuorumLoss},
     space::{self, Space, Usage},
     store::{PACK_FILES_LEVEL, Store},
     verdict::may_still_arrive,
@@ -33,15 +33,15 @@ use super::{
 };
 
 /// The answers to one pull.
-pub type Pulled = BoxStream<'static, Result<v1::PullLogResponse, Status>>;
+pub type PullResponses = BoxStream<'static, Result<v1::PullLogResponse, Status>>;
 
 /// The responses of a node that stores second copies.
-pub type Copied = BoxStream<'static, Result<v1::CopyLogsResponse, Status>>;
+pub type CopyResponses = BoxStream<'static, Result<v1::CopyLogsResponse, Status>>;
 
 /// Access to the copies on other nodes.
 pub trait Upstream: Send + Sync + 'static {
     /// Starts pulling a log from a node.
-    fn pull(&self, holder: NodeId, request: v1::PullLogRequest) -> BoxFuture<'_, Result<Pulled, Status>>;
+    fn pull(&self, holder: NodeId, request: v1::PullLogRequest) -> BoxFuture<'_, Result<PullResponses, Status>>;
     /// Fetches many small logs from a node.
     fn pull_small(
         &self,
@@ -53,7 +53,7 @@ pub trait Upstream: Send + Sync + 'static {
         &self,
         partner: NodeId,
         requests: mpsc::Receiver<v1::CopyLogsRequest>,
-    ) -> BoxFuture<'_, Result<Copied, Status>>;
+    ) -> BoxFuture<'_, Result<CopyResponses, Status>>;
     /// The time since this node last heard from a member.
     fn silent_for(&self, node: NodeId) -> Duration;
     /// The time since a member was last seen healthy.
@@ -106,7 +106,7 @@ const READ_CHUNK_BYTES: usize = 1 << 20;
 const SWEEP_READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Open {
+pub enum OpenMode {
     Existing,
     OrCreate,
 }
@@ -143,7 +143,7 @@ impl Hub {
         };
 
         let hub = Self { inner: Arc::new(inner) };
-        hub.spawn_until_stop(contact::monitor_quorum(hub.inner.ledger.clone(), hub.quorum_loss().clone()));
+        hub.spawn_until_stop(quorum::monitor_quorum(hub.inner.ledger.clone(), hub.quorum_loss().clone()));
         Ok(hub)
     }
 
@@ -154,7 +154,7 @@ impl Hub {
 
     /// The `usual` timeout, extended while the cluster responds slowly.
     #[must_use]
-    pub fn patience(&self, usual: Duration) -> Duration {
+    pub fn extend_timeout(&self, usual: Duration) -> Duration {
         usual + self.ledger().slack()
     }
 
@@ -225,7 +225,7 @@ impl Hub {
 
     /// Whether this node lacks the disk space for second copies.
     pub(super) async fn is_low_on_space(&self) -> bool {
-        self.is_full() || space::is_little(self.store().dir()).await
+        self.is_full() || space::is_low(self.store().dir()).await
     }
 
     /// The last sequence of each second copy received from another node.
@@ -261,7 +261,7 @@ impl Hub {
 
     /// Cancelled when the node stops.
     pub(super) fn stop(&self) -> &CancellationToken {
-        self.inner.background.stop()
+        self.inner.background.stop_token()
     }
 
     /// Spawns a task that must exit by itself when [`Hub::stop`] is cancelled.
@@ -277,12 +277,12 @@ impl Hub {
     ///
     /// # Errors
     /// The file cannot be opened, or it belongs to another log.
-    pub async fn copy(&self, key: LogKey, open: Open) -> io::Result<Option<Arc<LogFile>>> {
+    pub async fn open_copy(&self, key: LogKey, open: OpenMode) -> io::Result<Option<Arc<LogFile>>> {
         let slot = self.slot(key);
         let mut slot = slot.lock().await;
         if let Some(file) = slot.file.upgrade().filter(|file| !file.progress().failed) {
             let Progress { is_small, durable, .. } = file.progress();
-            if !is_small || durable == 0 || self.store().segments.contains(key) {
+            if !is_small || durable == 0 || self.store().pack_files.contains(key) {
                 return Ok(Some(file));
             }
             // The log's record in the pack files is lost, so the entries in memory are no longer a durable copy.
@@ -292,14 +292,14 @@ impl Hub {
         // Open or create the copy. A new small log needs no disk access.
         let store = self.store().clone();
         let synced = slot.synced;
-        let begins_small = open == Open::OrCreate && self.inner.ledger.feature_level() >= PACK_FILES_LEVEL;
+        let begins_small = open == OpenMode::OrCreate && self.inner.ledger.feature_level() >= PACK_FILES_LEVEL;
         let small = move |store: &Store| LogFile::small(store.path(key), key, Vec::new());
         let opened = if begins_small && store.lacks(key) {
             Some(small(&store))
         } else {
             blocking(move || match store.existing(key, synced)? {
                 None if begins_small => Ok(Some(small(&store))),
-                None if open == Open::OrCreate => store.create_file(key).map(Some),
+                None if open == OpenMode::OrCreate => store.create_file(key).map(Some),
                 existing => Ok(existing),
             })
             .await?
@@ -317,7 +317,7 @@ impl Hub {
     /// worthwhile while the agent can still resend damaged entries. Later damage is left for readers to find.
     fn start_verification(&self, file: &Arc<LogFile>) -> bool {
         let key = file.key();
-        let end = file.unread();
+        let end = file.unverified_len();
         if end == 0 {
             return false;
         }
@@ -353,7 +353,7 @@ impl Hub {
         copies.entry(key).or_default().clone()
     }
 
-    pub(super) async fn cache(&self, key: LogKey) -> io::Result<Arc<LogFile>> {
+    pub(super) async fn create_cache(&self, key: LogKey) -> io::Result<Arc<LogFile>> {
         let store = self.store().clone();
         blocking(move || store.create_cache(key)).await.map(|file| self.track(file))
     }

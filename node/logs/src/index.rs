@@ -132,7 +132,7 @@ impl Index {
 
     /// Adds a checkpoint for the frame at `offset`, unless the previous checkpoint is too close. `tally` covers the
     /// entries before the frame.
-    pub fn note(&self, offset: u64, tally: Tally) {
+    pub fn add_checkpoint(&self, offset: u64, tally: Tally) {
         let mut state = self.state.lock();
         if offset >= state.checkpoints.last().map_or(0, |last| last.offset) + CHECKPOINT_INTERVAL_BYTES {
             state.checkpoints.push(Checkpoint { offset, tally });

@@ -24,9 +24,9 @@ pub fn instruments() -> &'static Instruments {
 }
 
 /// Counts a reader of output until it is dropped.
-pub struct Following(());
+pub struct FollowerGuard(());
 
-impl Following {
+impl FollowerGuard {
     #[must_use]
     pub fn begin() -> Self {
         instruments().log_followers.inc();
@@ -34,7 +34,7 @@ impl Following {
     }
 }
 
-impl Drop for Following {
+impl Drop for FollowerGuard {
     fn drop(&mut self) {
         instruments().log_followers.dec();
     }

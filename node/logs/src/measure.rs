@@ -65,7 +65,7 @@ pub async fn run(bundles: Bundles, limit: Option<u64>, pressure: Arc<Mutex<Press
             }
 
             let measured = hub.clone();
-            let wanted = hub.space().wanted();
+            let wanted = hub.space().rejected_bytes();
             match blocking(move || measure(&measured, wanted.unwrap_or(0), limit)).await {
                 Ok(excess) => *pressure.lock() = Pressure { excess, swept_at, refuses_files: wanted.is_some() },
                 Err(error) => tracing::warn!(%error, "cannot measure the logs"),
@@ -122,10 +122,10 @@ fn measure(hub: &Hub, wanted: u64, limit: Option<u64>) -> io::Result<u64> {
 
     let (all, running) = count_bytes(hub, is_unfinished)?;
     let mut usage = Usage { used: all, running, limit: disk.limit(limit), largest: None };
-    if all >= usage.limit || disk.is_short() {
+    if all >= usage.limit || disk.is_nearly_full() {
         usage.largest = largest_job(hub, &state)?;
     }
-    let incoming = hub.space().measured(usage);
+    let incoming = hub.space().record_usage(usage);
 
     let used = all - running;
     // Remove finished jobs for a held-back log only if they use more space than the running logs.

@@ -68,7 +68,7 @@ pub struct Request {
     /// Continue until all jobs have ended.
     pub follow: bool,
     /// With `follow`: selects jobs that are submitted later. The stream then never ends.
-    pub to_come: Option<Selection>,
+    pub future_jobs: Option<Selection>,
     /// Only entries from this time on.
     pub since_ms: i64,
     /// Only the last lines of each log; 0: all.
@@ -81,7 +81,7 @@ pub struct Request {
 
 #[must_use]
 pub fn serve(hub: &Hub, request: Request) -> mpsc::Receiver<Item> {
-    let Request { mut jobs, follow, to_come, since_ms, tail, attempt, filter, without_job_ends } = request;
+    let Request { mut jobs, follow, future_jobs: to_come, since_ms, tail, attempt, filter, without_job_ends } = request;
     let state = hub.ledger().state();
     jobs.sort_by_key(|wanted| state.job(wanted.job).and_then(|job| job.started_at).map_or(u64::MAX, |at| at.0));
 
@@ -356,14 +356,14 @@ fn next_task(state: &State, waiting: &mut WaitingJob) -> Option<NamedJob> {
     let array = state.array(waiting.wanted.job)?;
     // Tasks beyond `array.next` may also have ended: they were cancelled, or succeeded before the array was retried.
     let has_ended = state.job(array.job).is_some_and(|job| job.state.is_terminal());
-    let until = if has_ended { array.tasks.all } else { array.next };
+    let until = if has_ended { array.tasks.all } else { array.next_position };
 
     while waiting.next < until {
         let position = waiting.next;
         waiting.next += 1;
 
         let number = array.number(position)?;
-        let has_begun = state.task_state(array.job, position) != TaskState::Open;
+        let has_begun = state.task_state(array.job, position) != TaskState::Unstarted;
         if let Some(job) = has_begun.then(|| state.task_job(array.job, number)).flatten() {
             let name =
                 if waiting.is_only_job { number.to_string() } else { format!("{}[{number}]", waiting.wanted.name) };

@@ -6,7 +6,7 @@ use hodei_state::ids::JobId;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use crate::{filter::Filter, hub::Hub, subscribe, unreached::Unreached};
+use crate::{filter::Filter, hub::Hub, subscribe, unreached::UnreachableOutput};
 
 /// The output of one attempt while it is read.
 pub struct Output {
@@ -56,14 +56,14 @@ impl Output {
                     return Ok(Some(batch));
                 }
                 Some(Kind::AttemptEnd(end)) => {
-                    let mut unreached = Unreached::default();
-                    unreached.note(&end);
+                    let mut unreached = UnreachableOutput::default();
+                    unreached.record(&end);
                     let number = end.attempt.as_ref().map_or(0, |attempt| attempt.attempt);
-                    return unreached.why(number).map_or(Ok(None), Err);
+                    return unreached.error(number).map_or(Ok(None), Err);
                 }
                 // Holders of a running attempt are unreachable. Fail only if nothing was read, since further lines will
                 // go to a reachable node.
-                Some(Kind::Notice(notice)) if self.is_empty => return Err(error::output_away(notice.text)),
+                Some(Kind::Notice(notice)) if self.is_empty => return Err(error::output_unreachable(notice.text)),
                 Some(Kind::Notice(_) | Kind::JobEnd(_)) | None => {}
             }
         }

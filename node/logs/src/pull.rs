@@ -12,9 +12,9 @@ use tonic::Status;
 use super::{
     cursor::Cursor,
     file::LogFile,
-    filter::{Filter, Sieve},
+    filter::{Filter, LineMatcher},
     frame::LogKey,
-    hub::{Hub, Open},
+    hub::{Hub, OpenMode},
 };
 
 /// The maximum number of responses queued for a slow reader.
@@ -37,7 +37,7 @@ pub fn serve(hub: &Hub, request: &PullLogRequest) -> Result<mpsc::Receiver<Resul
         key: LogKey { job, attempt: request.attempt },
         next: request.from_sequence.max(1),
         follow: request.follow,
-        sieve: Sieve::new(filter.clone()),
+        sieve: LineMatcher::new(filter.clone()),
         filter,
         reported_at: Instant::now(),
         answers,
@@ -52,7 +52,7 @@ struct PullHandler {
     next: u64,
     follow: bool,
     filter: Filter,
-    sieve: Sieve,
+    sieve: LineMatcher,
     /// When the search position was last reported to the reader.
     reported_at: Instant,
     answers: mpsc::Sender<Result<PullLogResponse, Status>>,
@@ -63,7 +63,7 @@ struct StreamClosed;
 
 impl PullHandler {
     async fn run(mut self) -> Result<(), StreamClosed> {
-        let file = match self.hub.copy(self.key, Open::Existing).await {
+        let file = match self.hub.open_copy(self.key, OpenMode::Existing).await {
             Ok(Some(file)) => file,
             Ok(None) => return self.mark(LogMark { unknown: true, ..LogMark::default() }).await,
             Err(error) => return self.fail(&error).await,
@@ -73,7 +73,7 @@ impl PullHandler {
         let mut progress = file.watch();
         let mut cursor = Cursor::default();
         let mut last_mark = None;
-        if !self.filter.is_all() {
+        if !self.filter.passes_all() {
             self.report_position().await?;
         }
 
@@ -116,7 +116,7 @@ impl PullHandler {
 
             for batch in batches {
                 let Some(batch) = log_entries::from_sequence(batch, self.next) else { continue };
-                if !self.filter.is_all() && log_entries::leaves_hole(&batch, self.next) {
+                if !self.filter.passes_all() && log_entries::leaves_hole(&batch, self.next) {
                     return self.fail(&std::io::Error::other("this node lacks a part of the log")).await;
                 }
                 self.next = log_entries::last_sequence(&batch) + 1;
@@ -126,7 +126,7 @@ impl PullHandler {
                 }
             }
 
-            if !self.filter.is_all() && self.reported_at.elapsed() >= PROGRESS_INTERVAL {
+            if !self.filter.passes_all() && self.reported_at.elapsed() >= PROGRESS_INTERVAL {
                 self.report_position().await?;
             }
         }

@@ -24,12 +24,12 @@ use tokio::{
 };
 
 use self::holders::{LogHolders, SourceWatches};
-pub use super::feed::{Feed, Silent};
+pub use super::feed::{Feed, SilentGateway};
 use super::{
     feed::Source,
     file::{LogFile, Progress},
     frame::LogKey,
-    hub::{Hub, Open},
+    hub::{Hub, OpenMode},
 };
 
 /// How long opening the local copy may take before [`Feed::opening`] is set.
@@ -142,7 +142,7 @@ impl SourceTask {
                         feed.settled = settled;
                         feed.ended = log.ended;
                         feed.missing = missing;
-                        feed.broken = broken;
+                        feed.cache_error = broken;
                         feed.asked_all = !self.may_be_elsewhere;
                     });
 
@@ -313,16 +313,16 @@ impl SourceTask {
         if self.is_gateway(holder) {
             let asked = Instant::now();
             let since = self.silent().filter(|silent| silent.gateway == holder).map_or(asked, |silent| silent.since);
-            self.set_silent(Some(Silent { gateway: holder, since, asked }));
+            self.set_silent(Some(SilentGateway { gateway: holder, since, last_failed_at: asked }));
         }
         PullOutcome::Failed
     }
 
-    fn silent(&self) -> Option<Silent> {
+    fn silent(&self) -> Option<SilentGateway> {
         self.feed.borrow().silent
     }
 
-    fn set_silent(&self, silent: Option<Silent>) {
+    fn set_silent(&self, silent: Option<SilentGateway>) {
         self.feed.send_if_modified(|feed| std::mem::replace(&mut feed.silent, silent) != silent);
     }
 
@@ -338,7 +338,7 @@ impl SourceTask {
     /// Returns this node's copy, if it has one, and whether opening succeeded.
     async fn open_own(&mut self) -> (Option<Arc<LogFile>>, bool) {
         let hub = self.hub.clone();
-        let mut opening = std::pin::pin!(hub.copy(self.key, Open::Existing));
+        let mut opening = std::pin::pin!(hub.open_copy(self.key, OpenMode::Existing));
         let opened = if let Ok(opened) = timeout(OPEN_GRACE_PERIOD, &mut opening).await {
             opened
         } else {
@@ -382,7 +382,17 @@ impl SourceTask {
         let silent = self.silent();
         let file = Some(file);
         let opening = false;
-        self.feed.send_replace(Feed { file, opening, settled, ended, missing, asked_all, pulled, broken, silent });
+        self.feed.send_replace(Feed {
+            file,
+            opening,
+            settled,
+            ended,
+            missing,
+            asked_all,
+            pulled,
+            cache_error: broken,
+            silent,
+        });
     }
 }
 
@@ -412,7 +422,7 @@ impl SourceTask {
             ..Default::default()
         };
         self.feed.send_if_modified(|feed| std::mem::replace(&mut feed.settled, false));
-        let pull_timeout = self.hub.patience(PULL_TIMEOUT);
+        let pull_timeout = self.hub.extend_timeout(PULL_TIMEOUT);
         let mut pulled = match timeout(pull_timeout, self.hub.upstream().pull(holder, request)).await {
             Ok(Ok(pulled)) => pulled,
             Ok(Err(error)) => {
@@ -498,7 +508,7 @@ impl SourceTask {
         // The holder has sent all it has. Wait until those entries are written to the cache.
         let mut progress = cache.watch();
         let written = |p: &Progress| p.failed || p.tally.last_sequence >= mark.last_sequence;
-        let waited = timeout(self.hub.patience(PULL_TIMEOUT), progress.wait_for(written))
+        let waited = timeout(self.hub.extend_timeout(PULL_TIMEOUT), progress.wait_for(written))
             .await
             .map(|progress| progress.map(|p| p.failed));
         match waited {
@@ -534,7 +544,7 @@ impl SourceTask {
         if let Some(cache) = self.cache.as_ref().filter(|cache| !cache.progress().failed) {
             return Ok(cache.clone());
         }
-        let cache = self.hub.cache(self.key).await?;
+        let cache = self.hub.create_cache(self.key).await?;
         self.cache = Some(cache.clone());
         self.exhausted.clear();
         Ok(cache)

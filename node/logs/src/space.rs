@@ -31,7 +31,7 @@ use tokio::time::Instant;
 use super::file::blocking;
 
 /// The percentage of the disk that must be free for a node to accept copies.
-pub const FREE: u64 = 5;
+pub const MIN_FREE_PERCENT: u64 = 5;
 /// The upper bound of Raft's reserve, which is otherwise a fifth of the disk.
 const MAX_RAFT_RESERVE_BYTES: u64 = 256 << 20;
 /// A smaller disk has no reserve for Raft, because the reserve could not hold one WAL segment.
@@ -69,22 +69,22 @@ impl Disk {
     }
 
     fn reserve(self) -> u64 {
-        (self.size / 100 * FREE).max(self.raft_reserve())
+        (self.size / 100 * MIN_FREE_PERCENT).max(self.raft_reserve())
     }
 
     /// The space above the reserve that the largest logs must leave for results and smaller logs.
     pub(crate) fn headroom(self) -> u64 {
-        (self.size / 100 * FREE).max(self.raft_reserve() / 2)
+        (self.size / 100 * MIN_FREE_PERCENT).max(self.raft_reserve() / 2)
     }
 
     #[must_use]
-    pub fn is_short(self) -> bool {
+    pub fn is_nearly_full(self) -> bool {
         self.free < self.reserve() + self.headroom()
     }
 
     /// Whether a log of this length has to wait for space. The threshold falls as the disk fills.
     fn holds_back(self, len: u64) -> bool {
-        self.is_short() && len > self.free.saturating_sub(self.raft_reserve()) / 2
+        self.is_nearly_full() && len > self.free.saturating_sub(self.raft_reserve()) / 2
     }
 
     fn raft_reserve(self) -> u64 {
@@ -117,7 +117,7 @@ impl Disk {
 }
 
 /// Whether a directory's disk has too little space for further copies.
-pub async fn is_little(dir: &Path) -> bool {
+pub async fn is_low(dir: &Path) -> bool {
     let dir = dir.to_owned();
     blocking(move || Disk::of(&dir)).await.is_ok_and(Disk::is_full)
 }
@@ -198,7 +198,7 @@ impl Budget {
 
     /// Accounts for `bytes` appended to a log of length `len`. Returns false if the log must wait for disk space.
     fn grow(&mut self, disk: Disk, len: u64, bytes: u64) -> bool {
-        self.has_run_out |= disk.is_short() && !self.disk.is_short();
+        self.has_run_out |= disk.is_nearly_full() && !self.disk.is_nearly_full();
         self.disk = disk;
 
         let was_at_raft_reserve = std::mem::replace(&mut self.is_at_raft_reserve, disk.free < disk.raft_reserve());
@@ -246,7 +246,7 @@ impl Space {
     }
 
     pub fn is_disk_short(&self) -> bool {
-        self.budget.lock().disk.is_short()
+        self.budget.lock().disk.is_nearly_full()
     }
 
     /// Records that the log which a job's agent delivers to this node could not grow.
@@ -285,7 +285,7 @@ impl Space {
     }
 
     /// Records a measurement. Returns the bytes claimed by transfers in progress, which also count towards the limit.
-    pub fn measured(&self, usage: Usage) -> u64 {
+    pub fn record_usage(&self, usage: Usage) -> u64 {
         *self.usage.lock() = usage;
 
         let used = usage.used - usage.running;
@@ -300,7 +300,7 @@ impl Space {
     }
 
     /// The size of an upload that was refused a moment ago.
-    pub fn wanted(&self) -> Option<u64> {
+    pub fn rejected_bytes(&self) -> Option<u64> {
         self.budget.lock().refused.filter(|(_, at)| at.elapsed() < REFUSAL_TTL).map(|(size, _)| size)
     }
 }
@@ -402,7 +402,7 @@ mod tests {
             let mut budget = Budget { limit: Some(10 * MIB), ..Budget::default() };
             let disk = |len| Disk { free: size - len, size };
             let len = (0..size).step_by(1 << 20).find(|len| !budget.grow(disk(*len), *len, MIB)).unwrap();
-            assert!(len > size / 3 * 2 && disk(len).is_short(), "{len} of {size}");
+            assert!(len > size / 3 * 2 && disk(len).is_nearly_full(), "{len} of {size}");
             assert!(budget.grow(disk(len), MIB, 1_000), "a smaller log grows");
             assert!(budget.refused.is_none(), "no history goes");
             budget.claim(disk(len), size.min(100 * MIB) / 50, 0).unwrap();

@@ -22,9 +22,9 @@ use hodei_state::ids::JobId;
 use parking_lot::Mutex;
 
 use super::{
-    file::{Kind, LogFile, small::SMALL_BYTES},
+    file::{LogFile, LogFileKind, small::SMALL_BYTES},
     frame::{self, FILE_HEADER, LogKey},
-    segments::PackFiles,
+    pack_files::PackFiles,
 };
 
 /// The first feature level at which small logs share pack files. Earlier releases cannot read them.
@@ -34,7 +34,7 @@ const CACHE: &str = "cache";
 /// The directory of logs. Methods that access files are blocking.
 pub struct Store {
     dir: PathBuf,
-    pub segments: PackFiles<LogKey>,
+    pub pack_files: PackFiles<LogKey>,
     /// The jobs that may have a directory.
     directories: Mutex<HashSet<JobId>>,
 }
@@ -52,7 +52,7 @@ impl Store {
         remove_directory(&dir.join(CACHE))?;
         let segments = PackFiles::open(dir.join("segments"))?;
         let directories = Mutex::new(jobs_in(dir)?);
-        Ok(Self { dir: dir.to_owned(), segments, directories })
+        Ok(Self { dir: dir.to_owned(), pack_files: segments, directories })
     }
 
     pub fn dir(&self) -> &Path {
@@ -70,19 +70,19 @@ impl Store {
 
     /// Whether nothing of a log is on the disk. Does not block.
     pub fn lacks(&self, key: LogKey) -> bool {
-        !self.directories.lock().contains(&key.job) && !self.segments.contains(key)
+        !self.directories.lock().contains(&key.job) && !self.pack_files.contains(key)
     }
 
     /// The copy of a log, if there is one. This process has synced `synced` bytes of it.
     pub fn existing(&self, key: LogKey, synced: u64) -> io::Result<Option<LogFile>> {
         let path = self.path(key);
-        let small = self.segments.reader().read(key)?.map(|frames| LogFile::small(path.clone(), key, frames));
+        let small = self.pack_files.reader().read(key)?.map(|frames| LogFile::small(path.clone(), key, frames));
         if !path.try_exists()? {
             return Ok(small);
         }
 
         self.note_file(key);
-        let own = LogFile::open_synced(&path, key, Kind::Copy, synced)?;
+        let own = LogFile::open_synced(&path, key, LogFileKind::Copy, synced)?;
         match small.filter(|small| small.progress().durable > own.progress().durable) {
             Some(small) => self.remove_file(key).map(|()| Some(small)),
             None => Ok(Some(own)),
@@ -91,19 +91,19 @@ impl Store {
 
     pub fn create_file(&self, key: LogKey) -> io::Result<LogFile> {
         self.note_file(key);
-        LogFile::open(&self.path(key), key, Kind::Copy)
+        LogFile::open(&self.path(key), key, LogFileKind::Copy)
     }
 
     pub fn create_cache(&self, key: LogKey) -> io::Result<LogFile> {
         let name = format!("{}-{}-{:016x}.log", key.job, key.attempt, rand::random::<u64>());
         let path = self.dir.join(CACHE).join(name);
         // On a full disk, the file is created but writing its header fails.
-        LogFile::open(&path, key, Kind::Cache).inspect_err(|_| drop(fs::remove_file(&path)))
+        LogFile::open(&path, key, LogFileKind::Cache).inspect_err(|_| drop(fs::remove_file(&path)))
     }
 
     /// The unverified frames of each log. They are empty or incomplete if the log is absent, large or unreadable.
     pub fn read_small(&self, keys: &[LogKey]) -> Vec<Vec<u8>> {
-        let mut segments = self.segments.reader();
+        let mut segments = self.pack_files.reader();
         let read = |key: &LogKey| self.read_small_file(*key).or_else(|| segments.read(*key).ok()?).unwrap_or_default();
         keys.iter().map(read).collect()
     }
@@ -119,7 +119,7 @@ impl Store {
     /// Durably removes the copy of a log.
     pub fn discard(&self, key: LogKey) -> io::Result<()> {
         self.remove_file(key)?;
-        self.segments.write(|| self.segments.contains(key).then_some((key, Vec::new())).into_iter().collect())
+        self.pack_files.write(|| self.pack_files.contains(key).then_some((key, Vec::new())).into_iter().collect())
     }
 
     fn remove_file(&self, key: LogKey) -> io::Result<()> {
@@ -135,7 +135,7 @@ impl Store {
     pub fn inventory(&self) -> io::Result<Inventory> {
         let mut directories = jobs_in(&self.dir)?;
         directories.extend(self.directories.lock().iter());
-        Ok(Inventory { directories, records: self.segments.keys() })
+        Ok(Inventory { directories, records: self.pack_files.keys() })
     }
 
     /// The disk usage of the caches.
@@ -159,7 +159,7 @@ impl Store {
             inventory.directories.into_iter().filter(|job| !exists(*job)).map(remove).fold(Ok(()), Result::and);
 
         inventory.records.retain(|key| !exists(key.job));
-        removed.and(self.segments.compact(&inventory.records))
+        removed.and(self.pack_files.compact(&inventory.records))
     }
 }
 

@@ -18,23 +18,23 @@ use tokio::{
 };
 use tonic::Status;
 
-pub use super::contact::NO_QUORUM_TIMEOUT;
+pub use super::quorum::NO_QUORUM_TIMEOUT;
 use super::{
     bulk::Fetch,
-    contact::{MAX_GATEWAY_NO_QUORUM_TIMEOUT, QuorumTimer, SILENT_GATEWAY_TIMEOUT},
     cursor::Cursor,
     file::{LogFile, Progress, blocking},
-    filter::{Filter, Last, Sieve},
+    filter::{Filter, LineMatcher, TailBuffer},
     frame::LogKey,
     hub::Hub,
-    part::RemoteRange,
+    quorum::{MAX_GATEWAY_NO_QUORUM_TIMEOUT, QuorumTimer, SILENT_GATEWAY_TIMEOUT},
+    remote_range::RemoteRange,
     source::{self, Feed, holders::live_gateway},
     tail,
     tally::Tally,
-    unreached::Unreached,
+    unreached::UnreachableOutput,
     verdict::{MissingEntriesTimer, ReadStatus, Verdict, is_awaited, is_gone, may_still_arrive, verdict},
 };
-use crate::instruments::Following;
+use crate::instruments::FollowerGuard;
 
 /// The maximum number of events queued for a slow client. The rest stays in the file.
 const QUEUE_CAPACITY: usize = 4;
@@ -74,20 +74,20 @@ pub(super) fn serve_merged(
         merge_options,
         follow: request.follow,
         since_ms: request.since_ms,
-        tail: if filter.is_all() { request.tail } else { 0 },
-        last: (request.tail > 0 && !filter.is_all()).then(|| Last::new(request.tail)),
-        sieve: Sieve::new(filter.clone()),
+        tail: if filter.passes_all() { request.tail } else { 0 },
+        last: (request.tail > 0 && !filter.passes_all()).then(|| TailBuffer::new(request.tail)),
+        sieve: LineMatcher::new(filter.clone()),
         filter,
         next: request.from_sequence.max(1),
         contact: QuorumTimer::new(hub.quorum_loss(), Instant::now()),
-        unreached: Unreached::default(),
+        unreached: UnreachableOutput::default(),
         events,
     };
 
     let stop = hub.stop().clone();
     let attempt = request.attempt;
     hub.spawn(async move {
-        let _following = Following::begin();
+        let _following = FollowerGuard::begin();
         let events = subscriber.events.clone();
         tokio::select! {
             () = stop.cancelled() => {
@@ -107,12 +107,12 @@ struct Subscriber {
     since_ms: i64,
     tail: u64,
     /// With a filter and `tail`: buffers the last matching lines until all existing entries were searched.
-    last: Option<Last>,
+    last: Option<TailBuffer>,
     filter: Filter,
-    sieve: Sieve,
+    sieve: LineMatcher,
     next: u64,
     contact: QuorumTimer,
-    unreached: Unreached,
+    unreached: UnreachableOutput,
     events: mpsc::Sender<Result<LogEvent, Status>>,
 }
 
@@ -140,7 +140,7 @@ impl Subscriber {
             } else if self.follow && !terminal {
                 tokio::select! {
                     changed = job.changed() => changed.map_err(|_| StreamClosed)?,
-                    () = self.contact.lost(self.hub.patience(NO_QUORUM_TIMEOUT)) => return self.fail_without_quorum().await,
+                    () = self.contact.lost(self.hub.extend_timeout(NO_QUORUM_TIMEOUT)) => return self.fail_without_quorum().await,
                     () = self.events.closed() => return Err(StreamClosed),
                 }
                 continue;
@@ -174,7 +174,7 @@ impl Subscriber {
         {
             self.send(Kind::JobEnd(Box::new(end))).await?;
         }
-        match self.unreached.why(newest) {
+        match self.unreached.error(newest) {
             Some(status) => self.fail(status).await,
             None => Ok(()),
         }
@@ -207,7 +207,7 @@ impl Subscriber {
 
             // If this node cannot cache the log, try once to read directly from a holder.
             let wanted = (self.next, if reader.positioned { 0 } else { self.tail });
-            if feed.broken.is_some()
+            if feed.cache_error.is_some()
                 && !has_bypassed_cache
                 && let Some(part) = RemoteRange::new(&self.hub, &state, key, wanted, &self.filter)
             {
@@ -285,7 +285,7 @@ impl Subscriber {
     }
 
     async fn flush_tail(&mut self) -> Result<(), StreamClosed> {
-        let last = self.last.take().into_iter().flat_map(Last::take).collect();
+        let last = self.last.take().into_iter().flat_map(TailBuffer::take).collect();
         self.send_or_buffer(last).await
     }
 
@@ -328,10 +328,11 @@ impl Subscriber {
         if end.is_some() {
             reader.timer.ended(Instant::now());
         }
-        if feed.broken.is_some() {
+        if feed.cache_error.is_some() {
             reader.timer.record_cache_error(Instant::now());
         }
-        let awaited = attempt.is_some_and(|attempt| is_awaited(state, attempt, &feed.missing)) && feed.broken.is_none();
+        let awaited =
+            attempt.is_some_and(|attempt| is_awaited(state, attempt, &feed.missing)) && feed.cache_error.is_none();
         reader.timer.set_timeout(self.follow, awaited, Instant::now());
 
         // If the attempt was lost, only answers from after its end show what all holders have.
@@ -355,7 +356,7 @@ impl Subscriber {
         let unread = Tally { last_sequence: before_last.min(self.next - 1), ..Tally::default() };
         let tally = tally.unwrap_or(unread);
 
-        if attempt.is_none() && feed.file.as_ref().is_some_and(|file| file.is_cut()) {
+        if attempt.is_none() && feed.file.as_ref().is_some_and(|file| file.is_truncated()) {
             let message = format!("the output is incomplete, because job {} was removed", self.job);
             return self.fail(error::not_found(error::code::UNKNOWN_JOB, message)).await.and(Err(StreamClosed));
         }
@@ -366,14 +367,14 @@ impl Subscriber {
 
         let follow = self.follow;
         let missing = feed.missing.as_slice();
-        let broken = feed.broken.is_some();
+        let broken = feed.cache_error.is_some();
         let gone = attempt.is_some_and(|attempt| is_gone(state, attempt, asked_all, missing));
         // Check the timer only now, because sending resets it. Do not wait for entries that will never come.
         let never_comes = gone && attempt.is_some_and(|attempt| !may_still_arrive(state, attempt, missing));
         let timed_out = never_comes || reader.timer.is_over(Instant::now());
 
         let verdict = verdict(&ReadStatus { end, tally, settled, missing, gone, broken, follow, timed_out });
-        match (&verdict, &feed.broken) {
+        match (&verdict, &feed.cache_error) {
             (Verdict::End { complete: false, .. } | Verdict::Stop { .. }, Some(message)) => {
                 // Other nodes may have the rest, so send the client to a node that can cache it.
                 let status = error::unavailable(format!("this node cannot cache the log: {message}"));
@@ -400,9 +401,9 @@ impl Subscriber {
 
         if let Some(file) = feed.file.clone() {
             let tail = self.tail;
-            match blocking(move || tail::begin(&file, tail)).await {
+            match blocking(move || tail::start_sequence(&file, tail)).await {
                 Ok(start) => self.next = self.next.max(start),
-                Err(_) if feed.file.as_ref().is_some_and(|file| file.is_cut()) => return Ok(false),
+                Err(_) if feed.file.as_ref().is_some_and(|file| file.is_truncated()) => return Ok(false),
                 Err(error) => return self.fail(error::internal(error)).await.and(Err(StreamClosed)),
             }
         }
@@ -425,7 +426,7 @@ impl Subscriber {
             let batches = match reader.cursor.read(file, self.next).await {
                 Ok(batches) if batches.is_empty() => return Ok(Some(tally)),
                 Ok(batches) => batches,
-                Err(_) if file.is_cut() => return Ok(None),
+                Err(_) if file.is_truncated() => return Ok(None),
                 Err(error) => return self.fail(error::internal(error)).await.and(Err(StreamClosed)),
             };
 
@@ -463,7 +464,7 @@ impl Subscriber {
             lost: gone.unwrap_or_default(),
             reason: end.map(|end| to_proto::reason(&end.reason)),
         };
-        self.unreached.note(&event);
+        self.unreached.record(&event);
         self.send(Kind::AttemptEnd(event)).await
     }
 
@@ -490,7 +491,8 @@ impl Subscriber {
     /// the feed.
     fn unreachable_gateway(&self, feed: &Feed, key: LogKey, state: &State) -> Option<NodeId> {
         let silent = feed.silent.filter(|silent| self.follow && live_gateway(state, key) == Some(silent.gateway))?;
-        (silent.asked >= self.contact.quiet_since(silent.since) + SILENT_GATEWAY_TIMEOUT).then_some(silent.gateway)
+        (silent.last_failed_at >= self.contact.quiet_since(silent.since) + SILENT_GATEWAY_TIMEOUT)
+            .then_some(silent.gateway)
     }
 
     async fn fail_without_quorum(&self) -> Result<(), StreamClosed> {
@@ -530,7 +532,7 @@ impl AttemptReader {
     fn current_feed(&mut self) -> Feed {
         let feed = self.feed.borrow_and_update().clone();
         // Entries that this node cannot cache are pulled repeatedly, so they are not progress.
-        if std::mem::replace(&mut self.pulled, feed.pulled) != feed.pulled && feed.broken.is_none() {
+        if std::mem::replace(&mut self.pulled, feed.pulled) != feed.pulled && feed.cache_error.is_none() {
             self.timer.record_data(Instant::now());
         }
         self.progress = feed.file.as_ref().map(|file| {

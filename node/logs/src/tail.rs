@@ -16,7 +16,7 @@ const READ_CHUNK_BYTES: usize = 256 << 10;
 ///
 /// # Errors
 /// The file cannot be read or is damaged.
-pub fn begin(file: &LogFile, lines: u64) -> io::Result<u64> {
+pub fn start_sequence(file: &LogFile, lines: u64) -> io::Result<u64> {
     let tally = file.progress().tally;
     let mut lookback = lines;
     loop {
@@ -73,7 +73,7 @@ mod tests {
     use hodei_state::ids::JobId;
 
     use super::{
-        super::{file::Kind, frame::LogKey},
+        super::{file::LogFileKind, frame::LogKey},
         *,
     };
     use hodei_test_support::batches::lines;
@@ -84,14 +84,14 @@ mod tests {
         let log = |texts: &[&str]| {
             let key = LogKey { job: JobId(1), attempt: 1 };
             let path = dir.path().join(texts.len().to_string());
-            let file = LogFile::open(&path, key, Kind::Copy).unwrap();
+            let file = LogFile::open(&path, key, LogFileKind::Copy).unwrap();
             assert!(file.append(lines(1, texts), 0, &mut Vec::new()));
             file
         };
         let whole = log(&["a\n", "b\n", "c\n"]);
-        assert_eq!([1, 2, 3, 9].map(|lines| begin(&whole, lines).unwrap()), [3, 2, 1, 1]);
+        assert_eq!([1, 2, 3, 9].map(|lines| start_sequence(&whole, lines).unwrap()), [3, 2, 1, 1]);
         // a, a prompt with its answer in three pieces, c, and an unfinished line in two.
         let pieces = log(&["a\n", "b", "b", "b\n", "c\n", "d", "d"]);
-        assert_eq!([1, 2, 3, 4, 9].map(|lines| begin(&pieces, lines).unwrap()), [6, 5, 2, 1, 1]);
+        assert_eq!([1, 2, 3, 4, 9].map(|lines| start_sequence(&pieces, lines).unwrap()), [6, 5, 2, 1, 1]);
     }
 }

@@ -52,8 +52,8 @@ impl Tally {
         for entry in log_entries::entries(batch) {
             let len = u32::try_from(entry.data.len()).unwrap_or(u32::MAX);
             if entry.kind == GAP {
-                self.dropped = self.dropped.saturating_add(entry.lost());
-                self.uncounted |= entry.lost() == 0;
+                self.dropped = self.dropped.saturating_add(entry.lost_lines());
+                self.uncounted |= entry.lost_lines() == 0;
                 self.unfinished = [false; 2];
             } else {
                 let unfinished = &mut self.unfinished[usize::from(entry.kind == STDERR)];
@@ -86,7 +86,7 @@ impl Tally {
     /// number of lines is not compared: agents of version 0.1.0 count them differently, and the checksum covers every
     /// entry.
     #[must_use]
-    pub fn is(&self, end: &LogEnd) -> bool {
+    pub fn matches(&self, end: &LogEnd) -> bool {
         !self.uncounted
             && (self.last_sequence, self.dropped, self.bytes, self.checksum)
                 == (end.last_sequence, end.dropped, end.bytes, end.checksum)
@@ -134,6 +134,6 @@ mod tests {
         let Tally { last_sequence, lines, dropped, bytes, checksum, .. } = tally;
         assert_eq!((last_sequence, lines, dropped), (1, 0, 0));
         let end = LogEnd { last_sequence, lines, dropped, bytes, checksum };
-        assert!(!tally.is(&end) && Tally { uncounted: false, ..tally }.is(&end));
+        assert!(!tally.matches(&end) && Tally { uncounted: false, ..tally }.matches(&end));
     }
 }

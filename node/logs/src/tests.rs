@@ -23,7 +23,7 @@ use hodei_common::background::Background;
 use hodei_proto::v1::{self, LogBatch, log_event::Kind};
 use hodei_state::{
     State,
-    command::{Command, PlacePart},
+    command::{Command, LogPartLocation},
     ids::{AttemptRef, Caller, JobId, NodeId, WorkerId},
     job::LogEnd,
 };
@@ -46,7 +46,7 @@ use super::{
     copies::{receive, repair},
     filter::Filter,
     frame::LogKey,
-    hub::{Copied, Hub, Open, Pulled, Upstream},
+    hub::{CopyResponses, Hub, OpenMode, PullResponses, Upstream},
     ledger::Ledger,
     pull,
     store::PACK_FILES_LEVEL,
@@ -109,7 +109,7 @@ impl Nodes {
     }
 
     fn place(&self, attempt: AttemptRef, holder: NodeId) {
-        let part = PlacePart { holder, first_sequence: 1 };
+        let part = LogPartLocation { holder, first_sequence: 1 };
         self.replica.done(Caller::Node(holder), Command::PlaceLog { attempt, part });
     }
 }
@@ -122,10 +122,10 @@ impl Drop for Nodes {
 
 async fn write(hub: &Hub, attempt: AttemptRef, batch: LogBatch) {
     let key = LogKey { job: attempt.job, attempt: attempt.attempt };
-    let file = hub.copy(key, Open::OrCreate).await.unwrap().unwrap();
+    let file = hub.open_copy(key, OpenMode::OrCreate).await.unwrap().unwrap();
     let last = log_entries::last_sequence(&batch);
     hub.append(&file, batch, 0).await.unwrap();
-    file.watch().wait_for(|progress| progress.kept() >= last).await.unwrap();
+    file.watch().wait_for(|progress| progress.persisted_sequence() >= last).await.unwrap();
 }
 
 /// What a client has seen.

@@ -6,7 +6,7 @@ use tonic::Status;
 
 /// The attempts of a job whose output could not be read to its end.
 #[derive(Debug, Default)]
-pub struct Unreached(Vec<Attempt>);
+pub struct UnreachableOutput(Vec<Attempt>);
 
 #[derive(Debug)]
 struct Attempt {
@@ -16,9 +16,9 @@ struct Attempt {
     holders: Vec<String>,
 }
 
-impl Unreached {
+impl UnreachableOutput {
     /// Records how the log of an attempt has ended.
-    pub fn note(&mut self, end: &AttemptLogEnd) {
+    pub fn record(&mut self, end: &AttemptLogEnd) {
         if end.missing_holders.is_empty() || end.gone {
             return;
         }
@@ -41,7 +41,7 @@ impl Unreached {
 
     /// The error to report, if output is missing.
     #[must_use]
-    pub fn why(&self, newest: u32) -> Option<Status> {
+    pub fn error(&self, newest: u32) -> Option<Status> {
         let attempt = self.relevant_attempts(newest).next()?.number;
         Some(status(attempt, &self.nodes(newest)))
     }
@@ -55,7 +55,7 @@ impl Unreached {
 #[must_use]
 pub fn status(attempt: u32, nodes: &[String]) -> Status {
     let nodes = nodes.join(", ");
-    error::output_away(format!("output of attempt {attempt} is on nodes that do not answer: {nodes}"))
+    error::output_unreachable(format!("output of attempt {attempt} is on nodes that do not answer: {nodes}"))
 }
 
 #[cfg(test)]
@@ -72,13 +72,13 @@ mod tests {
             missing_holders: holders.iter().map(|&holder| holder.to_owned()).collect(),
             ..Default::default()
         };
-        let mut unreached = Unreached::default();
-        unreached.note(&end(1, false, &[]));
-        unreached.note(&AttemptLogEnd { gone: true, ..end(1, false, &["2"]) });
-        unreached.note(&end(1, true, &["3"]));
-        assert!(unreached.why(2).is_none());
-        assert_eq!(unreached.why(1).unwrap().message(), "output of attempt 1 is on nodes that do not answer: 3");
-        unreached.note(&end(2, false, &["3", "2"]));
+        let mut unreached = UnreachableOutput::default();
+        unreached.record(&end(1, false, &[]));
+        unreached.record(&AttemptLogEnd { gone: true, ..end(1, false, &["2"]) });
+        unreached.record(&end(1, true, &["3"]));
+        assert!(unreached.error(2).is_none());
+        assert_eq!(unreached.error(1).unwrap().message(), "output of attempt 1 is on nodes that do not answer: 3");
+        unreached.record(&end(2, false, &["3", "2"]));
         assert_eq!(
             (unreached.nodes(1), unreached.nodes(3)),
             (vec!["2".into(), "3".into()], vec!["2".into(), "3".into()])

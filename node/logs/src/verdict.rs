@@ -178,7 +178,7 @@ pub fn verdict(now: &ReadStatus<'_>) -> Verdict {
         Some(AttemptEnd { log: Some(totals), .. }) => {
             let totals = to_proto::log_end(totals);
             if now.tally.last_sequence >= totals.last_sequence {
-                end(now.tally.is(&totals))
+                end(now.tally.matches(&totals))
             } else if now.timed_out {
                 incomplete(totals.last_sequence - now.tally.last_sequence)
             } else {
@@ -199,7 +199,7 @@ pub fn verdict(now: &ReadStatus<'_>) -> Verdict {
 mod tests {
     use hodei_state::{
         ids::Millis,
-        job::{LogEnd, Next, Reason},
+        job::{LogEnd, Reason, RetryDecision},
     };
 
     use super::*;
@@ -209,7 +209,7 @@ mod tests {
             at: Millis(1),
             by: if last_sequence.is_some() { EndedBy::Result } else { EndedBy::Expiry },
             reason: Reason::Exited { code: 0 },
-            next: Next::End,
+            next: RetryDecision::End,
             log: last_sequence.map(|last_sequence| LogEnd {
                 last_sequence,
                 bytes: last_sequence,

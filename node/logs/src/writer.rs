@@ -149,7 +149,7 @@ async fn sync(dirty: Arc<Dirty>, store: Arc<Store>) {
         let files = std::mem::take(&mut *dirty.files.lock());
         let store = store.clone();
         let syncing = spawn_blocking(move || {
-            small::sync(files.values(), &store.segments);
+            small::sync(files.values(), &store.pack_files);
             // All logs have a common grandparent directory, which needs only one sync.
             let mut directories = HashSet::new();
             for file in files.values() {
@@ -166,7 +166,7 @@ async fn sync(dirty: Arc<Dirty>, store: Arc<Store>) {
 mod tests {
     use hodei_state::ids::JobId;
 
-    use super::{super::file::Kind, *};
+    use super::{super::file::LogFileKind, *};
     use hodei_test_support::batches::lines;
 
     #[tokio::test]
@@ -188,7 +188,7 @@ mod tests {
     async fn what_is_appended_becomes_durable() {
         let dir = tempfile::tempdir().unwrap();
         let key = LogKey { job: JobId(1), attempt: 1 };
-        let file = Arc::new(LogFile::open(&dir.path().join("log"), key, Kind::Copy).unwrap());
+        let file = Arc::new(LogFile::open(&dir.path().join("log"), key, LogFileKind::Copy).unwrap());
         let writer = Writer::start(Arc::new(Store::open(dir.path()).unwrap()), Arc::new(Space::new(dir.path())));
         for sequence in 1..=100 {
             writer.append(file.clone(), lines(sequence, &["x\n"]), 0).await.unwrap();

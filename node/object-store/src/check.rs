@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::{Call, Store, StoreError};
+use crate::{Store, StoreError, StoreFuture};
 
 /// The directory of test objects. [`Store::directories`] omits it because of its leading dot.
 const DIRECTORY: &str = ".check";
@@ -13,7 +13,7 @@ impl Store {
     ///
     /// # Errors
     /// The first step that fails.
-    pub fn check(&self, object: &str) -> Call<'_, ()> {
+    pub fn check(&self, object: &str) -> StoreFuture<'_, ()> {
         let name = format!("{DIRECTORY}/{object}");
         Box::pin(async move {
             self.put(&name, Bytes::from_static(CONTENT)).await.map_err(|error| error.during("write"))?;
@@ -43,12 +43,14 @@ impl StoreError {
 
 #[cfg(test)]
 mod tests {
-    use crate::{Place, Store};
+    use crate::{Store, StoreConfig};
 
     #[tokio::test]
     async fn a_check_leaves_no_object_and_names_the_step_that_fails() {
         let dir = tempfile::tempdir().unwrap();
-        let store = Store::open(&Place { to: format!("file://{}", dir.path().display()), ..Place::default() }).unwrap();
+        let store =
+            Store::open(&StoreConfig { to: format!("file://{}", dir.path().display()), ..StoreConfig::default() })
+                .unwrap();
         store.check("1").await.unwrap();
         assert_eq!(store.list(".check").await.unwrap(), []);
         drop(dir);

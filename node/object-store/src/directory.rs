@@ -12,13 +12,13 @@ use std::{
 
 use futures::TryStreamExt as _;
 
-use crate::{Checksummer, Pieces, Sum};
+use crate::{Checksum, Checksummer, ChunkStream};
 
 /// How many bytes are written between two syncs.
 const SYNC_BYTES: usize = 512 << 10;
 
 /// Writes the file `to`, which is below `root`, atomically and durably. Calls `progress` after each chunk. Blocking.
-pub async fn write(from: Pieces<'_>, root: &Path, to: &Path, progress: impl Fn()) -> io::Result<Sum> {
+pub async fn write(from: ChunkStream<'_>, root: &Path, to: &Path, progress: impl Fn()) -> io::Result<Checksum> {
     // Create the parent directories, except for `root`: creating it would hide that its file system is not mounted.
     let directories: Vec<_> = to.ancestors().skip(1).take_while(|directory| directory.starts_with(root)).collect();
     for directory in directories.iter().rev().skip(1) {
@@ -82,7 +82,7 @@ fn create_temp(to: &Path) -> io::Result<(TempFile, File)> {
     }
 }
 
-async fn write_synced(mut from: Pieces<'_>, mut file: File, progress: impl Fn()) -> io::Result<Sum> {
+async fn write_synced(mut from: ChunkStream<'_>, mut file: File, progress: impl Fn()) -> io::Result<Checksum> {
     let mut checksum = Checksummer::default();
     let mut unsynced = 0;
 
@@ -105,7 +105,7 @@ async fn write_synced(mut from: Pieces<'_>, mut file: File, progress: impl Fn())
 
 #[cfg(test)]
 mod tests {
-    use crate::{Place, Store};
+    use crate::{Store, StoreConfig};
 
     #[tokio::test]
     async fn nothing_unfinished_is_listed_and_a_missing_directory_is_not_made() {
@@ -114,7 +114,8 @@ mod tests {
         let file = dir.path().join("file");
         std::fs::create_dir_all(root.join("a")).unwrap();
         std::fs::write(&file, "whole").unwrap();
-        let store = Store::open(&Place { to: format!("file://{}/", root.display()), ..Place::default() }).unwrap();
+        let store =
+            Store::open(&StoreConfig { to: format!("file://{}/", root.display()), ..StoreConfig::default() }).unwrap();
         // A node that was killed has left this.
         std::fs::write(root.join("a/one#1"), "ha").unwrap();
         store.put_file("a/one", &file).await.unwrap();

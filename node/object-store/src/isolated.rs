@@ -19,7 +19,7 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 
-use crate::Place;
+use crate::StoreConfig;
 
 /// The limit on concurrent calls in this process, including those that hang.
 const MAX_CALLS: usize = 16;
@@ -33,7 +33,7 @@ static CALLS: Semaphore = Semaphore::const_new(MAX_CALLS);
 pub trait Backend: Debug + Send + Sync {
     /// # Errors
     /// The store's configuration is invalid.
-    fn open(&self, config: &Place) -> Result<Box<dyn ObjectStore>, String>;
+    fn open(&self, config: &StoreConfig) -> Result<Box<dyn ObjectStore>, String>;
 
     /// Runs a call to completion, and holds the permit until all of the call's work has finished.
     ///
@@ -47,7 +47,7 @@ pub trait Backend: Debug + Send + Sync {
 pub struct Isolated;
 
 impl Backend for Isolated {
-    fn open(&self, config: &Place) -> Result<Box<dyn ObjectStore>, String> {
+    fn open(&self, config: &StoreConfig) -> Result<Box<dyn ObjectStore>, String> {
         config.open()
     }
 

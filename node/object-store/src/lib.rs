@@ -1,12 +1,12 @@
 //! Keeps files outside of the cluster: in an S3 bucket, or in a directory that all nodes share.
 //!
-//! A [`Place`] configures a store. [`Store`] reads, writes, lists and deletes its objects. [`sealed`] packs files into
+//! A [`StoreConfig`] configures a store. [`Store`] reads, writes, lists and deletes its objects. [`sealed`] packs files into
 //! an encrypted archive that `age`, `zstd` and `tar` can open.
 
 mod check;
+mod config;
 mod directory;
 mod isolated;
-mod place;
 pub mod sealed;
 mod upload;
 
@@ -26,8 +26,8 @@ use sha2::{Digest as _, Sha256};
 
 use self::isolated::{Deadline, Isolated};
 pub use self::{
+    config::{Credentials, Setting, StoreConfig},
     isolated::Backend,
-    place::{Credentials, Place, Setting},
 };
 
 /// How long a small request may take.
@@ -43,10 +43,10 @@ pub struct StoreError {
 }
 
 /// A call to a [`Store`]. It is boxed, so that its code is compiled here and not in each crate that awaits it.
-pub type Call<'a, T> = BoxFuture<'a, Result<T, StoreError>>;
+pub type StoreFuture<'a, T> = BoxFuture<'a, Result<T, StoreError>>;
 
 /// The content of an object, as a stream of chunks.
-pub type Pieces<'a> = BoxStream<'a, Result<Bytes, String>>;
+pub type ChunkStream<'a> = BoxStream<'a, Result<Bytes, String>>;
 
 /// An entry in a listing of objects.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,7 +60,7 @@ pub struct Object {
 
 /// Length and SHA-256 of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Sum {
+pub struct Checksum {
     pub bytes: u64,
     pub sha256: [u8; 32],
 }
@@ -68,7 +68,7 @@ pub struct Sum {
 /// A client of one object store. Calls never block the caller's thread, and time out if they stop making progress.
 #[derive(Clone, Debug)]
 pub struct Store {
-    config: Place,
+    config: StoreConfig,
     backend: Arc<dyn Backend>,
 }
 
@@ -77,20 +77,20 @@ impl Store {
     ///
     /// # Errors
     /// Names the invalid field and the expected value.
-    pub fn open(config: &Place) -> Result<Self, String> {
+    pub fn open(config: &StoreConfig) -> Result<Self, String> {
         config.check()?;
         config.check_environment()?;
-        Ok(Self::on(Arc::new(Isolated), config))
+        Ok(Self::with_backend(Arc::new(Isolated), config))
     }
 
     /// A store on a custom backend. The configuration is not validated.
     #[must_use]
-    pub fn on(backend: Arc<dyn Backend>, config: &Place) -> Self {
+    pub fn with_backend(backend: Arc<dyn Backend>, config: &StoreConfig) -> Self {
         Self { config: config.clone(), backend }
     }
 
     /// Writes a small object.
-    pub fn put(&self, name: &str, content: Bytes) -> Call<'_, ()> {
+    pub fn put(&self, name: &str, content: Bytes) -> StoreFuture<'_, ()> {
         let path = self.config.path(name);
         self.call(REQUEST_TIMEOUT, async move |objects, _| {
             objects.put(&path, content.into()).await.map(drop).map_err(describe_error)
@@ -101,7 +101,7 @@ impl Store {
     ///
     /// # Errors
     /// The store is unreachable or rejects the request, or the file cannot be read.
-    pub fn put_file(&self, name: &str, file: &FilePath) -> Call<'_, Sum> {
+    pub fn put_file(&self, name: &str, file: &FilePath) -> StoreFuture<'_, Checksum> {
         let file = file.to_owned();
         self.write(name, move || upload::file_chunks(&file))
     }
@@ -110,7 +110,7 @@ impl Store {
     ///
     /// # Errors
     /// The store is unreachable or rejects the request, or `chunks` yields an error. No object is written then.
-    pub fn put_stream<'a>(&'a self, name: &str, chunks: Pieces<'a>) -> Call<'a, Sum> {
+    pub fn put_stream<'a>(&'a self, name: &str, chunks: ChunkStream<'a>) -> StoreFuture<'a, Checksum> {
         let (feed, received) = upload::relay(chunks);
         let mut writing = self.write(name, move || Ok((received, 0)));
         Box::pin(async move {
@@ -125,8 +125,8 @@ impl Store {
     fn write(
         &self,
         name: &str,
-        open: impl FnOnce() -> Result<(Pieces<'static>, u64), String> + Send + 'static,
-    ) -> Call<'_, Sum> {
+        open: impl FnOnce() -> Result<(ChunkStream<'static>, u64), String> + Send + 'static,
+    ) -> StoreFuture<'_, Checksum> {
         let path = self.config.path(name);
         let root = self.config.directory();
         self.call(IDLE_TIMEOUT, async move |objects, deadline| {
@@ -138,7 +138,7 @@ impl Store {
     }
 
     /// Reads a part of an object into memory. The range must not be empty, and must lie within the object.
-    pub fn get_range(&self, name: &str, range: Range<u64>) -> Call<'_, Bytes> {
+    pub fn get_range(&self, name: &str, range: Range<u64>) -> StoreFuture<'_, Bytes> {
         let path = self.config.path(name);
         self.call(REQUEST_TIMEOUT, async move |objects, deadline| {
             let options = GetOptions { range: Some(range.clone().into()), ..GetOptions::default() };
@@ -153,7 +153,7 @@ impl Store {
     }
 
     /// The size of an object, or `None` if it does not exist.
-    pub fn size(&self, name: &str) -> Call<'_, Option<u64>> {
+    pub fn size(&self, name: &str) -> StoreFuture<'_, Option<u64>> {
         let path = self.config.path(name);
         self.call(REQUEST_TIMEOUT, async move |objects, _| match objects.head(&path).await {
             Ok(meta) => Ok(Some(meta.size)),
@@ -167,7 +167,7 @@ impl Store {
     ///
     /// # Errors
     /// The object cannot be read, or differs.
-    pub fn read_back(&self, name: &str, sent: Sum) -> Call<'_, ()> {
+    pub fn read_back(&self, name: &str, sent: Checksum) -> StoreFuture<'_, ()> {
         let reading = self.get_file(name, None);
         let deleting = self.delete(name);
         Box::pin(async move {
@@ -182,7 +182,7 @@ impl Store {
     }
 
     /// Reads a small object. Returns `None` if it does not exist.
-    pub fn get(&self, name: &str) -> Call<'_, Option<Bytes>> {
+    pub fn get(&self, name: &str) -> StoreFuture<'_, Option<Bytes>> {
         let path = self.config.path(name);
         self.call(REQUEST_TIMEOUT, async move |objects, _| match objects.get(&path).await {
             Ok(found) => found.bytes().await.map(Some).map_err(describe_error),
@@ -195,7 +195,7 @@ impl Store {
     ///
     /// # Errors
     /// The store cannot be reached, or has no such object, or the file cannot be written.
-    pub fn get_file(&self, name: &str, file: Option<&FilePath>) -> Call<'_, Sum> {
+    pub fn get_file(&self, name: &str, file: Option<&FilePath>) -> StoreFuture<'_, Checksum> {
         let path = self.config.path(name);
         let file = file.map(FilePath::to_owned);
         self.call(IDLE_TIMEOUT, async move |objects, deadline| {
@@ -216,7 +216,7 @@ impl Store {
     }
 
     /// All objects below a directory, sorted by name.
-    pub fn list(&self, directory: &str) -> Call<'_, Vec<Object>> {
+    pub fn list(&self, directory: &str) -> StoreFuture<'_, Vec<Object>> {
         let below = self.config.path(directory);
         let root = self.config.path("");
         self.call(REQUEST_TIMEOUT, async move |objects, deadline| {
@@ -241,7 +241,7 @@ impl Store {
     }
 
     /// The store's top-level directories, except for hidden ones and `lost+found`.
-    pub fn directories(&self) -> Call<'_, Vec<String>> {
+    pub fn directories(&self) -> StoreFuture<'_, Vec<String>> {
         let root = self.config.path("");
         self.call(REQUEST_TIMEOUT, async move |objects, _| {
             let found = match objects.list_with_delimiter(Some(&root)).await {
@@ -259,7 +259,7 @@ impl Store {
     ///
     /// # Errors
     /// The directory cannot be read.
-    pub fn lacks_directory(&self, name: &str) -> Call<'_, bool> {
+    pub fn lacks_directory(&self, name: &str) -> StoreFuture<'_, bool> {
         let Some(path) = self.config.directory().map(|root| root.join(name)) else {
             return Box::pin(async { Ok(false) });
         };
@@ -272,7 +272,7 @@ impl Store {
     ///
     /// # Errors
     /// The subdirectory is missing, or needs a change but belongs to another Unix user.
-    pub fn close_directory(&self, name: &str) -> Call<'_, ()> {
+    pub fn restrict_directory(&self, name: &str) -> StoreFuture<'_, ()> {
         let Some(path) = self.config.directory().map(|root| root.join(name)) else {
             return Box::pin(async { Ok(()) });
         };
@@ -283,7 +283,7 @@ impl Store {
     }
 
     /// Deletes an object. Succeeds if it does not exist.
-    pub fn delete(&self, name: &str) -> Call<'_, ()> {
+    pub fn delete(&self, name: &str) -> StoreFuture<'_, ()> {
         let path = self.config.path(name);
         self.call(REQUEST_TIMEOUT, async move |objects, _| match objects.delete(&path).await {
             Err(object_store::Error::NotFound { .. }) | Ok(()) => Ok(()),
@@ -296,7 +296,7 @@ impl Store {
         &self,
         idle: Duration,
         call: impl FnOnce(Box<dyn ObjectStore>, Deadline) -> F + Send + 'static,
-    ) -> Call<'_, T>
+    ) -> StoreFuture<'_, T>
     where
         T: Send + 'static,
         F: Future<Output = Result<T, String>> + Send + 'static,
@@ -355,8 +355,8 @@ impl Checksummer {
         self.hash.update(part);
     }
 
-    fn finish(self) -> Sum {
-        Sum { bytes: self.bytes, sha256: self.hash.finalize().into() }
+    fn finish(self) -> Checksum {
+        Checksum { bytes: self.bytes, sha256: self.hash.finalize().into() }
     }
 }
 
@@ -373,7 +373,7 @@ mod tests {
         let below = dir.path().join("a");
         fs::create_dir(&below).unwrap();
         fs::set_permissions(&below, fs::Permissions::from_mode(0o775)).unwrap();
-        Store::open(&Place { to, ..Place::default() }).unwrap().close_directory("a").await.unwrap();
+        Store::open(&StoreConfig { to, ..StoreConfig::default() }).unwrap().restrict_directory("a").await.unwrap();
         assert_eq!(fs::metadata(below).unwrap().permissions().mode() & 0o777, 0o770);
     }
 
@@ -381,7 +381,7 @@ mod tests {
     async fn a_directory_keeps_objects() {
         let dir = tempfile::tempdir().unwrap();
         let to = format!("file://{}", dir.path().display());
-        let store = Store::open(&Place { to, ..Place::default() }).unwrap();
+        let store = Store::open(&StoreConfig { to, ..StoreConfig::default() }).unwrap();
         assert_eq!(store.get("a/alive").await.unwrap(), None);
         assert_eq!(store.list("a").await.unwrap(), []);
         store.put("a/alive", Bytes::from_static(b"now")).await.unwrap();

@@ -35,7 +35,7 @@ impl Recipients {
     ///
     /// # Errors
     /// A key is invalid, or the keys cannot be combined.
-    pub fn read(texts: &[String]) -> Result<Self, String> {
+    pub fn parse(texts: &[String]) -> Result<Self, String> {
         let recipients = Self(texts.iter().map(|text| parse_recipient(text.trim())).collect::<Result<_, _>>()?);
         // age rejects some combinations of key types.
         recipients.encryptor().map_err(|error| error.to_string())?;
@@ -63,14 +63,14 @@ fn parse_recipient(text: &str) -> Result<Box<dyn age::Recipient + Send + Sync>, 
 }
 
 /// Writes an encrypted archive. All methods are blocking.
-pub struct Sealing(Builder<zstd::Encoder<'static, age::stream::StreamWriter<BufWriter<File>>>>);
+pub struct SealedWriter(Builder<zstd::Encoder<'static, age::stream::StreamWriter<BufWriter<File>>>>);
 
-impl Sealing {
+impl SealedWriter {
     /// Creates an archive that only its owner may read.
     ///
     /// # Errors
     /// The file cannot be written.
-    pub fn begin(path: &Path, recipients: &Recipients) -> io::Result<Self> {
+    pub fn create(path: &Path, recipients: &Recipients) -> io::Result<Self> {
         let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?;
         let encryptor = recipients.encryptor().map_err(io::Error::other)?;
         let encrypted = encryptor.wrap_output(BufWriter::with_capacity(1 << 20, file))?;
@@ -107,7 +107,7 @@ impl Sealing {
     ///
     /// # Errors
     /// The file cannot be written.
-    pub fn end(self) -> io::Result<()> {
+    pub fn finish(self) -> io::Result<()> {
         let buffer = self.0.into_inner()?.finish()?.finish()?;
         buffer.into_inner().map(drop).map_err(io::IntoInnerError::into_error)
     }
@@ -204,11 +204,11 @@ mod tests {
         fs::write(at("key"), format!(" \r\n{}", key.replace('\n', " \r\n"))).unwrap();
         fs::write(at("other"), other).unwrap();
         fs::write(at("large"), vec![7; 300_000]).unwrap();
-        let mut sealing = Sealing::begin(&at("sealed"), &Recipients::read(&[recipient]).unwrap()).unwrap();
+        let mut sealing = SealedWriter::create(&at("sealed"), &Recipients::parse(&[recipient]).unwrap()).unwrap();
         sealing.add("about.toml", b"x = 1").unwrap();
         sealing.add("pki/ca.key", b"secret").unwrap();
         sealing.add_file("payloads/large", &at("large")).unwrap();
-        sealing.end().unwrap();
+        sealing.finish().unwrap();
         let keys = open(&at("sealed"), &at("key"), &at("back")).unwrap();
         assert_eq!((keys[Path::new("pki/ca.key")].as_str(), at("back/pki").exists()), ("secret", false));
         assert_eq!(fs::read(at("back/about.toml")).unwrap(), b"x = 1");
@@ -235,9 +235,9 @@ mod tests {
 
     #[test]
     fn a_wrong_recipient_is_named() {
-        let reason = |text: &str| Recipients::read(&[text.to_owned()]).map(drop).unwrap_err();
+        let reason = |text: &str| Recipients::parse(&[text.to_owned()]).map(drop).unwrap_err();
         assert!(reason("age1x").contains("\"age1x\""));
         assert!(reason(new_key().0.lines().last().unwrap()).contains("not the secret one"));
-        assert!(Recipients::read(&[]).is_err());
+        assert!(Recipients::parse(&[]).is_err());
     }
 }

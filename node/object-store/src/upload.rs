@@ -7,7 +7,7 @@ use futures::{FutureExt as _, StreamExt as _, TryFutureExt as _, TryStreamExt as
 use object_store::{ObjectStore, ObjectStoreExt as _, path::Path};
 use tokio::sync::mpsc;
 
-use crate::{Checksummer, Pieces, Sum, describe_error, isolated::Deadline};
+use crate::{Checksum, Checksummer, ChunkStream, describe_error, isolated::Deadline};
 
 /// Smaller content is sent in one request. Larger content is sent in parts of this size, or in larger parts if
 /// [`MAX_PARTS`] requires it.
@@ -20,7 +20,7 @@ const CONCURRENT_PARTS: usize = 4;
 const CHUNK_BYTES: u64 = 512 << 10;
 
 /// A file's content and length. Both this function and polling the stream are blocking.
-pub fn file_chunks(path: &FilePath) -> Result<(Pieces<'static>, u64), String> {
+pub fn file_chunks(path: &FilePath) -> Result<(ChunkStream<'static>, u64), String> {
     let name = path.display().to_string();
     let opened = File::open(path).and_then(|file| Ok((file.metadata()?.len(), file)));
     let (len, file) = opened.map_err(|error| format!("{name}: {error}"))?;
@@ -36,7 +36,7 @@ pub fn file_chunks(path: &FilePath) -> Result<(Pieces<'static>, u64), String> {
 
 /// Relays a borrowed stream to another runtime. The returned future feeds the returned stream, which fails if the
 /// future is dropped early.
-pub fn relay(mut chunks: Pieces<'_>) -> (BoxFuture<'_, ()>, Pieces<'static>) {
+pub fn relay(mut chunks: ChunkStream<'_>) -> (BoxFuture<'_, ()>, ChunkStream<'static>) {
     let (sender, receiver) = mpsc::channel(2);
     let feed = async move {
         loop {
@@ -57,7 +57,7 @@ pub fn relay(mut chunks: Pieces<'_>) -> (BoxFuture<'_, ()>, Pieces<'static>) {
 
 /// Regroups chunks into parts of equal size, as some stores require. Only the last part is shorter.
 struct Parts {
-    chunks: stream::Fuse<Pieces<'static>>,
+    chunks: stream::Fuse<ChunkStream<'static>>,
     rest: Bytes,
     size: usize,
     deadline: Deadline,
@@ -83,10 +83,10 @@ impl Parts {
 pub async fn send(
     objects: &dyn ObjectStore,
     path: &Path,
-    chunks: Pieces<'static>,
+    chunks: ChunkStream<'static>,
     len: u64,
     deadline: &Deadline,
-) -> Result<Sum, String> {
+) -> Result<Checksum, String> {
     let size = usize::try_from(MIN_PART_BYTES.max(len.div_ceil(MAX_PARTS))).map_err(|error| error.to_string())?;
     let mut parts = Parts { chunks: chunks.fuse(), rest: Bytes::new(), size, deadline: deadline.clone() };
     let first = parts.next().await?;

@@ -10,30 +10,30 @@ use std::{
     time::Duration,
 };
 
-use crate::{Answer, Failure, FailureKind, Owner, Secret, WorkerLifecycle, WorkerProviderIdentity};
+use crate::{Failure, FailureKind, Owner, ProviderFuture, Secret, WorkerLifecycle, WorkerProviderIdentity};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Health {
     pub version: String,
-    pub took: Duration,
+    pub latency: Duration,
 }
 
 /// Whether a provider can be used now.
 pub trait WorkerHealth: Send + Sync {
     /// Probes the engine. Fails with [`Unreachable`](crate::FailureKind::Unreachable) if the engine is down.
-    fn check(&self) -> Answer<'_, Health>;
+    fn check(&self) -> ProviderFuture<'_, Health>;
 }
 
 /// The output of agents, for diagnosing their failures. It does not include the output of jobs.
 pub trait WorkerLogs: Send + Sync {
     /// The last lines of the worker with the engine id `id`. Empty if the worker is gone.
-    fn tail<'a>(&'a self, id: &'a str, lines: u32) -> Answer<'a, Vec<String>>;
+    fn tail<'a>(&'a self, id: &'a str, lines: u32) -> ProviderFuture<'a, Vec<String>>;
 }
 
 /// Where workers reach the node that provisions them.
 pub trait WorkerNetwork: Send + Sync {
     /// The address that this machine has on the workers' network. `None`: workers reach nodes as all other agents do.
-    fn machine_address(&self) -> Answer<'_, Option<IpAddr>>;
+    fn machine_address(&self) -> ProviderFuture<'_, Option<IpAddr>>;
 }
 
 /// Everything that a node needs from a provider.
@@ -44,7 +44,7 @@ pub trait Provider:
 
 /// What a provider gets from its node.
 #[derive(Clone, Debug)]
-pub struct Kit {
+pub struct ProviderContext {
     pub owner: Owner,
     /// The agent binary for workers, unless the setting `agent` overrides it.
     pub agent: PathBuf,
@@ -53,7 +53,7 @@ pub struct Kit {
 }
 
 /// A provider, or why its settings are invalid.
-pub type Made = Result<Arc<dyn Provider>, Failure>;
+pub type BuildResult = Result<Arc<dyn Provider>, Failure>;
 
 pub struct Kind {
     /// The name that users give, such as `docker`.
@@ -63,7 +63,7 @@ pub struct Kind {
     /// The settings that this kind accepts.
     pub settings: &'static [Setting],
     /// Builds the provider. This may read files, but does not contact the engine.
-    pub make: fn(&Settings, Kit) -> Made,
+    pub build: fn(&Settings, ProviderContext) -> BuildResult,
 }
 
 /// A setting that users can give a provider.
@@ -98,7 +98,7 @@ pub struct Settings {
 impl Kind {
     /// The first of `names` that is not a setting of this kind.
     #[must_use]
-    pub fn unknown<'a>(&self, mut names: impl Iterator<Item = &'a String>) -> Option<&'a str> {
+    pub fn unknown_setting<'a>(&self, mut names: impl Iterator<Item = &'a String>) -> Option<&'a str> {
         names.find(|name| self.settings.iter().all(|setting| setting.name != *name)).map(String::as_str)
     }
 }
@@ -120,7 +120,7 @@ impl Settings {
 
     /// The path of the agent binary: the setting `agent`, or the node's default.
     #[must_use]
-    pub fn agent(&self, context: &Kit) -> PathBuf {
+    pub fn agent(&self, context: &ProviderContext) -> PathBuf {
         self.get("agent").map_or_else(|| context.agent.clone(), |path| Path::new(path).to_owned())
     }
 }

@@ -73,7 +73,7 @@ impl FailureKind {
     /// Whether the image is at fault rather than the engine. If so, jobs with this image fail after a few retries, and
     /// other images are unaffected.
     #[must_use]
-    pub const fn is_of_image(self) -> bool {
+    pub const fn is_image_fault(self) -> bool {
         matches!(self, Self::ImageMissing | Self::ImageDenied | Self::WrongArchitecture | Self::AgentFailed)
     }
 }
@@ -85,11 +85,11 @@ impl fmt::Display for FailureKind {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{kind}: {words}")]
+#[error("{kind}: {message}")]
 pub struct Failure {
     pub kind: FailureKind,
     /// The engine's error message, on one line.
-    pub words: String,
+    pub message: String,
 }
 
 impl Failure {
@@ -97,7 +97,7 @@ impl Failure {
     #[must_use]
     pub fn new(kind: FailureKind, message: impl AsRef<str>) -> Self {
         let line = message.as_ref().split_whitespace().collect::<Vec<_>>().join(" ");
-        Self { kind, words: line.replace(char::is_control, "\u{fffd}") }
+        Self { kind, message: line.replace(char::is_control, "\u{fffd}") }
     }
 }
 
@@ -109,7 +109,7 @@ mod tests {
     fn a_failure_is_one_line() {
         let failure = Failure::new(FailureKind::DiskFull, "no space\n  left ");
         assert_eq!(failure.to_string(), "disk_full: no space left");
-        assert_eq!(Failure::new(FailureKind::Refused, "a\u{1b}[2Jb").words, "a\u{fffd}[2Jb");
+        assert_eq!(Failure::new(FailureKind::Refused, "a\u{1b}[2Jb").message, "a\u{fffd}[2Jb");
     }
 
     #[test]

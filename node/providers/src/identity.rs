@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use futures::future::BoxFuture;
 use serde::Deserialize;
 
-use crate::Answer;
+use crate::ProviderFuture;
 
 /// The owner of a provider's workers. Engines can be shared, so a provider never touches another owner's workers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,7 +55,7 @@ pub trait WorkerProviderIdentity: Send + Sync {
     fn name(&self) -> &str;
 
     /// Asks the engine what it can offer.
-    fn capabilities(&self) -> Answer<'_, Capabilities>;
+    fn capabilities(&self) -> ProviderFuture<'_, Capabilities>;
 
     /// `None` if the provider does not describe itself. The defaults of its kind then apply.
     fn describe(&self) -> BoxFuture<'_, Option<Description>> {

@@ -22,6 +22,7 @@
 //!
 //! A new provider implements the traits, passes the suite in `tests/conformance`, and gets a row in [`KINDS`].
 
+mod classify;
 pub mod custom;
 pub mod docker;
 mod executable;
@@ -37,23 +38,25 @@ mod reference;
 mod secret;
 pub mod secret_source;
 mod spec;
-mod words;
 
 use futures::future::BoxFuture;
 
 pub use self::{
-    factory::{Health, Kind, Kit, Made, Provider, Setting, Settings, WorkerHealth, WorkerLogs, WorkerNetwork},
+    factory::{
+        BuildResult, Health, Kind, Provider, ProviderContext, Setting, Settings, WorkerHealth, WorkerLogs,
+        WorkerNetwork,
+    },
     failure::{Failure, FailureKind},
     identity::{Capabilities, Description, Owner, WorkerProviderIdentity},
-    lifecycle::{Step, Steps, WorkerLifecycle},
-    observed::{Exit, Observed, Phase, Polled, WorkerEntry},
+    lifecycle::{CreateStep, OnCreateStep, WorkerLifecycle},
+    observed::{Exit, ObservedWorker, Phase, PolledWorker, WorkerEntry},
     reference::check_image,
     secret::Secret,
     spec::{AGENT_MEMORY, Credential, Machine, PullPolicy, Size, WorkerSpec, worker_name},
 };
 
 /// The result of a provider call. The future is boxed so that the traits are dyn compatible.
-pub type Answer<'a, T> = BoxFuture<'a, Result<T, Failure>>;
+pub type ProviderFuture<'a, T> = BoxFuture<'a, Result<T, Failure>>;
 
 pub const KINDS: &[Kind] = &[docker::KIND, kubernetes::KIND, process::KIND, custom::KIND, firecracker::KIND];
 

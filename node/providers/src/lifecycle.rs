@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use futures::TryFutureExt as _;
 
-use crate::{Answer, FailureKind, Observed, Polled, WorkerEntry, WorkerSpec};
+use crate::{FailureKind, ObservedWorker, PolledWorker, ProviderFuture, WorkerEntry, WorkerSpec};
 
 /// Progress that [`WorkerLifecycle::create`] reports.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Step {
+pub enum CreateStep {
     /// The image is being pulled. Skipped if the engine already has the image.
     Pulling,
     /// The worker exists on the engine, but does not run yet.
@@ -17,43 +17,44 @@ pub enum Step {
     Started,
     /// The worker waits for something, such as a machine with capacity. Holds the engine's message, which is empty once
     /// the wait is over.
-    Waits(String),
+    Waiting(String),
     /// The worker is guaranteed to be gone after this time. Only providers that cannot list their workers report this.
     EndsIn(Duration),
 }
 
 /// A callback for each step.
-pub type Steps<'a> = &'a (dyn Fn(Step) + Send + Sync);
+pub type OnCreateStep<'a> = &'a (dyn Fn(CreateStep) + Send + Sync);
 
 /// Operations on workers. Each may be repeated, even by another node or while an earlier call is still running.
 pub trait WorkerLifecycle: Send + Sync {
     /// Creates and starts a worker. If the worker already exists, it is started unless it is running or has exited. A
     /// custom provider may return before the worker has started.
-    fn create<'a>(&'a self, spec: &'a WorkerSpec, steps: Steps<'a>) -> Answer<'a, Observed>;
+    fn create<'a>(&'a self, spec: &'a WorkerSpec, steps: OnCreateStep<'a>) -> ProviderFuture<'a, ObservedWorker>;
 
     /// A worker's status. `None` if the engine has no such worker, which does not prove that its processes have exited.
-    fn status<'a>(&'a self, worker: &'a str) -> Answer<'a, Option<Observed>>;
+    fn status<'a>(&'a self, worker: &'a str) -> ProviderFuture<'a, Option<ObservedWorker>>;
 
     /// Like [`Self::status`], for periodic polling. It may wait, so that many workers can share one call to the engine.
-    fn poll<'a>(&'a self, worker: &'a str) -> Answer<'a, Option<Polled>> {
-        let polled = |observed| Polled { observed, cause: FailureKind::AgentFailed, is_lost: false, last_line: None };
+    fn poll<'a>(&'a self, worker: &'a str) -> ProviderFuture<'a, Option<PolledWorker>> {
+        let polled =
+            |observed| PolledWorker { observed, cause: FailureKind::AgentFailed, is_lost: false, last_line: None };
         Box::pin(self.status(worker).map_ok(move |observed| observed.map(polled)))
     }
 
     /// Like [`Self::poll`], but includes the console output of a running machine. `None` if the engine has nothing to
     /// add or is too busy.
-    fn poll_console<'a>(&'a self, _worker: &'a str) -> Answer<'a, Option<Polled>> {
+    fn poll_console<'a>(&'a self, _worker: &'a str) -> ProviderFuture<'a, Option<PolledWorker>> {
         Box::pin(async { Ok(None) })
     }
 
     /// Asks the worker with this engine id to exit, kills it after 30 seconds, and waits until it has exited. A custom
     /// provider may return earlier.
-    fn stop<'a>(&'a self, id: &'a str) -> Answer<'a, ()>;
+    fn stop<'a>(&'a self, id: &'a str) -> ProviderFuture<'a, ()>;
 
     /// Deletes the worker with this engine id and its data, even if it is running. Its exit status is lost, so read
     /// that first.
-    fn destroy<'a>(&'a self, id: &'a str) -> Answer<'a, ()>;
+    fn destroy<'a>(&'a self, id: &'a str) -> ProviderFuture<'a, ()>;
 
     /// All workers of this provider that the engine has, whatever their phase.
-    fn list(&self) -> Answer<'_, Vec<WorkerEntry>>;
+    fn list(&self) -> ProviderFuture<'_, Vec<WorkerEntry>>;
 }

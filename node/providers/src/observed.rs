@@ -4,13 +4,13 @@ use crate::{Failure, FailureKind};
 
 /// One worker, as its engine sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Observed {
+pub struct ObservedWorker {
     /// The id that the engine has assigned. It is never reused.
     pub id: String,
     pub worker: String,
     pub phase: Phase,
     /// The engine's status message, or the last output line of a failed agent. Often empty.
-    pub words: String,
+    pub message: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,13 +34,13 @@ pub struct Exit {
 
 impl Exit {
     /// The exit code of a worker whose machine was reclaimed, such as a spot instance: 128 + SIGTERM.
-    pub const TAKEN_AWAY: i64 = 143;
+    pub const RECLAIMED: i64 = 143;
 }
 
 /// The result of [`crate::WorkerLifecycle::poll`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Polled {
-    pub observed: Observed,
+pub struct PolledWorker {
+    pub observed: ObservedWorker,
     /// The kind of failure if the worker has exited before its agent enrolled.
     pub cause: FailureKind,
     /// Whether the engine has given up on a [`Phase::Running`] worker, with no proof that its processes have ended.
@@ -57,14 +57,14 @@ pub struct WorkerEntry {
     pub worker: String,
 }
 
-impl Observed {
+impl ObservedWorker {
     /// The worker's failure, if its agent has exited with a nonzero code.
     #[must_use]
     pub fn failure(&self) -> Option<Failure> {
         match self.phase {
             Phase::Exited(exit) if exit.code != 0 => {
                 let memory = if exit.out_of_memory { ", out of memory" } else { "" };
-                let message = format!("the agent exited with code {}{memory}: {}", exit.code, self.words);
+                let message = format!("the agent exited with code {}{memory}: {}", exit.code, self.message);
                 Some(Failure::new(FailureKind::AgentFailed, message.trim_end_matches(": ")))
             }
             _ => None,
@@ -78,15 +78,15 @@ mod tests {
 
     #[test]
     fn only_an_error_is_a_failure() {
-        let ended = |code, out_of_memory, message: &str| Observed {
+        let ended = |code, out_of_memory, message: &str| ObservedWorker {
             id: "c".to_owned(),
             worker: "w".to_owned(),
             phase: Phase::Exited(Exit { code, out_of_memory }),
-            words: message.to_owned(),
+            message: message.to_owned(),
         };
         assert_eq!(ended(0, false, "bye").failure(), None);
-        assert_eq!(Observed { phase: Phase::Running, ..ended(0, false, "") }.failure(), None);
-        let said = |observed: Observed| observed.failure().map(|failure| failure.to_string()).unwrap_or_default();
+        assert_eq!(ObservedWorker { phase: Phase::Running, ..ended(0, false, "") }.failure(), None);
+        let said = |observed: ObservedWorker| observed.failure().map(|failure| failure.to_string()).unwrap_or_default();
         assert_eq!(said(ended(2, false, "no token")), "agent_failed: the agent exited with code 2: no token");
         assert_eq!(said(ended(137, true, "")), "agent_failed: the agent exited with code 137, out of memory");
     }

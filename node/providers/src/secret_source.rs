@@ -60,7 +60,7 @@ impl SourceError {
 
 /// What a source has read.
 #[derive(Clone, Debug)]
-pub struct Values {
+pub struct SourceValues {
     /// The value of the reference that was asked for.
     pub value: Secret,
     /// The values of other references that the same read has yielded, by reference.
@@ -79,7 +79,7 @@ pub struct CallingNode {
 
 /// The fields specific to a `get` request. Job, attempt and owner are null if the value is not for a job.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub struct Get<'a> {
+pub struct GetRequest<'a> {
     pub reference: &'a str,
     pub job: Option<&'a str>,
     pub attempt: Option<u32>,
@@ -91,7 +91,7 @@ struct Request<'a> {
     #[serde(flatten)]
     node: &'a CallingNode,
     #[serde(flatten)]
-    get: Option<Get<'a>>,
+    get: Option<GetRequest<'a>>,
 }
 
 #[derive(Deserialize)]
@@ -105,12 +105,12 @@ struct Response {
 ///
 /// # Errors
 /// See [`SourceError`].
-pub async fn get(command: &Path, node: &CallingNode, get: Get<'_>) -> Result<Values, SourceError> {
+pub async fn get(command: &Path, node: &CallingNode, get: GetRequest<'_>) -> Result<SourceValues, SourceError> {
     let stdout = run(command, "get", &Request { node, get: Some(get) }).await?;
     let invalid = |_| SourceError::Unavailable(r#"invalid response: expected {"value": STRING} on stdout"#.to_owned());
     let Response { value, other_values } = serde_json::from_slice(&stdout).map_err(invalid)?;
     let others = other_values.into_iter().map(|(reference, value)| (reference, value.into())).collect();
-    Ok(Values { value: value.into(), others })
+    Ok(SourceValues { value: value.into(), others })
 }
 
 /// Runs the health check of the source `command`.

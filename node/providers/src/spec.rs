@@ -20,7 +20,7 @@ pub struct WorkerSpec {
     /// What the worker's jobs may use in total.
     pub size: Size,
     /// The capacity that a machine must have free. It is less than `size` if that is only a default.
-    pub least: Size,
+    pub min_size: Size,
     /// Whether the worker may wait until the engine has capacity. If not, another provider is tried.
     pub may_wait: bool,
     /// How many jobs may run in the worker at a time.

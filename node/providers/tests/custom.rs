@@ -9,8 +9,8 @@ use std::{
 
 use crate::conformance::{self, AGENT, Bench, Provider, quietly, spec};
 use hodei_providers::{
-    Failure, FailureKind, Kind, Kit, Owner, Phase, Settings, WorkerHealth as _, WorkerLifecycle as _, WorkerSpec,
-    custom::Custom,
+    Failure, FailureKind, Kind, Owner, Phase, ProviderContext, Settings, WorkerHealth as _, WorkerLifecycle as _,
+    WorkerSpec, custom::Custom,
 };
 use tempfile::TempDir;
 
@@ -124,7 +124,7 @@ async fn a_machine_that_does_not_answer_is_named() {
     );
     let image = WorkerSpec { image: "debian:12".to_owned(), ..spec(&machines, "w1", "") };
     let failure = machines.provider.create(&image, &quietly).await.expect_err("it has no images");
-    assert!(failure.kind == FailureKind::ImageDenied && failure.words.contains("debian:12"), "{failure}");
+    assert!(failure.kind == FailureKind::ImageDenied && failure.message.contains("debian:12"), "{failure}");
 }
 
 /// What a call of `list` comes to if the executable is this script.
@@ -153,7 +153,7 @@ async fn failures_name_the_verb_and_quote_the_last_words() {
         assert_eq!(failure_of(script).await.to_string(), said, "{script}");
     }
     let missing = custom("c", Path::new("/nowhere"), "mine").list().await.expect_err("it is missing");
-    assert!(missing.words.starts_with("mine list: cannot run /nowhere/mine: No such file"), "{missing}");
+    assert!(missing.message.starts_with("mine list: cannot run /nowhere/mine: No such file"), "{missing}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -229,7 +229,7 @@ esac
     };
     tokio::select! {
         _ = orders => panic!("orders do not end"),
-        listed = listed => assert_eq!(listed.unwrap_err().words, "mine list: 12 orders"),
+        listed = listed => assert_eq!(listed.unwrap_err().message, "mine list: 12 orders"),
     }
 }
 
@@ -240,8 +240,8 @@ fn users_name_an_executable_and_not_its_place() {
         let plain = settings.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
         let settings = Settings { plain, ..Settings::default() };
         let owner = Owner { cluster: "c".to_owned(), provider: "p".to_owned() };
-        let kit = Kit { owner, agent: "/agent".into(), directory: "/directory".into() };
-        (kind.is_local)(&settings).then_some(()).ok_or(()).and((kind.make)(&settings, kit).map(drop).map_err(|_| ()))
+        let kit = ProviderContext { owner, agent: "/agent".into(), directory: "/directory".into() };
+        (kind.is_local)(&settings).then_some(()).ok_or(()).and((kind.build)(&settings, kit).map(drop).map_err(|_| ()))
     };
     assert_eq!(make(&[("command", "ec2")]), Ok(()));
     for wrong in ["", "/bin/sh", "../sh", "..", "a/b", ".hidden"] {
@@ -344,7 +344,7 @@ async fn a_hundred_polls_share_a_list() {
     let (provider, workers) = (&cloud.provider, cloud.queue(100));
     for polled in futures::future::join_all(workers.iter().map(|worker| provider.poll(worker))).await {
         let observed = polled.unwrap().unwrap().observed;
-        assert_eq!((observed.phase, observed.words.as_str()), (Phase::Created, "queued with ***"));
+        assert_eq!((observed.phase, observed.message.as_str()), (Phase::Created, "queued with ***"));
     }
     // The first poll does not wait for the others.
     assert_eq!(cloud.calls(), ["list", "list"]);

@@ -137,8 +137,8 @@ async fn a_dynamically_linked_agent_fails_with_advice_and_leaves_nothing() {
     let failure = provider.create(&spec(&machine, WORKER, ""), &quietly).await.expect_err("the agent is not static");
     // With this kind, the cluster fails the job. With `Refused`, the job would wait for the engine to recover.
     assert_eq!(failure.kind, FailureKind::AgentFailed);
-    assert!(failure.words.starts_with("/bin/bash is linked dynamically"), "{failure}");
-    assert!(failure.words.contains("+crt-static cargo install"), "{failure}");
+    assert!(failure.message.starts_with("/bin/bash is linked dynamically"), "{failure}");
+    assert!(failure.message.contains("+crt-static cargo install"), "{failure}");
     assert_eq!(provider.check().await, Err(failure));
     // A failed worker occupies its pool until the engine confirms this.
     assert_eq!(provider.status(WORKER).await, Ok(None));

@@ -39,12 +39,12 @@ async fn a_socket_without_an_engine_is_unreachable() {
     let socket = dir.path().join("socket");
     let missing = failure(&socket).await;
     assert_eq!(missing.kind, FailureKind::Unreachable);
-    assert!(missing.words.contains(&*socket.to_string_lossy()), "{missing}");
+    assert!(missing.message.contains(&*socket.to_string_lossy()), "{missing}");
 
     let listener = UnixListener::bind(&socket).expect("a socket can be made");
     let silent = failure(&socket).await;
     assert_eq!(
-        (silent.kind, silent.words.contains("no answer within 10s")),
+        (silent.kind, silent.message.contains("no answer within 10s")),
         (FailureKind::Unreachable, true),
         "{silent}"
     );
@@ -54,7 +54,7 @@ async fn a_socket_without_an_engine_is_unreachable() {
     let socket = dir.path().join("dead");
     tokio::net::UnixSocket::new_stream().and_then(|unused| unused.bind(&socket)).expect("a socket can be made");
     let dead = failure(&socket).await;
-    assert_eq!((dead.kind, dead.words.contains("refused")), (FailureKind::Unreachable, true), "{dead}");
+    assert_eq!((dead.kind, dead.message.contains("refused")), (FailureKind::Unreachable, true), "{dead}");
 }
 
 #[tokio::test]
@@ -73,7 +73,7 @@ async fn a_forbidden_socket_names_the_group() {
     setfsuid(before);
     assert_eq!(refused.kind, FailureKind::NotAllowed, "{refused}");
     let advice = format!("to the group {} ", group.name);
-    assert!(refused.words.contains(&advice) && refused.words.contains("become root"), "{refused}");
+    assert!(refused.message.contains(&advice) && refused.message.contains("become root"), "{refused}");
 }
 
 /// A certificate for `host` with its key, in PEM.
@@ -130,7 +130,7 @@ async fn a_remote_engine_wants_a_certificate() {
         let address = format!("localhost:{port}");
         provider(Endpoint::Remote(Remote {
             address,
-            tls: Some(Tls { authority: authority.pem(), certificate, key: key.into() }),
+            tls: Some(Tls { ca: authority.pem(), certificate, key: key.into() }),
         }))
     };
     assert_eq!(remote(&ours, &ours).list().await, Ok(Vec::new()));
@@ -138,6 +138,6 @@ async fn a_remote_engine_wants_a_certificate() {
     let stranger = remote(&ours, &other).check().await.expect_err("the engine knows another authority");
     assert_eq!(stranger.kind, FailureKind::NotAllowed, "{stranger}");
     let impostor = remote(&other, &ours).check().await.expect_err("the engine is not the one that was meant");
-    assert!(impostor.words.contains("certificate"), "{impostor}");
+    assert!(impostor.message.contains("certificate"), "{impostor}");
     server.abort();
 }

@@ -99,7 +99,7 @@ async fn a_guest_that_panics_has_the_last_word() {
     let machine = Machine::new();
     let made = machine.provider.create(&spec(&machine, "w1", "kill -ABRT $$"), &quietly).await;
     let (observed, exit) = conformance::ended(&machine.provider, "w1").await;
-    assert_eq!((exit.code, &*observed.words), (1, "Kernel panic - not syncing: Attempted to kill init!"));
+    assert_eq!((exit.code, &*observed.message), (1, "Kernel panic - not syncing: Attempted to kill init!"));
     machine.provider.destroy(&made.expect("a machine can be made").id).await.expect("it can be removed");
 }
 
@@ -130,13 +130,13 @@ async fn what_a_machine_cannot_have_is_named() {
         (sized(Size { cpu_millis: 33_000, ..worker.size }), FailureKind::Unschedulable, "32 cores"),
     ] {
         let failure = machine.provider.create(&spec, &quietly).await.expect_err("it cannot be made");
-        assert!(failure.kind == kind && failure.words.contains(words), "{failure}");
+        assert!(failure.kind == kind && failure.message.contains(words), "{failure}");
         assert_eq!(machine.things(), 0);
     }
     // The program ends at once, and says why.
     let broken = Firecracker::new(Options { jailer: Some("/bin/false-jailer".into()), ..machine.options.clone() });
     let failure = broken.create(&worker, &quietly).await.expect_err("there is no such jailer");
-    assert!(failure.words.contains("/bin/false-jailer"), "{failure}");
+    assert!(failure.message.contains("/bin/false-jailer"), "{failure}");
     assert_eq!(machine.things(), 0);
 }
 

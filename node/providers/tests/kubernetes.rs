@@ -7,7 +7,7 @@ mod namespace;
 use std::{sync::Mutex, time::Duration};
 
 use hodei_providers::{
-    Exit, FailureKind, Phase, Size, Step, WorkerHealth as _, WorkerLifecycle as _, WorkerLogs as _, WorkerSpec,
+    CreateStep, Exit, FailureKind, Phase, Size, WorkerHealth as _, WorkerLifecycle as _, WorkerLogs as _, WorkerSpec,
     kubernetes::Template,
 };
 use namespace::Namespace;
@@ -21,11 +21,11 @@ async fn until_ready(namespace: &Namespace, id: &str) {
 }
 
 /// Notes the steps of a worker that is being made.
-fn note_in(steps: &Mutex<Vec<Step>>) -> impl Fn(Step) + Send + Sync {
+fn note_in(steps: &Mutex<Vec<CreateStep>>) -> impl Fn(CreateStep) + Send + Sync {
     |step| steps.lock().unwrap().push(step)
 }
 
-async fn first_step(steps: &Mutex<Vec<Step>>) -> Step {
+async fn first_step(steps: &Mutex<Vec<CreateStep>>) -> CreateStep {
     until("the worker waits", || async { steps.lock().unwrap().first().cloned() }).await
 }
 
@@ -48,7 +48,7 @@ async fn bad_images_are_named_soon() {
 async fn refusals_are_named_and_nothing_is_left() {
     let namespace = Namespace::create("refusals").await;
     let worker = spec(&namespace, "w1", "exec sleep 1000");
-    let sized = |size| WorkerSpec { size, least: size, ..worker.clone() };
+    let sized = |size| WorkerSpec { size, min_size: size, ..worker.clone() };
     for (spec, kind, words) in [
         (sized(Size { gpus: 1, ..worker.size }), FailureKind::NoGpu, "Insufficient nvidia.com/gpu"),
         (sized(Size { cpu_millis: 9_999_000, ..worker.size }), FailureKind::Unschedulable, "0/1 nodes are available"),
@@ -57,7 +57,7 @@ async fn refusals_are_named_and_nothing_is_left() {
     ] {
         let failure = namespace.provider.create(&spec, &quietly).await.unwrap_err();
         assert_eq!((failure.kind, namespace.things()), (kind, 0), "{failure}");
-        assert!(failure.words.contains(words), "{failure}");
+        assert!(failure.message.contains(words), "{failure}");
     }
     // The limit range refuses the default size, but not what the worker needs.
     let limits = json!({"limits": [{"type": "Container", "max": {"cpu": "500m"}}]});
@@ -88,10 +88,13 @@ async fn a_worker_can_wait_for_quota() {
     let note = note_in(&steps);
     let (second, ()) = tokio::join!(provider.create(&patient, &note), async {
         let step = first_step(&steps).await;
-        assert!(matches!(&step, Step::Waits(why) if why.starts_with("waits for quota: pods")), "{step:?}");
+        assert!(matches!(&step, CreateStep::Waiting(why) if why.starts_with("waits for quota: pods")), "{step:?}");
         provider.destroy(&made.id).await.unwrap();
     });
-    assert_eq!(steps.lock().unwrap()[1..], [Step::Waits(String::new()), Step::Created, Step::Started]);
+    assert_eq!(
+        steps.lock().unwrap()[1..],
+        [CreateStep::Waiting(String::new()), CreateStep::Created, CreateStep::Started]
+    );
     provider.destroy(&second.unwrap().id).await.unwrap();
 }
 
@@ -131,8 +134,9 @@ async fn a_restricted_worker_is_admitted_and_the_template_is_merged() {
     assert_eq!((failure.kind, namespace.things()), (FailureKind::NotAllowed, 0), "{failure}");
     let template =
         "metadata: {labels: {team: a}}\nspec: {containers: [{name: worker, env: [{name: SHAPE, value: round}]}]}";
-    let provider = namespace
-        .provider_with(|settings| (settings.template, settings.restricted) = (Template::read(template).unwrap(), true));
+    let provider = namespace.provider_with(|settings| {
+        (settings.template, settings.restricted) = (Template::parse(template).unwrap(), true)
+    });
     let made = provider.create(&worker, &quietly).await.unwrap();
     conformance::ended(&provider, "w1").await;
     let said = provider.tail(&made.id, 200).await.unwrap();
@@ -163,7 +167,7 @@ async fn missing_rights_are_named() {
     let reader = namespace.provider_as(&namespace.kubectl("create token default"));
     let failure = reader.create(&spec(&namespace, "w1", "true"), &quietly).await.unwrap_err();
     assert!(
-        failure.kind == FailureKind::NotAllowed && failure.words.contains("cannot create resource \"secrets\""),
+        failure.kind == FailureKind::NotAllowed && failure.message.contains("cannot create resource \"secrets\""),
         "{failure}"
     );
     assert_eq!(namespace.provider_as("wrong").check().await.unwrap_err().kind, FailureKind::NotAllowed);
@@ -177,7 +181,7 @@ async fn a_worker_can_wait_for_a_machine() {
     let large = |id| {
         let worker = spec(&namespace, id, "exec sleep 1000");
         let size = Size { cpu_millis: cores * 600, ..worker.size };
-        WorkerSpec { size, least: size, ..worker }
+        WorkerSpec { size, min_size: size, ..worker }
     };
     let first = namespace.provider.create(&large("w1"), &quietly).await.unwrap();
     let worker = large("w2");
@@ -186,7 +190,7 @@ async fn a_worker_can_wait_for_a_machine() {
         (namespace.provider_with(|settings| settings.node_wait = Some(Duration::from_secs(60))), Mutex::default());
     let note = note_in(&steps);
     let (made, ()) = tokio::join!(patient.create(&worker, &note), async {
-        assert_eq!(first_step(&steps).await, Step::Waits("waits for a machine: Insufficient cpu".to_owned()));
+        assert_eq!(first_step(&steps).await, CreateStep::Waiting("waits for a machine: Insufficient cpu".to_owned()));
         patient.destroy(&first.id).await.unwrap();
     });
     patient.destroy(&made.expect("there is capacity now").id).await.unwrap();
@@ -199,12 +203,12 @@ async fn a_secret_that_the_template_names_can_come_later() {
     let namespace = Namespace::create("later").await;
     let template = "spec: {containers: [{name: worker, volumeMounts: [{name: later, mountPath: /later}]}], \
                     volumes: [{name: later, secret: {secretName: later}}]}";
-    let provider = namespace.provider_with(|settings| settings.template = Template::read(template).unwrap());
+    let provider = namespace.provider_with(|settings| settings.template = Template::parse(template).unwrap());
     let (worker, steps) = (spec(&namespace, "w1", "exec sleep 1000"), Mutex::default());
     let note = note_in(&steps);
     let (made, ()) = tokio::join!(provider.create(&worker, &note), async {
         let step = first_step(&steps).await;
-        assert!(matches!(&step, Step::Waits(why) if why.contains("secret \"later\" not found")), "{step:?}");
+        assert!(matches!(&step, CreateStep::Waiting(why) if why.contains("secret \"later\" not found")), "{step:?}");
         namespace.kubectl("create secret generic later");
     });
     provider.destroy(&made.expect("it starts now").id).await.unwrap();
@@ -221,7 +225,7 @@ async fn an_evicted_worker_says_why_and_has_time_to_end() {
     namespace.put("--raw /api/v1/namespaces/eviction/pods/hodei-worker-w1/eviction -f -", &eviction);
     let observed = namespace.provider.status("w1").await.unwrap().expect("it has time to end");
     assert_eq!((&observed.id, observed.phase), (&made.id, Phase::Running));
-    assert_eq!(observed.words, "EvictionByEvictionAPI: Eviction API: evicting");
+    assert_eq!(observed.message, "EvictionByEvictionAPI: Eviction API: evicting");
     namespace.kubectl("exec hodei-worker-w1 -c worker -- touch /tmp/go");
     until("nothing is left", || async { (namespace.things() == 0).then_some(()) }).await;
 }

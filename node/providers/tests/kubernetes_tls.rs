@@ -83,5 +83,5 @@ async fn a_server_is_trusted_by_its_authority_and_knows_its_users() {
     let failure = check(port, &ours, json!({"token": "wrong"})).await.expect_err("nobody has this token");
     assert_eq!(failure, Failure::new(FailureKind::NotAllowed, "Unauthorized"));
     let failure = check(port, &other, json!({"token": TOKEN})).await.expect_err("it is another server");
-    assert!(failure.kind == FailureKind::Unreachable && failure.words.contains("certificate"), "{failure}");
+    assert!(failure.kind == FailureKind::Unreachable && failure.message.contains("certificate"), "{failure}");
 }

@@ -8,7 +8,8 @@ use std::{
 
 use crate::conformance::{self, AGENT, Bench, Provider, quietly, spec};
 use hodei_providers::{
-    Exit, FailureKind, Kind, Kit, Owner, Phase, Settings, Size, WorkerLifecycle as _, WorkerSpec, process::Processes,
+    Exit, FailureKind, Kind, Owner, Phase, ProviderContext, Settings, Size, WorkerLifecycle as _, WorkerSpec,
+    process::Processes,
 };
 use tempfile::TempDir;
 
@@ -159,17 +160,17 @@ async fn what_a_process_cannot_have_is_refused() {
         (sized(Size { cpu_millis: 100_000_000, ..worker.size }), FailureKind::Unschedulable, "cores"),
     ] {
         let failure = machine.provider.create(&spec, &quietly).await.expect_err("it cannot be made");
-        assert!(failure.kind == kind && failure.words.contains(words), "{failure}");
+        assert!(failure.kind == kind && failure.message.contains(words), "{failure}");
         assert_eq!(machine.things(), 0);
     }
     let kind = Kind::named("process").expect("it is known");
     assert!((kind.is_local)(&Settings::default()));
     let owner = Owner { cluster: "c1".to_owned(), provider: "local".to_owned() };
-    let kit = Kit { owner, agent: machine.file("missing"), directory: machine.file("workers") };
-    let made = (kind.make)(&Settings::default(), kit).expect("it can be made");
+    let kit = ProviderContext { owner, agent: machine.file("missing"), directory: machine.file("workers") };
+    let made = (kind.build)(&Settings::default(), kit).expect("it can be made");
     let failures =
         [made.check().await.expect_err("no agent"), made.create(&worker, &quietly).await.expect_err("no agent")];
-    assert!(failures.iter().all(|failure| failure.words.contains("missing")), "{failures:?}");
+    assert!(failures.iter().all(|failure| failure.message.contains("missing")), "{failures:?}");
     let address = made.machine_address().await.expect("it is known");
     assert!(address.is_some_and(|address| address.is_loopback()));
 }

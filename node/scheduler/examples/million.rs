@@ -10,12 +10,14 @@ use hodei_scheduler::{Liveness, backlog::backlog, plan};
 use hodei_state::{
     Now, State,
     codec::encode_execution,
-    command::{Command, CreatePipeline, CreateToken, Envelope, Init, OpenSession, SubmitJob, SubmitOnTerms, UseToken},
+    command::{
+        Command, CreatePipeline, CreateToken, Envelope, Init, OpenSession, SubmitJob, SubmitWithOptions, UseToken,
+    },
+    dependencies::Dependencies,
+    extensions::Extensions,
     ids::{Caller, ClusterId, JobId, Millis, Mono, PipelineId, Role, SessionId, TokenId, UserId, WorkerId},
     job::{LogEnd, Reason},
-    limit::Queuing,
-    more::More,
-    needs::Needs,
+    limit::QueueOptions,
     outcome::Outcome,
     registry::{AgentInfo, Capacity, SessionRef},
     spec::{Action, Body, Execution, JobSpec, Resources, defaults},
@@ -50,12 +52,12 @@ fn blocked(jobs: u128, limits: u128) {
     let mut log = Log { state: State::new(), index: 0, now: 1_700_000_000_000 };
     log.cluster(3);
     for job in 0..jobs {
-        let queuing = Queuing { limits: vec![format!("limit-{}", job % limits)], ..Queuing::default() };
+        let queuing = QueueOptions { limits: vec![format!("limit-{}", job % limits)], ..QueueOptions::default() };
         let job = log.submission(job, 0, 0);
-        let more = More::default().with(SubmitOnTerms::QUEUING, &queuing);
+        let extensions = Extensions::default().with(SubmitWithOptions::QUEUING, &queuing);
         let (pipeline, description, hold) = (None, None, false);
-        let submit = SubmitOnTerms { job, pipeline, description, hold, more };
-        log.apply(ADMIN, Command::SubmitOnTerms(Box::new(submit)));
+        let submit = SubmitWithOptions { job, pipeline, description, hold, extensions };
+        log.apply(ADMIN, Command::SubmitWithOptions(Box::new(submit)));
         log.state.take_changes();
     }
     let liveness = log.liveness();
@@ -74,18 +76,18 @@ fn chained(jobs: u128) {
     log.cluster(3);
     let before = resident();
     let pipeline = PipelineId(7);
-    let more = More::default().with(CreatePipeline::PLANNED, &None::<PipelineId>);
+    let extensions = Extensions::default().with(CreatePipeline::PLANNED, &None::<PipelineId>);
     let (name, description, idempotency_key, digest) = ("chain".to_string(), None, None, [1; 32]);
-    let create = CreatePipeline { pipeline, name, description, idempotency_key, digest, more };
+    let create = CreatePipeline { pipeline, name, description, idempotency_key, digest, extensions };
     log.apply(ADMIN, Command::CreatePipeline(Box::new(create)));
     let mut earlier = Vec::new();
     for job in 0..jobs {
         let job = log.submission(job, 0, 0);
-        let needs = Needs { jobs: std::mem::replace(&mut earlier, vec![job.job]), ..Needs::default() };
-        let more = More::default().with(SubmitOnTerms::DEPENDENCIES, &needs);
+        let needs = Dependencies { jobs: std::mem::replace(&mut earlier, vec![job.job]), ..Dependencies::default() };
+        let extensions = Extensions::default().with(SubmitWithOptions::DEPENDENCIES, &needs);
         let (pipeline, description, hold) = (Some(pipeline), None, false);
-        let submit = SubmitOnTerms { job, pipeline, description, hold, more };
-        log.apply(ADMIN, Command::SubmitOnTerms(Box::new(submit)));
+        let submit = SubmitWithOptions { job, pipeline, description, hold, extensions };
+        log.apply(ADMIN, Command::SubmitWithOptions(Box::new(submit)));
         log.state.take_changes();
     }
     println!("{jobs} jobs in a chain, {} B each", u128::from(resident().saturating_sub(before)) / jobs);
@@ -237,7 +239,7 @@ impl Log {
         let start = cpu();
         for _ in 0..TIMES {
             let told = backlog(&self.state, None, Now { mono: Mono(1), stamp: Millis(self.now) });
-            assert!(told.counts.pending > 0 && told.left_off == (0, 0));
+            assert!(told.counts.pending > 0 && told.omitted == (0, 0));
         }
         (cpu() - start) / TIMES
     }

@@ -10,9 +10,9 @@ use hodei_scheduler::{Liveness, Plan, provision};
 use hodei_state::{
     Now, State,
     codec::encode_execution,
-    command::{Command, Envelope, Init, PutPool, PutProvider, SubmitJob, WantWorker},
+    command::{Command, Envelope, Init, OrderWorker, PutPool, PutProvider, SubmitJob},
+    extensions::Extensions,
     ids::{Caller, ClusterId, JobId, Millis, Mono, UserId, WorkerId},
-    more::More,
     outcome::Outcome,
     provider::Pull,
     registry::Capacity,
@@ -32,7 +32,7 @@ fn main() {
     let start = cpu();
     for _ in 0..TIMES {
         let decided = provision(&state, liveness.memory(), Now { mono: Mono(1), stamp: NOW }, &Plan::default());
-        assert!(decided.wants.is_empty(), "every job has its worker");
+        assert!(decided.orders.is_empty(), "every job has its worker");
     }
     let each = (cpu() - start).as_secs_f64() * 1_000.0 / f64::from(TIMES);
     println!("{workers} wanted workers, {jobs} waiting jobs: {each:.2} ms for a decision, the mean of {TIMES}");
@@ -59,7 +59,7 @@ fn wanted(workers: u32) -> (State, u32) {
         }),
     );
     let (name, kind) = ("docker".to_string(), "docker".to_string());
-    let provider = PutProvider { name, kind, settings: [].into(), node: Some(1), more: More::default() };
+    let provider = PutProvider { name, kind, settings: [].into(), node: Some(1), extensions: Extensions::default() };
     apply(ADMIN, Command::PutProvider(Box::new(provider)));
     let pool = PutPool {
         name: "builders".to_string(),
@@ -73,7 +73,7 @@ fn wanted(workers: u32) -> (State, u32) {
         idle_ms: 60_000,
         jobs_per_worker: 1,
         pull: Pull::Missing,
-        more: More::default(),
+        extensions: Extensions::default(),
     };
     apply(ADMIN, Command::PutPool(Box::new(pool)));
     for number in 0..workers {
@@ -90,7 +90,7 @@ fn wanted(workers: u32) -> (State, u32) {
         let (job, mut digest) = (JobId(u128::from(number) + 1), [7; 32]);
         digest[..4].copy_from_slice(&number.to_be_bytes());
         apply(ADMIN, Command::SubmitJob(Box::new(SubmitJob { job, digest, idempotency_key: None, spec })));
-        let wanted = WantWorker {
+        let wanted = OrderWorker {
             worker: WorkerId(u128::from(number) + 1),
             pool: "builders".to_string(),
             number: u64::from(number) + 1,
@@ -98,9 +98,9 @@ fn wanted(workers: u32) -> (State, u32) {
             image,
             size: Capacity { slots: 1, cpu_millis: 2_000, memory_mb: 4_096, ..Capacity::default() },
             secret: digest,
-            more: More::default(),
+            extensions: Extensions::default(),
         };
-        apply(NODE, Command::WantWorker(Box::new(wanted)));
+        apply(NODE, Command::OrderWorker(Box::new(wanted)));
     }
     (state, workers)
 }

@@ -5,14 +5,14 @@ use hodei_state::{
     State,
     access::Rights,
     fit,
-    footprint::{Ceiling, Footprint},
+    footprint::{Footprint, MaxWorkerSize},
     ids::{Caller, Millis, WorkerId},
-    index::queue::{Class, Fit, fit_of},
+    index::queue::{FitHash, JobClass, fit_of},
     job::Job,
-    provider::{Pool, with_default},
+    provider::{Pool, with_default_size},
     registry::{Capacity, Worker},
     spec::JobSpec,
-    tenancy::{Bar, Tenancy, Tenant},
+    tenancy::{Restriction, Tenancy, Tenant},
 };
 
 use crate::start_checks::UnfitWorkers;
@@ -20,7 +20,7 @@ use crate::start_checks::UnfitWorkers;
 pub(crate) struct Demand {
     pub(crate) spec: JobSpec,
     pub(crate) footprint: Footprint,
-    pub(crate) ceiling: Ceiling,
+    pub(crate) max_worker_size: MaxWorkerSize,
     pub(crate) tenant: Tenant,
     /// How many workers the job needs at once: 1, unless it is a gang.
     pub(crate) machines: usize,
@@ -41,7 +41,7 @@ pub(crate) struct Purpose<'a> {
 
 impl<'a> Purpose<'a> {
     pub(crate) fn of(state: &'a State, worker: WorkerId) -> Self {
-        let Some(provisioned) = state.made_worker(worker) else { return Self::default() };
+        let Some(provisioned) = state.provisioned_worker(worker) else { return Self::default() };
         let image = provisioned.image.as_deref();
 
         // The workers of a removed pool exist until they are released. The pool may have been on request, so assume it
@@ -51,7 +51,7 @@ impl<'a> Purpose<'a> {
     }
 
     pub(crate) fn of_order(pool: &'a Pool, image: Option<&'a str>, size: Capacity) -> Self {
-        let sized = (!pool.has_fixed_size()).then_some((pool, with_default(size)));
+        let sized = (!pool.has_fixed_size()).then_some((pool, with_default_size(size)));
         Self { image, on_request: pool.is_on_request().then_some(&pool.name), sized }
     }
 
@@ -64,15 +64,15 @@ impl<'a> Purpose<'a> {
         let Capacity { cpu_millis, memory_mb, .. } = pool.size_for(requested);
         let needed = Capacity { cpu_millis, memory_mb, ..Capacity::default() };
 
-        let offered = ordered.or_more(&worker.capacity);
-        (!offered.holds(&needed)).then_some((offered, needed))
+        let offered = ordered.max_each(&worker.capacity);
+        (!offered.can_hold(&needed)).then_some((offered, needed))
     }
 }
 
 /// Jobs with the same key suit the same workers.
-pub(crate) type DemandKey = (Fit, Option<Caller>);
+pub(crate) type DemandKey = (FitHash, Option<Caller>);
 
-pub(crate) fn key_of(state: &State, job: &Job, class: Class) -> DemandKey {
+pub(crate) fn key_of(state: &State, job: &Job, class: JobClass) -> DemandKey {
     let owner_matters = state.rights() == Rights::Private || state.charged_team_of(job.id).is_some();
     (fit_of(class), owner_matters.then_some(job.owner))
 }
@@ -82,9 +82,9 @@ impl Demand {
     pub(crate) fn of(state: &State, job: &Job) -> Option<Self> {
         let spec = state.spec(job.id)?;
         Some(Self {
-            footprint: Footprint::of(&spec, state.terms(job.id)),
+            footprint: Footprint::of(&spec, state.job_options(job.id)),
             spec,
-            ceiling: state.ceiling(job),
+            max_worker_size: state.max_worker_size(job),
             tenant: state.tenant(job),
             machines: state.machines(job.id) as usize,
             unfit: UnfitWorkers::default(),
@@ -101,28 +101,28 @@ impl Demand {
     }
 
     /// The restriction that keeps the jobs of this class off a worker, if any.
-    pub(crate) fn bar(&self, worker: &Worker, purpose: &Purpose<'_>, tenancy: &Tenancy) -> Option<Bar> {
-        if let Some(restriction) = tenancy.bar(&self.tenant) {
+    pub(crate) fn restriction(&self, worker: &Worker, purpose: &Purpose<'_>, tenancy: &Tenancy) -> Option<Restriction> {
+        if let Some(restriction) = tenancy.restriction(&self.tenant) {
             return Some(restriction);
         }
         if purpose.on_request.is_some_and(|pool| !fit::names_pool(&self.spec, pool)) {
-            return Some(Bar::OnRequest);
+            return Some(Restriction::OnRequest);
         }
-        (!self.ceiling.admits(&worker.capacity)).then_some(Bar::OverLimit)
+        (!self.max_worker_size.admits(&worker.capacity)).then_some(Restriction::OverLimit)
     }
 
     /// Whether the jobs of this class may run on a worker.
     pub(crate) fn suits(&self, worker: &Worker, purpose: &Purpose<'_>, tenancy: &Tenancy, now: Millis) -> bool {
         purpose.image == fit::image(&self.spec)
-            && self.bar(worker, purpose, tenancy).is_none()
+            && self.restriction(worker, purpose, tenancy).is_none()
             && purpose.shortfall(worker, &self.requested()).is_none()
             && fit::suits(&self.spec, worker)
-            && fit::lasts(&self.spec, worker, now)
+            && fit::fits_lifetime(&self.spec, worker, now)
     }
 
     /// Whether this job could run on a worker if the worker were idle.
     pub(crate) fn accepts(&self, state: &State, worker: &Worker, now: Millis) -> bool {
-        worker.capacity.holds(&self.requested())
+        worker.capacity.can_hold(&self.requested())
             && !self.unfit.has(worker.id)
             && self.suits(worker, &Purpose::of(state, worker.id), &state.tenancy(worker), now)
     }

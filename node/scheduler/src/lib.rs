@@ -22,6 +22,7 @@
 
 mod clock_watch;
 mod demand;
+mod disk_space;
 pub mod explain;
 mod liveness;
 mod memory;
@@ -29,7 +30,6 @@ mod order;
 mod planner;
 mod provision;
 mod retention;
-mod room;
 pub mod schedule_step;
 pub mod silence;
 mod start_checks;
@@ -37,12 +37,12 @@ pub mod upgrade;
 
 pub use self::{
     clock_watch::ClockWatch,
+    disk_space::{SpaceRequest, free_disk_space},
     explain::{backlog, misfit, verdict, waits},
     liveness::{Grants, Liveness},
     memory::LeaderMemory,
     planner::{Plan, plan},
-    provision::{Provision, Want, pools, provision},
+    provision::{PlannedWorker, Provision, pools, provision},
     retention::{Retention, retention},
-    room::{Room, make_room},
     start_checks::StartQuestion,
 };

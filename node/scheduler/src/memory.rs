@@ -7,7 +7,7 @@ use hodei_state::{
     State,
     ids::{Caller, JobId, Mono, NodeId, SessionId, WorkerId},
     job::Job,
-    provider::MadeWorker,
+    provider::ProvisionedWorker,
     registry::{SessionRef, Worker},
     score::Usage,
     secret_link::{Outage, Outages, reference_key},
@@ -42,9 +42,9 @@ pub(crate) struct LatestHeartbeat {
     /// Resource usage of the machine, from the newest heartbeat that reported it.
     pub(crate) usage: Option<Usage>,
     /// What the machine lacks to run jobs, from the newest heartbeat.
-    pub(crate) lacks: Option<Arc<str>>,
+    pub(crate) shortage: Option<Arc<str>>,
     /// How many attempts the agent can queue, from the newest heartbeat.
-    pub(crate) waiting_room: u32,
+    pub(crate) queue_capacity: u32,
     /// The progress messages of running jobs, from the newest heartbeat.
     pub(crate) progress: Arc<BTreeMap<JobId, String>>,
 }
@@ -105,7 +105,7 @@ impl LeaderMemory {
         let mut demand = Demand::of(state, job)?;
         if !self.start_checks.is_idle(state) {
             // If a worker has declined a member of a gang, that member's start check applies to the whole gang.
-            let declined = state.ranks(job.id).find(|member| state.declined(member.id).is_some());
+            let declined = state.gang_members(job.id).find(|member| state.declined(member.id).is_some());
             demand.unfit = self.start_checks.unfit(state, declined.unwrap_or(job), &demand.spec);
         }
         Some(demand)
@@ -126,7 +126,7 @@ impl LeaderMemory {
 
     /// Milliseconds since the last confirmed heartbeat of a session, or since the election if there was none.
     #[must_use]
-    pub fn silence(&self, on: SessionRef, now: Mono) -> u64 {
+    pub fn silence_ms(&self, on: SessionRef, now: Mono) -> u64 {
         self.heartbeat(on, now).map_or(now.0.saturating_sub(self.elected_at.0), |(_, age)| age)
     }
 
@@ -138,8 +138,8 @@ impl LeaderMemory {
 
     /// What a session's machine lacks, such as disk space, as a message for users. Such a worker gets no jobs.
     #[must_use]
-    pub fn lacks(&self, on: SessionRef) -> Option<&str> {
-        self.latest(on)?.lacks.as_deref()
+    pub fn shortage(&self, on: SessionRef) -> Option<&str> {
+        self.latest(on)?.shortage.as_deref()
     }
 
     /// The latest progress message of a job that runs on a worker.
@@ -149,8 +149,8 @@ impl LeaderMemory {
     }
 
     /// How many attempts the worker's agent can queue in addition to those that it runs.
-    pub(crate) fn waiting_room(&self, worker: &Worker) -> u32 {
-        self.latest(worker.session_ref()).map_or(0, |latest| latest.waiting_room)
+    pub(crate) fn queue_capacity(&self, worker: &Worker) -> u32 {
+        self.latest(worker.session_ref()).map_or(0, |latest| latest.queue_capacity)
     }
 
     /// How many more attempts the nodes have memory for.
@@ -182,14 +182,14 @@ impl LeaderMemory {
     pub(crate) fn may_take_jobs(&self, state: &State, worker: &Worker) -> bool {
         worker.takes_jobs()
             && !state.is_revoked(Caller::Agent(worker.id))
-            && self.lacks(worker.session_ref()).is_none()
-            && state.made_worker(worker.id).is_none_or(MadeWorker::takes_jobs)
+            && self.shortage(worker.session_ref()).is_none()
+            && state.provisioned_worker(worker.id).is_none_or(ProvisionedWorker::takes_jobs)
     }
 
     /// Whether a worker has been silent so briefly that it will probably answer a request for a heartbeat.
     pub(crate) fn may_answer(&self, worker: &Worker, spec: &JobSpec, now: Mono) -> bool {
         let limit = (spec.lost_after_ms / 3).saturating_add(OTHER_WORKER_MARGIN_MS);
-        self.silence(worker.session_ref(), now) <= limit
+        self.silence_ms(worker.session_ref(), now) <= limit
     }
 
     /// The deadline until which a job may wait for better workers, or `None` if it has passed.
@@ -218,8 +218,8 @@ impl LeaderMemory {
                     received,
                     last_received: received,
                     usage: None,
-                    lacks: None,
-                    waiting_room: 0,
+                    shortage: None,
+                    queue_capacity: 0,
                     progress: Arc::default(),
                 };
                 self.heartbeats.insert(on.worker, latest);

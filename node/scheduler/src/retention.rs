@@ -5,10 +5,10 @@
 use hodei_state::{
     IDEMPOTENCY_KEY_TTL_MS, MAX_ALL_ENTRIES, MAX_REMOVALS, State,
     command::Command,
+    extensions::Extensions,
     ids::{JobId, Millis, PipelineId},
     index::Counts,
     job::Job,
-    more::More,
     pipeline::{MAX_PIPELINES, Pipeline, PipelineState},
     retention::Policy,
 };
@@ -46,7 +46,7 @@ pub fn retention(state: &State, now: Millis, keep: Retention) -> Option<Command>
         return Some(command);
     }
     if state.indexes().files.has_garbage(now) {
-        return Some(Command::RemoveFiles { more: More::default() });
+        return Some(Command::RemoveFiles { extensions: Extensions::default() });
     }
 
     let removal = next_removal(state, now, keep)?;
@@ -121,18 +121,18 @@ fn next_removal(state: &State, now: Millis, keep: Retention) -> Option<Command> 
 
 /// The oldest finished pipeline that has jobs, with its finish time.
 fn oldest_pipeline(state: &State) -> Option<(Millis, PipelineId)> {
-    state.indexes().at_rest.get_min().filter(|(is_empty, ..)| !is_empty).map(|&(_, at, id)| (at, id))
+    state.indexes().finished_pipelines.get_min().filter(|(is_empty, ..)| !is_empty).map(|&(_, at, id)| (at, id))
 }
 
 /// The oldest pipeline without jobs, unless it is a tombstone whose idempotency key is still valid.
 fn oldest_empty_pipeline(state: &State, now: Millis) -> Option<(Millis, PipelineId)> {
-    let &(_, at, id) = state.indexes().at_rest.range((true, Millis(0), PipelineId(0))..).next()?;
-    let is_tombstone = state.pipeline_row(id).is_some_and(Pipeline::is_empty_shell);
+    let &(_, at, id) = state.indexes().finished_pipelines.range((true, Millis(0), PipelineId(0))..).next()?;
+    let is_tombstone = state.pipeline_row(id).is_some_and(Pipeline::is_tombstone);
     (!is_tombstone || at.plus(IDEMPOTENCY_KEY_TTL_MS) <= now).then_some((at, id))
 }
 
 pub(super) fn remove_pipeline(id: PipelineId) -> Command {
-    Command::RemovePipelines { pipelines: vec![id], more: More::default() }
+    Command::RemovePipelines { pipelines: vec![id], extensions: Extensions::default() }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -176,7 +176,7 @@ fn remove_tasks(state: &State, excess: u64, keep: Retention) -> Option<Command> 
 /// size of array entries. So finished work never causes a submission to be rejected.
 fn remove_near_maximum(state: &State, now: Millis) -> Option<Command> {
     if state.pipeline_count() > MAX_PIPELINES / 10 * 9 {
-        let oldest = |empty| state.indexes().at_rest.range((empty, Millis(0), PipelineId(0))..).next();
+        let oldest = |empty| state.indexes().finished_pipelines.range((empty, Millis(0), PipelineId(0))..).next();
         let oldest = oldest(false).into_iter().chain(oldest(true)).min_by_key(|(_, at, _)| *at);
         // A pipeline that is being submitted has no jobs at first.
         if let Some((.., id)) = oldest.filter(|(empty, at, _)| !empty || at.plus(SUBMISSION_TIMEOUT_MS) <= now) {
@@ -190,8 +190,8 @@ fn remove_near_maximum(state: &State, now: Millis) -> Option<Command> {
     let removals = state.arrays().filter(|array| array.entries.is_some()).filter_map(|array| {
         let job = array.job;
         let at = state.job(array.job)?.finished_at?;
-        match state.terms(job)?.pipeline {
-            Some(id) => state.pipeline_row(id)?.is_at_rest().then(|| (at, remove_pipeline(id))),
+        match state.job_options(job)?.pipeline {
+            Some(id) => state.pipeline_row(id)?.all_jobs_ended().then(|| (at, remove_pipeline(id))),
             None => {
                 state.indexes().finished.contains(&(at, job)).then(|| (at, Command::RemoveJobs { jobs: vec![job] }))
             }
@@ -219,12 +219,12 @@ fn cancel_abandoned(state: &State, now: Millis) -> Option<Command> {
 
     let is_abandoned = |pipeline: &&Pipeline| match pipeline.state {
         PipelineState::Created => {
-            is_late(pipeline.updated_at) && pipeline.planned().is_some_and(|planned| !planned.started)
+            is_late(pipeline.updated_at) && pipeline.progress().is_some_and(|planned| !planned.started)
         }
-        PipelineState::Cancelled => !pipeline.is_at_rest() && !state.to_cancel(pipeline, false, 1).is_empty(),
+        PipelineState::Cancelled => !pipeline.all_jobs_ended() && !state.jobs_to_cancel(pipeline, false, 1).is_empty(),
         _ => false,
     };
     let pipeline = state.pipelines_newest_first(None).find(is_abandoned)?.id;
     let reason = "not all of its jobs came within an hour, or its cancellation was interrupted".to_string();
-    Some(Command::CancelPipeline { pipeline, reason, more: More::default() })
+    Some(Command::CancelPipeline { pipeline, reason, extensions: Extensions::default() })
 }

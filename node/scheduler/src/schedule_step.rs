@@ -2,11 +2,11 @@
 
 use hodei_state::{
     State,
-    command::{Command, Fire, Fired, SettleRuns},
+    command::{Command, FireSchedule, ScheduleFired, SettleRuns},
+    extensions::Extensions,
     ids::{JobId, PipelineId, WallTime},
-    more::More,
     pipeline::PipelineState,
-    schedule::{Due, MissedRuns, Overlap, Run, RunResult, Schedule, TRACKING_LEVEL, run_id},
+    schedule::{DueDecision, MissedRuns, Overlap, Run, RunResult, Schedule, TRACKING_LEVEL, run_id},
 };
 
 /// A run counts as missed if it cannot start within this time.
@@ -22,9 +22,9 @@ pub trait Calendar {
 
 /// What to do about a schedule.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum ScheduleStep {
     Propose(Command),
-    /// Submit the run for this time, or complete its submission, and propose [`Fired`].
+    /// Submit the run for this time, or complete its submission, and propose [`ScheduleFired`].
     Submit(WallTime),
     /// Cancel these runs, which the due run replaces.
     Cancel(Vec<Run>),
@@ -34,42 +34,42 @@ pub enum Step {
 
 /// Decides what to do about a schedule. `now` is the wall clock of a majority.
 #[must_use]
-pub fn step(state: &State, schedule: &Schedule, calendar: &impl Calendar, now: WallTime) -> Step {
+pub fn step(state: &State, schedule: &Schedule, calendar: &impl Calendar, now: WallTime) -> ScheduleStep {
     if state.feature_level() >= TRACKING_LEVEL && !state.unsettled_runs(schedule).is_empty() {
-        let settle = SettleRuns { name: schedule.name.clone(), now, more: More::default() };
-        return Step::Propose(Command::SettleRuns(settle));
+        let settle = SettleRuns { name: schedule.name.clone(), now, extensions: Extensions::default() };
+        return ScheduleStep::Propose(Command::SettleRuns(settle));
     }
 
     match (schedule.due, schedule.next) {
         (Some(due), _) => start(state, schedule, due),
         (None, Some(next)) if schedule.paused.is_none() => advance(schedule, calendar, next, now),
-        (None, _) => Step::Wait(None),
+        (None, _) => ScheduleStep::Wait(None),
     }
 }
 
 /// Applies the overlap policy to a run that is due.
-fn start(state: &State, schedule: &Schedule, at: WallTime) -> Step {
+fn start(state: &State, schedule: &Schedule, at: WallTime) -> ScheduleStep {
     let id = run_id(&schedule.name, at);
     let has_begun = state.job(JobId(id)).is_some() || state.pipeline(PipelineId(id)).is_some();
     let mut live = state.live_runs(schedule);
     if has_begun || live.is_empty() || schedule.timing.overlap == Overlap::Allow {
-        return Step::Submit(at);
+        return ScheduleStep::Submit(at);
     }
 
     if schedule.timing.overlap == Overlap::Skip || schedule.paused.is_some() {
-        let fired = Fired {
+        let fired = ScheduleFired {
             name: schedule.name.clone(),
             at,
             result: RunResult::Overlapped,
             problem: None,
-            more: More::default(),
+            extensions: Extensions::default(),
         };
-        return Step::Propose(Command::Fired(Box::new(fired)));
+        return ScheduleStep::Propose(Command::ScheduleFired(Box::new(fired)));
     }
 
     // The due run replaces the live runs: cancel them, and wait until they have ended.
     live.retain(|run| !is_cancelled(state, state.newest_of_run(&schedule.name, *run)));
-    if live.is_empty() { Step::Wait(None) } else { Step::Cancel(live) }
+    if live.is_empty() { ScheduleStep::Wait(None) } else { ScheduleStep::Cancel(live) }
 }
 
 fn is_cancelled(state: &State, run: u128) -> bool {
@@ -78,19 +78,19 @@ fn is_cancelled(state: &State, run: u128) -> bool {
 }
 
 /// Decides whether the run at `next` is still ahead, due or missed, and advances the schedule accordingly.
-fn advance(schedule: &Schedule, calendar: &impl Calendar, next: WallTime, now: WallTime) -> Step {
+fn advance(schedule: &Schedule, calendar: &impl Calendar, next: WallTime, now: WallTime) -> ScheduleStep {
     let following = calendar.after(now);
     // Ignore a `since` in the future: it comes from a clock that was ahead.
     let since = if schedule.since > now { WallTime(0) } else { schedule.since };
 
     let due = if next > now {
         if following == Some(next) || following.is_none() {
-            return Step::Wait(Some(next));
+            return ScheduleStep::Wait(Some(next));
         }
         // The calendar has another next time, so `next` was computed by a clock that was ahead.
-        Due::Moved
+        DueDecision::Moved
     } else if now.0 - next.0 <= MAX_START_DELAY_MS && next > since && calendar.last(next, now).is_none() {
-        Due::Run(next)
+        DueDecision::Run(next)
     } else {
         // Only the latest due time may still run. If the schedule was updated, its calendar may no longer contain
         // `next`.
@@ -98,10 +98,16 @@ fn advance(schedule: &Schedule, calendar: &impl Calendar, next: WallTime, now: W
         let is_wanted =
             |last: &WallTime| schedule.timing.missed == MissedRuns::Latest || now.0 - last.0 <= MAX_START_DELAY_MS;
         let is_new = |last: &WallTime| matches!(schedule.run(*last), None | Some(RunResult::Missed));
-        last.filter(is_wanted).filter(is_new).map_or(Due::Missed, Due::Run)
+        last.filter(is_wanted).filter(is_new).map_or(DueDecision::Missed, DueDecision::Run)
     };
 
     let name = schedule.name.clone();
-    let more = More::default();
-    Step::Propose(Command::Fire(Box::new(Fire { name, at: next, due, next: following, more })))
+    let extensions = Extensions::default();
+    ScheduleStep::Propose(Command::FireSchedule(Box::new(FireSchedule {
+        name,
+        at: next,
+        due,
+        next: following,
+        extensions,
+    })))
 }

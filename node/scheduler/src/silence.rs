@@ -22,14 +22,14 @@ const MAX_DETACHED: usize = 1_024;
 /// When this leader first saw each stream. Silence counts from then at the earliest, so that a new stream has time for
 /// its first heartbeat.
 #[derive(Clone, Debug, Default)]
-pub struct Streams {
+pub struct SilenceDetector {
     seen: BTreeMap<WorkerId, (SessionId, u64, Mono)>,
     checked_at: Mono,
 }
 
-impl Streams {
+impl SilenceDetector {
     /// Commands that detach the silent workers. The cost is O(workers).
-    pub fn silent(&mut self, state: &State, memory: &LeaderMemory, now: Mono) -> Vec<Command> {
+    pub fn detach_silent(&mut self, state: &State, memory: &LeaderMemory, now: Mono) -> Vec<Command> {
         if now.0.saturating_sub(self.checked_at.0) >= HEARTBEAT_TIMEOUT_MS {
             // The leader itself was stopped for a while. Heartbeats from that time may still be waiting to be
             // processed.
@@ -46,7 +46,7 @@ impl Streams {
             seen.insert(worker.id, (worker.session, worker.stream, since));
 
             let on = worker.session_ref();
-            let silence = memory.silence(on, now).min(now.0.saturating_sub(since.0));
+            let silence = memory.silence_ms(on, now).min(now.0.saturating_sub(since.0));
             if silence >= HEARTBEAT_TIMEOUT_MS && commands.len() < MAX_DETACHED {
                 commands.push(Command::DetachWorker { worker: on, stream: worker.stream });
             }

@@ -24,11 +24,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use hodei_state::{
     State, agent, codec,
     command::Command,
+    extensions::Extensions,
     ids::{Caller, JobId, Millis, WorkerId},
-    index::queue::{Class, class_of},
+    index::queue::{JobClass, class_of},
     job::Job,
-    more::More,
-    pipeline::Terms,
+    pipeline::JobOptions,
     registry::Worker,
     spec::{Action, Body, JobSpec, decode_execution},
 };
@@ -135,7 +135,7 @@ struct Check {
 /// A declined job that was added to its check.
 struct DeclinedJob {
     job: JobId,
-    class: Class,
+    class: JobClass,
     /// The key of its check.
     key: u64,
     declined_at: Millis,
@@ -149,14 +149,14 @@ pub(crate) struct StartChecks {
     /// For each owner, the workers that get no new kind of job: see [`PAUSE_AFTER_CHECKS`].
     paused: BTreeMap<Caller, OrdSet<WorkerId>>,
     /// For each class, the number of declined jobs that no worker is known to be able to start.
-    in_doubt: BTreeMap<Class, u64>,
+    in_doubt: BTreeMap<JobClass, u64>,
     /// [`State::stepped_ms`] when the checks began.
     stepped_ms: u64,
 }
 
 impl StartChecks {
     pub(crate) fn unfit(&self, state: &State, job: &Job, spec: &JobSpec) -> UnfitWorkers {
-        let by_process = state.declined(job.id).map(|(.., end)| end.reason.is_own_decline());
+        let by_process = state.declined(job.id).map(|(.., end)| end.reason.is_declined_by_process());
         let is_declined = by_process.is_some();
         let Some(check) = self.find(state, job, spec, by_process) else {
             let workers = self.paused.get(&job.owner).cloned().unwrap_or_default();
@@ -201,7 +201,7 @@ impl StartChecks {
 
     /// The number of declined jobs in a class that may be at fault themselves. Provisioning orders no workers for them,
     /// apart from [`Self::trials`].
-    pub(crate) fn in_doubt(&self, class: Class) -> u64 {
+    pub(crate) fn in_doubt(&self, class: JobClass) -> u64 {
         self.in_doubt.get(&class).copied().unwrap_or_default()
     }
 
@@ -288,15 +288,15 @@ impl StartChecks {
             }
         }
 
-        let more = More::default().with(Command::ALL_UNFIT, &());
-        (!jobs.is_empty()).then_some(Command::FailJobs { jobs, message: String::new(), more })
+        let extensions = Extensions::default().with(Command::ALL_UNFIT, &());
+        (!jobs.is_empty()).then_some(Command::FailJobs { jobs, message: String::new(), extensions })
     }
 
     /// Adds a declined job to its check, which is created if necessary. Returns `None` if the job is held, or if there
     /// are too many checks.
     fn add_declined(&mut self, state: &State, id: JobId, now: Millis) -> Option<DeclinedJob> {
         let (job, attempt, end) = state.declined(id).filter(|(job, ..)| state.hold(job).is_none())?;
-        let is_by_process = end.reason.is_own_decline();
+        let is_by_process = end.reason.is_declined_by_process();
         let spec = state.spec(id)?;
         let (class, kind) = if is_by_process { process_kind(state, job, &spec) } else { agent_kind(state, job, &spec) };
         let key = if is_by_process { process_key(state, job, kind) } else { kind };
@@ -332,7 +332,8 @@ impl StartChecks {
         if is_by_process {
             // Add the job's earlier declines too, which may predate the check.
             let declines = state.attempts(id).rev().take_while(|attempt| attempt.was_unfit());
-            let own = declines.filter(|attempt| attempt.end.as_ref().is_some_and(|end| end.reason.is_own_decline()));
+            let own =
+                declines.filter(|attempt| attempt.end.as_ref().is_some_and(|end| end.reason.is_declined_by_process()));
             check.unfit_workers.extend(own.map(|attempt| attempt.worker));
         }
 
@@ -456,11 +457,11 @@ impl Check {
     /// able.
     fn find_unfit_pools(&self, state: &State) -> Vec<String> {
         let mut machines = BTreeMap::<&String, usize>::new();
-        for provisioned in self.unfit_workers.iter().filter_map(|worker| state.made_worker(*worker)) {
+        for provisioned in self.unfit_workers.iter().filter_map(|worker| state.provisioned_worker(*worker)) {
             *machines.entry(&provisioned.pool).or_default() += 1;
         }
         let proven_pool =
-            self.proof.and_then(|(_, worker)| state.made_worker(worker)).map(|provisioned| &provisioned.pool);
+            self.proof.and_then(|(_, worker)| state.provisioned_worker(worker)).map(|provisioned| &provisioned.pool);
         machines.retain(|pool, count| *count >= MIN_UNFIT_MACHINES && Some(*pool) != proven_pool);
         machines.into_keys().cloned().collect()
     }
@@ -519,16 +520,16 @@ impl Check {
 
 /// The key of the check for the declines of a job's process, which the tasks of an array share.
 fn process_key(state: &State, job: &Job, kind: u64) -> u64 {
-    xxh3_64(&codec::encode(&(kind, state.whole(job.id))))
+    xxh3_64(&codec::encode(&(kind, state.array_or_job(job.id))))
 }
 
 /// A job's class, and its kind for declines by its own process. The process may depend on the job's whole body and
 /// uploads, so the hash covers both. For a warm job, the warm key and the first upload suffice.
-fn process_kind(state: &State, job: &Job, spec: &JobSpec) -> (Class, u64) {
-    let class = class_of(spec, job.owner, state.terms(job.id));
+fn process_kind(state: &State, job: &Job, spec: &JobSpec) -> (JobClass, u64) {
+    let class = class_of(spec, job.owner, state.job_options(job.id));
     let user = spec.extras.as_ref().and_then(|extras| extras.user.as_ref());
 
-    let warm = state.terms(state.whole(job.id)).and_then(Terms::warm);
+    let warm = state.job_options(state.array_or_job(job.id)).and_then(JobOptions::warm);
     let mut uploads = state.job_files(job.id).unwrap_or_default().bundles;
     uploads.truncate(if warm.is_some() { 1 } else { usize::MAX });
     (class, xxh3_64(&codec::encode(&(class, user, &spec.body, warm, uploads))))
@@ -536,8 +537,8 @@ fn process_kind(state: &State, job: &Job, spec: &JobSpec) -> (Class, u64) {
 
 /// A job's class, and its kind for declines by agents: a hash of its class, account, program, working directory and
 /// `PATH`. A body in a payload file cannot be read here, so its digest is hashed instead.
-fn agent_kind(state: &State, job: &Job, spec: &JobSpec) -> (Class, u64) {
-    let class = class_of(spec, job.owner, state.terms(job.id));
+fn agent_kind(state: &State, job: &Job, spec: &JobSpec) -> (JobClass, u64) {
+    let class = class_of(spec, job.owner, state.job_options(job.id));
     let user = spec.extras.as_ref().and_then(|extras| extras.user.as_ref());
 
     let (execution, digest) = match &spec.body {

@@ -28,50 +28,50 @@ use hodei_state::{State, ids::NodeId};
 
 /// The upgrade status in a node's Hello.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Upgraded {
+pub struct MemberUpgrade {
     /// The highest feature level that its build reads and writes.
-    pub speaks: u32,
+    pub supported_level: u32,
     /// The time until the node agrees to automatic finalization, or `None` if it never does.
     pub agrees_in_ms: Option<u64>,
 }
 
 /// The status of each reachable member, including this node.
-pub type Heard = BTreeMap<NodeId, Upgraded>;
+pub type ReachableMembers = BTreeMap<NodeId, MemberUpgrade>;
 
 /// An upgrade that is not finalized.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Pending {
+pub struct UnfinalizedUpgrade {
     /// The feature level of the cluster after finalization.
     pub level: u32,
     /// Whether a member already advertises the new level. If so, finalization continues automatically.
     pub begun: bool,
     /// Members that finalization waits for because they are unreachable.
-    pub off: Vec<NodeId>,
+    pub unreachable: Vec<NodeId>,
     /// Members that finalization waits for because they run an older release.
-    pub old: Vec<NodeId>,
+    pub outdated: Vec<NodeId>,
     /// Members that let finalization begin only if an administrator asks for it.
-    pub never: Vec<NodeId>,
+    pub manual_only: Vec<NodeId>,
     /// The time until all members agree, or `None` if a member is unreachable, outdated or never agrees.
     pub due_in_ms: Option<u64>,
 }
 
 /// What a node does next about its feature level.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum UpgradeStep {
     /// Do nothing: no member supports a higher level than the cluster uses.
-    Rest,
+    Idle,
     /// Wait until the upgrade can proceed.
-    Wait(Pending),
+    Wait(UnfinalizedUpgrade),
     /// Write this level into the data directory, then advertise it.
-    Say(u32),
+    Advertise(u32),
     /// Raise the cluster to this level if this node leads. Every member advertises it.
     Raise(u32),
 }
 
 /// The upgrade that is not finalized yet, if there is one. `advertised` is this node's feature level.
 #[must_use]
-pub fn pending(state: &State, advertised: u32, reachable: &Heard) -> Option<Pending> {
-    let speaks = reachable.values().map(|member| member.speaks).max()?;
+pub fn pending(state: &State, advertised: u32, reachable: &ReachableMembers) -> Option<UnfinalizedUpgrade> {
+    let speaks = reachable.values().map(|member| member.supported_level).max()?;
     let level = speaks.max(highest_level(state));
     if state.cluster().is_none() || level <= state.feature_level() {
         return None;
@@ -79,19 +79,26 @@ pub fn pending(state: &State, advertised: u32, reachable: &Heard) -> Option<Pend
 
     // The Hello with this node's new level may not be committed yet.
     let begun = highest_level(state).max(advertised) == level;
-    let mut pending = Pending { level, begun, off: vec![], old: vec![], never: vec![], due_in_ms: Some(0) };
+    let mut pending = UnfinalizedUpgrade {
+        level,
+        begun,
+        unreachable: vec![],
+        outdated: vec![],
+        manual_only: vec![],
+        due_in_ms: Some(0),
+    };
     for member in current_members(state).filter(|member| member.feature_level < level) {
         match reachable.get(&member.id) {
-            None => pending.off.push(member.id),
-            Some(status) if status.speaks < level => pending.old.push(member.id),
-            Some(Upgraded { agrees_in_ms: None, .. }) => pending.never.push(member.id),
-            Some(Upgraded { agrees_in_ms: Some(ms), .. }) => {
+            None => pending.unreachable.push(member.id),
+            Some(status) if status.supported_level < level => pending.outdated.push(member.id),
+            Some(MemberUpgrade { agrees_in_ms: None, .. }) => pending.manual_only.push(member.id),
+            Some(MemberUpgrade { agrees_in_ms: Some(ms), .. }) => {
                 pending.due_in_ms = pending.due_in_ms.map(|due| due.max(*ms));
             }
         }
     }
 
-    if !pending.off.is_empty() || !pending.old.is_empty() || !pending.never.is_empty() {
+    if !pending.unreachable.is_empty() || !pending.outdated.is_empty() || !pending.manual_only.is_empty() {
         pending.due_in_ms = None;
     }
     Some(pending)
@@ -100,25 +107,35 @@ pub fn pending(state: &State, advertised: u32, reachable: &Heard) -> Option<Pend
 /// The next step of the node `node`, whose feature level is `advertised`. `is_requested` means that an administrator
 /// has asked to finalize now.
 #[must_use]
-pub fn next(state: &State, node: NodeId, advertised: u32, reachable: &Heard, is_requested: bool) -> Step {
+pub fn next(
+    state: &State,
+    node: NodeId,
+    advertised: u32,
+    reachable: &ReachableMembers,
+    is_requested: bool,
+) -> UpgradeStep {
     // Step 2: follow a member that has begun.
-    let supported = reachable.get(&node).map_or(advertised, |own| own.speaks);
+    let supported = reachable.get(&node).map_or(advertised, |own| own.supported_level);
     let highest_level = highest_level(state);
     if advertised < highest_level && highest_level <= supported {
-        return Step::Say(highest_level);
+        return UpgradeStep::Advertise(highest_level);
     }
 
     // Step 3: all members have followed.
     let lowest = current_members(state).map(|member| member.feature_level).min().unwrap_or(0);
     if lowest > state.feature_level() {
-        return Step::Raise(lowest);
+        return UpgradeStep::Raise(lowest);
     }
 
     // Step 1: begin, if all members are ready.
-    let Some(pending) = pending(state, advertised, reachable) else { return Step::Rest };
-    let ready = pending.off.is_empty() && pending.old.is_empty();
+    let Some(pending) = pending(state, advertised, reachable) else { return UpgradeStep::Idle };
+    let ready = pending.unreachable.is_empty() && pending.outdated.is_empty();
     let agreed = is_requested || pending.due_in_ms == Some(0);
-    if ready && agreed && advertised < pending.level { Step::Say(pending.level) } else { Step::Wait(pending) }
+    if ready && agreed && advertised < pending.level {
+        UpgradeStep::Advertise(pending.level)
+    } else {
+        UpgradeStep::Wait(pending)
+    }
 }
 
 /// The highest level that the cluster uses or a member advertises.

@@ -64,7 +64,7 @@ const ALLOWED_BEFORE_INIT: [&str; 10] = [
 ];
 
 /// The directory in which a backup is assembled.
-pub const MAKING: &str = "backup";
+pub const BACKUP_STAGING_DIR: &str = "backup";
 
 /// Directories that may be mounted before the first start.
 const MOUNTS: [&str; 5] = ["wal", "db", "snapshots", "payloads", "logs"];
@@ -96,7 +96,7 @@ impl DataDir {
     pub fn open(path: &Path) -> Result<Self, Failure> {
         let fail = |error: io::Error| Files::new(DESCRIPTION, path).not_writable(&error);
         check_ours(path)?;
-        let created_directories = durable::make_directory(path).map_err(fail)?;
+        let created_directories = durable::create_directory(path).map_err(fail)?;
 
         loop {
             let lock = OpenOptions::new()
@@ -184,7 +184,7 @@ impl DataDir {
         let _ = fs::remove_dir(self.join("pki"));
         let _ = fs::remove_dir(self.join("admin"));
         let _ = durable::remove(&self.join("lock"));
-        durable::unmake_directories(&self.created_directories);
+        durable::remove_created_directories(&self.created_directories);
     }
 }
 

@@ -58,11 +58,11 @@ fn with_spec(state: &State, row: &Row, spec: Option<JobSpec>) -> Job {
     for attempt in &mut wire.attempts {
         attempt.usage = usage(state, row.id, attempt.number);
     }
-    wire.submitted_by = Some(to_proto::named(state, &row.owner));
+    wire.submitted_by = Some(to_proto::named_identity(state, &row.owner));
     if let Some((shown, cancel)) = wire.cancel.as_mut().zip(row.cancel.as_ref()) {
         state.name_of(cancel.by).unwrap_or_default().clone_into(&mut shown.by_name);
     }
-    pipelines::add_terms(&mut wire, state, row);
+    pipelines::add_job_options(&mut wire, state, row);
     wire
 }
 
@@ -92,7 +92,7 @@ pub async fn job_with_entry(handle: &Handle, state: &State, id: JobId, reader: O
         && let Some(entries) = entries_if_small(handle, state, id).await
     {
         array.entries = entries;
-        wire.omitted.retain(|field| field != pipelines::ENTRIES);
+        wire.omitted.retain(|field| field != pipelines::OMITTED_ENTRIES);
     }
     Some(wire)
 }
@@ -113,7 +113,7 @@ async fn entries_if_small(handle: &Handle, state: &State, array: JobId) -> Optio
 }
 
 /// A task that has not started. It has no job yet, so its id is the selector `ARRAY[NUMBER]`.
-pub async fn open_task(
+pub async fn unstarted_task(
     handle: &Handle,
     state: &State,
     array: JobId,
@@ -121,7 +121,7 @@ pub async fn open_task(
     reader: Option<Caller>,
 ) -> Option<Job> {
     let whole = job(handle, state, array, reader).await?;
-    let never_starts = state.job(array)?.state.is_terminal() || state.array(array)?.starts_no_more();
+    let never_starts = state.job(array)?.state.is_terminal() || state.array(array)?.is_exhausted();
 
     Some(Job {
         id: format!("{array}[{number}]"),
@@ -172,7 +172,7 @@ pub fn position(position: hodei_raft::Position) -> Position {
 /// A notice that explains missing results, for one day after jobs were removed ahead of their retention.
 #[must_use]
 pub fn early_removal(state: &State, now: Millis) -> Option<String> {
-    let (at, shortage) = state.retention_policy().early.filter(|(at, _)| now < at.plus(86_400_000))?;
+    let (at, shortage) = state.retention_policy().last_early_removal.filter(|(at, _)| now < at.plus(86_400_000))?;
     let reason = match shortage {
         Shortage::Space => "the nodes' log_space was used up, or their disks were full",
         Shortage::Memory => "the nodes were short of memory",

@@ -1,7 +1,7 @@
 //! API errors, and the conversion of Raft's errors to them.
 
 pub use hodei_api_types::error::*;
-use hodei_raft::{Full, NotDone, ProposeError, ReadError};
+use hodei_raft::{ClusterFull, NotDone, ProposeError, ReadError};
 use tonic::{Code, Status};
 
 /// The error for a proposal that failed or whose outcome is unknown.
@@ -20,7 +20,7 @@ pub fn propose(error: ProposeError) -> Status {
 
 /// The error with which a full cluster rejects new work.
 #[must_use]
-pub fn full(Full { why, of_memory, .. }: &Full) -> Status {
+pub fn full(ClusterFull { reason: why, is_memory_short: of_memory, .. }: &ClusterFull) -> Status {
     let resource = if *of_memory { "memory" } else { "disk space" };
     let message =
         format!("the cluster is full: {why}. Submit again when jobs have ended, or give the nodes more {resource}");

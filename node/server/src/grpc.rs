@@ -6,7 +6,7 @@
 use std::{future::ready, pin::Pin};
 
 use futures::TryFutureExt as _;
-use hodei_proto::MAX_MESSAGE;
+use hodei_proto::MAX_MESSAGE_BYTES;
 use hodei_proto::{
     DESCRIPTOR_SET,
     v1::{
@@ -45,7 +45,7 @@ use tonic_health::pb::health_server::HealthServer;
 
 use crate::{
     api::{
-        Call, Rights, Services,
+        AccessCheck, Call, Services,
         audit::Audit,
         cas::Cas,
         cluster::Cluster,
@@ -67,7 +67,7 @@ use crate::{
         terminals::Terminals,
         workers::Workers,
     },
-    operations::EndsByItself,
+    operations::DrainsOnShutdown,
     ports::{
         auth::{self, chain},
         health,
@@ -76,15 +76,15 @@ use crate::{
 
 /// All gRPC services of a node: those of `services`, Raft's, health and reflection.
 #[must_use]
-pub fn routes(services: &Services, raft: &Handle, unready: health::Unready) -> Routes {
+pub fn routes(services: &Services, raft: &Handle, unready: health::ReadinessCheck) -> Routes {
     let Services { cluster, files, jobs, keys, limits, logs, metrics, pipelines, peer, providers, .. } = services;
     let Services { schedules, scheduler, secrets, templates, terminals, workers, .. } = services;
     let raft = RaftServiceServer::new(raft.service());
 
     let mut routes = Routes::builder();
     routes.add_service(ClusterServiceServer::from_arc(cluster.clone()).accept_compressed(Gzip));
-    routes.add_service(PeerServiceServer::new(peer.clone()).max_decoding_message_size(MAX_MESSAGE));
-    routes.add_service(raft.max_decoding_message_size(MAX_MESSAGE).max_encoding_message_size(MAX_MESSAGE));
+    routes.add_service(PeerServiceServer::new(peer.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES));
+    routes.add_service(raft.max_decoding_message_size(MAX_MESSAGE_BYTES).max_encoding_message_size(MAX_MESSAGE_BYTES));
     routes.add_service(FileServiceServer::new(files.clone()).accept_compressed(Gzip));
     routes.add_service(JobExecutionServiceServer::new(jobs.clone()).accept_compressed(Gzip));
     routes.add_service(PipelineServiceServer::new(pipelines.clone()).accept_compressed(Gzip));
@@ -102,7 +102,7 @@ pub fn routes(services: &Services, raft: &Handle, unready: health::Unready) -> R
     routes.add_service(TemplateServiceServer::new(templates.clone()).accept_compressed(Gzip));
     routes.add_service(TerminalServiceServer::new(terminals.clone()));
     // A heartbeat lists every attempt of its worker, so it can be large.
-    routes.add_service(WorkerAgentServiceServer::new(workers.clone()).max_decoding_message_size(MAX_MESSAGE));
+    routes.add_service(WorkerAgentServiceServer::new(workers.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES));
 
     routes.add_service(HealthServer::new(health::Service::new(unready)).accept_compressed(Gzip));
     add_reflection(&mut routes);
@@ -132,7 +132,7 @@ fn key<T>(request: &Request<T>) -> Result<[u8; 32], Status> {
 }
 
 /// Lets a streaming handler recheck the caller's rights for each further request.
-fn rights<T>(request: &Request<T>) -> Result<Rights, Status> {
+fn rights<T>(request: &Request<T>) -> Result<AccessCheck, Status> {
     auth::rights(request)
 }
 
@@ -152,7 +152,7 @@ type ResponseFuture<'a, T> = Pin<Box<dyn Future<Output = Result<Response<T>, Sta
 ///
 /// - `rpc(extractors; Request) -> Response;` has a single response.
 /// - `[Name] rpc(extractors; Request) -> Item;` streams from a channel that the handler returns.
-/// - `{Name = Type} rpc(extractors; Request);` returns the handler's own stream type, marked with [`EndsByItself`].
+/// - `{Name = Type} rpc(extractors; Request);` returns the handler's own stream type, marked with [`DrainsOnShutdown`].
 macro_rules! serve {
     ($service:ident for $handlers:ident {
         $($rpc:ident($($extractor:ident),+; $message:ty) -> $answer:ty;)*
@@ -196,7 +196,7 @@ macro_rules! serve {
             {
                 fn answer(handlers: &$handlers, request: Request<$requests>) -> Result<Response<$type>, Status> {
                     let mut response = Response::new($handlers::$custom_rpc(handlers, $($custom_extractor(&request)?),+, request.into_inner()));
-                    response.extensions_mut().insert(EndsByItself);
+                    response.extensions_mut().insert(DrainsOnShutdown);
                     Ok(response)
                 }
                 Box::pin(ready(answer(self, request)))

@@ -12,9 +12,9 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use hodei_api_types::cron::Times;
+use hodei_api_types::cron::CronSchedule;
 use hodei_raft::{Handle, Topic};
-use hodei_scheduler::schedule_step::{Calendar, Step, step};
+use hodei_scheduler::schedule_step::{Calendar, ScheduleStep, step};
 use hodei_state::{
     State,
     ids::WallTime,
@@ -43,15 +43,15 @@ const SUBMIT_TIMEOUT: Duration = Duration::from_secs(120);
 const MAX_CONCURRENT_TASKS: usize = 16;
 
 /// A schedule's parsed cron expression. It was validated when it was stored, so `None` does not occur.
-struct Cron(Option<Times>);
+struct Cron(Option<CronSchedule>);
 
 impl Calendar for Cron {
     fn after(&self, at: WallTime) -> Option<WallTime> {
-        self.0.as_ref()?.after(at)
+        self.0.as_ref()?.next_after(at)
     }
 
     fn last(&self, since: WallTime, until: WallTime) -> Option<WallTime> {
-        self.0.as_ref()?.last(since, until)
+        self.0.as_ref()?.last_between(since, until)
     }
 }
 
@@ -119,16 +119,16 @@ impl Tasks {
 
         for schedule in state.schedules() {
             live.extend(state.live_runs(schedule).into_iter().map(|run| (schedule.name.clone(), run)));
-            let cron = Cron(Times::new(&schedule.timing.cron, &schedule.timing.timezone).ok());
+            let cron = Cron(CronSchedule::new(&schedule.timing.cron, &schedule.timing.timezone).ok());
             let schedules = self.schedules.clone();
             let name = schedule.name.clone();
             let call = Call::new(schedule.owner, Instant::now() + SUBMIT_TIMEOUT);
 
             match step(&state, schedule, &cron, now) {
-                Step::Wait(at) => next = next.into_iter().chain(at).min(),
-                Step::Propose(command) => commands.push(command),
-                Step::Submit(at) => self.spawn(schedule, submit(schedules, call, state.clone(), name, at)),
-                Step::Cancel(runs) => self.spawn(schedule, cancel(schedules, call, state.clone(), name, runs)),
+                ScheduleStep::Wait(at) => next = next.into_iter().chain(at).min(),
+                ScheduleStep::Propose(command) => commands.push(command),
+                ScheduleStep::Submit(at) => self.spawn(schedule, submit(schedules, call, state.clone(), name, at)),
+                ScheduleStep::Cancel(runs) => self.spawn(schedule, cancel(schedules, call, state.clone(), name, runs)),
             }
         }
 
@@ -162,14 +162,14 @@ async fn submit(schedules: Schedules, call: Call, state: State, name: String, at
     hodei_state::failpoint!("schedule::before-submit");
     let (result, problem) = match schedules.start(call, &state, &name, at).await {
         Ok(result) => (result, None),
-        Err(status) if error::is_lasting(&status) => (RunResult::Refused, Some(status.message().to_owned())),
+        Err(status) if error::is_permanent(&status) => (RunResult::Refused, Some(status.message().to_owned())),
         Err(status) => {
             tracing::warn!(schedule = name, %status, "cannot submit a scheduled run yet");
             return sleep(RETRY_DELAY).await;
         }
     };
 
-    if let Err(error) = schedules.note(call, &name, Run { at, result }, problem).await {
+    if let Err(error) = schedules.record_run(call, &name, Run { at, result }, problem).await {
         tracing::warn!(schedule = name, %error, "cannot record the outcome of a scheduled run yet");
         sleep(RETRY_DELAY).await;
     }
@@ -179,10 +179,10 @@ async fn submit(schedules: Schedules, call: Call, state: State, name: String, at
 async fn cancel(schedules: Schedules, call: Call, state: State, name: String, runs: Vec<Run>) {
     let Some(at) = state.schedule(&name).and_then(|schedule| schedule.due) else { return };
     if let Err(status) = schedules.check_run(call, &state, &name, at).await {
-        if error::is_lasting(&status) {
+        if error::is_permanent(&status) {
             let refused = Run { at, result: RunResult::Refused };
             // If this fails, the run is still due.
-            let _ = schedules.note(call, &name, refused, Some(status.message().to_owned())).await;
+            let _ = schedules.record_run(call, &name, refused, Some(status.message().to_owned())).await;
         }
         return sleep(RETRY_DELAY).await;
     }
@@ -199,9 +199,9 @@ async fn cancel(schedules: Schedules, call: Call, state: State, name: String, ru
 mod tests {
     use hodei_state::{
         command::Command,
+        extensions::Extensions,
         ids::Caller,
-        more::More,
-        schedule::{Due, MissedRuns, Overlap, Timing},
+        schedule::{DueDecision, MissedRuns, Overlap, Timing},
     };
 
     use super::*;
@@ -226,22 +226,22 @@ mod tests {
             since: WallTime(1),
             runs: Vec::new(),
             problem: None,
-            more: More::default(),
+            extensions: Extensions::default(),
         }
     }
 
-    fn step(schedule: &Schedule, now: WallTime) -> Step {
+    fn step(schedule: &Schedule, now: WallTime) -> ScheduleStep {
         super::step(
             &State::new(),
             schedule,
-            &Cron(Times::new(&schedule.timing.cron, &schedule.timing.timezone).ok()),
+            &Cron(CronSchedule::new(&schedule.timing.cron, &schedule.timing.timezone).ok()),
             now,
         )
     }
 
-    fn fire(schedule: &Schedule, now: u64) -> (Due, Option<u64>) {
+    fn fire(schedule: &Schedule, now: u64) -> (DueDecision, Option<u64>) {
         match step(schedule, WallTime(now * MINUTE)) {
-            Step::Propose(Command::Fire(fire)) => {
+            ScheduleStep::Propose(Command::FireSchedule(fire)) => {
                 assert_eq!(Some(fire.at), schedule.next);
                 (fire.due, fire.next.map(|next| next.0 / MINUTE))
             }
@@ -251,32 +251,32 @@ mod tests {
 
     #[test]
     fn a_schedule_is_due_at_its_time() {
-        assert_eq!(step(&hourly(60), WallTime(59 * MINUTE)), Step::Wait(Some(WallTime(60 * MINUTE))));
-        assert_eq!(fire(&hourly(60), 60), (Due::Run(WallTime(60 * MINUTE)), Some(120)));
+        assert_eq!(step(&hourly(60), WallTime(59 * MINUTE)), ScheduleStep::Wait(Some(WallTime(60 * MINUTE))));
+        assert_eq!(fire(&hourly(60), 60), (DueDecision::Run(WallTime(60 * MINUTE)), Some(120)));
         let due = Schedule { due: Some(WallTime(60 * MINUTE)), ..hourly(120) };
-        assert_eq!(step(&due, WallTime(61 * MINUTE)), Step::Submit(WallTime(60 * MINUTE)));
+        assert_eq!(step(&due, WallTime(61 * MINUTE)), ScheduleStep::Submit(WallTime(60 * MINUTE)));
         let paused = Schedule { paused: Some(Caller::Node(1)), ..hourly(60) };
-        assert_eq!(step(&paused, WallTime(61 * MINUTE)), Step::Wait(None));
+        assert_eq!(step(&paused, WallTime(61 * MINUTE)), ScheduleStep::Wait(None));
     }
 
     #[test]
     fn only_the_last_missed_run_is_made_up_for() {
-        assert_eq!(fire(&hourly(60), 310), (Due::Run(WallTime(300 * MINUTE)), Some(360)));
+        assert_eq!(fire(&hourly(60), 310), (DueDecision::Run(WallTime(300 * MINUTE)), Some(360)));
         let mut never = hourly(60);
         never.timing.missed = MissedRuns::Never;
-        assert_eq!(fire(&never, 310), (Due::Missed, Some(360)));
+        assert_eq!(fire(&never, 310), (DueDecision::Missed, Some(360)));
         // After a recovery or a pause, nothing from before counts.
         let recovered = Schedule { since: WallTime(305 * MINUTE), ..hourly(60) };
-        assert_eq!(fire(&recovered, 310), (Due::Missed, Some(360)));
+        assert_eq!(fire(&recovered, 310), (DueDecision::Missed, Some(360)));
         let has_run = Run { at: WallTime(300 * MINUTE), result: RunResult::Job };
-        assert_eq!(fire(&Schedule { runs: vec![has_run], ..hourly(60) }, 310), (Due::Missed, Some(360)));
+        assert_eq!(fire(&Schedule { runs: vec![has_run], ..hourly(60) }, 310), (DueDecision::Missed, Some(360)));
     }
 
     #[test]
     fn a_clock_that_was_a_year_ahead_holds_nothing_up() {
         let year = 366 * 24 * 60;
         let stamped = Schedule { since: WallTime(year * MINUTE), ..hourly(60) };
-        assert_eq!(fire(&stamped, 60), (Due::Run(WallTime(60 * MINUTE)), Some(120)));
-        assert_eq!(fire(&hourly(year), 61), (Due::Moved, Some(120)));
+        assert_eq!(fire(&stamped, 60), (DueDecision::Run(WallTime(60 * MINUTE)), Some(120)));
+        assert_eq!(fire(&hourly(year), 61), (DueDecision::Moved, Some(120)));
     }
 }

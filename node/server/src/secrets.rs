@@ -45,7 +45,7 @@ impl fmt::Debug for KeyRing {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UnsealError {
     #[error("this node does not have the secrets key that it needs")]
-    OtherKey,
+    MissingKey,
     /// The value is damaged, or was sealed for another secret or version. The cases are indistinguishable.
     #[error("it is damaged")]
     Damaged,
@@ -60,27 +60,27 @@ impl KeyRing {
 
     /// The first key. It may only be written to files of mode 0600 or sent to enrolling nodes.
     #[must_use]
-    pub fn key(&self) -> &[u8; KEY_BYTES] {
+    pub fn first_key(&self) -> &[u8; KEY_BYTES] {
         &self.first.bytes
     }
 
     /// Identifies the founding of the cluster by the id of its first key. That key is random and shared by all members,
     /// exists in clusters of every release, and survives rotations.
     #[must_use]
-    pub fn founding(&self) -> hodei_raft::Founding {
-        hodei_raft::Founding(u64::from_be_bytes(self.first.id))
+    pub fn founding(&self) -> hodei_raft::FoundingId {
+        hodei_raft::FoundingId(u64::from_be_bytes(self.first.id))
     }
 
     /// Whether the ring has the newest key of a state, and the key of everything that is sealed in it.
     #[must_use]
-    pub fn fits(&self, state: &State) -> bool {
+    pub fn has_keys_for(&self, state: &State) -> bool {
         self.newest(state).is_ok() && state.seals().all(|(_, key)| self.find(state, key).is_ok())
     }
 
     /// Seals a value for one version of one secret, with the newest key.
     ///
     /// # Errors
-    /// The ring does not [fit](Self::fits) the state.
+    /// The ring does not [fit](Self::has_keys_for) the state.
     pub fn seal(&self, state: &State, name: &str, version: SecretId, value: &[u8]) -> Result<Sealed, UnsealError> {
         Ok(self.newest(state)?.seal(Purpose::Secret { name, version }, value))
     }
@@ -91,13 +91,13 @@ impl KeyRing {
     /// See [`UnsealError`].
     pub fn open(&self, state: &State, secret: &Secret) -> Result<Zeroizing<Vec<u8>>, UnsealError> {
         let purpose = Purpose::Secret { name: &secret.name, version: secret.id };
-        self.find(state, secret.key)?.open(purpose, state.sealed(secret.id))
+        self.find(state, secret.key)?.open(purpose, state.sealed_value(secret.id))
     }
 
     /// Seals the private key of the CA with this certificate, with the newest key.
     ///
     /// # Errors
-    /// The ring does not [fit](Self::fits) the state.
+    /// The ring does not [fit](Self::has_keys_for) the state.
     pub fn seal_ca_key(&self, state: &State, certificate: &[u8], key: &[u8]) -> Result<Sealed, UnsealError> {
         Ok(self.newest(state)?.seal(Purpose::CaKey { certificate }, key))
     }
@@ -136,7 +136,7 @@ impl KeyRing {
     /// Generates the successor of the newest key. The ring uses it only once the returned link is committed.
     ///
     /// # Errors
-    /// The ring does not [fit](Self::fits) the state.
+    /// The ring does not [fit](Self::has_keys_for) the state.
     pub fn next_key(&self, state: &State) -> Result<KeyLink, UnsealError> {
         let old = self.newest(state)?;
         let new = Key::new(self.cluster, new_key());
@@ -146,7 +146,7 @@ impl KeyRing {
     /// The secret with which a provisioned worker enrolls. Every node can derive it, so the state stores only its hash.
     ///
     /// # Errors
-    /// The ring does not [fit](Self::fits) the state.
+    /// The ring does not [fit](Self::has_keys_for) the state.
     pub fn new_worker_secret(&self, state: &State, worker: WorkerId) -> Result<token::Secret, UnsealError> {
         Ok(self.newest(state)?.worker_secret(worker))
     }
@@ -154,7 +154,7 @@ impl KeyRing {
     /// The secret of a worker's existing token, which may derive from an older key. `None` if there is no such token.
     #[must_use]
     pub fn worker_secret(&self, state: &State, worker: WorkerId) -> Option<token::Secret> {
-        let hash = state.token(TokenId(worker.0))?.secret;
+        let hash = state.token(TokenId(worker.0))?.secret_hash;
         let newest_first = state.secrets_keys().rev().flat_map(|key| [key.link.new_id(), key.link.old_id()]);
         let keys = newest_first.chain([self.first.id]).filter_map(|id| self.find(state, id).ok());
         keys.map(|key| key.worker_secret(worker)).find(|secret| secret.hash() == hash)
@@ -176,7 +176,7 @@ impl KeyRing {
                 }
             }
         }
-        known.get(&id).cloned().ok_or(UnsealError::OtherKey)
+        known.get(&id).cloned().ok_or(UnsealError::MissingKey)
     }
 }
 

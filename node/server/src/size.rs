@@ -3,17 +3,17 @@
 use prost::Message;
 
 /// The maximum size of the repeated items in one message. The rest of the 4 MiB is for its other fields.
-pub const MOST: usize = (4 << 20) - (64 << 10);
+pub const MAX_ITEM_BYTES: usize = (4 << 20) - (64 << 10);
 /// The bytes for an item's protobuf tag and length.
 const ITEM_OVERHEAD: usize = 6;
 
 /// Splits items over several messages. An oversized item gets a message of its own.
 pub fn split<T: Message>(items: impl IntoIterator<Item = T>) -> Vec<Vec<T>> {
     let mut parts = Vec::new();
-    let mut bytes = MOST;
+    let mut bytes = MAX_ITEM_BYTES;
     for item in items {
         bytes += item.encoded_len() + ITEM_OVERHEAD;
-        if bytes > MOST {
+        if bytes > MAX_ITEM_BYTES {
             parts.push(Vec::new());
             bytes = item.encoded_len() + ITEM_OVERHEAD;
         }
@@ -37,7 +37,7 @@ pub fn page<R, T: Message>(
     for row in rows {
         let item = describe(&row);
         bytes += item.encoded_len() + ITEM_OVERHEAD;
-        if let Some(last) = last.as_ref().filter(|_| items.len() >= limit || bytes > MOST) {
+        if let Some(last) = last.as_ref().filter(|_| items.len() >= limit || bytes > MAX_ITEM_BYTES) {
             return (items, token(last));
         }
         items.push(item);

@@ -22,7 +22,7 @@ pub struct Args {
 impl Args {
     pub fn run(self) -> CommandResult {
         let dir = self.dir.display();
-        if bootstrap::make(&self.dir, self.ttl)? {
+        if bootstrap::create_files(&self.dir, self.ttl)? {
             let ttl = humantime::format_duration(self.ttl);
             output::note(format_args!("created the bootstrap files in {dir}: start the nodes within {ttl}"));
         } else {

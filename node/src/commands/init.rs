@@ -31,14 +31,14 @@ pub struct Args {
 
 impl Args {
     pub async fn run(self, _: &Global) -> CommandResult {
-        let listen = if self.prepare_only { Listen::Not } else { Listen::Now };
+        let listen = if self.prepare_only { Listen::Never } else { Listen::Now };
         let Some(node) = self.node.open(&[], listen).await? else { return Ok(0) };
 
         let identity = match node.dir.identity()? {
             Some(identity) => identity,
             None => match create_cluster(&node).await {
                 Ok(identity) => identity,
-                Err(failure) => return node.give_up(failure),
+                Err(failure) => return node.abort(failure),
             },
         };
 
@@ -51,9 +51,9 @@ impl Args {
 
 async fn create_cluster(node: &Node) -> Result<Identity, Failure> {
     // Check the advertised address without waiting. If the machine has none yet, the node announces it later.
-    node.reachable(&[], Duration::ZERO).await?;
-    node.keep_settings()?;
-    prepare::found(&node.dir)
+    node.advertised_address(&[], Duration::ZERO).await?;
+    node.save_settings()?;
+    prepare::found_cluster(&node.dir)
 }
 
 /// Saves the administrator's identity as the user's default if there is none. If that fails, prints the environment
@@ -61,7 +61,7 @@ async fn create_cluster(node: &Node) -> Result<Identity, Failure> {
 pub async fn set_default(node: &Node) {
     let admin = node.dir.join("admin");
     let identity = fs::canonicalize(&admin).unwrap_or(admin);
-    let Ok(address) = node.reachable(&[], Duration::ZERO).await else { return };
+    let Ok(address) = node.advertised_address(&[], Duration::ZERO).await else { return };
 
     let reason = match client_file::set_default("", slice::from_ref(&address), &identity).await {
         SetDefaultOutcome::Set { .. } => return,

@@ -6,7 +6,7 @@ use hodei_cli::{
     Global,
     exit::{CommandResult, Failure},
 };
-use hodei_client::enrol::Refused;
+use hodei_client::enroll::EnrollmentError;
 use hodei_common::token::Token;
 use hodei_server::{
     data_dir::Identity,
@@ -42,7 +42,7 @@ impl Args {
             self.addresses.iter().map(|address| hodei_client::with_default_port(address)).collect::<Result<_, _>>()?;
 
         // The given addresses also serve as the first peers from which this node learns the other members.
-        let listen = if self.prepare_only { Listen::Not } else { Listen::Now };
+        let listen = if self.prepare_only { Listen::Never } else { Listen::Now };
         let Some(node) = self.node.open(&addresses, listen).await? else { return Ok(0) };
 
         let identity = match node.dir.identity()? {
@@ -56,11 +56,11 @@ impl Args {
             None => {
                 let token = match token {
                     Ok(token) => token,
-                    Err(failure) => return node.give_up(failure),
+                    Err(failure) => return node.abort(failure),
                 };
                 match join(&node, &addresses, &token, global.request_timeout).await {
                     Ok(identity) => identity,
-                    Err(refused) => return node.give_up(refused),
+                    Err(refused) => return node.abort(refused),
                 }
             }
         };
@@ -70,12 +70,17 @@ impl Args {
 }
 
 /// Enrolls a new node with the cluster at `addresses`.
-async fn join(node: &Node, addresses: &[String], token: &Token, timeout: Duration) -> Result<Identity, Refused> {
-    let advertise = node.reachable(addresses, timeout).await.map_err(|failure| {
+async fn join(
+    node: &Node,
+    addresses: &[String],
+    token: &Token,
+    timeout: Duration,
+) -> Result<Identity, EnrollmentError> {
+    let advertise = node.advertised_address(addresses, timeout).await.map_err(|failure| {
         // An earlier enrollment may have succeeded although its response was lost. A retry then needs its files.
-        Refused { failure, keep: prepare::has_begun(&node.dir) }
+        EnrollmentError { failure, keep_files: prepare::has_begun_joining(&node.dir) }
     })?;
 
-    node.keep_settings()?;
+    node.save_settings()?;
     prepare::join(&node.dir, addresses, token, &advertise, timeout).await
 }

@@ -43,21 +43,21 @@ pub struct Args {
 
 impl Args {
     pub async fn run(self, _: &Global) -> CommandResult {
-        let Some(node) = self.node.open(&[], Listen::Not).await? else { return Ok(0) };
+        let Some(node) = self.node.open(&[], Listen::Never).await? else { return Ok(0) };
         let Some(identity) = node.dir.identity()? else {
             let reason = format!("{} is not the data directory of a node", node.dir.path().display());
-            return node.give_up(Failure::bad_input(reason));
+            return node.abort(Failure::bad_input(reason));
         };
 
         let dir = &node.dir;
         recovery::resume(dir)?;
         let tls = Credentials::load(dir, &identity, None)?.client_config();
         let tls = tls.map_err(|error| Failure::other(format!("{}: {error}", dir.path().display())))?;
-        let salvaged = recovery::look(dir).await?;
-        let others = recovery::others(dir, &salvaged, identity.node_id)?;
+        let salvaged = recovery::salvage(dir).await?;
+        let others = recovery::other_members(dir, &salvaged, identity.node_id)?;
         check_recoverable(&identity, &salvaged, &others)?;
 
-        let alive = recovery::alive(&others, &tls.into()).await;
+        let alive = recovery::live_members(&others, &tls.into()).await;
         if !alive.is_empty() {
             return Err(Failure::bad_input(format!(
                 "{} still running: recovery is not needed while a majority is reachable; first stop the nodes that you want to abandon",
@@ -73,7 +73,7 @@ impl Args {
             ));
         }
 
-        recovery::go_on_alone(dir, &identity, salvaged).await?;
+        recovery::become_only_member(dir, &identity, salvaged).await?;
         output::note(format_args!(
             "node {} is the only member now. Start it with `hodei-node run`; its old data is in {}.",
             identity.node_id,

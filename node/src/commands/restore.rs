@@ -46,7 +46,7 @@ pub struct Args {
 
 impl Args {
     pub async fn run(self, _: &Global) -> CommandResult {
-        let Some(node) = self.node.open(&[], Listen::Not).await? else { return Ok(0) };
+        let Some(node) = self.node.open(&[], Listen::Never).await? else { return Ok(0) };
         if node.dir.identity()?.is_some() {
             return Err(Failure::bad_input(format!(
                 "{} belongs to a node already: `recover` uses its data, which is usually newer than a backup; otherwise, specify an \
@@ -57,7 +57,7 @@ impl Args {
 
         let (identity, address) = match self.restore(&node).await {
             Ok(restored) => restored,
-            Err(failure) => return node.give_up(failure),
+            Err(failure) => return node.abort(failure),
         };
 
         if self.as_copy {
@@ -90,7 +90,7 @@ impl Args {
             )
         })?;
 
-        let alive = if self.as_copy { Vec::new() } else { opened.alive(&node.dir).await? };
+        let alive = if self.as_copy { Vec::new() } else { opened.live_members(&node.dir).await? };
         if let Some(other) = alive.first() {
             return Err(Failure::bad_input(format!(
                 "node {} at {} is still running, so its cluster is not lost; to abandon it, stop it first",
@@ -99,8 +99,8 @@ impl Args {
         }
 
         output::note(format_args!("{source}\n{}", summary(&opened)));
-        let address = node.reachable(&[], Duration::ZERO).await?;
-        let known = opened.about.members.iter().any(|member| member.address.eq_ignore_ascii_case(&address));
+        let address = node.advertised_address(&[], Duration::ZERO).await?;
+        let known = opened.manifest.members.iter().any(|member| member.address.eq_ignore_ascii_case(&address));
         if !known && !self.as_copy {
             output::note(format_args!(
                 "{address} is not the address of a lost node: agents find the new node only if their --server names it"
@@ -113,7 +113,7 @@ impl Args {
             )));
         }
 
-        node.keep_settings()?;
+        node.save_settings()?;
         opened.write(&node.dir, &address, self.as_copy).await.map(|identity| (identity, address))
     }
 }
@@ -147,7 +147,7 @@ fn print_next_steps(node: &Node, identity: &Identity, address: &str) {
 pub fn summary(opened: &OpenedBackup) -> String {
     let state = opened.state();
     let JobCounts { waiting, running, ended } = count_jobs(state);
-    let about = &opened.about;
+    let about = &opened.manifest;
     let mut text = format!("cluster {}", about.cluster);
     if let Some(age) = opened.age() {
         let _ = write!(text, ", {} old", span(age));
@@ -159,7 +159,7 @@ pub fn summary(opened: &OpenedBackup) -> String {
         state.known_workers().count()
     );
 
-    let (jobs, schedules) = state.without_inputs();
+    let (jobs, schedules) = state.count_bundle_users();
     if jobs + schedules > 0 {
         let _ = write!(
             text,

@@ -30,7 +30,7 @@ pub struct Args {
 impl Args {
     pub async fn run(self, _: &Global) -> CommandResult {
         // A node with bootstrap files runs unattended from its first start, so it waits if its address is unavailable.
-        let listen = if self.bootstrap.is_some() { Listen::Later } else { Listen::Now };
+        let listen = if self.bootstrap.is_some() { Listen::WhenAvailable } else { Listen::Now };
         let opened = tokio::select! {
             opened = self.node.open(&self.peer, listen) => opened?,
             () = serve::sigterm_as_pid_1() => return Ok(0),
@@ -41,12 +41,12 @@ impl Args {
             (Some(identity), _) => serve::run(node, identity, Ready::Accepts).await,
             (None, Some(files)) => {
                 let entered = tokio::select! {
-                    entered = bootstrap::enter(&node, files) => entered,
+                    entered = bootstrap::found_or_join(&node, files) => entered,
                     () = serve::sigterm_as_pid_1() => return Ok(0),
                 };
                 match entered {
                     Ok(identity) => serve::run(node, identity, Ready::Accepts).await,
-                    Err(refused) => node.give_up(refused),
+                    Err(refused) => node.abort(refused),
                 }
             }
             (None, None) => {
@@ -54,7 +54,7 @@ impl Args {
                     "{} is not the data directory of a node: prepare it with `init` or `join`",
                     node.dir.path().display()
                 );
-                node.give_up(Failure::bad_input(reason))
+                node.abort(Failure::bad_input(reason))
             }
         }
     }

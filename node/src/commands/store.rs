@@ -8,7 +8,7 @@ use hodei_cli::{
     exit::{CommandFuture, CommandResult, Failure},
     output,
 };
-use hodei_object_store::{Place, Setting, Store};
+use hodei_object_store::{Setting, Store, StoreConfig};
 use hodei_server::config::{Config, sources::Settings};
 
 /// Test the bucket or directory of the archive and of backups.
@@ -44,14 +44,14 @@ pub struct CheckArgs {
 
 impl CheckArgs {
     async fn run(self) -> CommandResult {
-        let mut places: Vec<Place> = match &self.config {
+        let mut places: Vec<StoreConfig> = match &self.config {
             Some(file) => Config::load(Settings::default(), Some(file))?.0.places().cloned().collect(),
             None => Vec::new(),
         };
         if let Some(to) = self.to {
             let configured =
                 places.into_iter().find(|place| place.to.trim_end_matches('/') == to.trim_end_matches('/'));
-            places = vec![Place { to, ..configured.unwrap_or_default() }];
+            places = vec![StoreConfig { to, ..configured.unwrap_or_default() }];
         }
         if places.is_empty() {
             return Err(Failure::bad_input("give a location, or --config with a file that has [archive] or [backup]"));

@@ -30,12 +30,12 @@ const OTHER_FORMATS: [(&[u8], &str); 5] = [
 /// last wins. Hard links become copies, and missing parent directories are added. The scratch file is unlinked, so
 /// nothing is left behind.
 pub fn from_tar(mut tar: impl Read, scratch_dir: &Path, mut out: impl Write) -> Result<Summary> {
-    from_tar_within(&mut tar, scratch_dir, &mut out, &|_| Ok(()))
+    from_tar_reserving(&mut tar, scratch_dir, &mut out, &|_| Ok(()))
 }
 
 /// Like [`from_tar`], but calls `reserve` with the size of each write to the scratch file. The total can exceed the
 /// tar's length, because holes in sparse files are written out.
-pub fn from_tar_within(
+pub fn from_tar_reserving(
     tar: &mut dyn Read,
     scratch_dir: &Path,
     out: &mut dyn Write,

@@ -180,7 +180,7 @@ impl Filter for NotIgnored<'_> {
 
         if !is_sent && let Some(rules) = &ignored_by {
             let path = path.strip_prefix(&self.walk.root).unwrap_or(&path).to_owned();
-            self.walk.ignored.borrow_mut().push(Ignored { path, by: rules.file.clone() });
+            self.walk.ignored.borrow_mut().push(Ignored { path, rule_file: rules.file.clone() });
             return Ok(None);
         }
 

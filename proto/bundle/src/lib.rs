@@ -40,15 +40,15 @@ mod writer;
 pub use digest::{Digest, Hasher};
 pub use entry::{Entry, Kind};
 pub use error::{Error, Result};
-pub use from_tar::{from_contents, from_tar, from_tar_within};
+pub use from_tar::{from_contents, from_tar, from_tar_reserving};
 pub use index::{FOOTER_LEN, Index};
-pub use outputs::{Chosen, Outputs};
+pub use outputs::{Outputs, SelectedOutputs};
 pub use pack::pack;
 pub use pattern::Pattern;
 pub use reader::Reader;
 pub use selection::{Ignored, Selection};
 pub use tar_writer::TarWriter;
-pub use unpack::{Unpack, Unpacked, check_edits, check_kinds, choose_if, unpack, unpack_if};
+pub use unpack::{UnpackOptions, Unpacked, check_edits, check_kinds, choose_if, unpack, unpack_if};
 pub use writer::Summary;
 
 /// The limit on the total size of a bundle's files, in bytes.

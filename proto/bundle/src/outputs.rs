@@ -28,13 +28,13 @@ pub struct Outputs<'a> {
 }
 
 #[derive(Debug, Default)]
-pub struct Chosen {
+pub struct SelectedOutputs {
     pub selection: Selection,
     /// Why the outputs are incomplete: a file is unreadable, or files of a required pattern are missing.
     pub missing: Option<String>,
     /// For each required pattern, whether it matched. Filled only if unmatched patterns are the sole reason for
     /// `missing`.
-    pub found: Vec<bool>,
+    pub matched: Vec<bool>,
     /// Messages about other files that were not kept.
     pub warnings: Vec<String>,
 }
@@ -65,11 +65,11 @@ struct LinkTargets {
 
 impl Outputs<'_> {
     /// Selects the matching files below `root`, and the targets of matching links.
-    pub fn choose(self, root: &Path) -> Result<Chosen> {
+    pub fn choose(self, root: &Path) -> Result<SelectedOutputs> {
         let notes =
             WalkNotes { matched: vec![Cell::new(false); self.patterns.len()], link_candidates: RefCell::default() };
         let all: Vec<_> = (0..self.patterns.len()).collect();
-        let mut chosen = Chosen::default();
+        let mut chosen = SelectedOutputs::default();
         if !self.add(&mut chosen.selection, root, &all, &notes)? {
             chosen = self.choose_by_priority(root, all, &notes)?;
         }
@@ -87,7 +87,7 @@ impl Outputs<'_> {
         {
             // Do not reword: the core matches this text to recognize that nothing else is wrong.
             chosen.missing = Some(format!("nothing matches `{pattern}`"));
-            chosen.found = required().map(|(_, matched)| matched.get()).collect();
+            chosen.matched = required().map(|(_, matched)| matched.get()).collect();
         }
         Ok(chosen)
     }
@@ -107,7 +107,7 @@ impl Outputs<'_> {
 
     /// The fallback if there are too many entries: adds one pattern at a time, required ones first, and within each
     /// group those with the fewest matches first.
-    fn choose_by_priority(self, root: &Path, indexes: Vec<usize>, notes: &WalkNotes) -> Result<Chosen> {
+    fn choose_by_priority(self, root: &Path, indexes: Vec<usize>, notes: &WalkNotes) -> Result<SelectedOutputs> {
         let mut order = Vec::new();
         for index in indexes {
             let mut alone = Selection::default();
@@ -117,7 +117,7 @@ impl Outputs<'_> {
         }
         order.sort_unstable();
 
-        let mut chosen = Chosen::default();
+        let mut chosen = SelectedOutputs::default();
         for (is_optional, _, index) in order {
             if !self.add(&mut chosen.selection, root, &[index], notes)? {
                 let pattern = &self.patterns[index].0;
@@ -176,7 +176,7 @@ impl Outputs<'_> {
     /// paths that are required.
     fn add_targets(
         self,
-        chosen: &mut Chosen,
+        chosen: &mut SelectedOutputs,
         root: &Path,
         linked_matches: BTreeMap<PathBuf, bool>,
     ) -> Result<BTreeSet<PathBuf>> {
@@ -223,7 +223,7 @@ impl Outputs<'_> {
     }
 
     /// Resolves one selected link, and queues the paths that it depends on.
-    fn follow_link(self, chosen: &mut Chosen, root: &Path, link: &Path, targets: &mut LinkTargets) {
+    fn follow_link(self, chosen: &mut SelectedOutputs, root: &Path, link: &Path, targets: &mut LinkTargets) {
         // Store an absolute link into the job's directory as a relative one, or it would dangle after unpacking.
         if let Some(kind @ Kind::Link(_)) = kind_on_disk(root, link) {
             chosen.selection.tree.relink(link, kind);
@@ -263,7 +263,7 @@ impl Outputs<'_> {
     }
 
     /// Drops files until the rest fits into `max_bytes`: optional files before required ones, and large files first.
-    fn fit(self, chosen: &mut Chosen, required_targets: &BTreeSet<PathBuf>) {
+    fn fit(self, chosen: &mut SelectedOutputs, required_targets: &BTreeSet<PathBuf>) {
         let tree = &mut chosen.selection.tree;
         if tree.bytes() <= self.max_bytes {
             return;
@@ -302,7 +302,7 @@ impl Outputs<'_> {
     }
 }
 
-impl Chosen {
+impl SelectedOutputs {
     fn note(&mut self, message: String, is_optional: bool) {
         if is_optional {
             self.warnings.push(message);

@@ -63,7 +63,7 @@ pub struct Ignored {
     /// The path that it would have in the bundle.
     pub path: PathBuf,
     /// The ignore file that contains the rule.
-    pub by: PathBuf,
+    pub rule_file: PathBuf,
 }
 
 impl Selection {

@@ -29,7 +29,7 @@ const MAX_PATHS_THROUGH_LINKS: usize = 1_000_000;
 
 /// Which entries of a bundle to unpack, and into which subdirectory.
 #[derive(Clone, Copy, Debug)]
-pub struct Unpack<'a> {
+pub struct UnpackOptions<'a> {
     /// A relative path that is prepended to each entry. It may be empty.
     pub prefix: &'a Path,
     /// Matched against paths without the prefix. If empty, all entries are unpacked.
@@ -48,13 +48,13 @@ pub struct Unpacked {
     pub links: Vec<PathBuf>,
 }
 
-impl Default for Unpack<'_> {
+impl Default for UnpackOptions<'_> {
     fn default() -> Self {
         Self { prefix: Path::new(""), patterns: &[] }
     }
 }
 
-impl Unpack<'_> {
+impl UnpackOptions<'_> {
     /// Whether `path` is wanted. Also records in `matched` which patterns match it.
     fn matches(&self, path: &Path, matched: &mut [bool]) -> bool {
         let mut wanted = self.patterns.is_empty();
@@ -235,7 +235,7 @@ fn check_kind(path: &Path, kind: &Kind) -> Result<()> {
 pub fn unpack(
     source: impl Read + Seek,
     to: &Path,
-    options: &Unpack<'_>,
+    options: &UnpackOptions<'_>,
     progress: &mut dyn FnMut(u64),
 ) -> Result<Unpacked> {
     let mut matched = vec![false; options.patterns.len()];

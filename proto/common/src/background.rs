@@ -21,11 +21,11 @@ impl Background {
 
     /// Cancelled when the node stops.
     #[must_use]
-    pub fn stop(&self) -> &CancellationToken {
+    pub fn stop_token(&self) -> &CancellationToken {
         &self.stop
     }
 
-    /// Spawns a task in the caller's span. The task must exit when [`Background::stop`] is cancelled.
+    /// Spawns a task in the caller's span. The task must exit when [`Background::stop_token`] is cancelled.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.spawn_boxed(Box::pin(task));
     }
@@ -36,7 +36,7 @@ impl Background {
     }
 
     /// Signals all tasks to exit, and waits for them.
-    pub async fn end(&self) {
+    pub async fn shut_down(&self) {
         self.stop.cancel();
         self.tasks.close();
         self.tasks.wait().await;

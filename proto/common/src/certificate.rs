@@ -34,12 +34,12 @@ pub struct Certificate {
     pub uri: String,
     /// SHA-256 of the certificate's SubjectPublicKeyInfo.
     pub key: [u8; 32],
-    pub dates: Dates,
+    pub validity: Validity,
 }
 
 /// A certificate's validity period, and the role that determines how it is enforced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Dates {
+pub struct Validity {
     pub role: Role,
     /// Start date in Unix seconds, a little before the certificate was issued.
     pub not_before: i64,
@@ -50,33 +50,35 @@ pub struct Dates {
 /// The certificate does not contain a Hodei identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct NotOurs(pub &'static str);
+pub struct InvalidCertificate(pub &'static str);
 
 impl Certificate {
     /// Parses a certificate without verifying it.
     ///
     /// # Errors
     /// If the certificate does not have exactly one URI, or if that URI is not an identity of Hodei.
-    pub fn read(der: &[u8]) -> Result<Self, NotOurs> {
-        let (_, certificate) = X509Certificate::from_der(der).map_err(|_| NotOurs("not a certificate"))?;
+    pub fn parse(der: &[u8]) -> Result<Self, InvalidCertificate> {
+        let (_, certificate) = X509Certificate::from_der(der).map_err(|_| InvalidCertificate("not a certificate"))?;
 
         let names = certificate.subject_alternative_name().ok().flatten();
-        let names = names.ok_or(NotOurs("the certificate has no subject alternative names"))?;
+        let names = names.ok_or(InvalidCertificate("the certificate has no subject alternative names"))?;
         let mut uris = names.value.general_names.iter().filter_map(|name| match name {
             GeneralName::URI(uri) => Some(*uri),
             _ => None,
         });
         let (Some(uri), None) = (uris.next(), uris.next()) else {
-            return Err(NotOurs("the certificate does not name exactly one identity"));
+            return Err(InvalidCertificate("the certificate does not name exactly one identity"));
         };
 
-        let [_, role, _] = parts(uri).ok_or(NotOurs("the certificate does not contain a Hodei identity"))?;
+        let [_, role, _] = parts(uri).ok_or(InvalidCertificate("the certificate does not contain a Hodei identity"))?;
         let validity = certificate.validity();
         Ok(Self {
             uri: uri.to_owned(),
             key: sha256(certificate.public_key().raw),
-            dates: Dates {
-                role: role.parse().map_err(|_| NotOurs("the certificate does not contain a Hodei identity"))?,
+            validity: Validity {
+                role: role
+                    .parse()
+                    .map_err(|_| InvalidCertificate("the certificate does not contain a Hodei identity"))?,
                 not_before: validity.not_before.timestamp(),
                 not_after: validity.not_after.timestamp(),
             },
@@ -97,24 +99,24 @@ pub fn parts(uri: &str) -> Option<[&str; 3]> {
     (parts.next().is_none() && found.iter().all(|part| !part.is_empty())).then_some(found)
 }
 
-impl Dates {
+impl Validity {
     /// Whether to renew the certificate at this Unix time: because it is old, or because its start date is in the
     /// future, which means that the issuer's clock was wrong.
     #[must_use]
-    pub fn is_due(&self, now: i64) -> bool {
-        let renew_after = if self.role.is_person() { USER_RENEWAL_AGE } else { MACHINE_RENEWAL_AGE };
+    pub fn needs_renewal(&self, now: i64) -> bool {
+        let renew_after = if self.role.is_human() { USER_RENEWAL_AGE } else { MACHINE_RENEWAL_AGE };
         now.saturating_sub(self.not_before) > renew_after || now < self.not_before
     }
 
     /// Whether the certificate must be rejected as expired at this Unix time. Only user certificates expire.
     #[must_use]
     pub fn has_expired(&self, now: i64) -> bool {
-        self.role.is_person() && self.not_after <= now
+        self.role.is_human() && self.not_after <= now
     }
 
     /// A time within the validity period. Verifying the certificate at this time checks everything but its dates.
     #[must_use]
-    pub fn within(&self) -> UnixTime {
+    pub fn valid_time(&self) -> UnixTime {
         UnixTime::since_unix_epoch(Duration::from_secs(u64::try_from(self.not_after).unwrap_or(0)))
     }
 }
@@ -133,12 +135,15 @@ mod tests {
 
     #[test]
     fn dates_mean_what_the_table_says() {
-        let dates = |role| Dates { role, not_before: 0, not_after: 90 * DAY };
+        let dates = |role| Validity { role, not_before: 0, not_after: 90 * DAY };
         for (role, renew, ends) in
             [(Role::Node, 1, false), (Role::Agent, 1, false), (Role::User, 30, true), (Role::Admin, 30, true)]
         {
             let dates = dates(role);
-            assert!(!dates.is_due(renew * DAY) && dates.is_due(renew * DAY + 1) && dates.is_due(-1), "{role}");
+            assert!(
+                !dates.needs_renewal(renew * DAY) && dates.needs_renewal(renew * DAY + 1) && dates.needs_renewal(-1),
+                "{role}"
+            );
             assert_eq!(dates.has_expired(90 * DAY), ends, "{role}");
             assert!(!dates.has_expired(90 * DAY - 1) && !dates.has_expired(-DAY), "{role}");
         }

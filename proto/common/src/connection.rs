@@ -31,9 +31,9 @@ const PEEK_BYTES: usize = 256;
 pub struct Connection<T> {
     tls: TlsStream<Socket>,
     /// Bytes that were peeked at but not yet read.
-    first: Vec<u8>,
+    peeked: Vec<u8>,
     /// A value that lives as long as the connection.
-    pub with: T,
+    pub attachment: T,
 }
 
 /// Dials a node at `address` (host:port) and waits until the node has accepted this client. The node's certificate must
@@ -41,7 +41,7 @@ pub struct Connection<T> {
 /// because a reachable node may be distant or busy.
 ///
 /// # Errors
-/// If the node refuses, or if there is no connection in time. [`crate::refusal::ConnectError::of`] explains the error.
+/// If the node refuses, or if there is no connection in time. [`crate::refusal::ConnectError::from_error`] explains the error.
 pub fn dial<'a>(
     address: &'a str,
     name: ServerName<'static>,
@@ -64,7 +64,7 @@ pub fn dial<'a>(
 impl<T: Unpin> Connection<T> {
     /// Wraps a connection from which nothing was read yet.
     pub fn new(tls: impl Into<TlsStream<Socket>>, with: T) -> Self {
-        Self { tls: tls.into(), first: Vec::new(), with }
+        Self { tls: tls.into(), peeked: Vec::new(), attachment: with }
     }
 
     /// Waits until the server has sent its first bytes.
@@ -72,7 +72,7 @@ impl<T: Unpin> Connection<T> {
     /// # Errors
     /// If the server rejects the client. The error has the server's reason, if it gave one.
     pub async fn accepted(mut self) -> io::Result<Self> {
-        if self.first().await?.is_empty() {
+        if self.peek().await?.is_empty() {
             return Err(io::Error::new(io::ErrorKind::ConnectionReset, "the node closed the connection"));
         }
         Ok(self)
@@ -83,14 +83,14 @@ impl<T: Unpin> Connection<T> {
     ///
     /// # Errors
     /// The connection is broken.
-    pub async fn first(&mut self) -> io::Result<&[u8]> {
-        if self.first.is_empty() {
+    pub async fn peek(&mut self) -> io::Result<&[u8]> {
+        if self.peeked.is_empty() {
             let mut first = vec![0; PEEK_BYTES];
             let read = self.tls.read(&mut first).await?;
             first.truncate(read);
-            self.first = first;
+            self.peeked = first;
         }
-        Ok(&self.first)
+        Ok(&self.peeked)
     }
 }
 
@@ -98,19 +98,19 @@ impl<T: Connected> Connected for Connection<T> {
     type ConnectInfo = T::ConnectInfo;
 
     fn connect_info(&self) -> T::ConnectInfo {
-        self.with.connect_info()
+        self.attachment.connect_info()
     }
 }
 
 impl<T: Unpin> AsyncRead for Connection<T> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if self.first.is_empty() {
+        if self.peeked.is_empty() {
             return Pin::new(&mut self.tls).poll_read(cx, buf);
         }
 
-        let part = self.first.len().min(buf.remaining());
-        buf.put_slice(&self.first[..part]);
-        self.first.drain(..part);
+        let part = self.peeked.len().min(buf.remaining());
+        buf.put_slice(&self.peeked[..part]);
+        self.peeked.drain(..part);
         Poll::Ready(Ok(()))
     }
 }

@@ -79,13 +79,13 @@ pub fn remove(path: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// Errors of the file system.
-pub fn make_directory(path: &Path) -> io::Result<Vec<PathBuf>> {
+pub fn create_directory(path: &Path) -> io::Result<Vec<PathBuf>> {
     if path.is_dir() {
         return Ok(Vec::new());
     }
 
     let parent_dir = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-    let mut created = parent_dir.map_or_else(|| Ok(Vec::new()), make_directory)?;
+    let mut created = parent_dir.map_or_else(|| Ok(Vec::new()), create_directory)?;
 
     match DirBuilder::new().mode(0o700).create(path) {
         Ok(()) => sync_directory(parent(path)?)?,
@@ -96,8 +96,8 @@ pub fn make_directory(path: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(created)
 }
 
-/// Removes directories that [`make_directory`] has created, if they are empty.
-pub fn unmake_directories(created: &[PathBuf]) {
+/// Removes directories that [`create_directory`] has created, if they are empty.
+pub fn remove_created_directories(created: &[PathBuf]) {
     for directory in created {
         if fs::remove_dir(directory).is_err() {
             return;
@@ -128,19 +128,19 @@ mod tests {
     fn a_file_is_replaced_whole_and_with_its_mode() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a/b/key");
-        let created = make_directory(path.parent().unwrap()).unwrap();
+        let created = create_directory(path.parent().unwrap()).unwrap();
         assert_eq!(created, [dir.path().join("a/b"), dir.path().join("a")]);
-        assert!(make_directory(path.parent().unwrap()).unwrap().is_empty());
+        assert!(create_directory(path.parent().unwrap()).unwrap().is_empty());
         write(&path, b"one", PUBLIC).unwrap();
         fs::write(path.parent().unwrap().join(".key.new"), "left by a crash").unwrap();
         write(&path, b"two", SECRET).unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"two");
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, SECRET);
         assert_eq!(fs::read_dir(path.parent().unwrap()).unwrap().count(), 1);
-        unmake_directories(&created);
+        remove_created_directories(&created);
         assert!(path.exists());
         fs::remove_file(&path).unwrap();
-        unmake_directories(&created);
+        remove_created_directories(&created);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 }

@@ -48,7 +48,7 @@ impl Machine {
             // Ignore errors: either another machine has claimed the name first, or the caller will fail to create the
             // directory and report that.
             if let Some(parent) = default_dir.parent() {
-                let _ = durable::make_directory(parent);
+                let _ = durable::create_directory(parent);
             }
             let _ = symlink(format!("{} {}", self.id, self.host), owner_link(default_dir));
         }

@@ -90,19 +90,19 @@ pub fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
     };
-    whole(&bytes).map(Some).map_err(|reason| seal::damaged(path, reason))
+    check_complete(&bytes).map(Some).map_err(|reason| seal::damaged(path, reason))
 }
 
 /// Checks that a PEM file is complete, and returns its normalized content.
 ///
 /// # Errors
 /// Says what is wrong with the text.
-pub fn whole(bytes: &[u8]) -> Result<Vec<u8>, &'static str> {
+pub fn check_complete(bytes: &[u8]) -> Result<Vec<u8>, &'static str> {
     let text = std::str::from_utf8(bytes).map_err(|_| "it is not text")?;
     let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
 
-    if text.contains(seal::SIGN) {
-        let content = seal::unseal(text.as_bytes()).ok_or(seal::BROKEN)?;
+    if text.contains(seal::CHECKSUM_PREFIX) {
+        let content = seal::unseal(text.as_bytes()).ok_or(seal::BAD_CHECKSUM)?;
         return Ok(content.to_vec());
     }
 
@@ -142,7 +142,7 @@ mod tests {
             for text in
                 [given.to_owned(), given.trim_end().to_owned(), given.replace('\n', "\r\n"), format!("\u{feff}{given}")]
             {
-                let whole = whole(text.as_bytes()).unwrap_or_else(|reason| panic!("{reason}: {text:?}"));
+                let whole = check_complete(text.as_bytes()).unwrap_or_else(|reason| panic!("{reason}: {text:?}"));
                 assert_eq!(String::from_utf8(whole).unwrap().trim_end(), TEXT.trim_end(), "{text:?}");
             }
         }
@@ -160,12 +160,12 @@ mod tests {
             ("-----END X-----\n", "do not match"),
             ("-----BEGIN X-----\n-----END X-----\n\0\0", "is truncated"),
         ] {
-            assert!(whole(text.as_bytes()).unwrap_err().contains(reason), "{text:?}");
+            assert!(check_complete(text.as_bytes()).unwrap_err().contains(reason), "{text:?}");
         }
-        assert_eq!(whole(&[0xff]), Err("it is not text"));
+        assert_eq!(check_complete(&[0xff]), Err("it is not text"));
         let mut sealed = seal::seal(TEXT.as_bytes());
         sealed[45] ^= 1;
-        assert_eq!(whole(&sealed), Err(seal::BROKEN));
+        assert_eq!(check_complete(&sealed), Err(seal::BAD_CHECKSUM));
     }
 
     /// Made for this test with `openssl ecparam -name prime256v1 -genkey`, and with secp384r1.

@@ -21,7 +21,7 @@ pub enum ConnectError {
 impl ConnectError {
     /// Finds the reason in a connection's error, even if other errors wrap it.
     #[must_use]
-    pub fn of(error: &(dyn Error + 'static)) -> Self {
+    pub fn from_error(error: &(dyn Error + 'static)) -> Self {
         match tls_error(error) {
             Some(rustls::Error::AlertReceived(alert)) if is_about_identity(alert) => Self::Identity(*alert),
             Some(rustls::Error::InvalidCertificate(
@@ -102,12 +102,12 @@ mod tests {
 
     #[test]
     fn a_refusal_is_found_below_what_wraps_it() {
-        let of = |error: rustls::Error| ConnectError::of(&io::Error::other(error));
+        let of = |error: rustls::Error| ConnectError::from_error(&io::Error::other(error));
         let expired = AlertDescription::CertificateExpired;
         assert_eq!(of(rustls::Error::AlertReceived(expired)), ConnectError::Identity(expired));
         assert_eq!(of(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)), ConnectError::Foreign);
         let refused = io::Error::from(io::ErrorKind::ConnectionRefused);
-        assert_eq!(ConnectError::of(&refused), ConnectError::Other("connection refused".to_owned()));
+        assert_eq!(ConnectError::from_error(&refused), ConnectError::Other("connection refused".to_owned()));
         assert!(ConnectError::Identity(expired).to_string().contains("clock"));
     }
 }

@@ -29,7 +29,7 @@ impl Role {
 
     /// Whether the role is for humans rather than machines.
     #[must_use]
-    pub fn is_person(self) -> bool {
+    pub fn is_human(self) -> bool {
         matches!(self, Self::User | Self::Admin)
     }
 }

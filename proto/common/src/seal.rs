@@ -9,14 +9,14 @@ use std::{fs, io, path::Path};
 use crate::durable;
 
 /// The prefix of the checksum line.
-pub const SIGN: &str = "# crc32c ";
-/// [`SIGN`] with the preceding newline.
+pub const CHECKSUM_PREFIX: &str = "# crc32c ";
+/// [`CHECKSUM_PREFIX`] with the preceding newline.
 const MARK: &[u8] = b"\n# crc32c ";
 /// The length of the checksum line, including the preceding newline but not the final one.
 const LEN: usize = MARK.len() + 8;
 
 /// The error message for a missing or wrong checksum line.
-pub const BROKEN: &str = "its last line is not the checksum of the rest";
+pub const BAD_CHECKSUM: &str = "its last line is not the checksum of the rest";
 
 #[must_use]
 pub fn seal(content: &[u8]) -> Vec<u8> {
@@ -49,7 +49,7 @@ pub fn write(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
 /// If the file cannot be read. If it is damaged, the error has the kind `InvalidData` and names the file.
 pub fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
     match fs::read(path) {
-        Ok(sealed) => unseal(&sealed).map(|content| Some(content.to_vec())).ok_or_else(|| damaged(path, BROKEN)),
+        Ok(sealed) => unseal(&sealed).map(|content| Some(content.to_vec())).ok_or_else(|| damaged(path, BAD_CHECKSUM)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     }

@@ -16,7 +16,7 @@ pub struct Token {
     /// The role that the token grants.
     pub role: Role,
     /// SHA-256 of the CA certificate (DER).
-    pub authority: [u8; 32],
+    pub ca_hash: [u8; 32],
     secret: Secret,
 }
 
@@ -48,7 +48,7 @@ impl Secret {
 impl Token {
     #[must_use]
     pub fn new(role: Role, ca_hash: [u8; 32], secret: Secret) -> Self {
-        Self { role, authority: ca_hash, secret }
+        Self { role, ca_hash, secret }
     }
 
     /// The hash of the secret, by which the cluster finds the token.
@@ -60,13 +60,13 @@ impl Token {
     /// The token as a string. There is no `Display`, so that no token is logged by accident.
     #[must_use]
     pub fn reveal(&self) -> String {
-        format!("hodei1.{}.{}.{}", self.role, base32::encode(&self.authority), base32::encode(&self.secret.0))
+        format!("hodei1.{}.{}.{}", self.role, base32::encode(&self.ca_hash), base32::encode(&self.secret.0))
     }
 }
 
 impl fmt::Debug for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "hodei1.{}.{}.<secret>", self.role, base32::encode(&self.authority))
+        write!(f, "hodei1.{}.{}.<secret>", self.role, base32::encode(&self.ca_hash))
     }
 }
 
@@ -87,7 +87,7 @@ impl FromStr for Token {
 
         Ok(Self {
             role: role.parse().map_err(|_| NotAToken)?,
-            authority: base32::decode(ca_hash).ok_or(NotAToken)?,
+            ca_hash: base32::decode(ca_hash).ok_or(NotAToken)?,
             secret: Secret(base32::decode(secret).ok_or(NotAToken)?),
         })
     }

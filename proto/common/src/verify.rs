@@ -45,7 +45,7 @@ pub fn crypto_provider() -> CryptoProvider {
 /// The node and the token belong to different clusters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the node's CA is not the one that the token names: another cluster, or a man in the middle")]
-pub struct OtherAuthority;
+pub struct CaMismatch;
 
 /// The certificate does not name a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -119,7 +119,7 @@ impl NodeVerifier {
         };
         let Some(ca) = pinned else {
             self.mismatched.store(true, Ordering::Relaxed);
-            return Err(Error::Other(OtherError(Arc::new(OtherAuthority))));
+            return Err(Error::Other(OtherError(Arc::new(CaMismatch))));
         };
         webpki(vec![ca.clone().into_owned()], &self.crypto).map_err(|error| Error::General(error.to_string()))
     }
@@ -139,7 +139,7 @@ fn webpki(
 /// - Date errors: the dates of trust anchors are not checked, and a leaf is verified within its own validity period.
 /// - Path-building limits: all CAs in a chain have the same name, so a search that finds no anchor can hit a limit.
 #[must_use]
-pub fn of_issuer(error: Error) -> Error {
+pub fn map_issuer_error(error: Error) -> Error {
     match error {
         Error::InvalidCertificate(
             CertificateError::ExpiredContext { .. } | CertificateError::NotValidYetContext { .. },
@@ -171,11 +171,11 @@ impl ServerCertVerifier for NodeVerifier {
     ) -> Result<ServerCertVerified, Error> {
         let verifier = self.verifier(intermediates)?;
         let not_a_node = || Error::Other(OtherError(Arc::new(NotANode)));
-        let certificate = Certificate::read(node).map_err(|_| not_a_node())?;
+        let certificate = Certificate::parse(node).map_err(|_| not_a_node())?;
 
-        let verified = verifier.verify_server_cert(node, intermediates, name, ocsp, certificate.dates.within());
-        let verified = verified.map_err(of_issuer)?;
-        if certificate.dates.role == Role::Node { Ok(verified) } else { Err(not_a_node()) }
+        let verified = verifier.verify_server_cert(node, intermediates, name, ocsp, certificate.validity.valid_time());
+        let verified = verified.map_err(map_issuer_error)?;
+        if certificate.validity.role == Role::Node { Ok(verified) } else { Err(not_a_node()) }
     }
 
     fn verify_tls12_signature(

@@ -6,7 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::values::Notice;
+use crate::values::WarningSignal;
 
 /// The environment variable that holds a [`Batch`], as JSON.
 pub const VARIABLE: &str = "HODEI_SLURM_BATCH";
@@ -49,7 +49,7 @@ pub struct Batch {
     #[serde(skip_serializing_if = "is_default")]
     pub limit_seconds: u64,
     #[serde(skip_serializing_if = "is_default")]
-    pub notice: Option<Notice>,
+    pub notice: Option<WarningSignal>,
     /// The memory that the steps on each machine share. 0: steps never wait for memory.
     #[serde(skip_serializing_if = "is_default")]
     pub memory_mb: u64,

@@ -2,7 +2,7 @@
 
 /// A local date and time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Civil {
+pub struct CivilTime {
     pub year: i32,
     /// 1 to 12.
     pub month: u8,
@@ -17,13 +17,13 @@ pub struct Civil {
 #[derive(Clone, Copy)]
 pub struct Clock<'a> {
     pub now: i64,
-    local: &'a dyn Fn(i64) -> Civil,
+    local: &'a dyn Fn(i64) -> CivilTime,
     notation: Option<&'a dyn Fn(i64) -> String>,
 }
 
 impl<'a> Clock<'a> {
     #[must_use]
-    pub fn new(now: i64, local: &'a dyn Fn(i64) -> Civil) -> Self {
+    pub fn new(now: i64, local: &'a dyn Fn(i64) -> CivilTime) -> Self {
         Self { now, local, notation: None }
     }
 
@@ -34,7 +34,7 @@ impl<'a> Clock<'a> {
     }
 
     #[must_use]
-    pub fn local(&self, time: i64) -> Civil {
+    pub fn local(&self, time: i64) -> CivilTime {
         (self.local)(time)
     }
 
@@ -45,7 +45,7 @@ impl<'a> Clock<'a> {
         if let Some(notation) = self.notation {
             return notation(time);
         }
-        let Civil { year, month, day, hour, minute, second } = self.local(time);
+        let CivilTime { year, month, day, hour, minute, second } = self.local(time);
         format!("{year}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}")
     }
 
@@ -56,14 +56,14 @@ impl<'a> Clock<'a> {
         const MONTHS: [&str; 12] = ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
 
         let civil = self.local(self.now);
-        let Civil { year, month, day, hour, minute, second } = civil;
+        let CivilTime { year, month, day, hour, minute, second } = civil;
         let weekday = DAYS[civil.days().rem_euclid(7) as usize];
         let month = MONTHS[usize::from(month.clamp(1, 12)) - 1];
         format!("{weekday} {month} {day:02} {hour:02}:{minute:02}:{second:02} {year}\n")
     }
 }
 
-impl Civil {
+impl CivilTime {
     /// Days since 1970-01-01.
     fn days(self) -> i64 {
         // Count years from March, so that the leap day is the last day of a year.
@@ -96,10 +96,10 @@ pub fn short_duration(seconds: u64) -> String {
 
 /// A time zone for tests. It is one hour ahead of UTC and supports only January 1970.
 #[cfg(test)]
-pub(crate) fn test_zone(time: i64) -> Civil {
+pub(crate) fn test_zone(time: i64) -> CivilTime {
     let time = time + 3_600;
     let part = |unit: i64, count: i64| (time / unit % count) as u8;
-    Civil {
+    CivilTime {
         year: 1970,
         month: 1,
         day: part(86_400, 31) + 1,
@@ -118,7 +118,7 @@ mod tests {
         let clock = Clock::new(90_061, &test_zone);
         assert_eq!(clock.show(Some(clock.now), "N/A"), "1970-01-02T02:01:01");
         assert_eq!(clock.heading(), "Fri Jan 02 02:01:01 1970\n");
-        assert_eq!(Civil { year: 2024, month: 3, day: 1, ..Civil::default() }.days(), 19_783);
+        assert_eq!(CivilTime { year: 2024, month: 3, day: 1, ..CivilTime::default() }.days(), 19_783);
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Selects the rows that a command applies to.
 
 use crate::{
-    getopt::Parsed,
+    getopt::ParsedArgs,
     hostlist,
     row::{Row, State},
     values::number,
@@ -66,7 +66,7 @@ impl JobRef {
 
     /// Whether this reference matches the row or one of the row's tasks.
     #[must_use]
-    pub fn names(&self, row: &Row) -> bool {
+    pub fn matches(&self, row: &Row) -> bool {
         match &row.array {
             Some(array) if array.number == self.number => array.tasks.iter().any(|task| self.has_task(*task)),
             _ => self.is_whole_job() && row.number == self.number,
@@ -91,7 +91,7 @@ pub struct Filter {
 
 impl Filter {
     /// Reads the options that the commands share, by their long names. Only a repeated `--jobs` accumulates.
-    pub(crate) fn read(parsed: &Parsed) -> Result<Self, String> {
+    pub(crate) fn read(parsed: &ParsedArgs) -> Result<Self, String> {
         let jobs: Vec<_> =
             parsed.options.iter().filter(|(name, _)| *name == "jobs").map(|(_, ids)| ids.as_str()).collect();
         Ok(Self {
@@ -123,7 +123,7 @@ impl Filter {
 
     /// Whether a row matches by name, user, partition and account. These are the same for all tasks of a job.
     #[must_use]
-    pub fn admits(&self, row: &Row) -> bool {
+    pub fn matches_job(&self, row: &Row) -> bool {
         let has = |list: &[String], value: &String| list.is_empty() || list.contains(value);
         has(&self.names, &row.name)
             && (self.users.is_empty() || row.user_aliases.iter().any(|alias| self.users.contains(alias)))
@@ -145,10 +145,10 @@ impl Filter {
         let mut selected = Vec::new();
         for row in rows {
             let array = row.array.as_ref().map_or(row.number, |array| array.number);
-            let is_selected = self.admits(row)
+            let is_selected = self.matches_job(row)
                 && self.states.as_ref().is_none_or(|states| states.contains(&row.state))
                 && (self.hosts.is_empty() || row.hosts.iter().any(|host| self.hosts.contains(host)))
-                && (jobs.is_empty() || numbered(array).chain(numbered(row.number)).any(|job| job.names(row)));
+                && (jobs.is_empty() || numbered(array).chain(numbered(row.number)).any(|job| job.matches(row)));
             if !is_selected {
                 continue;
             }
@@ -167,7 +167,7 @@ impl Filter {
 }
 
 /// The comma-separated items of an option's last value.
-pub(crate) fn list(parsed: &Parsed, option: &str) -> Vec<String> {
+pub(crate) fn list(parsed: &ParsedArgs, option: &str) -> Vec<String> {
     parsed.get(option).unwrap_or_default().split(',').filter(|item| !item.is_empty()).map(str::to_owned).collect()
 }
 

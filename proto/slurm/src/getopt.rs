@@ -43,7 +43,7 @@ impl Opt {
 
     /// Adds a second long name.
     #[must_use]
-    pub const fn or(self, alias: &'static str) -> Self {
+    pub const fn alias(self, alias: &'static str) -> Self {
         Self { alias: Some(alias), ..self }
     }
 
@@ -66,7 +66,7 @@ pub enum Until {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Problem {
+pub enum OptionErrorKind {
     Unknown,
     Ambiguous,
     NotAscii,
@@ -77,17 +77,17 @@ pub enum Problem {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Error {
     pub word: String,
-    pub problem: Problem,
+    pub kind: OptionErrorKind,
 }
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let problem = match self.problem {
-            Problem::Unknown => "Hodei does not have this option",
-            Problem::Ambiguous => "this abbreviation fits several options",
-            Problem::NotAscii => "expected ASCII characters; an editor may have replaced a hyphen",
-            Problem::MissingValue => "expected a value",
-            Problem::UnexpectedValue => "expected no value",
+        let problem = match self.kind {
+            OptionErrorKind::Unknown => "Hodei does not have this option",
+            OptionErrorKind::Ambiguous => "this abbreviation fits several options",
+            OptionErrorKind::NotAscii => "expected ASCII characters; an editor may have replaced a hyphen",
+            OptionErrorKind::MissingValue => "expected a value",
+            OptionErrorKind::UnexpectedValue => "expected no value",
         };
         write!(f, "{}: {problem}", self.word)
     }
@@ -96,13 +96,13 @@ impl fmt::Display for Error {
 impl std::error::Error for Error {}
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Parsed {
+pub struct ParsedArgs {
     /// The long name and the value of each option, in command-line order. A missing value is empty.
     pub options: Vec<(&'static str, String)>,
     pub operands: Vec<String>,
 }
 
-impl Parsed {
+impl ParsedArgs {
     /// The last value of an option.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&str> {
@@ -127,8 +127,8 @@ impl Parsed {
 ///
 /// # Errors
 /// Names the first invalid word.
-pub fn parse(table: &[Opt], words: &[String], until: Until) -> Result<Parsed, Error> {
-    let mut parsed = Parsed::default();
+pub fn parse(table: &[Opt], words: &[String], until: Until) -> Result<ParsedArgs, Error> {
+    let mut parsed = ParsedArgs::default();
     let mut words = words.iter();
     while let Some(word) = words.next().filter(|word| *word != "--") {
         let Some(typed) = word.strip_prefix('-').filter(|typed| !typed.is_empty()) else {
@@ -139,15 +139,15 @@ pub fn parse(table: &[Opt], words: &[String], until: Until) -> Result<Parsed, Er
             }
         };
 
-        let error = |problem| Error { word: word.clone(), problem };
+        let error = |problem| Error { word: word.clone(), kind: problem };
         let matches = match typed.strip_prefix('-') {
             Some(typed) => match_long(table, typed).map(|matches| vec![matches]),
             None => match_short(table, typed),
         };
         for (option, attached) in matches.map_err(error)? {
             let value = match (option.takes, attached) {
-                (Takes::Nothing, Some(_)) => return Err(error(Problem::UnexpectedValue)),
-                (Takes::Value, None) => words.next().ok_or_else(|| error(Problem::MissingValue))?,
+                (Takes::Nothing, Some(_)) => return Err(error(OptionErrorKind::UnexpectedValue)),
+                (Takes::Value, None) => words.next().ok_or_else(|| error(OptionErrorKind::MissingValue))?,
                 (_, value) => value.unwrap_or_default(),
             };
             parsed.options.push((option.name, value.to_owned()));
@@ -161,22 +161,22 @@ pub fn parse(table: &[Opt], words: &[String], until: Until) -> Result<Parsed, Er
 /// An option, and its value if that is attached in the same word.
 type OptionMatch<'a> = (&'a Opt, Option<&'a str>);
 
-fn match_long<'a>(table: &'a [Opt], word: &'a str) -> Result<OptionMatch<'a>, Problem> {
+fn match_long<'a>(table: &'a [Opt], word: &'a str) -> Result<OptionMatch<'a>, OptionErrorKind> {
     let (typed, value) = word.split_once('=').map_or((word, None), |(typed, value)| (typed, Some(value)));
     let candidates: Vec<_> = table.iter().filter(|option| option.names().any(|name| name.starts_with(typed))).collect();
     let exact = candidates.iter().find(|option| option.names().any(|name| name == typed));
     match (exact, &candidates[..]) {
         (Some(option), _) | (None, [option]) => Ok((option, value)),
-        (None, []) if typed.is_ascii() => Err(Problem::Unknown),
-        (None, []) => Err(Problem::NotAscii),
-        (None, _) => Err(Problem::Ambiguous),
+        (None, []) if typed.is_ascii() => Err(OptionErrorKind::Unknown),
+        (None, []) => Err(OptionErrorKind::NotAscii),
+        (None, _) => Err(OptionErrorKind::Ambiguous),
     }
 }
 
-fn match_short<'a>(table: &'a [Opt], word: &'a str) -> Result<Vec<OptionMatch<'a>>, Problem> {
+fn match_short<'a>(table: &'a [Opt], word: &'a str) -> Result<Vec<OptionMatch<'a>>, OptionErrorKind> {
     let mut matches = Vec::new();
     for (at, letter) in word.char_indices() {
-        let unknown = if letter.is_ascii() { Problem::Unknown } else { Problem::NotAscii };
+        let unknown = if letter.is_ascii() { OptionErrorKind::Unknown } else { OptionErrorKind::NotAscii };
         let option = table.iter().find(|option| option.letter == Some(letter)).ok_or(unknown)?;
         if !option.is_switch() {
             matches.push((option, Some(&word[at + 1..]).filter(|value| !value.is_empty())));
@@ -194,7 +194,7 @@ mod tests {
     const TABLE: [Opt; 4] = [
         Opt::switch("noheader").short('h'),
         Opt::value("nodes").short('N'),
-        Opt::value("nodes-max").or("max"),
+        Opt::value("nodes-max").alias("max"),
         Opt::optional_value("kill").short('K'),
     ];
 
@@ -202,7 +202,7 @@ mod tests {
         let words: Vec<_> = line.split(' ').map(str::to_owned).collect();
         match parse(&TABLE, &words, until) {
             Ok(parsed) => format!("{:?} {:?}", parsed.options, parsed.operands).replace('"', ""),
-            Err(error) => format!("{:?}", error.problem),
+            Err(error) => format!("{:?}", error.kind),
         }
     }
 

@@ -1,11 +1,11 @@
 //! Lists of host names with ranges, such as `a,gpu[01-03,7]`.
 
-use crate::values::{Parsed, number};
+use crate::values::{ParseResult, number};
 
 const MAX_HOSTS: usize = 10_000;
 
 /// Expands a list such as `a,gpu[01-03,7]` into host names.
-pub fn expand(text: &str) -> Parsed<Vec<String>> {
+pub fn expand(text: &str) -> ParseResult<Vec<String>> {
     const EXPECTED: &str = "expected at most 10,000 host names, such as a,gpu[01-03,7]";
     let mut in_brackets = false;
     let items = text.split(|character| {
@@ -46,7 +46,7 @@ pub fn compress(names: &[impl AsRef<str>]) -> String {
 
 /// The key that sorts `n2` before `n10`.
 #[must_use]
-pub fn order(name: &str) -> (String, usize, String) {
+pub fn sort_key(name: &str) -> (String, usize, String) {
     let (prefix, digits) = split(name);
     (prefix.to_owned(), digits.len(), digits.to_owned())
 }

@@ -14,7 +14,7 @@ pub const IGNORED: &[Opt] = &[
     Opt::value("gpu-freq"),
     Opt::value("gres-flags"),
     Opt::value("hint"),
-    Opt::value("mem-bind").or("mem_bind"),
+    Opt::value("mem-bind").alias("mem_bind"),
     Opt::value("ntasks-per-core"),
     Opt::value("ntasks-per-socket"),
     Opt::switch("oversubscribe").short('s'),

@@ -5,12 +5,12 @@ use crate::{
     clock::{Clock, duration},
     columns::pad,
     filter::Filter,
-    getopt::{self, Opt, Parsed, Until},
+    getopt::{self, Opt, ParsedArgs, Until},
     row::{Row, State, or_placeholder, size_of_kib},
 };
 
 const OPTIONS: [Opt; 27] = [
-    Opt::value("account").short('A').or("accounts"),
+    Opt::value("account").short('A').alias("accounts"),
     Opt::switch("allclusters").short('L'),
     Opt::switch("allocations").short('X'),
     Opt::switch("allusers").short('a'),
@@ -20,7 +20,7 @@ const OPTIONS: [Opt; 27] = [
     Opt::value("delimiter"),
     Opt::switch("duplicates").short('D'),
     Opt::value("endtime").short('E'),
-    Opt::value("format").short('o').or("fields"),
+    Opt::value("format").short('o').alias("fields"),
     Opt::switch("helpformat").short('e'),
     Opt::value("jobs").short('j'),
     Opt::switch("local"),
@@ -36,7 +36,7 @@ const OPTIONS: [Opt; 27] = [
     Opt::value("states").short('s'),
     Opt::switch("truncate").short('T'),
     Opt::value("units"),
-    Opt::value("user").short('u').or("uid"),
+    Opt::value("user").short('u').alias("uid"),
 ];
 
 const DEFAULT_FORMAT: &str = "jobid,jobname,partition,account,alloccpus,state,exitcode";
@@ -269,7 +269,7 @@ pub struct Query {
     states: Option<Vec<State>>,
     columns: Vec<(&'static Field, i32)>,
     unit: Option<usize>,
-    parsed: Parsed,
+    parsed: ParsedArgs,
 }
 
 impl Query {
@@ -361,7 +361,7 @@ impl Query {
                 self.truncate(&mut row, clock.now);
             }
             let is_named = |fits: fn(Option<&str>) -> bool| {
-                !named_steps || self.filter.jobs.iter().any(|job| job.names(&row) && fits(job.step.as_deref()))
+                !named_steps || self.filter.jobs.iter().any(|job| job.matches(&row) && fits(job.step.as_deref()))
             };
             let job = Line { row: &row, is_step: false, clock, unit: self.unit };
             let has_step = job.start().is_some() && !self.parsed.has("allocations");
@@ -434,7 +434,7 @@ impl Query {
 }
 
 /// The columns of all `--format`, `--brief` and `--long` together.
-fn columns(parsed: &Parsed, default: &str) -> Result<Vec<(&'static Field, i32)>, String> {
+fn columns(parsed: &ParsedArgs, default: &str) -> Result<Vec<(&'static Field, i32)>, String> {
     let formats = parsed.options.iter().filter_map(|(option, value)| match *option {
         "format" => Some(value.as_str()),
         "brief" => Some(BRIEF_FORMAT),

@@ -16,7 +16,7 @@ const OPTIONS: [Opt; 14] = [
     Opt::switch("full").short('f'),
     Opt::switch("hurry").short('H'),
     Opt::switch("me"),
-    Opt::value("name").short('n').or("jobname"),
+    Opt::value("name").short('n').alias("jobname"),
     Opt::value("nodelist").short('w'),
     Opt::value("partition").short('p'),
     Opt::switch("quiet").short('Q'),

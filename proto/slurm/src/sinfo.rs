@@ -7,7 +7,7 @@ use crate::{
     clock::Clock,
     columns::{Field, Format},
     filter::list,
-    getopt::{self, Opt, Parsed, Until},
+    getopt::{self, Opt, ParsedArgs, Until},
     hostlist,
     node::{Cluster, DEFAULT_PARTITION, Node, NodeState, gres},
     row::or_placeholder,
@@ -177,7 +177,7 @@ fn states(words: &[String]) -> Result<Vec<NodeState>, String> {
 
 /// A command line of `sinfo`.
 pub struct Query {
-    parsed: Parsed,
+    parsed: ParsedArgs,
     hosts: Option<Vec<String>>,
     states: Option<Vec<NodeState>>,
 }

@@ -14,7 +14,7 @@ use crate::{
 pub const INVALID_JOB: &str = "Invalid job id specified";
 
 const OPTIONS: [Opt; 23] = [
-    Opt::value("account").short('A').or("accounts"),
+    Opt::value("account").short('A').alias("accounts"),
     Opt::switch("all").short('a'),
     Opt::switch("array").short('r'),
     Opt::value("clusters").short('M'),
@@ -29,15 +29,15 @@ const OPTIONS: [Opt; 23] = [
     Opt::switch("me"),
     Opt::value("name").short('n'),
     Opt::switch("noconvert"),
-    Opt::value("nodelist").short('w').or("nodes"),
+    Opt::value("nodelist").short('w').alias("nodes"),
     Opt::switch("noheader").short('h'),
-    Opt::value("partition").short('p').or("partitions"),
+    Opt::value("partition").short('p').alias("partitions"),
     Opt::switch("priority").short('P'),
     Opt::switch("sibling"),
     Opt::value("sort").short('S'),
     Opt::switch("start"),
     Opt::value("states").short('t'),
-    Opt::value("user").short('u').or("users"),
+    Opt::value("user").short('u').alias("users"),
 ];
 
 const DEFAULT_FORMAT: &str = "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R";

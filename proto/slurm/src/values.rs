@@ -3,7 +3,7 @@
 use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
 
-pub type Parsed<T> = Result<T, &'static str>;
+pub type ParseResult<T> = Result<T, &'static str>;
 
 const MAX_MINUTES: u64 = 366 * 24 * 60;
 /// The largest count. It keeps products of counts and sizes within 64 bits.
@@ -13,18 +13,18 @@ pub(crate) fn number(text: &str) -> Option<u64> {
     text.parse::<u32>().ok().filter(|_| !text.starts_with('+')).map(u64::from)
 }
 
-pub fn count(text: &str) -> Parsed<u64> {
+pub fn count(text: &str) -> ParseResult<u64> {
     number(text).filter(|count| (1..=MAX_COUNT).contains(count)).ok_or("expected a number from 1 to 1,000,000")
 }
 
 /// Parses a node count such as `2` or `2-4`, and returns its minimum.
-pub fn nodes(text: &str) -> Parsed<u64> {
+pub fn nodes(text: &str) -> ParseResult<u64> {
     let (min, max) = text.split_once('-').unwrap_or((text, text));
     count(max).and(count(min))
 }
 
 /// Parses a time limit into minutes, rounded up. 0 means no limit.
-pub fn minutes(text: &str) -> Parsed<u64> {
+pub fn minutes(text: &str) -> ParseResult<u64> {
     const EXPECTED: &str = "expected MINUTES, MM:SS, HH:MM:SS, DAYS-HH, DAYS-HH:MM or DAYS-HH:MM:SS, up to 366 days";
     if ["unlimited", "infinite", "-1"].iter().any(|word| text.eq_ignore_ascii_case(word)) {
         return Ok(0);
@@ -39,7 +39,7 @@ pub fn minutes(text: &str) -> Parsed<u64> {
 }
 
 /// Parses a size into MiB, rounded up. All units are powers of 1,024.
-pub fn mebibytes(text: &str) -> Parsed<u64> {
+pub fn mebibytes(text: &str) -> ParseResult<u64> {
     const EXPECTED: &str = "expected a whole number of MiB, or one with K, M, G or T";
     let (digits, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
     let kibibytes: u64 = match unit.to_ascii_uppercase().as_str() {
@@ -53,14 +53,14 @@ pub fn mebibytes(text: &str) -> Parsed<u64> {
 }
 
 /// Parses `2` or `a100:2` into the type and number of GPUs.
-pub fn gpus(text: &str) -> Parsed<(Option<String>, u64)> {
+pub fn gpus(text: &str) -> ParseResult<(Option<String>, u64)> {
     let (model, count) = text.split_once(':').map_or((None, text), |(model, count)| (Some(model), count));
     let count = number(count).filter(|count| *count <= MAX_COUNT && model != Some(""));
     Ok((model.map(str::to_owned), count.ok_or("expected [TYPE:]NUMBER, for one type of GPU")?))
 }
 
 /// As [`gpus`], for `gpu`, `gpu:2`, `gpu:a100` or `gpu:a100:2`.
-pub fn gres(text: &str) -> Parsed<(Option<String>, u64)> {
+pub fn gres(text: &str) -> ParseResult<(Option<String>, u64)> {
     const EXPECTED: &str = "expected gpu[:TYPE][:NUMBER]; Hodei has no other generic resources";
     match text.strip_prefix("gpu:") {
         _ if text == "gpu" => Ok((None, 1)),
@@ -72,24 +72,24 @@ pub fn gres(text: &str) -> Parsed<(Option<String>, u64)> {
 
 /// A signal that warns a job before its time limit (`--signal`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Notice {
+pub struct WarningSignal {
     /// Whether the signal goes to the script instead of the tasks of `srun`.
     pub is_for_script: bool,
     pub signal: i32,
     pub seconds_before: u64,
 }
 
-pub fn notice(text: &str) -> Parsed<Notice> {
+pub fn warning_signal(text: &str) -> ParseResult<WarningSignal> {
     const EXPECTED: &str = "expected [B:]SIGNAL[@SECONDS], such as B:USR1@60";
     let text = text.to_ascii_uppercase();
     let rest = text.trim_start_matches("B:");
     let (name, seconds) = rest.split_once('@').unwrap_or((rest, "60"));
     let (signal, seconds_before) = signal(name).ok().zip(number(seconds)).ok_or(EXPECTED)?;
-    Ok(Notice { is_for_script: rest != text, signal: signal as i32, seconds_before })
+    Ok(WarningSignal { is_for_script: rest != text, signal: signal as i32, seconds_before })
 }
 
 /// Parses a signal such as `10`, `USR1` or `sigusr1`.
-pub fn signal(text: &str) -> Parsed<Signal> {
+pub fn signal(text: &str) -> ParseResult<Signal> {
     let signal = match text.parse::<i32>() {
         Ok(number) => Signal::try_from(number),
         Err(_) => format!("SIG{}", text.to_ascii_uppercase().trim_start_matches("SIG")).parse(),

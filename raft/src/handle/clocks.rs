@@ -47,7 +47,7 @@ impl Handle {
     }
 
     /// Like [`Handle::majority_clock`], but also returns `None` if unresponsive voters could change the median.
-    pub fn certain_clock(&self) -> BoxFuture<'_, Option<WallTime>> {
+    pub fn certain_majority_clock(&self) -> BoxFuture<'_, Option<WallTime>> {
         Box::pin(self.median_clock().map(|median| median.filter(|median| median.is_certain).map(|median| median.time)))
     }
 

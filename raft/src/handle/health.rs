@@ -42,8 +42,8 @@ impl Handle {
 
     /// The minimum latency of the last few writes to the log.
     #[must_use]
-    pub fn write_time(&self) -> Duration {
-        self.inner.peers.timeouts.writes.lock().latencies.lasting()
+    pub fn sustained_write_latency(&self) -> Duration {
+        self.inner.peers.timeouts.writes.lock().latencies.sustained()
     }
 }
 

@@ -85,7 +85,7 @@ impl Handle {
 
     /// Replaces a voter by a learner in one change. The caller must have checked that the learner has caught up. If the
     /// voter is this node itself, see [`Handle::remove_member`].
-    pub fn swap(&self, old: NodeId, new: NodeId) -> BoxFuture<'_, Result<(), MembershipError>> {
+    pub fn replace_voter(&self, old: NodeId, new: NodeId) -> BoxFuture<'_, Result<(), MembershipError>> {
         Box::pin(async move {
             if old == self.node_id() {
                 return self.defer_to_successor(None).await;
@@ -102,7 +102,7 @@ impl Handle {
     ///
     /// If this node is not among the new voters, it transfers leadership to one of them instead, and returns
     /// [`MembershipError::NotLeader`].
-    pub fn finish_change(&self) -> BoxFuture<'_, Result<(), MembershipError>> {
+    pub fn leave_joint_config(&self) -> BoxFuture<'_, Result<(), MembershipError>> {
         Box::pin(async move {
             let new_voters: BTreeSet<NodeId> = {
                 let metrics = self.inner.raft.server_metrics();

@@ -57,9 +57,9 @@ pub use self::{
     leadership::Leadership,
     propose::MAX_COMMAND,
     start::{start, start_simulated},
-    status::{Full, PeerStatus, Status},
+    status::{ClusterFull, PeerStatus, Status},
     transfer::LeaderTerm,
-    upcoming::Upcoming,
+    upcoming::UpcomingEntry,
 };
 pub(crate) use self::{propose::Answer, read::read_index_on_leader};
 use crate::{
@@ -69,7 +69,7 @@ use crate::{
     log_store::Log,
     machine::{
         JobWatch, Raft, Replica, Snapshots, Topic, WriteBehind,
-        copy::{self, Copied},
+        copy::{self, StateCopy},
     },
     network::peers::Peers,
     os::blocking,
@@ -118,13 +118,13 @@ pub(crate) struct Inner {
     /// Notified when an append stream from the leader fails.
     pub(crate) leader_stream_broken: Arc<Notify>,
     proposer: Proposer,
-    upcoming: watch::Sender<Option<Upcoming>>,
+    upcoming: watch::Sender<Option<UpcomingEntry>>,
     forwarder: Forwarder,
     pub(crate) reads: ReadIndex,
     write_behind: WriteBehind,
     fatal: watch::Sender<Option<Fatal>>,
     stopping: watch::Sender<bool>,
-    full: Mutex<Option<Full>>,
+    full: Mutex<Option<ClusterFull>>,
     tasks: Mutex<JoinSet<()>>,
 }
 
@@ -342,12 +342,12 @@ impl Handle {
 
     /// Whether the members lack memory or disk space for more state. Check this before proposing new work.
     #[must_use]
-    pub fn full(&self) -> Option<Full> {
+    pub fn full(&self) -> Option<ClusterFull> {
         self.inner.full.lock().clone()
     }
 
-    pub fn set_full(&self, full: Option<Full>) {
-        self.inner.write_behind.set_memory_short(full.as_ref().is_some_and(|full| full.of_memory));
+    pub fn set_full(&self, full: Option<ClusterFull>) {
+        self.inner.write_behind.set_memory_short(full.as_ref().is_some_and(|full| full.is_memory_short));
         *self.inner.full.lock() = full;
     }
 
@@ -358,9 +358,9 @@ impl Handle {
     }
 
     /// Subscribes to the submissions that this leader is about to propose on an idle cluster. The subscriber responds
-    /// to each value with a proposal or with [`Upcoming::add_nothing`]. The value is `None` while no entry waits.
+    /// to each value with a proposal or with [`UpcomingEntry::release`]. The value is `None` while no entry waits.
     #[must_use]
-    pub fn upcoming(&self) -> watch::Receiver<Option<Upcoming>> {
+    pub fn upcoming(&self) -> watch::Receiver<Option<UpcomingEntry>> {
         self.inner.upcoming.subscribe()
     }
 
@@ -368,7 +368,7 @@ impl Handle {
     ///
     /// # Errors
     /// If the file cannot be written, or fails verification.
-    pub fn copy_to(&self, path: std::path::PathBuf) -> BoxFuture<'_, std::io::Result<Copied>> {
+    pub fn copy_to(&self, path: std::path::PathBuf) -> BoxFuture<'_, std::io::Result<StateCopy>> {
         let Inner { replica, write_behind, snapshots, .. } = &*self.inner;
         Box::pin(copy::copy(replica.clone(), write_behind.stage(), snapshots.next_token(), path))
     }
@@ -398,7 +398,7 @@ impl Handle {
 
     /// Waits until this node has applied everything that it may have acknowledged before its restart. Returns false if
     /// that takes longer than `time_limit`; `None` waits without a limit.
-    pub fn recovered(&self, time_limit: Option<Duration>) -> BoxFuture<'_, bool> {
+    pub fn wait_for_recovery(&self, time_limit: Option<Duration>) -> BoxFuture<'_, bool> {
         Box::pin(async move { self.inner.raft.wait_for_recovery(time_limit).await.is_ok() })
     }
 

@@ -27,12 +27,12 @@ use tokio::{
     time::Instant,
 };
 
-use super::{leadership::TermClock, quorum::Quorum, upcoming::Upcoming};
+use super::{leadership::TermClock, quorum::Quorum, upcoming::UpcomingEntry};
 use crate::{
     codec,
     error::NotDone,
     machine::{Raft, Replica},
-    measured,
+    metrics,
     os::Clock,
     types::{Batch, Position, TypeConfig},
 };
@@ -179,7 +179,7 @@ pub(crate) struct Coalescer {
     term_clock: watch::Receiver<Option<TermClock>>,
     quorum: Quorum,
     clock: Arc<dyn Clock>,
-    upcoming: watch::Sender<Option<Upcoming>>,
+    upcoming: watch::Sender<Option<UpcomingEntry>>,
     incoming: mpsc::Receiver<Proposal>,
     queue: VecDeque<Proposal>,
     in_flight: FuturesUnordered<BoxFuture<'static, ()>>,
@@ -191,7 +191,7 @@ pub(crate) fn coalescer(
     term_clock: watch::Receiver<Option<TermClock>>,
     quorum: Quorum,
     clock: Arc<dyn Clock>,
-    upcoming: watch::Sender<Option<Upcoming>>,
+    upcoming: watch::Sender<Option<UpcomingEntry>>,
 ) -> (Proposer, Coalescer) {
     let (queue, incoming) = mpsc::channel(QUEUE_CAPACITY);
     let proposer = Proposer { queue, capacity: Arc::new(Semaphore::new(MAX_QUEUED_BYTES)) };
@@ -261,7 +261,7 @@ impl Coalescer {
         if !is_idle || is_from_leader_loop || self.upcoming.receiver_count() == 0 {
             return false;
         }
-        let Some(upcoming) = Upcoming::on_idle_cluster(&self.replica, data) else { return false };
+        let Some(upcoming) = UpcomingEntry::on_idle_cluster(&self.replica, data) else { return false };
         self.upcoming.send_replace(Some(upcoming.clone()));
 
         // Wait until one of the leader's loops proposes, the scheduler declines, or the time is up.
@@ -326,7 +326,7 @@ impl Coalescer {
         let started = Instant::now();
         self.in_flight.push(Box::pin(async move {
             let result = completion.await.ok();
-            measured::commits().observe(started.elapsed().as_secs_f64());
+            metrics::commit_latency().observe(started.elapsed().as_secs_f64());
             answer_batch(batch, result);
         }));
     }

@@ -10,13 +10,13 @@ use crate::types::Position;
 
 /// The members lack memory or disk space for more state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Full {
+pub struct ClusterFull {
     /// A message for users that names the affected members.
-    pub why: String,
+    pub reason: String,
     /// Whether even the jobs that are already accepted would exhaust the remaining space as they start.
     pub is_critical: bool,
     /// True if memory is short, false if disk space is.
-    pub of_memory: bool,
+    pub is_memory_short: bool,
 }
 
 /// The status of a node, see [`Handle::status`].
@@ -40,9 +40,9 @@ pub struct Status {
     pub voters: Vec<NodeId>,
     pub learners: Vec<NodeId>,
     /// Whether a membership change is in progress: the configuration is joint, or not known to be committed.
-    pub changing: bool,
+    pub is_membership_changing: bool,
     /// Whether a joint configuration is committed and has yet to be left, for example because its leader has failed.
-    pub half_changed: bool,
+    pub is_joint_committed: bool,
     /// Whether a majority seems to be reachable.
     pub quorum: bool,
     /// The replication progress of the other nodes. Empty unless this node is the leader.
@@ -58,7 +58,7 @@ pub struct Status {
 impl Status {
     /// Whether a node is a voter or a learner.
     #[must_use]
-    pub fn counts_in(&self, node: NodeId) -> bool {
+    pub fn has_member(&self, node: NodeId) -> bool {
         self.voters.contains(&node) || self.learners.contains(&node)
     }
 }
@@ -70,7 +70,7 @@ pub struct PeerStatus {
     /// Index up to which the peer's log matches the leader's.
     pub matched_index: u64,
     /// Time since the peer's last response.
-    pub heard: Option<Duration>,
+    pub since_last_response: Option<Duration>,
 }
 
 impl Handle {
@@ -88,7 +88,7 @@ impl Handle {
         let peers = replication.map(|(node, matched)| PeerStatus {
             node: *node,
             matched_index: matched.map_or(0, |id| id.index()),
-            heard: heartbeat(node).map(|heard| heard.elapsed()),
+            since_last_response: heartbeat(node).map(|heard| heard.elapsed()),
         });
 
         let committed = metrics.local_committed.max(applied);
@@ -109,8 +109,8 @@ impl Handle {
             purged_index: metrics.purged.map_or(0, |id| id.index()),
             voters: membership.voter_ids().collect(),
             learners: membership.membership().non_write_voter_ids().collect(),
-            changing: is_joint || is_pending,
-            half_changed: is_joint && !is_pending,
+            is_membership_changing: is_joint || is_pending,
+            is_joint_committed: is_joint && !is_pending,
             quorum: leader.is_some(),
             peers: peers.collect(),
             hash,

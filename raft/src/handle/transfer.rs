@@ -48,7 +48,7 @@ impl Handle {
     /// # Errors
     /// - [`MembershipError::Refused`] if the successor is not a voter or does not respond. Nothing has changed.
     /// - [`MembershipError::NoQuorum`] if no leader is known. Nothing has changed.
-    /// - [`MembershipError::OtherLeads`] if another node was elected.
+    /// - [`MembershipError::OtherElected`] if another node was elected.
     /// - [`MembershipError::Unknown`] if the leader was asked and did not answer, or if no other node led within the
     ///   time limit.
     pub fn transfer_leader(&self, to: Option<NodeId>) -> BoxFuture<'_, Result<LeaderTerm, MembershipError>> {
@@ -73,7 +73,7 @@ impl Handle {
                 elected.map_err(|_| MembershipError::Unknown("no other node has taken over yet".to_owned()))?;
             match to {
                 Some(to) if to != elected.leader => {
-                    Err(MembershipError::OtherLeads { leader: elected.leader, term: elected.term })
+                    Err(MembershipError::OtherElected { leader: elected.leader, term: elected.term })
                 }
                 _ => Ok(elected),
             }

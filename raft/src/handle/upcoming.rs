@@ -20,15 +20,17 @@ const MAX_ENTRY_DELAY: Duration = Duration::from_millis(1);
 
 /// A log entry with submissions that is held back for the scheduler.
 #[derive(Clone)]
-pub struct Upcoming {
+pub struct UpcomingEntry {
     next: State,
     released: Arc<Notify>,
 }
 
-impl Upcoming {
+impl UpcomingEntry {
     /// Returns `None` if the entry is large, if it does more than submit jobs, or if no job could be assigned at once.
     pub(super) fn on_idle_cluster(replica: &Replica, batch: &Batch) -> Option<Self> {
-        if batch.commands.len() > MAX_HELD_BYTES || !replica.with(|replicated| replicated.state.waits_for_jobs()) {
+        if batch.commands.len() > MAX_HELD_BYTES
+            || !replica.with(|replicated| replicated.state.can_assign_immediately())
+        {
             return None;
         }
         Some(Self::new(machine::after_submissions(&replica.replicated(), batch)?))
@@ -40,12 +42,12 @@ impl Upcoming {
 
     /// The state as it will be once the entry is committed.
     #[must_use]
-    pub fn next(&self) -> &State {
+    pub fn next_state(&self) -> &State {
         &self.next
     }
 
     /// Releases the entry, because the scheduler has nothing to add.
-    pub fn add_nothing(&self) {
+    pub fn release(&self) {
         self.released.notify_one();
     }
 
@@ -64,9 +66,9 @@ mod tests {
 
     #[tokio::test]
     async fn an_entry_waits_for_the_loop_only_for_a_limited_time() {
-        let upcoming = Upcoming::new(State::default());
+        let upcoming = UpcomingEntry::new(State::default());
         assert!(upcoming.released().now_or_never().is_none());
-        upcoming.clone().add_nothing();
+        upcoming.clone().release();
         assert!(upcoming.released().now_or_never().is_some());
         upcoming.released().await;
     }

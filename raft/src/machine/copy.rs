@@ -5,10 +5,10 @@ use std::{fs::File, io, path::PathBuf, sync::Arc};
 use hodei_state::State;
 
 use super::{SnapshotFile, replica::Replica, snapshot, unused_payloads::StatePin, write_behind::WriteBehindHandle};
-use crate::{os::at_leisure, types::Position};
+use crate::{os::run_at_low_priority, types::Position};
 
 /// A copy of the state in a file. Its payload files stay on disk until this value is dropped.
-pub struct Copied {
+pub struct StateCopy {
     pub position: Position,
     pub state: State,
     /// The payload files that the state refers to, each named by its digest.
@@ -16,7 +16,7 @@ pub struct Copied {
     _pin: StatePin,
 }
 
-impl std::fmt::Debug for Copied {
+impl std::fmt::Debug for StateCopy {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Copied").field("position", &self.position).finish_non_exhaustive()
     }
@@ -29,12 +29,12 @@ pub(crate) async fn copy(
     stage: WriteBehindHandle,
     token: u64,
     path: PathBuf,
-) -> io::Result<Copied> {
+) -> io::Result<StateCopy> {
     let (replicated, pin) = replica
         .with(|replicated| (replicated.clone(), StatePin::new(replica.clone(), token, replicated.state.clone())));
     stage.payloads_durable().await?;
 
-    at_leisure(move || {
+    run_at_low_priority(move || {
         let digests: Vec<_> = hodei_state::payload_digests(&replicated.state).collect();
         // Only this process reads the copy. Syncing it would needlessly delay the syncs of the WAL.
         snapshot::write_to(File::create(&path)?, &replicated, digests)?;
@@ -45,7 +45,7 @@ pub(crate) async fn copy(
 
         let payloads = written.digests.iter().map(|digest| replica.payloads.path(digest)).collect();
         let position = replicated.applied.map_or_else(Position::default, Position::from);
-        Ok(Copied { position, state: replicated.state, payloads, _pin: pin })
+        Ok(StateCopy { position, state: replicated.state, payloads, _pin: pin })
     })
     .await?
 }

@@ -24,7 +24,7 @@ use super::{
     snapshot::{self, SnapshotFile},
 };
 use crate::{
-    config::Storage,
+    config::StorageConfig,
     error::StartError,
     log_store::entry,
     os::{RealFs, SystemEntropy},
@@ -50,7 +50,7 @@ pub struct SalvagedReplica {
 
 /// The parameters for restoring a backup.
 #[derive(Clone, Debug)]
-pub struct Backup {
+pub struct RestoreOptions {
     /// When the backup was taken.
     pub taken_at: Millis,
     /// The new node, and the member that it replaces.
@@ -75,7 +75,7 @@ impl SalvagedReplica {
     ///
     /// # Errors
     /// If the disk fails, or if too little is left to rebuild a state.
-    pub fn read(dir: &Path, storage: &Storage) -> Result<Self, StartError> {
+    pub fn read(dir: &Path, storage: &StorageConfig) -> Result<Self, StartError> {
         let log = salvage::salvage(&RealFs, &dir.join("wal"))?;
         let mut damage = log.damage;
         let replicated = newest_intact_state(dir, storage, &mut damage)?;
@@ -111,7 +111,7 @@ impl SalvagedReplica {
     ///
     /// # Errors
     /// If the file or one of its payloads is damaged or missing.
-    pub fn of_copy(copy: &Path, payloads: &Path) -> Result<Self, StartError> {
+    pub fn from_copy(copy: &Path, payloads: &Path) -> Result<Self, StartError> {
         let read = SnapshotFile::open(copy).and_then(|(_, snapshot)| snapshot.load());
         let replicated = read.map_err(|error| StartError::Unrebuildable(error.to_string()))?;
 
@@ -161,7 +161,7 @@ impl SalvagedReplica {
     ///
     /// # Errors
     /// If the state rejects the restore, or if the disk fails.
-    pub fn write_restored(mut self, into: &Path, backup: &Backup, wall: Millis) -> Result<NodeId, StartError> {
+    pub fn write_restored(mut self, into: &Path, backup: &RestoreOptions, wall: Millis) -> Result<NodeId, StartError> {
         let seconds = wall.0.saturating_sub(backup.taken_at.0) / 1_000;
         let index = self.position().index + INDEX_GAP + seconds.saturating_mul(INDEX_GAP_PER_SECOND);
         let id = EntryId { term: self.term + 1, index };
@@ -212,7 +212,7 @@ impl SalvagedReplica {
 /// Returns the newest intact state among the stored ones.
 fn newest_intact_state(
     dir: &Path,
-    storage: &Storage,
+    storage: &StorageConfig,
     damage: &mut Vec<String>,
 ) -> Result<Option<ReplicatedState>, StartError> {
     let stored = SledStore::read(&dir.join("db"), storage.sled_cache);

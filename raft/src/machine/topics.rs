@@ -140,11 +140,11 @@ fn changed_item(key: &RowKey) -> ChangedItem {
         | RowKey::Attempt(job, _)
         | RowKey::AttemptUsage(job, _)
         | RowKey::LogPart(job, _, _)
-        | RowKey::Terms(job)
+        | RowKey::JobOptions(job)
         | RowKey::Array(job)
         | RowKey::TaskStates(job, _)
         | RowKey::Entries(job, _)
-        | RowKey::Need(_, job)
+        | RowKey::Dependency(_, job)
         | RowKey::Values(job)
         | RowKey::JobFiles(job, _)
         | RowKey::Uploading(job, _)
@@ -184,7 +184,7 @@ fn changed_item(key: &RowKey) -> ChangedItem {
         RowKey::Schedule(_) | RowKey::ScheduledWork(_) | RowKey::OpenRun(..) => ChangedItem::Schedules,
         RowKey::Secret(_) | RowKey::SecretsKey(_) => ChangedItem::Secrets,
         RowKey::Events(..) => ChangedItem::Events,
-        RowKey::MadeWorker(worker) => ChangedItem::ProvisionedWorker(*worker),
+        RowKey::ProvisionedWorker(worker) => ChangedItem::ProvisionedWorker(*worker),
         RowKey::Provider(_) | RowKey::Pool(_) => ChangedItem::Providers,
     }
 }

@@ -4,7 +4,7 @@ use std::{future::Future, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use hodei_proto::{
-    MAX_MESSAGE,
+    MAX_MESSAGE_BYTES,
     v1::{RaftMessage, raft_service_client::RaftServiceClient},
 };
 use hodei_state::ids::NodeId;
@@ -14,7 +14,7 @@ use tonic::{Code, Request, Response, Status, transport::Channel};
 
 use crate::{
     codec,
-    config::{Config, Dialer, Founding},
+    config::{Config, Dialer, FoundingId},
     timing::Timeouts,
     types::TypeConfig,
 };
@@ -48,7 +48,7 @@ pub(crate) struct Peers {
     pub(crate) me: NodeId,
     pub(crate) timeouts: Timeouts,
     cluster: Arc<str>,
-    founding: Founding,
+    founding: FoundingId,
     dialer: Arc<dyn Dialer>,
 }
 
@@ -62,8 +62,8 @@ impl Peers {
     pub(crate) fn client(&self, to: NodeId) -> Result<RaftServiceClient<Channel>, CallError> {
         let channel = self.dialer.channel(to).ok_or(CallError::NoAddress(to))?;
         Ok(RaftServiceClient::new(channel)
-            .max_decoding_message_size(MAX_MESSAGE)
-            .max_encoding_message_size(MAX_MESSAGE))
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(MAX_MESSAGE_BYTES))
     }
 
     /// Creates the envelope of a single call, or of the first message in a stream.
@@ -104,7 +104,7 @@ impl Peers {
                 self.cluster, message.cluster_id
             ))));
         }
-        if self.founding.differs_from(Founding(message.founding)) {
+        if self.founding.differs_from(FoundingId(message.founding)) {
             return Err(Box::new(Status::failed_precondition("this node belongs to another founding of the cluster")));
         }
         if message.to != self.me {

@@ -9,7 +9,7 @@ use std::{pin::Pin, sync::Arc, time::Duration};
 
 use futures::{FutureExt, Stream, StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use hodei_proto::{
-    MAX_MESSAGE,
+    MAX_MESSAGE_BYTES,
     v1::{
         RaftMessage,
         raft_service_server::{RaftService, RaftServiceServer},
@@ -64,7 +64,9 @@ impl Service {
     /// Creates the server with the message limits that nodes need.
     #[must_use]
     pub fn into_server(self) -> RaftServiceServer<Self> {
-        RaftServiceServer::new(self).max_decoding_message_size(MAX_MESSAGE).max_encoding_message_size(MAX_MESSAGE)
+        RaftServiceServer::new(self)
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(MAX_MESSAGE_BYTES)
     }
 
     fn decode_request<T: serde::de::DeserializeOwned>(&self, request: &Request<RaftMessage>) -> Result<T, Status> {

@@ -12,7 +12,7 @@ use super::{
     summary::{LogSummary, clip},
 };
 use crate::{
-    measured,
+    metrics,
     os::{File, Fs},
 };
 
@@ -131,7 +131,7 @@ impl<F: Fs> Engine<F> {
         if !hodei_state::armed!("bug::log-not-synced") {
             let started = Instant::now();
             file.sync_data().map_err(Failure::sync("fdatasync of the log"))?;
-            measured::fsyncs().observe(started.elapsed().as_secs_f64());
+            metrics::fsync_latency().observe(started.elapsed().as_secs_f64());
         }
         hodei_state::failpoint!("wal::after-fsync");
 

@@ -30,7 +30,7 @@ use super::{
     fatal::PanicGuard,
     index::{Index, ReadPlan},
     recover,
-    steps::Steps,
+    steps::WalStepper,
     threads::{DurableCallback, Marker, Permit, QueuedRecords, SegmentDir, SegmentPreparer, SegmentRemover, Writer},
 };
 use crate::os::{Entropy, Fs, RealFs};
@@ -66,7 +66,7 @@ impl<F: Fs> Wal<F> {
         entropy: Arc<dyn Entropy>,
     ) -> Result<(Self, Recovered), OpenError> {
         let (wal, recovered, steps, preparer) = Self::assemble(fs, dir, options, entropy)?;
-        let Steps { writer, queued, groups, marker, unmarked, remover, freed } = steps;
+        let WalStepper { writer, queued, groups, marker, unmarked, remover, freed } = steps;
 
         wal.waits_for_disk_space.store(true, Ordering::Relaxed);
         *wal.threads.lock() = vec![
@@ -78,7 +78,7 @@ impl<F: Fs> Wal<F> {
         Ok((wal, recovered))
     }
 
-    /// Like [`Wal::open`], but starts no threads. The caller performs the writes through [`Steps`].
+    /// Like [`Wal::open`], but starts no threads. The caller performs the writes through [`WalStepper`].
     ///
     /// # Errors
     /// See [`recover::open`].
@@ -87,7 +87,7 @@ impl<F: Fs> Wal<F> {
         dir: &Path,
         options: &Options,
         entropy: Arc<dyn Entropy>,
-    ) -> Result<(Self, Recovered, Steps<F>), OpenError> {
+    ) -> Result<(Self, Recovered, WalStepper<F>), OpenError> {
         // Without a preparer the writer prepares its segments itself.
         let (wal, recovered, steps, _) = Self::assemble(fs, dir, options, entropy)?;
         Ok((wal, recovered, steps))
@@ -99,7 +99,7 @@ impl<F: Fs> Wal<F> {
         dir: &Path,
         options: &Options,
         entropy: Arc<dyn Entropy>,
-    ) -> Result<(Self, Recovered, Steps<F>, SegmentPreparer<F>), OpenError> {
+    ) -> Result<(Self, Recovered, WalStepper<F>, SegmentPreparer<F>), OpenError> {
         let opened = recover::open(fs, dir, options, &*entropy)?;
         let point = DurablePoint { lsn: opened.recovered.lsn, last: opened.recovered.last };
         let (publisher, durable) = durable(point);
@@ -124,7 +124,7 @@ impl<F: Fs> Wal<F> {
         };
         let marker = Marker { file: opened.mark, publisher, removals, durable_tail: None };
         let remover = SegmentRemover { store: store.clone(), index: index.clone() };
-        let steps = Steps { writer, queued, groups, marker, unmarked, remover, freed };
+        let steps = WalStepper { writer, queued, groups, marker, unmarked, remover, freed };
 
         let total_permits = (options.queue_bytes / BYTES_PER_PERMIT).max(1);
         let wal = Self {

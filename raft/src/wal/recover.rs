@@ -34,7 +34,7 @@ pub struct Recovered {
 }
 
 /// An open log whose threads do not run yet.
-pub struct Opened<F: Fs> {
+pub struct OpenedLog<F: Fs> {
     pub engine: Engine<F>,
     pub mark: MarkFile<F::File>,
     pub index: Index<F::File>,
@@ -45,7 +45,7 @@ pub struct Opened<F: Fs> {
 ///
 /// # Errors
 /// [`OpenError::Quarantined`] if data that this replica has acknowledged is missing or damaged.
-pub fn open<F: Fs>(fs: &F, dir: &Path, options: &Options, entropy: &dyn Entropy) -> Result<Opened<F>, OpenError> {
+pub fn open<F: Fs>(fs: &F, dir: &Path, options: &Options, entropy: &dyn Entropy) -> Result<OpenedLog<F>, OpenError> {
     fs.create_dir_all(dir).map_err(OpenError::io(format!("create {}", dir.display())))?;
     let names = fs.list(dir).map_err(OpenError::io(format!("list {}", dir.display())))?;
     for name in names.iter().filter(|name| name.ends_with(".tmp")) {
@@ -89,7 +89,7 @@ struct Opener<'a, F> {
 
 impl<F: Fs> Opener<'_, F> {
     /// Creates a log: first the mark, then the first segment.
-    fn create(&self, mark: Option<(MarkFile<F::File>, Mark)>) -> Result<Opened<F>, OpenError> {
+    fn create(&self, mark: Option<(MarkFile<F::File>, Mark)>) -> Result<OpenedLog<F>, OpenError> {
         let (file, mark) = match mark {
             Some(existing) => existing,
             None => {
@@ -110,7 +110,7 @@ impl<F: Fs> Opener<'_, F> {
         file: MarkFile<F::File>,
         mark: Mark,
         tail: Option<&Tail>,
-    ) -> Result<Opened<F>, OpenError> {
+    ) -> Result<OpenedLog<F>, OpenError> {
         let mut replay: Option<Replay<F::File>> = None;
         let mut last = None;
         for (position, base) in bases.iter().enumerate() {
@@ -144,7 +144,7 @@ impl<F: Fs> Opener<'_, F> {
         last: Option<&(LoadedSegment<F::File>, usize)>,
         mut file: MarkFile<F::File>,
         mark: &Mark,
-    ) -> Result<Opened<F>, OpenError> {
+    ) -> Result<OpenedLog<F>, OpenError> {
         let (base, records, torn) = match last {
             Some((loaded, end)) => {
                 let torn = loaded.bytes[*end..].iter().any(|byte| *byte != 0);
@@ -176,7 +176,7 @@ impl<F: Fs> Opener<'_, F> {
             offset,
             buffer: Vec::new(),
         };
-        Ok(Opened { engine, mark: file, index: replay.index, recovered })
+        Ok(OpenedLog { engine, mark: file, index: replay.index, recovered })
     }
 
     fn rewrite(&self, base: &LogSummary, records: &[u8]) -> Result<Segment<F::File>, Failure> {

@@ -18,7 +18,7 @@ use crate::os::{File, Fs};
 
 /// The readable part of a log.
 #[derive(Debug, Default)]
-pub struct Salvaged {
+pub struct SalvagedLog {
     /// The intact parts of the log, oldest first, each with its entries by index. The damaged records between two parts
     /// may have replaced entries of an earlier part.
     pub intact_parts: Vec<BTreeMap<u64, (EntryId, Bytes)>>,
@@ -32,7 +32,7 @@ pub struct Salvaged {
 ///
 /// # Errors
 /// Only if the disk fails.
-pub fn salvage<F: Fs>(fs: &F, dir: &Path) -> Result<Salvaged, OpenError> {
+pub fn salvage<F: Fs>(fs: &F, dir: &Path) -> Result<SalvagedLog, OpenError> {
     let names = match fs.list(dir) {
         Ok(names) => names,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
@@ -81,7 +81,7 @@ struct Reader {
     matches_mark: bool,
     /// The summary of the log up to the last record that was read.
     summary: Option<LogSummary>,
-    salvaged: Salvaged,
+    salvaged: SalvagedLog,
 }
 
 impl Reader {

@@ -1,6 +1,6 @@
 //! Runs the work of the log's threads step by step, for simulations with one thread and a simulated time.
 //!
-//! [`Wal::open_stepped`](super::Wal::open_stepped) returns a log without threads, and its [`Steps`]. Their owner
+//! [`Wal::open_stepped`](super::Wal::open_stepped) returns a log without threads, and its [`WalStepper`]. Their owner
 //! decides when the next group is written and when it is marked, and handles the errors of the disk.
 
 use std::sync::mpsc;
@@ -14,7 +14,7 @@ use super::{
 use crate::os::Fs;
 
 /// The work of writer, marker and remover, and the queues between them.
-pub struct Steps<F: Fs> {
+pub struct WalStepper<F: Fs> {
     pub(super) writer: Writer<F>,
     pub(super) queued: mpsc::Receiver<QueuedRecords>,
     pub(super) groups: mpsc::SyncSender<WriterEvent>,
@@ -24,8 +24,8 @@ pub struct Steps<F: Fs> {
     pub(super) freed: mpsc::Receiver<Vec<Lsn>>,
 }
 
-impl<F: Fs> Steps<F> {
-    /// Writes and syncs one group of the waiting records. Returns `None` if none are waiting. Call [`Steps::mark`]
+impl<F: Fs> WalStepper<F> {
+    /// Writes and syncs one group of the waiting records. Returns `None` if none are waiting. Call [`WalStepper::mark`]
     /// often enough: this blocks when 32 written groups wait for their mark.
     ///
     /// # Errors
@@ -52,7 +52,7 @@ impl<F: Fs> Steps<F> {
     /// Marks the written groups, acknowledges them, and removes the segments that they freed.
     ///
     /// # Errors
-    /// See [`Steps::write`].
+    /// See [`WalStepper::write`].
     pub fn mark(&mut self) -> Result<(), Failure> {
         let Ok(first) = self.unmarked.try_recv() else { return Ok(()) };
         self.marker.mark(first, &self.unmarked)?;

@@ -36,7 +36,7 @@
 //! - **Pipeline**: a named group of jobs. **Held job**: a pending job that is not in the queue until a user starts it
 //!   (`model/pipeline.rs`).
 //! - **Array**: a job that stands for many tasks. Each becomes a job of its own when a worker has capacity (`model/array.rs`).
-//!   **Dependency**: an edge to an upstream job that has to end first (`model/needs.rs`).
+//!   **Dependency**: an edge to an upstream job that has to end first (`model/dependencies.rs`).
 //!   **Gang**: an array whose tasks start and end together, on distinct workers (`model/gang.rs`).
 //! - **Limit**: the concurrency limit of a group of jobs (`model/limit.rs`). **Schedule**: a recurring job or pipeline
 //!   (`model/schedule.rs`). **Template**: a pipeline file with a name (`model/template.rs`).
@@ -88,12 +88,12 @@ pub use command::{
     level::{self, FEATURE_LEVEL},
     validate,
 };
-pub use format::{invalid, more};
+pub use format::{extensions, invalid};
 pub use hodei_common::{armed, failpoint};
 pub use model::{
-    access, agent, array, attended, ca, captured, clock_step, condition, delivery, events, files, fit, flapping,
-    footprint, gang, ids, job, key, limit, needs, outcome, pipeline, provider, registry, retention, schedule, score,
-    secret, secret_link, secrets_key, spec, start_time, team, template, usage,
+    access, agent, array, ca, captured, clock_step, condition, delivery, dependencies, events, files, fit, flapping,
+    footprint, gang, ids, interactive, job, key, limit, outcome, pipeline, provider, registry, retention, schedule,
+    score, secret, secret_link, secrets_key, spec, start_time, team, template, usage,
 };
 pub use model::{fit::architecture_name, ids::Now};
 pub use state::{
@@ -108,6 +108,6 @@ pub use state::{
 
 /// What other crates need of the stored format.
 pub mod codec {
-    pub use crate::format::codec::{CodecError, MAX_ROW, encode};
+    pub use crate::format::codec::{CodecError, MAX_ROW_BYTES, encode};
     pub use crate::model::spec::{decode_execution, encode_execution};
 }

@@ -5,9 +5,9 @@ use hodei_state::{
     access::Rights,
     array::{TaskNumbers, TaskSet},
     command::{AccessCommand, Command, CreatePipeline, PutLimit, Submission, SubmitJob},
+    extensions::Extensions,
     ids::{Caller, JobId, PipelineId, SessionId, WallTime, WorkerId},
     invariants,
-    more::More,
     outcome::Outcome,
     registry::{Capacity, SessionRef},
     spec::{Body, JobSpec, Resources, defaults},
@@ -31,12 +31,12 @@ fn lab(rights: Rights) -> World {
 
 fn put_team(world: &mut World, name: &str, members: &[Caller]) {
     let members = members.iter().filter_map(|member| member.user()).collect();
-    world.apply(ADMIN, AccessCommand::PutTeam { name: name.into(), members, more: More::default() }.into());
+    world.apply(ADMIN, AccessCommand::PutTeam { name: name.into(), members, extensions: Extensions::default() }.into());
 }
 
 fn set_default(user: Caller, team: Option<&str>) -> Command {
     let user = user.user().unwrap();
-    AccessCommand::SetDefaultTeam { user, team: team.map(Into::into), more: More::default() }.into()
+    AccessCommand::SetDefaultTeam { user, team: team.map(Into::into), extensions: Extensions::default() }.into()
 }
 
 fn id(number: u128) -> JobId {
@@ -111,7 +111,7 @@ fn only_administrators_set_a_default_team_and_it_ends_with_the_membership_or_the
     world.apply(ADMIN, set_default(BOB, Some(OPS)));
     put_team(&mut world, OPS, &[]);
     assert_eq!([ANA, BOB].map(|user| world.state.default_team(user)), [None, Some(OPS.to_owned())]);
-    world.apply(ADMIN, AccessCommand::RemoveTeam { name: OPS.into(), more: More::default() }.into());
+    world.apply(ADMIN, AccessCommand::RemoveTeam { name: OPS.into(), extensions: Extensions::default() }.into());
     assert_eq!(world.state.default_team(BOB), None);
 }
 
@@ -123,8 +123,12 @@ fn a_limit_counts_plain_jobs_tasks_and_gangs() {
     for first in [plain(), Submission { tasks, ..plain() }, Submission { machines: Some(2), ..plain() }] {
         let mut world = lab(Rights::Shared);
         (1..=2).for_each(|worker| world.add_worker(worker, GPUS, false, None));
-        let limit =
-            PutLimit { name: format!("team:{TEAM}"), running: Some(Some(2)), weight: None, more: More::default() };
+        let limit = PutLimit {
+            name: format!("team:{TEAM}"),
+            running: Some(Some(2)),
+            weight: None,
+            extensions: Extensions::default(),
+        };
         world.apply(ADMIN, Command::PutLimit(Box::new(limit)));
         world.apply(ADMIN, set_default(ANA, Some(TEAM)));
         // The members of a gang count as one job.
@@ -164,8 +168,8 @@ fn a_retry_keeps_the_charged_team_if_its_owner_may_and_else_gets_the_default() {
 fn the_jobs_of_a_pipeline_are_charged_as_the_pipeline() {
     let mut world = lab(Rights::Private);
     world.apply(ADMIN, set_default(ANA, Some(TEAM)));
-    let named = More::default().with(CreatePipeline::CHARGED_TEAM, &OPS.to_owned());
-    for (number, more, expected) in [(1, named, OPS), (2, More::default(), TEAM)] {
+    let named = Extensions::default().with(CreatePipeline::CHARGED_TEAM, &OPS.to_owned());
+    for (number, extensions, expected) in [(1, named, OPS), (2, Extensions::default(), TEAM)] {
         let pipeline = PipelineId(id(number + 10).0);
         let create = CreatePipeline {
             pipeline,
@@ -173,7 +177,7 @@ fn the_jobs_of_a_pipeline_are_charged_as_the_pipeline() {
             description: None,
             idempotency_key: None,
             digest: [0; 32],
-            more,
+            extensions,
         };
         world.apply(ANA, Command::CreatePipeline(Box::new(create)));
         world.apply(ANA, Submission { pipeline: Some(pipeline), ..job(number, None, None) }.into_command());
@@ -229,7 +233,7 @@ fn a_team_leaves_the_last_shared_gpu_while_its_own_worker_has_one() {
 fn usage_counts_for_the_charged_team_which_does_not_see_the_queue() {
     let mut world = lab(Rights::Private);
     world.add_worker(1, GPUS, true, None);
-    world.apply(NODE, Command::ReachTime { now: WallTime(world.now), more: More::default() });
+    world.apply(NODE, Command::ReachTime { now: WallTime(world.now), extensions: Extensions::default() });
     world.apply(ANA, job(1, Some(TEAM), None).into_command());
     world.apply(ANA, job(2, None, Some(TEAM)).into_command());
     start(&mut world);

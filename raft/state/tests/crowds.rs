@@ -4,20 +4,20 @@
 use std::collections::BTreeMap;
 
 use hodei_scheduler::{
-    Liveness, Plan, Want,
-    explain::{Start, Subject, explain},
+    Liveness, Plan, PlannedWorker,
+    explain::{StartEstimate, Subject, explain},
     plan, provision,
     verdict::WorkerVerdict,
 };
 use hodei_state::{
     Now, State,
     command::{
-        Command, CreateToken, Envelope, Init, OpenSession, PutPool, PutProvider, SubmitJob, UseToken, WantWorker,
+        Command, CreateToken, Envelope, Init, OpenSession, OrderWorker, PutPool, PutProvider, SubmitJob, UseToken,
     },
+    extensions::Extensions,
     ids::{AttemptRef, Caller, ClusterId, JobId, Millis, Mono, Role, SessionId, TokenId, UserId, WorkerId},
     job::{JobState, LogEnd, Reason},
     level::FEATURE_LEVEL,
-    more::More,
     outcome::Outcome,
     provider::Pull,
     registry::{AgentInfo, Capacity, SessionRef},
@@ -135,7 +135,8 @@ impl World {
     /// Creates a pool with this maximum of workers, each for one job.
     fn make_workers(&mut self, max: u32) {
         let (name, kind) = ("docker".to_string(), "docker".to_string());
-        let provider = PutProvider { name, kind, settings: [].into(), node: Some(1), more: More::default() };
+        let provider =
+            PutProvider { name, kind, settings: [].into(), node: Some(1), extensions: Extensions::default() };
         self.apply(ADMIN, Command::PutProvider(Box::new(provider)));
         let pool = PutPool {
             name: "builders".to_string(),
@@ -149,7 +150,7 @@ impl World {
             idle_ms: 60_000,
             jobs_per_worker: 1,
             pull: Pull::Missing,
-            more: More::default(),
+            extensions: Extensions::default(),
         };
         self.apply(ADMIN, Command::PutPool(Box::new(pool)));
     }
@@ -157,14 +158,15 @@ impl World {
     /// Decides about workers, as the leader does. Applies the wants, and returns the other commands.
     fn provision(&mut self) -> (usize, Vec<Command>, Option<Millis>) {
         let decided = provision(&self.state, self.liveness.memory(), self.now(), &Plan::default());
-        self.liveness.provisioned(&decided);
-        let wants = decided.wants.len();
-        for Want { pool, number, provider, image, size } in decided.wants {
+        self.liveness.record_provision(&decided);
+        let wants = decided.orders.len();
+        for PlannedWorker { pool, number, provider, image, size } in decided.orders {
             self.wanted += 1;
             let (worker, mut secret) = (WorkerId(10_000 + self.wanted), [5; 32]);
             secret[..16].copy_from_slice(&worker.0.to_be_bytes());
-            let want = WantWorker { worker, secret, pool, number, provider, image, size, more: More::default() };
-            self.apply(NODE, Command::WantWorker(Box::new(want)));
+            let want =
+                OrderWorker { worker, secret, pool, number, provider, image, size, extensions: Extensions::default() };
+            self.apply(NODE, Command::OrderWorker(Box::new(want)));
         }
         (wants, decided.commands, decided.wake_at)
     }
@@ -179,7 +181,7 @@ impl World {
 
     pub(crate) fn plan(&mut self) -> Plan {
         let planned = plan(&self.state, &self.liveness, self.now());
-        self.liveness.planned(&self.state, &planned, Mono(self.now));
+        self.liveness.record_plan(&self.state, &planned, Mono(self.now));
         planned
     }
 
@@ -234,7 +236,7 @@ fn workers_on_their_way_for_other_jobs_stay() {
     }
     world.apply(ADMIN, Command::CancelJob { job: last, reason: String::new() });
     let (_, commands, _) = world.provision();
-    assert_eq!(commands, [Command::ReleaseWorker { worker: WorkerId(10_001), more: More::default() }]);
+    assert_eq!(commands, [Command::ReleaseWorker { worker: WorkerId(10_001), extensions: Extensions::default() }]);
 }
 
 /// The leader finds changed attempts by comparing two copies of an index, which here spans many nodes of its tree. Each
@@ -272,9 +274,9 @@ fn an_explanation_reads_the_timeouts_of_ten_thousand_attempts_at_most() {
     let job = world.submit_spec(spec);
     let found = explain(&world.state, Some(world.liveness.memory()), world.now(), Subject::Job(job)).unwrap();
     let end = Millis(world.now + 60_000);
-    assert_eq!(found.start, Some(Start::ByTimeouts(end)));
+    assert_eq!(found.start, Some(StartEstimate::ByTimeouts(end)));
     let told = found.workers.iter().map(|(_, verdict)| match verdict {
-        WorkerVerdict::NoRoom { held_by, free_by, .. } => (held_by.len(), *free_by),
+        WorkerVerdict::NoCapacity { held_by, free_by, .. } => (held_by.len(), *free_by),
         other => panic!("{other:?}"),
     });
     assert_eq!(Vec::from_iter(told), [&[(5, Some(end)); 10][..], &[(5, None)]].concat());

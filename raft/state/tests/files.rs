@@ -2,16 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use hodei_scheduler::{Retention, Room, make_room, retention};
+use hodei_scheduler::{Retention, SpaceRequest, free_disk_space, retention};
 use hodei_state::{
     FEATURE_LEVEL, RowKey, State,
     array::{TaskNumbers, TaskSet},
-    command::{Command, Envelope, JobFinished, RetentionCommand, SubmitJob, SubmitOnTerms},
+    command::{Command, Envelope, JobFinished, RetentionCommand, SubmitJob, SubmitWithOptions},
+    extensions::Extensions,
     files::{BundleInfo, Digest, Input, JobFiles, MAX_INPUTS, Output, StoredBundle, UPLOAD_TTL_MS},
     ids::{Caller, JobId, Millis, SessionId, WorkerId},
     invariants,
     job::{LogEnd, Reason},
-    more::More,
     outcome::{Outcome, Refusal},
     registry::SessionRef,
     score::Choice,
@@ -64,7 +64,10 @@ impl Cluster {
 
     fn upload(&mut self, digest: Digest) {
         let StoredBundle { info, holders } = stored(digest);
-        assert_eq!(self.apply(NODE, Command::AddBundle { info, holders, more: More::default() }), Outcome::Done);
+        assert_eq!(
+            self.apply(NODE, Command::AddBundle { info, holders, extensions: Extensions::default() }),
+            Outcome::Done
+        );
     }
 
     /// Submits an array of tasks that are numbered from 0.
@@ -75,10 +78,11 @@ impl Cluster {
     fn submit_with(&mut self, job: JobId, count: u32, files: &JobFiles, brought: Option<Digest>) -> Outcome {
         let spec = JobSpec { lost_after_ms: 5_000, body: Body::Inline(vec![1]), ..JobSpec::default() };
         let tasks = TaskSet { numbers: vec![TaskNumbers { first: 0, step: 1, count }], ..TaskSet::default() };
-        let more = More::default().with(SubmitOnTerms::TASKS, &tasks).with(SubmitOnTerms::FILES, files);
+        let extensions =
+            Extensions::default().with(SubmitWithOptions::TASKS, &tasks).with(SubmitWithOptions::FILES, files);
         let job = SubmitJob { job, digest: [0; 32], idempotency_key: None, spec };
-        let submission = SubmitOnTerms { job, pipeline: None, description: None, hold: false, more };
-        let command = Command::SubmitOnTerms(Box::new(submission));
+        let submission = SubmitWithOptions { job, pipeline: None, description: None, hold: false, extensions };
+        let command = Command::SubmitWithOptions(Box::new(submission));
         self.apply(ADMIN, brought.into_iter().fold(command, |command, digest| command.with_bundle(&stored(digest))))
     }
 
@@ -91,15 +95,24 @@ impl Cluster {
             heartbeat: 1,
             choice: Choice::default(),
             ahead: false,
-            more: More::default(),
+            extensions: Extensions::default(),
         };
         while let Outcome::Assigned { attempt } = self.apply(NODE, start.clone()) {
             let number = self.state.task(attempt.job).unwrap().1;
             let (digest, succeeds) = task(number);
-            let (reason, more) =
-                (Reason::Exited { code: i32::from(!succeeds) }, More::default().with(JobFinished::OUTPUTS, &digest));
-            let finished =
-                JobFinished { attempt, by: ON, reason, log: LogEnd::default(), part: None, values: [].into(), more };
+            let (reason, extensions) = (
+                Reason::Exited { code: i32::from(!succeeds) },
+                Extensions::default().with(JobFinished::OUTPUTS, &digest),
+            );
+            let finished = JobFinished {
+                attempt,
+                by: ON,
+                reason,
+                log: LogEnd::default(),
+                part: None,
+                values: [].into(),
+                extensions,
+            };
             let mut result = Command::JobFinished(Box::new(finished));
             if number.is_multiple_of(2) {
                 self.upload(digest);
@@ -365,7 +378,8 @@ fn three_arrays() -> Cluster {
 fn room_is_made_by_bytes_from_the_oldest_work_that_nothing_needs_and_the_archive_has() {
     let mut cluster = three_arrays();
     let removed = |cluster: &Cluster, bytes, awaits_archive| -> Vec<u128> {
-        let commands = make_room(&cluster.state, Room { bytes, ended_before: cluster.now, awaits_archive });
+        let commands =
+            free_disk_space(&cluster.state, SpaceRequest { bytes, ended_before: cluster.now, awaits_archive });
         let jobs = |command| if let Command::RemoveJobs { jobs } = command { jobs } else { panic!("{command:?}") };
         commands.into_iter().flat_map(jobs).map(|job| job.0).collect()
     };
@@ -373,7 +387,7 @@ fn room_is_made_by_bytes_from_the_oldest_work_that_nothing_needs_and_the_archive
     cluster.submit(JobId(4), 1, &files(Vec::new(), Some(JobId(1))));
     assert_eq!(removed(&cluster, 10, true), [2], "a pending job needs the first");
     let through = (cluster.state.job(JobId(2)).unwrap().finished_at.unwrap(), JobId(u128::MAX));
-    cluster.apply(NODE, Command::MarkArchived { place: 1, through, more: More::default() });
+    cluster.apply(NODE, Command::MarkArchived { place: 1, through, extensions: Extensions::default() });
     assert_eq!([true, false].map(|awaits| removed(&cluster, 99, awaits)), [vec![2], vec![2, 3]]);
 }
 
@@ -382,7 +396,9 @@ fn older_work_stays_if_newer_work_that_must_go_frees_enough() {
     let mut cluster = three_arrays();
     cluster.submit(JobId(4), 20, &files(Vec::new(), None));
     cluster.run(JobId(4), |task| (digest(100 + task), true));
-    let room = |bytes, ended_before| make_room(&cluster.state, Room { bytes, ended_before, awaits_archive: false });
+    let room = |bytes, ended_before| {
+        free_disk_space(&cluster.state, SpaceRequest { bytes, ended_before, awaits_archive: false })
+    };
     let removal = |jobs: &[u128]| [Command::RemoveJobs { jobs: jobs.iter().copied().map(JobId).collect() }];
     assert_eq!(room(90, cluster.now.plus(1)), removal(&[4]));
     assert_eq!(room(105, cluster.now.plus(1)), removal(&[1, 4]));
@@ -393,8 +409,12 @@ fn older_work_stays_if_newer_work_that_must_go_frees_enough() {
 fn an_ended_job_is_removed_on_request_with_its_files_and_is_no_loss_of_the_archive() {
     let mut cluster = three_arrays();
     cluster.submit(JobId(4), 1, &files(Vec::new(), Some(JobId(1))));
-    cluster.apply(NODE, Command::MarkArchived { place: 1, through: (Millis(0), JobId(0)), more: More::default() });
-    let mut remove = |job| cluster.apply(ADMIN, RetentionCommand::RemoveJob { job, more: More::default() }.into());
+    cluster.apply(
+        NODE,
+        Command::MarkArchived { place: 1, through: (Millis(0), JobId(0)), extensions: Extensions::default() },
+    );
+    let mut remove =
+        |job| cluster.apply(ADMIN, RetentionCommand::RemoveJob { job, extensions: Extensions::default() }.into());
     for job in [JobId(1), JobId(4), hodei_state::array::task_id(JobId(2), 0)] {
         assert!(matches!(remove(job), Outcome::Refused(Refusal::Invalid { .. })), "{job}");
     }

@@ -3,14 +3,14 @@
 use hodei_scheduler::backlog::backlog;
 use hodei_state::{
     Now,
-    command::{Command, DrainWorker, PutLimit, SetPriority, SubmitJob, SubmitOnTerms},
+    command::{Command, DrainWorker, PutLimit, SetPriority, SubmitJob, SubmitWithOptions},
+    extensions::Extensions,
     files::{JobFiles, Output},
-    gang::NoAccess,
+    gang::GangAccessError,
     ids::{AttemptRef, Caller, JobId, Mono, SessionId, WorkerId},
     invariants,
     job::{Attempt, Deadline, JobState, LogEnd, Reason},
-    limit::Queuing,
-    more::More,
+    limit::QueueOptions,
     registry::{Capacity, SessionRef},
     spec::{Body, JobSpec, Retry, defaults},
 };
@@ -32,17 +32,17 @@ fn world(workers: u128, slots: u32) -> World {
     World::with_workers((0..workers).map(|_| Capacity { slots, ..Capacity::default() }))
 }
 
-fn gang(machines: u32) -> More<SubmitOnTerms> {
-    More::default().with(SubmitOnTerms::MACHINES, &machines)
+fn gang(machines: u32) -> Extensions<SubmitWithOptions> {
+    Extensions::default().with(SubmitWithOptions::MACHINES, &machines)
 }
 
-fn submit(world: &mut World, job: JobId, more: More<SubmitOnTerms>) {
+fn submit(world: &mut World, job: JobId, extensions: Extensions<SubmitWithOptions>) {
     let retry = Retry { failure: 2, timeout: 1, ..Retry::default() };
     let body = Body::Inline(vec![1]);
     let spec = JobSpec { lost_after_ms: defaults::LOST_AFTER_MS, preemptible: true, retry, body, ..JobSpec::default() };
     let job = SubmitJob { job, digest: [0; 32], idempotency_key: None, spec };
-    let submit = SubmitOnTerms { job, pipeline: None, description: None, hold: false, more };
-    world.apply(ADMIN, Command::SubmitOnTerms(Box::new(submit)));
+    let submit = SubmitWithOptions { job, pipeline: None, description: None, hold: false, extensions };
+    world.apply(ADMIN, Command::SubmitWithOptions(Box::new(submit)));
 }
 
 fn schedule(world: &mut World, after_ms: u64) {
@@ -74,7 +74,10 @@ fn disturb(world: &mut World, (attempt, worker): (AttemptRef, WorkerId), roll: u
     let (caller, command) = match roll % 24 {
         0 => (ADMIN, Command::CancelJob { job: attempt.job, reason: String::new() }),
         1 => (ADMIN, Command::DrainWorker(drain)),
-        2 => (ADMIN, Command::SetPriority(SetPriority { job: attempt.job, priority: -1, more: More::default() })),
+        2 => (
+            ADMIN,
+            Command::SetPriority(SetPriority { job: attempt.job, priority: -1, extensions: Extensions::default() }),
+        ),
         3 | 4 => (NODE, Command::AttemptLost { attempt }),
         5 | 6 => (NODE, Command::JobDeclined { attempt, by, reason: String::new() }),
         7 => (NODE, result(attempt, by, Reason::Timeout { deadline: Deadline::Run })),
@@ -135,7 +138,7 @@ fn only_the_agent_of_a_live_member_reaches_rank_0() {
     let mut world = world(WORKERS, 1);
     let id = JobId(1 << 80);
     submit(&mut world, id, gang(2));
-    submit(&mut world, JobId(2 << 80), More::default());
+    submit(&mut world, JobId(2 << 80), Extensions::default());
     schedule(&mut world, 0);
     let held = |attempt: &Attempt| (Caller::Agent(attempt.worker), attempt.id);
     let round: Vec<_> = world.state.round(id).map(held).collect();
@@ -144,15 +147,15 @@ fn only_the_agent_of_a_live_member_reaches_rank_0() {
     let reached = |world: &World, caller, attempt| world.state.first_rank_for(caller, attempt).map(|first| first.id);
     assert_eq!(reached(&world, agent, member), Ok(first));
     for (caller, attempt) in [(other_agent, member), (first_agent, member), (ADMIN, member), (other_agent, other)] {
-        assert_eq!(reached(&world, caller, attempt), Err(NoAccess::Foreign));
+        assert_eq!(reached(&world, caller, attempt), Err(GangAccessError::Foreign));
     }
-    assert_eq!(reached(&world, agent, AttemptRef { fence: member.fence + 1, ..member }), Err(NoAccess::Unknown));
+    assert_eq!(reached(&world, agent, AttemptRef { fence: member.fence + 1, ..member }), Err(GangAccessError::Unknown));
     end(&mut world, first.job, Reason::Exited { code: 1 });
-    assert_eq!(reached(&world, agent, member), Err(NoAccess::Ended));
+    assert_eq!(reached(&world, agent, member), Err(GangAccessError::Ended));
     end(&mut world, member.job, Reason::Exited { code: 1 });
     schedule(&mut world, 2 * defaults::BACKOFF_INITIAL_MS);
     assert!(world.state.round(id).all(|attempt| attempt.id.attempt == 2 && attempt.is_live()));
-    assert_eq!(reached(&world, agent, member), Err(NoAccess::Ended), "an old round does not reach the new one");
+    assert_eq!(reached(&world, agent, member), Err(GangAccessError::Ended), "an old round does not reach the new one");
 }
 
 #[test]
@@ -164,7 +167,7 @@ fn a_gang_has_the_outputs_of_all_ranks() {
         submit(
             &mut world,
             id,
-            gang(2 + roll() % 2).with(SubmitOnTerms::FILES, &JobFiles { outputs, ..JobFiles::default() }),
+            gang(2 + roll() % 2).with(SubmitWithOptions::FILES, &JobFiles { outputs, ..JobFiles::default() }),
         );
         schedule(&mut world, 0);
         let mut all = 0;
@@ -189,16 +192,20 @@ fn a_gang_keeps_its_place_between_rounds() {
         let (mut roll, id) = (dice(seed), JobId(1 << 80));
         let machines = 2 + roll() % 2;
         let mut world = world((machines + roll() % 3).into(), 1);
-        let queuing = Queuing { queue: (seed % 2 == 1).then(|| "other".to_owned()), ..Queuing::default() };
+        let queuing = QueueOptions { queue: (seed % 2 == 1).then(|| "other".to_owned()), ..QueueOptions::default() };
         if queuing.queue.is_some() {
-            let put =
-                PutLimit { name: "queue:other".to_owned(), running: None, weight: Some(9), more: More::default() };
+            let put = PutLimit {
+                name: "queue:other".to_owned(),
+                running: None,
+                weight: Some(9),
+                extensions: Extensions::default(),
+            };
             world.apply(ADMIN, Command::PutLimit(Box::new(put)));
         }
         submit(&mut world, id, gang(machines));
         schedule(&mut world, 0);
         for younger in 2..9 {
-            submit(&mut world, JobId(younger << 80), More::default().with(SubmitOnTerms::QUEUING, &queuing));
+            submit(&mut world, JobId(younger << 80), Extensions::default().with(SubmitWithOptions::QUEUING, &queuing));
         }
         let mut members = members(&world, id);
         members.rotate_left((roll() % machines) as usize);
@@ -221,7 +228,7 @@ fn a_gang_that_keeps_failing_at_once_lets_others_go_first() {
         let (mut world, id, other) = (world(2, 1), JobId(1 << 80), JobId(2 << 80));
         submit(&mut world, id, gang(2));
         schedule(&mut world, 0);
-        submit(&mut world, other, More::default());
+        submit(&mut world, other, Extensions::default());
         for _ in 0..2 {
             schedule(&mut world, round_ms);
             for member in members(&world, id) {

@@ -9,9 +9,9 @@ use hodei_scheduler::{Liveness, plan};
 use hodei_state::{
     Now, State,
     command::{Command, DrainWorker, Envelope, OpenSession, SubmitJob},
+    extensions::Extensions,
     ids::{AttemptRef, Caller, JobId, Millis, Mono, SessionId, WorkerId},
     job::{Attempt, LogEnd, Reason},
-    more::More,
     registry::{Capacity, SessionRef},
     score::Choice,
     spec::{Body, JobSpec},
@@ -123,7 +123,7 @@ impl World {
     fn extends(&mut self, attempt: &Attempt, received: u64) -> bool {
         let (id, now) = (attempt.id, self.now);
         let lease = self.leases.get_mut(&id).unwrap();
-        let is_taken_back = attempt.taken_back.is_some();
+        let is_taken_back = attempt.eviction.is_some();
         let is_cancelled = self.state.job(id.job).unwrap().cancel.is_some();
         let must_stop = (is_taken_back || is_cancelled) && !self.state.has_process_ended(id.job, id.attempt);
         if must_stop && now >= *lease.stop_seen.get_or_insert(now) + GRACE_PERIOD_MS {
@@ -210,7 +210,7 @@ impl World {
         let (reason, log) = (Reason::WorkerLost { message: "again".to_owned() }, LogEnd::default());
         match self.dice(10) {
             0 => self.apply(ADMIN, Command::CancelJob { job: attempt.job, reason: String::new() }),
-            1 => self.apply(NODE, Command::ProcessEnded { attempt, by, more: More::default() }),
+            1 => self.apply(NODE, Command::ProcessEnded { attempt, by, extensions: Extensions::default() }),
             2 => self.apply(NODE, Command::JobResult { attempt, by, reason, log, part: None }),
             _ => self.apply(NODE, Command::JobStarted { attempt, by, part: None }),
         }

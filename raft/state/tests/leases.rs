@@ -172,7 +172,7 @@ impl World {
             assert!(round.is_empty() || round.len() == members.len(), "only {round:?} were assigned");
             self.tally.rounds += u32::from(!round.is_empty());
             for (attempt, member) in round.into_iter().zip(members) {
-                self.send(Message::Run { on: member.on, attempt, heartbeat: member.heartbeat });
+                self.send(Message::Run { on: member.session, attempt, heartbeat: member.heartbeat });
             }
         }
         if let Command::AttemptLost { .. } = envelope.command {
@@ -330,7 +330,7 @@ impl World {
         }
         let verdicts = self.liveness.expire(&self.state, Mono(self.now));
         let planned = plan(&self.state, &self.liveness, Now { mono: Mono(self.now), stamp: Millis(self.now) });
-        self.liveness.planned(&self.state, &planned, Mono(self.now));
+        self.liveness.record_plan(&self.state, &planned, Mono(self.now));
         for command in verdicts.into_iter().chain(planned.commands) {
             let term = self.term;
             self.send(Message::Decide { term, command });

@@ -3,10 +3,10 @@
 use hodei_state::{
     RowKey, State,
     command::{self, Command, Envelope},
+    extensions::{Extensions, Field, Fields, RowExtensions},
     ids::Millis,
-    more::{Field, Fields, More, RowMore},
     outcome::{Outcome, Refusal},
-    pipeline::{Pipeline, Terms},
+    pipeline::{JobOptions, Pipeline},
     schedule::{Schedule, ScheduledWork},
 };
 use serde::{Serialize, de::DeserializeOwned};
@@ -14,8 +14,8 @@ use serde::{Serialize, de::DeserializeOwned};
 use crate::samples::{level_3, level_4};
 
 /// Sets a field to bytes that are no value of any field.
-fn damage<F: Fields, const IS_CHECKED: bool>(more: &mut More<F, IS_CHECKED>, number: u16) {
-    *more = std::mem::take(more).with(Field::new(number, "damaged"), &[0xff_u8; 32]);
+fn damage<F: Fields, const IS_CHECKED: bool>(extensions: &mut Extensions<F, IS_CHECKED>, number: u16) {
+    *extensions = std::mem::take(extensions).with(Field::new(number, "damaged"), &[0xff_u8; 32]);
 }
 
 pub(crate) fn replay(history: &[(u64, Envelope)]) -> State {
@@ -29,7 +29,7 @@ pub(crate) fn replay(history: &[(u64, Envelope)]) -> State {
 /// Damages each field of the first row of a kind in turn.
 fn check_row<T: Serialize + DeserializeOwned + Fields>(
     is_kind: fn(&RowKey) -> bool,
-    more: fn(&mut T) -> &mut RowMore<T>,
+    extensions: fn(&mut T) -> &mut RowExtensions<T>,
 ) {
     let config = bincode::config::standard();
     for number in (1..).take(T::ALL.len()) {
@@ -37,7 +37,7 @@ fn check_row<T: Serialize + DeserializeOwned + Fields>(
         let (key, bytes) = rows.iter_mut().find(|(key, _)| is_kind(key)).unwrap();
         let (key, encoded) = (*key, bytes.split_off(1));
         let (mut row, _) = bincode::serde::decode_from_slice::<T, _>(&encoded, config).unwrap();
-        damage(more(&mut row), number);
+        damage(extensions(&mut row), number);
         bytes.extend(bincode::serde::encode_to_vec(&row, config).unwrap());
         let error = State::from_rows(rows).map(drop).unwrap_err().to_string();
         assert!(error.starts_with(&format!("row {key:?}: malformed record")) && error.contains("field "), "{error}");
@@ -46,10 +46,10 @@ fn check_row<T: Serialize + DeserializeOwned + Fields>(
 
 #[test]
 fn a_row_with_a_malformed_field_is_not_loaded() {
-    check_row(|key| matches!(key, RowKey::Terms(_)), |terms: &mut Terms| &mut terms.more);
-    check_row(|key| matches!(key, RowKey::Pipeline(_)), |pipeline: &mut Pipeline| &mut pipeline.more);
-    check_row(|key| matches!(key, RowKey::Schedule(_)), |schedule: &mut Schedule| &mut schedule.more);
-    check_row(|key| matches!(key, RowKey::ScheduledWork(_)), |work: &mut ScheduledWork| &mut work.more);
+    check_row(|key| matches!(key, RowKey::JobOptions(_)), |terms: &mut JobOptions| &mut terms.extensions);
+    check_row(|key| matches!(key, RowKey::Pipeline(_)), |pipeline: &mut Pipeline| &mut pipeline.extensions);
+    check_row(|key| matches!(key, RowKey::Schedule(_)), |schedule: &mut Schedule| &mut schedule.extensions);
+    check_row(|key| matches!(key, RowKey::ScheduledWork(_)), |work: &mut ScheduledWork| &mut work.extensions);
 }
 
 /// Applies a history up to the first command that `change` accepts, and then that command as changed. Returns the field
@@ -72,13 +72,13 @@ fn rejected_field(mut history: Vec<(u64, Envelope)>, change: impl Fn(&mut Comman
 fn field_of(kind: &str, number: u16) -> impl Fn(&mut Command) -> Option<()> {
     move |command| {
         match (kind, command) {
-            ("CreatePipeline", Command::CreatePipeline(create)) => damage(&mut create.more, number),
-            ("SubmitOnTerms", Command::SubmitOnTerms(submission)) => damage(&mut submission.more, number),
-            ("JobFinished", Command::JobFinished(finished)) => damage(&mut finished.more, number),
-            ("PutSchedule", Command::PutSchedule(put)) => damage(&mut put.more, number),
-            ("PauseSchedule", Command::PauseSchedule(pause)) => damage(&mut pause.more, number),
-            ("CancelTasks", Command::CancelTasks { more, .. }) => damage(more, number),
-            ("CancelPipeline", Command::CancelPipeline { more, .. }) => damage(more, number),
+            ("CreatePipeline", Command::CreatePipeline(create)) => damage(&mut create.extensions, number),
+            ("SubmitOnTerms", Command::SubmitWithOptions(submission)) => damage(&mut submission.extensions, number),
+            ("JobFinished", Command::JobFinished(finished)) => damage(&mut finished.extensions, number),
+            ("PutSchedule", Command::PutSchedule(put)) => damage(&mut put.extensions, number),
+            ("PauseSchedule", Command::PauseSchedule(pause)) => damage(&mut pause.extensions, number),
+            ("CancelTasks", Command::CancelTasks { extensions, .. }) => damage(extensions, number),
+            ("CancelPipeline", Command::CancelPipeline { extensions, .. }) => damage(extensions, number),
             _ => return None,
         }
         Some(())
@@ -107,8 +107,8 @@ fn a_command_with_a_malformed_field_is_rejected_and_changes_nothing() {
 #[test]
 fn a_value_that_is_too_large_to_decode_is_rejected() {
     let enlarge = |command: &mut Command| {
-        let Command::CancelTasks { more, .. } = command else { return None };
-        *more = More::default().with(Command::ONE_TASK, &(1, "x".repeat(100_000)));
+        let Command::CancelTasks { extensions, .. } = command else { return None };
+        *extensions = Extensions::default().with(Command::ONE_TASK, &(1, "x".repeat(100_000)));
         Some(())
     };
     assert_eq!(rejected_field(level_4::history(), enlarge).as_deref(), Some("reason"));

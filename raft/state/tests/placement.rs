@@ -5,7 +5,7 @@ mod waits;
 use std::collections::BTreeSet;
 
 use hodei_scheduler::{
-    Want,
+    PlannedWorker,
     explain::{Subject, explain},
     provision,
     verdict::Blocker,
@@ -15,13 +15,13 @@ use hodei_state::{
     array::{TaskNumbers, TaskSet},
     codec::encode_execution,
     command::{
-        AccessCommand, Command, CreateToken, Envelope, JobFinished, OpenSession, PutPool, PutProvider, SubmitJob,
-        SubmitOnTerms, UseToken, WantWorker,
+        AccessCommand, Command, CreateToken, Envelope, JobFinished, OpenSession, OrderWorker, PutPool, PutProvider,
+        SubmitJob, SubmitWithOptions, UseToken,
     },
+    extensions::Extensions,
     ids::{AttemptRef, Caller, JobId, Millis, Role, SessionId, TokenId, UserId, WorkerId},
     invariants,
-    job::{JobState, LogEnd, Reason, StartFailure, TakenBack},
-    more::More,
+    job::{Eviction, JobState, LogEnd, Reason, StartFailure},
     outcome::Outcome,
     provider::{Pool, Pull},
     registry::{AgentInfo, Capacity, SessionRef},
@@ -49,8 +49,11 @@ impl World {
             world.create_token(user.0, Role::User, None);
             world.use_token(user.0, Role::User);
         }
-        world.apply(ADMIN, AccessCommand::PutTeam { name: TEAM.into(), members, more: More::default() }.into());
-        world.apply(ADMIN, AccessCommand::SetRights { rights, more: More::default() }.into());
+        world.apply(
+            ADMIN,
+            AccessCommand::PutTeam { name: TEAM.into(), members, extensions: Extensions::default() }.into(),
+        );
+        world.apply(ADMIN, AccessCommand::SetRights { rights, extensions: Extensions::default() }.into());
         world
     }
 
@@ -64,7 +67,7 @@ impl World {
         let command = match team {
             Some(team) => {
                 let binding = TokenBinding::Team(team.into());
-                AccessCommand::CreateBoundToken { token, binding, more: More::default() }.into()
+                AccessCommand::CreateBoundToken { token, binding, extensions: Extensions::default() }.into()
             }
             None => Command::CreateToken(token),
         };
@@ -155,8 +158,13 @@ impl Site {
         team: Option<&str>,
     ) {
         let settings = settings.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect();
-        let provider =
-            PutProvider { name: kind.into(), kind: kind.into(), settings, node: None, more: More::default() };
+        let provider = PutProvider {
+            name: kind.into(),
+            kind: kind.into(),
+            settings,
+            node: None,
+            extensions: Extensions::default(),
+        };
         self.world.apply(ADMIN, Command::PutProvider(Box::new(provider)));
         let pool = PutPool {
             name: kind.into(),
@@ -170,21 +178,22 @@ impl Site {
             idle_ms: 600_000,
             jobs_per_worker,
             pull: Pull::Missing,
-            more: team.map_or_else(More::default, |team| More::default().with(Pool::TEAM, &team.to_owned())),
+            extensions: team
+                .map_or_else(Extensions::default, |team| Extensions::default().with(Pool::TEAM, &team.to_owned())),
         };
         self.world.apply(ADMIN, Command::PutPool(Box::new(pool)));
     }
 
     fn submit(&mut self, program: &str) -> JobId {
-        self.submit_as(ADMIN, spec(program), More::default())
+        self.submit_as(ADMIN, spec(program), Extensions::default())
     }
 
-    fn submit_as(&mut self, owner: Caller, spec: JobSpec, more: More<SubmitOnTerms>) -> JobId {
+    fn submit_as(&mut self, owner: Caller, spec: JobSpec, extensions: Extensions<SubmitWithOptions>) -> JobId {
         self.jobs += 1;
         let job = JobId(self.jobs << 64);
         let submission = SubmitJob { job, digest: [0; 32], idempotency_key: None, spec };
-        let submit = SubmitOnTerms { job: submission, pipeline: None, description: None, hold: false, more };
-        self.world.apply(owner, Command::SubmitOnTerms(Box::new(submit)));
+        let submit = SubmitWithOptions { job: submission, pipeline: None, description: None, hold: false, extensions };
+        self.world.apply(owner, Command::SubmitWithOptions(Box::new(submit)));
         job
     }
 
@@ -211,21 +220,29 @@ impl Site {
                 }
             }
             self.stop_taken_back();
-            provision.wants.into_iter().for_each(|want| self.deliver(want));
+            provision.orders.into_iter().for_each(|want| self.deliver(want));
             for question in questions.into_iter().filter(|question| !self.silent.contains(&question.worker.0)) {
                 let can_start = self.can_start(question.worker, question.job);
-                self.world.liveness.start_checked(question.worker, (question.key, question.round), can_start);
+                self.world.liveness.record_start_answer(question.worker, (question.key, question.round), can_start);
             }
         }
         assert_eq!(invariants::check(&self.world.state), []);
     }
 
-    fn deliver(&mut self, Want { pool, number, provider, image, size }: Want) {
+    fn deliver(&mut self, PlannedWorker { pool, number, provider, image, size }: PlannedWorker) {
         self.ordered += 1;
         let worker = WorkerId(10_000 + self.ordered);
-        let want =
-            WantWorker { worker, secret: secret(worker.0), pool, number, provider, image, size, more: More::default() };
-        self.world.apply(NODE, Command::WantWorker(Box::new(want)));
+        let want = OrderWorker {
+            worker,
+            secret: secret(worker.0),
+            pool,
+            number,
+            provider,
+            image,
+            size,
+            extensions: Extensions::default(),
+        };
+        self.world.apply(NODE, Command::OrderWorker(Box::new(want)));
         self.world.enrol(worker.0, worker, size, false);
     }
 
@@ -241,13 +258,13 @@ impl Site {
             self.world.apply(NODE, Command::JobStarted { attempt, by, part: None });
         }
         let reason = self.failure.clone();
-        let (log, more) = (LogEnd::default(), More::default().with(JobFinished::UNFIT, &()));
-        let finished = JobFinished { attempt, by, reason, log, part: None, values: [].into(), more };
+        let (log, extensions) = (LogEnd::default(), Extensions::default().with(JobFinished::UNFIT, &()));
+        let finished = JobFinished { attempt, by, reason, log, part: None, values: [].into(), extensions };
         self.world.apply(NODE, Command::JobFinished(Box::new(finished)));
     }
 
     fn stop_taken_back(&mut self) {
-        let stopped = self.world.state.all_live_attempts().filter(|it| it.taken_back == Some(TakenBack::RoundEnded));
+        let stopped = self.world.state.all_live_attempts().filter(|it| it.eviction == Some(Eviction::RoundEnded));
         for (attempt, by) in stopped.map(|it| (it.id, session(it.worker))).collect::<Vec<_>>() {
             self.running.retain(|running| *running != attempt);
             let reason = Reason::Cancelled { by: NODE, reason: String::new(), exit_code: None, signal: Some(15) };
@@ -280,17 +297,18 @@ impl Site {
     }
 }
 
-fn of_team() -> More<SubmitOnTerms> {
-    More::default().with(SubmitOnTerms::TEAM, &TEAM.to_owned())
+fn of_team() -> Extensions<SubmitWithOptions> {
+    Extensions::default().with(SubmitWithOptions::TEAM, &TEAM.to_owned())
 }
 
-fn tasks(count: u32) -> More<SubmitOnTerms> {
+fn tasks(count: u32) -> Extensions<SubmitWithOptions> {
     let numbers = vec![TaskNumbers { first: 1, step: 1, count }];
-    More::default().with(SubmitOnTerms::TASKS, &TaskSet { numbers, max_parallel: 0, max_fails: 0, has_entries: false })
+    Extensions::default()
+        .with(SubmitWithOptions::TASKS, &TaskSet { numbers, max_parallel: 0, max_fails: 0, has_entries: false })
 }
 
-fn machines(count: u32) -> More<SubmitOnTerms> {
-    More::default().with(SubmitOnTerms::MACHINES, &count)
+fn machines(count: u32) -> Extensions<SubmitWithOptions> {
+    Extensions::default().with(SubmitWithOptions::MACHINES, &count)
 }
 
 #[test]
@@ -324,15 +342,16 @@ fn a_gang_leaves_an_unfit_worker_and_fails_only_if_no_worker_is_left() {
 #[test]
 fn a_stale_plan_cannot_put_a_job_on_a_barred_worker() {
     let mut site = Site::new(Rights::Shared, &[2], |_, _| true);
-    let jobs = [More::default(), tasks(1)].map(|more| site.submit_as(ANA, spec("make"), more));
+    let jobs = [Extensions::default(), tasks(1)].map(|extensions| site.submit_as(ANA, spec("make"), extensions));
     let plan = site.world.plan();
-    site.world.apply(ADMIN, AccessCommand::SetRights { rights: Rights::Private, more: More::default() }.into());
+    site.world
+        .apply(ADMIN, AccessCommand::SetRights { rights: Rights::Private, extensions: Extensions::default() }.into());
     assert_eq!(plan.commands.len(), 2);
     for command in plan.commands {
         let outcome = site.world.state.clone().apply(1_000, 0, Millis(0), &Envelope { caller: NODE, command });
         assert!(matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
     }
-    assert_eq!(jobs.map(|job| site.blocker(job)), [Some(Blocker::Barred); 2]);
+    assert_eq!(jobs.map(|job| site.blocker(job)), [Some(Blocker::Restricted); 2]);
     assert_eq!(site.world.state.excluded_by_private(), (vec![WorkerId(1)], Vec::new()));
 }
 
@@ -348,7 +367,7 @@ fn each_owner_gets_a_container_under_private_rights() {
     ] {
         let mut site = Site::new(rights, &[], |_, _| true);
         site.add_pool(kind, settings, (8, 0), None);
-        let jobs = [ANA, BOB, ANA, ADMIN].map(|owner| site.submit_as(owner, spec("make"), More::default()));
+        let jobs = [ANA, BOB, ANA, ADMIN].map(|owner| site.submit_as(owner, spec("make"), Extensions::default()));
         site.run(1_000);
         let is_excluded = rights == Rights::Private && ordered == 1;
         assert_eq!((site.ordered, site.running.len()), (ordered, if is_excluded { 1 } else { 4 }), "{kind}");
@@ -358,7 +377,7 @@ fn each_owner_gets_a_container_under_private_rights() {
             assert_eq!((workers[0], BTreeSet::from(workers).len()), (workers[2], 3));
             // An idle container still belongs to its owner.
             site.finish_all();
-            let later = site.submit_as(BOB, spec("make"), More::default());
+            let later = site.submit_as(BOB, spec("make"), Extensions::default());
             site.run(300);
             assert_eq!((site.worker_of(later), site.ordered), (workers[1], 3));
         }
@@ -372,7 +391,7 @@ fn a_team_pool_creates_workers_only_for_its_team() {
     let constraints = vec![Constraint { attribute: "team".into(), operator: "=".into(), value: TEAM.into() }];
     let demanding = JobSpec { extras: Some(Box::new(Extras { constraints, ..Extras::default() })), ..spec("make") };
     let own = site.submit_as(ANA, demanding, of_team());
-    let others = [ANA, ADMIN].map(|owner| site.submit_as(owner, spec("make"), More::default()));
+    let others = [ANA, ADMIN].map(|owner| site.submit_as(owner, spec("make"), Extensions::default()));
     site.run(1_000);
     assert_eq!((site.ordered, site.worker_of(own)), (1, WorkerId(10_001)));
     assert_eq!(others.map(|job| site.state(job)), [JobState::Running, JobState::Pending]);
@@ -384,7 +403,8 @@ fn a_team_gets_no_processes_of_a_node_under_private_rights() {
     site.add_pool("process", &[], (4, 0), Some(TEAM));
     let before = site.submit_as(ANA, spec("make"), of_team());
     site.run(1_000);
-    site.world.apply(ADMIN, AccessCommand::SetRights { rights: Rights::Private, more: More::default() }.into());
+    site.world
+        .apply(ADMIN, AccessCommand::SetRights { rights: Rights::Private, extensions: Extensions::default() }.into());
     let after = site.submit_as(ANA, spec("make"), of_team());
     site.run(1_000);
     assert_eq!([before, after].map(|job| site.state(job)), [JobState::Running, JobState::Pending]);
@@ -403,7 +423,7 @@ fn no_job_fails_while_one_worker_can_start_it() {
     let other = site.submit("true");
     site.run(70_000);
     assert_eq!((site.state(other), site.defects()), (JobState::Running, vec![1, 2]));
-    assert_eq!(site.blocker(jobs[0]), Some(Blocker::NoRoom));
+    assert_eq!(site.blocker(jobs[0]), Some(Blocker::NoCapacity));
     for _ in 0..12 {
         site.finish_all();
         site.run(300);
@@ -458,13 +478,13 @@ fn jobs_avoid_a_worker_that_the_process_of_a_like_job_has_declined() {
 
 #[test]
 fn the_declines_of_like_jobs_only_decide_which_worker_is_tried_first() {
-    for more in [More::default(), tasks(2)] {
+    for extensions in [Extensions::default(), tasks(2)] {
         let mut site = site_of_choosy_jobs(&[1, 1], |_, _| true);
         // The second job of each pair begins with the worker that has run the first.
         for unfit in [1, 2, 1, 2] {
             site.unfit = Some(unfit);
             let declines = [(); 2].map(|()| {
-                let (job, before) = (site.submit_as(ADMIN, spec("python"), more.clone()), site.declines);
+                let (job, before) = (site.submit_as(ADMIN, spec("python"), extensions.clone()), site.declines);
                 for _ in 0..4 {
                     site.run(200);
                     site.finish_all();
@@ -483,7 +503,7 @@ fn a_job_that_declines_every_worker_fails_once_and_stops_its_array() {
     for workers in [&[1][..], &[1, 1, 1]] {
         let mut site = site_of_choosy_jobs(workers, |_, _| false);
         let retry = Retry { failure: 5, ..Retry::default() };
-        let job = site.submit_as(ADMIN, JobSpec { retry, ..spec("python") }, More::default());
+        let job = site.submit_as(ADMIN, JobSpec { retry, ..spec("python") }, Extensions::default());
         site.run(500);
         assert_eq!((site.state(job), site.declines as usize), (JobState::Failed, workers.len()));
         let array = site.submit_as(ADMIN, spec("ruby"), tasks(1_000));
@@ -498,14 +518,14 @@ fn a_job_that_declines_every_worker_fails_once_and_stops_its_array() {
 #[test]
 fn a_failure_in_a_warm_process_earns_one_free_cold_attempt() {
     let mut site = Site::new(Rights::Shared, &[1], |_, _| true);
-    let array = site.submit_as(ADMIN, spec("python"), tasks(1).with(SubmitOnTerms::WARM, &"key".to_owned()));
+    let array = site.submit_as(ADMIN, spec("python"), tasks(1).with(SubmitWithOptions::WARM, &"key".to_owned()));
     for (key, state) in [(Some("key"), JobState::Pending), (None, JobState::Failed)] {
         site.run(100);
         let attempt = site.running.pop().unwrap();
         assert_eq!(site.world.state.warm_key(attempt.job).as_deref(), key);
-        let (log, more) = (LogEnd::default(), More::default().with(JobFinished::RETRY_COLD, &()));
+        let (log, extensions) = (LogEnd::default(), Extensions::default().with(JobFinished::RETRY_COLD, &()));
         let (by, reason) = (session(WorkerId(1)), Reason::OutOfMemory);
-        let finished = JobFinished { attempt, by, reason, log, part: None, values: [].into(), more };
+        let finished = JobFinished { attempt, by, reason, log, part: None, values: [].into(), extensions };
         site.world.apply(NODE, Command::JobFinished(Box::new(finished)));
         assert_eq!(site.state(attempt.job), state);
     }
@@ -517,7 +537,7 @@ fn a_mistyped_command_fails_although_the_other_workers_are_busy() {
     let mut site = Site::new(Rights::Shared, &[1, 1, 1], |_, program| program != "mkae");
     (0..2).for_each(|_| _ = site.submit("make"));
     let retry = Retry { failure: 5, max_attempts: 2, backoff_initial_ms: 0, ..Retry::default() };
-    let jobs = [site.submit("mkae"), site.submit_as(ADMIN, JobSpec { retry, ..spec("mkae") }, More::default())];
+    let jobs = [site.submit("mkae"), site.submit_as(ADMIN, JobSpec { retry, ..spec("mkae") }, Extensions::default())];
     let array = site.submit_as(ADMIN, spec("mkae"), tasks(5));
     site.run(2_000);
     let ends = jobs.map(|job| site.world.state.job(job).map(|job| (job.state, job.attempt)).unwrap());
@@ -558,7 +578,10 @@ fn a_removed_member_loses_the_workers_of_the_team() {
         site.world.add_worker(1, slots(2), false, Some(TEAM));
         let jobs = [BOB, ANA].map(|owner| site.submit_as(owner, spec("make"), of_team()));
         let members = vec![ANA.user().unwrap()];
-        site.world.apply(ADMIN, AccessCommand::PutTeam { name: TEAM.into(), members, more: More::default() }.into());
+        site.world.apply(
+            ADMIN,
+            AccessCommand::PutTeam { name: TEAM.into(), members, extensions: Extensions::default() }.into(),
+        );
         site.run(1_000);
         assert_eq!(jobs.map(|job| site.state(job)), [JobState::Pending, JobState::Running]);
     }
@@ -598,7 +621,7 @@ fn jobs_without_gpus_leave_the_slots_beside_a_free_gpu() {
     let mut site = Site::new(Rights::Shared, &[4], |_, _| true);
     site.world.add_worker(2, Capacity { gpu: 2, ..slots(4) }, false, None);
     let training = JobSpec { resources: Resources { gpu: 1, ..Resources::default() }, ..spec("train") };
-    site.submit_as(ADMIN, training, More::default());
+    site.submit_as(ADMIN, training, Extensions::default());
     let jobs: Vec<_> = (0..5).map(|_| site.submit("make")).collect();
     site.run(100);
     assert_eq!(jobs.iter().map(|job| site.worker_of(*job).0).collect::<Vec<_>>(), [1, 1, 1, 1, 2]);

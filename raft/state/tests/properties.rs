@@ -8,7 +8,7 @@ use hodei_state::{
     command::{self, Command, Envelope},
     ids::{Caller, JobId, KeyId, Millis, Mono, PipelineId, SecretId, TokenId, UserId, WorkerId},
     invariants,
-    job::{Attempt, Next},
+    job::{Attempt, RetryDecision},
     outcome::Outcome,
     registry::SessionRef,
     start_time::DEFERRED,
@@ -67,7 +67,7 @@ fn compare_with_rows(state: &State) {
         None => state.log_parts(attempt.id.job, attempt.id.attempt).next().is_some(),
     };
     assert!(state.ended_logs().map(|(attempt, _)| attempt).eq(ended.into_iter().filter(has_output)));
-    assert!(state.people().eq(state.identities().filter(|identity| identity.who.is_person())));
+    assert!(state.user_identities().eq(state.identities().filter(|identity| identity.caller.is_user())));
     for worker in state.workers() {
         let own = live.iter().filter(|attempt| attempt.worker == worker.id).map(|attempt| attempt.id.job);
         let own: BTreeSet<_> = own.map(|job| state.task(job).map_or(job, |(array, _)| array)).collect();
@@ -106,7 +106,7 @@ fn row_key() -> impl Strategy<Value = RowKey> {
         any::<(u128, u32)>().prop_map(|(id, n)| RowKey::SecretPart(SecretId(id), n)),
         any::<(u64, u32)>().prop_map(|(index, offset)| RowKey::SecretUse(index, offset)),
         any::<(u64, u32)>().prop_map(|(index, offset)| RowKey::Events(index, offset)),
-        any::<u128>().prop_map(|id| RowKey::Terms(JobId(id))),
+        any::<u128>().prop_map(|id| RowKey::JobOptions(JobId(id))),
         any::<u128>().prop_map(|id| RowKey::Pipeline(PipelineId(id))),
         any::<u128>().prop_map(|id| RowKey::ApiKey(KeyId(id))),
         any::<[u8; 32]>().prop_map(RowKey::Bundle),
@@ -139,11 +139,11 @@ proptest! {
         let mut state = State::new();
         for (index, offset, stamp, envelope) in run_at(FEATURE_LEVEL, &mut State::new(), &history, |_| ()) {
             let before = state.clone();
-            let is_part = matches!(&envelope.command, Command::SubmitOnTerms(it) if before.planned(it.pipeline).is_some());
+            let is_part = matches!(&envelope.command, Command::SubmitWithOptions(it) if before.pipeline_progress(it.pipeline).is_some());
             let has_added = match state.apply(index, offset, stamp, &envelope) {
                 Outcome::Refused(_) => continue,
                 // It joins an earlier retry of the same pipeline.
-                Outcome::PipelineCreated { pipeline, existing: true } if before.planned(Some(pipeline)).is_some() => continue,
+                Outcome::PipelineCreated { pipeline, existing: true } if before.pipeline_progress(Some(pipeline)).is_some() => continue,
                 Outcome::Submitted { job, .. } => before.job(job).is_none() && !is_part,
                 Outcome::PipelineCreated { existing, .. } => !existing,
                 _ => false,
@@ -188,7 +188,7 @@ proptest! {
         for job in state.jobs_newest_first(None) {
             let (declined, others): (Vec<_>, Vec<_>) = state.attempts(job.id).partition(|one| one.was_declined());
             for end in declined.iter().filter_map(|attempt| attempt.end.as_ref()) {
-                prop_assert!(end.next == Next::PutBack || job.cancel.is_some(), "{:?}", end);
+                prop_assert!(end.next == RetryDecision::Requeue || job.cancel.is_some(), "{:?}", end);
             }
             let retries = job.retries.infrastructure + job.retries.failure + job.retries.timeout + job.retries.preemption;
             prop_assert!(retries as usize <= others.len(), "{:?}", job);

@@ -8,15 +8,15 @@ mod contention;
 
 use std::collections::BTreeMap;
 
-use hodei_scheduler::{Want, provision};
+use hodei_scheduler::{PlannedWorker, provision};
 use hodei_state::{
-    command::{Command, OpenSession, PutPool, PutProvider, SubmitJob, UseToken, WantWorker},
+    command::{Command, OpenSession, OrderWorker, PutPool, PutProvider, SubmitJob, UseToken},
+    extensions::Extensions,
     ids::{Caller, JobId, Role, SessionId, WorkerId},
     job::{JobState, LogEnd, Reason},
     level::FEATURE_LEVEL,
-    more::More,
     outcome::Outcome,
-    provider::{Failure, MadeWorker, Phase, Pool, Pull},
+    provider::{Failure, Phase, Pool, ProvisionedWorker, Pull},
     registry::{AgentInfo, Capacity, SessionRef},
     spec::{Body, JobSpec, Resources, defaults},
     validate,
@@ -49,7 +49,8 @@ impl Batch {
 
     fn tick(&mut self) {
         self.world.now += TICK_MS;
-        let made: Vec<_> = self.world.state.made_workers().filter(|made| made.gone_at.is_none()).cloned().collect();
+        let made: Vec<_> =
+            self.world.state.provisioned_workers().filter(|made| made.gone_at.is_none()).cloned().collect();
         made.iter().for_each(|made| self.advance(made));
         self.world.hear();
         let plan = self.world.plan();
@@ -62,14 +63,14 @@ impl Batch {
                 self.world.apply(NODE, Command::JobResult { attempt, by, reason, log: LogEnd::default(), part: None });
             }
         }
-        decided.wants.into_iter().for_each(|want| self.order(want));
+        decided.orders.into_iter().for_each(|want| self.order(want));
         for command in decided.commands {
             assert!(matches!(command, Command::ReleaseWorker { .. }), "nothing times out or fails: {command:?}");
             self.world.apply(NODE, command);
         }
     }
 
-    fn order(&mut self, order: Want) {
+    fn order(&mut self, order: PlannedWorker) {
         let (ticks, is_taken_away) = self.fates.get(self.orders).copied().unwrap_or((1, false));
         assert_eq!(order.size, ORDERED);
         self.orders += 1;
@@ -78,17 +79,20 @@ impl Batch {
         self.queue.insert(worker, (self.world.now + ticks * TICK_MS, is_taken_away));
     }
 
-    fn advance(&mut self, made: &MadeWorker) {
-        let (worker, (starts_at, is_taken_away), more) = (made.id, self.queue[&made.id], More::default());
-        if made.is_over() {
-            self.world.apply(NODE, Command::WorkerGone { worker, more });
-        } else if made.is_coming() && self.world.now >= starts_at && is_taken_away {
+    fn advance(&mut self, made: &ProvisionedWorker) {
+        let (worker, (starts_at, is_taken_away), extensions) = (made.id, self.queue[&made.id], Extensions::default());
+        if made.is_retired() {
+            self.world.apply(NODE, Command::WorkerGone { worker, extensions });
+        } else if made.is_starting() && self.world.now >= starts_at && is_taken_away {
             step(&mut self.world, worker, Phase::Failed { failure: Failure::StartTimeout, message: String::new() });
-        } else if made.is_coming() && self.world.now >= starts_at {
+        } else if made.is_starting() && self.world.now >= starts_at {
             let labels = [("hodei.lifetime".to_string(), (LIFETIME_MS / 1_000).to_string())].into();
             connect(&mut self.world, worker, labels);
         } else if self.world.now >= starts_at + LIFETIME_MS {
-            self.world.apply(NODE, Command::WorkerExited { worker, message: String::new(), more: More::default() });
+            self.world.apply(
+                NODE,
+                Command::WorkerExited { worker, message: String::new(), extensions: Extensions::default() },
+            );
         }
     }
 }
@@ -96,22 +100,30 @@ impl Batch {
 fn world_with_pool(level: u32, pool: PutPool) -> World {
     let mut world = World::at_level(level, []);
     let (name, kind) = (pool.name.clone(), "custom".to_string());
-    let provider = PutProvider { name, kind, settings: [].into(), node: None, more: More::default() };
+    let provider = PutProvider { name, kind, settings: [].into(), node: None, extensions: Extensions::default() };
     world.apply(ADMIN, Command::PutProvider(Box::new(provider)));
     world.apply(ADMIN, Command::PutPool(Box::new(pool)));
     world
 }
 
-fn want(world: &mut World, Want { pool, number, provider, image, size }: Want) -> WorkerId {
+fn want(world: &mut World, PlannedWorker { pool, number, provider, image, size }: PlannedWorker) -> WorkerId {
     let worker = WorkerId(u128::from(number) + 100);
-    let want =
-        WantWorker { worker, secret: secret(worker), pool, number, provider, image, size, more: More::default() };
-    world.apply(NODE, Command::WantWorker(Box::new(want)));
+    let want = OrderWorker {
+        worker,
+        secret: secret(worker),
+        pool,
+        number,
+        provider,
+        image,
+        size,
+        extensions: Extensions::default(),
+    };
+    world.apply(NODE, Command::OrderWorker(Box::new(want)));
     worker
 }
 
 fn step(world: &mut World, worker: WorkerId, phase: Phase) {
-    world.apply(NODE, Command::WorkerStep { worker, phase, engine_id: None, more: More::default() });
+    world.apply(NODE, Command::WorkerProgress { worker, phase, engine_id: None, extensions: Extensions::default() });
 }
 
 fn enrol(world: &mut World, worker: WorkerId) {
@@ -151,7 +163,7 @@ fn pool(name: String, max: u32) -> PutPool {
         idle_ms: TICK_MS,
         jobs_per_worker: 0,
         pull: Pull::Missing,
-        more: More::default().with(Pool::FIXED_SIZE, &true),
+        extensions: Extensions::default().with(Pool::FIXED_SIZE, &true),
     }
 }
 
@@ -184,7 +196,7 @@ proptest! {
             (0..pause).for_each(|_| batch.tick());
             let resources = Resources { cpu_millis: cores * 1_000, memory_mb: gigabytes * 1_000, ..Resources::default() };
             let timeout_ms = timeout.map(|ticks| ticks * TICK_MS);
-            fits.insert(job, DELIVERED.holds(&Capacity::needed(&resources)) && timeout_ms < Some(LIFETIME_MS));
+            fits.insert(job, DELIVERED.can_hold(&Capacity::needed(&resources)) && timeout_ms < Some(LIFETIME_MS));
             submit(&mut batch.world, job, resources, timeout_ms);
         }
         (0..250).for_each(|_| batch.tick());
@@ -196,6 +208,6 @@ proptest! {
         let orders = batch.orders;
         (0..20).for_each(|_| batch.tick());
         prop_assert!(batch.orders <= orders + tries, "the pool goes on ordering");
-        prop_assert!(batch.world.state.made_workers().filter(|made| made.gone_at.is_none()).count() <= tries, "machines are left");
+        prop_assert!(batch.world.state.provisioned_workers().filter(|made| made.gone_at.is_none()).count() <= tries, "machines are left");
     }
 }

@@ -160,9 +160,9 @@ fn the_upgrade_keeps_the_limit_that_a_restarted_node_has() {
     for seed in (0..HISTORIES).map(|history| history << 32) {
         let mut replica = with_respelled_limits(seed);
         diverged += u32::from(!replica.divergence().is_empty());
-        let counted = replica.state.limits().last().map(|limit| (limit.name.to_ascii_lowercase(), limit.running));
+        let counted = replica.state.limits().last().map(|limit| (limit.name.to_ascii_lowercase(), limit.max_running));
         replica.finalize();
-        let rows: Vec<_> = replica.state.limits().map(|limit| (limit.name.clone(), limit.running)).collect();
+        let rows: Vec<_> = replica.state.limits().map(|limit| (limit.name.clone(), limit.max_running)).collect();
         assert_eq!(rows, Vec::from_iter(counted), "seed {seed}");
     }
     assert!(diverged > 0, "spellings made no replica of level 3 diverge");

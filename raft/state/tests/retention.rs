@@ -4,9 +4,9 @@ use hodei_scheduler::{Retention, retention};
 use hodei_state::{
     State,
     command::{Command, CreatePipeline, Envelope, Init},
+    extensions::Extensions,
     ids::{Caller, ClusterId, Millis, PipelineId, UserId},
     level::FEATURE_LEVEL,
-    more::More,
     pipeline::MAX_PIPELINES,
 };
 
@@ -35,13 +35,13 @@ fn the_oldest_pipeline_is_removed_before_the_cluster_is_full() {
             description: None,
             idempotency_key: None,
             digest: [0; 32],
-            more: More::default(),
+            extensions: Extensions::default(),
         };
         apply(&mut state, Caller::Admin(UserId(1)), Command::CreatePipeline(Box::new(create)));
     }
     let next = |state: &State, now| retention(state, Millis(now), Retention::of(state));
     assert_eq!(next(&state, 100_000), None, "their jobs may still come");
-    let removal = Command::RemovePipelines { pipelines: vec![PipelineId(1)], more: More::default() };
+    let removal = Command::RemovePipelines { pipelines: vec![PipelineId(1)], extensions: Extensions::default() };
     assert_eq!(next(&state, 7_200_000), Some(removal.clone()));
     apply(&mut state, Caller::Node(1), removal);
     assert_eq!(next(&state, 7_200_000), None);

@@ -8,15 +8,15 @@ mod teams;
 use std::collections::BTreeSet;
 
 use hodei_state::{
-    access::{Owned, Rights},
+    access::{OwnedObject, Rights},
     array::{TaskNumbers, TaskSet},
     command::{
         AccessCommand, Command, CreatePipeline, CreateToken, Envelope, PauseSchedule, PutLimit, PutSchedule,
-        PutTemplate, RemoveByName, RetentionCommand, SetPriority, StartJob, StartPipeline, SubmitJob, SubmitOnTerms,
-        UseToken,
+        PutTemplate, RemoveByName, RetentionCommand, SetPriority, StartJob, StartPipeline, SubmitJob,
+        SubmitWithOptions, UseToken,
     },
+    extensions::Extensions,
     ids::{Caller, JobId, Millis, PipelineId, Role, TokenId, UserId},
-    more::More,
     outcome::{Outcome, Refusal},
     registry::Capacity,
     schedule::{MissedRuns, Overlap, Timing},
@@ -54,7 +54,7 @@ fn team() -> World {
 fn invite(token: u8, name: &str) -> Command {
     let token =
         CreateToken { token: TokenId(token.into()), role: Role::User, secret: [token; 32], ttl_ms: 1_000, uses: 1 };
-    AccessCommand::CreateNamedToken { token, name: name.to_owned(), more: More::default() }.into()
+    AccessCommand::CreateNamedToken { token, name: name.to_owned(), extensions: Extensions::default() }.into()
 }
 
 fn enrol(token: u8) -> Command {
@@ -72,7 +72,7 @@ fn enrol(token: u8) -> Command {
 }
 
 fn set_rights(rights: Rights) -> Command {
-    AccessCommand::SetRights { rights, more: More::default() }.into()
+    AccessCommand::SetRights { rights, extensions: Extensions::default() }.into()
 }
 
 /// The outcome of a command on a copy of the state. A refused command must change nothing.
@@ -101,19 +101,22 @@ fn plain() -> JobSpec {
     JobSpec { lost_after_ms: defaults::LOST_AFTER_MS, body: Body::Inline(vec![1]), ..JobSpec::default() }
 }
 
-fn submission(job: u128, spec: JobSpec) -> SubmitOnTerms {
+fn submission(job: u128, spec: JobSpec) -> SubmitWithOptions {
     let job = SubmitJob { job: JobId(job), digest: [0; 32], idempotency_key: None, spec };
-    SubmitOnTerms { job, pipeline: None, description: None, hold: false, more: More::default() }
+    SubmitWithOptions { job, pipeline: None, description: None, hold: false, extensions: Extensions::default() }
 }
 
-fn submit(submission: SubmitOnTerms) -> Command {
-    Command::SubmitOnTerms(Box::new(submission))
+fn submit(submission: SubmitWithOptions) -> Command {
+    Command::SubmitWithOptions(Box::new(submission))
 }
 
 fn array(job: u128, spec: JobSpec) -> Command {
     let numbers = vec![TaskNumbers { first: 1, step: 1, count: 2 }];
     let tasks = TaskSet { numbers, max_parallel: 0, max_fails: 0, has_entries: false };
-    submit(SubmitOnTerms { more: More::default().with(SubmitOnTerms::TASKS, &tasks), ..submission(job, spec) })
+    submit(SubmitWithOptions {
+        extensions: Extensions::default().with(SubmitWithOptions::TASKS, &tasks),
+        ..submission(job, spec)
+    })
 }
 
 fn cancel(job: u128) -> Command {
@@ -125,14 +128,14 @@ fn start(job: u128, spec: Option<JobSpec>) -> Command {
     Command::StartJob(Box::new(StartJob {
         job,
         request,
-        again: true,
+        rerun_if_ended: true,
         spec,
         constraints: Vec::new(),
-        more: More::default(),
+        extensions: Extensions::default(),
     }))
 }
 
-fn pipeline(id: u128, more: More<CreatePipeline>) -> Command {
+fn pipeline(id: u128, extensions: Extensions<CreatePipeline>) -> Command {
     let (pipeline, name) = (PipelineId(id), "ci".to_owned());
     Command::CreatePipeline(Box::new(CreatePipeline {
         pipeline,
@@ -140,7 +143,7 @@ fn pipeline(id: u128, more: More<CreatePipeline>) -> Command {
         description: None,
         idempotency_key: None,
         digest: [0; 32],
-        more,
+        extensions,
     }))
 }
 
@@ -152,14 +155,14 @@ fn schedule() -> Command {
         timing,
         next: None,
         work: Body::Inline(vec![1]),
-        more: More::default(),
+        extensions: Extensions::default(),
     };
     Command::PutSchedule(Box::new(put))
 }
 
 fn template(content: u8) -> Command {
     let (name, file) = ("release".to_owned(), Body::Inline(vec![content]));
-    Command::PutTemplate(Box::new(PutTemplate { name, digest: [content; 32], file, more: More::default() }))
+    Command::PutTemplate(Box::new(PutTemplate { name, digest: [content; 32], file, extensions: Extensions::default() }))
 }
 
 fn limit(name: &str) -> Command {
@@ -167,20 +170,20 @@ fn limit(name: &str) -> Command {
         name: name.to_owned(),
         running: Some(Some(2)),
         weight: None,
-        more: More::default(),
+        extensions: Extensions::default(),
     }))
 }
 
 fn named(name: &str) -> RemoveByName {
-    RemoveByName { name: name.to_owned(), more: More::default() }
+    RemoveByName { name: name.to_owned(), extensions: Extensions::default() }
 }
 
 /// Gives `ana` an object of each kind, and returns the commands that change them.
 fn changes_of_anas_objects(world: &mut World) -> Vec<Command> {
-    let planned = |retry_of: Option<PipelineId>| More::default().with(CreatePipeline::PLANNED, &retry_of);
-    let held = submit(SubmitOnTerms { hold: true, ..submission(1, plain()) });
+    let planned = |retry_of: Option<PipelineId>| Extensions::default().with(CreatePipeline::PLANNED, &retry_of);
+    let held = submit(SubmitWithOptions { hold: true, ..submission(1, plain()) });
     let [waiting, ended] = [2, 3].map(|job| submit(submission(job, plain())));
-    let pipelines = [pipeline(5, More::default()), pipeline(6, planned(None))];
+    let pipelines = [pipeline(5, Extensions::default()), pipeline(6, planned(None))];
     for command in
         [held, waiting, ended, cancel(3), array(4, plain()), schedule(), template(1)].into_iter().chain(pipelines)
     {
@@ -190,23 +193,26 @@ fn changes_of_anas_objects(world: &mut World) -> Vec<Command> {
     vec![
         start(1, None),
         cancel(2),
-        Command::HoldJob { job: JobId(2), more: More::default() },
-        Command::SetPriority(SetPriority { job: JobId(2), priority: 1, more: More::default() }),
+        Command::HoldJob { job: JobId(2), extensions: Extensions::default() },
+        Command::SetPriority(SetPriority { job: JobId(2), priority: 1, extensions: Extensions::default() }),
         Command::RetryJob { job: JobId(30), of: JobId(3) },
         start(3, None),
         cancel(4),
-        Command::CancelTasks { array: JobId(4), more: More::default().with(Command::ONE_TASK, &(1, String::new())) },
-        submit(SubmitOnTerms { pipeline: Some(PipelineId(5)), ..submission(50, plain()) }),
-        Command::CancelPipeline { pipeline: PipelineId(5), reason: String::new(), more: More::default() },
+        Command::CancelTasks {
+            array: JobId(4),
+            extensions: Extensions::default().with(Command::ONE_TASK, &(1, String::new())),
+        },
+        submit(SubmitWithOptions { pipeline: Some(PipelineId(5)), ..submission(50, plain()) }),
+        Command::CancelPipeline { pipeline: PipelineId(5), reason: String::new(), extensions: Extensions::default() },
         Command::StartPipeline(Box::new(StartPipeline {
             pipeline: PipelineId(6),
             jobs: 0,
             file,
-            more: More::default(),
+            extensions: Extensions::default(),
         })),
         pipeline(60, planned(Some(PipelineId(6)))),
         schedule(),
-        Command::PauseSchedule(PauseSchedule { name, paused: true, next: None, more: More::default() }),
+        Command::PauseSchedule(PauseSchedule { name, paused: true, next: None, extensions: Extensions::default() }),
         Command::RemoveSchedule(named("nightly")),
         template(2),
         Command::RemoveTemplate(named("release")),
@@ -261,12 +267,14 @@ fn every_command_is_tried_as_owner_as_another_user_and_as_administrator() {
 fn only_its_owner_and_administrators_remove_work_even_with_shared_rights() {
     let mut world = team();
     changes_of_anas_objects(&mut world);
-    let job = RetentionCommand::RemoveJob { job: JobId(3), more: More::default() };
-    for removal in [job, RetentionCommand::RemovePipeline { pipeline: PipelineId(5), more: More::default() }] {
+    let job = RetentionCommand::RemoveJob { job: JobId(3), extensions: Extensions::default() };
+    for removal in
+        [job, RetentionCommand::RemovePipeline { pipeline: PipelineId(5), extensions: Extensions::default() }]
+    {
         let denied = [ANA, BOB, ADMIN].map(|caller| denial(&world, caller, &removal.clone().into()).is_some());
         assert_eq!(denied, [false, true, false], "{removal:?}");
     }
-    let configure = RetentionCommand::Configure { age_ms: None, count: Some(1), more: More::default() };
+    let configure = RetentionCommand::Configure { age_ms: None, count: Some(1), extensions: Extensions::default() };
     assert!(denial(&world, ANA, &configure.into()).is_some());
 }
 
@@ -274,13 +282,15 @@ fn only_its_owner_and_administrators_remove_work_even_with_shared_rights() {
 fn the_owner_of_a_pipeline_continues_from_the_retry_of_an_administrator() {
     let mut world = team();
     world.apply(ADMIN, set_rights(Rights::Owners));
-    let run = |id, of: Option<u128>| pipeline(id, More::default().with(CreatePipeline::PLANNED, &of.map(PipelineId)));
+    let run =
+        |id, of: Option<u128>| pipeline(id, Extensions::default().with(CreatePipeline::PLANNED, &of.map(PipelineId)));
     for (caller, command) in [(ANA, run(1, None)), (ADMIN, run(2, Some(1))), (ADMIN, run(3, Some(2)))] {
         world.apply(caller, command);
     }
     assert!(matches!(outcome(&world, ANA, &run(4, Some(3))), Outcome::PipelineCreated { .. }));
     assert!(denial(&world, BOB, &run(4, Some(3))).is_some());
-    let cancel = Command::CancelPipeline { pipeline: PipelineId(3), reason: String::new(), more: More::default() };
+    let cancel =
+        Command::CancelPipeline { pipeline: PipelineId(3), reason: String::new(), extensions: Extensions::default() };
     assert!(denial(&world, ANA, &cancel).is_some());
 }
 
@@ -292,8 +302,8 @@ fn idempotency_keys_and_terminals_are_private_with_any_rights() {
         let submitted = world.apply(user, Command::SubmitJob(Box::new(keyed)));
         assert_eq!(submitted, Outcome::Submitted { job: JobId(job), existing: false });
     }
-    assert!(world.state.check_owner(ANA, Owned::Terminal(JobId(1))).is_ok());
-    assert!(world.state.check_owner(BOB, Owned::Terminal(JobId(1))).is_err());
+    assert!(world.state.check_owner(ANA, OwnedObject::Terminal(JobId(1))).is_ok());
+    assert!(world.state.check_owner(BOB, OwnedObject::Terminal(JobId(1))).is_err());
 }
 
 #[test]

@@ -22,11 +22,11 @@ use hodei_scheduler::explain::{Subject, explain};
 use hodei_state::{
     access::Rights,
     array::{Array, TaskNumbers, TaskSet},
-    command::{Command, PutLimit, SubmitJob, SubmitOnTerms},
+    command::{Command, PutLimit, SubmitJob, SubmitWithOptions},
+    extensions::Extensions,
     ids::{AttemptRef, Caller, JobId, SessionId},
     job::{LogEnd, Reason},
-    limit::{Measure, Queuing},
-    more::More,
+    limit::{Measure, QueueOptions},
     outcome::Outcome,
     registry::{Capacity, SessionRef, Worker},
     spec::{Body, JobSpec, Resources, Retry, defaults},
@@ -146,13 +146,13 @@ impl Model {
 
     fn put_limit(&mut self, name: String, running: Option<u32>, weight: Option<u32>) {
         self.has_weights |= weight.is_some();
-        let put = PutLimit { name, running: running.map(Some), weight, more: More::default() };
+        let put = PutLimit { name, running: running.map(Some), weight, extensions: Extensions::default() };
         self.world.apply(ADMIN, Command::PutLimit(Box::new(put)));
     }
 
     fn with_quota(mut self, gpus: u32) -> Self {
-        let more = More::default().with(PutLimit::RESOURCES, &[(Measure::Gpus, Some(gpus.into()))].into());
-        let put = PutLimit { name: format!("user:{}", ADMIN.user().unwrap()), running: None, weight: None, more };
+        let extensions = Extensions::default().with(PutLimit::RESOURCES, &[(Measure::Gpus, Some(gpus.into()))].into());
+        let put = PutLimit { name: format!("user:{}", ADMIN.user().unwrap()), running: None, weight: None, extensions };
         self.world.apply(ADMIN, Command::PutLimit(Box::new(put)));
         Self { quota: gpus, ..self }
     }
@@ -174,25 +174,25 @@ impl Model {
             ..JobSpec::default()
         };
         let limits = work.limits.iter().map(ToString::to_string).collect();
-        let queuing = Queuing { queue: Some(work.queue.clone()), limits, ..Queuing::default() };
-        let mut more = More::default().with(SubmitOnTerms::QUEUING, &queuing);
+        let queuing = QueueOptions { queue: Some(work.queue.clone()), limits, ..QueueOptions::default() };
+        let mut extensions = Extensions::default().with(SubmitWithOptions::QUEUING, &queuing);
         if work.waiting > 1 {
             let numbers = vec![TaskNumbers { first: 1, step: 1, count: work.waiting }];
             let tasks = TaskSet { numbers, max_parallel: work.is_capped.into(), max_fails: 0, has_entries: false };
-            more = more.with(SubmitOnTerms::TASKS, &tasks);
+            extensions = extensions.with(SubmitWithOptions::TASKS, &tasks);
         }
         if let Some(machines) = work.machines {
-            more = more.with(SubmitOnTerms::MACHINES, &machines);
+            extensions = extensions.with(SubmitWithOptions::MACHINES, &machines);
         }
         if work.is_exclusive {
-            more = more.with(SubmitOnTerms::EXCLUSIVE, &());
+            extensions = extensions.with(SubmitWithOptions::EXCLUSIVE, &());
         }
         if work.is_of_team {
-            more = more.with(SubmitOnTerms::TEAM, &TEAM.to_owned());
+            extensions = extensions.with(SubmitWithOptions::TEAM, &TEAM.to_owned());
         }
         let submission = SubmitJob { job, digest: [0; 32], idempotency_key: None, spec };
-        let submit = SubmitOnTerms { job: submission, pipeline: None, description: None, hold: false, more };
-        self.world.apply(work.user.unwrap_or(ADMIN), Command::SubmitOnTerms(Box::new(submit)));
+        let submit = SubmitWithOptions { job: submission, pipeline: None, description: None, hold: false, extensions };
+        self.world.apply(work.user.unwrap_or(ADMIN), Command::SubmitWithOptions(Box::new(submit)));
         self.work.insert(job, work);
         job
     }
@@ -245,7 +245,7 @@ impl Model {
         self.world.hear();
         let served = std::mem::take(&mut self.preempted);
         for (attempt, (id, until)) in self.running.clone() {
-            if self.world.state.attempt(attempt.job, attempt.attempt).unwrap().taken_back.is_some() {
+            if self.world.state.attempt(attempt.job, attempt.attempt).unwrap().eviction.is_some() {
                 let (exit_code, signal) = (None, Some(15));
                 self.end(attempt, Reason::Cancelled { by: NODE, reason: String::new(), exit_code, signal });
                 self.work.get_mut(&id).unwrap().waiting = 1;

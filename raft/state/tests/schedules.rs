@@ -8,21 +8,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use hodei_scheduler::schedule_step::{Calendar, Step, step};
+use hodei_scheduler::schedule_step::{Calendar, ScheduleStep, step};
 use hodei_state::{
     State,
     command::{
-        Command, CreateToken, Envelope, Fired, Init, OpenSession, PauseSchedule, PutSchedule, PutTemplate,
-        RemoveByName, SubmitJob, UseToken,
+        Command, CreateToken, Envelope, Init, OpenSession, PauseSchedule, PutSchedule, PutTemplate, RemoveByName,
+        ScheduleFired, SubmitJob, UseToken,
     },
+    extensions::{Extensions, Field, Fields},
     ids::{AttemptRef, Caller, ClusterId, JobId, Millis, Role, SessionId, TokenId, UserId, WallTime, WorkerId},
     invariants,
     job::{LogEnd, Reason},
     level::FEATURE_LEVEL,
-    more::{Field, Fields, More},
     outcome::Outcome,
     registry::{AgentInfo, Capacity, SessionRef},
-    schedule::{Due, Health, MissedRuns, Overlap, Run, RunEnd, RunResult, Schedule, TRACKING_LEVEL, Timing, run_id},
+    schedule::{
+        DueDecision, Health, MissedRuns, Overlap, Run, RunEnd, RunResult, Schedule, TRACKING_LEVEL, Timing, run_id,
+    },
     score::Choice,
     spec::{Body, JobSpec, defaults},
 };
@@ -123,9 +125,9 @@ impl World {
         self.state.schedule_health(self.schedule(), WallTime(self.now))
     }
 
-    fn wall_clock<F: Fields>(&self, field: Field<F, WallTime>) -> More<F> {
+    fn wall_clock<F: Fields>(&self, field: Field<F, WallTime>) -> Extensions<F> {
         let is_tracked = self.state.feature_level() >= TRACKING_LEVEL;
-        if is_tracked { More::default().with(field, &WallTime(self.now)) } else { More::default() }
+        if is_tracked { Extensions::default().with(field, &WallTime(self.now)) } else { Extensions::default() }
     }
 
     fn definition(&self, missed: MissedRuns) -> PutSchedule {
@@ -139,7 +141,7 @@ impl World {
             },
             next: EveryPeriod.after(WallTime(self.now)),
             work: Body::Inline(vec![1]),
-            more: self.wall_clock(PutSchedule::NOW),
+            extensions: self.wall_clock(PutSchedule::NOW),
         }
     }
 
@@ -153,8 +155,11 @@ impl World {
             // The pause is their reason.
             self.owed.clear();
         }
-        let (next, more) = (EveryPeriod.after(WallTime(self.now)), self.wall_clock(PauseSchedule::NOW));
-        self.try_apply(ADMIN, Command::PauseSchedule(PauseSchedule { name: NAME.to_string(), paused, next, more }))
+        let (next, extensions) = (EveryPeriod.after(WallTime(self.now)), self.wall_clock(PauseSchedule::NOW));
+        self.try_apply(
+            ADMIN,
+            Command::PauseSchedule(PauseSchedule { name: NAME.to_string(), paused, next, extensions }),
+        )
     }
 
     fn pass(&mut self, ms: u64) {
@@ -177,8 +182,8 @@ impl World {
 
     fn note(&mut self, at: u64) {
         let (name, result) = (NAME.to_string(), RunResult::Job);
-        let fired = Fired { name, at: WallTime(at), result, problem: None, more: More::default() };
-        self.apply(NODE, Command::Fired(Box::new(fired)));
+        let fired = ScheduleFired { name, at: WallTime(at), result, problem: None, extensions: Extensions::default() };
+        self.apply(NODE, Command::ScheduleFired(Box::new(fired)));
     }
 
     fn run_by_hand(&mut self) -> u64 {
@@ -214,15 +219,15 @@ impl World {
     /// was something to do.
     fn lead(&mut self, dies: bool) -> bool {
         match step(&self.state, self.schedule(), &EveryPeriod, WallTime(self.now)) {
-            Step::Wait(_) => return false,
-            Step::Propose(command) => self.propose(&command),
-            Step::Cancel(runs) => {
+            ScheduleStep::Wait(_) => return false,
+            ScheduleStep::Propose(command) => self.propose(&command),
+            ScheduleStep::Cancel(runs) => {
                 assert_eq!(self.overlap, Overlap::Replace, "a run is cancelled");
                 for run in runs {
                     self.apply(ADMIN, Command::CancelJob { job: JobId(run_id(NAME, run.at)), reason: String::new() });
                 }
             }
-            Step::Submit(WallTime(at)) => {
+            ScheduleStep::Submit(WallTime(at)) => {
                 let is_new = !self.live.contains_key(&at) && !self.ended.contains_key(&at);
                 let may_start = self.overlap == Overlap::Allow || self.live.is_empty();
                 assert!(!is_new || may_start, "the run for {at} starts beside {:?}", self.live.keys());
@@ -239,22 +244,22 @@ impl World {
     fn propose(&mut self, command: &Command) {
         self.apply(NODE, command.clone());
         match command {
-            Command::Fired(fired) => {
+            Command::ScheduleFired(fired) => {
                 assert!(!self.live.is_empty() && self.overlap != Overlap::Allow, "{fired:?} without an overlap");
                 self.answer(fired.at.0, fired.at.0);
             }
-            Command::Fire(fire) if fire.due == Due::Missed => {
+            Command::FireSchedule(fire) if fire.due == DueDecision::Missed => {
                 let last = self.now / RUN_INTERVAL_MS * RUN_INTERVAL_MS;
                 let is_late = self.now - last > MINUTE_MS && self.schedule().timing.missed == MissedRuns::Never;
                 assert!(is_late || !self.owed.contains(&last), "{last} is missed at {}", self.now);
                 assert!(self.schedule().run(fire.at).is_some(), "no reason for {fire:?}");
                 self.answer(fire.at.0, last);
             }
-            Command::Fire(fire) => {
+            Command::FireSchedule(fire) => {
                 let outcomes = self.state.outcomes(self.schedule());
                 let stated = self.schedule().due.and_then(|due| Some((*outcomes.missed_since.get(&due)?, due)));
                 stated.into_iter().for_each(|(first, due)| self.answer(first.0, due.0 - RUN_INTERVAL_MS));
-                assert!(fire.due != Due::Moved || self.owed.is_empty(), "{:?} are dropped", self.owed);
+                assert!(fire.due != DueDecision::Moved || self.owed.is_empty(), "{:?} are dropped", self.owed);
             }
             _ => {}
         }
@@ -350,8 +355,8 @@ fn the_model_catches_the_faults_of_level_3() {
 fn a_failure_outlives_its_job_and_lasts_until_a_success() {
     let mut world = World::new(FEATURE_LEVEL, 0);
     let put = world.definition(MissedRuns::Latest);
-    let more = put.more.clone().with(PutSchedule::EXPECT_SUCCESS_WITHIN, &MINUTE_MS);
-    let put = Command::PutSchedule(Box::new(PutSchedule { more, ..put }));
+    let extensions = put.extensions.clone().with(PutSchedule::EXPECT_SUCCESS_WITHIN, &MINUTE_MS);
+    let put = Command::PutSchedule(Box::new(PutSchedule { extensions, ..put }));
     world.apply(ADMIN, put.clone());
     let at = world.run_by_hand();
     world.end(at, 1);
@@ -458,7 +463,7 @@ fn a_put_lifts_only_the_pause_of_a_revocation() {
         if paused_on_request == Some("before") {
             world.pause(true);
         }
-        world.apply(ADMIN, Command::RevokePerson { person: UserId(2), more: More::default() });
+        world.apply(ADMIN, Command::RevokeUser { user: UserId(2), extensions: Extensions::default() });
         if paused_on_request == Some("after") {
             world.pause(true);
         }
@@ -474,13 +479,21 @@ impl World {
         let (name, file) = (NAME.to_string(), Body::Inline(vec![1]));
         self.apply(
             by,
-            Command::PutTemplate(Box::new(PutTemplate { name, digest: [digest; 32], file, more: More::default() })),
+            Command::PutTemplate(Box::new(PutTemplate {
+                name,
+                digest: [digest; 32],
+                file,
+                extensions: Extensions::default(),
+            })),
         );
         self.pass(1);
     }
 
     fn remove_template(&mut self) {
-        self.apply(USER, Command::RemoveTemplate(RemoveByName { name: NAME.to_string(), more: More::default() }));
+        self.apply(
+            USER,
+            Command::RemoveTemplate(RemoveByName { name: NAME.to_string(), extensions: Extensions::default() }),
+        );
     }
 
     fn version(&self, pinned: Option<u32>) -> Option<u32> {

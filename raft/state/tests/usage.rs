@@ -6,12 +6,12 @@ use hodei_state::{
     State,
     access::Rights,
     array::{TaskNumbers, TaskSet},
-    command::{Command, JobFinished, PutLimit, SubmitJob, SubmitOnTerms},
+    command::{Command, JobFinished, PutLimit, SubmitJob, SubmitWithOptions},
+    extensions::Extensions,
     ids::{AttemptRef, Caller, JobId, SessionId, UserId, WallTime, WorkerId},
     invariants,
     job::{LogEnd, Reason},
-    limit::{Group, Measure, NewJob, Queuing},
-    more::More,
+    limit::{Group, Measure, NewJob, QueueOptions},
     outcome::Outcome,
     registry::{Capacity, SessionRef},
     spec::{Body, JobSpec, Resources, Retry, defaults},
@@ -53,18 +53,26 @@ fn submit(world: &mut World, job: JobId, (owner, is_of_team, queue): Payer, reso
         body: Body::Inline(vec![1]),
         ..JobSpec::default()
     };
-    let mut more = More::default().with(SubmitOnTerms::QUEUING, &Queuing { queue: Some(queue), ..Queuing::default() });
+    let mut extensions = Extensions::default()
+        .with(SubmitWithOptions::QUEUING, &QueueOptions { queue: Some(queue), ..QueueOptions::default() });
     if tasks > 1 {
         let numbers = vec![TaskNumbers { first: 1, step: 1, count: tasks }];
-        more = more.with(SubmitOnTerms::TASKS, &TaskSet { numbers, max_parallel: 0, max_fails: 0, has_entries: false });
+        extensions = extensions
+            .with(SubmitWithOptions::TASKS, &TaskSet { numbers, max_parallel: 0, max_fails: 0, has_entries: false });
     }
     if is_of_team {
-        more = more.with(SubmitOnTerms::TEAM, &TEAM.to_owned());
+        extensions = extensions.with(SubmitWithOptions::TEAM, &TEAM.to_owned());
     }
     let job = SubmitJob { job, digest: [0; 32], idempotency_key: None, spec };
     world.apply(
         owner,
-        Command::SubmitOnTerms(Box::new(SubmitOnTerms { job, pipeline: None, description: None, hold: false, more })),
+        Command::SubmitWithOptions(Box::new(SubmitWithOptions {
+            job,
+            pipeline: None,
+            description: None,
+            hold: false,
+            extensions,
+        })),
     );
 }
 
@@ -99,9 +107,9 @@ fn sums(state: &State, now: u64) -> Sums {
 
 /// The attempt has run from its start until `exited_at`, and its agent says so now.
 fn end_measured(world: &mut World, attempt: AttemptRef, exited_at: u64) {
-    let more = More::default().with(JobFinished::RAN_MS, &(exited_at - started_at(world, attempt)));
+    let extensions = Extensions::default().with(JobFinished::RAN_MS, &(exited_at - started_at(world, attempt)));
     let (reason, log) = (Reason::Exited { code: 0 }, LogEnd::default());
-    let finished = JobFinished { attempt, by: WORKER, reason, log, part: None, values: [].into(), more };
+    let finished = JobFinished { attempt, by: WORKER, reason, log, part: None, values: [].into(), extensions };
     world.apply(NODE, Command::JobFinished(Box::new(finished)));
 }
 
@@ -111,7 +119,7 @@ fn started_at(world: &World, attempt: AttemptRef) -> u64 {
 
 fn tick_after(world: &mut World, ms: u64) {
     world.now += ms;
-    world.apply(NODE, Command::ReachTime { now: WallTime(world.now), more: More::default() });
+    world.apply(NODE, Command::ReachTime { now: WallTime(world.now), extensions: Extensions::default() });
 }
 
 /// The worker dies. A new leader renews its leases, so they end late.
@@ -227,8 +235,8 @@ fn an_outage_counts_for_a_running_or_lost_attempt_once_its_worker_is_back() {
 #[test]
 fn a_job_without_a_request_takes_a_whole_limit_on_memory() {
     let mut world = world(Rights::Shared);
-    let more = More::default().with(PutLimit::RESOURCES, &[(Measure::Memory, Some(1_000))].into());
-    let put = PutLimit { name: "queue:q".to_owned(), running: None, weight: None, more };
+    let extensions = Extensions::default().with(PutLimit::RESOURCES, &[(Measure::Memory, Some(1_000))].into());
+    let put = PutLimit { name: "queue:q".to_owned(), running: None, weight: None, extensions };
     world.apply(Caller::Admin(UserId(1)), Command::PutLimit(Box::new(put)));
     let jobs = [0, 0, 1].into_iter().zip((1..).map(JobId));
     for (memory_mb, job) in jobs.clone() {
@@ -248,8 +256,8 @@ fn a_job_without_a_request_takes_a_whole_limit_on_memory() {
 fn a_job_without_a_request_takes_of_a_shared_limit_only_as_much_as_it_may_use() {
     let mut world = world(Rights::Shared);
     for (name, most) in [("queue:q".to_owned(), 1_000), (format!("user:{}", ANA.user().unwrap()), 100)] {
-        let more = More::default().with(PutLimit::RESOURCES, &[(Measure::Memory, Some(most))].into());
-        let put = PutLimit { name, running: None, weight: None, more };
+        let extensions = Extensions::default().with(PutLimit::RESOURCES, &[(Measure::Memory, Some(most))].into());
+        let put = PutLimit { name, running: None, weight: None, extensions };
         world.apply(Caller::Admin(UserId(1)), Command::PutLimit(Box::new(put)));
     }
     submit(&mut world, JobId(1), (ANA, false, "q".to_owned()), Resources::default(), 1);
@@ -266,22 +274,22 @@ fn a_new_job_meets_the_limits_that_it_would_wait_for() {
     for name in [ana, format!("team:{TEAM}"), "queue:q".to_owned()] {
         let mut world = world(Rights::Shared);
         let bounds = [(Measure::Gpus, Some(2)), (Measure::Memory, Some(1_000))].into();
-        let more = More::default().with(PutLimit::RESOURCES, &bounds);
-        let put = PutLimit { name: name.clone(), running: None, weight: None, more };
+        let extensions = Extensions::default().with(PutLimit::RESOURCES, &bounds);
+        let put = PutLimit { name: name.clone(), running: None, weight: None, extensions };
         world.apply(Caller::Admin(UserId(1)), Command::PutLimit(Box::new(put)));
         // Whether it can never start, if it waits. Only the first job gets a worker.
         let cases = [(2, 100, None), (1, 100, Some(false)), (3, 100, Some(true)), (0, 0, Some(false))];
         for (job, (gpu, memory_mb, expected)) in (1..).map(JobId).zip(cases) {
             let (resources, team) = (Resources { gpu, memory_mb, ..Resources::default() }, TEAM.to_owned());
-            let queuing = &Queuing { queue: Some("q".to_owned()), ..Queuing::default() };
+            let queuing = &QueueOptions { queue: Some("q".to_owned()), ..QueueOptions::default() };
             let new = NewJob { owner: ANA, queuing, team: Some(&team), machines: None, resources: &resources };
-            let foreseen = world.state.limit_for(new);
+            let foreseen = world.state.blocking_limit_for_new(new);
             assert_eq!(
                 foreseen.as_ref().map(|full| (&full.name, full.never_fits())),
                 expected.map(|never| (&name, never))
             );
             submit(&mut world, job, (ANA, true, "q".to_owned()), resources, 1);
-            assert_eq!(world.state.limit_in_the_way(job), foreseen);
+            assert_eq!(world.state.blocking_limit(job), foreseen);
             assert_eq!(start(&mut world).len(), usize::from(expected.is_none()));
         }
     }

@@ -21,7 +21,7 @@ use hodei_raft::{
     log_store::{self, LogStore},
     os::{Clock, Entropy},
     start_simulated,
-    wal::{self, steps::Steps},
+    wal::{self, steps::WalStepper},
 };
 use hodei_state::ids::{ClusterId, Millis, Mono};
 use hyper_util::rt::TokioIo;
@@ -177,7 +177,7 @@ pub async fn run(world: Rc<RefCell<World>>, id: NodeId) -> turmoil::Result {
 }
 
 /// Does the work of the log's threads: writes, syncs and marks waiting records, each after a random delay.
-async fn keep(world: Rc<RefCell<World>>, id: NodeId, mut steps: Steps<SimFs>) {
+async fn keep(world: Rc<RefCell<World>>, id: NodeId, mut steps: WalStepper<SimFs>) {
     let pause = || {
         let mut world = world.borrow_mut();
         let host = world.host(id);

@@ -211,7 +211,7 @@ impl Run<'_> {
         loop {
             self.patiently("the cluster is not founded")?;
             let Some((leader, status)) = self.leader() else { continue };
-            if status.voters.len() as u64 == voters && !status.changing && status.applied.index > 10 {
+            if status.voters.len() as u64 == voters && !status.is_membership_changing && status.applied.index > 10 {
                 return Ok(());
             }
             let next = status.voters.len() as u64 + 1;
@@ -280,7 +280,7 @@ impl Run<'_> {
     /// Changes a member or the leader.
     fn operate(&mut self, node: NodeId) {
         let Some((leader, status)) = self.leader() else { return };
-        if status.changing {
+        if status.is_membership_changing {
             // Finish an interrupted change first. Any other change might remove a leader that is already half removed,
             // which openraft does not expect.
             return self.order(leader, Operation::Promote(leader));
@@ -318,7 +318,7 @@ impl Run<'_> {
                 self.in_time(begun, "nobody leads")?;
                 continue;
             };
-            if status.changing {
+            if status.is_membership_changing {
                 // Finish an interrupted change, as an operator would.
                 self.order(leader, Operation::Promote(leader));
                 self.in_time(begun, "a change of membership does not end")?;

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use hodei_raft::{
     os::{Entropy, Fs},
-    wal::{EntryId, Lsn, Record, Vote, recover::Opened},
+    wal::{EntryId, Lsn, Record, Vote, recover::OpenedLog},
 };
 
 use crate::simulated::SeededEntropy;
@@ -50,7 +50,7 @@ impl Model {
     }
 
     /// Reads the contents of an opened log.
-    pub fn of<F: Fs>(opened: &Opened<F>) -> Self {
+    pub fn of<F: Fs>(opened: &OpenedLog<F>) -> Self {
         let recovered = &opened.recovered;
         let entries = opened.index.plan(opened.index.range()).unwrap().read().unwrap();
         let entries = entries.into_iter().map(|(id, body)| (id.index, (id.term, body))).collect();

@@ -9,7 +9,7 @@ use hodei_raft::wal::{
     engine::Engine,
     fatal::Failure,
     mark::{Mark, MarkFile, Tail},
-    recover::{self, Opened},
+    recover::{self, OpenedLog},
     segment,
 };
 
@@ -48,7 +48,7 @@ pub struct Node {
     pub segment_bytes: u64,
 }
 
-pub fn open(fs: &SimFs, seed: u64) -> Result<Opened<SimFs>, OpenError> {
+pub fn open(fs: &SimFs, seed: u64) -> Result<OpenedLog<SimFs>, OpenError> {
     recover::open(fs, Path::new(DIR), &options(), &SeededEntropy::new(seed))
 }
 
@@ -58,7 +58,7 @@ impl Overlap {
 
 impl Node {
     pub fn start(fs: &SimFs, seed: u64) -> Result<Self, OpenError> {
-        let Opened { engine, mark, recovered, .. } = open(fs, seed)?;
+        let OpenedLog { engine, mark, recovered, .. } = open(fs, seed)?;
         let entropy = SeededEntropy::new(split(seed, 1));
         Ok(Self {
             fs: fs.clone(),

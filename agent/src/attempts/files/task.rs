@@ -11,7 +11,7 @@ use std::{
     process::ExitCode,
 };
 
-use hodei_bundle::{Chosen, Entry, Error, Index, MAX_UNPACKED, Pattern, Summary};
+use hodei_bundle::{Entry, Error, Index, MAX_UNPACKED, Pattern, SelectedOutputs, Summary};
 use nix::libc::{EIO, ENOMEM, EROFS};
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
@@ -75,7 +75,7 @@ pub(super) struct TaskOutput {
     pub bundle: Option<(String, u64, u64, u32)>,
     /// After packing: whether the bundle was written to the file up to its last byte.
     pub is_written: bool,
-    /// After packing: why the outputs are incomplete. See [`Chosen`].
+    /// After packing: why the outputs are incomplete. See [`SelectedOutputs`].
     pub missing: Option<String>,
     pub warnings: Vec<String>,
     /// After packing: nothing was written, because the files are too many or too large for memory.
@@ -170,7 +170,7 @@ fn pack(
     let excluded = outputs.excluded.iter().map(|text| Pattern::parse(text)).collect::<Result<Vec<_>, _>>()?;
 
     let max_bytes = outputs.max_bytes.unwrap_or(MAX_UNPACKED);
-    let Chosen { selection, mut missing, found, warnings } =
+    let SelectedOutputs { selection, mut missing, matched: found, warnings } =
         hodei_bundle::Outputs { patterns: &patterns, excluded: &excluded, max_bytes }.choose(dir)?;
 
     if outputs.is_gang_member

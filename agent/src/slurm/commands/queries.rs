@@ -10,7 +10,7 @@ use std::{
 };
 
 use hodei_slurm::{
-    clock::{Civil, Clock},
+    clock::{CivilTime, Clock},
     filter::JobRef,
     row::{Array, Row, State},
     squeue::Query,
@@ -117,7 +117,7 @@ pub fn clock() -> Clock<'static> {
     Clock::new(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs().cast_signed(), &local_time)
 }
 
-fn local_time(time: i64) -> Civil {
+fn local_time(time: i64) -> CivilTime {
     // SAFETY: all zeros is a valid value of this structure, and both pointers are to locals.
     let parts = unsafe {
         let mut parts: libc::tm = std::mem::zeroed();
@@ -126,7 +126,7 @@ fn local_time(time: i64) -> Civil {
     };
 
     let to_u8 = |number: i32| u8::try_from(number).unwrap_or_default();
-    Civil {
+    CivilTime {
         year: parts.tm_year + 1_900,
         month: to_u8(parts.tm_mon + 1),
         day: to_u8(parts.tm_mday),

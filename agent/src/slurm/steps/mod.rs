@@ -12,7 +12,7 @@ use bytes::Bytes;
 use hodei_slurm::{
     hostlist,
     scancel::Receivers,
-    values::{Notice, per_machine},
+    values::{WarningSignal, per_machine},
 };
 use nix::libc::{SIGKILL, SIGTERM};
 
@@ -95,7 +95,7 @@ impl Coordinator {
     }
 
     /// Sends the signal of `--signal`.
-    pub fn give_notice(&mut self, notice: Notice) -> Vec<(Rank, Frame<Down>)> {
+    pub fn give_notice(&mut self, notice: WarningSignal) -> Vec<(Rank, Frame<Down>)> {
         self.signal(notice.signal, if notice.is_for_script { Receivers::Script } else { Receivers::Tasks });
         std::mem::take(&mut self.outbox)
     }

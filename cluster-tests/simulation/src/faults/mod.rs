@@ -165,9 +165,9 @@ impl Nemesis<'_> {
             Some(vec![node, Machine::Agent(*agents.iter().find(is_there).or(agents.first())?)])
         };
         let count = self.world.nodes.len();
-        let leader_and = |more: usize| {
+        let leader_and = |extensions: usize| {
             let all_are_free = followers.len() + 1 == count;
-            Some([&[leader.filter(|_| all_are_free)?], &followers[..more]].concat())
+            Some([&[leader.filter(|_| all_are_free)?], &followers[..extensions]].concat())
         };
         match target {
             Target::Leader => Some(vec![leader?]),

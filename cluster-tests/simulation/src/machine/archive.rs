@@ -10,7 +10,7 @@ use std::{
 };
 
 use futures::future::BoxFuture;
-use hodei_object_store::{Backend, Place};
+use hodei_object_store::{Backend, StoreConfig};
 use object_store::{ObjectStore, memory::InMemory};
 use rand::Rng as _;
 use tokio::{sync::SemaphorePermit, time::sleep};
@@ -30,7 +30,7 @@ impl Bucket {
 }
 
 impl Backend for Bucket {
-    fn open(&self, _: &Place) -> Result<Box<dyn ObjectStore>, String> {
+    fn open(&self, _: &StoreConfig) -> Result<Box<dyn ObjectStore>, String> {
         if self.is_down.load(Ordering::Relaxed) {
             return Err("connection refused".to_owned());
         }

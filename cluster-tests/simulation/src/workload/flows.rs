@@ -29,7 +29,7 @@ use hodei_proto::v1::{
     RemovePipelineRequest, RunPipelineRequest, SubscribeLogsRequest, file_selector::Of, log_event::Kind,
     pipeline_service_client::PipelineServiceClient, secret_service_client::SecretServiceClient,
 };
-use hodei_state::{array::task_id, ids::JobId, needs::planned_job};
+use hodei_state::{array::task_id, dependencies::planned_job_id, ids::JobId};
 use rand::{Rng as _, RngCore as _, SeedableRng as _, rngs::SmallRng, seq::IteratorRandom as _};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status, transport::Channel};
@@ -313,7 +313,7 @@ fn pipelines(client: &Client) -> PipelineServiceClient<Channel> {
 }
 
 fn job_of(pipeline: &str, name: &str) -> JobId {
-    planned_job(pipeline.parse().expect("it is the id of a pipeline"), name)
+    planned_job_id(pipeline.parse().expect("it is the id of a pipeline"), name)
 }
 
 fn sent(word: usize) -> Vec<u8> {

@@ -4,7 +4,7 @@ use hodei_state::{
     State,
     ca::{CaRequest, CrossCertificate},
     command::{AddCa, CaChange, Command},
-    more::More,
+    extensions::Extensions,
     secrets_key::Sealed,
 };
 
@@ -12,12 +12,12 @@ use super::Dice;
 
 impl Dice {
     pub(super) fn ca_change(&self, state: &State) -> Command {
-        let (ca, more) = (u32::from(self.a % 5), More::default());
+        let (ca, extensions) = (u32::from(self.a % 5), Extensions::default());
         let key = Sealed { key: [self.b % 2; 8], bytes: vec![self.a] };
         Command::ChangeCa(Box::new(match self.c % 5 {
-            0 => CaChange::Use { ca, more },
-            1 => CaChange::Remove { ca, force: self.b.is_multiple_of(2), more },
-            2 => CaChange::Request(CaRequest { csr: (self.a % 2).to_string(), key, more }),
+            0 => CaChange::Use { ca, extensions },
+            1 => CaChange::Remove { ca, force: self.b.is_multiple_of(2), extensions },
+            2 => CaChange::Request(CaRequest { csr: (self.a % 2).to_string(), key, extensions }),
             kind => CaChange::Add(AddCa {
                 first: Some((vec![0, 0], key.clone())),
                 certificate: vec![self.a % 8],
@@ -28,7 +28,7 @@ impl Dice {
                 key,
                 csr: (kind == 3).then(|| (self.b % 2).to_string()),
                 issuers: vec![vec![1]; usize::from(self.b % 6)],
-                more,
+                extensions,
             }),
         }))
     }

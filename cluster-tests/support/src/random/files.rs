@@ -3,12 +3,12 @@
 use hodei_state::{
     State,
     array::{TaskNumbers, TaskSet},
-    command::{Command, CreatePipeline, JobFinished, PutSchedule, SubmitOnTerms},
+    command::{Command, CreatePipeline, JobFinished, PutSchedule, SubmitWithOptions},
+    dependencies::Dependencies,
+    extensions::Extensions,
     files::{BundleInfo, Digest, Input, JobFiles, Output},
     ids::{Caller, JobId, Millis, PipelineId},
     job::{LogEnd, Reason, StartFailure},
-    more::More,
-    needs::Needs,
 };
 
 use super::{ADMIN, Dice, pipelines::on_terms};
@@ -19,7 +19,7 @@ fn digest(of: u8) -> Digest {
 
 impl Dice {
     pub(super) fn files(&self, state: &State, job: JobId) -> (Caller, Command) {
-        let more = More::default();
+        let extensions = Extensions::default();
         let holder = u64::from(1 + self.c % 3);
         let attempt =
             state.all_live_attempts().nth(usize::from(self.a % 2)).map(|attempt| attempt.id).unwrap_or_default();
@@ -31,16 +31,21 @@ impl Dice {
                 Command::AddBundle {
                     info,
                     holders: [1, holder][..usize::from(self.c % 3)].to_vec(),
-                    more: More::default(),
+                    extensions: Extensions::default(),
                 }
             }
-            2 => Command::PlaceBundles { node: holder, added: vec![digest(self.a)], lost: vec![digest(self.c)], more },
-            3 => Command::RemoveFiles { more },
-            4 => Command::ProcessEnded { attempt, by, more },
+            2 => Command::PlaceBundles {
+                node: holder,
+                added: vec![digest(self.a)],
+                lost: vec![digest(self.c)],
+                extensions,
+            },
+            3 => Command::RemoveFiles { extensions },
+            4 => Command::ProcessEnded { attempt, by, extensions },
             5 => Command::MarkArchived {
                 place: u64::from(self.c % 3),
                 through: (Millis(self.number(1_050_000)), job),
-                more,
+                extensions,
             },
             6..=8 => {
                 let message = "é".repeat(usize::from(self.c) * 4);
@@ -49,16 +54,16 @@ impl Dice {
                     1 => Reason::CouldNotStart { cause: StartFailure::NoInput, message },
                     code => Reason::Exited { code: i32::from(code % 2) },
                 };
-                let more = More::default().with(JobFinished::OUTPUTS, &digest(self.c));
+                let extensions = Extensions::default().with(JobFinished::OUTPUTS, &digest(self.c));
                 let (log, part, values) = (LogEnd::default(), None, [].into());
-                Command::JobFinished(Box::new(JobFinished { attempt, by, reason, log, part, values, more }))
+                Command::JobFinished(Box::new(JobFinished { attempt, by, reason, log, part, values, extensions }))
             }
-            9 => Command::RemovePipelines { pipelines: vec![self.run()], more },
+            9 => Command::RemovePipelines { pipelines: vec![self.run()], extensions },
             10 => return (ADMIN, self.retried_run()),
             11 => {
                 let (caller, mut command) = Self { b: 11, ..self.clone() }.queueing(job);
                 if let Command::PutSchedule(put) = &mut command {
-                    put.more = More::default().with(PutSchedule::BUNDLES, &vec![digest(self.c)]);
+                    put.extensions = Extensions::default().with(PutSchedule::BUNDLES, &vec![digest(self.c)]);
                 }
                 return (caller, command);
             }
@@ -73,7 +78,8 @@ impl Dice {
 
     fn retried_run(&self) -> Command {
         let retry_of = self.a.is_multiple_of(2).then(|| PipelineId(4 + u128::from(self.a % 3)));
-        let more = More::default().with(CreatePipeline::PLANNED, &retry_of).with(CreatePipeline::ANCESTRY, &());
+        let extensions =
+            Extensions::default().with(CreatePipeline::PLANNED, &retry_of).with(CreatePipeline::ANCESTRY, &());
         let (name, description, idempotency_key) = ("release".to_string(), None, None);
         Command::CreatePipeline(Box::new(CreatePipeline {
             pipeline: self.run(),
@@ -81,7 +87,7 @@ impl Dice {
             description,
             idempotency_key,
             digest: [1; 32],
-            more,
+            extensions,
         }))
     }
 
@@ -97,13 +103,18 @@ impl Dice {
             inputs: earlier.map(|job| Input { job, ..Input::default() }).into_iter().collect(),
             outputs: vec![Output { path: "out".to_string(), optional: false }],
         };
-        let needs =
-            Needs { jobs: earlier.filter(|_| self.x.is_multiple_of(5)).into_iter().collect(), ..Needs::default() };
-        let mut more = More::default().with(SubmitOnTerms::FILES, &files).with(SubmitOnTerms::DEPENDENCIES, &needs);
+        let needs = Dependencies {
+            jobs: earlier.filter(|_| self.x.is_multiple_of(5)).into_iter().collect(),
+            ..Dependencies::default()
+        };
+        let mut extensions =
+            Extensions::default().with(SubmitWithOptions::FILES, &files).with(SubmitWithOptions::DEPENDENCIES, &needs);
         if self.b % 16 == 12 {
             let tasks = TaskSet { numbers: vec![TaskNumbers { first: 0, step: 1, count: 2 }], ..TaskSet::default() };
-            more = more.with(SubmitOnTerms::TASKS, &tasks).with(SubmitOnTerms::RESUMES, &earlier.unwrap_or(job));
+            extensions = extensions
+                .with(SubmitWithOptions::TASKS, &tasks)
+                .with(SubmitWithOptions::RESUMES, &earlier.unwrap_or(job));
         }
-        on_terms(*submitted, self.x.is_multiple_of(4).then(|| self.run()), more)
+        on_terms(*submitted, self.x.is_multiple_of(4).then(|| self.run()), extensions)
     }
 }

@@ -11,13 +11,13 @@ mod secrets;
 use hodei_state::{
     State,
     command::{
-        Command, CreateToken, DrainWorker, Envelope, Init, NodeHello, OpenSession, PlacePart, PutSecret, ReplaceNode,
-        RetireNode, SchedulerChange, SubmitJob, UseToken,
+        Command, CreateToken, DrainWorker, Envelope, Init, LogPartLocation, NodeHello, OpenSession, PutSecret,
+        ReplaceNode, RetireNode, SchedulerChange, SubmitJob, UseToken,
     },
+    extensions::Extensions,
     flapping::SetAsideChange,
     ids::{AttemptRef, Caller, ClusterId, JobId, Role, SecretId, SessionId, TokenId, UserId, WorkerId},
     job::{Deadline, LogEnd, Reason, StartFailure},
-    more::More,
     registry::{AgentInfo, Capacity, SessionRef},
     score::{Choice, WeightsChange},
     spec::{Body, Extras, JobSpec, Resources, Retry, SecretRef},
@@ -117,8 +117,10 @@ impl Dice {
                 let log = LogEnd { last_sequence: self.x, ..LogEnd::default() };
                 (node, Command::JobResult { attempt, by, reason: self.reason(), log, part: self.part() })
             }
-            21 if self.b % 3 == 1 => (node, Command::JobGivenBack { attempt, by, more: More::default() }),
-            21 if self.b.is_multiple_of(3) => (node, Command::JobTurnedAway { attempt, by, more: More::default() }),
+            21 if self.b % 3 == 1 => (node, Command::JobReturned { attempt, by, extensions: Extensions::default() }),
+            21 if self.b.is_multiple_of(3) => {
+                (node, Command::JobRejected { attempt, by, extensions: Extensions::default() })
+            }
             21 => (node, Command::JobDeclined { attempt, by, reason: "no ".repeat(usize::from(self.c)) }),
             22 => (node, Command::AttemptLost { attempt }),
             23 => (node, Command::AttemptOverdue { attempt }),
@@ -135,7 +137,10 @@ impl Dice {
                 (node, Command::AttachWorker { worker, stream: self.number(4), gateway: u64::from(self.b % 3) })
             }
             28 => (node, Command::DetachWorker { worker: self.session(state), stream: self.number(4) }),
-            29 => (node, Command::PlaceLog { attempt, part: PlacePart { holder: 1, first_sequence: self.number(9) } }),
+            29 => (
+                node,
+                Command::PlaceLog { attempt, part: LogPartLocation { holder: 1, first_sequence: self.number(9) } },
+            ),
             30 if self.b.is_multiple_of(4) => (node, Command::CloseSession { worker: self.session(state) }),
             31..=33 => self.operation(state),
             34 if self.b.is_multiple_of(2) => {
@@ -191,7 +196,7 @@ impl Dice {
                 (ADMIN, Command::CreateToken(token))
             }
             1 if self.a.is_multiple_of(8) => {
-                (ADMIN, Command::RevokePerson { person: UserId(u128::from(self.c % 9)), more: More::default() })
+                (ADMIN, Command::RevokeUser { user: UserId(u128::from(self.c % 9)), extensions: Extensions::default() })
             }
             1 => (ADMIN, Command::RevokeToken { token: TokenId(u128::from(3 + self.c % 6)) }),
             2 | 3 => {
@@ -208,7 +213,10 @@ impl Dice {
             }
             4 if self.a % 3 == 1 => {
                 let (node, newcomer) = (u64::from(1 + self.c % 4), u64::from(2 + self.b % 5));
-                (Caller::Node(1), Command::RetireNode(RetireNode { node, newcomer, more: More::default() }))
+                (
+                    Caller::Node(1),
+                    Command::RetireNode(RetireNode { node, new_id: newcomer, extensions: Extensions::default() }),
+                )
             }
             4 => (ADMIN, Command::RemoveNode { node: u64::from(2 + self.c % 4) }),
             5 => (node, Command::SetFeatureLevel { level: u32::from(self.c % 3) }),
@@ -312,12 +320,12 @@ impl Dice {
     fn assign_ahead(&self, state: &State, job: JobId) -> Command {
         let attempt = state.job(job).map_or(1, |job| job.attempt.wrapping_add(1));
         let (on, choice) = (self.session(state), Choice::default());
-        Command::AssignAhead { job, attempt, on, heartbeat: self.x, choice, more: More::default() }
+        Command::AssignAhead { job, attempt, on, heartbeat: self.x, choice, extensions: Extensions::default() }
     }
 
-    fn part(&self) -> Option<PlacePart> {
+    fn part(&self) -> Option<LogPartLocation> {
         let first_sequence = self.number(7);
-        self.c.is_multiple_of(3).then_some(PlacePart { holder: u64::from(1 + self.c % 2), first_sequence })
+        self.c.is_multiple_of(3).then_some(LogPartLocation { holder: u64::from(1 + self.c % 2), first_sequence })
     }
 
     fn reason(&self) -> Reason {

@@ -3,12 +3,12 @@
 use hodei_state::{
     State,
     array::{Entries, TaskNumbers, TaskSet},
-    command::{AddEntries, Command, CreateKey, CreatePipeline, StartJob, StartPipeline, SubmitJob, SubmitOnTerms},
+    command::{AddEntries, Command, CreateKey, CreatePipeline, StartJob, StartPipeline, SubmitJob, SubmitWithOptions},
+    dependencies::{Dependencies, RunWhen, ancestors_barrier},
+    extensions::Extensions,
     gang::Assignment,
     ids::{Caller, JobId, KeyId, PipelineId, UserId},
     key::Scope,
-    more::More,
-    needs::{Needs, When, ancestors_of},
     registry::Worker,
     score::Choice,
     spec::Body,
@@ -16,14 +16,28 @@ use hodei_state::{
 
 use super::{ADMIN, Dice};
 
-pub(super) fn on_terms(job: SubmitJob, pipeline: Option<PipelineId>, more: More<SubmitOnTerms>) -> Command {
-    Command::SubmitOnTerms(Box::new(SubmitOnTerms { job, pipeline, description: None, hold: false, more }))
+pub(super) fn on_terms(
+    job: SubmitJob,
+    pipeline: Option<PipelineId>,
+    extensions: Extensions<SubmitWithOptions>,
+) -> Command {
+    Command::SubmitWithOptions(Box::new(SubmitWithOptions {
+        job,
+        pipeline,
+        description: None,
+        hold: false,
+        extensions,
+    }))
 }
 
 impl Dice {
     /// Makes some jobs exclusive.
-    pub(super) fn exclusive(&self) -> More<SubmitOnTerms> {
-        if self.x % 5 < 2 { More::default().with(SubmitOnTerms::EXCLUSIVE, &()) } else { More::default() }
+    pub(super) fn exclusive(&self) -> Extensions<SubmitWithOptions> {
+        if self.x % 5 < 2 {
+            Extensions::default().with(SubmitWithOptions::EXCLUSIVE, &())
+        } else {
+            Extensions::default()
+        }
     }
 
     /// A command about arrays and gangs.
@@ -34,36 +48,39 @@ impl Dice {
         match self.c % 8 {
             0 if self.x % 4 == 1 => {
                 let Command::SubmitJob(submitted) = self.submit(job) else { unreachable!("it is a submission") };
-                (ADMIN, on_terms(*submitted, None, self.exclusive().with(SubmitOnTerms::MACHINES, &2)))
+                (ADMIN, on_terms(*submitted, None, self.exclusive().with(SubmitWithOptions::MACHINES, &2)))
             }
             5 if let Some(gang) = gang => {
-                let assign =
-                    |worker: &Worker| Assignment { on: worker.session_ref(), heartbeat: 1, choice: Choice::default() };
+                let assign = |worker: &Worker| Assignment {
+                    session: worker.session_ref(),
+                    heartbeat: 1,
+                    choice: Choice::default(),
+                };
                 let members = state.workers().skip(usize::from(self.b % 2)).take(2).map(assign).collect();
                 let round = state.round(gang).next().map_or(1, |attempt| attempt.id.attempt + 1);
-                (node, Command::StartRound { gang, round, members, more: More::default() })
+                (node, Command::StartRound { gang, round, members, extensions: Extensions::default() })
             }
             0 => {
                 let Command::SubmitJob(submitted) = self.submit(job) else { unreachable!("it is a submission") };
                 let numbers = vec![TaskNumbers { first: u32::from(self.a), step: 3, count: 1 + u32::from(self.a % 9) }];
                 let (max_parallel, max_fails) = (u32::from(self.a % 4), u32::from(self.a % 3));
                 let tasks = TaskSet { numbers, max_parallel, max_fails, has_entries: self.b.is_multiple_of(3) };
-                let mut more = self.exclusive().with(SubmitOnTerms::TASKS, &tasks);
+                let mut extensions = self.exclusive().with(SubmitWithOptions::TASKS, &tasks);
                 if self.x.is_multiple_of(3) {
-                    more = more.with(SubmitOnTerms::RESUMES, &array);
+                    extensions = extensions.with(SubmitWithOptions::RESUMES, &array);
                 }
-                (ADMIN, on_terms(*submitted, None, more))
+                (ADMIN, on_terms(*submitted, None, extensions))
             }
             1 => {
                 let first = state.array(array).and_then(|array| array.entries).unwrap_or_default().count;
                 let count = 1 + u32::from(self.b % 5);
                 let body = Body::Inline(vec![0; count as usize]);
-                let entries = Entries { first, count, body, more: More::default() };
+                let entries = Entries { first, count, body, extensions: Extensions::default() };
                 (ADMIN, Command::AddEntries(Box::new(AddEntries { array, entries })))
             }
             2..=5 => {
                 let (on, choice, ahead) = (self.session(state), Choice::default(), self.a.is_multiple_of(4));
-                (node, Command::StartTask { array, on, heartbeat: 1, choice, ahead, more: More::default() })
+                (node, Command::StartTask { array, on, heartbeat: 1, choice, ahead, extensions: Extensions::default() })
             }
             6 if self.b.is_multiple_of(2) => {
                 let number = state.array(array).and_then(|array| array.number(u32::from(self.b % 5))).unwrap_or(1);
@@ -71,11 +88,11 @@ impl Dice {
                     ADMIN,
                     Command::CancelTasks {
                         array,
-                        more: More::default().with(Command::ONE_TASK, &(number, "no".into())),
+                        extensions: Extensions::default().with(Command::ONE_TASK, &(number, "no".into())),
                     },
                 )
             }
-            6 => (node, Command::CancelTasks { array, more: More::default() }),
+            6 => (node, Command::CancelTasks { array, extensions: Extensions::default() }),
             _ => (ADMIN, Command::RetryJob { job: JobId(40 + u128::from(self.a % 20)), of: array }),
         }
     }
@@ -85,12 +102,12 @@ impl Dice {
         let other = |at: u8| JobId(1 + u128::from(at % 12));
         match self.b % 8 {
             0 => {
-                let mut more = More::default().with(CreatePipeline::PLANNED, &None::<PipelineId>);
+                let mut extensions = Extensions::default().with(CreatePipeline::PLANNED, &None::<PipelineId>);
                 if !self.a.is_multiple_of(3) {
-                    more = more.with(CreatePipeline::ANCESTRY, &());
+                    extensions = extensions.with(CreatePipeline::ANCESTRY, &());
                 }
                 if self.a % 3 == 1 {
-                    more = more.with(CreatePipeline::LIMITS, &vec!["a".into()]);
+                    extensions = extensions.with(CreatePipeline::LIMITS, &vec!["a".into()]);
                 }
                 let create = CreatePipeline {
                     pipeline,
@@ -98,7 +115,7 @@ impl Dice {
                     description: None,
                     idempotency_key: None,
                     digest: [1; 32],
-                    more,
+                    extensions,
                 };
                 (ADMIN, Command::CreatePipeline(Box::new(create)))
             }
@@ -107,36 +124,37 @@ impl Dice {
                     pipeline,
                     jobs: u32::from(self.a % 4),
                     file: Body::Inline(vec![1]),
-                    more: More::default(),
+                    extensions: Extensions::default(),
                 };
                 (ADMIN, Command::StartPipeline(Box::new(start)))
             }
-            2 => (Caller::Node(1), Command::SettleNeeds { more: More::default() }),
+            2 => (Caller::Node(1), Command::SettleDependencies { extensions: Extensions::default() }),
             _ => {
                 let Command::SubmitJob(submitted) = self.submit(job) else { unreachable!("it is a submission") };
                 let mut jobs = vec![other(self.a), other(self.c)];
                 if self.x.is_multiple_of(3) {
-                    jobs = vec![ancestors_of(other(self.x.to_le_bytes()[1]))];
+                    jobs = vec![ancestors_barrier(other(self.x.to_le_bytes()[1]))];
                 }
                 jobs.sort_unstable();
                 jobs.dedup();
                 jobs.truncate(usize::from(self.b % 3));
-                let needs = Needs {
+                let needs = Dependencies {
                     jobs,
                     after_rest: self.c.is_multiple_of(4),
-                    when: [When::Success, When::Failure, When::Always, When::Never][usize::from(self.c % 4)],
+                    when: [RunWhen::Success, RunWhen::Failure, RunWhen::Always, RunWhen::Never]
+                        [usize::from(self.c % 4)],
                     comparisons: Vec::new(),
                     allow_failure: self.a.is_multiple_of(5),
                     uses_values: false,
                 };
-                let more = More::default().with(SubmitOnTerms::DEPENDENCIES, &needs);
-                (ADMIN, on_terms(*submitted, self.x.is_multiple_of(2).then_some(pipeline), more))
+                let extensions = Extensions::default().with(SubmitWithOptions::DEPENDENCIES, &needs);
+                (ADMIN, on_terms(*submitted, self.x.is_multiple_of(2).then_some(pipeline), extensions))
             }
         }
     }
 
     pub(super) fn grouping(&self, state: &State) -> (Caller, Command) {
-        let more = More::default;
+        let extensions = Extensions::default;
         let job = JobId(1 + u128::from(self.a % 12));
         let pipeline = PipelineId(1 + u128::from(self.c % 3));
         let command = match self.b % 16 {
@@ -146,49 +164,49 @@ impl Dice {
                 description: None,
                 idempotency_key: self.a.is_multiple_of(3).then(|| "key".to_string()),
                 digest: [self.a % 2; 32],
-                more: More::default(),
+                extensions: Extensions::default(),
             })),
             2..=6 => {
                 let Command::SubmitJob(submitted) = self.submit(job) else { unreachable!("it is a submission") };
-                Command::SubmitOnTerms(Box::new(SubmitOnTerms {
+                Command::SubmitWithOptions(Box::new(SubmitWithOptions {
                     job: *submitted,
                     pipeline: (!self.x.is_multiple_of(3)).then_some(pipeline),
                     description: self.x.is_multiple_of(5).then(|| "why".to_string()),
                     hold: self.x.is_multiple_of(2),
-                    more: More::default(),
+                    extensions: Extensions::default(),
                 }))
             }
             7 | 8 => {
                 // Mostly a pending job.
                 let waits = state.pending().next().map_or(job, |job| job.id);
-                Command::HoldJob { job: if self.x.is_multiple_of(4) { job } else { waits }, more: more() }
+                Command::HoldJob { job: if self.x.is_multiple_of(4) { job } else { waits }, extensions: extensions() }
             }
             9..=11 => {
                 let Command::SubmitJob(submitted) = self.submit(job) else { unreachable!("it is a submission") };
                 Command::StartJob(Box::new(StartJob {
                     job,
                     request: JobId(20 + u128::from(self.c % 20)),
-                    again: self.x.is_multiple_of(2),
+                    rerun_if_ended: self.x.is_multiple_of(2),
                     spec: self.x.is_multiple_of(3).then_some(submitted.spec),
                     constraints: Vec::new(),
-                    more: more(),
+                    extensions: extensions(),
                 }))
             }
             12 if self.a.is_multiple_of(4) => {
-                Command::CancelPipeline { pipeline, reason: "no more".to_string(), more: More::default() }
+                Command::CancelPipeline { pipeline, reason: "no more".to_string(), extensions: Extensions::default() }
             }
             13 if self.x.is_multiple_of(2) => return self.waiting(job, PipelineId(4 + u128::from(self.c % 2))),
             13 => return self.tasks(state, job),
-            12 => Command::RemovePipelines { pipelines: vec![pipeline, PipelineId(7)], more: more() },
+            12 => Command::RemovePipelines { pipelines: vec![pipeline, PipelineId(7)], extensions: extensions() },
             14 => Command::CreateKey(Box::new(CreateKey {
                 key: KeyId(u128::from(self.a % 5)),
                 secret: [self.a % 5; 32],
                 name: "ci".to_string(),
                 scope: [Scope::Read, Scope::User, Scope::Admin][usize::from(self.c % 3)],
                 ttl_ms: self.number(5_000),
-                more: More::default(),
+                extensions: Extensions::default(),
             })),
-            _ => Command::RevokeKey { key: KeyId(u128::from(self.a % 5)), more: More::default() },
+            _ => Command::RevokeKey { key: KeyId(u128::from(self.a % 5)), extensions: Extensions::default() },
         };
         let caller = if self.x.is_multiple_of(11) { Caller::User(UserId(u128::from(self.c % 9))) } else { ADMIN };
         (if matches!(command, Command::RemovePipelines { .. }) { Caller::Node(1) } else { caller }, command)

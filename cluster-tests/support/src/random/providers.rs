@@ -2,10 +2,10 @@
 
 use hodei_state::{
     State,
-    command::{Command, PutPool, PutProvider, UseToken, WantWorker},
+    command::{Command, OrderWorker, PutPool, PutProvider, UseToken},
+    extensions::Extensions,
     ids::{Caller, JobId, Role, WorkerId},
-    more::More,
-    provider::{Failure, MadeWorker, POOL_SHAPES_LEVEL, Phase, Pool, ProviderState, Pull},
+    provider::{Failure, POOL_SHAPES_LEVEL, Phase, Pool, ProviderState, ProvisionedWorker, Pull},
     registry::Capacity,
 };
 
@@ -18,30 +18,33 @@ impl Dice {
     pub(super) fn providing(&self, state: &State) -> (Caller, Command) {
         let node = Caller::Node(1);
         let (provider, pool) = (|| format!("p{}", self.c % 2), || format!("q{}", self.a % 2));
-        let more = More::default;
-        let newest = state.made_workers().next_back().map_or(FIRST, |made| made.id.0);
+        let extensions = Extensions::default;
+        let newest = state.provisioned_workers().next_back().map_or(FIRST, |made| made.id.0);
         let worker = WorkerId(newest - u128::from(self.a % 2).min(newest - FIRST));
         let size = Capacity { slots: 1, cpu_millis: 4_000, memory_mb: 1_024, ..Capacity::default() };
         let uses_shapes = state.feature_level() >= POOL_SHAPES_LEVEL && self.x.is_multiple_of(2);
         match self.b % 16 {
             0 => {
                 let (name, kind) = (provider(), if self.c.is_multiple_of(2) { "docker" } else { "custom" }.to_string());
-                let put = PutProvider { name, kind, settings: [].into(), node: None, more: more() };
+                let put = PutProvider { name, kind, settings: [].into(), node: None, extensions: extensions() };
                 (ADMIN, Command::PutProvider(Box::new(put)))
             }
             1 => {
                 let state = if self.a.is_multiple_of(4) { ProviderState::Disabled } else { ProviderState::Active };
-                (ADMIN, Command::SetProviderState { provider: provider(), state, more: more() })
+                (ADMIN, Command::SetProviderState { provider: provider(), state, extensions: extensions() })
             }
             2 => {
                 let failed = self.a.is_multiple_of(2).then(|| (Failure::Unreachable, "é".repeat(self.c.into())));
-                (node, Command::ProviderHealth { provider: provider(), failed, more: More::default() })
+                (node, Command::ProviderHealth { provider: provider(), failed, extensions: Extensions::default() })
             }
-            3 if self.a.is_multiple_of(4) => (ADMIN, Command::RemoveProvider { provider: provider(), more: more() }),
-            4 if self.a.is_multiple_of(8) => (ADMIN, Command::RemovePool { pool: pool(), more: more() }),
+            3 if self.a.is_multiple_of(4) => {
+                (ADMIN, Command::RemoveProvider { provider: provider(), extensions: extensions() })
+            }
+            4 if self.a.is_multiple_of(8) => (ADMIN, Command::RemovePool { pool: pool(), extensions: extensions() }),
             3 | 4 => {
-                let shape =
-                    More::default().with(Pool::FIXED_SIZE, &true).with(Pool::START_WITHIN, &(u64::from(self.c) * 100));
+                let shape = Extensions::default()
+                    .with(Pool::FIXED_SIZE, &true)
+                    .with(Pool::START_WITHIN, &(u64::from(self.c) * 100));
                 let put = PutPool {
                     name: pool(),
                     providers: vec![provider()],
@@ -54,7 +57,7 @@ impl Dice {
                     idle_ms: 1_000,
                     jobs_per_worker: u32::from(self.a % 3),
                     pull: Pull::Missing,
-                    more: if uses_shapes { shape } else { More::default() },
+                    extensions: if uses_shapes { shape } else { Extensions::default() },
                 };
                 (ADMIN, Command::PutPool(Box::new(put)))
             }
@@ -62,10 +65,11 @@ impl Dice {
                 let worker = WorkerId(newest + 1);
                 let mut secret = [0xee; 32];
                 secret[..16].copy_from_slice(&worker.0.to_be_bytes());
-                let number = state.pool(&pool()).map_or(1, |pool| pool.next);
+                let number = state.pool(&pool()).map_or(1, |pool| pool.next_number);
                 let (pool, provider) = (pool(), provider());
-                let want = WantWorker { worker, secret, pool, number, provider, image: None, size, more: more() };
-                (node, Command::WantWorker(Box::new(want)))
+                let want =
+                    OrderWorker { worker, secret, pool, number, provider, image: None, size, extensions: extensions() };
+                (node, Command::OrderWorker(Box::new(want)))
             }
             8 | 9 => {
                 let phase = match self.c % 5 {
@@ -74,9 +78,10 @@ impl Dice {
                     2 | 3 => Phase::Started,
                     _ => Phase::Failed { failure: Failure::AgentFailed, message: "no".to_string() },
                 };
-                let message = More::default().with(MadeWorker::MESSAGE, &"é".repeat(usize::from(self.a) * 2));
-                let more = if uses_shapes { message } else { More::default() };
-                (node, Command::WorkerStep { worker, phase, engine_id: None, more })
+                let message =
+                    Extensions::default().with(ProvisionedWorker::MESSAGE, &"é".repeat(usize::from(self.a) * 2));
+                let extensions = if uses_shapes { message } else { Extensions::default() };
+                (node, Command::WorkerProgress { worker, phase, engine_id: None, extensions })
             }
             10 | 11 => {
                 let mut secret = [0xee; 32];
@@ -93,12 +98,14 @@ impl Dice {
                 };
                 (node, Command::UseToken(used))
             }
-            12 => (node, Command::ReleaseWorker { worker, more: More::default() }),
-            13 => (node, Command::WorkerExited { worker, message: "gone".to_string(), more: More::default() }),
-            14 => (node, Command::WorkerGone { worker, more: more() }),
+            12 => (node, Command::ReleaseWorker { worker, extensions: Extensions::default() }),
+            13 => {
+                (node, Command::WorkerExited { worker, message: "gone".to_string(), extensions: Extensions::default() })
+            }
+            14 => (node, Command::WorkerGone { worker, extensions: extensions() }),
             _ => {
                 let jobs = vec![JobId(1 + u128::from(self.a % 12))];
-                (node, Command::FailJobs { jobs, message: "no image".to_string(), more: More::default() })
+                (node, Command::FailJobs { jobs, message: "no image".to_string(), extensions: Extensions::default() })
             }
         }
     }

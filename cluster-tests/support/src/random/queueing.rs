@@ -2,13 +2,13 @@
 
 use hodei_state::{
     command::{
-        Command, Fire, Fired, PauseSchedule, PutLimit, PutSchedule, PutTemplate, RemoveByName, SetPriority, SettleRuns,
-        SubmitOnTerms,
+        Command, FireSchedule, PauseSchedule, PutLimit, PutSchedule, PutTemplate, RemoveByName, ScheduleFired,
+        SetPriority, SettleRuns, SubmitWithOptions,
     },
+    extensions::Extensions,
     ids::{Caller, JobId, WallTime},
-    limit::{Measure, Queuing},
-    more::More,
-    schedule::{Due, MissedRuns, Overlap, RunResult, Timing},
+    limit::{Measure, QueueOptions},
+    schedule::{DueDecision, MissedRuns, Overlap, RunResult, Timing},
     spec::Body,
 };
 
@@ -18,37 +18,43 @@ const LIMITS: [&str; 5] = ["a", "b", "queue:q", "user:*", "user:00000000-0000-00
 
 impl Dice {
     pub(super) fn queueing(&self, job: JobId) -> (Caller, Command) {
-        let (node, more) = (Caller::Node(1), More::default);
+        let (node, extensions) = (Caller::Node(1), Extensions::default);
         let (name, at) = (format!("s{}", self.a % 2), WallTime(self.number(5)));
         let next = self.c.is_multiple_of(2).then(|| WallTime(self.number(5)));
         match self.b % 20 {
             0..=4 => {
                 let Command::SubmitJob(submitted) = self.submit(job) else { unreachable!("it is a submission") };
-                let queuing = Queuing {
+                let queuing = QueueOptions {
                     queue: self.a.is_multiple_of(2).then(|| "q".to_string()),
                     limits: ["a", "b"][..usize::from(self.c % 3)].iter().map(ToString::to_string).collect(),
                     start_at: self.a.is_multiple_of(5).then(|| WallTime(self.number(9_000).saturating_add(1_000_000))),
                     start_within_ms: self.a.is_multiple_of(3).then(|| self.number(5_000)),
                 };
-                (ADMIN, on_terms(*submitted, None, self.exclusive().with(SubmitOnTerms::QUEUING, &queuing)))
+                (ADMIN, on_terms(*submitted, None, self.exclusive().with(SubmitWithOptions::QUEUING, &queuing)))
             }
             5 | 6 => {
                 let running = [Some(None), Some(Some(u32::from(self.a % 3))), None][usize::from(self.a % 3)];
                 let (name, weight) = (LIMITS[usize::from(self.c % 5)].to_string(), (self.a > 99).then_some(2));
                 let cores = [(Measure::Cpu, (self.a > 20).then(|| self.number(4_000)))].into();
-                let more =
-                    if self.c > 199 { More::default().with(PutLimit::RESOURCES, &cores) } else { More::default() };
-                (ADMIN, Command::PutLimit(Box::new(PutLimit { name, running, weight, more })))
+                let extensions = if self.c > 199 {
+                    Extensions::default().with(PutLimit::RESOURCES, &cores)
+                } else {
+                    Extensions::default()
+                };
+                (ADMIN, Command::PutLimit(Box::new(PutLimit { name, running, weight, extensions })))
             }
             7 => {
                 let name = LIMITS[usize::from(self.c % 5)].to_string();
-                (ADMIN, Command::RemoveLimit(RemoveByName { name, more: more() }))
+                (ADMIN, Command::RemoveLimit(RemoveByName { name, extensions: extensions() }))
             }
-            8 | 9 => (ADMIN, Command::SetPriority(SetPriority { job, priority: i32::from(self.c % 5), more: more() })),
-            10 => (node, Command::FailJobs { jobs: vec![job], message: String::new(), more: late() }),
+            8 | 9 => (
+                ADMIN,
+                Command::SetPriority(SetPriority { job, priority: i32::from(self.c % 5), extensions: extensions() }),
+            ),
+            10 => (node, Command::FailJobs { jobs: vec![job], message: String::new(), extensions: late() }),
             11 | 12 => {
                 let expectation =
-                    More::default().with(PutSchedule::NOW, &at).with(PutSchedule::EXPECT_SUCCESS_WITHIN, &9_u64);
+                    Extensions::default().with(PutSchedule::NOW, &at).with(PutSchedule::EXPECT_SUCCESS_WITHIN, &9_u64);
                 let put = PutSchedule {
                     name,
                     timing: Timing {
@@ -59,34 +65,38 @@ impl Dice {
                     },
                     next,
                     work: Body::Inline(vec![1]),
-                    more: if self.b % 20 == 11 { More::default() } else { expectation },
+                    extensions: if self.b % 20 == 11 { Extensions::default() } else { expectation },
                 };
                 (ADMIN, Command::PutSchedule(Box::new(put)))
             }
             13 => {
-                let due = [Due::Run(at), Due::Missed, Due::Moved][usize::from(self.c % 3)];
-                (node, Command::Fire(Box::new(Fire { name, at, due, next, more: more() })))
+                let due = [DueDecision::Run(at), DueDecision::Missed, DueDecision::Moved][usize::from(self.c % 3)];
+                (node, Command::FireSchedule(Box::new(FireSchedule { name, at, due, next, extensions: extensions() })))
             }
             14 => {
-                let fired = Fired { name, at, result: RunResult::Job, problem: None, more: more() };
-                (node, Command::Fired(Box::new(fired)))
+                let fired = ScheduleFired { name, at, result: RunResult::Job, problem: None, extensions: extensions() };
+                (node, Command::ScheduleFired(Box::new(fired)))
             }
-            15 => (node, Command::SettleRuns(SettleRuns { name, now: at, more: more() })),
-            16 => (ADMIN, Command::RemoveSchedule(RemoveByName { name, more: more() })),
+            15 => (node, Command::SettleRuns(SettleRuns { name, now: at, extensions: extensions() })),
+            16 => (ADMIN, Command::RemoveSchedule(RemoveByName { name, extensions: extensions() })),
             17 => {
-                let put =
-                    PutTemplate { name, digest: [self.c % 2; 32], file: Body::Inline(vec![1]), more: More::default() };
+                let put = PutTemplate {
+                    name,
+                    digest: [self.c % 2; 32],
+                    file: Body::Inline(vec![1]),
+                    extensions: Extensions::default(),
+                };
                 (ADMIN, Command::PutTemplate(Box::new(put)))
             }
-            18 => (ADMIN, Command::RemoveTemplate(RemoveByName { name, more: more() })),
+            18 => (ADMIN, Command::RemoveTemplate(RemoveByName { name, extensions: extensions() })),
             _ => {
                 let paused = self.c.is_multiple_of(3);
-                (ADMIN, Command::PauseSchedule(PauseSchedule { name, paused, next, more: More::default() }))
+                (ADMIN, Command::PauseSchedule(PauseSchedule { name, paused, next, extensions: Extensions::default() }))
             }
         }
     }
 }
 
-fn late() -> More<hodei_state::command::fields::FailJobs> {
-    More::default().with(Command::TOO_LATE, &true)
+fn late() -> Extensions<hodei_state::command::fields::FailJobs> {
+    Extensions::default().with(Command::TOO_LATE, &true)
 }

@@ -5,10 +5,10 @@ use hodei_state::{
     command::{
         Command, Envelope, JobFinished, PutLimit, PutTemplate, RemoveByName, ReplaceNode, RetentionCommand, UseToken,
     },
+    extensions::Extensions,
     ids::{Caller, JobId, Millis, PipelineId, Role, UserId, WallTime},
     job::AttemptUsage,
     job::LogEnd,
-    more::More,
     retention::Shortage,
     spec::Body,
 };
@@ -27,12 +27,12 @@ impl Dice {
     pub fn respelled_limit(&self) -> Envelope {
         let name = USER_LIMITS[usize::from(self.a % 3)].to_string();
         let command = match self.c % 4 {
-            0 => Command::RemoveLimit(RemoveByName { name, more: More::default() }),
+            0 => Command::RemoveLimit(RemoveByName { name, extensions: Extensions::default() }),
             most => Command::PutLimit(Box::new(PutLimit {
                 name,
                 running: Some(Some(most.into())),
                 weight: None,
-                more: More::default(),
+                extensions: Extensions::default(),
             })),
         };
         Envelope { caller: ADMIN, command }
@@ -43,20 +43,24 @@ impl Dice {
         let name = ["s0", "S0", "s1"][usize::from(self.a % 3)].to_string();
         let (caller, command) = match self.kind % 23 {
             0 => {
-                let put =
-                    PutTemplate { name, digest: [self.c % 3; 32], file: Body::Inline(vec![1]), more: More::default() };
+                let put = PutTemplate {
+                    name,
+                    digest: [self.c % 3; 32],
+                    file: Body::Inline(vec![1]),
+                    extensions: Extensions::default(),
+                };
                 (ADMIN, Command::PutTemplate(Box::new(put)))
             }
             1 if self.c.is_multiple_of(2) => {
-                (ADMIN, Command::RemoveTemplate(RemoveByName { name, more: More::default() }))
+                (ADMIN, Command::RemoveTemplate(RemoveByName { name, extensions: Extensions::default() }))
             }
-            1 => (ADMIN, Command::RemoveSchedule(RemoveByName { name, more: More::default() })),
+            1 => (ADMIN, Command::RemoveSchedule(RemoveByName { name, extensions: Extensions::default() })),
             2 => {
                 let now = WallTime(self.number(9_000).saturating_add(1_000_000));
                 let target = Millis(self.number(200_000)).plus(state.stamp().0);
-                let step = More::default().with(Command::STEP_TO, &target);
+                let step = Extensions::default().with(Command::STEP_TO, &target);
                 let is_step = state.feature_level() >= 6 && self.c.is_multiple_of(2);
-                (node, Command::ReachTime { now, more: if is_step { step } else { More::default() } })
+                (node, Command::ReachTime { now, extensions: if is_step { step } else { Extensions::default() } })
             }
             3 => {
                 let attempt = self.attempt(state, job);
@@ -67,9 +71,9 @@ impl Dice {
                     log: LogEnd::default(),
                     part: self.part(),
                     values: [("v".to_string(), self.c.to_string())].into(),
-                    more: match self.b % 2 {
-                        0 => More::default(),
-                        _ => More::default().with(JobFinished::USAGE, &AttemptUsage::default()),
+                    extensions: match self.b % 2 {
+                        0 => Extensions::default(),
+                        _ => Extensions::default().with(JobFinished::USAGE, &AttemptUsage::default()),
                     },
                 };
                 (node, Command::JobFinished(Box::new(finished)))
@@ -80,7 +84,7 @@ impl Dice {
             5 => self.administration(),
             6 => {
                 let pipeline = PipelineId(1 + u128::from(self.c % 5));
-                (ADMIN, Command::CancelPipeline { pipeline, reason: String::new(), more: More::default() })
+                (ADMIN, Command::CancelPipeline { pipeline, reason: String::new(), extensions: Extensions::default() })
             }
             7..=9 => self.providing(state),
             10 | 11 => self.tasks(state, job),
@@ -89,12 +93,12 @@ impl Dice {
             15 => return self.respelled_limit(),
             16 => self.secrets(state),
             17 if self.x.is_multiple_of(2) => {
-                let (pipeline, more) = (PipelineId(1 + u128::from(self.c % 5)), More::default());
+                let (pipeline, extensions) = (PipelineId(1 + u128::from(self.c % 5)), Extensions::default());
                 let (caller, command) = match self.b % 4 {
-                    0 => (ADMIN, RetentionCommand::Configure { age_ms: None, count: Some(self.c.into()), more }),
-                    1 => (node, RetentionCommand::NoteShortage { of: Shortage::Space, more }),
-                    2 => (ADMIN, RetentionCommand::RemoveJob { job, more }),
-                    _ => (ADMIN, RetentionCommand::RemovePipeline { pipeline, more }),
+                    0 => (ADMIN, RetentionCommand::Configure { age_ms: None, count: Some(self.c.into()), extensions }),
+                    1 => (node, RetentionCommand::NoteShortage { of: Shortage::Space, extensions }),
+                    2 => (ADMIN, RetentionCommand::RemoveJob { job, extensions }),
+                    _ => (ADMIN, RetentionCommand::RemovePipeline { pipeline, extensions }),
                 };
                 (caller, command.into())
             }
@@ -123,7 +127,7 @@ impl Dice {
                 let replace = ReplaceNode { node, nonce, key, address, version: String::new(), feature_level };
                 (Caller::Node(node), Command::ReplaceNode(replace))
             }
-            _ => (ADMIN, Command::RevokePerson { person: UserId(user.into()), more: More::default() }),
+            _ => (ADMIN, Command::RevokeUser { user: UserId(user.into()), extensions: Extensions::default() }),
         }
     }
 }

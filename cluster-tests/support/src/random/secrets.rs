@@ -4,8 +4,8 @@ use hodei_state::{
     State,
     access::Rights,
     command::{AccessCommand, AddSecretsKey, Command, LinkSecret, PutSecret, Reseal, UsersChange},
+    extensions::Extensions,
     ids::{Caller, SecretId, UserId},
-    more::More,
     secrets_key::{KeyLink, Sealed, SealedItem},
 };
 
@@ -13,10 +13,11 @@ use super::{ADMIN, Dice};
 
 impl Dice {
     pub(super) fn secrets(&self, state: &State) -> (Caller, Command) {
-        let (secret, name, more) = (SecretId(u128::from(self.a % 9)), format!("s{}", self.b % 3), More::default());
+        let (secret, name, extensions) =
+            (SecretId(u128::from(self.a % 9)), format!("s{}", self.b % 3), Extensions::default());
         let user = UserId(u128::from(2 + self.a % 3));
         let users: Vec<_> =
-            state.people().filter_map(|person| person.who.user()).take(usize::from(self.a % 3)).collect();
+            state.user_identities().filter_map(|person| person.caller.user()).take(usize::from(self.a % 3)).collect();
         let newest = state.newest_secrets_key().map_or([0; 8], |key| key.link.new_id());
         let command = match self.c % 8 {
             0 => {
@@ -24,30 +25,33 @@ impl Dice {
                     new: Sealed { key: newest, bytes: vec![1] },
                     old: Sealed { key: [self.a; 8], bytes: vec![2] },
                 };
-                Command::AddSecretsKey(Box::new(AddSecretsKey { request: self.b.into(), link, more }))
+                Command::AddSecretsKey(Box::new(AddSecretsKey { request: self.b.into(), link, extensions }))
             }
             1 => {
                 let item = state.stale_seals().next().unwrap_or(SealedItem::Secret(secret));
                 let length = match item {
-                    SealedItem::Secret(secret) => state.sealed(secret).len(),
+                    SealedItem::Secret(secret) => state.sealed_value(secret).len(),
                     SealedItem::CaKey(_) => 1,
                 };
                 let sealed = Sealed { key: newest, bytes: vec![9; length] };
-                return (Caller::Node(1), Command::Reseal(Box::new(Reseal { item, sealed, more })));
+                return (Caller::Node(1), Command::Reseal(Box::new(Reseal { item, sealed, extensions })));
             }
             2 => {
                 let (source, reference, users) = ("vault".to_string(), "kv/db#key".to_string(), Some(users));
-                Command::LinkSecret(Box::new(LinkSecret { secret, name, source, reference, users, more }))
+                Command::LinkSecret(Box::new(LinkSecret { secret, name, source, reference, users, extensions }))
             }
             3 => {
                 let put = PutSecret { secret, name, key: [0; 8], sealed: vec![7; 40] };
-                AccessCommand::PutRestrictedSecret { put, users, more }.into()
+                AccessCommand::PutRestrictedSecret { put, users, extensions }.into()
             }
-            4 => AccessCommand::SetSecretUsers { name, change: UsersChange::Deny(users), more }.into(),
-            5 => AccessCommand::SetSecretUsers { name, change: UsersChange::Everybody, more }.into(),
-            6 => AccessCommand::RenameUser { user: users.first().copied().unwrap_or(user), name, more }.into(),
-            _ => AccessCommand::SetRights { rights: [Rights::Shared, Rights::Owners][usize::from(self.a % 2)], more }
-                .into(),
+            4 => AccessCommand::SetSecretUsers { name, change: UsersChange::Deny(users), extensions }.into(),
+            5 => AccessCommand::SetSecretUsers { name, change: UsersChange::Everybody, extensions }.into(),
+            6 => AccessCommand::RenameUser { user: users.first().copied().unwrap_or(user), name, extensions }.into(),
+            _ => AccessCommand::SetRights {
+                rights: [Rights::Shared, Rights::Owners][usize::from(self.a % 2)],
+                extensions,
+            }
+            .into(),
         };
         (ADMIN, command)
     }

@@ -1,11 +1,11 @@
 //! Ana has a marker in every field, log and file. Bob calls every row of the table of operations, and must never see it.
-//! Ana makes the same requests, which shows that they are well-formed and that the row's [`Shows`] is true.
+//! Ana makes the same requests, which shows that they are well-formed and that the row's [`Disclosure`] is true.
 
 use std::fs;
 
 use cluster_tests::{Cli, Client, Cluster, client::shell, cluster::SETTLE_TIMEOUT};
 use hodei_proto::v1::{self, file_selector::Of};
-use hodei_server::operations::{self, Operation, Shows};
+use hodei_server::operations::{self, Disclosure, Operation};
 use prost::{
     Message,
     bytes::{Buf as _, BufMut as _},
@@ -304,17 +304,17 @@ async fn fault(name: &str, operation: &Operation, bob: Seen, ana: impl Future<Ou
         return Some(format!("{name} leaks: {bob:?}"));
     }
     let ana = if operation.is_audited { return None } else { ana.await };
-    let is_as_declared = match operation.shows {
-        Shows::Public => !ana.text.contains(MARKER),
-        Shows::Summary => {
+    let is_as_declared = match operation.disclosure {
+        Disclosure::Public => !ana.text.contains(MARKER),
+        Disclosure::Summary => {
             let has_content =
                 ["Job", "Tasks", "Pipeline", "GetSchedule", "Queue"].iter().any(|part| name.contains(part));
             bob.successes > 0 && bob.successes == ana.successes && (!has_content || ana.text.contains(MARKER))
         }
         // A search by label finds nothing for Bob, which is no error.
-        Shows::Content => ana.successes > bob.successes && bob.successes <= 1,
+        Disclosure::Content => ana.successes > bob.successes && bob.successes <= 1,
     };
-    (!is_as_declared).then(|| format!("{name} does not show {:?}: {bob:?} {ana:?}", operation.shows))
+    (!is_as_declared).then(|| format!("{name} does not show {:?}: {bob:?} {ana:?}", operation.disclosure))
 }
 
 #[tokio::test]

@@ -216,7 +216,7 @@ struct Events {
 }
 
 impl Events {
-    async fn more(&mut self) -> Option<Bytes> {
+    async fn extensions(&mut self) -> Option<Bytes> {
         loop {
             let frame = poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)).await?;
             if let Ok(data) = frame.expect("the answer is whole").into_data() {
@@ -226,7 +226,7 @@ impl Events {
     }
 
     async fn all(&mut self) -> String {
-        while let Some(data) = self.more().await {
+        while let Some(data) = self.extensions().await {
             self.rest.extend_from_slice(&data);
         }
         String::from_utf8_lossy(&self.rest).into_owned()
@@ -243,7 +243,7 @@ impl Events {
             }
             self.rest.drain(..self.at);
             (self.at, searched) = (0, self.rest.len());
-            let data = self.more().await?;
+            let data = self.extensions().await?;
             self.rest.extend_from_slice(&data);
         }
     }

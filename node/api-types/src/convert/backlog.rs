@@ -14,7 +14,18 @@ const MAX_CLASSES: usize = 100;
 /// Builds the response to `GetQueueStatus`.
 #[must_use]
 pub fn response(state: &State, position: v1::Position, backlog: &Backlog, now: Now) -> v1::GetQueueStatusResponse {
-    let Backlog { counts, priorities, oldest, blocked, classes, left_off, capacity, used, workers, heard } = backlog;
+    let Backlog {
+        counts,
+        priorities,
+        oldest,
+        blocked,
+        classes,
+        omitted: left_off,
+        capacity,
+        used,
+        workers,
+        has_heartbeats: heard,
+    } = backlog;
     let WorkerCounts { ready, draining, set_aside, lacking, absent } = *workers;
     let (unjudged_classes, unjudged_jobs) = *left_off;
     let unlisted_classes = classes.len().saturating_sub(MAX_CLASSES) as u64;

@@ -2,7 +2,7 @@
 
 use hodei_proto::v1;
 use hodei_state::{
-    events::{End, Event, EventPosition, Occurred},
+    events::{EndReason, Event, EventPosition, EventRecord},
     ids::Caller,
     schedule::Run,
 };
@@ -110,15 +110,15 @@ pub fn kind(event: &Event) -> &'static str {
         Event::SecretUsed { .. } => "secret_used",
         Event::NodeReplaced { .. } => "node_replaced",
         Event::ClusterRecovered { .. } => "cluster_recovered",
-        Event::PersonRevoked { .. } => "user_revoked",
+        Event::UserRevoked { .. } => "user_revoked",
         Event::ProviderPut { .. } => "provider_put",
         Event::ProviderStateSet { .. } => "provider_state_set",
         Event::ProviderHealth { .. } => "provider_health",
         Event::ProviderRemoved { .. } => "provider_removed",
         Event::PoolPut { .. } => "pool_put",
         Event::PoolRemoved { .. } => "pool_removed",
-        Event::WorkerWanted { .. } => "worker_wanted",
-        Event::WorkerNotMade { .. } => "worker_not_made",
+        Event::WorkerOrdered { .. } => "worker_wanted",
+        Event::WorkerProvisioningFailed { .. } => "worker_not_made",
         Event::WorkerReleased { .. } => "worker_released",
         Event::PipelineCreated { .. } => "pipeline_created",
         Event::PipelineStarted { .. } => "pipeline_started",
@@ -145,7 +145,7 @@ pub fn kind(event: &Event) -> &'static str {
 
 /// Whether `wanted` is this kind, or the kind's group.
 #[must_use]
-pub fn is_of(kind: &str, wanted: &str) -> bool {
+pub fn matches_kind(kind: &str, wanted: &str) -> bool {
     kind == wanted || group(kind) == wanted
 }
 
@@ -163,8 +163,8 @@ pub fn position(position: EventPosition) -> v1::EventPosition {
 }
 
 #[must_use]
-pub fn event(record: &Occurred) -> v1::ExecutionEvent {
-    let Occurred { position, at, event } = record;
+pub fn event(record: &EventRecord) -> v1::ExecutionEvent {
+    let EventRecord { position, at, event } = record;
     let mut wire = v1::ExecutionEvent {
         position: Some(self::position(*position)),
         at_ms: ms(*at),
@@ -191,7 +191,7 @@ fn by(event: &Event) -> Option<Caller> {
         | Event::WorkerDrained { by, .. }
         | Event::WorkerUndrained { by, .. }
         | Event::WorkerRemoved { by, .. }
-        | Event::PersonRevoked { by, .. }
+        | Event::UserRevoked { by, .. }
         | Event::ProviderPut { by, .. }
         | Event::ProviderStateSet { by, .. }
         | Event::ProviderRemoved { by, .. }
@@ -240,7 +240,7 @@ fn fill_details(wire: &mut v1::ExecutionEvent, event: &Event) {
             wire.token_id = token.to_string();
             wire.issued = Some(identity(issued));
         }
-        Event::PersonRevoked { person, .. } => wire.revoked = Some(identity(person)),
+        Event::UserRevoked { user: person, .. } => wire.revoked = Some(identity(person)),
         Event::TokenRevoked { token, .. } => wire.token_id = token.to_string(),
         Event::JobScheduled { attempt, .. }
         | Event::JobStarted { attempt, .. }
@@ -283,7 +283,7 @@ fn fill_details(wire: &mut v1::ExecutionEvent, event: &Event) {
             wire.provider.clone_from(name);
             wire.failure = failure.map(|failure| failure.name().to_owned()).unwrap_or_default();
         }
-        Event::PoolPut { name, .. } | Event::PoolRemoved { name, .. } | Event::WorkerWanted { pool: name, .. } => {
+        Event::PoolPut { name, .. } | Event::PoolRemoved { name, .. } | Event::WorkerOrdered { pool: name, .. } => {
             wire.pool.clone_from(name);
         }
         Event::PipelineCreated { pipeline, .. }
@@ -320,7 +320,7 @@ fn fill_details(wire: &mut v1::ExecutionEvent, event: &Event) {
         }
         Event::SecretUsersSet { name, .. } => wire.secret.clone_from(name),
         Event::RightsSet { rights, .. } => wire.rights = rights.as_str().to_owned(),
-        Event::WorkerNotMade { failure, .. } => wire.failure = failure.name().to_owned(),
+        Event::WorkerProvisioningFailed { failure, .. } => wire.failure = failure.name().to_owned(),
         Event::ClusterInitialised
         | Event::WorkerReleased { .. }
         | Event::JobSubmitted { .. }
@@ -337,25 +337,25 @@ fn fill_details(wire: &mut v1::ExecutionEvent, event: &Event) {
 
 /// Converts the reason why an attempt or a job ended. Unlike [`to_proto::reason`], it has no message, because events do
 /// not store one.
-fn reason(end: &End) -> v1::Reason {
+fn reason(end: &EndReason) -> v1::Reason {
     let kind = |kind: &str| v1::Reason { kind: kind.into(), ..v1::Reason::default() };
     match end {
-        End::Exited(code) => v1::Reason { exit_code: Some(*code), ..kind("exited") },
-        End::Signaled(signal) => v1::Reason { signal: Some(*signal), ..kind("signaled") },
-        End::OutOfMemory => kind("out_of_memory"),
-        End::WorkerLost => kind("worker_lost"),
-        End::NotProvisioned => kind("not_provisioned"),
-        End::Cancelled => kind("cancelled"),
-        End::Timeout => kind("timeout"),
-        End::CouldNotStart(cause) => {
+        EndReason::Exited(code) => v1::Reason { exit_code: Some(*code), ..kind("exited") },
+        EndReason::Signaled(signal) => v1::Reason { signal: Some(*signal), ..kind("signaled") },
+        EndReason::OutOfMemory => kind("out_of_memory"),
+        EndReason::WorkerLost => kind("worker_lost"),
+        EndReason::NotProvisioned => kind("not_provisioned"),
+        EndReason::Cancelled => kind("cancelled"),
+        EndReason::Timeout => kind("timeout"),
+        EndReason::CouldNotStart(cause) => {
             v1::Reason { cause: to_proto::start_failure_name(*cause).into(), ..kind("could_not_start") }
         }
-        End::TakenBack(eviction) => {
+        EndReason::Evicted(eviction) => {
             v1::Reason { cause: to_proto::eviction_name(*eviction).into(), ..kind("taken_back") }
         }
-        End::SecretUnavailable => kind("secret_unavailable"),
-        End::OutputsMissing => kind("outputs_missing"),
-        End::Skipped(failed) => to_proto::skipped(*failed),
+        EndReason::SecretUnavailable => kind("secret_unavailable"),
+        EndReason::OutputsMissing => kind("outputs_missing"),
+        EndReason::Skipped(failed) => to_proto::skipped(*failed),
     }
 }
 
@@ -370,9 +370,9 @@ mod tests {
         for kind in KINDS {
             let groups = "job worker node token secret user provider pool pipeline key limit schedule template";
             assert!(groups.split(' ').any(|known| known == group(kind)), "{kind}");
-            assert!(is_of(kind, kind) && is_of(kind, group(kind)));
+            assert!(matches_kind(kind, kind) && matches_kind(kind, group(kind)));
         }
-        assert!(!is_of("job_ended", "worker"));
+        assert!(!matches_kind("job_ended", "worker"));
     }
 
     #[test]
@@ -380,12 +380,12 @@ mod tests {
         let worker = WorkerId(7);
         let token = TokenId(8);
         let used = Event::TokenUsed { token, issued: Caller::Agent(worker) };
-        let record = |event| Occurred { position: EventPosition { index: 3, offset: 1 }, at: Millis(5), event };
+        let record = |event| EventRecord { position: EventPosition { index: 3, offset: 1 }, at: Millis(5), event };
         let wire = event(&record(used));
         assert_eq!((wire.token_id, wire.worker_id), (token.to_string(), worker.to_string()));
         assert_eq!(wire.issued.unwrap().role(), v1::Role::Agent);
         let revoked =
-            event(&record(Event::PersonRevoked { person: Caller::Admin(UserId(7)), by: Caller::Admin(UserId(9)) }));
+            event(&record(Event::UserRevoked { user: Caller::Admin(UserId(7)), by: Caller::Admin(UserId(9)) }));
         let whom = revoked.revoked.unwrap();
         assert_eq!((whom.role(), whom.id), (v1::Role::Admin, UserId(7).to_string()));
         assert!(KINDS.contains(&revoked.kind.as_str()) && revoked.by.is_some());

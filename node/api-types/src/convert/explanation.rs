@@ -2,14 +2,14 @@
 
 use hodei_proto::v1;
 use hodei_scheduler::{
-    explain::{Explanation, JobStanding, Start},
-    verdict::{Bar, Blocker, PoolVerdict, Shortage, WorkerVerdict},
+    explain::{Explanation, JobStanding, StartEstimate},
+    verdict::{Blocker, PoolVerdict, Restriction, Shortage, WorkerVerdict},
 };
 use hodei_state::{
     State, agent,
     ids::{JobId, Millis, WorkerId},
     job::Reason,
-    limit::FullLimit,
+    limit::BlockingLimit,
     score::{Choice, Score},
 };
 
@@ -20,15 +20,15 @@ const MAX_WORKERS: usize = 1_000;
 
 /// Overrides the explanation of an unsubmitted spec that a limit would block, even if a worker is free.
 #[must_use]
-pub fn behind_limit(
+pub fn blocked_by_limit(
     state: &State,
-    full: &FullLimit,
+    full: &BlockingLimit,
     response: v1::GetSchedulingDecisionResponse,
 ) -> v1::GetSchedulingDecisionResponse {
     v1::GetSchedulingDecisionResponse {
         blocker: blocker(Blocker::Limit).to_owned(),
-        limit: Some(super::limits::full_limit(state, full)),
-        start: start(Start::Unknown).0.to_owned(),
+        limit: Some(super::limits::blocking_limit(state, full)),
+        start: start(StartEstimate::Unknown).0.to_owned(),
         start_at_ms: 0,
         backfill_timeout_ms: 0,
         chosen_worker_id: String::new(),
@@ -61,16 +61,19 @@ pub fn response(
             .iter()
             .map(|(name, standing)| pool(name, standing, explanation.chosen_pool.as_deref()))
             .collect(),
-        making: explanation.making.and_then(|worker| state.made_worker(worker)).map(providers::made_worker),
-        heard: explanation.heard,
+        making: explanation
+            .starting_worker
+            .and_then(|worker| state.provisioned_worker(worker))
+            .map(providers::provisioned_worker),
+        heard: explanation.has_heartbeats,
         backfill_timeout_ms: explanation.backfill_timeout_ms.map_or(0, round_timeout),
         open: match explanation.blocker {
-            Some(Blocker::Needs { open }) => open,
+            Some(Blocker::Dependencies { unfinished: open }) => open,
             Some(Blocker::Entries { missing }) => missing,
             _ => 0,
         },
         progress: explanation.progress.clone().unwrap_or_default(),
-        limit: explanation.limit.as_ref().map(|full| super::limits::full_limit(state, full)),
+        limit: explanation.limit.as_ref().map(|full| super::limits::blocking_limit(state, full)),
         note: note(state, job, explanation).unwrap_or_default(),
         standing: standing(&explanation.standing).to_owned(),
         ..v1::GetSchedulingDecisionResponse::default()
@@ -104,9 +107,9 @@ fn note(state: &State, job: Option<JobId>, explanation: &Explanation) -> Option<
         Some(Blocker::SecretSource) => {
             explanation.outage.as_ref().map(|outage| format!("secret {}: {}", outage.secret, outage.error))
         }
-        Some(Blocker::TasksRun) => {
-            let array = job.and_then(|job| state.array(job)).filter(|array| !array.starts_no_more());
-            array.and_then(|array| array_limit_text(array.max_parallel, array.tasks.open()))
+        Some(Blocker::MaxParallel) => {
+            let array = job.and_then(|job| state.array(job)).filter(|array| !array.is_exhausted());
+            array.and_then(|array| array_limit_text(array.max_parallel, array.tasks.unstarted()))
         }
         Some(Blocker::NoneSuits) => outdated_agent_note(&explanation.workers),
         Some(Blocker::TooSmall) => large_inputs_note(&explanation.workers, job.map_or(0, |job| state.input_bytes(job))),
@@ -132,14 +135,14 @@ fn workers_to_list(workers: &[(WorkerId, WorkerVerdict)], chosen: Option<WorkerI
     if listed.len() > MAX_WORKERS {
         listed.sort_by_key(|(worker, verdict)| match verdict {
             _ if chosen == Some(*worker) => 0,
-            WorkerVerdict::Fits(_) | WorkerVerdict::Avoided(_) | WorkerVerdict::Unheard { .. } => 1,
-            WorkerVerdict::NoRoom { .. } => 2,
+            WorkerVerdict::Fits(_) | WorkerVerdict::Avoided(_) | WorkerVerdict::StaleHeartbeat { .. } => 1,
+            WorkerVerdict::NoCapacity { .. } => 2,
             WorkerVerdict::Lacking { .. }
             | WorkerVerdict::Declines
             | WorkerVerdict::SetAside(_)
             | WorkerVerdict::EndsSoon { .. }
-            | WorkerVerdict::TakesNone(_) => 3,
-            WorkerVerdict::TooSmall(_) | WorkerVerdict::Barred(_) => 4,
+            | WorkerVerdict::Unavailable(_) => 3,
+            WorkerVerdict::TooSmall(_) | WorkerVerdict::Restricted(_) => 4,
             WorkerVerdict::Architecture { .. } | WorkerVerdict::Constraint { .. } => 5,
         });
         listed.truncate(MAX_WORKERS);
@@ -167,7 +170,7 @@ fn decline_note(state: &State, job: JobId) -> Option<String> {
 /// Why a gang's newest round was declined, or which ranks still have to stop.
 fn gang_note(state: &State, gang: JobId) -> Option<String> {
     let ranks = || state.round(gang).enumerate();
-    let stopping = ranks().filter(|(_, attempt)| attempt.is_live() && attempt.taken_back.is_some());
+    let stopping = ranks().filter(|(_, attempt)| attempt.is_live() && attempt.eviction.is_some());
     let stopping: Vec<_> = stopping.map(|(rank, _)| format!("rank {rank}")).collect();
     if !stopping.is_empty() {
         return Some(format!("the round has ended; still stopping: {}", stopping.join(", ")));
@@ -193,7 +196,7 @@ fn large_inputs_note(workers: &[(WorkerId, WorkerVerdict)], bytes: u64) -> Optio
     let mut largest = None;
     for (_, verdict) in workers {
         if let WorkerVerdict::TooSmall(lacks) = verdict {
-            largest = largest.max(Some(lacks.iter().find(|lack| lack.what == "storage_mb")?.there));
+            largest = largest.max(Some(lacks.iter().find(|lack| lack.resource == "storage_mb")?.available));
         }
     }
 
@@ -205,13 +208,13 @@ fn large_inputs_note(workers: &[(WorkerId, WorkerVerdict)], bytes: u64) -> Optio
 
 /// Converts a start estimate to the API name of its kind, and its time if it has one.
 #[must_use]
-pub fn start(start: Start) -> (&'static str, Option<Millis>) {
+pub fn start(start: StartEstimate) -> (&'static str, Option<Millis>) {
     match start {
-        Start::Now => ("now", None),
-        Start::AfterBackoff(at) => ("after_backoff", Some(at)),
-        Start::ByTimeouts(at) => ("by_timeouts", Some(at)),
-        Start::Expected(at) => ("expected", Some(at)),
-        Start::Unknown => ("unknown", None),
+        StartEstimate::Now => ("now", None),
+        StartEstimate::AfterBackoff(at) => ("after_backoff", Some(at)),
+        StartEstimate::ByTimeouts(at) => ("by_timeouts", Some(at)),
+        StartEstimate::Expected(at) => ("expected", Some(at)),
+        StartEstimate::Unknown => ("unknown", None),
     }
 }
 
@@ -235,7 +238,7 @@ pub fn blocker(blocker: Blocker) -> &'static str {
         Blocker::TooSmall => "too_small",
         Blocker::Draining => "draining",
         Blocker::NoneTakesJobs => "none_takes_jobs",
-        Blocker::NoRoom => "no_room",
+        Blocker::NoCapacity => "no_room",
         Blocker::SetAside { .. } => "set_aside",
         Blocker::Preempting => "preempting",
         Blocker::Heartbeat => "heartbeat",
@@ -243,12 +246,12 @@ pub fn blocker(blocker: Blocker) -> &'static str {
         Blocker::Avoids => "avoids",
         Blocker::Behind => "behind",
         Blocker::Lacking => "lacking",
-        Blocker::Making => "making",
-        Blocker::NotMade => "not_made",
+        Blocker::Provisioning => "making",
+        Blocker::CannotProvision => "not_made",
         Blocker::Recovery { .. } => "recovery",
         Blocker::Held => "held",
-        Blocker::Needs { .. } => "needs",
-        Blocker::TasksRun => "tasks_run",
+        Blocker::Dependencies { .. } => "needs",
+        Blocker::MaxParallel => "tasks_run",
         Blocker::Entries { .. } => "entries",
         Blocker::Limit => "limit",
         Blocker::Share => "share",
@@ -256,7 +259,7 @@ pub fn blocker(blocker: Blocker) -> &'static str {
         Blocker::ClusterFull => "cluster_full",
         Blocker::EndsSoon => "ends_soon",
         Blocker::StartAt { .. } => "start_at",
-        Blocker::Barred => "barred",
+        Blocker::Restricted => "barred",
         Blocker::Checking => "checking",
         Blocker::Declined => "declined",
         Blocker::TooFewWorkers => "too_few_workers",
@@ -277,20 +280,20 @@ fn verdict(state: &State, worker: WorkerId, verdict: &WorkerVerdict) -> v1::Work
         WorkerVerdict::Avoided(score) => {
             v1::WorkerVerdict { score: Some(self::score(score)), ..with_verdict("avoided") }
         }
-        WorkerVerdict::Unheard { age, score, awaited } => v1::WorkerVerdict {
+        WorkerVerdict::StaleHeartbeat { age, score, awaited } => v1::WorkerVerdict {
             heard_ms_ago: *age,
             score: Some(self::score(score)),
             awaited: *awaited,
             ..with_verdict("unheard")
         },
-        WorkerVerdict::NoRoom { lacks, held_by, is_reserved, free_by } => v1::WorkerVerdict {
+        WorkerVerdict::NoCapacity { lacks, held_by, is_reserved, free_by } => v1::WorkerVerdict {
             lacks: lacks.iter().map(lack).collect(),
             held_by: held_by.iter().map(ToString::to_string).collect(),
             reserved: *is_reserved,
             free_by_ms: to_proto::optional_ms(*free_by),
             ..with_verdict("no_room")
         },
-        WorkerVerdict::TakesNone(state) => {
+        WorkerVerdict::Unavailable(state) => {
             v1::WorkerVerdict { state: to_proto::worker_state(*state).to_owned(), ..with_verdict("takes_none") }
         }
         WorkerVerdict::SetAside(aside) => {
@@ -299,12 +302,14 @@ fn verdict(state: &State, worker: WorkerId, verdict: &WorkerVerdict) -> v1::Work
         WorkerVerdict::EndsSoon { at } => {
             v1::WorkerVerdict { ends_at_ms: to_proto::ms(*at), ..with_verdict("ends_soon") }
         }
-        WorkerVerdict::Lacking { what } => v1::WorkerVerdict { lacking: what.clone(), ..with_verdict("lacking") },
-        WorkerVerdict::Barred(Bar::OtherTeam) => with_verdict("other_team"),
-        WorkerVerdict::Barred(Bar::NotIsolating) => with_verdict("not_isolating"),
-        WorkerVerdict::Barred(Bar::OtherOwner) => with_verdict("other_owner"),
-        WorkerVerdict::Barred(Bar::OnRequest) => with_verdict("on_request"),
-        WorkerVerdict::Barred(Bar::OverLimit) => with_verdict("over_limit"),
+        WorkerVerdict::Lacking { shortage: what } => {
+            v1::WorkerVerdict { lacking: what.clone(), ..with_verdict("lacking") }
+        }
+        WorkerVerdict::Restricted(Restriction::OtherTeam) => with_verdict("other_team"),
+        WorkerVerdict::Restricted(Restriction::NotIsolating) => with_verdict("not_isolating"),
+        WorkerVerdict::Restricted(Restriction::OtherOwner) => with_verdict("other_owner"),
+        WorkerVerdict::Restricted(Restriction::OnRequest) => with_verdict("on_request"),
+        WorkerVerdict::Restricted(Restriction::OverLimit) => with_verdict("over_limit"),
         WorkerVerdict::Declines => with_verdict("declines"),
         WorkerVerdict::TooSmall(lacks) => {
             v1::WorkerVerdict { lacks: lacks.iter().map(lack).collect(), ..with_verdict("too_small") }
@@ -341,14 +346,18 @@ fn pool(name: &str, standing: &PoolVerdict, chosen: Option<&str>) -> v1::PoolVer
         S::Missing => with_verdict("missing"),
         S::OtherImages => with_verdict("other_images"),
         S::Unsuitable => with_verdict("unsuitable"),
-        S::Barred(Bar::OtherTeam) => unsuitable("its workers run only the jobs of their team"),
-        S::Barred(Bar::OnRequest) => unsuitable(&format!("it serves only jobs that name it: --pool {name}")),
-        S::Barred(Bar::OverLimit) => unsuitable("the job is exclusive, and its limits allow no worker of this size"),
-        S::Barred(_) => unsuitable("private rights require each worker to be a separate container or machine"),
+        S::Restricted(Restriction::OtherTeam) => unsuitable("its workers run only the jobs of their team"),
+        S::Restricted(Restriction::OnRequest) => {
+            unsuitable(&format!("it serves only jobs that name it: --pool {name}"))
+        }
+        S::Restricted(Restriction::OverLimit) => {
+            unsuitable("the job is exclusive, and its limits allow no worker of this size")
+        }
+        S::Restricted(_) => unsuitable("private rights require each worker to be a separate container or machine"),
         S::Declines => unsuitable("its machines lack the job's working directory, account or program"),
         S::TooSmall(lacks) => {
             let lacks: Vec<_> =
-                lacks.iter().map(|lack| format!("{} of {} {}", lack.there, lack.needed, lack.what)).collect();
+                lacks.iter().map(|lack| format!("{} of {} {}", lack.available, lack.needed, lack.resource)).collect();
             unsuitable(&format!("its machines are too small: {}", lacks.join(", ")))
         }
         S::EndsTooSoon { max_timeout_ms } => unsuitable(&format!(
@@ -357,7 +366,7 @@ fn pool(name: &str, standing: &PoolVerdict, chosen: Option<&str>) -> v1::PoolVer
         )),
         S::NoProvider => with_verdict("no_provider"),
         S::Full { max } => v1::PoolVerdict { message: max.to_string(), ..with_verdict("full") },
-        S::Trouble { provider, trouble } => v1::PoolVerdict {
+        S::ProviderFails { provider, error: trouble } => v1::PoolVerdict {
             provider: provider.clone(),
             failure: trouble.failure.name().to_owned(),
             message: trouble.message.clone(),
@@ -374,7 +383,7 @@ fn pool(name: &str, standing: &PoolVerdict, chosen: Option<&str>) -> v1::PoolVer
 }
 
 fn lack(lack: &Shortage) -> v1::Lack {
-    v1::Lack { what: lack.what.to_owned(), needed: lack.needed, there: lack.there }
+    v1::Lack { what: lack.resource.to_owned(), needed: lack.needed, there: lack.available }
 }
 
 /// Why a worker was chosen for an attempt.
@@ -402,7 +411,7 @@ mod tests {
     fn a_large_fleet_is_listed_from_the_workers_that_matter() {
         let verdict = |id: u128| match id {
             4_000 | 4_500 => WorkerVerdict::Fits(Score::default()),
-            3_000 => WorkerVerdict::Lacking { what: String::new() },
+            3_000 => WorkerVerdict::Lacking { shortage: String::new() },
             _ => WorkerVerdict::TooSmall(Vec::new()),
         };
         let workers: Vec<_> = (0..5_000).map(|id| (WorkerId(id), verdict(id))).collect();
@@ -424,7 +433,7 @@ mod tests {
             is_exclusive: false,
         };
         let mut explanation = explain(&state, None, Now { mono: Mono(0), stamp: Millis(0) }, subject).unwrap();
-        explanation.start = Some(Start::Expected(Millis(1_700_000_000_000)));
+        explanation.start = Some(StartEstimate::Expected(Millis(1_700_000_000_000)));
         let mut json = |backfill_timeout_ms| {
             explanation.backfill_timeout_ms = backfill_timeout_ms;
             crate::json::Explanation::from(&response(&state, v1::Position::default(), None, &explanation))
@@ -449,7 +458,8 @@ mod tests {
         );
         assert_eq!(outdated_agent_note(&[elsewhere()]), None);
 
-        let lacks = |what, there| (WorkerId(1), WorkerVerdict::TooSmall(vec![Shortage { what, needed: 900, there }]));
+        let lacks =
+            |what, there| (WorkerId(1), WorkerVerdict::TooSmall(vec![Shortage { resource, needed: 900, available }]));
         let small = [elsewhere(), lacks("storage_mb", 100), lacks("storage_mb", 500)];
         let note = large_inputs_note(&small, 900 << 20).unwrap();
         assert!(note.contains("take 900 MiB") && note.contains("more than 500 MiB"), "{note}");

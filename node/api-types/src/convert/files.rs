@@ -10,7 +10,7 @@ use hodei_state::{
     ids::JobId,
 };
 
-use super::from_proto::{Bad, id};
+use super::from_proto::{FieldError, id};
 
 /// The maximum length of a file name on Linux.
 const MAX_FILE_NAME_BYTES: usize = 255;
@@ -19,16 +19,16 @@ const MAX_FILE_NAME_BYTES: usize = 255;
 ///
 /// # Errors
 /// The string is not a valid digest.
-pub fn digest(text: &str, field: &str) -> Result<Digest, Bad> {
+pub fn digest(text: &str, field: &str) -> Result<Digest, FieldError> {
     let parsed = text.parse::<hodei_bundle::Digest>();
-    parsed.map(|digest| digest.0).map_err(|_| Bad::new(field, "the digest of an upload: 64 hexadecimal digits"))
+    parsed.map(|digest| digest.0).map_err(|_| FieldError::new(field, "the digest of an upload: 64 hexadecimal digits"))
 }
 
 /// Parses the list `bundles`.
 ///
 /// # Errors
 /// An element is not a valid digest.
-pub fn digests(bundles: &[String]) -> Result<Vec<Digest>, Bad> {
+pub fn digests(bundles: &[String]) -> Result<Vec<Digest>, FieldError> {
     bundles.iter().enumerate().map(|(at, text)| digest(text, &format!("bundles[{at}]"))).collect()
 }
 
@@ -41,7 +41,7 @@ pub fn hex(digest: &Digest) -> String {
 ///
 /// # Errors
 /// The digest is malformed, or the bundle exceeds a limit.
-pub fn bundle_info(bundle: &v1::Bundle, field: &str) -> Result<BundleInfo, Bad> {
+pub fn bundle_info(bundle: &v1::Bundle, field: &str) -> Result<BundleInfo, FieldError> {
     let v1::Bundle { size, unpacked, files, .. } = *bundle;
     let digest = digest(&bundle.digest, &format!("{field}.digest"))?;
 
@@ -51,13 +51,13 @@ pub fn bundle_info(bundle: &v1::Bundle, field: &str) -> Result<BundleInfo, Bad> 
         ("files", files as usize <= MAX_ENTRIES, "at most 200,000"),
     ];
     match limits.into_iter().find(|(_, is_met, _)| !is_met) {
-        Some((name, _, expected)) => Err(Bad::new(format!("{field}.{name}"), expected)),
+        Some((name, _, expected)) => Err(FieldError::new(format!("{field}.{name}"), expected)),
         None => Ok(BundleInfo { digest, size, unpacked, files }),
     }
 }
 
 #[must_use]
-pub fn packed(Summary { digest, size, unpacked, files }: Summary) -> BundleInfo {
+pub fn bundle_info_from_summary(Summary { digest, size, unpacked, files }: Summary) -> BundleInfo {
     BundleInfo { digest: digest.0, size, unpacked, files: u32::try_from(files).unwrap_or(u32::MAX) }
 }
 
@@ -103,9 +103,12 @@ pub fn upstream_jobs(spec: &mut v1::JobSpec) -> impl Iterator<Item = &mut String
 ///
 /// # Errors
 /// The spec has both.
-pub fn check_directory(spec: &v1::JobSpec) -> Result<(), Bad> {
+pub fn check_directory(spec: &v1::JobSpec) -> Result<(), FieldError> {
     if of_spec(spec).is_some() && !spec.working_directory.is_empty() {
-        return Err(Bad::new("working_directory", "none, because a job with files runs in its private directory"));
+        return Err(FieldError::new(
+            "working_directory",
+            "none, because a job with files runs in its private directory",
+        ));
     }
     Ok(())
 }
@@ -114,7 +117,7 @@ pub fn check_directory(spec: &v1::JobSpec) -> Result<(), Bad> {
 ///
 /// # Errors
 /// The first invalid field.
-pub fn job_files(files: &v1::JobFiles) -> Result<JobFiles, Bad> {
+pub fn job_files(files: &v1::JobFiles) -> Result<JobFiles, FieldError> {
     let input = |(at, input): (usize, &v1::Input)| {
         let job = id(&input.job_id, &format!("inputs[{at}].job"))?;
         Ok(Input { job, path: input.path.clone(), to: normalize_folder(&input.to, at)?, optional: input.optional })
@@ -123,7 +126,7 @@ pub fn job_files(files: &v1::JobFiles) -> Result<JobFiles, Bad> {
     let excluded = files.excluded_outputs.iter().map(|pattern| Output::exclusion(pattern));
     let converted = JobFiles {
         bundles: digests(&files.bundles)?,
-        inputs: files.inputs.iter().enumerate().map(input).collect::<Result<_, Bad>>()?,
+        inputs: files.inputs.iter().enumerate().map(input).collect::<Result<_, FieldError>>()?,
         outputs: files.outputs.iter().map(output).chain(excluded).collect(),
     };
 
@@ -136,10 +139,10 @@ pub fn job_files(files: &v1::JobFiles) -> Result<JobFiles, Bad> {
 ///
 /// # Errors
 /// The first invalid field.
-pub fn check_paths(files: &v1::JobFiles) -> Result<(), Bad> {
+pub fn check_paths(files: &v1::JobFiles) -> Result<(), FieldError> {
     let pattern = |field: String, text: &str| match Pattern::parse(text) {
         Ok(_) => Ok(()),
-        Err(error) => Err(Bad::new(field, format!("a pattern such as dist/*.deb ({error})"))),
+        Err(error) => Err(FieldError::new(field, format!("a pattern such as dist/*.deb ({error})"))),
     };
 
     // Parse each pattern once, because all inputs from a matrix repeat it. The empty pattern means all files.
@@ -153,7 +156,7 @@ pub fn check_paths(files: &v1::JobFiles) -> Result<(), Bad> {
 
     for (at, excluded) in files.excluded_outputs.iter().enumerate() {
         if files.outputs.is_empty() {
-            return Err(Bad::new("exclude_outputs", "a job with outputs"));
+            return Err(FieldError::new("exclude_outputs", "a job with outputs"));
         }
         pattern(format!("exclude_outputs[{at}]"), excluded)?;
     }
@@ -200,8 +203,8 @@ fn shell_syntax_advice(pattern: &str) -> Option<&'static str> {
 }
 
 /// Validates the target folder of `inputs[at]`, and removes `.` and redundant slashes.
-fn normalize_folder(to: &str, at: usize) -> Result<String, Bad> {
-    let bad = |expected| Err(Bad::new(format!("inputs[{at}].to"), expected));
+fn normalize_folder(to: &str, at: usize) -> Result<String, FieldError> {
+    let bad = |expected| Err(FieldError::new(format!("inputs[{at}].to"), expected));
     let names: Vec<_> = to.split('/').filter(|name| !["", "."].contains(name)).collect();
     if to.starts_with('/') || names.contains(&"..") {
         return bad("a relative folder without `..`");
@@ -231,12 +234,12 @@ pub(super) fn to_wire(JobFiles { bundles, inputs, outputs }: JobFiles) -> v1::Jo
 ///
 /// # Errors
 /// The new spec has different files, or has a working directory although the job has files.
-pub fn keep(new: &mut v1::JobSpec, submitted: Option<JobFiles>) -> Result<(), Bad> {
+pub fn keep_submitted(new: &mut v1::JobSpec, submitted: Option<JobFiles>) -> Result<(), FieldError> {
     let given = of_spec(new).map(job_files).transpose()?;
     if given.is_some() && given != submitted {
         let expected =
             "the bundles, inputs and outputs that the job was submitted with; to change them, submit a new job";
-        return Err(Bad::new("spec", expected));
+        return Err(FieldError::new("spec", expected));
     }
 
     new.files = submitted.map(to_wire);

@@ -27,27 +27,27 @@ use crate::error;
 /// A value in a message that the core does not accept.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{field}: expected {expected}")]
-pub struct Bad {
+pub struct FieldError {
     /// Path of the field, for example `resources.cpu_cores`.
     pub field: String,
     pub expected: String,
 }
 
-impl Bad {
+impl FieldError {
     /// A value at `field` that should have been `expected`.
     pub fn new(field: impl Into<String>, expected: impl Into<String>) -> Self {
         Self { field: field.into(), expected: expected.into() }
     }
 }
 
-impl From<validate::Invalid> for Bad {
-    fn from(invalid: validate::Invalid) -> Self {
+impl From<validate::InvalidField> for FieldError {
+    fn from(invalid: validate::InvalidField) -> Self {
         Self::new(invalid.field, invalid.expected)
     }
 }
 
-impl From<Bad> for Status {
-    fn from(bad: Bad) -> Self {
+impl From<FieldError> for Status {
+    fn from(bad: FieldError) -> Self {
         error::invalid(bad.field, bad.expected)
     }
 }
@@ -56,8 +56,8 @@ impl From<Bad> for Status {
 ///
 /// # Errors
 /// The string is not a UUID, or the UUID is nil.
-pub fn id<T: FromStr + Default + PartialEq>(text: &str, field: &str) -> Result<T, Bad> {
-    let bad = || Bad::new(field, "a UUID such as 0199a1b2-c3d4-7e5f-8a9b-0c1d2e3f4a5b");
+pub fn id<T: FromStr + Default + PartialEq>(text: &str, field: &str) -> Result<T, FieldError> {
+    let bad = || FieldError::new(field, "a UUID such as 0199a1b2-c3d4-7e5f-8a9b-0c1d2e3f4a5b");
     // The HTTP API returns ids with these prefixes.
     let plain = ["job_", "exec_", "pipe_", "worker_"].iter().find_map(|prefix| text.strip_prefix(prefix));
     let id: T = plain.unwrap_or(text).parse().map_err(|_| bad())?;
@@ -68,9 +68,9 @@ pub fn id<T: FromStr + Default + PartialEq>(text: &str, field: &str) -> Result<T
 ///
 /// # Errors
 /// The first invalid field.
-pub(super) fn submission(request: v1::QueueJobRequest) -> Result<SubmitJob, Bad> {
+pub(super) fn submission(request: v1::QueueJobRequest) -> Result<SubmitJob, FieldError> {
     let job: JobId = id(&request.id, "id")?;
-    let mut received = request.spec.ok_or_else(|| Bad::new("command", "a command"))?;
+    let mut received = request.spec.ok_or_else(|| FieldError::new("command", "a command"))?;
 
     // Exclude `captured_env` from the digest. Clients send it only from feature level 6 on, and a submission that is
     // retried across an upgrade must keep its digest.
@@ -95,7 +95,7 @@ pub fn digest(spec: &v1::JobSpec) -> [u8; 32] {
 ///
 /// # Errors
 /// The first invalid field.
-pub fn spec(spec: v1::JobSpec) -> Result<JobSpec, Bad> {
+pub fn spec(spec: v1::JobSpec) -> Result<JobSpec, FieldError> {
     let execution = Execution {
         action: action(spec.command)?,
         captured: captured::names(&spec.captured_env, &spec.env),
@@ -107,7 +107,7 @@ pub fn spec(spec: v1::JobSpec) -> Result<JobSpec, Bad> {
     let output_policy = match v1::OutputPolicy::try_from(spec.output_policy) {
         Ok(v1::OutputPolicy::Block) => OutputPolicy::Block,
         Ok(v1::OutputPolicy::Drop) => OutputPolicy::Drop,
-        Err(_) => return Err(Bad::new("output_policy", "block or drop")),
+        Err(_) => return Err(FieldError::new("output_policy", "block or drop")),
     };
     let extras = Extras {
         constraints: spec.constraints.into_iter().map(constraint).collect(),
@@ -140,13 +140,13 @@ pub fn spec(spec: v1::JobSpec) -> Result<JobSpec, Bad> {
     Ok(spec)
 }
 
-fn action(command: Option<v1::Command>) -> Result<Action, Bad> {
+fn action(command: Option<v1::Command>) -> Result<Action, FieldError> {
     match command.and_then(|command| command.kind) {
         Some(v1::command::Kind::Shell(shell)) => Ok(Action::Exec { cmd: shell.cmd, args: shell.args }),
         Some(v1::command::Kind::Script(script)) => {
             Ok(Action::Script { interpreter: optional(script.interpreter), content: script.content })
         }
-        None => Err(Bad::new("command", "a command: shell or script")),
+        None => Err(FieldError::new("command", "a command: shell or script")),
     }
 }
 
@@ -179,8 +179,8 @@ pub(super) fn constraint(constraint: v1::Constraint) -> Constraint {
     Constraint { attribute: constraint.attribute, operator: constraint.operator, value: constraint.value }
 }
 
-fn preference((at, preference): (usize, v1::Preference)) -> Result<Preference, Bad> {
-    let inner = preference.constraint.ok_or_else(|| Bad::new(format!("preferences[{at}]"), "a constraint"))?;
+fn preference((at, preference): (usize, v1::Preference)) -> Result<Preference, FieldError> {
+    let inner = preference.constraint.ok_or_else(|| FieldError::new(format!("preferences[{at}]"), "a constraint"))?;
     Ok(Preference { constraint: constraint(inner), weight: preference.weight })
 }
 
@@ -188,10 +188,10 @@ fn preference((at, preference): (usize, v1::Preference)) -> Result<Preference, B
 ///
 /// # Errors
 /// The attempt is missing, its job id is invalid, or its number is 0.
-pub fn attempt(attempt: Option<&v1::AttemptRef>) -> Result<AttemptRef, Bad> {
-    let attempt = attempt.ok_or_else(|| Bad::new("attempt", "an attempt"))?;
+pub fn attempt(attempt: Option<&v1::AttemptRef>) -> Result<AttemptRef, FieldError> {
+    let attempt = attempt.ok_or_else(|| FieldError::new("attempt", "an attempt"))?;
     if attempt.attempt == 0 {
-        return Err(Bad::new("attempt.attempt", "1 or more"));
+        return Err(FieldError::new("attempt.attempt", "1 or more"));
     }
     Ok(AttemptRef { job: id(&attempt.job_id, "attempt.job_id")?, attempt: attempt.attempt, fence: attempt.fence })
 }
@@ -200,7 +200,7 @@ pub fn attempt(attempt: Option<&v1::AttemptRef>) -> Result<AttemptRef, Bad> {
 ///
 /// # Errors
 /// As for [`attempt`].
-pub fn attempts(list: &[v1::AttemptRef]) -> Result<Vec<AttemptRef>, Bad> {
+pub fn attempts(list: &[v1::AttemptRef]) -> Result<Vec<AttemptRef>, FieldError> {
     list.iter().map(|one| attempt(Some(one))).collect()
 }
 
@@ -208,8 +208,8 @@ pub fn attempts(list: &[v1::AttemptRef]) -> Result<Vec<AttemptRef>, Bad> {
 ///
 /// # Errors
 /// The kind is unknown, or a field that it needs is absent.
-pub fn reason(reason: v1::Reason, by: Caller) -> Result<Reason, Bad> {
-    let missing = |field: &str| Bad::new(format!("reason.{field}"), "a value");
+pub fn reason(reason: v1::Reason, by: Caller) -> Result<Reason, FieldError> {
+    let missing = |field: &str| FieldError::new(format!("reason.{field}"), "a value");
     Ok(match reason.kind.as_str() {
         "exited" => {
             let code = reason.exit_code.ok_or_else(|| missing("exit_code"))?;
@@ -239,7 +239,7 @@ pub fn reason(reason: v1::Reason, by: Caller) -> Result<Reason, Bad> {
             code: reason.exit_code.ok_or_else(|| missing("exit_code"))?,
             message: reason.message,
         },
-        _ => return Err(Bad::new("reason.kind", "a kind of reason that this node supports")),
+        _ => return Err(FieldError::new("reason.kind", "a kind of reason that this node supports")),
     })
 }
 
@@ -259,14 +259,14 @@ pub fn log_end(end: Option<&v1::LogEnd>) -> LogEnd {
 ///
 /// # Errors
 /// The first invalid field.
-pub fn session(request: v1::RegisterRequest, worker: WorkerId) -> Result<OpenSession, Bad> {
+pub fn session(request: v1::RegisterRequest, worker: WorkerId) -> Result<OpenSession, FieldError> {
     let session: SessionId = id(&request.session_id, "session_id")?;
     let previous = Some(request.previous_session_id).filter(|previous| !previous.is_empty());
     let previous = previous.map(|previous| id(&previous, "previous_session_id")).transpose()?;
 
     let capacity = capacity(request.capacity.unwrap_or_default());
     if capacity.slots == 0 {
-        return Err(Bad::new("capacity.slots", "at least 1"));
+        return Err(FieldError::new("capacity.slots", "at least 1"));
     }
 
     Ok(OpenSession {
@@ -292,14 +292,17 @@ pub fn session(request: v1::RegisterRequest, worker: WorkerId) -> Result<OpenSes
 ///
 /// # Errors
 /// The first invalid field.
-pub fn worker_status(request: v1::UpdateWorkerStatusRequest, caller: Caller) -> Result<(WorkerId, Command), Bad> {
+pub fn worker_status(
+    request: v1::UpdateWorkerStatusRequest,
+    caller: Caller,
+) -> Result<(WorkerId, Command), FieldError> {
     use v1::update_worker_status_request::Wish;
     let (worker, session) = match caller {
         Caller::Agent(worker) => (worker, Some(id(&request.session_id, "session_id")?)),
         _ => (id(&request.worker_id, "worker_id")?, None),
     };
 
-    let command = match request.wish.ok_or_else(|| Bad::new("wish", "drain or undrain"))? {
+    let command = match request.wish.ok_or_else(|| FieldError::new("wish", "drain or undrain"))? {
         Wish::Undrain(_) => Command::UndrainWorker { worker },
         Wish::Drain(drain) => Command::DrainWorker(DrainWorker {
             worker,
@@ -326,7 +329,7 @@ fn capacity(capacity: v1::Capacity) -> Capacity {
 ///
 /// # Errors
 /// The backfill mode is unknown.
-pub fn scheduler_change(request: &v1::ConfigureSchedulerRequest) -> Result<Command, Bad> {
+pub fn scheduler_change(request: &v1::ConfigureSchedulerRequest) -> Result<Command, FieldError> {
     let v1::ConfigureSchedulerRequest { bin_packing, spread, load, affinity, reliability, .. } = *request;
     let set_aside = SetAsideChange {
         flaps: request.set_aside_flaps,
@@ -358,7 +361,7 @@ pub fn usage(stats: &v1::WorkerStats) -> Usage {
 ///
 /// # Errors
 /// A state is unknown.
-pub fn states(states: &[i32]) -> Result<Vec<JobState>, Bad> {
+pub fn states(states: &[i32]) -> Result<Vec<JobState>, FieldError> {
     use v1::JobState as Wire;
     let convert = |state: &i32| match Wire::try_from(*state) {
         Ok(Wire::Pending) => Ok(JobState::Pending),
@@ -368,7 +371,7 @@ pub fn states(states: &[i32]) -> Result<Vec<JobState>, Bad> {
         Ok(Wire::Failed) => Ok(JobState::Failed),
         Ok(Wire::Cancelled) => Ok(JobState::Cancelled),
         Ok(Wire::Timeout) => Ok(JobState::Timeout),
-        Ok(Wire::Unspecified) | Err(_) => Err(Bad::new("states", "valid job states")),
+        Ok(Wire::Unspecified) | Err(_) => Err(FieldError::new("states", "valid job states")),
     };
     states.iter().map(convert).collect()
 }

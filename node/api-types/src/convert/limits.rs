@@ -6,9 +6,9 @@ use hodei_proto::v1;
 use hodei_state::{
     State,
     command::PutLimit,
+    extensions::Extensions,
     ids::Caller,
-    limit::{EACH_USER, FullLimit, Group, Limit, Measure, is_name},
-    more::More,
+    limit::{BlockingLimit, EACH_USER, Group, Limit, Measure, is_valid_name},
     usage::USAGE_LEVEL,
 };
 
@@ -17,11 +17,11 @@ use hodei_state::{
 /// unchanged, for the core to validate.
 #[must_use]
 pub fn stored_name(name: &str) -> String {
-    if is_name(name) || name.is_empty() || name.contains(|c: char| c.is_ascii_control() || " :".contains(c)) {
+    if is_valid_name(name) || name.is_empty() || name.contains(|c: char| c.is_ascii_control() || " :".contains(c)) {
         return name.to_owned();
     }
 
-    let sanitize = |c: char| if is_name(c.encode_utf8(&mut [0; 4])) { c } else { '-' };
+    let sanitize = |c: char| if is_valid_name(c.encode_utf8(&mut [0; 4])) { c } else { '-' };
     let prefix: String = name.chars().take(50).map(sanitize).collect();
     let hash = hodei_bundle::Digest::of(name.as_bytes()).to_string();
     format!("{prefix}-{}", &hash[..12])
@@ -45,9 +45,12 @@ pub fn put_limit(name: String, request: v1::PutResourceLimitRequest, level: u32)
     // limit exactly as it has read it.
     changes.retain(|_, max| max.is_some() || level >= USAGE_LEVEL);
 
-    let extensions =
-        if changes.is_empty() { More::default() } else { More::default().with(PutLimit::RESOURCES, &changes) };
-    PutLimit { name, running, weight: limit.weight, more: extensions }
+    let extensions = if changes.is_empty() {
+        Extensions::default()
+    } else {
+        Extensions::default().with(PutLimit::RESOURCES, &changes)
+    };
+    PutLimit { name, running, weight: limit.weight, extensions }
 }
 
 #[must_use]
@@ -60,13 +63,13 @@ fn limit_with_usage(state: &State, limit: &Limit, group: Option<Group>) -> v1::L
     let counted = |measure| group.map_or(0, |group| state.counted_in(group, measure));
     v1::Limit {
         name: limit.name.clone(),
-        running: limit.running,
+        running: limit.max_running,
         weight: limit.weight,
         now: group.map_or(0, |group| state.running_in(group)),
         user_name: group.map(|group| user_name(state, group)).unwrap_or_default(),
-        cpu_millis: limit.most(Measure::Cpu),
-        memory_mb: limit.most(Measure::Memory),
-        gpus: limit.most(Measure::Gpus),
+        cpu_millis: limit.max_of(Measure::Cpu),
+        memory_mb: limit.max_of(Measure::Memory),
+        gpus: limit.max_of(Measure::Gpus),
         cpu_millis_now: counted(Measure::Cpu),
         memory_mb_now: counted(Measure::Memory),
         gpus_now: counted(Measure::Gpus),
@@ -75,12 +78,12 @@ fn limit_with_usage(state: &State, limit: &Limit, group: Option<Group>) -> v1::L
 }
 
 /// Converts the limit that blocks a job.
-pub(super) fn full_limit(state: &State, blocking: &FullLimit) -> v1::Limit {
+pub(super) fn blocking_limit(state: &State, blocking: &BlockingLimit) -> v1::Limit {
     let mut message =
         state.limit(&blocking.name).map(|row| limit_with_usage(state, row, Some(blocking.group))).unwrap_or_default();
     if blocking.measure == Measure::Jobs {
-        message.running = blocking.most.try_into().ok();
-        message.now = blocking.running.try_into().unwrap_or(u32::MAX);
+        message.running = blocking.max.try_into().ok();
+        message.now = blocking.used.try_into().unwrap_or(u32::MAX);
     }
 
     let needs_one_slot = blocking.measure == Measure::Jobs && blocking.needed == 1;
@@ -96,18 +99,18 @@ pub(super) fn full_limit(state: &State, blocking: &FullLimit) -> v1::Limit {
 
 /// A warning for the submitter if the job exceeds this limit on its own.
 #[must_use]
-pub fn warning(state: &State, blocking: &FullLimit) -> Option<String> {
-    blocking.never_fits().then(|| full_text(state, blocking))
+pub fn warning(state: &State, blocking: &BlockingLimit) -> Option<String> {
+    blocking.never_fits().then(|| blocking_limit_text(state, blocking))
 }
 
 /// Describes the limit that blocks a job.
-pub(crate) fn full_text(state: &State, blocking: &FullLimit) -> String {
-    format!("limit {}: {blocking}", shown_name(&blocking.name, &user_name(state, blocking.group)))
+pub(crate) fn blocking_limit_text(state: &State, blocking: &BlockingLimit) -> String {
+    format!("limit {}: {blocking}", limit_display_name(&blocking.name, &user_name(state, blocking.group)))
 }
 
 /// A limit's display name. `user` is the name of the user whose jobs it counts, or empty.
 #[must_use]
-pub fn shown_name(name: &str, user: &str) -> String {
+pub fn limit_display_name(name: &str, user: &str) -> String {
     match (name, user) {
         (_, "") => name.to_owned(),
         (EACH_USER, _) => format!("{name} ({user})"),

@@ -3,12 +3,12 @@
 //! Conversions from messages, as in [`from_proto`], validate their input, and their errors name the path of the invalid
 //! field. Conversions to messages, as in [`to_proto`], cannot fail.
 
-pub mod attended;
 pub mod backlog;
 pub mod events;
 pub mod explanation;
 pub mod files;
 pub mod from_proto;
+pub mod interactive;
 pub mod keys;
 pub mod limits;
 pub mod pipelines;

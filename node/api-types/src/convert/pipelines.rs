@@ -5,9 +5,9 @@ use hodei_state::{
     State,
     array::{Array, TaskCounts},
     command::{CreatePipeline, StartJob},
+    extensions::Extensions,
     ids::{JobId, PipelineId},
     job::{Job, JobState},
-    more::More,
     pipeline::{Hold, Pipeline, PipelineState},
     spec::{Extras, JobSpec},
     validate,
@@ -17,9 +17,9 @@ use sha2::{Digest as _, Sha256};
 
 use super::{
     files,
-    from_proto::{self, Bad, id, optional},
+    from_proto::{self, FieldError, id, optional},
     submissions,
-    to_proto::{self, ms, named, optional_ms},
+    to_proto::{self, ms, named_identity, optional_ms},
     users::{with_charged_team, with_team},
 };
 
@@ -30,7 +30,7 @@ const MAX_JOBS_SCANNED: usize = 1_000;
 ///
 /// # Errors
 /// The first invalid field.
-pub fn create(request: v1::CreatePipelineRequest) -> Result<CreatePipeline, Bad> {
+pub fn create(request: v1::CreatePipelineRequest) -> Result<CreatePipeline, FieldError> {
     let pipeline: PipelineId = id(&request.id, "id")?;
     let content = v1::CreatePipelineRequest {
         name: request.name.clone(),
@@ -41,7 +41,7 @@ pub fn create(request: v1::CreatePipelineRequest) -> Result<CreatePipeline, Bad>
         ..v1::CreatePipelineRequest::default()
     };
 
-    let mut extensions = with_team(More::default(), CreatePipeline::TEAM, &request.team)?;
+    let mut extensions = with_team(Extensions::default(), CreatePipeline::TEAM, &request.team)?;
     extensions = with_charged_team(extensions, &request.charged_team)?;
     if !request.labels.is_empty() {
         extensions = extensions.with(CreatePipeline::LABELS, &request.labels);
@@ -53,7 +53,7 @@ pub fn create(request: v1::CreatePipelineRequest) -> Result<CreatePipeline, Bad>
         name: request.name,
         description: optional(request.description),
         idempotency_key: optional(request.idempotency_key),
-        more: extensions,
+        extensions,
     };
     validate::pipeline(&create)?;
     Ok(create)
@@ -63,12 +63,12 @@ pub fn create(request: v1::CreatePipelineRequest) -> Result<CreatePipeline, Bad>
 ///
 /// # Errors
 /// The first invalid field.
-pub fn start(request: v1::StartJobRequest, job: JobId) -> Result<StartJob, Bad> {
+pub fn start(request: v1::StartJobRequest, job: JobId) -> Result<StartJob, FieldError> {
     let v1::StartJobRequest { id: request, job: _, again, spec, constraints } = request;
     let request: JobId = id(&request, "id")?;
     let is_plain = spec.as_ref().is_none_or(|spec| spec.array.is_none() && spec.depends_on.is_empty());
     if !is_plain {
-        return Err(Bad::new("spec", "a spec without array and depends_on, which cannot be changed"));
+        return Err(FieldError::new("spec", "a spec without array and depends_on, which cannot be changed"));
     }
     let spec = spec.map(from_proto::spec).transpose()?;
 
@@ -80,7 +80,7 @@ pub fn start(request: v1::StartJobRequest, job: JobId) -> Result<StartJob, Bad> 
         validate::supported(spec)?;
     }
 
-    Ok(StartJob { job, request, again, spec, constraints, more: More::default() })
+    Ok(StartJob { job, request, rerun_if_ended: again, spec, constraints, extensions: Extensions::default() })
 }
 
 #[must_use]
@@ -97,31 +97,32 @@ pub fn state(state: &State, pipeline: &Pipeline) -> v1::PipelineState {
 #[must_use]
 pub fn pipeline(state: &State, pipeline: &Pipeline) -> v1::Pipeline {
     let wire = self::state(state, pipeline);
-    let has_ended = pipeline.is_at_rest() && !matches!(wire, v1::PipelineState::Created | v1::PipelineState::Active);
+    let has_ended =
+        pipeline.all_jobs_ended() && !matches!(wire, v1::PipelineState::Created | v1::PipelineState::Active);
 
     v1::Pipeline {
         id: pipeline.id.to_string(),
         name: pipeline.name.clone(),
         description: pipeline.description.clone().unwrap_or_default(),
         state: wire.into(),
-        created_by: Some(named(state, &pipeline.owner)),
+        created_by: Some(named_identity(state, &pipeline.owner)),
         created_at_ms: ms(pipeline.created_at),
         updated_at_ms: ms(pipeline.updated_at),
         jobs: pipeline.jobs.all,
         jobs_ended: pipeline.jobs.ended,
         jobs_failed: pipeline.jobs.failed,
-        jobs_running: if pipeline.is_at_rest() { 0 } else { running(state, pipeline) },
+        jobs_running: if pipeline.all_jobs_ended() { 0 } else { running(state, pipeline) },
         limits: if pipeline.waits_for_limits() { state.awaited_limits(pipeline) } else { pipeline.limits() },
         waits_for_limits: pipeline.waits_for_limits(),
-        last_started: pipeline.last.and_then(|job| state.job(job)).map(|job| self::job(state, job)),
+        last_started: pipeline.last_started.and_then(|job| state.job(job)).map(|job| self::job(state, job)),
         retry_of: pipeline
-            .planned()
+            .progress()
             .and_then(|planned| planned.retry_of)
             .map(|old| old.to_string())
             .unwrap_or_default(),
         started_at_ms: optional_ms(pipeline.started_at),
         ended_at_ms: optional_ms(Some(pipeline.updated_at).filter(|_| has_ended)),
-        has_file: pipeline.planned().is_some(),
+        has_file: pipeline.progress().is_some(),
         team: pipeline.team().unwrap_or_default(),
         labels: pipeline.labels().unwrap_or_default(),
         replace: pipeline.replace().unwrap_or_default(),
@@ -132,7 +133,7 @@ pub fn pipeline(state: &State, pipeline: &Pipeline) -> v1::Pipeline {
 /// How many jobs of a pipeline have a worker.
 fn running(state: &State, pipeline: &Pipeline) -> u32 {
     let jobs = state.pipeline_jobs(pipeline.id, None).take(MAX_JOBS_SCANNED);
-    let runs = |job: &&Job| matches!(state.shown_state(job), JobState::Scheduled | JobState::Running);
+    let runs = |job: &&Job| matches!(state.display_state(job), JobState::Scheduled | JobState::Running);
     u32::try_from(jobs.filter(runs).count()).unwrap_or(u32::MAX)
 }
 
@@ -142,7 +143,7 @@ pub fn job(state: &State, job: &Job) -> v1::PipelineJob {
     v1::PipelineJob {
         id: job.id.to_string(),
         name: state.spec(job.id).and_then(|spec| spec.name).unwrap_or_default(),
-        state: to_proto::state(state.shown_state(job)).into(),
+        state: to_proto::state(state.display_state(job)).into(),
         held: state.hold(job).is_some(),
         submitted_at_ms: ms(job.submitted_at),
         started_at_ms: optional_ms(job.started_at),
@@ -155,33 +156,37 @@ pub fn job(state: &State, job: &Job) -> v1::PipelineJob {
 }
 
 /// The value in `Job.omitted` that marks an array's entries as omitted.
-pub const ENTRIES: &str = "array.entries";
+pub const OMITTED_ENTRIES: &str = "array.entries";
 
 /// Completes a converted job with its outputs and job options: pipeline, hold, dependencies and tasks.
-pub fn add_terms(wire: &mut v1::Job, state: &State, job: &Job) {
+pub fn add_job_options(wire: &mut v1::Job, state: &State, job: &Job) {
     wire.runs_alone = true;
     wire.outputs = files::totals(state, job.id);
-    let Some(options) = state.terms(job.id) else { return };
+    let Some(options) = state.job_options(job.id) else { return };
 
     // `runs_alone` tells clients whether the job can be retried on its own.
     let pipeline = options.pipeline.and_then(|pipeline| state.pipeline(pipeline));
-    let is_from_file = pipeline.is_some_and(|pipeline| pipeline.planned().is_some());
+    let is_from_file = pipeline.is_some_and(|pipeline| pipeline.progress().is_some());
     let is_pipeline_cancelled = pipeline.is_some_and(|pipeline| pipeline.state == PipelineState::Cancelled);
-    let has_stdin = options.attended().is_some_and(|interactive| interactive.input);
+    let has_stdin = options.interactive().is_some_and(|interactive| interactive.has_stdin);
     let task = state.task(job.id);
     wire.runs_alone = !is_from_file && task.is_none() && !has_stdin && !is_pipeline_cancelled;
 
     wire.pipeline_id = options.pipeline.map(|pipeline| pipeline.to_string()).unwrap_or_default();
     wire.description = options.description.clone().unwrap_or_default();
-    let hold = |Hold { by, since, fresh }| v1::JobHold { by: Some(named(state, &by)), since_ms: ms(since), fresh };
+    let hold = |Hold { by, since, never_queued: fresh }| v1::JobHold {
+        by: Some(named_identity(state, &by)),
+        since_ms: ms(since),
+        fresh,
+    };
     wire.hold = state.hold(job).map(hold);
-    wire.state = to_proto::state(state.shown_state(job)).into();
+    wire.state = to_proto::state(state.display_state(job)).into();
 
     wire.open_needs = if job.state.is_terminal() { 0 } else { state.open_dependencies(job.id) };
     wire.has_dependencies = state.dependencies(job.id).next().is_some();
     // Below feature level 4, the state does not keep `depends_on`, so mark it as omitted. A job from a pipeline file
     // needs no mark, because the file lists its dependencies.
-    if !is_from_file && !wire.has_dependencies && options.dependent().is_some() {
+    if !is_from_file && !wire.has_dependencies && options.dependency_state().is_some() {
         wire.omitted.push("depends_on".to_owned());
     }
 
@@ -197,7 +202,7 @@ pub fn add_terms(wire: &mut v1::Job, state: &State, job: &Job) {
     let Some(array) = state.array(job.id) else { return };
     wire.array = Some(array_status(array, job.state.is_terminal()));
     if array.entries.is_some() {
-        wire.omitted.push(ENTRIES.to_owned());
+        wire.omitted.push(OMITTED_ENTRIES.to_owned());
     }
 }
 
@@ -210,7 +215,7 @@ pub fn array_status(array: &Array, has_ended: bool) -> v1::ArrayStatus {
 
     // Tasks that will never start count as cancelled.
     let (open, abandoned) =
-        if has_ended || array.starts_no_more() { (0, array.tasks.open()) } else { (array.tasks.open(), 0) };
+        if has_ended || array.is_exhausted() { (0, array.tasks.unstarted()) } else { (array.tasks.unstarted(), 0) };
 
     v1::ArrayStatus {
         tasks: all,

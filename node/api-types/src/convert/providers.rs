@@ -4,8 +4,8 @@ use hodei_proto::v1;
 use hodei_state::{
     State,
     command::PutProvider,
-    more::More,
-    provider::{MadeWorker, Phase, Provider, ProviderState},
+    extensions::Extensions,
+    provider::{Phase, Provider, ProviderState, ProvisionedWorker},
 };
 
 use super::to_proto::ms;
@@ -14,7 +14,7 @@ use super::to_proto::ms;
 #[must_use]
 pub fn put_provider(request: v1::RegisterProviderRequest) -> PutProvider {
     let v1::RegisterProviderRequest { name, kind, settings, node_id } = request;
-    PutProvider { name, kind, settings, node: (node_id > 0).then_some(node_id), more: More::default() }
+    PutProvider { name, kind, settings, node: (node_id > 0).then_some(node_id), extensions: Extensions::default() }
 }
 
 /// Converts a provider's state; `None` if it is unspecified.
@@ -31,7 +31,8 @@ pub fn state(state: v1::ProviderState) -> Option<ProviderState> {
 /// Converts a provider, and counts its workers.
 #[must_use]
 pub fn provider(state: &State, provider: &Provider) -> v1::Provider {
-    let workers = state.made_workers().filter(|worker| worker.provider == provider.name && worker.gone_at.is_none());
+    let workers =
+        state.provisioned_workers().filter(|worker| worker.provider == provider.name && worker.gone_at.is_none());
     let wire = match provider.state {
         ProviderState::Active => v1::ProviderState::Active,
         ProviderState::Maintenance => v1::ProviderState::Maintenance,
@@ -44,10 +45,10 @@ pub fn provider(state: &State, provider: &Provider) -> v1::Provider {
         settings: provider.settings.clone(),
         node_id: provider.node.map_or(0, |node| state.data_holder(node)),
         state: wire.into(),
-        trouble: provider.trouble.as_ref().map(|trouble| v1::ProviderTrouble {
+        trouble: provider.error.as_ref().map(|trouble| v1::ProviderTrouble {
             failure: trouble.failure.name().into(),
             message: trouble.message.clone(),
-            times: trouble.times,
+            times: trouble.consecutive_failures,
             at_ms: ms(trouble.at),
             next_try_at_ms: ms(trouble.next_try),
         }),
@@ -58,10 +59,10 @@ pub fn provider(state: &State, provider: &Provider) -> v1::Provider {
 
 /// Converts a provisioned worker.
 #[must_use]
-pub fn made_worker(worker: &MadeWorker) -> v1::MadeWorker {
+pub fn provisioned_worker(worker: &ProvisionedWorker) -> v1::MadeWorker {
     let (phase, failed) = match &worker.phase {
         _ if worker.gone_at.is_some() && !matches!(worker.phase, Phase::Failed { .. }) => ("gone", None),
-        Phase::Wanted => ("wanted", None),
+        Phase::Ordered => ("wanted", None),
         Phase::Pulling => ("pulling", None),
         Phase::Created => ("created", None),
         Phase::Started => ("started", None),
@@ -79,7 +80,7 @@ pub fn made_worker(worker: &MadeWorker) -> v1::MadeWorker {
         phase: phase.into(),
         failure: failure.into(),
         message,
-        wanted_at_ms: ms(worker.wanted_at),
+        wanted_at_ms: ms(worker.ordered_at),
         engine_id: worker.engine_id.clone().unwrap_or_default(),
     }
 }

@@ -8,8 +8,8 @@ use hodei_state::{
 };
 
 use super::{
-    from_proto::Bad,
-    to_proto::{ms, named, reason, wall_ms},
+    from_proto::FieldError,
+    to_proto::{ms, named_identity, reason, wall_ms},
 };
 use crate::{reason::short_reason_text, text::time};
 
@@ -20,11 +20,11 @@ const MAX_LIVE_RUNS: usize = 1_000;
 ///
 /// # Errors
 /// The policy is unknown.
-pub fn missed(text: &str) -> Result<MissedRuns, Bad> {
+pub fn missed_policy(text: &str) -> Result<MissedRuns, FieldError> {
     match text {
         "" | "latest" => Ok(MissedRuns::Latest),
         "none" => Ok(MissedRuns::Never),
-        _ => Err(Bad::new("missed", "latest or none")),
+        _ => Err(FieldError::new("missed", "latest or none")),
     }
 }
 
@@ -32,12 +32,12 @@ pub fn missed(text: &str) -> Result<MissedRuns, Bad> {
 ///
 /// # Errors
 /// The policy is unknown.
-pub fn overlap(text: &str) -> Result<Overlap, Bad> {
+pub fn overlap_policy(text: &str) -> Result<Overlap, FieldError> {
     match text {
         "" | "skip" => Ok(Overlap::Skip),
         "replace" => Ok(Overlap::Replace),
         "allow" => Ok(Overlap::Allow),
-        _ => Err(Bad::new("overlap", "skip, replace or allow")),
+        _ => Err(FieldError::new("overlap", "skip, replace or allow")),
     }
 }
 
@@ -63,7 +63,7 @@ pub fn schedule(state: &State, schedule: &Schedule, now: WallTime) -> v1::Schedu
             Overlap::Allow => "allow",
         }
         .to_owned(),
-        owner: Some(named(state, &schedule.owner)),
+        owner: Some(named_identity(state, &schedule.owner)),
         put_at_ms: ms(schedule.put_at),
         next_at_ms: wall_ms(schedule.next.filter(|_| schedule.paused.is_none())),
         paused: schedule.paused.is_some(),

@@ -7,10 +7,10 @@ use hodei_state::{
     array::{self, TaskNumbers, TaskSet},
     captured,
     command::Submission,
+    dependencies::{Dependencies, RunWhen},
     files::JobFiles,
     ids::{JobId, PipelineId, WallTime},
-    limit::Queuing,
-    needs::{Needs, When},
+    limit::QueueOptions,
     spec::Execution,
     start_time::DEFERRED,
     team::check_team_name,
@@ -20,8 +20,9 @@ use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
 use super::{
-    attended, files,
-    from_proto::{self, Bad, id, optional},
+    files,
+    from_proto::{self, FieldError, id, optional},
+    interactive,
     limits::stored_name,
     to_proto,
 };
@@ -29,7 +30,7 @@ use super::{
 /// Variables that Hodei sets for tasks.
 const TASK_VARIABLES: [&str; 3] = ["HODEI_ARRAY_ID", "HODEI_TASK_ID", "HODEI_ENTRY"];
 /// Variables that Hodei sets for the members of a gang, in addition to those for tasks.
-pub const SET_FOR_RANKS: [&str; 5] =
+pub const RANK_VARIABLES: [&str; 5] =
     ["HODEI_MACHINES", "HODEI_RANK", "HODEI_HOSTS", "HODEI_MAIN_ADDRESS", "HODEI_MAIN_PORT"];
 /// The variable with a job's team. Jobs that are submitted from within the job inherit the team through it.
 pub const JOB_TEAM_VARIABLE: &str = "HODEI_JOB_TEAM";
@@ -81,12 +82,12 @@ pub fn features(spec: &v1::JobSpec) -> Vec<String> {
 ///
 /// # Errors
 /// The first invalid field.
-pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -> Result<Submission, Bad> {
+pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -> Result<Submission, FieldError> {
     let v1::SubmitJobRequest { job, pipeline: pipeline_selector, description, hold } = request;
     let mut job = job.unwrap_or_default();
 
     // Extract the job options first: the core stores them outside of the spec, whose conversion consumes the message.
-    let attended = job.spec.as_mut().map(attended::prepare).transpose()?.flatten();
+    let attended = job.spec.as_mut().map(interactive::prepare).transpose()?.flatten();
     if let Some(spec) = &job.spec {
         files::check_directory(spec)?;
     }
@@ -94,7 +95,7 @@ pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -
     let files = spec.and_then(files::of_spec).map(files::job_files).transpose()?;
     let tasks = spec.and_then(|spec| spec.array.as_ref()).map(tasks).transpose()?;
     let needs = spec.map(|spec| dependencies(spec, files.as_ref())).transpose()?.flatten();
-    let queuing = spec.map(queuing).transpose()?.unwrap_or_default();
+    let queuing = spec.map(queue_options).transpose()?.unwrap_or_default();
 
     let team = spec.and_then(|spec| optional(spec.team.clone()));
     if let Some(team) = &team {
@@ -125,9 +126,9 @@ pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -
 
     // Reject variables that Hodei would overwrite.
     let task_variables = TASK_VARIABLES.into_iter().filter(|_| tasks.is_some() || machines.is_some());
-    let rank_variables = SET_FOR_RANKS.into_iter().filter(|_| machines.is_some());
+    let rank_variables = RANK_VARIABLES.into_iter().filter(|_| machines.is_some());
     if let Some(name) = task_variables.chain(rank_variables).find(|name| variables.contains(*name)) {
-        return Err(Bad::new(format!("env.{name}"), "a name that Hodei does not set itself"));
+        return Err(FieldError::new(format!("env.{name}"), "a name that Hodei does not set itself"));
     }
 
     let (tasks, entries) = tasks.map_or((None, Vec::new()), |(tasks, entries)| (Some(tasks), entries));
@@ -138,9 +139,9 @@ pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -
         description,
         hold,
         tasks,
-        needs,
+        dependencies: needs,
         queuing,
-        attended,
+        interactive: attended,
         files,
         team,
         charged_team,
@@ -159,23 +160,23 @@ pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -
 /// The inverse of [`submission`], except that array entries are omitted. `execution` is the job's decoded body.
 #[must_use]
 pub fn to_wire(submission: Submission, execution: Option<&Execution>) -> v1::JobSpec {
-    let Submission { job, needs, queuing, .. } = submission;
-    let Needs { jobs, when, .. } = needs.filter(|needs| !needs.jobs.is_empty()).unwrap_or_default();
+    let Submission { job, dependencies: needs, queuing, .. } = submission;
+    let Dependencies { jobs, when, .. } = needs.filter(|needs| !needs.jobs.is_empty()).unwrap_or_default();
     let mut spec = to_proto::spec(&job.spec, execution);
     spec.depends_on.extend(jobs.iter().map(ToString::to_string));
 
     v1::JobSpec {
         run_if: match when {
-            When::Failure => "failure".to_owned(),
-            When::Always => "always".to_owned(),
-            When::Success | When::Never => String::new(),
+            RunWhen::Failure => "failure".to_owned(),
+            RunWhen::Always => "always".to_owned(),
+            RunWhen::Success | RunWhen::Never => String::new(),
         },
         array: submission.tasks.as_ref().map(task_set).or(spec.array),
         queue: queuing.queue.unwrap_or_default(),
         limits: queuing.limits,
         start_at_ms: to_proto::wall_ms(queuing.start_at),
         start_within_ms: queuing.start_within_ms,
-        attended: submission.attended.as_ref().map(attended::to_wire),
+        attended: submission.interactive.as_ref().map(interactive::to_wire),
         files: submission.files.map(files::to_wire),
         team: submission.team.unwrap_or_default(),
         charged_team: submission.charged_team.unwrap_or_default(),
@@ -194,7 +195,7 @@ pub fn to_wire(submission: Submission, execution: Option<&Execution>) -> v1::Job
 ///
 /// # Errors
 /// An immutable field differs from its submitted value.
-pub fn check_kept(new: &mut v1::JobSpec, mut old: Submission) -> Result<(), Bad> {
+pub fn check_immutable_fields(new: &mut v1::JobSpec, mut old: Submission) -> Result<(), FieldError> {
     let submitted_files = old.files.take();
     let may_capture = old.has_captured_env;
     let old = to_wire(old, None);
@@ -218,8 +219,10 @@ pub fn check_kept(new: &mut v1::JobSpec, mut old: Submission) -> Result<(), Bad>
     ];
 
     match same.into_iter().find(|(_, same)| !same) {
-        Some((field, _)) => Err(Bad::new(field, "the value that the job was submitted with, which cannot be changed")),
-        None => files::keep(new, submitted_files),
+        Some((field, _)) => {
+            Err(FieldError::new(field, "the value that the job was submitted with, which cannot be changed"))
+        }
+        None => files::keep_submitted(new, submitted_files),
     }
 }
 
@@ -236,9 +239,9 @@ pub(super) fn show_deferred(wire: &mut v1::Job) {
 ///
 /// # Errors
 /// The first invalid field.
-pub fn queuing(spec: &v1::JobSpec) -> Result<Queuing, Bad> {
-    let start_at = u64::try_from(spec.start_at_ms).map_err(|_| Bad::new("start_at", "a time after 1970"))?;
-    let queuing = Queuing {
+pub fn queue_options(spec: &v1::JobSpec) -> Result<QueueOptions, FieldError> {
+    let start_at = u64::try_from(spec.start_at_ms).map_err(|_| FieldError::new("start_at", "a time after 1970"))?;
+    let queuing = QueueOptions {
         queue: optional(spec.queue.clone()),
         limits: spec.limits.iter().map(|name| stored_name(name)).collect(),
         start_at: (start_at > 0).then_some(WallTime(start_at)),
@@ -268,7 +271,7 @@ fn task_set(tasks: &TaskSet) -> v1::Array {
 ///
 /// # Errors
 /// The first invalid field.
-pub fn tasks(array: &v1::Array) -> Result<(TaskSet, Vec<String>), Bad> {
+pub fn tasks(array: &v1::Array) -> Result<(TaskSet, Vec<String>), FieldError> {
     let v1::Array { count, max_parallel, ids, max_fails, entries, entries_to_come } = array;
     let has_entries = !entries.is_empty() || entries_to_come.is_some();
     // The tasks must be specified in only one way. But entries may come with a matching `count`, or with `ids` that
@@ -280,7 +283,7 @@ pub fn tasks(array: &v1::Array) -> Result<(TaskSet, Vec<String>), Bad> {
         entries_to_come.is_some(),
     ];
     if given.into_iter().filter(|given| *given).count() > 1 {
-        return Err(Bad::new("array", "one of count, ids and entries"));
+        return Err(FieldError::new("array", "one of count, ids and entries"));
     }
     check_entries(entries, 0)?;
 
@@ -288,13 +291,13 @@ pub fn tasks(array: &v1::Array) -> Result<(TaskSet, Vec<String>), Bad> {
     let count =
         if has_entries { entries_to_come.as_ref().map_or(inline_count, |to_come| to_come.count) } else { *count };
     let numbers = match &ids[..] {
-        [] if count == 0 => return Err(Bad::new("array.count", "at least 1")),
+        [] if count == 0 => return Err(FieldError::new("array.count", "at least 1")),
         [] => vec![TaskNumbers { first: 1, step: 1, count }],
         ids => ids.iter().map(|ids| TaskNumbers { first: ids.first, step: ids.step, count: ids.count }).collect(),
     };
     array::check_numbers(&numbers)?;
     if has_entries && numbers.iter().map(|range| range.count).sum::<u32>() != count {
-        return Err(Bad::new("array.ids", "one number for each entry"));
+        return Err(FieldError::new("array.ids", "one number for each entry"));
     }
 
     let tasks = TaskSet { numbers, max_parallel: *max_parallel, max_fails: *max_fails, has_entries };
@@ -305,41 +308,47 @@ pub fn tasks(array: &v1::Array) -> Result<(TaskSet, Vec<String>), Bad> {
 ///
 /// # Errors
 /// An entry cannot be passed in an environment variable.
-pub fn check_entries(entries: &[String], first: usize) -> Result<(), Bad> {
+pub fn check_entries(entries: &[String], first: usize) -> Result<(), FieldError> {
     let bad = |entry: &String| entry.len() > MAX_ENTRY_BYTES || entry.contains('\0');
     match entries.iter().position(bad) {
-        Some(at) => Err(Bad::new(format!("array.entries[{}]", first + at), "at most 32 KiB of text without NUL")),
+        Some(at) => {
+            Err(FieldError::new(format!("array.entries[{}]", first + at), "at most 32 KiB of text without NUL"))
+        }
         None => Ok(()),
     }
 }
 
 /// A job's dependencies, if any: the jobs in `depends_on` and the jobs that provide its inputs.
-fn dependencies(spec: &v1::JobSpec, files: Option<&JobFiles>) -> Result<Option<Needs>, Bad> {
+fn dependencies(spec: &v1::JobSpec, files: Option<&JobFiles>) -> Result<Option<Dependencies>, FieldError> {
     let when = match spec.run_if.as_str() {
-        "" | "success" => When::Success,
-        "failure" => When::Failure,
-        "always" => When::Always,
-        _ => return Err(Bad::new("if", "success, failure or always")),
+        "" | "success" => RunWhen::Success,
+        "failure" => RunWhen::Failure,
+        "always" => RunWhen::Always,
+        _ => return Err(FieldError::new("if", "success, failure or always")),
     };
 
     let jobs = spec.depends_on.iter().enumerate().map(|(at, job)| id(job, &format!("depends_on[{at}]")));
     let mut jobs: Vec<JobId> = jobs.collect::<Result<_, _>>()?;
     jobs.extend(files.iter().flat_map(|files| &files.inputs).map(|input| input.job));
     if jobs.is_empty() {
-        return if when == When::Success { Ok(None) } else { Err(Bad::new("if", "depends_on to be set as well")) };
+        return if when == RunWhen::Success {
+            Ok(None)
+        } else {
+            Err(FieldError::new("if", "depends_on to be set as well"))
+        };
     }
 
     jobs.sort_unstable();
     jobs.dedup();
-    Ok(Some(Needs { jobs, when, ..Needs::default() }))
+    Ok(Some(Dependencies { jobs, when, ..Dependencies::default() }))
 }
 
 #[cfg(test)]
 mod tests {
     use hodei_state::{
-        command::{Command, SubmitOnTerms},
+        command::{Command, SubmitWithOptions},
         ids::Millis,
-        pipeline::Terms,
+        pipeline::JobOptions,
     };
 
     use super::*;
@@ -360,7 +369,7 @@ mod tests {
         assert!(matches!(submit(|_| {}).unwrap().into_command(), Command::SubmitJob(_)));
         assert!(matches!(
             submit(|spec| spec.depends_on = vec![JOB.into()]).unwrap().into_command(),
-            Command::SubmitOnTerms(_)
+            Command::SubmitWithOptions(_)
         ));
     }
 
@@ -370,8 +379,8 @@ mod tests {
         let entries = vec!["a".to_owned(), "b".to_owned()];
         let submitted = with(v1::Array { entries: entries.clone(), ..v1::Array::default() }).unwrap();
         assert_eq!(submitted.entries, entries);
-        let Command::SubmitOnTerms(command) = submitted.into_command() else { panic!("it has tasks") };
-        let tasks = command.more.get(SubmitOnTerms::TASKS).unwrap().unwrap();
+        let Command::SubmitWithOptions(command) = submitted.into_command() else { panic!("it has tasks") };
+        let tasks = command.extensions.get(SubmitWithOptions::TASKS).unwrap().unwrap();
         assert_eq!((tasks.has_entries, tasks.numbers), (true, vec![TaskNumbers { first: 1, step: 1, count: 2 }]));
         let error = |array| with(array).unwrap_err();
         let numbered = |step, count| {
@@ -406,8 +415,8 @@ mod tests {
         assert_eq!(captured.job.digest, plain.job.digest);
         let mut new = v1::JobSpec::default();
         mark(&mut new);
-        assert!(check_kept(&mut new, plain).is_err());
-        assert!(check_kept(&mut new, captured.clone()).is_ok());
+        assert!(check_immutable_fields(&mut new, plain).is_err());
+        assert!(check_immutable_fields(&mut new, captured.clone()).is_ok());
         assert_eq!(captured.into_command().feature_level(), 6);
     }
 
@@ -423,9 +432,11 @@ mod tests {
     fn a_new_spec_keeps_the_place_in_the_queue() {
         let submitted = Millis(1_000);
         let start_by = Some(Millis(61_000));
-        let terms = Terms { queue: Some("ci".into()), limits: vec!["deploy".into()], start_by, ..Terms::default() };
-        let old = Submission { queuing: Queuing::of(&terms, submitted), ..Submission::default() };
-        let check = |mut spec: v1::JobSpec| check_kept(&mut spec, old.clone()).map_err(|bad| bad.to_string());
+        let terms =
+            JobOptions { queue: Some("ci".into()), limits: vec!["deploy".into()], start_by, ..JobOptions::default() };
+        let old = Submission { queuing: QueueOptions::of(&terms, submitted), ..Submission::default() };
+        let check =
+            |mut spec: v1::JobSpec| check_immutable_fields(&mut spec, old.clone()).map_err(|bad| bad.to_string());
         let same = v1::JobSpec {
             queue: "ci".into(),
             limits: vec!["deploy".into()],
@@ -436,8 +447,11 @@ mod tests {
         let refused = check(v1::JobSpec { limits: vec!["other".into()], ..same }).unwrap_err();
         assert!(refused.starts_with("spec.limits"), "{refused}");
         assert!(
-            check_kept(&mut v1::JobSpec { queue: "ci".into(), ..v1::JobSpec::default() }, Submission::default())
-                .is_err()
+            check_immutable_fields(
+                &mut v1::JobSpec { queue: "ci".into(), ..v1::JobSpec::default() },
+                Submission::default()
+            )
+            .is_err()
         );
     }
 }

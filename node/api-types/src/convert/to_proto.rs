@@ -1,11 +1,13 @@
 //! Converts the core's types to messages. Nothing here can fail.
 
 use hodei_proto::v1;
-use hodei_scheduler::upgrade::Pending;
+use hodei_scheduler::upgrade::UnfinalizedUpgrade;
 use hodei_state::{
     flapping::{SetAside, SetAsidePolicy},
     ids::{AttemptRef, Caller, Millis, Role, WallTime},
-    job::{Attempt, Budget, Deadline, EndedBy, Job, JobState, LogEnd, Next, Reason, StartFailure, TakenBack},
+    job::{
+        Attempt, Deadline, EndedBy, Eviction, Job, JobState, LogEnd, Reason, RetryBudget, RetryDecision, StartFailure,
+    },
     registry::{Capacity, Worker, WorkerState},
     score::Weights,
     spec::{Action, Constraint, Execution, JobSpec, OutputPolicy, Resources, Retry},
@@ -15,8 +17,8 @@ use crate::reason::worker_lost_text;
 
 /// An upgrade that is not finalized.
 #[must_use]
-pub fn pending_upgrade(pending: Pending) -> v1::PendingUpgrade {
-    let Pending { level, begun, off, old, never, due_in_ms } = pending;
+pub fn pending_upgrade(pending: UnfinalizedUpgrade) -> v1::PendingUpgrade {
+    let UnfinalizedUpgrade { level, begun, unreachable: off, outdated: old, manual_only: never, due_in_ms } = pending;
     v1::PendingUpgrade { feature_level: level, begun, off, old, never, due_in_ms }
 }
 
@@ -38,7 +40,7 @@ pub fn identity(caller: &Caller) -> v1::Identity {
 
 /// Converts an identity, including the user's current name.
 #[must_use]
-pub fn named(state: &hodei_state::State, caller: &Caller) -> v1::Identity {
+pub fn named_identity(state: &hodei_state::State, caller: &Caller) -> v1::Identity {
     v1::Identity { name: state.name_of(*caller).unwrap_or_default().to_owned(), ..identity(caller) }
 }
 
@@ -90,7 +92,7 @@ pub fn job<'a>(job: &Job, attempts: impl Iterator<Item = &'a Attempt>, spec: Opt
             reason: cancel.reason.clone(),
             at_ms: ms(cancel.at),
         }),
-        // `pipelines::add_terms` fills in the rest.
+        // `pipelines::add_job_options` fills in the rest.
         ..v1::Job::default()
     }
 }
@@ -124,10 +126,10 @@ pub fn attempt(attempt: &Attempt) -> v1::Attempt {
         choice: Some(super::explanation::choice(&attempt.choice)),
         ended_by: end.map(|end| ended_by(end.by)).unwrap_or_default().into(),
         next: end.map(|end| next(&end.next)),
-        taken_back: attempt.taken_back.map(eviction_name).unwrap_or_default().into(),
-        preempted_for: match attempt.taken_back {
-            Some(TakenBack::Preempted { for_job }) => for_job.to_string(),
-            Some(TakenBack::Drained | TakenBack::Lacking | TakenBack::NoRoom | TakenBack::RoundEnded) | None => {
+        taken_back: attempt.eviction.map(eviction_name).unwrap_or_default().into(),
+        preempted_for: match attempt.eviction {
+            Some(Eviction::Preempted { for_job }) => for_job.to_string(),
+            Some(Eviction::Drained | Eviction::WorkerShortage | Eviction::NoCapacity | Eviction::RoundEnded) | None => {
                 String::new()
             }
         },
@@ -135,13 +137,13 @@ pub fn attempt(attempt: &Attempt) -> v1::Attempt {
     }
 }
 
-pub(super) fn eviction_name(eviction: TakenBack) -> &'static str {
+pub(super) fn eviction_name(eviction: Eviction) -> &'static str {
     match eviction {
-        TakenBack::Drained => "drained",
-        TakenBack::Preempted { .. } => "preempted",
-        TakenBack::Lacking => "lacking",
-        TakenBack::NoRoom => "no_room",
-        TakenBack::RoundEnded => "round_ended",
+        Eviction::Drained => "drained",
+        Eviction::Preempted { .. } => "preempted",
+        Eviction::WorkerShortage => "lacking",
+        Eviction::NoCapacity => "no_room",
+        Eviction::RoundEnded => "round_ended",
     }
 }
 
@@ -166,25 +168,25 @@ fn ended_by(by: EndedBy) -> &'static str {
     }
 }
 
-fn next(next: &Next) -> v1::Next {
+fn next(next: &RetryDecision) -> v1::Next {
     let kind = |kind: &str| v1::Next { kind: kind.into(), ..v1::Next::default() };
     match next {
-        Next::End => kind("end"),
-        Next::Retry { budget, not_before } => {
+        RetryDecision::End => kind("end"),
+        RetryDecision::Retry { budget, not_before } => {
             v1::Next { budget: self::budget(*budget).into(), not_before_ms: optional_ms(*not_before), ..kind("retry") }
         }
-        Next::PutBack => kind("put_back"),
-        Next::Spent { budget } => v1::Next { budget: self::budget(*budget).into(), ..kind("spent") },
-        Next::MaxAttempts => kind("max_attempts"),
+        RetryDecision::Requeue => kind("put_back"),
+        RetryDecision::BudgetExhausted { budget } => v1::Next { budget: self::budget(*budget).into(), ..kind("spent") },
+        RetryDecision::MaxAttempts => kind("max_attempts"),
     }
 }
 
-fn budget(budget: Budget) -> &'static str {
+fn budget(budget: RetryBudget) -> &'static str {
     match budget {
-        Budget::Infrastructure => "infrastructure",
-        Budget::Failure => "failure",
-        Budget::Timeout => "timeout",
-        Budget::Preemption => "preemption",
+        RetryBudget::Infrastructure => "infrastructure",
+        RetryBudget::Failure => "failure",
+        RetryBudget::Timeout => "timeout",
+        RetryBudget::Preemption => "preemption",
     }
 }
 
@@ -226,13 +228,13 @@ pub fn reason(reason: &Reason) -> v1::Reason {
             };
             v1::Reason { deadline: deadline.into(), ..kind("timeout") }
         }
-        Reason::TakenBack { why: eviction, exit_code, signal } => {
+        Reason::Evicted { eviction, exit_code, signal } => {
             let message = match eviction {
-                TakenBack::Drained => "its worker is drained".to_owned(),
-                TakenBack::Lacking => "its worker was short of a resource, such as disk space".to_owned(),
-                TakenBack::NoRoom => "its worker had no free capacity in time".to_owned(),
-                TakenBack::RoundEnded => hodei_proto::ROUND_ENDED.to_owned(),
-                TakenBack::Preempted { for_job } => format!("preempted by job {for_job}"),
+                Eviction::Drained => "its worker is drained".to_owned(),
+                Eviction::WorkerShortage => "its worker was short of a resource, such as disk space".to_owned(),
+                Eviction::NoCapacity => "its worker had no free capacity in time".to_owned(),
+                Eviction::RoundEnded => hodei_proto::ROUND_ENDED.to_owned(),
+                Eviction::Preempted { for_job } => format!("preempted by job {for_job}"),
             };
             let cause = eviction_name(*eviction).into();
             v1::Reason { cause, message, exit_code: *exit_code, signal: *signal, ..kind("taken_back") }
@@ -398,7 +400,7 @@ pub fn worker(worker: &Worker) -> v1::Worker {
             requeue: drain.requeue,
         }),
         removed_at_ms: optional_ms(worker.removed_at),
-        recent: u32::from(worker.recent),
+        recent: u32::from(worker.success_rate),
         running: 0,
         attempts: Vec::new(),
         set_aside: worker.set_aside.as_ref().map(set_aside),
@@ -417,7 +419,7 @@ pub fn worker_attempt(attempt: &Attempt, name: Option<String>) -> v1::WorkerAtte
         state: state.into(),
         assigned_at_ms: ms(attempt.assigned_at),
         started_at_ms: optional_ms(attempt.started_at),
-        taken_back: attempt.taken_back.is_some(),
+        taken_back: attempt.eviction.is_some(),
     }
 }
 

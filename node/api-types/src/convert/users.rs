@@ -4,12 +4,12 @@ use hodei_proto::v1;
 use hodei_state::{
     State,
     command::CreatePipeline,
+    extensions::{Extensions, Field, Fields},
     ids::{Caller, UserId},
-    more::{Field, Fields, More},
     team::{PREFIX, Team, check_team_name},
 };
 
-use super::{from_proto::Bad, to_proto::named};
+use super::{from_proto::FieldError, to_proto::named_identity};
 
 /// Resolves an id to a name and a role. The role is unspecified if the user has not enrolled, or if the id belongs to a
 /// team. A team's name is `team:NAME`.
@@ -18,9 +18,9 @@ pub fn user(state: &State, user: UserId) -> v1::Identity {
     if let Some(team) = state.team_with_id(user) {
         return v1::Identity { id: user.to_string(), name: format!("{PREFIX}{}", team.name), ..Default::default() };
     }
-    match state.person(user) {
-        Some(identity) => named(state, &identity),
-        None => v1::Identity { role: v1::Role::Unspecified.into(), ..named(state, &Caller::User(user)) },
+    match state.enrolled_user(user) {
+        Some(identity) => named_identity(state, &identity),
+        None => v1::Identity { role: v1::Role::Unspecified.into(), ..named_identity(state, &Caller::User(user)) },
     }
 }
 
@@ -35,7 +35,10 @@ pub fn team(state: &State, team: &Team) -> v1::Team {
 ///
 /// # Errors
 /// The team name is invalid.
-pub fn with_charged_team(extensions: More<CreatePipeline>, team: &str) -> Result<More<CreatePipeline>, Bad> {
+pub fn with_charged_team(
+    extensions: Extensions<CreatePipeline>,
+    team: &str,
+) -> Result<Extensions<CreatePipeline>, FieldError> {
     if team.is_empty() {
         return Ok(extensions);
     }
@@ -47,7 +50,11 @@ pub fn with_charged_team(extensions: More<CreatePipeline>, team: &str) -> Result
 ///
 /// # Errors
 /// The team name is invalid.
-pub fn with_team<F: Fields>(extensions: More<F>, field: Field<F, String>, team: &str) -> Result<More<F>, Bad> {
+pub fn with_team<F: Fields>(
+    extensions: Extensions<F>,
+    field: Field<F, String>,
+    team: &str,
+) -> Result<Extensions<F>, FieldError> {
     if team.is_empty() {
         return Ok(extensions);
     }

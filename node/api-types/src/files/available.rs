@@ -25,7 +25,7 @@ pub fn check_available(state: &State, jobs: impl IntoIterator<Item = JobFiles>) 
         upstream.extend(inputs.iter().filter(|input| !input.optional).map(|input| input.job));
     }
 
-    if !state.lacks_bundles() {
+    if !state.has_lost_bundles() {
         return Ok(());
     }
 
@@ -49,7 +49,7 @@ pub fn check_available(state: &State, jobs: impl IntoIterator<Item = JobFiles>) 
 ///
 /// # Errors
 /// One of the outputs is lost.
-pub fn check_taken_over(state: &State, jobs: impl IntoIterator<Item = JobId>) -> Result<(), Status> {
+pub fn check_inherited_outputs(state: &State, jobs: impl IntoIterator<Item = JobId>) -> Result<(), Status> {
     let has_lost =
         |job: &JobId| state.feature_level() < LOST_OUTPUTS_LEVEL && state.lost_outputs(*job).next().is_some();
     match jobs.into_iter().find(has_lost) {
@@ -64,7 +64,7 @@ pub fn check_taken_over(state: &State, jobs: impl IntoIterator<Item = JobId>) ->
 /// the same response as the original.
 ///
 /// # Errors
-/// As [`check_available`] and [`check_taken_over`].
+/// As [`check_available`] and [`check_inherited_outputs`].
 pub fn check_retry(state: &State, id: JobId, of: JobId) -> Result<(), Status> {
     if state.job(id).is_some() || state.job(of).is_none_or(|job| !job.state.is_terminal()) {
         return Ok(());
@@ -73,7 +73,7 @@ pub fn check_retry(state: &State, id: JobId, of: JobId) -> Result<(), Status> {
 
     // The retry of an array inherits its successful tasks, unless all have succeeded: then all run again.
     let is_resumed = state.array(of).is_some_and(|array| array.tasks.succeeded < array.tasks.all && !array.is_gang());
-    check_taken_over(state, is_resumed.then_some(of))
+    check_inherited_outputs(state, is_resumed.then_some(of))
 }
 
 /// A bundle's name in messages: its folder if it has one, and otherwise its job.
@@ -84,7 +84,7 @@ pub fn name_of_bundle(folder: &str, job: &str) -> String {
 
 /// A message that lists lost bundles by name; `None` if `names` is empty.
 #[must_use]
-pub fn describe_gone(names: &[String]) -> Option<String> {
+pub fn describe_lost_bundles(names: &[String]) -> Option<String> {
     const MAX_NAMED: usize = 20;
     let more = if names.len() > MAX_NAMED { format!(" and {} more", names.len() - MAX_NAMED) } else { String::new() };
     let named = names[..names.len().min(MAX_NAMED)].join(", ");

@@ -5,6 +5,6 @@ mod folders;
 
 pub(crate) use self::folders::folder_of_combination;
 pub use self::{
-    available::{check_available, check_retry, check_taken_over, describe_gone, name_of_bundle},
+    available::{check_available, check_inherited_outputs, check_retry, describe_lost_bundles, name_of_bundle},
     folders::folder_of,
 };

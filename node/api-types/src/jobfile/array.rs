@@ -7,7 +7,7 @@ use hodei_state::array::{MAX_RANGES, MAX_TASKS};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, de};
 
-use super::{BadJobFile, scalar};
+use super::{JobFileError, scalar};
 
 const EXPECTED_RANGES: &str = "expected ranges such as 1-100 or 0-90:10";
 const TOO_MANY_TASKS: &str = "expected at most 1,000,000 tasks";
@@ -15,10 +15,10 @@ const TOO_MANY_TASKS: &str = "expected at most 1,000,000 tasks";
 /// An invalid list of task numbers.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct BadIds(String);
+pub struct TaskIdsError(String);
 
-impl From<BadIds> for BadJobFile {
-    fn from(bad: BadIds) -> Self {
+impl From<TaskIdsError> for JobFileError {
+    fn from(bad: TaskIdsError) -> Self {
         Self::Field { field: "array.ids".to_owned(), problem: bad.0 }
     }
 }
@@ -60,9 +60,9 @@ pub struct Ids {
 impl Array {
     /// # Errors
     /// The tasks are not specified in exactly one way, or there are none or too many.
-    pub(super) fn check(&self) -> Result<(), BadJobFile> {
+    pub(super) fn check(&self) -> Result<(), JobFileError> {
         let bad = |field: &str, problem: &str| {
-            Err(BadJobFile::Field { field: field.to_owned(), problem: problem.to_owned() })
+            Err(JobFileError::Field { field: field.to_owned(), problem: problem.to_owned() })
         };
 
         // Ignore a redundant `count`, as in a printed spec: 0 together with `ids`, or the number of `entries`.
@@ -106,10 +106,10 @@ impl Ids {
     ///
     /// # Errors
     /// The numbers need too many ranges.
-    pub fn of(numbers: &[u32]) -> Result<Self, BadIds> {
+    pub fn from_sorted(numbers: &[u32]) -> Result<Self, TaskIdsError> {
         let numbers = group_into_ranges(numbers);
         if numbers.len() > MAX_RANGES {
-            return Err(BadIds(format!("expected at most {MAX_RANGES} ranges")));
+            return Err(TaskIdsError(format!("expected at most {MAX_RANGES} ranges")));
         }
         Ok(Self { numbers, max_parallel: None, were_unsorted: false })
     }
@@ -122,9 +122,9 @@ impl Ids {
 }
 
 impl FromStr for Ids {
-    type Err = BadIds;
+    type Err = TaskIdsError;
 
-    fn from_str(text: &str) -> Result<Self, BadIds> {
+    fn from_str(text: &str) -> Result<Self, TaskIdsError> {
         let (numbers, max_parallel) = parse_ids(text)?;
         let ranges: Vec<_> = text.split('%').next().unwrap_or_default().split(',').filter_map(range).collect();
         let highest = |range: &IdRange| range.last - (range.last - range.first) % range.step;
@@ -170,8 +170,8 @@ impl de::Visitor<'_> for IdsVisitor {
 ///
 /// # Errors
 /// The syntax is invalid, a number is repeated, or there are too many tasks or ranges.
-pub fn parse_ids(text: &str) -> Result<(Vec<v1::TaskNumbers>, Option<u32>), BadIds> {
-    let bad = |problem: &str| BadIds(problem.to_owned());
+pub fn parse_ids(text: &str) -> Result<(Vec<v1::TaskNumbers>, Option<u32>), TaskIdsError> {
+    let bad = |problem: &str| TaskIdsError(problem.to_owned());
     let (ranges, max_parallel) = match text.split_once('%') {
         Some((ranges, max)) => (ranges, Some(number(max).filter(|max| *max > 0).ok_or_else(|| bad(EXPECTED_RANGES))?)),
         None => (text, None),
@@ -188,9 +188,9 @@ pub fn parse_ids(text: &str) -> Result<(Vec<v1::TaskNumbers>, Option<u32>), BadI
 
     numbers.sort_unstable();
     if let Some(duplicate) = numbers.windows(2).find(|pair| pair[0] == pair[1]) {
-        return Err(BadIds(format!("expected each number once, but {} appears twice", duplicate[0])));
+        return Err(TaskIdsError(format!("expected each number once, but {} appears twice", duplicate[0])));
     }
-    Ok((Ids::of(&numbers)?.numbers, max_parallel))
+    Ok((Ids::from_sorted(&numbers)?.numbers, max_parallel))
 }
 
 struct IdRange {
@@ -299,7 +299,7 @@ mod tests {
             ("1-5,3", "expected each number once, but 3 appears twice"),
             (&scattered.join(","), "expected at most 100 ranges"),
         ] {
-            let bad = BadJobFile::from(parse_ids(text).unwrap_err());
+            let bad = JobFileError::from(parse_ids(text).unwrap_err());
             assert_eq!(bad.to_string(), format!("array.ids: {problem}"), "{text}");
         }
     }

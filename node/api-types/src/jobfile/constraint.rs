@@ -13,7 +13,7 @@ const WORD_OPERATORS: [&str; 4] = ["in", "not_in", "exists", "not_exists"];
 /// A syntax error in a constraint or preference.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected {0}")]
-pub struct BadConstraint(&'static str);
+pub struct ConstraintError(&'static str);
 
 const EXPECTED_CONSTRAINT: &str = "ATTRIBUTE OPERATOR VALUE, such as label.zone=a, kernel>=5.10, 'label.zone in a,b' or \
                           'label.ssd exists' (operators: = != < <= > >= in not_in exists not_exists)";
@@ -21,11 +21,11 @@ const EXPECTED_PREFERENCE: &str =
     "ATTRIBUTE OPERATOR VALUE:WEIGHT, such as label.zone=a:10, with a weight from -100 to 100";
 
 impl FromStr for Constraint {
-    type Err = BadConstraint;
+    type Err = ConstraintError;
 
     /// Checks only the syntax. The attribute and the value are validated with the rest of the job.
-    fn from_str(text: &str) -> Result<Self, BadConstraint> {
-        let bad = BadConstraint(EXPECTED_CONSTRAINT);
+    fn from_str(text: &str) -> Result<Self, ConstraintError> {
+        let bad = ConstraintError(EXPECTED_CONSTRAINT);
         let end = text.find(|c: char| c.is_whitespace() || "=!<>".contains(c)).ok_or_else(|| bad.clone())?;
         let (attribute, rest) = text.split_at(end);
         let rest = rest.trim();
@@ -55,10 +55,10 @@ impl FromStr for Constraint {
 }
 
 impl FromStr for Preference {
-    type Err = BadConstraint;
+    type Err = ConstraintError;
 
-    fn from_str(text: &str) -> Result<Self, BadConstraint> {
-        let bad = || BadConstraint(EXPECTED_PREFERENCE);
+    fn from_str(text: &str) -> Result<Self, ConstraintError> {
+        let bad = || ConstraintError(EXPECTED_PREFERENCE);
         let (constraint, weight) = text.rsplit_once(':').ok_or_else(bad)?;
         let weight = weight.trim().parse().map_err(|_| bad())?;
         let Constraint { attribute, operator, value } = constraint.parse()?;
@@ -99,11 +99,11 @@ mod tests {
             assert_eq!(parts, [attribute, operator, value]);
             assert_eq!(constraint.to_string(), text);
         }
-        assert_eq!(" kernel".trim().parse::<Constraint>(), Err(BadConstraint(EXPECTED_CONSTRAINT)));
+        assert_eq!(" kernel".trim().parse::<Constraint>(), Err(ConstraintError(EXPECTED_CONSTRAINT)));
         assert_eq!("label.zone==a".parse::<Constraint>(), "label.zone=a".parse());
         assert_eq!("kernel > 5".parse::<Constraint>().unwrap().to_string(), "kernel>5");
         for text in ["", "a", "=a", "a b", "a ~ b", "a inb", "a exist", "a=~b", "a=>1", "a<>b", "a!==b", "a===b"] {
-            assert_eq!(text.parse::<Constraint>(), Err(BadConstraint(EXPECTED_CONSTRAINT)), "{text}");
+            assert_eq!(text.parse::<Constraint>(), Err(ConstraintError(EXPECTED_CONSTRAINT)), "{text}");
         }
     }
 

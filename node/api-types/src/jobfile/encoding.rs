@@ -3,13 +3,13 @@
 //! A byte order mark identifies a file in UTF-16. Nothing identifies a file in an older code page, so its encoding
 //! would be a guess. Such a file is rejected, and the error names the first byte that is not UTF-8.
 
-use super::BadJobFile;
+use super::JobFileError;
 
 /// Decodes a file, and converts CR LF to LF.
 ///
 /// # Errors
 /// The file is neither UTF-8 nor UTF-16.
-pub fn decode(bytes: &[u8]) -> Result<String, BadJobFile> {
+pub fn decode(bytes: &[u8]) -> Result<String, JobFileError> {
     let text = match bytes {
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes)?,
         [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes)?,
@@ -22,20 +22,21 @@ pub fn decode(bytes: &[u8]) -> Result<String, BadJobFile> {
     Ok(text.strip_prefix('\u{feff}').unwrap_or(&text).replace("\r\n", "\n"))
 }
 
-fn utf8(bytes: &[u8]) -> Result<&str, BadJobFile> {
+fn utf8(bytes: &[u8]) -> Result<&str, JobFileError> {
     std::str::from_utf8(bytes).map_err(|error| {
         let before = &bytes[..error.valid_up_to()];
         let byte = bytes[error.valid_up_to()];
         let line = 1 + before.iter().filter(|byte| **byte == b'\n').count();
-        BadJobFile::Syntax(format!(
+        JobFileError::Syntax(format!(
             "line {line} has the byte 0x{byte:02x}, which is not UTF-8: the file is in another encoding, for example \
              Windows-1252; save it as UTF-8"
         ))
     })
 }
 
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, BadJobFile> {
-    let damaged = || BadJobFile::Syntax("the file is malformed UTF-16: save it again, preferably as UTF-8".to_owned());
+fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, JobFileError> {
+    let damaged =
+        || JobFileError::Syntax("the file is malformed UTF-16: save it again, preferably as UTF-8".to_owned());
     let (pairs, rest) = bytes.as_chunks::<2>();
     if !rest.is_empty() {
         return Err(damaged());

@@ -10,7 +10,7 @@ use serde::{
     de::{self, value::MapAccessDeserializer},
 };
 
-use super::{BadJobFile, JobFile};
+use super::{JobFile, JobFileError};
 use crate::convert::files;
 
 /// Outputs of an upstream job that this job receives.
@@ -77,10 +77,10 @@ impl JobFile {
         (files != v1::JobFiles::default()).then_some(files)
     }
 
-    pub(super) fn check_files(&self) -> Result<(), BadJobFile> {
+    pub(super) fn check_files(&self) -> Result<(), JobFileError> {
         // Reject an empty pattern, which would mean "all files" in the protobuf message.
         if let Some(at) = self.inputs.iter().position(|input| input.path.as_deref() == Some("")) {
-            return Err(BadJobFile::field(format!("inputs[{at}].path"), "expected a pattern such as dist/*.deb"));
+            return Err(JobFileError::field(format!("inputs[{at}].path"), "expected a pattern such as dist/*.deb"));
         }
 
         Ok(self.files().as_ref().map_or(Ok(()), files::check_paths)?)

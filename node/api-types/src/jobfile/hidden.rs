@@ -7,7 +7,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::BadJobFile;
+use super::JobFileError;
 
 /// The file is parsed again for each suspicious character, so the search is bounded in attempts and in time.
 const MAX_ATTEMPTS: usize = 64;
@@ -45,21 +45,21 @@ pub(super) fn find_at_edges(text: &str) -> Option<char> {
 }
 
 /// The error for a suspicious character. `line` and `column` count from 1.
-pub(super) fn character_error(c: char, line: usize, column: usize) -> BadJobFile {
+pub(super) fn character_error(c: char, line: usize, column: usize) -> JobFileError {
     let (description, plain) = classify(c).unwrap_or(("a strange character", ""));
     let remedy = match plain {
         "" => "remove it".to_owned(),
         " " => "type a plain one".to_owned(),
         plain => format!("type {plain}"),
     };
-    BadJobFile::Syntax(format!("{description} (U+{:04X}) at line {line} column {column}: {remedy}", u32::from(c)))
+    JobFileError::Syntax(format!("{description} (U+{:04X}) at line {line} column {column}: {remedy}", u32::from(c)))
 }
 
 /// Runs `parse`. If it fails because of a suspicious character, returns an error that names the character instead.
 pub(crate) fn parse_with_diagnosis<T>(
     text: &str,
-    parse: impl Fn(&str) -> Result<T, BadJobFile>,
-) -> Result<T, BadJobFile> {
+    parse: impl Fn(&str) -> Result<T, JobFileError>,
+) -> Result<T, JobFileError> {
     let deadline = Instant::now() + SEARCH_TIMEOUT;
     parse(text).map_err(|error| find_culprit(text, &parse, &error, deadline).unwrap_or(error))
 }
@@ -67,18 +67,18 @@ pub(crate) fn parse_with_diagnosis<T>(
 /// The error for the first suspicious character whose replacement lets the parser get further.
 fn find_culprit<T>(
     text: &str,
-    parse: impl Fn(&str) -> Result<T, BadJobFile>,
-    error: &BadJobFile,
+    parse: impl Fn(&str) -> Result<T, JobFileError>,
+    error: &JobFileError,
     deadline: Instant,
-) -> Option<BadJobFile> {
+) -> Option<JobFileError> {
     let suspicious = text.char_indices().filter(|(_, c)| classify(*c).is_some());
     let helps = |at: usize, c: char| match (parse(&replace_at(text, at)), error) {
-        (Ok(_), _) | (Err(BadJobFile::Field { .. }), BadJobFile::Syntax(_)) => true,
+        (Ok(_), _) | (Err(JobFileError::Field { .. }), JobFileError::Syntax(_)) => true,
         // The syntax error has moved to a later position.
-        (Err(BadJobFile::Syntax(now)), BadJobFile::Syntax(before)) => error_position(&now) > error_position(before),
+        (Err(JobFileError::Syntax(now)), JobFileError::Syntax(before)) => error_position(&now) > error_position(before),
         // The original error quoted the character, and is gone now.
-        (Err(now @ BadJobFile::Field { .. }), before) => now != *before && before.to_string().contains(c),
-        (Err(BadJobFile::Syntax(_)), BadJobFile::Field { .. }) => false,
+        (Err(now @ JobFileError::Field { .. }), before) => now != *before && before.to_string().contains(c),
+        (Err(JobFileError::Syntax(_)), JobFileError::Field { .. }) => false,
     };
 
     let (at, c) =

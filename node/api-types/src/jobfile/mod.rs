@@ -9,11 +9,11 @@
 use std::collections::BTreeMap;
 
 use hodei_proto::v1;
-use hodei_state::{provider::Pool, validate::Invalid};
+use hodei_state::{provider::Pool, validate::InvalidField};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, de};
 
-use crate::convert::from_proto::Bad;
+use crate::convert::from_proto::FieldError;
 
 pub mod array;
 mod constraint;
@@ -51,7 +51,7 @@ pub enum Dialect {
 
 /// An error in a job or pipeline file.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BadJobFile {
+pub enum JobFileError {
     /// A field is invalid.
     #[error("{field}: {problem}")]
     Field {
@@ -65,21 +65,21 @@ pub enum BadJobFile {
     Syntax(String),
 }
 
-impl BadJobFile {
+impl JobFileError {
     pub(crate) fn field(field: impl Into<String>, problem: impl Into<String>) -> Self {
         Self::Field { field: field.into(), problem: problem.into() }
     }
 }
 
-impl From<Bad> for BadJobFile {
-    fn from(error: Bad) -> Self {
+impl From<FieldError> for JobFileError {
+    fn from(error: FieldError) -> Self {
         Self::field(error.field, format!("expected {}", error.expected))
     }
 }
 
-impl From<Invalid> for BadJobFile {
-    fn from(error: Invalid) -> Self {
-        Bad::from(error).into()
+impl From<InvalidField> for JobFileError {
+    fn from(error: InvalidField) -> Self {
+        FieldError::from(error).into()
     }
 }
 
@@ -388,12 +388,12 @@ impl JobFile {
     ///
     /// # Errors
     /// The first invalid field.
-    pub fn check(&self) -> Result<(), BadJobFile> {
+    pub fn check(&self) -> Result<(), JobFileError> {
         if self.run.is_some() {
-            return Err(BadJobFile::field("run", "expected either run or command, not both"));
+            return Err(JobFileError::field("run", "expected either run or command, not both"));
         }
         if self.machines == Some(0) {
-            return Err(BadJobFile::field("machines", "expected 1 to 64"));
+            return Err(JobFileError::field("machines", "expected 1 to 64"));
         }
         if let Some(array) = &self.array {
             array.check()?;
@@ -402,13 +402,13 @@ impl JobFile {
 
         if let Some(at) = self.secrets.iter().position(|secret| secret.env.as_deref() == Some("")) {
             let problem = "expected the name of a variable; without one, the secret is passed on stdin";
-            return Err(BadJobFile::field(format!("secrets[{at}].env"), problem));
+            return Err(JobFileError::field(format!("secrets[{at}].env"), problem));
         }
         self.reject_zero_and_empty()
     }
 
     /// Rejects explicit values that would mean "unset" in the protobuf message.
-    fn reject_zero_and_empty(&self) -> Result<(), BadJobFile> {
+    fn reject_zero_and_empty(&self) -> Result<(), JobFileError> {
         let duration = |duration: Option<Duration>| duration.map(|duration| duration.0);
         let numbers = [
             ("resources.cpu_cores", self.resources.cpu_cores.map(|cores| cores.0)),
@@ -422,7 +422,7 @@ impl JobFile {
             ("retry.max_attempts", self.retry.max_attempts.map(u64::from)),
         ];
         if let Some((field, _)) = numbers.into_iter().find(|(_, value)| *value == Some(0)) {
-            return Err(BadJobFile::field(field, "expected more than zero"));
+            return Err(JobFileError::field(field, "expected more than zero"));
         }
 
         let strings = [
@@ -436,7 +436,7 @@ impl JobFile {
             ("working_directory", &self.working_directory, "expected a directory"),
         ];
         match strings.into_iter().find(|(_, value, _)| value.as_deref() == Some("")) {
-            Some((field, _, problem)) => Err(BadJobFile::field(field, problem)),
+            Some((field, _, problem)) => Err(JobFileError::field(field, problem)),
             None => Ok(()),
         }
     }

@@ -9,8 +9,8 @@ use serde_json::Value;
 use toml::de::{DeTable, DeValue};
 use toml_parser::{Source, lexer::TokenKind};
 
-use super::{BadJobFile, Dialect, JobFile, hidden, unique, yaml};
-use crate::bad_toml;
+use super::{Dialect, JobFile, JobFileError, hidden, unique, yaml};
+use crate::toml_error;
 
 /// The maximum number of tables in a file. Each takes over 1 KB of memory during parsing, and a TOML key such as
 /// `a.a.a` creates a table for every two bytes.
@@ -29,7 +29,7 @@ enum Format {
 ///
 /// # Errors
 /// The first invalid field, or the invisible character that makes the file invalid.
-pub fn parse(text: &str) -> Result<JobFile, BadJobFile> {
+pub fn parse(text: &str) -> Result<JobFile, JobFileError> {
     hidden::parse_with_diagnosis(text, |text| parse_in(text, Dialect::Current))
 }
 
@@ -37,19 +37,19 @@ pub fn parse(text: &str) -> Result<JobFile, BadJobFile> {
 ///
 /// # Errors
 /// As for [`parse`], if both dialects reject the file.
-pub fn parse_stored(text: &str) -> Result<JobFile, BadJobFile> {
+pub fn parse_stored(text: &str) -> Result<JobFile, JobFileError> {
     parse(text).or_else(|error| parse_in(text, Dialect::Legacy).map_err(|_| error))
 }
 
-fn parse_in(text: &str, dialect: Dialect) -> Result<JobFile, BadJobFile> {
+fn parse_in(text: &str, dialect: Dialect) -> Result<JobFile, JobFileError> {
     let file: JobFile = read(text, "job", dialect)?;
     file.check()?;
     Ok(file)
 }
 
 /// Deserializes an object in any format. `noun` names the object in errors: "job" or "pipeline".
-pub(crate) fn read<T: DeserializeOwned>(text: &str, noun: &str, dialect: Dialect) -> Result<T, BadJobFile> {
-    let not_an_object = || BadJobFile::Syntax(format!("expected one {noun}: an object"));
+pub(crate) fn read<T: DeserializeOwned>(text: &str, noun: &str, dialect: Dialect) -> Result<T, JobFileError> {
+    let not_an_object = || JobFileError::Syntax(format!("expected one {noun}: an object"));
     let result = match detect_format(text) {
         Some(Format::Json) if text.trim_start().starts_with('{') => parse_json(text),
         Some(Format::Json) => Err(not_an_object()),
@@ -61,15 +61,15 @@ pub(crate) fn read<T: DeserializeOwned>(text: &str, noun: &str, dialect: Dialect
 
     // An error about the whole document has no field, so name the object instead.
     result.map_err(|error| match error {
-        BadJobFile::Field { field, problem } if field.is_empty() => {
-            BadJobFile::Field { field: noun.to_owned(), problem }
+        JobFileError::Field { field, problem } if field.is_empty() => {
+            JobFileError::Field { field: noun.to_owned(), problem }
         }
         error => error,
     })
 }
 
 /// Deserializes an already parsed tree. An error about the root has an empty field path.
-pub(crate) fn from_value<T: DeserializeOwned>(value: Value) -> Result<T, BadJobFile> {
+pub(crate) fn from_value<T: DeserializeOwned>(value: Value) -> Result<T, JobFileError> {
     serde_path_to_error::deserialize(value).map_err(|error| {
         let problem = error.inner().to_string();
         field_error(&error.path().to_string(), &problem)
@@ -78,12 +78,12 @@ pub(crate) fn from_value<T: DeserializeOwned>(value: Value) -> Result<T, BadJobF
 
 /// The error for a file in no known format. It quotes the first significant line, which is typically prose, a `//`
 /// comment or a Markdown fence.
-fn unknown_format(text: &str, noun: &str) -> BadJobFile {
+fn unknown_format(text: &str, noun: &str) -> JobFileError {
     let mut lines =
         (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty() && !line.trim().starts_with('#'));
     let (number, line) = lines.next().unwrap_or((1, ""));
     let excerpt: String = line.trim().chars().take(40).collect();
-    BadJobFile::Syntax(format!(
+    JobFileError::Syntax(format!(
         "expected a {noun} file in TOML, YAML or JSON, but line {number} begins with {excerpt:?}"
     ))
 }
@@ -123,21 +123,21 @@ fn is_json(text: &str) -> bool {
     is_object_array || serde_json::from_str::<de::IgnoredAny>(text).is_ok()
 }
 
-fn parse_json<T: DeserializeOwned>(text: &str) -> Result<T, BadJobFile> {
+fn parse_json<T: DeserializeOwned>(text: &str) -> Result<T, JobFileError> {
     if count_json_objects(text) > MAX_TABLES {
-        return Err(BadJobFile::Syntax("expected at most 100,000 objects".to_owned()));
+        return Err(JobFileError::Syntax("expected at most 100,000 objects".to_owned()));
     }
 
     let mut json = serde_json::Deserializer::from_str(text);
     let value = serde_path_to_error::deserialize(&mut json).map_err(|error| {
         let problem = error.inner().to_string();
         if !error.inner().is_data() {
-            return BadJobFile::Syntax(problem);
+            return JobFileError::Syntax(problem);
         }
         let location = format!(" at line {} column {}", error.inner().line(), error.inner().column());
         field_error(&error.path().to_string(), problem.strip_suffix(&location).unwrap_or(&problem))
     })?;
-    json.end().map_err(|error| BadJobFile::Syntax(format!("expected one JSON object: {error}")))?;
+    json.end().map_err(|error| JobFileError::Syntax(format!("expected one JSON object: {error}")))?;
     Ok(value)
 }
 
@@ -157,15 +157,16 @@ fn count_json_objects(text: &str) -> usize {
     count
 }
 
-fn parse_toml<T: DeserializeOwned>(text: &str) -> Result<T, BadJobFile> {
+fn parse_toml<T: DeserializeOwned>(text: &str) -> Result<T, JobFileError> {
     if count_toml_tables(text) > MAX_TABLES {
-        return Err(BadJobFile::Syntax("expected at most 100,000 tables, lists and dots in keys".to_owned()));
+        return Err(JobFileError::Syntax("expected at most 100,000 tables, lists and dots in keys".to_owned()));
     }
     if values(text) > MAX_TOML_VALUES {
-        return Err(BadJobFile::Syntax("expected at most 1,500,000 values".to_owned()));
+        return Err(JobFileError::Syntax("expected at most 1,500,000 values".to_owned()));
     }
 
-    let mut document = DeTable::parse(text).map_err(|error| BadJobFile::Syntax(bad_toml::tell(text, &error)))?;
+    let mut document =
+        DeTable::parse(text).map_err(|error| JobFileError::Syntax(toml_error::describe(text, &error)))?;
     document.get_mut().iter_mut().for_each(|(_, value)| dates_to_strings(value, text));
     serde_path_to_error::deserialize(toml::Deserializer::from(document))
         .map_err(|error| field_error(&error.path().to_string(), error.inner().message()))
@@ -196,7 +197,7 @@ fn dates_to_strings<'a>(value: &mut toml::Spanned<DeValue<'a>>, text: &'a str) {
 
 /// Converts a serde error to an error about a field. For unknown, missing and duplicate fields, `path` may lack the
 /// field's own name, which is then taken from the message.
-fn field_error(path: &str, problem: &str) -> BadJobFile {
+fn field_error(path: &str, problem: &str) -> JobFileError {
     let problem = &replace_type_names(problem);
 
     let mut field = if path == "." { String::new() } else { path.to_owned() };
@@ -215,7 +216,7 @@ fn field_error(path: &str, problem: &str) -> BadJobFile {
         field = join(&field, name);
         problem = unique::DUPLICATE;
     }
-    BadJobFile::Field { field, problem: problem.to_owned() }
+    JobFileError::Field { field, problem: problem.to_owned() }
 }
 
 /// Replaces names of Rust types by words that an author of job files knows.

@@ -111,7 +111,7 @@ mod tests {
     use std::{collections::BTreeSet, fs, path::Path};
 
     use super::*;
-    use crate::jobfile::{BadJobFile, parse};
+    use crate::jobfile::{JobFileError, parse};
 
     /// What the parser accepts at a path, in its own words: what it expected instead of a field that does not exist.
     fn accepted(path: &[Step]) -> BTreeSet<String> {
@@ -122,7 +122,7 @@ mod tests {
                 Step::Item => serde_json::json!([document]),
             };
         }
-        let Err(BadJobFile::Field { problem, .. }) = parse(&document.to_string()) else {
+        let Err(JobFileError::Field { problem, .. }) = parse(&document.to_string()) else {
             panic!("{document} is accepted");
         };
         let (_, expected) = problem.split_once("expected ").unwrap_or_else(|| panic!("{document}: {problem}"));

@@ -116,7 +116,7 @@ fn what_is_wrong_is_named_by_its_path() {
     for (text, path, expected) in cases {
         for text in in_all_formats(text) {
             match parse(&text) {
-                Err(BadJobFile::Field { field, problem }) => {
+                Err(JobFileError::Field { field, problem }) => {
                     assert_eq!(field, path, "{text}: {problem}");
                     assert!(problem.contains(expected), "{text}: {problem}");
                 }
@@ -150,7 +150,7 @@ fn has_duplicates(text: &str, value: &serde_json::Value) -> bool {
 #[test]
 fn text_in_neither_format_is_a_syntax_error() {
     for text in ["{", "name = ", "{} {}", "just words", "name: [", "a: b: c", "a: *b", "--- {}\n--- {}"] {
-        assert!(matches!(parse(text), Err(BadJobFile::Syntax(_))), "{text}: {:?}", parse(text));
+        assert!(matches!(parse(text), Err(JobFileError::Syntax(_))), "{text}: {:?}", parse(text));
     }
 }
 

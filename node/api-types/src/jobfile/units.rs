@@ -5,7 +5,7 @@ use std::fmt;
 /// An invalid duration, size or number of cores.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected {0}")]
-pub struct BadUnit(pub &'static str);
+pub struct UnitError(pub &'static str);
 
 /// The expected format of a duration, for error messages.
 pub const DURATION: &str = "a duration such as 500ms, 4s, 1h30m or 7d";
@@ -22,8 +22,8 @@ const UNITS: [(&str, u64); 5] = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_0
 ///
 /// # Errors
 /// The string is not a duration, or the duration does not fit 64 bits of milliseconds.
-pub fn duration_ms(text: &str) -> Result<u64, BadUnit> {
-    let bad = BadUnit(DURATION);
+pub fn duration_ms(text: &str) -> Result<u64, UnitError> {
+    let bad = UnitError(DURATION);
     let mut rest = text.trim();
     let mut total = 0u64;
     let mut next_unit = 0;
@@ -54,9 +54,9 @@ pub fn duration_ms(text: &str) -> Result<u64, BadUnit> {
 ///
 /// # Errors
 /// The string is not a size.
-pub fn size_mb(text: &str) -> Result<u64, BadUnit> {
+pub fn size_mb(text: &str) -> Result<u64, UnitError> {
     const MIB: u64 = 1 << 20;
-    let bad = BadUnit(SIZE);
+    let bad = UnitError(SIZE);
     let (number, unit) = split_number(text.trim());
     let number: u64 = number.parse().map_err(|_| bad.clone())?;
 
@@ -80,8 +80,8 @@ pub fn size_mb(text: &str) -> Result<u64, BadUnit> {
 ///
 /// # Errors
 /// The string is not a decimal number with at most three decimal places.
-pub fn cores_millis(text: &str) -> Result<u64, BadUnit> {
-    let bad = BadUnit(CORES);
+pub fn cores_millis(text: &str) -> Result<u64, UnitError> {
+    let bad = UnitError(CORES);
     let text = text.trim();
     let (whole, places) = text.split_once('.').unwrap_or((text, ""));
     let digits = |part: &str| part.bytes().all(|byte| byte.is_ascii_digit());
@@ -134,7 +134,7 @@ mod tests {
             assert_eq!(duration_ms(text), Ok(ms), "{text}");
         }
         for text in ["", "4", "s", "4x", "1m1h", "1s1s", "-1s", "1.5s", "1 s", "99999999999999999999d"] {
-            assert_eq!(duration_ms(text), Err(BadUnit(DURATION)), "{text}");
+            assert_eq!(duration_ms(text), Err(UnitError(DURATION)), "{text}");
         }
     }
 
@@ -144,7 +144,7 @@ mod tests {
             assert_eq!(size_mb(text), Ok(mb), "{text}");
         }
         for text in ["", "M", "512", "1.5G", "-1M", "1Q", "99999999T"] {
-            assert_eq!(size_mb(text), Err(BadUnit(SIZE)), "{text}");
+            assert_eq!(size_mb(text), Err(UnitError(SIZE)), "{text}");
         }
     }
 
@@ -155,7 +155,7 @@ mod tests {
             assert_eq!(cores_millis(text), Ok(millis), "{text}");
         }
         for text in ["", ".5", "1.", "-1", "0.0001", "1e3", "x", "99999999999999999999"] {
-            assert_eq!(cores_millis(text), Err(BadUnit(CORES)), "{text}");
+            assert_eq!(cores_millis(text), Err(UnitError(CORES)), "{text}");
         }
     }
 

@@ -5,7 +5,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::{attempt::Reason, job::state, schedule::Run};
-use crate::text::{number, party, role, text, time};
+use crate::text::{number, role, role_and_id, text, time};
 
 /// An event. Some kinds have more fields, see [`Details`].
 #[derive(Debug, Serialize, ToSchema)]
@@ -238,7 +238,7 @@ impl From<&v1::ExecutionEvent> for Event {
             offset: at.offset,
             at: time(event.at_ms),
             kind: event.kind.clone(),
-            by: event.by.as_ref().map(party),
+            by: event.by.as_ref().map(role_and_id),
             by_name: super::name(event.by.as_ref()),
             job_id: text(&event.job_id),
             attempt: number(event.attempt.into()),
@@ -264,11 +264,11 @@ impl Details {
                 Self::TokenCreated { role: granted.map(|granted| role(granted).to_owned()) }
             }
             "token_used" => Self::TokenUsed {
-                issued: event.issued.as_ref().map(party),
+                issued: event.issued.as_ref().map(role_and_id),
                 issued_name: super::name(event.issued.as_ref()),
             },
             "user_revoked" => Self::UserRevoked {
-                revoked: event.revoked.as_ref().map(party),
+                revoked: event.revoked.as_ref().map(role_and_id),
                 revoked_name: super::name(event.revoked.as_ref()),
             },
             "user_renamed" => Self::UserRenamed { user_id: text(&event.user_id), name: text(&event.name) },

@@ -51,7 +51,7 @@ view! {
 
 /// Files that were downloaded.
 #[derive(Debug, Serialize)]
-pub struct Downloaded {
+pub struct DownloadSummary {
     /// The destination directory.
     pub to: String,
     /// The number of files.

@@ -4,7 +4,7 @@ use serde::Serialize;
 
 /// A newly enrolled identity.
 #[derive(Debug, Serialize)]
-pub struct Enrolled {
+pub struct EnrolledIdentity {
     /// The cluster's id, a UUID.
     pub cluster_id: String,
     /// `user` or `admin`.
@@ -21,7 +21,7 @@ pub struct Enrolled {
 
 /// An identity whose certificate was renewed.
 #[derive(Debug, Serialize)]
-pub struct Renewed {
+pub struct RenewedIdentity {
     /// The directory of the identity.
     pub identity: String,
     /// When the new certificate expires.

@@ -11,7 +11,7 @@ use super::{
     file::OutputTotals,
     spec::Spec,
 };
-use crate::text::{party, text, time};
+use crate::text::{role_and_id, text, time};
 
 view! {
     /// A job.
@@ -32,7 +32,7 @@ view! {
         /// The worker of its newest attempt.
         pub worker_id: Option<String> = text(&job.worker_id),
         /// Who submitted it, as `role/id`.
-        pub submitted_by: Option<String> = job.submitted_by.as_ref().map(party),
+        pub submitted_by: Option<String> = job.submitted_by.as_ref().map(role_and_id),
         /// The name of the user in `submitted_by`.
         pub submitted_by_name: Option<String> = super::name(job.submitted_by.as_ref()),
         /// The team whose members may read, cancel and retry it.
@@ -74,7 +74,7 @@ view! {
         pub description: Option<String> = text(&job.description),
         /// Who held the job, and when; null if it is not held. A held job waits until a user starts it.
         pub hold: Option<Hold> = job.hold.as_ref().map(|hold| Hold {
-            by: hold.by.as_ref().map(party),
+            by: hold.by.as_ref().map(role_and_id),
             by_name: super::name(hold.by.as_ref()),
             since: time(hold.since_ms),
         }),

@@ -6,7 +6,7 @@ use utoipa::ToSchema;
 
 use crate::{
     clock,
-    text::{party, time},
+    text::{role_and_id, time},
 };
 
 view! {
@@ -27,7 +27,7 @@ view! {
         /// `valid`, `expired`, `revoked` or `owner_revoked`.
         pub state: &'static str = state(key),
         /// The user on whose behalf the key acts, as `role/id`.
-        pub owner: Option<String> = key.owner.as_ref().map(party),
+        pub owner: Option<String> = key.owner.as_ref().map(role_and_id),
         /// The name of the user in `owner`.
         pub owner_name: Option<String> = super::name(key.owner.as_ref()),
         /// When it was created.

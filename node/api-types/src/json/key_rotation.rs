@@ -4,7 +4,7 @@ use hodei_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::text::{name, party, time};
+use crate::text::{name, role_and_id, time};
 
 view! {
     /// The newest secrets key, and what it encrypts.
@@ -15,7 +15,7 @@ view! {
         /// When the key was added.
         pub rotated_at: Option<String> = time(status.rotated_at_ms),
         /// Who added it, as `role/id`.
-        pub rotated_by: Option<String> = status.rotated_by.as_ref().map(party),
+        pub rotated_by: Option<String> = status.rotated_by.as_ref().map(role_and_id),
         /// That administrator's name.
         pub rotated_by_name: Option<String> = name(status.rotated_by.as_ref()),
         /// How many secrets it encrypts.

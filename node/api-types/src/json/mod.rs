@@ -75,8 +75,8 @@ pub use self::{
     error::Error,
     event::{Event, position},
     explanation::Explanation,
-    file::{Bundle, Downloaded, File, OutputTotals},
-    identity::{Enrolled, Renewed},
+    file::{Bundle, DownloadSummary, File, OutputTotals},
+    identity::{EnrolledIdentity, RenewedIdentity},
     job::{
         ArrayStatus, CancelledJob, Job, RefusedLine, RetriedJob, StartedJob, SubmittedJob, SubmittedLine, Task, state,
     },
@@ -84,18 +84,18 @@ pub use self::{
     key_rotation::SecretsKey,
     limit::{Limit, Usage, UsageRow},
     pipeline::{CreatedPipeline, Pipeline, PipelineAndJobs, PipelineJob, StartedPipeline},
-    provider::{Check, CheckStep, MadeWorker, Named, Provider, ProviderAndWorkers},
+    provider::{CheckStep, Named, Provider, ProviderAndWorkers, ProviderCheck, ProvisionedWorker},
     queue::Queue,
     schedule::{DueTime, Run, Schedule},
     scheduler::Scheduler,
     secret::{PutSecret, RemovedSecret, Secret, SecretUse},
     spec::Spec,
     template::{PutTemplate, Removed, Template, TemplateFile},
-    token::{CreatedToken, Party, Token},
+    token::{CreatedToken, IssuedIdentity, Token},
     user::{PutTeam, Rights, SecretUsers, Team, TransferredWork, User, UserAccount, UserDefaultTeam, UserRef},
     worker::{Capacity, RemovedWorker, Worker, WorkerAndAttempts, attempt_state},
 };
-pub use crate::text::{name, party, role, shown, text, time};
+pub use crate::text::{display_name, name, role, role_and_id, text, time};
 
 /// Converts an object to the JSON value that is sent or printed, with its keys in alphabetical order.
 ///

@@ -8,7 +8,7 @@ use serde::Serialize;
 use super::job::state;
 use crate::{
     reason::short_reason_text,
-    text::{party, text, time},
+    text::{role_and_id, text, time},
 };
 
 view! {
@@ -38,7 +38,7 @@ view! {
         /// The group in which it replaces earlier pipelines.
         pub replace: Option<String> = text(&pipeline.replace),
         /// Who created it, as `role/id`.
-        pub created_by: Option<String> = pipeline.created_by.as_ref().map(party),
+        pub created_by: Option<String> = pipeline.created_by.as_ref().map(role_and_id),
         /// The name of the user in `created_by`.
         pub created_by_name: Option<String> = super::name(pipeline.created_by.as_ref()),
         /// The team whose members may read, cancel and retry it.

@@ -52,14 +52,14 @@ pub struct ProviderAndWorkers {
     #[serde(flatten)]
     pub provider: Provider,
     /// Its workers, newest first, including those that were deleted in the last ten minutes.
-    pub made: Vec<MadeWorker>,
+    pub made: Vec<ProvisionedWorker>,
 }
 
 view! {
     /// A provisioned worker.
     #[derive(Debug, Serialize, ToSchema)]
     #[schema(as = MadeWorker)]
-    pub struct MadeWorker from worker: &v1::MadeWorker {
+    pub struct ProvisionedWorker from worker: &v1::MadeWorker {
         /// The worker's id.
         pub id: String,
         /// Its pool.
@@ -81,7 +81,7 @@ view! {
 
 /// The result of checking a provider by provisioning one worker.
 #[derive(Debug, Serialize)]
-pub struct Check {
+pub struct ProviderCheck {
     /// The provider's name.
     pub provider: String,
     /// When the worker reached each step.

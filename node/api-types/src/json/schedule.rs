@@ -6,7 +6,7 @@ use hodei_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::text::{number, party, text, time};
+use crate::text::{number, role_and_id, text, time};
 
 view! {
     /// A recurring job or pipeline.
@@ -23,7 +23,7 @@ view! {
         /// What happens if the last run has not ended: `skip`, `replace` or `allow`.
         pub overlap: String,
         /// The owner of the schedule's runs, as `role/id`.
-        pub owner: Option<String> = schedule.owner.as_ref().map(party),
+        pub owner: Option<String> = schedule.owner.as_ref().map(role_and_id),
         /// The name of the user in `owner`.
         pub owner_name: Option<String> = super::name(schedule.owner.as_ref()),
         /// The team whose members may read it and its runs.

@@ -4,7 +4,7 @@ use hodei_proto::v1::{self, Role};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::text::{party, time};
+use crate::text::{role_and_id, time};
 
 view! {
     /// A secret.
@@ -99,7 +99,7 @@ impl RemovedSecret {
 fn identity_text(identity: Option<&v1::Identity>) -> String {
     match identity {
         Some(identity) if identity.role() == Role::Unspecified => format!("unspecified/{}", identity.id),
-        Some(identity) => party(identity),
+        Some(identity) => role_and_id(identity),
         None => String::new(),
     }
 }

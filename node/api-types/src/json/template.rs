@@ -4,7 +4,7 @@ use hodei_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::text::{party, text, time};
+use crate::text::{role_and_id, text, time};
 
 /// A version of a template.
 #[derive(Debug, Serialize, ToSchema)]
@@ -90,7 +90,7 @@ impl From<&v1::Template> for Template {
         Self {
             name: name.clone(),
             version: *version,
-            by: by.as_ref().map(party),
+            by: by.as_ref().map(role_and_id),
             by_name: super::name(by.as_ref()),
             at: time(*at_ms),
             team: text(team),

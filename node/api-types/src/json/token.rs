@@ -27,7 +27,7 @@ view! {
         /// When it expires.
         pub expires_at: Option<String> = time(token.expires_at_ms),
         /// The identities that were enrolled with the token.
-        pub issued: Vec<Party> = token.issued.iter().map(Party::from).collect(),
+        pub issued: Vec<IssuedIdentity> = token.issued.iter().map(IssuedIdentity::from).collect(),
         /// The name of the user that the token enrolls.
         pub name: Option<String> = text(&token.name),
         /// The team of the workers that it enrolls.
@@ -38,7 +38,7 @@ view! {
 view! {
     /// The identity of a node, an agent or a user.
     #[derive(Debug, Serialize)]
-    pub struct Party from identity: &v1::Identity {
+    pub struct IssuedIdentity from identity: &v1::Identity {
         /// `node`, `agent`, `user` or `admin`.
         pub role: &'static str = role(identity.role()),
         /// A node's number; otherwise a UUID.

@@ -6,7 +6,7 @@ use hodei_proto::v1::{self, JobState};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::text::{party, text, time};
+use crate::text::{role_and_id, text, time};
 
 view! {
     /// A worker.
@@ -90,7 +90,7 @@ view! {
     #[schema(as = DrainDetails)]
     pub struct Drain from drain: &v1::WorkerDrain {
         /// Who drained it, as `role/id`.
-        pub by: String = drain.by.as_ref().map(party).unwrap_or_default(),
+        pub by: String = drain.by.as_ref().map(role_and_id).unwrap_or_default(),
         /// The name of the user in `by`.
         pub by_name: Option<String> = super::name(drain.by.as_ref()),
         /// When it was drained.

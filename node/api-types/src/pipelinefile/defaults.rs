@@ -6,7 +6,7 @@ use super::{
     budget::Cost,
     file::{JOB_KEYS, field_error},
 };
-use crate::jobfile::BadJobFile;
+use crate::jobfile::JobFileError;
 
 /// The keys of a job file that are not allowed in a pipeline's job, with their error messages.
 const FORBIDDEN_KEYS: [(&str, &str); 6] = [
@@ -33,7 +33,7 @@ pub(super) struct JobFields {
 
 impl JobFields {
     /// Splits a job's table into its two kinds of fields. `field` is the table's path, for errors.
-    pub(super) fn new(value: Value, field: &str) -> Result<Self, BadJobFile> {
+    pub(super) fn new(value: Value, field: &str) -> Result<Self, JobFileError> {
         let Value::Object(table) = value else {
             return Err(field_error(field, "expected a table such as {run = \"make\"}"));
         };
@@ -61,7 +61,7 @@ pub(super) fn with_defaults(own: &Map<String, Value>, defaults: &Map<String, Val
 
 /// Rejects forbidden keys, and expands the shorthand `run` to `command.script.content`, so that `defaults` can supply
 /// the interpreter.
-fn normalize(mut table: Map<String, Value>, field: &str) -> Result<Map<String, Value>, BadJobFile> {
+fn normalize(mut table: Map<String, Value>, field: &str) -> Result<Map<String, Value>, JobFileError> {
     if let Some((key, problem)) = FORBIDDEN_KEYS.iter().find(|(key, _)| table.contains_key(*key)) {
         return Err(field_error(format!("{field}.{key}"), *problem));
     }

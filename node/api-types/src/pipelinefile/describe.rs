@@ -6,7 +6,7 @@ use hodei_proto::v1::TemplateParam;
 use serde::{Deserialize, de::IgnoredAny};
 
 use super::file::Document;
-use crate::jobfile::{BadJobFile, Dialect, hidden, read};
+use crate::jobfile::{Dialect, JobFileError, hidden, read};
 
 /// Whether a file is meant as a pipeline file, and not as a job file.
 #[must_use]
@@ -24,7 +24,7 @@ pub fn is_pipeline(text: &str) -> bool {
 ///
 /// # Errors
 /// The file is not a valid pipeline file.
-pub fn params(text: &str) -> Result<Vec<TemplateParam>, BadJobFile> {
+pub fn params(text: &str) -> Result<Vec<TemplateParam>, JobFileError> {
     let Document { file, .. } =
         hidden::parse_with_diagnosis(text, |text| read::read(text, "pipeline", Dialect::Current))?;
     file.params.iter().map(|(name, param)| param.to_proto(name)).collect()

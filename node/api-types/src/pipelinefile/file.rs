@@ -14,7 +14,7 @@ use super::{
     schema::{Job, MatrixItem, Scalar},
 };
 use crate::jobfile::{
-    BadJobFile, Texts,
+    JobFileError, Texts,
     unique::{self, Tree},
 };
 
@@ -147,6 +147,6 @@ pub(super) fn scalar(value: &Value) -> Result<String, String> {
     }
 }
 
-pub(super) fn field_error(field: impl Into<String>, problem: impl Into<String>) -> BadJobFile {
-    BadJobFile::field(field, problem)
+pub(super) fn field_error(field: impl Into<String>, problem: impl Into<String>) -> JobFileError {
+    JobFileError::field(field, problem)
 }

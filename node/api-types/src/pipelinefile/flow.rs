@@ -13,15 +13,15 @@
 
 use std::collections::BTreeSet;
 
-use hodei_state::condition::{Condition, HAS_RUN, Test};
+use hodei_state::condition::{Condition, HAS_RUN, Predicate};
 
 use super::{
-    Comparison, MAX_TOTAL_DEPENDENCIES, PlannedJob, TOO_MANY_DEPENDENCIES, When,
+    Comparison, MAX_TOTAL_DEPENDENCIES, PlannedJob, RunWhen, TOO_MANY_DEPENDENCIES,
     file::field_error,
     graph,
     version::{Diagnostics, Version},
 };
-use crate::jobfile::BadJobFile;
+use crate::jobfile::JobFileError;
 
 /// The maximum number of edges to traverse when computing the warnings of one file.
 const MAX_EDGES_VISITED: usize = 1_000_000;
@@ -33,7 +33,7 @@ const MAX_ROLLBACKS_CONTINUED: usize = 24;
 pub(super) struct DeclaredJob {
     /// The name of the job, without the values of its matrix.
     pub name: String,
-    pub when: When,
+    pub when: RunWhen,
     /// The job's explicit dependencies, without those that its inputs imply.
     pub depends_on: Vec<u32>,
 }
@@ -53,7 +53,7 @@ pub(super) fn translate(
     jobs: &mut [PlannedJob],
     declared: &[DeclaredJob],
     diagnostics: &Diagnostics,
-) -> Result<(), BadJobFile> {
+) -> Result<(), JobFileError> {
     let flow = Flow::new(jobs, declared);
     if diagnostics.version == Version::First {
         if let Ok(flow) = &flow {
@@ -73,13 +73,13 @@ pub(super) fn translate(
             jobs[at].is_handler_step = true;
             continue_handlers(jobs, at, handlers, diagnostics);
         } else if !hidden.is_empty() {
-            jobs[at].needs.extend(hidden);
-            jobs[at].needs.sort_unstable();
+            jobs[at].dependencies.extend(hidden);
+            jobs[at].dependencies.sort_unstable();
         } else {
             continue;
         }
 
-        if jobs[at].check_needs().is_err() {
+        if jobs[at].check_dependencies().is_err() {
             let expected = "expected fewer jobs: those before a handler count as dependencies, too";
             return Err(field_error(format!("jobs.{}.depends_on", declared[at].name), expected));
         }
@@ -89,7 +89,7 @@ pub(super) fn translate(
 
 /// Adds to a step the condition that one of its handlers has run. Disables the step if all its handlers are disabled.
 fn continue_handlers(jobs: &mut [PlannedJob], step: usize, mut handlers: Vec<u32>, diagnostics: &Diagnostics) {
-    handlers.retain(|at| jobs[*at as usize].when != When::Never);
+    handlers.retain(|at| jobs[*at as usize].when != RunWhen::Never);
     if handlers.is_empty() {
         return jobs[step].disable();
     }
@@ -97,7 +97,7 @@ fn continue_handlers(jobs: &mut [PlannedJob], step: usize, mut handlers: Vec<u32
     // Keep the condition small. Handlers with the same trigger, such as the combinations of a matrix, run together, so
     // testing one of them is enough. If too many remain, also merge those that differ only in `undoes`.
     let job = |at: u32| &jobs[at as usize];
-    let trigger = |at: u32| (&job(at).needs, &job(at).comparisons, &job(at).condition);
+    let trigger = |at: u32| (&job(at).dependencies, &job(at).comparisons, &job(at).condition);
     handlers.dedup_by_key(|at| (trigger(*at), &job(*at).undoes));
     let distinct = handlers.len();
     if distinct > MAX_ROLLBACKS_CONTINUED {
@@ -117,11 +117,11 @@ fn continue_handlers(jobs: &mut [PlannedJob], step: usize, mut handlers: Vec<u32
         job: Some(job),
         key: HAS_RUN.to_owned(),
         default: Some(String::new()),
-        test: Test::Equal("true".to_owned()),
+        test: Predicate::Equal("true".to_owned()),
     };
     let mut all = vec![Condition::Any(handlers.into_iter().map(has_run).collect())];
-    for Comparison { job, key, default, is_equal, other } in std::mem::take(&mut jobs[step].comparisons) {
-        let test = if is_equal { Test::Equal(other) } else { Test::NotEqual(other) };
+    for Comparison { job, key, default, is_equal, operand: other } in std::mem::take(&mut jobs[step].comparisons) {
+        let test = if is_equal { Predicate::Equal(other) } else { Predicate::NotEqual(other) };
         all.push(Condition::Value { job: Some(job), key, default, test });
     }
     all.extend(jobs[step].condition.take());
@@ -136,7 +136,7 @@ struct Flow<'a> {
 
 impl<'a> Flow<'a> {
     /// Analyzes the jobs in topological order.
-    fn new(jobs: &'a [PlannedJob], declared: &'a [DeclaredJob]) -> Result<Self, BadJobFile> {
+    fn new(jobs: &'a [PlannedJob], declared: &'a [DeclaredJob]) -> Result<Self, JobFileError> {
         let mut flow = Self { jobs, declared, contexts: vec![HandlerContext::default(); jobs.len()] };
         let mut work = 0;
         for at in graph::order(jobs) {
@@ -144,15 +144,15 @@ impl<'a> Flow<'a> {
 
             // Collect the ancestors behind each handler that the job depends on.
             let mut hidden = BTreeSet::new();
-            for handler in job.needs.iter().map(|at| *at as usize).filter(|at| flow.hides_failures(*at)) {
-                let needs = &jobs[handler].needs;
+            for handler in job.dependencies.iter().map(|at| *at as usize).filter(|at| flow.hides_failures(*at)) {
+                let needs = &jobs[handler].dependencies;
                 let context = &flow.contexts[handler];
                 work += (needs.len() + context.hidden.len() + context.handlers.len()) / 16;
                 hidden.extend(needs.iter().chain(&context.hidden).copied());
             }
             // Drop the ancestors that the job already depends on, directly or through `*`.
             hidden.retain(|ancestor| {
-                let is_direct = job.needs.binary_search(ancestor).is_ok();
+                let is_direct = job.dependencies.binary_search(ancestor).is_ok();
                 let is_in_wildcard = job.after_rest && !jobs[*ancestor as usize].after_rest;
                 !is_direct && !is_in_wildcard
             });
@@ -161,7 +161,7 @@ impl<'a> Flow<'a> {
             let is_step = continued.is_some();
             let handlers = match continued {
                 Some(handlers) => handlers,
-                None if declared[at].when == When::Failure => vec![at as u32],
+                None if declared[at].when == RunWhen::Failure => vec![at as u32],
                 None => Vec::new(),
             };
 
@@ -177,7 +177,7 @@ impl<'a> Flow<'a> {
 
     /// Whether a job may run and succeed after a failure.
     fn hides_failures(&self, at: usize) -> bool {
-        self.declared[at].when != When::Success || self.contexts[at].is_step
+        self.declared[at].when != RunWhen::Success || self.contexts[at].is_step
     }
 
     /// The handlers that a job continues; `None` unless it is a `success` job that depends only on `failure` handlers
@@ -185,10 +185,10 @@ impl<'a> Flow<'a> {
     fn continued(&self, at: usize) -> Option<Vec<u32>> {
         let job = &self.jobs[at];
         let DeclaredJob { when, depends_on, .. } = &self.declared[at];
-        let parents = if depends_on.is_empty() && !job.after_rest { &job.needs } else { depends_on };
+        let parents = if depends_on.is_empty() && !job.after_rest { &job.dependencies } else { depends_on };
 
         let handlers = || parents.iter().map(|parent| &self.contexts[*parent as usize].handlers);
-        let is_step = *when == When::Success && !parents.is_empty() && handlers().all(|list| !list.is_empty());
+        let is_step = *when == RunWhen::Success && !parents.is_empty() && handlers().all(|list| !list.is_empty());
         is_step.then(|| handlers().flatten().copied().collect::<BTreeSet<_>>().into_iter().collect())
     }
 
@@ -197,11 +197,11 @@ impl<'a> Flow<'a> {
     }
 
     /// Reports dependencies on handlers that probably do not do what the author intends.
-    fn check(&self, at: usize, diagnostics: &Diagnostics) -> Result<(), BadJobFile> {
+    fn check(&self, at: usize, diagnostics: &Diagnostics) -> Result<(), JobFileError> {
         let DeclaredJob { name, when, depends_on } = &self.declared[at];
 
         // Warn about a step if some of its handlers are disabled, but not all.
-        let is_disabled = |handler: &u32| self.jobs[*handler as usize].when == When::Never;
+        let is_disabled = |handler: &u32| self.jobs[*handler as usize].when == RunWhen::Never;
         let handlers = &self.contexts[at].handlers;
         if let Some(disabled) = handlers.iter().copied().find(is_disabled)
             && !handlers.iter().all(is_disabled)
@@ -214,7 +214,7 @@ impl<'a> Flow<'a> {
 
         // A `success` job that depends on both a handler and an ordinary job is not a step, although it looks like one.
         // It runs only if the handler is skipped.
-        if *when != When::Success || self.contexts[at].is_step {
+        if *when != RunWhen::Success || self.contexts[at].is_step {
             return Ok(());
         }
         let Some(&handler) = depends_on.iter().find_map(|parent| self.contexts[*parent as usize].handlers.first())
@@ -242,19 +242,19 @@ impl<'a> Flow<'a> {
         for (at, job) in self.jobs.iter().enumerate().take_while(|_| !diagnostics.is_full()) {
             let DeclaredJob { name, when, .. } = &self.declared[at];
             let parent_name = |predicate: &dyn Fn(usize) -> bool| {
-                job.needs.iter().find(|parent| predicate(**parent as usize)).map(|parent| self.name(*parent))
+                job.dependencies.iter().find(|parent| predicate(**parent as usize)).map(|parent| self.name(*parent))
             };
 
             let difference = if let Some(handlers) = self.continued(at) {
                 format!("{name} also runs if the failure handler {} is skipped", self.name(handlers[0]))
-            } else if *when != When::Always
+            } else if *when != RunWhen::Always
                 && let Some(unreachable_failure) =
                     self.unreachable_failure(at, &self.contexts[at].hidden, &mut edges_visited)
             {
                 let handler = parent_name(&|parent| self.hides_failures(parent)).unwrap_or_default();
-                let effect = if *when == When::Success { "runs" } else { "does not run" };
+                let effect = if *when == RunWhen::Success { "runs" } else { "does not run" };
                 format!("{name} {effect} if {} fails and {handler} succeeds", self.name(unreachable_failure))
-            } else if *when == When::Success
+            } else if *when == RunWhen::Success
                 && let Some(allowed) = parent_name(&|parent| self.jobs[parent].allow_failure)
             {
                 format!("a retry reruns {allowed} if it has failed, but keeps the old result of {name}")
@@ -274,8 +274,12 @@ impl<'a> Flow<'a> {
             && *edges_visited < MAX_EDGES_VISITED
             && let Some(job) = stack.pop()
         {
-            *edges_visited += self.jobs[job].needs.len();
-            let new = self.jobs[job].needs.iter().filter(|parent| seen.insert(**parent)).map(|parent| *parent as usize);
+            *edges_visited += self.jobs[job].dependencies.len();
+            let new = self.jobs[job]
+                .dependencies
+                .iter()
+                .filter(|parent| seen.insert(**parent))
+                .map(|parent| *parent as usize);
             stack.extend(new.filter(|parent| !self.hides_failures(*parent)));
         }
 

@@ -4,7 +4,7 @@
 //! depends on all jobs without `*`, and all jobs with `*` depend on it. This keeps the number of edges linear.
 
 use super::{PlannedJob, file::field_error};
-use crate::jobfile::BadJobFile;
+use crate::jobfile::JobFileError;
 
 /// The maximum number of jobs that the error about a cycle lists.
 const MAX_CYCLE_NAMES: usize = 10;
@@ -23,7 +23,7 @@ pub(super) fn check(
     jobs: &[PlannedJob],
     uses: &[ValueUse],
     field: impl Fn(&ValueUse) -> String,
-) -> Result<(), BadJobFile> {
+) -> Result<(), JobFileError> {
     let graph = Graph::new(jobs);
     let order = graph
         .order()
@@ -59,7 +59,7 @@ impl<'a> Graph<'a> {
 
     fn needs(&self, node: u32) -> impl Iterator<Item = u32> {
         let (needs, rest) = match self.jobs.get(node as usize) {
-            Some(job) => (&job.needs, job.after_rest.then_some(self.jobs.len() as u32)),
+            Some(job) => (&job.dependencies, job.after_rest.then_some(self.jobs.len() as u32)),
             None => (&self.rest, None),
         };
         needs.iter().copied().chain(rest)
@@ -126,7 +126,7 @@ impl<'a> Graph<'a> {
 
         // Values of direct dependencies are always valid. Group the other uses by producer.
         let is_indirect =
-            |usage: &&ValueUse| self.jobs[usage.consumer as usize].needs.binary_search(&usage.producer).is_err();
+            |usage: &&ValueUse| self.jobs[usage.consumer as usize].dependencies.binary_search(&usage.producer).is_err();
         let mut indirect: Vec<_> = uses.iter().filter(is_indirect).collect();
         indirect.sort_by_key(|usage| ranks[usage.producer as usize]);
         let by_producer: Vec<_> = indirect.chunk_by(|a, b| a.producer == b.producer).collect();

@@ -10,7 +10,7 @@ use super::{
     file::field_error,
     scope::JobIndex,
 };
-use crate::{files::folder_of_combination, jobfile::BadJobFile};
+use crate::{files::folder_of_combination, jobfile::JobFileError};
 
 /// Expands the spec's inputs so that each names a single job. Returns the positions of those jobs.
 ///
@@ -20,7 +20,7 @@ pub(super) fn resolve(
     spec: &mut v1::JobSpec,
     names: &JobIndex<'_>,
     budget: &Budget,
-) -> Result<BTreeSet<u32>, BadJobFile> {
+) -> Result<BTreeSet<u32>, JobFileError> {
     let mut upstream = BTreeSet::new();
     let Some(files) = &mut spec.files else { return Ok(upstream) };
 

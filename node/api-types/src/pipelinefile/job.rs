@@ -11,7 +11,7 @@ use hodei_state::condition::Condition;
 use serde_json::Value;
 
 use super::{
-    PlannedJob, Version, When,
+    PlannedJob, RunWhen, Version,
     budget::Cost,
     condition::{self, Part},
     defaults::{JobFields, with_defaults},
@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     convert::files::pattern_warnings,
-    jobfile::{BadJobFile, Ids, JobFile, read},
+    jobfile::{Ids, JobFile, JobFileError, read},
 };
 
 type Conditions = Vec<Condition<u32>>;
@@ -70,7 +70,7 @@ impl<'a> Job<'a> {
         written: Value,
         defaults: &'a JobFields,
         params: &'a Params,
-    ) -> Result<Self, BadJobFile> {
+    ) -> Result<Self, JobFileError> {
         let field = || format!("jobs.{}", name.escape_debug());
         if name.chars().any(|c| c.is_whitespace() || c.is_control() || "/.${}*".contains(c)) {
             return Err(field_error(field(), "expected a name without spaces and / . $ { } *"));
@@ -122,12 +122,12 @@ impl<'a> Job<'a> {
         self.own.table.get(key).or_else(|| self.defaults.table.get(key)).filter(|value| !value.is_null())
     }
 
-    fn keys(&self) -> Result<JobKeys, BadJobFile> {
+    fn keys(&self) -> Result<JobKeys, JobFileError> {
         read::from_value(with_defaults(&self.own.keys, &self.defaults.keys)).map_err(|error| self.locate(error))
     }
 
     /// Expands one combination of the job.
-    pub(super) fn expand(&self, combination: &Combination, names: &JobIndex<'_>) -> Result<Expanded, BadJobFile> {
+    pub(super) fn expand(&self, combination: &Combination, names: &JobIndex<'_>) -> Result<Expanded, JobFileError> {
         self.params.budget.next_job();
         let is_first = combination.name == self.combinations[0].name;
         let all = if is_first { &self.combinations[..] } else { &[] };
@@ -168,7 +168,7 @@ impl<'a> Job<'a> {
         for warning in pattern_warnings(&spec) {
             self.params.diagnostics.warn(self.path(&warning));
         }
-        if when == When::Failure && needs.is_empty() && !after_rest {
+        if when == RunWhen::Failure && needs.is_empty() && !after_rest {
             let expected = "expected `depends_on` with the jobs whose failure it handles";
             self.params.diagnostics.reject_or_warn(self.path("if"), "failure", expected)?;
         }
@@ -184,8 +184,8 @@ impl<'a> Job<'a> {
         let mut job = PlannedJob {
             name: combination.name.clone(),
             spec,
-            named_needs: needs.clone(),
-            needs,
+            declared_dependencies: needs.clone(),
+            dependencies: needs,
             after_rest,
             when,
             comparisons,
@@ -203,7 +203,7 @@ impl<'a> Job<'a> {
     }
 
     /// Merges the defaults into the fields that job files have too, and substitutes the references in them.
-    fn resolve_table(&self, resolver: &mut ReferenceResolver<'_>, is_disabled: bool) -> Result<Value, BadJobFile> {
+    fn resolve_table(&self, resolver: &mut ReferenceResolver<'_>, is_disabled: bool) -> Result<Value, JobFileError> {
         let mut table = with_defaults(&self.own.table, &self.defaults.table);
         self.check_script(&table, resolver.names)?;
         let unresolved = is_disabled.then(|| table.clone());
@@ -229,7 +229,7 @@ impl<'a> Job<'a> {
     }
 
     /// Parses and validates a resolved table as a job file. The paths in errors are relative to the job.
-    fn job_file(&self, table: Value, name: &str) -> Result<JobFile, BadJobFile> {
+    fn job_file(&self, table: Value, name: &str) -> Result<JobFile, JobFileError> {
         let mut file: JobFile = read::from_value(table)?;
         file.check()?;
 
@@ -247,7 +247,7 @@ impl<'a> Job<'a> {
     }
 
     /// Reports a reference inside a script, where references are not substituted.
-    fn check_script(&self, table: &Value, names: &JobIndex<'_>) -> Result<(), BadJobFile> {
+    fn check_script(&self, table: &Value, names: &JobIndex<'_>) -> Result<(), JobFileError> {
         let script = table["command"]["script"]["content"].as_str().unwrap_or_default();
         let Some(inner) = references::find_in_script(script).find(|inner| names.knows(Reference::new(inner).job))
         else {
@@ -265,7 +265,7 @@ impl<'a> Job<'a> {
         keys: &JobKeys,
         scope: Scope<'_>,
         names: &JobIndex<'_>,
-    ) -> Result<(BTreeSet<u32>, bool), BadJobFile> {
+    ) -> Result<(BTreeSet<u32>, bool), JobFileError> {
         let mut needs = BTreeSet::new();
         let mut seen_ranges = HashSet::new();
         let mut after_rest = false;
@@ -293,7 +293,7 @@ impl<'a> Job<'a> {
         keys: &JobKeys,
         scope: Scope<'_>,
         names: &JobIndex<'_>,
-    ) -> Result<Option<Vec<Range<u32>>>, BadJobFile> {
+    ) -> Result<Option<Vec<Range<u32>>>, JobFileError> {
         let Some(undoes) = &keys.undoes else { return Ok(None) };
         if self.params.diagnostics.version == Version::First {
             return Err(self.locate(field_error("undoes", "expected `version = 2` at the top of the file")));
@@ -314,7 +314,7 @@ impl<'a> Job<'a> {
         scope: Scope<'_>,
         names: &JobIndex<'_>,
         used: &mut Vec<u32>,
-    ) -> Result<(When, Option<Conditions>), BadJobFile> {
+    ) -> Result<(RunWhen, Option<Conditions>), JobFileError> {
         let mut when = None;
         let mut comparisons = Vec::new();
         let mut is_disabled = false;
@@ -342,15 +342,15 @@ impl<'a> Job<'a> {
     }
 
     /// Converts an error whose path is relative to this job to one with the full path in the file.
-    pub(super) fn locate(&self, error: BadJobFile) -> BadJobFile {
-        let BadJobFile::Field { field, mut problem } = error else { return error };
+    pub(super) fn locate(&self, error: JobFileError) -> JobFileError {
+        let JobFileError::Field { field, mut problem } = error else { return error };
         if problem.starts_with("unknown field") && !field.contains('.') {
             // The message lists the keys of a job file. Change the list to the keys of a pipeline's job.
             problem = problem.replace("`name`, ", "`matrix`, `allow_failure`, `undoes`, ");
             problem = problem.replace(", `idempotency_key`", "").replace(", `bundles`", "").replace(", `team`", "");
             problem = problem.replace(", `captured_env`", "").replace(", `charged_team`", "");
         }
-        BadJobFile::Field { field: self.path(&field), problem }
+        JobFileError::Field { field: self.path(&field), problem }
     }
 
     /// The full path of a field of this job. An inherited field is attributed to `defaults`.
@@ -410,7 +410,7 @@ struct ReferenceResolver<'a> {
 
 impl ReferenceResolver<'_> {
     /// Substitutes parameters and matrix values recursively. Strings that may refer to upstream jobs are left escaped.
-    fn fill(&mut self, value: &mut Value, path: &dyn Fn() -> String, kind: FieldKind) -> Result<(), BadJobFile> {
+    fn fill(&mut self, value: &mut Value, path: &dyn Fn() -> String, kind: FieldKind) -> Result<(), JobFileError> {
         match value {
             Value::String(text) if text.contains("${") => {
                 let filled = match kind {

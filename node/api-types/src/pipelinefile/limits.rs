@@ -2,19 +2,21 @@
 
 use std::collections::BTreeSet;
 
-use hodei_state::limit::Queuing;
+use hodei_state::limit::QueueOptions;
 
 use super::{Plan, file::field_error, params::Params, scope::Scope};
-use crate::{convert::limits::stored_name, jobfile::BadJobFile};
+use crate::{convert::limits::stored_name, jobfile::JobFileError};
 
 /// The names of the limits, with parameters filled in.
-pub(super) fn read(written: &[String], params: &Params) -> Result<Vec<String>, BadJobFile> {
+pub(super) fn read(written: &[String], params: &Params) -> Result<Vec<String>, JobFileError> {
     let scope = Scope::from_params(params);
     let name = |(at, text): (usize, &String)| {
         scope.text(text).map(|name| stored_name(&name)).map_err(|problem| field_error(format!("limits[{at}]"), problem))
     };
-    let queuing =
-        Queuing { limits: written.iter().enumerate().map(name).collect::<Result<_, _>>()?, ..Queuing::default() };
+    let queuing = QueueOptions {
+        limits: written.iter().enumerate().map(name).collect::<Result<_, _>>()?,
+        ..QueueOptions::default()
+    };
     queuing.check()?;
     Ok(queuing.limits)
 }

@@ -11,11 +11,11 @@ use serde_json::Value;
 use super::{
     budget::Cost,
     file::{JobKeys, field_error, scalar},
-    nearest::hint,
     params::{EXPECTED_NAME, Params, is_name},
     scope::Scope,
+    suggest::hint,
 };
-use crate::jobfile::{BadJobFile, unique::Tree};
+use crate::jobfile::{JobFileError, unique::Tree};
 
 const MAX_COMBINATIONS: usize = 1_000;
 const TOO_MANY: &str = "expected at most 1,000 combinations";
@@ -40,7 +40,7 @@ pub(super) struct Combination {
 }
 
 /// All combinations of a job. The lists are processed in alphabetical order, because TOML and JSON maps are unordered.
-pub(super) fn combinations(job: &str, keys: &JobKeys, params: &Params) -> Result<Vec<Combination>, BadJobFile> {
+pub(super) fn combinations(job: &str, keys: &JobKeys, params: &Params) -> Result<Vec<Combination>, JobFileError> {
     let matrix = Matrix { job, keys, params };
 
     // Build the Cartesian product, one list at a time.
@@ -87,17 +87,17 @@ struct Matrix<'a> {
 }
 
 impl Matrix<'_> {
-    fn error(&self, subpath: &str, problem: impl Into<String>) -> BadJobFile {
+    fn error(&self, subpath: &str, problem: impl Into<String>) -> JobFileError {
         field_error(format!("jobs.{}.matrix{subpath}", self.job), problem)
     }
 
     /// Charges the budget. Callers divide by 8 for operations that are much cheaper than processing a value.
-    fn spend(&self, values: usize) -> Result<(), BadJobFile> {
+    fn spend(&self, values: usize) -> Result<(), JobFileError> {
         self.params.budget.spend(Cost::values(values)).map_err(|problem| field_error("jobs", problem))
     }
 
     /// Creates a combination, named after its values. The length limit of names also bounds the number of lists.
-    fn new_combination(&self, values: Vec<Variable>) -> Result<Combination, BadJobFile> {
+    fn new_combination(&self, values: Vec<Variable>) -> Result<Combination, JobFileError> {
         let name = values.iter().fold(self.job.to_owned(), |name, variable| name + "/" + &variable.value);
         let to_error =
             |expected| field_error(format!("jobs.{}", self.job.escape_debug()), format!("expected {expected}"));
@@ -121,7 +121,7 @@ impl Matrix<'_> {
         Ok(Rc::new(Binding { key, value: scope.text(&scalar(value)?)? }))
     }
 
-    fn list(&self, list: &str, values: &[Tree]) -> Result<Vec<Variable>, BadJobFile> {
+    fn list(&self, list: &str, values: &[Tree]) -> Result<Vec<Variable>, JobFileError> {
         if !is_name(list) {
             return Err(self.error(&format!(".{list}"), EXPECTED_NAME));
         }
@@ -137,7 +137,7 @@ impl Matrix<'_> {
     }
 
     /// Parses one table of `include` or `exclude`. `field` is its path below `matrix`, for errors.
-    fn entry(&self, field: &str, entry: &Value) -> Result<Vec<Variable>, BadJobFile> {
+    fn entry(&self, field: &str, entry: &Value) -> Result<Vec<Variable>, JobFileError> {
         let table = entry.as_object().filter(|table| !table.is_empty());
         let table = table.ok_or_else(|| self.error(field, "expected a table such as {os = \"linux\"}"))?;
         let parse = |(key, value): (&String, &Value)| {
@@ -149,7 +149,7 @@ impl Matrix<'_> {
     }
 
     /// Applies `exclude`: removes the combinations that have all values of an entry.
-    fn exclude(&self, all: &mut Vec<Combination>, lists: &[&str]) -> Result<(), BadJobFile> {
+    fn exclude(&self, all: &mut Vec<Combination>, lists: &[&str]) -> Result<(), JobFileError> {
         for (at, Tree(written)) in self.entries("exclude").unwrap_or_default().iter().enumerate() {
             let field = format!(".exclude[{at}]");
             let entry = self.entry(&field, written)?;
@@ -182,7 +182,7 @@ impl Matrix<'_> {
 
     /// Applies `include`. An entry's keys that name lists select combinations, and its other keys are added to those.
     /// An entry that selects nothing becomes a new combination.
-    fn include(&self, all: &mut Vec<Combination>, lists: &[&str]) -> Result<(), BadJobFile> {
+    fn include(&self, all: &mut Vec<Combination>, lists: &[&str]) -> Result<(), JobFileError> {
         let product_len = all.len();
         for (at, Tree(written)) in self.entries("include").unwrap_or_default().iter().enumerate() {
             let entry = self.entry(&format!(".include[{at}]"), written)?;

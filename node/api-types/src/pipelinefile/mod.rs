@@ -17,7 +17,7 @@
 use std::{collections::BTreeMap, ops::Range};
 
 use hodei_proto::v1;
-use hodei_state::{condition::Condition, limit::check_job_limits, needs::When, validate};
+use hodei_state::{condition::Condition, dependencies::RunWhen, limit::check_job_limits, validate};
 use serde_json::Value;
 
 use self::{
@@ -29,7 +29,7 @@ use self::{
     scope::{JobIndex, Scope},
     version::Diagnostics,
 };
-use crate::jobfile::{BadJobFile, Dialect, hidden, read, unique::Tree};
+use crate::jobfile::{Dialect, JobFileError, hidden, read, unique::Tree};
 
 mod budget;
 mod condition;
@@ -44,7 +44,6 @@ mod limits;
 mod matrix;
 #[cfg(test)]
 mod model;
-mod nearest;
 mod params;
 mod references;
 mod rest;
@@ -53,6 +52,7 @@ mod run;
 mod schema;
 mod scope;
 mod submit;
+mod suggest;
 #[cfg(test)]
 mod tests;
 mod undo;
@@ -123,14 +123,14 @@ pub struct PlannedJob {
     /// The spec, without `depends_on` and `run_if`. Inputs refer to jobs by name instead of by id.
     pub spec: v1::JobSpec,
     /// The positions of the upstream jobs, sorted and unique.
-    pub needs: Vec<u32>,
+    pub dependencies: Vec<u32>,
     /// The upstream jobs that the file names, without those inherited from handlers. The positions refer to the
     /// complete plan, even in a retry.
-    pub named_needs: Vec<u32>,
+    pub declared_dependencies: Vec<u32>,
     /// Whether `depends_on` contains `*`. The job then also depends on all jobs without `*`.
     pub after_rest: bool,
     /// The required result of the upstream jobs.
-    pub when: When,
+    pub when: RunWhen,
     /// Comparisons that must all be true for the job to run.
     pub comparisons: Vec<Comparison>,
     /// A further condition that must be true. It requires feature level 4, so it is used only if `comparisons` cannot
@@ -159,7 +159,7 @@ pub struct Comparison {
     pub default: Option<String>,
     /// True for `==`, false for `!=`.
     pub is_equal: bool,
-    pub other: String,
+    pub operand: String,
 }
 
 /// Parses and expands a new pipeline file in any format. Performs all validation that does not depend on the cluster's
@@ -167,7 +167,7 @@ pub struct Comparison {
 ///
 /// # Errors
 /// The first invalid field, or the invisible character that makes the file invalid.
-pub fn parse(text: &str, params: &BTreeMap<String, String>) -> Result<Plan, BadJobFile> {
+pub fn parse(text: &str, params: &BTreeMap<String, String>) -> Result<Plan, JobFileError> {
     if text.len() > MAX_FILE_BYTES {
         return Err(field_error("file", "expected at most 1 MiB"));
     }
@@ -179,7 +179,7 @@ pub fn parse(text: &str, params: &BTreeMap<String, String>) -> Result<Plan, BadJ
 ///
 /// # Errors
 /// As for [`parse`], if both dialects reject the file.
-pub fn parse_stored(text: &str, params: &BTreeMap<String, String>) -> Result<Plan, BadJobFile> {
+pub fn parse_stored(text: &str, params: &BTreeMap<String, String>) -> Result<Plan, JobFileError> {
     parse(text, params).or_else(|error| parse_in(text, params, Dialect::Legacy, Purpose::Start).map_err(|_| error))
 }
 
@@ -187,7 +187,7 @@ pub fn parse_stored(text: &str, params: &BTreeMap<String, String>) -> Result<Pla
 ///
 /// # Errors
 /// As for [`parse`].
-pub fn parse_source(source: &v1::PipelineSource) -> Result<Plan, BadJobFile> {
+pub fn parse_source(source: &v1::PipelineSource) -> Result<Plan, JobFileError> {
     parse_again(source, Purpose::Retry)
 }
 
@@ -196,11 +196,11 @@ pub fn parse_source(source: &v1::PipelineSource) -> Result<Plan, BadJobFile> {
 ///
 /// # Errors
 /// As for [`parse`].
-pub fn parse_graph(source: &v1::PipelineSource) -> Result<Plan, BadJobFile> {
+pub fn parse_graph(source: &v1::PipelineSource) -> Result<Plan, JobFileError> {
     parse_again(source, Purpose::Graph)
 }
 
-fn parse_again(source: &v1::PipelineSource, purpose: Purpose) -> Result<Plan, BadJobFile> {
+fn parse_again(source: &v1::PipelineSource, purpose: Purpose) -> Result<Plan, JobFileError> {
     let dialect = if source.is_current_dialect { Dialect::Current } else { Dialect::Legacy };
     parse_in(&source.file, &source.params, dialect, purpose)
 }
@@ -210,7 +210,7 @@ fn parse_in(
     params: &BTreeMap<String, String>,
     dialect: Dialect,
     purpose: Purpose,
-) -> Result<Plan, BadJobFile> {
+) -> Result<Plan, JobFileError> {
     let Document { file, has_extensions } = read::read(text, "pipeline", dialect)?;
     let version = Version::read(file.version.as_ref(), dialect)?;
     let has_new_keys = file.version.is_some() || has_extensions || !file.labels.is_empty();
@@ -261,7 +261,7 @@ fn read_jobs<'a>(
     tables: Vec<Tree>,
     defaults: &'a JobFields,
     params: &'a Params,
-) -> Result<Vec<Job<'a>>, BadJobFile> {
+) -> Result<Vec<Job<'a>>, JobFileError> {
     if names.is_empty() {
         return Err(field_error("jobs", "expected at least one job"));
     }
@@ -286,7 +286,7 @@ fn read_jobs<'a>(
 
 /// Substitutes parameters in the pipeline's name. The result is sanitized and truncated, so that no parameter value
 /// makes the name invalid.
-fn name(written: String, params: &Params) -> Result<String, BadJobFile> {
+fn name(written: String, params: &Params) -> Result<String, JobFileError> {
     match Scope::from_params(params).text(&written) {
         Ok(name) if name.is_empty() => Ok(written),
         Ok(name) => {
@@ -297,12 +297,12 @@ fn name(written: String, params: &Params) -> Result<String, BadJobFile> {
     }
 }
 
-fn labels(written: &BTreeMap<String, Tree>, params: &Params) -> Result<BTreeMap<String, String>, BadJobFile> {
+fn labels(written: &BTreeMap<String, Tree>, params: &Params) -> Result<BTreeMap<String, String>, JobFileError> {
     let label = |(key, Tree(value)): (&String, &Tree)| {
         let value = scalar(value).and_then(|text| Scope::from_params(params).text(&text));
         Ok((key.clone(), value.map_err(|problem| field_error(format!("labels.{key}"), problem))?))
     };
-    let labels = written.iter().map(label).collect::<Result<_, BadJobFile>>()?;
+    let labels = written.iter().map(label).collect::<Result<_, JobFileError>>()?;
     validate::labels(&labels)?;
     Ok(labels)
 }
@@ -328,7 +328,7 @@ fn index_names<'a>(jobs: &'a [Job<'_>]) -> JobIndex<'a> {
 }
 
 /// Expands each combination of each job, and validates the resulting DAG.
-fn expand_jobs(jobs: &[Job<'_>], params: &Params, purpose: Purpose) -> Result<Vec<PlannedJob>, BadJobFile> {
+fn expand_jobs(jobs: &[Job<'_>], params: &Params, purpose: Purpose) -> Result<Vec<PlannedJob>, JobFileError> {
     let names = index_names(jobs);
     let combinations: Vec<_> =
         jobs.iter().flat_map(|job| job.combinations.iter().map(move |combination| (job, combination))).collect();
@@ -347,7 +347,7 @@ fn expand_jobs(jobs: &[Job<'_>], params: &Params, purpose: Purpose) -> Result<Ve
         declarations.push(declared);
         value_uses.extend(used.into_keys().map(|producer| ValueUse { consumer, producer }));
 
-        dependency_count += planned_job.needs.len();
+        dependency_count += planned_job.dependencies.len();
         if dependency_count > MAX_TOTAL_DEPENDENCIES {
             return Err(field_error("jobs", TOO_MANY_DEPENDENCIES));
         }

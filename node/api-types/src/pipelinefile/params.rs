@@ -9,11 +9,11 @@ use serde::Deserialize;
 use super::{
     budget::Budget,
     file::{field_error, scalar},
-    nearest::hint,
     schema::Scalar,
+    suggest::hint,
     version::Diagnostics,
 };
-use crate::jobfile::{BadJobFile, Dialect, unique::Tree, units};
+use crate::jobfile::{Dialect, JobFileError, unique::Tree, units};
 
 /// A parameter, whose value is chosen for each run.
 #[derive(Deserialize, JsonSchema)]
@@ -84,7 +84,7 @@ impl Param {
     ///
     /// # Errors
     /// The default or an allowed value is not a string, an integer or a boolean.
-    pub(super) fn to_proto(&self, name: &str) -> Result<TemplateParam, BadJobFile> {
+    pub(super) fn to_proto(&self, name: &str) -> Result<TemplateParam, JobFileError> {
         let text = |Tree(value): &Tree| scalar(value).map_err(|problem| field_error(format!("params.{name}"), problem));
         Ok(TemplateParam {
             name: name.to_owned(),
@@ -96,7 +96,7 @@ impl Param {
     }
 
     /// Returns the validated value of the parameter `name`: the `given` one, or else the default.
-    fn resolve(&self, name: &str, given: Option<&String>) -> Result<String, BadJobFile> {
+    fn resolve(&self, name: &str, given: Option<&String>) -> Result<String, JobFileError> {
         let field = format!("params.{name}");
         if !is_name(name) {
             return Err(field_error(field, EXPECTED_NAME));
@@ -119,7 +119,7 @@ impl Param {
     }
 
     /// Validates a value against the type and `one_of`, and returns it unchanged.
-    fn check(&self, field: &str, text: String) -> Result<String, BadJobFile> {
+    fn check(&self, field: &str, text: String) -> Result<String, JobFileError> {
         let canonical = self.kind.canonical(&text).map_err(|problem| field_error(field, problem))?;
         let allowed = self.one_of.iter().map(|Tree(value)| scalar(value)).collect::<Result<Vec<_>, _>>();
         let allowed = allowed.map_err(|problem| field_error(format!("{field}.one_of"), problem))?;
@@ -178,7 +178,7 @@ pub(super) fn values(
     given: &BTreeMap<String, String>,
     dialect: Dialect,
     diagnostics: Diagnostics,
-) -> Result<Params, BadJobFile> {
+) -> Result<Params, JobFileError> {
     if let Some(name) = given.keys().find(|name| !params.contains_key(*name)) {
         let hint = hint(name, params.keys().map(String::as_str));
         return Err(field_error(format!("params.{name}"), format!("expected a parameter of this file{hint}")));

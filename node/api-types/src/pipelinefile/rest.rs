@@ -2,10 +2,10 @@
 
 use std::{collections::BTreeMap, convert::Infallible};
 
-use hodei_state::condition::{Condition, Test};
+use hodei_state::condition::{Condition, Predicate};
 
 use super::{
-    Comparison, Plan, PlannedJob, When,
+    Comparison, Plan, PlannedJob, RunWhen,
     references::{self, Reference, Replacement},
 };
 
@@ -15,15 +15,15 @@ type ValuesByJob = BTreeMap<String, BTreeMap<String, String>>;
 impl Comparison {
     /// Evaluates the comparison for the upstream job's value. Returns `None` if there is neither a value nor a default.
     #[must_use]
-    pub fn holds(&self, value: Option<&str>) -> Option<bool> {
-        value.or(self.default.as_deref()).map(|value| (value == self.other) == self.is_equal)
+    pub fn evaluate(&self, value: Option<&str>) -> Option<bool> {
+        value.or(self.default.as_deref()).map(|value| (value == self.operand) == self.is_equal)
     }
 }
 
 impl Plan {
     /// Removes the jobs in `done` from the plan, and substitutes their values into the remaining jobs.
     #[must_use]
-    pub fn rest(self, done: &ValuesByJob) -> Self {
+    pub fn without_done(self, done: &ValuesByJob) -> Self {
         let names: Vec<_> = self.jobs.iter().map(|job| job.name.clone()).collect();
         let mut next = 0..;
         let new_positions: Vec<_> =
@@ -31,9 +31,9 @@ impl Plan {
 
         let mut jobs: Vec<_> = self.jobs.into_iter().filter(|job| !done.contains_key(&job.name)).collect();
         for job in &mut jobs {
-            job.needs = job.needs.iter().filter_map(|at| new_positions[*at as usize]).collect();
+            job.dependencies = job.dependencies.iter().filter_map(|at| new_positions[*at as usize]).collect();
             resolve_conditions(job, &names, &new_positions, done);
-            if job.when == When::Never {
+            if job.when == RunWhen::Never {
                 job.disable();
             }
             if job.uses_values {
@@ -58,14 +58,14 @@ fn resolve_conditions(job: &mut PlannedJob, names: &[String], new_positions: &[O
         // The upstream job has completed, so the comparison can be evaluated now.
         let upstream = &names[comparison.job as usize];
         let value = done[upstream].get(&comparison.key).map(String::as_str);
-        match comparison.holds(value) {
+        match comparison.evaluate(value) {
             Some(true) => {}
-            Some(false) if undecided.is_empty() => job.when = When::Never,
+            Some(false) if undecided.is_empty() => job.when = RunWhen::Never,
             // This value or a preceding one is missing. Leave the comparison to the core, so that only this job fails,
             // and only once it is ready to start.
             _ => {
-                let Comparison { key, default, is_equal, other, .. } = comparison;
-                let test = if is_equal { Test::Equal(other) } else { Test::NotEqual(other) };
+                let Comparison { key, default, is_equal, operand: other, .. } = comparison;
+                let test = if is_equal { Predicate::Equal(other) } else { Predicate::NotEqual(other) };
                 undecided.push(Condition::Value {
                     job: None,
                     key,

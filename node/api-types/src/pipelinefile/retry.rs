@@ -11,10 +11,10 @@
 //! | was undone by another job, such as a teardown, and a job that runs again needs it | are kept |
 //! | is a handler, and an ancestor or a job that it undoes runs again | are kept |
 //!
-//! Runs without [the rules for rollbacks](hodei_state::needs::ROLLBACK_LEVEL) use [`legacy_verdicts`] instead.
+//! Runs without [the rules for rollbacks](hodei_state::dependencies::ROLLBACK_LEVEL) use [`legacy_verdicts`] instead.
 
 use super::{
-    Plan, PlannedJob, Version, When, graph,
+    Plan, PlannedJob, RunWhen, Version, graph,
     undo::{self, Teardowns},
 };
 
@@ -63,7 +63,7 @@ fn with_ancestor(jobs: &[PlannedJob], order: &[usize], mut predicate: impl FnMut
     for &at in order {
         let job = &jobs[at];
         has_ancestor[at] =
-            (job.after_rest && rest_matches) || job.needs.iter().any(|parent| propagates[*parent as usize]);
+            (job.after_rest && rest_matches) || job.dependencies.iter().any(|parent| propagates[*parent as usize]);
         propagates[at] = predicate(at, has_ancestor[at]) || has_ancestor[at];
         rest_matches |= propagates[at] && !job.after_rest;
     }
@@ -80,7 +80,7 @@ fn with_descendant(jobs: &[PlannedJob], order: &[usize], predicate: impl Fn(usiz
         has_descendant[at] |= wildcard_job_matches && !job.after_rest;
         if has_descendant[at] || predicate(at) {
             wildcard_job_matches |= job.after_rest;
-            for parent in &job.needs {
+            for parent in &job.dependencies {
                 has_descendant[*parent as usize] = true;
             }
         }
@@ -162,7 +162,7 @@ fn initial_verdicts(jobs: &[PlannedJob], order: &[usize], history: &[JobHistory]
 fn repeat_handlers(jobs: &[PlannedJob], order: &[usize], undoes_any: &[bool], verdicts: &mut [Verdict]) -> bool {
     let mut is_changed = false;
     with_ancestor(jobs, order, |at, has_ancestor| {
-        let is_handler = jobs[at].handles_failure() || jobs[at].when == When::Always;
+        let is_handler = jobs[at].handles_failure() || jobs[at].when == RunWhen::Always;
         if undoes_any[at] || (has_ancestor && is_handler) {
             is_changed |= verdicts[at] == Verdict::Keep;
             verdicts[at] = Verdict::Repeat;
@@ -182,7 +182,7 @@ pub(super) fn legacy_verdicts(plan: &Plan, history: &[JobHistory]) -> Vec<Verdic
     let has_ancestor = with_ancestor(jobs, &graph::order(jobs), |at, _| is_undone[at] || !is_intact(&history[at]));
 
     let verdict = |at: usize| {
-        let is_handler = matches!(jobs[at].when, When::Failure | When::Always);
+        let is_handler = matches!(jobs[at].when, RunWhen::Failure | RunWhen::Always);
         if is_undone[at] || (has_ancestor[at] && (plan.version == Version::Second || is_handler)) {
             Verdict::Repeat
         } else if is_intact(&history[at]) && !(has_ancestor[at] && history[at].was_skipped) {

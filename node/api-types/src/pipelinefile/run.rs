@@ -9,23 +9,26 @@ use hodei_proto::v1::{JobSpec, JobValues, PipelineSource};
 use hodei_state::{
     State, agent,
     command::{CreatePipeline, Submission},
+    dependencies::{
+        self, ANCESTRY_LEVEL, Dependencies, ROLLBACK_LEVEL, RollbackTargets, SHARED_DEPENDENCIES_LEVEL,
+        ancestors_barrier, planned_job_id,
+    },
+    extensions::Extensions,
     ids::{JobId, PipelineId},
     job::{Job, JobState, Reason},
-    more::More,
-    needs::{self, ANCESTRY_LEVEL, Needs, ROLLBACK_LEVEL, SHARED_NEEDS_LEVEL, Undoes, ancestors_of, planned_job},
     pipeline::Pipeline,
 };
 
 use super::{
-    MAX_TOTAL_DEPENDENCIES, Plan, PlannedJob, TOO_MANY_DEPENDENCIES, Version, When,
+    MAX_TOTAL_DEPENDENCIES, Plan, PlannedJob, RunWhen, TOO_MANY_DEPENDENCIES, Version,
     file::field_error,
     graph,
     retry::{self, JobHistory, Verdict},
     undo,
 };
 use crate::{
-    convert::{files, from_proto::Bad, limits::stored_name},
-    jobfile::BadJobFile,
+    convert::{files, from_proto::FieldError, limits::stored_name},
+    jobfile::JobFileError,
 };
 
 #[derive(Clone, Debug)]
@@ -37,7 +40,7 @@ pub struct Run {
     /// The names of the jobs that a user had held in the previous run.
     pub held: Vec<String>,
     /// The names of the handlers that ran in the previous run and have no `undoes` key.
-    pub unclear_handlers: Vec<String>,
+    pub handlers_without_undoes: Vec<String>,
     /// Whether the run follows the rules of [`ROLLBACK_LEVEL`], provided that the cluster has that level.
     has_rollback_rules: bool,
     /// The names of all jobs of the complete plan. The positions in `undoes` index this list.
@@ -46,7 +49,7 @@ pub struct Run {
     /// The arrays that are resumed, by name, each with the earlier array whose successful tasks it inherits.
     resumes: BTreeMap<String, JobId>,
     /// The jobs of earlier runs whose results this run inherits, by name.
-    taken_over: BTreeMap<String, JobId>,
+    inherited: BTreeMap<String, JobId>,
 }
 
 impl Run {
@@ -54,7 +57,7 @@ impl Run {
     ///
     /// # Errors
     /// There are too many dependencies.
-    pub fn new(mut plan: Plan, source: PipelineSource) -> Result<Self, BadJobFile> {
+    pub fn new(mut plan: Plan, source: PipelineSource) -> Result<Self, JobFileError> {
         let all_names = plan.jobs.iter().map(|job| job.name.clone()).collect();
         if source.done.iter().any(|bits| *bits != 0) {
             bypass_done_jobs(&mut plan.jobs, &source)?;
@@ -62,13 +65,13 @@ impl Run {
                 plan.jobs.iter().enumerate().filter(|(at, _)| has_bit(&source.done, *at)).map(|(_, job)| &job.name);
             let values = |job: &String| source.values.get(job).map(|values| values.values.clone()).unwrap_or_default();
             let done = done.map(|job| (job.clone(), values(job))).collect();
-            plan = plan.rest(&done);
+            plan = plan.without_done(&done);
         }
 
         plan.labels.extend(source.labels.clone());
         for job in &mut plan.jobs {
             add_env(&mut job.spec, &source.env);
-            if job.when != When::Never {
+            if job.when != RunWhen::Never {
                 files::add_bundles(&mut job.spec, &source.bundles);
             }
             // Drop the limits that the pipeline holds, or the job would wait for its own pipeline.
@@ -81,10 +84,10 @@ impl Run {
             plan,
             source,
             held: Vec::new(),
-            unclear_handlers: Vec::new(),
+            handlers_without_undoes: Vec::new(),
             retry_of: None,
             resumes: BTreeMap::new(),
-            taken_over: BTreeMap::new(),
+            inherited: BTreeMap::new(),
         })
     }
 
@@ -92,7 +95,7 @@ impl Run {
     ///
     /// # Errors
     /// As for [`Run::new`].
-    pub fn retry_all(state: &State, of: PipelineId, plan: Plan, source: PipelineSource) -> Result<Self, BadJobFile> {
+    pub fn retry_all(state: &State, of: PipelineId, plan: Plan, source: PipelineSource) -> Result<Self, JobFileError> {
         let source = PipelineSource {
             done: Vec::new(),
             values: BTreeMap::new(),
@@ -107,13 +110,13 @@ impl Run {
     ///
     /// # Errors
     /// As for [`Run::new`].
-    pub fn retry(state: &State, of: PipelineId, plan: Plan, mut source: PipelineSource) -> Result<Self, BadJobFile> {
+    pub fn retry(state: &State, of: PipelineId, plan: Plan, mut source: PipelineSource) -> Result<Self, JobFileError> {
         let has_rollback_rules = state.pipeline(of).is_some_and(Pipeline::has_rollback_rules);
-        let mut taken_over: BTreeMap<_, _> = state.taken_over(of).map(|(job, name)| (name, job)).collect();
+        let mut taken_over: BTreeMap<_, _> = state.inherited_outputs(of).map(|(job, name)| (name, job)).collect();
 
         // Find each job in the previous run, and its latest instance, which may be inherited from an earlier run.
         let previous_job =
-            |at: usize| state.job(planned_job(of, &plan.jobs[at].name)).filter(|_| !has_bit(&source.done, at));
+            |at: usize| state.job(planned_job_id(of, &plan.jobs[at].name)).filter(|_| !has_bit(&source.done, at));
         let previous_jobs: Vec<_> = (0..plan.jobs.len()).map(previous_job).collect();
         let latest = |at: usize| {
             previous_jobs[at].map(|previous| previous.id).or_else(|| taken_over.get(&plan.jobs[at].name).copied())
@@ -150,8 +153,8 @@ impl Run {
             // The job runs again.
             source.values.remove(&job.name);
             taken_over.remove(&job.name);
-            let hold = previous.and_then(|previous| state.terms(previous)?.hold);
-            if hold.is_some_and(|hold| !hold.is_of_restore()) {
+            let hold = previous.and_then(|previous| state.job_options(previous)?.hold);
+            if hold.is_some_and(|hold| !hold.is_from_restore()) {
                 held.push(job.name.clone());
             }
             if verdicts[at] == Verdict::Resume
@@ -172,7 +175,13 @@ impl Run {
         }
 
         let unclear_handlers = find_handlers_without_undoes(&plan.jobs, &history, has_rollback_rules);
-        Ok(Self { held, unclear_handlers, resumes, taken_over, ..Self::new(plan, source)?.into_retry_of(state, of) })
+        Ok(Self {
+            held,
+            handlers_without_undoes: unclear_handlers,
+            resumes,
+            inherited: taken_over,
+            ..Self::new(plan, source)?.into_retry_of(state, of)
+        })
     }
 
     /// Marks the run as a retry of the pipeline `of`, whose rollback rules it keeps.
@@ -182,15 +191,21 @@ impl Run {
     }
 
     /// The jobs and arrays of earlier runs whose results this run inherits.
-    pub fn taken_over(&self) -> impl Iterator<Item = JobId> {
-        self.taken_over.values().chain(self.resumes.values()).copied()
+    pub fn inherited_jobs(&self) -> impl Iterator<Item = JobId> {
+        self.inherited.values().chain(self.resumes.values()).copied()
     }
 
     /// The command that creates the pipeline in a cluster of this feature level.
     #[must_use]
-    pub fn creation(&self, pipeline: PipelineId, key: Option<String>, digest: [u8; 32], level: u32) -> CreatePipeline {
+    pub fn create_command(
+        &self,
+        pipeline: PipelineId,
+        key: Option<String>,
+        digest: [u8; 32],
+        level: u32,
+    ) -> CreatePipeline {
         let Plan { name, description, labels, limits, .. } = &self.plan;
-        let mut extensions = More::default().with(CreatePipeline::PLANNED, &self.retry_of);
+        let mut extensions = Extensions::default().with(CreatePipeline::PLANNED, &self.retry_of);
         if level >= ANCESTRY_LEVEL {
             extensions = extensions.with(CreatePipeline::ANCESTRY, &());
         }
@@ -210,18 +225,19 @@ impl Run {
         }
 
         let description = Some(description.clone()).filter(|text| !text.is_empty());
-        CreatePipeline { pipeline, name: name.clone(), description, idempotency_key: key, digest, more: extensions }
+        CreatePipeline { pipeline, name: name.clone(), description, idempotency_key: key, digest, extensions }
     }
 
     /// The submissions of the jobs, for a cluster of this feature level.
     ///
     /// # Errors
     /// The first invalid field.
-    pub fn submissions(&self, pipeline: PipelineId, level: u32) -> Result<Vec<Submission>, Bad> {
+    pub fn submissions(&self, pipeline: PipelineId, level: u32) -> Result<Vec<Submission>, FieldError> {
         let uses_values = uses_values(&self.plan);
-        let ids: Vec<_> = self.plan.jobs.iter().map(|job| planned_job(pipeline, &job.name)).collect();
+        let ids: Vec<_> = self.plan.jobs.iter().map(|job| planned_job_id(pipeline, &job.name)).collect();
         let id_at = |at: u32| ids.get(at as usize).copied().unwrap_or_default();
-        let id_by_name = |name: &str| self.taken_over.get(name).copied().unwrap_or_else(|| planned_job(pipeline, name));
+        let id_by_name =
+            |name: &str| self.inherited.get(name).copied().unwrap_or_else(|| planned_job_id(pipeline, name));
         let are_lists_small = undo::are_lists_small(&self.plan.jobs);
         let has_rollback_rules = self.has_rollback_rules && level >= ROLLBACK_LEVEL;
 
@@ -230,15 +246,15 @@ impl Run {
         for (job, &id) in self.plan.jobs.iter().zip(&ids) {
             let mut submission = job
                 .submission(id, &id_at, &id_by_name)
-                .map_err(|error| Bad::new(format!("jobs.{}.{}", job.name, error.field), error.expected))?;
+                .map_err(|error| FieldError::new(format!("jobs.{}.{}", job.name, error.field), error.expected))?;
             if uses_values {
                 agent::require(&mut submission.job.spec.extras.get_or_insert_default().constraints, agent::VALUES);
             }
 
             // Jobs with identical dependencies share the rows of the first such job.
             let mut dependencies = dependencies_of(job, id_at);
-            let first = *first_by_dependencies.entry((&job.needs, job.after_rest)).or_insert(id);
-            if first != id && level >= SHARED_NEEDS_LEVEL {
+            let first = *first_by_dependencies.entry((&job.dependencies, job.after_rest)).or_insert(id);
+            if first != id && level >= SHARED_DEPENDENCIES_LEVEL {
                 share_dependencies(&mut dependencies.jobs, first, &submission);
             }
 
@@ -246,7 +262,7 @@ impl Run {
             let undoes = if has_rollback_rules { self.undoes(pipeline, job, are_lists_small) } else { None };
             submissions.push(Submission {
                 pipeline: Some(pipeline),
-                needs: Some(dependencies),
+                dependencies: Some(dependencies),
                 undoes,
                 resumes,
                 ..submission
@@ -257,17 +273,17 @@ impl Run {
 
     /// The jobs that a rollback undoes; `None` if `job` is not a rollback. If the list cannot be stored, the rollback
     /// is assumed to have something to undo.
-    fn undoes(&self, pipeline: PipelineId, job: &PlannedJob, can_store_list: bool) -> Option<Undoes> {
+    fn undoes(&self, pipeline: PipelineId, job: &PlannedJob, can_store_list: bool) -> Option<RollbackTargets> {
         if !job.handles_failure() || job.undone().next().is_none() {
             return None;
         }
         if !can_store_list {
-            return Some(Undoes { jobs: Vec::new(), has_earlier_work: true });
+            return Some(RollbackTargets { jobs: Vec::new(), has_earlier_work: true });
         }
 
         let in_this_run = job.undone().filter(|at| !has_bit(&self.source.done, *at));
-        Some(Undoes {
-            jobs: in_this_run.map(|at| planned_job(pipeline, &self.all_names[at])).collect(),
+        Some(RollbackTargets {
+            jobs: in_this_run.map(|at| planned_job_id(pipeline, &self.all_names[at])).collect(),
             has_earlier_work: job.undone().any(|at| has_bit(&self.source.started, at)),
         })
     }
@@ -276,8 +292,8 @@ impl Run {
 /// The names of the handlers that ran and may have undone something, but have no `undoes` key.
 fn find_handlers_without_undoes(jobs: &[PlannedJob], history: &[JobHistory], has_rollback_rules: bool) -> Vec<String> {
     let lacks_undoes = |job: &PlannedJob| {
-        let may_undo = job.when == When::Always || job.is_handler_step;
-        job.undoes.is_none() && (job.when == When::Failure || (may_undo && !has_rollback_rules))
+        let may_undo = job.when == RunWhen::Always || job.is_handler_step;
+        job.undoes.is_none() && (job.when == RunWhen::Failure || (may_undo && !has_rollback_rules))
     };
     let handlers = jobs.iter().zip(history).filter(|(job, history)| history.has_run && lacks_undoes(job));
     handlers.map(|(job, _)| job.name.clone()).collect()
@@ -302,7 +318,8 @@ fn job_history(
     // Under the rollback rules, a retry may also inherit an allowed failure, so the outputs of failed jobs count too.
     let has_lost_outputs = |job| {
         let lacks_any = || state.outputs(job, None).any(|output| state.is_bundle_lost(&output.bundle.digest));
-        state.outputs_to_remake(job).next().is_some() || (has_rollback_rules && state.lacks_bundles() && lacks_any())
+        state.outputs_to_recreate(job).next().is_some()
+            || (has_rollback_rules && state.has_lost_bundles() && lacks_any())
     };
 
     JobHistory {
@@ -341,13 +358,13 @@ fn bits(jobs: usize, is_set: impl Fn(usize) -> bool) -> Vec<u8> {
 
 /// Replaces each dependency on a completed job by that job's own dependencies. This preserves the order of the other
 /// jobs when the completed ones are removed.
-fn bypass_done_jobs(jobs: &mut [PlannedJob], source: &PipelineSource) -> Result<(), BadJobFile> {
+fn bypass_done_jobs(jobs: &mut [PlannedJob], source: &PipelineSource) -> Result<(), JobFileError> {
     let mut dependency_count = 0;
     for at in graph::order(jobs) {
         let mut needs = BTreeSet::new();
-        for parent in &jobs[at].needs {
+        for parent in &jobs[at].dependencies {
             if has_bit(&source.done, *parent as usize) {
-                needs.extend(&jobs[*parent as usize].needs);
+                needs.extend(&jobs[*parent as usize].dependencies);
             } else {
                 needs.insert(*parent);
             }
@@ -357,7 +374,7 @@ fn bypass_done_jobs(jobs: &mut [PlannedJob], source: &PipelineSource) -> Result<
         if dependency_count > MAX_TOTAL_DEPENDENCIES {
             return Err(field_error("jobs", TOO_MANY_DEPENDENCIES));
         }
-        jobs[at].needs = needs.into_iter().collect();
+        jobs[at].dependencies = needs.into_iter().collect();
     }
     Ok(())
 }
@@ -372,24 +389,24 @@ fn uses_values(plan: &Plan) -> bool {
 fn share_dependencies(needs: &mut Vec<JobId>, first: JobId, submission: &Submission) {
     let inputs = submission.files.iter().flat_map(|files| &files.inputs).map(|input| input.job);
     let shared: BTreeSet<_> =
-        inputs.filter(|job| needs.binary_search(job).is_ok()).chain([ancestors_of(first)]).collect();
+        inputs.filter(|job| needs.binary_search(job).is_ok()).chain([ancestors_barrier(first)]).collect();
     if shared.len() < needs.len() {
         *needs = shared.into_iter().collect();
     }
 }
 
-fn dependencies_of(job: &PlannedJob, id: impl Fn(u32) -> JobId) -> Needs {
-    let mut jobs: Vec<_> = job.needs.iter().map(|at| id(*at)).collect();
+fn dependencies_of(job: &PlannedJob, id: impl Fn(u32) -> JobId) -> Dependencies {
+    let mut jobs: Vec<_> = job.dependencies.iter().map(|at| id(*at)).collect();
     jobs.sort_unstable();
-    let comparisons = job.comparisons.iter().map(|comparison| needs::Comparison {
+    let comparisons = job.comparisons.iter().map(|comparison| dependencies::Comparison {
         job: id(comparison.job),
         key: comparison.key.clone(),
         default: comparison.default.clone(),
         is_equal: comparison.is_equal,
-        other: comparison.other.clone(),
+        operand: comparison.operand.clone(),
     });
 
-    Needs {
+    Dependencies {
         jobs,
         after_rest: job.after_rest,
         when: job.when,

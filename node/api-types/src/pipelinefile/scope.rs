@@ -9,9 +9,9 @@ use std::{
 use super::{
     budget::Cost,
     matrix::{Combination, Variable},
-    nearest::hint,
     params::Params,
     references::{self, Reference, Replacement},
+    suggest::hint,
 };
 
 /// The values that are known while the file is expanded: parameters and matrix values.

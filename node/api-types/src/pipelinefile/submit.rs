@@ -6,13 +6,13 @@ use hodei_state::{
     codec,
     command::Submission,
     condition::Condition,
+    dependencies::{self, Dependencies, MAX_DEPENDENCIES, RunWhen, planned_job_id},
     ids::{JobId, PipelineId},
-    needs::{self, MAX_NEEDS, Needs, When, planned_job},
     spec::Body,
 };
 
 use super::{PlannedJob, references};
-use crate::convert::{from_proto::Bad, submissions};
+use crate::convert::{from_proto::FieldError, submissions};
 
 impl PlannedJob {
     /// Whether the job or its `if` refers to values of other jobs.
@@ -29,7 +29,7 @@ impl PlannedJob {
         let files = files.map(|files| JobFiles { outputs: files.outputs, ..JobFiles::default() });
         self.spec = JobSpec { name, command, env, labels, array, working_directory, files, ..JobSpec::default() };
 
-        self.when = When::Never;
+        self.when = RunWhen::Never;
         self.comparisons = Vec::new();
         self.condition = None;
     }
@@ -44,7 +44,7 @@ impl PlannedJob {
         id: JobId,
         id_at: &dyn Fn(u32) -> JobId,
         id_by_name: &dyn Fn(&str) -> JobId,
-    ) -> Result<Submission, Bad> {
+    ) -> Result<Submission, FieldError> {
         let mut spec = self.spec.clone();
         for input in spec.files.iter_mut().flat_map(|files| &mut files.inputs) {
             input.job_id = id_by_name(&input.job_id).to_string();
@@ -72,29 +72,32 @@ impl PlannedJob {
     }
 
     /// Performs all validation of the job that does not depend on the cluster's state.
-    pub(super) fn check(&self) -> Result<(), Bad> {
+    pub(super) fn check(&self) -> Result<(), FieldError> {
         let id = self.sample_id();
         self.submission(id, &|_| id, &|_| id)?;
-        self.check_needs()
+        self.check_dependencies()
     }
 
     fn sample_id(&self) -> JobId {
         // Use a nonzero timestamp. Otherwise the id would be encoded shorter than a real one, which affects size
         // limits.
-        planned_job(PipelineId(1 << 120), &self.name)
+        planned_job_id(PipelineId(1 << 120), &self.name)
     }
 
-    pub(super) fn check_needs(&self) -> Result<(), Bad> {
+    pub(super) fn check_dependencies(&self) -> Result<(), FieldError> {
         let id = self.sample_id();
-        if self.needs.len() > MAX_NEEDS {
-            return Err(Bad::new("depends_on", "at most 1,000 jobs"));
+        if self.dependencies.len() > MAX_DEPENDENCIES {
+            return Err(FieldError::new("depends_on", "at most 1,000 jobs"));
         }
 
         let comparisons = self.comparisons.iter().cloned().map(|comparison| {
-            let super::Comparison { job: _, key, default, is_equal, other } = comparison;
-            needs::Comparison { job: id, key, default, is_equal, other }
+            let super::Comparison { job: _, key, default, is_equal, operand: other } = comparison;
+            dependencies::Comparison { job: id, key, default, is_equal, operand: other }
         });
-        Ok(needs::check_needs(&Needs { comparisons: comparisons.collect(), ..Needs::default() }, id)?)
+        Ok(dependencies::validate_dependencies(
+            &Dependencies { comparisons: comparisons.collect(), ..Dependencies::default() },
+            id,
+        )?)
     }
 }
 

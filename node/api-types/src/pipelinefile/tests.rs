@@ -75,17 +75,17 @@ fn map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
     pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
 }
 
-fn read(text: &str) -> Result<Plan, BadJobFile> {
+fn read(text: &str) -> Result<Plan, JobFileError> {
     parse(text, &BTreeMap::new())
 }
 
 /// A pipeline with these jobs, in JSON.
-fn with_jobs(jobs: &Value) -> Result<Plan, BadJobFile> {
+fn with_jobs(jobs: &Value) -> Result<Plan, JobFileError> {
     read(&json!({ "name": "a", "jobs": jobs }).to_string())
 }
 
 /// A job that runs after one that is called `build`.
-fn with_job(job: &Value) -> Result<PlannedJob, BadJobFile> {
+fn with_job(job: &Value) -> Result<PlannedJob, JobFileError> {
     with_jobs(&json!({ "build": { "run": "make" }, "test": job })).map(|mut plan| plan.jobs.remove(1))
 }
 
@@ -103,20 +103,20 @@ fn a_pipeline_is_the_same_in_all_formats() {
     assert_eq!(read(&json.to_string()).unwrap(), plan);
     assert_eq!(read(YAML).unwrap(), plan);
 
-    let shown = plan.jobs.iter().map(|job| (job.name.as_str(), &job.needs[..], job.when));
+    let shown = plan.jobs.iter().map(|job| (job.name.as_str(), &job.dependencies[..], job.when));
     assert_eq!(
         shown.collect::<Vec<_>>(),
         [
-            ("build", &[][..], When::Success),
-            ("cleanup", &[], When::Always),
-            ("image/x86_64", &[0], When::Success),
-            ("image/aarch64", &[0], When::Success),
-            ("publish", &[2, 3, 5], When::Never),
-            ("test", &[0], When::Success),
+            ("build", &[][..], RunWhen::Success),
+            ("cleanup", &[], RunWhen::Always),
+            ("image/x86_64", &[0], RunWhen::Success),
+            ("image/aarch64", &[0], RunWhen::Success),
+            ("publish", &[2, 3, 5], RunWhen::Never),
+            ("test", &[0], RunWhen::Success),
         ]
     );
     assert!(plan.jobs.iter().all(|job| job.spec.name == job.name));
-    assert!(plan.jobs.iter().all(|job| (job.spec.timeout_ms == 3_600_000) == (job.when != When::Never)));
+    assert!(plan.jobs.iter().all(|job| (job.spec.timeout_ms == 3_600_000) == (job.when != RunWhen::Never)));
     assert!(plan.jobs.iter().all(|job| job.after_rest == (job.name == "cleanup")));
     assert!(plan.jobs.iter().all(|job| job.uses_values == (job.name == "publish")));
     assert_eq!(plan.jobs[3].spec.resources.as_ref().unwrap().architecture, "aarch64");
@@ -124,7 +124,7 @@ fn a_pipeline_is_the_same_in_all_formats() {
     assert_eq!(script(&plan.jobs[5]), "./check \"$HODEI_TASK_ID\"");
 
     let stable = parse(TOML, &map(&[("channel", "stable")])).unwrap();
-    assert_eq!(stable.jobs[4].when, When::Success);
+    assert_eq!(stable.jobs[4].when, RunWhen::Success);
 }
 
 #[test]
@@ -268,11 +268,11 @@ fn conditions_compare_texts() {
         let key = "v".to_owned();
         let default = default.map(str::to_owned);
         let other = other.to_owned();
-        vec![Comparison { job: 0, key, default, is_equal, other }]
+        vec![Comparison { job: 0, key, default, is_equal, operand }]
     };
-    assert_eq!(when(json!("failure")), Ok((When::Failure, vec![])));
-    assert_eq!(when(json!("${build.v} == '1 2'")), Ok((When::Success, compared(None, true, "1 2"))));
-    assert_eq!(when(json!(["always", "\"\" != ${build.v:-x}"])), Ok((When::Always, compared(Some("x"), false, ""))));
+    assert_eq!(when(json!("failure")), Ok((RunWhen::Failure, vec![])));
+    assert_eq!(when(json!("${build.v} == '1 2'")), Ok((RunWhen::Success, compared(None, true, "1 2"))));
+    assert_eq!(when(json!(["always", "\"\" != ${build.v:-x}"])), Ok((RunWhen::Always, compared(Some("x"), false, ""))));
     for (condition, expected) in [
         (json!(["always", "failure"]), "if[1]: expected only one of success, failure and always"),
         (json!("channel == stable"), "if: expected success, failure, always or a comparison such as ${params"),
@@ -316,10 +316,10 @@ fn values_of_earlier_jobs_are_filled_in_later() {
     assert_eq!(missing, "job build did not write the value v");
 
     let done = |values: &[(&str, &str)]| [("build".to_owned(), map(values))].into();
-    let rest = plan.clone().rest(&done(&[("v", "1.4")]));
-    assert_eq!((rest.jobs.len(), rest.jobs[0].uses_values, &rest.jobs[0].needs[..]), (1, false, &[][..]));
+    let rest = plan.clone().without_done(&done(&[("v", "1.4")]));
+    assert_eq!((rest.jobs.len(), rest.jobs[0].uses_values, &rest.jobs[0].dependencies[..]), (1, false, &[][..]));
     assert_eq!(rest.jobs[0].spec.env["C"], "${build.secret}");
-    let mut rest = plan.rest(&done(&[]));
+    let mut rest = plan.without_done(&done(&[]));
     let missing = fill_values(&mut rest.jobs[0].spec, &|_, _| None).unwrap_err();
     assert_eq!(missing, "job build did not write the value v", "as in the first run");
 }
@@ -327,8 +327,8 @@ fn values_of_earlier_jobs_are_filled_in_later() {
 #[test]
 fn a_value_that_is_missing_in_a_retry_fails_only_the_job_that_compares_it() {
     let jobs = json!({ "a": { "run": "x" }, "b": { "run": "x", "depends_on": "a", "if": "${a.v} == 1" } });
-    let rest = with_jobs(&jobs).unwrap().rest(&[("a".to_owned(), map(&[]))].into());
-    let holds = rest.jobs[0].condition.as_ref().unwrap().holds(&|_, _| None);
+    let rest = with_jobs(&jobs).unwrap().without_done(&[("a".to_owned(), map(&[]))].into());
+    let holds = rest.jobs[0].condition.as_ref().unwrap().evaluate(&|_, _| None);
     assert_eq!(holds, Err("an earlier job wrote no value v".to_owned()));
 }
 
@@ -352,10 +352,10 @@ fn the_rest_keeps_its_order() {
         "d": { "run": "x", "depends_on": "a", "if": "${a.v} != 1" },
     });
     let done = [("a".to_owned(), map(&[("v", "1")]))].into();
-    let rest = with_jobs(&jobs).unwrap().rest(&done);
+    let rest = with_jobs(&jobs).unwrap().without_done(&done);
     let [b, c, d] = &rest.jobs[..] else { panic!("{rest:?}") };
-    assert_eq!((&b.needs[..], &c.needs[..], &d.needs[..]), (&[][..], &[0][..], &[][..]));
-    assert_eq!((c.when, c.comparisons.len(), c.comparisons[0].job, d.when), (When::Success, 1, 0, When::Never));
+    assert_eq!((&b.dependencies[..], &c.dependencies[..], &d.dependencies[..]), (&[][..], &[0][..], &[][..]));
+    assert_eq!((c.when, c.comparisons.len(), c.comparisons[0].job, d.when), (RunWhen::Success, 1, 0, RunWhen::Never));
     let mut spec = c.spec.clone();
     fill_values(&mut spec, &|job, _| Some(job.to_owned())).unwrap();
     assert_eq!(spec.env, map(&[("A", "1${"), ("B", "b")]));
@@ -380,7 +380,7 @@ fn a_long_chain_is_read() {
         jobs[format!("j{at:05}")] = json!({ "run": "x", "depends_on": format!("j{:05}", at - 1), "env": env });
     }
     let last = with_jobs(&jobs).unwrap().jobs.remove(9_999);
-    assert_eq!((&last.needs[..], last.spec.env["A"].as_str()), (&[9_998][..], "${j00000.v} ${j09997.v}"));
+    assert_eq!((&last.dependencies[..], last.spec.env["A"].as_str()), (&[9_998][..], "${j00000.v} ${j09997.v}"));
     jobs["j00000"] = json!({ "run": "x", "depends_on": "j09999" });
     let said = with_jobs(&jobs).unwrap_err().to_string();
     assert!(said.ends_with(" → … → j00000"), "{said}");

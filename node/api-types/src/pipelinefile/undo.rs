@@ -4,9 +4,9 @@
 
 use std::collections::BTreeSet;
 
-use hodei_state::needs::MAX_UNDONE;
+use hodei_state::dependencies::MAX_UNDONE;
 
-use super::{MAX_TOTAL_DEPENDENCIES, PlannedJob, When};
+use super::{MAX_TOTAL_DEPENDENCIES, PlannedJob, RunWhen};
 
 /// The maximum number of edges that [`Teardowns`] traverses for one retry. After that, every torn-down job counts as
 /// needed.
@@ -15,7 +15,7 @@ const MAX_EDGES_VISITED: usize = 20_000_000;
 impl PlannedJob {
     /// Whether the job is a `failure` handler or a step of one.
     pub(super) fn handles_failure(&self) -> bool {
-        self.when == When::Failure || self.is_handler_step
+        self.when == RunWhen::Failure || self.is_handler_step
     }
 
     /// The jobs that this job undoes, as positions in the complete plan. There may be duplicates.
@@ -83,7 +83,7 @@ impl<'a> Teardowns<'a> {
         let mut children = parents.clone();
         for (at, job) in jobs.iter().enumerate() {
             let barrier_edge = if job.after_rest { (rest, at) } else { (at, rest) };
-            for (parent, child) in job.needs.iter().map(|parent| (*parent as usize, at)).chain([barrier_edge]) {
+            for (parent, child) in job.dependencies.iter().map(|parent| (*parent as usize, at)).chain([barrier_edge]) {
                 parents[child].push(parent);
                 children[parent].push(child);
             }
@@ -111,7 +111,8 @@ impl<'a> Teardowns<'a> {
         // A descendant needs the setup if a teardown waits for it, or if it depends on the setup directly and does not
         // come after a teardown.
         let needs_setup = |at: &usize| {
-            let is_direct_dependent = !after.contains(at) && self.jobs[*at].named_needs.contains(&(setup as u32));
+            let is_direct_dependent =
+                !after.contains(at) && self.jobs[*at].declared_dependencies.contains(&(setup as u32));
             !teardowns.contains(at) && (before.contains(at) || is_direct_dependent)
         };
         descendants.into_iter().filter(|at| *at < self.jobs.len() && runs_again(*at)).any(|at| needs_setup(&at))

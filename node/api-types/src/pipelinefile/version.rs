@@ -7,7 +7,7 @@ use std::{
 };
 
 use super::file::{field_error, scalar};
-use crate::jobfile::{BadJobFile, Dialect, unique::Tree};
+use crate::jobfile::{Dialect, JobFileError, unique::Tree};
 
 /// The feature level from which all nodes read version 2, `labels`, `x-…` and `matches`.
 pub(super) const LEVEL: u32 = 5;
@@ -23,7 +23,7 @@ pub enum Version {
 }
 
 impl Version {
-    pub(super) fn read(written: Option<&Tree>, dialect: Dialect) -> Result<Self, BadJobFile> {
+    pub(super) fn read(written: Option<&Tree>, dialect: Dialect) -> Result<Self, JobFileError> {
         match written.map(|Tree(value)| scalar(value).unwrap_or_default()).as_deref() {
             None => Ok(Self::First),
             Some("1") if dialect == Dialect::Current => Ok(Self::First),
@@ -57,7 +57,7 @@ impl Diagnostics {
     }
 
     /// Reports a questionable value: as an error in version 2, and as a warning in version 1.
-    pub(super) fn reject_or_warn(&self, field: String, written: &str, expected: &str) -> Result<(), BadJobFile> {
+    pub(super) fn reject_or_warn(&self, field: String, written: &str, expected: &str) -> Result<(), JobFileError> {
         if self.version == Version::Second {
             return Err(field_error(field, expected));
         }

@@ -5,13 +5,13 @@
 
 use std::io::{self, IsTerminal as _};
 
-use hodei_client::pki::person::Person;
+use hodei_client::pki::user::UserIdentity;
 use hodei_proto::v1::Identity;
 use tokio::task::spawn_blocking;
 
 use crate::{Global, exit::Failure, identity::Target, output};
 
-pub fn can_ask() -> bool {
+pub fn can_prompt() -> bool {
     io::stdin().is_terminal() && io::stderr().is_terminal()
 }
 
@@ -20,7 +20,7 @@ pub fn can_ask() -> bool {
 /// # Errors
 /// The user was asked and did not confirm.
 pub async fn cancel(global: &Global, target: &str, owner: Option<&Identity>) -> Result<(), Failure> {
-    let caller = Person::read(&Target::resolve(global)?.identity)?.subject()?.caller;
+    let caller = UserIdentity::read(&Target::resolve(global)?.identity)?.subject()?.caller;
     let own_id = caller.user().map(|user| user.to_string());
     let Some(owner) = owner.filter(|owner| Some(&owner.id) != own_id.as_ref()) else { return Ok(()) };
 

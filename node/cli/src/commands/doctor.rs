@@ -1,7 +1,7 @@
 //! `doctor`.
 
 use hodei_api_types::json::Finding;
-use hodei_client::pki::person::Person;
+use hodei_client::pki::user::UserIdentity;
 use hodei_proto::v1::{self, ListFindingsRequest};
 use serde::Serialize;
 
@@ -53,7 +53,7 @@ impl Output for Findings {
 
 impl Findings {
     pub async fn fetch(global: &Global) -> Result<Self, Failure> {
-        let answer = global.client()?.read_sound(&ListFindingsRequest {}, is_healthy).await?;
+        let answer = global.client()?.read_from_healthy_node(&ListFindingsRequest {}, is_healthy).await?;
         Ok(Self { answered_by: answer.answered_by, findings: answer.findings.iter().map(Finding::from).collect() })
     }
 }
@@ -81,7 +81,7 @@ impl Args {
 
 /// A finding if the user's certificate expires soon. Nodes cannot report this, because only the client has the file.
 fn expiry_finding(global: &Global) -> Option<Finding> {
-    let identity = Person::read(&Target::resolve(global).ok()?.identity).ok()?;
+    let identity = UserIdentity::read(&Target::resolve(global).ok()?.identity).ok()?;
     let days = identity.seconds_left().div_euclid(86_400);
     (days < EXPIRY_WARNING_DAYS).then(|| {
         Finding::from(&v1::Finding {

@@ -18,7 +18,7 @@ use std::{
 
 use hodei_api_types::json;
 use hodei_client::{
-    enrol::{self, Admitted, Refused},
+    enroll::{self, CompletedEnrollment, EnrollmentError},
     files::Files,
     pki::subject::Subject,
 };
@@ -33,7 +33,7 @@ use crate::{
     output::{self, Output},
 };
 
-const FILES: enrol::EnrolmentFiles = enrol::EnrolmentFiles { key: "key.pem", memo: "enrolment.toml" };
+const FILES: enroll::EnrollmentFiles = enroll::EnrollmentFiles { key: "key.pem", nonce: "enrolment.toml" };
 const CERTIFICATE: &str = "cert.pem";
 const CA_BUNDLE: &str = "ca.pem";
 
@@ -75,7 +75,7 @@ impl Output for Enrolled {
     }
 
     fn json(&self) -> impl Serialize {
-        json::Enrolled {
+        json::EnrolledIdentity {
             cluster_id: self.subject.cluster.to_string(),
             role: hodei_client::pki::subject::role(self.subject.caller).as_str(),
             id: self.subject.caller.to_string().rsplit('/').next().unwrap_or_default().to_owned(),
@@ -108,7 +108,7 @@ impl Args {
         };
         let directory = IdentityDirectory::open(&path)?;
 
-        let admitted = enrol::exchange(&directory.files, FILES, &addresses, &token, "", global.request_timeout).await;
+        let admitted = enroll::exchange(&directory.files, FILES, &addresses, &token, "", global.request_timeout).await;
         let admitted = match admitted {
             Ok(admitted) => admitted,
             Err(refused) => return directory.abort(refused),
@@ -132,9 +132,9 @@ impl Args {
 
 /// The servers that the user named, followed by all other members, so that the user can reach the cluster if a node
 /// fails.
-fn servers(named: Vec<String>, admitted: &Admitted) -> Vec<String> {
+fn servers(named: Vec<String>, admitted: &CompletedEnrollment) -> Vec<String> {
     let mut servers = named;
-    for address in admitted.answer.members.values() {
+    for address in admitted.response.members.values() {
         if !servers.contains(address) {
             servers.push(address.clone());
         }
@@ -157,7 +157,7 @@ impl IdentityDirectory {
     fn open(path: &Path) -> Result<Self, Failure> {
         let files = Files::new("identity directory", path);
         let fail = |error: io::Error| files.not_writable(&error);
-        let created_dirs = durable::make_directory(path).map_err(fail)?;
+        let created_dirs = durable::create_directory(path).map_err(fail)?;
 
         let lock = File::open(path).map_err(fail)?;
         let lock = match FileLock::exclusive(lock) {
@@ -169,7 +169,7 @@ impl IdentityDirectory {
             Err(TryLockError::Error(error)) => return Err(fail(error)),
         };
 
-        let is_resuming = files.join(FILES.memo).exists();
+        let is_resuming = files.join(FILES.nonce).exists();
         let parts = if is_resuming { &[CERTIFICATE][..] } else { &[CERTIFICATE, FILES.key] };
         if let Some(part) = parts.iter().find(|part| files.join(part).exists()) {
             return Err(Failure::bad_input(format!(
@@ -181,22 +181,22 @@ impl IdentityDirectory {
     }
 
     /// Removes the files of a failed enrollment, unless a retry needs them, and returns the failure.
-    fn abort(self, refused: Refused) -> CommandResult {
-        if !refused.keep {
+    fn abort(self, refused: EnrollmentError) -> CommandResult {
+        if !refused.keep_files {
             // Ignore errors: the enrollment's failure matters more, and leftovers do no harm.
-            for name in [FILES.memo, FILES.key] {
+            for name in [FILES.nonce, FILES.key] {
                 let _ = durable::remove(&self.files.join(name));
             }
-            durable::unmake_directories(&self.created_dirs);
+            durable::remove_created_directories(&self.created_dirs);
         }
         Err(refused.failure)
     }
 
-    fn store_certificates(&self, admitted: &Admitted) -> Result<(), Failure> {
-        self.files.write(CA_BUNDLE, admitted.answer.ca_bundle_pem.as_bytes(), durable::PUBLIC)?;
-        self.files.write(CERTIFICATE, admitted.answer.certificate_pem.as_bytes(), durable::PUBLIC)?;
+    fn store_certificates(&self, admitted: &CompletedEnrollment) -> Result<(), Failure> {
+        self.files.write(CA_BUNDLE, admitted.response.ca_bundle_pem.as_bytes(), durable::PUBLIC)?;
+        self.files.write(CERTIFICATE, admitted.response.certificate_pem.as_bytes(), durable::PUBLIC)?;
         // A leftover does no harm, because the identity is complete.
-        let _ = durable::remove(&self.files.join(FILES.memo));
+        let _ = durable::remove(&self.files.join(FILES.nonce));
         Ok(())
     }
 }
@@ -208,12 +208,12 @@ mod tests {
     #[test]
     fn what_is_given_up_leaves_nothing_that_was_not_there() {
         let base = tempfile::tempdir().unwrap();
-        let refused = |keep| Refused { failure: Failure::not_allowed("used"), keep };
+        let refused = |keep| EnrollmentError { failure: Failure::not_allowed("used"), keep_files: keep };
         let path = base.path().join("a/b");
         let directory = IdentityDirectory::open(&path).unwrap();
         assert_eq!(IdentityDirectory::open(&path).err().unwrap().exit, 2, "locked");
         directory.files.write(FILES.key, b"key", durable::SECRET).unwrap();
-        directory.files.write(FILES.memo, b"", durable::PUBLIC).unwrap();
+        directory.files.write(FILES.nonce, b"", durable::PUBLIC).unwrap();
         assert!(directory.abort(refused(true)).is_err());
         assert!(path.join(FILES.key).exists());
         let directory = IdentityDirectory::open(&path).unwrap();

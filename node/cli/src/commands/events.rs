@@ -7,7 +7,7 @@ use hodei_api_types::{
     error,
     json::{self, position},
 };
-use hodei_client::resuming::{Next, Resuming};
+use hodei_client::resuming::{ResumingStream, StreamItem};
 use hodei_proto::v1::{
     EventPosition, ExecutionEvent, ExecutionEventStreamRequest, Identity, JobSelector, JobState, Role,
 };
@@ -76,12 +76,12 @@ impl Args {
     async fn show(self, global: &Global) -> CommandResult {
         let client = global.client()?;
         let mut request = self.request();
-        let mut stream = Resuming::new(&client, self.follow, output::note_reconnect);
+        let mut stream = ResumingStream::new(&client, self.follow, output::note_reconnect);
 
         loop {
             match stream.next(|| request.clone()).await? {
-                Next::Message(answer) => {
-                    stream.recovered();
+                StreamItem::Message(answer) => {
+                    stream.mark_recovered();
                     for event in &answer.events {
                         if !output::line_to_reader(&line(event, global.output))? {
                             return Ok(0);
@@ -92,9 +92,9 @@ impl Args {
                         resume_after(&mut request, answer.through);
                     }
                 }
-                Next::End if self.follow => stream.resume_quietly(stream.delay).await,
-                Next::End => return Ok(0),
-                Next::Broken(status) => {
+                StreamItem::End if self.follow => stream.resume_quietly(stream.delay).await,
+                StreamItem::End => return Ok(0),
+                StreamItem::Broken(status) => {
                     let failure = Failure::from_status(&status);
                     match failure.code.as_str() {
                         error::code::COMPACTED | error::code::REVOKED => return Err(failure),
@@ -197,7 +197,7 @@ fn text(event: &ExecutionEvent) -> String {
     add("until", output::time_text(event.deadline_ms).unwrap_or_default());
     if let Some(aside) = &event.set_aside {
         add("until", output::time_text(aside.until_ms).unwrap_or_default());
-        add("after", super::worker::losses(aside));
+        add("after", super::worker::losses_text(aside));
     }
 
     add("by", event.by.as_ref().map(party).unwrap_or_default());

@@ -33,8 +33,8 @@ where
 
 /// The number of jobs in each state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counts {
-    pub all: u32,
+pub struct JobCounts {
+    pub total: u32,
     /// Jobs that have ended, with any result.
     pub ended: u32,
     /// Jobs that are assigned to a worker.
@@ -43,9 +43,9 @@ pub struct Counts {
     pub failed: u32,
 }
 
-impl std::fmt::Display for Counts {
+impl std::fmt::Display for JobCounts {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { all, ended, running, failed } = *self;
+        let Self { total: all, ended, running, failed } = *self;
         let waiting = all.saturating_sub(ended).saturating_sub(running);
         write!(f, "{ended} of {all} ended, {running} running, {waiting} waiting, {failed} failed")
     }
@@ -57,7 +57,7 @@ mod tests {
 
     #[test]
     fn what_neither_runs_nor_has_ended_waits() {
-        let counts = Counts { all: 10, ended: 4, running: 2, failed: 1 };
+        let counts = JobCounts { total: 10, ended: 4, running: 2, failed: 1 };
         assert_eq!(counts.to_string(), "4 of 10 ended, 2 running, 4 waiting, 1 failed");
     }
 }

@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::{
     job::explain::{blocker_text, start_text},
-    worker::cores,
+    worker::cores_text,
 };
 use crate::{
     Global,
@@ -103,7 +103,7 @@ fn class_row(class: &QueueClass) -> [String; 7] {
 fn demand_text(class: &QueueClass) -> String {
     let resources = class.resources.clone().unwrap_or_default();
     let amounts = [
-        (resources.cpu_millis > 0, format!("{} cores", cores(resources.cpu_millis))),
+        (resources.cpu_millis > 0, format!("{} cores", cores_text(resources.cpu_millis))),
         (resources.memory_mb > 0, format!("{} MB of memory", resources.memory_mb)),
         (resources.storage_mb > 0, format!("{} MB of storage", resources.storage_mb)),
         (resources.gpu > 0, format!("{} GPUs", resources.gpu)),
@@ -159,7 +159,7 @@ fn usage_text(answer: &GetQueueStatusResponse) -> String {
     let used = answer.used.unwrap_or_default();
     let kinds = [
         (true, format!("{} of {} slots", used.slots, all.slots)),
-        (all.cpu_millis > 0, format!("{} of {} cores", cores(used.cpu_millis), cores(all.cpu_millis))),
+        (all.cpu_millis > 0, format!("{} of {} cores", cores_text(used.cpu_millis), cores_text(all.cpu_millis))),
         (all.memory_mb > 0, format!("{} of {} MB of memory", used.memory_mb, all.memory_mb)),
         (all.storage_mb > 0, format!("{} of {} MB of storage", used.storage_mb, all.storage_mb)),
         (all.gpu > 0, format!("{} of {} GPUs", used.gpu, all.gpu)),

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use hodei_api_types::json;
-use hodei_client::pki::{node_files::NodeFiles, person::Person};
+use hodei_client::pki::{node_files::NodeFiles, user::UserIdentity};
 use tokio::task::spawn_blocking;
 
 use crate::{
@@ -31,23 +31,23 @@ impl Args {
                 let dir = Target::identity_dir(global)?;
                 let renew = move || {
                     let node = NodeFiles::read(&node)?;
-                    let mut user = Person::read(&dir)?;
-                    user.renew_with(&node.authority, node.cluster)?;
+                    let mut user = UserIdentity::read(&dir)?;
+                    user.renew_with(&node.ca, node.cluster)?;
                     Ok::<_, Failure>(user)
                 };
                 spawn_blocking(renew).await.map_err(|error| Failure::other(error.to_string()))??
             }
             None => {
-                let mut user = Person::read(&Target::resolve(global)?.identity)?;
+                let mut user = UserIdentity::read(&Target::resolve(global)?.identity)?;
                 renewal::renew(&global.client()?, &mut user).await?;
                 user
             }
         };
 
-        let ends_at = json::time(user.certificate.dates.not_after * 1000);
+        let ends_at = json::time(user.certificate.validity.not_after * 1000);
         let identity = user.dir.display().to_string();
         let text =
             format!("renewed the identity in {identity}; it expires on {}", output::shown_time(ends_at.as_ref()));
-        output::print_value(global.output, &text, json::Renewed { identity, ends_at }, "")
+        output::print_value(global.output, &text, json::RenewedIdentity { identity, ends_at }, "")
     }
 }

@@ -3,7 +3,7 @@
 use std::any::Any;
 
 use futures::{FutureExt as _, TryFutureExt as _, future::BoxFuture};
-use hodei_proto::{MAX_MESSAGE, Rpc, StreamRpc};
+use hodei_proto::{MAX_MESSAGE_BYTES, Rpc, StreamRpc};
 use http::uri::PathAndQuery;
 use prost::{
     DecodeError, Message,
@@ -79,7 +79,7 @@ fn send_encoded<'a>(path: &'static str, message: Bytes, codec: AnyCodec, kind: C
     let is_stream = kind == CallKind::Streaming;
     AnyCall(Box::new(move |conn: Conn| {
         let request = if is_stream { Request::new(message.clone()) } else { conn.request(message.clone()) };
-        let mut grpc = Grpc::new(conn.channel).max_decoding_message_size(MAX_MESSAGE);
+        let mut grpc = Grpc::new(conn.channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
         Box::pin(async move {
             grpc.ready().await.map_err(|error| Status::unknown(format!("the connection is not ready: {error}")))?;
             if is_stream {

@@ -83,7 +83,7 @@ impl BundleReader {
     ///
     /// # Errors
     /// `visit` has failed, or the download future has ended.
-    pub fn each<'a, E: From<io::Error>>(
+    pub fn for_each<'a, E: From<io::Error>>(
         &self,
         bundles: &'a [PlacedBundle],
         visit: Visit<'_, E>,
@@ -275,7 +275,7 @@ mod tests {
             visit(source);
             io::Result::Ok(())
         };
-        BundleReader { requests, is_gone: Arc::default() }.each(&bundles, &mut visit).unwrap();
+        BundleReader { requests, is_gone: Arc::default() }.for_each(&bundles, &mut visit).unwrap();
         node.join().unwrap()
     }
 

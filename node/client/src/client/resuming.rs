@@ -1,7 +1,7 @@
 //! A stream of responses that continues on another server when it breaks.
 //!
 //! Only the caller knows its position, and which ends and errors are final. So the caller builds the request each time
-//! the stream opens, and calls [`Resuming::resume`] to continue.
+//! the stream opens, and calls [`ResumingStream::resume`] to continue.
 
 use std::{marker::PhantomData, time::Duration};
 
@@ -19,7 +19,7 @@ use crate::failure::{Failure, code};
 
 pub const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
-pub struct Resuming<'a, R> {
+pub struct ResumingStream<'a, R> {
     /// Whether to keep trying if no server opens the stream within the request timeout.
     pub outlasts_outages: bool,
     pub delay: Duration,
@@ -32,13 +32,13 @@ pub struct Resuming<'a, R> {
     request: PhantomData<R>,
 }
 
-pub enum Next<T> {
+pub enum StreamItem<T> {
     Message(T),
     End,
     Broken(Status),
 }
 
-impl<'a, R: StreamRpc> Resuming<'a, R> {
+impl<'a, R: StreamRpc> ResumingStream<'a, R> {
     /// `report` gets the first error of each outage.
     pub fn new(client: &'a Client, outlasts_outages: bool, report: fn(&str)) -> Self {
         let delay = RECONNECT_DELAY;
@@ -50,7 +50,7 @@ impl<'a, R: StreamRpc> Resuming<'a, R> {
     ///
     /// # Errors
     /// The stream cannot be opened; see [`Client::read`].
-    pub async fn next(&mut self, request: impl Fn() -> R) -> Result<Next<R::Response>, Failure> {
+    pub async fn next(&mut self, request: impl Fn() -> R) -> Result<StreamItem<R::Response>, Failure> {
         loop {
             if let Some(next) = self.receive().await {
                 return Ok(next);
@@ -72,19 +72,19 @@ impl<'a, R: StreamRpc> Resuming<'a, R> {
     }
 
     /// Returns the next item if it has already arrived.
-    pub fn ready(&mut self) -> Option<Next<R::Response>> {
+    pub fn try_next(&mut self) -> Option<StreamItem<R::Response>> {
         self.receive().now_or_never().flatten()
     }
 
-    async fn receive(&mut self) -> Option<Next<R::Response>> {
+    async fn receive(&mut self) -> Option<StreamItem<R::Response>> {
         let last = match self.stream.as_mut()?.message().await {
-            Ok(Some(message)) => return Some(Next::Message(downcast(message))),
-            Ok(None) => Next::End,
+            Ok(Some(message)) => return Some(StreamItem::Message(downcast(message))),
+            Ok(None) => StreamItem::End,
             Err(status) => {
                 // An error with a detail comes from a node, so the network works.
                 let may_be_gap = error::detail(&status).is_none();
                 self.resume_until = may_be_gap.then(|| Instant::now() + self.client.resume_timeout());
-                Next::Broken(status)
+                StreamItem::Broken(status)
             }
         };
 
@@ -104,7 +104,7 @@ impl<'a, R: StreamRpc> Resuming<'a, R> {
     }
 
     /// Marks the outage as over, so that the next outage is reported.
-    pub fn recovered(&mut self) {
+    pub fn mark_recovered(&mut self) {
         self.is_reported = false;
     }
 

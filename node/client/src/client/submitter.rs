@@ -287,7 +287,7 @@ impl Driver<'_> {
         let Some(pending_job) = self.pending.get_mut(&number) else { return Ok(()) };
         let answer = match result {
             Some(Answer::Job(job)) => Ok(job),
-            Some(Answer::Error(error)) => match classify(server, &error::status(error)) {
+            Some(Answer::Error(error)) => match classify(server, &error::from_request_error(error)) {
                 TryError::Definite(failure) => Err(failure),
                 TryError::AskAnother(failure) => {
                     pending_job.response_deadline = None;

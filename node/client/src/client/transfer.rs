@@ -4,7 +4,7 @@ use std::{sync::atomic::Ordering, time::Duration};
 
 use futures::future::BoxFuture;
 use hodei_api_types::error;
-use hodei_proto::{MAX_MESSAGE, v1::file_service_client::FileServiceClient};
+use hodei_proto::{MAX_MESSAGE_BYTES, v1::file_service_client::FileServiceClient};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Response, Status, transport::Channel};
 
@@ -32,7 +32,7 @@ pub(super) struct Link {
 
 impl Link {
     pub fn service(&self) -> FileServiceClient<Channel> {
-        FileServiceClient::new(self.channel.clone()).max_decoding_message_size(MAX_MESSAGE)
+        FileServiceClient::new(self.channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES)
     }
 
     /// Awaits one step of a call, with the stall timeout.

@@ -24,7 +24,7 @@ use tower_service::Service;
 use super::liveness::MonitoredStream;
 
 /// Time limit for the TCP connection.
-pub const REACH_TIMEOUT: Duration = Duration::from_secs(1);
+pub const TCP_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time limit for the TCP connection and the TLS handshake together.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -58,7 +58,7 @@ impl Connector {
 
     async fn connect(self) -> io::Result<Connection<()>> {
         let config = self.config.borrow().clone();
-        connection::dial(&self.address, self.name, config, REACH_TIMEOUT, CONNECT_TIMEOUT).await
+        connection::dial(&self.address, self.name, config, TCP_CONNECT_TIMEOUT, CONNECT_TIMEOUT).await
     }
 }
 
@@ -113,7 +113,7 @@ pub fn connect<'a>(
         let other = |error: io::Error| ConnectError::Other(error.to_string());
         let connector = Connector::new(address, name, watch::channel(config).1).map_err(other)?;
         let endpoint = http2::endpoint(address, Keepalive::FAST).map_err(other)?;
-        endpoint.connect_with_connector(connector).await.map_err(|error| ConnectError::of(&error))
+        endpoint.connect_with_connector(connector).await.map_err(|error| ConnectError::from_error(&error))
     })
 }
 
@@ -137,6 +137,6 @@ pub fn connect_client(
                 endpoint.connect_with_connector(connector).await
             }
         };
-        connected.map_err(|error| ConnectError::of(&error))
+        connected.map_err(|error| ConnectError::from_error(&error))
     })
 }

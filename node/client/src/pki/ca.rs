@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use ::pem::{EncodeConfig, LineEnding, Pem};
 use hodei_common::{
-    certificate::{Certificate, NotOurs},
+    certificate::{Certificate, InvalidCertificate},
     sha256,
 };
 use hodei_state::ids::{Caller, ClusterId};
@@ -35,11 +35,11 @@ const USER_LIFETIME: Duration = Duration::days(365);
 /// The lifetime of the HTTPS certificate. Some browsers reject lifetimes above 398 days.
 const HTTP_LIFETIME: Duration = Duration::days(397);
 const CA_LIFETIME: Duration = Duration::days(3650);
-const KEY_MISMATCH: NotOurs = NotOurs("the CA key does not match the CA certificate");
+const KEY_MISMATCH: InvalidCertificate = InvalidCertificate("the CA key does not match the CA certificate");
 const CA_USAGES: [KeyUsagePurpose; 2] = [KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
 
 /// The CA in use, with its private key and its relation to the cluster's other CAs.
-pub struct Authority {
+pub struct SigningCa {
     issuer: Issuer<'static, KeyPair>,
     lineage: Lineage,
     /// Trusts this CA alone.
@@ -50,7 +50,7 @@ pub struct Authority {
     key_pem: String,
 }
 
-impl Authority {
+impl SigningCa {
     pub fn create(cluster: ClusterId) -> Result<Self, PkiError> {
         let key = KeyPair::generate()?;
         let certificate = ca_params(cluster, base_params(OffsetDateTime::now_utc(), CA_LIFETIME)).self_signed(&key)?;
@@ -108,8 +108,8 @@ impl Authority {
     pub fn vouches_for(&self, party: &CertificateDer<'_>, others: &[CertificateDer<'_>]) -> bool {
         let removed: Vec<_> = self.lineage.removed().map(|ca| public_key(ca)).collect();
         let others: Vec<_> = others.iter().filter(|other| !removed.contains(&public_key(other))).cloned().collect();
-        Certificate::read(party)
-            .is_ok_and(|read| self.verifier.verify_client_cert(party, &others, read.dates.within()).is_ok())
+        Certificate::parse(party)
+            .is_ok_and(|read| self.verifier.verify_client_cert(party, &others, read.validity.valid_time()).is_ok())
     }
 
     /// Issues a certificate for `subject` and `public_key`. Returns it as PEM, followed by its
@@ -150,7 +150,7 @@ impl Authority {
         self.sign(&params, public_key)
     }
 
-    /// Like [`Authority::issue`], but the certificate is valid for `lifetime` from `now` on.
+    /// Like [`SigningCa::issue`], but the certificate is valid for `lifetime` from `now` on.
     pub fn issue_dated(
         &self,
         subject: Subject,
@@ -170,7 +170,7 @@ impl Authority {
     /// because clients may trust that CA, and OpenSSL tries only the first issuer that it finds.
     pub fn http_chain(&self) -> impl Iterator<Item = &CertificateDer<'static>> {
         let is_external = !has_signed(self.der(), self.der());
-        let external = is_external.then(|| [self.der()].into_iter().chain(self.above()));
+        let external = is_external.then(|| [self.der()].into_iter().chain(self.external_issuers()));
         external.into_iter().flatten().chain(self.lineage.chain().filter(move |ca| !is_external || *ca != self.der()))
     }
 
@@ -192,8 +192,8 @@ impl Authority {
 
     /// The certificates of the external CAs above an intermediate.
     #[must_use]
-    pub fn above(&self) -> &[CertificateDer<'static>] {
-        &self.lineage.above
+    pub fn external_issuers(&self) -> &[CertificateDer<'static>] {
+        &self.lineage.external_issuers
     }
 
     /// When the CA certificate expires, in Unix seconds.

@@ -19,13 +19,13 @@ const MAX_CROSS_CERTIFICATES: usize = 6;
 pub struct Lineage {
     pub(super) in_use: CertificateDer<'static>,
     /// The cross certificate of the CA in use, then that of its signer, and so on.
-    pub(super) crosses: Vec<CertificateDer<'static>>,
+    pub(super) cross_certificates: Vec<CertificateDer<'static>>,
     /// All CAs, newest first, including removed ones.
     pub(super) all: Vec<CertificateDer<'static>>,
     /// The CA in use, then the others that are not removed.
     pub(super) trusted: Vec<CertificateDer<'static>>,
     /// The external CAs above the one in use. They are shown to browsers, and never trusted.
-    pub(super) above: Vec<CertificateDer<'static>>,
+    pub(super) external_issuers: Vec<CertificateDer<'static>>,
 }
 
 impl Lineage {
@@ -40,10 +40,10 @@ impl Lineage {
 
         Self {
             in_use: der(&in_use.certificate),
-            crosses: state.cross_certificates(in_use.number).take(MAX_CROSS_CERTIFICATES).map(der).collect(),
+            cross_certificates: state.cross_certificates(in_use.number).take(MAX_CROSS_CERTIFICATES).map(der).collect(),
             all: all.map(|(_, ca)| der(&ca.certificate)).collect(),
             trusted: [in_use].into_iter().chain(others).map(|ca| der(&ca.certificate)).collect(),
-            above: state.ca_issuers(in_use.number).map(der).collect(),
+            external_issuers: state.ca_issuers(in_use.number).map(der).collect(),
         }
     }
 
@@ -60,12 +60,18 @@ impl Lineage {
         let in_use = all.iter().find(|ca| public_key(ca) == Some(key))?.clone();
         trusted.retain(|ca| *ca != in_use);
         trusted.insert(0, in_use.clone());
-        Some(Self { in_use, crosses: crosses.to_vec(), all: all.to_vec(), trusted, above: Vec::new() })
+        Some(Self {
+            in_use,
+            cross_certificates: crosses.to_vec(),
+            all: all.to_vec(),
+            trusted,
+            external_issuers: Vec::new(),
+        })
     }
 
     /// The certificates that are appended to each issued certificate.
     pub fn chain(&self) -> impl Iterator<Item = &CertificateDer<'static>> {
-        self.crosses.iter().chain(&self.all)
+        self.cross_certificates.iter().chain(&self.all)
     }
 
     /// The CAs that are not removed, the one in use first.

@@ -11,17 +11,17 @@
 //! - A **request** ([`hodei_common::request`]) is the party's public key, signed with its private key. Only the key is
 //!   taken from it. The issuer sets everything else in the certificate.
 
-pub mod book;
+pub mod address_book;
 pub mod ca;
 pub mod host;
 pub mod lineage;
 pub mod node_files;
 pub mod node_identity;
-pub mod person;
-pub mod person_files;
 pub mod subject;
+pub mod user;
+pub mod user_files;
 
-use hodei_common::certificate::NotOurs;
+use hodei_common::certificate::InvalidCertificate;
 
 /// An error in creating or reading keys and certificates.
 #[derive(Debug, thiserror::Error)]
@@ -33,7 +33,7 @@ pub enum PkiError {
     #[error(transparent)]
     Tls(#[from] crate::net::tls::TlsError),
     #[error(transparent)]
-    Certificate(#[from] NotOurs),
+    Certificate(#[from] InvalidCertificate),
     /// An intermediate CA issues certificates that Hodei's programs refuse.
     #[error(
         "a trial certificate of this CA is refused ({0}); the CA must have no name constraint for URIs, and must permit the DNS name \

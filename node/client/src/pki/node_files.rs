@@ -10,8 +10,8 @@ use rustls::ClientConfig;
 use serde::{Deserialize, Serialize};
 use time::{Duration, OffsetDateTime};
 
-use super::{ca::Authority, node_identity::Identity, subject::Subject};
-use crate::{failure::Failure, files::Files, net::tls, pki::book::Book};
+use super::{ca::SigningCa, node_identity::Identity, subject::Subject};
+use crate::{failure::Failure, files::Files, net::tls, pki::address_book::AddressBook};
 
 /// The file with the node's last address.
 const ADDRESS_FILE: &str = "address.toml";
@@ -23,20 +23,20 @@ struct AddressFile {
 }
 
 /// Saves this node's address. Blocking.
-pub fn note_address(dir: &Files, address: &str) -> Result<(), Failure> {
+pub fn save_address(dir: &Files, address: &str) -> Result<(), Failure> {
     dir.write_toml(ADDRESS_FILE, &AddressFile { address: address.to_owned() })
 }
 
 /// This node's last saved address.
 #[must_use]
-pub fn noted_address(dir: &Files) -> Option<String> {
+pub fn saved_address(dir: &Files) -> Option<String> {
     // A damaged file can be ignored, because the state also has the address.
     dir.read_toml::<AddressFile>(ADDRESS_FILE).ok().flatten().map(|noted| noted.address)
 }
 
 /// The credentials in a node's data directory.
 pub struct NodeFiles {
-    pub authority: Authority,
+    pub ca: SigningCa,
     pub cluster: ClusterId,
     files: Files,
 }
@@ -52,9 +52,9 @@ impl NodeFiles {
             Failure::bad_input(format!("--data-dir {}: this is not the data directory of a node", dir.display()))
         })?;
 
-        let authority = Authority::load(&require_pem(&files, "pki/ca.pem")?, &require_pem(&files, "pki/ca.key")?)
+        let authority = SigningCa::load(&require_pem(&files, "pki/ca.pem")?, &require_pem(&files, "pki/ca.key")?)
             .map_err(|error| Failure::bad_input(format!("{}: {error}", files.join("pki").display())))?;
-        Ok(Self { authority, cluster: identity.cluster_id, files })
+        Ok(Self { ca: authority, cluster: identity.cluster_id, files })
     }
 
     /// The TLS configuration to connect as the node itself.
@@ -66,11 +66,11 @@ impl NodeFiles {
     }
 
     /// The TLS configuration to connect as `subject`, with a certificate that expires after ten minutes.
-    pub fn as_other(&self, subject: Subject) -> Result<Arc<ClientConfig>, Failure> {
+    pub fn as_subject(&self, subject: Subject) -> Result<Arc<ClientConfig>, Failure> {
         let failed = |reason: &dyn std::fmt::Display| Failure::other(format!("cannot create a certificate: {reason}"));
         let key = KeyPair::generate().map_err(|error| failed(&error))?;
         let now = OffsetDateTime::now_utc();
-        let chain = self.authority.issue_dated(subject, &key, now, Duration::minutes(10));
+        let chain = self.ca.issue_dated(subject, &key, now, Duration::minutes(10));
         self.connect_with(&chain.map_err(|error| failed(&error))?, &key.serialize_pem())
     }
 
@@ -81,7 +81,7 @@ impl NodeFiles {
 
     fn connect_with(&self, chain: &str, key: &str) -> Result<Arc<ClientConfig>, Failure> {
         let own = Some((chain.as_bytes(), key.as_bytes()));
-        let config = tls::client_config(self.authority.bundle_pem().as_bytes(), own);
+        let config = tls::client_config(self.ca.bundle_pem().as_bytes(), own);
         config
             .map(Arc::new)
             .map_err(|error| Failure::bad_input(format!("{}: {error}", self.files.join("pki").display())))
@@ -93,9 +93,9 @@ fn require_pem(files: &Files, name: &str) -> Result<String, Failure> {
     files.read_pem(name)?.ok_or_else(missing)
 }
 fn addresses(files: &Files) -> Result<Vec<String>, Failure> {
-    let book = files.read_toml::<Book>("peers.toml")?.unwrap_or_default();
+    let book = files.read_toml::<AddressBook>("peers.toml")?.unwrap_or_default();
     let others = book.entries().map(|(_, address, _)| address.to_owned());
-    Ok(noted_address(files).into_iter().chain(others).collect())
+    Ok(saved_address(files).into_iter().chain(others).collect())
 }
 
 #[cfg(test)]
@@ -106,9 +106,9 @@ mod tests {
     fn the_node_itself_is_among_the_addresses() {
         let base = tempfile::tempdir().unwrap();
         let dir = Files::new("data directory", base.path());
-        note_address(&dir, "a:1").unwrap();
+        save_address(&dir, "a:1").unwrap();
         assert_eq!(addresses(&dir).unwrap(), ["a:1"], "the only member");
-        let mut book = Book::default();
+        let mut book = AddressBook::default();
         book.learn(2, "b:1", 1);
         dir.write_toml("peers.toml", &book).unwrap();
         assert_eq!(addresses(&dir).unwrap(), ["a:1", "b:1"]);
@@ -118,10 +118,10 @@ mod tests {
     fn where_a_node_ran_last_is_noted_address() {
         let base = tempfile::tempdir().unwrap();
         let dir = Files::new("data directory", base.path());
-        assert_eq!(noted_address(&dir), None);
-        note_address(&dir, "a:1").unwrap();
-        assert_eq!(noted_address(&dir).as_deref(), Some("a:1"));
+        assert_eq!(saved_address(&dir), None);
+        save_address(&dir, "a:1").unwrap();
+        assert_eq!(saved_address(&dir).as_deref(), Some("a:1"));
         std::fs::write(dir.join(ADDRESS_FILE), "address = 7").unwrap();
-        assert_eq!(noted_address(&dir), None);
+        assert_eq!(saved_address(&dir), None);
     }
 }

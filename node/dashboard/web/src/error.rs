@@ -1,4 +1,4 @@
-//! Errors as JSON. Handlers return the same errors as for gRPC, and [`Failed`] turns them into HTTP statuses.
+//! Errors as JSON. Handlers return the same errors as for gRPC, and [`HttpError`] turns them into HTTP statuses.
 
 use axum::{
     http::{HeaderValue, StatusCode, header},
@@ -52,7 +52,7 @@ pub struct Details {
 pub struct ErrorCode(pub String);
 
 #[derive(Debug)]
-pub struct Failed(Box<Inner>);
+pub struct HttpError(Box<Inner>);
 
 #[derive(Debug)]
 struct Inner {
@@ -63,7 +63,7 @@ struct Inner {
     methods: Vec<&'static str>,
 }
 
-impl From<Status> for Failed {
+impl From<Status> for HttpError {
     fn from(status: Status) -> Self {
         let http = match status.code() {
             Code::InvalidArgument => StatusCode::BAD_REQUEST,
@@ -84,7 +84,7 @@ impl From<Status> for Failed {
     }
 }
 
-impl Failed {
+impl HttpError {
     /// Invalid input. `field` is the path of the offending field.
     #[must_use]
     pub fn invalid(field: impl Into<String>, expected: impl Into<String>) -> Self {
@@ -93,8 +93,8 @@ impl Failed {
 
     /// The path supports only these methods.
     #[must_use]
-    pub fn other_method(methods: Vec<&'static str>) -> Self {
-        let mut failed = Self::invalid("method", methods.join(" or ")).with(StatusCode::METHOD_NOT_ALLOWED);
+    pub fn method_not_allowed(methods: Vec<&'static str>) -> Self {
+        let mut failed = Self::invalid("method", methods.join(" or ")).with_status(StatusCode::METHOD_NOT_ALLOWED);
         failed.0.methods = methods;
         failed
     }
@@ -111,7 +111,7 @@ impl Failed {
             "execution" => error::code::UNKNOWN_ATTEMPT,
             _ => error::code::UNKNOWN_JOB,
         };
-        Self::from(error::not_found(code, format!("no {resource} {id:?}"))).of(resource, id)
+        Self::from(error::not_found(code, format!("no {resource} {id:?}"))).with_resource(resource, id)
     }
 
     /// The request came over plain HTTP from another machine.
@@ -128,7 +128,7 @@ impl Failed {
 
     /// Overrides the HTTP status, for statuses that have no gRPC equivalent.
     #[must_use]
-    pub fn with(mut self, http: StatusCode) -> Self {
+    pub fn with_status(mut self, http: StatusCode) -> Self {
         self.0.http = http;
         self
     }
@@ -141,7 +141,7 @@ impl Failed {
 
     /// Records which resource the error is about.
     #[must_use]
-    pub fn of(mut self, resource: &'static str, id: impl Into<String>) -> Self {
+    pub fn with_resource(mut self, resource: &'static str, id: impl Into<String>) -> Self {
         self.0.resource = Some((resource, id.into()));
         self
     }
@@ -149,7 +149,7 @@ impl Failed {
     /// Converts an error that occurred while reading the result of a successful request. It becomes "outcome unknown",
     /// because a client would repeat a request that seemed to have had no effect.
     #[must_use]
-    pub fn though_done(self) -> Self {
+    pub fn into_outcome_unknown(self) -> Self {
         let message = format!("the request succeeded, but its result cannot be read now: {}", self.0.status.message());
         let detail = ErrorDetail { code: error::code::OUTCOME_UNKNOWN.into(), ..ErrorDetail::default() };
         let mut failed = Self::from(error::with_detail(Code::DeadlineExceeded, message, &detail));
@@ -180,7 +180,7 @@ impl Failed {
     }
 }
 
-impl IntoResponse for Failed {
+impl IntoResponse for HttpError {
     fn into_response(self) -> Response {
         let detail = error::detail(&self.0.status).unwrap_or_default();
         let name = self.name(&detail.code);
@@ -241,14 +241,14 @@ mod tests {
             (Status::data_loss("x"), 500, "INTERNAL_ERROR"),
         ] {
             let code = error::detail(&status).unwrap_or_default().code;
-            let failed = Failed::from(status);
+            let failed = HttpError::from(status);
             assert_eq!((failed.0.http.as_u16(), failed.name(&code)), (http, name));
         }
     }
 
     #[tokio::test]
     async fn what_was_done_is_not_called_undone() {
-        let failed = Failed::from(error::no_quorum("x")).of("job", "job_1").though_done();
+        let failed = HttpError::from(error::no_quorum("x")).with_resource("job", "job_1").into_outcome_unknown();
         let response = failed.into_response();
         assert_eq!(response.status(), StatusCode::GATEWAY_TIMEOUT);
         let bytes = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap();
@@ -259,7 +259,8 @@ mod tests {
 
     #[test]
     fn a_client_is_told_when_to_come_back() {
-        let after = |status: Status| Failed::from(status).into_response().headers().get(header::RETRY_AFTER).cloned();
+        let after =
+            |status: Status| HttpError::from(status).into_response().headers().get(header::RETRY_AFTER).cloned();
         let full = error::refused(Code::ResourceExhausted, error::code::CLUSTER_FULL, "x");
         assert_eq!(
             [after(full), after(error::no_quorum("x")), after(error::invalid("a", "b"))],
@@ -269,7 +270,7 @@ mod tests {
 
     #[test]
     fn another_method_is_answered_with_those_that_there_are() {
-        let response = Failed::other_method(vec!["GET", "POST"]).into_response();
+        let response = HttpError::method_not_allowed(vec!["GET", "POST"]).into_response();
         assert_eq!(
             (response.status(), &response.headers()[header::ALLOW]),
             (StatusCode::METHOD_NOT_ALLOWED, &"GET, POST".parse().unwrap())

@@ -4,4 +4,4 @@ pub mod error;
 pub mod page;
 
 /// The size limit of a request body, in bytes.
-pub const LARGEST: usize = 1 << 20;
+pub const MAX_REQUEST_BODY_BYTES: usize = 1 << 20;

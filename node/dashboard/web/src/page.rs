@@ -16,7 +16,7 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 
 /// Whether a URL path names a file of the dashboard.
 #[must_use]
-pub fn has(path: &str) -> bool {
+pub fn has_file(path: &str) -> bool {
     let name = path.strip_prefix('/').unwrap_or(path);
     name.is_empty() || FILES.iter().any(|(known, _)| *known == name)
 }
@@ -58,8 +58,8 @@ mod tests {
 
     #[test]
     fn only_files_for_browsers_are_served() {
-        assert!(has("/") && has("/index.html"));
-        assert!(!has("/tests/server.js") && !has("/package.json") && !has("/api/v1/jobs"));
+        assert!(has_file("/") && has_file("/index.html"));
+        assert!(!has_file("/tests/server.js") && !has_file("/package.json") && !has_file("/api/v1/jobs"));
         assert!(FILES.iter().all(|(name, _)| !name.contains("node_modules")));
         let looks_like_rpc = |name: &str| name.split_once('/').is_some_and(|(directory, _)| directory.contains('.'));
         assert!(!FILES.iter().any(|(name, _)| looks_like_rpc(name)));

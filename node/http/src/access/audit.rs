@@ -4,7 +4,7 @@ use axum::{Json, extract::State};
 use hodei_api_types::{jobfile::Instant, json};
 use hodei_proto::v1::ReadAuditRequest;
 use hodei_server::api::Call;
-use hodei_web::error::Failed;
+use hodei_web::error::HttpError;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -62,9 +62,9 @@ pub async fn list(
     State(api): State<Api>,
     call: Call,
     Params(query): Params<AuditQuery>,
-) -> Result<Json<AuditPage>, Failed> {
+) -> Result<Json<AuditPage>, HttpError> {
     if query.limit == Some(0) {
-        return Err(Failed::invalid("limit", "1 to 10,000"));
+        return Err(HttpError::invalid("limit", "1 to 10,000"));
     }
 
     let request = ReadAuditRequest {
@@ -78,7 +78,7 @@ pub async fn list(
     };
     let page = api.audit.read_audit(call, request).await.map_err(|status| {
         if is_cursor_error(&status) {
-            Failed::invalid("cursor", "`next_cursor` of the page before")
+            HttpError::invalid("cursor", "`next_cursor` of the page before")
         } else {
             status.into()
         }

@@ -7,7 +7,7 @@ use axum::{
 use hodei_api_types::json;
 use hodei_proto::v1::{AddCaRequest, ListCasRequest, RemoveCaRequest, RequestCaRequest, UseCaRequest};
 use hodei_server::api::Call;
-use hodei_web::error::Failed;
+use hodei_web::error::HttpError;
 use serde::Deserialize;
 use serde_json::Value;
 use utoipa::{IntoParams, ToSchema};
@@ -43,7 +43,7 @@ pub struct RemoveQuery {
     get, path = "/cas", tag = "cas",
     responses((status = 200, description = "As `hodei-node ca list -o json`", body = Page<json::Ca>))
 )]
-pub async fn list(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>>, Failed> {
+pub async fn list(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>>, HttpError> {
     let response = api.cas.list_cas(call, ListCasRequest {}).await?;
     Ok(Page::whole(response.cas.into_iter().map(json::Ca::from)))
 }
@@ -57,7 +57,7 @@ pub async fn add(
     State(api): State<Api>,
     call: Call,
     Body(NewCa { signed_pem }): Body<NewCa>,
-) -> Result<Json<Value>, Failed> {
+) -> Result<Json<Value>, HttpError> {
     let response = api.cas.add_ca(call, AddCaRequest { signed_pem }).await?;
     Ok(Json(json::value(json::AddedCa::from(response))))
 }
@@ -67,7 +67,7 @@ pub async fn add(
     post, path = "/cas/request", tag = "cas",
     responses((status = 200, description = "As `hodei-node ca add --request -o json`", body = json::CaRequest))
 )]
-pub async fn request(State(api): State<Api>, call: Call) -> Result<Json<Value>, Failed> {
+pub async fn request(State(api): State<Api>, call: Call) -> Result<Json<Value>, HttpError> {
     let response = api.cas.request_ca(call, RequestCaRequest {}).await?;
     Ok(Json(json::value(json::CaRequest { csr_pem: response.csr_pem })))
 }
@@ -77,7 +77,7 @@ pub async fn request(State(api): State<Api>, call: Call) -> Result<Json<Value>, 
     post, path = "/cas/{number}/use", tag = "cas", params(("number" = u32, Path)),
     responses((status = 200, description = "As in the list", body = json::Ca))
 )]
-pub async fn activate(State(api): State<Api>, call: Call, Path(id): Path<String>) -> Result<Json<Value>, Failed> {
+pub async fn activate(State(api): State<Api>, call: Call, Path(id): Path<String>) -> Result<Json<Value>, HttpError> {
     let response = api.cas.use_ca(call, UseCaRequest { number: number(&id)? }).await.map_err(about("ca", &id))?;
     Ok(Json(json::value(response.ca.map(json::Ca::from))))
 }
@@ -92,12 +92,12 @@ pub async fn remove(
     call: Call,
     Path(id): Path<String>,
     Params(RemoveQuery { force }): Params<RemoveQuery>,
-) -> Result<Json<Value>, Failed> {
+) -> Result<Json<Value>, HttpError> {
     let response =
         api.cas.remove_ca(call, RemoveCaRequest { number: number(&id)?, force }).await.map_err(about("ca", &id))?;
     Ok(Json(json::value(response.ca.map(json::Ca::from))))
 }
 
-fn number(id: &str) -> Result<u32, Failed> {
-    id.parse().map_err(|_| Failed::not_found("ca", id))
+fn number(id: &str) -> Result<u32, HttpError> {
+    id.parse().map_err(|_| HttpError::not_found("ca", id))
 }

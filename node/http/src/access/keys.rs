@@ -14,7 +14,7 @@ use hodei_common::api_key::ApiKey as Secret;
 use hodei_proto::v1::{CreateKeyRequest, ListKeysRequest, RevokeKeyRequest};
 use hodei_server::api::Call;
 use hodei_state::{ids::KeyId, key::Scope};
-use hodei_web::error::Failed;
+use hodei_web::error::HttpError;
 use serde::Deserialize;
 use serde_json::Value;
 use utoipa::{IntoParams, ToSchema};
@@ -91,7 +91,7 @@ pub async fn list(
     State(api): State<Api>,
     call: Call,
     Params(KeyQuery { cursor }): Params<KeyQuery>,
-) -> Result<Json<Page<Value>>, Failed> {
+) -> Result<Json<Page<Value>>, HttpError> {
     let request = ListKeysRequest { page_token: cursor.unwrap_or_default() };
     let response = api
         .keys
@@ -114,14 +114,14 @@ pub async fn create(
     Extension(caller_scope): Extension<Scope>,
     caller_key: Option<Extension<KeyId>>,
     Body(NewKey { name, scope, ttl }): Body<NewKey>,
-) -> Result<(StatusCode, Json<Value>), Failed> {
+) -> Result<(StatusCode, Json<Value>), HttpError> {
     let scope = Scope::from(scope);
     if scope > caller_scope {
         let message = format!("scope {} cannot create a key with scope {}", caller_scope.as_str(), scope.as_str());
         return Err(error::not_allowed(message).into());
     }
     if ttl.is_some_and(|ttl| ttl.0 == 0) {
-        return Err(Failed::invalid("ttl", "more than zero"));
+        return Err(HttpError::invalid("ttl", "more than zero"));
     }
 
     let secret = Secret::random();
@@ -134,9 +134,11 @@ pub async fn create(
     };
     let parent = caller_key.map(|Extension(key)| key);
     let response =
-        api.keys.create_key_by(call, parent, request).await.map_err(|status| match error::detail(&status) {
-            Some(detail) if detail.field == "ttl_ms" => Failed::invalid("ttl", detail.expected),
-            _ => status.into(),
+        api.keys.create_key_with_parent(call, parent, request).await.map_err(|status| {
+            match error::detail(&status) {
+                Some(detail) if detail.field == "ttl_ms" => HttpError::invalid("ttl", detail.expected),
+                _ => status.into(),
+            }
         })?;
 
     let created = json::CreatedKey {
@@ -162,8 +164,8 @@ pub async fn revoke(
     call: Call,
     Path(id): Path<String>,
     Params(RevokeQuery { descendants }): Params<RevokeQuery>,
-) -> Result<Response, Failed> {
-    let key: KeyId = id.parse().map_err(|_| Failed::not_found("key", &id))?;
+) -> Result<Response, HttpError> {
+    let key: KeyId = id.parse().map_err(|_| HttpError::not_found("key", &id))?;
     let request = RevokeKeyRequest { id: key.to_string(), descendants: descendants.unwrap_or(false) };
     let response = api.keys.revoke_key(call, request).await.map_err(about("key", &id))?;
 

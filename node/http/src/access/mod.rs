@@ -18,7 +18,7 @@ use hodei_proto::v1::{
     SetRightsRequest, SetSecretUsersRequest, TransferWorkRequest, set_secret_users_request::Change,
 };
 use hodei_server::api::Call;
-use hodei_web::error::Failed;
+use hodei_web::error::HttpError;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -140,7 +140,7 @@ pub async fn users(
     State(api): State<Api>,
     call: Call,
     Params(query): Params<UserQuery>,
-) -> Result<Json<Page<json::User>>, Failed> {
+) -> Result<Json<Page<json::User>>, HttpError> {
     let response =
         api.cluster.list_users(call, ListUsersRequest { page_token: query.cursor.unwrap_or_default() }).await?;
     let items = response.users.iter().map(json::User::from).collect();
@@ -158,7 +158,7 @@ pub async fn rename(
     call: Call,
     Path(user): Path<String>,
     Body(NewUserName { name }): Body<NewUserName>,
-) -> Result<Json<json::UserRef>, Failed> {
+) -> Result<Json<json::UserRef>, HttpError> {
     let response = api.cluster.rename_user(call, RenameUserRequest { user, name }).await?;
     Ok(Json(json::UserRef::from(&response.user.unwrap_or_default())))
 }
@@ -174,7 +174,7 @@ pub async fn set_account(
     call: Call,
     Path(user): Path<String>,
     Body(NewAccount { account }): Body<NewAccount>,
-) -> Result<Json<json::UserAccount>, Failed> {
+) -> Result<Json<json::UserAccount>, HttpError> {
     let request = SetAccountRequest { user, account: account.unwrap_or_default() };
     let account = json::text(&request.account);
     let response = api.cluster.set_account(call, request).await?;
@@ -192,7 +192,7 @@ pub async fn set_default_team(
     call: Call,
     Path(user): Path<String>,
     Body(NewDefaultTeam { team }): Body<NewDefaultTeam>,
-) -> Result<Json<json::UserDefaultTeam>, Failed> {
+) -> Result<Json<json::UserDefaultTeam>, HttpError> {
     let request = SetDefaultTeamRequest { user, team: team.unwrap_or_default() };
     let default_team = json::text(&request.team);
     let response = api.cluster.set_default_team(call, request).await?;
@@ -212,7 +212,7 @@ pub async fn transfer(
     call: Call,
     Path(from): Path<String>,
     Body(NewOwner { to }): Body<NewOwner>,
-) -> Result<Json<json::TransferredWork>, Failed> {
+) -> Result<Json<json::TransferredWork>, HttpError> {
     let response = api.cluster.transfer_work(call, TransferWorkRequest { from, to }).await?;
     Ok(Json(json::TransferredWork::from(&response)))
 }
@@ -228,7 +228,7 @@ pub async fn create_token(
     call: Call,
     Path(user): Path<String>,
     Body(NewUserToken { replace }): Body<NewUserToken>,
-) -> Result<(StatusCode, Json<UserToken>), Failed> {
+) -> Result<(StatusCode, Json<UserToken>), HttpError> {
     let issued = api.cluster.issue_token(call, CreateTokenRequest { user, replace, ..Default::default() }).await?;
 
     let id = issued.id.to_string();
@@ -246,7 +246,7 @@ pub async fn set_rights(
     State(api): State<Api>,
     call: Call,
     Body(ClusterSettings { rights }): Body<ClusterSettings>,
-) -> Result<Json<json::Rights>, Failed> {
+) -> Result<Json<json::Rights>, HttpError> {
     let response = api.cluster.set_rights(call, SetRightsRequest { rights: rights.clone() }).await?;
     Ok(Json(json::Rights { rights, warnings: response.warnings }))
 }
@@ -260,7 +260,7 @@ pub async fn set_secret_users(
     State(api): State<Api>,
     call: Call,
     Body(SecretUsersChange { name, change, users }): Body<SecretUsersChange>,
-) -> Result<Json<json::SecretUsers>, Failed> {
+) -> Result<Json<json::SecretUsers>, HttpError> {
     let change = match change {
         ChangeKind::Allow => Change::Allow,
         ChangeKind::Deny => Change::Deny,

@@ -4,7 +4,7 @@ use axum::{Json, extract::State};
 use hodei_api_types::json;
 use hodei_proto::v1::{LinkSecretRequest, ListSecretsRequest, SecretLink};
 use hodei_server::api::Call;
-use hodei_web::error::Failed;
+use hodei_web::error::HttpError;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
@@ -52,7 +52,7 @@ pub struct LinkedSecret {
     get, path = "/secrets", tag = "secrets",
     responses((status = 200, description = "As `hodei-node secret list -o json`", body = Page<json::Secret>))
 )]
-pub async fn list(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>>, Failed> {
+pub async fn list(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>>, HttpError> {
     let response = api.secrets.list_secrets(call, ListSecretsRequest {}).await?;
     Ok(Page::whole(response.secrets.iter().map(json::Secret::from)))
 }
@@ -68,7 +68,7 @@ pub async fn link(
     State(api): State<Api>,
     call: Call,
     Body(new): Body<NewSecretLink>,
-) -> Result<Json<LinkedSecret>, Failed> {
+) -> Result<Json<LinkedSecret>, HttpError> {
     let NewSecretLink { name, source, reference, users, force } = new;
     let request = LinkSecretRequest {
         id: Uuid::now_v7().to_string(),

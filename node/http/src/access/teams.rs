@@ -7,7 +7,7 @@ use axum::{
 use hodei_api_types::json;
 use hodei_proto::v1::{ListTeamsRequest, PutTeamRequest, RemoveTeamRequest, SetTeamMemberRequest};
 use hodei_server::api::Call;
-use hodei_web::error::Failed;
+use hodei_web::error::HttpError;
 use serde::Deserialize;
 use serde_json::Value;
 use utoipa::ToSchema;
@@ -45,7 +45,7 @@ impl Writable for NewTeam {
     get, path = "/teams", tag = "users",
     responses((status = 200, description = "As `hodei-node team list -o json`", body = Page<json::Team>))
 )]
-pub async fn list(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>>, Failed> {
+pub async fn list(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>>, HttpError> {
     let response = api.cluster.list_teams(call, ListTeamsRequest {}).await?;
     Ok(Page::whole(response.teams.iter().map(json::Team::from)))
 }
@@ -60,7 +60,7 @@ pub async fn put(
     call: Call,
     Path(name): Path<String>,
     Object(NewTeam { members }): Object<NewTeam>,
-) -> Result<Json<json::PutTeam>, Failed> {
+) -> Result<Json<json::PutTeam>, HttpError> {
     let members = members.into_iter().map(|(Member::Named(id) | Member::Shown { id })| id).collect();
     let response = api.cluster.put_team(call, PutTeamRequest { name, members }).await?;
     Ok(Json(json::PutTeam::from(&response)))
@@ -75,7 +75,7 @@ pub async fn add_member(
     State(api): State<Api>,
     call: Call,
     Path((team, user)): Path<(String, String)>,
-) -> Result<Json<json::PutTeam>, Failed> {
+) -> Result<Json<json::PutTeam>, HttpError> {
     set_member(&api, call, SetTeamMemberRequest { team, user, member: true }).await
 }
 
@@ -88,11 +88,11 @@ pub async fn drop_member(
     State(api): State<Api>,
     call: Call,
     Path((team, user)): Path<(String, String)>,
-) -> Result<Json<json::PutTeam>, Failed> {
+) -> Result<Json<json::PutTeam>, HttpError> {
     set_member(&api, call, SetTeamMemberRequest { team, user, member: false }).await
 }
 
-async fn set_member(api: &Api, call: Call, request: SetTeamMemberRequest) -> Result<Json<json::PutTeam>, Failed> {
+async fn set_member(api: &Api, call: Call, request: SetTeamMemberRequest) -> Result<Json<json::PutTeam>, HttpError> {
     let team = request.team.clone();
     let response = api.cluster.set_team_member(call, request).await.map_err(about("team", &team))?;
     Ok(Json(json::PutTeam::from(&response)))
@@ -107,7 +107,7 @@ pub async fn remove(
     State(api): State<Api>,
     call: Call,
     Path(name): Path<String>,
-) -> Result<Json<json::Removed>, Failed> {
+) -> Result<Json<json::Removed>, HttpError> {
     let request = RemoveTeamRequest { name: name.clone() };
     let warnings = api.cluster.remove_team(call, request).await.map_err(about("team", &name))?.warnings;
     Ok(Json(json::Removed { name, warnings }))

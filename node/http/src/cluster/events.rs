@@ -3,8 +3,8 @@
 use axum::{Json, extract::State, http::HeaderMap, response::Response};
 use hodei_api_types::json;
 use hodei_proto::v1::{EventPosition, ExecutionEventStreamRequest, ExecutionEventStreamResponse, JobSelector};
-use hodei_server::api::{Answers, Call};
-use hodei_web::error::Failed;
+use hodei_server::api::{Call, ResponseStream};
+use hodei_web::error::HttpError;
 use serde::Deserialize;
 use serde_json::Value;
 use utoipa::IntoParams;
@@ -52,7 +52,7 @@ pub struct EventStreamQuery {
 }
 
 impl EventStreamQuery {
-    async fn request(self, api: &Api, call: Call) -> Result<ExecutionEventStreamRequest, Failed> {
+    async fn request(self, api: &Api, call: Call) -> Result<ExecutionEventStreamRequest, HttpError> {
         let job = match &self.job {
             Some(text) => Some(JobSelector { text: lookup::job(api, call, text).await?.to_string() }),
             None => None,
@@ -89,7 +89,7 @@ pub async fn list(
     State(api): State<Api>,
     call: Call,
     Params(query): Params<EventQuery>,
-) -> Result<Json<Page<Value>>, Failed> {
+) -> Result<Json<Page<Value>>, HttpError> {
     let EventQuery { kind, job, worker, limit, cursor } = query;
     let limit = page_size(limit)?;
     let before = cursor.map(|cursor| parse_position(&cursor).ok_or_else(bad_cursor)).transpose()?;
@@ -105,9 +105,9 @@ pub async fn list(
 }
 
 /// Translates an error about the gRPC field `kinds` into one about the parameter `kind`.
-fn translate_error(status: tonic::Status) -> Failed {
+fn translate_error(status: tonic::Status) -> HttpError {
     match hodei_api_types::error::detail(&status) {
-        Some(detail) if detail.field == "kinds" => Failed::invalid("kind", detail.expected),
+        Some(detail) if detail.field == "kinds" => HttpError::invalid("kind", detail.expected),
         _ => status.into(),
     }
 }
@@ -122,9 +122,11 @@ pub async fn stream(
     call: Call,
     Params(query): Params<EventStreamQuery>,
     headers: HeaderMap,
-) -> Result<Response, Failed> {
+) -> Result<Response, HttpError> {
     let after = match headers.get("last-event-id").map(|id| id.to_str().ok().and_then(parse_position)) {
-        Some(None) => return Err(Failed::invalid("Last-Event-ID", "the id of an event of this stream, such as 71.0")),
+        Some(None) => {
+            return Err(HttpError::invalid("Last-Event-ID", "the id of an event of this stream, such as 71.0"));
+        }
         after => after.flatten(),
     };
 
@@ -133,7 +135,7 @@ pub async fn stream(
     Ok(sse::response(EventStream(api.jobs.execution_event_stream(call, request).await.map_err(translate_error)?)))
 }
 
-struct EventStream(Answers<ExecutionEventStreamResponse>);
+struct EventStream(ResponseStream<ExecutionEventStreamResponse>);
 
 impl Source for EventStream {
     async fn next(&mut self) -> Option<sse::Events> {

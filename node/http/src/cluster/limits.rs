@@ -13,7 +13,7 @@ use hodei_proto::v1::{
     put_limit_request::Most, put_resource_limit_request::Bound,
 };
 use hodei_server::api::Call;
-use hodei_web::error::Failed;
+use hodei_web::error::HttpError;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 use utoipa::{IntoParams, ToSchema};
@@ -64,7 +64,7 @@ fn given<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Res
     get, path = "/limits", tag = "limits",
     responses((status = 200, description = "As `hodei-node limit list -o json`", body = Page<json::Limit>))
 )]
-pub async fn list(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>>, Failed> {
+pub async fn list(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>>, HttpError> {
     let response = api.limits.list_limits(call, ListLimitsRequest {}).await?;
     Ok(Page::whole(response.limits.iter().map(json::Limit::from)))
 }
@@ -79,7 +79,7 @@ pub async fn put(
     call: Call,
     Path(name): Path<String>,
     Object(NewLimit { running, weight, cpu_cores, memory_mb, gpus }): Object<NewLimit>,
-) -> Result<Json<Value>, Failed> {
+) -> Result<Json<Value>, HttpError> {
     let most = running.map(|running| running.map_or(Most::Unlimited(true), Most::Running));
     let request = PutResourceLimitRequest {
         limit: Some(PutLimitRequest { name: name.clone(), most, weight }),
@@ -89,7 +89,7 @@ pub async fn put(
     };
 
     let response = api.limits.put_resource_limit(call, request).await?;
-    let limit = response.limit.as_ref().ok_or_else(|| Failed::not_found("limit", &name))?;
+    let limit = response.limit.as_ref().ok_or_else(|| HttpError::not_found("limit", &name))?;
     Ok(Json(json::value(json::Limit::from(limit))))
 }
 
@@ -98,7 +98,7 @@ pub async fn put(
     delete, path = "/limits/{name}", tag = "limits", params(("name" = String, Path)),
     responses((status = 200, description = "As `hodei-node limit remove -o json`", body = json::Named))
 )]
-pub async fn remove(State(api): State<Api>, call: Call, Path(name): Path<String>) -> Result<Json<Value>, Failed> {
+pub async fn remove(State(api): State<Api>, call: Call, Path(name): Path<String>) -> Result<Json<Value>, HttpError> {
     let request = RemoveLimitRequest { name: name.clone() };
     api.limits.remove_limit(call, request).await.map_err(about("limit", &name))?;
     Ok(Json(json::value(json::Named { name })))
@@ -131,7 +131,7 @@ pub async fn usage(
     State(api): State<Api>,
     call: Call,
     Params(query): Params<UsageQuery>,
-) -> Result<Json<Value>, Failed> {
+) -> Result<Json<Value>, HttpError> {
     let [since, until, by] = [query.since, query.until, query.by].map(Option::unwrap_or_default);
     let request = GetUsageRequest { since, until, by, daily: query.daily.unwrap_or_default() };
     Ok(Json(json::value(json::Usage::from(&api.limits.get_usage(call, request).await?))))

@@ -13,8 +13,8 @@ use hodei_proto::v1::{
     GetAggregatedMetricsRequest, GetTimeSeriesMetricsRequest, MetricAggregation, MetricQuery, StreamMetricsRequest,
     StreamMetricsResponse,
 };
-use hodei_server::api::{Answers, Call};
-use hodei_web::error::Failed;
+use hodei_server::api::{Call, ResponseStream};
+use hodei_web::error::HttpError;
 use prometheus_client::encoding::prometheus_text::CONTENT_TYPE;
 use serde::{Deserialize, Serialize};
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
@@ -140,7 +140,7 @@ pub async fn series(
     State(api): State<Api>,
     call: Call,
     Params(params): Params<MetricParameters>,
-) -> Result<Json<Found<Series>>, Failed> {
+) -> Result<Json<Found<Series>>, HttpError> {
     let step_ms = params.step.as_deref().map_or(Ok(0), |step| parse_duration_ms("step", step))?;
     let metric = params.metric.clone();
     let query = Some(params.query()?);
@@ -160,9 +160,9 @@ pub async fn aggregated(
     State(api): State<Api>,
     call: Call,
     Params(params): Params<MetricParameters>,
-) -> Result<Json<Found<Aggregated>>, Failed> {
+) -> Result<Json<Found<Aggregated>>, HttpError> {
     if params.step.is_some() {
-        return Err(Failed::invalid("step", "no step, because the answer has one value"));
+        return Err(HttpError::invalid("step", "no step, because the answer has one value"));
     }
 
     let request = GetAggregatedMetricsRequest { query: Some(params.query()?) };
@@ -177,14 +177,14 @@ pub async fn stream(
     State(api): State<Api>,
     call: Call,
     Params(params): Params<MetricStreamQuery>,
-) -> Result<Response, Failed> {
+) -> Result<Response, HttpError> {
     let metrics = params.metrics.as_deref().map(split_list).unwrap_or_default();
     let interval_ms = params.interval.as_deref().map_or(Ok(0), |every| parse_duration_ms("interval", every))?;
     let answers = api.metrics.stream_metrics(call, StreamMetricsRequest { metrics, interval_ms }).await?;
     Ok(sse::response(MetricsStream(answers)))
 }
 
-struct MetricsStream(Answers<StreamMetricsResponse>);
+struct MetricsStream(ResponseStream<StreamMetricsResponse>);
 
 impl Source for MetricsStream {
     async fn next(&mut self) -> Option<Events> {
@@ -209,7 +209,7 @@ impl Source for MetricsStream {
 }
 
 impl MetricParameters {
-    fn query(self) -> Result<MetricQuery, Failed> {
+    fn query(self) -> Result<MetricQuery, HttpError> {
         let aggregation = match self.aggregation.as_deref() {
             None => MetricAggregation::Unspecified,
             Some("sum") => MetricAggregation::Sum,
@@ -218,7 +218,7 @@ impl MetricParameters {
             Some("maximum") => MetricAggregation::Maximum,
             Some("percentile") => MetricAggregation::Percentile,
             Some(_) => {
-                return Err(Failed::invalid("aggregation", "sum, average, minimum, maximum or percentile"));
+                return Err(HttpError::invalid("aggregation", "sum, average, minimum, maximum or percentile"));
             }
         };
 
@@ -231,13 +231,13 @@ impl MetricParameters {
         // The map is shorter than the list if a label was repeated.
         let label_filter = label_filter.filter(|label_filter| label_filter.len() == pairs.len());
         if self.percentile == Some(0.0) {
-            return Err(Failed::invalid("percentile", "a number above 0, at most 100"));
+            return Err(HttpError::invalid("percentile", "a number above 0, at most 100"));
         }
 
         Ok(MetricQuery {
             metric: self.metric,
             r#where: label_filter
-                .ok_or_else(|| Failed::invalid("where", "label=value, separated by commas, each label once"))?,
+                .ok_or_else(|| HttpError::invalid("where", "label=value, separated by commas, each label once"))?,
             by: self.by.as_deref().map(split_list).unwrap_or_default(),
             since_ms: self.since.map_or(Ok(0), |at| parse_time("since", &at))?,
             until_ms: self.until.map_or(Ok(0), |at| parse_time("until", &at))?,
@@ -252,14 +252,14 @@ fn split_list(text: &str) -> Vec<String> {
 }
 
 /// Parses a timestamp into Unix milliseconds.
-fn parse_time(field: &str, text: &str) -> Result<i64, Failed> {
+fn parse_time(field: &str, text: &str) -> Result<i64, HttpError> {
     let at = OffsetDateTime::parse(text, &Rfc3339);
-    let at = at.map_err(|_| Failed::invalid(field, "a time such as 2026-12-20T10:00:00Z"))?;
+    let at = at.map_err(|_| HttpError::invalid(field, "a time such as 2026-12-20T10:00:00Z"))?;
     Ok(at.unix_timestamp() * 1_000 + i64::from(at.millisecond()))
 }
 
 /// Parses a positive duration into milliseconds.
-fn parse_duration_ms(field: &str, text: &str) -> Result<u64, Failed> {
+fn parse_duration_ms(field: &str, text: &str) -> Result<u64, HttpError> {
     let duration = humantime::parse_duration(text).ok().and_then(|duration| u64::try_from(duration.as_millis()).ok());
-    duration.filter(|duration| *duration > 0).ok_or_else(|| Failed::invalid(field, "a duration such as 30m"))
+    duration.filter(|duration| *duration > 0).ok_or_else(|| HttpError::invalid(field, "a duration such as 30m"))
 }

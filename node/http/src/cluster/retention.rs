@@ -8,7 +8,7 @@ use axum::{
 use hodei_api_types::json;
 use hodei_proto::v1::{RemoveJobRequest, RemovePipelineRequest, SetRetentionRequest};
 use hodei_server::api::Call;
-use hodei_web::error::Failed;
+use hodei_web::error::HttpError;
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
@@ -46,7 +46,7 @@ pub async fn set_retention(
     State(api): State<Api>,
     call: Call,
     Body(RetentionSettings { age_ms, count }): Body<RetentionSettings>,
-) -> Result<Json<json::Retention>, Failed> {
+) -> Result<Json<json::Retention>, HttpError> {
     Ok(Json(json::Retention::from(&api.cluster.set_retention(call, SetRetentionRequest { age_ms, count }).await?)))
 }
 
@@ -60,7 +60,7 @@ pub async fn remove_job(
     call: Call,
     Path(id): Path<String>,
     Params(RemoveQuery { from_archive }): Params<RemoveQuery>,
-) -> Result<StatusCode, Failed> {
+) -> Result<StatusCode, HttpError> {
     api.jobs.remove_job(call, RemoveJobRequest { id: jobs::parse_path_id(&id)?, from_archive }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -75,7 +75,7 @@ pub async fn remove_pipeline(
     call: Call,
     Path(id): Path<String>,
     Params(RemoveQuery { from_archive }): Params<RemoveQuery>,
-) -> Result<StatusCode, Failed> {
+) -> Result<StatusCode, HttpError> {
     let id = id.strip_prefix("pipe_").unwrap_or(&id).to_owned();
     api.pipelines.remove_pipeline(call, RemovePipelineRequest { id, from_archive }).await?;
     Ok(StatusCode::NO_CONTENT)

@@ -4,7 +4,7 @@ use axum::{Json, extract::State};
 use hodei_api_types::json;
 use hodei_proto::v1::{ConfigureSchedulerRequest, GetSchedulerConfigRequest};
 use hodei_server::api::Call;
-use hodei_web::error::Failed;
+use hodei_web::error::HttpError;
 use serde::Deserialize;
 use utoipa::ToSchema;
 
@@ -50,7 +50,7 @@ pub struct SetAsideSettings {
     get, path = "/scheduler", tag = "cluster",
     responses((status = 200, description = "As `hodei-node scheduler get -o json`", body = json::Scheduler))
 )]
-pub async fn get(State(api): State<Api>, call: Call) -> Result<Json<json::Scheduler>, Failed> {
+pub async fn get(State(api): State<Api>, call: Call) -> Result<Json<json::Scheduler>, HttpError> {
     let response = api.scheduler.get_scheduler_config(call, GetSchedulerConfigRequest { stale: false }).await?;
     Ok(Json(response.into()))
 }
@@ -64,7 +64,7 @@ pub async fn set(
     State(api): State<Api>,
     call: Call,
     Body(SchedulerSettings { weights, set_aside, backfill, half_life_ms }): Body<SchedulerSettings>,
-) -> Result<Json<json::Scheduler>, Failed> {
+) -> Result<Json<json::Scheduler>, HttpError> {
     let request = ConfigureSchedulerRequest {
         bin_packing: weights.bin_packing,
         spread: weights.spread,

@@ -22,7 +22,7 @@ use hodei_server::api::{
     Call,
     files::{Contents, OpenBundle, bundle_error},
 };
-use hodei_web::error::Failed;
+use hodei_web::error::HttpError;
 use serde::Deserialize;
 use tokio::{runtime::Handle, sync::mpsc};
 use tonic::Status;
@@ -106,9 +106,9 @@ async fn download(
     owner: Owner,
     query: DownloadQuery,
     request: &HeaderMap,
-) -> Result<Response, Failed> {
+) -> Result<Response, HttpError> {
     if query.path.is_some() && query.pattern.is_some() {
-        return Err(Failed::invalid("pattern", "either `path` or `pattern`"));
+        return Err(HttpError::invalid("pattern", "either `path` or `pattern`"));
     }
 
     let contents = owner.contents(api, call, query.inputs, query.pattern).await?;
@@ -127,7 +127,7 @@ async fn download(
 
 async fn file(call: Call, contents: Contents, path: &str, request: &HeaderMap) -> Result<Response, Status> {
     let unfinished = contents.unfinished();
-    let found = contents.find(PathBuf::from(path), call.by).await?;
+    let found = contents.find(PathBuf::from(path), call.deadline).await?;
     let (OpenBundle { info, source, .. }, index, entry) =
         found.ok_or_else(|| missing(&format!("no file {path:?}"), unfinished))?;
 
@@ -159,8 +159,8 @@ async fn file(call: Call, contents: Contents, path: &str, request: &HeaderMap) -
         }
         RequestedRange::NotModified => return Ok((StatusCode::NOT_MODIFIED, headers).into_response()),
         RequestedRange::Unsatisfiable => {
-            let failed = Failed::invalid("Range", format!("a range within {size} bytes"))
-                .with(StatusCode::RANGE_NOT_SATISFIABLE);
+            let failed = HttpError::invalid("Range", format!("a range within {size} bytes"))
+                .with_status(StatusCode::RANGE_NOT_SATISFIABLE);
             return Ok(([(header::CONTENT_RANGE, format!("bytes */{size}"))], failed).into_response());
         }
     };

@@ -17,7 +17,7 @@ use hodei_server::api::{
     Call,
     files::{Contents, parse_patterns},
 };
-use hodei_web::error::Failed;
+use hodei_web::error::HttpError;
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::Semaphore,
@@ -84,21 +84,27 @@ struct Owner {
 }
 
 impl Owner {
-    fn job(id: String) -> Result<Self, Failed> {
+    fn job(id: String) -> Result<Self, HttpError> {
         Ok(Self { noun: "job", of: Of::Job(JobSelector { text: job_or_task(&id)? }), id })
     }
 
-    fn pipeline(id: String) -> Result<Self, Failed> {
+    fn pipeline(id: String) -> Result<Self, HttpError> {
         Ok(Self { noun: "pipeline", of: Of::Pipeline(runs::parse_path_id(&id)?), id })
     }
 
-    async fn contents(&self, api: &Api, call: Call, inputs: bool, pattern: Option<String>) -> Result<Contents, Failed> {
+    async fn contents(
+        &self,
+        api: &Api,
+        call: Call,
+        inputs: bool,
+        pattern: Option<String>,
+    ) -> Result<Contents, HttpError> {
         let patterns = parse_patterns("pattern", pattern.as_slice())?;
         let contents = api.files.contents(call, Some(FileSelector { of: Some(self.of.clone()), inputs })).await;
         Ok(contents.map_err(self.failed())?.matching(patterns))
     }
 
-    fn failed(&self) -> impl FnOnce(Status) -> Failed {
+    fn failed(&self) -> impl FnOnce(Status) -> HttpError {
         about(self.noun, &self.id)
     }
 }
@@ -113,7 +119,7 @@ pub async fn of_job(
     call: Call,
     Path(id): Path<String>,
     Params(query): Params<FileQuery>,
-) -> Result<Json<FilePage>, Failed> {
+) -> Result<Json<FilePage>, HttpError> {
     list(&api, call, Owner::job(id)?, query).await
 }
 
@@ -127,16 +133,16 @@ pub async fn of_pipeline(
     call: Call,
     Path(id): Path<String>,
     Params(query): Params<FileQuery>,
-) -> Result<Json<FilePage>, Failed> {
+) -> Result<Json<FilePage>, HttpError> {
     list(&api, call, Owner::pipeline(id)?, query).await
 }
 
-async fn list(api: &Api, call: Call, owner: Owner, query: FileQuery) -> Result<Json<FilePage>, Failed> {
+async fn list(api: &Api, call: Call, owner: Owner, query: FileQuery) -> Result<Json<FilePage>, HttpError> {
     let limit = page_size(query.limit)?;
     let start = query.cursor.map(|cursor| cursor.parse()).transpose().map_err(|_| bad_cursor())?;
 
     let contents = owner.contents(api, call, query.inputs, query.pattern).await?.starting_at(start.unwrap_or_default());
-    let (files, contents) = contents.page(limit, call.by).await.map_err(owner.failed())?;
+    let (files, contents) = contents.page(limit, call.deadline).await.map_err(owner.failed())?;
     if !query.partial {
         contents.check_gone().map_err(owner.failed())?;
     }
@@ -157,7 +163,7 @@ async fn transfer<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<JoinHandle<T>, Status> {
     let busy = |_| error::unavailable("this node is busy with other uploads and downloads");
-    let permit = timeout_at(call.by, TRANSFERS.acquire()).await.map_err(busy)?;
+    let permit = timeout_at(call.deadline, TRANSFERS.acquire()).await.map_err(busy)?;
     Ok(task::spawn_blocking(move || {
         let _permit = permit;
         work()

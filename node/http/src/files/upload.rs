@@ -17,7 +17,7 @@ use hodei_api_types::{convert, error, json};
 use hodei_bundle::{Error, Summary};
 use hodei_logs::bundles::{Bundles, Reservation};
 use hodei_server::api::Call;
-use hodei_web::error::Failed;
+use hodei_web::error::HttpError;
 use tokio::{runtime::Handle, sync::mpsc, time::timeout};
 use tonic::{Code, Status};
 
@@ -39,7 +39,7 @@ pub async fn bundle(
     State(api): State<Api>,
     call: Call,
     body: Body,
-) -> Result<(StatusCode, Json<json::Bundle>), Failed> {
+) -> Result<(StatusCode, Json<json::Bundle>), HttpError> {
     api.files.check_level(call).await?;
     let bundles = api.files.bundles.clone();
     let reservation = bundles.reserve(0).await?;
@@ -74,19 +74,19 @@ async fn receive(body: Body, sender: mpsc::Sender<Bytes>) -> Result<(), Status> 
     }
 }
 
-fn pack(bundles: &Bundles, reservation: Reservation, mut tar: BodyReader) -> Result<(Summary, File), Failed> {
+fn pack(bundles: &Bundles, reservation: Reservation, mut tar: BodyReader) -> Result<(Summary, File), HttpError> {
     let space = DiskBudget { reservation: RefCell::new(reservation), unused: Cell::new(0) };
     let file = tempfile::tempfile_in(bundles.scratch_dir()).map_err(|cause| pack_error(cause.into()))?;
     let mut out = ReservingWriter { file, space: &space };
-    let packed = hodei_bundle::from_tar_within(&mut tar, bundles.scratch_dir(), &mut out, &|len| space.take(len));
+    let packed = hodei_bundle::from_tar_reserving(&mut tar, bundles.scratch_dir(), &mut out, &|len| space.take(len));
     Ok((packed.map_err(pack_error)?, out.file))
 }
 
-fn pack_error(cause: Error) -> Failed {
+fn pack_error(cause: Error) -> HttpError {
     match cause {
-        Error::Invalid(cause) => Failed::invalid("body", format!("a plain tar: {cause}")),
+        Error::Invalid(cause) => HttpError::invalid("body", format!("a plain tar: {cause}")),
         Error::TooLarge(cause) => {
-            Failed::invalid("body", format!("a smaller tar: {cause}")).with(StatusCode::PAYLOAD_TOO_LARGE)
+            HttpError::invalid("body", format!("a smaller tar: {cause}")).with_status(StatusCode::PAYLOAD_TOO_LARGE)
         }
         cause if cause.is_no_space() => {
             error::refused(Code::Unavailable, error::code::NO_SPACE, "this node's disk is full").into()

@@ -15,7 +15,7 @@ use hodei_proto::v1::{
     RemovePoolRequest, RemoveProviderRequest, SetPoolRequest, UpdateProviderRequest,
 };
 use hodei_server::api::Call;
-use hodei_web::error::Failed;
+use hodei_web::error::HttpError;
 use serde::Deserialize;
 use serde_json::Value;
 use utoipa::ToSchema;
@@ -69,7 +69,7 @@ pub enum DesiredState {
     get, path = "/providers", tag = "providers",
     responses((status = 200, description = "As `hodei-node provider list -o json`", body = Page<json::Provider>))
 )]
-pub async fn list(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>>, Failed> {
+pub async fn list(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>>, HttpError> {
     let response = api.providers.list_providers(call, ListProvidersRequest {}).await?;
     Ok(Page::whole(response.providers.iter().map(json::Provider::from)))
 }
@@ -79,16 +79,16 @@ pub async fn list(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>
     get, path = "/providers/{name}", tag = "providers", params(("name" = String, Path)),
     responses((status = 200, description = "As `hodei-node provider get -o json`", body = json::ProviderAndWorkers))
 )]
-pub async fn get(State(api): State<Api>, call: Call, Path(name): Path<String>) -> Result<Json<Value>, Failed> {
+pub async fn get(State(api): State<Api>, call: Call, Path(name): Path<String>) -> Result<Json<Value>, HttpError> {
     find(&api, call, &name).await
 }
 
-async fn find(api: &Api, call: Call, name: &str) -> Result<Json<Value>, Failed> {
+async fn find(api: &Api, call: Call, name: &str) -> Result<Json<Value>, HttpError> {
     let request = GetProviderHealthRequest { name: name.to_owned() };
     let response = api.providers.get_provider_health(call, request).await.map_err(about("provider", name))?;
-    let provider = response.provider.as_ref().ok_or_else(|| Failed::not_found("provider", name))?;
+    let provider = response.provider.as_ref().ok_or_else(|| HttpError::not_found("provider", name))?;
 
-    let made: Vec<_> = response.workers.iter().map(json::MadeWorker::from).collect();
+    let made: Vec<_> = response.workers.iter().map(json::ProvisionedWorker::from).collect();
     let details = json::ProviderAndWorkers { provider: provider.into(), made };
     Ok(Json(ids::with_prefixes(json::value(details))))
 }
@@ -103,10 +103,10 @@ pub async fn put(
     call: Call,
     Path(name): Path<String>,
     Body(NewProvider { kind, settings, node_id }): Body<NewProvider>,
-) -> Result<Json<Value>, Failed> {
+) -> Result<Json<Value>, HttpError> {
     let request = RegisterProviderRequest { name: name.clone(), kind, settings, node_id };
     api.providers.register_provider(call, request).await.map_err(about("provider", &name))?;
-    find(&api, call, &name).await.map_err(Failed::though_done)
+    find(&api, call, &name).await.map_err(HttpError::into_outcome_unknown)
 }
 
 /// Set whether a provider provisions workers.
@@ -119,7 +119,7 @@ pub async fn change(
     call: Call,
     Path(name): Path<String>,
     Body(ProviderChange { state }): Body<ProviderChange>,
-) -> Result<Json<Value>, Failed> {
+) -> Result<Json<Value>, HttpError> {
     let state = match state {
         DesiredState::Active => ProviderState::Active,
         DesiredState::Maintenance => ProviderState::Maintenance,
@@ -127,7 +127,7 @@ pub async fn change(
     };
     let request = UpdateProviderRequest { name: name.clone(), state: state.into() };
     api.providers.update_provider(call, request).await.map_err(about("provider", &name))?;
-    find(&api, call, &name).await.map_err(Failed::though_done)
+    find(&api, call, &name).await.map_err(HttpError::into_outcome_unknown)
 }
 
 /// Remove a provider that no pool uses.
@@ -135,7 +135,7 @@ pub async fn change(
     delete, path = "/providers/{name}", tag = "providers", params(("name" = String, Path)),
     responses((status = 200, description = "As `hodei-node provider remove -o json`", body = json::Named))
 )]
-pub async fn remove(State(api): State<Api>, call: Call, Path(name): Path<String>) -> Result<Json<Value>, Failed> {
+pub async fn remove(State(api): State<Api>, call: Call, Path(name): Path<String>) -> Result<Json<Value>, HttpError> {
     let request = RemoveProviderRequest { name: name.clone() };
     api.providers.remove_provider(call, request).await.map_err(about("provider", &name))?;
     Ok(Json(json::value(json::Named { name })))
@@ -146,7 +146,7 @@ pub async fn remove(State(api): State<Api>, call: Call, Path(name): Path<String>
     get, path = "/pools", tag = "providers",
     responses((status = 200, description = "As `hodei-node pool list -o json`", body = Page<pool::Pool>))
 )]
-pub async fn pools(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>>, Failed> {
+pub async fn pools(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>>, HttpError> {
     let response = api.providers.list_pools(call, ListPoolsRequest {}).await?;
     Ok(Page::whole(response.pools.iter().map(pool::Pool::from)))
 }
@@ -165,8 +165,8 @@ pub async fn put_pool(
     call: Call,
     Path(name): Path<String>,
     Object(new): Object<NewPool>,
-) -> Result<Json<Value>, Failed> {
-    let pool = new.named(name);
+) -> Result<Json<Value>, HttpError> {
+    let pool = new.into_proto(name);
     let request = SetPoolRequest { pool: Some(pool.clone()) };
     api.providers.set_pool(call, request).await.map_err(about("pool", &pool.name))?;
 
@@ -180,7 +180,11 @@ pub async fn put_pool(
     delete, path = "/pools/{name}", tag = "providers", params(("name" = String, Path)),
     responses((status = 200, description = "As `hodei-node pool remove -o json`", body = json::Removed))
 )]
-pub async fn remove_pool(State(api): State<Api>, call: Call, Path(name): Path<String>) -> Result<Json<Value>, Failed> {
+pub async fn remove_pool(
+    State(api): State<Api>,
+    call: Call,
+    Path(name): Path<String>,
+) -> Result<Json<Value>, HttpError> {
     let request = RemovePoolRequest { name: name.clone() };
     let warnings = api.providers.remove_pool(call, request).await.map_err(about("pool", &name))?.warnings;
     Ok(Json(json::value(json::Removed { name, warnings })))

@@ -14,7 +14,7 @@ use hodei_proto::v1::{
     update_worker_status_request::Wish,
 };
 use hodei_server::api::Call;
-use hodei_web::error::Failed;
+use hodei_web::error::HttpError;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tonic::Code;
@@ -159,7 +159,7 @@ pub async fn list(
     State(api): State<Api>,
     call: Call,
     Params(WorkerQuery { all, worker, limit, cursor }): Params<WorkerQuery>,
-) -> Result<Json<Page<Worker>>, Failed> {
+) -> Result<Json<Page<Worker>>, HttpError> {
     let limit = u32::try_from(page_size(limit)?).unwrap_or(u32::MAX);
     let page_token = match cursor {
         None => String::new(),
@@ -182,12 +182,12 @@ pub async fn register(
     State(api): State<Api>,
     call: Call,
     Body(NewWorker { kind, capacity, team }): Body<NewWorker>,
-) -> Result<(StatusCode, Json<ReservedWorker>), Failed> {
+) -> Result<(StatusCode, Json<ReservedWorker>), HttpError> {
     if kind.as_ref().is_some_and(|kind| !is_plain(kind)) {
-        return Err(Failed::invalid("type", "1 to 64 letters, digits, `-`, `_` and `.`"));
+        return Err(HttpError::invalid("type", "1 to 64 letters, digits, `-`, `_` and `.`"));
     }
     if capacity.is_some_and(|capacity| !(1..=10_000).contains(&capacity)) {
-        return Err(Failed::invalid("capacity", "1 to 10,000"));
+        return Err(HttpError::invalid("capacity", "1 to 10,000"));
     }
 
     let request =
@@ -240,7 +240,7 @@ impl Worker {
 ///
 /// # Errors
 /// The worker neither exists nor is reserved, or there is no quorum.
-pub async fn find(api: &Api, call: Call, id: &str) -> Result<Worker, Failed> {
+pub async fn find(api: &Api, call: Call, id: &str) -> Result<Worker, HttpError> {
     let worker = parse_path_id(id)?;
     let request = GetAvailableWorkersRequest { worker: worker.clone(), ..Default::default() };
     let response = match api.scheduler.get_available_workers(call, request).await {
@@ -252,21 +252,21 @@ pub async fn find(api: &Api, call: Call, id: &str) -> Result<Worker, Failed> {
             return if is_reserved {
                 Ok(Worker::reserved(&worker))
             } else {
-                Err(Failed::from(status).of("worker", id))
+                Err(HttpError::from(status).with_resource("worker", id))
             };
         }
         response => response.map_err(about("worker", id))?,
     };
-    response.workers.first().map(Worker::from).ok_or_else(|| Failed::not_found("worker", id))
+    response.workers.first().map(Worker::from).ok_or_else(|| HttpError::not_found("worker", id))
 }
 
-fn parse_path_id(id: &str) -> Result<String, Failed> {
-    ids::parse_worker(id).map(|id| id.to_string()).ok_or_else(|| Failed::not_found("worker", id))
+fn parse_path_id(id: &str) -> Result<String, HttpError> {
+    ids::parse_worker(id).map(|id| id.to_string()).ok_or_else(|| HttpError::not_found("worker", id))
 }
 
 /// Show a worker and what it runs.
 #[utoipa::path(get, path = "/workers/{id}", tag = "workers", params(("id" = String, Path)), responses((status = 200, body = Worker)))]
-pub async fn get(State(api): State<Api>, call: Call, Path(id): Path<String>) -> Result<Json<Worker>, Failed> {
+pub async fn get(State(api): State<Api>, call: Call, Path(id): Path<String>) -> Result<Json<Worker>, HttpError> {
     find(&api, call, &id).await.map(Json)
 }
 
@@ -280,9 +280,9 @@ pub async fn drain(
     call: Call,
     Path(id): Path<String>,
     Body(Drain { deadline, requeue }): Body<Drain>,
-) -> Result<Json<Worker>, Failed> {
+) -> Result<Json<Worker>, HttpError> {
     if deadline.is_some_and(|deadline| deadline.0 == 0) {
-        return Err(Failed::invalid("deadline", "more than zero"));
+        return Err(HttpError::invalid("deadline", "more than zero"));
     }
     let deadline_ms = deadline.map_or(0, |deadline| deadline.0);
     let request_id = Uuid::now_v7().to_string();
@@ -291,14 +291,14 @@ pub async fn drain(
 
 /// End a worker's drain, so that it gets jobs again.
 #[utoipa::path(post, path = "/workers/{id}/undrain", tag = "workers", params(("id" = String, Path)), responses((status = 200, body = Worker)))]
-pub async fn undrain(State(api): State<Api>, call: Call, Path(id): Path<String>) -> Result<Json<Worker>, Failed> {
+pub async fn undrain(State(api): State<Api>, call: Call, Path(id): Path<String>) -> Result<Json<Worker>, HttpError> {
     update(&api, call, &id, Wish::Undrain(UndrainWorker {})).await
 }
 
-async fn update(api: &Api, call: Call, id: &str, wish: Wish) -> Result<Json<Worker>, Failed> {
+async fn update(api: &Api, call: Call, id: &str, wish: Wish) -> Result<Json<Worker>, HttpError> {
     let request =
         UpdateWorkerStatusRequest { worker_id: parse_path_id(id)?, session_id: String::new(), wish: Some(wish) };
     let updated = api.workers.update_worker_status(call, request).await;
     updated.map_err(about("worker", id))?;
-    find(api, call, id).await.map(Json).map_err(Failed::though_done)
+    find(api, call, id).await.map(Json).map_err(HttpError::into_outcome_unknown)
 }

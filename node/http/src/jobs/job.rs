@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use hodei_api_types::json;
 use hodei_proto::v1::{self, JobState, command};
-use hodei_web::error::Failed;
+use hodei_web::error::HttpError;
 use serde::Serialize;
 use serde_json::Value;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
@@ -185,14 +185,14 @@ pub struct Statuses {
 ///
 /// # Errors
 /// A status is unknown.
-pub fn parse_statuses(text: &str) -> Result<Statuses, Failed> {
+pub fn parse_statuses(text: &str) -> Result<Statuses, HttpError> {
     let all = (1..=7).filter_map(|number| JobState::try_from(number).ok());
     let held = std::iter::once((HELD, JobState::Pending));
     let known: Vec<_> = all.map(|state| (status(state), state)).chain(held).collect();
     let parse_status = |wanted: &str| {
         let found = known.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted)).map(|(_, state)| (*state).into());
         let names = || known.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ");
-        found.ok_or_else(|| Failed::invalid("status", names()))
+        found.ok_or_else(|| HttpError::invalid("status", names()))
     };
     let states = text.split(',').map(parse_status).collect::<Result<_, _>>()?;
 
@@ -206,8 +206,8 @@ pub fn parse_statuses(text: &str) -> Result<Statuses, Failed> {
 ///
 /// # Errors
 /// It is not in RFC 3339.
-pub fn parse_time(field: &str, text: &str) -> Result<i64, Failed> {
-    let bad = || Failed::invalid(field, "a time such as 2026-01-31T12:00:00Z");
+pub fn parse_time(field: &str, text: &str) -> Result<i64, HttpError> {
+    let bad = || HttpError::invalid(field, "a time such as 2026-01-31T12:00:00Z");
     let at = OffsetDateTime::parse(text, &Rfc3339).map_err(|_| bad())?;
     i64::try_from(at.unix_timestamp_nanos() / 1_000_000).map_err(|_| bad())
 }
@@ -240,7 +240,7 @@ impl From<&v1::Job> for Job {
             hostname: None,
             summary: job.summary.as_deref().map(Summary::from),
             labels: spec.map(|spec| spec.labels.clone()).unwrap_or_default(),
-            submitted_by: job.submitted_by.as_ref().map(json::party),
+            submitted_by: job.submitted_by.as_ref().map(json::role_and_id),
             submitted_by_name: json::name(job.submitted_by.as_ref()),
             team: view.team,
             charged_team: view.charged_team,

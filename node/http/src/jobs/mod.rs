@@ -16,7 +16,7 @@ use axum::{
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use hodei_api_types::{
     error,
-    jobfile::{self, BadJobFile, JobFile},
+    jobfile::{self, JobFile, JobFileError},
     json,
 };
 use hodei_proto::v1::{
@@ -25,7 +25,7 @@ use hodei_proto::v1::{
 };
 use hodei_server::api::{Call, jobs::Filter};
 use hodei_state::ids::{Millis, PipelineId};
-use hodei_web::error::Failed;
+use hodei_web::error::HttpError;
 use serde::Deserialize;
 use serde_json::Value;
 use tonic::{Code, Status};
@@ -152,14 +152,14 @@ pub async fn list(
     State(api): State<Api>,
     call: Call,
     Params(mut query): Params<JobQuery>,
-) -> Result<Json<Page<Job>>, Failed> {
+) -> Result<Json<Page<Job>>, HttpError> {
     let page = page_size(query.limit)?;
     let summary = query.summary.take().unwrap_or(false);
 
     // The parameter `job` selects a single job, and excludes all filters.
     if let Some(text) = query.job.take() {
         if (JobQuery { limit: None, ..query }) != JobQuery::default() {
-            return Err(Failed::invalid("job", "no filter beside it"));
+            return Err(HttpError::invalid("job", "no filter beside it"));
         }
         let request = GetJobRequest { job: Some(JobSelector { text: text.clone() }), summary, ..Default::default() };
         let response = api.jobs.get_job(call, request).await.map_err(about("job", text))?;
@@ -189,8 +189,8 @@ pub async fn list(
         held,
         since: since.map(millis),
         until: until.map(millis),
-        looks: None,
-        page,
+        scan_limit: None,
+        page_size,
     };
 
     let request = ListJobsRequest {
@@ -214,13 +214,13 @@ fn with_host(api: &Api, job: &v1::Job) -> Job {
     Job { hostname: api.jobs.hostname(&job.worker_id), ..Job::from(job) }
 }
 
-fn pipeline_id(id: &str) -> Result<PipelineId, Failed> {
-    ids::parse_pipeline(id).ok_or_else(|| Failed::invalid("pipeline_id", "a pipeline's id"))
+fn pipeline_id(id: &str) -> Result<PipelineId, HttpError> {
+    ids::parse_pipeline(id).ok_or_else(|| HttpError::invalid("pipeline_id", "a pipeline's id"))
 }
 
-fn labels(text: &str) -> Result<BTreeMap<String, String>, Failed> {
+fn labels(text: &str) -> Result<BTreeMap<String, String>, HttpError> {
     let parse_pair = |pair: &str| pair.split_once('=').map(|(key, value)| (key.to_owned(), value.to_owned()));
-    let all = text.split(',').map(|pair| parse_pair(pair).ok_or_else(|| Failed::invalid("label", "KEY=VALUE")));
+    let all = text.split(',').map(|pair| parse_pair(pair).ok_or_else(|| HttpError::invalid("label", "KEY=VALUE")));
     all.collect()
 }
 
@@ -234,10 +234,10 @@ pub async fn create(
     call: Call,
     headers: HeaderMap,
     Body(new): Body<NewJob>,
-) -> Result<(StatusCode, Json<Job>), Failed> {
+) -> Result<(StatusCode, Json<Job>), HttpError> {
     let QueueJobResponse { id, position, .. } = submit(&api, call, &headers, new).await?;
     let job = api.jobs.get_job_since(call, &id, position.unwrap_or_default().index).await;
-    let job = job.map_err(about("job", ids::job(&id))).map_err(Failed::though_done)?;
+    let job = job.map_err(about("job", ids::job(&id))).map_err(HttpError::into_outcome_unknown)?;
     Ok((StatusCode::CREATED, Json(Job::from(&job))))
 }
 
@@ -245,10 +245,15 @@ pub async fn create(
 ///
 /// # Errors
 /// Invalid input, an unknown pipeline, a refusal by the core, or no quorum.
-pub async fn submit(api: &Api, call: Call, headers: &HeaderMap, mut new: NewJob) -> Result<QueueJobResponse, Failed> {
+pub async fn submit(
+    api: &Api,
+    call: Call,
+    headers: &HeaderMap,
+    mut new: NewJob,
+) -> Result<QueueJobResponse, HttpError> {
     let decoded = |(path, content): (String, String)| match BASE64_STANDARD.decode(content) {
         Ok(content) => Ok((path, content)),
-        Err(_) => Err(Failed::invalid(format!("files.{path}"), "Base64")),
+        Err(_) => Err(HttpError::invalid(format!("files.{path}"), "Base64")),
     };
     let files = std::mem::take(&mut new.files).into_iter().map(decoded).collect::<Result<Vec<_>, _>>()?;
 
@@ -273,9 +278,9 @@ pub async fn submit(api: &Api, call: Call, headers: &HeaderMap, mut new: NewJob)
     match (submitted, pipeline_param) {
         (Ok(response), _) => Ok(response),
         (Err(status), Some(pipeline)) if status.code() == Code::NotFound => {
-            Err(Failed::from(status).of("pipeline", pipeline))
+            Err(HttpError::from(status).with_resource("pipeline", pipeline))
         }
-        (Err(status), _) => Err(field_paths.translate(status).of("job", ids::job(&id))),
+        (Err(status), _) => Err(field_paths.translate(status).with_resource("job", ids::job(&id))),
     }
 }
 
@@ -304,7 +309,7 @@ impl FieldPaths {
     }
 
     /// Rewrites an error about a field of the job file, so that it names the field of the request.
-    fn translate(&self, status: Status) -> Failed {
+    fn translate(&self, status: Status) -> HttpError {
         let is_invalid = status.code() == Code::InvalidArgument;
         let Some(detail) = error::detail(&status).filter(|detail| is_invalid && !detail.field.is_empty()) else {
             return status.into();
@@ -314,25 +319,25 @@ impl FieldPaths {
         let (first, rest) = detail.field.split_at(end);
         match (first, self.file_field) {
             ("description" | "files", _) => status.into(),
-            ("idempotency_key", _) => Failed::invalid("Idempotency-Key", detail.expected),
+            ("idempotency_key", _) => HttpError::invalid("Idempotency-Key", detail.expected),
             (_, Some(file_field)) if !self.overridden.contains(&first) => {
-                Failed::invalid(format!("{file_field}.{}", detail.field), detail.expected)
+                HttpError::invalid(format!("{file_field}.{}", detail.field), detail.expected)
             }
-            ("env", _) => Failed::invalid(format!("environment{rest}"), detail.expected),
+            ("env", _) => HttpError::invalid(format!("environment{rest}"), detail.expected),
             _ => status.into(),
         }
     }
 }
 
 /// The error for an invalid job file in the request field `file_field`.
-fn job_file_error(file_field: &str, bad: BadJobFile) -> Failed {
+fn job_file_error(file_field: &str, bad: JobFileError) -> HttpError {
     let (field, problem) = match bad {
-        BadJobFile::Field { field, problem } => (format!("{file_field}.{field}"), problem),
-        BadJobFile::Syntax(problem) => (file_field.to_owned(), problem),
+        JobFileError::Field { field, problem } => (format!("{file_field}.{field}"), problem),
+        JobFileError::Syntax(problem) => (file_field.to_owned(), problem),
     };
     match problem.split_once("expected ") {
-        Some((_, expected)) => Failed::invalid(field, expected),
-        None => Failed::invalid(field, format!("another value: {problem}")),
+        Some((_, expected)) => HttpError::invalid(field, expected),
+        None => HttpError::invalid(field, format!("another value: {problem}")),
     }
 }
 
@@ -344,12 +349,12 @@ impl NewJob {
     }
 
     /// Merges the request's fields into one job file.
-    fn file(self) -> Result<JobFile, Failed> {
+    fn file(self) -> Result<JobFile, HttpError> {
         // A job of a pipeline needs no command. It then runs the shell's no-op.
         let does_nothing = self.pipeline_id.is_some() && self.spec.is_none() && self.file.is_none();
         let command = self.command.or_else(|| does_nothing.then(|| ":".to_owned()));
         let mut file = match (self.spec, self.file) {
-            (Some(_), Some(_)) => return Err(Failed::invalid("file", "either `spec` or `file`")),
+            (Some(_), Some(_)) => return Err(HttpError::invalid("file", "either `spec` or `file`")),
             (None, Some(text)) => jobfile::parse(&text).map_err(|bad| job_file_error("file", bad))?,
             (spec, None) => spec.unwrap_or_default(),
         };
@@ -362,7 +367,7 @@ impl NewJob {
         file.labels.extend(self.labels);
         file.bundles.extend(self.bundles);
         if self.name.as_deref() == Some("") {
-            return Err(Failed::invalid("name", "1 to 128 bytes without control characters"));
+            return Err(HttpError::invalid("name", "1 to 128 bytes without control characters"));
         }
         file.name = self.name.or(file.name);
         file.team = self.team.or(file.team);
@@ -375,32 +380,32 @@ impl NewJob {
 ///
 /// # Errors
 /// The job does not exist, or there is no quorum.
-pub async fn find(api: &Api, call: Call, id: String) -> Result<v1::Job, Failed> {
+pub async fn find(api: &Api, call: Call, id: String) -> Result<v1::Job, HttpError> {
     find_with(api, call, id, JobExtras::default()).await
 }
 
-async fn find_with(api: &Api, call: Call, id: String, extras: JobExtras) -> Result<v1::Job, Failed> {
+async fn find_with(api: &Api, call: Call, id: String, extras: JobExtras) -> Result<v1::Job, HttpError> {
     let live = extras.live.unwrap_or(false);
     let summary = live || extras.summary.unwrap_or(false);
     let request = GetJobRequest { job: Some(JobSelector { text: id.clone() }), summary, live, ..Default::default() };
     let response = api.jobs.get_job(call, request).await;
     let response = response.map_err(about("job", ids::job(&id)))?;
-    response.job.ok_or_else(|| Failed::not_found("job", &ids::job(&id)))
+    response.job.ok_or_else(|| HttpError::not_found("job", &ids::job(&id)))
 }
 
 /// Parses the job id in a URL path.
 ///
 /// # Errors
 /// Not found, if the id is malformed.
-pub fn parse_path_id(id: &str) -> Result<String, Failed> {
-    ids::parse_job(id).map(|id| id.to_string()).ok_or_else(|| Failed::not_found("job", id))
+pub fn parse_path_id(id: &str) -> Result<String, HttpError> {
+    ids::parse_job(id).map(|id| id.to_string()).ok_or_else(|| HttpError::not_found("job", id))
 }
 
 /// Like [`parse_path_id`], but also accepts a task as `ID[NUMBER]`. The task need not have started.
 ///
 /// # Errors
 /// As [`parse_path_id`].
-pub fn job_or_task(id: &str) -> Result<String, Failed> {
+pub fn job_or_task(id: &str) -> Result<String, HttpError> {
     let (job, task) = id.split_at(id.find('[').unwrap_or(id.len()));
     Ok(parse_path_id(job)? + task)
 }
@@ -412,7 +417,7 @@ pub async fn get(
     call: Call,
     Path(id): Path<String>,
     Params(extras): Params<JobExtras>,
-) -> Result<Json<Job>, Failed> {
+) -> Result<Json<Job>, HttpError> {
     Ok(Json(with_host(&api, &find_with(&api, call, job_or_task(&id)?, extras).await?)))
 }
 
@@ -426,12 +431,12 @@ pub async fn cancel(
     call: Call,
     Path(id): Path<String>,
     Body(Cancel { reason }): Body<Cancel>,
-) -> Result<Json<Job>, Failed> {
+) -> Result<Json<Job>, HttpError> {
     let id = job_or_task(&id)?;
     let request = CancelJobRequest { job: Some(JobSelector { text: id.clone() }), reason };
     let cancelled = api.jobs.cancel_job(call, request).await;
     cancelled.map_err(about("job", ids::job(&id)))?;
-    Ok(Json(Job::from(&find(&api, call, id).await.map_err(Failed::though_done)?)))
+    Ok(Json(Job::from(&find(&api, call, id).await.map_err(HttpError::into_outcome_unknown)?)))
 }
 
 /// Change the priority of a job that has not ended. A running job keeps its worker.
@@ -444,12 +449,12 @@ pub async fn set_priority(
     call: Call,
     Path(id): Path<String>,
     Body(NewPriority { priority }): Body<NewPriority>,
-) -> Result<Json<Job>, Failed> {
+) -> Result<Json<Job>, HttpError> {
     let id = parse_path_id(&id)?;
     let request = SetPriorityRequest { job: Some(JobSelector { text: id.clone() }), priority };
     let set = api.jobs.set_priority(call, request).await;
     set.map_err(about("job", ids::job(&id)))?;
-    Ok(Json(Job::from(&find(&api, call, id).await.map_err(Failed::though_done)?)))
+    Ok(Json(Job::from(&find(&api, call, id).await.map_err(HttpError::into_outcome_unknown)?)))
 }
 
 /// What a retry changes.
@@ -471,8 +476,8 @@ pub async fn retry(
     call: Call,
     Path(original): Path<String>,
     headers: HeaderMap,
-    change: Result<Body<RetryChange>, Failed>,
-) -> Result<(StatusCode, Json<Job>), Failed> {
+    change: Result<Body<RetryChange>, HttpError>,
+) -> Result<(StatusCode, Json<Job>), HttpError> {
     // Earlier releases ignored the body. For compatibility, only an invalid memory field is rejected.
     let memory_mb = match change {
         Ok(Body(change)) => change.memory_mb,
@@ -489,10 +494,13 @@ pub async fn retry(
     let response = api.jobs.retry_job(call, request).await;
     // Only an unknown outcome concerns the new job. Other errors concern the original.
     let response = response.map_err(|status| match status.code() {
-        Code::DeadlineExceeded => Failed::from(status).of("job", ids::job(&id)),
-        _ => Failed::from(status).of("job", ids::job(&original)),
+        Code::DeadlineExceeded => HttpError::from(status).with_resource("job", ids::job(&id)),
+        _ => HttpError::from(status).with_resource("job", ids::job(&original)),
     })?;
-    Ok((StatusCode::CREATED, Json(Job::from(&find(&api, call, response.id).await.map_err(Failed::though_done)?))))
+    Ok((
+        StatusCode::CREATED,
+        Json(Job::from(&find(&api, call, response.id).await.map_err(HttpError::into_outcome_unknown)?)),
+    ))
 }
 
 /// Explain why a job waits, or why it runs where it does.
@@ -500,7 +508,7 @@ pub async fn retry(
     get, path = "/jobs/{id}/explain", tag = "jobs", params(("id" = String, Path)),
     responses((status = 200, description = "As `hodei-node job explain -o json`", body = json::Explanation))
 )]
-pub async fn explain(State(api): State<Api>, call: Call, Path(id): Path<String>) -> Result<Json<Value>, Failed> {
+pub async fn explain(State(api): State<Api>, call: Call, Path(id): Path<String>) -> Result<Json<Value>, HttpError> {
     let id = parse_path_id(&id)?;
     let request = GetSchedulingDecisionRequest { job: Some(JobSelector { text: id.clone() }), spec: None };
     let response = api.scheduler.get_scheduling_decision(call, request).await;
@@ -513,7 +521,7 @@ pub async fn explain(State(api): State<Api>, call: Call, Path(id): Path<String>)
     post, path = "/jobs/check", tag = "jobs", request_body = NewJob,
     responses((status = 200, description = "As `hodei-node job submit --dry-run -o json`", body = json::Explanation))
 )]
-pub async fn check(State(api): State<Api>, call: Call, Body(new): Body<NewJob>) -> Result<Json<Value>, Failed> {
+pub async fn check(State(api): State<Api>, call: Call, Body(new): Body<NewJob>) -> Result<Json<Value>, HttpError> {
     let field_paths = FieldPaths::of(&new);
     new.pipeline_id.as_deref().map(pipeline_id).transpose()?;
     let request = GetSchedulingDecisionRequest { job: None, spec: Some(new.file()?.into_spec()) };

@@ -10,7 +10,7 @@ use axum::{
 use hodei_api_types::{clock, error, jobfile, json};
 use hodei_proto::v1::{self, Constraint, JobSelector, JobState, ListJobsRequest, StartJobRequest, WatchJobsRequest};
 use hodei_server::api::{Call, jobs::Filter};
-use hodei_web::error::Failed;
+use hodei_web::error::HttpError;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use tonic::Status;
@@ -136,14 +136,14 @@ pub async fn job(
     call: Call,
     Path(id): Path<String>,
     headers: HeaderMap,
-) -> Result<Json<StartedJob>, Failed> {
+) -> Result<Json<StartedJob>, HttpError> {
     let again = StartJobRequest { again: true, ..StartJobRequest::default() };
     let job = start(&api, call, &headers, parse_path_id(&id)?, again).await?;
     let execution = Execution::of_job(&job);
 
     let worker_type = match &execution.worker_id {
         // The worker may have just been removed, which must not fail the request.
-        Some(worker) => workers::find(&api, call.again(), worker).await.ok().and_then(|worker| worker.kind),
+        Some(worker) => workers::find(&api, call.with_new_deadline(), worker).await.ok().and_then(|worker| worker.kind),
         None => None,
     };
     let estimated_completion =
@@ -165,14 +165,18 @@ pub async fn job(
 /// Estimates a placed job's end from the median duration of recent successful jobs with the same name and owner.
 async fn estimate_completion(api: &Api, call: Call, job: &v1::Job) -> Option<String> {
     let name = Some(job.name.clone()).filter(|name| !name.is_empty())?;
-    let filter =
-        Filter { name: Some(name), page: ESTIMATE_SAMPLES, looks: Some(ESTIMATE_SCAN_LIMIT), ..Filter::default() };
+    let filter = Filter {
+        name: Some(name),
+        page_size: ESTIMATE_SAMPLES,
+        scan_limit: Some(ESTIMATE_SCAN_LIMIT),
+        ..Filter::default()
+    };
     let states = vec![JobState::Succeeded.into()];
     let user = job.submitted_by.as_ref()?.id.clone();
     let request = ListJobsRequest { states, user, stale: true, ..Default::default() };
 
     // The estimate is optional, so errors are ignored.
-    let successes = api.jobs.find_jobs(call.again(), request, filter).await.ok()?.jobs;
+    let successes = api.jobs.find_jobs(call.with_new_deadline(), request, filter).await.ok()?.jobs;
 
     let mut durations: Vec<_> = successes.iter().map(|job| job.finished_at_ms - job.started_at_ms).collect();
     durations.sort_unstable();
@@ -190,9 +194,9 @@ pub async fn assign(
     call: Call,
     headers: HeaderMap,
     Body(NewAssignment { execution_id, worker_requirements }): Body<NewAssignment>,
-) -> Result<Json<Assignment>, Failed> {
+) -> Result<Json<Assignment>, HttpError> {
     let execution = ids::parse_execution(&execution_id).filter(|execution| execution.attempt.is_none());
-    let execution = execution.ok_or_else(|| Failed::invalid("execution_id", "`exec_` and a job's UUID"))?;
+    let execution = execution.ok_or_else(|| HttpError::invalid("execution_id", "`exec_` and a job's UUID"))?;
 
     let constraints = worker_requirements.constraints();
     let request = StartJobRequest { constraints, ..StartJobRequest::default() };
@@ -218,23 +222,23 @@ async fn start(
     headers: &HeaderMap,
     job: String,
     request: StartJobRequest,
-) -> Result<v1::Job, Failed> {
+) -> Result<v1::Job, HttpError> {
     let key = idempotency_key(headers)?;
     let id = key.map_or_else(Uuid::now_v7, |key| idempotent_id("start", call.caller, &key)).to_string();
     let request = StartJobRequest { id, job: Some(JobSelector { text: job.clone() }), ..request };
     let response = api.pipelines.start_job(call, request).await;
-    let response = response.map_err(|status| translate_error(status).of("job", ids::job(&job)))?;
+    let response = response.map_err(|status| translate_error(status).with_resource("job", ids::job(&job)))?;
     wait_for_placement(api, call, &response.id).await
 }
 
 /// Rewrites an error about a gRPC field in the terms of the HTTP request.
-fn translate_error(status: Status) -> Failed {
+fn translate_error(status: Status) -> HttpError {
     match error::detail(&status) {
         Some(detail) if detail.field == "spec" => {
             error::failed_precondition("the job was in the queue before, so its requirements cannot change").into()
         }
         Some(detail) if detail.field.starts_with("constraints") => {
-            Failed::invalid(format!("worker_requirements.{}", detail.field), detail.expected)
+            HttpError::invalid(format!("worker_requirements.{}", detail.field), detail.expected)
         }
         _ => status.into(),
     }
@@ -250,7 +254,7 @@ pub async fn command(
     call: Call,
     headers: HeaderMap,
     Body(NewOneOff { command, environment }): Body<NewOneOff>,
-) -> Result<Json<OneOff>, Failed> {
+) -> Result<Json<OneOff>, HttpError> {
     let id = submit(&api, call, &headers, NewJob::of_command(command.clone(), environment)).await?.id;
     let job = wait_for_placement(&api, call, &id).await?;
 
@@ -267,7 +271,7 @@ pub async fn command(
 }
 
 /// Waits up to [`PLACEMENT_TIMEOUT`] for a job to leave the queue, and returns the job in either case.
-async fn wait_for_placement(api: &Api, call: Call, id: &str) -> Result<v1::Job, Failed> {
+async fn wait_for_placement(api: &Api, call: Call, id: &str) -> Result<v1::Job, HttpError> {
     let request = WatchJobsRequest { jobs: vec![JobSelector { text: id.to_owned() }] };
     let placement = async {
         let mut changes = api.jobs.watch_jobs(call, request).await.ok()?;
@@ -281,6 +285,6 @@ async fn wait_for_placement(api: &Api, call: Call, id: &str) -> Result<v1::Job, 
 
     match timeout(PLACEMENT_TIMEOUT, placement).await {
         Ok(Some(job)) => Ok(job),
-        _ => find(api, call, id.to_owned()).await.map_err(Failed::though_done),
+        _ => find(api, call, id.to_owned()).await.map_err(HttpError::into_outcome_unknown),
     }
 }

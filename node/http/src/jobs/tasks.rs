@@ -9,7 +9,7 @@ use axum::{
 use hodei_api_types::{error, json};
 use hodei_proto::v1::{self, JobSelector, ListTasksRequest};
 use hodei_server::api::Call;
-use hodei_web::error::Failed;
+use hodei_web::error::HttpError;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::{IntoParams, ToSchema};
@@ -96,7 +96,7 @@ pub async fn list(
     call: Call,
     Path(id): Path<String>,
     Params(TaskQuery { status, limit, cursor }): Params<TaskQuery>,
-) -> Result<Json<Page<Task>>, Failed> {
+) -> Result<Json<Page<Task>>, HttpError> {
     let text = parse_path_id(&id)?;
     let states = status.map(|text| job::parse_statuses(&text)).transpose()?.unwrap_or_default().states;
     let limit = u32::try_from(page_size(limit)?).unwrap_or(u32::MAX);
@@ -105,7 +105,7 @@ pub async fn list(
 
     let response = api.jobs.list_tasks(call, request).await.map_err(|status| match error::detail(&status) {
         Some(detail) if detail.field == "page_token" => bad_cursor(),
-        _ => Failed::from(status).of("job", id),
+        _ => HttpError::from(status).with_resource("job", id),
     })?;
 
     let next_cursor = (!response.next_page_token.is_empty()).then_some(response.next_page_token);

@@ -5,7 +5,7 @@ use std::{ops::RangeInclusive, time::Duration};
 use axum::{Json, extract::State};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use hodei_server::api::{Call, files, jobs::wait};
-use hodei_web::error::Failed;
+use hodei_web::error::HttpError;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use utoipa::ToSchema;
@@ -96,8 +96,8 @@ pub struct EndedTasks {
     unsuccessful: Vec<[u32; 2]>,
 }
 
-impl From<wait::Advance> for Advance {
-    fn from(wait::Advance { id, job, tasks, files }: wait::Advance) -> Self {
+impl From<wait::JobProgress> for Advance {
+    fn from(wait::JobProgress { id, job, tasks, files }: wait::JobProgress) -> Self {
         let encoded =
             |file: files::TaskFile| TaskFile { task: file.task, content: BASE64_STANDARD.encode(file.content) };
         let files = files.into_iter().map(encoded).collect();
@@ -112,25 +112,25 @@ impl From<wait::Advance> for Advance {
 
 /// Wait until one of the given jobs ends, or until more tasks of an array end.
 #[utoipa::path(post, path = "/jobs/wait", tag = "jobs", request_body = Wait, responses((status = 200, body = Advances)))]
-pub async fn jobs(State(api): State<Api>, call: Call, Body(wait): Body<Wait>) -> Result<Json<Advances>, Failed> {
+pub async fn jobs(State(api): State<Api>, call: Call, Body(wait): Body<Wait>) -> Result<Json<Advances>, HttpError> {
     let timeout_ms = wait.timeout_ms.unwrap_or(MAX_WAIT_MS);
     if timeout_ms > MAX_WAIT_MS {
-        return Err(Failed::invalid("timeout_ms", "at most 5,000"));
+        return Err(HttpError::invalid("timeout_ms", "at most 5,000"));
     }
 
     let all_files = || wait.jobs.iter().filter_map(|job| job.file.as_ref());
     let range_count: usize = all_files().map(|file| file.tasks.len()).sum();
     if range_count > MAX_RANGES || all_files().any(|file| file.path.len() > MAX_PATH_BYTES) {
-        return Err(Failed::invalid("jobs", "at most 10,000 ranges of tasks, and paths of at most 4 KiB"));
+        return Err(HttpError::invalid("jobs", "at most 10,000 ranges of tasks, and paths of at most 4 KiB"));
     }
 
-    let wanted = |AwaitedFile { path, tasks }| files::WantedFile {
+    let wanted = |AwaitedFile { path, tasks }| files::RequestedOutput {
         path,
         tasks: tasks.into_iter().map(|[first, last]| first..=last).collect(),
     };
     let awaited = |(index, AwaitedJob { job, ended_tasks, file }): (usize, AwaitedJob)| match ids::parse_job(&job) {
-        Some(job) => Ok(wait::Awaited { job, ended_tasks, file: file.map(wanted) }),
-        None => Err(Failed::invalid(format!("jobs[{index}].job"), "a job's id")),
+        Some(job) => Ok(wait::AwaitedJob { job, ended_tasks, file: file.map(wanted) }),
+        None => Err(HttpError::invalid(format!("jobs[{index}].job"), "a job's id")),
     };
     let awaited = wait.jobs.into_iter().enumerate().map(awaited).collect::<Result<_, _>>()?;
 

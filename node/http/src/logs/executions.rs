@@ -12,15 +12,15 @@ use axum::{
 use futures::stream;
 use hodei_api_types::{
     error,
-    log_entries::{self, Entry, GAP, STDERR, timed},
+    log_entries::{self, Entry, GAP, STDERR, entries_with_times},
 };
 use hodei_logs::{
-    filter::{Filter, finds},
+    filter::{Filter, matches_line},
     output::Output,
 };
 use hodei_proto::v1::{self, JobSelector, LogBatch, SubscribeLogsRequest};
 use hodei_server::api::Call;
-use hodei_web::error::Failed;
+use hodei_web::error::HttpError;
 use regex::bytes::{Regex, RegexBuilder};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -146,8 +146,8 @@ struct ResolvedExecution {
 }
 
 impl ResolvedExecution {
-    async fn new(api: &Api, call: Call, text: &str) -> Result<Self, Failed> {
-        let unknown = || Failed::not_found("execution", text);
+    async fn new(api: &Api, call: Call, text: &str) -> Result<Self, HttpError> {
+        let unknown = || HttpError::not_found("execution", text);
         let id = ids::parse_execution(text).ok_or_else(unknown)?;
         let job = find(api, call, id.job.to_string()).await?;
         match id.attempt {
@@ -157,14 +157,14 @@ impl ResolvedExecution {
     }
 
     /// Rejects an array, which has no log of its own.
-    fn require_log(&self) -> Result<(), Failed> {
+    fn require_log(&self) -> Result<(), HttpError> {
         if self.job.array.is_none() {
             return Ok(());
         }
 
         let job = ids::job(&self.job.id);
         let message = format!("{job} is an array: /api/v1/logs?job={job} has the output of its tasks");
-        Err(Failed::from(error::failed_precondition(message)).of("job", job))
+        Err(HttpError::from(error::failed_precondition(message)).with_resource("job", job))
     }
 
     /// The attempt that the id names, or the newest attempt if the id names the whole job.
@@ -175,7 +175,7 @@ impl ResolvedExecution {
 
 /// Show an execution.
 #[utoipa::path(get, path = "/executions/{id}", tag = "executions", params(("id" = String, Path)), responses((status = 200, body = Execution)))]
-pub async fn get(State(api): State<Api>, call: Call, Path(id): Path<String>) -> Result<Json<Execution>, Failed> {
+pub async fn get(State(api): State<Api>, call: Call, Path(id): Path<String>) -> Result<Json<Execution>, HttpError> {
     let ResolvedExecution { id, job } = ResolvedExecution::new(&api, call, &id).await?;
     let attempt = job.attempts.iter().find(|attempt| Some(attempt.number) == id.attempt);
     Ok(Json(attempt.map_or_else(|| Execution::of_job(&job), |attempt| Execution::of_attempt(&job, attempt))))
@@ -191,7 +191,7 @@ pub async fn logs(
     call: Call,
     Path(id): Path<String>,
     headers: HeaderMap,
-) -> Result<Response, Failed> {
+) -> Result<Response, HttpError> {
     let execution = ResolvedExecution::new(&api, call, &id).await?;
     stream_log(api, call, execution, LogStreamQuery { follow: Some(false), ..LogStreamQuery::default() }, &headers)
         .await
@@ -208,7 +208,7 @@ pub async fn stream(
     Path(id): Path<String>,
     Params(query): Params<LogStreamQuery>,
     headers: HeaderMap,
-) -> Result<Response, Failed> {
+) -> Result<Response, HttpError> {
     let execution = ResolvedExecution::new(&api, call, &id).await?;
     stream_log(api, call, execution, query, &headers).await
 }
@@ -224,8 +224,8 @@ pub async fn of_job(
     Path(id): Path<String>,
     Params(query): Params<LogStreamQuery>,
     headers: HeaderMap,
-) -> Result<Response, Failed> {
-    let job = ids::parse_job(&id).ok_or_else(|| Failed::not_found("job", &id))?;
+) -> Result<Response, HttpError> {
+    let job = ids::parse_job(&id).ok_or_else(|| HttpError::not_found("job", &id))?;
     let execution =
         ResolvedExecution { id: ExecutionId { job, attempt: None }, job: find(&api, call, job.to_string()).await? };
     stream_log(api, call, execution, query, &headers).await
@@ -237,10 +237,12 @@ async fn stream_log(
     execution: ResolvedExecution,
     query: LogStreamQuery,
     headers: &HeaderMap,
-) -> Result<Response, Failed> {
+) -> Result<Response, HttpError> {
     execution.require_log()?;
     let resume = match headers.get("last-event-id").map(|id| id.to_str().ok().and_then(ResumePosition::parse)) {
-        Some(None) => return Err(Failed::invalid("Last-Event-ID", "the id of an event of this stream, such as 1.17")),
+        Some(None) => {
+            return Err(HttpError::invalid("Last-Event-ID", "the id of an event of this stream, such as 1.17"));
+        }
         resume => resume.flatten(),
     };
 
@@ -261,7 +263,13 @@ struct LogReader(Output);
 
 impl LogReader {
     /// Starts at line `from`, or at the last `tail` lines if `tail` is not 0.
-    async fn open(api: &Api, call: Call, execution: &ResolvedExecution, from: u64, tail: u64) -> Result<Self, Failed> {
+    async fn open(
+        api: &Api,
+        call: Call,
+        execution: &ResolvedExecution,
+        from: u64,
+        tail: u64,
+    ) -> Result<Self, HttpError> {
         Self::search(api, call, execution, from, tail, Filter::default()).await
     }
 
@@ -273,7 +281,7 @@ impl LogReader {
         from: u64,
         tail: u64,
         filter: Filter,
-    ) -> Result<Self, Failed> {
+    ) -> Result<Self, HttpError> {
         execution.require_log()?;
         if execution.job.attempt == 0 {
             return Ok(Self(Output::none()));
@@ -287,7 +295,7 @@ impl LogReader {
 
     /// Reads the next lines. If the caller already has a partial result, an error becomes [`LogRead::InterruptedAt`]:
     /// the client then gets that result with a cursor, and sees the error on its next request.
-    async fn next(&mut self, has_result: bool) -> Result<LogRead, Failed> {
+    async fn next(&mut self, has_result: bool) -> Result<LogRead, HttpError> {
         match self.0.next().await {
             Ok(Some(batch)) => Ok(LogRead::Lines(batch)),
             Ok(None) => Ok(LogRead::End),
@@ -313,13 +321,13 @@ pub async fn lines(
     call: Call,
     Path(id): Path<String>,
     Params(LinesQuery { from, cursor, tail, limit }): Params<LinesQuery>,
-) -> Result<Json<Page<Line>>, Failed> {
+) -> Result<Json<Page<Line>>, HttpError> {
     let limit = page_size(limit)?;
     // For later pages, clients repeat their first request and add the cursor, so the cursor overrides `tail`.
     let tail = tail.filter(|_| cursor.is_none());
     let from = first_line(from, cursor)?;
     if from.is_some() && tail.is_some() {
-        return Err(Failed::invalid("tail", "either `from` or `tail`"));
+        return Err(HttpError::invalid("tail", "either `from` or `tail`"));
     }
 
     let execution = ResolvedExecution::new(&api, call, &id).await?;
@@ -334,7 +342,7 @@ pub async fn search(
     call: Call,
     Path(id): Path<String>,
     Params(SearchQuery { q, regex, from, cursor, limit }): Params<SearchQuery>,
-) -> Result<Json<Page<Line>>, Failed> {
+) -> Result<Json<Page<Line>>, HttpError> {
     let from = first_line(from, cursor)?;
     let pattern = pattern(q, regex)?;
     let limit = page_size(limit)?;
@@ -342,7 +350,7 @@ pub async fn search(
     let execution = ResolvedExecution::new(&api, call, &id).await?;
     let filter = Filter::new(pattern.as_str(), 0)?;
     let log = LogReader::search(&api, call, &execution, from.unwrap_or(1), 0, filter).await?;
-    collect_page(log, limit, |line| finds(&pattern, line)).await.map(Json)
+    collect_page(log, limit, |line| matches_line(&pattern, line)).await.map(Json)
 }
 
 /// Search an attempt's output by text or stream, and return only the line numbers.
@@ -352,9 +360,9 @@ pub async fn numbers(
     call: Call,
     Path(id): Path<String>,
     Params(LineNumbersQuery { q, regex, stream, from, visible }): Params<LineNumbersQuery>,
-) -> Result<Json<Numbers>, Failed> {
+) -> Result<Json<Numbers>, HttpError> {
     if visible && !q.is_empty() {
-        return Err(Failed::invalid("visible", "either `q` or `visible`"));
+        return Err(HttpError::invalid("visible", "either `q` or `visible`"));
     }
     let pattern = pattern(q, regex)?;
     let kind = parse_stream(stream.as_deref())?;
@@ -377,7 +385,7 @@ pub async fn numbers(
             LogRead::End => return Ok(Json(Numbers { items, next_from: None })),
         };
         for entry in log_entries::entries(&batch) {
-            let is_wanted = visible || (entry.kind != GAP && finds(&pattern, text(&entry)));
+            let is_wanted = visible || (entry.kind != GAP && matches_line(&pattern, text(&entry)));
             if kind.is_some_and(|kind| kind != entry.kind) || !is_wanted {
                 continue;
             }
@@ -401,26 +409,27 @@ fn remove_hidden(numbers: &mut Vec<u64>, hidden: &[u64]) {
 }
 
 /// The line at which a page begins. The cursor overrides `from`.
-fn first_line(from: Option<u64>, cursor: Option<String>) -> Result<Option<u64>, Failed> {
-    let parse = |cursor: String| cursor.parse().map_err(|_| Failed::invalid("cursor", "the `next_cursor` of a page"));
+fn first_line(from: Option<u64>, cursor: Option<String>) -> Result<Option<u64>, HttpError> {
+    let parse =
+        |cursor: String| cursor.parse().map_err(|_| HttpError::invalid("cursor", "the `next_cursor` of a page"));
     Ok(cursor.map(parse).transpose()?.or(from))
 }
 
-fn pattern(text: String, is_regex: bool) -> Result<Regex, Failed> {
+fn pattern(text: String, is_regex: bool) -> Result<Regex, HttpError> {
     let pattern = if is_regex { text } else { regex::escape(&text) };
     RegexBuilder::new(&pattern).size_limit(MAX_REGEX_BYTES).build().map_err(|error| {
         let message = error.to_string();
-        Failed::invalid("q", format!("a regular expression: {}", message.lines().last().unwrap_or_default()))
+        HttpError::invalid("q", format!("a regular expression: {}", message.lines().last().unwrap_or_default()))
     })
 }
 
 /// Parses the parameter `stream` into a kind of log entry.
-pub fn parse_stream(stream: Option<&str>) -> Result<Option<u32>, Failed> {
+pub fn parse_stream(stream: Option<&str>) -> Result<Option<u32>, HttpError> {
     match stream {
         None => Ok(None),
         Some("stdout") => Ok(Some(log_entries::STDOUT)),
         Some("stderr") => Ok(Some(STDERR)),
-        Some(_) => Err(Failed::invalid("stream", "stdout or stderr")),
+        Some(_) => Err(HttpError::invalid("stream", "stdout or stderr")),
     }
 }
 
@@ -430,7 +439,11 @@ fn text<'a>(entry: &Entry<'a>) -> &'a [u8] {
 }
 
 /// Collects up to `limit` matching lines. The cursor is the number of the line at which to continue.
-async fn collect_page(mut log: LogReader, limit: usize, matches: impl Fn(&[u8]) -> bool) -> Result<Page<Line>, Failed> {
+async fn collect_page(
+    mut log: LogReader,
+    limit: usize,
+    matches: impl Fn(&[u8]) -> bool,
+) -> Result<Page<Line>, HttpError> {
     let mut items = Vec::new();
     loop {
         let batch = match log.next(!items.is_empty()).await? {
@@ -439,7 +452,7 @@ async fn collect_page(mut log: LogReader, limit: usize, matches: impl Fn(&[u8]) 
             LogRead::End => return Ok(Page { items, next_cursor: None }),
         };
 
-        for (at, entry) in timed(&batch) {
+        for (at, entry) in entries_with_times(&batch) {
             if entry.kind == GAP || !matches(text(&entry)) {
                 continue;
             }
@@ -463,7 +476,7 @@ pub async fn download(
     call: Call,
     Path(id): Path<String>,
     Params(DownloadQuery { stream: stream_name }): Params<DownloadQuery>,
-) -> Result<Response, Failed> {
+) -> Result<Response, HttpError> {
     let kind = parse_stream(stream_name.as_deref())?;
     let execution = ResolvedExecution::new(&api, call, &id).await?;
     let mut log = LogReader::open(&api, call, &execution, 1, 0).await?;

@@ -7,13 +7,13 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use hodei_api_types::{clock, error, log_entries::timed};
-use hodei_logs::unreached::Unreached;
+use hodei_api_types::{clock, error, log_entries::entries_with_times};
+use hodei_logs::unreached::UnreachableOutput;
 use hodei_proto::v1::{
     self, AttemptLogEnd, JobSelector, LogBatch, LogEvent, SubscribeLogsRequest, WatchJobsResponse, log_event::Kind,
 };
-use hodei_server::api::{Answers, Call};
-use hodei_web::error::Failed;
+use hodei_server::api::{Call, ResponseStream};
+use hodei_web::error::HttpError;
 use serde::Serialize;
 use tokio::time::timeout;
 use tonic::Status;
@@ -92,16 +92,16 @@ pub struct LogStream {
     call: Call,
     execution: ExecutionId,
     options: StreamOptions,
-    log_events: Answers<LogEvent>,
+    log_events: ResponseStream<LogEvent>,
     /// Changes of the job, if the reader follows it.
-    changes: Option<Answers<WatchJobsResponse>>,
+    changes: Option<ResponseStream<WatchJobsResponse>>,
     /// Attempts that are still to be read, if the reader does not follow.
     remaining_attempts: VecDeque<u32>,
     attempt: u32,
     end: Option<AttemptLogEnd>,
     /// Whether the log of the attempt has ended.
     is_attempt_finished: bool,
-    unreached: Unreached,
+    unreached: UnreachableOutput,
     /// The first event, if it was received before the response started.
     first: Option<LogEvent>,
     is_finished: bool,
@@ -118,7 +118,7 @@ pub async fn open(
     job: &v1::Job,
     options: StreamOptions,
     resume: Option<ResumePosition>,
-) -> Result<Option<LogStream>, Failed> {
+) -> Result<Option<LogStream>, HttpError> {
     let ended = job.finished_at_ms > 0;
     let last_attempt = execution.attempt.unwrap_or(job.attempt);
     // Continue after the reader's last event. A new reader starts at the first attempt, or at the newest for `tail`.
@@ -134,7 +134,7 @@ pub async fn open(
         None => (execution.attempt.unwrap_or(1), 1),
     };
     if execution.attempt.is_some_and(|attempt| attempt != first_attempt) {
-        return Err(Failed::invalid("Last-Event-ID", "an id of this execution's events"));
+        return Err(HttpError::invalid("Last-Event-ID", "an id of this execution's events"));
     }
 
     // A job that ended long ago gets no more output, so there is nothing to follow.
@@ -159,7 +159,7 @@ pub async fn open(
     let event = if expects_output && !is_empty {
         tokio::select! {
             event = first_event(&mut log_events, last_attempt) => event?,
-            status = api.logs.unreached(execution.job, last_attempt), if first_attempt == last_attempt => {
+            status = api.logs.wait_until_unreachable(execution.job, last_attempt), if first_attempt == last_attempt => {
                 return Err(status.into());
             }
         }
@@ -184,7 +184,7 @@ pub async fn open(
         attempt: first_attempt,
         end: None,
         is_attempt_finished: false,
-        unreached: Unreached::default(),
+        unreached: UnreachableOutput::default(),
         first: event,
         is_finished: false,
     }))
@@ -196,7 +196,7 @@ async fn watch_job(
     call: Call,
     execution: ExecutionId,
     job: &v1::Job,
-) -> Result<Option<Answers<WatchJobsResponse>>, Status> {
+) -> Result<Option<ResponseStream<WatchJobsResponse>>, Status> {
     let request = v1::WatchJobsRequest { jobs: vec![selector(execution)] };
     match api.jobs.watch_jobs(call, request).await {
         Err(status) if job.finished_at_ms > 0 && status.code() == tonic::Code::NotFound => Ok(None),
@@ -205,16 +205,16 @@ async fn watch_job(
 }
 
 /// Waits for the first event of a log, up to a timeout. Fails if the newest attempt's log cannot be read at all.
-async fn first_event(log_events: &mut Answers<LogEvent>, newest: u32) -> Result<Option<LogEvent>, Failed> {
+async fn first_event(log_events: &mut ResponseStream<LogEvent>, newest: u32) -> Result<Option<LogEvent>, HttpError> {
     let Ok(Some(event)) = timeout(FIRST_EVENT_TIMEOUT, log_events.recv()).await else { return Ok(None) };
     let event = event?;
     match &event.kind {
         Some(Kind::AttemptEnd(end)) if end.attempt.as_ref().is_some_and(|attempt| attempt.attempt == newest) => {
-            let mut unreached = Unreached::default();
-            unreached.note(end);
-            unreached.why(newest).map_or(Ok(Some(event)), |status| Err(status.into()))
+            let mut unreached = UnreachableOutput::default();
+            unreached.record(end);
+            unreached.error(newest).map_or(Ok(Some(event)), |status| Err(status.into()))
         }
-        Some(Kind::Notice(notice)) => Err(error::output_away(notice.text.as_str()).into()),
+        Some(Kind::Notice(notice)) => Err(error::output_unreachable(notice.text.as_str()).into()),
         _ => Ok(Some(event)),
     }
 }
@@ -223,7 +223,7 @@ fn selector(execution: ExecutionId) -> JobSelector {
     JobSelector { text: execution.job.to_string() }
 }
 
-fn empty_stream() -> Answers<LogEvent> {
+fn empty_stream() -> ResponseStream<LogEvent> {
     tokio::sync::mpsc::channel(1).1
 }
 
@@ -234,7 +234,7 @@ async fn subscribe(
     options: StreamOptions,
     attempt: u32,
     from: u64,
-) -> Result<Answers<LogEvent>, Failed> {
+) -> Result<ResponseStream<LogEvent>, HttpError> {
     let request = SubscribeLogsRequest {
         job: Some(selector(execution)),
         attempt,
@@ -290,7 +290,7 @@ impl Source for LogStream {
     }
 }
 
-async fn next_job_change(changes: &mut Option<Answers<WatchJobsResponse>>) -> Option<Box<Job>> {
+async fn next_job_change(changes: &mut Option<ResponseStream<WatchJobsResponse>>) -> Option<Box<Job>> {
     match changes {
         Some(changes) => Some(Box::new(Job::from(&changes.recv().await?.ok()?.job?))),
         None => std::future::pending().await,
@@ -303,7 +303,7 @@ impl LogStream {
             Some(Kind::Batch(batch)) => self.add_lines(&batch, events),
             Some(Kind::AttemptEnd(end)) => {
                 self.attempt = end.attempt.as_ref().map_or(self.attempt, |attempt| attempt.attempt);
-                self.unreached.note(&end);
+                self.unreached.record(&end);
                 self.end = Some(end);
                 self.is_attempt_finished = true;
                 if self.execution.attempt.is_some() {
@@ -321,7 +321,7 @@ impl LogStream {
         let Some(next) = self.remaining_attempts.pop_front() else { return self.done(events).await };
         self.attempt = next;
         self.is_attempt_finished = false;
-        match subscribe(&self.api, self.call.again(), self.execution, self.options, next, 1).await {
+        match subscribe(&self.api, self.call.with_new_deadline(), self.execution, self.options, next, 1).await {
             Ok(log_events) => self.log_events = log_events,
             Err(_) => self.is_finished = true,
         }
@@ -339,7 +339,7 @@ impl LogStream {
             }
         };
 
-        for (at, entry) in timed(batch) {
+        for (at, entry) in entries_with_times(batch) {
             match log_item(if self.options.timestamps { at } else { 0 }, entry) {
                 LogItem::Line(line) if self.options.batch => {
                     lines.push(line);
@@ -362,7 +362,7 @@ impl LogStream {
     async fn done(&mut self, events: &mut Events) {
         self.is_finished = true;
         let id = self.execution.job.to_string();
-        let Ok(job) = crate::jobs::find(&self.api, self.call.again(), id).await else { return };
+        let Ok(job) = crate::jobs::find(&self.api, self.call.with_new_deadline(), id).await else { return };
 
         let attempt = job.attempts.iter().find(|attempt| Some(attempt.number) == self.execution.attempt);
         let execution = attempt.map_or_else(|| Execution::of_job(&job), |attempt| Execution::of_attempt(&job, attempt));

@@ -42,7 +42,7 @@ pub enum LogItem {
 #[must_use]
 pub fn log_item(at: i64, entry: Entry<'_>) -> LogItem {
     if entry.kind == GAP {
-        return LogItem::Gap(Gap { sequence: entry.sequence, lost: Some(entry.lost()).filter(|&lost| lost > 0) });
+        return LogItem::Gap(Gap { sequence: entry.sequence, lost: Some(entry.lost_lines()).filter(|&lost| lost > 0) });
     }
 
     let whole = entry.data.strip_suffix(b"\n");

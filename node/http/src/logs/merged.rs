@@ -3,10 +3,10 @@
 use std::{collections::VecDeque, time::Duration};
 
 use axum::{Json, extract::State};
-use hodei_api_types::log_entries::{GAP, timed};
+use hodei_api_types::log_entries::{GAP, entries_with_times};
 use hodei_proto::v1::{JobSelector, MergeLogsRequest, log_event::Kind};
 use hodei_server::api::Call;
-use hodei_web::error::Failed;
+use hodei_web::error::HttpError;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout_at};
 use utoipa::{IntoParams, ToSchema};
@@ -83,7 +83,7 @@ pub async fn lines(
     State(api): State<Api>,
     call: Call,
     Params(query): Params<MergedLogQuery>,
-) -> Result<Json<MergedLines>, Failed> {
+) -> Result<Json<MergedLines>, HttpError> {
     let limit = page_size(query.limit)?;
     let job_names = query.job.split(',').filter(|text| !text.is_empty());
     let stream = parse_stream(query.stream.as_deref())?.unwrap_or(0);
@@ -130,7 +130,7 @@ pub async fn lines(
         };
 
         let attempt = batch.attempt.as_ref().map_or(0, |attempt| attempt.attempt);
-        for (at, entry) in timed(&batch).filter(|(_, entry)| entry.kind != GAP) {
+        for (at, entry) in entries_with_times(&batch).filter(|(_, entry)| entry.kind != GAP) {
             let LogItem::Line(line) = log_item(at, entry) else { continue };
             if items.len() == limit {
                 complete = false;

@@ -16,7 +16,7 @@ use hodei_proto::v1::{
     self, CreatePipelineRequest, GetPipelineRequest, ListPipelinesRequest, PipelineJob, PipelineState,
 };
 use hodei_server::api::Call;
-use hodei_web::error::Failed;
+use hodei_web::error::HttpError;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 use uuid::Uuid;
@@ -215,7 +215,7 @@ pub async fn list(
     State(api): State<Api>,
     call: Call,
     Params(PipelineQuery { pipeline, name, status, label, owner, team, limit, cursor }): Params<PipelineQuery>,
-) -> Result<Json<Page<Pipeline>>, Failed> {
+) -> Result<Json<Page<Pipeline>>, HttpError> {
     let limit = u32::try_from(page_size(limit)?).unwrap_or(u32::MAX);
     if let Some(text) = pipeline {
         let request = GetPipelineRequest { pipeline: text.clone(), limit: 1, page_token: String::new() };
@@ -225,11 +225,11 @@ pub async fn list(
 
     let state = |text: &str| {
         let found = STATUSES.iter().find(|(name, _)| name.eq_ignore_ascii_case(text)).map(|(_, state)| *state as i32);
-        found.ok_or_else(|| Failed::invalid("status", "CREATED, ACTIVE, COMPLETED, FAILED or CANCELLED"))
+        found.ok_or_else(|| HttpError::invalid("status", "CREATED, ACTIVE, COMPLETED, FAILED or CANCELLED"))
     };
     let pair = |text: &str| {
         let pair = text.split_once('=').map(|(key, value)| (key.to_owned(), value.to_owned()));
-        pair.ok_or_else(|| Failed::invalid("label", "key=value"))
+        pair.ok_or_else(|| HttpError::invalid("label", "key=value"))
     };
     let request = ListPipelinesRequest {
         limit,
@@ -260,7 +260,7 @@ pub async fn create(
     call: Call,
     headers: HeaderMap,
     Body(NewPipeline { name, description, team, charged_team, labels }): Body<NewPipeline>,
-) -> Result<(StatusCode, Json<Pipeline>), Failed> {
+) -> Result<(StatusCode, Json<Pipeline>), HttpError> {
     let id = Uuid::now_v7().to_string();
     let request = CreatePipelineRequest {
         team: team.unwrap_or_default(),
@@ -274,16 +274,16 @@ pub async fn create(
 
     let response = api.pipelines.create_pipeline(call, request).await;
     let response = response.map_err(|status| match error::detail(&status) {
-        Some(detail) if detail.field == "idempotency_key" => Failed::invalid("Idempotency-Key", detail.expected),
-        _ => Failed::from(status).of("pipeline", ids::pipeline(&id)),
+        Some(detail) if detail.field == "idempotency_key" => HttpError::invalid("Idempotency-Key", detail.expected),
+        _ => HttpError::from(status).with_resource("pipeline", ids::pipeline(&id)),
     })?;
-    Ok((StatusCode::CREATED, Json(find(&api, call, response.id).await.map_err(Failed::though_done)?)))
+    Ok((StatusCode::CREATED, Json(find(&api, call, response.id).await.map_err(HttpError::into_outcome_unknown)?)))
 }
 
 /// Show a pipeline.
 #[utoipa::path(get, path = "/pipelines/{id}", tag = "pipelines", params(("id" = String, Path)), responses((status = 200, body = Pipeline)))]
-pub async fn get(State(api): State<Api>, call: Call, Path(id): Path<String>) -> Result<Json<Pipeline>, Failed> {
-    let named = ids::parse_pipeline(&id).ok_or_else(|| Failed::not_found("pipeline", &id))?;
+pub async fn get(State(api): State<Api>, call: Call, Path(id): Path<String>) -> Result<Json<Pipeline>, HttpError> {
+    let named = ids::parse_pipeline(&id).ok_or_else(|| HttpError::not_found("pipeline", &id))?;
     find(&api, call, named.to_string()).await.map(Json)
 }
 
@@ -291,9 +291,9 @@ pub async fn get(State(api): State<Api>, call: Call, Path(id): Path<String>) -> 
 ///
 /// # Errors
 /// The pipeline does not exist, or there is no quorum.
-pub async fn find(api: &Api, call: Call, id: String) -> Result<Pipeline, Failed> {
+pub async fn find(api: &Api, call: Call, id: String) -> Result<Pipeline, HttpError> {
     let request = GetPipelineRequest { pipeline: id.clone(), limit: 1, page_token: String::new() };
     let response = api.pipelines.get_pipeline(call, request).await;
     let response = response.map_err(about("pipeline", ids::pipeline(&id)))?;
-    response.pipeline.as_ref().map(Pipeline::from).ok_or_else(|| Failed::not_found("pipeline", &ids::pipeline(&id)))
+    response.pipeline.as_ref().map(Pipeline::from).ok_or_else(|| HttpError::not_found("pipeline", &ids::pipeline(&id)))
 }

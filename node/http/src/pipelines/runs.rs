@@ -12,7 +12,7 @@ use hodei_proto::v1::{
     self, CancelPipelineRequest, GetPipelineRequest, RetryPipelineRequest, RunPipelineRequest, RunPipelineResponse,
 };
 use hodei_server::api::Call;
-use hodei_web::error::Failed;
+use hodei_web::error::HttpError;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::{IntoParams, ToSchema};
@@ -163,7 +163,7 @@ pub async fn run(
     call: Call,
     headers: HeaderMap,
     Body(new): Body<NewRun>,
-) -> Result<(StatusCode, Json<Pipeline>), Failed> {
+) -> Result<(StatusCode, Json<Pipeline>), HttpError> {
     let id = Uuid::now_v7().to_string();
     let idempotency_key = idempotency_key(&headers)?.unwrap_or_default();
     let request = RunPipelineRequest { id: id.clone(), idempotency_key, ..new.into() };
@@ -172,7 +172,11 @@ pub async fn run(
 
 /// Check a pipeline file without running it.
 #[utoipa::path(post, path = "/pipelines/check", tag = "pipelines", request_body = NewRun, responses((status = 200, body = PipelineCheck)))]
-pub async fn check(State(api): State<Api>, call: Call, Body(new): Body<NewRun>) -> Result<Json<PipelineCheck>, Failed> {
+pub async fn check(
+    State(api): State<Api>,
+    call: Call,
+    Body(new): Body<NewRun>,
+) -> Result<Json<PipelineCheck>, HttpError> {
     let request = RunPipelineRequest { check_only: true, ..new.into() };
     let RunPipelineResponse { jobs, warnings, .. } = api.pipelines.run_pipeline(call, request).await?;
     Ok(Json(PipelineCheck { jobs, warnings }))
@@ -189,7 +193,7 @@ pub async fn retry(
     Path(original): Path<String>,
     Params(RetryQuery { all, force }): Params<RetryQuery>,
     headers: HeaderMap,
-) -> Result<(StatusCode, Json<Pipeline>), Failed> {
+) -> Result<(StatusCode, Json<Pipeline>), HttpError> {
     let pipeline = parse_path_id(&original)?;
     let key = idempotency_key(&headers)?;
     let id = key.map_or_else(Uuid::now_v7, |key| idempotent_id("retry", call.caller, &key)).to_string();
@@ -207,13 +211,13 @@ async fn respond_with_pipeline(
     call: Call,
     id: &str,
     response: Result<RunPipelineResponse, tonic::Status>,
-) -> Result<(StatusCode, Json<Pipeline>), Failed> {
+) -> Result<(StatusCode, Json<Pipeline>), HttpError> {
     let response = response.map_err(|status| match error::detail(&status) {
-        Some(detail) if detail.field == "idempotency_key" => Failed::invalid("Idempotency-Key", detail.expected),
-        _ => Failed::from(status).of("pipeline", ids::pipeline(id)),
+        Some(detail) if detail.field == "idempotency_key" => HttpError::invalid("Idempotency-Key", detail.expected),
+        _ => HttpError::from(status).with_resource("pipeline", ids::pipeline(id)),
     })?;
 
-    let pipeline = find(api, call, response.id).await.map_err(Failed::though_done)?;
+    let pipeline = find(api, call, response.id).await.map_err(HttpError::into_outcome_unknown)?;
     Ok((StatusCode::CREATED, Json(Pipeline { warnings: response.warnings, ..pipeline })))
 }
 
@@ -227,12 +231,12 @@ pub async fn cancel(
     call: Call,
     Path(id): Path<String>,
     Body(Cancel { reason }): Body<Cancel>,
-) -> Result<Json<Pipeline>, Failed> {
+) -> Result<Json<Pipeline>, HttpError> {
     let id = parse_path_id(&id)?;
     let request = CancelPipelineRequest { pipeline: id.clone(), reason, all: false };
     let cancelled = api.pipelines.cancel_pipeline(call, request).await;
     cancelled.map_err(about("pipeline", ids::pipeline(&id)))?;
-    Ok(Json(find(&api, call, id).await.map_err(Failed::though_done)?))
+    Ok(Json(find(&api, call, id).await.map_err(HttpError::into_outcome_unknown)?))
 }
 
 /// List the jobs of a pipeline with their dependencies, newest first.
@@ -245,13 +249,13 @@ pub async fn jobs(
     call: Call,
     Path(id): Path<String>,
     Params(JobsQuery { limit, cursor }): Params<JobsQuery>,
-) -> Result<Json<Page<PipelineJob>>, Failed> {
+) -> Result<Json<Page<PipelineJob>>, HttpError> {
     let pipeline = parse_path_id(&id)?;
     let limit = u32::try_from(page_size(limit)?).unwrap_or(u32::MAX);
     let request = GetPipelineRequest { pipeline, limit, page_token: cursor.unwrap_or_default() };
 
     let response = api.pipelines.get_pipeline(call, request).await.map_err(|status| {
-        if is_cursor_error(&status) { bad_cursor() } else { Failed::from(status).of("pipeline", id) }
+        if is_cursor_error(&status) { bad_cursor() } else { HttpError::from(status).with_resource("pipeline", id) }
     })?;
     let next_cursor = (!response.next_page_token.is_empty()).then_some(response.next_page_token);
     Ok(Json(Page { items: response.jobs.iter().map(PipelineJob::from).collect(), next_cursor }))
@@ -261,6 +265,6 @@ pub async fn jobs(
 ///
 /// # Errors
 /// Not found, if the id is malformed.
-pub fn parse_path_id(id: &str) -> Result<String, Failed> {
-    ids::parse_pipeline(id).map(|id| id.to_string()).ok_or_else(|| Failed::not_found("pipeline", id))
+pub fn parse_path_id(id: &str) -> Result<String, HttpError> {
+    ids::parse_pipeline(id).map(|id| id.to_string()).ok_or_else(|| HttpError::not_found("pipeline", id))
 }

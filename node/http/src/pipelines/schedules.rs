@@ -12,7 +12,7 @@ use hodei_proto::v1::{
     RemoveScheduleRequest, RunScheduleRequest, ScheduledWork, TestScheduleRequest,
 };
 use hodei_server::api::Call;
-use hodei_web::error::Failed;
+use hodei_web::error::HttpError;
 use serde::Deserialize;
 use serde_json::Value;
 use utoipa::ToSchema;
@@ -117,8 +117,8 @@ pub struct CronTest {
     count: u32,
 }
 
-fn schedule_response(response: &GetScheduleResponse, name: &str) -> Result<Json<Value>, Failed> {
-    let schedule = response.schedule.as_ref().ok_or_else(|| Failed::not_found("schedule", name))?;
+fn schedule_response(response: &GetScheduleResponse, name: &str) -> Result<Json<Value>, HttpError> {
+    let schedule = response.schedule.as_ref().ok_or_else(|| HttpError::not_found("schedule", name))?;
     Ok(Json(schedule_value(schedule)))
 }
 
@@ -139,7 +139,7 @@ fn add_prefix(run: &mut json::Run) {
     get, path = "/schedules", tag = "schedules",
     responses((status = 200, description = "As `hodei-node schedule list -o json`", body = Page<json::Schedule>))
 )]
-pub async fn list(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>>, Failed> {
+pub async fn list(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>>, HttpError> {
     let response = api.schedules.list_schedules(call, ListSchedulesRequest {}).await?;
     Ok(Page::whole(response.schedules.iter().map(schedule_value)))
 }
@@ -149,7 +149,7 @@ pub async fn list(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>
     get, path = "/schedules/{name}", tag = "schedules", params(("name" = String, Path)),
     responses((status = 200, description = "As `hodei-node schedule get -o json`", body = json::Schedule))
 )]
-pub async fn get(State(api): State<Api>, call: Call, Path(name): Path<String>) -> Result<Json<Value>, Failed> {
+pub async fn get(State(api): State<Api>, call: Call, Path(name): Path<String>) -> Result<Json<Value>, HttpError> {
     let response = api.schedules.get_schedule(call, GetScheduleRequest { name: name.clone() }).await;
     schedule_response(&response.map_err(about("schedule", &name))?, &name)
 }
@@ -164,7 +164,7 @@ pub async fn put(
     call: Call,
     Path(name): Path<String>,
     Object(new): Object<NewSchedule>,
-) -> Result<Json<Value>, Failed> {
+) -> Result<Json<Value>, HttpError> {
     let NewSchedule {
         cron,
         timezone,
@@ -187,7 +187,7 @@ pub async fn put(
         Some(NewWork { file, template, params, bundles }) if top_level_work == ScheduledWork::default() => {
             ScheduledWork { file: file.unwrap_or_default(), template: template.unwrap_or_default(), params, bundles }
         }
-        Some(_) => return Err(Failed::invalid("work", "either work, or file, template, params and bundles")),
+        Some(_) => return Err(HttpError::invalid("work", "either work, or file, template, params and bundles")),
     });
 
     let request = PutScheduleRequest {
@@ -207,7 +207,7 @@ pub async fn put(
         && response.schedule.as_ref().is_some_and(|schedule| schedule.paused != paused)
     {
         let paused = api.schedules.pause_schedule(call, PauseScheduleRequest { name: name.clone(), paused }).await;
-        response = paused.map_err(|status| Failed::from(status).though_done())?;
+        response = paused.map_err(|status| HttpError::from(status).into_outcome_unknown())?;
     }
     schedule_response(&response, &name)
 }
@@ -217,7 +217,7 @@ pub async fn put(
     delete, path = "/schedules/{name}", tag = "schedules", params(("name" = String, Path)),
     responses((status = 200, description = "As `hodei-node schedule remove -o json`", body = json::Named))
 )]
-pub async fn remove(State(api): State<Api>, call: Call, Path(name): Path<String>) -> Result<Json<Value>, Failed> {
+pub async fn remove(State(api): State<Api>, call: Call, Path(name): Path<String>) -> Result<Json<Value>, HttpError> {
     let request = RemoveScheduleRequest { name: name.clone() };
     api.schedules.remove_schedule(call, request).await.map_err(about("schedule", &name))?;
     Ok(Json(json::value(json::Named { name })))
@@ -242,8 +242,9 @@ pub async fn run(
     call: Call,
     Path(name): Path<String>,
     Params(query): Params<RunQuery>,
-) -> Result<Json<Value>, Failed> {
-    let at_ms = i64::try_from(query.at_ms.unwrap_or(0)).map_err(|_| Failed::invalid("at_ms", "Unix milliseconds"))?;
+) -> Result<Json<Value>, HttpError> {
+    let at_ms =
+        i64::try_from(query.at_ms.unwrap_or(0)).map_err(|_| HttpError::invalid("at_ms", "Unix milliseconds"))?;
     let request = RunScheduleRequest { name: name.clone(), at_ms };
     let response = api.schedules.run_schedule(call, request).await.map_err(about("schedule", &name))?;
 
@@ -259,7 +260,7 @@ pub async fn run(
     post, path = "/schedules/{name}/pause", tag = "schedules", params(("name" = String, Path)),
     responses((status = 200, description = "As `hodei-node schedule get -o json`", body = json::Schedule))
 )]
-pub async fn pause(State(api): State<Api>, call: Call, Path(name): Path<String>) -> Result<Json<Value>, Failed> {
+pub async fn pause(State(api): State<Api>, call: Call, Path(name): Path<String>) -> Result<Json<Value>, HttpError> {
     set_paused(&api, call, name, true).await
 }
 
@@ -268,11 +269,11 @@ pub async fn pause(State(api): State<Api>, call: Call, Path(name): Path<String>)
     post, path = "/schedules/{name}/resume", tag = "schedules", params(("name" = String, Path)),
     responses((status = 200, description = "As `hodei-node schedule get -o json`", body = json::Schedule))
 )]
-pub async fn resume(State(api): State<Api>, call: Call, Path(name): Path<String>) -> Result<Json<Value>, Failed> {
+pub async fn resume(State(api): State<Api>, call: Call, Path(name): Path<String>) -> Result<Json<Value>, HttpError> {
     set_paused(&api, call, name, false).await
 }
 
-async fn set_paused(api: &Api, call: Call, name: String, paused: bool) -> Result<Json<Value>, Failed> {
+async fn set_paused(api: &Api, call: Call, name: String, paused: bool) -> Result<Json<Value>, HttpError> {
     let request = PauseScheduleRequest { name: name.clone(), paused };
     schedule_response(&api.schedules.pause_schedule(call, request).await.map_err(about("schedule", &name))?, &name)
 }
@@ -286,7 +287,7 @@ pub async fn test(
     State(api): State<Api>,
     call: Call,
     Body(CronTest { cron, timezone, count }): Body<CronTest>,
-) -> Result<Json<Page<Value>>, Failed> {
+) -> Result<Json<Page<Value>>, HttpError> {
     let request = TestScheduleRequest { cron, timezone, from_ms: 0, count };
     let response = api.schedules.test_schedule(call, request).await?;
     Ok(Page::whole(response.times.iter().map(json::DueTime::from)))

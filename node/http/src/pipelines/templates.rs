@@ -7,7 +7,7 @@ use axum::{
 use hodei_api_types::json;
 use hodei_proto::v1::{GetTemplateRequest, ListTemplatesRequest, PutTemplateRequest, RemoveTemplateRequest};
 use hodei_server::api::Call;
-use hodei_web::error::Failed;
+use hodei_web::error::HttpError;
 use serde::Deserialize;
 use serde_json::Value;
 use utoipa::ToSchema;
@@ -39,7 +39,7 @@ impl Writable for NewTemplate {
     get, path = "/templates", tag = "templates",
     responses((status = 200, description = "As `hodei-node template list -o json`", body = Page<json::Template>))
 )]
-pub async fn list(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>>, Failed> {
+pub async fn list(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>>, HttpError> {
     let response = api.templates.list_templates(call, ListTemplatesRequest {}).await?;
     Ok(Page::whole(response.templates.iter().map(json::Template::from)))
 }
@@ -49,7 +49,7 @@ pub async fn list(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>
     get, path = "/templates/{name}", tag = "templates", params(("name" = String, Path)),
     responses((status = 200, description = "As `hodei-node template get -o json`", body = json::TemplateFile))
 )]
-pub async fn get(State(api): State<Api>, call: Call, Path(name): Path<String>) -> Result<Json<Value>, Failed> {
+pub async fn get(State(api): State<Api>, call: Call, Path(name): Path<String>) -> Result<Json<Value>, HttpError> {
     let response = api.templates.get_template(call, GetTemplateRequest { name: name.clone() }).await;
     let response = response.map_err(about("template", &name))?;
     Ok(Json(json::value(json::TemplateFile::from(&response))))
@@ -65,7 +65,7 @@ pub async fn put(
     call: Call,
     Path(name): Path<String>,
     Object(NewTemplate { file, team }): Object<NewTemplate>,
-) -> Result<Json<Value>, Failed> {
+) -> Result<Json<Value>, HttpError> {
     let request = PutTemplateRequest { name: name.clone(), file, team: team.unwrap_or_default() };
     let response = api.templates.put_template(call, request).await?;
     Ok(Json(json::value(json::PutTemplate {
@@ -81,7 +81,7 @@ pub async fn put(
     delete, path = "/templates/{name}", tag = "templates", params(("name" = String, Path)),
     responses((status = 200, description = "As `hodei-node template remove -o json`", body = json::Removed))
 )]
-pub async fn remove(State(api): State<Api>, call: Call, Path(name): Path<String>) -> Result<Json<Value>, Failed> {
+pub async fn remove(State(api): State<Api>, call: Call, Path(name): Path<String>) -> Result<Json<Value>, HttpError> {
     let request = RemoveTemplateRequest { name: name.clone() };
     let warnings = api.templates.remove_template(call, request).await.map_err(about("template", &name))?.warnings;
     Ok(Json(json::value(json::Removed { name, warnings })))

@@ -9,9 +9,9 @@ use hodei_proto::v1::RevokeUserRequest;
 use hodei_server::api::{Call, deadline};
 use hodei_state::{
     command::{AccessCommand, Command, CreateToken, Envelope, UseToken},
+    extensions::Extensions,
     ids::{Caller, Role, TokenId},
     key::Scope,
-    more::More,
 };
 use serde_json::{Value, json};
 use tonic::Code;
@@ -58,7 +58,7 @@ async fn names_stand_beside_ids_and_a_user_key_of_an_administrator_has_a_users_r
 async fn a_name_that_is_the_end_of_another_id_is_ambiguous() {
     let node = Node::start().await;
     let secret = [0xca; 32];
-    let more = More::default();
+    let extensions = Extensions::default();
     let token = CreateToken { token: TokenId(0xcafe), role: Role::User, secret, ttl_ms: 3_600_000, uses: 1 };
     let (address, version) = Default::default();
     let used = UseToken {
@@ -71,7 +71,7 @@ async fn a_name_that_is_the_end_of_another_id_is_ambiguous() {
         version,
         feature_level: 1,
     };
-    let invite = AccessCommand::CreateNamedToken { token, name: "ana".to_owned(), more }.into();
+    let invite = AccessCommand::CreateNamedToken { token, name: "ana".to_owned(), extensions }.into();
     for (caller, command) in [(Caller::Admin(ADMIN), invite), (Caller::Node(1), Command::UseToken(used))] {
         node.handle.propose(Envelope { caller, command }, deadline::after(None)).await.unwrap();
     }

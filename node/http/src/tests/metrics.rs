@@ -6,7 +6,7 @@ use hodei_api_types::json as shown;
 use hodei_server::{
     instruments::{Code, instruments},
     metrics::{
-        table::{Kind, OF_LEADER, OF_NODE},
+        table::{Kind, LEADER_METRICS, NODE_METRICS},
         unix_ms,
     },
 };
@@ -48,11 +48,11 @@ async fn metrics_are_shown_now_and_over_time() {
         Kind::Counter => "counter",
         Kind::Histogram => "histogram",
     };
-    let rows = OF_LEADER.iter().chain(OF_NODE);
+    let rows = LEADER_METRICS.iter().chain(NODE_METRICS);
     assert_eq!(types, rows.map(|row| format!("{} {}", row.full_name(), kind(row.kind))).collect());
 
     let now = unix_ms();
-    node.metrics.keep(now - 1).await;
+    node.metrics.record_sample(now - 1).await;
 
     let since = shown::time(now - 3_600_000).unwrap();
     let (status, series) = node.get(&format!("/api/v1/metrics/series?metric=hodei_jobs&step=30m&since={since}")).await;

@@ -9,7 +9,7 @@ use hodei_api_types::convert::from_proto;
 use hodei_logs::tally::Tally;
 use hodei_proto::v1::{self, NodeMessage, WorkerMessage, node_message::Kind as Down, worker_message::Kind as Up};
 use hodei_state::{
-    command::{Command, Envelope, PlacePart},
+    command::{Command, Envelope, LogPartLocation},
     ids::Caller,
     job::{LogEnd, Reason},
 };
@@ -170,7 +170,7 @@ async fn output_on_a_node_that_does_not_answer_is_not_called_empty() {
     let mut agent = Agent::attach(&node).await;
     assert_eq!(node.post("/jobs", "", &json!({"command": "make"})).await.0, 201);
     let attempt = from_proto::attempt(Some(&agent.job().await)).unwrap();
-    let part = PlacePart { holder: 2, first_sequence: 1 };
+    let part = LogPartLocation { holder: 2, first_sequence: 1 };
     let log = LogEnd { last_sequence: 1, lines: 1, ..LogEnd::default() };
     let result = Command::JobResult { attempt, by: ON, reason: Reason::Exited { code: 0 }, log, part: None };
     for (caller, command) in [(Caller::Node(2), Command::PlaceLog { attempt, part }), (Caller::Agent(WORKER), result)] {

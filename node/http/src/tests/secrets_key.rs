@@ -53,7 +53,7 @@ async fn a_secret_that_arrives_with_the_old_key_wakes_the_leader_and_is_sealed_a
     let node = node_with_secret().await;
     let before = node.handle.view().state;
     let old_key = before.secret(SECRET).unwrap().key;
-    let late = PutSecret { secret: SECRET, name: "db".into(), key: old_key, sealed: before.sealed(SECRET) };
+    let late = PutSecret { secret: SECRET, name: "db".into(), key: old_key, sealed: before.sealed_value(SECRET) };
     assert_eq!(node.post("/api/v1/secrets-key/rotate", "", &json!({})).await.0, 200);
     resealed(&node).await;
 

@@ -2,13 +2,13 @@
 
 use hodei_api_types::convert::files;
 use hodei_proto::v1::{self, SmallBundle, node_message::Kind as Down, worker_message::Kind as Up};
-use hodei_server::api::{Call, deadline, files::WantedFile, jobs::wait::Awaited};
+use hodei_server::api::{Call, deadline, files::RequestedOutput, jobs::wait::AwaitedJob};
 use hodei_state::{
     access::Rights,
     agent,
     command::{AccessCommand, Command, Envelope},
+    extensions::Extensions,
     ids::{Caller, UserId},
-    more::More,
 };
 use hodei_test_support::fixture::ADMIN;
 use serde_json::{Value, json};
@@ -19,7 +19,7 @@ use super::{Node, output::Agent};
 fn bundle(path: &str, content: &[u8]) -> SmallBundle {
     let mut data = Vec::new();
     let summary = hodei_bundle::from_contents(&[(path.to_owned(), content.to_vec())], &mut data).unwrap();
-    SmallBundle { bundle: Some(files::bundle(&files::packed(summary))), data: data.into() }
+    SmallBundle { bundle: Some(files::bundle(&files::bundle_info_from_summary(summary))), data: data.into() }
 }
 
 fn result(run: &v1::RunJob, small: SmallBundle) -> Up {
@@ -73,10 +73,11 @@ async fn small_files_travel_with_the_messages_of_their_job() {
 
     let job = array["id"].as_str().unwrap().replace("job_", "").parse().unwrap();
     for (rights, count) in [(Rights::Shared, 1), (Rights::Private, 0)] {
-        commit(AccessCommand::SetRights { rights, more: More::default() }.into()).await;
+        commit(AccessCommand::SetRights { rights, extensions: Extensions::default() }.into()).await;
         let other = Call::new(Caller::User(UserId(77)), deadline::after(None));
-        let file = Some(WantedFile { path: "out".to_owned(), tasks: vec![4..=4, 5..=5] });
-        let advances = node.api.jobs.wait(other, vec![Awaited { job, ended_tasks: None, file }], Instant::now()).await;
+        let file = Some(RequestedOutput { path: "out".to_owned(), tasks: vec![4..=4, 5..=5] });
+        let advances =
+            node.api.jobs.wait(other, vec![AwaitedJob { job, ended_tasks: None, file }], Instant::now()).await;
         assert_eq!(advances.unwrap()[0].files.len(), count, "{rights:?}");
     }
     node.stop().await;

@@ -3,8 +3,8 @@
 use hodei_server::api::deadline;
 use hodei_state::{
     command::{AccessCommand, CreateToken, Envelope, UseToken},
+    extensions::Extensions,
     ids::{Role, TokenId, UserId},
-    more::More,
 };
 
 use super::*;
@@ -18,7 +18,8 @@ impl Node {
         let token = CreateToken { token: TokenId(id), role, secret, ttl_ms: 3_600_000, uses: 1 };
         let (address, version) = Default::default();
         let used = UseToken { secret, role, nonce: [number; 16], key: secret, id, address, version, feature_level: 1 };
-        let invite = AccessCommand::CreateNamedToken { token, name: name.to_owned(), more: More::default() }.into();
+        let invite =
+            AccessCommand::CreateNamedToken { token, name: name.to_owned(), extensions: Extensions::default() }.into();
         for (caller, command) in [(Caller::Admin(ADMIN), invite), (Caller::Node(1), Command::UseToken(used))] {
             self.handle.propose(Envelope { caller, command }, deadline::after(None)).await.unwrap();
         }

@@ -9,7 +9,7 @@ use axum::{
 };
 use hodei_api_types::error;
 use hodei_state::ids::Caller;
-use hodei_web::error::Failed;
+use hodei_web::error::HttpError;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 use sha2::{Digest as _, Sha256};
@@ -26,11 +26,11 @@ const IDEMPOTENCY_KEY: &str = "idempotency-key";
 ///
 /// # Errors
 /// The value is empty or not printable ASCII.
-pub fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, Failed> {
+pub fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, HttpError> {
     let Some(value) = headers.get(IDEMPOTENCY_KEY) else { return Ok(None) };
     let text = value.to_str().ok().filter(|text| !text.is_empty());
     text.map(|text| Some(text.to_owned()))
-        .ok_or_else(|| Failed::invalid("Idempotency-Key", "1 to 128 bytes without control characters"))
+        .ok_or_else(|| HttpError::invalid("Idempotency-Key", "1 to 128 bytes without control characters"))
 }
 
 /// Derives a request id from an idempotency key, so that a repeated request gets the same id. The core rejects the
@@ -47,9 +47,9 @@ pub fn idempotent_id(request_kind: &str, caller: Caller, key: &str) -> Uuid {
 pub struct Params<T>(pub T);
 
 impl<S: Sync, T: DeserializeOwned> FromRequestParts<S> for Params<T> {
-    type Rejection = Failed;
+    type Rejection = HttpError;
 
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Failed> {
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, HttpError> {
         match Query::<T>::try_from_uri(&parts.uri) {
             Ok(Query(params)) => Ok(Self(params)),
             Err(rejection) => {
@@ -70,21 +70,21 @@ impl<S: Sync, T: DeserializeOwned> FromRequestParts<S> for Params<T> {
 pub struct Body<T>(pub T);
 
 impl<S: Sync, T: DeserializeOwned> FromRequest<S> for Body<T> {
-    type Rejection = Failed;
+    type Rejection = HttpError;
 
-    async fn from_request(request: Request, _: &S) -> Result<Self, Failed> {
+    async fn from_request(request: Request, _: &S) -> Result<Self, HttpError> {
         let is_json = is_json(request.headers());
         let bytes = timeout(BODY_TIMEOUT, axum::body::to_bytes(request.into_body(), MAX_BODY_BYTES))
             .await
             .map_err(|_| error::unavailable("the body did not arrive in time"))?
-            .map_err(|_| Failed::invalid("body", "at most 1 MiB").with(StatusCode::PAYLOAD_TOO_LARGE))?;
+            .map_err(|_| HttpError::invalid("body", "at most 1 MiB").with_status(StatusCode::PAYLOAD_TOO_LARGE))?;
 
         if bytes.is_empty() {
             return parse(b"{}").map(Self);
         }
         if !is_json {
-            let wrong = Failed::invalid("Content-Type", "application/json");
-            return Err(wrong.with(StatusCode::UNSUPPORTED_MEDIA_TYPE));
+            let wrong = HttpError::invalid("Content-Type", "application/json");
+            return Err(wrong.with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE));
         }
         parse(&bytes).map(Self)
     }
@@ -100,9 +100,9 @@ pub trait Writable: DeserializeOwned {
 }
 
 impl<S: Sync, T: Writable> FromRequest<S> for Object<T> {
-    type Rejection = Failed;
+    type Rejection = HttpError;
 
-    async fn from_request(request: Request, state: &S) -> Result<Self, Failed> {
+    async fn from_request(request: Request, state: &S) -> Result<Self, HttpError> {
         let Body::<Map<String, Value>>(mut fields) = Body::from_request(request, state).await?;
         fields.retain(|name, _| !T::READ_ONLY.contains(&name.as_str()));
         parse(Value::Object(fields).to_string().as_bytes()).map(Self)
@@ -115,28 +115,28 @@ fn is_json(headers: &HeaderMap) -> bool {
 }
 
 /// Parses exactly one JSON object.
-fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failed> {
+fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, HttpError> {
     if bytes.iter().find(|byte| !byte.is_ascii_whitespace()) != Some(&b'{') {
-        return Err(Failed::invalid("body", "a JSON object"));
+        return Err(HttpError::invalid("body", "a JSON object"));
     }
 
     let mut json = serde_json::Deserializer::from_slice(bytes);
     let value = serde_path_to_error::deserialize(&mut json).map_err(|error| {
         let problem = error.inner().to_string();
         if !error.inner().is_data() {
-            return Failed::invalid("body", format!("a JSON object: {problem}"));
+            return HttpError::invalid("body", format!("a JSON object: {problem}"));
         }
         let at = format!(" at line {} column {}", error.inner().line(), error.inner().column());
         let path = error.path().to_string();
         field_error(if path == "." { "" } else { &path }, problem.strip_suffix(&at).unwrap_or(&problem), "body")
     })?;
 
-    json.end().map_err(|error| Failed::invalid("body", format!("one JSON object: {error}")))?;
+    json.end().map_err(|error| HttpError::invalid("body", format!("one JSON object: {error}")))?;
     Ok(value)
 }
 
 /// Turns serde's message into an error that names the invalid field, or `input_name` if no single field is at fault.
-fn field_error(path: &str, problem: &str, input_name: &str) -> Failed {
+fn field_error(path: &str, problem: &str, input_name: &str) -> HttpError {
     let quoted_field = ["unknown field `", "missing field `", "duplicate field `"]
         .iter()
         .find_map(|prefix| problem.strip_prefix(prefix)?.split('`').next());
@@ -154,7 +154,7 @@ fn field_error(path: &str, problem: &str, input_name: &str) -> Failed {
         None if problem.starts_with("unknown field") => "no such field".to_owned(),
         None => format!("another value: {problem}"),
     };
-    Failed::invalid(field, expected)
+    HttpError::invalid(field, expected)
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 use hodei_proto::v1::{GetAvailableWorkersRequest, GetJobRequest, GetPipelineRequest, JobSelector};
 use hodei_server::api::Call;
 use hodei_state::ids::{JobId, PipelineId, WorkerId};
-use hodei_web::error::Failed;
+use hodei_web::error::HttpError;
 use tonic::{Code, Status};
 
 use crate::{Api, wire::ids};
@@ -13,7 +13,7 @@ use crate::{Api, wire::ids};
 ///
 /// # Errors
 /// No worker or several workers match, or there is no quorum.
-pub async fn worker(api: &Api, call: Call, text: &str) -> Result<WorkerId, Failed> {
+pub async fn worker(api: &Api, call: Call, text: &str) -> Result<WorkerId, HttpError> {
     if let Some(id) = ids::parse_worker(text) {
         return Ok(id);
     }
@@ -28,7 +28,7 @@ pub async fn worker(api: &Api, call: Call, text: &str) -> Result<WorkerId, Faile
 ///
 /// # Errors
 /// No pipeline or several pipelines match, or there is no quorum.
-pub async fn pipeline(api: &Api, call: Call, text: &str) -> Result<PipelineId, Failed> {
+pub async fn pipeline(api: &Api, call: Call, text: &str) -> Result<PipelineId, HttpError> {
     if let Some(id) = ids::parse_pipeline(text) {
         return Ok(id);
     }
@@ -43,7 +43,7 @@ pub async fn pipeline(api: &Api, call: Call, text: &str) -> Result<PipelineId, F
 ///
 /// # Errors
 /// No job or several jobs match, or there is no quorum.
-pub async fn job(api: &Api, call: Call, text: &str) -> Result<JobId, Failed> {
+pub async fn job(api: &Api, call: Call, text: &str) -> Result<JobId, HttpError> {
     if let Some(id) = ids::parse_job(text) {
         return Ok(id);
     }
@@ -54,15 +54,15 @@ pub async fn job(api: &Api, call: Call, text: &str) -> Result<JobId, Failed> {
 }
 
 /// Reports a failed lookup as an invalid parameter. Other errors, such as a missing quorum, pass through.
-fn lookup_error(field: &'static str, status: Status) -> Failed {
+fn lookup_error(field: &'static str, status: Status) -> HttpError {
     match status.code() {
         Code::NotFound | Code::InvalidArgument | Code::FailedPrecondition => {
-            Failed::invalid(field, format!("one {field} ({})", status.message()))
+            HttpError::invalid(field, format!("one {field} ({})", status.message()))
         }
         _ => status.into(),
     }
 }
 
-fn no_match(field: &'static str) -> Failed {
-    Failed::invalid(field, format!("the name of a {field}, its id, or the end of it"))
+fn no_match(field: &'static str) -> HttpError {
+    HttpError::invalid(field, format!("the name of a {field}, its id, or the end of it"))
 }

@@ -2,7 +2,7 @@
 
 use axum::Json;
 use hodei_api_types::{error, json};
-use hodei_web::error::Failed;
+use hodei_web::error::HttpError;
 use serde::Serialize;
 use serde_json::Value;
 use tonic::Status;
@@ -25,17 +25,17 @@ impl Page<Value> {
 }
 
 /// Validates the parameter `limit`, and applies its default.
-pub fn page_size(limit: Option<u32>) -> Result<usize, Failed> {
+pub fn page_size(limit: Option<u32>) -> Result<usize, HttpError> {
     match limit.unwrap_or(100) {
         limit @ 1..=1_000 => Ok(limit as usize),
-        _ => Err(Failed::invalid("limit", "1 to 1,000")),
+        _ => Err(HttpError::invalid("limit", "1 to 1,000")),
     }
 }
 
 /// The error for an invalid parameter `cursor`.
 #[must_use]
-pub fn bad_cursor() -> Failed {
-    Failed::invalid("cursor", "the `next_cursor` of a previous response")
+pub fn bad_cursor() -> HttpError {
+    HttpError::invalid("cursor", "the `next_cursor` of a previous response")
 }
 
 /// Whether a handler has rejected the cursor, which gRPC calls `page_token`.
@@ -43,6 +43,6 @@ pub fn is_cursor_error(status: &Status) -> bool {
     error::detail(status).is_some_and(|detail| detail.field == "page_token")
 }
 /// Names the object that a handler's error is about.
-pub fn about(noun: &'static str, id: impl Into<String>) -> impl FnOnce(Status) -> Failed {
-    move |status| Failed::from(status).of(noun, id)
+pub fn about(noun: &'static str, id: impl Into<String>) -> impl FnOnce(Status) -> HttpError {
+    move |status| HttpError::from(status).with_resource(noun, id)
 }

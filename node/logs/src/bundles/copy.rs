@@ -10,7 +10,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tonic::Status;
 
 use super::{
-    Bundles, CHUNK_BYTES, IDLE_TIMEOUT, Received,
+    Bundles, CHUNK_BYTES, IDLE_TIMEOUT, UploadResponses,
     file::BundleFile,
     no_space,
     receive::{SmallBundle, ended_early},
@@ -46,7 +46,7 @@ impl Bundles {
         let request = CopySmallBundlesRequest { bundles: bundles.iter().map(message).collect() };
         self.try_each_member(|node| {
             with_timeout(
-                self.hub.patience(RESPONSE_TIMEOUT),
+                self.hub.extend_timeout(RESPONSE_TIMEOUT),
                 self.shared.peers.copy_small_bundles(node, request.clone()),
             )
         })
@@ -94,7 +94,7 @@ impl Bundles {
             let Kind::Offset(offset) = next(&mut answers).await? else { return Err(unexpected()) };
             Ok((answers, offset))
         };
-        let (mut answers, offset) = with_timeout(self.hub.patience(RESPONSE_TIMEOUT), opening).await?;
+        let (mut answers, offset) = with_timeout(self.hub.extend_timeout(RESPONSE_TIMEOUT), opening).await?;
         accepted.notify_one();
 
         // Watch for the final response while sending, because the other node may fail early.
@@ -142,7 +142,7 @@ fn first_request(info: &BundleInfo) -> UploadRequest {
     UploadRequest { bundle: Some(files::bundle(info)), ..UploadRequest::default() }
 }
 
-async fn next(answers: &mut Received) -> Result<Kind, Status> {
+async fn next(answers: &mut UploadResponses) -> Result<Kind, Status> {
     answers.try_next().await?.and_then(|answer| answer.kind).ok_or_else(ended_early)
 }
 

@@ -21,9 +21,9 @@ fn write(dir: &Path, seed: u8) -> (Vec<(Span, Bytes)>, Vec<Vec<u8>>) {
             let mut partial = PartialUpload::create(store.partial_dir(), info).unwrap();
             let file = partial.open().unwrap();
             bytes.chunks(9_999).for_each(|chunk| partial.append(&file, chunk).unwrap());
-            assert!(store.keep(partial, &file).unwrap());
+            assert!(store.persist(partial, &file).unwrap());
         } else {
-            store.segments.write(|| vec![(info.digest, bytes.to_vec())]).unwrap();
+            store.pack_files.write(|| vec![(info.digest, bytes.to_vec())]).unwrap();
             versions.push(fs::read(only_file(&dir.join("segments"))).unwrap());
         }
         for range in [0..50, size - 50..size] {

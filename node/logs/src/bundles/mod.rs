@@ -54,7 +54,7 @@ pub use self::{
     upload::Uploader,
 };
 use crate::{
-    copies::{MEMBER_SILENCE_TIMEOUT, STAND_IN_DELAY, partners},
+    copies::{MEMBER_SILENCE_TIMEOUT, PARTNER_FAILOVER_DELAY, partners},
     file::blocking,
     hub::Hub,
     space::Claim,
@@ -81,7 +81,7 @@ const FAILURE_BACKOFF: Duration = Duration::from_secs(60);
 /// The bytes of a bundle, in order.
 pub type Chunks = BoxStream<'static, Result<Bytes, Status>>;
 /// The responses of a node that receives a bundle.
-pub type Received = BoxStream<'static, Result<v1::UploadResponse, Status>>;
+pub type UploadResponses = BoxStream<'static, Result<v1::UploadResponse, Status>>;
 
 /// Access to the bundles on other nodes: the calls of `PeerService` with these names.
 pub trait BundlePeers: Send + Sync + 'static {
@@ -89,7 +89,7 @@ pub trait BundlePeers: Send + Sync + 'static {
         &self,
         node: NodeId,
         requests: mpsc::Receiver<v1::UploadRequest>,
-    ) -> BoxFuture<'_, Result<Received, Status>>;
+    ) -> BoxFuture<'_, Result<UploadResponses, Status>>;
     fn copy_small_bundles(
         &self,
         node: NodeId,
@@ -182,7 +182,7 @@ impl Bundles {
 
     /// Waits until this node has applied everything committed before the call. Returns false on timeout.
     async fn catch_up(&self) -> bool {
-        self.hub.ledger().reaches_majority(Instant::now() + self.hub.patience(QUORUM_TIMEOUT)).await
+        self.hub.ledger().reaches_majority(Instant::now() + self.hub.extend_timeout(QUORUM_TIMEOUT)).await
     }
 
     pub(crate) fn hub(&self) -> &Hub {
@@ -217,8 +217,9 @@ impl Bundles {
     fn others(&self, state: &State) -> Vec<NodeId> {
         let mut others: Vec<_> = partners(state, self.hub.node()).collect();
         let has_failed = |node| self.shared.failed.lock().get(&node).is_some_and(|at| at.elapsed() < FAILURE_BACKOFF);
-        others
-            .sort_by_cached_key(|node| (self.hub.upstream().unhealthy_for(*node) > STAND_IN_DELAY, has_failed(*node)));
+        others.sort_by_cached_key(|node| {
+            (self.hub.upstream().unhealthy_for(*node) > PARTNER_FAILOVER_DELAY, has_failed(*node))
+        });
         others
     }
 

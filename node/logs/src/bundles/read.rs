@@ -255,7 +255,7 @@ fn missing_error(state: &State, digest: &Digest, is_current: bool) -> Status {
     let name = files::hex(digest);
     let holders = holders.map(|node| node.to_string()).collect::<Vec<_>>();
     if !holders.is_empty() {
-        error::output_away(format!(
+        error::output_unreachable(format!(
             "bundle {name} is on nodes that do not answer or cannot read it: {}",
             holders.join(", ")
         ))

@@ -120,7 +120,7 @@ impl Writer {
 
 impl Bundles {
     /// Starts or resumes receiving a large bundle, and reserves disk space for its missing bytes.
-    pub(super) async fn begin(&self, info: BundleInfo) -> Result<Reception, Status> {
+    pub(super) async fn start_reception(&self, info: BundleInfo) -> Result<Reception, Status> {
         let pin = self.pin(info.digest);
         let busy = |_| error::unavailable(format!("node {} receives too many uploads", self.hub.node()));
         let permit = self.shared.receptions.clone().try_acquire_owned().map_err(busy)?;
@@ -192,7 +192,7 @@ impl Bundles {
         let store = self.store.clone();
         let keeping = blocking(move || {
             let partial = writer.slot.take().ok_or(io::ErrorKind::NotFound)?;
-            let kept = store.keep(partial, &writer.file);
+            let kept = store.persist(partial, &writer.file);
             drop(writer);
             kept
         });
@@ -214,7 +214,7 @@ impl Bundles {
         let writing = blocking(move || {
             let _pins = pins;
             let mut claim = space.claim(bytes, 0)?;
-            store.segments.write(|| records).map(|()| claim.spend(bytes))
+            store.pack_files.write(|| records).map(|()| claim.spend(bytes))
         });
         writing.await.map_err(|error| self.disk_error(&error))
     }
@@ -223,7 +223,7 @@ impl Bundles {
     ///
     /// # Errors
     /// Bad input, or no disk space.
-    pub fn keep_small(&self, request: CopySmallBundlesRequest) -> BoxFuture<'_, Result<(), Status>> {
+    pub fn store_small_copies(&self, request: CopySmallBundlesRequest) -> BoxFuture<'_, Result<(), Status>> {
         let small = |request: UploadRequest| {
             let small = SmallBundle { info: named_bundle(&request)?, bytes: request.data };
             small.check().map(|()| small)
@@ -233,25 +233,25 @@ impl Bundles {
     }
 
     /// Stores a copy of a large bundle for another node.
-    pub fn keep(
+    pub fn store_copy(
         &self,
         mut requests: impl Stream<Item = Result<UploadRequest, Status>> + Send + Unpin + 'static,
     ) -> Answers {
-        self.answer(move |bundles, offset| async move {
+        self.spawn_transfer(move |bundles, offset| async move {
             let first = with_timeout(IDLE_TIMEOUT, requests.try_next()).await?.ok_or_else(ended_early)?;
             let info = named_bundle(&first)?;
             if info.size <= SMALL_BYTES {
                 return Err(error::invalid("bundle.size", "more than 64 KiB"));
             }
 
-            let reception = bundles.begin(info).await?;
+            let reception = bundles.start_reception(info).await?;
             offset.ask_from(reception.offset);
             bundles.receive(reception, data(requests)).await.map(|()| info)
         })
     }
 
     /// Runs a transfer until it ends, its caller is gone or the disk hangs, and sends the answers of `Upload`.
-    pub(super) fn answer<F>(&self, transfer: impl FnOnce(Self, OffsetAnswer) -> F) -> Answers
+    pub(super) fn spawn_transfer<F>(&self, transfer: impl FnOnce(Self, OffsetAnswer) -> F) -> Answers
     where
         F: Future<Output = Result<BundleInfo, Status>> + Send + 'static,
     {

@@ -14,9 +14,9 @@ use async_recursion::async_recursion as boxed;
 use hodei_state::{
     State,
     command::Command,
+    extensions::Extensions,
     files::{BundleInfo, Digest, MAX_PLACED},
     ids::NodeId,
-    more::More,
 };
 use tokio::{
     sync::Notify,
@@ -105,7 +105,7 @@ impl Bundles {
         let store = self.store.clone();
         let unused = std::mem::take(&mut differences.unused);
         instruments().bundle_bytes.set(differences.held_bytes.cast_signed());
-        let swept = blocking(move || store.sweep(&unused, as_of).and(store.segments.compact(&[]))).await;
+        let swept = blocking(move || store.sweep(&unused, as_of).and(store.pack_files.compact(&[]))).await;
         Ok(Cleanup { differences, compare_time, swept: swept.map_err(failed) })
     }
 
@@ -177,8 +177,13 @@ impl Bundles {
     }
 
     async fn record(&self, node: NodeId, added: &[Digest], lost: &[Digest]) -> Result<(), Status> {
-        let command = Command::PlaceBundles { node, added: added.to_vec(), lost: lost.to_vec(), more: More::default() };
-        self.hub.ledger().commit(command, Instant::now() + self.hub.patience(QUORUM_TIMEOUT)).await
+        let command = Command::PlaceBundles {
+            node,
+            added: added.to_vec(),
+            lost: lost.to_vec(),
+            extensions: Extensions::default(),
+        };
+        self.hub.ledger().commit(command, Instant::now() + self.hub.extend_timeout(QUORUM_TIMEOUT)).await
     }
 
     /// Creates second copies, smallest first. Stops at the first failure, since larger bundles would not fit either.

@@ -34,7 +34,7 @@ use super::{
     SMALL_BYTES, Span,
     file::{BundleFile, PartialUpload, file_len},
 };
-use crate::{segments::PackFiles, store::remove_directory};
+use crate::{pack_files::PackFiles, store::remove_directory};
 
 /// How long a pin stays in effect after it is dropped. By then, the sending node has committed the copy or given up.
 pub const COMMIT_GRACE_PERIOD: Duration = Duration::from_secs(60);
@@ -46,7 +46,7 @@ pub type Slot = Arc<tokio::sync::Mutex<Option<PartialUpload>>>;
 pub struct BundleStore {
     dir: PathBuf,
     partial_dir: PathBuf,
-    pub segments: PackFiles<Digest>,
+    pub pack_files: PackFiles<Digest>,
     opened_at: Instant,
     has_swept: AtomicBool,
     pins: Mutex<HashMap<Digest, Pins>>,
@@ -92,7 +92,7 @@ impl BundleStore {
         dir.parent().map_or(Ok(()), durable::sync_directory)?;
 
         Ok(Self {
-            segments: PackFiles::open(dir.join("segments"))?,
+            pack_files: PackFiles::open(dir.join("segments"))?,
             dir,
             partial_dir,
             opened_at: Instant::now(),
@@ -134,7 +134,7 @@ impl BundleStore {
     /// Whether a copy is here, as far as is known without reading it.
     pub fn has(&self, info: &BundleInfo) -> bool {
         if info.size <= SMALL_BYTES {
-            return self.segments.contains(info.digest);
+            return self.pack_files.contains(info.digest);
         }
         match fs::metadata(self.path(info.digest)) {
             Ok(found) => found.len() == file_len(info.size) && !self.is_damaged(&info.digest),
@@ -160,7 +160,7 @@ impl BundleStore {
     }
 
     /// Makes a whole upload durable. Returns false if its bytes have another digest.
-    pub fn keep(&self, partial: PartialUpload, file: &BundleFile) -> io::Result<bool> {
+    pub fn persist(&self, partial: PartialUpload, file: &BundleFile) -> io::Result<bool> {
         let digest = partial.info.digest;
         if !partial.finish(file, &self.path(digest))? {
             return Ok(false);
@@ -185,9 +185,9 @@ impl BundleStore {
 
     /// The bytes of each span, or `None` if this node has no intact copy of it.
     pub fn read(&self, spans: &[Span]) -> Vec<Option<Bytes>> {
-        let mut segments = self.segments.reader();
+        let mut segments = self.pack_files.reader();
         let mut read = |Span { digest, range, .. }: &Span| -> io::Result<Bytes> {
-            if !self.segments.contains(*digest) {
+            if !self.pack_files.contains(*digest) {
                 return self.read_file(*digest, &BundleFile::open(&self.path(*digest), *digest)?, range.clone());
             }
             let Some(bytes) = segments.read(*digest)? else {
@@ -208,8 +208,8 @@ impl BundleStore {
 
     /// The digests of all copies.
     pub fn inventory(&self) -> io::Result<Vec<Digest>> {
-        self.segments.find_losses();
-        let mut digests = self.segments.keys();
+        self.pack_files.find_losses();
+        let mut digests = self.pack_files.keys();
         if !self.dir.try_exists()? {
             return Ok(digests);
         }
@@ -242,8 +242,8 @@ impl BundleStore {
             if pins.contains_key(digest) {
                 return Ok(());
             }
-            if self.segments.contains(*digest) {
-                self.segments.remove(*digest);
+            if self.pack_files.contains(*digest) {
+                self.pack_files.remove(*digest);
                 return Ok(());
             }
 

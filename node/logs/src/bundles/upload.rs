@@ -15,9 +15,9 @@ use hodei_bundle::{Hasher, Index, Summary};
 use hodei_proto::v1::UploadRequest;
 use hodei_state::{
     command::Command,
+    extensions::Extensions,
     files::{BundleInfo, StoredBundle},
     ids::{NodeId, UserId},
-    more::More,
     team::TEAMS_LEVEL,
 };
 use tokio::{
@@ -73,7 +73,7 @@ impl Bundles {
         inline_bytes: Bytes,
         requests: impl Stream<Item = Result<UploadRequest, Status>> + Send + 'static,
     ) -> Answers {
-        self.answer(move |bundles, answer| async move {
+        self.spawn_transfer(move |bundles, answer| async move {
             let request_bytes = move |offset| {
                 answer.ask_from(offset);
                 data(requests)
@@ -92,7 +92,7 @@ impl Bundles {
         user: Option<UserId>,
         file: File,
     ) -> BoxFuture<'_, Result<BundleInfo, Status>> {
-        let info = files::packed(summary);
+        let info = files::bundle_info_from_summary(summary);
         let size = summary.size;
         let file = Arc::new(file);
         let read = move |offset: u64| {
@@ -212,13 +212,13 @@ impl Bundles {
     /// Commits a bundle's row, or without holders only renews it.
     async fn add(&self, info: BundleInfo, uploader: Uploader, holders: Vec<NodeId>) -> Result<(), Status> {
         let user = uploader.user.filter(|_| self.hub.ledger().state().feature_level() >= TEAMS_LEVEL);
-        let more = user.map(|user| More::default().with(Command::UPLOADER, &user)).unwrap_or_default();
-        let command = Command::AddBundle { info, holders, more };
-        self.hub.ledger().commit(command, Instant::now() + self.hub.patience(QUORUM_TIMEOUT)).await
+        let extensions = user.map(|user| Extensions::default().with(Command::UPLOADER, &user)).unwrap_or_default();
+        let command = Command::AddBundle { info, holders, extensions };
+        self.hub.ledger().commit(command, Instant::now() + self.hub.extend_timeout(QUORUM_TIMEOUT)).await
     }
 
     async fn ingest_large(&self, info: BundleInfo, request_bytes: RequestBytes) -> Result<Option<NodeId>, Status> {
-        let reception = self.begin(info).await?;
+        let reception = self.start_reception(info).await?;
         let source = reception.source.clone();
         let accepted = Notify::new();
 

@@ -34,7 +34,7 @@ use crate::hub::Hub;
 pub const MEMBER_SILENCE_TIMEOUT: Duration = Duration::from_secs(600);
 /// New copies go to another member if the partner is unhealthy for this long. The delay avoids resending all running
 /// logs after a brief hiccup.
-pub const STAND_IN_DELAY: Duration = Duration::from_secs(3);
+pub const PARTNER_FAILOVER_DELAY: Duration = Duration::from_secs(3);
 
 /// The node that keeps the second copies of node `of`: the next member by id, wrapping around, that `skips` does not
 /// exclude.
@@ -50,7 +50,7 @@ pub fn working_partner(hub: &Hub, state: &State, refused_at: impl Fn(NodeId) -> 
     let upstream = hub.upstream();
     partners(state, hub.node())
         .filter(|&node| upstream.silent_for(node) <= MEMBER_SILENCE_TIMEOUT)
-        .min_by_key(|&node| (upstream.unhealthy_for(node) > STAND_IN_DELAY, refused_at(node)))
+        .min_by_key(|&node| (upstream.unhealthy_for(node) > PARTNER_FAILOVER_DELAY, refused_at(node)))
 }
 
 /// All other members, in the order in which they become the partner of `of`.
@@ -61,7 +61,7 @@ pub fn partners(state: &State, of: NodeId) -> impl Iterator<Item = NodeId> {
 
 /// The nodes that should have the log of an ended attempt, if `last` is its last holder.
 #[must_use]
-pub fn homes(state: &State, last: NodeId, is_gone: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
+pub fn expected_holders(state: &State, last: NodeId, is_gone: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
     let is_there = state.is_member(last) && !is_gone(last);
     let first = if is_there { Some(last) } else { partner(state, last, &is_gone) };
     let second = first.and_then(|first| partner(state, first, |node| is_gone(node) || node == last));

@@ -15,7 +15,7 @@ use tonic::Status;
 use crate::{
     file::LogFile,
     frame::LogKey,
-    hub::{Hub, Open},
+    hub::{Hub, OpenMode},
     source::holders::live_gateway,
 };
 
@@ -128,7 +128,7 @@ impl Receiver {
         }
 
         if !self.logs.contains_key(&key) {
-            let file = match self.hub.copy(key, Open::OrCreate).await {
+            let file = match self.hub.open_copy(key, OpenMode::OrCreate).await {
                 Ok(Some(file)) => file,
                 Ok(None) => return Ok(()),
                 Err(error) => return self.refuse(key, error.to_string()).await,
@@ -170,7 +170,7 @@ impl Receiver {
         log.queued_sequence = log.queued_sequence.max(log_entries::last_sequence(&batch));
         log.is_awaited = true;
         let file = log.file.clone();
-        let is_duplicate = file.progress().kept() >= log.queued_sequence;
+        let is_duplicate = file.progress().persisted_sequence() >= log.queued_sequence;
         if self.hub.append(&file, batch, 0).await.is_err() {
             return Err(StreamClosed);
         }
@@ -180,7 +180,7 @@ impl Receiver {
 
     /// Whether the local copy is complete, or has entries for which its proposed replacement has only a gap record.
     async fn is_local_copy_better(&self, state: &State, key: LogKey, anew: Option<&LogBatch>) -> bool {
-        let Ok(Some(own)) = self.hub.copy(key, Open::Existing).await else { return false };
+        let Ok(Some(own)) = self.hub.open_copy(key, OpenMode::Existing).await else { return false };
         let tally = own.progress().tally;
         let end = state.attempt(key.job, key.attempt).and_then(|attempt| attempt.end.as_ref()?.log.as_ref());
         if let Some(end) = end {
@@ -195,7 +195,7 @@ impl Receiver {
     async fn answer_written(&mut self) -> Result<(), StreamClosed> {
         let is_done = |log: &&mut IncomingLog| {
             let progress = log.file.progress();
-            log.is_awaited && (progress.failed || progress.kept() >= log.queued_sequence)
+            log.is_awaited && (progress.failed || progress.persisted_sequence() >= log.queued_sequence)
         };
         let mut done = Vec::new();
         for (key, log) in &mut self.logs {
@@ -215,14 +215,14 @@ impl Receiver {
         }
 
         // Close the files of removed jobs.
-        self.logs.retain(|_, log| log.is_awaited || !log.file.is_cut());
+        self.logs.retain(|_, log| log.is_awaited || !log.file.is_truncated());
         Ok(())
     }
 
     /// Reports a failed write. If only this log is affected, avoids a refusal, which would stop all the sender's
     /// copies.
     async fn report_failure(&self, key: LogKey, file: &LogFile) -> Result<(), StreamClosed> {
-        let is_removed = file.is_cut() && self.hub.ledger().state().job(key.job).is_none();
+        let is_removed = file.is_truncated() && self.hub.ledger().state().job(key.job).is_none();
         if !is_removed && !self.hub.is_too_long(file) {
             return self.refuse(key, "it cannot write logs to its disk".to_owned()).await;
         }

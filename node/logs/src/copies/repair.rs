@@ -22,11 +22,13 @@ use hodei_state::{
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{MEMBER_SILENCE_TIMEOUT, STAND_IN_DELAY, homes, members_changed_at, receive::DISK_CHECK_BYTES};
+use super::{
+    MEMBER_SILENCE_TIMEOUT, PARTNER_FAILOVER_DELAY, expected_holders, members_changed_at, receive::DISK_CHECK_BYTES,
+};
 use crate::{
     file::{Progress, blocking},
     frame::LogKey,
-    hub::{Hub, Open},
+    hub::{Hub, OpenMode},
 };
 
 /// The delay between scans for missing logs, as a multiple of the duration of a scan, which reads every attempt.
@@ -58,8 +60,8 @@ const MAX_NAMED_LOGS: usize = 256;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MissingLogs {
     /// The state's stamp at the last scan, or 0 before the first.
-    pub looked_at_ms: u64,
-    pub of: BTreeMap<NodeId, u64>,
+    pub scanned_at_ms: u64,
+    pub by_holder: BTreeMap<NodeId, u64>,
     /// The logs that `of` counts; empty if they are too many.
     pub keys: Vec<LogKey>,
     /// This node has all logs from before this stamp; later ones may be in transit. 0 if a missing log is overdue.
@@ -136,7 +138,7 @@ impl Repair {
         }
 
         let store = self.hub.store().clone();
-        if blocking(move || Ok(store.segments.find_losses())).await.ok()? {
+        if blocking(move || Ok(store.pack_files.find_losses())).await.ok()? {
             // Records of a pack file are lost, so check all logs again.
             self.first_scan_at = None;
             self.whole = HashSet::new();
@@ -176,9 +178,9 @@ impl Repair {
 
     fn count<'a>(&self, state: &State, lacking: impl Iterator<Item = &'a ExpectedLog>) -> MissingLogs {
         let now = state.stamp();
-        let mut missing = MissingLogs { looked_at_ms: now.0, complete_before: now.plus(1), ..MissingLogs::default() };
+        let mut missing = MissingLogs { scanned_at_ms: now.0, complete_before: now.plus(1), ..MissingLogs::default() };
         for expected in lacking {
-            *missing.of.entry(expected.last_holder).or_default() += 1;
+            *missing.by_holder.entry(expected.last_holder).or_default() += 1;
             missing.keys.push(expected.key);
             // On a busy cluster, every scan finds logs that their gateways are still sending.
             let is_in_transit = !self.missing_since.contains_key(&expected.key)
@@ -272,9 +274,9 @@ fn expected_logs(hub: &Hub, state: &State, first_scan_at: Millis, whole: &mut Ha
         let age = Duration::from_millis(state.stamp().0.saturating_sub(ended_at.0));
         let is_gone = |node| {
             let (silent, unhealthy) = absent.get(&node).copied().unwrap_or_default();
-            silent > MEMBER_SILENCE_TIMEOUT || (node != last_holder && unhealthy > STAND_IN_DELAY.max(age))
+            silent > MEMBER_SILENCE_TIMEOUT || (node != last_holder && unhealthy > PARTNER_FAILOVER_DELAY.max(age))
         };
-        if may_lack && homes(state, last_holder, is_gone).contains(&me) {
+        if may_lack && expected_holders(state, last_holder, is_gone).contains(&me) {
             let at = attempt.end.as_ref().map_or(attempt.assigned_at, |end| end.at);
             expected.push(ExpectedLog { key, last_holder, last_sequence, has_ended: attempt.end.is_some(), at });
         }
@@ -289,7 +291,7 @@ async fn is_whole(hub: &Hub, ExpectedLog { key, last_sequence, .. }: &ExpectedLo
     if hub.received().lock().get(key).is_some_and(|received| received >= last_sequence) {
         return true;
     }
-    let own = hub.copy(*key, Open::Existing).await.ok().flatten();
+    let own = hub.open_copy(*key, OpenMode::Existing).await.ok().flatten();
     own.is_some_and(|own| own.progress().tally.last_sequence >= *last_sequence)
 }
 
@@ -322,7 +324,7 @@ async fn fetch(hub: &Hub, expected: &ExpectedLog) -> FetchOutcome {
 
 /// Fetches the entries that `holder` has, if any. Returns `None` unless all of them are durable here afterwards.
 async fn fetch_from(hub: &Hub, holder: NodeId, key: LogKey) -> Option<()> {
-    let copy = hub.copy(key, Open::Existing).await.ok()?;
+    let copy = hub.open_copy(key, OpenMode::Existing).await.ok()?;
     let request = PullLogRequest {
         job_id: key.job.to_string(),
         attempt: key.attempt,
@@ -340,7 +342,7 @@ async fn fetch_from(hub: &Hub, holder: NodeId, key: LogKey) -> Option<()> {
             Some(Kind::Batch(batch)) if log_entries::check(&batch).is_ok() => {
                 let to = match &file {
                     Some(file) => file,
-                    None => file.insert(hub.copy(key, Open::OrCreate).await.ok()??),
+                    None => file.insert(hub.open_copy(key, OpenMode::OrCreate).await.ok()??),
                 };
                 if to.progress().failed {
                     return None;

@@ -25,7 +25,7 @@ use crate::{
     cursor::Cursor,
     file::{ChangedLogs, LogFile, ReplicationHandle},
     frame::LogKey,
-    hub::{Copied, Hub},
+    hub::{CopyResponses, Hub},
     instruments::instruments,
 };
 
@@ -184,7 +184,7 @@ impl Replicator {
             }
             let (requests, body) = mpsc::channel(WINDOW);
             let opened =
-                timeout(self.hub.patience(CONNECT_TIMEOUT), self.hub.upstream().copy_logs(partner, body)).await;
+                timeout(self.hub.extend_timeout(CONNECT_TIMEOUT), self.hub.upstream().copy_logs(partner, body)).await;
             match opened {
                 Ok(Ok(answers)) => {
                     if matches!(self.serve(partner, requests, answers).await, StreamEnd::Moved) {
@@ -228,7 +228,7 @@ impl Replicator {
     /// Forgets what the previous partner has confirmed, because its disk may be gone.
     fn reset_for_new_partner(&mut self) {
         for file in self.open.values().filter_map(Weak::upgrade) {
-            file.copied(0);
+            file.set_copied(0);
             if let Some(follower) = file.follower() {
                 follower.touch();
             }
@@ -311,7 +311,7 @@ impl Replicator {
         &mut self,
         partner: NodeId,
         requests: mpsc::Sender<CopyLogsRequest>,
-        mut answers: Copied,
+        mut answers: CopyResponses,
     ) -> StreamEnd {
         self.reset_stream(partner);
 
@@ -498,7 +498,7 @@ impl Replicator {
         let own = log.file.progress();
         let is_same = partner_sequence == own.tally.last_sequence && answer.checksum == own.tally.checksum;
         if is_same {
-            log.file.copied(partner_sequence);
+            log.file.set_copied(partner_sequence);
             if log.in_flight.is_empty() {
                 // The log is queued again when it grows.
                 log.file.set_awaits_copy(self.changed_logs.agents_wait.load(Ordering::Acquire));
@@ -525,7 +525,7 @@ impl Replicator {
             log.anew = true;
         } else if answer.lacks || partner_sequence >= log.next {
             if answer.lacks {
-                log.file.copied(partner_sequence);
+                log.file.set_copied(partner_sequence);
             }
             log.rewind(partner_sequence + 1);
         }

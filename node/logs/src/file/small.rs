@@ -12,11 +12,11 @@ use bytes::{Buf as _, Bytes};
 use hodei_proto::v1::LogBatch;
 use prost::Message as _;
 
-use super::{Kind, LogFile, Progress};
+use super::{LogFile, LogFileKind, Progress};
 use crate::{
     frame::{self, FILE_HEADER, FRAME_HEADER, LogKey},
     index::Index,
-    segments::PackFiles,
+    pack_files::PackFiles,
     tally::Continuation,
 };
 
@@ -54,7 +54,7 @@ impl LogFile {
         progress.durable = progress.tally.last_sequence;
         progress.durable_len = progress.len;
 
-        let log = Self::new(key, path, Kind::Copy, index, progress);
+        let log = Self::new(key, path, LogFileKind::Copy, index, progress);
         *log.small.lock() = Small { frames: all[..all.len() - rest.len()].to_vec(), batches, is_outgrown: false };
         log
     }
@@ -132,7 +132,7 @@ pub(crate) fn sync<'a>(logs: impl Iterator<Item = &'a Arc<LogFile>>, segments: &
     }
 
     for (log, Progress { len, tally, .. }) in written {
-        log.is_cut.fetch_or(synced.is_err(), Ordering::Relaxed);
+        log.is_truncated.fetch_or(synced.is_err(), Ordering::Relaxed);
         log.update(|progress| match synced {
             Ok(()) => {
                 progress.durable = tally.last_sequence;

@@ -13,7 +13,7 @@ use super::{
 const KEY: LogKey = LogKey { job: JobId(7), attempt: 1 };
 
 fn open(path: &Path) -> LogFile {
-    LogFile::open(path, KEY, Kind::Copy).unwrap()
+    LogFile::open(path, KEY, LogFileKind::Copy).unwrap()
 }
 
 fn append(file: &LogFile, batch: LogBatch) -> bool {
@@ -61,11 +61,11 @@ fn the_end_is_read_at_once_only_if_it_is_short_and_whole() {
     batches.iter().for_each(|batch| assert!(append(&file, batch.clone())));
     let end = file.progress().len;
     let probe = preadv2(file.file.get().unwrap(), &mut [IoSliceMut::new(&mut [0])], 0, ReadWriteFlags::NOWAIT);
-    assert_eq!(file.read_end(0, 1_000), probe.is_ok().then_some((batches, end)));
-    assert_eq!(file.read_end(0, 50), None);
+    assert_eq!(file.read_cached(0, 1_000), probe.is_ok().then_some((batches, end)));
+    assert_eq!(file.read_cached(0, 50), None);
     file.file.get().unwrap().write_all_at(b"x", end - 1).unwrap();
-    assert_eq!(file.read_end(0, 1_000), None, "damaged");
-    assert!(file.read(0, 1_000).is_err() && file.is_cut());
+    assert_eq!(file.read_cached(0, 1_000), None, "damaged");
+    assert!(file.read(0, 1_000).is_err() && file.is_truncated());
 }
 
 #[test]
@@ -120,14 +120,14 @@ fn another_log_is_not_taken_over() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("log");
     drop(open(&path));
-    assert!(LogFile::open(&path, LogKey { attempt: 2, ..KEY }, Kind::Copy).is_err());
+    assert!(LogFile::open(&path, LogKey { attempt: 2, ..KEY }, LogFileKind::Copy).is_err());
 }
 
 #[test]
 fn a_cache_file_goes_with_its_last_reader() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("log");
-    drop(LogFile::open(&path, KEY, Kind::Cache).unwrap());
+    drop(LogFile::open(&path, KEY, LogFileKind::Cache).unwrap());
     assert!(!path.exists());
 }
 
@@ -189,7 +189,7 @@ fn only_the_end_of_a_long_log_is_read_to_open_it() {
     let batches = long(&path);
     let file = open(&path);
     let whole = file.progress();
-    let unread = file.unread();
+    let unread = file.unverified_len();
     assert!(whole.len - unread < 2 * index::CHECKPOINT_INTERVAL_BYTES, "{unread} of {}", whole.len);
     for sequence in 1..=120 {
         let (read, _) = file.read(file.seek(sequence).unwrap(), 1).unwrap();
@@ -198,8 +198,8 @@ fn only_the_end_of_a_long_log_is_read_to_open_it() {
     // Logs of released versions have no index. They get one.
     std::fs::remove_file(&index).unwrap();
     let file = open(&path);
-    assert_eq!((file.progress(), file.unread()), (whole, 0));
-    assert_eq!((open(&path).progress(), open(&path).unread()), (whole, unread));
+    assert_eq!((file.progress(), file.unverified_len()), (whole, 0));
+    assert_eq!((open(&path).progress(), open(&path).unverified_len()), (whole, unread));
     assert_eq!(all(&file), batches);
 }
 

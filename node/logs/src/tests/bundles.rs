@@ -9,8 +9,8 @@ use hodei_bundle::{Index, Selection};
 use hodei_proto::v1::{UploadRequest, UploadResponse, upload_response::Kind};
 use hodei_state::{
     command::NodeHello,
+    extensions::Extensions,
     files::{BundleInfo, FILES_LEVEL},
-    more::More,
 };
 use tokio::time::sleep;
 use tonic::Code;
@@ -382,9 +382,9 @@ async fn a_copy_goes_only_when_a_current_state_lacks_it_and_no_commit_can_come()
         attempt: None,
     };
     let bundles = vec![request(small, small.bytes.clone())];
-    cluster.node(2).keep_small(v1::CopySmallBundlesRequest { bundles }).await.unwrap();
+    cluster.node(2).store_small_copies(v1::CopySmallBundlesRequest { bundles }).await.unwrap();
     let requests = [request(large, Bytes::new()), request(large, large.bytes.clone())];
-    let mut answers = cluster.node(2).keep(futures::stream::iter(requests.map(Ok)));
+    let mut answers = cluster.node(2).store_copy(futures::stream::iter(requests.map(Ok)));
     while answers.recv().await.is_some() {}
     let present = async || {
         cluster.repair(&[2]).await;
@@ -426,7 +426,8 @@ async fn a_copy_stays_whenever_its_row_comes_during_a_sweep() {
         let node = cluster.node(1);
         let packed = Packed::new(SMALL);
         let stored = node.store_small(packed.info, packed.bytes.clone()).await.unwrap();
-        let command = Command::AddBundle { info: stored.info, holders: stored.holders, more: More::default() };
+        let command =
+            Command::AddBundle { info: stored.info, holders: stored.holders, extensions: Extensions::default() };
         let mut sweep = pin!(node.remove_unused());
         let mut steps = 0;
         let interrupted = poll_fn(|context| {
@@ -454,7 +455,10 @@ async fn the_row_of_an_earlier_upload_does_not_end_the_grace_period_of_a_new_cop
     cluster.node(2).unpin_recorded();
     // The state now has no use for this copy, as after a removal.
     for (node, added, lost) in [(3, vec![packed.info.digest], Vec::new()), (2, Vec::new(), vec![packed.info.digest])] {
-        cluster.0.replica.done(Caller::Node(node), Command::PlaceBundles { node, added, lost, more: More::default() });
+        cluster
+            .0
+            .replica
+            .done(Caller::Node(node), Command::PlaceBundles { node, added, lost, extensions: Extensions::default() });
     }
     cluster.repair(&[2]).await;
     assert!(cluster.has(2, &packed).await);

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::{
-    copies::{homes, partner, send::Copies},
+    copies::{expected_holders, partner, send::Copies},
     file::LogFile,
 };
 
@@ -11,7 +11,7 @@ fn key(attempt: AttemptRef) -> LogKey {
 }
 
 async fn file(hub: &Hub, attempt: AttemptRef) -> Arc<LogFile> {
-    hub.copy(key(attempt), Open::OrCreate).await.unwrap().unwrap()
+    hub.open_copy(key(attempt), OpenMode::OrCreate).await.unwrap().unwrap()
 }
 
 async fn append(hub: &Hub, file: &Arc<LogFile>, batch: LogBatch) {
@@ -29,9 +29,9 @@ fn the_next_member_keeps_the_second_copy() {
     let partners = [1, 2, 3].map(|node| partner(&state, node, |_| false));
     assert_eq!(partners, [Some(2), Some(3), Some(1)]);
     assert_eq!((partner(&state, 1, |node| node == 2), partner(&state, 1, |_| true)), (Some(3), None));
-    assert_eq!(homes(&state, 3, |_| false), [3, 1]);
-    assert_eq!(homes(&state, 3, |node| node == 3), [1, 2], "the last holder is gone");
-    assert_eq!(homes(&state, 2, |node| node == 3), [2, 1]);
+    assert_eq!(expected_holders(&state, 3, |_| false), [3, 1]);
+    assert_eq!(expected_holders(&state, 3, |node| node == 3), [1, 2], "the last holder is gone");
+    assert_eq!(expected_holders(&state, 2, |node| node == 3), [2, 1]);
 }
 
 #[tokio::test]
@@ -110,7 +110,7 @@ async fn repairs_one_log(hub: &Hub, last_holder: NodeId) {
     let looking = tokio::spawn(repair::run(hub.clone(), told.clone()));
     let look = async |wanted: &[(NodeId, u64)]| {
         let wanted = wanted.iter().copied().collect();
-        while told.lock().looked_at_ms == 0 || told.lock().of != wanted {
+        while told.lock().scanned_at_ms == 0 || told.lock().by_holder != wanted {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
@@ -179,7 +179,7 @@ async fn the_next_member_stands_in_for_a_full_partner() {
     append(&hub, &own, lines(1, &["a\n", "b\n"])).await;
     timeout(Duration::from_secs(10), copied(&own, 2)).await.expect("the agent does not wait long");
     assert_eq!(file(&next, attempt).await.progress().tally, own.progress().tally);
-    assert!(full.copy(key(attempt), Open::Existing).await.unwrap().is_none());
+    assert!(full.open_copy(key(attempt), OpenMode::Existing).await.unwrap().is_none());
 }
 
 /// The other nodes, which are full, and a log of two lines that they have refused for three seconds.
@@ -276,7 +276,7 @@ async fn a_removed_log_takes_no_space_although_it_is_open() {
     Copies::start(&hub).follow(&own);
     append(&hub, &own, batch.clone()).await;
     copied(&own, 1).await;
-    let cache = partner.cache(key(attempt)).await.unwrap();
+    let cache = partner.create_cache(key(attempt)).await.unwrap();
 
     nodes.replica.result(attempt, totals(&[batch]));
     nodes.replica.done(Caller::Node(1), Command::RemoveJobs { jobs: vec![JOB] });
@@ -285,6 +285,6 @@ async fn a_removed_log_takes_no_space_although_it_is_open() {
         hub.sweep().await.unwrap();
         assert_eq!(on_disk.metadata().unwrap().len(), 0, "node {}", hub.node());
     }
-    assert!(cache.is_cut());
+    assert!(cache.is_truncated());
     assert_eq!(partner.store().cached_bytes(), 0);
 }

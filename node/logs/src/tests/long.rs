@@ -19,7 +19,7 @@ async fn ended(nodes: &Nodes, hubs: &[&Hub]) -> LogKey {
         for batch in &batches {
             write(hub, attempt, batch.clone()).await;
         }
-        let file = hub.copy(key, Open::Existing).await.unwrap().unwrap();
+        let file = hub.open_copy(key, OpenMode::Existing).await.unwrap().unwrap();
         file.watch().wait_for(|progress| progress.durable == 60).await.unwrap();
     }
     nodes.hand_on(attempt, &hubs.iter().map(|hub| hub.node()).collect::<Vec<_>>());
@@ -155,12 +155,12 @@ async fn damage_to_a_running_log_is_found_without_a_reader() {
     for batch in long().0 {
         write(&before, attempt, batch).await;
     }
-    let file = before.copy(key, Open::Existing).await.unwrap().unwrap();
+    let file = before.open_copy(key, OpenMode::Existing).await.unwrap().unwrap();
     file.watch().wait_for(|progress| progress.durable == 60).await.unwrap();
     let path = nodes.dir.path().join("1").join(key.job.to_string()).join("1.1.log");
     // The index comes a moment after the entries.
     let is_indexed = async {
-        while crate::file::LogFile::open(&path, key, crate::file::Kind::Copy).unwrap().unread() <= 200 {
+        while crate::file::LogFile::open(&path, key, crate::file::LogFileKind::Copy).unwrap().unverified_len() <= 200 {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
@@ -170,10 +170,10 @@ async fn damage_to_a_running_log_is_found_without_a_reader() {
     std::fs::write(&path, bytes).unwrap();
 
     let after = nodes.start(1);
-    let file = after.copy(key, Open::OrCreate).await.unwrap().unwrap();
+    let file = after.open_copy(key, OpenMode::OrCreate).await.unwrap().unwrap();
     assert_eq!(file.progress().tally.last_sequence, 60, "only its end was read");
     timeout(Duration::from_secs(20), file.failed()).await.expect("the damage is found");
-    let file = after.copy(key, Open::OrCreate).await.unwrap().unwrap();
+    let file = after.open_copy(key, OpenMode::OrCreate).await.unwrap().unwrap();
     assert_eq!(file.progress().tally.last_sequence, 0, "the agent is asked for all of it");
 }
 

@@ -66,7 +66,7 @@ async fn a_lost_attempt_names_the_holders_that_may_have_more() {
         let _other = nodes.start(3);
         let attempt = nodes.replica.assigned();
         let key = LogKey { job: attempt.job, attempt: attempt.attempt };
-        let _empty = hub.copy(key, Open::OrCreate).await.unwrap().unwrap();
+        let _empty = hub.open_copy(key, OpenMode::OrCreate).await.unwrap().unwrap();
         nodes.hand_on(attempt, holders);
         if let Some(node) = gone {
             nodes.replica.done(Caller::Admin(ADMIN), Command::RemoveNode { node });

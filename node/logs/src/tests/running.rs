@@ -21,7 +21,7 @@ async fn a_copy_that_has_failed_is_read_on_once_it_is_opened_anew() {
         assert_eq!(reader.text(1).await, "a\n");
     }
     let key = LogKey { job: attempt.job, attempt: attempt.attempt };
-    let copy = gateway.copy(key, Open::Existing).await.unwrap().unwrap();
+    let copy = gateway.open_copy(key, OpenMode::Existing).await.unwrap().unwrap();
     copy.watch().wait_for(|progress| progress.durable == 1).await.unwrap();
     copy.truncate_unsynced();
     write(&gateway, attempt, lines(2, &["b\n"])).await;
@@ -138,7 +138,7 @@ async fn a_node_without_a_majority_sends_its_readers_elsewhere_once_nothing_come
         tokio::time::advance(Duration::from_secs(1)).await;
         // The reader's patience begins with this line, so the test does not wait for its sync.
         let key = LogKey { job: attempt.job, attempt: attempt.attempt };
-        let copy = gateway.copy(key, Open::Existing).await.unwrap().unwrap();
+        let copy = gateway.open_copy(key, OpenMode::Existing).await.unwrap().unwrap();
         gateway.append(&copy, lines(2, &["b\n"]), 0).await.unwrap();
         assert_eq!(reader.text(1).await, "b\n");
         drop(release);
@@ -173,7 +173,7 @@ async fn a_log_is_not_complete_for_a_reader_that_has_not_read_what_was_cut_off()
     let batches: Vec<_> = (1..=30).map(|sequence| lines(sequence, &[&line])).collect();
     let (last, before) = batches.split_last().unwrap();
     let key = LogKey { job: attempt.job, attempt: attempt.attempt };
-    let copy = gateway.copy(key, Open::OrCreate).await.unwrap().unwrap();
+    let copy = gateway.open_copy(key, OpenMode::OrCreate).await.unwrap().unwrap();
     // The test writes and syncs by itself. The hub's threads could sync the last batch before it is cut off.
     let append = |batch: &LogBatch| assert!(copy.append(batch.clone(), 0, &mut Vec::new()));
     before.iter().for_each(append);
@@ -211,7 +211,7 @@ async fn a_log_that_cannot_be_opened_anew_ends_incomplete() {
     }
     nodes.place(attempt, 1);
     let key = LogKey { job: attempt.job, attempt: attempt.attempt };
-    let copy = gateway.copy(key, Open::Existing).await.unwrap().unwrap();
+    let copy = gateway.open_copy(key, OpenMode::Existing).await.unwrap().unwrap();
     let mut slow = Reader::follow(&gateway);
     let mut quick = Reader::follow(&gateway);
     quick.text(30).await;

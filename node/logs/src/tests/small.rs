@@ -16,7 +16,7 @@ fn key(attempt: AttemptRef) -> LogKey {
 }
 
 async fn open(hub: &Hub, key: LogKey) -> Arc<LogFile> {
-    hub.copy(key, Open::OrCreate).await.unwrap().unwrap()
+    hub.open_copy(key, OpenMode::OrCreate).await.unwrap().unwrap()
 }
 
 async fn durable(file: &LogFile, sequence: u64) {
@@ -31,7 +31,7 @@ fn files(hub: &Hub) -> Vec<PathBuf> {
 }
 
 async fn text(hub: &Hub, key: LogKey) -> Option<String> {
-    let (batches, _) = hub.copy(key, Open::Existing).await.unwrap()?.read(0, 1 << 20).unwrap();
+    let (batches, _) = hub.open_copy(key, OpenMode::Existing).await.unwrap()?.read(0, 1 << 20).unwrap();
     Some(batches.iter().map(|batch| std::str::from_utf8(&batch.data).unwrap()).collect())
 }
 
@@ -69,7 +69,16 @@ fn merge(hub: &Hub, keys: &[LogKey]) -> mpsc::Receiver<Result<v1::MergedLog, Sta
     let without_job_ends = false;
     merge::serve(
         hub,
-        merge::Request { jobs, follow: false, to_come, since_ms: 0, tail: 0, attempt: 0, filter, without_job_ends },
+        merge::Request {
+            jobs,
+            follow: false,
+            future_jobs: to_come,
+            since_ms: 0,
+            tail: 0,
+            attempt: 0,
+            filter,
+            without_job_ends,
+        },
     )
 }
 
@@ -287,10 +296,10 @@ async fn a_running_node_fetches_the_logs_of_a_deleted_segment_again() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    until(&|| told.lock().looked_at_ms > 0).await;
+    until(&|| told.lock().scanned_at_ms > 0).await;
     files(&hub).iter().for_each(|path| fs::remove_file(path).unwrap());
     let is_whole = || {
-        !files(&hub).is_empty() && keys.iter().all(|key| hub.store().segments.reader().read(*key).unwrap().is_some())
+        !files(&hub).is_empty() && keys.iter().all(|key| hub.store().pack_files.reader().read(*key).unwrap().is_some())
     };
     timeout(Duration::from_secs(40), until(&is_whole)).await.expect("the logs are back");
     repairing.abort();

@@ -4,7 +4,7 @@ use hodei_api_types::error;
 use hodei_state::outcome::Outcome;
 
 use super::*;
-use crate::bundles::{BundlePeers, Bundles, Received};
+use crate::bundles::{BundlePeers, Bundles, UploadResponses};
 
 /// A replica, and the feature level that it claims.
 impl Ledger for (Replica, u32) {
@@ -77,10 +77,10 @@ impl BundlePeers for Others {
         &self,
         node: NodeId,
         requests: mpsc::Receiver<v1::UploadRequest>,
-    ) -> BoxFuture<'_, Result<Received, Status>> {
+    ) -> BoxFuture<'_, Result<UploadResponses, Status>> {
         async move {
             let (bundles, dead) = self.bundles_of(node).await?;
-            let answers = ReceiverStream::new(bundles.keep(ReceiverStream::new(requests).map(Ok)));
+            let answers = ReceiverStream::new(bundles.store_copy(ReceiverStream::new(requests).map(Ok)));
             Ok(answers.take_until(dead.cancelled_owned()).boxed())
         }
         .boxed()
@@ -91,7 +91,7 @@ impl BundlePeers for Others {
         node: NodeId,
         request: v1::CopySmallBundlesRequest,
     ) -> BoxFuture<'_, Result<(), Status>> {
-        async move { self.bundles_of(node).await?.0.keep_small(request).await }.boxed()
+        async move { self.bundles_of(node).await?.0.store_small_copies(request).await }.boxed()
     }
 
     fn pull_bundles(
@@ -108,7 +108,7 @@ impl Upstream for Others {
         &self,
         partner: NodeId,
         requests: mpsc::Receiver<v1::CopyLogsRequest>,
-    ) -> BoxFuture<'_, Result<Copied, Status>> {
+    ) -> BoxFuture<'_, Result<CopyResponses, Status>> {
         let node = self.nodes.lock().get(&partner).cloned();
         async move {
             let (hub, dead) = node.ok_or_else(|| Status::unavailable("dead"))?;
@@ -139,7 +139,7 @@ impl Upstream for Others {
         Duration::ZERO
     }
 
-    fn pull(&self, holder: NodeId, request: v1::PullLogRequest) -> BoxFuture<'_, Result<Pulled, Status>> {
+    fn pull(&self, holder: NodeId, request: v1::PullLogRequest) -> BoxFuture<'_, Result<PullResponses, Status>> {
         self.pulls.lock().push((holder, request.from_sequence));
         let request = if self.earlier.lock().contains(&holder) {
             v1::PullLogRequest { grep: String::new(), stream: 0, ..request }

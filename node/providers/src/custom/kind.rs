@@ -5,7 +5,7 @@ use std::{env, path::Path, sync::Arc};
 use super::Custom;
 use crate::{
     Failure,
-    factory::{Kind, Kit, Provider, Setting, Settings, refused},
+    factory::{Kind, Provider, ProviderContext, Setting, Settings, refused},
 };
 
 /// The default directory of executables. `HODEI_PROVIDERS_DIR` overrides it.
@@ -32,11 +32,11 @@ pub const KIND: Kind = Kind {
             "true: each worker is a new machine of its own, which may run a user's jobs under private rights",
         ),
     ],
-    make: build,
+    build,
 };
 
 /// Does not check that the executable exists, because it may be installed later.
-fn build(settings: &Settings, context: Kit) -> Result<Arc<dyn Provider>, Failure> {
+fn build(settings: &Settings, context: ProviderContext) -> Result<Arc<dyn Provider>, Failure> {
     let name = settings
         .get("command")
         .ok_or_else(|| refused(format!("command: expected the name of a file in {DIRECTORY}")))?;

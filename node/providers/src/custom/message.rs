@@ -5,7 +5,7 @@ use std::{cmp::Reverse, collections::BTreeMap, fmt, path::Path, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Exit, FailureKind, Observed, Phase, Polled, PullPolicy, Secret, WorkerSpec, worker_name};
+use crate::{Exit, FailureKind, ObservedWorker, Phase, PolledWorker, PullPolicy, Secret, WorkerSpec, worker_name};
 
 /// Shorter lines of a secret are not masked, because they would match unrelated output.
 const MIN_MASKED_LEN: usize = 4;
@@ -205,7 +205,7 @@ impl Report {
     /// The kind of failure if the worker has exited before its agent enrolled.
     fn cause(&self) -> FailureKind {
         let named = FailureKind::ALL.into_iter().find(|kind| Some(kind.name()) == self.failure.as_deref());
-        named.unwrap_or(if self.exit_code == Some(Exit::TAKEN_AWAY) {
+        named.unwrap_or(if self.exit_code == Some(Exit::RECLAIMED) {
             FailureKind::StartTimeout
         } else {
             FailureKind::AgentFailed
@@ -224,7 +224,7 @@ impl Report {
 }
 
 impl State {
-    pub(super) fn polled(self, worker: &str) -> Polled {
+    pub(super) fn polled(self, worker: &str) -> PolledWorker {
         let cause = self.report.cause();
         let blames_agent = self.report.blames_agent();
         let is_lost = self.report.has_exited() && self.report.exit_code.is_none();
@@ -237,20 +237,20 @@ impl State {
             (ReportedPhase::Running | ReportedPhase::Exited, _) => Phase::Running,
         };
 
-        let mut observed = Observed { id: self.id, worker: worker.to_owned(), phase, words: message };
+        let mut observed = ObservedWorker { id: self.id, worker: worker.to_owned(), phase, message };
 
         // Explain a failure with the last line of output.
         let last_line = output.pop();
         if let Some(line) = &last_line
             && observed.failure().is_some()
         {
-            if observed.words.is_empty() {
-                observed.words.clone_from(line);
-            } else if blames_agent && !observed.words.contains(line) {
-                observed.words = format!("{}: {line}", observed.words);
+            if observed.message.is_empty() {
+                observed.message.clone_from(line);
+            } else if blames_agent && !observed.message.contains(line) {
+                observed.message = format!("{}: {line}", observed.message);
             }
         }
-        Polled { observed, cause, is_lost, last_line }
+        PolledWorker { observed, cause, is_lost, last_line }
     }
 }
 
@@ -258,7 +258,7 @@ impl State {
 mod tests {
     use super::*;
 
-    fn polled(result: &str) -> Polled {
+    fn polled(result: &str) -> PolledWorker {
         serde_json::from_str::<State>(result).unwrap().polled("w")
     }
 
@@ -290,7 +290,7 @@ mod tests {
         ] {
             let result = format!(r#"{{"id": "i", "phase": "exited", "output": ["first", "last"], {rest}}}"#);
             assert_eq!(serde_json::from_str::<State>(&result).unwrap().report.is_complete(), is_complete, "{rest}");
-            assert_eq!(polled(&result).observed.words, message);
+            assert_eq!(polled(&result).observed.message, message);
         }
     }
 

@@ -32,9 +32,9 @@ pub use self::{
     kind::{DIRECTORY, KIND},
 };
 use crate::{
-    Answer, Capabilities, Description, Failure, FailureKind, Health, Observed, Owner, Phase, Polled, Provider, Secret,
-    Step, Steps, WorkerEntry, WorkerHealth, WorkerLifecycle, WorkerLogs, WorkerNetwork, WorkerProviderIdentity,
-    WorkerSpec, factory::refused, worker_name,
+    Capabilities, CreateStep, Description, Failure, FailureKind, Health, ObservedWorker, OnCreateStep, Owner, Phase,
+    PolledWorker, Provider, ProviderFuture, Secret, WorkerEntry, WorkerHealth, WorkerLifecycle, WorkerLogs,
+    WorkerNetwork, WorkerProviderIdentity, WorkerSpec, factory::refused, worker_name,
 };
 
 /// The longest id that an executable may give a worker.
@@ -99,18 +99,18 @@ impl Custom {
         self.request(Subject::All {}).without_secrets(message.as_bytes())
     }
 
-    fn observe(&self, verb: Verb, worker: &str, state: State) -> Result<Polled, Failure> {
+    fn observe(&self, verb: Verb, worker: &str, state: State) -> Result<PolledWorker, Failure> {
         if !(1..=MAX_ID_BYTES).contains(&state.id.len()) {
             return Err(self.protocol_error(verb, &format!("the worker's id must have 1 to {MAX_ID_BYTES} bytes")));
         }
 
         let mut polled = state.polled(worker);
-        polled.observed.words = self.mask(&polled.observed.words);
+        polled.observed.message = self.mask(&polled.observed.message);
         polled.last_line = polled.last_line.map(|line| self.mask(&line));
         Ok(polled)
     }
 
-    async fn create_worker(&self, spec: &WorkerSpec, steps: Steps<'_>) -> Result<Observed, Failure> {
+    async fn create_worker(&self, spec: &WorkerSpec, steps: OnCreateStep<'_>) -> Result<ObservedWorker, Failure> {
         let state = self.create_with_retries(spec, steps).await.map_err(|failure| with_agent_hint(failure, spec))?;
 
         if !self.can_list().await {
@@ -118,20 +118,20 @@ impl Custom {
             let missing = || {
                 self.protocol_error(Verb::Create, "ends_in: expected whole seconds, because the provider cannot list")
             };
-            steps(Step::EndsIn(Duration::from_secs(seconds.ok_or_else(missing)?)));
+            steps(CreateStep::EndsIn(Duration::from_secs(seconds.ok_or_else(missing)?)));
         }
 
         let observed = self.observe(Verb::Create, &spec.worker, state)?.observed;
         self.calls.record_created(&observed.id);
         if observed.phase != Phase::Created {
-            steps(Step::Created);
-            steps(Step::Started);
+            steps(CreateStep::Created);
+            steps(CreateStep::Started);
         }
         Ok(observed)
     }
 
     /// Calls `create`, and retries while it is throttled.
-    async fn create_with_retries(&self, spec: &WorkerSpec, steps: Steps<'_>) -> Result<State, Failure> {
+    async fn create_with_retries(&self, spec: &WorkerSpec, steps: OnCreateStep<'_>) -> Result<State, Failure> {
         let deadline = tokio::time::Instant::now() + THROTTLING_TIMEOUT;
         let mut backoff = THROTTLING_BACKOFF;
         let _permit = self.calls.acquire_create().await;
@@ -139,7 +139,7 @@ impl Custom {
         loop {
             match self.query(Verb::Create, Subject::from_spec(spec)).await {
                 Err(failure) if failure.kind == FailureKind::Throttled && tokio::time::Instant::now() < deadline => {
-                    steps(Step::Waits(failure.to_string()));
+                    steps(CreateStep::Waiting(failure.to_string()));
                     tokio::time::sleep(backoff.next_delay()).await;
                 }
                 result => return result,
@@ -169,7 +169,7 @@ fn with_agent_hint(failure: Failure, spec: &WorkerSpec) -> Failure {
     let path = spec.machine.agent.display();
     Failure::new(
         failure.kind,
-        format!("{}; the node has no agent for {architecture}: install it as {path}", failure.words),
+        format!("{}; the node has no agent for {architecture}: install it as {path}", failure.message),
     )
 }
 
@@ -182,7 +182,7 @@ impl WorkerProviderIdentity for Custom {
         &self.owner.provider
     }
 
-    fn capabilities(&self) -> Answer<'_, Capabilities> {
+    fn capabilities(&self) -> ProviderFuture<'_, Capabilities> {
         async { Ok(Capabilities::default()) }.boxed()
     }
 
@@ -192,11 +192,11 @@ impl WorkerProviderIdentity for Custom {
 }
 
 impl WorkerLifecycle for Custom {
-    fn create<'a>(&'a self, spec: &'a WorkerSpec, steps: Steps<'a>) -> Answer<'a, Observed> {
+    fn create<'a>(&'a self, spec: &'a WorkerSpec, steps: OnCreateStep<'a>) -> ProviderFuture<'a, ObservedWorker> {
         self.create_worker(spec, steps).boxed()
     }
 
-    fn status<'a>(&'a self, worker: &'a str) -> Answer<'a, Option<Observed>> {
+    fn status<'a>(&'a self, worker: &'a str) -> ProviderFuture<'a, Option<ObservedWorker>> {
         async move {
             let Some(state) = self.fetch_state(worker).await? else { return Ok(None) };
             Ok(Some(self.observe(Verb::Status, worker, state)?.observed))
@@ -204,7 +204,7 @@ impl WorkerLifecycle for Custom {
         .boxed()
     }
 
-    fn poll<'a>(&'a self, worker: &'a str) -> Answer<'a, Option<Polled>> {
+    fn poll<'a>(&'a self, worker: &'a str) -> ProviderFuture<'a, Option<PolledWorker>> {
         async move {
             let state = self.poll_state(worker).await?;
             state.map(|state| self.observe(Verb::Status, worker, state)).transpose()
@@ -212,7 +212,7 @@ impl WorkerLifecycle for Custom {
         .boxed()
     }
 
-    fn poll_console<'a>(&'a self, worker: &'a str) -> Answer<'a, Option<Polled>> {
+    fn poll_console<'a>(&'a self, worker: &'a str) -> ProviderFuture<'a, Option<PolledWorker>> {
         async move {
             let state = self.fetch_state_unless_busy(worker).await?;
             state.map(|state| self.observe(Verb::Status, worker, state)).transpose()
@@ -220,11 +220,11 @@ impl WorkerLifecycle for Custom {
         .boxed()
     }
 
-    fn stop<'a>(&'a self, id: &'a str) -> Answer<'a, ()> {
+    fn stop<'a>(&'a self, id: &'a str) -> ProviderFuture<'a, ()> {
         async move { self.run(Verb::Stop, Subject::EngineId { id }).await }.boxed()
     }
 
-    fn destroy<'a>(&'a self, id: &'a str) -> Answer<'a, ()> {
+    fn destroy<'a>(&'a self, id: &'a str) -> ProviderFuture<'a, ()> {
         async move {
             self.run(Verb::Destroy, Subject::EngineId { id }).await?;
             self.calls.record_destroyed(id);
@@ -233,27 +233,27 @@ impl WorkerLifecycle for Custom {
         .boxed()
     }
 
-    fn list(&self) -> Answer<'_, Vec<WorkerEntry>> {
+    fn list(&self) -> ProviderFuture<'_, Vec<WorkerEntry>> {
         let entry = |ListEntry { id, worker, .. }| WorkerEntry { id, worker };
         async move { Ok(self.list_workers().await?.into_iter().map(entry).collect()) }.boxed()
     }
 }
 
 impl WorkerHealth for Custom {
-    fn check(&self) -> Answer<'_, Health> {
+    fn check(&self) -> ProviderFuture<'_, Health> {
         async {
             let started_at = Instant::now();
             if self.can_list().await {
                 self.list_workers().await?;
             }
-            Ok(Health { version: call::name(&self.command), took: started_at.elapsed() })
+            Ok(Health { version: call::name(&self.command), latency: started_at.elapsed() })
         }
         .boxed()
     }
 }
 
 impl WorkerLogs for Custom {
-    fn tail<'a>(&'a self, id: &'a str, lines: u32) -> Answer<'a, Vec<String>> {
+    fn tail<'a>(&'a self, id: &'a str, lines: u32) -> ProviderFuture<'a, Vec<String>> {
         async move {
             let Some(listed) = self.list_workers().await?.into_iter().find(|listed| listed.id == id) else {
                 return Ok(Vec::new());
@@ -268,7 +268,7 @@ impl WorkerLogs for Custom {
 }
 
 impl WorkerNetwork for Custom {
-    fn machine_address(&self) -> Answer<'_, Option<IpAddr>> {
+    fn machine_address(&self) -> ProviderFuture<'_, Option<IpAddr>> {
         async { Ok(self.address) }.boxed()
     }
 }

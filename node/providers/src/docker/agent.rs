@@ -29,9 +29,9 @@ use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
 
 use super::{
+    api_error::ApiError,
     client::{CALL_TIMEOUT, Client, POLL_INTERVAL, UPLOAD_TIMEOUT},
     container::agent_mount,
-    refusal::ApiError,
 };
 use crate::{Failure, FailureKind, Owner};
 

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures::TryStreamExt as _;
 use tokio::time::timeout;
 
-use super::{endpoint::Endpoint, refusal::ApiError};
+use super::{api_error::ApiError, endpoint::Endpoint};
 use crate::{Failure, FailureKind};
 
 /// The timeout of calls that an engine answers immediately.

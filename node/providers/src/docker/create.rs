@@ -11,20 +11,26 @@ use tokio::{sync::Mutex, time::Instant};
 
 use super::{
     Docker, agent,
+    api_error::ApiError,
     client::{CALL_TIMEOUT, Client, POLL_INTERVAL},
     container::{self, DATA_DIRECTORY},
     image,
     machine::free_gpus,
-    refusal::ApiError,
 };
-use crate::{Failure, FailureKind, Observed, Phase, PullPolicy, Step, Steps, WorkerSpec, worker_name};
+use crate::{
+    CreateStep, Failure, FailureKind, ObservedWorker, OnCreateStep, Phase, PullPolicy, WorkerSpec, worker_name,
+};
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Held from choosing GPUs until their container exists, so that two workers cannot choose the same GPU.
 static GPU_ALLOCATION: Mutex<()> = Mutex::const_new(());
 
 impl Docker {
-    pub(super) async fn create_worker(&self, spec: &WorkerSpec, steps: Steps<'_>) -> Result<Observed, Failure> {
+    pub(super) async fn create_worker(
+        &self,
+        spec: &WorkerSpec,
+        steps: OnCreateStep<'_>,
+    ) -> Result<ObservedWorker, Failure> {
         self.settings.agent.check()?;
         let client = self.connect().await?;
         self.create_and_start(&client, spec, steps).await.map_err(|failure| match failure.kind {
@@ -37,8 +43,8 @@ impl Docker {
         &self,
         client: &Client,
         spec: &WorkerSpec,
-        steps: Steps<'_>,
-    ) -> Result<Observed, Failure> {
+        steps: OnCreateStep<'_>,
+    ) -> Result<ObservedWorker, Failure> {
         let name = worker_name(&spec.worker);
         let container = if let Some(container) = self.observe_owned(client, &name).await? {
             container
@@ -46,7 +52,7 @@ impl Docker {
             image::ensure(client, spec, steps).await?;
             self.create_container(client, &name, spec).await?;
             let created = self.wait_until_visible(client, &name).await?;
-            steps(Step::Created);
+            steps(CreateStep::Created);
             created
         };
         if container.phase != Phase::Created {
@@ -54,12 +60,12 @@ impl Docker {
         }
 
         self.start(client, &container.id, &spec.image).await?;
-        steps(Step::Started);
+        steps(CreateStep::Started);
         self.wait_until_visible(client, &container.id).await
     }
 
     /// Waits until a new container is visible. Engines reserve a container's name before it can be inspected.
-    async fn wait_until_visible(&self, client: &Client, id: &str) -> Result<Observed, Failure> {
+    async fn wait_until_visible(&self, client: &Client, id: &str) -> Result<ObservedWorker, Failure> {
         let deadline = Instant::now() + CALL_TIMEOUT;
         loop {
             if let Some(found) = self.observe_owned(client, id).await? {
@@ -124,7 +130,7 @@ fn classify(error: ApiError) -> Failure {
         ["unable to find user", "unable to find group", "exec: \"", "chdir to cwd", "is not a directory"];
 
     let failure = error.or_kind(FailureKind::StartTimeout);
-    let is_exec_error = EXEC_ERRORS.iter().any(|pattern| failure.words.contains(pattern));
+    let is_exec_error = EXEC_ERRORS.iter().any(|pattern| failure.message.contains(pattern));
     if failure.kind == FailureKind::StartTimeout && is_exec_error {
         return Failure { kind: FailureKind::AgentFailed, ..failure };
     }

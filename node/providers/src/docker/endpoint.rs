@@ -4,7 +4,7 @@ use std::{io, os::unix::fs::MetadataExt as _, path::Path, path::PathBuf};
 
 use nix::unistd::{Gid, Group, User, geteuid};
 
-use super::{kind::is_loopback, refusal::ApiError, remote::Remote};
+use super::{api_error::ApiError, kind::is_loopback, remote::Remote};
 use crate::{Failure, FailureKind};
 
 #[derive(Clone, Debug)]
@@ -32,7 +32,7 @@ impl Endpoint {
             Self::Remote(remote) => remote.address.clone(),
         };
         let failure = Failure::from(error);
-        Failure::new(failure.kind, format!("the engine at {endpoint}: {}", failure.words))
+        Failure::new(failure.kind, format!("the engine at {endpoint}: {}", failure.message))
     }
 }
 

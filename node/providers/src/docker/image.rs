@@ -6,8 +6,10 @@ use bollard::{auth::DockerCredentials, models::CreateImageInfo, query_parameters
 use futures::StreamExt as _;
 use tokio::time::{Instant, timeout_at};
 
-use super::{client::Client, refusal::ApiError};
-use crate::{Failure, FailureKind, PullPolicy, Step, Steps, WorkerSpec, check_image, words::classify_pull_error};
+use super::{api_error::ApiError, client::Client};
+use crate::{
+    CreateStep, Failure, FailureKind, OnCreateStep, PullPolicy, WorkerSpec, check_image, classify::classify_pull_error,
+};
 
 /// How long a download may make no progress.
 const DOWNLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(120);
@@ -15,7 +17,7 @@ const DOWNLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(120);
 const UNPACK_STALL_TIMEOUT: Duration = Duration::from_secs(1_800);
 
 /// Pulls the image as the pull policy requires, and checks that it runs on the engine's architecture.
-pub(super) async fn ensure(client: &Client, spec: &WorkerSpec, steps: Steps<'_>) -> Result<(), Failure> {
+pub(super) async fn ensure(client: &Client, spec: &WorkerSpec, steps: OnCreateStep<'_>) -> Result<(), Failure> {
     let missing = |reason: &str| Failure::new(FailureKind::ImageMissing, format!("{}: {reason}", spec.image));
     check_image(&spec.image).map_err(|expected| missing(&format!("expected {expected}")))?;
 
@@ -26,7 +28,7 @@ pub(super) async fn ensure(client: &Client, spec: &WorkerSpec, steps: Steps<'_>)
             return Err(missing("the engine does not have it, and the pull policy is `never`"));
         }
         None => {
-            steps(Step::Pulling);
+            steps(CreateStep::Pulling);
             pull(client, spec).await?;
             let removed = || {
                 Failure::new(FailureKind::StartTimeout, format!("the image {} was removed after the pull", spec.image))
@@ -99,12 +101,12 @@ impl Layers {
 /// Classifies a failed pull: the image's fault, or transient.
 fn classify(image: &str, error: ApiError) -> Failure {
     let failure = error.or_kind(FailureKind::StartTimeout);
-    match (failure.kind, classify_pull_error(&failure.words)) {
+    match (failure.kind, classify_pull_error(&failure.message)) {
         (FailureKind::StartTimeout, Some(kind)) | (FailureKind::NotAllowed, Some(kind @ FailureKind::ImageDenied)) => {
             Failure { kind, ..failure }
         }
         (FailureKind::StartTimeout, None) => {
-            Failure { words: format!("{image} cannot be pulled now: {}", failure.words), ..failure }
+            Failure { message: format!("{image} cannot be pulled now: {}", failure.message), ..failure }
         }
         _ => failure,
     }

@@ -1,12 +1,12 @@
-//! Converts the engine's view of a container to [`Observed`].
+//! Converts the engine's view of a container to [`ObservedWorker`].
 
 use bollard::models::{ContainerInspectResponse, ContainerState, ContainerStateStatusEnum as Status};
 
 use super::container::{WORKER_ID_LABEL, owner_labels};
-use crate::{Exit, Failure, FailureKind, Observed, Owner, Phase};
+use crate::{Exit, Failure, FailureKind, ObservedWorker, Owner, Phase};
 
 /// The status of a container. Fails if the container belongs to another owner.
-pub(super) fn observe(owner: &Owner, container: &ContainerInspectResponse) -> Result<Observed, Failure> {
+pub(super) fn observe(owner: &Owner, container: &ContainerInspectResponse) -> Result<ObservedWorker, Failure> {
     let id = container.id.clone().unwrap_or_default();
     let labels = container.config.as_ref().and_then(|config| config.labels.as_ref());
     let label = |key: &str| labels.and_then(|labels| labels.get(key));
@@ -18,7 +18,7 @@ pub(super) fn observe(owner: &Owner, container: &ContainerInspectResponse) -> Re
     };
 
     let state = container.state.clone().unwrap_or_default();
-    Ok(Observed { id, worker: worker.clone(), phase: phase(&state), words: state.error.unwrap_or_default() })
+    Ok(ObservedWorker { id, worker: worker.clone(), phase: phase(&state), message: state.error.unwrap_or_default() })
 }
 
 fn phase(state: &ContainerState) -> Phase {

@@ -5,7 +5,7 @@ use std::{net::IpAddr, path::PathBuf, sync::Arc};
 use super::{Agent, Docker, Endpoint, Remote, Settings as DockerSettings, Tls};
 use crate::{
     Failure,
-    factory::{Kind, Kit, Provider, Setting, Settings, refused},
+    factory::{Kind, Provider, ProviderContext, Setting, Settings, refused},
 };
 
 /// The default of the setting `host`.
@@ -26,7 +26,7 @@ pub const KIND: Kind = Kind {
         Setting::secret("certificate", "tcp only: secret with the client certificate"),
         Setting::secret("key", "tcp only: secret with this certificate's private key"),
     ],
-    make: build,
+    build,
 };
 
 fn remote_host(settings: &Settings) -> Option<&str> {
@@ -39,7 +39,7 @@ pub(super) fn is_loopback(address: &str) -> bool {
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|host| host.is_loopback())
 }
 
-fn build(settings: &Settings, context: Kit) -> Result<Arc<dyn Provider>, Failure> {
+fn build(settings: &Settings, context: ProviderContext) -> Result<Arc<dyn Provider>, Failure> {
     let path = settings.agent(&context);
     let agent =
         Agent::read(&path).map_err(|error| refused(format!("the agent for workers, {}: {error}", path.display())))?;
@@ -60,7 +60,7 @@ fn build(settings: &Settings, context: Kit) -> Result<Arc<dyn Provider>, Failure
 
 fn tls_credentials(settings: &Settings) -> Result<Tls, Failure> {
     Ok(Tls {
-        authority: settings.secret("ca")?.reveal().to_owned(),
+        ca: settings.secret("ca")?.reveal().to_owned(),
         certificate: settings.secret("certificate")?.reveal().to_owned(),
         key: settings.secret("key")?.clone(),
     })

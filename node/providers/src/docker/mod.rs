@@ -14,16 +14,16 @@
 //! of another owner are never touched, whatever their name.
 
 mod agent;
+mod api_error;
 mod client;
 mod container;
 mod create;
+mod discovery;
 mod endpoint;
-mod found;
 mod image;
 mod inspect;
 mod kind;
 mod machine;
-mod refusal;
 mod remote;
 
 use std::{
@@ -43,19 +43,20 @@ pub(crate) use self::agent::is_dynamically_linked;
 pub use self::{
     agent::Agent,
     container::NO_NEW_PRIVILEGES,
+    discovery::{DiscoveredEngine, discover},
     endpoint::Endpoint,
-    found::{Found, find},
     kind::KIND,
     remote::{Remote, Tls},
 };
 use self::{
+    api_error::ApiError,
     client::{CALL_TIMEOUT, Client},
     machine::Machine,
-    refusal::ApiError,
 };
 use crate::{
-    Answer, Capabilities, Failure, FailureKind, Health, Observed, Owner, Provider, Steps, WorkerEntry, WorkerHealth,
-    WorkerLifecycle, WorkerLogs, WorkerNetwork, WorkerProviderIdentity, WorkerSpec, worker_name,
+    Capabilities, Failure, FailureKind, Health, ObservedWorker, OnCreateStep, Owner, Provider, ProviderFuture,
+    WorkerEntry, WorkerHealth, WorkerLifecycle, WorkerLogs, WorkerNetwork, WorkerProviderIdentity, WorkerSpec,
+    worker_name,
 };
 
 /// How long an agent may take to exit before it is killed.
@@ -112,7 +113,7 @@ impl Docker {
     ///
     /// # Errors
     /// If the engine does not answer.
-    pub async fn forget_agent(&self) -> Result<(), Failure> {
+    pub async fn remove_agent_volume(&self) -> Result<(), Failure> {
         agent::remove_volume(&self.connect().await?, self.settings.agent.volume()).await;
         Ok(())
     }
@@ -122,16 +123,16 @@ impl Docker {
     }
 
     /// The container's status, if it exists. Fails if the container belongs to another owner.
-    async fn observe_owned(&self, client: &Client, id: &str) -> Result<Option<Observed>, Failure> {
+    async fn observe_owned(&self, client: &Client, id: &str) -> Result<Option<ObservedWorker>, Failure> {
         let Some(container) = client.inspect(id).await? else { return Ok(None) };
         inspect::observe(&self.settings.owner, &container).map(Some)
     }
 
-    async fn read_status(&self, worker: &str) -> Result<Option<Observed>, Failure> {
+    async fn read_status(&self, worker: &str) -> Result<Option<ObservedWorker>, Failure> {
         let client = self.connect().await?;
         let Some(mut observed) = self.observe_owned(&client, &worker_name(worker)).await? else { return Ok(None) };
-        if observed.words.is_empty() && observed.failure().is_some() {
-            observed.words = client.tail(&observed.id, 1).await?.pop().unwrap_or_default();
+        if observed.message.is_empty() && observed.failure().is_some() {
+            observed.message = client.tail(&observed.id, 1).await?.pop().unwrap_or_default();
         }
         Ok(Some(observed))
     }
@@ -192,7 +193,7 @@ impl Docker {
         let started_at = Instant::now();
         let client = self.connect().await?;
         let version = client.call(CALL_TIMEOUT, client.docker.version()).await?;
-        Ok(Health { version: version.version.unwrap_or_default(), took: started_at.elapsed() })
+        Ok(Health { version: version.version.unwrap_or_default(), latency: started_at.elapsed() })
     }
 }
 
@@ -212,41 +213,41 @@ impl WorkerProviderIdentity for Docker {
         &self.settings.owner.provider
     }
 
-    fn capabilities(&self) -> Answer<'_, Capabilities> {
+    fn capabilities(&self) -> ProviderFuture<'_, Capabilities> {
         self.fetch_capabilities().boxed()
     }
 }
 
 impl WorkerLifecycle for Docker {
-    fn create<'a>(&'a self, spec: &'a WorkerSpec, steps: Steps<'a>) -> Answer<'a, Observed> {
+    fn create<'a>(&'a self, spec: &'a WorkerSpec, steps: OnCreateStep<'a>) -> ProviderFuture<'a, ObservedWorker> {
         self.create_worker(spec, steps).boxed()
     }
 
-    fn status<'a>(&'a self, worker: &'a str) -> Answer<'a, Option<Observed>> {
+    fn status<'a>(&'a self, worker: &'a str) -> ProviderFuture<'a, Option<ObservedWorker>> {
         self.read_status(worker).boxed()
     }
 
-    fn stop<'a>(&'a self, id: &'a str) -> Answer<'a, ()> {
+    fn stop<'a>(&'a self, id: &'a str) -> ProviderFuture<'a, ()> {
         self.stop_worker(id).boxed()
     }
 
-    fn destroy<'a>(&'a self, id: &'a str) -> Answer<'a, ()> {
+    fn destroy<'a>(&'a self, id: &'a str) -> ProviderFuture<'a, ()> {
         self.remove(id).boxed()
     }
 
-    fn list(&self) -> Answer<'_, Vec<WorkerEntry>> {
+    fn list(&self) -> ProviderFuture<'_, Vec<WorkerEntry>> {
         self.list_workers().boxed()
     }
 }
 
 impl WorkerHealth for Docker {
-    fn check(&self) -> Answer<'_, Health> {
+    fn check(&self) -> ProviderFuture<'_, Health> {
         self.probe().boxed()
     }
 }
 
 impl WorkerLogs for Docker {
-    fn tail<'a>(&'a self, id: &'a str, lines: u32) -> Answer<'a, Vec<String>> {
+    fn tail<'a>(&'a self, id: &'a str, lines: u32) -> ProviderFuture<'a, Vec<String>> {
         async move {
             let client = self.connect().await?;
             match self.observe_owned(&client, id).await? {
@@ -259,7 +260,7 @@ impl WorkerLogs for Docker {
 }
 
 impl WorkerNetwork for Docker {
-    fn machine_address(&self) -> Answer<'_, Option<IpAddr>> {
+    fn machine_address(&self) -> ProviderFuture<'_, Option<IpAddr>> {
         async move { if self.settings.engine.is_local() { self.gateway().await.map(Some) } else { Ok(None) } }.boxed()
     }
 }

@@ -28,7 +28,7 @@ pub struct Remote {
 #[derive(Clone, Debug)]
 pub struct Tls {
     /// The CA of the engine's certificate, in PEM.
-    pub authority: String,
+    pub ca: String,
     /// The client certificate, in PEM.
     pub certificate: String,
     /// The client's private key, in PEM.
@@ -63,7 +63,7 @@ impl Tls {
     /// The credentials as secrets, each with the name of the provider setting that refers to it.
     #[must_use]
     pub fn secrets(self) -> [(&'static str, Secret); 3] {
-        [("ca", self.authority.into()), ("certificate", self.certificate.into()), ("key", self.key)]
+        [("ca", self.ca.into()), ("certificate", self.certificate.into()), ("key", self.key)]
     }
 
     fn config(&self) -> Result<ClientConfig, String> {
@@ -73,7 +73,7 @@ impl Tls {
         };
 
         let mut roots = RootCertStore::empty();
-        for ca in certificates("the CA certificate", &self.authority)? {
+        for ca in certificates("the CA certificate", &self.ca)? {
             roots.add(ca).map_err(|error| format!("the CA certificate: {error}"))?;
         }
 

@@ -5,7 +5,7 @@ use std::{env, net::Ipv4Addr, path::PathBuf, sync::Arc};
 use super::{Firecracker, Options};
 use crate::{
     Failure,
-    factory::{Kind, Kit, Provider, Setting, Settings, refused},
+    factory::{Kind, Provider, ProviderContext, Setting, Settings, refused},
 };
 
 /// The environment variable with Firecracker's path, which overrides the search in `PATH`. This is not a setting,
@@ -27,10 +27,10 @@ pub const KIND: Kind = Kind {
         Setting::plain("address", "this machine's address on the workers' network, a /16; default: 172.30.0.1"),
         Setting::plain("jailer", "no: run Firecracker without the jailer, which is for tests only"),
     ],
-    make: build,
+    build,
 };
 
-fn build(settings: &Settings, context: Kit) -> Result<Arc<dyn Provider>, Failure> {
+fn build(settings: &Settings, context: ProviderContext) -> Result<Arc<dyn Provider>, Failure> {
     let path = |name| settings.get(name).map(PathBuf::from).ok_or_else(|| refused(format!("{name}: expected a path")));
     let binary =
         binary().ok_or_else(|| refused(format!("install firecracker, or set {BINARY_VARIABLE} to its path")))?;

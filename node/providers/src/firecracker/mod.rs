@@ -28,8 +28,9 @@ use tokio::time::sleep;
 
 pub use self::kind::KIND;
 use crate::{
-    Answer, Capabilities, Exit, Failure, FailureKind, Health, Observed, Owner, Phase, Provider, Step, Steps,
-    WorkerEntry, WorkerHealth, WorkerLifecycle, WorkerLogs, WorkerNetwork, WorkerProviderIdentity, WorkerSpec,
+    Capabilities, CreateStep, Exit, Failure, FailureKind, Health, ObservedWorker, OnCreateStep, Owner, Phase, Provider,
+    ProviderFuture, WorkerEntry, WorkerHealth, WorkerLifecycle, WorkerLogs, WorkerNetwork, WorkerProviderIdentity,
+    WorkerSpec,
     factory::refused,
     process::{POLL_INTERVAL, Processes, STOP_GRACE_PERIOD, WorkerDirectory, blocking, kill},
 };
@@ -78,13 +79,13 @@ impl Firecracker {
         Self { options, processes }
     }
 
-    async fn create_worker(&self, spec: &WorkerSpec, steps: Steps<'_>) -> Result<Observed, Failure> {
+    async fn create_worker(&self, spec: &WorkerSpec, steps: OnCreateStep<'_>) -> Result<ObservedWorker, Failure> {
         let image = self.options.image(spec)?;
         let directories = self.processes.directories.clone();
         let worker = spec.worker.clone();
         let (directory, is_new) = blocking(move || directories.create(&worker)).await?;
         if is_new {
-            steps(Step::Created);
+            steps(CreateStep::Created);
         }
 
         let started_at = Instant::now();
@@ -99,7 +100,7 @@ impl Firecracker {
                     self.remove(&directory.record.id).await?;
                     return Err(failure);
                 }
-                steps(Step::Started);
+                steps(CreateStep::Started);
                 return observe(&directory);
             }
 
@@ -147,7 +148,7 @@ impl Firecracker {
 }
 
 /// Only a fully configured machine counts as running.
-fn observe(directory: &WorkerDirectory) -> Result<Observed, Failure> {
+fn observe(directory: &WorkerDirectory) -> Result<ObservedWorker, Failure> {
     let mut observed = directory.observe()?;
     match observed.phase {
         Phase::Running if !boot::is_booted(directory) => observed.phase = Phase::Created,
@@ -161,7 +162,7 @@ fn observe(directory: &WorkerDirectory) -> Result<Observed, Failure> {
             if code != Some(0) {
                 let console = &console[..exit_line.unwrap_or(console.len())];
                 let panic = console.iter().rfind(|line| line.contains(PANIC_MARKER));
-                observed.words = panic.or(console.last()).cloned().unwrap_or_default();
+                observed.message = panic.or(console.last()).cloned().unwrap_or_default();
             }
         }
         _ => {}
@@ -178,48 +179,48 @@ impl WorkerProviderIdentity for Firecracker {
         &self.options.owner.provider
     }
 
-    fn capabilities(&self) -> Answer<'_, Capabilities> {
+    fn capabilities(&self) -> ProviderFuture<'_, Capabilities> {
         self.processes.capabilities()
     }
 }
 
 impl WorkerLifecycle for Firecracker {
-    fn create<'a>(&'a self, spec: &'a WorkerSpec, steps: Steps<'a>) -> Answer<'a, Observed> {
+    fn create<'a>(&'a self, spec: &'a WorkerSpec, steps: OnCreateStep<'a>) -> ProviderFuture<'a, ObservedWorker> {
         self.create_worker(spec, steps).boxed()
     }
 
-    fn status<'a>(&'a self, worker: &'a str) -> Answer<'a, Option<Observed>> {
+    fn status<'a>(&'a self, worker: &'a str) -> ProviderFuture<'a, Option<ObservedWorker>> {
         let directories = self.processes.directories.clone();
         let worker = worker.to_owned();
         blocking(move || directories.named(&worker)?.map(|directory| observe(&directory)).transpose()).boxed()
     }
 
-    fn stop<'a>(&'a self, id: &'a str) -> Answer<'a, ()> {
+    fn stop<'a>(&'a self, id: &'a str) -> ProviderFuture<'a, ()> {
         self.stop_worker(id).boxed()
     }
 
-    fn destroy<'a>(&'a self, id: &'a str) -> Answer<'a, ()> {
+    fn destroy<'a>(&'a self, id: &'a str) -> ProviderFuture<'a, ()> {
         self.remove(id).boxed()
     }
 
-    fn list(&self) -> Answer<'_, Vec<WorkerEntry>> {
+    fn list(&self) -> ProviderFuture<'_, Vec<WorkerEntry>> {
         self.processes.list()
     }
 }
 
 impl WorkerHealth for Firecracker {
-    fn check(&self) -> Answer<'_, Health> {
+    fn check(&self) -> ProviderFuture<'_, Health> {
         async {
             let started_at = Instant::now();
             let version = self.options.check().await?;
-            Ok(Health { version, took: started_at.elapsed() })
+            Ok(Health { version, latency: started_at.elapsed() })
         }
         .boxed()
     }
 }
 
 impl WorkerLogs for Firecracker {
-    fn tail<'a>(&'a self, id: &'a str, lines: u32) -> Answer<'a, Vec<String>> {
+    fn tail<'a>(&'a self, id: &'a str, lines: u32) -> ProviderFuture<'a, Vec<String>> {
         async move {
             let mut console = self.processes.tail(id, lines.saturating_add(MAX_SHUTDOWN_LINES)).await?;
             let exit_line = console.iter().rposition(|line| line.contains(EXIT_CODE_MARKER));
@@ -232,7 +233,7 @@ impl WorkerLogs for Firecracker {
 }
 
 impl WorkerNetwork for Firecracker {
-    fn machine_address(&self) -> Answer<'_, Option<IpAddr>> {
+    fn machine_address(&self) -> ProviderFuture<'_, Option<IpAddr>> {
         let gateway = self.options.gateway;
         blocking(move || network::bridge(gateway).map(|()| Some(gateway.into()))).boxed()
     }

@@ -114,7 +114,7 @@ mod tests {
              contexts: [{{name: x, context: {{cluster: c, user: u, namespace: jobs}}}}], current-context: x}}"
         );
         let access = Access::Kubeconfig { text: text.into(), context: context.map(str::to_owned) };
-        access.config().map(|config| config.default_namespace).map_err(|failure| failure.words)
+        access.config().map(|config| config.default_namespace).map_err(|failure| failure.message)
     }
 
     #[test]
@@ -126,6 +126,6 @@ mod tests {
             assert!(config(&format!("{{{field}}}"), None).is_err_and(|message| message.contains(name)), "{field}");
         }
         let secret = Access::Kubeconfig { text: "users: [password".into(), context: None };
-        assert!(secret.config().is_err_and(|failure| !failure.words.contains("password")));
+        assert!(secret.config().is_err_and(|failure| !failure.message.contains("password")));
     }
 }

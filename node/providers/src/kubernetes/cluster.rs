@@ -12,10 +12,10 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use super::{
+    api_error::ApiError,
     events::PodEvents,
     id::Id,
     pod::{CONTAINER, owner_labels},
-    refusal::ApiError,
 };
 use crate::{Failure, Owner};
 

@@ -13,7 +13,7 @@ use super::{
     observe, pod,
     start::WaitReporter,
 };
-use crate::{Failure, FailureKind, Observed, Phase, Steps, WorkerSpec, worker_name};
+use crate::{Failure, FailureKind, ObservedWorker, OnCreateStep, Phase, WorkerSpec, worker_name};
 
 /// The interval for polling a starting Pod grows from this minimum to the maximum.
 pub(super) const MIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -26,7 +26,11 @@ pub(super) fn next_poll_interval(interval: Duration) -> Duration {
 }
 
 impl Kubernetes {
-    pub(super) async fn create_worker(&self, spec: &WorkerSpec, steps: Steps<'_>) -> Result<Observed, Failure> {
+    pub(super) async fn create_worker(
+        &self,
+        spec: &WorkerSpec,
+        steps: OnCreateStep<'_>,
+    ) -> Result<ObservedWorker, Failure> {
         let started_at = Instant::now();
         let mut reporter = WaitReporter::new(steps);
         let cluster = self.connect().await?;
@@ -65,7 +69,7 @@ impl Kubernetes {
         spec: &WorkerSpec,
         deadline: Instant,
         reporter: &mut WaitReporter<'_>,
-    ) -> Result<Observed, Failure> {
+    ) -> Result<ObservedWorker, Failure> {
         let secret = pod::secret(&self.settings, spec)?;
         let name = worker_name(&spec.worker);
 
@@ -89,11 +93,12 @@ impl Kubernetes {
         // requests if they are below the minimum, and otherwise lower the limits.
         if let Err(failure) = &created
             && failure.kind == FailureKind::Unschedulable
-            && spec.least != spec.size
+            && spec.min_size != spec.size
         {
-            let size = if failure.words.contains("minimum") { spec.size } else { spec.least };
-            created =
-                self.create_pod(cluster, &WorkerSpec { size, least: size, ..spec.clone() }, deadline, reporter).await;
+            let size = if failure.message.contains("minimum") { spec.size } else { spec.min_size };
+            created = self
+                .create_pod(cluster, &WorkerSpec { size, min_size: size, ..spec.clone() }, deadline, reporter)
+                .await;
         }
 
         if created.is_err()
@@ -177,7 +182,7 @@ async fn create_or_find<
         // "Already exists" is worth a retry here: the object was not found, so it has just been deleted.
         let is_race = error.is_conflict() || error.already_exists();
         if error.exceeds_quota() && Instant::now() < deadline {
-            reporter.report(format!("waits for quota: {}", Failure::from(error).words));
+            reporter.report(format!("waits for quota: {}", Failure::from(error).message));
         } else if !is_race || tries >= MAX_CREATE_TRIES {
             return Err(error.into());
         }

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use super::{Access, Kubernetes, MAX_NODE_WAIT, Settings as KubernetesSettings, Template};
 use crate::{
     Failure,
-    factory::{Kind, Kit, Provider, Setting, Settings, refused},
+    factory::{Kind, Provider, ProviderContext, Setting, Settings, refused},
 };
 
 pub const KIND: Kind = Kind {
@@ -27,10 +27,10 @@ pub const KIND: Kind = Kind {
             "seconds that a Pod may wait for capacity, up to 240; default: 240, or 0 if another provider can create the worker",
         ),
     ],
-    make: build,
+    build,
 };
 
-fn build(settings: &Settings, context: Kit) -> Result<Arc<dyn Provider>, Failure> {
+fn build(settings: &Settings, context: ProviderContext) -> Result<Arc<dyn Provider>, Failure> {
     let access = match settings.get("kubeconfig") {
         Some(_) => Access::Kubeconfig {
             text: settings.secret("kubeconfig")?.clone(),
@@ -64,7 +64,7 @@ fn build(settings: &Settings, context: Kit) -> Result<Arc<dyn Provider>, Failure
         agent_image: agent_image
             .ok_or_else(|| refused("agent_image: expected an image that contains the agent"))?
             .to_owned(),
-        template: template.map(Template::read).transpose()?.unwrap_or_default(),
+        template: template.map(Template::parse).transpose()?.unwrap_or_default(),
         restricted,
         node_wait: node_wait.transpose()?,
     })))
@@ -87,8 +87,8 @@ mod tests {
             }
             settings.secret.insert("kubeconfig".to_owned(), Secret::from(kubeconfig));
             let owner = Owner { cluster: "c".to_owned(), provider: "p".to_owned() };
-            let context = Kit { owner, agent: "/".into(), directory: "/".into() };
-            (KIND.make)(&settings, context).map(drop).map_err(|failure| failure.words)
+            let context = ProviderContext { owner, agent: "/".into(), directory: "/".into() };
+            (KIND.build)(&settings, context).map(drop).map_err(|failure| failure.message)
         };
         assert_eq!(build(&[("template", "spec: {containers: [], hostNetwork: true}"), ("restricted", "true")]), Ok(()));
         for (name, value) in [

@@ -15,18 +15,18 @@
 //! terminated container proves that the worker has exited: a force-deleted Pod can still run on a partitioned machine.
 
 mod access;
+mod api_error;
 mod cluster;
 mod create;
 mod events;
 mod id;
 mod kind;
 mod observe;
+mod obstacle;
 mod pod;
-mod refusal;
 mod retry;
 mod start;
 mod template;
-mod trouble;
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
@@ -43,8 +43,8 @@ use self::{
     id::{Id, Resource},
 };
 use crate::{
-    Answer, Capabilities, Failure, Health, Observed, Owner, Phase, Provider, Steps, WorkerEntry, WorkerHealth,
-    WorkerLifecycle, WorkerLogs, WorkerNetwork, WorkerProviderIdentity, WorkerSpec, worker_name,
+    Capabilities, Failure, Health, ObservedWorker, OnCreateStep, Owner, Phase, Provider, ProviderFuture, WorkerEntry,
+    WorkerHealth, WorkerLifecycle, WorkerLogs, WorkerNetwork, WorkerProviderIdentity, WorkerSpec, worker_name,
 };
 
 /// How long a kubelet may take to stop a worker: the agent's grace period, plus time to notice the deadline.
@@ -96,18 +96,18 @@ impl Kubernetes {
     }
 
     /// The Pod's status, if it exists. Fails if the Pod belongs to another owner.
-    async fn observe_by_name(&self, cluster: &Cluster, name: &str) -> Result<Option<Observed>, Failure> {
+    async fn observe_by_name(&self, cluster: &Cluster, name: &str) -> Result<Option<ObservedWorker>, Failure> {
         let Some(pod) = cluster.pod(name).await? else { return Ok(None) };
         observe::observe(&self.settings.owner, &pod).map(Some)
     }
 
     /// Like [`Self::observe_by_name`], but ignores a successor of the same name.
-    async fn observe_by_id(&self, cluster: &Cluster, id: &Id) -> Result<Option<Observed>, Failure> {
+    async fn observe_by_id(&self, cluster: &Cluster, id: &Id) -> Result<Option<ObservedWorker>, Failure> {
         let found = self.observe_by_name(cluster, &id.name).await?;
         Ok(found.filter(|found| found.id == id.to_string()))
     }
 
-    async fn read_status(&self, worker: &str) -> Result<Option<Observed>, Failure> {
+    async fn read_status(&self, worker: &str) -> Result<Option<ObservedWorker>, Failure> {
         let cluster = self.connect().await?;
         let name = worker_name(worker);
         if let Some(pod) = self.observe_by_name(&cluster, &name).await? {
@@ -119,7 +119,12 @@ impl Kubernetes {
         // If the Secret has an owner, its Pod was deleted, and Kubernetes will garbage-collect the Secret.
         let is_orphan = secret.metadata.owner_references.iter().flatten().next().is_none();
         let id = Id { resource: Resource::Secret, name, uid: secret.metadata.uid.unwrap_or_default() }.to_string();
-        Ok(is_orphan.then(|| Observed { id, worker, phase: Phase::Created, words: "it has no Pod yet".to_owned() }))
+        Ok(is_orphan.then(|| ObservedWorker {
+            id,
+            worker,
+            phase: Phase::Created,
+            message: "it has no Pod yet".to_owned(),
+        }))
     }
 
     async fn stop_worker(&self, id: &Id) -> Result<(), Failure> {
@@ -191,7 +196,7 @@ impl Kubernetes {
         let cluster = self.connect().await?;
         let version = call(cluster.client.apiserver_version()).await.map_err(Failure::from)?;
         call(cluster.pods.list_metadata(&ListParams::default().limit(1))).await.map_err(Failure::from)?;
-        Ok(Health { version: version.git_version, took: started_at.elapsed() })
+        Ok(Health { version: version.git_version, latency: started_at.elapsed() })
     }
 }
 
@@ -205,21 +210,21 @@ impl WorkerProviderIdentity for Kubernetes {
     }
 
     /// Permissions in one namespace do not reveal the capacity of the cluster's machines.
-    fn capabilities(&self) -> Answer<'_, Capabilities> {
+    fn capabilities(&self) -> ProviderFuture<'_, Capabilities> {
         async move { self.probe().await.map(|_| Capabilities::default()) }.boxed()
     }
 }
 
 impl WorkerLifecycle for Kubernetes {
-    fn create<'a>(&'a self, spec: &'a WorkerSpec, steps: Steps<'a>) -> Answer<'a, Observed> {
+    fn create<'a>(&'a self, spec: &'a WorkerSpec, steps: OnCreateStep<'a>) -> ProviderFuture<'a, ObservedWorker> {
         self.create_worker(spec, steps).boxed()
     }
 
-    fn status<'a>(&'a self, worker: &'a str) -> Answer<'a, Option<Observed>> {
+    fn status<'a>(&'a self, worker: &'a str) -> ProviderFuture<'a, Option<ObservedWorker>> {
         self.read_status(worker).boxed()
     }
 
-    fn stop<'a>(&'a self, id: &'a str) -> Answer<'a, ()> {
+    fn stop<'a>(&'a self, id: &'a str) -> ProviderFuture<'a, ()> {
         async move {
             let id = Id::parse(id);
             // Nothing runs in a Secret.
@@ -228,23 +233,23 @@ impl WorkerLifecycle for Kubernetes {
         .boxed()
     }
 
-    fn destroy<'a>(&'a self, id: &'a str) -> Answer<'a, ()> {
+    fn destroy<'a>(&'a self, id: &'a str) -> ProviderFuture<'a, ()> {
         async move { self.remove(&Id::parse(id)).await }.boxed()
     }
 
-    fn list(&self) -> Answer<'_, Vec<WorkerEntry>> {
+    fn list(&self) -> ProviderFuture<'_, Vec<WorkerEntry>> {
         self.list_workers().boxed()
     }
 }
 
 impl WorkerHealth for Kubernetes {
-    fn check(&self) -> Answer<'_, Health> {
+    fn check(&self) -> ProviderFuture<'_, Health> {
         self.probe().boxed()
     }
 }
 
 impl WorkerLogs for Kubernetes {
-    fn tail<'a>(&'a self, id: &'a str, lines: u32) -> Answer<'a, Vec<String>> {
+    fn tail<'a>(&'a self, id: &'a str, lines: u32) -> ProviderFuture<'a, Vec<String>> {
         async move {
             let cluster = self.connect().await?;
             let id = Id::parse(id);
@@ -259,7 +264,7 @@ impl WorkerLogs for Kubernetes {
 
 impl WorkerNetwork for Kubernetes {
     /// Pods reach nodes as all other agents do.
-    fn machine_address(&self) -> Answer<'_, Option<IpAddr>> {
+    fn machine_address(&self) -> ProviderFuture<'_, Option<IpAddr>> {
         async { Ok(None) }.boxed()
     }
 }

@@ -1,4 +1,4 @@
-//! Converts a Pod's status to [`Observed`].
+//! Converts a Pod's status to [`ObservedWorker`].
 
 use k8s_openapi::api::core::v1::{ContainerStateTerminated, Pod, PodCondition};
 
@@ -6,7 +6,7 @@ use super::{
     id::{Id, Resource},
     pod::{CONTAINER, WORKER_ID_LABEL, owner_labels},
 };
-use crate::{Exit, Failure, FailureKind, Observed, Owner, Phase};
+use crate::{Exit, Failure, FailureKind, ObservedWorker, Owner, Phase};
 
 /// The reason of a termination that the kubelet has not observed. Its exit code is made up.
 const STATUS_UNKNOWN: &str = "ContainerStatusUnknown";
@@ -22,13 +22,13 @@ pub(super) fn worker_of(owner: &Owner, object: &impl kube::ResourceExt) -> Resul
 }
 
 /// The status of a Pod. Fails if the Pod belongs to another owner.
-pub(super) fn observe(owner: &Owner, pod: &Pod) -> Result<Observed, Failure> {
+pub(super) fn observe(owner: &Owner, pod: &Pod) -> Result<ObservedWorker, Failure> {
     let worker = worker_of(owner, pod)?;
     let metadata = &pod.metadata;
     let name = metadata.name.clone().unwrap_or_default();
     let uid = metadata.uid.clone().unwrap_or_default();
     let id = Id { resource: Resource::Pod, name, uid }.to_string();
-    Ok(Observed { id, worker, phase: phase(pod), words: status_message(pod) })
+    Ok(ObservedWorker { id, worker, phase: phase(pod), message: status_message(pod) })
 }
 
 /// Whether the Pod is in a terminal phase. It may still be running on a partitioned machine.

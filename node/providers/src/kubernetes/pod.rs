@@ -148,7 +148,7 @@ fn resources(spec: &WorkerSpec, gpus: u32) -> Value {
         }
         amounts
     };
-    json!({"requests": amounts(&spec.least), "limits": amounts(&spec.size)})
+    json!({"requests": amounts(&spec.min_size), "limits": amounts(&spec.size)})
 }
 
 /// Escapes `$` as `$$`, because Kubernetes expands `$(NAME)` in variables and arguments.

@@ -2,7 +2,7 @@
 //!
 //! Only a permanent failure, such as a missing image, ends the wait at once. Kubernetes itself retries after transient
 //! ones: no capacity, a failing registry, a volume that is not ready. Meanwhile users see its message
-//! ([`Step::Waits`]).
+//! ([`CreateStep::Waiting`]).
 
 use std::time::Duration;
 
@@ -14,9 +14,9 @@ use super::{
     create::{MAX_POLL_INTERVAL, MIN_POLL_INTERVAL, next_poll_interval},
     id::Id,
     observe,
-    trouble::{Obstacle, find_obstacle, summarize_unschedulable},
+    obstacle::{Obstacle, find_obstacle, summarize_unschedulable},
 };
-use crate::{Failure, FailureKind, Observed, Phase, Step, Steps, WorkerSpec};
+use crate::{CreateStep, Failure, FailureKind, ObservedWorker, OnCreateStep, Phase, WorkerSpec};
 
 /// How long a transient failure may keep a scheduled Pod from starting. This covers the kubelet's retries after 10 and
 /// 30 seconds. After that, Hodei retries with new Pods, one at a time.
@@ -31,23 +31,23 @@ const API_OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Reports what a worker is waiting for, whenever that changes.
 pub(super) struct WaitReporter<'a> {
-    steps: Steps<'a>,
+    steps: OnCreateStep<'a>,
     last: String,
 }
 
 impl<'a> WaitReporter<'a> {
-    pub(super) const fn new(steps: Steps<'a>) -> Self {
+    pub(super) const fn new(steps: OnCreateStep<'a>) -> Self {
         Self { steps, last: String::new() }
     }
 
     pub(super) fn report(&mut self, message: String) {
         if message != self.last {
-            (self.steps)(Step::Waits(message.clone()));
+            (self.steps)(CreateStep::Waiting(message.clone()));
             self.last = message;
         }
     }
 
-    fn step(&self, step: Step) {
+    fn step(&self, step: CreateStep) {
         (self.steps)(step);
     }
 }
@@ -61,7 +61,7 @@ impl Kubernetes {
         id: &Id,
         started_at: Instant,
         reporter: &mut WaitReporter<'_>,
-    ) -> Result<Observed, Failure> {
+    ) -> Result<ObservedWorker, Failure> {
         let mut reported_pull = false;
         let mut is_pulling = false;
         let mut interval = MIN_POLL_INTERVAL;
@@ -84,7 +84,7 @@ impl Kubernetes {
             // Read the events even if the Pod already runs, so that a short pull is still reported.
             let events = cluster.events(id).await;
             if !reported_pull && events.has_started_pull(&spec.image) {
-                reporter.step(Step::Pulling);
+                reporter.step(CreateStep::Pulling);
                 reported_pull = true;
             }
             if is_pulling != events.is_pulling() {
@@ -102,12 +102,12 @@ impl Kubernetes {
                 Some(Obstacle::NoCapacity(failure)) if started_at.elapsed() >= self.wait_limit(spec) => {
                     return Err(failure);
                 }
-                Some(Obstacle::NoCapacity(failure)) => summarize_unschedulable(&failure.words),
+                Some(Obstacle::NoCapacity(failure)) => summarize_unschedulable(&failure.message),
                 Some(Obstacle::Transient(failure)) => {
                     if failing_since.get_or_insert(last_response).elapsed() >= TRANSIENT_FAILURE_TIMEOUT {
                         return Err(failure);
                     }
-                    failure.words
+                    failure.message
                 }
                 Some(Obstacle::Preempting) => "waits for a machine: other Pods are being preempted for it".to_owned(),
             };
@@ -115,14 +115,14 @@ impl Kubernetes {
 
             if !is_starting {
                 // The Pod's status shows only that the container runs, so both steps are reported together.
-                reporter.step(Step::Created);
-                reporter.step(Step::Started);
+                reporter.step(CreateStep::Created);
+                reporter.step(CreateStep::Started);
                 return Ok(observed);
             }
 
             let limit = if is_pulling { PULL_TIMEOUT } else { START_TIMEOUT };
             if last_progress.elapsed() >= limit {
-                let reason = if reporter.last.is_empty() { &observed.words } else { &reporter.last };
+                let reason = if reporter.last.is_empty() { &observed.message } else { &reporter.last };
                 let message = format!("the Pod did not start within {limit:?}: {reason}");
                 return Err(Failure::new(FailureKind::StartTimeout, message.trim_end_matches(": ")));
             }

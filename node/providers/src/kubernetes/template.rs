@@ -27,7 +27,7 @@ impl Default for Template {
 
 impl Template {
     /// Parses a template in YAML or JSON. Fields that Kubernetes does not know are errors.
-    pub fn read(text: &str) -> Result<Self, Failure> {
+    pub fn parse(text: &str) -> Result<Self, Failure> {
         let unusable = |reason: String| refused(format!("template: {reason}"));
         let template: Value = serde_saphyr::from_str(text).map_err(|error| unusable(error.to_string()))?;
 
@@ -108,7 +108,7 @@ mod tests {
     fn what_the_provider_needs_wins_and_the_rest_is_the_users() {
         let template = "spec: {hostNetwork: true, restartPolicy: Always, tolerations: [{key: a}], \
                         containers: [{name: worker, env: [{name: B, value: b}]}, {name: other}]}";
-        let template = Template::read(template).expect("it is a template");
+        let template = Template::parse(template).expect("it is a template");
         let defaults = json!({"spec": {"hostNetwork": false, "containers": [{"name": "worker", "tty": false}]}});
         let required = json!({"spec": {
             "restartPolicy": "Never",
@@ -128,9 +128,9 @@ mod tests {
 
     #[test]
     fn a_field_that_pods_do_not_have_is_named() {
-        let failure = Template::read("spec: {containers: [], toleration: [{key: a}]}").expect_err("it has a typo");
-        assert_eq!(failure.words, "template: Pods have no field spec.toleration");
-        assert!(Template::read("spec: [").is_err());
-        assert!(Template::read("spec: {tolerations: 1}").is_err());
+        let failure = Template::parse("spec: {containers: [], toleration: [{key: a}]}").expect_err("it has a typo");
+        assert_eq!(failure.message, "template: Pods have no field spec.toleration");
+        assert!(Template::parse("spec: [").is_err());
+        assert!(Template::parse("spec: {tolerations: 1}").is_err());
     }
 }

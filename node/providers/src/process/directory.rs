@@ -22,7 +22,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use super::io_failure;
-use crate::{Exit, Failure, FailureKind, Observed, Owner, Phase, factory::refused, worker_name};
+use crate::{Exit, Failure, FailureKind, ObservedWorker, Owner, Phase, factory::refused, worker_name};
 
 const RECORD: &str = "worker.json";
 const STARTED: &str = "started";
@@ -251,7 +251,7 @@ impl WorkerDirectory {
         if started { fs::write(path, "") } else { fs::remove_file(path) }
     }
 
-    pub(crate) fn observe(&self) -> Result<Observed, Failure> {
+    pub(crate) fn observe(&self) -> Result<ObservedWorker, Failure> {
         let (phase, message) = if !self.path.join(STARTED).exists() {
             (Phase::Created, String::new())
         } else if self.is_locked()? {
@@ -266,7 +266,7 @@ impl WorkerDirectory {
             };
             (Phase::Exited(Exit { code: exit_code.unwrap_or(KILLED_EXIT_CODE), out_of_memory: false }), message)
         };
-        Ok(Observed { id: self.record.id.clone(), worker: self.record.worker.clone(), phase, words: message })
+        Ok(ObservedWorker { id: self.record.id.clone(), worker: self.record.worker.clone(), phase, message })
     }
 
     fn open_output(&self) -> io::Result<File> {

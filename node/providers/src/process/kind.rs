@@ -11,5 +11,5 @@ pub const KIND: Kind = Kind {
     name: "process",
     is_local: |_| true,
     settings: &[],
-    make: |_, context| Ok(Arc::new(Processes::new(context.owner, context.agent, context.directory))),
+    build: |_, context| Ok(Arc::new(Processes::new(context.owner, context.agent, context.directory))),
 };

@@ -38,8 +38,9 @@ pub use self::kind::KIND;
 use self::{directory::WorkerDirectories, holders::Signal};
 pub(crate) use self::{directory::WorkerDirectory, start::launch};
 use crate::{
-    Answer, Capabilities, Failure, FailureKind, Health, Observed, Owner, Phase, Provider, Step, Steps, WorkerEntry,
-    WorkerHealth, WorkerLifecycle, WorkerLogs, WorkerNetwork, WorkerProviderIdentity, WorkerSpec, factory::refused,
+    Capabilities, CreateStep, Failure, FailureKind, Health, ObservedWorker, OnCreateStep, Owner, Phase, Provider,
+    ProviderFuture, WorkerEntry, WorkerHealth, WorkerLifecycle, WorkerLogs, WorkerNetwork, WorkerProviderIdentity,
+    WorkerSpec, factory::refused,
 };
 
 /// The time between SIGTERM and SIGKILL.
@@ -71,18 +72,18 @@ impl Processes {
         blocking(move || work(&this)).await
     }
 
-    async fn create_worker(&self, spec: &WorkerSpec, steps: Steps<'_>) -> Result<Observed, Failure> {
+    async fn create_worker(&self, spec: &WorkerSpec, steps: OnCreateStep<'_>) -> Result<ObservedWorker, Failure> {
         check_spec(spec)?;
         let worker = spec.worker.clone();
         let (directory, is_new) = self.blocking(move |this| this.directories.create(&worker)).await?;
         if is_new {
-            steps(Step::Created);
+            steps(CreateStep::Created);
         }
 
         let spec = spec.clone();
         let (observed, started) = self.blocking(move |this| ensure_started(&directory, &this.agent, &spec)).await?;
         if started {
-            steps(Step::Started);
+            steps(CreateStep::Started);
         }
         Ok(observed)
     }
@@ -118,7 +119,11 @@ fn check_spec(spec: &WorkerSpec) -> Result<(), Failure> {
 }
 
 /// Starts the agent unless another call has. Returns whether this call did. Blocking.
-fn ensure_started(directory: &WorkerDirectory, agent: &Path, spec: &WorkerSpec) -> Result<(Observed, bool), Failure> {
+fn ensure_started(
+    directory: &WorkerDirectory,
+    agent: &Path,
+    spec: &WorkerSpec,
+) -> Result<(ObservedWorker, bool), Failure> {
     let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         let observed = directory.observe()?;
@@ -200,7 +205,7 @@ impl WorkerProviderIdentity for Processes {
         &self.directories.owner.provider
     }
 
-    fn capabilities(&self) -> Answer<'_, Capabilities> {
+    fn capabilities(&self) -> ProviderFuture<'_, Capabilities> {
         let architecture = match std::env::consts::ARCH {
             "x86_64" => "amd64",
             "aarch64" => "arm64",
@@ -219,23 +224,23 @@ impl WorkerProviderIdentity for Processes {
 }
 
 impl WorkerLifecycle for Processes {
-    fn create<'a>(&'a self, spec: &'a WorkerSpec, steps: Steps<'a>) -> Answer<'a, Observed> {
+    fn create<'a>(&'a self, spec: &'a WorkerSpec, steps: OnCreateStep<'a>) -> ProviderFuture<'a, ObservedWorker> {
         self.create_worker(spec, steps).boxed()
     }
 
-    fn status<'a>(&'a self, worker: &'a str) -> Answer<'a, Option<Observed>> {
+    fn status<'a>(&'a self, worker: &'a str) -> ProviderFuture<'a, Option<ObservedWorker>> {
         let worker = worker.to_owned();
         self.blocking(move |this| this.directories.named(&worker)?.map(|directory| directory.observe()).transpose())
             .boxed()
     }
 
-    fn stop<'a>(&'a self, id: &'a str) -> Answer<'a, ()> {
+    fn stop<'a>(&'a self, id: &'a str) -> ProviderFuture<'a, ()> {
         let id = id.to_owned();
         self.blocking(move |this| this.directories.with_id(&id)?.map_or(Ok(()), |directory| terminate(&directory)))
             .boxed()
     }
 
-    fn destroy<'a>(&'a self, id: &'a str) -> Answer<'a, ()> {
+    fn destroy<'a>(&'a self, id: &'a str) -> ProviderFuture<'a, ()> {
         let id = id.to_owned();
         self.blocking(move |this| {
             let Some(directory) = this.directories.with_id(&id)? else { return Ok(()) };
@@ -245,7 +250,7 @@ impl WorkerLifecycle for Processes {
         .boxed()
     }
 
-    fn list(&self) -> Answer<'_, Vec<WorkerEntry>> {
+    fn list(&self) -> ProviderFuture<'_, Vec<WorkerEntry>> {
         self.blocking(|this| {
             this.directories.clean();
             let own = this.directories.all()?.into_iter().filter(|directory| this.directories.owns(directory));
@@ -256,19 +261,19 @@ impl WorkerLifecycle for Processes {
 }
 
 impl WorkerHealth for Processes {
-    fn check(&self) -> Answer<'_, Health> {
+    fn check(&self) -> ProviderFuture<'_, Health> {
         self.blocking(|this| {
             let started_at = Instant::now();
             start::check_executable(&this.agent)?;
             let system = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-            Ok(Health { version: format!("Linux {}", system.trim()), took: started_at.elapsed() })
+            Ok(Health { version: format!("Linux {}", system.trim()), latency: started_at.elapsed() })
         })
         .boxed()
     }
 }
 
 impl WorkerLogs for Processes {
-    fn tail<'a>(&'a self, id: &'a str, lines: u32) -> Answer<'a, Vec<String>> {
+    fn tail<'a>(&'a self, id: &'a str, lines: u32) -> ProviderFuture<'a, Vec<String>> {
         let id = id.to_owned();
         self.blocking(move |this| {
             Ok(this.directories.with_id(&id)?.map(|directory| directory.tail(lines)).unwrap_or_default())
@@ -278,7 +283,7 @@ impl WorkerLogs for Processes {
 }
 
 impl WorkerNetwork for Processes {
-    fn machine_address(&self) -> Answer<'_, Option<IpAddr>> {
+    fn machine_address(&self) -> ProviderFuture<'_, Option<IpAddr>> {
         async { Ok(Some(Ipv4Addr::LOCALHOST.into())) }.boxed()
     }
 }

@@ -14,8 +14,8 @@ use std::{
 };
 
 use hodei_providers::{
-    Credential, Exit, FailureKind, Machine, Observed, Phase, PullPolicy, Size, Step, WorkerHealth, WorkerLifecycle,
-    WorkerLogs, WorkerProviderIdentity, WorkerSpec,
+    CreateStep, Credential, Exit, FailureKind, Machine, ObservedWorker, Phase, PullPolicy, Size, WorkerHealth,
+    WorkerLifecycle, WorkerLogs, WorkerProviderIdentity, WorkerSpec,
 };
 
 /// The stand-in for the agent: a script for the image's shell.
@@ -60,7 +60,7 @@ pub fn spec(bench: &dyn Bench, worker: &str, what: &str) -> WorkerSpec {
         pull: PullPolicy::Missing,
         credential: None,
         size: Size { cpu_millis: 500, memory: 64 << 20, gpus: 0 },
-        least: Size { cpu_millis: 500, memory: 64 << 20, gpus: 0 },
+        min_size: Size { cpu_millis: 500, memory: 64 << 20, gpus: 0 },
         may_wait: false,
         capacity: 1,
         labels: BTreeMap::from([("zone".to_owned(), "a b".to_owned())]),
@@ -72,7 +72,7 @@ pub fn spec(bench: &dyn Bench, worker: &str, what: &str) -> WorkerSpec {
 }
 
 /// Does not look at the steps.
-pub fn quietly(_: Step) {}
+pub fn quietly(_: CreateStep) {}
 
 /// Asks until the answer is there.
 pub async fn until<T, F: Future<Output = Option<T>>>(what: &str, mut ask: impl FnMut() -> F) -> T {
@@ -87,7 +87,7 @@ pub async fn until<T, F: Future<Output = Option<T>>>(what: &str, mut ask: impl F
 }
 
 /// Waits until a worker has ended.
-pub async fn ended(provider: &dyn Provider, worker: &str) -> (Observed, Exit) {
+pub async fn ended(provider: &dyn Provider, worker: &str) -> (ObservedWorker, Exit) {
     until("the worker ends", || async move {
         let observed = provider.status(worker).await.expect("the engine answers")?;
         let Phase::Exited(exit) = observed.phase else { return None };
@@ -131,7 +131,7 @@ pub async fn a_worker_lives_and_ends(bench: &dyn Bench) {
     let made = provider.create(&spec, &|step| steps.lock().expect("no test has failed").push(step)).await;
     let made = made.expect("a worker can be made");
     assert_eq!(made.worker, "w1");
-    assert_eq!(*steps.lock().expect("no test has failed"), [Step::Created, Step::Started]);
+    assert_eq!(*steps.lock().expect("no test has failed"), [CreateStep::Created, CreateStep::Started]);
     let (observed, exit) = ended(provider, "w1").await;
     assert_eq!((observed.id.as_str(), exit), (made.id.as_str(), Exit { code: 7, out_of_memory: false }));
     let failure = observed.failure().expect("it has failed");
@@ -181,7 +181,7 @@ async fn a_stopped_worker_can_finish(bench: &dyn Bench) {
     provider.stop(&id).await.expect("it can be stopped");
     let observed = provider.status("w3").await.expect("the engine answers").expect("it is still there");
     assert_eq!(observed.phase, Phase::Exited(Exit { code: 3, out_of_memory: false }));
-    assert_eq!(observed.words, "bye");
+    assert_eq!(observed.message, "bye");
     provider.stop(&id).await.expect("it can be stopped again");
     provider.destroy(&id).await.expect("it can be removed");
 }
@@ -238,14 +238,17 @@ pub async fn bad_images_are_named_soon(bench: &dyn Bench) {
         let begun = Instant::now();
         let failure = provider.create(&spec, &quietly).await.expect_err("there is no such image");
         assert_eq!(failure.kind, kind, "{failure}");
-        assert!(kind.is_of_image() && !failure.words.is_empty());
+        assert!(kind.is_image_fault() && !failure.message.is_empty());
         crate::timing::within("refusing an image", begun.elapsed(), BAD_IMAGE_TIMEOUT);
         assert_eq!(provider.status("w6").await, Ok(None));
     }
     let steps = Mutex::new(Vec::new());
     let right = of(&private, PullPolicy::Missing, Some(credential));
     let made = provider.create(&right, &|step| steps.lock().expect("no test has failed").push(step)).await;
-    assert_eq!(*steps.lock().expect("no test has failed"), [Step::Pulling, Step::Created, Step::Started]);
+    assert_eq!(
+        *steps.lock().expect("no test has failed"),
+        [CreateStep::Pulling, CreateStep::Created, CreateStep::Started]
+    );
     provider.destroy(&made.expect("the password is right").id).await.expect("it can be removed");
 }
 

@@ -125,7 +125,7 @@ impl Bench for Namespace {
 
     /// Five workers fit on a machine with two cores.
     fn complete(&self, spec: WorkerSpec) -> WorkerSpec {
-        WorkerSpec { least: Size { cpu_millis: 200, ..spec.least }, ..spec }
+        WorkerSpec { min_size: Size { cpu_millis: 200, ..spec.min_size }, ..spec }
     }
 
     fn things(&self) -> usize {

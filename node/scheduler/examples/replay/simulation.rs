@@ -11,9 +11,9 @@ use hodei_state::{
     command::{
         Command, CreateToken, Envelope, Init, OpenSession, PutLimit, SchedulerChange, Submission, SubmitJob, UseToken,
     },
+    extensions::Extensions,
     ids::{AttemptRef, Caller, ClusterId, JobId, Millis, Mono, Role, SessionId, TokenId, UserId, WorkerId},
     job::{LogEnd, Reason},
-    more::More,
     outcome::Outcome,
     registry::{AgentInfo, Capacity, SessionRef},
     score::Backfill,
@@ -95,8 +95,12 @@ impl<'a> Simulation<'a> {
         for user in jobs.iter().map(|job| user_id(job.user)).collect::<BTreeSet<_>>() {
             replica.enroll(user.0, Role::User)?;
             if settings.equal_weights {
-                let put =
-                    PutLimit { name: format!("user:{user}"), running: None, weight: Some(1), more: More::default() };
+                let put = PutLimit {
+                    name: format!("user:{user}"),
+                    running: None,
+                    weight: Some(1),
+                    extensions: Extensions::default(),
+                };
                 replica.apply(Caller::Admin(ADMIN), Command::PutLimit(Box::new(put)))?;
             }
         }
@@ -126,7 +130,7 @@ impl<'a> Simulation<'a> {
         }
         for _ in 0..MAX_PLANS_AT_ONCE {
             let planned = plan(&self.replica.state, &self.liveness, now);
-            self.liveness.planned(&self.replica.state, &planned, now.mono);
+            self.liveness.record_plan(&self.replica.state, &planned, now.mono);
             if planned.commands.is_empty() && planned.wake_at != Some(now.stamp) {
                 return Ok(planned.wake_at);
             }

@@ -12,7 +12,7 @@ use hodei_state::{
     spec::JobSpec,
 };
 
-use super::{Start, judge::Judge, verdict::Blocker};
+use super::{StartEstimate, judge::Judge, verdict::Blocker};
 use crate::{
     demand::Demand,
     memory::LeaderMemory,
@@ -40,9 +40,10 @@ pub(super) fn reservations(
     spec: &JobSpec,
 ) -> (Reservations, Precedence) {
     let (mut precedence, class) = match job {
-        Some(job) => {
-            (Precedence::of(state, job, state.order(job, spec)), class_of(spec, job.owner, state.terms(job.id)))
-        }
+        Some(job) => (
+            Precedence::of(state, job, state.queue_position(job, spec)),
+            class_of(spec, job.owner, state.job_options(job.id)),
+        ),
         None => (Precedence::last_with_priority(spec.priority), 0),
     };
 
@@ -57,12 +58,12 @@ pub(super) fn reservations(
 /// Refines `start` with the expected start of the job's reservation. A start that timeouts guarantee is kept, unless it
 /// is later or backfilled jobs with wrong estimates could delay it.
 pub(super) fn expected_start(
-    start: Start,
+    start: StartEstimate,
     blocker: Option<Blocker>,
     reserved: &Reservations,
     precedence: Precedence,
-) -> Start {
-    let waits_for_capacity = matches!(blocker, Some(Blocker::NoRoom | Blocker::Share | Blocker::Limit));
+) -> StartEstimate {
+    let waits_for_capacity = matches!(blocker, Some(Blocker::NoCapacity | Blocker::Share | Blocker::Limit));
     let Some(reservation) = precedence.job.and_then(|job| reserved.of(job)).filter(|_| waits_for_capacity) else {
         return start;
     };
@@ -73,17 +74,19 @@ pub(super) fn expected_start(
     let may_be_delayed = needs_resources && reservation.overtaking == Overtaking::ByEstimate;
 
     match (start, reservation.expected_start) {
-        (Start::ByTimeouts(by), Some(at)) if by <= at && !may_be_delayed => start,
-        (_, Some(at)) => Start::Expected(at),
+        (StartEstimate::ByTimeouts(by), Some(at)) if by <= at && !may_be_delayed => start,
+        (_, Some(at)) => StartEstimate::Expected(at),
         (_, None) => start,
     }
 }
 
 /// Postpones the expected start of a job that waits for a limit until its workers and other limits are free too. Its
 /// reservation does not cover those yet.
-pub(super) fn after_limit(start: Start, cx: Context<'_>, job: &Job, demand: &Demand) -> Start {
+pub(super) fn after_limit(start: StartEstimate, cx: Context<'_>, job: &Job, demand: &Demand) -> StartEstimate {
     match start {
-        Start::Expected(at) => Start::Expected(fits_at(cx, job, demand).map_or(at, |fits_at| fits_at.max(at))),
+        StartEstimate::Expected(at) => {
+            StartEstimate::Expected(fits_at(cx, job, demand).map_or(at, |fits_at| fits_at.max(at)))
+        }
         other => other,
     }
 }
@@ -98,7 +101,7 @@ pub(super) fn backfill_timeout_ms(
 ) -> Option<u64> {
     // Setup and grace period come on top of the timeout.
     let instant = JobSpec { timeout_ms: Some(0), grace_period_ms: demand.spec.grace_period_ms, ..JobSpec::default() };
-    let beyond_timeout_ms = allowed_ms(&instant, job.and_then(|job| state.terms(job.id)))?;
+    let beyond_timeout_ms = allowed_ms(&instant, job.and_then(|job| state.job_options(job.id)))?;
 
     let mut times_left: Vec<_> = reserved.times_left_ms(judge.precedence()).collect();
     times_left.sort_unstable_by_key(|ms| Reverse(*ms));

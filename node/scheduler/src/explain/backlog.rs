@@ -15,7 +15,7 @@ use hodei_state::{
     ids::{JobId, Millis, Now, WorkerId},
     index::{
         Counts,
-        queue::{Class, Order},
+        queue::{JobClass, QueuePosition},
     },
     job::{Job, JobState},
     registry::{Capacity, Worker, WorkerState},
@@ -23,7 +23,7 @@ use hodei_state::{
 };
 
 use super::{
-    Start, apply_attempt_cap, demand_of,
+    StartEstimate, apply_attempt_cap, demand_of,
     judge::Judge,
     start_of, unmet_prerequisite,
     verdict::{Blocker, WorkerVerdict},
@@ -61,7 +61,7 @@ pub struct Backlog {
     /// Judged classes, in the order of their first jobs.
     pub classes: Vec<ClassStatus>,
     /// Number of classes that were not judged, and of their jobs. These jobs are not included in `blocked`.
-    pub left_off: (u64, u64),
+    pub omitted: (u64, u64),
     /// Total capacity of the workers that take jobs.
     pub capacity: Capacity,
     /// The part of [`Backlog::capacity`] that live attempts hold.
@@ -69,7 +69,7 @@ pub struct Backlog {
     /// Number of workers by whether they take jobs.
     pub workers: WorkerCounts,
     /// Whether the newest heartbeats of the workers were known. Only a leader knows them.
-    pub heard: bool,
+    pub has_heartbeats: bool,
 }
 
 /// A class: jobs with equal requirements.
@@ -93,7 +93,7 @@ pub struct ClassStatus {
     /// Number of jobs that wait only because earlier jobs of the class take the free capacity.
     pub behind: u64,
     /// When the first job is expected to be assigned.
-    pub start: Start,
+    pub start: StartEstimate,
 }
 
 /// Number of workers, without those that are terminated or removed.
@@ -117,7 +117,7 @@ pub fn backlog(state: &State, memory: Option<&LeaderMemory>, now: Now) -> Backlo
         counts: state.counts(),
         priorities: queue.priorities().take(MAX_PRIORITIES).collect(),
         oldest: oldest.map(|job| job.submitted_at),
-        heard: memory.is_some(),
+        has_heartbeats: memory.is_some(),
         ..Backlog::default()
     };
     let workers: Vec<&Worker> = state.known_workers().collect();
@@ -146,7 +146,7 @@ pub fn backlog(state: &State, memory: Option<&LeaderMemory>, now: Now) -> Backlo
     let queued = backlog.counts.pending - unqueued;
     let judged_jobs: u64 = backlog.classes.iter().map(|class| class.jobs).sum();
     let omitted_classes = queue.heads().len().saturating_sub(classes_read);
-    backlog.left_off = (omitted_classes as u64, queued.saturating_sub(judged_jobs));
+    backlog.omitted = (omitted_classes as u64, queued.saturating_sub(judged_jobs));
     backlog.blocked = blocked.into_values().collect();
     backlog
 }
@@ -189,7 +189,7 @@ fn count_waiting(state: &State, blocked: &mut BlockerCounts, mut waiting: u64) {
         waiting = waiting.saturating_sub(1);
     }
 
-    add(blocked, Some(Blocker::Needs { open: 1 }), waiting);
+    add(blocked, Some(Blocker::Dependencies { unfinished: 1 }), waiting);
 }
 
 /// Adds jobs to the count of their kind of blocker, and keeps the earliest time.
@@ -204,8 +204,8 @@ fn add(blocked: &mut BlockerCounts, blocker: Option<Blocker>, jobs: u64) {
 /// The first job of a class in the queue.
 #[derive(Clone, Copy)]
 struct ClassHead {
-    order: Order,
-    class: Class,
+    order: QueuePosition,
+    class: JobClass,
     /// What blocks the class regardless of workers: a limit or a secret source.
     job_blocker: Option<Blocker>,
     /// Whether the job is the first of the whole queue.
@@ -260,7 +260,7 @@ fn class_status(
 /// How many attempts with this demand fit on the workers now.
 fn fit_count(verdicts: &[(WorkerId, WorkerVerdict)], workers: &[&Worker], demand: &Demand) -> u64 {
     let fitting = verdicts.iter().zip(workers).filter(|((_, verdict), _)| matches!(verdict, WorkerVerdict::Fits(_)));
-    fitting.map(|(_, worker)| worker.free().times(&demand.needed_on(worker))).fold(0, u64::saturating_add)
+    fitting.map(|(_, worker)| worker.free().fit_count(&demand.needed_on(worker))).fold(0, u64::saturating_add)
 }
 
 impl ClassStatus {
@@ -287,7 +287,7 @@ impl Backlog {
                 if memory.is_some_and(|memory| memory.awaits_source(state, job.id)) {
                     return Some(Blocker::SecretSource);
                 }
-                reserved.full_limit(state, job, order).map(|_| Blocker::Limit)
+                reserved.blocking_limit(state, job, order).map(|_| Blocker::Limit)
             });
 
             // Users see jobs with equal requirements as one class, even if their owners differ.
@@ -310,14 +310,14 @@ impl Backlog {
 
     fn count_worker(&mut self, worker: &Worker, memory: Option<&LeaderMemory>) {
         let on = worker.session_ref();
-        if worker.takes_jobs() && memory.is_some_and(|memory| memory.lacks(on).is_some()) {
+        if worker.takes_jobs() && memory.is_some_and(|memory| memory.shortage(on).is_some()) {
             self.workers.lacking += 1;
         } else if worker.takes_jobs() {
             self.workers.ready += 1;
             self.capacity = self.capacity.plus(&worker.capacity);
             // `used` includes attempts that were assigned ahead and do not run yet, so cap it at the capacity.
-            self.used = self.used.plus(&worker.used.or_less(&worker.capacity));
-        } else if worker.serves() {
+            self.used = self.used.plus(&worker.used.min_each(&worker.capacity));
+        } else if worker.is_serving() {
             self.workers.set_aside += 1;
         } else if worker.state == WorkerState::Draining {
             self.workers.draining += 1;

@@ -7,7 +7,7 @@ use hodei_state::{
     State, fit,
     ids::{Caller, JobId, Millis, Now, WorkerId},
     job::{Attempt, Job},
-    provider::MadeWorker,
+    provider::ProvisionedWorker,
     registry::{Capacity, Worker, WorkerState},
     spec::{Constraint, JobSpec},
 };
@@ -57,7 +57,7 @@ impl<'a> Judge<'a> {
     ) -> Self {
         let spec = &demand.spec;
         let precedence = match job {
-            Some(job) => reserved.precedence(state, job, state.order(job, spec)),
+            Some(job) => reserved.precedence(state, job, state.queue_position(job, spec)),
             None => Precedence::last_with_priority(spec.priority),
         };
         Self {
@@ -92,7 +92,7 @@ impl<'a> Judge<'a> {
     pub(crate) fn fits_with(&self, precedence: Precedence) -> bool {
         let judge = Self { precedence, holders: false, timeouts_left: Cell::new(0), ..*self };
         let has_capacity = |verdict: &WorkerVerdict| {
-            matches!(verdict, WorkerVerdict::Fits(_) | WorkerVerdict::Avoided(_) | WorkerVerdict::Unheard { .. })
+            matches!(verdict, WorkerVerdict::Fits(_) | WorkerVerdict::Avoided(_) | WorkerVerdict::StaleHeartbeat { .. })
         };
         let verdicts = self.state.known_workers().map(|worker| judge.verdict(worker));
         verdicts.filter(has_capacity).nth(self.demand.machines - 1).is_some()
@@ -104,7 +104,7 @@ impl<'a> Judge<'a> {
 
     /// Judges one worker. Reasons that can never change are checked first.
     pub(crate) fn verdict(&self, worker: &Worker) -> WorkerVerdict {
-        let provisioned = self.state.made_worker(worker.id);
+        let provisioned = self.state.provisioned_worker(worker.id);
         self.mismatch(worker, provisioned)
             .or_else(|| self.unavailability(worker, provisioned))
             .or_else(|| self.capacity_shortage(worker))
@@ -112,10 +112,10 @@ impl<'a> Judge<'a> {
     }
 
     /// Why the job can never run on the worker.
-    fn mismatch(&self, worker: &Worker, provisioned: Option<&MadeWorker>) -> Option<WorkerVerdict> {
+    fn mismatch(&self, worker: &Worker, provisioned: Option<&ProvisionedWorker>) -> Option<WorkerVerdict> {
         if let Some(constraint) = fit::constraints(self.spec).iter().find(|constraint| !fit::holds(constraint, worker))
         {
-            let actual = fit::actual(&constraint.attribute, worker).map(Into::into);
+            let actual = fit::attribute_value(&constraint.attribute, worker).map(Into::into);
             return Some(WorkerVerdict::Constraint { constraint: constraint.clone(), actual });
         }
 
@@ -133,12 +133,12 @@ impl<'a> Judge<'a> {
         }
 
         let purpose = Purpose::of(self.state, worker.id);
-        if let Some(restriction) = self.demand.bar(worker, &purpose, &self.state.tenancy(worker)) {
-            return Some(WorkerVerdict::Barred(restriction));
+        if let Some(restriction) = self.demand.restriction(worker, &purpose, &self.state.tenancy(worker)) {
+            return Some(WorkerVerdict::Restricted(restriction));
         }
 
         let needed = self.demand.needed_on(worker);
-        if !worker.capacity.holds(&needed) {
+        if !worker.capacity.can_hold(&needed) {
             return Some(WorkerVerdict::TooSmall(shortages(&worker.capacity, &needed)));
         }
         let (offered, needed) = purpose.shortfall(worker, &self.demand.requested())?;
@@ -146,22 +146,22 @@ impl<'a> Judge<'a> {
     }
 
     /// Why the worker would not take the job now, even if it were idle.
-    fn unavailability(&self, worker: &Worker, provisioned: Option<&MadeWorker>) -> Option<WorkerVerdict> {
+    fn unavailability(&self, worker: &Worker, provisioned: Option<&ProvisionedWorker>) -> Option<WorkerVerdict> {
         if provisioned.is_some_and(|provisioned| !provisioned.takes_jobs()) {
-            return Some(WorkerVerdict::TakesNone(WorkerState::Draining));
+            return Some(WorkerVerdict::Unavailable(WorkerState::Draining));
         }
-        if !worker.serves() || self.state.is_revoked(Caller::Agent(worker.id)) {
-            return Some(WorkerVerdict::TakesNone(worker.state));
+        if !worker.is_serving() || self.state.is_revoked(Caller::Agent(worker.id)) {
+            return Some(WorkerVerdict::Unavailable(worker.state));
         }
-        if let Some(at) = worker.ends_at().filter(|_| !fit::lasts(self.spec, worker, self.now.stamp)) {
+        if let Some(at) = worker.ends_at().filter(|_| !fit::fits_lifetime(self.spec, worker, self.now.stamp)) {
             return Some(WorkerVerdict::EndsSoon { at });
         }
         if let Some(set_aside) = worker.set_aside {
             return Some(WorkerVerdict::SetAside(set_aside));
         }
 
-        if let Some(shortage) = self.memory.and_then(|memory| memory.lacks(worker.session_ref())) {
-            return Some(WorkerVerdict::Lacking { what: shortage.to_string() });
+        if let Some(shortage) = self.memory.and_then(|memory| memory.shortage(worker.session_ref())) {
+            return Some(WorkerVerdict::Lacking { shortage: shortage.to_string() });
         }
         self.demand.unfit.has(worker.id).then_some(WorkerVerdict::Declines)
     }
@@ -169,8 +169,8 @@ impl<'a> Judge<'a> {
     /// The verdict if other jobs use or reserve the capacity that the job needs.
     fn capacity_shortage(&self, worker: &Worker) -> Option<WorkerVerdict> {
         let needed = self.demand.needed_on(worker);
-        if !worker.free().holds(&needed) {
-            return Some(WorkerVerdict::NoRoom {
+        if !worker.free().can_hold(&needed) {
+            return Some(WorkerVerdict::NoCapacity {
                 lacks: shortages(&worker.free(), &needed),
                 held_by: if self.holders { self.held_by(worker) } else { Vec::new() },
                 is_reserved: false,
@@ -178,10 +178,10 @@ impl<'a> Judge<'a> {
             });
         }
 
-        let unreserved = self.reserved.left(worker.id, worker.free(), self.precedence);
-        (!unreserved.holds(&needed)).then(|| WorkerVerdict::NoRoom {
+        let unreserved = self.reserved.usable_capacity(worker.id, worker.free(), self.precedence);
+        (!unreserved.can_hold(&needed)).then(|| WorkerVerdict::NoCapacity {
             lacks: shortages(&unreserved, &needed),
-            held_by: self.reserved.for_jobs(worker.id, self.precedence).take(MAX_HOLDERS).collect(),
+            held_by: self.reserved.binding_jobs(worker.id, self.precedence).take(MAX_HOLDERS).collect(),
             is_reserved: true,
             free_by: None,
         })
@@ -194,10 +194,10 @@ impl<'a> Judge<'a> {
         if self.memory.is_some() && candidate.fresh_heartbeat(self.spec).is_none() {
             let age = candidate.heartbeat.map(|(_, age)| age);
             let awaited = candidate.awaited_until.is_some();
-            return WorkerVerdict::Unheard { age, score, awaited };
+            return WorkerVerdict::StaleHeartbeat { age, score, awaited };
         }
 
-        let avoided = self.job.is_some_and(|job| job.avoid == Some(worker.id));
+        let avoided = self.job.is_some_and(|job| job.avoid_worker == Some(worker.id));
         if avoided { WorkerVerdict::Avoided(score) } else { WorkerVerdict::Fits(score) }
     }
 
@@ -212,12 +212,12 @@ impl<'a> Judge<'a> {
         if self.demand.machines > 1 {
             let count = |is: fn(&WorkerVerdict) -> bool| workers.iter().filter(|(_, verdict)| is(verdict)).count();
             let free = count(|verdict| matches!(verdict, WorkerVerdict::Fits(_) | WorkerVerdict::Avoided(_)));
-            let with_unheard = free + count(|verdict| matches!(verdict, WorkerVerdict::Unheard { .. }));
-            let eligible = with_unheard + count(|verdict| matches!(verdict, WorkerVerdict::NoRoom { .. }));
+            let with_unheard = free + count(|verdict| matches!(verdict, WorkerVerdict::StaleHeartbeat { .. }));
+            let eligible = with_unheard + count(|verdict| matches!(verdict, WorkerVerdict::NoCapacity { .. }));
             match eligible {
                 _ if free >= self.demand.machines => return None,
                 _ if with_unheard >= self.demand.machines => return Some(Blocker::Heartbeat),
-                _ if eligible >= self.demand.machines => return Some(Blocker::NoRoom),
+                _ if eligible >= self.demand.machines => return Some(Blocker::NoCapacity),
                 0 => {}
                 _ if any(|verdict| matches!(verdict, WorkerVerdict::Declines)) => return Some(Blocker::Declined),
                 _ => return Some(Blocker::TooFewWorkers),
@@ -244,12 +244,12 @@ impl<'a> Judge<'a> {
 
         if workers.is_empty() {
             Blocker::NoWorker
-        } else if any(|verdict| matches!(verdict, WorkerVerdict::Unheard { .. })) {
+        } else if any(|verdict| matches!(verdict, WorkerVerdict::StaleHeartbeat { .. })) {
             Blocker::Heartbeat
         } else if self.job.is_some_and(|job| preempts_for(self.state, job.id)) {
             Blocker::Preempting
-        } else if any(|verdict| matches!(verdict, WorkerVerdict::NoRoom { .. })) {
-            Blocker::NoRoom
+        } else if any(|verdict| matches!(verdict, WorkerVerdict::NoCapacity { .. })) {
+            Blocker::NoCapacity
         } else if any(|verdict| matches!(verdict, WorkerVerdict::Lacking { .. })) {
             Blocker::Lacking
         } else if any(|verdict| matches!(verdict, WorkerVerdict::Declines)) {
@@ -258,14 +258,15 @@ impl<'a> Judge<'a> {
             Blocker::SetAside { until }
         } else if any(|verdict| matches!(verdict, WorkerVerdict::EndsSoon { .. })) {
             Blocker::EndsSoon
-        } else if any(|verdict| matches!(verdict, WorkerVerdict::TakesNone(state) if *state != WorkerState::Draining)) {
+        } else if any(|verdict| matches!(verdict, WorkerVerdict::Unavailable(state) if *state != WorkerState::Draining))
+        {
             Blocker::NoneTakesJobs
-        } else if any(|verdict| matches!(verdict, WorkerVerdict::TakesNone(_))) {
+        } else if any(|verdict| matches!(verdict, WorkerVerdict::Unavailable(_))) {
             Blocker::Draining
         } else if any(|verdict| matches!(verdict, WorkerVerdict::TooSmall(_))) {
             Blocker::TooSmall
-        } else if any(|verdict| matches!(verdict, WorkerVerdict::Barred(_))) {
-            Blocker::Barred
+        } else if any(|verdict| matches!(verdict, WorkerVerdict::Restricted(_))) {
+            Blocker::Restricted
         } else {
             Blocker::NoneSuits
         }
@@ -285,8 +286,8 @@ impl<'a> Judge<'a> {
 
         may_wait
             && workers.iter().any(|(worker, verdict)| match verdict {
-                WorkerVerdict::Unheard { score, awaited: true, .. } => {
-                    Some(score.total()) > best && self.job.is_none_or(|job| job.avoid != Some(*worker))
+                WorkerVerdict::StaleHeartbeat { score, awaited: true, .. } => {
+                    Some(score.total()) > best && self.job.is_none_or(|job| job.avoid_worker != Some(*worker))
                 }
                 _ => false,
             })
@@ -295,8 +296,8 @@ impl<'a> Judge<'a> {
     /// Whether the job should wait for a worker without a recent heartbeat, rather than return to the worker on which
     /// it has just failed.
     fn may_yet_answer(&self, workers: &[(WorkerId, WorkerVerdict)]) -> bool {
-        let unheard = workers.iter().filter(|(_, verdict)| matches!(verdict, WorkerVerdict::Unheard { .. }));
-        let unheard = unheard.filter(|(worker, _)| self.job.is_none_or(|job| job.avoid != Some(*worker)));
+        let unheard = workers.iter().filter(|(_, verdict)| matches!(verdict, WorkerVerdict::StaleHeartbeat { .. }));
+        let unheard = unheard.filter(|(worker, _)| self.job.is_none_or(|job| job.avoid_worker != Some(*worker)));
         let mut unheard = unheard.filter_map(|(worker, _)| self.state.worker(*worker));
         unheard.any(|worker| self.memory.is_some_and(|memory| memory.may_answer(worker, self.spec, self.now.mono)))
     }
@@ -318,7 +319,7 @@ impl<'a> Judge<'a> {
         let mut free = worker.free();
         ends.into_iter().find_map(|(at, freed)| {
             free = free.plus(&freed);
-            free.holds(&self.demand.needed_on(worker)).then_some(at)
+            free.can_hold(&self.demand.needed_on(worker)).then_some(at)
         })
     }
 
@@ -327,13 +328,13 @@ impl<'a> Judge<'a> {
     fn ends_by(&self, attempt: &Attempt) -> Option<(Millis, Capacity)> {
         let spec = self.state.spec(attempt.id.job)?;
         let cancelled = self.state.job(attempt.id.job).is_some_and(|job| job.cancel.is_some());
-        let by = if cancelled || attempt.taken_back.is_some() {
+        let by = if cancelled || attempt.eviction.is_some() {
             self.now.stamp.plus(spec.grace_period_ms)
         } else {
             let started = attempt.started_at.unwrap_or(self.now.stamp);
             started.plus(spec.timeout_ms?).plus(spec.grace_period_ms).max(self.now.stamp)
         };
-        Some((by, self.state.needed_on(attempt.id.job, &spec, attempt.worker)))
+        Some((by, self.state.footprint_on(attempt.id.job, &spec, attempt.worker)))
     }
 }
 
@@ -347,7 +348,7 @@ pub(crate) fn shortages(available: &Capacity, needed: &Capacity) -> Vec<Shortage
         ("gpu", u64::from(needed.gpu), u64::from(available.gpu)),
     ];
     let short = kinds.into_iter().filter(|(_, needed, available)| needed > available);
-    short.map(|(resource, needed, available)| Shortage { what: resource, needed, there: available }).collect()
+    short.map(|(resource, needed, available)| Shortage { resource, needed, available }).collect()
 }
 
 fn set_aside_until(workers: &[(WorkerId, WorkerVerdict)]) -> Option<Millis> {

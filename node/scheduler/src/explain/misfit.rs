@@ -26,11 +26,11 @@ pub enum Misfit {
     /// All suitable workers are too small. Lists the resources that all of them lack, which may be none.
     TooSmall(Vec<Shortage>),
     /// Fewer workers could run a member of the gang than it has members.
-    TooFewWorkers { needed: usize, there: usize },
+    TooFewWorkers { needed: usize, available: usize },
     /// The workers that are large enough have a shorter lifetime than the job's timeout.
     EndTooSoon,
     /// The workers that meet the constraints are restricted to other jobs.
-    Barred,
+    Restricted,
     /// No worker meets all constraints. Contains the constraint if all workers fail the same one.
     NoneSuits(Option<Constraint>),
 }
@@ -71,12 +71,12 @@ fn may_provide(verdict: &PoolVerdict) -> bool {
         PoolVerdict::Serves { .. }
         | PoolVerdict::NoProvider
         | PoolVerdict::Full { .. }
-        | PoolVerdict::Trouble { .. }
+        | PoolVerdict::ProviderFails { .. }
         | PoolVerdict::ImageFails { .. } => true,
         PoolVerdict::Missing
         | PoolVerdict::OtherImages
         | PoolVerdict::Unsuitable
-        | PoolVerdict::Barred(_)
+        | PoolVerdict::Restricted(_)
         | PoolVerdict::Declines
         | PoolVerdict::TooSmall(_)
         | PoolVerdict::EndsTooSoon { .. } => false,
@@ -87,7 +87,7 @@ fn may_provide(verdict: &PoolVerdict) -> bool {
 fn cause(state: &State, demand: &Demand) -> Misfit {
     let available = eligible_workers(state, demand, usize::MAX);
     if available > 0 {
-        return Misfit::TooFewWorkers { needed: demand.machines, there: available };
+        return Misfit::TooFewWorkers { needed: demand.machines, available };
     }
 
     let now = Now { mono: Mono(0), stamp: state.stamp() };
@@ -110,8 +110,8 @@ fn cause(state: &State, demand: &Demand) -> Misfit {
         return Misfit::TooSmall(lacks);
     }
 
-    if verdicts.iter().any(|verdict| matches!(verdict, WorkerVerdict::Barred(_))) {
-        return Misfit::Barred;
+    if verdicts.iter().any(|verdict| matches!(verdict, WorkerVerdict::Restricted(_))) {
+        return Misfit::Restricted;
     }
 
     // Name a constraint only if every worker fails the same one.
@@ -123,8 +123,8 @@ fn cause(state: &State, demand: &Demand) -> Misfit {
 /// The resources that are in both lists, each with the larger available amount.
 fn common_shortages(mut shortages: Vec<Shortage>, others: &[Shortage]) -> Vec<Shortage> {
     shortages.retain_mut(|shortage| {
-        let Some(other) = others.iter().find(|other| other.what == shortage.what) else { return false };
-        shortage.there = shortage.there.max(other.there);
+        let Some(other) = others.iter().find(|other| other.resource == shortage.resource) else { return false };
+        shortage.available = shortage.available.max(other.available);
         true
     });
     shortages

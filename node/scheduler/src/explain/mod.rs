@@ -20,11 +20,11 @@ use std::cmp::Reverse;
 use hodei_state::{
     State,
     array::Array,
-    footprint::{Ceiling, Footprint},
+    footprint::{Footprint, MaxWorkerSize},
     ids::{AttemptRef, Caller, JobId, Millis, Now, WorkerId},
-    index::queue::Order,
+    index::queue::QueuePosition,
     job::{Job, JobState, Reason},
-    limit::FullLimit,
+    limit::BlockingLimit,
     score::Choice,
     secret_link::Outage,
     spec::JobSpec,
@@ -69,7 +69,7 @@ impl Subject<'_> {
             Self::Spec { spec, owner, team, charged_team, machines, is_exclusive } => Some(Demand {
                 spec: spec.clone(),
                 footprint: Footprint { is_exclusive, ..Footprint::of(spec, None) },
-                ceiling: Ceiling::default(),
+                max_worker_size: MaxWorkerSize::default(),
                 tenant: Tenant::new(owner, team.map(str::to_owned), charged_team.map(str::to_owned)),
                 machines: machines as usize,
                 unfit: UnfitWorkers::default(),
@@ -90,7 +90,7 @@ pub struct Explanation {
     /// The worker that the job would be assigned to now.
     pub chosen: Option<WorkerId>,
     /// When the job is expected to be assigned; `None` if it is not pending.
-    pub start: Option<Start>,
+    pub start: Option<StartEstimate>,
     /// The longest timeout with which the job would start now, because it would finish before reserved capacity is
     /// needed.
     pub backfill_timeout_ms: Option<u64>,
@@ -103,15 +103,15 @@ pub struct Explanation {
     pub chosen_pool: Option<String>,
     /// The worker that is being provisioned for jobs like this one, if the job waits for it. Of several, this is the
     /// oldest order of the best pool.
-    pub making: Option<WorkerId>,
+    pub starting_worker: Option<WorkerId>,
     /// The latest progress message of the job, if it runs.
     pub progress: Option<String>,
     /// The limit that the job waits for.
-    pub limit: Option<FullLimit>,
+    pub limit: Option<BlockingLimit>,
     /// The secret source that the job waits for.
     pub outage: Option<Outage>,
     /// Whether the newest heartbeats of the workers were known. Only a leader knows them.
-    pub heard: bool,
+    pub has_heartbeats: bool,
 }
 
 /// Whether a job waits, runs or has ended.
@@ -142,7 +142,7 @@ pub enum JobStanding {
 
 /// When a job is expected to be assigned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Start {
+pub enum StartEstimate {
     /// Now: in the scheduler's current or next plan.
     Now,
     /// When the backoff has ended.
@@ -193,11 +193,11 @@ fn explain_not_pending(memory: Option<&LeaderMemory>, standing: JobStanding) -> 
         workers: Vec::new(),
         pools: Vec::new(),
         chosen_pool: None,
-        making: None,
+        starting_worker: None,
         progress: progress.map(str::to_string),
         limit: None,
         outage: None,
-        heard: memory.is_some(),
+        has_heartbeats: memory.is_some(),
     }
 }
 
@@ -246,7 +246,7 @@ fn explain_pending(
     let outage = memory.and_then(|memory| memory.outage(state, spec));
     let blocker =
         job_blocker(state, now, job, outage.is_some(), limit.is_some()).or_else(|| match judge.blocker(&workers) {
-            Some(Blocker::NoRoom) if job.is_some_and(|job| is_behind_by_share(state, memory, now, job)) => {
+            Some(Blocker::NoCapacity) if job.is_some_and(|job| is_behind_by_share(state, memory, now, job)) => {
                 Some(Blocker::Share)
             }
             blocker => apply_attempt_cap(blocker, state, memory, ahead.unwrap_or_default()),
@@ -256,9 +256,9 @@ fn explain_pending(
     // Predict the start. The end of a delay is the start only if a worker could take the job.
     let start = match blocker {
         Some(Blocker::Backoff { until } | Blocker::Recovery { until }) if judge.blocker(&workers).is_none() => {
-            Start::AfterBackoff(until)
+            StartEstimate::AfterBackoff(until)
         }
-        Some(Blocker::StartAt { at }) if judge.blocker(&workers).is_none() => Start::AfterBackoff(Millis(at.0)),
+        Some(Blocker::StartAt { at }) if judge.blocker(&workers).is_none() => StartEstimate::AfterBackoff(Millis(at.0)),
         _ => backfill::expected_start(start_of(blocker, ahead, &workers), blocker, &reserved, precedence),
     };
     let start = match job.zip(memory).filter(|_| blocker == Some(Blocker::Limit)) {
@@ -266,10 +266,11 @@ fn explain_pending(
         None => start,
     };
 
-    let may_backfill = !waits_as_pipeline && matches!(blocker, Some(Blocker::NoRoom | Blocker::Share | Blocker::Limit));
+    let may_backfill =
+        !waits_as_pipeline && matches!(blocker, Some(Blocker::NoCapacity | Blocker::Share | Blocker::Limit));
     let backfill_timeout_ms =
         if may_backfill { backfill::backfill_timeout_ms(state, &judge, &reserved, job, demand) } else { None };
-    let awaited = if blocker == Some(Blocker::Making) { pools::awaited(state, demand, now.stamp) } else { None };
+    let awaited = if blocker == Some(Blocker::Provisioning) { pools::awaited(state, demand, now.stamp) } else { None };
 
     Explanation {
         standing: if job.is_some() { JobStanding::Pending } else { JobStanding::NotSubmitted },
@@ -281,11 +282,11 @@ fn explain_pending(
         workers,
         pools: pools::verdicts(state, demand, now.stamp),
         chosen_pool: pools::chosen(state, demand, now.stamp),
-        making: awaited.map(|provisioned| provisioned.id),
+        starting_worker: awaited.map(|provisioned| provisioned.id),
         progress: None,
         limit,
         outage: outage.filter(|_| blocker == Some(Blocker::SecretSource)),
-        heard: memory.is_some(),
+        has_heartbeats: memory.is_some(),
     }
 }
 
@@ -300,7 +301,7 @@ fn is_queued(state: &State, job: &Job, now: Now) -> bool {
 fn job_blocker(state: &State, now: Now, job: Option<&Job>, has_outage: bool, has_full_limit: bool) -> Option<Blocker> {
     let backoff = job.and_then(|job| job.not_before).filter(|until| *until > now.stamp);
     let prerequisite = job.and_then(|job| unmet_prerequisite(state, job.id));
-    let start_at = job.filter(|job| job.attempt == 0).and_then(|job| state.terms(job.id)?.start_at);
+    let start_at = job.filter(|job| job.attempt == 0).and_then(|job| state.job_options(job.id)?.start_at);
 
     match backoff {
         _ if job.is_some_and(|job| state.hold(job).is_some()) => Some(Blocker::Held),
@@ -324,38 +325,46 @@ pub(crate) fn apply_attempt_cap(
     ahead: u64,
 ) -> Option<Blocker> {
     let is_capped = memory.is_some_and(|memory| memory.attempts_left(state) <= ahead);
-    if is_capped && matches!(blocker, None | Some(Blocker::Making)) { Some(Blocker::ClusterFull) } else { blocker }
+    if is_capped && matches!(blocker, None | Some(Blocker::Provisioning)) {
+        Some(Blocker::ClusterFull)
+    } else {
+        blocker
+    }
 }
 
 /// What a job must wait for before it enters the queue: dependencies, missing entries, or its array's running tasks.
 pub(crate) fn unmet_prerequisite(state: &State, job: JobId) -> Option<Blocker> {
-    state.terms(job).filter(|terms| terms.open_needs > 0)?;
+    state.job_options(job).filter(|terms| terms.blockers > 0)?;
     let open = state.open_dependencies(job);
     let missing = state.array(job).map_or(0, Array::missing_entries);
     Some(match (open, missing) {
-        (0, 0) => Blocker::TasksRun,
+        (0, 0) => Blocker::MaxParallel,
         (0, missing) => Blocker::Entries { missing },
-        (open, _) => Blocker::Needs { open },
+        (open, _) => Blocker::Dependencies { unfinished: open },
     })
 }
 
 /// When a job in the queue is expected to be assigned.
-pub(crate) fn start_of(blocker: Option<Blocker>, ahead: Option<u64>, workers: &[(WorkerId, WorkerVerdict)]) -> Start {
+pub(crate) fn start_of(
+    blocker: Option<Blocker>,
+    ahead: Option<u64>,
+    workers: &[(WorkerId, WorkerVerdict)],
+) -> StartEstimate {
     match blocker {
-        None | Some(Blocker::AwaitsBetter) => Start::Now,
-        Some(Blocker::NoRoom | Blocker::Preempting) if ahead == Some(0) => {
-            earliest_fit(workers).map_or(Start::Unknown, Start::ByTimeouts)
+        None | Some(Blocker::AwaitsBetter) => StartEstimate::Now,
+        Some(Blocker::NoCapacity | Blocker::Preempting) if ahead == Some(0) => {
+            earliest_fit(workers).map_or(StartEstimate::Unknown, StartEstimate::ByTimeouts)
         }
-        _ => Start::Unknown,
+        _ => StartEstimate::Unknown,
     }
 }
 
 /// The number of jobs before a queue position, at most [`MAX_AHEAD`].
-fn count_ahead(state: &State, order: Order) -> u64 {
+fn count_ahead(state: &State, order: QueuePosition) -> u64 {
     let mut walk = state.indexes().queue.walk();
     let mut count = 0;
     while let Some(item) = walk.next().filter(|(item, _)| *item < order && count < MAX_AHEAD) {
-        walk.go_on(item);
+        walk.continue_class(item);
         count += 1;
     }
     count
@@ -375,7 +384,7 @@ fn best_worker(workers: &[(WorkerId, WorkerVerdict)]) -> Option<WorkerId> {
 
 fn earliest_fit(workers: &[(WorkerId, WorkerVerdict)]) -> Option<Millis> {
     let fit_times = workers.iter().filter_map(|(_, verdict)| match verdict {
-        WorkerVerdict::NoRoom { free_by, .. } => *free_by,
+        WorkerVerdict::NoCapacity { free_by, .. } => *free_by,
         _ => None,
     });
     fit_times.min()

@@ -1,13 +1,13 @@
 //! The results of explaining a pending job: a verdict on each worker, a verdict on each pool, and the blocker that
 //! follows from them.
 
-pub use hodei_state::tenancy::Bar;
+pub use hodei_state::tenancy::Restriction;
 use hodei_state::{
     State,
     flapping::SetAside,
     ids::{JobId, Millis, WallTime},
     job::Job,
-    provider::{Failure, Trouble},
+    provider::{Failure, ProviderError},
     registry::{Capacity, WorkerState},
     score::Score,
     spec::Constraint,
@@ -36,7 +36,7 @@ pub enum Blocker {
         until: Millis,
     },
     /// Other jobs hold the capacity of the workers on which the job would fit.
-    NoRoom,
+    NoCapacity,
     /// Attempts of lower priority are being preempted for the job.
     Preempting,
     /// The job fits on a worker that must send a heartbeat first.
@@ -50,18 +50,18 @@ pub enum Blocker {
     /// The workers on which the job would fit lack something that every job needs, such as disk space.
     Lacking,
     /// A worker is being provisioned for jobs like this one.
-    Making,
+    Provisioning,
     /// No worker can be provisioned for the job now, because its pools are full or failing.
-    NotMade,
+    CannotProvision,
     /// The job is held: it is not in the queue until a user starts it.
     Held,
     /// Upstream jobs have not finished.
-    Needs {
+    Dependencies {
         /// The number of unfinished upstream jobs.
-        open: u32,
+        unfinished: u32,
     },
     /// The array has reached its limit of parallel tasks.
-    TasksRun,
+    MaxParallel,
     /// Some entries of the array have not been submitted yet.
     Entries {
         /// The number of missing entries.
@@ -82,7 +82,7 @@ pub enum Blocker {
     /// The nodes have no memory for more attempts.
     ClusterFull,
     /// The workers that meet the job's constraints may not run the jobs of its owner or team.
-    Barred,
+    Restricted,
     /// A worker could not start the job, and the others are asked whether they can.
     Checking,
     /// The workers on which the job would fit lack its working directory, account or program.
@@ -98,7 +98,7 @@ pub enum Blocker {
 impl Blocker {
     /// The blocker of a job whose `not_before` is `until`: a recovery delay or a backoff.
     pub(crate) fn of_delay(state: &State, job: Option<&Job>, until: Millis) -> Self {
-        let is_held_back = job.is_some_and(|job| state.held_back_until(job).is_some());
+        let is_held_back = job.is_some_and(|job| state.recovery_delay_end(job).is_some());
         if is_held_back { Self::Recovery { until } } else { Self::Backoff { until } }
     }
 
@@ -112,18 +112,18 @@ impl Blocker {
             Self::Draining => 4,
             Self::NoneTakesJobs => 5,
             Self::SetAside { .. } => 6,
-            Self::NoRoom => 7,
+            Self::NoCapacity => 7,
             Self::Preempting => 8,
             Self::Heartbeat => 9,
             Self::Avoids => 10,
             Self::Behind => 11,
             Self::AwaitsBetter => 12,
             Self::Lacking => 13,
-            Self::Making => 14,
-            Self::NotMade => 15,
+            Self::Provisioning => 14,
+            Self::CannotProvision => 15,
             Self::Held => 16,
-            Self::Needs { .. } => 17,
-            Self::TasksRun => 18,
+            Self::Dependencies { .. } => 17,
+            Self::MaxParallel => 18,
             Self::Entries { .. } => 19,
             Self::Limit => 20,
             Self::Share => 21,
@@ -131,7 +131,7 @@ impl Blocker {
             Self::EndsSoon => 23,
             Self::SecretSource => 24,
             Self::ClusterFull => 25,
-            Self::Barred => 26,
+            Self::Restricted => 26,
             Self::Checking => 27,
             Self::Declined => 28,
             Self::TooFewWorkers => 29,
@@ -148,7 +148,7 @@ pub enum WorkerVerdict {
     /// The job fits, but has just failed on this worker. It gets the worker only if it fits on no other.
     Avoided(Score),
     /// The job fits, but the worker must send a heartbeat first.
-    Unheard {
+    StaleHeartbeat {
         /// The age of its newest heartbeat in milliseconds, if any.
         age: Option<u64>,
         /// The worker's score, computed from its last known data.
@@ -157,7 +157,7 @@ pub enum WorkerVerdict {
         awaited: bool,
     },
     /// The job would fit, but other jobs hold the capacity.
-    NoRoom {
+    NoCapacity {
         /// The resources of which too little is free.
         lacks: Vec<Shortage>,
         /// Some of the jobs that hold the capacity.
@@ -168,13 +168,13 @@ pub enum WorkerVerdict {
         free_by: Option<Millis>,
     },
     /// The job would fit, but the worker takes no jobs.
-    TakesNone(WorkerState),
+    Unavailable(WorkerState),
     /// The job would fit, but the worker is set aside.
     SetAside(SetAside),
     /// The job would fit, but the worker lacks something that every job needs.
     Lacking {
         /// What the worker lacks, as a message for users.
-        what: String,
+        shortage: String,
     },
     /// The job would fit, but the worker has less lifetime left than the job's timeout.
     EndsSoon {
@@ -182,7 +182,7 @@ pub enum WorkerVerdict {
         at: Millis,
     },
     /// The worker may not run the jobs of this owner or team.
-    Barred(Bar),
+    Restricted(Restriction),
     /// The worker lacks the job's working directory, account or program.
     Declines,
     /// The job can never fit: the worker offers too little.
@@ -206,11 +206,11 @@ pub enum WorkerVerdict {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shortage {
     /// `slots`, `cpu_millis`, `memory_mb`, `storage_mb` or `gpu`.
-    pub what: &'static str,
+    pub resource: &'static str,
     /// How much the job needs.
     pub needed: u64,
     /// How much is available.
-    pub there: u64,
+    pub available: u64,
 }
 
 /// What a pool could do for a job.
@@ -225,14 +225,14 @@ pub enum PoolVerdict {
         /// What the worker would offer.
         size: Capacity,
         /// Whether to order only one worker as a trial, because recent ones have failed or did not fit.
-        one: bool,
+        is_trial: bool,
     },
     /// The pool does not offer the job's image, or requires an image and the job names none.
     OtherImages,
     /// The pool's workers would not meet the job's constraints or would be too small.
     Unsuitable,
     /// The pool's workers may not run the jobs of this owner or team.
-    Barred(Bar),
+    Restricted(Restriction),
     /// The pool's machines lack the job's working directory, account or program.
     Declines,
     /// The pool's machines are too small for the job.
@@ -250,7 +250,7 @@ pub enum PoolVerdict {
         max: u32,
     },
     /// The pool's providers have failed and are in backoff. `provider` is the first to be retried.
-    Trouble { provider: String, trouble: Trouble },
+    ProviderFails { provider: String, error: ProviderError },
     /// Workers fail to start because of the job's image.
     ImageFails {
         /// The kind of the newest failure.
@@ -260,6 +260,6 @@ pub enum PoolVerdict {
         /// When to retry. `None` if the pool has given up: then the jobs that were queued before the first try fail.
         next_try: Option<Millis>,
         /// When the first try began.
-        first: Millis,
+        first_try: Millis,
     },
 }

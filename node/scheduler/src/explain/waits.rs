@@ -10,7 +10,7 @@ use hodei_state::{
     ids::{JobId, Now},
     index::queue::class_of,
     job::{Job, JobState},
-    limit::FullLimit,
+    limit::BlockingLimit,
 };
 
 use super::{
@@ -35,7 +35,7 @@ const MAX_VERDICTS: usize = 200_000;
 pub struct Wait {
     pub blocker: Blocker,
     /// The blocking limit, if the blocker is [`Blocker::Limit`].
-    pub limit: Option<FullLimit>,
+    pub limit: Option<BlockingLimit>,
     /// Set if the job waits for a worker, but no worker or pool could ever run it.
     pub misfit: Option<Misfit>,
 }
@@ -51,21 +51,23 @@ pub fn waits(state: &State, memory: Option<&LeaderMemory>, now: Now, jobs: &[Job
     let mut wait_of = |id: JobId| {
         // A gang member has the same blocker as its gang.
         let job = state.job(state.gang_of(id).unwrap_or(id))?;
-        if state.shown_state(job) != JobState::Pending {
+        if state.display_state(job) != JobState::Pending {
             return None;
         }
 
         let demand = demand_of(state, memory, job)?;
         let spec = &demand.spec;
-        let limit = state.pipeline_limit(job).or_else(|| reserved.full_limit(state, job, state.order(job, spec)));
+        let limit =
+            state.pipeline_limit(job).or_else(|| reserved.blocking_limit(state, job, state.queue_position(job, spec)));
         let has_outage = memory.is_some_and(|memory| memory.outage(state, spec).is_some());
         if let Some(blocker) = job_blocker(state, now, Some(job), has_outage, limit.is_some()) {
             return Some(Wait { blocker, limit: limit.filter(|_| blocker == Blocker::Limit), misfit: None });
         }
 
         // Judge the workers once per class and priority. A job whose verdicts may differ gets its own cache entry.
-        let is_special = job.avoid.is_some() || demand.unfit != UnfitWorkers::default() || preempts_for(state, job.id);
-        let class = (class_of(spec, job.owner, state.terms(job.id)), spec.priority, is_special.then_some(job.id));
+        let is_special =
+            job.avoid_worker.is_some() || demand.unfit != UnfitWorkers::default() || preempts_for(state, job.id);
+        let class = (class_of(spec, job.owner, state.job_options(job.id)), spec.priority, is_special.then_some(job.id));
         if classes.len() >= max_classes && !classes.contains_key(&class) {
             return None;
         }
@@ -73,7 +75,7 @@ pub fn waits(state: &State, memory: Option<&LeaderMemory>, now: Now, jobs: &[Job
         let mut wait = judged.clone()?;
 
         // Blame fair share if another queue or user goes first.
-        if wait.blocker == Blocker::NoRoom
+        if wait.blocker == Blocker::NoCapacity
             && *shares.entry(state.queue_and_user(job)).or_insert_with(|| is_behind_by_share(state, memory, now, job))
         {
             wait.blocker = Blocker::Share;

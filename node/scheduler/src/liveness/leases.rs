@@ -1,14 +1,14 @@
 //! The leases of one worker's attempts.
 //!
 //! Nearly all leases of a worker were last extended by the same heartbeat. So that time is stored once, and an attempt
-//! has an entry only if its lease differs. Everything else about an attempt is in the state's index ([`Live`]).
+//! has an entry only if its lease differs. Everything else about an attempt is in the state's index ([`LiveAttempt`]).
 
 use std::collections::BTreeMap;
 
 use hodei_state::{
     State,
     ids::{AttemptRef, Millis, Mono},
-    index::Live,
+    index::LiveAttempt,
     job::lease_ms,
 };
 
@@ -31,12 +31,12 @@ impl Lease {
         Self { last_extension, ..Self::default() }
     }
 
-    pub(super) fn lost_at(&self, live: &Live) -> Mono {
+    pub(super) fn lost_at(&self, live: &LiveAttempt) -> Mono {
         self.last_extension.plus(lease_ms(live.lost_after_ms))
     }
 
     /// When the leader must next propose that the attempt is lost or overdue.
-    pub(super) fn due(&self, live: &Live, stamps: StampConverter) -> Mono {
+    pub(super) fn due(&self, live: &LiveAttempt, stamps: StampConverter) -> Mono {
         if self.closing {
             return self.repeat_at;
         }
@@ -122,10 +122,10 @@ impl WorkerLeases {
     /// and changes no lease.
     pub(super) fn update<'a>(
         &mut self,
-        attempts: impl Iterator<Item = (AttemptRef, &'a Live)>,
+        attempts: impl Iterator<Item = (AttemptRef, &'a LiveAttempt)>,
         stamps: StampConverter,
         likely_extension: Option<Mono>,
-        mut change: impl FnMut(AttemptRef, &Live, &mut Lease),
+        mut change: impl FnMut(AttemptRef, &LiveAttempt, &mut Lease),
     ) {
         let common = likely_extension.map_or(self.common, |likely_extension| likely_extension.max(self.common));
         let before = std::mem::replace(self, Self::extended_at(common));

@@ -32,8 +32,8 @@ use hodei_state::{
     State,
     command::Command,
     ids::{AttemptRef, Caller, JobId, Mono, NodeId, Now, WorkerId},
-    index::{Live, LiveKey},
-    invalid::shorten,
+    index::{LiveAttempt, LiveKey},
+    invalid::truncate,
     registry::SessionRef,
     score::Usage,
     secret_link::Outages,
@@ -75,7 +75,7 @@ pub struct Liveness {
     term: u64,
     memory: LeaderMemory,
     /// The live attempts at the last synchronization, to diff against the next state.
-    known: OrdMap<LiveKey, Live>,
+    known: OrdMap<LiveKey, LiveAttempt>,
     synced_at: Mono,
     stamps: StampConverter,
     leases: BTreeMap<WorkerId, WorkerLeases>,
@@ -156,14 +156,14 @@ impl Liveness {
 
     /// Records the resource usage that a heartbeat reports. It needs no confirmation, because only the choice among
     /// workers depends on it. It is ignored if the session has no confirmed heartbeat yet.
-    pub fn report(&mut self, on: SessionRef, usage: Usage) {
+    pub fn record_usage(&mut self, on: SessionRef, usage: Usage) {
         if let Some(latest) = self.memory.latest_mut(on) {
             latest.usage = Some(usage);
         }
     }
 
     /// Records the progress messages of a session's running jobs.
-    pub fn progress(&mut self, on: SessionRef, messages: BTreeMap<JobId, String>) {
+    pub fn record_progress(&mut self, on: SessionRef, messages: BTreeMap<JobId, String>) {
         if let Some(latest) = self.memory.latest_mut(on)
             && *latest.progress != messages
         {
@@ -172,17 +172,17 @@ impl Liveness {
     }
 
     /// Records what a session's machine lacks according to its newest heartbeat. An empty string clears the shortage.
-    /// Like [`Liveness::report`], this needs no confirmation.
-    pub fn lacks(&mut self, on: SessionRef, shortage: &str) {
+    /// Like [`Liveness::record_usage`], this needs no confirmation.
+    pub fn record_shortage(&mut self, on: SessionRef, shortage: &str) {
         if let Some(latest) = self.memory.latest_mut(on) {
-            latest.lacks = (!shortage.is_empty()).then(|| shorten(shortage, MAX_SHORTAGE_BYTES).into());
+            latest.shortage = (!shortage.is_empty()).then(|| truncate(shortage, MAX_SHORTAGE_BYTES).into());
         }
     }
 
     /// Records how many attempts a session's agent can queue, according to its newest heartbeat.
-    pub fn waiting_room(&mut self, on: SessionRef, attempts: u32) {
+    pub fn record_queue_capacity(&mut self, on: SessionRef, attempts: u32) {
         if let Some(latest) = self.memory.latest_mut(on) {
-            latest.waiting_room = attempts;
+            latest.queue_capacity = attempts;
         }
     }
 
@@ -200,12 +200,12 @@ impl Liveness {
     }
 
     /// Records a worker's answer to the [`StartQuestion`] with this key and round.
-    pub fn start_checked(&mut self, worker: WorkerId, question: (u64, u64), can_start: bool) {
+    pub fn record_start_answer(&mut self, worker: WorkerId, question: (u64, u64), can_start: bool) {
         Arc::make_mut(&mut self.memory.start_checks).answer(worker, question, can_start);
     }
 
     /// Records which secret sources are down now.
-    pub fn outages(&mut self, outages: Outages) {
+    pub fn record_outages(&mut self, outages: Outages) {
         self.memory.outages = Arc::new(outages);
     }
 
@@ -217,14 +217,14 @@ impl Liveness {
     }
 
     /// Records which nodes are connected to the leader now.
-    pub fn connected(&mut self, nodes: impl Iterator<Item = NodeId>, now: Mono) {
+    pub fn record_connected(&mut self, nodes: impl Iterator<Item = NodeId>, now: Mono) {
         self.memory.nodes.extend(nodes.map(|node| (node, now)));
     }
 
     /// Records what the next plan needs from this one: blocked classes, reservations, fair-share usage, heartbeat
     /// requests, and the jobs that wait for those heartbeats.
-    pub fn planned(&mut self, state: &State, plan: &Plan, now: Mono) {
-        self.reserved(plan);
+    pub fn record_plan(&mut self, state: &State, plan: &Plan, now: Mono) {
+        self.record_reservations(plan);
         self.memory.recent_usage = plan.recent_usage.clone();
 
         // Requests and waits that continue keep their original start time.
@@ -242,13 +242,13 @@ impl Liveness {
 
     /// Records only a plan's blocked classes and reservations. Use it for a plan from a state that is not applied yet.
     /// Such a plan can backfill too, so its reservations must be remembered, or they would never become firm.
-    pub fn reserved(&mut self, plan: &Plan) {
+    pub fn record_reservations(&mut self, plan: &Plan) {
         self.memory.blocked = plan.blocked.clone();
         self.memory.reservations = Arc::clone(&plan.reservations);
     }
 
     /// Records where the next call of [`crate::provision()`] resumes.
-    pub fn provisioned(&mut self, provision: &Provision) {
+    pub fn record_provision(&mut self, provision: &Provision) {
         self.memory.provision_progress.clone_from(&provision.progress);
     }
 
@@ -350,7 +350,7 @@ impl Liveness {
         state: &State,
         worker: WorkerId,
         likely_extension: Option<Mono>,
-        change: impl FnMut(AttemptRef, &Live, &mut Lease),
+        change: impl FnMut(AttemptRef, &LiveAttempt, &mut Lease),
     ) {
         let Some(leases) = self.leases.get_mut(&worker) else { return };
 
@@ -368,7 +368,7 @@ impl Liveness {
 
 /// Whether an attempt's lease may be extended now. An attempt that must stop is extended only for its grace period,
 /// which starts at the first call that sees the request to stop.
-fn may_extend(state: &State, id: AttemptRef, live: &Live, lease: &mut Lease, now: Mono) -> bool {
+fn may_extend(state: &State, id: AttemptRef, live: &LiveAttempt, lease: &mut Lease, now: Mono) -> bool {
     if live.must_stop() {
         let grace_period_ms = state.spec(id.job).map_or(0, |spec| spec.grace_period_ms);
         if now >= lease.stop_seen.get_or_insert(now).plus(grace_period_ms) {

@@ -26,7 +26,7 @@ use std::{collections::BTreeSet, iter::Peekable};
 use hodei_state::{
     State,
     ids::Now,
-    index::queue::{Class, Order},
+    index::queue::{JobClass, QueuePosition},
     job::Job,
     registry::Capacity,
 };
@@ -38,7 +38,7 @@ use crate::memory::LeaderMemory;
 const MAX_CLASSES: usize = 10_000;
 
 /// A job in the queue.
-pub(crate) type QueueItem = (Order, Class);
+pub(crate) type QueueItem = (QueuePosition, JobClass);
 
 /// One walk through the queue. Each step costs O(log classes).
 pub(crate) struct QueueOrder<'a> {
@@ -61,7 +61,7 @@ impl<'a> QueueOrder<'a> {
         state: &'a State,
         memory: Option<&LeaderMemory>,
         now: Now,
-        is_skipped: impl Fn(Class) -> bool + 'a,
+        is_skipped: impl Fn(JobClass) -> bool + 'a,
     ) -> Self {
         let heads: Box<dyn Iterator<Item = QueueItem>> =
             Box::new(state.indexes().queue.heads().filter(move |(_, class)| !is_skipped(*class)));
@@ -155,6 +155,6 @@ pub(crate) fn is_behind_by_share(state: &State, memory: Option<&LeaderMemory>, n
     let Some(shares) = Shares::new(state, memory, now) else { return false };
     let own = state.queue_and_user(job);
     let heads = state.indexes().queue.heads().take(MAX_CLASSES).filter_map(|(order, _)| state.queued_job(order));
-    let mut others = heads.filter(|other| state.full_limit(other).is_none());
+    let mut others = heads.filter(|other| state.blocking_limit_of(other).is_none());
     others.any(|other| shares.goes_first((state.queue_and_user(other), &Capacity::default()), own))
 }

@@ -136,7 +136,7 @@ impl<'a> Shares<'a> {
     /// Like [`Self::goes_first`], assuming that `share_key` releases everything that it uses.
     pub(crate) fn goes_first_when_idle(&self, share_key: ShareKey, other: ShareKey) -> bool {
         let used = self.accounts(share_key).map(|account| self.used.get(&account).copied().unwrap_or_default());
-        let everything = used.iter().fold(Capacity::default(), |max, used| max.or_more(used));
+        let everything = used.iter().fold(Capacity::default(), |max, used| max.max_each(used));
         self.goes_first((share_key, &everything), other)
     }
 
@@ -175,7 +175,7 @@ fn accounts(state: &State, (queue, user): ShareKey) -> [Account; 3] {
 /// All accounts that are charged for a payer's jobs. This includes queues, users and teams that do not affect the order
 /// now, because they may get a weight later.
 fn charged_accounts(state: &State, payer: Payer) -> Vec<Account> {
-    let mut all = accounts(state, state.indexes().groups.party(payer)).to_vec();
+    let mut all = accounts(state, state.indexes().groups.share_key(payer)).to_vec();
     for group in [Some(payer.queue), payer.user, payer.team].into_iter().flatten().map(Account::Group) {
         if !all.contains(&group) {
             all.push(group);

@@ -21,9 +21,9 @@ use hodei_state::{
     MAX_AHEAD, State,
     array::Array,
     command::Command,
+    extensions::Extensions,
     ids::{JobId, Now, WorkerId},
     job::Job,
-    more::More,
     registry::{Capacity, Worker},
     score::Choice,
 };
@@ -70,7 +70,7 @@ pub(super) fn plan(cx: Context<'_>, placed: &BTreeSet<JobId>) -> Vec<Command> {
         let Some(job) = state.queued_job(item.0) else { continue };
         let Some(demand) = memory.demand(state, job).filter(|demand| !demand.unfit.awaits_check) else { continue };
         if placed.contains(&job.id) || preempts_for(state, job.id) {
-            walk.go_on(item);
+            walk.continue_class(item);
             continue;
         }
         if memory.awaits_source(state, job.id) || (demand.machines > 1 && !has_workers(cx, &demand)) {
@@ -80,7 +80,7 @@ pub(super) fn plan(cx: Context<'_>, placed: &BTreeSet<JobId>) -> Vec<Command> {
         // Jobs with limits, gangs and exclusive jobs are never assigned ahead, but later jobs must not overtake them.
         let is_never_ahead =
             state.limits_on(job).next().is_some() || demand.machines > 1 || demand.footprint.is_exclusive;
-        if is_never_ahead && state.full_limit(job).is_some() {
+        if is_never_ahead && state.blocking_limit_of(job).is_some() {
             // This job could not start on a free worker either, so overtaking it does no harm.
             continue;
         }
@@ -89,7 +89,7 @@ pub(super) fn plan(cx: Context<'_>, placed: &BTreeSet<JobId>) -> Vec<Command> {
         let tasks = state.array(job.id).map_or(1, Array::startable) as usize;
         commands.extend(iter::from_fn(|| assign(state, &mut workers, job, &demand, is_never_ahead)).take(tasks));
         if commands.len() > before {
-            walk.go_on(item);
+            walk.continue_class(item);
         } else {
             misses += 1;
         }
@@ -107,12 +107,13 @@ fn fast_worker<'a>(
 ) -> Option<FastWorker<'a>> {
     let ended = Some(short_jobs.recent(now.mono)).filter(|ended| *ended >= MIN_FINISHED_JOBS)?;
     let queued = worker.used.slots.saturating_sub(worker.capacity.slots);
-    let max_queued = ended.min(MAX_AHEAD).min(memory.waiting_room(worker));
+    let max_queued = ended.min(MAX_AHEAD).min(memory.queue_capacity(worker));
     let remaining = max_queued.checked_sub(queued).filter(|remaining| *remaining > 0)?;
 
     let per_job = split_evenly(&worker.used).filter(|per_job| *per_job == short_jobs.per_job)?;
 
-    if worker.free().holds(&per_job) || !memory.may_take_jobs(state, worker) || state.is_held_exclusively(worker.id) {
+    if worker.free().can_hold(&per_job) || !memory.may_take_jobs(state, worker) || state.is_held_exclusively(worker.id)
+    {
         return None;
     }
 
@@ -152,10 +153,10 @@ fn assign(
     let mut command = None;
     workers.retain(|_, fast| {
         let Candidate { worker, .. } = fast.candidate;
-        if command.is_some() || !worker.capacity.holds(&needed) || !fast.candidate.suits(demand) {
+        if command.is_some() || !worker.capacity.can_hold(&needed) || !fast.candidate.suits(demand) {
             return true;
         }
-        if job.avoid == Some(worker.id) || demand.unfit.has(worker.id) {
+        if job.avoid_worker == Some(worker.id) || demand.unfit.has(worker.id) {
             return true;
         }
 
@@ -169,10 +170,10 @@ fn assign(
         let choice = Choice { candidates: 1, score: fast.candidate.score(&state.weights(), demand) };
         let attempt = job.attempt.saturating_add(1);
         let on = worker.session_ref();
-        let more = More::default();
+        let extensions = Extensions::default();
         command = Some(match state.array(job.id) {
-            Some(_) => Command::StartTask { array: job.id, on, heartbeat, choice, ahead: true, more },
-            None => Command::AssignAhead { job: job.id, attempt, on, heartbeat, choice, more },
+            Some(_) => Command::StartTask { array: job.id, on, heartbeat, choice, ahead: true, extensions },
+            None => Command::AssignAhead { job: job.id, attempt, on, heartbeat, choice, extensions },
         });
         fast.remaining -= 1;
         fast.remaining > 0

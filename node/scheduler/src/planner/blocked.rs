@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 
 use hodei_state::{
     ids::{Millis, Mono, WorkerId},
-    index::queue::{Class, Order, Queue},
+    index::queue::{JobClass, Queue, QueuePosition},
     limit::LimitKey,
 };
 use imbl::{OrdMap, OrdSet};
@@ -35,9 +35,9 @@ const SUPPLY_CHECK_INTERVAL_MS: u64 = 2_000;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct BlockedClasses {
-    waiting: OrdMap<Class, BlockedJob>,
+    waiting: OrdMap<JobClass, BlockedJob>,
     /// Classes that did not fit in plans that ended early.
-    passed_over: OrdSet<Class>,
+    passed_over: OrdSet<JobClass>,
 }
 
 /// Why a job cannot start.
@@ -63,7 +63,7 @@ pub(crate) enum Supply {
 /// The first job of a class, which cannot start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct BlockedJob {
-    order: Order,
+    order: QueuePosition,
     blocked_at: Mono,
     /// The limits that the job has collected. It still waits for the last one, unless `needs_capacity` is set.
     pub(crate) limits: Vec<LimitKey>,
@@ -80,7 +80,7 @@ pub(crate) struct BlockedJob {
 }
 
 impl BlockedJob {
-    fn new(order: Order, now: Mono) -> Self {
+    fn new(order: QueuePosition, now: Mono) -> Self {
         Self {
             order,
             blocked_at: now,
@@ -142,7 +142,7 @@ impl BlockedJob {
 
 impl BlockedClasses {
     /// Whether this plan skips the class, because it did not fit in a previous plan that ended early.
-    pub(crate) fn is_passed_over(&self, class: Class) -> bool {
+    pub(crate) fn is_passed_over(&self, class: JobClass) -> bool {
         self.passed_over.contains(&class)
     }
 
@@ -172,10 +172,10 @@ impl BlockedClasses {
     }
 
     /// Prepares the records for the next plan. `unplaced` are the classes that did not fit in this one.
-    pub(crate) fn for_next_plan(mut self, queue: &Queue, unplaced: BTreeSet<Class>, ended_early: bool) -> Self {
+    pub(crate) fn for_next_plan(mut self, queue: &Queue, unplaced: BTreeSet<JobClass>, ended_early: bool) -> Self {
         // Records of jobs that have left the queue are harmless, so prune them in bulk, at amortized O(log n) each.
         if self.waiting.len() > 2 * queue.heads().len() {
-            let waits = |(class, waiting): &(Class, BlockedJob)| queue.head(*class) == Some(waiting.order);
+            let waits = |(class, waiting): &(JobClass, BlockedJob)| queue.head(*class) == Some(waiting.order);
             self.waiting = self.waiting.into_iter().filter(waits).collect();
         }
 

@@ -70,7 +70,7 @@ impl<'a> Candidate<'a> {
     }
 
     pub(crate) fn has_capacity(&self, demand: &Demand) -> bool {
-        self.free.holds(&demand.needed_on(self.worker))
+        self.free.can_hold(&demand.needed_on(self.worker))
     }
 
     pub(crate) fn score(&self, weights: &Weights, demand: &Demand) -> Score {
@@ -86,7 +86,7 @@ fn base_score(weights: &Weights, worker: &Worker, tenancy: &Tenancy, usage: Opti
     Score {
         affinity: if matches!(tenancy, Tenancy::Team { .. }) { team_bonus } else { 0 },
         load: weighted(weights.load, load),
-        reliability: weighted(weights.reliability, u64::from(worker.recent)),
+        reliability: weighted(weights.reliability, u64::from(worker.success_rate)),
         ..Score::default()
     }
 }

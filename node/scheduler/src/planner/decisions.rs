@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use hodei_state::{
     State,
     command::Command,
+    extensions::Extensions,
     gang::Assignment,
     ids::{JobId, WorkerId},
     index::groups::Payer,
     job::Job,
     limit::groups_of,
-    more::More,
     registry::Capacity,
 };
 
@@ -66,7 +66,7 @@ impl Decisions {
     pub(super) fn count(&mut self, cx: Context<'_>, request: &Request<'_>, workers: &[(WorkerId, Capacity)]) {
         let Request { job, precedence, .. } = request;
         self.limits.add(cx.state, job, 1);
-        let payer = Payer::of(groups_of(job.owner, cx.state.terms(job.id)));
+        let payer = Payer::of(groups_of(job.owner, cx.state.job_options(job.id)));
         let span = Span::planned(precedence.run_time.limit_ms, cx.now.stamp);
         for &(worker, needed) in workers {
             self.started.insert((worker, self.started.len()), PlannedAttempt { payer, span, needed });
@@ -74,11 +74,23 @@ impl Decisions {
     }
 
     /// Starts a job, or the next task of an array.
-    pub(super) fn assign(&mut self, state: &State, job: &Job, Assignment { on, heartbeat, choice }: Assignment) {
+    pub(super) fn assign(
+        &mut self,
+        state: &State,
+        job: &Job,
+        Assignment { session: on, heartbeat, choice }: Assignment,
+    ) {
         self.commands.push(match state.array(job.id) {
             Some(_) => {
                 *self.tasks.entry(job.id).or_default() += 1;
-                Command::StartTask { array: job.id, on, heartbeat, choice, ahead: false, more: More::default() }
+                Command::StartTask {
+                    array: job.id,
+                    on,
+                    heartbeat,
+                    choice,
+                    ahead: false,
+                    extensions: Extensions::default(),
+                }
             }
             None => Command::Assign { job: job.id, attempt: job.attempt.saturating_add(1), on, heartbeat, choice },
         });
@@ -86,7 +98,12 @@ impl Decisions {
 
     pub(super) fn start_round(&mut self, state: &State, gang: JobId, members: Vec<Assignment>) {
         self.tasks.insert(gang, 1);
-        self.commands.push(Command::StartRound { gang, round: state.next_round(gang), members, more: More::default() });
+        self.commands.push(Command::StartRound {
+            gang,
+            round: state.next_round(gang),
+            members,
+            extensions: Extensions::default(),
+        });
     }
 
     /// The jobs that the plan assigns, or for which it preempts.

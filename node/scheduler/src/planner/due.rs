@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use hodei_state::{
     command::Command,
+    extensions::Extensions,
     ids::{JobId, Millis, WorkerId},
-    more::More,
 };
 
 use super::{Plan, Planner, ahead, decisions::MAX_COMMANDS, preemption::preempts_for};
@@ -54,8 +54,8 @@ impl Planner<'_> {
         };
 
         let jobs: Vec<_> = late.into_iter().filter(|job| !will_start(job) && !is_checked(job)).collect();
-        let more = More::default().with(Command::TOO_LATE, &true);
-        (!jobs.is_empty()).then_some(Command::FailJobs { jobs, message: String::new(), more })
+        let extensions = Extensions::default().with(Command::TOO_LATE, &true);
+        (!jobs.is_empty()).then_some(Command::FailJobs { jobs, message: String::new(), extensions })
     }
 
     /// The jobs that the plan assigns, for which it preempts, or that wait for a better worker.
@@ -88,13 +88,16 @@ impl Planner<'_> {
         commands.extend(self.overdue_drains());
         commands.extend(self.expired_set_asides());
         let stopping = state.indexes().stopping.iter().take(MAX_STOPPING);
-        commands.extend(stopping.map(|array| Command::CancelTasks { array: *array, more: More::default() }));
+        commands
+            .extend(stopping.map(|array| Command::CancelTasks { array: *array, extensions: Extensions::default() }));
         commands.extend(self.unfinished_replacement());
 
         if !admitted.is_empty() {
-            commands.push(Command::SettleNeeds { more: More::default().with(Command::ADMIT, &admitted) });
+            commands.push(Command::SettleDependencies {
+                extensions: Extensions::default().with(Command::ADMIT, &admitted),
+            });
         } else if state.is_unsettled() {
-            commands.push(Command::SettleNeeds { more: More::default() });
+            commands.push(Command::SettleDependencies { extensions: Extensions::default() });
         }
 
         Plan {

@@ -105,7 +105,9 @@ impl<'a> Fleet<'a> {
             cx,
             weights,
             with_free_slot: candidates.len(),
-            largest: candidates.iter().fold(Capacity::default(), |largest, candidate| largest.or_more(&candidate.free)),
+            largest: candidates
+                .iter()
+                .fold(Capacity::default(), |largest, candidate| largest.max_each(&candidate.free)),
             candidates,
             rankings: BTreeMap::new(),
             assigned: Vec::new(),
@@ -131,8 +133,8 @@ impl<'a> Fleet<'a> {
     /// The workers on which a job would run.
     pub(super) fn workers_of(&self, placement: &Placement) -> Vec<WorkerId> {
         match placement {
-            Placement::On(_, assignment) => vec![assignment.on.worker],
-            Placement::Round(members) => members.iter().map(|(_, member)| member.on.worker).collect(),
+            Placement::On(_, assignment) => vec![assignment.session.worker],
+            Placement::Round(members) => members.iter().map(|(_, member)| member.session.worker).collect(),
             Placement::AwaitBetter { better, fallback } => {
                 vec![self.candidates[*better].worker.id, self.candidates[*fallback].worker.id]
             }
@@ -142,7 +144,7 @@ impl<'a> Fleet<'a> {
 
     pub(super) fn choose(&mut self, request: &Request<'_>, reserved: &Reservations) -> Placement {
         let demand = &request.demand;
-        if self.with_free_slot == 0 || !self.largest.holds(&demand.requested()) {
+        if self.with_free_slot == 0 || !self.largest.can_hold(&demand.requested()) {
             return Placement::NO_CAPACITY;
         }
 
@@ -182,7 +184,7 @@ impl<'a> Fleet<'a> {
                 self.probes += 1;
                 continue;
             };
-            if job.avoid != Some(assignment.on.worker) {
+            if job.avoid_worker != Some(assignment.session.worker) {
                 return match self.better(ranking, request, reserved, index) {
                     Some(better) => Placement::AwaitBetter { better, fallback: index },
                     None => Placement::On(index, assignment),
@@ -195,7 +197,7 @@ impl<'a> Fleet<'a> {
         let stale = ranking.stale.iter().map(|index| self.candidates[*index].worker);
         self.heartbeats.asked.extend(stale.clone().map(|worker| worker.id));
         let fits_after_heartbeat = stale
-            .filter(|worker| job.avoid != Some(worker.id) && !demand.unfit.has(worker.id))
+            .filter(|worker| job.avoid_worker != Some(worker.id) && !demand.unfit.has(worker.id))
             .any(|worker| self.cx.memory.may_answer(worker, &demand.spec, self.cx.now.mono));
 
         match on_avoided {
@@ -214,7 +216,7 @@ impl<'a> Fleet<'a> {
         let candidate = &self.candidates[index];
         let heartbeat = candidate.fresh_heartbeat(&demand.spec)?;
         let choice = ranking.choice(candidate, &self.weights, demand);
-        Some(Assignment { on: candidate.worker.session_ref(), heartbeat, choice })
+        Some(Assignment { session: candidate.worker.session_ref(), heartbeat, choice })
     }
 
     /// Whether the job suits the candidate, and fits beside the capacity that is reserved there for jobs ahead.
@@ -229,7 +231,8 @@ impl<'a> Fleet<'a> {
         // Check `suits` again, because different requirements share a ranking if their hashes collide.
         candidate.suits(demand)
             && !demand.unfit.has(worker.id)
-            && (reserved.is_empty() || reserved.left(worker.id, *free, *precedence).holds(&demand.needed_on(worker)))
+            && (reserved.is_empty()
+                || reserved.usable_capacity(worker.id, *free, *precedence).can_hold(&demand.needed_on(worker)))
     }
 
     /// A worker that scores better for the job than the candidate `than`, but must send a heartbeat first.
@@ -243,7 +246,7 @@ impl<'a> Fleet<'a> {
         let job = request.job;
         self.cx.memory.may_await_better_until(job.id, self.cx.now.mono)?;
         let serves = |index: &usize| {
-            job.avoid != Some(self.candidates[*index].worker.id) && self.can_take(*index, request, reserved)
+            job.avoid_worker != Some(self.candidates[*index].worker.id) && self.can_take(*index, request, reserved)
         };
         let better = ranking.better(than).find(serves)?;
 

@@ -26,7 +26,7 @@ impl Fleet<'_> {
         self.probes += with_capacity;
 
         let worker = |index: usize| self.candidates[index].worker;
-        let is_avoided = |index: &usize| job.avoid == Some(worker(*index).id);
+        let is_avoided = |index: &usize| job.avoid_worker == Some(worker(*index).id);
         let can_take = |index: &usize| self.can_take(*index, request, reserved);
 
         // Select one spare candidate, which replaces the worker on which the gang has just failed.
@@ -34,7 +34,7 @@ impl Fleet<'_> {
         best.sort_by_key(is_avoided);
         best.truncate(machines);
         // Order the ranks by address, because programs assume that the first host of a sorted list is rank 0.
-        best.sort_by(|a, b| fit::order(worker(*a).address(), worker(*b).address()));
+        best.sort_by(|a, b| fit::compare(worker(*a).address(), worker(*b).address()));
 
         // Use the avoided worker only if no other suitable worker is about to send a heartbeat.
         let uses_avoided = best.iter().any(is_avoided);

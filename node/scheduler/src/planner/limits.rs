@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use hodei_state::{
     State,
     job::Job,
-    limit::{Bound, LimitKey},
+    limit::{LimitBound, LimitKey},
 };
 
 /// The amount of each limit that the jobs started by this plan use.
@@ -19,8 +19,12 @@ impl PlannedUsage {
     }
 
     /// The limits that apply to a job, each with the amount that is still free.
-    pub(crate) fn free_for<'a>(&'a self, state: &'a State, job: &'a Job) -> impl Iterator<Item = (Bound, u64)> + 'a {
-        state.limits_on(job).map(|bound| (bound, self.free(state, bound.key, bound.most)))
+    pub(crate) fn free_for<'a>(
+        &'a self,
+        state: &'a State,
+        job: &'a Job,
+    ) -> impl Iterator<Item = (LimitBound, u64)> + 'a {
+        state.limits_on(job).map(|bound| (bound, self.free(state, bound.key, bound.max)))
     }
 
     /// How much of a limit is still free.
@@ -41,14 +45,14 @@ impl PlannedUsage {
     pub(crate) fn add(&mut self, state: &State, job: &Job, jobs: u32) {
         for bound in state.limits_on(job) {
             let planned = self.0.entry(bound.key).or_default();
-            *planned = planned.saturating_add(bound.takes.saturating_mul(jobs.into()));
+            *planned = planned.saturating_add(bound.max_used.saturating_mul(jobs.into()));
         }
     }
 }
 
 /// How many copies of a job can start, given the amount that is left of each of its limits.
-pub(crate) fn start_count(left: impl Iterator<Item = (Bound, u64)>) -> u32 {
+pub(crate) fn start_count(left: impl Iterator<Item = (LimitBound, u64)>) -> u32 {
     let start_count =
-        |(bound, left): (Bound, u64)| left.checked_sub(bound.needed).map_or(0, |rest| 1 + rest / bound.takes);
+        |(bound, left): (LimitBound, u64)| left.checked_sub(bound.needed).map_or(0, |rest| 1 + rest / bound.max_used);
     left.filter_map(|bound| u32::try_from(start_count(bound)).ok()).min().unwrap_or(u32::MAX)
 }

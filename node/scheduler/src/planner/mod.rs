@@ -92,7 +92,7 @@ use crate::{
     order::{QueueItem, QueueOrder, usage::RecentUsage},
 };
 
-/// Computes a plan. Pass it to [`Liveness::planned`]. Call this again when its commands are applied, or when jobs or
+/// Computes a plan. Pass it to [`Liveness::record_plan`]. Call this again when its commands are applied, or when jobs or
 /// workers have changed.
 #[must_use]
 pub fn plan(state: &State, liveness: &Liveness, now: Now) -> Plan {

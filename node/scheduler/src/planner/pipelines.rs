@@ -12,10 +12,10 @@ use std::{cmp::Reverse, collections::BTreeMap};
 use hodei_state::{
     State,
     command::Command,
-    ids::{PipelineId, Position},
-    index::queue::Order,
+    extensions::Extensions,
+    ids::{LogPosition, PipelineId},
+    index::queue::QueuePosition,
     limit::{Group, Measure},
-    more::More,
     pipeline::{LimitDemand, SCHEDULED_PIPELINES_LEVEL},
 };
 
@@ -25,17 +25,18 @@ use super::Planner;
 const MAX_ADMITTED: usize = 1_000;
 
 /// The waiting pipelines that are first in line for all of their limits, with their queue positions.
-fn eligible_pipelines(state: &State) -> impl Iterator<Item = (&LimitDemand, Order, PipelineId)> {
+fn eligible_pipelines(state: &State) -> impl Iterator<Item = (&LimitDemand, QueuePosition, PipelineId)> {
     let is_scheduled = state.feature_level() >= SCHEDULED_PIPELINES_LEVEL;
-    let pipelines = is_scheduled.then(|| state.indexes().admission.in_turn()).into_iter().flatten();
-    pipelines.map(|(demand, (index, offset), id): (_, Position, _)| (demand, (Reverse(0), index, offset), id))
+    let pipelines = is_scheduled.then(|| state.indexes().admission.eligible()).into_iter().flatten();
+    pipelines.map(|(demand, (index, offset), id): (_, LogPosition, _)| (demand, (Reverse(0), index, offset), id))
 }
 
 /// The limits that pipelines claim, each with the queue position of its pipeline.
-pub(super) fn claims(state: &State) -> BTreeMap<Group, Order> {
+pub(super) fn claims(state: &State) -> BTreeMap<Group, QueuePosition> {
     let groups = &state.indexes().groups;
     let will_have_slot = |limit: &Group| {
-        groups.has_free_slot(*limit) || (groups.most(*limit) != Some(0) && !state.indexes().admission.is_held(*limit))
+        groups.has_free_slot(*limit)
+            || (groups.max_jobs(*limit) != Some(0) && !state.indexes().admission.is_held(*limit))
     };
     let claiming = eligible_pipelines(state).filter(|(demand, ..)| demand.own.iter().all(will_have_slot));
     claiming.flat_map(|(demand, order, _)| demand.own.iter().map(move |limit| (*limit, order))).collect()
@@ -49,10 +50,10 @@ impl Planner<'_> {
             self.waitlist.settle(&self.decisions);
         }
 
-        let has_slot = |limit: Group, order: Order| {
+        let has_slot = |limit: Group, order: QueuePosition| {
             let key = (limit, Measure::Jobs);
-            let free = state.indexes().groups.most(limit).map(|max| self.decisions.limits.free(state, key, max));
-            free.is_none_or(|free| free > self.waitlist.reserved.before(key, order))
+            let free = state.indexes().groups.max_jobs(limit).map(|max| self.decisions.limits.free(state, key, max));
+            free.is_none_or(|free| free > self.waitlist.reserved.reserved_before(key, order))
         };
         let admitted = eligible_pipelines(state)
             .filter(|(demand, order, _)| demand.own.iter().all(|limit| has_slot(*limit, *order)));
@@ -63,8 +64,8 @@ impl Planner<'_> {
     pub(super) fn unfinished_replacement(&self) -> Option<Command> {
         let state = self.cx.state;
         let mut replaced = state.indexes().admission.replaced.iter().filter_map(|id| state.pipeline(*id));
-        let pipeline = replaced.find(|pipeline| !state.to_cancel(pipeline, false, 1).is_empty())?.id;
+        let pipeline = replaced.find(|pipeline| !state.jobs_to_cancel(pipeline, false, 1).is_empty())?.id;
         let reason = "its pipeline was cancelled or replaced".to_owned();
-        Some(Command::CancelPipeline { pipeline, reason, more: More::default() })
+        Some(Command::CancelPipeline { pipeline, reason, extensions: Extensions::default() })
     }
 }

@@ -55,7 +55,7 @@ pub(super) struct Preemption {
 
 impl Preemption {
     pub(super) fn is_possible(&self, state: &State) -> bool {
-        self.served < MAX_PREEMPTIONS && !state.indexes().victims.is_empty()
+        self.served < MAX_PREEMPTIONS && !state.indexes().preemptible.is_empty()
     }
 
     /// Whether any attempt could be preempted for this job. A gang preempts nothing.
@@ -63,7 +63,7 @@ impl Preemption {
         let has_lower_priority = |(priority, _): &(i32, _)| *priority < demand.spec.priority;
         demand.machines == 1
             && self.is_possible(cx.state)
-            && cx.state.indexes().victims.get_min().is_some_and(has_lower_priority)
+            && cx.state.indexes().preemptible.get_min().is_some_and(has_lower_priority)
     }
 
     /// Remembers a job that did not fit, if fair share applies and the job could use preempted capacity.
@@ -107,11 +107,11 @@ impl Preemption {
         // Exclude the workers that the job cannot use, and those whose freed capacity a rival would take.
         let capacity_on = |worker: &Worker| {
             let free = fleet.free_on(worker);
-            let freed = free.or_more(&demand.needed_on(worker));
+            let freed = free.max_each(&demand.needed_on(worker));
             let is_contested = self.rivals.iter().any(|(share_key, rival)| {
                 Some(*share_key) != precedence.share_key
                     && rival.accepts(state, worker, now.stamp)
-                    && freed.holds(&rival.needed_on(worker))
+                    && freed.can_hold(&rival.needed_on(worker))
             });
             let may_take = memory.may_take_jobs(state, worker) && demand.accepts(state, worker, now.stamp);
             (may_take && !is_contested).then(|| (free, reserved.on_worker(worker, *precedence)))
@@ -147,7 +147,7 @@ struct Victims {
 impl Victims {
     fn new(state: &State) -> Self {
         let mut victims = Self::default();
-        for &(priority, (worker, job, attempt)) in state.indexes().victims.iter().take(MAX_VICTIMS) {
+        for &(priority, (worker, job, attempt)) in state.indexes().preemptible.iter().take(MAX_VICTIMS) {
             let (Some(row), Some(spec), Some(attempt)) = (state.job(job), state.spec(job), state.attempt(job, attempt))
             else {
                 continue;
@@ -158,7 +158,7 @@ impl Victims {
                     machines: state.machines(job),
                     assigned_at: attempt.assigned_at,
                     attempt: attempt.id,
-                    holds: state.needed_on(job, &spec, worker),
+                    holds: state.footprint_on(job, &spec, worker),
                     share_key: state.queue_and_user(row),
                     taken: false,
                 };
@@ -192,22 +192,22 @@ impl Victims {
     ) -> Option<(WorkerId, Vec<AttemptRef>, Capacity)> {
         // A job that must start immediately, or has missed its start deadline, would fail before the victims have
         // stopped.
-        let must_start_now = state.terms(job.id).is_some_and(|terms| terms.start_within() == Some(0));
-        if (must_start_now && job.attempt == 0 && job.started_at.is_none()) || state.had_to_start(job) {
+        let must_start_now = state.job_options(job.id).is_some_and(|terms| terms.start_within() == Some(0));
+        if (must_start_now && job.attempt == 0 && job.started_at.is_none()) || state.missed_start_deadline(job) {
             return None;
         }
 
         // Select victims on each worker, then take the worker with the lowest victim priority and the fewest victims.
         let spec = &demand.spec;
         let workers = self.by_worker.iter().filter_map(|(id, victims)| Some((state.worker(*id)?, victims)));
-        let eligible = workers.filter(|(worker, _)| job.avoid != Some(worker.id));
+        let eligible = workers.filter(|(worker, _)| job.avoid_worker != Some(worker.id));
         let choices = eligible.filter_map(|(worker, victims)| {
             let (free, reserved) = capacity_on(worker)?;
             let may_preempt = |victim: &Victim| {
                 victim.priority < spec.priority && !victim.taken && !is_spared(victim.share_key, &victim.holds)
             };
             let needed = demand.needed_on(worker);
-            let chosen = select_victims(victims, may_preempt, free, |free| free.minus(&reserved).holds(&needed))?;
+            let chosen = select_victims(victims, may_preempt, free, |free| free.minus(&reserved).can_hold(&needed))?;
             let highest_priority = chosen.iter().map(|index| victims[*index].priority).max()?;
             let ended: u32 = chosen.iter().map(|index| victims[*index].machines).sum();
             Some(((highest_priority, ended, worker.id), chosen))

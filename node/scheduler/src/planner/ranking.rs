@@ -55,7 +55,9 @@ impl Ranking {
             if let Some(score) = self.scores[index].take() {
                 self.best.remove(&(Reverse(score), index));
                 self.awaited.remove(&(Reverse(score), index));
-                if candidates[index].has_capacity(demand) && candidates[index].tenancy.bar(&demand.tenant).is_none() {
+                if candidates[index].has_capacity(demand)
+                    && candidates[index].tenancy.restriction(&demand.tenant).is_none()
+                {
                     self.insert(index, &candidates[index], weights, demand);
                 }
             }

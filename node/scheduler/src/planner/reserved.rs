@@ -28,14 +28,14 @@ use std::{
 use hodei_state::{
     State,
     footprint::Footprint,
-    gang::Cause,
+    gang::RoundCause,
     ids::{JobId, Millis, Now, WorkerId},
     index::{
         position,
-        queue::{Class, Order, class_of},
+        queue::{JobClass, QueuePosition, class_of},
     },
     job::{Attempt, Job, JobState},
-    limit::{Bound, FullLimit, Group, LimitKey, Measure},
+    limit::{BlockingLimit, Group, LimitBound, LimitKey, Measure},
     registry::{Capacity, Worker},
     spec::defaults::BACKOFF_MAX_MS,
 };
@@ -60,7 +60,7 @@ const MAX_PER_LIMIT: usize = 32;
 pub(crate) struct Precedence {
     /// `None` for a spec that is not submitted.
     pub(crate) job: Option<JobId>,
-    pub(crate) order: Order,
+    pub(crate) order: QueuePosition,
     /// `None` unless fair share is enabled.
     pub(crate) share_key: Option<ShareKey>,
     pub(crate) run_time: RunTime,
@@ -68,7 +68,7 @@ pub(crate) struct Precedence {
 
 impl Precedence {
     /// A job's precedence with an unknown run time, so the job backfills only on capacity that it could keep forever.
-    pub(crate) fn of(state: &State, job: &Job, order: Order) -> Self {
+    pub(crate) fn of(state: &State, job: &Job, order: QueuePosition) -> Self {
         let share_key = state.indexes().groups.has_weights().then(|| state.queue_and_user(job));
         Self { job: Some(job.id), order, share_key, run_time: RunTime::default() }
     }
@@ -98,7 +98,7 @@ pub(crate) enum Overtaking {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Reservation {
     pub(crate) job: JobId,
-    pub(crate) class: Class,
+    pub(crate) class: JobClass,
     pub(crate) precedence: Precedence,
     /// What the job needs on each worker.
     pub(crate) footprint: Footprint,
@@ -108,7 +108,7 @@ pub(crate) struct Reservation {
     /// All workers from which `workers` were chosen, sorted by id.
     pub(crate) eligible: Arc<[WorkerId]>,
     /// The reserved limits, each with the amount that is withheld from later jobs.
-    pub(crate) limits: Vec<(Bound, u64)>,
+    pub(crate) limits: Vec<(LimitBound, u64)>,
     pub(crate) expected_start: Option<Millis>,
     pub(crate) overtaking: Overtaking,
     pub(crate) is_guaranteed: bool,
@@ -120,7 +120,7 @@ pub(crate) struct Reservation {
 
 impl Reservation {
     /// Creates a reservation without workers or limits.
-    pub(crate) fn new(job: JobId, class: Class, precedence: Precedence, footprint: Footprint) -> Self {
+    pub(crate) fn new(job: JobId, class: JobClass, precedence: Precedence, footprint: Footprint) -> Self {
         Self {
             job,
             class,
@@ -141,9 +141,9 @@ impl Reservation {
     /// get that capacity, so only the rest is withheld from what is free now.
     pub(crate) fn guaranteed(state: &State, job: &Job, workers: &[WorkerId], releasing: &Capacity) -> Option<Self> {
         let spec = state.spec(job.id)?;
-        let footprint = Footprint::of(&spec, state.terms(job.id));
-        let precedence = Precedence::of(state, job, state.order(job, &spec));
-        let withheld = |worker| state.needed_on(job.id, &spec, worker).minus(releasing);
+        let footprint = Footprint::of(&spec, state.job_options(job.id));
+        let precedence = Precedence::of(state, job, state.queue_position(job, &spec));
+        let withheld = |worker| state.footprint_on(job.id, &spec, worker).minus(releasing);
         let workers: BTreeMap<_, _> = workers.iter().map(|worker| (*worker, withheld(*worker))).collect();
 
         Some(Self {
@@ -152,7 +152,7 @@ impl Reservation {
             limits: state.limits_on(job).map(|bound| (bound, bound.needed)).collect(),
             is_guaranteed: true,
             outranks_shares: true,
-            ..Self::new(job.id, class_of(&spec, job.owner, state.terms(job.id)), precedence, footprint)
+            ..Self::new(job.id, class_of(&spec, job.owner, state.job_options(job.id)), precedence, footprint)
         })
     }
 
@@ -160,12 +160,13 @@ impl Reservation {
     /// of the members that have already ended, except members that were declined, evicted or lost.
     fn stopping(state: &State, gang: JobId) -> Option<Self> {
         let is_stopping =
-            state.array(gang)?.tasks.live > 0 && state.round(gang).any(|attempt| attempt.taken_back.is_some());
+            state.array(gang)?.tasks.live > 0 && state.round(gang).any(|attempt| attempt.eviction.is_some());
         if !is_stopping {
             return None;
         }
 
-        let ended = state.round(gang).filter(|attempt| !attempt.is_live() && Cause::of(attempt) > Cause::Lost);
+        let ended =
+            state.round(gang).filter(|attempt| !attempt.is_live() && RoundCause::of(attempt) > RoundCause::Lost);
         let workers: Vec<_> = ended.map(|attempt| attempt.worker).collect();
 
         let on_workers = Self::guaranteed(state, state.job(gang)?, &workers, &Capacity::default())?;
@@ -221,7 +222,7 @@ impl Reservation {
         };
         let is_queued = state.indexes().queue.contains(self.class, self.precedence.order);
         let job = state.job(self.job).filter(|job| is_queued || is_due(job))?;
-        if !self.workers.is_empty() && state.full_limit(job).is_some() {
+        if !self.workers.is_empty() && state.blocking_limit_of(job).is_some() {
             return None;
         }
 
@@ -254,7 +255,7 @@ pub(crate) struct Reservations {
     by_job: BTreeMap<JobId, usize>,
     by_resource: BTreeSet<(Resource, usize)>,
     /// The limits in which a pipeline claims a slot, with the pipeline's queue position.
-    claims: BTreeMap<Group, Order>,
+    claims: BTreeMap<Group, QueuePosition>,
     estimates: Estimates,
     now: Millis,
 }
@@ -306,13 +307,14 @@ impl Reservations {
         let mut releasing: BTreeMap<(JobId, WorkerId), Capacity> = BTreeMap::new();
         for &(for_job, (worker, victim, _)) in &state.indexes().preempted {
             let holds =
-                state.spec(victim).map_or_else(Capacity::default, |spec| state.needed_on(victim, &spec, worker));
+                state.spec(victim).map_or_else(Capacity::default, |spec| state.footprint_on(victim, &spec, worker));
             let sum = releasing.entry((for_job, worker)).or_default();
             *sum = sum.plus(&holds);
         }
 
-        let may_start =
-            |job: &&Job| job.state == JobState::Pending && state.hold(job).is_none() && state.full_limit(job).is_none();
+        let may_start = |job: &&Job| {
+            job.state == JobState::Pending && state.hold(job).is_none() && state.blocking_limit_of(job).is_none()
+        };
         for ((job, worker), releasing) in releasing {
             let job = state.job(job).filter(may_start);
             if let Some(reservation) = job.and_then(|job| Reservation::guaranteed(state, job, &[worker], &releasing)) {
@@ -339,14 +341,18 @@ impl Reservations {
         }
 
         // A declined gang reserves nothing, because it may be declined forever.
-        let has_run = state.round(gang).all(|attempt| !attempt.is_live() && Cause::of(attempt) != Cause::Declined);
-        if !has_run || state.hold(job).is_some() || state.full_limit(job).is_some() || memory.awaits_source(state, gang)
+        let has_run =
+            state.round(gang).all(|attempt| !attempt.is_live() && RoundCause::of(attempt) != RoundCause::Declined);
+        if !has_run
+            || state.hold(job).is_some()
+            || state.blocking_limit_of(job).is_some()
+            || memory.awaits_source(state, gang)
         {
             return None;
         }
 
         let demand = memory.demand(state, job)?;
-        let precedence = Precedence::of(state, job, state.order(job, &demand.spec));
+        let precedence = Precedence::of(state, job, state.queue_position(job, &demand.spec));
         let cx = Context { state, memory, now };
         let earliest = |workers| {
             Forecast::new(cx, &demand, workers, None, &Decisions::default()).earliest(Ends::Expected, Ends::Expected)
@@ -410,7 +416,7 @@ impl Reservations {
     }
 
     /// A job's precedence. Its run time is estimated only if there are reservations, because that decodes the spec.
-    pub(crate) fn precedence(&self, state: &State, job: &Job, order: Order) -> Precedence {
+    pub(crate) fn precedence(&self, state: &State, job: &Job, order: QueuePosition) -> Precedence {
         let spec = (!self.is_empty()).then(|| state.spec(job.id)).flatten();
         let run_time = spec.map(|spec| self.estimates.of(state, job, &spec)).unwrap_or_default();
         Precedence { run_time, ..Precedence::of(state, job, order) }
@@ -428,7 +434,7 @@ impl Reservations {
     }
 
     /// The part of a worker's free capacity that a job may use.
-    pub(crate) fn left(&self, worker: WorkerId, free: Capacity, precedence: Precedence) -> Capacity {
+    pub(crate) fn usable_capacity(&self, worker: WorkerId, free: Capacity, precedence: Precedence) -> Capacity {
         let withheld = self
             .binding(Resource::Worker(worker), precedence)
             .filter_map(|reservation| reservation.workers.get(&worker));
@@ -436,13 +442,18 @@ impl Reservations {
     }
 
     /// The jobs whose reservations on a worker bind this job.
-    pub(crate) fn for_jobs(&self, worker: WorkerId, precedence: Precedence) -> impl Iterator<Item = JobId> {
+    pub(crate) fn binding_jobs(&self, worker: WorkerId, precedence: Precedence) -> impl Iterator<Item = JobId> {
         self.binding(Resource::Worker(worker), precedence).map(|reservation| reservation.job)
     }
 
     /// The part of a limit's `free` amount that a job may use. If a reservation binds the job, the largest amount that
     /// the job might use must fit, not only the amount that it needs.
-    pub(crate) fn left_of(&self, Bound { key, needed, takes, .. }: Bound, free: u64, precedence: Precedence) -> u64 {
+    pub(crate) fn usable_amount(
+        &self,
+        LimitBound { key, needed, max_used: takes, .. }: LimitBound,
+        free: u64,
+        precedence: Precedence,
+    ) -> u64 {
         let free = free.saturating_sub(self.is_claimed(key, precedence).into());
         let withheld = self
             .binding(Resource::Limit(key), precedence)
@@ -462,7 +473,7 @@ impl Reservations {
     }
 
     /// How much of a limit is reserved for jobs before this queue position.
-    pub(crate) fn before(&self, limit: LimitKey, order: Order) -> u64 {
+    pub(crate) fn reserved_before(&self, limit: LimitKey, order: QueuePosition) -> u64 {
         let numbers = self.by_resource.range((Resource::Limit(limit), 0)..=(Resource::Limit(limit), usize::MAX));
         let all = numbers.filter_map(|(_, number)| self.all.get(number));
         all.filter(|reservation| reservation.precedence.order < order)
@@ -471,20 +482,22 @@ impl Reservations {
     }
 
     /// The first limit that blocks a job, because too much of it is used or reserved.
-    pub(crate) fn full_limit(&self, state: &State, job: &Job, order: Order) -> Option<FullLimit> {
+    pub(crate) fn blocking_limit(&self, state: &State, job: &Job, order: QueuePosition) -> Option<BlockingLimit> {
         self.blocking_limit_at(state, job, self.precedence(state, job, order))
     }
 
-    pub(crate) fn blocking_limit_at(&self, state: &State, job: &Job, precedence: Precedence) -> Option<FullLimit> {
-        state.full_limit(job).or_else(|| state.first_limit(job, |bound, free| self.left_of(bound, free, precedence)))
+    pub(crate) fn blocking_limit_at(&self, state: &State, job: &Job, precedence: Precedence) -> Option<BlockingLimit> {
+        state
+            .blocking_limit_of(job)
+            .or_else(|| state.blocking_limit_with(job, |bound, free| self.usable_amount(bound, free, precedence)))
     }
 
     /// Whether the job may reserve a limit: together with the reservations ahead, it must not exceed the maximum.
-    pub(crate) fn can_reserve(&self, bound: Bound, precedence: Precedence) -> bool {
-        let Bound { key, needed, .. } = bound;
+    pub(crate) fn can_reserve(&self, bound: LimitBound, precedence: Precedence) -> bool {
+        let LimitBound { key, needed, .. } = bound;
         let ahead = || self.ahead(Resource::Limit(key), precedence);
         ahead().count() < MAX_PER_LIMIT
-            && ahead().fold(needed, |sum, reservation| sum.saturating_add(reservation.needed_of(key))) <= bound.most
+            && ahead().fold(needed, |sum, reservation| sum.saturating_add(reservation.needed_of(key))) <= bound.max
     }
 
     /// Whether a job ahead has a reservation on this limit.

@@ -190,7 +190,7 @@ impl<'a> Planner<'a> {
         tasks = tasks.min(self.waitlist.allowed_starts(job, precedence, &self.decisions));
 
         while let Placement::On(index, assignment) = placement {
-            self.record_start(request, [assignment.on.worker].into_iter());
+            self.record_start(request, [assignment.session.worker].into_iter());
             self.fleet.take(index, &request.demand);
             self.decisions.assign(self.cx.state, job, assignment);
 

@@ -5,14 +5,14 @@ use std::borrow::Cow;
 use hodei_state::{
     State, fit,
     ids::{Millis, WorkerId},
-    provider::{MadeWorker, Pool},
+    provider::{Pool, ProvisionedWorker},
     registry::{Capacity, Worker, WorkerState},
     tenancy::Tenancy,
 };
 
 use super::{
     orders,
-    prospect::{PredictedWorker, predict_worker},
+    prediction::{PredictedWorker, predict_worker},
 };
 use crate::demand::{Demand, Purpose};
 
@@ -31,7 +31,7 @@ pub(super) struct Offer<'a> {
 pub(super) struct AvailableWorker<'a> {
     pub(super) worker: Cow<'a, Worker>,
     /// `None` if the worker was not provisioned, or if this call orders it.
-    pub(super) provisioned: Option<&'a MadeWorker>,
+    pub(super) provisioned: Option<&'a ProvisionedWorker>,
     /// `None` if the worker belongs to no pool.
     pool: Option<&'a Pool>,
     /// The image that a job must request to run on the worker.
@@ -51,11 +51,12 @@ impl<'a> AvailableWorker<'a> {
         worker: Cow<'a, Worker>,
         tenancy: Tenancy,
         pool: Option<&'a Pool>,
-        provisioned: Option<&'a MadeWorker>,
+        provisioned: Option<&'a ProvisionedWorker>,
     ) -> Self {
         let image = provisioned.and_then(|provisioned| provisioned.image.clone());
         let ordered = provisioned.map(|provisioned| provisioned.size).unwrap_or_default();
-        let jobs_left = provisioned.map_or(u64::MAX, |provisioned| jobs_left(provisioned.jobs, provisioned.assigned));
+        let jobs_left =
+            provisioned.map_or(u64::MAX, |provisioned| jobs_left(provisioned.max_jobs, provisioned.assigned));
         Self {
             free: worker.free(),
             worker,
@@ -72,7 +73,7 @@ impl<'a> AvailableWorker<'a> {
     pub(super) fn expected(
         PredictedWorker { worker, tenancy, max_timeout_ms }: PredictedWorker,
         pool: &'a Pool,
-        provisioned: Option<&'a MadeWorker>,
+        provisioned: Option<&'a ProvisionedWorker>,
     ) -> Self {
         Self { max_timeout_ms, ..Self::new(Cow::Owned(worker), tenancy, Some(pool), provisioned) }
     }
@@ -108,7 +109,7 @@ impl<'a> AvailableWorker<'a> {
     fn is_ruled_out(&self, state: &State, demand: &Demand, now: Millis) -> bool {
         let Some(pool) = self.ordered_from() else { return false };
         let provider = self.worker.provider.as_ref().and_then(|name| state.provider(name));
-        let ordered_at = self.provisioned.map_or(now, |provisioned| provisioned.wanted_at);
+        let ordered_at = self.provisioned.map_or(now, |provisioned| provisioned.ordered_at);
         provider.is_some_and(|provider| orders::is_ruled_out(state, pool, provider, self.ordered, demand, ordered_at))
     }
 
@@ -117,7 +118,7 @@ impl<'a> AvailableWorker<'a> {
         let needed = &demand.needed_on(&self.worker);
         self.tenancy.serve(&demand.tenant);
 
-        let count = self.free.times(needed).min(self.jobs_left).min(jobs);
+        let count = self.free.fit_count(needed).min(self.jobs_left).min(jobs);
         for _ in 0..count {
             self.free = self.free.minus(needed);
         }

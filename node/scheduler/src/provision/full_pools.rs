@@ -23,15 +23,15 @@ use hodei_state::{
     command::Command,
     ids::{Millis, WorkerId},
     job::{Attempt, Job},
-    provider::{COST_CONTROL_LEVEL, MadeWorker},
-    providers::{counted, is_custom},
+    provider::{COST_CONTROL_LEVEL, ProvisionedWorker},
+    providers::{counted_workers, is_custom},
     registry::Capacity,
 };
 
 use super::{
     Provisioner,
     available::{Allocation, AvailableWorker, Offer},
-    ends::is_awaiting_connection,
+    deadlines::is_awaiting_connection,
     orders::will_fit,
 };
 use crate::{demand::Demand, order::shares::Shares, planner::preemption::preempts_for};
@@ -77,10 +77,10 @@ impl FullPools<'_> {
 struct Occupants<'a> {
     /// The number of workers that are about to be deleted.
     leaving: usize,
-    idle: Vec<&'a MadeWorker>,
+    idle: Vec<&'a ProvisionedWorker>,
     /// Busy workers that get no new jobs.
-    draining: Vec<&'a MadeWorker>,
-    busy: Vec<&'a MadeWorker>,
+    draining: Vec<&'a ProvisionedWorker>,
+    busy: Vec<&'a ProvisionedWorker>,
     /// Whether the pool stays above its maximum until busy workers have drained.
     is_overfull: bool,
 }
@@ -88,12 +88,12 @@ struct Occupants<'a> {
 impl<'a> Occupants<'a> {
     fn new(state: &'a State, offer: &Offer<'a>, released: &BTreeSet<WorkerId>) -> Self {
         let mut occupants = Self::default();
-        for worker in counted(state, offer.pool, &offer.provider) {
+        for worker in counted_workers(state, offer.pool, &offer.provider) {
             let is_retired = !worker.takes_jobs() || released.contains(&worker.id);
             let is_idle = state.live_attempts(worker.id).next().is_none();
-            let is_stopping = state.live_attempts(worker.id).all(|attempt| attempt.taken_back.is_some());
+            let is_stopping = state.live_attempts(worker.id).all(|attempt| attempt.eviction.is_some());
             match (is_retired, is_idle) {
-                _ if worker.is_over() || (is_retired && is_stopping) => occupants.leaving += 1,
+                _ if worker.is_retired() || (is_retired && is_stopping) => occupants.leaving += 1,
                 (true, _) => occupants.draining.push(worker),
                 (false, true) => occupants.idle.push(worker),
                 (false, false) => occupants.busy.push(worker),
@@ -135,7 +135,7 @@ impl<'a> Provisioner<'a> {
         // Use spare capacity on the successor that an earlier job has claimed.
         let has_capacity = |successor: &&mut AvailableWorker<'a>| {
             successor.jobs_left > 0
-                && successor.free.holds(&demand.needed_on(&successor.worker))
+                && successor.free.can_hold(&demand.needed_on(&successor.worker))
                 && successor.suits(self.state, demand, self.now)
         };
         if let Some(successor) = self.full.successors.iter_mut().find(has_capacity) {
@@ -209,7 +209,7 @@ impl<'a> Provisioner<'a> {
     }
 
     /// Whether a worker can run the job once it has started and has free capacity.
-    fn may_run(&self, provisioned: &MadeWorker, demand: &Demand) -> bool {
+    fn may_run(&self, provisioned: &ProvisionedWorker, demand: &Demand) -> bool {
         if is_awaiting_connection(self.state, provisioned) {
             return will_fit(self.state, provisioned, demand);
         }
@@ -218,13 +218,13 @@ impl<'a> Provisioner<'a> {
     }
 
     /// Whether no job ahead counts on a worker.
-    fn is_unclaimed(&self, worker: &MadeWorker) -> bool {
+    fn is_unclaimed(&self, worker: &ProvisionedWorker) -> bool {
         !self.needed.contains(&worker.id) && !self.full.claims.workers.contains(&worker.id)
     }
 
     /// Whether the offer's provider is healthy, so that a released worker can probably be replaced.
     fn is_replaceable(&self, offer: &Offer<'_>) -> bool {
-        self.state.provider(&offer.provider).is_some_and(|provider| provider.trouble.is_none())
+        self.state.provider(&offer.provider).is_some_and(|provider| provider.error.is_none())
     }
 
     #[allow(clippy::unused_self, reason = "the signature must match `ClaimStep`")]
@@ -235,7 +235,7 @@ impl<'a> Provisioner<'a> {
     }
 
     fn release_idle(&mut self, occupants: &mut Occupants<'a>, claimant: &Claimant<'_, 'a>) -> bool {
-        let is_spare = |worker: &&MadeWorker| {
+        let is_spare = |worker: &&ProvisionedWorker| {
             // Keep a starting worker if jobs from earlier calls of this walk may need it. Also keep it if a mere trial
             // would cost its position in a custom provider's queue.
             let keeps_starting = self.is_resumed || (claimant.offer.is_trial && is_custom(self.state, worker));
@@ -279,10 +279,10 @@ impl<'a> Provisioner<'a> {
 
     fn may_preempt(&self, Claimant { job, offer, .. }: &Claimant<'_, 'a>) -> bool {
         let state = self.state;
-        let lowest_priority = state.indexes().victims.get_min().map(|(priority, _)| *priority);
+        let lowest_priority = state.indexes().preemptible.get_min().map(|(priority, _)| *priority);
         // A job that must start immediately would fail before the new worker is ready.
         let must_start_now =
-            state.terms(job.id).is_some_and(|terms| terms.start_within() == Some(0)) && job.attempt == 0;
+            state.job_options(job.id).is_some_and(|terms| terms.start_within() == Some(0)) && job.attempt == 0;
 
         self.full.preemptions < MAX_PREEMPTIONS
             && lowest_priority
@@ -291,7 +291,7 @@ impl<'a> Provisioner<'a> {
             && !offer.is_trial
             && self.is_replaceable(offer)
             && !must_start_now
-            && !state.had_to_start(job)
+            && !state.missed_start_deadline(job)
     }
 
     fn claim_draining(&mut self, occupants: &mut Occupants<'a>, claimant: &Claimant<'_, 'a>) -> bool {
@@ -313,7 +313,7 @@ impl<'a> Provisioner<'a> {
 
         // The worker whose oldest attempt is the most recent probably runs the shortest jobs.
         let oldest_start =
-            |worker: &MadeWorker| state.live_attempts(worker.id).map(|attempt| attempt.assigned_at).min();
+            |worker: &ProvisionedWorker| state.live_attempts(worker.id).map(|attempt| attempt.assigned_at).min();
         let spare = occupants.busy.iter().enumerate().filter(|(_, worker)| {
             self.is_unclaimed(worker) && !is_protected_by_share(state, worker, claimant, self.now)
         });
@@ -325,10 +325,10 @@ impl<'a> Provisioner<'a> {
 
 /// Whether fair share protects a worker from being drained: it is new, or the queue and user of one of its jobs would
 /// get its successor anyway.
-fn is_protected_by_share(state: &State, worker: &MadeWorker, claimant: &Claimant<'_, '_>, now: Millis) -> bool {
+fn is_protected_by_share(state: &State, worker: &ProvisionedWorker, claimant: &Claimant<'_, '_>, now: Millis) -> bool {
     let Some(shares) = claimant.shares else { return false };
     let registered_at = state.worker(worker.id).map_or(now, |worker| worker.registered_at);
-    let start_ms = registered_at.0.saturating_sub(worker.wanted_at.0);
+    let start_ms = registered_at.0.saturating_sub(worker.ordered_at.0);
     if now < registered_at.plus(start_ms.saturating_mul(MIN_SERVICE_PER_START).max(MIN_SERVICE_MS)) {
         return true;
     }
@@ -340,12 +340,12 @@ fn is_protected_by_share(state: &State, worker: &MadeWorker, claimant: &Claimant
 
 /// The attempts of a worker that are not being stopped.
 fn running(state: &State, worker: WorkerId) -> impl Iterator<Item = &Attempt> {
-    state.live_attempts(worker).filter(|attempt| attempt.taken_back.is_none())
+    state.live_attempts(worker).filter(|attempt| attempt.eviction.is_none())
 }
 
 /// The cost of emptying a worker: the highest priority and the number of its running attempts. Returns `None` if any of
 /// them may not be preempted.
-fn preemption_cost(state: &State, worker: &MadeWorker, claimant: &Claimant<'_, '_>) -> Option<(i32, usize)> {
+fn preemption_cost(state: &State, worker: &ProvisionedWorker, claimant: &Claimant<'_, '_>) -> Option<(i32, usize)> {
     let priority = state.spec(claimant.job.id)?.priority;
     let own = state.queue_and_user(claimant.job);
 
@@ -354,7 +354,7 @@ fn preemption_cost(state: &State, worker: &MadeWorker, claimant: &Claimant<'_, '
     for attempt in running(state, worker.id) {
         let job = state.job(attempt.id.job)?;
         let spec = state.spec(job.id)?;
-        freed = freed.plus(&state.needed_on(job.id, &spec, worker.id));
+        freed = freed.plus(&state.footprint_on(job.id, &spec, worker.id));
 
         // Spare a victim whose job would get the freed place by fair share.
         let is_spared =

@@ -22,15 +22,15 @@
 //! - After a transient failure of a registry or an engine, only jobs with the same image wait for the retry.
 //! - Any other failure puts the provider into backoff. Its jobs try other pools, or wait.
 //!
-//! An order also fails if its machine starts but can run no job ([`ends`]), or if machines repeatedly exit during their
+//! An order also fails if its machine starts but can run no job ([`deadlines`]), or if machines repeatedly exit during their
 //! first jobs.
 
 mod available;
-mod ends;
+mod deadlines;
 mod full_pools;
 mod orders;
 pub mod pools;
-pub(crate) mod prospect;
+pub(crate) mod prediction;
 mod walk;
 
 use std::{borrow::Cow, collections::BTreeSet};
@@ -38,10 +38,10 @@ use std::{borrow::Cow, collections::BTreeSet};
 use hodei_state::{
     State,
     command::Command,
+    extensions::Extensions,
     ids::{Caller, JobId, Millis, Now, WorkerId},
-    more::More,
-    provider::{COST_CONTROL_LEVEL, MadeWorker, Phase, Pool},
-    providers::size_of,
+    provider::{COST_CONTROL_LEVEL, Phase, Pool, ProvisionedWorker},
+    providers::counted_pool_size,
     registry::Capacity,
     tenancy::Tenancy,
 };
@@ -49,10 +49,10 @@ use hodei_state::{
 pub(crate) use self::walk::WalkProgress;
 use self::{
     available::AvailableWorker,
-    ends::{is_awaiting_connection, is_unused},
+    deadlines::{is_awaiting_connection, is_unused},
     full_pools::FullPools,
     pools::{expiry, unwanted, warm},
-    prospect::predict_worker,
+    prediction::predict_worker,
 };
 use crate::{
     memory::LeaderMemory,
@@ -65,8 +65,8 @@ const MAX_ORDERS: usize = 64;
 /// What the leader should propose.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Provision {
-    /// Workers to order. The leader adds an id and a token to each and proposes [`Command::WantWorker`].
-    pub wants: Vec<Want>,
+    /// Workers to order. The leader adds an id and a token to each and proposes [`Command::OrderWorker`].
+    pub orders: Vec<PlannedWorker>,
     /// Commands to propose as they are.
     pub commands: Vec<Command>,
     /// When to call [`provision`] again, unless something changes before.
@@ -77,7 +77,7 @@ pub struct Provision {
 
 /// A worker to order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Want {
+pub struct PlannedWorker {
     pub pool: String,
     /// The number of the worker within the pool.
     pub number: u64,
@@ -89,12 +89,12 @@ pub struct Want {
 }
 
 /// Decides which workers to order and to release. `plan` is the plan that the leader has just computed. Pass the result
-/// to [`Liveness::provisioned`].
+/// to [`Liveness::record_provision`].
 ///
-/// [`Liveness::provisioned`]: crate::Liveness::provisioned
+/// [`Liveness::record_provision`]: crate::Liveness::provisioned
 #[must_use]
 pub fn provision(state: &State, memory: &LeaderMemory, now: Now, plan: &Plan) -> Provision {
-    if state.pools().next().is_none() && state.made_workers().next().is_none() {
+    if state.pools().next().is_none() && state.provisioned_workers().next().is_none() {
         return Provision::default();
     }
 
@@ -120,11 +120,11 @@ fn existing_workers<'a>(state: &'a State, memory: &LeaderMemory) -> Vec<Availabl
     let mut available = Vec::new();
     for id in &state.indexes().available {
         let Some(worker) = state.worker(*id).filter(|_| !state.is_revoked(Caller::Agent(*id))) else { continue };
-        let provisioned = state.made_worker(*id);
+        let provisioned = state.provisioned_worker(*id);
 
         // A new machine with a shortage counts as usable until it recovers or its order fails. Otherwise its jobs would
         // keep ordering more machines.
-        let is_usable = memory.lacks(worker.session_ref()).is_none()
+        let is_usable = memory.shortage(worker.session_ref()).is_none()
             || provisioned.is_some_and(|provisioned| is_unused(state, provisioned));
         if !is_usable || provisioned.is_some_and(|provisioned| !provisioned.takes_jobs()) {
             continue;
@@ -148,12 +148,12 @@ fn existing_workers<'a>(state: &'a State, memory: &LeaderMemory) -> Vec<Availabl
 /// The workers that are ordered but not connected yet, as they are predicted to be.
 fn expected_workers(state: &State) -> impl Iterator<Item = AvailableWorker<'_>> {
     let starting = state
-        .made_workers()
+        .provisioned_workers()
         .filter(|provisioned| provisioned.gone_at.is_none() && is_awaiting_connection(state, provisioned));
     starting.filter_map(|provisioned| {
         let pool = state.pool(&provisioned.pool)?;
         let provider = state.provider(&provisioned.provider);
-        let predicted = predict_worker(state, pool, provider, provisioned.id, provisioned.size, provisioned.wanted_at);
+        let predicted = predict_worker(state, pool, provider, provisioned.id, provisioned.size, provisioned.ordered_at);
         Some(AvailableWorker::expected(predicted, pool, Some(provisioned)))
     })
 }
@@ -191,7 +191,8 @@ impl<'a> Provisioner<'a> {
 
         // Jobs take workers from the front, and unneeded workers are released. So put the machines that have not
         // started at the end. The sort is stable, so the newest stay last.
-        let is_unstarted = |provisioned: &MadeWorker| provisioned.is_coming() && provisioned.phase != Phase::Started;
+        let is_unstarted =
+            |provisioned: &ProvisionedWorker| provisioned.is_starting() && provisioned.phase != Phase::Started;
         available.sort_by_key(|available| available.provisioned.is_some_and(is_unstarted));
 
         Self {
@@ -216,8 +217,9 @@ impl<'a> Provisioner<'a> {
     /// Fails the orders whose deadline has passed, and marks workers as gone if their provider cannot report that.
     fn enforce_deadlines(&mut self, memory: &LeaderMemory, now: Now) {
         let state = self.state;
-        for provisioned in state.made_workers().filter(|provisioned| provisioned.gone_at.is_none()) {
-            let deadlines = [ends::disappearance(state, provisioned), ends::failure(state, memory, provisioned, now)];
+        for provisioned in state.provisioned_workers().filter(|provisioned| provisioned.gone_at.is_none()) {
+            let deadlines =
+                [deadlines::disappearance(state, provisioned), deadlines::failure(state, memory, provisioned, now)];
             for (due, commands) in deadlines.into_iter().flatten() {
                 if due <= self.now {
                     self.result.commands.extend(commands);
@@ -237,7 +239,7 @@ impl<'a> Provisioner<'a> {
             self.needed.extend(idle);
 
             let Some((provider, size)) = warm(self.state, pool, self.now) else { continue };
-            while warm_count < pool.warm && self.result.wants.len() < MAX_ORDERS && self.may_grow(pool, &provider) {
+            while warm_count < pool.warm && self.result.orders.len() < MAX_ORDERS && self.may_grow(pool, &provider) {
                 self.add_order(pool, &provider, None, size);
                 warm_count += 1;
             }
@@ -256,12 +258,12 @@ impl<'a> Provisioner<'a> {
 
     /// Releases the workers that no job needs, drains the unwanted ones, and schedules a call for the next release.
     fn release(&mut self) {
-        for provisioned in self.state.made_workers().filter(|provisioned| !provisioned.is_over()) {
+        for provisioned in self.state.provisioned_workers().filter(|provisioned| !provisioned.is_retired()) {
             // Drain an unwanted worker even if it is idle: the plan may give it a job before this command is applied.
             let is_unwanted = self.released.contains(&provisioned.id);
             if is_unwanted && provisioned.takes_jobs() && self.state.feature_level() >= COST_CONTROL_LEVEL {
-                let more = More::default().with(Command::DRAIN, &());
-                self.result.commands.push(Command::ReleaseWorker { worker: provisioned.id, more });
+                let extensions = Extensions::default().with(Command::DRAIN, &());
+                self.result.commands.push(Command::ReleaseWorker { worker: provisioned.id, extensions });
                 continue;
             }
 
@@ -279,10 +281,12 @@ impl<'a> Provisioner<'a> {
             }
 
             let pool = self.state.pool(&provisioned.pool);
-            let is_due = pool.is_none() || !provisioned.takes_jobs() || provisioned.is_coming() || is_unwanted;
+            let is_due = pool.is_none() || !provisioned.takes_jobs() || provisioned.is_starting() || is_unwanted;
             let idle_until = provisioned.active_at.plus(pool.map_or(0, |pool| pool.idle_ms));
             if is_due || idle_until <= self.now {
-                self.result.commands.push(Command::ReleaseWorker { worker: provisioned.id, more: More::default() });
+                self.result
+                    .commands
+                    .push(Command::ReleaseWorker { worker: provisioned.id, extensions: Extensions::default() });
             } else {
                 self.wake(idle_until);
             }
@@ -291,17 +295,23 @@ impl<'a> Provisioner<'a> {
 
     /// Whether the pool may have another worker from this provider.
     fn may_grow(&self, pool: &Pool, provider: &str) -> bool {
-        size_of(self.state, pool, provider) + self.ordered_count(pool) < pool.max as usize
+        counted_pool_size(self.state, pool, provider) + self.ordered_count(pool) < pool.max as usize
     }
 
     /// How many workers this call has ordered for the pool.
     fn ordered_count(&self, pool: &Pool) -> usize {
-        self.result.wants.iter().filter(|want| want.pool == pool.name).count()
+        self.result.orders.iter().filter(|want| want.pool == pool.name).count()
     }
 
     fn add_order(&mut self, pool: &Pool, provider: &str, image: Option<String>, size: Capacity) {
-        let number = pool.next + self.ordered_count(pool) as u64;
-        self.result.wants.push(Want { pool: pool.name.clone(), number, provider: provider.to_string(), image, size });
+        let number = pool.next_number + self.ordered_count(pool) as u64;
+        self.result.orders.push(PlannedWorker {
+            pool: pool.name.clone(),
+            number,
+            provider: provider.to_string(),
+            image,
+            size,
+        });
     }
 
     fn wake(&mut self, at: Millis) {

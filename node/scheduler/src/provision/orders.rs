@@ -14,11 +14,11 @@ use hodei_state::{
     delivery::Delivery,
     fit,
     ids::{Millis, WorkerId},
-    provider::{MadeWorker, POOL_SHAPES_LEVEL, Phase, Pool, Provider, with_default},
+    provider::{POOL_SHAPES_LEVEL, Phase, Pool, Provider, ProvisionedWorker, with_default_size},
     registry::{Capacity, Worker},
 };
 
-use super::prospect::{PredictedWorker, max_timeout_ms, predict_from_delivery, predict_worker, with_assumed_disk};
+use super::prediction::{PredictedWorker, max_timeout_ms, predict_from_delivery, predict_worker, with_assumed_disk};
 use crate::{
     demand::{Demand, Purpose},
     explain::{judge::shortages, verdict::PoolVerdict},
@@ -69,7 +69,7 @@ impl<'a> MachineOrder<'a> {
     /// Why the order should not be placed now.
     pub(super) fn objection(&self, now: Millis) -> Option<PoolVerdict> {
         let is_starting =
-            |provisioned: &MadeWorker| provisioned.size == self.size && is_unconnected(self.state, provisioned);
+            |provisioned: &ProvisionedWorker| provisioned.size == self.size && is_unconnected(self.state, provisioned);
         let backs_off =
             |miss: &Miss| miss.next_try > now || provisioned_by(self.state, self.pool, self.provider).any(is_starting);
         self.misfit(now).or_else(|| Some(self.miss().filter(backs_off)?.reason)).or_else(|| self.misfit_of_recent())
@@ -113,7 +113,7 @@ impl<'a> MachineOrder<'a> {
             return None;
         }
         let worker = delivered_worker(state, &last).filter(|worker| !fit::suits(&demand.spec, worker))?;
-        let next_try = if is_refuted_by(worker, size, demand) { last.late_try() } else { last.next_try(pool) };
+        let next_try = if is_refuted_by(worker, size, demand) { last.next_slow_try() } else { last.next_try(pool) };
         Some(Miss { reason: PoolVerdict::Unsuitable, next_try })
     }
 
@@ -121,12 +121,13 @@ impl<'a> MachineOrder<'a> {
     /// orders produced the same machine, and no delivery for the pool was large enough.
     fn miss_of(&self, last: &Delivery, earlier: &[Delivery], reason: PoolVerdict) -> Miss {
         let needed = self.demand.requested();
-        let is_same = |delivery: &Delivery| delivery.capacity.or_less(&needed) == last.capacity.or_less(&needed);
-        let is_large_enough = |delivery: &Delivery| delivery.pool == self.pool.name && delivery.capacity.holds(&needed);
+        let is_same = |delivery: &Delivery| delivery.capacity.min_each(&needed) == last.capacity.min_each(&needed);
+        let is_large_enough =
+            |delivery: &Delivery| delivery.pool == self.pool.name && delivery.capacity.can_hold(&needed);
         let is_hopeless = !earlier.is_empty()
             && earlier.iter().all(is_same)
             && !self.provider.deliveries().iter().any(is_large_enough);
-        Miss { reason, next_try: if is_hopeless { last.late_try() } else { last.next_try(self.pool) } }
+        Miss { reason, next_try: if is_hopeless { last.next_slow_try() } else { last.next_try(self.pool) } }
     }
 
     /// For a provider without deliveries: why none of its recent workers in the pool could run the job. A new worker is
@@ -155,8 +156,8 @@ impl<'a> MachineOrder<'a> {
         // For CPU and memory, compare the workers that were ordered with the same size.
         let alike = recent().filter(|(provisioned, _)| provisioned.size == size).map(|(_, worker)| worker.capacity);
         let compute = Capacity { cpu_millis: needed.cpu_millis, memory_mb: needed.memory_mb, ..Capacity::default() };
-        let largest = alike.reduce(|largest, capacity| largest.or_more(&capacity));
-        if let Some(largest) = largest.filter(|largest| !largest.holds(&compute)) {
+        let largest = alike.reduce(|largest, capacity| largest.max_each(&capacity));
+        if let Some(largest) = largest.filter(|largest| !largest.can_hold(&compute)) {
             return Some(PoolVerdict::TooSmall(shortages(&largest, &compute)));
         }
 
@@ -199,12 +200,12 @@ fn misfit(
     }
 
     let purpose = Purpose::of_order(pool, None, size);
-    if let Some(restriction) = demand.bar(&worker, &purpose, &tenancy) {
-        return Some(PoolVerdict::Barred(restriction));
+    if let Some(restriction) = demand.restriction(&worker, &purpose, &tenancy) {
+        return Some(PoolVerdict::Restricted(restriction));
     }
 
     // The job must also fit the ordered size: never order in the hope of getting a larger machine.
-    if let Some(small) = [with_assumed_disk(size), worker.capacity].iter().find(|offered| !offered.holds(&needed)) {
+    if let Some(small) = [with_assumed_disk(size), worker.capacity].iter().find(|offered| !offered.can_hold(&needed)) {
         return Some(PoolVerdict::TooSmall(shortages(small, &needed)));
     }
     if let Some((offered, needed)) = purpose.shortfall(&worker, &needed) {
@@ -216,13 +217,14 @@ fn misfit(
 }
 
 /// Whether a starting worker is expected to be able to run the job.
-pub(super) fn will_fit(state: &State, provisioned: &MadeWorker, demand: &Demand) -> bool {
-    let size = with_default(provisioned.size);
+pub(super) fn will_fit(state: &State, provisioned: &ProvisionedWorker, demand: &Demand) -> bool {
+    let size = with_default_size(provisioned.size);
     let provider = state.provider(&provisioned.provider);
     let fits = |pool| {
-        misfit(predict_worker(state, pool, provider, provisioned.id, size, provisioned.wanted_at), pool, size, demand)
+        misfit(predict_worker(state, pool, provider, provisioned.id, size, provisioned.ordered_at), pool, size, demand)
             .is_none()
-            && provider.is_none_or(|provider| !is_ruled_out(state, pool, provider, size, demand, provisioned.wanted_at))
+            && provider
+                .is_none_or(|provider| !is_ruled_out(state, pool, provider, size, demand, provisioned.ordered_at))
     };
     provisioned.image.as_deref() == fit::image(&demand.spec)
         && !demand.unfit.pools.contains(&provisioned.pool)
@@ -245,7 +247,7 @@ pub(super) fn is_ruled_out(
 
     let refutes = |worker| is_refuted_by(worker, size, demand);
     if let Some(last) = provider.delivery(pool, size) {
-        return ordered_at < last.late_try() && delivered_worker(state, &last).is_some_and(refutes);
+        return ordered_at < last.next_slow_try() && delivered_worker(state, &last).is_some_and(refutes);
     }
 
     let alike = provisioned_by(state, pool, provider).filter(|provisioned| provisioned.size.gpu == size.gpu);
@@ -260,7 +262,7 @@ fn is_refuted_by(worker: &Worker, size: Capacity, demand: &Demand) -> bool {
 
 /// The row of the worker that a delivery describes. Such rows are kept for days after the worker has gone.
 fn delivered_worker<'a>(state: &'a State, delivery: &Delivery) -> Option<&'a Worker> {
-    let is_of_pool = |worker: &Worker| match state.made_worker(worker.id) {
+    let is_of_pool = |worker: &Worker| match state.provisioned_worker(worker.id) {
         Some(provisioned) => provisioned.pool == delivery.pool,
         None => worker.labels.get(Pool::LABEL) == Some(&delivery.pool),
     };
@@ -272,15 +274,15 @@ pub(super) fn provisioned_by<'a>(
     state: &'a State,
     pool: &'a Pool,
     provider: &'a Provider,
-) -> impl Iterator<Item = &'a MadeWorker> {
+) -> impl Iterator<Item = &'a ProvisionedWorker> {
     state
-        .made_workers()
+        .provisioned_workers()
         .filter(move |provisioned| provisioned.pool == pool.name && provisioned.provider == provider.name)
 }
 
 /// Whether the worker is still being provisioned, or has enrolled but never connected.
-pub(super) fn is_unconnected(state: &State, provisioned: &MadeWorker) -> bool {
-    provisioned.is_coming()
+pub(super) fn is_unconnected(state: &State, provisioned: &ProvisionedWorker) -> bool {
+    provisioned.is_starting()
         || (provisioned.phase == Phase::Enrolled
             && state.worker(provisioned.id).is_none_or(|worker| worker.stream == 0))
 }

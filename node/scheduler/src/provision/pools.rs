@@ -6,25 +6,28 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-pub use hodei_state::provider::with_default;
+pub use hodei_state::provider::with_default_size;
 use hodei_state::{
     State,
     delivery::SHORT_ATTEMPT_MS,
     fit,
     ids::{Millis, WorkerId},
     provider::{
-        Failure, MadeWorker, PROVIDER_BACKOFF_RANGE_MS, Phase, Pool, Provider, ProviderState, Trouble, backoff_ms,
+        Failure, PROVIDER_BACKOFF_RANGE_MS, Phase, Pool, Provider, ProviderError, ProviderState, ProvisionedWorker,
+        backoff_ms,
     },
-    providers::{IMAGE_FAILURE_WINDOW_MS, counted, image_failures, is_custom, is_written_off, size_of},
+    providers::{
+        IMAGE_FAILURE_WINDOW_MS, counted_pool_size, counted_workers, image_failures, is_custom, is_written_off,
+    },
     registry::Capacity,
     spec::JobSpec,
 };
 
-pub use super::ends::exited;
+pub use super::deadlines::exited;
 use super::{
-    ends::{SHORTAGE_TIMEOUT_MS, gpu_deadline, is_unused},
+    deadlines::{SHORTAGE_TIMEOUT_MS, gpu_deadline, is_unused},
     orders::{MachineOrder, is_unconnected, provisioned_by, will_fit},
-    prospect::predict_worker,
+    prediction::predict_worker,
 };
 use crate::{
     demand::Demand,
@@ -56,7 +59,7 @@ pub(super) struct PoolRank {
 pub(super) fn rank(state: &State, pool: &Pool, provider: Option<&str>, demand: &Demand, now: Millis) -> PoolRank {
     let needed = demand.requested();
     let size = pool.size_for(&needed);
-    let usual = with_default(pool.size);
+    let usual = with_default_size(pool.size);
     let provider = provider.and_then(|name| state.provider(name));
     let worker = predict_worker(state, pool, provider, WorkerId(0), size, now).worker;
 
@@ -108,8 +111,8 @@ pub(crate) fn verdict(state: &State, pool: &Pool, demand: &Demand, now: Millis) 
     let is_trial = is_trial || order.is_trial();
     let size = order.size;
     match image_allowance(state, pool, image, now) {
-        RetryAllowance::Now => PoolVerdict::Serves { provider: provider.name.clone(), size, one: is_trial },
-        RetryAllowance::One => PoolVerdict::Serves { provider: provider.name.clone(), size, one: true },
+        RetryAllowance::Now => PoolVerdict::Serves { provider: provider.name.clone(), size, is_trial },
+        RetryAllowance::One => PoolVerdict::Serves { provider: provider.name.clone(), size, is_trial: true },
         RetryAllowance::Fails(verdict) => verdict,
     }
 }
@@ -141,10 +144,12 @@ pub(crate) fn verdicts(state: &State, demand: &Demand, now: Millis) -> Vec<(Stri
 /// reports that error instead, because failed workers fill the pool until the engine confirms their deletion.
 fn verdict_or_full(state: &State, pool: &Pool, demand: &Demand, now: Millis) -> PoolVerdict {
     match verdict(state, pool, demand, now) {
-        PoolVerdict::Serves { provider, .. } if size_of(state, pool, &provider) >= pool.max as usize => {
-            match state.provider(&provider).and_then(|provider| provider.trouble.clone()) {
+        PoolVerdict::Serves { provider, .. } if counted_pool_size(state, pool, &provider) >= pool.max as usize => {
+            match state.provider(&provider).and_then(|provider| provider.error.clone()) {
                 // The time of the retry is unknown: a failed worker must be deleted first.
-                Some(error) => PoolVerdict::Trouble { provider, trouble: Trouble { next_try: Millis(0), ..error } },
+                Some(error) => {
+                    PoolVerdict::ProviderFails { provider, error: ProviderError { next_try: Millis(0), ..error } }
+                }
                 None => PoolVerdict::Full { max: pool.max },
             }
         }
@@ -157,10 +162,10 @@ fn verdict_or_full(state: &State, pool: &Pool, demand: &Demand, now: Millis) -> 
 pub(crate) fn unwanted(state: &State, now: Millis) -> BTreeSet<WorkerId> {
     // Sort the most valuable workers first. A pool above its maximum drops workers from the end: unstarted orders, then
     // starting, draining and idle workers, and among equals the newest.
-    let mut workers: Vec<_> = state.made_workers().filter(|worker| !worker.is_over()).collect();
+    let mut workers: Vec<_> = state.provisioned_workers().filter(|worker| !worker.is_retired()).collect();
     workers.sort_by_cached_key(|worker| {
         let is_idle = state.live_attempts(worker.id).next().is_none();
-        (worker.is_coming(), worker.is_coming() && worker.phase != Phase::Started, !worker.takes_jobs(), is_idle)
+        (worker.is_starting(), worker.is_starting() && worker.phase != Phase::Started, !worker.takes_jobs(), is_idle)
     });
 
     let mut kept = BTreeMap::<&str, u32>::new();
@@ -173,7 +178,7 @@ pub(crate) fn unwanted(state: &State, now: Millis) -> BTreeSet<WorkerId> {
         let would_order = |pool: &Pool| {
             let is_alike = (sized_by_pool(pool, worker.size) == pool.size || !pool.has_fixed_size())
                 && worker.team() == pool.team()
-                && !worker.more.has(MadeWorker::OUTDATED);
+                && !worker.extensions.has(ProvisionedWorker::OUTDATED);
             *kept < pool.max && pool.providers.contains(&worker.provider) && is_alike
         };
 
@@ -194,7 +199,7 @@ fn sized_by_pool(pool: &Pool, order: Capacity) -> Capacity {
 
 /// When a worker reaches its pool's maximum age, or has lacked a GPU for too long. A missing GPU before the first job
 /// is not handled here, because it fails the order.
-pub(super) fn expiry(state: &State, worker: &MadeWorker) -> Option<Millis> {
+pub(super) fn expiry(state: &State, worker: &ProvisionedWorker) -> Option<Millis> {
     let max_age_ms = state.pool(&worker.pool)?.max_age_ms();
     let old_at = max_age_ms.and_then(|ms| Some(state.worker(worker.id)?.registered_at.plus(ms)));
     old_at.into_iter().chain(gpu_deadline(state, worker).filter(|_| !is_unused(state, worker))).min()
@@ -202,26 +207,26 @@ pub(super) fn expiry(state: &State, worker: &MadeWorker) -> Option<Millis> {
 
 /// Whether a worker for the job is starting, or could be ordered now.
 pub(crate) fn may_serve(state: &State, demand: &Demand, now: Millis) -> bool {
-    state.pools().next().is_some() && blocker(state, demand, now) == Some(Blocker::Making)
+    state.pools().next().is_some() && blocker(state, demand, now) == Some(Blocker::Provisioning)
 }
 
 /// The blocker of a job that needs a new worker: one is being provisioned, or none can be provisioned now. Returns
 /// `None` if no pool suits the job.
 pub(crate) fn blocker(state: &State, demand: &Demand, now: Millis) -> Option<Blocker> {
     if starting_workers(state, demand).next().is_some() {
-        return Some(Blocker::Making);
+        return Some(Blocker::Provisioning);
     }
 
     let verdicts = state.pools().map(|pool| verdict_or_full(state, pool, demand, now));
     let blockers = verdicts.filter_map(|verdict| match verdict {
-        PoolVerdict::Serves { .. } => Some(Blocker::Making),
-        PoolVerdict::Full { .. } | PoolVerdict::Trouble { .. } | PoolVerdict::ImageFails { .. } => {
-            Some(Blocker::NotMade)
+        PoolVerdict::Serves { .. } => Some(Blocker::Provisioning),
+        PoolVerdict::Full { .. } | PoolVerdict::ProviderFails { .. } | PoolVerdict::ImageFails { .. } => {
+            Some(Blocker::CannotProvision)
         }
         PoolVerdict::Missing
         | PoolVerdict::OtherImages
         | PoolVerdict::Unsuitable
-        | PoolVerdict::Barred(_)
+        | PoolVerdict::Restricted(_)
         | PoolVerdict::Declines
         | PoolVerdict::TooSmall(_)
         | PoolVerdict::EndsTooSoon { .. }
@@ -231,42 +236,42 @@ pub(crate) fn blocker(state: &State, demand: &Demand, now: Millis) -> Option<Blo
 }
 
 /// The starting worker that a job waits for: the oldest suitable order of the best pool.
-pub(crate) fn awaited<'a>(state: &'a State, demand: &'a Demand, now: Millis) -> Option<&'a MadeWorker> {
+pub(crate) fn awaited<'a>(state: &'a State, demand: &'a Demand, now: Millis) -> Option<&'a ProvisionedWorker> {
     starting_workers(state, demand).min_by_key(|worker| {
         let rank = state.pool(&worker.pool).map(|pool| rank(state, pool, Some(&worker.provider), demand, now));
-        (rank, worker.wanted_at)
+        (rank, worker.ordered_at)
     })
 }
 
 /// The starting workers that could run the job.
-fn starting_workers<'a>(state: &'a State, demand: &'a Demand) -> impl Iterator<Item = &'a MadeWorker> {
-    state.made_workers().filter(move |worker| is_unconnected(state, worker) && will_fit(state, worker, demand))
+fn starting_workers<'a>(state: &'a State, demand: &'a Demand) -> impl Iterator<Item = &'a ProvisionedWorker> {
+    state.provisioned_workers().filter(move |worker| is_unconnected(state, worker) && will_fit(state, worker, demand))
 }
 
 /// The demands of the waiting jobs that could run on a starting worker, one for each class.
-fn waiting_demands<'a>(state: &'a State, worker: &'a MadeWorker) -> impl Iterator<Item = Demand> + 'a {
+fn waiting_demands<'a>(state: &'a State, worker: &'a ProvisionedWorker) -> impl Iterator<Item = Demand> + 'a {
     let heads = state.indexes().queue.heads().take(MAX_WAITING);
     let demands = heads.filter_map(|(order, _)| Demand::of(state, state.queued_job(order)?));
     demands.filter(move |demand| will_fit(state, worker, demand))
 }
 
 /// Whether any waiting job could run on a worker like this one.
-pub(super) fn is_awaited(state: &State, worker: &MadeWorker) -> bool {
+pub(super) fn is_awaited(state: &State, worker: &ProvisionedWorker) -> bool {
     waiting_demands(state, worker).next().is_some()
 }
 
 /// The minimum of each resource that the jobs waiting for a starting worker request. If a resource is 0 here, the
 /// worker's size may contain only a default for it.
 #[must_use]
-pub fn asked(state: &State, worker: &MadeWorker) -> Capacity {
+pub fn min_requested(state: &State, worker: &ProvisionedWorker) -> Capacity {
     let requests = waiting_demands(state, worker).map(|demand| demand.requested());
-    requests.reduce(|min, requested| min.or_less(&requested)).unwrap_or_default()
+    requests.reduce(|min, requested| min.min_each(&requested)).unwrap_or_default()
 }
 
 /// Whether another provider could serve a job that waits for this worker. If so, there is no need to wait until this
 /// worker's engine has capacity.
 #[must_use]
-pub fn has_alternative(state: &State, worker: &MadeWorker) -> bool {
+pub fn has_alternative(state: &State, worker: &ProvisionedWorker) -> bool {
     let others = || {
         let pools = state.pools().flat_map(|pool| pool.providers.iter().map(move |name| (pool, name)));
         let known = pools.filter_map(|(pool, name)| Some((pool, state.provider(name)?)));
@@ -276,19 +281,19 @@ pub fn has_alternative(state: &State, worker: &MadeWorker) -> bool {
     waiting_demands(state, worker).any(|demand| {
         others().any(|(pool, provider)| {
             let order = MachineOrder::new(state, pool, provider, &demand);
-            provider.trouble.is_none()
-                && provider.unfit_troubles(&pool.name).all(|error| error.next_try <= state.stamp())
+            provider.error.is_none()
+                && provider.unfit_errors(&pool.name).all(|error| error.next_try <= state.stamp())
                 && provider.serves(pool, fit::image(&demand.spec))
                 && order.misfit(state.stamp()).is_none()
                 && capacity_error(state, provider, order.size, state.stamp()).is_none()
-                && (pool.name == worker.pool || size_of(state, pool, &provider.name) < pool.max as usize)
+                && (pool.name == worker.pool || counted_pool_size(state, pool, &provider.name) < pool.max as usize)
         })
     })
 }
 
 /// The provider and size for a new warm worker. Returns `None` if the pool cannot order one now.
 pub(crate) fn warm(state: &State, pool: &Pool, now: Millis) -> Option<(String, Capacity)> {
-    let size = with_default(pool.size);
+    let size = with_default_size(pool.size);
     let ProviderChoice { provider, .. } = choose_provider(state, pool, None, |_| size, now, |_| None).ok()?;
     let image_works = matches!(image_allowance(state, pool, None, now), RetryAllowance::Now);
     image_works.then(|| (provider.name.clone(), size))
@@ -318,7 +323,7 @@ fn choose_provider<'a>(
     // Return the first usable provider, and remember why the others are unusable.
     let mut first_objection = None;
     let mut first_blocked = None;
-    let mut earliest_retry: Option<(&Provider, Trouble)> = None;
+    let mut earliest_retry: Option<(&Provider, ProviderError)> = None;
     for provider in known().filter(|provider| provider.serves(pool, image)) {
         if provider.state != ProviderState::Active {
             continue;
@@ -334,7 +339,7 @@ fn choose_provider<'a>(
             transient_error(state, provider, pool, image, now),
         ];
         let choice = ProviderChoice { provider, is_trial: recent_errors.iter().any(Option::is_some) };
-        let mut errors = provider.trouble.clone().into_iter().chain(recent_errors.into_iter().flatten());
+        let mut errors = provider.error.clone().into_iter().chain(recent_errors.into_iter().flatten());
         if let Some(error) = errors.find(|error| error.next_try > now) {
             if earliest_retry.as_ref().is_none_or(|(_, earliest)| error.next_try < earliest.next_try) {
                 earliest_retry = Some((provider, error));
@@ -347,7 +352,7 @@ fn choose_provider<'a>(
     }
 
     match (earliest_retry, first_blocked) {
-        (Some((provider, error)), _) => Err(PoolVerdict::Trouble { provider: provider.name.clone(), trouble: error }),
+        (Some((provider, error)), _) => Err(PoolVerdict::ProviderFails { provider: provider.name.clone(), error }),
         // The caller will find that the pool is full for this provider.
         (None, Some(choice)) => Ok(choice),
         (None, None) => Err(first_objection.unwrap_or(PoolVerdict::NoProvider)),
@@ -357,22 +362,23 @@ fn choose_provider<'a>(
 /// Whether the pool is full for this provider and contains its written-off workers. Those do not count for other
 /// providers, which may still be able to order.
 fn is_blocked(state: &State, pool: &Pool, provider: &Provider) -> bool {
-    counted(state, pool, &provider.name).any(|worker| is_written_off(state, worker))
-        && size_of(state, pool, &provider.name) >= pool.max as usize
+    counted_workers(state, pool, &provider.name).any(|worker| is_written_off(state, worker))
+        && counted_pool_size(state, pool, &provider.name) >= pool.max as usize
 }
 
 /// The error if the provider's last machines for the pool were unusable. A later machine that runs a job for long
 /// enough clears it.
-fn unfit_error(state: &State, provider: &Provider, pool: &Pool, now: Millis) -> Option<Trouble> {
-    let has_lasted = |worker: &MadeWorker| {
+fn unfit_error(state: &State, provider: &Provider, pool: &Pool, now: Millis) -> Option<ProviderError> {
+    let has_lasted = |worker: &ProvisionedWorker| {
         state.live_attempts(worker.id).any(|attempt| attempt.assigned_at.plus(SHORT_ATTEMPT_MS) <= now)
     };
-    let is_current = |error: &Trouble| {
-        !provisioned_by(state, pool, provider).any(|worker| worker.wanted_at > error.at && has_lasted(worker))
+    let is_current = |error: &ProviderError| {
+        !provisioned_by(state, pool, provider).any(|worker| worker.ordered_at > error.at && has_lasted(worker))
     };
-    let mut error = provider.unfit_troubles(&pool.name).filter(is_current).max_by_key(|error| error.next_try)?;
+    let mut error = provider.unfit_errors(&pool.name).filter(is_current).max_by_key(|error| error.next_try)?;
 
-    let is_new = |worker: &MadeWorker| is_unused(state, worker) && now < worker.active_at.plus(2 * SHORTAGE_TIMEOUT_MS);
+    let is_new =
+        |worker: &ProvisionedWorker| is_unused(state, worker) && now < worker.active_at.plus(2 * SHORTAGE_TIMEOUT_MS);
     if provisioned_by(state, pool, provider).any(|worker| is_unconnected(state, worker) || is_new(worker)) {
         error.next_try = postpone_for_trial(error.next_try, now);
     }
@@ -386,18 +392,18 @@ fn postpone_for_trial(next_try: Millis, now: Millis) -> Millis {
 
 /// The error if the engine recently lacked capacity for a worker of at most this size, and has not created one of this
 /// size since. Smaller workers than the failed one are not affected.
-fn capacity_error(state: &State, provider: &Provider, size: Capacity, now: Millis) -> Option<Trouble> {
-    let of_provider = || state.made_workers().filter(|worker| worker.provider == provider.name);
+fn capacity_error(state: &State, provider: &Provider, size: Capacity, now: Millis) -> Option<ProviderError> {
+    let of_provider = || state.provisioned_workers().filter(|worker| worker.provider == provider.name);
     let worked = of_provider()
-        .filter(|worker| has_started(worker) && worker.size.holds(&size))
-        .map(|worker| worker.wanted_at)
+        .filter(|worker| has_started(worker) && worker.size.can_hold(&size))
+        .map(|worker| worker.ordered_at)
         .max();
     let alike =
-        of_provider().filter(|worker| size.holds(&worker.size) && worked.is_none_or(|at| worker.active_at > at));
-    latest_error(state, provider, &alike.collect::<Vec<_>>(), Failure::is_of_size, now)
+        of_provider().filter(|worker| size.can_hold(&worker.size) && worked.is_none_or(|at| worker.active_at > at));
+    latest_error(state, provider, &alike.collect::<Vec<_>>(), Failure::is_size_related, now)
 }
 
-fn has_started(worker: &MadeWorker) -> bool {
+fn has_started(worker: &ProvisionedWorker) -> bool {
     worker.phase == Phase::Enrolled || worker.assigned > 0
 }
 
@@ -409,8 +415,8 @@ fn transient_error(
     pool: &Pool,
     image: Option<&str>,
     now: Millis,
-) -> Option<Trouble> {
-    let alike = state.made_workers().filter(|worker| {
+) -> Option<ProviderError> {
+    let alike = state.provisioned_workers().filter(|worker| {
         worker.provider == provider.name
             && worker.image.as_deref() == image
             // Without a job image, a worker uses its pool's image, so the pools must match.
@@ -418,20 +424,20 @@ fn transient_error(
     });
     let alike: Vec<_> = alike.collect();
 
-    let worked = alike.iter().filter(|worker| has_started(worker)).map(|worker| worker.wanted_at).max();
+    let worked = alike.iter().filter(|worker| has_started(worker)).map(|worker| worker.ordered_at).max();
     let since: Vec<_> =
         alike.into_iter().filter(|worker| worked.is_none_or(|worked| worker.active_at > worked)).collect();
-    latest_error(state, provider, &since, Failure::is_passing, now)
+    latest_error(state, provider, &since, Failure::is_transient, now)
 }
 
 /// The newest failure among the workers in `alike` for which `counts` is true, with the time of the retry.
 fn latest_error(
     state: &State,
     provider: &Provider,
-    alike: &[&MadeWorker],
+    alike: &[&ProvisionedWorker],
     counts: fn(Failure) -> bool,
     now: Millis,
-) -> Option<Trouble> {
+) -> Option<ProviderError> {
     let mut failed: Vec<_> = alike
         .iter()
         .filter_map(|worker| match &worker.phase {
@@ -444,36 +450,37 @@ fn latest_error(
 
     let times = count_tries(failed.iter().map(|(worker, ..)| *worker));
     let at = newest.active_at;
-    let longest = if failure.is_of_size() { PROVIDER_BACKOFF_RANGE_MS.1 } else { MAX_RETRY_DELAY_MS };
+    let longest = if failure.is_size_related() { PROVIDER_BACKOFF_RANGE_MS.1 } else { MAX_RETRY_DELAY_MS };
     let mut next_try = at.plus(backoff_ms(times).min(longest));
 
     // If the engine lacked capacity, retry as soon as the deletion of another worker has freed some.
-    if provider.lacked_room(failure) {
-        let freed_at = |worker: &MadeWorker| {
-            let was_rejected = matches!(worker.phase, Phase::Failed { failure, .. } if provider.lacked_room(failure));
+    if provider.is_capacity_failure(failure) {
+        let freed_at = |worker: &ProvisionedWorker| {
+            let was_rejected =
+                matches!(worker.phase, Phase::Failed { failure, .. } if provider.is_capacity_failure(failure));
             let held_capacity = worker.assigned > 0 || (worker.engine_id.is_some() && !was_rejected);
             // A deletion during the failed try counts too, because it may have come too late for that try.
-            worker.gone_at.filter(|at| held_capacity && *at >= newest.wanted_at)
+            worker.gone_at.filter(|at| held_capacity && *at >= newest.ordered_at)
         };
-        let of_provider = state.made_workers().filter(|worker| worker.provider == provider.name);
+        let of_provider = state.provisioned_workers().filter(|worker| worker.provider == provider.name);
         if let Some(first_freed_at) = of_provider.filter_map(freed_at).min() {
             next_try = next_try.min(first_freed_at.max(at));
         }
     }
 
-    if alike.iter().any(|worker| worker.is_coming()) {
+    if alike.iter().any(|worker| worker.is_starting()) {
         next_try = postpone_for_trial(next_try, now);
     }
-    Some(Trouble { failure, message: message.clone(), times, at, next_try })
+    Some(ProviderError { failure, message: message.clone(), consecutive_failures: times, at, next_try })
 }
 
 /// Counts the tries among failed workers, which must be sorted by failure time. Workers that were ordered before a
 /// failure was known belong to the same try.
-fn count_tries<'a>(failed: impl Iterator<Item = &'a MadeWorker>) -> u32 {
+fn count_tries<'a>(failed: impl Iterator<Item = &'a ProvisionedWorker>) -> u32 {
     let mut tries = 0;
     let mut ended = None;
     for worker in failed {
-        if ended.is_none_or(|ended| worker.wanted_at > ended) {
+        if ended.is_none_or(|ended| worker.ordered_at > ended) {
             tries += 1;
             ended = Some(worker.active_at);
         }
@@ -493,7 +500,7 @@ enum RetryAllowance {
 
 fn image_allowance(state: &State, pool: &Pool, image: Option<&str>, now: Millis) -> RetryAllowance {
     let of_image =
-        || state.made_workers().filter(|worker| worker.pool == pool.name && worker.image.as_deref() == image);
+        || state.provisioned_workers().filter(|worker| worker.pool == pool.name && worker.image.as_deref() == image);
     let failed = image_failures(state, &pool.name, image, now);
     let (Some((oldest, ..)), Some((newest, failure, message))) = (failed.first(), failed.last()) else {
         return RetryAllowance::Now;
@@ -501,8 +508,8 @@ fn image_allowance(state: &State, pool: &Pool, image: Option<&str>, now: Millis)
     let fails = |next_try| {
         let failure = *failure;
         let message = (*message).clone();
-        let first = oldest.wanted_at;
-        RetryAllowance::Fails(PoolVerdict::ImageFails { failure, message, next_try, first })
+        let first = oldest.ordered_at;
+        RetryAllowance::Fails(PoolVerdict::ImageFails { failure, message, next_try, first_try: first })
     };
 
     // For a custom provider, count tries instead of workers: one outage of the nodes fails all machines that start
@@ -514,13 +521,13 @@ fn image_allowance(state: &State, pool: &Pool, image: Option<&str>, now: Millis)
     };
     let Some(delay_ms) = IMAGE_RETRY_DELAYS_MS.get(count).filter(|_| count < IMAGE_TRIES) else {
         // The tries are used up. Give up, unless a custom provider still has other machines, which may work.
-        let others_may_work = of_image().any(|worker| is_custom(state, worker) && !worker.is_over());
+        let others_may_work = of_image().any(|worker| is_custom(state, worker) && !worker.is_retired());
         let next = postpone_for_trial(newest.active_at.plus(IMAGE_FAILURE_WINDOW_MS), now);
         return fails(others_may_work.then_some(next));
     };
 
     let next = newest.active_at.plus(*delay_ms);
-    if of_image().any(MadeWorker::is_coming) {
+    if of_image().any(ProvisionedWorker::is_starting) {
         return fails(Some(postpone_for_trial(next, now)));
     }
     if next > now { fails(Some(next)) } else { RetryAllowance::One }

@@ -10,18 +10,18 @@ use std::collections::{BTreeMap, VecDeque};
 use hodei_state::{
     MAX_REMOVALS,
     command::Command,
+    extensions::Extensions,
     ids::{JobId, Millis, Now},
-    index::queue::{Class, class_of},
+    index::queue::{JobClass, class_of},
     job::Job,
-    more::More,
     provider::{Pool, Provider},
-    providers::size_of,
+    providers::counted_pool_size,
     registry::Capacity,
 };
 use imbl::OrdSet;
 
 use super::{
-    MAX_ORDERS, Provisioner, Want,
+    MAX_ORDERS, PlannedWorker, Provisioner,
     available::{Allocation, AvailableWorker, Offer},
     full_pools::Claims,
     pools::{self, next_try, ranked},
@@ -44,7 +44,7 @@ const MAX_PROBES: usize = 200_000;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct WalkProgress {
     /// The classes that earlier calls have handled.
-    handled: OrdSet<Class>,
+    handled: OrdSet<JobClass>,
     pub(super) claims: Claims,
 }
 
@@ -67,7 +67,8 @@ impl<'a> Provisioner<'a> {
         let state = self.state;
         for job in memory.start_checks.trials(state) {
             let Some(demand) = memory.demand(state, job) else { continue };
-            let item = (state.order(job, &demand.spec), class_of(&demand.spec, job.owner, state.terms(job.id)));
+            let item =
+                (state.queue_position(job, &demand.spec), class_of(&demand.spec, job.owner, state.job_options(job.id)));
             let mut search = self.search(demand, 0);
             self.serve(job, item, &mut search, None, 1);
         }
@@ -81,13 +82,13 @@ impl<'a> Provisioner<'a> {
         let mut order = QueueOrder::new(state, Some(memory), now, move |class| skipped.contains(&class));
 
         // A class maps to `None` once it can get no more workers.
-        let mut searches = BTreeMap::<Class, Option<ClassSearch<'a>>>::new();
+        let mut searches = BTreeMap::<JobClass, Option<ClassSearch<'a>>>::new();
         let mut served_tasks = BTreeMap::<JobId, u64>::new();
         let mut limits = PlannedUsage::default();
         let mut attempts_left = memory.attempts_left(state);
 
         while let Some(item @ (position, class)) = order.next() {
-            if self.result.wants.len() >= MAX_ORDERS {
+            if self.result.orders.len() >= MAX_ORDERS {
                 // The next call sees these orders in the state, and restarts at the head of the queue.
                 return;
             }
@@ -125,12 +126,12 @@ impl<'a> Provisioner<'a> {
             }
         }
 
-        self.saw_all = !self.is_resumed && self.result.wants.len() < MAX_ORDERS;
+        self.saw_all = !self.is_resumed && self.result.orders.len() < MAX_ORDERS;
     }
 
     /// Saves the walk's progress for the next call, which skips the finished classes. If fewer than half are finished,
     /// it skips all examined classes, so that the walk always advances.
-    fn pause(&mut self, mut handled: OrdSet<Class>, searches: &BTreeMap<Class, Option<ClassSearch<'a>>>) {
+    fn pause(&mut self, mut handled: OrdSet<JobClass>, searches: &BTreeMap<JobClass, Option<ClassSearch<'a>>>) {
         let finished = searches.values().filter(|search| search.is_none()).count();
         let skips_all = finished < searches.len().div_ceil(2);
         handled.extend(searches.iter().filter(|(_, search)| skips_all || search.is_none()).map(|(class, _)| *class));
@@ -146,7 +147,8 @@ impl<'a> Provisioner<'a> {
         job: &Job,
         (position, class): QueueItem,
     ) -> Option<ClassSearch<'a>> {
-        if self.reserved.full_limit(self.state, job, position).is_some() || memory.awaits_source(self.state, job.id) {
+        if self.reserved.blocking_limit(self.state, job, position).is_some() || memory.awaits_source(self.state, job.id)
+        {
             return None;
         }
 
@@ -168,7 +170,8 @@ impl<'a> Provisioner<'a> {
     /// the rank of their pools. Without this order, a small job could take the large machine that was ordered for a
     /// later job, which would then order another.
     fn best_first(&self, demand: &Demand) -> Vec<usize> {
-        let has_capacity = |available: &AvailableWorker<'_>| available.free.holds(&demand.needed_on(&available.worker));
+        let has_capacity =
+            |available: &AvailableWorker<'_>| available.free.can_hold(&demand.needed_on(&available.worker));
         let mut indexes: Vec<_> =
             (0..self.available.len()).filter(|index| has_capacity(&self.available[*index])).collect();
 
@@ -225,11 +228,11 @@ impl<'a> Provisioner<'a> {
         while let Some(&index) = search.candidates.front().filter(|_| left > 0) {
             let available = &mut self.available[index];
             let needed = search.demand.needed_on(&available.worker);
-            let free = self.reserved.left(available.worker.id, available.free, precedence);
+            let free = self.reserved.usable_capacity(available.worker.id, available.free, precedence);
             let has_capacity =
-                available.jobs_left > 0 && free.holds(&needed) && !self.released.contains(&available.worker.id);
+                available.jobs_left > 0 && free.can_hold(&needed) && !self.released.contains(&available.worker.id);
             if has_capacity && available.suits(self.state, &search.demand, self.now) {
-                left -= available.take(&search.demand, free.times(&needed).min(left));
+                left -= available.take(&search.demand, free.fit_count(&needed).min(left));
                 self.needed.insert(available.worker.id);
             } else {
                 search.candidates.pop_front();
@@ -240,7 +243,7 @@ impl<'a> Provisioner<'a> {
 
     /// Orders a worker for up to `tasks` tasks, unless this call has reached [`MAX_ORDERS`].
     fn order(&mut self, offer: &Offer<'a>, demand: &Demand, tasks: u64) -> Allocation {
-        if self.result.wants.len() >= MAX_ORDERS {
+        if self.result.orders.len() >= MAX_ORDERS {
             return Allocation { tasks: 0, closes_class: true };
         }
 
@@ -253,16 +256,16 @@ impl<'a> Provisioner<'a> {
 
     /// What the pools would order for a class, best first. Also schedules a call for the end of each backoff, and fails
     /// the jobs if a pool has given up on their image and no other pool serves them.
-    fn offers(&mut self, demand: &Demand, class: Class) -> Vec<Offer<'a>> {
+    fn offers(&mut self, demand: &Demand, class: JobClass) -> Vec<Offer<'a>> {
         let mut offers = Vec::new();
         let mut given_up = None;
         for (pool, verdict) in ranked(self.state, demand, self.now) {
             match verdict {
-                PoolVerdict::Serves { provider, size, one: is_trial } => {
-                    let workers = size_of(self.state, pool, &provider);
+                PoolVerdict::Serves { provider, size, is_trial } => {
+                    let workers = counted_pool_size(self.state, pool, &provider);
                     offers.push(Offer { pool, provider, size, is_trial, workers });
                 }
-                PoolVerdict::ImageFails { next_try: None, failure, message, first } => {
+                PoolVerdict::ImageFails { next_try: None, failure, message, first_try: first } => {
                     given_up = Some((first, format!("{}: {message}", failure.name())));
                 }
                 PoolVerdict::ImageFails { next_try: Some(at), .. } => {
@@ -270,7 +273,7 @@ impl<'a> Provisioner<'a> {
                     self.wake(at);
                     return offers;
                 }
-                PoolVerdict::Trouble { trouble, .. } => self.wake(trouble.next_try),
+                PoolVerdict::ProviderFails { error: trouble, .. } => self.wake(trouble.next_try),
                 PoolVerdict::Unsuitable | PoolVerdict::TooSmall(_) | PoolVerdict::EndsTooSoon { .. } => {
                     if let Some(at) = next_try(self.state, pool, demand, self.now) {
                         self.wake(at);
@@ -278,7 +281,7 @@ impl<'a> Provisioner<'a> {
                 }
                 PoolVerdict::Missing
                 | PoolVerdict::OtherImages
-                | PoolVerdict::Barred(_)
+                | PoolVerdict::Restricted(_)
                 | PoolVerdict::Declines
                 | PoolVerdict::NoProvider
                 | PoolVerdict::Full { .. } => {}
@@ -292,20 +295,21 @@ impl<'a> Provisioner<'a> {
     }
 
     /// Fails the jobs of a class that were already waiting at the first try.
-    fn give_up(&mut self, class: Class, first: Millis, message: String) {
+    fn give_up(&mut self, class: JobClass, first: Millis, message: String) {
         let mut jobs: Vec<JobId> = Vec::new();
         for order in self.state.indexes().queue.of_class(class).take(MAX_REMOVALS) {
             let job = self.state.queued_job(order).filter(|job| self.state.queued_at(job) <= first);
             jobs.extend(job.map(|job| job.id));
         }
         if !jobs.is_empty() {
-            self.result.commands.push(Command::FailJobs { jobs, message, more: More::default() });
+            self.result.commands.push(Command::FailJobs { jobs, message, extensions: Extensions::default() });
         }
     }
 
     /// Whether this call has already ordered such a machine from a custom provider. One trial serves all classes.
     fn is_trying(&self, pool: &Pool, provider: &str, size: Capacity) -> bool {
-        let is_same = |order: &Want| order.pool == pool.name && order.provider == provider && order.size == size;
-        self.state.provider(provider).is_some_and(Provider::is_custom) && self.result.wants.iter().any(is_same)
+        let is_same =
+            |order: &PlannedWorker| order.pool == pool.name && order.provider == provider && order.size == size;
+        self.state.provider(provider).is_some_and(Provider::is_custom) && self.result.orders.iter().any(is_same)
     }
 }

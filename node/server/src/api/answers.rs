@@ -4,14 +4,14 @@ use futures::{FutureExt as _, future::BoxFuture};
 use tokio::sync::mpsc::{self, OwnedPermit};
 use tonic::Status;
 
-use super::Answers;
+use super::ResponseStream;
 use crate::error;
 
 pub type Sender<T> = mpsc::Sender<Result<T, Status>>;
 
 /// Returns a stream that buffers `capacity` responses, and the future that fills it by running `send`. If the future
 /// fails or is dropped early, the stream ends with an error, even if the buffer is full.
-pub fn produce<T, F>(capacity: usize, send: impl FnOnce(Sender<T>) -> F) -> (Answers<T>, BoxFuture<'static, ()>)
+pub fn produce<T, F>(capacity: usize, send: impl FnOnce(Sender<T>) -> F) -> (ResponseStream<T>, BoxFuture<'static, ()>)
 where
     T: Send + 'static,
     F: Future<Output = Result<(), Status>> + Send + 'static,

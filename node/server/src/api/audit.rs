@@ -14,7 +14,7 @@ use async_recursion::async_recursion as boxed;
 use futures::future::join_all;
 use hodei_common::blocking::spawn_blocking;
 use hodei_proto::{
-    MAX_MESSAGE,
+    MAX_MESSAGE_BYTES,
     v1::{
         ReadAuditRequest, ReadAuditResponse, ScanAuditRequest, ScanAuditResponse, SilentNode,
         audit_service_client::AuditServiceClient,
@@ -62,7 +62,7 @@ impl Audit {
     #[boxed]
     pub async fn read_audit(&self, call: Call, request: ReadAuditRequest) -> Result<ReadAuditResponse, Status> {
         let PageToken { start, skipped } = PageToken::of(&request)?;
-        let view = self.handle.read(call.by.min(self.handle.deadline(QUORUM_TIMEOUT))).await;
+        let view = self.handle.read(call.deadline.min(self.handle.deadline(QUORUM_TIMEOUT))).await;
         let state = view.unwrap_or_else(|_| self.handle.view()).state;
         let scan = scan_request(&state, call.caller, &request, start)?;
 
@@ -124,11 +124,11 @@ impl Audit {
                 return self.scan_audit(call, request).await;
             }
             let channel = self.dialer.channel(node).ok_or_else(|| error::unavailable("its address is not known"))?;
-            let mut peer = AuditServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE);
+            let mut peer = AuditServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
             peer.scan_audit(request).await.map(tonic::Response::into_inner)
         };
 
-        let time_left = call.by.saturating_duration_since(Instant::now());
+        let time_left = call.deadline.saturating_duration_since(Instant::now());
         let answer = timeout(time_left / 2, scanning).await.map_err(|_| "it did not answer in time".to_owned())?;
         answer.map_err(|status| match status.code() {
             Code::Unimplemented => "it runs an older release".to_owned(),
@@ -193,7 +193,7 @@ fn object_identifiers(state: &State, caller: Caller, text: &str) -> Vec<String> 
     if text.is_empty() {
         return Vec::new();
     }
-    let job = find::selected(state, text, caller);
+    let job = find::select_job(state, text, caller);
     // The selector `last` means the last job, not the last pipeline.
     let pipeline = find::pipeline(state, text, caller).ok().filter(|pipeline| text != "last" || pipeline.name == text);
     let task = match &job {
@@ -228,7 +228,7 @@ fn actor_id(state: &State, text: &str) -> Result<String, Status> {
 
 /// Puts each user's current name into all lines, including those written before a rename.
 fn use_current_names(state: &State, page: &mut Excerpt) {
-    let named = state.people().filter_map(|user| Some((user.who.to_string(), state.name_of(user.who)?)));
+    let named = state.user_identities().filter_map(|user| Some((user.caller.to_string(), state.name_of(user.caller)?)));
     let names: BTreeMap<_, _> = named.collect();
 
     for line in page.lines.values_mut() {

@@ -7,7 +7,7 @@ use hodei_proto::v1::Position;
 use hodei_raft::{Handle, View};
 use hodei_state::{
     State,
-    access::Owned,
+    access::OwnedObject,
     command::{Command, Envelope},
     ids::Caller,
     key::Scope,
@@ -24,9 +24,9 @@ use crate::{audit, describe, error};
 pub struct Call {
     pub caller: Caller,
     /// The time by which the request must be answered.
-    pub by: Instant,
+    pub deadline: Instant,
     /// The scope of the request's API key, if it is narrower than the caller's role.
-    pub limited_to: Option<Scope>,
+    pub key_scope: Option<Scope>,
 }
 
 /// The timeout for each later step of a long-lived request, such as a stream.
@@ -36,19 +36,19 @@ impl Call {
     /// A request with all rights of the caller's role.
     #[must_use]
     pub fn new(caller: Caller, by: Instant) -> Self {
-        Self { caller, by, limited_to: None }
+        Self { caller, deadline: by, key_scope: None }
     }
 
     /// Renews the deadline, for the next step of a long-lived request.
     #[must_use]
-    pub fn again(self) -> Self {
-        Self { by: Instant::now() + STEP_TIMEOUT, ..self }
+    pub fn with_new_deadline(self) -> Self {
+        Self { deadline: Instant::now() + STEP_TIMEOUT, ..self }
     }
 
     /// Whether the caller may see what only administrators see.
     #[must_use]
     pub fn is_admin(self) -> bool {
-        matches!(self.caller, Caller::Admin(_)) && self.limited_to.is_none()
+        matches!(self.caller, Caller::Admin(_)) && self.key_scope.is_none()
     }
 
     #[must_use]
@@ -60,20 +60,20 @@ impl Call {
     /// captured token could grant more than read access.
     #[must_use]
     pub fn env_reader(self) -> Option<Caller> {
-        (self.limited_to != Some(Scope::Read)).then_some(self.caller)
+        (self.key_scope != Some(Scope::Read)).then_some(self.caller)
     }
 
     /// Acts as `owner`, to rerun that user's pipeline or schedule.
     #[must_use]
     pub fn on_behalf_of(self, owner: Caller) -> Self {
-        if owner == self.caller { self } else { Self::new(owner, self.by) }
+        if owner == self.caller { self } else { Self::new(owner, self.deadline) }
     }
 
     /// Checks that the caller may change an object.
     ///
     /// # Errors
     /// The object belongs to another user, and the caller does not act as an administrator.
-    pub fn check_owner(self, state: &State, object: Owned<'_>) -> Result<(), Status> {
+    pub fn check_owner(self, state: &State, object: OwnedObject<'_>) -> Result<(), Status> {
         if self.is_admin() {
             return Ok(());
         }
@@ -85,7 +85,7 @@ impl Call {
     /// # Errors
     /// No quorum, unless `stale`.
     pub async fn view(self, handle: &Handle, stale: bool) -> Result<View, Status> {
-        if stale { Ok(handle.view()) } else { handle.read(self.by).await.map_err(error::read) }
+        if stale { Ok(handle.view()) } else { handle.read(self.deadline).await.map_err(error::read) }
     }
 
     /// Commits a command for the caller. The outcome may be a refusal.
@@ -97,13 +97,13 @@ impl Call {
         handle: &Handle,
         command: Command,
     ) -> impl Future<Output = Result<(Outcome, Position), Status>> + Send {
-        audit::asks(handle, &command);
+        audit::record_command(handle, &command);
         let envelope = Envelope { caller: self.caller, command };
-        let propose = move |envelope| handle.propose(envelope, self.by).map_err(error::propose);
+        let propose = move |envelope| handle.propose(envelope, self.deadline).map_err(error::propose);
 
         // A log entry does not carry the API key's scope, so `apply` would grant an administrator's key full rights.
         // Check ownership here instead.
-        let checks_owner = self.limited_to.is_some()
+        let checks_owner = self.key_scope.is_some()
             && (!matches!(envelope.command, Command::SubmitJob(_)) || handle.inspect(State::is_private));
         let full = handle.full().filter(|_| handle.inspect(|state| state.adds_work(&envelope)));
 
@@ -128,7 +128,7 @@ impl Call {
 
         reply.map(|reply| {
             let reply = reply?;
-            audit::made(&reply.outcome);
+            audit::record_outcome(&reply.outcome);
             Ok((reply.outcome, describe::position(reply.position)))
         })
     }
@@ -146,11 +146,11 @@ impl Call {
 }
 
 /// A request extension that rechecks the caller of an open stream. The port authorizes only the start of a stream, so
-/// the handler calls [`Rights::check`] for each message.
+/// the handler calls [`AccessCheck::check`] for each message.
 #[derive(Clone)]
-pub struct Rights(Arc<dyn Fn() -> Result<(), Status> + Send + Sync>);
+pub struct AccessCheck(Arc<dyn Fn() -> Result<(), Status> + Send + Sync>);
 
-impl Rights {
+impl AccessCheck {
     /// `check` fails once the caller has lost access.
     pub fn new(check: impl Fn() -> Result<(), Status> + Send + Sync + 'static) -> Self {
         Self(Arc::new(check))

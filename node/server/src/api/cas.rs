@@ -1,6 +1,6 @@
 //! `CaService`: adds, uses and removes the cluster's CAs.
 //!
-//! The handlers create keys and certificates and commit them. On every node, [`Authorities`] picks up the change.
+//! The handlers create keys and certificates and commit them. On every node, [`CaTracker`] picks up the change.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use async_recursion::async_recursion as boxed;
 use hodei_api_types::clock;
 use hodei_client::pki::{
     PkiError,
-    ca::{self, Authority},
+    ca::{self, SigningCa},
     host::Host,
 };
 use hodei_common::{pem, sha256};
@@ -21,8 +21,8 @@ use hodei_state::{
     State,
     ca::{CaNumber, CaRequest, CaState, ClusterCa, CrossCertificate, FIRST_CA},
     command::{AddCa, CaChange, Command},
+    extensions::Extensions,
     ids::{ClusterId, Millis},
-    more::More,
     outcome::Outcome,
     secrets_key::Sealed,
 };
@@ -30,13 +30,13 @@ use tonic::Status;
 use zeroize::Zeroizing;
 
 use super::Call;
-use crate::{audit, describe, error, pki::authorities::Authorities, secrets::KeyRing};
+use crate::{audit, describe, error, pki::ca_tracker::CaTracker, secrets::KeyRing};
 
 #[derive(Clone)]
 pub struct Cas {
     handle: Handle,
     cluster: ClusterId,
-    authorities: Authorities,
+    authorities: CaTracker,
     key_ring: Arc<KeyRing>,
 }
 
@@ -49,7 +49,7 @@ struct Committed {
 
 impl Cas {
     #[must_use]
-    pub fn new(handle: Handle, cluster: ClusterId, authorities: Authorities, key_ring: Arc<KeyRing>) -> Self {
+    pub fn new(handle: Handle, cluster: ClusterId, authorities: CaTracker, key_ring: Arc<KeyRing>) -> Self {
         Self { handle, cluster, authorities, key_ring }
     }
 
@@ -71,7 +71,7 @@ impl Cas {
     pub async fn add_ca(&self, call: Call, request: AddCaRequest) -> Result<AddCaResponse, Status> {
         let view = call.view(&self.handle, false).await?;
         let (new, csr) = match &request.signed_pem {
-            None => (Authority::create(self.cluster).map_err(error::internal)?, None),
+            None => (SigningCa::create(self.cluster).map_err(error::internal)?, None),
             Some(chain) => match (self.signed(&view.state, chain), find_by_chain(&view.state, chain)) {
                 (Ok((new, csr)), _) => (new, Some(csr)),
                 // A retry: the first request has consumed the CSR.
@@ -97,10 +97,10 @@ impl Cas {
     #[boxed]
     pub async fn request_ca(&self, call: Call, _: RequestCaRequest) -> Result<RequestCaResponse, Status> {
         let state = call.view(&self.handle, false).await?.state;
-        let (csr, key_pem) = Authority::request(self.cluster).map_err(error::internal)?;
+        let (csr, key_pem) = SigningCa::request(self.cluster).map_err(error::internal)?;
         let key = self.seal(&state, csr.as_bytes(), &key_pem)?;
 
-        let request = CaRequest { csr, key, more: More::default() };
+        let request = CaRequest { csr, key, extensions: Extensions::default() };
         let Committed { state, position, .. } = self.commit(call, CaChange::Request(request)).await?;
         let pending = state
             .ca_request()
@@ -120,7 +120,8 @@ impl Cas {
             self.check_usable(&state, stored)?;
         }
 
-        let Committed { state, position, .. } = self.commit(call, CaChange::Use { ca, more: More::default() }).await?;
+        let Committed { state, position, .. } =
+            self.commit(call, CaChange::Use { ca, extensions: Extensions::default() }).await?;
         let went_back = state.cas().any(|other| other.number > ca && other.state == CaState::Retired);
         Ok(UseCaResponse { ca: self.describe_one(&state, ca)?, went_back, position })
     }
@@ -133,19 +134,19 @@ impl Cas {
     pub async fn remove_ca(&self, call: Call, request: RemoveCaRequest) -> Result<RemoveCaResponse, Status> {
         let RemoveCaRequest { number: ca, force } = request;
         let Committed { state, position, .. } =
-            self.commit(call, CaChange::Remove { ca, force, more: More::default() }).await?;
+            self.commit(call, CaChange::Remove { ca, force, extensions: Extensions::default() }).await?;
         Ok(RemoveCaResponse { ca: self.describe_one(&state, ca)?, position })
     }
 
     async fn commit(&self, call: Call, change: CaChange) -> Result<Committed, Status> {
         let (outcome, position) = call.commit(&self.handle, Command::ChangeCa(Box::new(change))).await?;
         // The change is committed, so an error must not claim that nothing happened.
-        self.handle.wait_applied(position.index, call.by).await.map_err(error::outcome_unknown)?;
+        self.handle.wait_applied(position.index, call.deadline).await.map_err(error::outcome_unknown)?;
         Ok(Committed { is_new: outcome == Outcome::Done, state: self.handle.view().state, position: Some(position) })
     }
 
     /// Loads the intermediate CA that `chain` certifies. Also returns the pending CSR that `chain` answers.
-    fn signed(&self, state: &State, chain: &str) -> Result<(Authority, String), Status> {
+    fn signed(&self, state: &State, chain: &str) -> Result<(SigningCa, String), Status> {
         let no_request =
             "no signing request is waiting for a certificate: create one with `hodei-node ca add --request`";
         let request = state.ca_request().ok_or_else(|| error::failed_precondition(no_request))?;
@@ -159,7 +160,7 @@ impl Cas {
         }
 
         let key_pem = self.open(state, request.csr.as_bytes(), &request.key)?;
-        let signed = Authority::signed(self.cluster, chain, &key_pem).map_err(|error| {
+        let signed = SigningCa::from_signed_request(self.cluster, chain, &key_pem).map_err(|error| {
             error::invalid("signed_pem", format!("a CA certificate for the signing request ({error})"))
         })?;
         self.check_hosts(state, &signed)?;
@@ -167,9 +168,11 @@ impl Cas {
     }
 
     /// Checks that a CA's name constraints permit the hosts that the nodes' certificates name.
-    fn check_hosts(&self, state: &State, signing_ca: &Authority) -> Result<(), Status> {
+    fn check_hosts(&self, state: &State, signing_ca: &SigningCa) -> Result<(), Status> {
         for member in state.members().filter(|member| member.removed_at.is_none()) {
-            if let Err(PkiError::Trial(_)) = signing_ca.try_out(self.cluster, Host::of(&member.address).as_ref()) {
+            if let Err(PkiError::Trial(_)) =
+                signing_ca.verify_trial_certificate(self.cluster, Host::of(&member.address).as_ref())
+            {
                 return Err(error::failed_precondition(format!(
                     "the CA's name constraints do not permit the host of node {} ({}): have it signed with wider ones",
                     member.id, member.address
@@ -179,11 +182,11 @@ impl Cas {
         Ok(())
     }
 
-    fn add_command(&self, new: &Authority, csr: Option<String>) -> Result<AddCa, Status> {
+    fn add_command(&self, new: &SigningCa, csr: Option<String>) -> Result<AddCa, Status> {
         // Read the signer first, so that the state is recent enough to contain the signer's row, if it has one.
         let signer = self.authorities.current();
         let state = self.handle.view().state;
-        let seal = |signing_ca: &Authority| self.seal(&state, signing_ca.der(), signing_ca.bare_key_pem());
+        let seal = |signing_ca: &SigningCa| self.seal(&state, signing_ca.der(), signing_ca.bare_key_pem());
         let (signed_by, first) = match find_by_certificate(&state, signer.der()) {
             Some(stored) => (stored.number, None),
             None => (FIRST_CA, Some((signer.der().to_vec(), seal(&signer)?))),
@@ -195,8 +198,8 @@ impl Cas {
             cross: CrossCertificate { signed_by, certificate: signer.cross_sign(new).map_err(error::internal)? },
             key: seal(new)?,
             csr,
-            issuers: new.above().iter().map(|issuer| issuer.to_vec()).collect(),
-            more: More::default(),
+            issuers: new.external_issuers().iter().map(|issuer| issuer.to_vec()).collect(),
+            extensions: Extensions::default(),
         })
     }
 
@@ -205,7 +208,7 @@ impl Cas {
         // The core refuses a removed CA.
         let Some(key) = &stored.key else { return Ok(()) };
         let key_pem = self.open(state, &stored.certificate, key)?;
-        let signing_ca = Authority::load(&ca::pem([&stored.certificate]), &key_pem).map_err(error::internal)?;
+        let signing_ca = SigningCa::load(&ca::pem([&stored.certificate]), &key_pem).map_err(error::internal)?;
 
         if signing_ca.not_after() <= clock::unix_seconds() {
             return Err(error::failed_precondition(format!("CA {} has expired: add another one", stored.number)));
@@ -248,7 +251,7 @@ fn find_by_chain<'a>(state: &'a State, chain: &str) -> Option<&'a ClusterCa> {
 }
 
 fn added_response(added: &ClusterCa, is_new: bool, position: Option<Position>) -> Result<AddCaResponse, Status> {
-    audit::about(|| Some(format!("ca/{}", added.number)));
+    audit::record_object(|| Some(format!("ca/{}", added.number)));
     Ok(AddCaResponse { ca: Some(describe_stored(added)?), existing: !is_new, position })
 }
 

@@ -35,7 +35,7 @@ use crate::{
         upgrade::Finalizer,
     },
     metrics::Metrics,
-    pki::{authorities::Authorities, credentials::Credentials},
+    pki::{ca_tracker::CaTracker, credentials::Credentials},
     secrets::KeyRing,
 };
 
@@ -57,7 +57,7 @@ pub struct Cluster {
     myself: Arc<LocalNode>,
     handle: Handle,
     peers: Arc<Peers>,
-    authorities: Authorities,
+    authorities: CaTracker,
     key_ring: Arc<KeyRing>,
     enrollments: Semaphore,
     /// Serializes member removals from their checks to their commit, so each one sees the result of the previous one.
@@ -74,7 +74,7 @@ impl Cluster {
     pub fn new(
         finalizer: Finalizer,
         credentials: &Credentials,
-        authorities: Authorities,
+        authorities: CaTracker,
         parts: NodeParts,
         founded: CancellationToken,
     ) -> Self {
@@ -87,8 +87,8 @@ impl Cluster {
 
     /// Why this node cannot commit jobs at present, as far as it knows. `None` if it can.
     #[must_use]
-    pub fn unready(&self) -> Option<&'static str> {
-        if self.peers.warnings.own_has_expired(clock::unix_seconds()) {
+    pub fn unready_reason(&self) -> Option<&'static str> {
+        if self.peers.warnings.has_certificate_expired(clock::unix_seconds()) {
             // Hodei's own programs accept a node whose certificate has expired; other gRPC clients refuse it.
             return Some("the node's certificate has expired");
         }
@@ -113,7 +113,7 @@ impl Cluster {
         _: FinalizeUpgradeRequest,
     ) -> Result<FinalizeUpgradeResponse, Status> {
         self.probe_members().await;
-        let feature_level = self.finalizer.finalize(call.by).await?;
+        let feature_level = self.finalizer.finalize(call.deadline).await?;
         Ok(FinalizeUpgradeResponse { feature_level })
     }
 

@@ -25,7 +25,7 @@ use hodei_state::{
     access::Rights,
     agent, gang,
     ids::{Caller, JobId, Mono, NodeId, UserId},
-    limit::{FullLimit, NewJob},
+    limit::{BlockingLimit, NewJob},
     spec::JobSpec,
     validate,
 };
@@ -36,7 +36,7 @@ use tokio::{
 use tonic::Status;
 
 use super::{Call, find};
-use crate::{describe, error, leader::client::LeaderClient, provisioning::Notes};
+use crate::{describe, error, leader::client::LeaderClient, provisioning::ProgressMessages};
 
 /// How long the leader may take to answer. After that, this node answers from the state alone.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -51,7 +51,7 @@ pub struct Explainer {
     dialer: Arc<dyn Dialer>,
     computing: Arc<Semaphore>,
     /// Progress notes about the workers that this node is provisioning.
-    pub notes: Notes,
+    pub notes: ProgressMessages,
 }
 
 /// The validated subject of an explanation.
@@ -103,7 +103,7 @@ impl Explainer {
     #[must_use]
     pub fn new(handle: Handle, leader: LeaderClient, dialer: Arc<dyn Dialer>) -> Self {
         Self {
-            notes: Notes::default(),
+            notes: ProgressMessages::default(),
             handle,
             leader,
             dialer,
@@ -132,7 +132,7 @@ impl Explainer {
         let limit =
             blocking_limit(&state, call.caller, &request)?.filter(|full| start_at_ms.is_none() || full.never_fits());
         let answer = match (limit, start_at_ms) {
-            (Some(full), _) => explanation::behind_limit(&state, &full, answer),
+            (Some(full), _) => explanation::blocked_by_limit(&state, &full, answer),
             (None, Some(start_at_ms)) => GetSchedulingDecisionResponse {
                 blocker: "start_at".to_owned(),
                 start_at_ms,
@@ -141,7 +141,7 @@ impl Explainer {
             },
             (None, None) => answer,
         };
-        Ok(call.filter(&state, answer))
+        Ok(call.redact(&state, answer))
     }
 
     async fn explain_current_state(
@@ -149,7 +149,7 @@ impl Explainer {
         mut request: GetSchedulingDecisionRequest,
         call: Call,
     ) -> Result<GetSchedulingDecisionResponse, Status> {
-        let Call { caller, by, .. } = call;
+        let Call { caller, deadline: by, .. } = call;
         let view = call.view(&self.handle, false).await?;
         let charged_team = view.state.team_to_charge(caller, teams(&request).charged, None);
         if let Some(spec) = &mut request.spec {
@@ -286,7 +286,7 @@ impl Explainer {
 
     /// The leader's in-memory view of the workers (`None` on a follower), and the current time.
     async fn leader_memory(&self, view: &View) -> (Option<LeaderMemory>, Now) {
-        match self.leader.heard().await {
+        match self.leader.memory().await {
             Some((memory, now)) => (Some(memory), now),
             // A follower lacks the leader's clocks. The state's latest stamp is a close lower bound.
             None => (None, Now { mono: Mono(0), stamp: view.state.stamp() }),
@@ -307,7 +307,7 @@ impl Explainer {
         owner: Option<UserId>,
     ) -> Option<GetSchedulingDecisionResponse> {
         let channel = self.dialer.channel(leader)?;
-        let mut peer = PeerServiceClient::new(channel).max_decoding_message_size(hodei_proto::MAX_MESSAGE);
+        let mut peer = PeerServiceClient::new(channel).max_decoding_message_size(hodei_proto::MAX_MESSAGE_BYTES);
         let answer = match owner {
             Some(owner) => {
                 let request = ExplainForUserRequest { request: Some(request), user_id: owner.to_string() };
@@ -334,7 +334,7 @@ impl Explainer {
 
             let mut response = explanation::response(&view.state, describe::position(view.position), id, &found);
             if let Some(provisioned) = &mut response.making
-                && let Some(note) = found.making.and_then(|worker| notes.of(worker))
+                && let Some(note) = found.starting_worker.and_then(|worker| notes.of(worker))
             {
                 provisioned.message = note;
             }
@@ -349,13 +349,19 @@ fn blocking_limit(
     state: &State,
     owner: Caller,
     request: &GetSchedulingDecisionRequest,
-) -> Result<Option<FullLimit>, Status> {
+) -> Result<Option<BlockingLimit>, Status> {
     let Some(spec) = &request.spec else { return Ok(None) };
-    let queuing = &submissions::queuing(spec)?;
+    let queuing = &submissions::queue_options(spec)?;
     let resources = &parse_spec(request)?.resources;
     let Teams { shared, charged } = teams(request);
     let team = shared.or_else(|| state.team_to_charge(owner, charged, None));
-    Ok(state.limit_for(NewJob { owner, queuing, team: team.as_ref(), machines: Some(machines(request)), resources }))
+    Ok(state.blocking_limit_for_new(NewJob {
+        owner,
+        queuing,
+        team: team.as_ref(),
+        machines: Some(machines(request)),
+        resources,
+    }))
 }
 
 fn teams(request: &GetSchedulingDecisionRequest) -> Teams {
@@ -376,22 +382,22 @@ fn is_exclusive(request: &GetSchedulingDecisionRequest) -> bool {
 
 fn parse_spec(request: &GetSchedulingDecisionRequest) -> Result<JobSpec, Status> {
     let mut spec = request.spec.clone().unwrap_or_default();
-    convert::attended::prepare(&mut spec)?;
+    convert::interactive::prepare(&mut spec)?;
     spec.files.iter().try_for_each(files::check_paths)?;
     files::check_directory(&spec)?;
 
     let has_files = files::of_spec(&spec).is_some();
     let machines = spec.machines;
     let mut spec = from_proto::spec(spec)?;
-    validate::supported(&spec).map_err(from_proto::Bad::from)?;
+    validate::supported(&spec).map_err(from_proto::FieldError::from)?;
 
     // Add the constraints that the core would add on submission.
     if has_files {
         agent::require(&mut spec.extras.get_or_insert_default().constraints, agent::FILES);
     }
     if machines > 0 {
-        gang::check_spec(machines, &spec).map_err(from_proto::Bad::from)?;
-        gang::keep_off_pools(&mut spec);
+        gang::check_spec(machines, &spec).map_err(from_proto::FieldError::from)?;
+        gang::exclude_pools(&mut spec);
     }
     Ok(spec)
 }

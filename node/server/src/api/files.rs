@@ -25,9 +25,9 @@ use tonic::Status;
 
 pub use self::{
     list::*,
-    small::{TaskFile, WantedFile},
+    small::{RequestedOutput, TaskFile},
 };
-use super::{Answers, Call, answers::produce, find, privacy::may_use_outputs};
+use super::{Call, ResponseStream, answers::produce, find, privacy::may_use_outputs};
 use crate::{
     archive::{Archive, Flusher},
     audit, error,
@@ -57,15 +57,15 @@ impl Files {
         &self,
         call: Call,
         mut requests: impl Stream<Item = Result<UploadRequest, Status>> + Send + Unpin + 'static,
-    ) -> Result<Answers<UploadResponse>, Status> {
+    ) -> Result<ResponseStream<UploadResponse>, Status> {
         let first = timeout(CLIENT_IDLE_TIMEOUT, requests.next())
             .await
             .map_err(|_| error::unavailable("timed out waiting for the upload to start"))?;
         let first = first.transpose()?.unwrap_or_default();
 
-        let call = call.again();
+        let call = call.with_new_deadline();
         let info = bundles::named_bundle(&first)?;
-        audit::uploads(hodei_bundle::Digest(info.digest));
+        audit::record_upload(hodei_bundle::Digest(info.digest));
         self.check_level(call).await?;
 
         if matches!(call.caller, Caller::Agent(_)) {
@@ -90,7 +90,7 @@ impl Files {
         summary: hodei_bundle::Summary,
         file: File,
     ) -> Result<BundleInfo, Status> {
-        audit::uploads(summary.digest);
+        audit::record_upload(summary.digest);
         self.bundles.put_file(summary, call.caller.user(), file).await
     }
 
@@ -102,7 +102,7 @@ impl Files {
         &self,
         call: Call,
         request: ReadBundlesRequest,
-    ) -> Result<Answers<ReadBundlesResponse>, Status> {
+    ) -> Result<ResponseStream<ReadBundlesResponse>, Status> {
         if request.ranges.len() > MAX_RANGES_PER_REQUEST {
             return Err(error::invalid("ranges", "at most 1,000"));
         }
@@ -165,7 +165,7 @@ impl Files {
             {
                 let state = self.handle.view().state;
                 let selector = JobSelector { text: range.job_id.clone() };
-                if let find::Found::Archived(job) =
+                if let find::JobLocation::Archived(job) =
                     find::readable_job(&state, Some(&selector), call, Some(archive)).await?
                 {
                     for inputs in [false, true] {
@@ -186,7 +186,10 @@ impl Files {
     }
 
     /// Forwards a stream to the client with backpressure, up to the first error.
-    fn send<T: Send + 'static>(&self, answers: impl Stream<Item = Result<T, Status>> + Send + 'static) -> Answers<T> {
+    fn send<T: Send + 'static>(
+        &self,
+        answers: impl Stream<Item = Result<T, Status>> + Send + 'static,
+    ) -> ResponseStream<T> {
         let (receiver, sending) = produce(1, |sender| async move {
             let mut answers = std::pin::pin!(answers);
             while let Some(answer) = answers.try_next().await? {

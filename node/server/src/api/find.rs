@@ -35,7 +35,7 @@ const EXPECTED_USER: &str = "a user's name or id, or at least four of its last h
 /// The selector is malformed, or it names no job or several.
 pub fn job(state: &State, selector: Option<&JobSelector>, caller: Caller) -> Result<JobId, Status> {
     let text = selector.map_or("", |selector| selector.text.as_str());
-    selected(state, text, caller).map_err(|reason| match reason {
+    select_job(state, text, caller).map_err(|reason| match reason {
         SelectError::Unknown if array_part(text).parse().is_ok_and(|id| state.was_removed(id)) => error::not_found(
             error::code::UNKNOWN_JOB,
             format!("no job {text:?}: it was removed{}", early_removal_hint(state)),
@@ -48,7 +48,7 @@ pub fn job(state: &State, selector: Option<&JobSelector>, caller: Caller) -> Res
         SelectError::NoJob { array, number, state: task } => {
             let reason = match task {
                 None => format!("array {array} has no task {number}"),
-                Some(TaskState::Open) => format!("task {number} of array {array} has not started"),
+                Some(TaskState::Unstarted) => format!("task {number} of array {array} has not started"),
                 Some(task) => format!(
                     "task {number} of array {array} has ended ({task:?}), and its job was removed{}",
                     early_removal_hint(state)
@@ -68,7 +68,7 @@ pub fn job(state: &State, selector: Option<&JobSelector>, caller: Caller) -> Res
 ///
 /// # Errors
 /// As [`State::find_job`].
-pub fn selected(state: &State, text: &str, caller: Caller) -> Result<JobId, SelectError> {
+pub fn select_job(state: &State, text: &str, caller: Caller) -> Result<JobId, SelectError> {
     let found = state.find_job(text, caller);
     let (name, job_or_array) = match &found {
         Ok(job) => state.task(*job).map_or((text, *job), |(array, _)| (array_part(text), array)),
@@ -96,12 +96,15 @@ fn note_owner(state: &State, (noun, name): (&str, &str), caller: Caller, chosen:
     if chosen != caller {
         notes::add(&format!(
             "\"{name}\" means the {noun} of {}, because you have none of that name",
-            state.shown(chosen)
+            state.display_name(chosen)
         ));
     }
     if newest != chosen {
         let whose = if chosen == caller { "your own" } else { "your team's" };
-        notes::add(&format!("\"{name}\" means {whose} {noun}; {} has a newer one of that name", state.shown(newest)));
+        notes::add(&format!(
+            "\"{name}\" means {whose} {noun}; {} has a newer one of that name",
+            state.display_name(newest)
+        ));
     }
 }
 
@@ -127,7 +130,7 @@ fn note_same_name((noun, name): (&str, &str), chosen: u128, live: impl Iterator<
 
 /// The message for a selector that matches nothing. `other_owner` is the owner of a private object of that name.
 fn unknown(state: &State, noun: &str, text: &str, other_owner: Option<Caller>) -> String {
-    let hint = |owner| format!(" of yours or of your teams; to name that of {}, use its id", state.shown(owner));
+    let hint = |owner| format!(" of yours or of your teams; to name that of {}, use its id", state.display_name(owner));
     format!("no {noun} {text:?}{}", other_owner.map_or_else(|| early_removal_hint(state), hint))
 }
 
@@ -150,8 +153,9 @@ pub fn pipeline<'a>(state: &'a State, text: &str, caller: Caller) -> Result<&'a 
     // An abandoned pipeline never ran, so it must not shadow another pipeline of the same name.
     let same_name = || state.pipelines_newest_first(None).filter(|pipeline| pipeline.name == text);
     let named = || same_name().filter(|pipeline| !pipeline.is_abandoned());
-    let is_of_team =
-        |pipeline: &Pipeline| pipeline.team().and_then(|name| state.team(&name)).is_some_and(|team| team.has(caller));
+    let is_of_team = |pipeline: &Pipeline| {
+        pipeline.team().and_then(|name| state.team(&name)).is_some_and(|team| team.has_member(caller))
+    };
     let newest = named().next().map(|pipeline| pipeline.owner);
 
     // Prefer the caller's own pipeline, then a shared one, then the caller's abandoned one.
@@ -161,7 +165,7 @@ pub fn pipeline<'a>(state: &'a State, text: &str, caller: Caller) -> Result<&'a 
         .or_else(|| same_name().find(|pipeline| pipeline.owner == caller));
     if let Some(chosen) = chosen {
         note_owner(state, ("pipeline", text), caller, chosen.owner, newest.unwrap_or(chosen.owner));
-        let live = named().filter(|pipeline| pipeline.owner == caller && !pipeline.is_at_rest());
+        let live = named().filter(|pipeline| pipeline.owner == caller && !pipeline.all_jobs_ended());
         note_same_name(("pipeline", text), chosen.id.0, live.map(|pipeline| pipeline.id.0));
         return Ok(chosen);
     }
@@ -190,8 +194,8 @@ fn pipeline_by_suffix<'a>(state: &'a State, text: &str) -> Result<Option<&'a Pip
 }
 
 /// Whether a job was found in the state or in the archive.
-pub enum Found {
-    Kept(JobId),
+pub enum JobLocation {
+    InState(JobId),
     Archived(Box<ArchivedJob>),
 }
 
@@ -205,16 +209,16 @@ pub async fn job_or_archived(
     selector: Option<&JobSelector>,
     call: Call,
     archive: Option<&Archive>,
-) -> Result<Found, Status> {
+) -> Result<JobLocation, Status> {
     let (unknown, archive, selector) = match (job(state, selector, call.caller), archive, selector) {
         (Err(unknown), Some(archive), Some(selector)) => (unknown, archive, selector),
         (Ok(job), Some(archive), _) => {
-            let Some(found) = archive.unseen_run(state, job).await else { return Ok(Found::Kept(job)) };
+            let Some(found) = archive.unseen_run(state, job).await else { return Ok(JobLocation::InState(job)) };
             let end = json::state(found.job.state()).to_lowercase();
             notes::add(&format!("job {job} ended after the backup ({end}); its log and files come from the archive"));
-            return Ok(Found::Archived(Box::new(found)));
+            return Ok(JobLocation::Archived(Box::new(found)));
         }
-        (found, ..) => return found.map(Found::Kept),
+        (found, ..) => return found.map(JobLocation::InState),
     };
 
     let searching = async {
@@ -227,9 +231,9 @@ pub async fn job_or_archived(
         }
     };
 
-    let found = timeout_at(call.by, searching).await;
+    let found = timeout_at(call.deadline, searching).await;
     let found = found.map_err(|_| error::unavailable("timed out reading the archive"))??;
-    found.map(|job| Found::Archived(Box::new(job))).ok_or(unknown)
+    found.map(|job| JobLocation::Archived(Box::new(job))).ok_or(unknown)
 }
 
 /// As [`job_or_archived`], for a job whose content the caller wants to read.
@@ -241,11 +245,11 @@ pub async fn readable_job(
     selector: Option<&JobSelector>,
     call: Call,
     archive: Option<&Archive>,
-) -> Result<Found, Status> {
+) -> Result<JobLocation, Status> {
     let found = job_or_archived(state, selector, call, archive).await?;
     match &found {
-        Found::Kept(job) => call.check_read_job(state, *job)?,
-        Found::Archived(job) => {
+        JobLocation::InState(job) => call.check_read_job(state, *job)?,
+        JobLocation::Archived(job) => {
             call.check_read(state, "job", job.id, privacy::ownership(state, &job.job))?;
         }
     }
@@ -265,7 +269,8 @@ async fn find_in_archive(
     // A task of an array that is still in the state.
     if let Err(SelectError::NoJob { array, number, state: task }) = state.find_job(text, caller) {
         let retry_of = state.job(array).and_then(|array| array.retry_of.as_deref().copied());
-        let may_have_ended = task.is_some_and(|task| task != TaskState::Open || state.may_have_run_unseen(array));
+        let may_have_ended =
+            task.is_some_and(|task| task != TaskState::Unstarted || state.may_have_run_since_backup(array));
         return if may_have_ended { archive.task(array, retry_of, number).await } else { Ok(None) };
     }
 
@@ -280,8 +285,8 @@ async fn find_in_archive(
 
 /// The array and the number of the task that a selector names, if that task has not started.
 pub fn open_task(state: &State, selector: Option<&JobSelector>, caller: Caller) -> Option<(JobId, u32)> {
-    match selected(state, &selector?.text, caller) {
-        Err(SelectError::NoJob { array, number, state: Some(TaskState::Open) }) => Some((array, number)),
+    match select_job(state, &selector?.text, caller) {
+        Err(SelectError::NoJob { array, number, state: Some(TaskState::Unstarted) }) => Some((array, number)),
         _ => None,
     }
 }
@@ -316,7 +321,7 @@ pub fn user(state: &State, text: &str, field: &str) -> Result<UserId, Status> {
     let invited = || name_or_id.parse().ok().filter(|id| state.name_of(Caller::User(*id)).is_some());
     let digits = name_or_id.replace('-', "").to_ascii_lowercase();
     let is_match = |id: &UserId| digits.len() >= 4 && format!("{:032x}", id.0).ends_with(&digits);
-    let by_digits = state.people().filter_map(|user| user.who.user()).filter(is_match);
+    let by_digits = state.user_identities().filter_map(|user| user.caller.user()).filter(is_match);
     // A name may look like the last digits of another user's id.
     let matching: BTreeSet<_> = by_digits.chain(state.user_named(name_or_id).or_else(invited)).collect();
 

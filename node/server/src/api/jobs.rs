@@ -28,10 +28,10 @@ use hodei_raft::{Handle, View};
 use hodei_state::{
     State,
     command::{Command, SetPriority, StartJob},
+    dependencies::ANCESTRY_LEVEL,
+    extensions::Extensions,
     ids::JobId,
     job::{Job, JobState},
-    more::More,
-    needs::ANCESTRY_LEVEL,
     outcome::{Outcome, Refusal},
     spec::Body,
 };
@@ -41,12 +41,12 @@ use self::summaries::SummaryOptions;
 pub use self::{list::Filter, submissions::Submissions, summaries::Summaries};
 use super::files::Files;
 use super::{
-    Answers, Call, find,
+    Call, ResponseStream, find,
     pipelines::resolve_pipeline,
     privacy,
     submit::{add_entries, submit},
 };
-use crate::{api::Rights, archive::Archive, audit, describe, error, members::peers::warnings::Warnings};
+use crate::{api::AccessCheck, archive::Archive, audit, describe, error, members::peers::warnings::Warnings};
 
 #[derive(Clone)]
 pub struct Jobs {
@@ -110,14 +110,14 @@ impl Jobs {
         let View { state, .. } = call.view(&self.handle, false).await?;
         let job = find::job(&state, request.job.as_ref(), call.caller)?;
 
-        let set = SetPriority { job, priority: request.priority, more: More::default() };
+        let set = SetPriority { job, priority: request.priority, extensions: Extensions::default() };
         let (outcome, position) = call.commit(&self.handle, Command::SetPriority(set)).await?;
         let changed = outcome != Outcome::Unchanged;
         Ok(SetPriorityResponse { id: job.to_string(), changed, position: Some(position) })
     }
 
     /// Submits each job of a request stream.
-    pub fn queue_jobs<R>(&self, call: Call, rights: Rights, requests: R) -> Submissions<R> {
+    pub fn queue_jobs<R>(&self, call: Call, rights: AccessCheck, requests: R) -> Submissions<R> {
         Submissions::new(self.clone(), call, rights, requests)
     }
 
@@ -129,22 +129,24 @@ impl Jobs {
     pub async fn get_job(&self, call: Call, request: GetJobRequest) -> Result<GetJobResponse, Status> {
         let View { state, position } = call.view(&self.handle, request.stale).await?;
         let job = if let Some((array, number)) = find::open_task(&state, request.job.as_ref(), call.caller) {
-            describe::open_task(&self.handle, &state, array, number, call.env_reader()).await
+            describe::unstarted_task(&self.handle, &state, array, number, call.env_reader()).await
         } else {
             let found = match find::job_or_archived(&state, request.job.as_ref(), call, self.archive.as_ref()).await? {
                 // A job that ended after the backup is held in the restored state, and may run again. Show that.
-                find::Found::Archived(archived)
+                find::JobLocation::Archived(archived)
                     if state.job(archived.id).is_some_and(|job| !job.state.is_terminal()) =>
                 {
-                    find::Found::Kept(archived.id)
+                    find::JobLocation::InState(archived.id)
                 }
                 found => found,
             };
             match found {
-                find::Found::Kept(id) if request.brief => describe::brief_job(&state, id),
-                find::Found::Kept(id) => describe::job_with_entry(&self.handle, &state, id, call.env_reader()).await,
+                find::JobLocation::InState(id) if request.brief => describe::brief_job(&state, id),
+                find::JobLocation::InState(id) => {
+                    describe::job_with_entry(&self.handle, &state, id, call.env_reader()).await
+                }
                 // A stale read must not return data that is newer than the log position that it reports.
-                find::Found::Archived(found)
+                find::JobLocation::Archived(found)
                     if request.stale
                         && found.job.finished_at_ms.unsigned_abs() >= state.stamp().0
                         && !hodei_state::armed!("bug::stale-read-from-archive") =>
@@ -152,11 +154,11 @@ impl Jobs {
                     let message = format!("this node does not know job {} yet", found.id);
                     return Err(error::not_found(error::code::UNKNOWN_JOB, message));
                 }
-                find::Found::Archived(found) => Some(found.job),
+                find::JobLocation::Archived(found) => Some(found.job),
             }
         };
 
-        let mut job = call.filter(&state, job);
+        let mut job = call.redact(&state, job);
         if let Some(job) = &mut job {
             job.log_held_back = self.is_held_back(&state, job);
         }
@@ -180,7 +182,7 @@ impl Jobs {
     /// No such job; this node does not catch up in time.
     #[boxed]
     pub async fn get_job_since(&self, call: Call, id: &str, since: u64) -> Result<v1::Job, Status> {
-        self.handle.wait_applied(since, call.by).await.map_err(error::read)?;
+        self.handle.wait_applied(since, call.deadline).await.map_err(error::read)?;
         let request =
             GetJobRequest { job: Some(JobSelector { text: id.to_owned() }), stale: true, ..Default::default() };
         let gone = || error::not_found(error::code::UNKNOWN_JOB, "the job was removed");
@@ -236,7 +238,7 @@ impl Jobs {
         let archive = self.archive.as_ref();
         let state = view.state.clone();
         let page = match (find::job_or_archived(&state, request.array.as_ref(), call, archive).await?, archive) {
-            (find::Found::Archived(array), Some(archive)) => {
+            (find::JobLocation::Archived(array), Some(archive)) => {
                 (tasks::archived_page(archive, &array, call, &request).await?, privacy::ownership(&state, &array.job))
             }
             _ => {
@@ -245,7 +247,7 @@ impl Jobs {
             }
         };
 
-        Ok(call.filter(&state, page).0)
+        Ok(call.redact(&state, page).0)
     }
 
     /// Adds entries to an array.
@@ -268,8 +270,8 @@ impl Jobs {
         let View { state, .. } = call.view(&self.handle, false).await?;
         let (command, is_array) =
             if let Some((array, number)) = find::open_task(&state, request.job.as_ref(), call.caller) {
-                let more = More::default().with(Command::ONE_TASK, &(number, request.reason));
-                (Command::CancelTasks { array, more }, state.machines(array) > 1)
+                let extensions = Extensions::default().with(Command::ONE_TASK, &(number, request.reason));
+                (Command::CancelTasks { array, extensions }, state.machines(array) > 1)
             } else {
                 let job = find::job(&state, request.job.as_ref(), call.caller)?;
                 let is_array = state.array(job).is_some() || state.gang_of(job).is_some();
@@ -315,7 +317,7 @@ impl Jobs {
             (Outcome::Submitted { job, existing }, position) => {
                 let id = job.to_string();
                 let retry_of = of.to_string();
-                audit::created(&id);
+                audit::record_created(&id);
                 Ok(RetryJobResponse { id, retry_of, existing, position: Some(position), memory_mb })
             }
             (other, _) => Err(error::internal(format!("unexpected outcome of a retry: {other:?}"))),
@@ -341,10 +343,10 @@ impl Jobs {
         let start = StartJob {
             job: of,
             request: id,
-            again: true,
+            rerun_if_ended: true,
             spec: Some(spec),
             constraints: Vec::new(),
-            more: More::default(),
+            extensions: Extensions::default(),
         };
         Ok(Command::StartJob(Box::new(start)))
     }
@@ -358,7 +360,7 @@ impl Jobs {
         &self,
         call: Call,
         request: ExecutionEventStreamRequest,
-    ) -> Result<Answers<ExecutionEventStreamResponse>, Status> {
+    ) -> Result<ResponseStream<ExecutionEventStreamResponse>, Status> {
         let View { state, position } = call.view(&self.handle, false).await?;
         events::check_position(&request, position.index)?;
         let query = events::Query::parse(&state, request, call)?;
@@ -392,7 +394,7 @@ impl Jobs {
         &self,
         call: Call,
         request: WatchJobsRequest,
-    ) -> Result<Answers<WatchJobsResponse>, Status> {
+    ) -> Result<ResponseStream<WatchJobsResponse>, Status> {
         let selectors = request.jobs;
         if selectors.is_empty() || selectors.len() > watch::MAX_JOBS {
             return Err(error::invalid("jobs", "1 to 1,000 jobs"));
@@ -409,7 +411,7 @@ impl Jobs {
 /// job that caused the skip has succeeded.
 fn check_dependency(state: &State, id: JobId, of: JobId) -> Result<(), Status> {
     let loses_dependencies = state.feature_level() < ANCESTRY_LEVEL && state.job(id).is_none();
-    let is_standalone = state.planned(state.terms(of).and_then(|terms| terms.pipeline)).is_none();
+    let is_standalone = state.pipeline_progress(state.job_options(of).and_then(|terms| terms.pipeline)).is_none();
     let failed =
         state.skipped_for(of).filter(|_| loses_dependencies && is_standalone).and_then(|failed| state.job(failed));
 

@@ -8,9 +8,9 @@ use hodei_proto::v1::{
 use hodei_raft::{Handle, View};
 use hodei_state::{
     command::{Command, CreateKey},
+    extensions::Extensions,
     ids::KeyId,
     key::{ApiKey, PARENT_LEVEL, Scope},
-    more::More,
     outcome::{Outcome, Refusal},
 };
 use tonic::Status;
@@ -34,7 +34,7 @@ impl Keys {
     /// # Errors
     /// Bad input, a refused command, no quorum.
     pub async fn create_key(&self, call: Call, request: CreateKeyRequest) -> Result<CreateKeyResponse, Status> {
-        self.create_key_by(call, None, request).await
+        self.create_key_with_parent(call, None, request).await
     }
 
     /// Creates a key for a caller that may have authenticated with the API key `parent`. The calling code must have
@@ -43,7 +43,7 @@ impl Keys {
     /// # Errors
     /// As [`Keys::create_key`].
     #[boxed]
-    pub async fn create_key_by(
+    pub async fn create_key_with_parent(
         &self,
         call: Call,
         parent: Option<KeyId>,
@@ -53,7 +53,7 @@ impl Keys {
         if let Some(parent) = parent
             && call.view(&self.handle, false).await?.state.feature_level() >= PARENT_LEVEL
         {
-            create.more = create.more.with(CreateKey::PARENT, &parent);
+            create.extensions = create.extensions.with(CreateKey::PARENT, &parent);
         }
 
         let id = create.key.to_string();
@@ -98,9 +98,13 @@ impl Keys {
             }
         }
 
-        let more = if request.descendants { More::default().with(Command::DESCENDANTS, &()) } else { More::default() };
-        let (_, position) = call.commit(&self.handle, Command::RevokeKey { key: id, more }).await?;
-        self.handle.wait_applied(position.index, call.by).await.map_err(error::outcome_unknown)?;
+        let extensions = if request.descendants {
+            Extensions::default().with(Command::DESCENDANTS, &())
+        } else {
+            Extensions::default()
+        };
+        let (_, position) = call.commit(&self.handle, Command::RevokeKey { key: id, extensions }).await?;
+        self.handle.wait_applied(position.index, call.deadline).await.map_err(error::outcome_unknown)?;
 
         let after = self.handle.view().state;
         let was_valid =

@@ -10,11 +10,11 @@ use hodei_proto::v1::{
 use hodei_raft::Handle;
 use hodei_state::{
     State,
-    access::Owned,
+    access::OwnedObject,
     command::{Command, RemoveByName},
+    extensions::Extensions,
     ids::{UserId, WallTime},
     limit::EACH_USER,
-    more::More,
 };
 use tonic::{Code, Status};
 
@@ -58,7 +58,7 @@ impl Limits {
         let put = limits::put_limit(name.clone(), request, self.handle.inspect(State::feature_level));
         let (_, position) = call.commit(&self.handle, Command::PutLimit(Box::new(put))).await?;
 
-        self.handle.wait_applied(position.index, call.by).await.map_err(error::read)?;
+        self.handle.wait_applied(position.index, call.deadline).await.map_err(error::read)?;
         let limit = self.handle.inspect(|state| state.limit(&name).map(|limit| limits::limit(state, limit)));
         Ok(PutLimitResponse { limit, position: Some(position) })
     }
@@ -83,7 +83,7 @@ impl Limits {
     pub async fn remove_limit(&self, call: Call, request: RemoveLimitRequest) -> Result<RemoveLimitResponse, Status> {
         let mut position = None;
         for name in self.row_names(call, &request.name).await? {
-            let command = Command::RemoveLimit(RemoveByName { name, more: More::default() });
+            let command = Command::RemoveLimit(RemoveByName { name, extensions: Extensions::default() });
             position = Some(call.commit(&self.handle, command).await?.1);
         }
         Ok(RemoveLimitResponse { position })
@@ -116,7 +116,7 @@ impl Limits {
 
         let state = call.view(&self.handle, false).await?.state;
         // The permission is the same for every user's limit, so check it with a placeholder id.
-        call.check_owner(&state, Owned::Limit(&format!("user:{}", UserId::default())))?;
+        call.check_owner(&state, OwnedObject::Limit(&format!("user:{}", UserId::default())))?;
 
         let user = match typed.parse() {
             Ok(user) if !state.limits_of_user(user).is_empty() => user,

@@ -9,7 +9,7 @@ use hodei_api_types::convert::{from_proto, to_proto};
 use hodei_common::blocking::spawn_blocking;
 use hodei_logs::{
     frame::LogKey,
-    hub::{Hub, Open},
+    hub::{Hub, OpenMode},
 };
 use hodei_proto::v1::{
     self, MeasureLogsRequest, MeasureLogsResponse, UndeliveredLogsRequest, UndeliveredLogsResponse,
@@ -101,7 +101,7 @@ impl LogCensus {
 
         let mut last_sequences = Vec::new();
         for attempt in &request.attempts {
-            let copy = self.hub.copy(log_key(attempt)?, Open::Existing).await.ok().flatten();
+            let copy = self.hub.open_copy(log_key(attempt)?, OpenMode::Existing).await.ok().flatten();
             last_sequences.push(copy.map_or(0, |copy| copy.progress().durable));
         }
         Ok(MeasureLogsResponse { last_sequences })
@@ -169,13 +169,13 @@ impl LogCensus {
     }
 
     fn client(&self, node: NodeId) -> Result<PeerServiceClient<Channel>, Status> {
-        let is_alive = self.members.silent_for(node) < self.hub.patience(ANSWER_TIMEOUT);
+        let is_alive = self.members.silent_for(node) < self.hub.extend_timeout(ANSWER_TIMEOUT);
         let channel = self.members.channel(node).filter(|_| is_alive);
         channel.map(PeerServiceClient::new).ok_or_else(|| error::unavailable(format!("node {node} does not answer")))
     }
 
     async fn within_timeout<T>(&self, answer: impl Future<Output = T>) -> Result<T, Status> {
-        timeout(self.hub.patience(ANSWER_TIMEOUT), answer).await.map_err(|_| timed_out())
+        timeout(self.hub.extend_timeout(ANSWER_TIMEOUT), answer).await.map_err(|_| timed_out())
     }
 }
 

@@ -26,8 +26,8 @@ use tokio::time::{sleep, timeout_at};
 use tonic::Status;
 
 use super::{
-    Answers, Call,
-    find::{self, Found},
+    Call, ResponseStream,
+    find::{self, JobLocation},
     notes,
 };
 use crate::{archive::Archive, error, members::peers::warnings::Warnings};
@@ -72,11 +72,11 @@ impl Logs {
         &self,
         mut call: Call,
         request: SubscribeLogsRequest,
-    ) -> Result<Answers<LogEvent>, Status> {
+    ) -> Result<ResponseStream<LogEvent>, Status> {
         if request.follow {
             // A following client fails over to another node after an error. So without a quorum, wait no longer
             // than an election takes.
-            call.by = call.by.min(self.handle.deadline(subscribe::NO_QUORUM_TIMEOUT));
+            call.deadline = call.deadline.min(self.handle.deadline(subscribe::NO_QUORUM_TIMEOUT));
         }
         self.events(call, &request, Filter::default()).await
     }
@@ -86,11 +86,11 @@ impl Logs {
         call: Call,
         request: &SubscribeLogsRequest,
         filter: Filter,
-    ) -> Result<Answers<LogEvent>, Status> {
+    ) -> Result<ResponseStream<LogEvent>, Status> {
         let View { state, .. } = call.view(&self.handle, false).await?;
         let archived = match find::readable_job(&state, request.job.as_ref(), call, self.archive.as_ref()).await? {
-            Found::Archived(archived) => *archived,
-            Found::Kept(job) => {
+            JobLocation::Archived(archived) => *archived,
+            JobLocation::InState(job) => {
                 check_attempt_exists(job, state.job(job).map_or(0, |job| job.attempt), request)?;
                 self.note_held_back(&state, |held| held == job);
                 match self.preferred(&state, job).await {
@@ -120,7 +120,7 @@ impl Logs {
     /// # Errors
     /// Bad input, no such job, no quorum.
     #[boxed]
-    pub async fn merge_logs(&self, call: Call, request: MergeLogsRequest) -> Result<Answers<MergedLog>, Status> {
+    pub async fn merge_logs(&self, call: Call, request: MergeLogsRequest) -> Result<ResponseStream<MergedLog>, Status> {
         let MergeLogsRequest { jobs, follow, since_ms, label, pipeline, grep, stream, tail, attempt, without_job_ends } =
             request;
         let filter = Filter::new(&grep, stream)?;
@@ -133,8 +133,10 @@ impl Logs {
         let mut jobs = Vec::new();
         for selector in &selectors {
             jobs.push(match find::readable_job(&state, Some(selector), call, self.archive.as_ref()).await? {
-                Found::Kept(job) => named_job(&state, job),
-                Found::Archived(found) => with_name(found.id, Some(found.job.name).filter(|name| !name.is_empty())),
+                JobLocation::InState(job) => named_job(&state, job),
+                JobLocation::Archived(found) => {
+                    with_name(found.id, Some(found.job.name).filter(|name| !name.is_empty()))
+                }
             });
         }
 
@@ -156,7 +158,8 @@ impl Logs {
 
         self.note_held_back(&state, |held| known.contains(&held));
         let to_come = labelled.filter(|_| follow);
-        let request = merge::Request { jobs, follow, to_come, since_ms, tail, attempt, filter, without_job_ends };
+        let request =
+            merge::Request { jobs, follow, future_jobs: to_come, since_ms, tail, attempt, filter, without_job_ends };
         Ok(self.merge(state, call.viewer(), request))
     }
 
@@ -173,7 +176,7 @@ impl Logs {
     /// Resolves to an error once none of an attempt's output can be read, because its holders are unreachable. This
     /// fails sooner than a log reader, which keeps waiting for a holder to return.
     #[boxed]
-    pub async fn unreached(&self, job: JobId, attempt: u32) -> Status {
+    pub async fn wait_until_unreachable(&self, job: JobId, attempt: u32) -> Status {
         let state = self.handle.view().state;
         if state.job(job).is_none() || self.preferred(&state, job).await.is_some() {
             return std::future::pending().await;
@@ -219,7 +222,7 @@ impl Logs {
         let mut bytes = 0;
         loop {
             let timed_out = || Err(error::unavailable("timed out reading the log"));
-            let batch = match timeout_at(call.by, output.next()).await.unwrap_or_else(|_| timed_out()) {
+            let batch = match timeout_at(call.deadline, output.next()).await.unwrap_or_else(|_| timed_out()) {
                 Ok(Some(batch)) => batch,
                 Ok(None) => return Ok(page),
                 Err(status) if page.entries.is_empty() => return Err(status),
@@ -227,14 +230,14 @@ impl Logs {
                 Err(_) => return Ok(GetLogsResponse { next_sequence: output.position(), ..page }),
             };
 
-            for (at_ms, entry) in log_entries::timed(&batch) {
+            for (at_ms, entry) in log_entries::entries_with_times(&batch) {
                 bytes += entry.data.len();
                 if page.entries.len() == limit || (bytes > MAX_PAGE_BYTES && !page.entries.is_empty()) {
                     page.next_sequence = entry.sequence;
                     return Ok(page);
                 }
 
-                let lost = entry.lost();
+                let lost = entry.lost_lines();
                 let data = if entry.kind == GAP { Bytes::new() } else { batch.data.slice_ref(entry.data) };
                 page.entries.push(LogEntry { sequence: entry.sequence, at_ms, kind: entry.kind, data, lost });
             }

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use async_recursion::async_recursion as boxed;
 use futures::future::join_all;
 use hodei_common::background::Background;
-use hodei_proto::MAX_MESSAGE;
+use hodei_proto::MAX_MESSAGE_BYTES;
 use hodei_proto::v1::{
     AggregatedMetric, GetAggregatedMetricsRequest, GetAggregatedMetricsResponse, GetTimeSeriesMetricsRequest,
     GetTimeSeriesMetricsResponse, MetricPart, MetricPartsResponse, MetricPoint, MetricSeries, StreamMetricsRequest,
@@ -20,7 +20,7 @@ use tokio::{
 };
 use tonic::{Status, transport::Channel};
 
-use super::{Answers, Call};
+use super::{Call, ResponseStream};
 use crate::{
     error,
     metrics::{
@@ -72,7 +72,7 @@ impl Metrics {
         &self,
         _: Call,
         request: StreamMetricsRequest,
-    ) -> Result<Answers<StreamMetricsResponse>, Status> {
+    ) -> Result<ResponseStream<StreamMetricsResponse>, Status> {
         find(&request)?;
         let interval_ms = if request.interval_ms == 0 { DEFAULT_INTERVAL_MS } else { request.interval_ms };
         if interval_ms < MIN_INTERVAL_MS {
@@ -81,7 +81,7 @@ impl Metrics {
 
         let (answers, receiver) = mpsc::channel(1);
         let this = self.clone();
-        let stop = self.background.stop().clone();
+        let stop = self.background.stop_token().clone();
         self.background.spawn(async move {
             let mut ticker = interval(Duration::from_millis(interval_ms));
             ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -125,8 +125,8 @@ impl Metrics {
         call: Call,
         request: GetAggregatedMetricsRequest,
     ) -> Result<GetAggregatedMetricsResponse, Status> {
-        let query = Query::whole(request.query, unix_ms())?;
-        let (parts, silent_nodes) = self.parts(&query, call.by).await;
+        let query = Query::single_step(request.query, unix_ms())?;
+        let (parts, silent_nodes) = self.parts(&query, call.deadline).await;
 
         let items = combine(&query, parts).into_iter();
         let items =
@@ -145,7 +145,7 @@ impl Metrics {
         request: GetTimeSeriesMetricsRequest,
     ) -> Result<GetTimeSeriesMetricsResponse, Status> {
         let query = Query::with_steps(request.query, request.step_ms, unix_ms())?;
-        let (parts, silent_nodes) = self.parts(&query, call.by).await;
+        let (parts, silent_nodes) = self.parts(&query, call.deadline).await;
 
         let items = combine(&query, parts).into_iter().map(|(labels, values)| {
             let points = values.into_iter().zip(0..);
@@ -182,7 +182,7 @@ impl Metrics {
 
         let requests = members.into_iter().map(|node| {
             let peer = self.dialer.channel(node).map(PeerServiceClient::new);
-            let answer = peer.map(|peer| timeout_at(by, ask(peer.max_decoding_message_size(MAX_MESSAGE))));
+            let answer = peer.map(|peer| timeout_at(by, ask(peer.max_decoding_message_size(MAX_MESSAGE_BYTES))));
             async move {
                 let answer = match answer {
                     Some(answer) => answer.await.unwrap_or_else(|_| Err(error::unavailable("no answer in time"))),

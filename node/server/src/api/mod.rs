@@ -45,10 +45,10 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-pub use self::call::{Call, Rights};
+pub use self::call::{AccessCheck, Call};
 
 /// A stream of responses. An error ends it.
-pub type Answers<T> = mpsc::Receiver<Result<T, Status>>;
+pub type ResponseStream<T> = mpsc::Receiver<Result<T, Status>>;
 
 pub struct Services {
     pub audit: audit::Audit,

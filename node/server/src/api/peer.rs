@@ -24,7 +24,7 @@ use hodei_state::{
 };
 use tonic::Status;
 
-use super::{Answers, Call, explain::Explainer, log_census::LogCensus, metrics, terminals::Terminals};
+use super::{Call, ResponseStream, explain::Explainer, log_census::LogCensus, metrics, terminals::Terminals};
 use crate::{
     archive::Flusher,
     error,
@@ -89,7 +89,7 @@ impl Peer {
         &self,
         call: Call,
         requests: impl Stream<Item = Result<LivenessRequest, Status>> + Send + Unpin + 'static,
-    ) -> Result<Answers<LivenessResponse>, Status> {
+    ) -> Result<ResponseStream<LivenessResponse>, Status> {
         let Caller::Node(from) = call.caller else { return Err(error::not_allowed("nodes only")) };
         self.jobs.leader.serve(&self.jobs.background, from, requests).await
     }
@@ -103,7 +103,7 @@ impl Peer {
         call: Call,
         request: GetSchedulingDecisionRequest,
     ) -> Result<GetSchedulingDecisionResponse, Status> {
-        self.jobs.explainer.answer_peer(request, None, call.by).await
+        self.jobs.explainer.answer_peer(request, None, call.deadline).await
     }
 
     /// Explains to another node where a user's job would run under private rights.
@@ -116,7 +116,7 @@ impl Peer {
         ExplainForUserRequest { request, user_id }: ExplainForUserRequest,
     ) -> Result<GetSchedulingDecisionResponse, Status> {
         let owner = Caller::User(from_proto::id(&user_id, "user_id")?);
-        self.jobs.explainer.answer_peer(request.unwrap_or_default(), Some(owner), call.by).await
+        self.jobs.explainer.answer_peer(request.unwrap_or_default(), Some(owner), call.deadline).await
     }
 
     /// Returns the queue status to a follower.
@@ -124,7 +124,7 @@ impl Peer {
     /// # Errors
     /// This node does not lead.
     pub async fn queue_status(&self, call: Call, _: GetQueueStatusRequest) -> Result<GetQueueStatusResponse, Status> {
-        self.jobs.explainer.queue_for_peer(call.by).await
+        self.jobs.explainer.queue_for_peer(call.deadline).await
     }
 
     /// Returns the wait reasons of jobs to a follower.
@@ -139,7 +139,7 @@ impl Peer {
     ///
     /// # Errors
     /// The request names no log.
-    pub async fn pull_log(&self, _: Call, request: PullLogRequest) -> Result<Answers<PullLogResponse>, Status> {
+    pub async fn pull_log(&self, _: Call, request: PullLogRequest) -> Result<ResponseStream<PullLogResponse>, Status> {
         pull::serve(&self.jobs.hub, &request)
     }
 
@@ -184,7 +184,7 @@ impl Peer {
         call: Call,
         request: FlushArchiveRequest,
     ) -> Result<FlushArchiveResponse, Status> {
-        self.jobs.flusher.flush_here(request, call.by).await
+        self.jobs.flusher.flush_here(request, call.deadline).await
     }
 
     /// Opens a terminal in a job whose agent is connected to this node.
@@ -195,7 +195,7 @@ impl Peer {
         &self,
         _: Call,
         inputs: impl Stream<Item = Result<TerminalInput, Status>> + Send + 'static,
-    ) -> Result<Answers<TerminalOutput>, Status> {
+    ) -> Result<ResponseStream<TerminalOutput>, Status> {
         self.jobs.terminals.open_for_peer(inputs).await
     }
 
@@ -207,7 +207,7 @@ impl Peer {
         &self,
         _: Call,
         requests: impl Stream<Item = Result<CopyLogsRequest, Status>> + Send + Unpin + 'static,
-    ) -> Result<Answers<CopyLogsResponse>, Status> {
+    ) -> Result<ResponseStream<CopyLogsResponse>, Status> {
         Ok(receive::serve(&self.jobs.hub, requests))
     }
 
@@ -219,8 +219,8 @@ impl Peer {
         &self,
         _: Call,
         requests: impl Stream<Item = Result<UploadRequest, Status>> + Send + Unpin + 'static,
-    ) -> Result<Answers<UploadResponse>, Status> {
-        Ok(self.jobs.bundles.keep(requests))
+    ) -> Result<ResponseStream<UploadResponse>, Status> {
+        Ok(self.jobs.bundles.store_copy(requests))
     }
 
     /// Stores copies of small bundles.
@@ -232,7 +232,7 @@ impl Peer {
         _: Call,
         request: CopySmallBundlesRequest,
     ) -> Result<CopySmallBundlesResponse, Status> {
-        self.jobs.bundles.keep_small(request).await.map(|()| CopySmallBundlesResponse {})
+        self.jobs.bundles.store_small_copies(request).await.map(|()| CopySmallBundlesResponse {})
     }
 
     /// Ranges of this node's copies of bundles.
@@ -278,8 +278,8 @@ impl Peer {
         call: Call,
         request: GetProviderHealthRequest,
     ) -> Result<RegisterProviderResponse, Status> {
-        let view = self.handle.read(call.by).await.map_err(error::read)?;
-        Ok(self.inspector.ask(&view.state, &request.name).await.unwrap_or_default())
+        let view = self.handle.read(call.deadline).await.map_err(error::read)?;
+        Ok(self.inspector.inspect_locally(&view.state, &request.name).await.unwrap_or_default())
     }
 
     /// Records the calling member's address, and answers with the addresses of all members.
@@ -291,7 +291,7 @@ impl Peer {
         if hello.cluster_id != self.myself.cluster.to_string() {
             return Err(error::failed_precondition(format!("this node belongs to cluster {}", self.myself.cluster)));
         }
-        if self.myself.founding.differs_from(hodei_raft::Founding(hello.founding)) {
+        if self.myself.founding.differs_from(hodei_raft::FoundingId(hello.founding)) {
             return Err(error::refused(tonic::Code::FailedPrecondition, error::code::OTHER_FOUNDING, OTHER_FOUNDING));
         }
         if caller != Caller::Node(hello.node_id) {
@@ -307,7 +307,7 @@ impl Peer {
 
         let status = self.handle.status();
         let (members, start_counters) = self.members(&view.state, node);
-        let own = self.myself.own.upgraded();
+        let own = self.myself.announcer.upgrade_status();
         Ok(HelloResponse {
             members,
             node_id: self.myself.node,
@@ -316,20 +316,20 @@ impl Peer {
             term: status.term,
             leader: status.leader,
             start_counters,
-            warnings: Some(self.peers.warnings.own()),
-            speaks_level: own.speaks,
+            warnings: Some(self.peers.warnings.local_report()),
+            speaks_level: own.supported_level,
             finalize_in_ms: own.agrees_in_ms,
             unreachable: self.peers.unreachable(node).unwrap_or_default(),
-            process: self.myself.own.process,
+            process: self.myself.announcer.process,
         })
     }
 
     /// Records another member's address, version and warnings.
     fn record_hello(&self, state: &State, hello: HelloRequest) {
         self.peers.learn(hello.node_id, &hello.address, hello.start_counter);
-        let upgraded = hello::upgraded(hello.speaks_level, hello.finalize_in_ms);
-        self.peers.saw(hello.node_id, hello.applied_index, &hello.version, upgraded);
-        self.peers.warnings.heard_node(hello.node_id, hello.warnings);
+        let upgraded = hello::upgrade_status(hello.speaks_level, hello.finalize_in_ms);
+        self.peers.record_contact(hello.node_id, hello.applied_index, &hello.version, upgraded);
+        self.peers.warnings.record_node_report(hello.node_id, hello.warnings);
 
         let hello = NodeHello {
             node: hello.node_id,
@@ -338,7 +338,7 @@ impl Peer {
             version: hello.version,
             feature_level: hello.feature_level,
         };
-        if hello::is_news(state, &hello) {
+        if hello::is_newer_than_state(state, &hello) {
             // If the inbox is full, the next `Hello` repeats the information.
             let _ = self.inbox.try_send(hello);
         }
@@ -348,7 +348,7 @@ impl Peer {
     /// the same answer when two processes claim one identity.
     fn members(&self, state: &State, caller: NodeId) -> (BTreeMap<u64, String>, BTreeMap<u64, u64>) {
         let me = self.myself.node;
-        let own = self.myself.own.said();
+        let own = self.myself.announcer.announcement();
         let mut members = BTreeMap::from([(me, own.address)]);
         let mut counters = BTreeMap::from([(me, own.start_counter)]);
 

@@ -19,9 +19,9 @@ use hodei_proto::v1::{
 use hodei_raft::{Handle, View};
 use hodei_state::{
     command::Command,
+    extensions::Extensions,
     ids::PipelineId,
     job::Job,
-    more::More,
     outcome::Outcome,
     pipeline::{Pipeline, PipelineState},
 };
@@ -83,7 +83,7 @@ impl Pipelines {
         let graph = if wants_graph { run::graph(&self.handle, &state, pipeline).await? } else { BTreeMap::new() };
         let describe = |job: &&Job| {
             let depends_on = graph.get(&job.id).cloned().unwrap_or_default();
-            call.filter(&state, PipelineJob { depends_on, ..pipelines::job(&state, job) })
+            call.redact(&state, PipelineJob { depends_on, ..pipelines::job(&state, job) })
         };
         let (jobs, next_page_token) = size::page(rows, limit, describe, token);
 
@@ -99,7 +99,7 @@ impl Pipelines {
         }
 
         Ok(GetPipelineResponse {
-            pipeline: Some(call.filter(&state, shown)),
+            pipeline: Some(call.redact(&state, shown)),
             jobs,
             position: Some(describe::position(position)),
             next_page_token,
@@ -139,13 +139,17 @@ impl Pipelines {
         let mut has_begun = false;
         loop {
             // Each command cancels a part of the jobs, until nothing is left to do.
-            let more = if request.all { More::default().with(Command::CANCEL_ALL, &true) } else { More::default() };
-            let command = Command::CancelPipeline { pipeline, reason: request.reason.clone(), more };
+            let extensions = if request.all {
+                Extensions::default().with(Command::CANCEL_ALL, &true)
+            } else {
+                Extensions::default()
+            };
+            let command = Command::CancelPipeline { pipeline, reason: request.reason.clone(), extensions };
             match call.commit(&self.handle, command).await {
                 Ok((Outcome::Unchanged, position)) => {
                     if !has_begun {
                         // The pipeline may have ended since the read above.
-                        self.handle.wait_applied(position.index, call.by).await.map_err(error::read)?;
+                        self.handle.wait_applied(position.index, call.deadline).await.map_err(error::read)?;
                     }
                     let had_ended =
                         !has_begun && self.handle.inspect(|state| state.pipeline(pipeline).is_some_and(has_ended));
@@ -192,7 +196,8 @@ impl Pipelines {
     pub async fn hold_job(&self, call: Call, request: HoldJobRequest) -> Result<HoldJobResponse, Status> {
         let View { state, .. } = call.view(&self.handle, false).await?;
         let job = find::job(&state, request.job.as_ref(), call.caller)?;
-        let (outcome, position) = call.commit(&self.handle, Command::HoldJob { job, more: More::default() }).await?;
+        let (outcome, position) =
+            call.commit(&self.handle, Command::HoldJob { job, extensions: Extensions::default() }).await?;
         let changed = outcome != Outcome::Unchanged;
         Ok(HoldJobResponse { id: job.to_string(), changed, position: Some(position) })
     }
@@ -211,11 +216,11 @@ impl Pipelines {
             call.check_read_job(&state, job)?;
             // `apply` lets other users resend an unchanged body, so they could test guesses of captured values.
             state.check_env(call.caller, job).map_err(|refusal| error::refusal(&refusal))?;
-            submissions::check_kept(spec, old)?;
+            submissions::check_immutable_fields(spec, old)?;
         }
 
         let start = pipelines::start(request, job)?;
-        if start.again {
+        if start.rerun_if_ended {
             check_retry(&state, start.request, job)?;
         }
         if let Some(spec) = &start.spec {
@@ -226,7 +231,7 @@ impl Pipelines {
             (Outcome::Submitted { job, .. }, position) => {
                 restored::note_delay(&state, &[job]);
                 let id = job.to_string();
-                audit::created(&id);
+                audit::record_created(&id);
                 Ok(StartJobResponse { id, position: Some(position) })
             }
             (other, _) => Err(error::internal(format!("unexpected outcome of starting a job: {other:?}"))),
@@ -268,7 +273,7 @@ mod tests {
                 description: None,
                 idempotency_key: None,
                 digest: [0; 32],
-                more: More::default(),
+                extensions: Extensions::default(),
             };
             replica.done(Caller::Admin(ADMIN), Command::CreatePipeline(Box::new(create)));
         }

@@ -1,7 +1,7 @@
 //! Enforces private rights: redacts objects whose content the caller may not read ([`State::may_read`]).
 //!
-//! Each read operation declares what it [shows](crate::operations::Shows). A handler that returns a summary passes it
-//! through [`Call::filter`]. A handler that returns content calls [`Call::check_read`] first. [`Redact`] uses
+//! Each read operation declares what it [shows](crate::operations::Disclosure). A handler that returns a summary passes it
+//! through [`Call::redact`]. A handler that returns content calls [`Call::check_read`] first. [`Redact`] uses
 //! allowlists, so a new field of a job, a pipeline or a schedule is private until it is listed.
 
 use std::{fmt::Display, mem::take};
@@ -24,7 +24,7 @@ use crate::{audit, error};
 impl Call {
     /// Redacts the parts of a response that the caller may not read.
     #[must_use]
-    pub fn filter<T: Redact>(self, state: &State, mut answer: T) -> T {
+    pub fn redact<T: Redact>(self, state: &State, mut answer: T) -> T {
         if !state.may_read_all(self.viewer()) {
             answer.redact(state, self.viewer());
         }
@@ -46,8 +46,9 @@ impl Call {
             return Ok(());
         }
 
-        audit::about(|| Some(id.to_string()));
-        let owner = ownership.as_ref().map_or_else(|| "its owner".to_owned(), |object| state.shown(object.owner));
+        audit::record_object(|| Some(id.to_string()));
+        let owner =
+            ownership.as_ref().map_or_else(|| "its owner".to_owned(), |object| state.display_name(object.owner));
         let team = ownership.and_then(|object| object.team).map(|team| format!(" and team {team}")).unwrap_or_default();
         Err(error::not_allowed(format!("{noun} {id} is private to {owner}{team}")))
     }
@@ -102,7 +103,7 @@ pub fn ownership(state: &State, job: &v1::Job) -> Option<Ownership> {
     Some(Ownership {
         owner,
         team,
-        since: stored.map_or(Millis(job.submitted_at_ms.unsigned_abs()), |stored| stored.since),
+        created_at: stored.map_or(Millis(job.submitted_at_ms.unsigned_abs()), |stored| stored.created_at),
     })
 }
 

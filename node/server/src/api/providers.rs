@@ -13,8 +13,8 @@ use hodei_providers::{KINDS, Kind, Settings};
 use hodei_raft::Handle;
 use hodei_state::{
     command::{Command, DrainWorker, Envelope},
+    extensions::Extensions,
     ids::{Caller, WorkerId},
-    more::More,
     outcome::{Outcome, Refusal},
     provider::{COST_CONTROL_LEVEL, Pool},
     validate,
@@ -57,7 +57,7 @@ impl Providers {
         let name = put.name.clone();
         let (_, position) = call.commit(&self.handle, Command::PutProvider(Box::new(put))).await?;
 
-        let is_applied = self.handle.wait_applied(position.index, call.by).await.is_ok();
+        let is_applied = self.handle.wait_applied(position.index, call.deadline).await.is_ok();
         let probed = if is_applied { self.inspector.inspect(&name).await } else { None };
         let mut response = probed.unwrap_or_default();
         response.position.get_or_insert(position);
@@ -71,7 +71,7 @@ impl Providers {
             return Err(error::invalid("kind", known.join(", ")));
         };
 
-        if let Some(unknown) = kind.unknown(request.settings.keys()) {
+        if let Some(unknown) = kind.unknown_setting(request.settings.keys()) {
             let known: Vec<_> = kind.settings.iter().map(|setting| setting.name).collect();
             let known =
                 if known.is_empty() { format!("none for a provider of kind {}", kind.name) } else { known.join(", ") };
@@ -97,7 +97,7 @@ impl Providers {
         let mut all: Vec<_> = view
             .state
             .providers()
-            .map(|provider| call.filter(&view.state, providers::provider(&view.state, provider)))
+            .map(|provider| call.redact(&view.state, providers::provider(&view.state, provider)))
             .collect();
         all.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(ListProvidersResponse { providers: all, position: Some(describe::position(view.position)) })
@@ -118,10 +118,10 @@ impl Providers {
             return Err(error::not_found(error::code::UNKNOWN_PROVIDER, format!("no provider {}", request.name)));
         };
 
-        let workers = view.state.made_workers().rev().filter(|worker| worker.provider == provider.name);
+        let workers = view.state.provisioned_workers().rev().filter(|worker| worker.provider == provider.name);
         Ok(GetProviderHealthResponse {
-            provider: Some(call.filter(&view.state, providers::provider(&view.state, provider))),
-            workers: call.filter(&view.state, workers.take(1_000).map(providers::made_worker).collect()),
+            provider: Some(call.redact(&view.state, providers::provider(&view.state, provider))),
+            workers: call.redact(&view.state, workers.take(1_000).map(providers::provisioned_worker).collect()),
             position: Some(describe::position(view.position)),
         })
     }
@@ -138,7 +138,7 @@ impl Providers {
     ) -> Result<UpdateProviderResponse, Status> {
         let state = providers::state(request.state())
             .ok_or_else(|| error::invalid("state", "active, maintenance or disabled"))?;
-        let command = Command::SetProviderState { provider: request.name, state, more: More::default() };
+        let command = Command::SetProviderState { provider: request.name, state, extensions: Extensions::default() };
         let (_, position) = call.commit(&self.handle, command).await?;
         Ok(UpdateProviderResponse { position: Some(position) })
     }
@@ -153,7 +153,7 @@ impl Providers {
         call: Call,
         request: RemoveProviderRequest,
     ) -> Result<RemoveProviderResponse, Status> {
-        let command = Command::RemoveProvider { provider: request.name, more: More::default() };
+        let command = Command::RemoveProvider { provider: request.name, extensions: Extensions::default() };
         let (_, position) = call.commit(&self.handle, command).await?;
         Ok(RemoveProviderResponse { position: Some(position) })
     }
@@ -165,7 +165,7 @@ impl Providers {
     #[boxed]
     pub async fn set_pool(&self, call: Call, request: SetPoolRequest) -> Result<SetPoolResponse, Status> {
         let pool: v1::Pool = request.pool.ok_or_else(|| error::invalid("pool", "a pool"))?;
-        let put = pool::put(pool);
+        let put = pool::put_command(pool);
         validate::pool_labels(&put).map_err(|invalid| error::invalid(invalid.field, invalid.expected))?;
         image::check_pool(&self.handle.view().state, &put.providers, put.image.as_deref())?;
 
@@ -176,7 +176,7 @@ impl Providers {
 
         if let Some(old) = old {
             // Return a non-retryable error: a retry would find the pool unchanged, and leave the old workers running.
-            self.replace_outdated(call.again(), &old).await.map_err(|status| {
+            self.replace_outdated(call.with_new_deadline(), &old).await.map_err(|status| {
                 error::failed_precondition(format!(
                     "pool {} is set, but its old workers may still take jobs: drain them with `worker drain` ({})",
                     old.name,
@@ -196,14 +196,14 @@ impl Providers {
             outdated.map(|worker| worker.id).collect()
         };
 
-        let ended = stream::iter(outdated).map(|worker| self.release_or_drain(call.again(), worker));
+        let ended = stream::iter(outdated).map(|worker| self.release_or_drain(call.with_new_deadline(), worker));
         ended.buffer_unordered(MAX_CONCURRENT_DRAINS).collect::<Vec<_>>().await.into_iter().collect()
     }
 
     /// Releases a worker, or drains it if it is busy. Any other refusal means that the worker is already gone.
     async fn release_or_drain(&self, call: Call, worker: WorkerId) -> Result<(), Status> {
-        let propose = |caller, command| self.handle.propose(Envelope { caller, command }, call.by);
-        let release = Command::ReleaseWorker { worker, more: More::default() };
+        let propose = |caller, command| self.handle.propose(Envelope { caller, command }, call.deadline);
+        let release = Command::ReleaseWorker { worker, extensions: Extensions::default() };
         let released = propose(Caller::Node(self.handle.node_id()), release).await.map_err(error::propose)?;
 
         if matches!(released.outcome, Outcome::Refused(Refusal::WorkerBusy { .. })) {
@@ -231,7 +231,7 @@ impl Providers {
     /// No such pool, no quorum.
     #[boxed]
     pub async fn remove_pool(&self, call: Call, request: RemovePoolRequest) -> Result<RemovePoolResponse, Status> {
-        let command = Command::RemovePool { pool: request.name, more: More::default() };
+        let command = Command::RemovePool { pool: request.name, extensions: Extensions::default() };
         let before = self.handle.view().state;
         let (_, position) = call.commit(&self.handle, command).await?;
         let warnings = definitions::warnings(&self.handle, &before, &position).await;

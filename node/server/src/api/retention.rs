@@ -14,10 +14,10 @@ use hodei_proto::v1::{
 use hodei_raft::Handle;
 use hodei_state::{
     State,
-    access::Owned,
+    access::OwnedObject,
     command::RetentionCommand,
+    extensions::Extensions,
     ids::{JobId, PipelineId},
-    more::More,
     outcome::{Outcome, Refusal},
 };
 use tokio::time::{Instant, sleep, timeout_at};
@@ -48,18 +48,18 @@ pub async fn remove_job(files: &Files, call: Call, request: RemoveJobRequest) ->
     let job: JobId = from_proto::id(&request.id, "id")?;
     let from_archive = request.from_archive;
     if from_archive {
-        audit::about(|| Some(format!("{job}, also from the archive")));
+        audit::record_object(|| Some(format!("{job}, also from the archive")));
     }
 
     let state = call.view(&files.handle, false).await?.state;
     let is_in_state = state.job(job).is_some();
     let was_removed = state.was_removed(job);
     if is_in_state {
-        call.check_owner(&state, Owned::JobRecord(job))?;
+        call.check_owner(&state, OwnedObject::JobRemoval(job))?;
     }
     drop(state);
 
-    let command = RetentionCommand::RemoveJob { job, more: More::default() };
+    let command = RetentionCommand::RemoveJob { job, extensions: Extensions::default() };
     if is_in_state {
         archive_and_remove(files, call, command, &[job], from_archive).await?;
     } else if from_archive {
@@ -95,15 +95,15 @@ pub async fn remove_pipeline(
     let pipeline: PipelineId = from_proto::id(&request.id, "id")?;
     let from_archive = request.from_archive;
     if from_archive {
-        audit::about(|| Some(format!("{pipeline}, also from the archive")));
+        audit::record_object(|| Some(format!("{pipeline}, also from the archive")));
     }
 
     let state = call.view(&files.handle, false).await?.state;
-    call.check_owner(&state, Owned::PipelineRecord(pipeline))?;
+    call.check_owner(&state, OwnedObject::PipelineRemoval(pipeline))?;
     let jobs: Vec<_> = state.pipeline_jobs(pipeline, None).map(|job| job.id).collect();
     drop(state);
 
-    let command = RetentionCommand::RemovePipeline { pipeline, more: More::default() };
+    let command = RetentionCommand::RemovePipeline { pipeline, extensions: Extensions::default() };
     archive_and_remove(files, call, command, &jobs, from_archive).await?;
     Ok(RemovePipelineResponse { from_archive })
 }
@@ -158,7 +158,7 @@ async fn await_archiving(files: &Files, call: Call, jobs: &[JobId], from_archive
             return Ok(Archiving::Stalled(reason));
         }
 
-        stall = match files.flusher.flush(FlushArchiveRequest { fail_fast: true }, call.by).await {
+        stall = match files.flusher.flush(FlushArchiveRequest { fail_fast: true }, call.deadline).await {
             Ok(answer) if answer.error.is_some() => Some("the archive is failing; see `hodei-node doctor`"),
             Ok(_) if lag_ms > MAX_ARCHIVE_LAG_MS => Some("the archive is more than an hour behind"),
             // An older leader cannot report whether it is writing these jobs, so `from_archive` must keep waiting.
@@ -182,7 +182,7 @@ fn archive_lag_ms(state: &State, jobs: &[JobId]) -> Option<u64> {
 /// Waits for the batch that the leader is writing, which may contain jobs that were removed since it began.
 async fn await_running_batch(files: &Files, call: Call) -> Result<(), Status> {
     loop {
-        match files.flusher.flush(FlushArchiveRequest { fail_fast: false }, call.by).await {
+        match files.flusher.flush(FlushArchiveRequest { fail_fast: false }, call.deadline).await {
             Err(status) if status.code() != Code::Unimplemented => wait_to_retry(call).await?,
             Ok(_) | Err(_) => return Ok(()),
         }
@@ -190,7 +190,7 @@ async fn await_running_batch(files: &Files, call: Call) -> Result<(), Status> {
 }
 
 async fn wait_to_retry(call: Call) -> Result<(), Status> {
-    if Instant::now() + ARCHIVE_POLL_INTERVAL >= call.by {
+    if Instant::now() + ARCHIVE_POLL_INTERVAL >= call.deadline {
         return Err(error::unavailable("the archive is still being written; try again"));
     }
     sleep(ARCHIVE_POLL_INTERVAL).await;
@@ -200,7 +200,7 @@ async fn wait_to_retry(call: Call) -> Result<(), Status> {
 /// Deletes the copies that the leader archived while these jobs were being removed.
 async fn remove_late_copies(files: &Files, call: Call, jobs: &[JobId]) -> Result<(), Status> {
     let unfinished = |status: Status| {
-        error::done_otherwise(format!(
+        error::unintended_effect(format!(
             "removed from the cluster, but the archive may have a copy ({}); {} deletes it",
             status.message(),
             deletion_command(jobs)
@@ -228,7 +228,7 @@ async fn remove_from_state(files: &Files, call: Call, command: RetentionCommand)
 
 /// Adds a note if the archive still has the removed jobs. This needs a lookup, because the copy may have expired.
 async fn note_archived_copy(files: &Files, call: Call, jobs: &[JobId]) {
-    let call = Call { by: call.by.min(Instant::now() + ARCHIVE_LOOKUP_TIMEOUT), ..call };
+    let call = Call { deadline: call.deadline.min(Instant::now() + ARCHIVE_LOOKUP_TIMEOUT), ..call };
     if let Some(job) = jobs.first()
         && is_archived(files, call, *job).await
     {
@@ -247,7 +247,7 @@ fn deletion_command(jobs: &[JobId]) -> String {
 
 async fn is_archived(files: &Files, call: Call, job: JobId) -> bool {
     let Some(archive) = &files.archive else { return false };
-    matches!(timeout_at(call.by, archive.job(job)).await, Ok(Ok(Some(_))))
+    matches!(timeout_at(call.deadline, archive.job(job)).await, Ok(Ok(Some(_))))
 }
 
 /// Deletes the records and logs of ended jobs in the archive, and returns whether it had any.
@@ -265,7 +265,7 @@ async fn remove_archived(files: &Files, call: Call, jobs: &[JobId]) -> Result<bo
             files.handle.inspect(|state| check_archived(state, call, job, &found))?;
             archive.remove(job).await?;
             if found.has_files() {
-                notes::add(archive.fate_of_files());
+                notes::add(archive.file_retention_notice());
             }
             had_any = true;
         }
@@ -273,7 +273,7 @@ async fn remove_archived(files: &Files, call: Call, jobs: &[JobId]) -> Result<bo
     };
 
     let timed_out = |_| error::unavailable("timed out deleting in the archive; try again");
-    timeout_at(call.by, removing).await.map_err(timed_out)?
+    timeout_at(call.deadline, removing).await.map_err(timed_out)?
 }
 
 /// Checks that the caller may delete an archived record. Its owner may differ from that of the state's job of this id.
@@ -286,7 +286,7 @@ fn check_archived(state: &State, call: Call, job: JobId, found: &ArchivedJob) ->
     if call.is_admin() || owner == Some(call.caller) {
         return Ok(());
     }
-    let owner = owner.map_or_else(|| "another user".to_owned(), |owner| state.shown(owner));
+    let owner = owner.map_or_else(|| "another user".to_owned(), |owner| state.display_name(owner));
     Err(error::not_allowed(format!("job {job} belongs to {owner}")))
 }
 
@@ -295,7 +295,8 @@ fn check_archived(state: &State, call: Call, job: JobId, found: &ArchivedJob) ->
 #[boxed]
 pub async fn configure(handle: &Handle, call: Call, request: SetRetentionRequest) -> Result<Retention, Status> {
     let SetRetentionRequest { age_ms, count } = request;
-    call.commit(handle, RetentionCommand::Configure { age_ms, count, more: More::default() }.into()).await?;
+    call.commit(handle, RetentionCommand::Configure { age_ms, count, extensions: Extensions::default() }.into())
+        .await?;
     Ok(settings(&call.view(handle, false).await?.state))
 }
 

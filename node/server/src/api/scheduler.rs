@@ -18,7 +18,7 @@ use hodei_state::{
 };
 use tonic::Status;
 
-use super::{Answers, Call, explain::Explainer, find, log_census::LogCensus, paging};
+use super::{Call, ResponseStream, explain::Explainer, find, log_census::LogCensus, paging};
 use crate::{describe, error, members::peers::warnings::Warnings, size};
 
 /// Maximum number of attempts listed for one worker.
@@ -56,8 +56,8 @@ impl Scheduler {
         call: Call,
         request: GetQueueStatusRequest,
     ) -> Result<GetQueueStatusResponse, Status> {
-        let status = self.explainer.queue(request, call.by).await?;
-        Ok(call.filter(&self.handle.view().state, status))
+        let status = self.explainer.queue(request, call.deadline).await?;
+        Ok(call.redact(&self.handle.view().state, status))
     }
 
     /// Streams a job's scheduling explanation whenever it changes, until the job has ended.
@@ -68,7 +68,7 @@ impl Scheduler {
         &self,
         call: Call,
         request: GetSchedulingDecisionRequest,
-    ) -> Result<Answers<GetSchedulingDecisionResponse>, Status> {
+    ) -> Result<ResponseStream<GetSchedulingDecisionResponse>, Status> {
         self.explainer.follow(request, call, &self.background).await
     }
 
@@ -102,7 +102,7 @@ impl Scheduler {
             let worker = find::worker(&state, &request.worker)?;
             let is_drained = worker.drain.is_some() && state.live_attempts(worker.id).next().is_none();
             if is_drained && !request.stale {
-                undelivered_logs = self.census.undelivered(&state, worker.id, call.by).await?;
+                undelivered_logs = self.census.undelivered(&state, worker.id, call.deadline).await?;
             }
             vec![hodei_proto::v1::Worker { attempts: attempts(&state, worker.id), ..describe(&state, worker) }]
         };
@@ -110,7 +110,7 @@ impl Scheduler {
         Ok(GetAvailableWorkersResponse {
             workers,
             position: Some(describe::position(position)),
-            warnings: self.warnings.of_agents(self.handle.node_id()),
+            warnings: self.warnings.agent_warnings(self.handle.node_id()),
             next_page_token,
             undelivered_logs: undelivered_logs.into_iter().map(Into::into).collect(),
         })
@@ -159,7 +159,7 @@ impl Scheduler {
     ) -> Result<ConfigureSchedulerResponse, Status> {
         call.commit(&self.handle, from_proto::scheduler_change(&request)?).await?;
         // The change is committed, but this node may not have applied it yet.
-        let View { state, position } = self.handle.read(call.by).await.map_err(error::outcome_unknown)?;
+        let View { state, position } = self.handle.read(call.deadline).await.map_err(error::outcome_unknown)?;
         Ok(ConfigureSchedulerResponse {
             weights: Some(to_proto::weights(&state.weights())),
             set_aside: Some(to_proto::set_aside_policy(&state.set_aside_policy())),
@@ -173,7 +173,7 @@ impl Scheduler {
 fn describe(state: &State, worker: &Worker) -> hodei_proto::v1::Worker {
     let mut shown = to_proto::worker(worker);
     if let Some((shown, drain)) = shown.drain.as_mut().zip(worker.drain) {
-        shown.by = Some(to_proto::named(state, &drain.by));
+        shown.by = Some(to_proto::named_identity(state, &drain.by));
     }
 
     // An exclusive attempt occupies all slots. Otherwise, each used slot is one attempt.

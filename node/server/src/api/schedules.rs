@@ -5,7 +5,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use async_recursion::async_recursion as boxed;
 use hodei_api_types::{
     convert::{schedules, users::with_team},
-    cron::Times,
+    cron::CronSchedule,
     jobfile, json,
 };
 use hodei_proto::v1::{
@@ -16,10 +16,10 @@ use hodei_proto::v1::{
 use hodei_raft::{Handle, View};
 use hodei_state::{
     State,
-    access::Owned,
-    command::{Command, Envelope, Fired, PauseSchedule, PutSchedule, RemoveByName},
+    access::OwnedObject,
+    command::{Command, Envelope, PauseSchedule, PutSchedule, RemoveByName, ScheduleFired},
+    extensions::{Extensions, Field, Fields},
     ids::{Caller, JobId, PipelineId, WallTime},
-    more::{Field, Fields, More},
     schedule::{Run, RunResult, Schedule, TRACKING_LEVEL, Timing, run_id},
     spec::Body,
     template::DIALECT_LEVEL,
@@ -84,7 +84,7 @@ impl Schedules {
     pub async fn put_schedule(&self, call: Call, request: PutScheduleRequest) -> Result<GetScheduleResponse, Status> {
         let PutScheduleRequest { name, cron, timezone, missed, overlap, work, expect_success_within_ms, team } =
             request;
-        let times = Times::checked(&cron, &timezone)?;
+        let times = CronSchedule::new_strict(&cron, &timezone)?;
         let work = work.ok_or_else(|| error::invalid("work", "a file or a template"))?;
 
         let View { state, .. } = call.view(&self.handle, false).await?;
@@ -96,17 +96,17 @@ impl Schedules {
         let uploads = source.uploads()?;
         call.check_uploads(&self.handle, uploads.clone()).await?;
 
-        let (now, more) = self.wall_clock(&state, PutSchedule::NOW).await;
-        let mut more = with_team(more, PutSchedule::TEAM, &team)?;
+        let (now, extensions) = self.wall_clock(&state, PutSchedule::NOW).await;
+        let mut extensions = with_team(extensions, PutSchedule::TEAM, &team)?;
         if state.feature_level() >= DIALECT_LEVEL {
-            more = more.with(PutSchedule::CURRENT_DIALECT, &());
+            extensions = extensions.with(PutSchedule::CURRENT_DIALECT, &());
         }
         if !uploads.is_empty() {
-            more = more.with(PutSchedule::BUNDLES, &uploads);
+            extensions = extensions.with(PutSchedule::BUNDLES, &uploads);
         }
-        let next = Some(times.after(now).ok_or_else(|| error::invalid("cron", "a time that will occur"))?);
+        let next = Some(times.next_after(now).ok_or_else(|| error::invalid("cron", "a time that will occur"))?);
         if expect_success_within_ms > 0 {
-            more = more.with(PutSchedule::EXPECT_SUCCESS_WITHIN, &expect_success_within_ms);
+            extensions = extensions.with(PutSchedule::EXPECT_SUCCESS_WITHIN, &expect_success_within_ms);
         }
 
         let put = PutSchedule {
@@ -114,34 +114,38 @@ impl Schedules {
             timing: Timing {
                 cron,
                 timezone: if timezone.is_empty() { "UTC".to_owned() } else { timezone },
-                missed: schedules::missed(&missed)?,
-                overlap: schedules::overlap(&overlap)?,
+                missed: schedules::missed_policy(&missed)?,
+                overlap: schedules::overlap_policy(&overlap)?,
             },
             next,
             work: Body::Inline(work.encode_to_vec()),
-            more,
+            extensions,
         };
         let mut command = Command::PutSchedule(Box::new(put));
 
         // Below this feature level, `PutSchedule` always resumes the schedule, so pause it again.
         if state.feature_level() < TRACKING_LEVEL && state.schedule(&name).is_some_and(|old| state.keeps_pause(old)) {
             call.commit(&self.handle, command).await?;
-            command =
-                Command::PauseSchedule(PauseSchedule { name: name.clone(), paused: true, next, more: More::default() });
+            command = Command::PauseSchedule(PauseSchedule {
+                name: name.clone(),
+                paused: true,
+                next,
+                extensions: Extensions::default(),
+            });
         }
         self.commit_change(call, &name, command).await
     }
 
     /// The majority's wall time, and extension fields that carry it in `field` if the feature level allows.
-    async fn wall_clock<F: Fields>(&self, state: &State, field: Field<F, WallTime>) -> (WallTime, More<F>) {
+    async fn wall_clock<F: Fields>(&self, state: &State, field: Field<F, WallTime>) -> (WallTime, Extensions<F>) {
         let now = self.handle.majority_clock().await.unwrap_or_else(now);
-        let more = More::default();
-        (now, if state.feature_level() >= TRACKING_LEVEL { more.with(field, &now) } else { more })
+        let extensions = Extensions::default();
+        (now, if state.feature_level() >= TRACKING_LEVEL { extensions.with(field, &now) } else { extensions })
     }
 
     async fn commit_change(&self, call: Call, name: &str, command: Command) -> Result<GetScheduleResponse, Status> {
         let (_, position) = call.commit(&self.handle, command).await?;
-        self.handle.wait_applied(position.index, call.by).await.map_err(error::read)?;
+        self.handle.wait_applied(position.index, call.deadline).await.map_err(error::read)?;
         self.describe(call, self.handle.view(), name).await
     }
 
@@ -157,7 +161,7 @@ impl Schedules {
         shown.warnings = definitions::schedule_warnings(&self.handle, &state, schedule).await;
 
         Ok(GetScheduleResponse {
-            schedule: Some(call.filter(&state, shown)),
+            schedule: Some(call.redact(&state, shown)),
             position: Some(describe::position(position)),
         })
     }
@@ -171,7 +175,7 @@ impl Schedules {
         let View { state, position } = call.view(&self.handle, false).await?;
         let mut schedules: Vec<_> = state
             .schedules()
-            .map(|schedule| call.filter(&state, schedules::schedule(&state, schedule, now())))
+            .map(|schedule| call.redact(&state, schedules::schedule(&state, schedule, now())))
             .collect();
         schedules.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(ListSchedulesResponse { schedules, position: Some(describe::position(position)) })
@@ -197,9 +201,9 @@ impl Schedules {
         let schedule = find(&state, &request.name)?;
         let name = schedule.name.clone();
         let owner = schedule.owner;
-        audit::about(|| Some(name.clone()));
+        audit::record_object(|| Some(name.clone()));
 
-        call.check_owner(&state, Owned::TeamSchedule(&name))?;
+        call.check_owner(&state, OwnedObject::TeamSchedule(&name))?;
         if schedule.is_transferred() {
             return Err(error::failed_precondition(format!(
                 "schedule {name} has a new owner, who must resume it before it runs"
@@ -223,9 +227,9 @@ impl Schedules {
 
         let at = u64::try_from(request.at_ms).ok().filter(|at| *at > 0).map_or_else(now, WallTime);
         let result = self.start(call, &state, &name, at).await?;
-        let position = self.note(call, &name, Run { at, result }, None).await?;
+        let position = self.record_run(call, &name, Run { at, result }, None).await?;
         let run = schedules::run(&name, Run { at, result }, None);
-        audit::created(&run.id);
+        audit::record_created(&run.id);
         Ok(RunScheduleResponse { run: Some(run), position: Some(position) })
     }
 
@@ -233,17 +237,17 @@ impl Schedules {
     ///
     /// # Errors
     /// The schedule is gone, no quorum.
-    pub async fn note(
+    pub async fn record_run(
         &self,
         call: Call,
         name: &str,
         Run { at, result }: Run,
         problem: Option<String>,
     ) -> Result<v1::Position, Status> {
-        let fired = Fired { name: name.to_owned(), at, result, problem, more: More::default() };
+        let fired = ScheduleFired { name: name.to_owned(), at, result, problem, extensions: Extensions::default() };
         let envelope =
-            Envelope { caller: Caller::Node(self.handle.node_id()), command: Command::Fired(Box::new(fired)) };
-        let reply = self.handle.propose(envelope, call.by).await.map_err(error::propose)?;
+            Envelope { caller: Caller::Node(self.handle.node_id()), command: Command::ScheduleFired(Box::new(fired)) };
+        let reply = self.handle.propose(envelope, call.deadline).await.map_err(error::propose)?;
         match reply.outcome {
             hodei_state::outcome::Outcome::Refused(refusal) => Err(error::refusal(&refusal)),
             _ => Ok(describe::position(reply.position)),
@@ -260,7 +264,7 @@ impl Schedules {
         if state.job(JobId(id)).is_some_and(|job| !lacks_entries || job.state.is_terminal()) {
             return Ok(RunResult::Job);
         }
-        if state.planned(Some(PipelineId(id))).is_some_and(|planned| planned.started) {
+        if state.pipeline_progress(Some(PipelineId(id))).is_some_and(|planned| planned.started) {
             return Ok(RunResult::Pipeline);
         }
 
@@ -329,8 +333,11 @@ impl Schedules {
         let id = self.handle.inspect(|state| state.newest_of_run(name, run));
 
         // The run may belong to an earlier owner of the schedule, or to an administrator who has retried it.
-        let object =
-            if run.result == RunResult::Pipeline { Owned::Pipeline(PipelineId(id)) } else { Owned::Job(JobId(id)) };
+        let object = if run.result == RunResult::Pipeline {
+            OwnedObject::Pipeline(PipelineId(id))
+        } else {
+            OwnedObject::Job(JobId(id))
+        };
         let is_own = self.handle.inspect(|state| call.check_owner(state, object).is_ok());
         let call = if is_own { call } else { Call { caller: Caller::Node(self.handle.node_id()), ..call } };
 
@@ -358,9 +365,9 @@ impl Schedules {
             return Err(owner_is_revoked(&name));
         }
 
-        let (now, more) = self.wall_clock(&state, PauseSchedule::NOW).await;
-        let next = Times::new(&schedule.timing.cron, &schedule.timing.timezone)?.after(now);
-        let pause = PauseSchedule { name: name.clone(), paused, next, more };
+        let (now, extensions) = self.wall_clock(&state, PauseSchedule::NOW).await;
+        let next = CronSchedule::new(&schedule.timing.cron, &schedule.timing.timezone)?.next_after(now);
+        let pause = PauseSchedule { name: name.clone(), paused, next, extensions };
         self.commit_change(call, &name, Command::PauseSchedule(pause)).await
     }
 
@@ -374,7 +381,7 @@ impl Schedules {
         call: Call,
         request: RemoveScheduleRequest,
     ) -> Result<RemoveScheduleResponse, Status> {
-        let command = Command::RemoveSchedule(RemoveByName { name: request.name, more: More::default() });
+        let command = Command::RemoveSchedule(RemoveByName { name: request.name, extensions: Extensions::default() });
         let (_, position) = call.commit(&self.handle, command).await?;
         Ok(RemoveScheduleResponse { position: Some(position) })
     }
@@ -387,14 +394,14 @@ impl Schedules {
     #[boxed]
     pub async fn test_schedule(&self, _: Call, request: TestScheduleRequest) -> Result<TestScheduleResponse, Status> {
         let TestScheduleRequest { cron, timezone, from_ms, count } = request;
-        let times = Times::checked(&cron, &timezone)?;
+        let times = CronSchedule::new_strict(&cron, &timezone)?;
         if count > MAX_TEST_TIMES {
             return Err(error::invalid("count", "at most 100"));
         }
 
         let from = u64::try_from(from_ms).ok().filter(|from| *from > 0).map_or_else(now, WallTime);
         let count = if count == 0 { 5 } else { count };
-        Ok(TestScheduleResponse { times: times.next(from, count as usize) })
+        Ok(TestScheduleResponse { times: times.upcoming(from, count as usize) })
     }
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use async_recursion::async_recursion as boxed;
 use hodei_api_types::convert::{
-    from_proto::{self, Bad},
+    from_proto::{self, FieldError},
     to_proto,
 };
 use hodei_proto::v1::{
@@ -89,7 +89,7 @@ impl Secrets {
                 .state
                 .secret_link(secret.id)
                 .map(|link| SecretLink { source: link.source.clone(), reference: link.reference.clone() }),
-            put_by: Some(to_proto::named(&view.state, &secret.put_by)),
+            put_by: Some(to_proto::named_identity(&view.state, &secret.put_by)),
             users: hodei_api_types::convert::users::of_secret(&view.state, &secret.name),
         });
         Ok(ListSecretsResponse { secrets: secrets.collect(), position: Some(describe::position(view.position)) })
@@ -106,7 +106,7 @@ impl Secrets {
     ) -> Result<RemoveSecretResponse, Status> {
         let secret_name = request.name;
         check_name(&secret_name)?;
-        audit::about(|| Some(secret_name.clone()));
+        audit::record_object(|| Some(secret_name.clone()));
 
         let view = call.view(&self.handle, false).await?;
         let Some(secret) = view.state.secret_named(&secret_name) else {
@@ -149,7 +149,7 @@ impl Secrets {
 }
 
 fn check_name(name: &str) -> Result<(), Status> {
-    validate::secret_name(name, "name").map_err(|invalid| Bad::from(invalid).into())
+    validate::secret_name(name, "name").map_err(|invalid| FieldError::from(invalid).into())
 }
 
 /// A cursor into the newest-first list of secret uses: the `nth` use by the attempt with this fence.
@@ -185,7 +185,7 @@ fn uses<'a>(state: &'a State, name: &'a str) -> impl Iterator<Item = (UseCursor,
             version,
             attempt: Some(to_proto::attempt_ref(&used.attempt)),
             worker_id: used.worker.to_string(),
-            owner: Some(to_proto::named(state, &used.owner)),
+            owner: Some(to_proto::named_identity(state, &used.owner)),
             at_ms: to_proto::ms(used.at),
         };
         Some((*at, listed))

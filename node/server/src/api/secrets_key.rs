@@ -11,8 +11,8 @@ use hodei_raft::{Handle, View};
 use hodei_state::{
     State,
     command::{AddSecretsKey, Command},
+    extensions::Extensions,
     ids::SecretId,
-    more::More,
     secrets_key::{FIRST_KEY, SealedItem},
 };
 use tonic::Status;
@@ -45,13 +45,13 @@ impl SecretsKeys {
         call: Call,
         request: RotateSecretsKeyRequest,
     ) -> Result<SecretsKeyStatus, Status> {
-        audit::about(|| Some("secrets-key".to_owned()));
+        audit::record_object(|| Some("secrets-key".to_owned()));
         let SecretId(request) = from_proto::id(&request.id, "id")?;
 
         let mut view = call.view(&self.handle, false).await?;
         loop {
             let link = self.key_ring.next_key(&view.state).map_err(error::internal)?;
-            let add = AddSecretsKey { request, link, more: More::default() };
+            let add = AddSecretsKey { request, link, extensions: Extensions::default() };
             let added = call.commit(&self.handle, Command::AddSecretsKey(Box::new(add))).await;
 
             let before = number(&view.state);
@@ -93,7 +93,7 @@ fn status(key_ring: &KeyRing, state: &State) -> SecretsKeyStatus {
     let mut status = SecretsKeyStatus {
         number: number(state),
         rotated_at_ms: newest.map_or(0, |key| to_proto::ms(key.added_at)),
-        rotated_by: newest.map(|key| to_proto::named(state, &key.added_by)),
+        rotated_by: newest.map(|key| to_proto::named_identity(state, &key.added_by)),
         ..SecretsKeyStatus::default()
     };
 

@@ -1,7 +1,7 @@
 //! Commits submissions. The entries of an array follow in further commands, because they can be long.
 
 use hodei_api_types::{
-    convert::{from_proto::Bad, limits, submissions::check_entries},
+    convert::{from_proto::FieldError, limits, submissions::check_entries},
     summary::misfit_warning,
 };
 use hodei_common::blocking::spawn_blocking;
@@ -12,13 +12,13 @@ use hodei_scheduler::{
     misfit::{fits_nothing, misfit},
 };
 use hodei_state::{
-    array::{DERIVED_IDS_LEVEL, Entries, MAX_PART, join_entries},
+    array::{DERIVED_IDS_LEVEL, Entries, MAX_PART_BYTES, join_entries},
     command::{AddEntries, Command, CreatePipeline, Envelope, Submission, SubmitJob},
+    extensions::Extensions,
     files::StoredBundle,
     ids::{Caller, JobId},
     job::JobState,
     limit::NewJob,
-    more::More,
     outcome::{Outcome, Refusal},
     spec::Body,
     validate::MAX_INLINE_BODY,
@@ -120,7 +120,7 @@ fn limit_warning(state: &hodei_state::State, owner: Caller, submission: &Submiss
     let team = team.clone().or_else(|| state.pipeline((*pipeline)?)?.team());
     let team = team.or_else(|| state.team_to_charge(owner, charged_team.clone(), *pipeline));
     let job = NewJob { owner, queuing, team: team.as_ref(), machines: *machines, resources: &job.spec.resources };
-    limits::warning(state, &state.limit_for(job)?)
+    limits::warning(state, &state.blocking_limit_for_new(job)?)
 }
 
 /// A quick check, so that most submissions need no [`fit_warning`].
@@ -145,7 +145,7 @@ fn seems_to_fit_nothing(state: &hodei_state::State, owner: Caller, submission: &
 async fn fit_warning(handle: &Handle, job: JobId, submitted: Position) -> Option<String> {
     handle.wait_applied(submitted.index, Instant::now() + APPLY_TIMEOUT).await.ok()?;
     let state = handle.view().state;
-    state.job(job).filter(|job| state.shown_state(job) == JobState::Pending)?;
+    state.job(job).filter(|job| state.display_state(job) == JobState::Pending)?;
     misfit(&state, Subject::Job(job)).as_ref().map(misfit_warning)
 }
 
@@ -213,7 +213,7 @@ fn apply_to_copy(
 
         let mut commands = [submission.into_command()].into_iter().chain(entry_commands(id, 0, &entries));
         if let Err(status) = commands.try_for_each(|command| apply(command).map(drop)) {
-            return Err(name.map(|name| error::of_part(&format!("jobs.{name}"), &status)).unwrap_or(status));
+            return Err(name.map(|name| error::with_prefix(&format!("jobs.{name}"), &status)).unwrap_or(status));
         }
     }
     Ok(())
@@ -221,15 +221,15 @@ fn apply_to_copy(
 
 /// Rejects a job id that is reserved for derived ids. From [`DERIVED_IDS_LEVEL`] on, `apply` checks this itself.
 fn check_id(state: &hodei_state::State, submission: &Submission) -> Result<(), Status> {
-    if state.feature_level() >= DERIVED_IDS_LEVEL || state.planned(submission.pipeline).is_some() {
+    if state.feature_level() >= DERIVED_IDS_LEVEL || state.pipeline_progress(submission.pipeline).is_some() {
         return Ok(());
     }
-    Ok(state.check_not_derived(submission.job.job).map_err(Bad::from)?)
+    Ok(state.check_not_derived(submission.job.job).map_err(FieldError::from)?)
 }
 
 /// Handles a failure to add an array's entries. If the failure is permanent, cancels the array, which can never start.
 async fn abort_incomplete_array(handle: &Handle, call: Call, job: JobId, status: Status) -> Status {
-    if !error::is_lasting(&status) {
+    if !error::is_permanent(&status) {
         return error::outcome_unknown(format!("some entries are missing: {}", status.message()));
     }
 
@@ -262,7 +262,7 @@ pub async fn add_entries(
         position = call.commit(handle, command).await?.1;
     }
 
-    handle.wait_applied(position.index, call.by).await.map_err(error::read)?;
+    handle.wait_applied(position.index, call.deadline).await.map_err(error::read)?;
     let missing = handle.inspect(|state| state.array(array).map_or(0, hodei_state::array::Array::missing_entries));
     Ok((missing, position))
 }
@@ -276,7 +276,7 @@ fn entry_commands(array: JobId, mut at: usize, mut entries: &[String]) -> impl I
         entries = &entries[part.len()..];
 
         let body = Body::Inline(join_entries(part.iter().map(String::as_str)));
-        let entries = Entries { first, count, body, more: More::default() };
+        let entries = Entries { first, count, body, extensions: Extensions::default() };
         Some(Command::AddEntries(Box::new(AddEntries { array, entries })))
     })
 }
@@ -286,7 +286,7 @@ fn part(entries: &[String]) -> Option<&[String]> {
     let mut bytes = 0;
     let fits = |entry: &&String| {
         bytes += entry.len() + 1;
-        bytes <= MAX_PART
+        bytes <= MAX_PART_BYTES
     };
     let count = entries.iter().take_while(fits).count();
     (count > 0).then(|| &entries[..count])

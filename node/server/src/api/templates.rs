@@ -15,7 +15,7 @@ use hodei_raft::{Handle, View};
 use hodei_state::{
     State,
     command::{Command, PutTemplate, RemoveByName},
-    more::More,
+    extensions::Extensions,
     outcome::Outcome,
     spec::Body,
     template::DIALECT_LEVEL,
@@ -54,14 +54,18 @@ impl Templates {
         let View { state, .. } = call.view(&self.handle, false).await?;
         let file_warnings = definitions::check_template(&state, &file, false).await?;
 
-        let mut more = with_team(More::default(), PutTemplate::TEAM, &team)?;
+        let mut extensions = with_team(Extensions::default(), PutTemplate::TEAM, &team)?;
         if state.feature_level() >= DIALECT_LEVEL {
-            more = more.with(PutTemplate::CURRENT_DIALECT, &());
+            extensions = extensions.with(PutTemplate::CURRENT_DIALECT, &());
         }
         let file_warnings: Vec<_> =
             file_warnings.iter().map(|(_, phrase)| format!("template {name} {phrase}")).collect();
-        let put =
-            PutTemplate { name, digest: Sha256::digest(&file).into(), file: Body::Inline(file.into_bytes()), more };
+        let put = PutTemplate {
+            name,
+            digest: Sha256::digest(&file).into(),
+            file: Body::Inline(file.into_bytes()),
+            extensions,
+        };
 
         match call.commit(&self.handle, Command::PutTemplate(Box::new(put))).await? {
             (Outcome::TemplatePut { version, existing }, position) => {
@@ -99,7 +103,7 @@ impl Templates {
     pub async fn get_template(&self, call: Call, request: GetTemplateRequest) -> Result<GetTemplateResponse, Status> {
         let View { state, position } = call.view(&self.handle, false).await?;
         let (name, _) = templates::template_and_version(&request.name)?;
-        audit::about(|| Some(name.to_owned()));
+        audit::record_object(|| Some(name.to_owned()));
         check_read(&state, call.viewer(), name)?;
 
         let template = templates::template(&state, name, find(&state, &request.name)?);
@@ -127,7 +131,7 @@ impl Templates {
         call: Call,
         request: RemoveTemplateRequest,
     ) -> Result<RemoveTemplateResponse, Status> {
-        let command = Command::RemoveTemplate(RemoveByName { name: request.name, more: More::default() });
+        let command = Command::RemoveTemplate(RemoveByName { name: request.name, extensions: Extensions::default() });
         let View { state, .. } = call.view(&self.handle, false).await?;
         let (_, position) = call.commit(&self.handle, command).await?;
         let warnings = self.warnings(call, &state, &position).await;

@@ -11,12 +11,12 @@ use hodei_proto::v1::{
 use hodei_raft::{Handle, Topic};
 use hodei_state::{
     State,
-    access::Owned,
+    access::OwnedObject,
     agent,
-    gang::NoAccess,
+    gang::GangAccessError,
     ids::{JobId, NodeId, WorkerId},
     job::JobState,
-    pipeline::Terms,
+    pipeline::JobOptions,
     registry::Worker,
 };
 use tokio::{
@@ -27,7 +27,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::{Answers, Call, find};
+use super::{Call, ResponseStream, find};
 use crate::{
     audit, error,
     gateway::terminals::{Inputs, Terminals as Gateway},
@@ -59,7 +59,7 @@ impl Terminals {
         &self,
         call: Call,
         inputs: impl Stream<Item = Result<TerminalInput, Status>> + Send + 'static,
-    ) -> Result<Answers<TerminalOutput>, Status> {
+    ) -> Result<ResponseStream<TerminalOutput>, Status> {
         let (open, inputs) = receive_open(inputs.boxed()).await?;
         validate(&open)?;
 
@@ -67,7 +67,7 @@ impl Terminals {
         let id = find::job(&state, open.job.as_ref(), call.caller)?;
         let opened = self.open_in(call, state, id, open, inputs).await;
         // Fallback for the audit log, in case `open_in` failed before it recorded the job and its worker.
-        audit::about(|| Some(id.to_string()));
+        audit::record_object(|| Some(id.to_string()));
         opened
     }
 
@@ -78,10 +78,10 @@ impl Terminals {
         id: JobId,
         open: OpenTerminal,
         inputs: Inputs,
-    ) -> Result<Answers<TerminalOutput>, Status> {
+    ) -> Result<ResponseStream<TerminalOutput>, Status> {
         let unknown = || error::not_found(error::code::UNKNOWN_JOB, format!("no job {id}"));
         state.job(id).ok_or_else(unknown)?;
-        call.check_owner(&state, Owned::Terminal(id))?;
+        call.check_owner(&state, OwnedObject::Terminal(id))?;
         state.check_env(call.caller, id).map_err(|refusal| error::refusal(&refusal))?;
 
         let state = if open.attach { self.wait_until_started(id).await? } else { state };
@@ -107,7 +107,7 @@ impl Terminals {
             Some(port) => format!("port {}", port.number),
             None => open.command.first().map_or("its input", String::as_str).to_owned(),
         };
-        audit::about(|| Some(format!("{id} on {}: {target}", worker.hostname)));
+        audit::record_object(|| Some(format!("{id} on {}: {target}", worker.hostname)));
 
         let attempt = Some(to_proto::attempt_ref(&attempt.id));
         let open = OpenTerminal { job: Some(JobSelector { text: id.to_string() }), attempt, measure: false, ..open };
@@ -124,15 +124,15 @@ impl Terminals {
         &self,
         call: Call,
         inputs: impl Stream<Item = Result<TerminalInput, Status>> + Send + 'static,
-    ) -> Result<Answers<TerminalOutput>, Status> {
+    ) -> Result<ResponseStream<TerminalOutput>, Status> {
         let (open, inputs) = receive_open(inputs.boxed()).await?;
         let member = from_proto::attempt(open.attempt.as_ref())?;
 
         let (target, worker, gateway) = self.handle.inspect(|state| {
             let target = state.first_rank_for(call.caller, member).map_err(|reason| match reason {
-                NoAccess::Unknown => error::unavailable("this node does not know the attempt"),
-                NoAccess::Foreign => error::not_allowed("the attempt is not a member of a gang on this worker"),
-                NoAccess::Ended => error::failed_precondition("the round is over"),
+                GangAccessError::Unknown => error::unavailable("this node does not know the attempt"),
+                GangAccessError::Foreign => error::not_allowed("the attempt is not a member of a gang on this worker"),
+                GangAccessError::Ended => error::failed_precondition("the round is over"),
             })?;
             Ok::<_, Status>((target.id, target.worker, state.worker(target.worker).and_then(|worker| worker.gateway)))
         })?;
@@ -146,7 +146,9 @@ impl Terminals {
     /// Hangs up once the caller has left the job's team.
     fn while_allowed(&self, call: Call, id: JobId, inputs: Inputs) -> Inputs {
         let handle = self.handle.clone();
-        inputs.map(move |input| handle.inspect(|state| call.check_owner(state, Owned::Terminal(id))).and(input)).boxed()
+        inputs
+            .map(move |input| handle.inspect(|state| call.check_owner(state, OwnedObject::Terminal(id))).and(input))
+            .boxed()
     }
 
     /// Waits until an interactive job is running or has ended.
@@ -156,8 +158,8 @@ impl Terminals {
             loop {
                 changes.borrow_and_update();
                 let state = self.handle.view().state;
-                let interactive = state.terms(id).and_then(Terms::attended);
-                if interactive.is_none_or(|options| !options.input && options.terminal.is_none()) {
+                let interactive = state.job_options(id).and_then(JobOptions::interactive);
+                if interactive.is_none_or(|options| !options.has_stdin && options.terminal.is_none()) {
                     let reason = format!("job {id} takes no input; `hodei-node job logs -f {id}` follows its output");
                     return Err(error::failed_precondition(reason));
                 }
@@ -179,7 +181,7 @@ impl Terminals {
     pub async fn open_for_peer(
         &self,
         inputs: impl Stream<Item = Result<TerminalInput, Status>> + Send + 'static,
-    ) -> Result<Answers<TerminalOutput>, Status> {
+    ) -> Result<ResponseStream<TerminalOutput>, Status> {
         let (open, inputs) = receive_open(inputs.boxed()).await?;
         let id = from_proto::attempt(open.attempt.as_ref())?;
 
@@ -196,22 +198,22 @@ impl Terminals {
         worker: WorkerId,
         open: OpenTerminal,
         inputs: Inputs,
-    ) -> Result<Answers<TerminalOutput>, Status> {
+    ) -> Result<ResponseStream<TerminalOutput>, Status> {
         if gateway == self.handle.node_id() {
             return self.gateway.open(&self.background, worker, open, inputs);
         }
 
         let (to_gateway, messages) = mpsc::channel(64);
         let _ = to_gateway.try_send(TerminalInput { kind: Some(Kind::Open(open)) });
-        self.background.spawn(forward_inputs(self.background.stop().clone(), inputs, to_gateway));
+        self.background.spawn(forward_inputs(self.background.stop_token().clone(), inputs, to_gateway));
 
         let unknown = || error::unavailable(format!("the address of node {gateway} is not known"));
-        let channel = self.members.own_channel(gateway).ok_or_else(unknown)?;
+        let channel = self.members.dedicated_channel(gateway).ok_or_else(unknown)?;
         let mut client = hodei_proto::v1::peer_service_client::PeerServiceClient::new(channel);
         let mut outputs = client.open_terminal(ReceiverStream::new(messages)).await?.into_inner();
 
         let (to_client, answers) = mpsc::channel(64);
-        let stop = self.background.stop().clone();
+        let stop = self.background.stop_token().clone();
         self.background.spawn(async move {
             let forwarding = async {
                 loop {

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use tonic::Status;
 
 use super::{
-    Answers, Call,
+    Call, ResponseStream,
     log_census::{self, LogCensus, SETTLE_POLL_INTERVAL, SETTLE_TIMEOUT},
 };
 use crate::{error, gateway::session::Gateway};
@@ -42,7 +42,7 @@ impl Workers {
         let worker = worker(call.caller)?;
         let open = from_proto::session(request, worker)?;
         let never_started = match open.previous {
-            Some(_) => call.view(&self.gateway.handle, false).await?.state.never_started(&open),
+            Some(_) => call.view(&self.gateway.handle, false).await?.state.decline_never_started(&open),
             None => Vec::new(),
         };
 
@@ -67,7 +67,7 @@ impl Workers {
         &self,
         call: Call,
         messages: impl Stream<Item = Result<WorkerMessage, Status>> + Send + 'static,
-    ) -> Result<Answers<NodeMessage>, Status> {
+    ) -> Result<ResponseStream<NodeMessage>, Status> {
         Ok(self.gateway.serve(worker(call.caller)?, messages.boxed()))
     }
 
@@ -79,7 +79,7 @@ impl Workers {
         &self,
         call: Call,
         outputs: impl Stream<Item = Result<TerminalOutput, Status>> + Send + 'static,
-    ) -> Result<Answers<TerminalInput>, Status> {
+    ) -> Result<ResponseStream<TerminalInput>, Status> {
         let Gateway { terminals, background, .. } = &self.gateway;
         Ok(terminals.serve(background, worker(call.caller)?, outputs.boxed()))
     }
@@ -131,7 +131,7 @@ impl Workers {
         let deadline = Instant::now() + SETTLE_TIMEOUT;
         loop {
             let state = call.view(&self.gateway.handle, false).await?.state;
-            let logs = self.census.undelivered(&state, worker, call.by).await?;
+            let logs = self.census.undelivered(&state, worker, call.deadline).await?;
             if logs.is_empty() {
                 return Ok(());
             }

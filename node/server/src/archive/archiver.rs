@@ -15,9 +15,9 @@ use hodei_raft::{Handle, Leadership};
 use hodei_state::{
     State,
     command::Command,
+    extensions::Extensions,
     files::{BundleInfo, Digest, FILES_LEVEL},
     ids::{JobId, Millis},
-    more::More,
     outcome::Outcome,
 };
 use tokio::time::{Instant, sleep};
@@ -117,7 +117,7 @@ impl Archiver {
     }
 
     async fn mark(&self, term: u64, place: u64, through: Position) -> Result<(), Status> {
-        let command = Command::MarkArchived { place, through, more: More::default() };
+        let command = Command::MarkArchived { place, through, extensions: Extensions::default() };
         let outcomes = self.handle.propose_in_term(term, vec![command], self.handle.deadline(PROPOSE_TIMEOUT)).await;
         match outcomes.map_err(error::propose)?.first() {
             Some(Outcome::Refused(refusal)) => Err(error::refusal(refusal)),
@@ -128,7 +128,7 @@ impl Archiver {
 
 /// The position of the last archived job; `None` if the state has no mark, or the mark is for a different store.
 fn archived_through(state: &State, archive: &Archive) -> Option<Position> {
-    state.archive_mark().filter(|mark| mark.place == archive.0.config.place_id()).map(|mark| mark.through)
+    state.archive_mark().filter(|mark| mark.location_id == archive.0.config.place_id()).map(|mark| mark.through)
 }
 
 /// The jobs of the next batch. Empty while it is worth waiting for more tasks of a running array to share their pack.
@@ -221,7 +221,7 @@ impl<'a> LeaderTerm<'a> {
         if is_scan_due || !jobs.is_empty() || !self.uploads.is_empty() {
             self.archive.update_ledger(through > START, |_| ()).await?;
             if state.is_private() {
-                self.archive.close().await?;
+                self.archive.restrict_access().await?;
             }
 
             let batch = self.batch(state, now);
@@ -263,7 +263,7 @@ impl<'a> LeaderTerm<'a> {
     /// retried by the next scan and when its job ends.
     async fn write_uploads(&mut self, batch: &Batch<'_>) -> Result<(), Status> {
         for info in self.uploads.split_off(self.uploads.len().saturating_sub(MAX_BATCH_UPLOADS)) {
-            match batch.bundle(info).await {
+            match batch.write_bundle(info).await {
                 Ok(true) => {
                     self.marked_uploads.insert(info.digest);
                 }
@@ -286,7 +286,7 @@ impl<'a> LeaderTerm<'a> {
                 if let Some(info) = state.bundle(digest).map(|bundle| bundle.info)
                     && !self.marked_uploads.contains(digest)
                 {
-                    batch.bundle(info).await?;
+                    batch.write_bundle(info).await?;
                     self.marked_uploads.insert(*digest);
                 }
             }
@@ -312,7 +312,7 @@ impl<'a> LeaderTerm<'a> {
         let ids: Vec<_> = jobs.iter().map(|(_, job)| *job).collect();
         self.write_references(batch, &ids).await?;
         let mut logs = recording::prefetch(batch.hub, &batch.state, &ids).await;
-        let writes: Vec<_> = ids.iter().map(|job| batch.job(*job, logs.remove(job)).boxed()).collect();
+        let writes: Vec<_> = ids.iter().map(|job| batch.write_job(*job, logs.remove(job)).boxed()).collect();
         let mut written = stream::iter(writes).buffered(PARALLEL_JOBS).boxed();
 
         // Results arrive in the order of `jobs`, so the mark never passes an unwritten job.
@@ -358,7 +358,7 @@ impl<'a> LeaderTerm<'a> {
         through: Option<Position>,
     ) -> Result<u64, Interruption> {
         let Some(through) = through else { return Ok(0) };
-        batch.packs(members).await?;
+        batch.write_packs(members).await?;
 
         let losses = batch.progress.losses.swap(0, Relaxed);
         // Finding the ledger also confirms that the store is still mounted.

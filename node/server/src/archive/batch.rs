@@ -15,7 +15,7 @@ use hodei_logs::{
     bundles::{Bundles, Span},
     hub::Hub,
 };
-use hodei_object_store::Sum;
+use hodei_object_store::Checksum;
 use hodei_proto::v1::{Job, JobState, LogEvent};
 use hodei_raft::Handle;
 use hodei_state::{
@@ -91,7 +91,11 @@ pub type MembersByArray = BTreeMap<JobId, Vec<Member>>;
 
 impl Batch<'_> {
     /// Writes a job and its outputs. For a task, returns its array and the parts that the caller must write to a pack.
-    pub async fn job(&self, id: JobId, logs: Option<Vec<LogEvent>>) -> Result<Option<(JobId, Member)>, Interruption> {
+    pub async fn write_job(
+        &self,
+        id: JobId,
+        logs: Option<Vec<LogEvent>>,
+    ) -> Result<Option<(JobId, Member)>, Interruption> {
         let state = &self.state;
         let job = describe::job_with_entry(self.handle, state, id, None).await;
         let job = job.ok_or_else(|| error::internal("an ended job is missing from the state"))?;
@@ -119,7 +123,7 @@ impl Batch<'_> {
                 packed_outputs = self.read_small_bundle(info, id).await?;
                 task.is_complete = packed_outputs.is_some();
             } else {
-                task.is_complete = self.bundle(info).await?;
+                task.is_complete = self.write_bundle(info).await?;
             }
         }
 
@@ -172,7 +176,7 @@ impl Batch<'_> {
 
     /// Writes a pack for each array. This acquires no permit, because the writes that hold the permits are not polled
     /// until it returns.
-    pub async fn packs(&self, members: MembersByArray) -> Result<(), Interruption> {
+    pub async fn write_packs(&self, members: MembersByArray) -> Result<(), Interruption> {
         for (array, members) in members {
             let (name, content) = pack::encode(array, members);
             self.write_without_permit(&self.archive.keys().pack(&name), stream::iter([Ok(content)]).boxed()).await?;
@@ -181,9 +185,9 @@ impl Batch<'_> {
     }
 
     /// Writes a bundle unless the archive has it. Returns false if it is lost.
-    pub async fn bundle(&self, info: BundleInfo) -> Result<bool, Interruption> {
+    pub async fn write_bundle(&self, info: BundleInfo) -> Result<bool, Interruption> {
         let key = self.archive.keys().bundle(&files::hex(&info.digest));
-        let expected = Sum { bytes: info.size, sha256: info.digest };
+        let expected = Checksum { bytes: info.size, sha256: info.digest };
         if self.reuse(&key, expected).await? {
             return Ok(true);
         }
@@ -207,7 +211,7 @@ impl Batch<'_> {
     }
 
     /// Returns whether the archive already has a bundle, and if so renews its marker.
-    async fn reuse(&self, key: &str, expected: Sum) -> Result<bool, Status> {
+    async fn reuse(&self, key: &str, expected: Checksum) -> Result<bool, Status> {
         let _permit = self.acquire_permit(false).await;
         let store = self.archive.store()?;
         if store.size(key).await.map_err(store_error)? != Some(expected.bytes) {
@@ -269,7 +273,7 @@ impl Batch<'_> {
     }
 
     /// The outer error comes from the store, and the inner error from reading `content`.
-    async fn upload(&self, key: &str, content: Content<'_>) -> Result<Result<Sum, Interruption>, Status> {
+    async fn upload(&self, key: &str, content: Content<'_>) -> Result<Result<Checksum, Interruption>, Status> {
         let mut interruption = None;
         let pieces = content.map_err(|reason| {
             interruption = Some(reason);

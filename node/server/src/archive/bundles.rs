@@ -85,7 +85,7 @@ impl Archive {
             return Ok(Some(extent));
         }
 
-        if let Some(extent) = self.object(self.keys().bundle(&digest)).await? {
+        if let Some(extent) = self.object_extent(self.keys().bundle(&digest)).await? {
             self.0.bundles.put(digest, extent.clone(), 1);
             return Ok(Some(extent));
         }
@@ -112,7 +112,7 @@ impl BundleArchive for Archive {
 
             let mut bytes = Vec::new();
             while !extent.range.is_empty() {
-                bytes.extend_from_slice(&self.take(&mut extent).await?);
+                bytes.extend_from_slice(&self.read_chunk(&mut extent).await?);
             }
             Ok(Some(bytes.into()))
         }

@@ -140,7 +140,8 @@ impl Sweep<'_> {
             let is_kept = match kept_arrays.get(&array) {
                 Some(is_kept) => *is_kept,
                 None => {
-                    is_needed(&state, array) || self.archive.object(self.archive.keys().job(array)).await?.is_some()
+                    is_needed(&state, array)
+                        || self.archive.object_extent(self.archive.keys().job(array)).await?.is_some()
                 }
             };
             kept_arrays.insert(array, is_kept);

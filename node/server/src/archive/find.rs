@@ -80,7 +80,7 @@ impl Frames {
                 return Err(damaged(&self.unread.key, "a frame is truncated"));
             }
 
-            let more = self.archive.take(&mut self.unread).await?;
+            let more = self.archive.read_chunk(&mut self.unread).await?;
             self.buffer = if self.buffer.is_empty() { more } else { [&self.buffer[..], &more[..]].concat().into() };
         }
     }
@@ -88,7 +88,7 @@ impl Frames {
 
 impl PackObject {
     pub(super) fn of(object: &Object) -> Option<Self> {
-        Some(Self { name: PackName::read(&object.name)?, key: object.name.clone(), bytes: object.bytes })
+        Some(Self { name: PackName::parse(&object.name)?, key: object.name.clone(), bytes: object.bytes })
     }
 }
 
@@ -123,7 +123,7 @@ impl Archive {
     /// The record of a run that the state does not know, because it happened after the restored backup was taken.
     /// Also `None` if the archive does not answer, so that the caller falls back to the state.
     pub async fn unseen_run(&self, state: &State, id: JobId) -> Option<ArchivedJob> {
-        let owner = state.job(id).filter(|_| state.may_have_run_unseen(id))?.owner.user()?;
+        let owner = state.job(id).filter(|_| state.may_have_run_since_backup(id))?.owner.user()?;
         let restored_at = state.cluster()?.recovered_at?;
         let archived = timeout(OPTIONAL_READ_TIMEOUT, self.job(id)).await.ok()?.ok()??;
 
@@ -210,7 +210,7 @@ impl Archive {
 
     /// Opens a job whose record is a separate object rather than part of a pack.
     pub(super) async fn open_standalone(&self, id: JobId) -> Result<Option<ArchivedJob>, Status> {
-        match self.object(self.keys().job(id)).await? {
+        match self.object_extent(self.keys().job(id)).await? {
             Some(extent) => self.open(id, extent).await.map(Some),
             None => Ok(None),
         }

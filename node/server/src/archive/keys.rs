@@ -64,7 +64,7 @@ pub struct PackName {
 }
 
 impl PackName {
-    pub fn read(key: &str) -> Option<Self> {
+    pub fn parse(key: &str) -> Option<Self> {
         let parts: Vec<_> = stem(key).split('_').collect();
         let [array, first, last, index_bytes, hash] = parts[..] else { return None };
         key.ends_with(RECORD_SUFFIX).then_some(Self {
@@ -106,7 +106,7 @@ mod tests {
         let name = PackName { array, first: 300, last: 3_000_000, index_bytes: 40, hash: 0xf };
         let expected = format!("tasks/dd/0199aabbccdd/{array}_300_3000000_40_000000000000000f.jsonl.zst");
         assert_eq!(below(keys.pack(&name)), expected);
-        assert_eq!((PackName::read(&expected), PackName::read(&keys.job(array))), (Some(name), None));
+        assert_eq!((PackName::parse(&expected), PackName::parse(&keys.job(array))), (Some(name), None));
         for (number, is_within) in [(299, false), (300, true), (2_500_001, true), (3_000_001, false)] {
             let task = task_id(array, number);
             assert_eq!((name.number_of(task), keys.packs(task)), (is_within.then_some(number), keys.packs(array)));

@@ -21,8 +21,8 @@ mod find;
 mod flush;
 mod keys;
 mod ledger;
+mod lru;
 mod pack;
-mod recent;
 mod record;
 mod recording;
 mod removal;
@@ -38,14 +38,14 @@ use std::{
 };
 
 use bytes::Bytes;
-use hodei_object_store::{Place, Store};
+use hodei_object_store::{Store, StoreConfig};
 use hodei_state::ids::ClusterId;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tonic::Status;
 
 pub use self::{archiver::Archiver, find::ArchivedJob, flush::Flusher};
-use self::{flush::Flushes, keys::Keys, pack::Pack, recent::LruCache};
+use self::{flush::Flushes, keys::Keys, lru::LruCache, pack::Pack};
 use crate::{config::archive::ArchiveConfig, error};
 
 /// How long to wait for the archive before falling back to the nodes, for a job that is still in the state.
@@ -116,7 +116,7 @@ impl Archive {
     pub fn new(
         cluster: ClusterId,
         config: Option<&ArchiveConfig>,
-        open: impl FnOnce(&Place) -> Result<Store, String>,
+        open: impl FnOnce(&StoreConfig) -> Result<Store, String>,
     ) -> Option<Self> {
         let config = config.filter(|_| !cluster.is_copy())?.clone();
         Some(Self(Arc::new(Inner {
@@ -163,18 +163,18 @@ impl Archive {
     }
 
     /// Restricts the permissions of a directory store, so that jobs on machines that also mount it cannot read it.
-    async fn close(&self) -> Result<(), Status> {
-        self.store()?.close_directory(&self.keys().0.to_string()).await.map_err(store_error)
+    async fn restrict_access(&self) -> Result<(), Status> {
+        self.store()?.restrict_directory(&self.keys().0.to_string()).await.map_err(store_error)
     }
 
     /// The extent of a whole object; `None` if the object does not exist.
-    async fn object(&self, key: String) -> Result<Option<Extent>, Status> {
+    async fn object_extent(&self, key: String) -> Result<Option<Extent>, Status> {
         let size = self.store()?.size(&key).await.map_err(store_error)?;
         Ok(size.map(|bytes| Extent::whole(key, bytes)))
     }
 
     /// Reads from a non-empty extent up to the next block boundary, and advances the extent past those bytes.
-    async fn take(&self, extent: &mut Extent) -> Result<Bytes, Status> {
+    async fn read_chunk(&self, extent: &mut Extent) -> Result<Bytes, Status> {
         if extent.range.end > extent.object_bytes {
             return Err(damaged(&extent.key, "it is too short"));
         }

@@ -112,7 +112,7 @@ impl<'a> Line<'a> {
     fn of(attempt: u32, at_ms: i64, entry: Entry<'a>) -> Self {
         let line = Self { attempt, timestamp: json::time(at_ms), sequence: Some(entry.sequence), ..Self::default() };
         if entry.kind == GAP {
-            return Self { lost: Some(entry.lost()), ..line };
+            return Self { lost: Some(entry.lost_lines()), ..line };
         }
 
         let whole = entry.data.strip_suffix(b"\n");
@@ -196,7 +196,7 @@ pub fn encode(header: Option<&Header>, items: &[Item]) -> io::Result<Bytes> {
     for item in items {
         match item {
             Item::Batch(attempt, batch) => {
-                for (at_ms, entry) in log_entries::timed(batch) {
+                for (at_ms, entry) in log_entries::entries_with_times(batch) {
                     add(&mut text, &Line::of(*attempt, at_ms, entry))?;
                 }
             }

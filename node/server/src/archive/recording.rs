@@ -14,7 +14,7 @@ use hodei_logs::{
     merge::{self, NamedJob},
     subscribe,
     tally::Tally,
-    unreached::Unreached,
+    unreached::UnreachableOutput,
 };
 use hodei_proto::v1::{AttemptLogEnd, LogEvent, SubscribeLogsRequest, log_event::Kind};
 use hodei_state::{State, ids::JobId};
@@ -43,7 +43,7 @@ pub async fn prefetch(hub: &Hub, state: &State, jobs: &[JobId]) -> HashMap<JobId
     let request = merge::Request {
         jobs: jobs.iter().copied().filter(is_small).map(|job| NamedJob { job, name: String::new() }).collect(),
         follow: false,
-        to_come: None,
+        future_jobs: None,
         since_ms: 0,
         tail: 0,
         attempt: 1,
@@ -161,9 +161,9 @@ impl<'a> Recording<'a> {
             Err(status) => return Some((status.message().to_owned(), status.code() == Code::NotFound)),
         };
 
-        let mut unreached = Unreached::default();
-        unreached.note(end);
-        if let Some(status) = unreached.why(self.attempts.back().copied().unwrap_or_default()) {
+        let mut unreached = UnreachableOutput::default();
+        unreached.record(end);
+        if let Some(status) = unreached.error(self.attempts.back().copied().unwrap_or_default()) {
             return Some((status.message().to_owned(), false));
         }
 

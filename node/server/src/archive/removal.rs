@@ -34,7 +34,7 @@ impl Archive {
 
     /// Says how long the files of removed jobs stay.
     #[must_use]
-    pub fn fate_of_files(&self) -> &'static str {
+    pub fn file_retention_notice(&self) -> &'static str {
         match self.0.config.keep {
             Some(_) => "files stay in the archive until `keep` ends, because other jobs may share them",
             None => "files stay in the archive, because other jobs may share them and `keep` is not set",

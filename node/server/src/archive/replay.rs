@@ -9,7 +9,7 @@ use futures::{
 use hodei_api_types::log_entries;
 use hodei_common::blocking::spawn_blocking;
 use hodei_logs::{
-    filter::{Filter, Last, Sieve},
+    filter::{Filter, LineMatcher, TailBuffer},
     tally::Tally,
 };
 use hodei_proto::v1::{AttemptLogEnd, AttemptRef, JobEnd, LogBatch, LogEvent, SubscribeLogsRequest, log_event::Kind};
@@ -40,7 +40,7 @@ impl Archive {
     /// Whether [`Archive::preferred`] may find something. This does not ask the store.
     #[must_use]
     pub fn may_be_preferred(state: &State, job: JobId) -> bool {
-        state.may_have_run_unseen(job) || Self::may_lack_logs(state, job)
+        state.may_have_run_since_backup(job) || Self::may_lack_logs(state, job)
     }
 
     /// Whether the job ended before a restore, or the node that got its output has left.
@@ -94,8 +94,8 @@ impl ArchivedJob {
             last_attempt: if request.follow { newest } else { attempt.min(newest) },
             from_sequence: request.from_sequence,
             since_ms: request.since_ms,
-            last: (request.tail > 0).then(|| Last::new(request.tail)),
-            sieve: Sieve::new(filter),
+            last: (request.tail > 0).then(|| TailBuffer::new(request.tail)),
+            sieve: LineMatcher::new(filter),
             tally: Tally::default(),
             ready: VecDeque::new(),
             is_finished: false,
@@ -115,8 +115,8 @@ struct Replay {
     last_attempt: u32,
     from_sequence: u64,
     since_ms: i64,
-    last: Option<Last>,
-    sieve: Sieve,
+    last: Option<TailBuffer>,
+    sieve: LineMatcher,
     tally: Tally,
     ready: VecDeque<Kind>,
     is_finished: bool,
@@ -180,7 +180,7 @@ impl Replay {
         // Flush the lines that the filter and the tail buffer still hold.
         let unfinished = self.sieve.finish();
         self.emit(unfinished);
-        self.ready.extend(self.last.take().into_iter().flat_map(Last::take).map(Kind::Batch));
+        self.ready.extend(self.last.take().into_iter().flat_map(TailBuffer::take).map(Kind::Batch));
 
         let attempt = self.archived.job.attempts.iter().find(|attempt| attempt.number == self.attempt);
         let log = attempt.and_then(|attempt| attempt.log);

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::TryStreamExt as _;
 use hodei_api_types::convert::files::hex;
 use hodei_logs::{bundles::BundleArchive as _, filter::Filter, tally::Tally};
-use hodei_object_store::{Place, Store};
+use hodei_object_store::{Store, StoreConfig};
 use hodei_proto::v1::{self, SubscribeLogsRequest, log_event::Kind};
 use hodei_state::{
     array::task_id,
@@ -82,7 +82,7 @@ async fn printed(job: ArchivedJob, request: SubscribeLogsRequest, grep: &str) ->
 impl Fixture {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let place = Place { to: format!("file://{}", dir.path().display()), ..Place::default() };
+        let place = StoreConfig { to: format!("file://{}", dir.path().display()), ..StoreConfig::default() };
         let config = ArchiveConfig { place, keep: None };
         assert!(Archive::new(ClusterId::of_copy(1), Some(&config), Store::open).is_none());
         Self { dir, archive: Archive::new(ClusterId(1), Some(&config), Store::open).unwrap() }

@@ -23,15 +23,15 @@ struct LineGroup {
 
 impl Fold {
     /// Returns the line if it is to be written now.
-    pub fn take(&mut self, mut line: Line) -> Option<Line> {
-        if !line.many {
+    pub fn add(&mut self, mut line: Line) -> Option<Line> {
+        if !line.is_foldable {
             return Some(line);
         }
 
-        let mut key = (line.by, line.did, line.result.clone());
+        let mut key = (line.actor, line.endpoint, line.result.clone());
         if self.0.len() >= MAX_CALLERS && !self.0.contains_key(&key) {
-            line.by = Actor::default();
-            key.0 = line.by;
+            line.actor = Actor::default();
+            key.0 = line.actor;
         }
 
         let group = self.0.entry(key).or_default();
@@ -45,7 +45,7 @@ impl Fold {
                 folded.requests += line.requests;
                 folded.submitted += line.submitted;
             }
-            None => group.folded = Some(Line { on: None, ..line }),
+            None => group.folded = Some(Line { object: None, ..line }),
         }
         None
     }
@@ -53,7 +53,7 @@ impl Fold {
     /// Ends the minute and returns its folded lines.
     pub fn end(&mut self) -> Vec<Line> {
         let mut folded: Vec<_> = self.0.drain().filter_map(|(_, group)| group.folded).collect();
-        folded.sort_by_key(|line| line.at);
+        folded.sort_by_key(|line| line.at_ms);
         folded
     }
 }
@@ -69,25 +69,25 @@ mod tests {
     fn line(last: u8, many: bool) -> Line {
         let from = Some(IpAddr::V4(Ipv4Addr::new(10, 0, 0, last)));
         let on = Some("x".to_owned());
-        Line { on, submitted: 1, many, ..Line::new(Actor { from, ..Actor::default() }, SUBMIT) }
+        Line { object: on, submitted: 1, is_foldable: many, ..Line::new(Actor { from, ..Actor::default() }, SUBMIT) }
     }
 
     #[test]
     fn a_minute_has_ten_lines_of_a_caller_and_one_for_the_rest() {
         let mut fold = Fold::default();
-        let written = (0..1_000).filter_map(|_| fold.take(line(1, true))).count();
+        let written = (0..1_000).filter_map(|_| fold.add(line(1, true))).count();
         assert_eq!(written, 10);
-        assert!(fold.take(line(2, true)).is_some(), "another caller has lines of its own");
+        assert!(fold.add(line(2, true)).is_some(), "another caller has lines of its own");
         let rest = fold.end();
         assert_eq!(rest.len(), 1);
-        assert_eq!((rest[0].requests, rest[0].submitted, &rest[0].on), (990, 990, &None));
-        assert!(fold.take(line(1, true)).is_some(), "the next minute begins anew");
+        assert_eq!((rest[0].requests, rest[0].submitted, &rest[0].object), (990, 990, &None));
+        assert!(fold.add(line(1, true)).is_some(), "the next minute begins anew");
     }
 
     #[test]
     fn other_changes_are_never_folded() {
         let mut fold = Fold::default();
-        assert_eq!((0..1_000).filter_map(|_| fold.take(line(1, false))).count(), 1_000);
+        assert_eq!((0..1_000).filter_map(|_| fold.add(line(1, false))).count(), 1_000);
         assert!(fold.end().is_empty());
     }
 
@@ -97,7 +97,7 @@ mod tests {
         for caller in 0..MAX_CALLERS + 100 {
             let [.., a, b, c] = u32::try_from(caller).unwrap().to_be_bytes();
             let from = Some(IpAddr::V4(Ipv4Addr::new(10, a, b, c)));
-            fold.take(Line { many: true, ..Line::new(Actor { from, ..Actor::default() }, SUBMIT) });
+            fold.add(Line { is_foldable: true, ..Line::new(Actor { from, ..Actor::default() }, SUBMIT) });
         }
         assert_eq!(fold.0.len(), MAX_CALLERS + 1);
         assert_eq!(fold.end().iter().map(|line| line.requests).sum::<u64>(), 90);

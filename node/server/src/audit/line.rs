@@ -19,7 +19,7 @@ const MAX_OBJECT_BYTES: usize = 1_024;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Actor {
     /// The subject of the certificate, or the owner of the API key.
-    pub who: Option<Caller>,
+    pub caller: Option<Caller>,
     /// The API key, if the request presented one.
     pub key: Option<KeyId>,
     /// Whether the certificate's key is not registered for the user. If so, a holder of the CA's key has issued the
@@ -66,13 +66,13 @@ impl Endpoint {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Line {
     /// When the request arrived, in Unix milliseconds.
-    pub at: i64,
-    pub by: Actor,
-    pub did: Endpoint,
+    pub at_ms: i64,
+    pub actor: Actor,
+    pub endpoint: Endpoint,
     /// The requested action, if the endpoint has several.
     pub action: Option<&'static str>,
     /// The object that the request acted on.
-    pub on: Option<String>,
+    pub object: Option<String>,
     /// `done`, or the code of the error.
     pub result: String,
     /// How many jobs the request submitted.
@@ -80,7 +80,7 @@ pub struct Line {
     /// How many requests this line stands for.
     pub requests: u64,
     /// Whether such lines can be so frequent that they are [folded](super::fold).
-    pub many: bool,
+    pub is_foldable: bool,
 }
 
 impl Line {
@@ -90,38 +90,38 @@ impl Line {
         let at = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         let at = i64::try_from(at).unwrap_or(i64::MAX);
         Self {
-            at,
-            by,
-            did,
+            at_ms: at,
+            actor: by,
+            endpoint: did,
             action: None,
-            on: None,
+            object: None,
             result: "unanswered".to_owned(),
             submitted: 0,
             requests: 1,
-            many: false,
+            is_foldable: false,
         }
     }
 
     /// Returns the date of the line's file, and the line as JSON. `name` is the caller's name.
     #[must_use]
     pub fn write(&self, node: NodeId, name: Option<&str>) -> (String, String) {
-        let at = json::time(self.at).unwrap_or_default();
+        let at = json::time(self.at_ms).unwrap_or_default();
         let date = at.get(..10).unwrap_or("1970-01-01").to_owned();
 
-        let credential = match self.by.key {
+        let credential = match self.actor.key {
             Some(key) => Some(format!("api_key/{key}")),
-            None => self.by.has_unknown_key.then(|| "ca_key".to_owned()),
+            None => self.actor.has_unknown_key.then(|| "ca_key".to_owned()),
         };
         let written = JsonLine {
             at,
             node,
-            who: self.by.who.map(|who| who.to_string()),
+            who: self.actor.caller.map(|who| who.to_string()),
             name: name.map(str::to_owned),
             by: credential,
-            from: self.by.from,
-            did: self.did.text(),
+            from: self.actor.from,
+            did: self.endpoint.text(),
             action: self.action.map(str::to_owned),
-            on: self.on.as_ref().map(|on| on[..on.floor_char_boundary(MAX_OBJECT_BYTES)].to_owned()),
+            on: self.object.as_ref().map(|on| on[..on.floor_char_boundary(MAX_OBJECT_BYTES)].to_owned()),
             jobs: Some(self.submitted).filter(|jobs| *jobs > 1),
             requests: Some(self.requests).filter(|requests| *requests > 1),
             result: self.result.clone(),

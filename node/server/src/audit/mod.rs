@@ -43,7 +43,7 @@ pub use self::{
     line::{Actor, Endpoint, Line},
     writer::Writer,
 };
-use crate::operations::EndsByItself;
+use crate::operations::DrainsOnShutdown;
 
 /// The directory of the files, below the data directory.
 pub const DIRECTORY: &str = "audit";
@@ -74,11 +74,11 @@ impl Log {
     }
 
     /// Logs a request that was rejected before reaching a handler, if authentication or authorization was the cause.
-    pub fn refuse<T>(&self, by: Actor, request: &http::Request<T>, answer: &http::Response<Body>) {
+    pub fn record_refusal<T>(&self, by: Actor, request: &http::Request<T>, answer: &http::Response<Body>) {
         if let (Some((did, _)), Some(reason)) = (Endpoint::of(request), failure(answer))
             && REFUSAL_CODES.contains(&reason.as_str())
         {
-            self.put(Line { result: reason, many: true, ..Line::new(by, did) });
+            self.put(Line { result: reason, is_foldable: true, ..Line::new(by, did) });
         }
     }
 
@@ -86,7 +86,7 @@ impl Log {
     ///
     /// # Errors
     /// Never.
-    pub async fn follow_refusal(
+    pub async fn audit_if_refused(
         &self,
         by: Actor,
         did: Endpoint,
@@ -107,7 +107,7 @@ impl Log {
     ///
     /// # Errors
     /// Never.
-    pub async fn follow(
+    pub async fn audit(
         &self,
         by: Actor,
         did: Endpoint,
@@ -121,7 +121,7 @@ impl Log {
         let is_open = failure.is_none() && matches!(did, Endpoint::Rpc(_)) && entry.is_upload.load(Ordering::Relaxed);
         if !is_open {
             entry.end(failure);
-            if response.extensions().get::<EndsByItself>().is_none() {
+            if response.extensions().get::<DrainsOnShutdown>().is_none() {
                 return Ok(response);
             }
         }
@@ -176,7 +176,7 @@ impl Drop for Entry {
     fn drop(&mut self) {
         let Some(line) = self.line.lock().take() else { return };
         if REFUSAL_CODES.contains(&line.result.as_str()) {
-            self.log.put(Line { many: true, ..line });
+            self.log.put(Line { is_foldable: true, ..line });
         } else if self.recorded == Recorded::Always {
             self.log.put(line);
         }
@@ -184,11 +184,11 @@ impl Drop for Entry {
 }
 
 /// Records the object of the current request, unless it is already set. Does nothing outside of a request.
-pub fn about(object: impl FnOnce() -> Option<String>) {
+pub fn record_object(object: impl FnOnce() -> Option<String>) {
     let _ = CURRENT_ENTRY.try_with(|entry| {
         entry.change(|line| {
-            if line.on.is_none() {
-                line.on = object();
+            if line.object.is_none() {
+                line.object = object();
             }
         });
     });
@@ -203,7 +203,7 @@ pub fn item_failed(status: &Status) {
 
     let _ = CURRENT_ENTRY.try_with(|entry| {
         if let Some(stream) = entry.line.lock().as_ref() {
-            entry.log.put(Line { result, many: true, ..Line::new(stream.by, stream.did) });
+            entry.log.put(Line { result, is_foldable: true, ..Line::new(stream.actor, stream.endpoint) });
         }
     });
 }
@@ -214,35 +214,35 @@ pub fn omit() {
 }
 
 /// Records that the current request uploads a bundle. The line is foldable, as each submission may have an upload.
-pub fn uploads(digest: impl std::fmt::Display) {
+pub fn record_upload(digest: impl std::fmt::Display) {
     let _ = CURRENT_ENTRY.try_with(|entry| {
         entry.is_upload.store(true, Ordering::Relaxed);
         entry.change(|line| {
-            line.on = Some(digest.to_string());
-            line.many = true;
+            line.object = Some(digest.to_string());
+            line.is_foldable = true;
         });
     });
 }
 
 /// Records the object and action of a command of the current request. Call this before proposing the command, which
 /// may remove the object from the state.
-pub fn asks(handle: &Handle, command: &Command) {
-    about(|| handle.inspect(|state| object::of(state, command)));
+pub fn record_command(handle: &Handle, command: &Command) {
+    record_object(|| handle.inspect(|state| object::of(state, command)));
     if let Some(action) = object::action(command) {
         let _ = CURRENT_ENTRY.try_with(|entry| entry.change(|line| line.action = Some(action)));
     }
 }
 
 /// Records the job or identity that a command of the current request has created.
-pub fn made(outcome: &Outcome) {
+pub fn record_outcome(outcome: &Outcome) {
     let _ = CURRENT_ENTRY.try_with(|entry| {
         entry.change(|line| match outcome {
             Outcome::Submitted { job, .. } => {
-                line.many = true;
+                line.is_foldable = true;
                 line.submitted += 1;
-                line.on.get_or_insert_with(|| job.to_string());
+                line.object.get_or_insert_with(|| job.to_string());
             }
-            Outcome::Enrolled { issued, .. } => line.on = Some(issued.to_string()),
+            Outcome::Enrolled { issued, .. } => line.object = Some(issued.to_string()),
             _ => {}
         });
     });
@@ -250,10 +250,10 @@ pub fn made(outcome: &Outcome) {
 
 /// Records the job or pipeline that the current request has created from its object, such as a retry or a schedule's
 /// run.
-pub fn created(id: &str) {
+pub fn record_created(id: &str) {
     let _ = CURRENT_ENTRY.try_with(|entry| {
         entry.change(|line| {
-            if let Some(on) = line.on.as_mut().filter(|on| !id.is_empty() && on.as_str() != id) {
+            if let Some(on) = line.object.as_mut().filter(|on| !id.is_empty() && on.as_str() != id) {
                 *on = [on.as_str(), object::CREATED_AS, id].concat();
             }
         });

@@ -22,7 +22,7 @@ pub fn of(state: &State, command: &Command) -> Option<String> {
         },
         Command::CreateToken(create) => format!("{}, for role {}", create.token, create.role.as_str()),
         Command::RevokeToken { token } => token.to_string(),
-        Command::RevokePerson { person, .. } => person.to_string(),
+        Command::RevokeUser { user: person, .. } => person.to_string(),
         Command::CreateKey(create) => create.key.to_string(),
         Command::Access(command) => of_access(state, command),
         Command::Retention(command) => match **command {
@@ -37,8 +37,8 @@ pub fn of(state: &State, command: &Command) -> Option<String> {
         Command::CancelJob { job, .. } | Command::HoldJob { job, .. } | Command::RetryJob { of: job, .. } => {
             job.to_string()
         }
-        Command::CancelTasks { array, more } => {
-            let (number, _): (u32, String) = more.get(Command::ONE_TASK).ok()??;
+        Command::CancelTasks { array, extensions } => {
+            let (number, _): (u32, String) = extensions.get(Command::ONE_TASK).ok()??;
             format!("{array}[{number}]")
         }
         Command::StartJob(start) => start.job.to_string(),

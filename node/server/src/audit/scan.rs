@@ -79,7 +79,7 @@ impl Excerpt {
         let mut bytes = 0;
         let first_excess = self.lines.iter().enumerate().find(|(count, (_, line))| {
             bytes += line.encoded_len() + OVERHEAD;
-            *count == limit || bytes > size::MOST
+            *count == limit || bytes > size::MAX_ITEM_BYTES
         });
         if let Some((_, (&cursor, _))) = first_excess {
             self.end_at(cursor);

@@ -13,13 +13,13 @@ fn submitted(job: u128) -> Outcome {
 }
 
 fn admin() -> Actor {
-    Actor { who: Some(Caller::Admin(UserId(7))), ..Actor::default() }
+    Actor { caller: Some(Caller::Admin(UserId(7))), ..Actor::default() }
 }
 
 /// The line of a request whose handler does this.
 async fn line(handler: impl FnOnce() -> http::Response<Body>) -> Line {
     let (log, mut lines) = Log::new();
-    log.follow(admin(), SECRET, async { Ok(handler()) }).await.unwrap();
+    log.audit(admin(), SECRET, async { Ok(handler()) }).await.unwrap();
     let line = lines.receiver.try_recv().expect("a line");
     assert!(lines.receiver.try_recv().is_err(), "one line");
     line
@@ -28,8 +28,8 @@ async fn line(handler: impl FnOnce() -> http::Response<Body>) -> Line {
 #[tokio::test]
 async fn a_change_has_one_line_with_its_first_object() {
     let line = line(|| {
-        about(|| Some("db/password".to_owned()));
-        about(|| Some("another".to_owned()));
+        record_object(|| Some("db/password".to_owned()));
+        record_object(|| Some("another".to_owned()));
         http::Response::new(Body::empty())
     })
     .await;
@@ -47,18 +47,18 @@ async fn a_change_has_one_line_with_its_first_object() {
 async fn a_retry_names_the_old_and_the_new_object() {
     for (id, expected) in [("new", "old, as new"), ("old", "old"), ("", "old")] {
         let line = line(|| {
-            about(|| Some("old".to_owned()));
-            created(id);
+            record_object(|| Some("old".to_owned()));
+            record_created(id);
             http::Response::new(Body::empty())
         });
-        assert_eq!(line.await.on.unwrap(), expected);
+        assert_eq!(line.await.object.unwrap(), expected);
     }
 }
 
 #[tokio::test]
 async fn a_certificate_for_a_key_that_the_cluster_does_not_know_is_marked() {
     let line =
-        Line { by: Actor { has_unknown_key: true, ..admin() }, ..line(|| http::Response::new(Body::empty())).await };
+        Line { actor: Actor { has_unknown_key: true, ..admin() }, ..line(|| http::Response::new(Body::empty())).await };
     assert!(line.write(1, None).1.contains(r#""by":"ca_key""#));
 }
 
@@ -66,7 +66,7 @@ async fn a_certificate_for_a_key_that_the_cluster_does_not_know_is_marked() {
 async fn a_failed_change_has_the_code_that_the_client_gets() {
     let refused = || error::not_found(error::code::UNKNOWN_SECRET, "no secret x");
     assert_eq!(line(|| refused().into_http()).await.result, "unknown_secret");
-    let http = || axum::response::IntoResponse::into_response(hodei_web::error::Failed::from(refused()));
+    let http = || axum::response::IntoResponse::into_response(hodei_web::error::HttpError::from(refused()));
     assert_eq!(line(|| http().map(Body::new)).await.result, "unknown_secret");
     assert_eq!(line(|| Status::aborted("by another").into_http()).await.result, "aborted");
 }
@@ -74,7 +74,7 @@ async fn a_failed_change_has_the_code_that_the_client_gets() {
 #[tokio::test]
 async fn a_request_that_nobody_waits_for_has_a_line_too() {
     let (log, mut lines) = Log::new();
-    let handler = log.follow(admin(), SECRET, std::future::pending());
+    let handler = log.audit(admin(), SECRET, std::future::pending());
     assert!(tokio::time::timeout(std::time::Duration::from_millis(1), handler).await.is_err());
     assert_eq!(lines.receiver.try_recv().unwrap().result, "unanswered");
 }
@@ -86,7 +86,7 @@ async fn an_omitted_request_has_no_line() {
         omit();
         Ok(Status::aborted("try again").into_http())
     };
-    log.follow(admin(), SECRET, handler).await.unwrap();
+    log.audit(admin(), SECRET, handler).await.unwrap();
     assert!(lines.receiver.try_recv().is_err());
 }
 
@@ -94,26 +94,26 @@ async fn an_omitted_request_has_no_line() {
 async fn a_stream_of_submissions_is_one_line_with_their_number() {
     let (log, mut lines) = Log::new();
     let answers = futures::stream::iter(1..=3).map(|job| {
-        made(&submitted(job));
+        record_outcome(&submitted(job));
         Ok::<_, Status>(bytes::Bytes::from_static(b"x"))
     });
     let mut response = http::Response::new(Body::new(axum::body::Body::from_stream(answers)));
-    response.extensions_mut().insert(EndsByItself);
-    let response = log.follow(admin(), SUBMIT, async { Ok(response) }).await.unwrap();
+    response.extensions_mut().insert(DrainsOnShutdown);
+    let response = log.audit(admin(), SUBMIT, async { Ok(response) }).await.unwrap();
     assert!(lines.receiver.try_recv().is_err(), "the stream goes on");
     axum::body::to_bytes(axum::body::Body::new(response.into_body()), 100).await.unwrap();
     let line = lines.receiver.try_recv().unwrap();
-    assert_eq!((line.submitted, line.on, line.result), (3, Some(JobId(1).to_string()), "done".to_owned()));
+    assert_eq!((line.submitted, line.object, line.result), (3, Some(JobId(1).to_string()), "done".to_owned()));
 }
 
 #[tokio::test]
 async fn an_upload_that_breaks_off_is_not_done() {
     let line = line(|| {
-        uploads("ab12");
+        record_upload("ab12");
         http::Response::new(Body::empty())
     })
     .await;
-    assert_eq!((line.on.as_deref(), line.result.as_str(), line.many), (Some("ab12"), "unanswered", true));
+    assert_eq!((line.object.as_deref(), line.result.as_str(), line.is_foldable), (Some("ab12"), "unanswered", true));
 }
 
 #[tokio::test]
@@ -154,21 +154,21 @@ async fn a_read_has_a_line_only_if_it_is_refused() {
     ] {
         let (log, mut lines) = Log::new();
         let handler = async {
-            about(|| Some("job".to_owned()));
+            record_object(|| Some("job".to_owned()));
             Ok(response)
         };
-        let body = log.follow_refusal(admin(), LOGS, handler).await.unwrap().into_body();
+        let body = log.audit_if_refused(admin(), LOGS, handler).await.unwrap().into_body();
         axum::body::to_bytes(axum::body::Body::new(body), 100).await.unwrap();
 
         let line = lines.receiver.try_recv().ok();
-        let found = line.as_ref().map(|line| (line.on.as_deref(), line.result.as_str(), line.many));
+        let found = line.as_ref().map(|line| (line.object.as_deref(), line.result.as_str(), line.is_foldable));
         assert_eq!(found, has_line.then_some((Some("job"), "not_allowed", true)));
     }
 }
 
 #[tokio::test]
 async fn refused_changes_are_folded() {
-    assert!(line(|| error::not_allowed("not yours").into_http()).await.many);
+    assert!(line(|| error::not_allowed("not yours").into_http()).await.is_foldable);
 }
 
 #[tokio::test]
@@ -179,7 +179,7 @@ async fn a_refused_submission_of_a_stream_has_its_own_line() {
         item_failed(&error::not_allowed("not your secret"));
         Ok(http::Response::new(Body::empty()))
     };
-    log.follow(admin(), SUBMIT, handler).await.unwrap();
+    log.audit(admin(), SUBMIT, handler).await.unwrap();
 
     assert_eq!(lines.receiver.try_recv().unwrap().result, "not_allowed");
     assert_eq!(lines.receiver.try_recv().unwrap().result, "done");

@@ -56,7 +56,7 @@ impl Writer {
                 () = &mut shutdown => true,
             };
 
-            let mut lines: Vec<_> = received.into_iter().filter_map(|line| fold.take(line)).collect();
+            let mut lines: Vec<_> = received.into_iter().filter_map(|line| fold.add(line)).collect();
             if is_stopping || Instant::now() >= window_end {
                 lines.extend(fold.end());
                 window_end = Instant::now() + FOLD_WINDOW;
@@ -89,7 +89,8 @@ impl Writer {
     fn days(&self, lines: &[Line]) -> BTreeMap<String, String> {
         let mut days = BTreeMap::<_, String>::new();
         for line in lines {
-            let name = line.by.who.and_then(|who| self.handle.inspect(|state| state.name_of(who).map(str::to_owned)));
+            let name =
+                line.actor.caller.and_then(|who| self.handle.inspect(|state| state.name_of(who).map(str::to_owned)));
             let (date, text) = line.write(self.handle.node_id(), name.as_deref());
             let day = days.entry(date).or_default();
             day.push_str(&text);

@@ -10,7 +10,7 @@ use hodei_state::{
     ids::{Caller, Millis},
 };
 
-use super::names::Name;
+use super::names::BackupName;
 
 /// How long a backup waits after a change of access rights, so that it also covers further changes.
 const CHANGE_DEBOUNCE_MS: u64 = 60_000;
@@ -28,7 +28,7 @@ pub fn newest(times: impl Iterator<Item = Millis>, now: Millis) -> Option<Millis
 }
 
 /// The backups to delete after a backup was taken at `now`, oldest first.
-pub fn expired(names: &[Name], now: Millis, keep: Duration) -> Vec<&Name> {
+pub fn expired(names: &[BackupName], now: Millis, keep: Duration) -> Vec<&BackupName> {
     let keep = u64::try_from(keep.as_millis()).unwrap_or(u64::MAX);
     let mut past: Vec<_> = names.iter().filter(|name| name.taken_at <= now).collect();
     past.sort_by_key(|name| name.taken_at);
@@ -75,15 +75,15 @@ impl AccessChanges {
 
 /// A hash of all access rights. Provisioned workers are left out.
 fn access_hash(state: &State) -> u64 {
-    let is_provisioned = |id: u128| state.made_worker(hodei_state::ids::WorkerId(id)).is_some();
-    let identities = state.identities().filter(|identity| match identity.who {
+    let is_provisioned = |id: u128| state.provisioned_worker(hodei_state::ids::WorkerId(id)).is_some();
+    let identities = state.identities().filter(|identity| match identity.caller {
         Caller::Agent(worker) => !is_provisioned(worker.0),
         _ => true,
     });
     let identities = identities.map(|identity| (identity.key, identity.revoked_at));
     let tokens =
-        state.tokens().filter(|token| !is_provisioned(token.id.0)).map(|token| (token.secret, token.revoked_at));
-    let keys = state.api_keys().map(|key| (key.secret, key.revoked_at));
+        state.tokens().filter(|token| !is_provisioned(token.id.0)).map(|token| (token.secret_hash, token.revoked_at));
+    let keys = state.api_keys().map(|key| (key.secret_hash, key.revoked_at));
     let secrets = state.secrets().map(|secret| {
         let mut id = [0; 32];
         id[..16].copy_from_slice(&secret.id.0.to_be_bytes());
@@ -128,8 +128,11 @@ mod tests {
 
     #[test]
     fn a_wrong_clock_neither_deletes_the_history_nor_stops_backups() {
-        let name =
-            |minute| Name { recovered_at: Millis(0), taken_at: Millis(minute * MINUTE_MS), cluster: String::new() };
+        let name = |minute| BackupName {
+            recovered_at: Millis(0),
+            taken_at: Millis(minute * MINUTE_MS),
+            cluster: String::new(),
+        };
         let expired = |minutes: &[u64], now: u64| -> Vec<_> {
             let names: Vec<_> = minutes.iter().copied().map(name).collect();
             let expired = expired(&names, Millis(now * MINUTE_MS), Duration::from_secs(600));

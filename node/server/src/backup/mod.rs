@@ -7,7 +7,7 @@
 //! ```text
 //! CLUSTER/alive                                     a heartbeat that the leader writes each minute
 //! CLUSTER/RECOVERED_AT/2026-12-21T09-30-00Z.tar.zst.age
-//!   backup.toml                                     the manifest ([`about`])
+//!   backup.toml                                     the manifest ([`manifest`])
 //!   state.snap  payloads/                           as in a data directory
 //!   pki/ca.pem  pki/ca.key  pki/secrets.key
 //! ```
@@ -15,9 +15,9 @@
 //! [`crate::startup::restore`] restores a backup. A restored cluster has a later `RECOVERED_AT`. So if the old cluster
 //! comes back, it sees in `alive` that it was replaced.
 
-pub mod about;
+mod create;
 mod due;
-mod make;
+pub mod manifest;
 pub mod names;
 
 use std::{
@@ -38,11 +38,11 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 
 use self::{
-    about::StoreHeartbeat,
     due::AccessChanges,
-    names::{ALIVE, Name},
+    manifest::StoreHeartbeat,
+    names::{BackupName, HEARTBEAT_OBJECT},
 };
-use crate::{config::backup::Backup, data_dir::DataDir, pki::authorities::Authorities};
+use crate::{config::backup::BackupConfig, data_dir::DataDir, pki::ca_tracker::CaTracker};
 
 const FOUNDING_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How often a node checks the store. The leader also writes its heartbeat, and creates a backup if one is due.
@@ -79,10 +79,10 @@ pub struct Backups {
     handle: Handle,
     cluster: ClusterId,
     dir: Arc<DataDir>,
-    authorities: Authorities,
-    config: Option<Backup>,
+    cas: CaTracker,
+    config: Option<BackupConfig>,
     background: Background,
-    known: Mutex<BackupStatus>,
+    status: Mutex<BackupStatus>,
     /// Held while a backup is being created.
     creating: tokio::sync::Mutex<()>,
 }
@@ -94,19 +94,19 @@ impl Backups {
         handle: Handle,
         cluster: ClusterId,
         dir: Arc<DataDir>,
-        authorities: Authorities,
-        config: Option<Backup>,
+        authorities: CaTracker,
+        config: Option<BackupConfig>,
         background: Background,
     ) -> Self {
         let config = config.filter(|_| !cluster.is_copy());
         let known = Mutex::default();
         let creating = tokio::sync::Mutex::default();
-        Self { handle, cluster, dir, authorities, config, background, known, creating }
+        Self { handle, cluster, dir, cas: authorities, config, background, status: known, creating }
     }
 
     /// The settings, if backups are set up on this node.
     #[must_use]
-    pub fn config(&self) -> Option<&Backup> {
+    pub fn config(&self) -> Option<&BackupConfig> {
         self.config.as_ref()
     }
 
@@ -117,14 +117,14 @@ impl Backups {
     }
 
     #[must_use]
-    pub fn known(&self) -> BackupStatus {
-        self.known.lock().clone()
+    pub fn status(&self) -> BackupStatus {
+        self.status.lock().clone()
     }
 
     /// Checks the store, and creates backups while this node leads, until `stop`.
     pub async fn run(self: Arc<Self>, stop: CancellationToken) {
         let Some(config) = self.config.clone() else { return stop.cancelled().await };
-        self.known.lock().since = Some(Instant::now());
+        self.status.lock().since = Some(Instant::now());
 
         let mut leadership = self.handle.leadership();
         loop {
@@ -138,7 +138,7 @@ impl Backups {
     }
 
     /// Checks the store periodically. Never returns; the caller drops the future when the leadership changes.
-    async fn monitor(&self, config: &Backup, is_leader: bool) {
+    async fn monitor(&self, config: &BackupConfig, is_leader: bool) {
         // Until the cluster is founded, there is nothing to back up.
         while self.handle.inspect(|state| state.cluster().is_none()) {
             sleep(FOUNDING_POLL_INTERVAL).await;
@@ -154,7 +154,7 @@ impl Backups {
                 tracing::warn!(why = reason, "backups are failing");
             }
 
-            let mut known = self.known.lock();
+            let mut known = self.status.lock();
             let since = known.failure.as_ref().map_or_else(Instant::now, |(_, since)| *since);
             known.failure = failure.map(|reason| (reason, since));
             // Only the leader refreshes these fields, so they would go stale on a follower.
@@ -165,7 +165,7 @@ impl Backups {
         }
     }
 
-    async fn step(&self, config: &Backup, is_leader: bool, changes: &mut AccessChanges) -> Result<(), String> {
+    async fn step(&self, config: &BackupConfig, is_leader: bool, changes: &mut AccessChanges) -> Result<(), String> {
         let state = self.handle.view().state;
         let recovered_at = state.cluster().and_then(|cluster| cluster.recovered_at).unwrap_or_default();
         let store = self.store(config).await?;
@@ -180,12 +180,12 @@ impl Backups {
         let valid =
             names.iter().filter(|(name, bytes)| name.recovered_at >= recovered_at && *bytes >= MIN_BACKUP_BYTES);
         let newest = due::newest(valid.map(|(name, _)| name.taken_at), now);
-        self.known.lock().newest = newest;
+        self.status.lock().newest = newest;
 
         // A follower that has a leader expects to see a recent heartbeat.
         if !is_leader
             && self.handle.status().quorum
-            && self.alive(&store).await?.is_none_or(|alive| Millis(alive.at_ms).plus(LIVENESS_WINDOW_MS) < now)
+            && self.read_heartbeat(&store).await?.is_none_or(|alive| Millis(alive.at_ms).plus(LIVENESS_WINDOW_MS) < now)
         {
             return Err("the leader does not write to it; do all nodes share it?".to_owned());
         }
@@ -193,7 +193,7 @@ impl Backups {
         changes.observe(&state, now);
         if is_leader && due::is_due(now, newest, config.every, changes.since()) {
             tokio::select! {
-                created = self.make(config) => drop(created?),
+                created = self.create(config) => drop(created?),
                 () = self.keep_writing_heartbeats(&store, recovered_at) => {}
             }
             changes.mark_backed_up();
@@ -203,7 +203,7 @@ impl Backups {
 
     /// Opens the store. Fails for a directory from which the cluster's backups have disappeared: it is probably an
     /// unmounted share, and new backups would end up on the node's own disk.
-    async fn store(&self, config: &Backup) -> Result<Store, String> {
+    async fn store(&self, config: &BackupConfig) -> Result<Store, String> {
         let store = Store::open(&config.place)?;
         let to = &config.place.to;
         let is_seen = self.dir.read_toml(SEEN_STORE_FILE).ok().flatten() == Some(SeenStore { to: to.clone() });
@@ -246,32 +246,33 @@ impl Backups {
     /// Writes the heartbeat. If the cluster was restored elsewhere, writes nothing and returns false.
     async fn write_heartbeat(&self, store: &Store, recovered_at: Millis) -> Result<bool, String> {
         let replaced = self.is_replaced(store, recovered_at).await?;
-        self.known.lock().replaced = replaced;
+        self.status.lock().replaced = replaced;
         if replaced {
             return Ok(false);
         }
 
-        let name = format!("{}/{ALIVE}", self.cluster);
+        let name = format!("{}/{HEARTBEAT_OBJECT}", self.cluster);
         let text = StoreHeartbeat { recovered_at_ms: recovered_at.0, at_ms: self.now().await.0 }.text();
         store.put(&name, text.into()).await.map_err(|error| error.to_string()).map(|()| true)
     }
 
     /// Reads the latest heartbeat.
-    async fn alive(&self, store: &Store) -> Result<Option<StoreHeartbeat>, String> {
-        let found = store.get(&format!("{}/{ALIVE}", self.cluster)).await.map_err(|error| error.to_string())?;
+    async fn read_heartbeat(&self, store: &Store) -> Result<Option<StoreHeartbeat>, String> {
+        let found =
+            store.get(&format!("{}/{HEARTBEAT_OBJECT}", self.cluster)).await.map_err(|error| error.to_string())?;
         Ok(found.and_then(|text| StoreHeartbeat::read(&text)))
     }
 
     /// Whether the cluster was restored elsewhere.
     async fn is_replaced(&self, store: &Store, recovered_at: Millis) -> Result<bool, String> {
-        Ok(self.alive(store).await?.is_some_and(|alive| alive.recovered_at_ms > recovered_at.0))
+        Ok(self.read_heartbeat(store).await?.is_some_and(|alive| alive.recovered_at_ms > recovered_at.0))
     }
 
     /// The backups of this cluster, oldest first, with their sizes.
     ///
     /// # Errors
     /// The store cannot be read.
-    async fn names(&self, store: &Store) -> Result<Vec<(Name, u64)>, String> {
+    async fn names(&self, store: &Store) -> Result<Vec<(BackupName, u64)>, String> {
         let listed = store.list(&self.cluster.to_string()).await;
         let mut names = names::of(&listed.map_err(|error| error.to_string())?);
         names.sort();
@@ -285,14 +286,14 @@ impl Backups {
     ///
     /// # Errors
     /// Backups are not set up here, or the store cannot be read.
-    pub async fn list(&self) -> Result<Vec<(Name, u64, String)>, String> {
+    pub async fn list(&self) -> Result<Vec<(BackupName, u64, String)>, String> {
         let config = self.configured()?;
         let names = self.names(&self.store(config).await?).await?;
-        let address = |name: &Name| format!("{}/{name}", config.place.to.trim_end_matches('/'));
+        let address = |name: &BackupName| format!("{}/{name}", config.place.to.trim_end_matches('/'));
         Ok(names.into_iter().rev().map(|(name, bytes)| (name.clone(), bytes, address(&name))).collect())
     }
 
-    fn configured(&self) -> Result<&Backup, String> {
+    fn configured(&self) -> Result<&BackupConfig, String> {
         let reason = if self.is_copy() {
             "a copy of a cluster makes no backups"
         } else {
@@ -303,8 +304,8 @@ impl Backups {
 }
 
 /// Removes the leftovers of a process that died while creating a backup.
-pub fn tidy(dir: &DataDir) {
-    let work = dir.join(make::WORK_DIR);
+pub fn remove_unfinished(dir: &DataDir) {
+    let work = dir.join(create::WORK_DIR);
     if work.exists()
         && let Err(error) = std::fs::remove_dir_all(&work).and_then(|()| durable::sync_directory(dir.path()))
     {

@@ -7,14 +7,14 @@ use hodei_state::ids::Millis;
 use time::{OffsetDateTime, PrimitiveDateTime, format_description::FormatItem, macros::format_description};
 
 /// The name of the heartbeat object.
-pub const ALIVE: &str = "alive";
-pub const END: &str = ".tar.zst.age";
+pub const HEARTBEAT_OBJECT: &str = "alive";
+pub const BACKUP_SUFFIX: &str = ".tar.zst.age";
 
 const TIME_FORMAT: &[FormatItem<'_>] = format_description!("[year]-[month]-[day]T[hour]-[minute]-[second]Z");
 
 /// The name of a backup. Names sort from oldest to newest.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Name {
+pub struct BackupName {
     /// When the cluster was last recovered or restored; 0 if never.
     pub recovered_at: Millis,
     /// When the backup was taken, in whole seconds.
@@ -23,10 +23,10 @@ pub struct Name {
     pub cluster: String,
 }
 
-impl Name {
+impl BackupName {
     #[must_use]
-    pub fn read(text: &str) -> Option<Self> {
-        let mut parts = text.strip_suffix(END)?.rsplitn(3, '/');
+    pub fn parse(text: &str) -> Option<Self> {
+        let mut parts = text.strip_suffix(BACKUP_SUFFIX)?.rsplitn(3, '/');
         let taken_at = PrimitiveDateTime::parse(parts.next()?, TIME_FORMAT).ok()?.assume_utc().unix_timestamp();
         let recovered_at = Millis(parts.next()?.parse().ok()?);
         let cluster = parts.next().unwrap_or_default().to_owned();
@@ -35,16 +35,17 @@ impl Name {
 
     /// The name of the heartbeat object of this backup's cluster.
     #[must_use]
-    pub fn alive(&self) -> String {
-        with_prefix(&self.cluster, ALIVE)
+    pub fn heartbeat_name(&self) -> String {
+        with_prefix(&self.cluster, HEARTBEAT_OBJECT)
     }
 }
 
-impl fmt::Display for Name {
+impl fmt::Display for BackupName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let seconds = i64::try_from(self.taken_at.0 / 1_000).map_err(|_| fmt::Error)?;
         let at = OffsetDateTime::from_unix_timestamp(seconds).map_err(|_| fmt::Error)?;
-        let name = format!("{}/{}{END}", self.recovered_at.0, at.format(TIME_FORMAT).map_err(|_| fmt::Error)?);
+        let name =
+            format!("{}/{}{BACKUP_SUFFIX}", self.recovered_at.0, at.format(TIME_FORMAT).map_err(|_| fmt::Error)?);
         f.write_str(&with_prefix(&self.cluster, &name))
     }
 }
@@ -55,8 +56,8 @@ fn with_prefix(cluster: &str, name: &str) -> String {
 
 /// The backups among some objects, with their sizes.
 #[must_use]
-pub fn of(objects: &[Object]) -> Vec<(Name, u64)> {
-    objects.iter().filter_map(|object| Some((Name::read(&object.name)?, object.bytes))).collect()
+pub fn of(objects: &[Object]) -> Vec<(BackupName, u64)> {
+    objects.iter().filter_map(|object| Some((BackupName::parse(&object.name)?, object.bytes))).collect()
 }
 
 #[cfg(test)]
@@ -66,14 +67,14 @@ mod tests {
     #[test]
     fn a_restored_cluster_has_later_names() {
         let text = "0199/1766309400000/2026-12-21T09-30-00Z.tar.zst.age";
-        let name = Name::read(text).unwrap();
-        assert_eq!((name.to_string().as_str(), name.alive().as_str()), (text, "0199/alive"));
+        let name = BackupName::parse(text).unwrap();
+        assert_eq!((name.to_string().as_str(), name.heartbeat_name().as_str()), (text, "0199/alive"));
         assert_eq!(name.taken_at.0 % 86_400_000, (9 * 60 + 30) * 60_000);
-        let before = Name::read("0199/0/2026-12-24T00-00-00Z.tar.zst.age").unwrap();
+        let before = BackupName::parse("0199/0/2026-12-24T00-00-00Z.tar.zst.age").unwrap();
         assert!(before < name);
-        assert_eq!(Name::read("0/2026-12-24T00-00-00Z.tar.zst.age").unwrap().alive(), "alive");
-        for other in ["0199/alive", "0199/0/x.tar.zst.age", "0199/x/2026-12-24T00-00-00Z.tar.zst.age", END] {
-            assert_eq!(Name::read(other), None, "{other}");
+        assert_eq!(BackupName::parse("0/2026-12-24T00-00-00Z.tar.zst.age").unwrap().heartbeat_name(), "alive");
+        for other in ["0199/alive", "0199/0/x.tar.zst.age", "0199/x/2026-12-24T00-00-00Z.tar.zst.age", BACKUP_SUFFIX] {
+            assert_eq!(BackupName::parse(other), None, "{other}");
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use hodei_object_store::{Credentials, Place, Setting};
+use hodei_object_store::{Credentials, Setting, StoreConfig};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -29,7 +29,7 @@ pub struct ArchiveSettings {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(into = "ArchiveSettings")]
 pub struct ArchiveConfig {
-    pub place: Place,
+    pub place: StoreConfig,
     /// How long a job stays in the archive; `None`: for ever.
     pub keep: Option<Duration>,
 }
@@ -40,14 +40,14 @@ impl ArchiveConfig {
     /// # Errors
     /// The first setting that is wrong, and what was expected.
     pub fn read(ArchiveSettings { to, keep, credentials, settings }: ArchiveSettings) -> Result<Self, String> {
-        let place = Place { to, settings, credentials };
+        let place = StoreConfig { to, settings, credentials };
         place.check().map_err(|reason| format!("archive.{reason}"))?;
         let keep = keep.map(|text| parse_at_least(&text, ONE_DAY).map_err(|reason| format!("archive.keep: {reason}")));
         Ok(Self { place, keep: keep.transpose()? })
     }
 
     /// Rejects an archive inside the backup location, because listing the backups would then list the whole archive.
-    pub(super) fn check_outside(&self, backups: &Place) -> Result<(), String> {
+    pub(super) fn check_outside(&self, backups: &StoreConfig) -> Result<(), String> {
         let [inner, outer] = [&self.place, backups].map(|place| format!("{}/", place.to.trim_end_matches('/')));
         if inner.starts_with(&outer) && self.place.settings.get("endpoint") == backups.settings.get("endpoint") {
             return Err(format!("archive.to: {:?}: expected a location outside of backup.to", self.place.to));
@@ -69,7 +69,7 @@ impl ArchiveConfig {
 }
 
 impl From<ArchiveConfig> for ArchiveSettings {
-    fn from(ArchiveConfig { place: Place { to, settings, credentials }, keep }: ArchiveConfig) -> Self {
+    fn from(ArchiveConfig { place: StoreConfig { to, settings, credentials }, keep }: ArchiveConfig) -> Self {
         Self { to, keep: keep.map(|keep| format!("{}s", keep.as_secs())), credentials, settings }
     }
 }
@@ -80,7 +80,7 @@ mod tests {
 
     #[test]
     fn the_archive_lies_outside_of_the_backups() {
-        let place = |to: &str| Place { to: to.to_owned(), ..Place::default() };
+        let place = |to: &str| StoreConfig { to: to.to_owned(), ..StoreConfig::default() };
         let is_ok =
             |to: &str| ArchiveConfig { place: place(to), keep: None }.check_outside(&place("s3://b/h/")).is_ok();
         assert_eq!(["s3://b/h", "s3://b/h/logs", "s3://b/hodei", "s3://b"].map(is_ok), [false, false, true, true]);

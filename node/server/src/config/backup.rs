@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use hodei_object_store::{Credentials, Place, Setting, sealed::Recipients};
+use hodei_object_store::{Credentials, Setting, StoreConfig, sealed::Recipients};
 use serde::{Deserialize, Serialize};
 
 use super::{fingerprint, periods::parse_at_least};
@@ -37,8 +37,8 @@ pub struct BackupSettings {
 /// Validated [`BackupSettings`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(into = "BackupSettings")]
-pub struct Backup {
-    pub place: Place,
+pub struct BackupConfig {
+    pub place: StoreConfig,
     /// The public keys for which backups are encrypted.
     pub recipients: Vec<String>,
     /// Time between two backups.
@@ -47,7 +47,7 @@ pub struct Backup {
     pub keep: Duration,
 }
 
-impl Backup {
+impl BackupConfig {
     /// Validates the settings. Does not check that the store is reachable.
     ///
     /// # Errors
@@ -60,9 +60,9 @@ impl Backup {
             })
         };
 
-        let place = Place { to, settings, credentials };
+        let place = StoreConfig { to, settings, credentials };
         place.check().map_err(|reason| format!("backup.{reason}"))?;
-        Recipients::read(&recipients).map_err(|reason| format!("backup.recipients: {reason}"))?;
+        Recipients::parse(&recipients).map_err(|reason| format!("backup.recipients: {reason}"))?;
 
         let every = duration("every", every, DEFAULT_INTERVAL, Duration::from_secs(60))?;
         let keep = duration("keep", keep, DEFAULT_RETENTION, every)?;
@@ -77,9 +77,9 @@ impl Backup {
     }
 }
 
-impl From<Backup> for BackupSettings {
-    fn from(Backup { place, recipients, every, keep }: Backup) -> Self {
-        let Place { to, settings, credentials } = place;
+impl From<BackupConfig> for BackupSettings {
+    fn from(BackupConfig { place, recipients, every, keep }: BackupConfig) -> Self {
+        let StoreConfig { to, settings, credentials } = place;
         let duration = |duration: Duration| Some(format!("{}s", duration.as_secs()));
         Self { to, recipients, every: duration(every), keep: duration(keep), credentials, settings }
     }

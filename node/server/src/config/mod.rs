@@ -10,14 +10,14 @@ use std::{
 
 use hodei_api_types::jobfile::units::size_mb;
 use hodei_client::failure::Failure;
-use hodei_object_store::Place;
+use hodei_object_store::StoreConfig;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 pub use self::periods::{AuditRetention, FinalizeAfter};
 use self::{
     archive::ArchiveConfig,
-    backup::Backup,
+    backup::BackupConfig,
     sources::{Settings, Sources},
     web::Web,
 };
@@ -87,7 +87,7 @@ pub struct Config {
     pub audit: Audit,
     /// Backups. Earlier releases do not know this key.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub backup: Option<Backup>,
+    pub backup: Option<BackupConfig>,
     /// The archive of logs and files. Earlier releases do not know this key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub archive: Option<ArchiveConfig>,
@@ -140,7 +140,7 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 }
 
 /// A hash of a store's location and further settings, by which nodes compare their configurations. Never 0.
-fn fingerprint<'a>(place: &'a Place, more: impl IntoIterator<Item = &'a str>) -> u64 {
+fn fingerprint<'a>(place: &'a StoreConfig, more: impl IntoIterator<Item = &'a str>) -> u64 {
     let parts: Vec<_> = [place.to.trim_end_matches('/')].into_iter().chain(more).collect();
     let [a, b, c, d, e, f, g, h, ..] = hodei_common::sha256(parts.join("\n").as_bytes());
     u64::from_be_bytes([a, b, c, d, e, f, g, h]).max(1)
@@ -198,7 +198,7 @@ impl Config {
                 election_max_ms: given.raft.election_max_ms.unwrap_or(defaults.election_max_ms),
             },
             audit: Audit { keep },
-            backup: given.backup.map(Backup::read).transpose()?,
+            backup: given.backup.map(BackupConfig::read).transpose()?,
             archive: given.archive.map(ArchiveConfig::read).transpose()?,
             alerts: given.alerts,
         })
@@ -241,26 +241,26 @@ impl Config {
     }
 
     /// The stores outside of the cluster.
-    pub fn places(&self) -> impl Iterator<Item = &Place> {
+    pub fn places(&self) -> impl Iterator<Item = &StoreConfig> {
         let archive = self.archive.iter().map(|archive| &archive.place);
         archive.chain(self.backup.iter().map(|backup| &backup.place))
     }
 
     /// Where others reach this node, if it listens on `bound`.
     #[must_use]
-    pub fn reach(&self, bound: SocketAddr) -> Reach {
+    pub fn advertised_address(&self, bound: SocketAddr) -> AdvertisedAddress {
         match &self.advertise {
-            Some(address) => Reach::At(address.clone()),
-            None if bound.ip().is_unspecified() => Reach::Any { port: bound.port(), v6: bound.is_ipv6() },
+            Some(address) => AdvertisedAddress::At(address.clone()),
+            None if bound.ip().is_unspecified() => AdvertisedAddress::Any { port: bound.port(), v6: bound.is_ipv6() },
             // Keep a host name; do not replace it by its address.
-            None => Reach::At(format!("{}:{}", host(&self.listen), bound.port())),
+            None => AdvertisedAddress::At(format!("{}:{}", host(&self.listen), bound.port())),
         }
     }
 }
 
 /// A node's address as far as the configuration determines it, without inspecting the network interfaces.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Reach {
+pub enum AdvertisedAddress {
     /// The node has a configured `advertise` address, or listens on a single address.
     At(String),
     /// The node listens on all addresses of the machine.
@@ -428,13 +428,13 @@ mod tests {
         let bound: SocketAddr = "127.0.0.1:7000".parse().unwrap();
         let reach = |listen: &str, advertise: Option<&str>, bound| {
             let args = Settings { listen: Some(listen.into()), advertise: advertise.map(Into::into), ..args() };
-            Config::load(args, None).unwrap().0.reach(bound)
+            Config::load(args, None).unwrap().0.advertised_address(bound)
         };
-        assert_eq!(reach("localhost:0", None, bound), Reach::At("localhost:7000".into()));
-        assert_eq!(reach("127.0.0.1:0", Some("n1.example:99"), bound), Reach::At("n1.example:99".into()));
+        assert_eq!(reach("localhost:0", None, bound), AdvertisedAddress::At("localhost:7000".into()));
+        assert_eq!(reach("127.0.0.1:0", Some("n1.example:99"), bound), AdvertisedAddress::At("n1.example:99".into()));
         let all = "[::]:7".parse().unwrap();
-        assert_eq!(reach("[::]:7", None, all), Reach::Any { port: 7, v6: true });
-        assert_eq!(reach("[::]:7", Some("n1.example:99"), all), Reach::At("n1.example:99".into()));
+        assert_eq!(reach("[::]:7", None, all), AdvertisedAddress::Any { port: 7, v6: true });
+        assert_eq!(reach("[::]:7", Some("n1.example:99"), all), AdvertisedAddress::At("n1.example:99".into()));
     }
 
     #[test]
@@ -448,7 +448,7 @@ mod tests {
         };
         let made = Settings { advertise: Some("n1:7".into()), ..args(Some("127.0.0.1:7")) };
         let made = Settings { peers: Some(vec!["127.0.0.9:7".into()]), ..made };
-        Config::load(made, None).unwrap().1.keep(&dir).unwrap();
+        Config::load(made, None).unwrap().1.save(&dir).unwrap();
         let load = |args: Settings| Config::load(args, None).unwrap().0;
         assert_eq!(load(args(None)).listen, "0.0.0.0:50051", "the node was not made");
         fs::write(dir.join("identity.toml"), "").unwrap();

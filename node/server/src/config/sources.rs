@@ -6,14 +6,14 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use hodei_api_types::bad_toml::tell;
+use hodei_api_types::toml_error::describe;
 use hodei_client::{bounded, failure::Failure, files::Files};
 use serde::{Deserialize, Serialize};
 
 use super::{Alerts, archive::ArchiveSettings, backup::BackupSettings};
 
 /// The file in the data directory with the settings that the node was created with.
-pub const KEPT: &str = "settings.toml";
+pub const SAVED_SETTINGS_FILE: &str = "settings.toml";
 
 /// Settings, as the configuration file has them. Every key is optional, and an unknown key is an error.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -117,11 +117,11 @@ impl Sources {
         let given = self.flags.clone().or(self.file.clone());
 
         // Ignore saved settings if the node's creation never finished, or if the current OS user may not read them.
-        if !files.join("identity.toml").exists() || fs::File::open(files.join(KEPT)).is_err() {
+        if !files.join("identity.toml").exists() || fs::File::open(files.join(SAVED_SETTINGS_FILE)).is_err() {
             return Ok(given);
         }
 
-        let Self { flags, file } = files.read_toml(KEPT)?.unwrap_or_default();
+        let Self { flags, file } = files.read_toml(SAVED_SETTINGS_FILE)?.unwrap_or_default();
         let mut saved = if has_file { flags } else { flags.or(file) };
         if given.listen.is_some() && given.listen != saved.listen {
             // A node that moves to another address must not keep advertising the old one.
@@ -134,8 +134,8 @@ impl Sources {
     ///
     /// # Errors
     /// The directory cannot be written.
-    pub fn keep(&self, dir: &Files) -> Result<(), Failure> {
-        dir.write_toml(KEPT, &Self { flags: self.flags.persistent(), file: self.file.persistent() })
+    pub fn save(&self, dir: &Files) -> Result<(), Failure> {
+        dir.write_toml(SAVED_SETTINGS_FILE, &Self { flags: self.flags.persistent(), file: self.file.persistent() })
     }
 }
 
@@ -198,10 +198,10 @@ fn read(path: &Path) -> Result<Settings, Failure> {
         bounded::read_settings(path).map_err(|error| Failure::bad_input(format!("cannot read {at}: {error}")))?;
 
     let deserializer = toml::Deserializer::parse(&text)
-        .map_err(|error| Failure::bad_input(format!("{at}: {}", tell(&text, &error))))?;
+        .map_err(|error| Failure::bad_input(format!("{at}: {}", describe(&text, &error))))?;
     serde_path_to_error::deserialize(deserializer).map_err(|error| {
         let place = error.path().to_string();
-        let reason = tell(&text, error.inner());
+        let reason = describe(&text, error.inner());
         Failure::bad_input(if place == "." { format!("{at}: {reason}") } else { format!("{at}: {place}: {reason}") })
     })
 }

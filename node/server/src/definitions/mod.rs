@@ -14,9 +14,9 @@ use hodei_api_types::{
         files::{add_bundles, digests, pattern_warnings},
         templates::template_and_version,
     },
-    cron::Times,
+    cron::CronSchedule,
     files::check_available,
-    jobfile::{self, BadJobFile},
+    jobfile::{self, JobFileError},
     pipelinefile::{self, Run, add_env},
 };
 use hodei_common::blocking::spawn_blocking;
@@ -26,9 +26,9 @@ use hodei_scheduler::pools;
 use hodei_state::{
     State,
     command::Submission,
+    dependencies::ANCESTRY_LEVEL,
     files::Digest,
     ids::{Caller, JobId, PipelineId},
-    needs::ANCESTRY_LEVEL,
     schedule::Schedule,
     template::TemplateVersion,
 };
@@ -130,7 +130,7 @@ impl Source {
         let untrusted = format!(
             "{name}@{0} was put by {1}, not by {trusted}; to run it, put the schedule with --template {name}@{0}",
             named.version,
-            state.shown(named.by)
+            state.display_name(named.by)
         );
         let Some(chosen) = choose(name, pinned) else { return Err(error::failed_precondition(untrusted)) };
 
@@ -466,11 +466,11 @@ async fn inspect_schedule(
         ));
     }
     if schedule.is_transferred() {
-        let phrase = format!("is paused until its new owner {} resumes it", state.shown(schedule.owner));
+        let phrase = format!("is paused until its new owner {} resumes it", state.display_name(schedule.owner));
         phrases.push((RemarkKind::Invalid, phrase));
     }
     if let Some(name) = schedule.team().filter(|_| matches!(schedule.owner, Caller::User(_)))
-        && state.team(&name).is_none_or(|team| !team.has(schedule.owner))
+        && state.team(&name).is_none_or(|team| !team.has_member(schedule.owner))
     {
         phrases.push((RemarkKind::Invalid, format!("would be refused: its owner is not a member of team {name}")));
     }
@@ -491,7 +491,7 @@ async fn inspect_schedule(
         Err(status) => return Err(status),
     }
 
-    Times::checked(&schedule.timing.cron, &schedule.timing.timezone)?;
+    CronSchedule::new_strict(&schedule.timing.cron, &schedule.timing.timezone)?;
     Ok(())
 }
 
@@ -524,12 +524,12 @@ pub async fn warnings_about(
 
 /// Converts a parse error of a pipeline file or a job file to an API error.
 #[must_use]
-pub fn bad_file(bad: BadJobFile) -> Status {
+pub fn bad_file(bad: JobFileError) -> Status {
     match bad {
-        BadJobFile::Field { field, problem } => match problem.strip_prefix("expected ") {
+        JobFileError::Field { field, problem } => match problem.strip_prefix("expected ") {
             Some(expected) => error::invalid(field, expected),
             None => error::invalid(field, format!("another value: {problem}")),
         },
-        BadJobFile::Syntax(problem) => error::invalid("file", format!("a pipeline: {problem}")),
+        JobFileError::Syntax(problem) => error::invalid("file", format!("a pipeline: {problem}")),
     }
 }

@@ -77,7 +77,7 @@ pub fn check_secret_users(state: &State, spec: &JobSpec, owner: Caller, author: 
 /// # Errors
 /// There is no such template or version.
 pub async fn file(handle: &Handle, state: &State, reference: &str) -> Result<String, Status> {
-    self::text(handle, find(state, reference)?).await
+    text(handle, find(state, reference)?).await
 }
 
 /// The file of a version.

@@ -76,10 +76,11 @@ pub fn examine_keys(state: &State, node: NodeId, machine: &Machine) -> Option<Fi
 
 /// The OS accounts of ordinary users; `None` if there are only administrators.
 fn accounts(state: &State) -> Option<Vec<&str>> {
-    let users = state.people().filter(|user| user.revoked_at.is_none() && matches!(user.who, Caller::User(_)));
+    let users =
+        state.user_identities().filter(|user| user.revoked_at.is_none() && matches!(user.caller, Caller::User(_)));
     let mut users = users.peekable();
     users.peek()?;
-    Some(users.filter_map(|user| state.account_of(user.who)).collect())
+    Some(users.filter_map(|user| state.account_of(user.caller)).collect())
 }
 
 fn workers(state: &State) -> impl Iterator<Item = &Worker> {

@@ -58,13 +58,13 @@ impl LocalChecks {
             self.last_scan = Some(Instant::now());
         }
 
-        let median = handle.certain_clock().await;
+        let median = handle.certain_majority_clock().await;
         let clock = median.and_then(|median| clock_is_wrong(&about, WallTime(now().0), median));
         let mut findings: Vec<_> = self.hold_clock_finding(clock).into_iter().collect();
         findings.extend(self.check_disk(&about, dir, logs, is_scan_due).await);
 
         let every = backups.config().map(|config| config.every);
-        let status = backups.known();
+        let status = backups.status();
         if is_leader && !backups.is_copy() {
             findings.extend(backup(&about, every, &status, median.map_or_else(now, |at| Millis(at.0))));
         }

@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, fs, path::Path, time::Duration};
 use hodei_api_types::clock;
 use hodei_logs::hub::Hub;
 use hodei_proto::v1::Finding;
-use hodei_raft::{Full, Handle, Storage};
+use hodei_raft::{ClusterFull, Handle, StorageConfig};
 use hodei_state::ids::{Millis, NodeId};
 use tokio::time::sleep;
 
@@ -47,7 +47,7 @@ pub async fn watch(handle: &Handle, peers: &Peers, logs: &Hub) {
         // Publish this node's shortages.
         let now = Millis(clock::unix_seconds().unsigned_abs() * 1_000);
         let usage = read_proc_bytes("/proc/self/status", "RssAnon:").zip(limit());
-        let jobs = handle.inspect(|state| state.bytes_of_jobs(now));
+        let jobs = handle.inspect(|state| state.estimated_memory_bytes(now));
         let own = usage.and_then(|(used, limit)| examine(me, used, limit, jobs, is_short));
         is_short = own.is_some();
         let disk = logs.is_disk_used_up().then(|| {
@@ -55,12 +55,17 @@ pub async fn watch(handle: &Handle, peers: &Peers, logs: &Hub) {
             let message = format!("node {me} {problem}{}", space::largest_job(logs));
             finding("disk_full", Severity::Critical, format!("node/{me}"), message, "df -h; df -i")
         });
-        peers.warnings.found_shortages(own.into_iter().chain(disk).collect());
-        peers.warnings.holds_back(logs.is_disk_short(), logs.held_logs());
+        peers.warnings.set_shortages(own.into_iter().chain(disk).collect());
+        peers.warnings.set_held_logs(logs.is_disk_short(), logs.held_logs());
 
         // Decide from all nodes' shortages whether the cluster is full.
         let short = |code| {
-            peers.warnings.short_of(me, code).into_iter().map(|(node, found)| (node, Severity::of(&found))).collect()
+            peers
+                .warnings
+                .shortages_with_code(me, code)
+                .into_iter()
+                .map(|(node, found)| (node, Severity::of(&found)))
+                .collect()
         };
         let answers = |node| node == me || peers.heard_within(node, SILENCE_TIMEOUT);
         let voters = handle.status().voters;
@@ -69,7 +74,9 @@ pub async fn watch(handle: &Handle, peers: &Peers, logs: &Hub) {
 
         if full != handle.full() {
             match &full {
-                Some(Full { why, is_critical, .. }) => tracing::warn!(is_critical, "the cluster is full: {why}"),
+                Some(ClusterFull { reason: why, is_critical, .. }) => {
+                    tracing::warn!(is_critical, "the cluster is full: {why}")
+                }
                 None => tracing::info!("the cluster accepts jobs again"),
             }
             handle.set_full(full);
@@ -98,7 +105,7 @@ fn examine(node: NodeId, used: u64, limit: u64, jobs: u64, was_short: bool) -> O
 }
 
 pub fn examine_cluster(handle: &Handle) -> Option<Finding> {
-    let Full { why, is_critical, .. } = handle.full()?;
+    let ClusterFull { reason: why, is_critical, .. } = handle.full()?;
     let starts = if is_critical { ", and starts waiting jobs only as others end" } else { "" };
     let message = format!("the cluster is full, because {why}: it refuses new jobs{starts}");
     Some(finding("cluster_full", Severity::Critical, String::new(), message, LIST_PENDING_COMMAND))
@@ -110,7 +117,7 @@ fn check_cluster_full(
     short: &BTreeMap<NodeId, Severity>,
     answers: impl Fn(NodeId) -> bool,
     resource: Resource,
-) -> Option<Full> {
+) -> Option<ClusterFull> {
     let of_memory = resource == Resource::Memory;
     let resource_name = if of_memory { "memory" } else { "disk space" };
 
@@ -128,15 +135,19 @@ fn check_cluster_full(
             format!("{resource_name} is short on {}, and there is no answer from {}", names(&short), names(&silent))
         }
     };
-    Some(Full { why, is_critical: of_memory && lacks_majority(Severity::Critical).is_some(), of_memory })
+    Some(ClusterFull {
+        reason: why,
+        is_critical: of_memory && lacks_majority(Severity::Critical).is_some(),
+        is_memory_short: of_memory,
+    })
 }
 
 /// Shrinks the caches of a node that has less than 2 GiB.
-pub fn fit_caches(storage: &mut Storage) {
+pub fn fit_caches(storage: &mut StorageConfig) {
     fit(storage, limit().unwrap_or(u64::MAX));
 }
 
-fn fit(storage: &mut Storage, limit: u64) {
+fn fit(storage: &mut StorageConfig, limit: u64) {
     storage.sled_cache = storage.sled_cache.min(limit / 32);
     storage.log.cache_bytes = storage.log.cache_bytes.min(usize::try_from(limit / 64).unwrap_or(usize::MAX));
 }
@@ -195,7 +206,7 @@ mod tests {
             let examined = |(node, used)| Some((node, Severity::of(&examine(node, used, 100, 50, false)?)));
             let short = (1..).zip(percents.iter().copied()).filter_map(examined).collect();
             check_cluster_full(voters, &short, |node| node != silent, Resource::Memory)
-                .map(|full| (full.why, full.is_critical))
+                .map(|full| (full.reason, full.is_critical))
         };
         let full = |nodes, is_critical| Some((format!("memory is short on {nodes}"), is_critical));
         assert_eq!(judged(&[1, 2, 3], &[0, 99, 0], 0), None);
@@ -211,7 +222,7 @@ mod tests {
     #[test]
     fn caches_shrink_only_below_two_gib() {
         let caches = |limit| {
-            let mut storage = Storage::default();
+            let mut storage = StorageConfig::default();
             fit(&mut storage, limit);
             (storage.sled_cache, storage.log.cache_bytes)
         };

@@ -42,13 +42,13 @@ use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use self::{alerts::AlertSender, job_users::THIS_MACHINE, local::LocalChecks, rules::Facts, schedules::Definitions};
-pub use self::{nodes::even, providers::orphaned_providers};
+pub use self::{nodes::even_count_warning, providers::orphaned_providers};
 use crate::{
     archive::Archive,
     backup::Backups,
-    config::{Alerts, backup::Backup},
+    config::{Alerts, backup::BackupConfig},
     members::{membership::blocked_removal, peers::warnings::CUT_OFF, upgrade::Finalizer},
-    pki::authorities::Authorities,
+    pki::ca_tracker::CaTracker,
 };
 
 /// How often a node runs its local checks and sends due alerts.
@@ -98,10 +98,10 @@ pub struct Doctor {
     handle: Handle,
     finalizer: Finalizer,
     backups: Arc<Backups>,
-    authorities: Authorities,
+    cas: CaTracker,
     /// When this node lost its leader; `None` while it has one.
-    leaderless: Mutex<Option<Instant>>,
-    courier: Option<AlertSender>,
+    leaderless_since: Mutex<Option<Instant>>,
+    alert_sender: Option<AlertSender>,
     /// Reads the output of failed runs for alerts.
     logs: Hub,
     archive: Option<Archive>,
@@ -113,25 +113,25 @@ impl Doctor {
     pub fn new(
         finalizer: Finalizer,
         backups: Arc<Backups>,
-        authorities: Authorities,
+        authorities: CaTracker,
         alerts: Option<Alerts>,
         logs: Hub,
         archive: Option<Archive>,
     ) -> Self {
         let handle = finalizer.handle.clone();
-        finalizer.peers.warnings.backs_up_to(backups.config().map_or(0, Backup::fingerprint));
+        finalizer.peers.warnings.set_backup_settings(backups.config().map_or(0, BackupConfig::fingerprint));
         let alerts = alerts.filter(|_| !backups.is_copy());
         let warnings = &finalizer.peers.warnings;
-        warnings.sends_alerts(alerts.is_some());
+        warnings.set_has_alerts(alerts.is_some());
         let courier = alerts.map(|alerts| AlertSender::new(alerts.command, handle.node_id(), warnings.clone()));
 
         Self {
             handle,
             finalizer,
             backups,
-            authorities,
-            leaderless: Mutex::new(Some(Instant::now())),
-            courier,
+            cas: authorities,
+            leaderless_since: Mutex::new(Some(Instant::now())),
+            alert_sender: courier,
             logs,
             archive,
             definitions: Definitions::default(),
@@ -160,28 +160,28 @@ impl Doctor {
             voters: &raft.voters,
             me,
             has_leader: peers.leader(&raft).is_some(),
-            leaderless: self.leaderless.lock().map(|since| since.elapsed()),
+            leaderless: self.leaderless_since.lock().map(|since| since.elapsed()),
             is_led_elsewhere: raft.voters.iter().any(|node| *node != me && peers.reaches_leader(*node)),
-            ca_expires_at: self.authorities.current().not_after(),
-            upgrade: self.finalizer.pending().and(self.finalizer.myself.own.upgraded_at()),
-            late: peers.warnings.late(me),
+            ca_expires_at: self.cas.current().not_after(),
+            upgrade: self.finalizer.pending().and(self.finalizer.myself.announcer.upgraded_at()),
+            overdue_renewals: peers.warnings.overdue_certificates(me),
             backup_settings: peers.warnings.backup_settings(me),
             archive_settings: peers.warnings.archive_settings(me),
             healthy: &|node| peers.is_healthy(node),
-            answers: &|node| peers.answers(node),
+            answers: &|node| peers.is_alive(node),
             unreachable: &|node| peers.unreachable(node),
-            blocked_removal: blocked_removal(&view.state, &raft, |node| peers.answers(node)),
+            blocked_removal: blocked_removal(&view.state, &raft, |node| peers.is_alive(node)),
             silent: &|node| if node == me { Duration::ZERO } else { peers.silent_since(node).elapsed() },
         };
         let mut findings = rules::examine(&facts);
 
         // Findings that compare the reports of all members.
-        let mut reports = peers.warnings.all(me);
+        let mut reports = peers.warnings.reports(me);
         reports.retain(|node, _| view.state.is_member(*node));
         findings.extend(copies::examine(&view.state, &reports));
         findings.extend(alerts::examine_settings(&reports));
         findings.extend(releases::examine(&self.finalizer, &view.state));
-        findings.extend(peers.warnings.of_space(me).map(|message| {
+        findings.extend(peers.warnings.disk_space_warning(me).map(|message| {
             finding("logs_space", Severity::Warning, String::new(), message, "hodei-node cluster retention")
         }));
 
@@ -210,7 +210,7 @@ impl Doctor {
 
     /// Runs this node's alert command for a test alert.
     pub async fn test_alert(&self) -> AlertDelivery {
-        let result = match &self.courier {
+        let result = match &self.alert_sender {
             Some(courier) => courier.test().await,
             None => Err("the node's configuration has no [alerts]".to_owned()),
         };
@@ -240,7 +240,8 @@ impl Doctor {
         let node = myself.node;
         let address = myself.address();
         let is_external = self.handle.inspect(|state| state.ca_in_use().is_some_and(|ca| ca.external));
-        let is_refused = || self.authorities.current().try_out(myself.cluster, Host::of(&address).as_ref()).is_err();
+        let is_refused =
+            || self.cas.current().verify_trial_certificate(myself.cluster, Host::of(&address).as_ref()).is_err();
         (is_external && is_refused()).then(|| {
             let message = format!(
                 "the name constraints of the CA in use do not permit the host of node {node} ({address}), so clients may refuse it: \
@@ -251,7 +252,7 @@ impl Doctor {
     }
 
     fn update_leaderless(&self) {
-        let mut leaderless = self.leaderless.lock();
+        let mut leaderless = self.leaderless_since.lock();
         if self.handle.status().quorum {
             *leaderless = None;
         } else {
@@ -275,14 +276,14 @@ impl Doctor {
                 own.check(&self.handle, self.finalizer.dir.path(), &self.backups, &self.logs, is_leader).await;
             found.extend(archive::examine(self.archive.as_ref(), &self.handle, is_leader, self.logs.is_full()));
             found.extend(self.examine_host());
-            found.extend(slowness::examine(node, peers.farthest(), self.handle.write_time()));
+            found.extend(slowness::examine(node, peers.slowest_member(), self.handle.sustained_write_latency()));
             found.extend(job_users::examine_keys(&self.handle.view().state, node, &THIS_MACHINE));
             if is_leader {
                 found.extend(unfit_workers::examine(&self.handle.view().state, peers.warnings.defects()));
             }
             found.extend(space::examine(&self.logs));
 
-            peers.warnings.found(found);
+            peers.warnings.set_findings(found);
         }
     }
 }

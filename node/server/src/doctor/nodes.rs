@@ -33,7 +33,7 @@ pub fn examine(facts: &Facts<'_>) -> Vec<Finding> {
     let voters = members().filter(|member| facts.voters.contains(&member.id)).count();
     if voters > 0 && voters % 2 == 0 {
         let command = "hodei-node token create --role node";
-        findings.push(finding("even_voters", Warning, String::new(), even("voters", voters), command));
+        findings.push(finding("even_voters", Warning, String::new(), even_count_warning("voters", voters), command));
     }
 
     findings.extend(members().filter_map(|member| down(facts, member)));
@@ -54,7 +54,7 @@ pub fn examine(facts: &Facts<'_>) -> Vec<Finding> {
 }
 
 #[must_use]
-pub fn even(what: &str, count: usize) -> String {
+pub fn even_count_warning(what: &str, count: usize) -> String {
     format!("an even number of {what}: {count} survive no more failures than {}", count - 1)
 }
 

@@ -26,8 +26,8 @@ pub fn orphaned_providers(state: &State) -> Vec<Finding> {
 mod tests {
     use hodei_state::{
         command::{Command, PutProvider},
+        extensions::Extensions,
         ids::Caller,
-        more::More,
     };
 
     use super::*;
@@ -42,7 +42,7 @@ mod tests {
                 kind: "process".into(),
                 settings: [].into(),
                 node,
-                more: More::default(),
+                extensions: Extensions::default(),
             };
             replica.done(Caller::Admin(ADMIN), Command::PutProvider(Box::new(put)));
         }

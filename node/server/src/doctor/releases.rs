@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use hodei_api_types::{convert::to_proto, upgrade::waits_for};
+use hodei_api_types::{convert::to_proto, upgrade::describe_blocking_nodes};
 use hodei_proto::v1::Finding;
 use hodei_state::State;
 
@@ -12,8 +12,9 @@ use crate::members::upgrade::Finalizer;
 
 pub fn examine(finalizer: &Finalizer, state: &State) -> Vec<Finding> {
     let others = state.members().filter(|member| member.removed_at.is_none() && member.id != finalizer.myself.node);
-    let versions = others
-        .map(|member| finalizer.peers.sighting(member.id).map_or_else(|| member.version.clone(), |seen| seen.version));
+    let versions = others.map(|member| {
+        finalizer.peers.last_contact(member.id).map_or_else(|| member.version.clone(), |seen| seen.version)
+    });
     let versions: BTreeSet<_> = versions.chain([env!("CARGO_PKG_VERSION").to_owned()]).collect();
     let mixed = (versions.len() > 1).then(|| {
         let message = format!("the nodes run different releases: {}", Vec::from_iter(versions).join(", "));
@@ -22,7 +23,8 @@ pub fn examine(finalizer: &Finalizer, state: &State) -> Vec<Finding> {
 
     let pending = finalizer.pending().map(to_proto::pending_upgrade).map(|upgrade| {
         let manual = || format!("only an administrator finalizes it on {}", node_list(&upgrade.never));
-        let reason = waits_for(&upgrade.off, &upgrade.old).or_else(|| (!upgrade.never.is_empty()).then(manual));
+        let reason =
+            describe_blocking_nodes(&upgrade.off, &upgrade.old).or_else(|| (!upgrade.never.is_empty()).then(manual));
         let message =
             format!("an upgrade is not finalized{}", reason.map(|reason| format!(": {reason}")).unwrap_or_default());
         finding("upgrade_pending", Notice, String::new(), message, "hodei-node cluster upgrade finalize")

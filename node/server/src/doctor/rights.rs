@@ -19,8 +19,8 @@ const MAX_PIPELINES_SEARCHED: usize = 10_000;
 /// Reports shared rights. Administrators may change everything anyway, so shared rights matter only if the cluster has
 /// an ordinary user and at least one other user.
 pub fn examine(state: &State) -> Option<Finding> {
-    let people = || state.people().filter(|person| person.revoked_at.is_none());
-    let matters = people().any(|person| matches!(person.who, Caller::User(_))) && people().nth(1).is_some();
+    let people = || state.user_identities().filter(|person| person.revoked_at.is_none());
+    let matters = people().any(|person| matches!(person.caller, Caller::User(_))) && people().nth(1).is_some();
     let message = "every user may cancel, replace or remove the jobs, pipelines, schedules and templates of others";
     (matters && state.rights() == Rights::Shared && state.feature_level() >= ACCESS_LEVEL).then(|| {
         finding("shared_rights", Notice, String::new(), message.to_owned(), "hodei-node cluster set --rights owners")
@@ -31,7 +31,7 @@ pub fn examine(state: &State) -> Option<Finding> {
 /// administrator acts.
 pub fn held_rollbacks(state: &State) -> impl Iterator<Item = Finding> {
     let is_stuck = |pipeline: &&Pipeline| {
-        !pipeline.is_at_rest()
+        !pipeline.all_jobs_ended()
             && state.is_revoked(pipeline.owner)
             && state.is_handling_failure(pipeline)
             && state.pipeline_jobs(pipeline.id, None).any(|job| state.hold(job).is_some())

@@ -37,7 +37,7 @@ pub struct Facts<'a> {
     /// When this node was upgraded, if the upgrade is not finalized.
     pub upgrade: Option<Millis>,
     /// Nodes and workers whose certificate renewal is overdue, each with the message for its finding.
-    pub late: Vec<(String, String)>,
+    pub overdue_renewals: Vec<(String, String)>,
     /// A hash of each node's backup settings; 0 if it has none.
     pub backup_settings: Vec<(NodeId, u64)>,
     /// A hash of each node's archive settings; 0 if it has none.
@@ -54,7 +54,7 @@ pub struct Facts<'a> {
 
 pub fn examine(facts: &Facts<'_>) -> Vec<Finding> {
     let mut findings = super::nodes::examine(facts);
-    findings.extend(facts.late.iter().map(|(about, message)| overdue_renewal(about, message)));
+    findings.extend(facts.overdue_renewals.iter().map(|(about, message)| overdue_renewal(about, message)));
     findings.extend(expiring_ca(facts));
     findings.extend(expiring_api_keys(facts));
     findings.extend(stalled_upgrade(facts));
@@ -99,7 +99,7 @@ fn expiring_api_keys(facts: &Facts<'_>) -> Vec<Finding> {
         let is_valid = key.revoked_at.is_none() && remaining_ms > 0 && !facts.state.is_revoked(key.owner);
 
         if is_valid && lifetime_ms > LONG_KEY_LIFETIME_MS && remaining_ms < 30 * DAY_MS {
-            let owner = facts.state.shown(key.owner);
+            let owner = facts.state.display_name(key.owner);
             let message = format!("the API key {:?} of {owner} ends in {} days", key.name, remaining_ms / DAY_MS);
             let escaped_name = key.name.replace('\'', "'\\''");
             let command = format!("hodei-node key create --name '{escaped_name}' --scope {}", key.scope.as_str());
@@ -208,9 +208,9 @@ fn offline_workers(facts: &Facts<'_>) -> Vec<Finding> {
 mod tests {
     use hodei_state::{
         command::{Command, CreateKey, CreateToken, OpenSession, UseToken},
+        extensions::Extensions,
         ids::{Caller, KeyId, Role, SessionId, TokenId, WorkerId},
         key::Scope,
-        more::More,
         registry::{AgentInfo, Capacity, SessionRef},
     };
 
@@ -233,7 +233,7 @@ mod tests {
             is_led_elsewhere: false,
             ca_expires_at: i64::MAX,
             upgrade: None,
-            late: Vec::new(),
+            overdue_renewals: Vec::new(),
             backup_settings: vec![(1, 7), (2, 7)],
             archive_settings: Vec::new(),
             healthy: &|_| true,
@@ -308,7 +308,7 @@ mod tests {
                 name: format!("key{id}"),
                 scope: Scope::Read,
                 ttl_ms,
-                more: More::default(),
+                extensions: Extensions::default(),
             };
             replica.done(Caller::Admin(ADMIN), Command::CreateKey(Box::new(create)));
         }
@@ -339,7 +339,10 @@ mod tests {
             codes(&Facts { upgrade: Some(Millis(0)), now: Millis(start.0.max(31 * DAY_MS)), ..quiet() }),
             ["upgrade_waits"]
         );
-        assert_eq!(codes(&Facts { late: vec![("node/2".into(), "late".into())], ..quiet() }), ["not_renewed"]);
+        assert_eq!(
+            codes(&Facts { overdue_renewals: vec![("node/2".into(), "late".into())], ..quiet() }),
+            ["not_renewed"]
+        );
         let near_the_end = start.plus(year - 20 * DAY_MS);
         let found = examine(&Facts { now: near_the_end, ..quiet() });
         assert!(found.iter().any(|found| found.code == "api_key_ends" && found.message.contains("key1")), "{found:?}");

@@ -115,7 +115,7 @@ pub struct Attempt {
     pub cannot_open: bool,
     pub write_failures: WriteFailures,
     /// The sequence number of the next log entry to append to `file`.
-    pub next: u64,
+    pub next_sequence: u64,
     /// The highest sequence that the agent is known to have.
     pub agent_last_sequence: u64,
     /// When log entries were last received or requested.
@@ -145,7 +145,7 @@ impl Attempt {
             file: None,
             cannot_open: false,
             write_failures: WriteFailures::default(),
-            next: 1,
+            next_sequence: 1,
             agent_last_sequence: 0,
             log_activity: now,
             acknowledged: Acknowledged::default(),
@@ -251,14 +251,15 @@ impl Attempt {
     #[must_use]
     pub fn resend_from(&self, now: Instant) -> Option<u64> {
         let due = self.resend_request_at().is_some_and(|at| at <= now);
-        due.then_some(self.next)
+        due.then_some(self.next_sequence)
     }
 
     fn resend_request_at(&self) -> Option<Instant> {
         // `next` also counts entries that were lost when the file failed. The agent may have no further entry whose
         // arrival would reveal the loss, so check the file.
         let lost = |file: &Arc<LogFile>| file.progress().failed && file.progress().durable < self.agent_last_sequence;
-        let has_missing_entries = self.next <= self.agent_last_sequence || self.file.as_ref().is_some_and(lost);
+        let has_missing_entries =
+            self.next_sequence <= self.agent_last_sequence || self.file.as_ref().is_some_and(lost);
         has_missing_entries.then(|| self.log_activity + RESEND_REQUEST_INTERVAL)
     }
 
@@ -284,7 +285,7 @@ pub fn span(id: AttemptRef) -> Span {
 #[cfg(test)]
 mod tests {
     use hodei_state::{
-        command::{Command, PlacePart},
+        command::{Command, LogPartLocation},
         ids::Caller,
     };
 
@@ -323,7 +324,7 @@ mod tests {
         let committed = CommittedState::Freed;
         let id = replica.assigned();
         let place = |holder| {
-            let part = PlacePart { holder, first_sequence: 1 };
+            let part = LogPartLocation { holder, first_sequence: 1 };
             replica.done(Caller::Node(holder), Command::PlaceLog { attempt: id, part });
         };
         let mut attempt = Attempt::new(id, now);

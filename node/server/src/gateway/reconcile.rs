@@ -6,7 +6,7 @@ use hodei_proto::requeue;
 use hodei_state::{
     State,
     ids::AttemptRef,
-    job::{EndedBy, TakenBack},
+    job::{EndedBy, Eviction},
     registry::SessionRef,
 };
 use tokio::time::Instant;
@@ -55,13 +55,13 @@ impl CommittedState {
                 let cancelled = cancelled.map(|cancel| cancel.reason.clone());
 
                 // An attempt that only uploads its outputs is left to finish.
-                let eviction = attempt.taken_back.filter(|_| !state.has_process_ended(id.job, id.attempt));
+                let eviction = attempt.eviction.filter(|_| !state.has_process_ended(id.job, id.attempt));
                 let evicted = eviction.map(|eviction| match eviction {
-                    TakenBack::Drained => requeue::DRAINED.to_owned(),
-                    TakenBack::Lacking => requeue::LACKING.to_owned(),
-                    TakenBack::NoRoom => requeue::NO_ROOM.to_owned(),
-                    TakenBack::RoundEnded => hodei_proto::ROUND_ENDED.to_owned(),
-                    TakenBack::Preempted { for_job } => format!("{}{for_job}", requeue::PREEMPTED),
+                    Eviction::Drained => requeue::DRAINED.to_owned(),
+                    Eviction::WorkerShortage => requeue::WORKER_UNUSABLE.to_owned(),
+                    Eviction::NoCapacity => requeue::NO_CAPACITY.to_owned(),
+                    Eviction::RoundEnded => hodei_proto::ROUND_ENDED.to_owned(),
+                    Eviction::Preempted { for_job } => format!("{}{for_job}", requeue::PREEMPTED),
                 });
 
                 let grace = || state.spec(id.job).map_or(0, |spec| spec.grace_period_ms);
@@ -101,7 +101,7 @@ pub struct SentOrders {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Wait until this time or, if `None`, until something changes.
-    Nothing(Option<Instant>),
+    Wait(Option<Instant>),
     Run,
     Cancel {
         reason: String,
@@ -128,7 +128,7 @@ pub fn decide(
         // An ended attempt needs no order. Nor does one from before a recovery that the agent has forgotten: its lease
         // will expire, and the job's retry budget decides whether it runs again.
         (CommittedState::Owned { .. } | CommittedState::Reported, ReportedPhase::Ended)
-        | (CommittedState::Owned { recovered: true, .. }, ReportedPhase::Nothing) => Action::Nothing(None),
+        | (CommittedState::Owned { recovered: true, .. }, ReportedPhase::Nothing) => Action::Wait(None),
 
         // Cancelling takes precedence over running. An agent that does not have the attempt answers by declining it.
         (CommittedState::Owned { cancel: Some((reason, grace_period_ms)), .. }, _)
@@ -137,7 +137,7 @@ pub fn decide(
             Action::Cancel { reason: reason.clone(), grace_period_ms: *grace_period_ms }
         }
         (CommittedState::Owned { cancel: Some(_), .. }, _) => {
-            Action::Nothing(sent_orders.cancel.map(|at| at + CANCEL_RESEND_INTERVAL))
+            Action::Wait(sent_orders.cancel.map(|at| at + CANCEL_RESEND_INTERVAL))
         }
 
         (CommittedState::Owned { started: false, .. }, ReportedPhase::Running) => Action::Started,
@@ -149,14 +149,14 @@ pub fn decide(
             Action::Run
         }
         (CommittedState::Owned { .. }, ReportedPhase::Nothing | ReportedPhase::Starting) => {
-            Action::Nothing(sent_orders.run.map(|at| at + RUN_RESEND_INTERVAL))
+            Action::Wait(sent_orders.run.map(|at| at + RUN_RESEND_INTERVAL))
         }
-        (CommittedState::Owned { .. }, ReportedPhase::Running) | (_, ReportedPhase::Nothing) => Action::Nothing(None),
+        (CommittedState::Owned { .. }, ReportedPhase::Running) | (_, ReportedPhase::Nothing) => Action::Wait(None),
 
         // The agent has an attempt that its session does not own.
         (CommittedState::Unknown, _) => Action::Forget("the cluster does not know it"),
         (CommittedState::Reported | CommittedState::Freed | CommittedState::Foreign, _) if sent_orders.released => {
-            Action::Nothing(None)
+            Action::Wait(None)
         }
         (CommittedState::Reported, _) => Action::Release("its result is known"),
         (CommittedState::Freed, _) => Action::Release("it was given up"),
@@ -188,29 +188,29 @@ mod tests {
         let to_cancel = Action::Cancel { reason: "enough".into(), grace_period_ms: 10 };
         let cases = [
             (owned(false), ReportedPhase::Nothing, none, Action::Run),
-            (owned(false), ReportedPhase::Nothing, run, Action::Nothing(Some(now + RUN_RESEND_INTERVAL))),
+            (owned(false), ReportedPhase::Nothing, run, Action::Wait(Some(now + RUN_RESEND_INTERVAL))),
             (owned(false), ReportedPhase::Starting, none, Action::Run),
             (owned(false), ReportedPhase::Running, run, Action::Started),
-            (owned(true), ReportedPhase::Running, run, Action::Nothing(None)),
+            (owned(true), ReportedPhase::Running, run, Action::Wait(None)),
             (owned(true), ReportedPhase::Nothing, none, Action::Run),
-            (owned(false), ReportedPhase::Ended, none, Action::Nothing(None)),
+            (owned(false), ReportedPhase::Ended, none, Action::Wait(None)),
             (cancelled(), ReportedPhase::Nothing, none, to_cancel.clone()),
             (cancelled(), ReportedPhase::Running, none, to_cancel.clone()),
-            (cancelled(), ReportedPhase::Running, cancel, Action::Nothing(Some(now + CANCEL_RESEND_INTERVAL))),
-            (cancelled(), ReportedPhase::Ended, none, Action::Nothing(None)),
-            (recovered(None), ReportedPhase::Nothing, none, Action::Nothing(None)),
-            (recovered(Some(("enough".into(), 10))), ReportedPhase::Nothing, none, Action::Nothing(None)),
+            (cancelled(), ReportedPhase::Running, cancel, Action::Wait(Some(now + CANCEL_RESEND_INTERVAL))),
+            (cancelled(), ReportedPhase::Ended, none, Action::Wait(None)),
+            (recovered(None), ReportedPhase::Nothing, none, Action::Wait(None)),
+            (recovered(Some(("enough".into(), 10))), ReportedPhase::Nothing, none, Action::Wait(None)),
             (recovered(Some(("enough".into(), 10))), ReportedPhase::Running, none, to_cancel),
-            (CommittedState::Reported, ReportedPhase::Ended, none, Action::Nothing(None)),
-            (CommittedState::Reported, ReportedPhase::Nothing, none, Action::Nothing(None)),
+            (CommittedState::Reported, ReportedPhase::Ended, none, Action::Wait(None)),
+            (CommittedState::Reported, ReportedPhase::Nothing, none, Action::Wait(None)),
             (CommittedState::Reported, ReportedPhase::Running, none, Action::Release("its result is known")),
             (CommittedState::Freed, ReportedPhase::Running, none, Action::Release("it was given up")),
             (CommittedState::Freed, ReportedPhase::Ended, none, Action::Release("it was given up")),
-            (CommittedState::Freed, ReportedPhase::Running, released, Action::Nothing(None)),
+            (CommittedState::Freed, ReportedPhase::Running, released, Action::Wait(None)),
             (CommittedState::Foreign, ReportedPhase::Starting, none, Action::Release("another session owns it")),
-            (CommittedState::Foreign, ReportedPhase::Nothing, none, Action::Nothing(None)),
+            (CommittedState::Foreign, ReportedPhase::Nothing, none, Action::Wait(None)),
             (CommittedState::Unknown, ReportedPhase::Ended, none, Action::Forget("the cluster does not know it")),
-            (CommittedState::Unknown, ReportedPhase::Nothing, none, Action::Nothing(None)),
+            (CommittedState::Unknown, ReportedPhase::Nothing, none, Action::Wait(None)),
         ];
         for (committed, reported_phase, sent_orders, expected) in cases {
             assert_eq!(

@@ -298,7 +298,7 @@ impl RelayTask {
             for heartbeats in size::split(heartbeats.collect::<Vec<_>>()) {
                 let request = LivenessRequest { heartbeats };
                 let sent = match uplink {
-                    Uplink::Local(connection) => connection.pass(request).await,
+                    Uplink::Local(connection) => connection.send(request).await,
                     Uplink::Remote(requests) => {
                         matches!(timeout(LINK_TIMEOUT + self.handle.slack(), requests.send(request)).await, Ok(Ok(())))
                     }
@@ -353,7 +353,7 @@ async fn dial(dialer: &dyn Dialer, leader: NodeId) -> Option<(Uplink, Responses)
     // An empty first message opens the call. Without it, the leader's headers would only come with its first answer.
     requests.try_send(LivenessRequest::default()).ok()?;
 
-    let mut client = PeerServiceClient::new(channel).max_decoding_message_size(hodei_proto::MAX_MESSAGE);
+    let mut client = PeerServiceClient::new(channel).max_decoding_message_size(hodei_proto::MAX_MESSAGE_BYTES);
     let call = client.liveness(ReceiverStream::new(body)).await;
     let responses = call.inspect_err(|status| tracing::debug!(leader, %status, "no link to the leader")).ok()?;
 

@@ -9,11 +9,11 @@ mod dismissal;
 mod inbound;
 mod outbound;
 mod proposals;
+mod redirect;
 mod secrets;
 mod small_bundles;
 mod spread;
 mod turnstile;
-mod unkept_output;
 
 use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 
@@ -25,9 +25,9 @@ use hodei_api_types::convert::{from_proto, to_proto};
 use hodei_common::{background::Background, sha256};
 use hodei_logs::{
     bundles::Bundles,
-    copies::{STAND_IN_DELAY, partner, send::Copies, working_partner},
+    copies::{PARTNER_FAILOVER_DELAY, partner, send::Copies, working_partner},
     frame::LogKey,
-    hub::{Hub, Open},
+    hub::{Hub, OpenMode},
 };
 use hodei_proto::v1::{self, NodeMessage, WorkerMessage, node_message, worker_message};
 use hodei_raft::{Handle, JobWatch, Topic, Unhealthy};
@@ -47,10 +47,10 @@ use tonic::Status;
 
 use self::{compare::Timers, proposals::ProposalOutcome, small_bundles::SentBundles};
 pub use self::{
+    redirect::{Redirects, WriteFailures},
     secrets::LinkedSecrets,
     spread::Spread,
     turnstile::Turnstile,
-    unkept_output::{SentAway, WriteFailures},
 };
 use super::{
     attempt::{Attempt, span},
@@ -64,7 +64,7 @@ use crate::{
 };
 
 /// How many messages may wait for the agent to read them.
-pub const OUT_QUEUE: usize = 256;
+pub const OUTBOUND_QUEUE_CAPACITY: usize = 256;
 /// An agent that reads nothing for this long counts as gone.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the agent's first message and the commit of its attachment may take together.
@@ -92,7 +92,7 @@ pub struct Gateway {
     pub sources: Sources,
     pub warnings: Arc<Warnings>,
     /// The agents that this node has redirected because it cannot store their logs.
-    pub sent_away: SentAway,
+    pub redirects: Redirects,
     pub spread: Spread,
     pub turnstile: Turnstile,
 }
@@ -104,7 +104,7 @@ impl Gateway {
     /// Serves a stream of this worker until either side ends it.
     #[must_use]
     pub fn serve(&self, worker: WorkerId, inbound: Inbound) -> mpsc::Receiver<Result<NodeMessage, Status>> {
-        let (out, receiver) = mpsc::channel(OUT_QUEUE);
+        let (out, receiver) = mpsc::channel(OUTBOUND_QUEUE_CAPACITY);
         instruments().agents.watch(&out);
 
         let gateway = self.clone();
@@ -136,12 +136,12 @@ impl Gateway {
         tracing::info!(stream, attempts = attach.attempts.len(), "worker attached");
 
         let (order_sender, orders) = mpsc::channel(64);
-        self.terminals.attached(worker, order_sender.clone());
+        self.terminals.register(worker, order_sender.clone());
         let registration = self.relay.register(worker, order_sender.clone()).await;
         let mut session = Session::new(self.clone(), on, stream, out.clone(), registration);
 
         let ended = session.run(inbound, orders, attach).await;
-        self.terminals.left(worker, &order_sender);
+        self.terminals.unregister(worker, &order_sender);
 
         let result = match ended {
             // The worker has a newer stream, so there is nothing to detach.
@@ -167,7 +167,7 @@ impl Gateway {
         let disk_hangs = reason == Unhealthy::DiskHangs;
 
         // A node without a leader cannot judge the health of the others, so it skips none of them.
-        let skips = |node| disk_hangs && self.hub.upstream().unhealthy_for(node) > STAND_IN_DELAY;
+        let skips = |node| disk_hangs && self.hub.upstream().unhealthy_for(node) > PARTNER_FAILOVER_DELAY;
         partner(&self.handle.view().state, self.handle.node_id(), skips)?;
 
         (disk_hangs || duration > leaderless_timeout).then_some(reason)
@@ -204,7 +204,7 @@ impl Gateway {
         deadline: Instant,
     ) -> Result<(), Status> {
         let not_open = || error::failed_precondition("the session is not open: register first");
-        if !state.may_have_lost(on) {
+        if !state.may_have_lost_session(on) {
             return Err(not_open());
         }
 
@@ -224,7 +224,7 @@ impl Gateway {
 
     /// Commits that the stream broke. The state refuses this if the worker already has a newer stream.
     async fn detach(&self, on: SessionRef, stream: u64) {
-        let timeout = if self.background.stop().is_cancelled() { DETACH_TIMEOUT } else { PROPOSE_TIMEOUT };
+        let timeout = if self.background.stop_token().is_cancelled() { DETACH_TIMEOUT } else { PROPOSE_TIMEOUT };
 
         hodei_state::failpoint!("gateway::before-detach");
         let command = Command::DetachWorker { worker: on, stream };
@@ -347,7 +347,7 @@ impl Session {
         mut orders: mpsc::Receiver<WorkerOrder>,
         attach: v1::Attach,
     ) -> SessionEnd {
-        let stop = self.gateway.background.stop().clone();
+        let stop = self.gateway.background.stop_token().clone();
         let mut worker = self.gateway.handle.subscribe(Topic::Worker(self.on.worker));
         worker.mark_changed();
         if let Err(ended) = self.send_attached().await {
@@ -459,10 +459,10 @@ impl Session {
                 let has_log =
                     || attempt.agent_last_sequence > 0 || state.log_location(id.job, id.attempt).last.is_some();
                 if attempt.file.is_none() && has_log() {
-                    self.open_log(&mut attempt, Open::Existing).await;
+                    self.open_log(&mut attempt, OpenMode::Existing).await;
                 }
 
-                let from_sequence = attempt.next;
+                let from_sequence = attempt.next_sequence;
                 let wanted = v1::LogWanted { attempt: Some(to_proto::attempt_ref(&id)), from_sequence };
                 self.send(node_message::Kind::LogWanted(wanted)).await?;
             }
@@ -495,19 +495,19 @@ impl Session {
     }
 
     /// Opens this node's copy of an attempt's log for appending.
-    async fn open_log(&mut self, attempt: &mut Attempt, open: Open) {
+    async fn open_log(&mut self, attempt: &mut Attempt, open: OpenMode) {
         let key = LogKey { job: attempt.id.job, attempt: attempt.id.attempt };
-        match self.gateway.hub.copy(key, open).await {
+        match self.gateway.hub.open_copy(key, open).await {
             Ok(Some(file)) => {
                 self.gateway.copies.follow(&file);
                 file.listen(&self.log_progress);
-                attempt.next = file.progress().tally.next();
+                attempt.next_sequence = file.progress().tally.next();
                 attempt.file = Some(file);
                 attempt.cannot_open = false;
             }
             Ok(None) => {
                 attempt.file = None;
-                attempt.next = 1;
+                attempt.next_sequence = 1;
                 attempt.cannot_open = false;
             }
             // A file that has failed stays in `attempt.file`, so that every further batch tries to open it again.

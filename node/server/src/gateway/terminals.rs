@@ -55,12 +55,12 @@ struct Client {
 
 impl Terminals {
     /// Registers the session of a worker that has attached to this node.
-    pub fn attached(&self, worker: WorkerId, orders: mpsc::Sender<WorkerOrder>) {
+    pub fn register(&self, worker: WorkerId, orders: mpsc::Sender<WorkerOrder>) {
         self.inner.lock().agents.insert(worker, orders);
     }
 
     /// Unregisters a worker's session, unless a newer one has replaced it.
-    pub fn left(&self, worker: WorkerId, orders: &mpsc::Sender<WorkerOrder>) {
+    pub fn unregister(&self, worker: WorkerId, orders: &mpsc::Sender<WorkerOrder>) {
         let mut inner = self.inner.lock();
         if inner.agents.get(&worker).is_some_and(|known| known.same_channel(orders)) {
             inner.agents.remove(&worker);
@@ -97,7 +97,7 @@ impl Terminals {
 
         // Fail the client's request if the agent does not claim the ticket in time.
         let terminals = self.clone();
-        let stop = background.stop().clone();
+        let stop = background.stop_token().clone();
         background.spawn(async move {
             tokio::select! {
                 () = stop.cancelled() => {}
@@ -120,7 +120,7 @@ impl Terminals {
     ) -> mpsc::Receiver<Result<TerminalInput, Status>> {
         let (to_agent, receiver) = mpsc::channel(QUEUE_CAPACITY);
         let terminals = self.clone();
-        let stop = background.stop().clone();
+        let stop = background.stop_token().clone();
 
         let serving = async move {
             let Ok(Some(Ok(TerminalOutput { kind: Some(Kind::Ticket(ticket)) }))) =

@@ -18,7 +18,7 @@ use crate::error;
 
 /// How many messages from all gateways together may wait for the leader's task.
 const INBOX_CAPACITY: usize = 256;
-/// The timeout of [`LeaderClient::heard`]. The leader's task answers at once unless it is overloaded.
+/// The timeout of [`LeaderClient::memory`]. The leader's task answers at once unless it is overloaded.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many responses may wait for one gateway.
 const RESPONSE_QUEUE_CAPACITY: usize = 64;
@@ -81,7 +81,7 @@ impl LeaderClient {
 
     /// The leader's in-memory view of the workers, and its current time. `None` if this node does not lead, or if the
     /// leader's task does not answer in time.
-    pub async fn heard(&self) -> Option<(LeaderMemory, Now)> {
+    pub async fn memory(&self) -> Option<(LeaderMemory, Now)> {
         let inbox = self.inbox.borrow().clone()?;
         let (answer, heard) = oneshot::channel();
         timeout(REPLY_TIMEOUT, async {
@@ -106,14 +106,14 @@ impl LeaderClient {
         let (connection, mut answers) = self.connect(node).await.ok_or_else(not_leading)?;
 
         let (out, receiver) = mpsc::channel(1);
-        let stop = background.stop().clone();
+        let stop = background.stop_token().clone();
         background.spawn(async move {
             loop {
                 let sent = tokio::select! {
                     () = stop.cancelled() => false,
                     () = out.closed() => false,
                     request = requests.next() => match request {
-                        Some(Ok(request)) => connection.pass(request).await,
+                        Some(Ok(request)) => connection.send(request).await,
                         _ => false,
                     },
                     // The other end is dropped when this node no longer leads.
@@ -139,7 +139,7 @@ pub struct Connection {
 
 impl Connection {
     /// Hands heartbeats to the leader's task. Returns false if this node no longer leads.
-    pub async fn pass(&self, request: LivenessRequest) -> bool {
+    pub async fn send(&self, request: LivenessRequest) -> bool {
         let received = Instant::now();
         self.inbox.send(Message::Heartbeats { connection: self.connection, request, received }).await.is_ok()
     }

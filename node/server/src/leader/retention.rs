@@ -5,12 +5,12 @@ use std::time::Duration;
 use hodei_common::blocking::spawn_blocking;
 use hodei_logs::measure::Pressure;
 use hodei_raft::Handle;
-use hodei_scheduler::{Retention, Room, make_room, retention};
+use hodei_scheduler::{Retention, SpaceRequest, free_disk_space, retention};
 use hodei_state::{
     Counts, State,
     command::{Command, RetentionCommand},
+    extensions::Extensions,
     ids::Millis,
-    more::More,
     outcome::Outcome,
     retention::{RETENTION_LEVEL, Shortage},
 };
@@ -78,7 +78,7 @@ impl Remover {
         loop {
             sleep(POLL_INTERVAL).await;
             let keep = self.handle.inspect(Retention::of);
-            let full = self.handle.full().filter(|full| full.of_memory);
+            let full = self.handle.full().filter(|full| full.is_memory_short);
             let interval = if full.is_some() { FULL_INTERVAL } else { RETENTION_INTERVAL };
             if keep == applied && last.elapsed() < interval.min(Duration::from_millis(keep.age_ms / 4)) {
                 continue;
@@ -134,7 +134,7 @@ impl Remover {
             let ended_before = if pressure.refuses_files { now } else { Millis(now.0.saturating_sub(MIN_AGE_MS)) };
             let awaits_archive =
                 warnings.archive_fails_since.lock().is_none_or(|since| since.elapsed() < ARCHIVE_TIMEOUT);
-            let target = Room { bytes, ended_before, awaits_archive };
+            let target = SpaceRequest { bytes, ended_before, awaits_archive };
 
             // Prefer data that its owners have already released.
 
@@ -149,10 +149,10 @@ impl Remover {
     }
 
     /// Removes the oldest jobs to free disk space. Returns whether any job was eligible.
-    async fn remove_for_space(&self, target: Room) -> bool {
+    async fn remove_for_space(&self, target: SpaceRequest) -> bool {
         let state = self.handle.view().state;
         let started_at = Instant::now();
-        let removals = spawn_blocking(move || make_room(&state, target)).await.unwrap_or_default();
+        let removals = spawn_blocking(move || free_disk_space(&state, target)).await.unwrap_or_default();
         if removals.is_empty() {
             sleep(started_at.elapsed() * SEARCH_PAUSE_FACTOR).await;
             return false;
@@ -172,7 +172,7 @@ impl Remover {
 
     async fn record_shortage(&self, of: Shortage) {
         if self.handle.inspect(State::feature_level) >= RETENTION_LEVEL {
-            self.propose_change(RetentionCommand::NoteShortage { of, more: More::default() }.into()).await;
+            self.propose_change(RetentionCommand::NoteShortage { of, extensions: Extensions::default() }.into()).await;
         }
     }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hodei_raft::Handle;
-use hodei_state::{State, command::Command, ids::WallTime, more::More};
+use hodei_state::{State, command::Command, extensions::Extensions, ids::WallTime};
 use tokio::time::{Instant, sleep};
 
 /// How often to check the state for an earlier start time.
@@ -35,7 +35,7 @@ async fn propose_if_reached(handle: &Handle, term: u64, next: WallTime) -> Durat
         return Duration::from_millis(next.0 - now.0).min(CLOCK_INTERVAL);
     }
 
-    let command = Command::ReachTime { now, more: More::default() };
+    let command = Command::ReachTime { now, extensions: Extensions::default() };
     if let Err(error) = handle.propose_in_term(term, vec![command], handle.deadline(PROPOSE_TIMEOUT)).await {
         tracing::debug!(%error, "cannot queue the jobs that reached their start time yet");
     }

@@ -21,13 +21,13 @@ use hodei_proto::{
         WorkerHeartbeat,
     },
 };
-use hodei_raft::{Handle, ProposeError, ReadError, Topic, Upcoming, View};
-use hodei_scheduler::{Grants, Liveness, StartQuestion, Want, plan, provision, silence::Streams};
+use hodei_raft::{Handle, ProposeError, ReadError, Topic, UpcomingEntry, View};
+use hodei_scheduler::{Grants, Liveness, PlannedWorker, StartQuestion, plan, provision, silence::SilenceDetector};
 use hodei_state::{
     Now, State,
-    command::{Command, WantWorker},
+    command::{Command, OrderWorker},
+    extensions::Extensions,
     ids::{AttemptRef, JobId, Mono, NodeId, WorkerId},
-    more::More,
     outcome::Outcome,
     registry::SessionRef,
     score::Usage,
@@ -89,7 +89,7 @@ pub struct Term {
     term: u64,
     clock: Clock,
     liveness: Liveness,
-    streams: Streams,
+    streams: SilenceDetector,
     /// When to check next for silent workers and outages of secret sources.
     silence_check_at: Instant,
     links: BTreeMap<u64, Link>,
@@ -141,7 +141,7 @@ impl Term {
             term,
             clock,
             liveness,
-            streams: Streams::default(),
+            streams: SilenceDetector::default(),
             silence_check_at: now,
             links: BTreeMap::new(),
             waiting: Vec::new(),
@@ -281,7 +281,7 @@ impl Term {
             Err(error) => {
                 tracing::warn!(heartbeats = heartbeats.len(), %error, "heartbeats could not be confirmed");
                 // These workers did send heartbeats, so they must not count as silent. Restart the silence timers.
-                self.streams = Streams::default();
+                self.streams = SilenceDetector::default();
                 return;
             }
         };
@@ -295,13 +295,13 @@ impl Term {
             let grants =
                 self.liveness.confirm(&state, on, heartbeat.sequence, &heartbeat.attempts, heartbeat.received, now);
             if let Some(usage) = heartbeat.usage {
-                self.liveness.report(on, usage);
+                self.liveness.record_usage(on, usage);
             }
-            self.liveness.lacks(on, &heartbeat.lacks);
-            self.liveness.waiting_room(on, heartbeat.waiting_room);
-            self.liveness.progress(on, heartbeat.progress);
+            self.liveness.record_shortage(on, &heartbeat.lacks);
+            self.liveness.record_queue_capacity(on, heartbeat.waiting_room);
+            self.liveness.record_progress(on, heartbeat.progress);
             for StartChecked { key, round, can_start } in heartbeat.checked {
-                self.liveness.start_checked(on.worker, (key, round), can_start);
+                self.liveness.record_start_answer(on.worker, (key, round), can_start);
             }
 
             self.heartbeat_requested_at.remove(&on.worker);
@@ -366,10 +366,10 @@ impl Term {
         let mut commands = if is_behind { Vec::new() } else { self.liveness.expire(&state, now.mono) };
         if self.silence_check_at <= at {
             if !is_behind {
-                commands.extend(self.streams.silent(&state, self.liveness.memory(), now.mono));
+                commands.extend(self.streams.detach_silent(&state, self.liveness.memory(), now.mono));
             }
-            self.liveness.outages(secret_sources::outages(&self.warnings, self.handle.node_id()));
-            self.warnings.found_defects(self.liveness.memory().defects());
+            self.liveness.record_outages(secret_sources::outages(&self.warnings, self.handle.node_id()));
+            self.warnings.set_defects(self.liveness.memory().defects());
             self.silence_check_at = at + SILENCE_CHECK_INTERVAL;
         }
 
@@ -381,16 +381,16 @@ impl Term {
         commands.extend(failures);
 
         let plan = plan(&state, &self.liveness, now);
-        self.liveness.planned(&state, &plan, now.mono);
+        self.liveness.record_plan(&state, &plan, now.mono);
 
         let connected = self.links.values().filter(|link| !link.answers.is_closed()).map(|link| link.node);
-        self.liveness.connected(connected, now.mono);
+        self.liveness.record_connected(connected, now.mono);
         let provision = provision(&state, self.liveness.memory(), now, &plan);
-        self.liveness.provisioned(&provision);
+        self.liveness.record_provision(&provision);
 
         commands.extend(plan.commands);
         self.request_heartbeats(&state, plan.ask_heartbeat, at);
-        commands.extend(provision.wants.into_iter().filter_map(|want| self.want(&state, want)));
+        commands.extend(provision.orders.into_iter().filter_map(|want| self.want(&state, want)));
         commands.extend(provision.commands);
 
         // Set the timer for the next round.
@@ -409,22 +409,22 @@ impl Term {
     }
 
     /// Plans on the state that the next log entry will produce, so a submission and its assignment share an entry.
-    fn plan_upcoming(&mut self, upcoming: &Upcoming) {
+    fn plan_upcoming(&mut self, upcoming: &UpcomingEntry) {
         if self.proposing.is_some() || self.pace.paused_until().is_some() {
-            return upcoming.add_nothing();
+            return upcoming.release();
         }
 
         let at = Instant::now();
-        let next = upcoming.next();
+        let next = upcoming.next_state();
         let now = self.now(next, at);
         let round = self.pace.begin();
         let plan = plan(next, &self.liveness, now);
         self.pace.end(round, plan.commands.len());
 
         if plan.commands.is_empty() {
-            return upcoming.add_nothing();
+            return upcoming.release();
         }
-        self.liveness.reserved(&plan);
+        self.liveness.record_reservations(&plan);
         self.propose(plan.commands, at);
     }
 
@@ -441,12 +441,21 @@ impl Term {
     }
 
     /// Builds the command that orders a worker, with a new id and the hash of its token's secret.
-    fn want(&self, state: &State, want: Want) -> Option<Command> {
+    fn want(&self, state: &State, want: PlannedWorker) -> Option<Command> {
         let worker = WorkerId(uuid::Uuid::now_v7().as_u128());
-        let Want { pool, number, provider, image, size } = want;
+        let PlannedWorker { pool, number, provider, image, size } = want;
         let secret = self.key_ring.new_worker_secret(state, worker).ok()?.hash();
-        let more = More::default();
-        Some(Command::WantWorker(Box::new(WantWorker { worker, secret, pool, number, provider, image, size, more })))
+        let extensions = Extensions::default();
+        Some(Command::OrderWorker(Box::new(OrderWorker {
+            worker,
+            secret,
+            pool,
+            number,
+            provider,
+            image,
+            size,
+            extensions,
+        })))
     }
 
     /// Asks these workers for heartbeats, through their gateways.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use hodei_raft::Handle;
 use hodei_scheduler::ClockWatch;
-use hodei_state::{State, command::Command, more::More, usage::TICK_INTERVAL_MS};
+use hodei_state::{State, command::Command, extensions::Extensions, usage::TICK_INTERVAL_MS};
 use tokio::time::sleep;
 
 const POLL_INTERVAL_MS: u64 = 10_000;
@@ -40,11 +40,12 @@ async fn due_command(handle: &Handle, watch: &mut ClockWatch) -> Option<Command>
             step_ms = target.0 - stamp.0,
             "the cluster's time is behind the nodes' clocks; stepping forward"
         );
-        return Some(Command::ReachTime { now, more: More::default().with(Command::STEP_TO, &target) });
+        return Some(Command::ReachTime { now, extensions: Extensions::default().with(Command::STEP_TO, &target) });
     }
 
     let needs_tick = handle.inspect(|state| {
         state.counts().live_attempts > 0 && state.stamp().plus(TICK_INTERVAL_MS - POLL_INTERVAL_MS) <= stamp
     });
-    (needs_tick || !clock.is_right(stamp, now)).then(|| Command::ReachTime { now, more: More::default() })
+    (needs_tick || !clock.is_accurate(stamp, now))
+        .then(|| Command::ReachTime { now, extensions: Extensions::default() })
 }

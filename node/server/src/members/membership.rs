@@ -14,8 +14,8 @@ use hodei_raft::{Handle, Leadership, MembershipError, Status, Topic};
 use hodei_state::{
     State,
     command::{Command, Envelope, RetireNode},
+    extensions::Extensions,
     ids::{Caller, NodeId},
-    more::More,
     outcome::Outcome,
     registry::Member,
 };
@@ -66,10 +66,10 @@ enum MembershipStep {
 
 /// Changes the membership when needed, until `stop`.
 pub async fn run(handle: Handle, peers: Arc<Peers>, stop: CancellationToken) {
-    stop.run_until_cancelled(follow(&handle, &peers)).await;
+    stop.run_until_cancelled(reconcile(&handle, &peers)).await;
 }
 
-async fn follow(handle: &Handle, peers: &Peers) {
+async fn reconcile(handle: &Handle, peers: &Peers) {
     let mut leadership = handle.leadership();
     let mut members = handle.subscribe(Topic::Members);
     // When a learner began to wait for a second one.
@@ -84,10 +84,10 @@ async fn follow(handle: &Handle, peers: &Peers) {
         let state = handle.view().state;
         let raft = handle.status();
         // Raft connects to a new member as soon as it is added, so its address must be known first.
-        peers.follow(&state, &raft);
+        peers.sync_addresses(&state, &raft);
 
         let may_wait_for_pair = pairing_since.is_none_or(|since| since.elapsed() < PAIRING_TIMEOUT);
-        let step = next(&state, &raft, may_wait_for_pair);
+        let step = next_step(&state, &raft, may_wait_for_pair);
         let delay = match step {
             MembershipStep::Idle => {
                 pairing_since = None;
@@ -126,11 +126,11 @@ async fn apply_step(handle: &Handle, step: MembershipStep) -> Result<(), String>
         MembershipStep::Promote(node, other) => {
             handle.promote([node].into_iter().chain(other)).await.map_err(describe)?;
         }
-        MembershipStep::Swap { old, new } => handle.swap(old, new).await.map_err(describe)?,
-        MembershipStep::Finish => handle.finish_change().await.map_err(describe)?,
+        MembershipStep::Swap { old, new } => handle.replace_voter(old, new).await.map_err(describe)?,
+        MembershipStep::Finish => handle.leave_joint_config().await.map_err(describe)?,
         MembershipStep::Remove(node) => handle.remove_member(node).await.map_err(describe)?,
         MembershipStep::Retire { old, new } => {
-            let retire = RetireNode { node: old, newcomer: new, more: More::default() };
+            let retire = RetireNode { node: old, new_id: new, extensions: Extensions::default() };
             let envelope = Envelope { caller: Caller::Node(handle.node_id()), command: Command::RetireNode(retire) };
             let reply =
                 handle.propose(envelope, handle.deadline(RETIRE_TIMEOUT)).await.map_err(|error| error.to_string())?;
@@ -150,11 +150,11 @@ async fn apply_step(handle: &Handle, step: MembershipStep) -> Result<(), String>
 /// Removals come first, so that a removed member does not vote on later changes. The exception is a replaced member: it
 /// stays until its replacement can vote, so that the quorum does not grow. Meanwhile it casts no votes, because it has
 /// forgotten what it had acknowledged.
-fn next(state: &State, raft: &Status, may_wait_for_pair: bool) -> MembershipStep {
-    if raft.changing {
+fn next_step(state: &State, raft: &Status, may_wait_for_pair: bool) -> MembershipStep {
+    if raft.is_membership_changing {
         // The loop waits for both steps of its own changes. So a change that is half done here was begun by another
         // leader.
-        return if raft.half_changed { MembershipStep::Finish } else { MembershipStep::Wait };
+        return if raft.is_joint_committed { MembershipStep::Finish } else { MembershipStep::Wait };
     }
 
     // Silent members leave first, because the majority may need the live ones until then.
@@ -164,7 +164,7 @@ fn next(state: &State, raft: &Status, may_wait_for_pair: bool) -> MembershipStep
     }
 
     let present: Vec<_> = state.members().filter(|member| member.removed_at.is_none()).collect();
-    if let Some(new) = present.iter().find(|member| !raft.counts_in(member.id)) {
+    if let Some(new) = present.iter().find(|member| !raft.has_member(member.id)) {
         return MembershipStep::Add(new.id);
     }
     let learners: Vec<_> = present.iter().filter(|member| raft.learners.contains(&member.id)).collect();
@@ -174,7 +174,7 @@ fn next(state: &State, raft: &Status, may_wait_for_pair: bool) -> MembershipStep
 
     let mut ready = Vec::new();
     for learner in learners.iter().filter(|learner| caught_up(raft, learner.id)) {
-        if let Some(old) = state.old_self(learner.id).filter(|_| state.feature_level() >= RETIRE_LEVEL) {
+        if let Some(old) = state.predecessor_at_address(learner.id).filter(|_| state.feature_level() >= RETIRE_LEVEL) {
             // The learner answers at the address of `old`, so `old` has either lost its disk or moved. If it is still
             // alive, it has moved and will announce its new address in a moment.
             if is_alive(raft, old.id) {
@@ -204,7 +204,7 @@ fn must_leave(state: &State, raft: &Status, member: &Member) -> bool {
     let awaits_replacement = replacement
         .is_some_and(|replacement| replacement.removed_at.is_none() && !raft.voters.contains(&replacement.id));
     member.removed_at.is_some()
-        && raft.counts_in(member.id)
+        && raft.has_member(member.id)
         && !(raft.voters.contains(&member.id) && awaits_replacement)
 }
 
@@ -232,14 +232,15 @@ fn caught_up(raft: &Status, learner: NodeId) -> bool {
     raft.peers.iter().find(|peer| peer.node == learner).is_some_and(|peer| {
         peer.matched_index + MAX_LAG >= raft.last_log.index
             && peer.matched_index > 0
-            && peer.heard.is_none_or(|heard| heard <= LIVENESS_TIMEOUT + raft.slack)
+            && peer.since_last_response.is_none_or(|heard| heard <= LIVENESS_TIMEOUT + raft.slack)
     })
 }
 
 /// Whether a node is this leader, or has recently answered it.
 fn is_alive(raft: &Status, node: NodeId) -> bool {
     let peer = raft.peers.iter().find(|peer| peer.node == node);
-    node == raft.node_id || peer.and_then(|peer| peer.heard).is_some_and(|heard| heard <= LIVENESS_TIMEOUT + raft.slack)
+    node == raft.node_id
+        || peer.and_then(|peer| peer.since_last_response).is_some_and(|heard| heard <= LIVENESS_TIMEOUT + raft.slack)
 }
 
 #[cfg(test)]
@@ -299,7 +300,7 @@ mod tests {
     }
 
     fn raft(voters: &[NodeId], learners: &[NodeId], matched: u64, heard: Duration) -> Status {
-        let peer = |node: &NodeId| PeerStatus { node: *node, matched_index: matched, heard: Some(heard) };
+        let peer = |node: &NodeId| PeerStatus { node: *node, matched_index: matched, since_last_response: Some(heard) };
         Status {
             node_id: 1,
             leader: Some(1),
@@ -312,8 +313,8 @@ mod tests {
             purged_index: 0,
             voters: voters.to_vec(),
             learners: learners.to_vec(),
-            changing: false,
-            half_changed: false,
+            is_membership_changing: false,
+            is_joint_committed: false,
             unhealthy: None,
             slack: Duration::ZERO,
             quorum: true,
@@ -325,7 +326,7 @@ mod tests {
     const NO_SILENCE: Duration = Duration::ZERO;
 
     fn step(state: &State, raft: &Status) -> MembershipStep {
-        next(state, raft, true)
+        next_step(state, raft, true)
     }
 
     #[test]
@@ -351,7 +352,7 @@ mod tests {
             "it cannot catch up before"
         );
         assert_eq!(step(&state, &one_ready), MembershipStep::WaitForPair);
-        assert_eq!(next(&state, &one_ready, false), MembershipStep::Promote(2, None), "node 3 may never come");
+        assert_eq!(next_step(&state, &one_ready, false), MembershipStep::Promote(2, None), "node 3 may never come");
         assert_eq!(
             step(&cluster(2), &raft(&[1], &[2], 950, NO_SILENCE)),
             MembershipStep::Promote(2, None),
@@ -377,7 +378,7 @@ mod tests {
         assert_eq!(blocked_removal(&state, &raft, |_| true), None);
         let advice = blocked_removal(&state, &raft, |node| node != 3).unwrap();
         assert!(advice.starts_with("node 2 is removed") && advice.ends_with("remove node 3"), "{advice}");
-        raft.peers[1].heard = Some(Duration::from_secs(5));
+        raft.peers[1].since_last_response = Some(Duration::from_secs(5));
         apply(&mut state, 51, Caller::Admin(ADMIN), Command::RemoveNode { node: 3 });
         assert_eq!(step(&state, &raft), MembershipStep::Remove(3));
     }
@@ -409,10 +410,10 @@ mod tests {
         let mut state = cluster(3);
         join(&mut state, 4, "n3:1");
         let silent = |raft: Status| {
-            let peers = raft
-                .peers
-                .iter()
-                .map(|peer| PeerStatus { heard: peer.heard.filter(|_| peer.node != 3), ..peer.clone() });
+            let peers = raft.peers.iter().map(|peer| PeerStatus {
+                since_last_response: peer.since_last_response.filter(|_| peer.node != 3),
+                ..peer.clone()
+            });
             Status { peers: peers.collect(), ..raft }
         };
         assert_eq!(step(&state, &silent(raft(&[1, 2, 3], &[], 950, NO_SILENCE))), MembershipStep::Add(4));
@@ -434,7 +435,7 @@ mod tests {
         let mut older = cluster_of(2, 3);
         join(&mut older, 4, "n3:1");
         assert_eq!(step(&older, &caught_up), MembershipStep::Promote(4, None));
-        let retire = RetireNode { node: 3, newcomer: 4, more: More::default() };
+        let retire = RetireNode { node: 3, new_id: 4, extensions: Extensions::default() };
         apply(&mut state, 50, Caller::Node(1), Command::RetireNode(retire));
         assert_eq!(step(&state, &caught_up), MembershipStep::Remove(3));
         assert_eq!(step(&state, &raft(&[1, 2], &[4], 950, NO_SILENCE)), MembershipStep::Promote(4, None));
@@ -443,9 +444,9 @@ mod tests {
 
     #[test]
     fn one_change_at_a_time() {
-        let changing = Status { changing: true, ..raft(&[1], &[], 0, NO_SILENCE) };
+        let changing = Status { is_membership_changing: true, ..raft(&[1], &[], 0, NO_SILENCE) };
         assert_eq!(step(&cluster(2), &changing), MembershipStep::Wait);
-        let half_changed = Status { half_changed: true, ..changing };
+        let half_changed = Status { is_joint_committed: true, ..changing };
         assert_eq!(step(&cluster(2), &half_changed), MembershipStep::Finish, "nobody else will");
     }
 }

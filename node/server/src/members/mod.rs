@@ -19,7 +19,7 @@ pub trait Members: Dialer {
     /// A channel for large transfers, which must not hold up Raft.
     fn bulk_channel(&self, node: NodeId) -> Option<Channel>;
     /// A channel with a dedicated connection. Unread streams would exhaust the HTTP/2 window of a shared connection.
-    fn own_channel(&self, node: NodeId) -> Option<Channel>;
+    fn dedicated_channel(&self, node: NodeId) -> Option<Channel>;
     /// The time since the last contact with a member.
     fn silent_for(&self, node: NodeId) -> Duration;
     /// The time since a member was last seen [healthy](Peers::is_healthy).
@@ -31,8 +31,8 @@ impl Members for Peers {
         self.bulk_channel_to(node)
     }
 
-    fn own_channel(&self, node: NodeId) -> Option<Channel> {
-        self.own_channel_to(node)
+    fn dedicated_channel(&self, node: NodeId) -> Option<Channel> {
+        self.dedicated_channel_to(node)
     }
 
     fn silent_for(&self, node: NodeId) -> Duration {

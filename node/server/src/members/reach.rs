@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    config::Reach,
+    config::AdvertisedAddress,
     data_dir::DataDir,
     members::{peers::Peers, upgrade::Announcer},
 };
@@ -51,7 +51,7 @@ enum LocalAddress {
     Nothing,
 }
 
-impl Reach {
+impl AdvertisedAddress {
     /// Finds the address to advertise. If the machine has several, the routes to `members` decide, and then the node's
     /// last address, `before`. If it has none and members are on other machines, this waits for one until `timeout`.
     ///
@@ -116,11 +116,11 @@ impl Reach {
     }
 
     /// Announces a new address whenever the machine loses the advertised one, until `stop`.
-    pub async fn follow(self, own: Arc<Announcer>, peers: Arc<Peers>, dir: Arc<DataDir>, stop: CancellationToken) {
+    pub async fn monitor(self, own: Arc<Announcer>, peers: Arc<Peers>, dir: Arc<DataDir>, stop: CancellationToken) {
         let Self::Any { port, v6 } = self else { return stop.cancelled().await };
 
         while stop.run_until_cancelled(sleep(ADDRESS_POLL_INTERVAL)).await.is_some() {
-            let advertised = own.said().address;
+            let advertised = own.announcement().address;
             let advertised_ip = advertised.parse::<SocketAddr>().ok().map(|address| address.ip());
             if advertised_ip.is_some_and(|ip| !ip.is_loopback() && is_local(ip)) {
                 continue;
@@ -136,7 +136,7 @@ impl Reach {
             let own = own.clone();
             let dir = dir.clone();
             let new = address.clone();
-            match spawn_blocking(move || own.say_again(&dir, &new, 0)).await {
+            match spawn_blocking(move || own.announce_address(&dir, &new, 0)).await {
                 Ok(Ok(())) => tracing::info!(before = advertised, address, "this node's address has changed"),
                 Ok(Err(failure)) => tracing::warn!(%failure, address, "cannot announce this node's new address"),
                 Err(error) => tracing::error!(%error, "the task that announces this node's new address failed"),
@@ -162,7 +162,7 @@ fn ambiguous(all: &[IpAddr]) -> Failure {
     Failure::bad_input(format!(
         "this machine has several addresses ({all}): name the one at which others reach this node with --advertise"
     ))
-    .of("advertise")
+    .with_field("advertise")
 }
 
 fn loopback(v6: bool) -> IpAddr {
@@ -291,9 +291,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_cluster_on_loopback_stays_there() {
-        let fixed = Reach::At("n1.example:7".into());
+        let fixed = AdvertisedAddress::At("n1.example:7".into());
         assert_eq!(fixed.find(&[], None, None).await.unwrap(), "n1.example:7");
-        let any = Reach::Any { port: 7, v6: false };
+        let any = AdvertisedAddress::Any { port: 7, v6: false };
         assert_eq!(any.configured(), "127.0.0.1:7");
     }
 }

@@ -19,7 +19,7 @@ use std::{sync::Arc, time::Duration};
 use hodei_client::{
     failure::Failure,
     net::{connector, local::is_local, tls},
-    pki::node_files::note_address,
+    pki::node_files::save_address,
 };
 use hodei_common::blocking::spawn_blocking;
 use hodei_proto::v1::HelloRequest;
@@ -41,7 +41,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(750);
 /// The address to probe for a twin before this process takes part in the cluster. `previous` is the address at which
 /// the node last ran, and `current` is its current address.
 #[must_use]
-pub fn suspect(previous: Option<&str>, current: &str) -> Option<String> {
+pub fn address_to_probe(previous: Option<&str>, current: &str) -> Option<String> {
     // No twin can listen on a local address that this process has bound. Any other address must be probed even if it is
     // unchanged, because a copy on another machine may be configured with the same one.
     let is_local_address = || current.parse::<std::net::SocketAddr>().is_ok_and(|current| is_local(current.ip()));
@@ -60,7 +60,7 @@ pub struct TwinDetector {
 impl TwinDetector {
     /// Resolves when another process with this node's identity is detected. The node must hold back its messages until
     /// the `suspect` address has been probed.
-    pub async fn found(&self, suspect: Option<String>) -> Failure {
+    pub async fn detect(&self, suspect: Option<String>) -> Failure {
         if let Some(address) = suspect
             && self.runs_at(&address).await
         {
@@ -69,19 +69,19 @@ impl TwinDetector {
 
         let dir = self.dir.clone();
         let address = self.myself.address();
-        if let Ok(Err(failure)) = spawn_blocking(move || note_address(&dir, &address)).await {
+        if let Ok(Err(failure)) = spawn_blocking(move || save_address(&dir, &address)).await {
             tracing::warn!(%failure, "cannot save this node's address");
         }
-        self.peers.speak();
+        self.peers.resume_sending();
 
         // Watch for members that know a newer start of this node.
-        let mut followed = self.peers.followed();
+        let mut followed = self.peers.superseded_by();
         loop {
             if followed.changed().await.is_err() {
                 return std::future::pending().await;
             }
             let Some((address, start_counter)) = followed.borrow_and_update().clone() else { continue };
-            if !self.myself.is_overtaken(&address, start_counter) {
+            if !self.myself.is_superseded_by(&address, start_counter) {
                 continue;
             }
             if self.runs_at(&address).await {
@@ -90,10 +90,11 @@ impl TwinDetector {
 
             // The other process has exited, or `identity.toml` was restored from an older copy.
             tracing::warn!(address, "other members have a stale address for this node; announcing the current one");
-            let own = self.myself.own.clone();
+            let own = self.myself.announcer.clone();
             let dir = self.dir.clone();
             let current = self.myself.address();
-            if let Ok(Err(failure)) = spawn_blocking(move || own.say_again(&dir, &current, start_counter)).await {
+            if let Ok(Err(failure)) = spawn_blocking(move || own.announce_address(&dir, &current, start_counter)).await
+            {
                 tracing::warn!(%failure, "cannot announce this node's address");
             }
         }
@@ -109,10 +110,10 @@ impl TwinDetector {
         for _ in 0..PROBE_ATTEMPTS {
             let answer = async {
                 let channel = connector::connect(address, &name, tls.clone()).await.ok()?;
-                hello::say(&self.peers, channel, request.clone()).await.ok()
+                hello::send(&self.peers, channel, request.clone()).await.ok()
             };
             if let Ok(Some(answer)) = timeout(PROBE_TIMEOUT, answer).await {
-                return answer.process != self.myself.own.process;
+                return answer.process != self.myself.announcer.process;
             }
         }
         false
@@ -127,7 +128,7 @@ impl TwinDetector {
             dir.path().display()
         ));
 
-        if let Ok(Err(failure)) = spawn_blocking(move || note_address(&dir, &address)).await {
+        if let Ok(Err(failure)) = spawn_blocking(move || save_address(&dir, &address)).await {
             tracing::warn!(%failure, "cannot save the address of the other process");
         }
         failure
@@ -140,11 +141,11 @@ mod tests {
 
     #[test]
     fn a_node_that_stays_where_it_was_looks_nowhere() {
-        assert_eq!(suspect(None, "127.0.0.1:7"), None, "its first start");
-        assert_eq!(suspect(Some("127.0.0.1:7"), "127.0.0.1:7"), None);
-        assert_eq!(suspect(Some("127.0.0.1:7"), "127.0.0.2:7").as_deref(), Some("127.0.0.1:7"));
+        assert_eq!(address_to_probe(None, "127.0.0.1:7"), None, "its first start");
+        assert_eq!(address_to_probe(Some("127.0.0.1:7"), "127.0.0.1:7"), None);
+        assert_eq!(address_to_probe(Some("127.0.0.1:7"), "127.0.0.2:7").as_deref(), Some("127.0.0.1:7"));
         // Copied with its configuration: a name, or an address that this machine does not have.
-        assert_eq!(suspect(Some("n3.example:7"), "n3.example:7").as_deref(), Some("n3.example:7"));
-        assert_eq!(suspect(Some("192.0.2.3:7"), "192.0.2.3:7").as_deref(), Some("192.0.2.3:7"));
+        assert_eq!(address_to_probe(Some("n3.example:7"), "n3.example:7").as_deref(), Some("n3.example:7"));
+        assert_eq!(address_to_probe(Some("192.0.2.3:7"), "192.0.2.3:7").as_deref(), Some("192.0.2.3:7"));
     }
 }

@@ -5,20 +5,20 @@
 //! `cluster upgrade finalize` takes the same steps on the node that gets the request, without waiting for
 //! `finalize_after`.
 
-mod own;
-mod since;
+mod announcer;
+mod record;
 
 use std::{sync::Arc, time::Duration};
 
 use hodei_common::blocking::spawn_blocking;
 use hodei_raft::{Handle, Leadership, Topic};
-use hodei_scheduler::upgrade::{self, Heard, Pending, Step};
+use hodei_scheduler::upgrade::{self, ReachableMembers, UnfinalizedUpgrade, UpgradeStep};
 use hodei_state::command::Command;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-pub use self::own::{Announcement, Announcer};
+pub use self::announcer::{Announcement, Announcer};
 use crate::{
     data_dir::DataDir,
     error,
@@ -51,10 +51,10 @@ pub struct Finalizer {
 impl Finalizer {
     /// Takes every step that is due, until `stop`.
     pub async fn run(self, stop: CancellationToken) {
-        stop.run_until_cancelled(self.follow()).await;
+        stop.run_until_cancelled(self.poll()).await;
     }
 
-    async fn follow(&self) {
+    async fn poll(&self) {
         let mut members = self.handle.subscribe(Topic::Members);
         let mut last_error = None;
         loop {
@@ -83,15 +83,19 @@ impl Finalizer {
         loop {
             let blocker = match self.step(Trigger::Administrator).await {
                 Err(why) => Some(why),
-                Ok(Step::Rest) => return Ok(self.handle.inspect(hodei_state::State::feature_level)),
-                Ok(Step::Wait(pending)) if !pending.begun => {
-                    let why = hodei_api_types::upgrade::waits_for(&pending.off, &pending.old).unwrap_or_default();
+                Ok(UpgradeStep::Idle) => return Ok(self.handle.inspect(hodei_state::State::feature_level)),
+                Ok(UpgradeStep::Wait(pending)) if !pending.begun => {
+                    let why =
+                        hodei_api_types::upgrade::describe_blocking_nodes(&pending.unreachable, &pending.outdated)
+                            .unwrap_or_default();
                     return Err(error::failed_precondition(format!(
                         "the upgrade cannot be finalized yet, because {why}: all nodes have to run the new release"
                     )));
                 }
-                Ok(Step::Wait(pending)) => hodei_api_types::upgrade::waits_for(&pending.off, &pending.old),
-                Ok(Step::Say(_) | Step::Raise(_)) => None,
+                Ok(UpgradeStep::Wait(pending)) => {
+                    hodei_api_types::upgrade::describe_blocking_nodes(&pending.unreachable, &pending.outdated)
+                }
+                Ok(UpgradeStep::Advertise(_) | UpgradeStep::Raise(_)) => None,
             };
 
             if timeout_at(deadline, tokio::time::sleep(FINALIZE_POLL_INTERVAL)).await.is_err() {
@@ -105,26 +109,26 @@ impl Finalizer {
 
     /// The upgrade that is not finalized, if there is one.
     #[must_use]
-    pub fn pending(&self) -> Option<Pending> {
-        upgrade::pending(&self.handle.view().state, self.myself.own.said().level, &self.heard())
+    pub fn pending(&self) -> Option<UnfinalizedUpgrade> {
+        upgrade::pending(&self.handle.view().state, self.myself.announcer.announcement().level, &self.member_statuses())
     }
 
     /// Takes the next step, and returns it.
-    async fn step(&self, trigger: Trigger) -> Result<Step, String> {
+    async fn step(&self, trigger: Trigger) -> Result<UpgradeStep, String> {
         let me = self.myself.node;
-        let announced_level = self.myself.own.said().level;
+        let announced_level = self.myself.announcer.announcement().level;
         let is_requested = trigger == Trigger::Administrator;
-        let step = upgrade::next(&self.handle.view().state, me, announced_level, &self.heard(), is_requested);
+        let step = upgrade::next(&self.handle.view().state, me, announced_level, &self.member_statuses(), is_requested);
 
         match step {
-            Step::Say(level) => {
+            UpgradeStep::Advertise(level) => {
                 let myself = self.myself.clone();
                 let dir = self.dir.clone();
-                let written = spawn_blocking(move || myself.own.say(&dir, level)).await;
+                let written = spawn_blocking(move || myself.announcer.announce_level(&dir, level)).await;
                 written.map_err(|error| error.to_string())?.map_err(|failure| failure.to_string())?;
                 tracing::info!(level, "finalizing the upgrade: the previous release can no longer start on this node");
             }
-            Step::Raise(level) => {
+            UpgradeStep::Raise(level) => {
                 let leadership = *self.handle.leadership().borrow();
                 if let Leadership::Leading { term } = leadership {
                     let commands = vec![Command::SetFeatureLevel { level }];
@@ -134,14 +138,14 @@ impl Finalizer {
                     tracing::info!(level, "raised the feature level of the cluster");
                 }
             }
-            Step::Rest | Step::Wait(_) => {}
+            UpgradeStep::Idle | UpgradeStep::Wait(_) => {}
         }
         Ok(step)
     }
 
-    fn heard(&self) -> Heard {
-        let mut heard = self.peers.upgraded_within(self.peers.just_now);
-        heard.insert(self.myself.node, self.myself.own.upgraded());
+    fn member_statuses(&self) -> ReachableMembers {
+        let mut heard = self.peers.upgrade_statuses_within(self.peers.liveness_window);
+        heard.insert(self.myself.node, self.myself.announcer.upgrade_status());
         heard
     }
 }

@@ -132,11 +132,11 @@ impl Metrics {
             let now = unix_ms();
             let due = (now / ms(SAMPLE_INTERVAL) + 1) * ms(SAMPLE_INTERVAL);
             sleep(Duration::from_millis((due - now).unsigned_abs())).await;
-            self.keep(due).await;
+            self.record_sample(due).await;
         }
     }
 
-    pub async fn keep(&self, at_ms: i64) {
+    pub async fn record_sample(&self, at_ms: i64) {
         let text = self.text().await;
         self.history.lock().add(at_ms, &text);
     }

@@ -16,7 +16,7 @@ use hodei_raft::{Handle, Leadership};
 use hodei_scheduler::backlog::{Backlog, backlog};
 use hodei_state::{
     State,
-    events::{End, Event, EventPosition, Occurred},
+    events::{EndReason, Event, EventPosition, EventRecord},
     ids::{JobId, Millis, WallTime},
     job::JobState,
     registry::Capacity,
@@ -78,7 +78,7 @@ pub struct LeaderMetrics {
 }
 
 #[must_use]
-pub fn leads(handle: &Handle) -> bool {
+pub fn is_leader(handle: &Handle) -> bool {
     matches!(*handle.leadership().borrow(), Leadership::Leading { .. })
 }
 
@@ -105,12 +105,12 @@ impl LeaderMetrics {
             drop(this.jobs_ended.get_or_create(&[("state", state), ("reason", reason)]));
         }
 
-        let mut registration = Registration { registry: node_registry, table: table::OF_LEADER };
+        let mut registration = Registration { registry: node_registry, table: table::LEADER_METRICS };
         registration.add("jobs_ended", this.jobs_ended.clone());
         registration.add("job_wait_seconds", this.job_wait.clone());
         registration.add("job_run_seconds", this.job_run.clone());
 
-        let mut registration = Registration { registry: leader_registry, table: table::OF_LEADER };
+        let mut registration = Registration { registry: leader_registry, table: table::LEADER_METRICS };
         registration.add("jobs", this.jobs.clone());
         registration.add("workers", this.workers.clone());
         registration.add("schedules", this.schedules.clone());
@@ -123,10 +123,10 @@ impl LeaderMetrics {
 
     /// Sets the gauges. Returns false if this node does not lead.
     pub async fn refresh(&self, handle: &Handle, leader: &LeaderClient) -> bool {
-        if !leads(handle) {
+        if !is_leader(handle) {
             return false;
         }
-        let Some((memory, now)) = leader.heard().await else { return false };
+        let Some((memory, now)) = leader.memory().await else { return false };
 
         let state = handle.view().state;
         let snapshot = state.clone();
@@ -187,7 +187,7 @@ impl LeaderMetrics {
             }
 
             let state = handle.view().state;
-            if leads(&handle) {
+            if is_leader(&handle) {
                 self.count(&state, after, &mut released);
             } else {
                 released.clear();
@@ -205,7 +205,7 @@ impl LeaderMetrics {
             }
         };
 
-        for Occurred { at, event, .. } in events {
+        for EventRecord { at, event, .. } in events {
             match event {
                 Event::JobReleased { job, .. } if released.len() < MAX_TRACKED_RELEASES => {
                     released.insert(job, at);
@@ -269,26 +269,26 @@ fn name(state: JobState) -> &'static str {
     }
 }
 
-fn reason(end: End) -> &'static str {
+fn reason(end: EndReason) -> &'static str {
     match end {
-        End::Exited(_) => "exited",
-        End::Signaled(_) => "signaled",
-        End::OutOfMemory => "out_of_memory",
-        End::WorkerLost => "worker_lost",
-        End::NotProvisioned => "not_provisioned",
-        End::Cancelled => "cancelled",
-        End::Timeout => "timeout",
-        End::CouldNotStart(_) => "could_not_start",
-        End::OutputsMissing => "outputs_missing",
-        End::SecretUnavailable => "secret_unavailable",
-        End::TakenBack(_) => "taken_back",
-        End::Skipped(_) => "skipped",
+        EndReason::Exited(_) => "exited",
+        EndReason::Signaled(_) => "signaled",
+        EndReason::OutOfMemory => "out_of_memory",
+        EndReason::WorkerLost => "worker_lost",
+        EndReason::NotProvisioned => "not_provisioned",
+        EndReason::Cancelled => "cancelled",
+        EndReason::Timeout => "timeout",
+        EndReason::CouldNotStart(_) => "could_not_start",
+        EndReason::OutputsMissing => "outputs_missing",
+        EndReason::SecretUnavailable => "secret_unavailable",
+        EndReason::Evicted(_) => "taken_back",
+        EndReason::Skipped(_) => "skipped",
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use hodei_state::job::{StartFailure, TakenBack};
+    use hodei_state::job::{Eviction, StartFailure};
 
     use super::*;
 
@@ -297,16 +297,16 @@ mod tests {
         let mut registry = Registry::default();
         let metrics = LeaderMetrics::new(&mut Registry::default(), &mut registry);
         for (state, end) in [
-            (JobState::Succeeded, End::Exited(0)),
-            (JobState::Failed, End::Exited(1)),
-            (JobState::Failed, End::Signaled(9)),
-            (JobState::Failed, End::OutOfMemory),
-            (JobState::Failed, End::WorkerLost),
-            (JobState::Failed, End::NotProvisioned),
-            (JobState::Failed, End::CouldNotStart(StartFailure::NotFound)),
-            (JobState::Failed, End::TakenBack(TakenBack::Drained)),
-            (JobState::Cancelled, End::Cancelled),
-            (JobState::Timeout, End::Timeout),
+            (JobState::Succeeded, EndReason::Exited(0)),
+            (JobState::Failed, EndReason::Exited(1)),
+            (JobState::Failed, EndReason::Signaled(9)),
+            (JobState::Failed, EndReason::OutOfMemory),
+            (JobState::Failed, EndReason::WorkerLost),
+            (JobState::Failed, EndReason::NotProvisioned),
+            (JobState::Failed, EndReason::CouldNotStart(StartFailure::NotFound)),
+            (JobState::Failed, EndReason::Evicted(Eviction::Drained)),
+            (JobState::Cancelled, EndReason::Cancelled),
+            (JobState::Timeout, EndReason::Timeout),
         ] {
             let labels = [("state", name(state)), ("reason", reason(end))];
             assert_eq!(metrics.jobs_ended.get(&labels).map(|ended| ended.get()), Some(0), "{labels:?}");

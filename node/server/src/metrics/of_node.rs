@@ -17,17 +17,15 @@ use prometheus_client::{
     registry::Registry,
 };
 
-use super::{Registration, of_leader::leads, table};
-use crate::{
-    doctor::Doctor, instruments::instruments, members::peers::warnings::Warnings, pki::authorities::Authorities,
-};
+use super::{Registration, of_leader::is_leader, table};
+use crate::{doctor::Doctor, instruments::instruments, members::peers::warnings::Warnings, pki::ca_tracker::CaTracker};
 
 pub struct Sources {
     pub handle: Handle,
     /// Provides the expiry date of the node's certificate.
     pub warnings: Arc<Warnings>,
     pub dir: PathBuf,
-    pub authorities: Authorities,
+    pub cas: CaTracker,
     pub doctor: Arc<Doctor>,
 }
 
@@ -67,7 +65,7 @@ impl NodeGauges {
 
         let shared = instruments();
         let logs = hodei_logs::instruments::instruments();
-        let mut registration = Registration { registry, table: table::OF_NODE };
+        let mut registration = Registration { registry, table: table::NODE_METRICS };
         registration.add("raft_leader", this.leader.clone());
         registration.add("raft_applied_index", this.applied.clone());
         registration.add("disk_free_bytes", this.disk_free.clone());
@@ -76,8 +74,8 @@ impl NodeGauges {
         registration.add("logs_to_copy", this.logs_to_copy.clone());
         registration.add("log_copy_lag_bytes", logs.log_copy_lag.clone());
         registration.add("bundle_bytes", logs.bundle_bytes.clone());
-        registration.add("commit_seconds", hodei_raft::measured::commits().clone());
-        registration.add("fsync_seconds", hodei_raft::measured::fsyncs().clone());
+        registration.add("commit_seconds", hodei_raft::metrics::commit_latency().clone());
+        registration.add("fsync_seconds", hodei_raft::metrics::fsync_latency().clone());
         registration.add("request_seconds", shared.requests.family.clone());
         registration.add("requests", shared.requests.answered.clone());
         registration.add("log_lines", logs.log_lines.clone());
@@ -106,7 +104,7 @@ impl NodeGauges {
     }
 
     pub async fn refresh(&self, sources: &Sources) {
-        self.leader.set(leads(&sources.handle).into());
+        self.leader.set(is_leader(&sources.handle).into());
         self.applied.set(sources.handle.view().position.index);
 
         let dir = sources.dir.clone();
@@ -123,8 +121,8 @@ impl NodeGauges {
         self.count(&sources.doctor.findings());
 
         let now = clock::unix_seconds();
-        let own = sources.warnings.own_ends();
-        for (kind, expires_at) in [("node", own), ("authority", Some(sources.authorities.current().not_after()))] {
+        let own = sources.warnings.certificate_expiry();
+        for (kind, expires_at) in [("node", own), ("authority", Some(sources.cas.current().not_after()))] {
             if let Some(expires_at) = expires_at {
                 self.expiry.get_or_create(&[("kind", kind)]).set(expires_at.saturating_sub(now));
             }
@@ -137,7 +135,7 @@ fn labels((code, severity): (&str, &str)) -> [(&'static str, String); 2] {
 }
 
 /// The capacity of an agent's outgoing queue. A node without agents reports an empty queue of this size.
-const AGENT_QUEUE_CAPACITY: usize = crate::gateway::session::OUT_QUEUE;
+const AGENT_QUEUE_CAPACITY: usize = crate::gateway::session::OUTBOUND_QUEUE_CAPACITY;
 
 /// The free space for unprivileged processes, and the size of the file system, in bytes.
 fn disk(dir: &Path) -> Option<(u64, u64)> {

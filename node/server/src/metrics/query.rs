@@ -17,7 +17,7 @@ use tonic::Status;
 pub use self::{combine::combine, parts::parts};
 use super::{
     history::{SAMPLE_INTERVAL, ms},
-    table::{self, Kind, Metric, OF_LEADER, OF_NODE},
+    table::{self, Kind, LEADER_METRICS, Metric, NODE_METRICS},
 };
 use crate::error;
 
@@ -53,7 +53,7 @@ impl Query {
     /// # Errors
     /// The query or the step length is invalid.
     pub fn with_steps(query: Option<MetricQuery>, step_ms: u64, now_ms: i64) -> Result<Self, Status> {
-        let query = Self::whole(query, now_ms)?;
+        let query = Self::single_step(query, now_ms)?;
         let span = query.until_ms - query.since_ms;
         let step_ms = match i64::try_from(step_ms).unwrap_or(i64::MAX) {
             0 => div_ceil(span, DEFAULT_STEPS).max(ms(SAMPLE_INTERVAL)),
@@ -74,7 +74,7 @@ impl Query {
     ///
     /// # Errors
     /// The query is invalid.
-    pub fn whole(query: Option<MetricQuery>, now_ms: i64) -> Result<Self, Status> {
+    pub fn single_step(query: Option<MetricQuery>, now_ms: i64) -> Result<Self, Status> {
         let query = query.unwrap_or_default();
         let aggregation = query.aggregation();
         let MetricQuery { metric, r#where: filters, by, since_ms, until_ms, percentile, .. } = query;
@@ -137,7 +137,7 @@ fn div_ceil(number: i64, by: i64) -> i64 {
 /// # Errors
 /// There is no such metric. The error names `field` as the invalid request field.
 pub fn find(name: &str, field: &str) -> Result<&'static Metric, Status> {
-    let names = || OF_LEADER.iter().chain(OF_NODE).map(Metric::full_name).collect::<Vec<_>>().join(", ");
+    let names = || LEADER_METRICS.iter().chain(NODE_METRICS).map(Metric::full_name).collect::<Vec<_>>().join(", ");
     table::find(name).ok_or_else(|| error::invalid(field, format!("one of {}", names())))
 }
 

@@ -37,7 +37,7 @@ const fn histogram(name: &'static str, labels: &'static [&'static str], help: &'
 
 /// The leader's metrics. Followers neither export these gauges nor increment these counters, so sums over all nodes
 /// are correct.
-pub const OF_LEADER: &[Metric] = &[
+pub const LEADER_METRICS: &[Metric] = &[
     gauge("jobs", &["state"], "Jobs that have not ended"),
     gauge("workers", &["state"], "Workers by whether they take jobs"),
     counter("jobs_ended", &["state", "reason"], "Jobs that ended while this node led"),
@@ -51,7 +51,7 @@ pub const OF_LEADER: &[Metric] = &[
 ];
 
 /// The metrics that each node has.
-pub const OF_NODE: &[Metric] = &[
+pub const NODE_METRICS: &[Metric] = &[
     gauge("raft_leader", &[], "Whether this node leads"),
     gauge("raft_applied_index", &[], "The last log entry that this node has applied"),
     gauge("disk_free_bytes", &[], "Free space of the file system with the data directory"),
@@ -85,5 +85,5 @@ impl Metric {
 
 #[must_use]
 pub fn find(full_name: &str) -> Option<&'static Metric> {
-    OF_LEADER.iter().chain(OF_NODE).find(|metric| metric.full_name() == full_name)
+    LEADER_METRICS.iter().chain(NODE_METRICS).find(|metric| metric.full_name() == full_name)
 }

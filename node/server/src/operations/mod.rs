@@ -4,7 +4,7 @@
 mod table;
 
 use hodei_state::{ids::Role, key::Scope};
-use hodei_web::{error::Failed, page};
+use hodei_web::{error::HttpError, page};
 use http::Method;
 
 use self::table::OPERATIONS;
@@ -20,7 +20,7 @@ pub struct Operation {
     /// `/package.Service/Method`. `None` if only the HTTP API has the operation.
     pub rpc: Option<&'static str>,
     pub access: Access,
-    pub shows: Shows,
+    pub disclosure: Disclosure,
     /// Whether each call is written to the audit log. True for changes that users request.
     pub is_audited: bool,
     /// Completes "role user may not …". Set for each operation that only administrators may call.
@@ -53,7 +53,7 @@ impl Operation {
 
 /// How much an operation reveals to an authorized caller under private rights. `api/privacy.rs` applies this.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Shows {
+pub enum Disclosure {
     /// Every authorized caller sees the same.
     Public,
     /// Every object, but the content only of those that the caller may read.
@@ -92,7 +92,7 @@ pub struct Route {
 /// Marks a streaming response that shutdown must not cut off. The stream answers the requests that it has accepted,
 /// and then ends by itself.
 #[derive(Clone, Copy, Debug)]
-pub struct EndsByItself;
+pub struct DrainsOnShutdown;
 
 pub fn rpcs() -> impl Iterator<Item = (&'static str, &'static Operation)> {
     OPERATIONS.iter().filter_map(|operation| Some((operation.rpc?, operation)))
@@ -118,9 +118,9 @@ pub fn find_rpc(path: &str) -> Option<&'static Operation> {
 ///
 /// # Errors
 /// There is no such path, or not with this method.
-pub fn find_route(method: &Method, path: &str) -> Result<Option<(&'static Route, &'static Operation)>, Failed> {
+pub fn find_route(method: &Method, path: &str) -> Result<Option<(&'static Route, &'static Operation)>, HttpError> {
     let method = if method == Method::HEAD { "GET" } else { method.as_str() };
-    if (page::has(path) || path.starts_with(AGENTS)) && method == "GET" {
+    if (page::has_file(path) || path.starts_with(AGENTS)) && method == "GET" {
         return Ok(None);
     }
 
@@ -138,7 +138,7 @@ pub fn find_route(method: &Method, path: &str) -> Result<Option<(&'static Route,
         return Err(error::not_found("unknown_path", format!("there is no {path}")).into());
     }
     let allowed = |method: &&str| candidates.iter().any(|(route, _)| route.method == *method);
-    Err(Failed::other_method(["GET", "POST", "PUT", "PATCH", "DELETE"].into_iter().filter(allowed).collect()))
+    Err(HttpError::method_not_allowed(["GET", "POST", "PUT", "PATCH", "DELETE"].into_iter().filter(allowed).collect()))
 }
 
 /// The RPC or the route that a path belongs to, as a label for metrics and spans.

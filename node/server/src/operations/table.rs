@@ -5,8 +5,8 @@ use hodei_state::ids::Role;
 
 use super::{
     Access::{self, AnyNode, Anyone, Members, Peers, Roles},
+    Disclosure::{self, Content, Public, Summary},
     Operation, Route,
-    Shows::{self, Content, Public, Summary},
 };
 
 const ALL: Access = Roles(&[Role::Node, Role::Agent, Role::User, Role::Admin]);
@@ -191,8 +191,8 @@ pub const OPERATIONS: &[Operation] = &[
         .at(&[route("POST", "/jobs/check"), route("POST", "/pipelines/check"), short("GET", "/metrics"), route("GET", "/openapi.json")]),
 ];
 
-const fn read(rpc: &'static str, access: Access, shows: Shows) -> Operation {
-    Operation { rpc: Some(rpc), access, shows, is_audited: false, action: None, routes: &[] }
+const fn read(rpc: &'static str, access: Access, shows: Disclosure) -> Operation {
+    Operation { rpc: Some(rpc), access, disclosure: shows, is_audited: false, action: None, routes: &[] }
 }
 
 /// A change that a user asks for.

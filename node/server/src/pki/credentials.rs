@@ -5,12 +5,12 @@ use std::sync::Arc;
 use hodei_api_types::clock;
 use hodei_client::pki::{
     PkiError,
-    ca::Authority,
+    ca::SigningCa,
     host::Host,
-    subject::{Certified, Subject},
+    subject::{CertifiedIdentity, Subject},
 };
 use hodei_client::{failure::Failure, net::tls};
-use hodei_common::{base32, certificate::Dates, durable, request};
+use hodei_common::{base32, certificate::Validity, durable, request};
 use hodei_state::ids::{Caller, ClusterId, NodeId};
 use rcgen::KeyPair;
 use rustls::{ClientConfig, ServerConfig};
@@ -29,11 +29,11 @@ pub const SECRETS_KEY: &str = "pki/secrets.key";
 
 #[derive(Clone)]
 pub struct Credentials {
-    pub authority: Arc<Authority>,
+    pub ca: Arc<SigningCa>,
     pub key_ring: Arc<KeyRing>,
     /// SHA-256 of the node's public key.
-    pub key: [u8; 32],
-    certified: Certified,
+    pub key_hash: [u8; 32],
+    certified: CertifiedIdentity,
     /// The host at which clients reach this node. The certificate has it as an additional name.
     host: Option<Host>,
     chain: String,
@@ -56,16 +56,16 @@ impl Credentials {
         let key_pem = read("pki/node.key")?;
 
         let damaged = |error: PkiError| Failure::other(format!("{}: {error}", dir.join("pki").display()));
-        let ca = Authority::load(&ca_pem, &ca_key).map_err(damaged)?;
+        let ca = SigningCa::load(&ca_pem, &ca_key).map_err(damaged)?;
         let key_pair = KeyPair::from_pem(&key_pem).map_err(|error| damaged(error.into()))?;
         let key = request::key_hash(&key_pair);
 
         // The certificate must be for this node and its key.
-        let subject = node(identity.cluster_id, identity.node_id);
+        let subject = node_subject(identity.cluster_id, identity.node_id);
         let mut issuers = tls::certificates("node.pem", chain.as_bytes())
             .map_err(|error| damaged(tls::TlsError::from(error).into()))?;
         let leaf = issuers.remove(0);
-        let certified = Certified::read(&leaf).map_err(|error| damaged(error.into()))?;
+        let certified = CertifiedIdentity::read(&leaf).map_err(|error| damaged(error.into()))?;
         if certified.subject != subject || certified.key != key {
             return Err(Failure::bad_input(format!(
                 "{} does not belong to {subject}: its certificate was issued to {}",
@@ -81,25 +81,25 @@ impl Credentials {
         let lineage = ca.lineage();
         let has_outdated_chain = lineage.chain().count() > 1 && !lineage.chain().eq(&issuers);
 
-        let loaded = Self { authority: Arc::new(ca), key_ring, key, certified, host, chain, key_pem };
+        let loaded = Self { ca: Arc::new(ca), key_ring, key_hash: key, certified, host, chain, key_pem };
         if has_new_host || has_outdated_chain || loaded.is_due() { loaded.renewed(dir) } else { Ok(loaded) }
     }
 
     /// These credentials with the host of `advertise`, for the next renewal. `None` if the host is unchanged.
     #[must_use]
-    pub fn reached_at(&self, advertise: &str) -> Option<Self> {
+    pub fn with_new_host(&self, advertise: &str) -> Option<Self> {
         let host = Host::of(advertise);
         (host != self.host).then(|| Self { host, ..self.clone() })
     }
 
     #[must_use]
-    pub fn dates(&self) -> Dates {
+    pub fn dates(&self) -> Validity {
         self.certified.dates
     }
 
     #[must_use]
     pub fn is_due(&self) -> bool {
-        self.certified.dates.is_due(clock::unix_seconds())
+        self.certified.dates.needs_renewal(clock::unix_seconds())
     }
 
     /// Issues a new certificate, writes it to disk, and returns the credentials with it. Blocking.
@@ -109,11 +109,11 @@ impl Credentials {
     pub fn renewed(&self, dir: &DataDir) -> Result<Self, Failure> {
         let failed = |error: PkiError| Failure::other(format!("{}: {error}", dir.join("pki").display()));
         let key_pair = KeyPair::from_pem(&self.key_pem).map_err(|error| failed(error.into()))?;
-        let chain = self.authority.issue_node(self.certified.subject, &key_pair, self.host.as_ref()).map_err(failed)?;
+        let chain = self.ca.issue_node(self.certified.subject, &key_pair, self.host.as_ref()).map_err(failed)?;
         let leaf = tls::certificates("node.pem", chain.as_bytes())
             .map_err(|error| failed(tls::TlsError::from(error).into()))?
             .remove(0);
-        let certified = Certified::read(&leaf).map_err(|error| failed(error.into()))?;
+        let certified = CertifiedIdentity::read(&leaf).map_err(|error| failed(error.into()))?;
 
         dir.write("pki/node.pem", chain.as_bytes(), durable::PUBLIC)?;
         Ok(Self { certified, chain, ..self.clone() })
@@ -123,9 +123,9 @@ impl Credentials {
     ///
     /// # Errors
     /// The certificate cannot be issued, or a file cannot be written.
-    pub fn under(&self, ca: Arc<Authority>, dir: &DataDir) -> Result<Self, Failure> {
-        write_authority(dir, &ca)?;
-        Self { authority: ca, ..self.clone() }.renewed(dir)
+    pub fn renewed_with_ca(&self, ca: Arc<SigningCa>, dir: &DataDir) -> Result<Self, Failure> {
+        write_ca(dir, &ca)?;
+        Self { ca, ..self.clone() }.renewed(dir)
     }
 
     /// The TLS configuration with which this node serves.
@@ -134,12 +134,12 @@ impl Credentials {
     /// The files do not belong together.
     pub fn server_config(&self) -> Result<ServerConfig, PkiError> {
         let config = || -> Result<_, tls::TlsError> {
-            let roots = tls::roots(self.authority.lineage().accepted())?;
+            let roots = tls::roots(self.ca.lineage().accepted())?;
             let mut chain = tls::certificates("node.pem", self.chain.as_bytes())?;
-            if !chain.contains(self.authority.der()) {
+            if !chain.contains(self.ca.der()) {
                 // A client that has only a token looks for the CA's certificate in the chain. An externally issued node
                 // certificate may come without it.
-                chain.push(self.authority.der().clone());
+                chain.push(self.ca.der().clone());
             }
             Ok(verify::server_config(roots, chain, tls::private_key(self.key_pem.as_bytes())?)?)
         };
@@ -152,7 +152,7 @@ impl Credentials {
     /// The files do not belong together.
     pub fn client_config(&self) -> Result<ClientConfig, PkiError> {
         let identity = Some((self.chain.as_bytes(), self.key_pem.as_bytes()));
-        Ok(tls::client_config(self.authority.bundle_pem().as_bytes(), identity)?)
+        Ok(tls::client_config(self.ca.bundle_pem().as_bytes(), identity)?)
     }
 
     /// The TLS configuration with which this node dials its peers, once it knows their keys from the state.
@@ -161,7 +161,7 @@ impl Credentials {
     /// The files do not belong together.
     pub fn member_config(&self, keys: MemberKeys) -> Result<ClientConfig, PkiError> {
         let mut config = self.client_config()?;
-        config.dangerous().set_certificate_verifier(Arc::new(MemberVerifier::new(self.authority.clone(), keys)?));
+        config.dangerous().set_certificate_verifier(Arc::new(MemberVerifier::new(self.ca.clone(), keys)?));
         Ok(config)
     }
 }
@@ -171,7 +171,7 @@ impl Credentials {
 ///
 /// # Errors
 /// The directory is not writable.
-pub fn write_authority(dir: &DataDir, ca: &Authority) -> Result<(), Failure> {
+pub fn write_ca(dir: &DataDir, ca: &SigningCa) -> Result<(), Failure> {
     dir.write("pki/ca.key", ca.key_pem().as_bytes(), durable::SECRET)?;
     dir.write("pki/ca.pem", ca.bundle_pem().as_bytes(), durable::PUBLIC)
 }
@@ -192,6 +192,6 @@ fn key_ring(dir: &DataDir, identity: &Identity) -> Result<KeyRing, Failure> {
 
 /// The certificate subject of a node.
 #[must_use]
-pub fn node(cluster: ClusterId, id: NodeId) -> Subject {
+pub fn node_subject(cluster: ClusterId, id: NodeId) -> Subject {
     Subject { cluster, caller: Caller::Node(id) }
 }

@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
-use hodei_client::{net::tls, pki::ca::Authority};
+use hodei_client::{net::tls, pki::ca::SigningCa};
 use hodei_common::{certificate::Certificate, verify::NodeVerifier};
 use hodei_state::{State, ids::NodeId};
 use rustls::{
@@ -34,12 +34,12 @@ impl MemberKeys {
 
 pub(super) struct MemberVerifier {
     any_ca: Arc<NodeVerifier>,
-    ca: Arc<Authority>,
+    ca: Arc<SigningCa>,
     keys: MemberKeys,
 }
 
 impl MemberVerifier {
-    pub(super) fn new(ca: Arc<Authority>, keys: MemberKeys) -> Result<Self, tls::TlsError> {
+    pub(super) fn new(ca: Arc<SigningCa>, keys: MemberKeys) -> Result<Self, tls::TlsError> {
         Ok(Self { any_ca: NodeVerifier::trusting(ca.lineage().accepted())?, ca, keys })
     }
 }
@@ -60,7 +60,7 @@ impl ServerCertVerifier for MemberVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let verified = self.any_ca.verify_server_cert(node, intermediates, name, ocsp, now)?;
-        let is_known = Certificate::read(node).is_ok_and(|certificate| self.keys.has(&name.to_str(), certificate.key));
+        let is_known = Certificate::parse(node).is_ok_and(|certificate| self.keys.has(&name.to_str(), certificate.key));
         if is_known || self.ca.vouches_for(node, intermediates) {
             Ok(verified)
         } else {

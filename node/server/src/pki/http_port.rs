@@ -10,10 +10,10 @@ use hodei_api_types::clock;
 use hodei_client::{
     bounded,
     pki::{
-        ca::{self, Authority},
+        ca::{self, SigningCa},
         host::Host,
         lineage::has_signed,
-        subject::{Certified, Subject},
+        subject::{CertifiedIdentity, Subject},
     },
 };
 use hodei_client::{
@@ -40,7 +40,7 @@ const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Clone)]
 pub struct HttpPort {
     dir: Arc<DataDir>,
-    ca: Arc<Authority>,
+    ca: Arc<SigningCa>,
     subject: Subject,
     web: Web,
     names: Vec<Host>,
@@ -56,7 +56,7 @@ struct PemPair {
 impl HttpPort {
     /// The port of the node `subject`. The certificate names the host of `advertise` and those that `web` names.
     #[must_use]
-    pub fn new(dir: Arc<DataDir>, ca: Arc<Authority>, subject: Subject, advertise: &str, web: &Web) -> Self {
+    pub fn new(dir: Arc<DataDir>, ca: Arc<SigningCa>, subject: Subject, advertise: &str, web: &Web) -> Self {
         let extra_names = web.http_names.iter().filter_map(|name| Host::named(name));
         let mut names: Vec<_> = Host::of(advertise).into_iter().chain(extra_names).collect();
         names.dedup();
@@ -76,7 +76,7 @@ impl HttpPort {
     pub async fn run(
         mut self,
         config: watch::Sender<Arc<ServerConfig>>,
-        mut ca: watch::Receiver<Arc<Authority>>,
+        mut ca: watch::Receiver<Arc<SigningCa>>,
         announcer: Arc<Announcer>,
         stop: CancellationToken,
     ) {
@@ -94,7 +94,7 @@ impl HttpPort {
             }
 
             self.ca = ca.borrow().clone();
-            self.names.extend(Host::of(&announcer.said().address).filter(|host| !self.names.contains(host)));
+            self.names.extend(Host::of(&announcer.announcement().address).filter(|host| !self.names.contains(host)));
 
             let port = self.clone();
             let before = served.clone();
@@ -147,7 +147,7 @@ impl HttpPort {
         let Ok(chain) = tls::certificates(FILE, pem.as_bytes()) else { return false };
         let Ok((_, leaf)) = x509_parser::parse_x509_certificate(&chain[0]) else { return false };
         let is_fresh = leaf.validity().not_after.timestamp() - clock::unix_seconds() > RENEWAL_MARGIN_SECS;
-        let is_own = Certified::read(&chain[0]).is_ok_and(|certified| certified.subject == self.subject);
+        let is_own = CertifiedIdentity::read(&chain[0]).is_ok_and(|certified| certified.subject == self.subject);
 
         is_fresh
             && is_own
@@ -159,7 +159,7 @@ impl HttpPort {
     fn issue(&self) -> Result<String, Failure> {
         let failed =
             |error: hodei_client::pki::PkiError| Failure::other(format!("{}: {error}", self.dir.join(FILE).display()));
-        let is_forbidden = |host: &&Host| self.ca.try_out(self.subject.cluster, Some(*host)).is_err();
+        let is_forbidden = |host: &&Host| self.ca.verify_trial_certificate(self.subject.cluster, Some(*host)).is_err();
         for host in self.names.iter().filter(is_forbidden) {
             tracing::warn!(
                 ?host,
@@ -207,7 +207,7 @@ mod tests {
         hodei_client::install_crypto();
         let root = tempfile::tempdir().unwrap();
         let dir = Arc::new(DataDir::open(root.path()).unwrap());
-        let ca = Arc::new(Authority::create(ClusterId(1)).unwrap());
+        let ca = Arc::new(SigningCa::create(ClusterId(1)).unwrap());
         let port = |names: &[&str]| {
             let web = Web { http_names: names.iter().map(|name| (*name).to_owned()).collect(), ..Web::default() };
             HttpPort::new(dir.clone(), ca.clone(), NODE, "node-1.example.com:50051", &web)
@@ -231,7 +231,7 @@ mod tests {
         hodei_client::install_crypto();
         let root = tempfile::tempdir().unwrap();
         let dir = Arc::new(DataDir::open(&root.path().join("node")).unwrap());
-        let ca = Arc::new(Authority::create(ClusterId(1)).unwrap());
+        let ca = Arc::new(SigningCa::create(ClusterId(1)).unwrap());
         let [cert, key] = ["cert.pem", "key.pem"].map(|name| root.path().join(name));
         let web = Web { http_cert: Some(cert.clone()), http_key: Some(key.clone()), ..Web::default() };
         let port = HttpPort::new(dir.clone(), ca.clone(), NODE, "a:1", &web);

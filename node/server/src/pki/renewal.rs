@@ -12,7 +12,7 @@
 use std::{sync::Arc, time::Duration};
 
 use hodei_client::failure::Failure;
-use hodei_client::pki::{PkiError, person::Person, person_files};
+use hodei_client::pki::{PkiError, user::UserIdentity, user_files};
 use hodei_common::blocking::spawn_blocking;
 use hodei_raft::{Handle, Topic};
 use rustls::{ClientConfig, ServerConfig};
@@ -22,7 +22,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{authorities::Authorities, credentials::Credentials, dialing::MemberKeys};
+use super::{ca_tracker::CaTracker, credentials::Credentials, dialing::MemberKeys};
 use crate::{
     data_dir::DataDir,
     members::{peers::warnings::Warnings, upgrade::Announcer},
@@ -34,7 +34,7 @@ const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 pub struct Renewal {
     pub dir: Arc<DataDir>,
     pub credentials: Credentials,
-    pub authorities: Authorities,
+    pub ca_tracker: CaTracker,
     /// The TLS configuration with which the node serves.
     pub server: watch::Sender<Arc<ServerConfig>>,
     /// The TLS configuration with which the node dials its peers.
@@ -44,7 +44,7 @@ pub struct Renewal {
     /// Has the members' keys, and tells whether the first administrator is revoked.
     pub handle: Handle,
     /// Knows where others reach this node.
-    pub own: Arc<Announcer>,
+    pub announcer: Arc<Announcer>,
 }
 
 impl Renewal {
@@ -52,7 +52,7 @@ impl Renewal {
     pub async fn run(mut self, stop: CancellationToken) {
         let mut ticks = interval(RENEWAL_CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        self.warnings.renewed(self.credentials.dates());
+        self.warnings.set_certificate_dates(self.credentials.dates());
         let mut node_log = RenewalLog::default();
         let mut admin_log = RenewalLog::default();
         let mut members = self.handle.subscribe(Topic::Members);
@@ -78,20 +78,21 @@ impl Renewal {
 
     /// Renews the node's certificate if it is due, or if the host or the CAs have changed. Returns whether it did.
     async fn renew(&mut self) -> Result<bool, Failure> {
-        let ca = self.authorities.follow()?;
-        let has_ca_changed = !Arc::ptr_eq(&ca, &self.credentials.authority);
-        let moved = self.credentials.reached_at(&self.own.said().address);
+        let ca = self.ca_tracker.refresh()?;
+        let has_ca_changed = !Arc::ptr_eq(&ca, &self.credentials.ca);
+        let moved = self.credentials.with_new_host(&self.announcer.announcement().address);
         if !self.credentials.is_due() && moved.is_none() && !has_ca_changed {
             return Ok(false);
         }
 
         let dir = self.dir.clone();
         let credentials = moved.unwrap_or_else(|| self.credentials.clone());
-        let renew = move || if has_ca_changed { credentials.under(ca, &dir) } else { credentials.renewed(&dir) };
+        let renew =
+            move || if has_ca_changed { credentials.renewed_with_ca(ca, &dir) } else { credentials.renewed(&dir) };
         let renewed = spawn_blocking(renew).await.map_err(|error| Failure::other(error.to_string()))??;
 
         self.server.send_replace(Arc::new(renewed.server_config().map_err(|error| unusable(&error))?));
-        self.warnings.renewed(renewed.dates());
+        self.warnings.set_certificate_dates(renewed.dates());
         self.credentials = renewed;
         Ok(true)
     }
@@ -110,16 +111,16 @@ impl Renewal {
     /// Renews the certificate in `admin/` if it is due, or if the CAs have changed. Returns whether it did.
     async fn renew_administrator(&self) -> Result<bool, Failure> {
         let dir = self.dir.join("admin");
-        let ca = self.credentials.authority.clone();
+        let ca = self.credentials.ca.clone();
         let handle = self.handle.clone();
         let renew = move || {
             if !dir.join("cert.pem").exists() {
                 return Ok(false);
             }
 
-            let mut admin = Person::read(&dir)?;
+            let mut admin = UserIdentity::read(&dir)?;
             let subject = admin.subject()?;
-            let is_due = admin.is_due() || person_files::read_files(&dir)?.ca != ca.bundle_pem().as_bytes();
+            let is_due = admin.is_renewal_due() || user_files::read_files(&dir)?.ca != ca.bundle_pem().as_bytes();
             // An unknown user counts as revoked, so the renewal is put off until this node has caught up.
             if !is_due || handle.inspect(|state| state.is_revoked(subject.caller)) {
                 return Ok(false);

@@ -16,7 +16,7 @@ pub struct Request {
     /// The sender's public key. Nothing else is taken from the request.
     pub public_key: PublicKey,
     /// SHA-256 of its SubjectPublicKeyInfo.
-    pub key: [u8; 32],
+    pub key_hash: [u8; 32],
 }
 
 impl Request {
@@ -38,7 +38,7 @@ impl Request {
         }
 
         let key = sha256(&public_key.subject_public_key_info());
-        Ok(Self { public_key, key })
+        Ok(Self { public_key, key_hash: key })
     }
 }
 
@@ -53,7 +53,7 @@ mod tests {
     fn a_request_proves_its_key() {
         let key = KeyPair::generate().unwrap();
         let mut der = create(&key).unwrap();
-        assert_eq!(Request::verify(&der).unwrap().key, key_hash(&key));
+        assert_eq!(Request::verify(&der).unwrap().key_hash, key_hash(&key));
         let last = der.len() - 1;
         der[last] ^= 1;
         assert!(Request::verify(&der).is_err());

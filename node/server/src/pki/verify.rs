@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use hodei_common::{
     certificate::Certificate,
-    verify::{crypto_provider, of_issuer},
+    verify::{crypto_provider, map_issuer_error},
 };
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, ServerConfig, SignatureScheme,
@@ -57,10 +57,10 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let dates = Certificate::read(leaf).map_err(|_| CertificateError::ApplicationVerificationFailure)?.dates;
-        let verified = self.0.verify_client_cert(leaf, intermediates, dates.within()).map_err(of_issuer)?;
+        let dates = Certificate::parse(leaf).map_err(|_| CertificateError::ApplicationVerificationFailure)?.validity;
+        let verified = self.0.verify_client_cert(leaf, intermediates, dates.valid_time()).map_err(map_issuer_error)?;
         if dates.has_expired(i64::try_from(now.as_secs()).unwrap_or(i64::MAX)) {
-            return Err(CertificateError::ExpiredContext { time: now, not_after: dates.within() }.into());
+            return Err(CertificateError::ExpiredContext { time: now, not_after: dates.valid_time() }.into());
         }
         Ok(verified)
     }

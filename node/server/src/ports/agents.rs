@@ -14,7 +14,7 @@ use axum::{
 use hodei_common::token::Token;
 use hodei_raft::Handle;
 use hodei_state::ids::TokenId;
-use hodei_web::error::Failed;
+use hodei_web::error::HttpError;
 use http::header::{AUTHORIZATION, CONTENT_DISPOSITION, CONTENT_LENGTH};
 use tokio_util::io::ReaderStream;
 
@@ -31,7 +31,7 @@ async fn download(
     State((handle, agents)): State<(Handle, Agents)>,
     Path((architecture, sha256)): Path<(String, String)>,
     request: Request,
-) -> Result<Response, Failed> {
+) -> Result<Response, HttpError> {
     let (request, _) = request.into_parts();
     let bearer = request.headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
     let token = bearer.and_then(|token| token.parse::<Token>().ok());
@@ -61,7 +61,9 @@ async fn download(
 /// Whether the token belongs to a worker that is being provisioned.
 fn is_awaited(state: &hodei_state::State, token: &Token) -> bool {
     let hash = token.secret_hash();
-    let mut tokens =
-        state.made_workers().filter(|worker| worker.is_coming()).filter_map(|worker| state.token(TokenId(worker.id.0)));
-    tokens.any(|token| token.secret == hash && token.revoked_at.is_none())
+    let mut tokens = state
+        .provisioned_workers()
+        .filter(|worker| worker.is_starting())
+        .filter_map(|worker| state.token(TokenId(worker.id.0)));
+    tokens.any(|token| token.secret_hash == hash && token.revoked_at.is_none())
 }

@@ -39,7 +39,7 @@ pub struct Visitors(Arc<Mutex<Vec<Weak<Visit>>>>);
 impl Visitors {
     /// Admits a new connection. At the limit, this evicts the oldest idle visitor, or the oldest one if none is idle.
     #[must_use]
-    pub fn enter(&self) -> ConnectionActivity {
+    pub fn admit(&self) -> ConnectionActivity {
         let activity = ConnectionActivity::default();
         let mut visits = self.0.lock();
         visits.retain(|visit| visit.upgrade().is_some_and(|visit| !visit.state.lock().has_key));
@@ -315,11 +315,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn visitors_keep_nobody_out() {
         let visitors = Visitors::default();
-        let busy = visitors.enter();
+        let busy = visitors.admit();
         let request = busy.begin();
-        let keyed = visitors.enter();
+        let keyed = visitors.admit();
         keyed.mark_authenticated();
-        let idle: Vec<_> = (0..MAX_VISITORS).map(|_| visitors.enter()).collect();
+        let idle: Vec<_> = (0..MAX_VISITORS).map(|_| visitors.admit()).collect();
         assert_eq!(lives(connect(Some(&idle[0]))).await, 0, "it has been idle for the longest time");
         assert_eq!(lives(connect(Some(&idle[1]))).await, 5);
         assert_eq!(lives(connect(Some(&keyed))).await, 3_600);

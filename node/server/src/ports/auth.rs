@@ -20,13 +20,13 @@ use std::{
 
 use axum::response::IntoResponse as _;
 use hodei_api_types::clock;
-use hodei_client::{net::SERVERS_KEY, pki::subject::Certified};
-use hodei_common::certificate::Dates;
+use hodei_client::{net::SERVERS_KEY, pki::subject::CertifiedIdentity};
+use hodei_common::certificate::Validity;
 use hodei_state::{
     ids::{Caller, ClusterId, KeyId},
     key::Scope,
 };
-use hodei_web::error::Failed;
+use hodei_web::error::HttpError;
 use http::HeaderValue;
 use tokio::time::{self, Instant};
 use tonic::{Status, body::Body};
@@ -42,10 +42,10 @@ use super::{
     origin,
 };
 use crate::{
-    api::{Rights, deadline, notes},
+    api::{AccessCheck, deadline, notes},
     audit::{Actor, Endpoint, Log},
     error,
-    operations::{self, Operation, Shows},
+    operations::{self, Disclosure, Operation},
     pki::verify::Chain,
 };
 
@@ -90,8 +90,8 @@ pub fn chain<T>(request: &tonic::Request<T>) -> Result<Chain, Status> {
 ///
 /// # Errors
 /// As [`peer`].
-pub fn rights<T>(request: &tonic::Request<T>) -> Result<Rights, Status> {
-    let rights = request.extensions().get::<Rights>();
+pub fn rights<T>(request: &tonic::Request<T>) -> Result<AccessCheck, Status> {
+    let rights = request.extensions().get::<AccessCheck>();
     rights.cloned().ok_or_else(|| error::unauthenticated("a client certificate is required"))
 }
 
@@ -99,7 +99,7 @@ pub fn rights<T>(request: &tonic::Request<T>) -> Result<Rights, Status> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallerStatus {
     /// Belongs to the cluster.
-    Good,
+    Active,
     /// This node does not know the caller, or not yet.
     Unknown,
     /// A removed node that Raft still counts as a member.
@@ -140,7 +140,7 @@ struct AuthorizedCaller {
     /// The API key, if the request showed one.
     key: Option<KeyId>,
     /// The dates of the certificate, unless the request showed an API key.
-    dates: Option<Dates>,
+    dates: Option<Validity>,
     /// What the caller may do over HTTP; `None` for nodes and agents.
     scope: Option<Scope>,
     /// Why the certificate is trusted; `None` for a request with an API key.
@@ -151,7 +151,8 @@ struct AuthorizedCaller {
 
 impl AuthorizedCaller {
     fn for_operation(self, registry: &impl Registry, operation: &Operation) -> Self {
-        let is_filtered = operation.shows == Shows::Content && self.scope.is_some_and(|scope| scope < Scope::Admin);
+        let is_filtered =
+            operation.disclosure == Disclosure::Content && self.scope.is_some_and(|scope| scope < Scope::Admin);
         Self { view_losses: is_filtered.then(|| registry.view_losses(self.peer.caller)), ..self }
     }
 }
@@ -283,7 +284,7 @@ where
         Err(failed) => audit_refusal(&rules.log, &request, failed.into_response().map(Body::new)),
     };
     if let Some(origin) = origin {
-        cors::show(response.headers_mut(), origin);
+        cors::allow_origin(response.headers_mut(), origin);
     }
     Ok(response)
 }
@@ -332,7 +333,7 @@ where
     let is_rpc = operations::is_rpc(request.uri().path());
     if is_rpc {
         let registry = registry.clone();
-        request.extensions_mut().insert(Rights::new(move || check_still_allowed(&*registry, allowed)));
+        request.extensions_mut().insert(AccessCheck::new(move || check_still_allowed(&*registry, allowed)));
     }
 
     let mut response = notes::attach(call_audited(&log, inner, request)).await?;
@@ -346,7 +347,7 @@ where
         }
     }
 
-    Ok(drain::when(wait_for_revocation(registry, allowed), response))
+    Ok(drain::end_when(wait_for_revocation(registry, allowed), response))
 }
 
 /// Calls the inner service. The audit log records all refusals, and all changes but those by nodes and agents.
@@ -362,14 +363,14 @@ where
     let actor = actor(&request);
     let is_internal = request.extensions().get::<Peer>().is_some_and(|peer| peer.caller.user().is_none());
     if is_change && !is_internal {
-        log.follow(actor, endpoint, inner.call(request)).await
+        log.audit(actor, endpoint, inner.call(request)).await
     } else {
-        log.follow_refusal(actor, endpoint, inner.call(request)).await
+        log.audit_if_refused(actor, endpoint, inner.call(request)).await
     }
 }
 
 fn audit_refusal(log: &Log, request: &http::Request<Body>, answer: http::Response<Body>) -> http::Response<Body> {
-    log.refuse(actor(request), request, &answer);
+    log.record_refusal(actor(request), request, &answer);
     answer
 }
 
@@ -393,7 +394,7 @@ async fn authorize_rpc<R: Registry>(
 async fn authorize_http<R: Registry>(
     registry: &R,
     request: &mut http::Request<Body>,
-) -> Result<Option<AuthorizedCaller>, Failed> {
+) -> Result<Option<AuthorizedCaller>, HttpError> {
     let Some((_, operation)) = operations::find_route(request.method(), request.uri().path())? else { return Ok(None) };
     let deadline = catch_up_deadline(request);
     let certified = certified(request);
@@ -442,7 +443,7 @@ async fn authorize_http<R: Registry>(
     Ok(Some(allowed.for_operation(registry, operation)))
 }
 
-fn certified<T>(request: &http::Request<T>) -> Option<Certified> {
+fn certified<T>(request: &http::Request<T>) -> Option<CertifiedIdentity> {
     request.extensions().get::<ConnInfo>().and_then(|info| info.certified)
 }
 
@@ -451,7 +452,7 @@ fn catch_up_deadline<T>(request: &http::Request<T>) -> Instant {
     deadline::of_headers(request.headers()).min(Instant::now() + CATCH_UP_TIMEOUT)
 }
 
-fn log_refusal(path: &str, certified: Option<Certified>, status: &Status) {
+fn log_refusal(path: &str, certified: Option<CertifiedIdentity>, status: &Status) {
     tracing::debug!(path, who = ?certified.map(|c| c.subject.to_string()), reason = status.message(), "request refused");
 }
 
@@ -493,10 +494,10 @@ fn actor<T>(request: &http::Request<T>) -> Actor {
     let extensions = request.extensions();
     let certified = certified(request).map(|certified| certified.subject.caller);
     Actor {
-        who: extensions.get::<Peer>().map(|peer| peer.caller).or(certified),
+        caller: extensions.get::<Peer>().map(|peer| peer.caller).or(certified),
         key: extensions.get::<KeyId>().copied(),
         has_unknown_key: extensions.get::<Option<TrustBasis>>() == Some(&Some(TrustBasis::CaInUse)),
-        from: extensions.get::<ConnInfo>().and_then(|info| info.from),
+        from: extensions.get::<ConnInfo>().and_then(|info| info.remote_ip),
     }
 }
 

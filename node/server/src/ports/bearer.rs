@@ -1,7 +1,7 @@
 //! Extracts the API key of a request: from `Authorization: Bearer KEY`, or from the posted form of a download, because
 //! a browser cannot add that header to a form. A key is never in a URL, so it stays out of logs and browser histories.
 
-use hodei_web::error::Failed;
+use hodei_web::error::HttpError;
 use http::{HeaderMap, Method, StatusCode, header};
 use tokio::time::{Instant, timeout_at};
 use tonic::body::Body;
@@ -15,7 +15,7 @@ const MAX_FORM_BYTES: usize = 4_096;
 ///
 /// # Errors
 /// The `Authorization` header is malformed, or the form is too long or does not arrive in time.
-pub async fn extract_key(request: &mut http::Request<Body>, deadline: Instant) -> Result<Option<String>, Failed> {
+pub async fn extract_key(request: &mut http::Request<Body>, deadline: Instant) -> Result<Option<String>, HttpError> {
     if let Some(value) = request.headers().get(header::AUTHORIZATION) {
         let key = value.to_str().ok().and_then(key_in_header);
         let key = key.ok_or_else(|| error::unauthenticated("expected `Authorization: Bearer KEY`"))?;
@@ -31,7 +31,8 @@ pub async fn extract_key(request: &mut http::Request<Body>, deadline: Instant) -
     let reading = axum::body::to_bytes(axum::body::Body::new(body), MAX_FORM_BYTES);
     let bytes =
         timeout_at(deadline, reading).await.map_err(|_| error::unavailable("the form did not arrive in time"))?;
-    let too_long = || Failed::invalid("body", "a form with the field `key`").with(StatusCode::PAYLOAD_TOO_LARGE);
+    let too_long =
+        || HttpError::invalid("body", "a form with the field `key`").with_status(StatusCode::PAYLOAD_TOO_LARGE);
     let bytes = bytes.map_err(|_| too_long())?;
     Ok(key_in_form(&bytes).map(str::to_owned))
 }

@@ -2,7 +2,7 @@
 
 use axum::{extract::FromRequestParts, http::request::Parts};
 use hodei_state::key::Scope;
-use hodei_web::error::Failed;
+use hodei_web::error::HttpError;
 
 use super::auth::Peer;
 use crate::{
@@ -11,13 +11,13 @@ use crate::{
 };
 
 impl<S: Sync> FromRequestParts<S> for Call {
-    type Rejection = Failed;
+    type Rejection = HttpError;
 
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Failed> {
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, HttpError> {
         let peer = parts.extensions.get::<Peer>();
         let peer = peer.ok_or_else(|| error::unauthenticated("a client certificate is required"))?;
         let scope = parts.extensions.get::<Scope>().copied().unwrap_or(Scope::Read);
         let limited_to = (Some(scope) < Scope::widest(peer.caller)).then_some(scope);
-        Ok(Self { caller: peer.caller, by: deadline::of_headers(&parts.headers), limited_to })
+        Ok(Self { caller: peer.caller, deadline: deadline::of_headers(&parts.headers), key_scope: limited_to })
     }
 }

@@ -12,12 +12,12 @@ use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, body::Body};
 
-use crate::{error, operations::EndsByItself};
+use crate::{error, operations::DrainsOnShutdown};
 
 /// Ends a response when `stop` is cancelled. Whatever the response has ready is sent first.
 #[must_use]
-pub fn until(stop: &CancellationToken, response: http::Response<Body>) -> http::Response<Body> {
-    if response.extensions().get::<EndsByItself>().is_some() {
+pub fn end_on_stop(stop: &CancellationToken, response: http::Response<Body>) -> http::Response<Body> {
+    if response.extensions().get::<DrainsOnShutdown>().is_some() {
         return response;
     }
 
@@ -31,7 +31,7 @@ pub fn until(stop: &CancellationToken, response: http::Response<Body>) -> http::
 
 /// Ends a response with the status that `end` returns, even if there is more to send.
 #[must_use]
-pub fn when(
+pub fn end_when(
     end: impl Future<Output = Status> + Send + 'static,
     response: http::Response<Body>,
 ) -> http::Response<Body> {
@@ -137,7 +137,7 @@ mod tests {
         let stop = CancellationToken::new();
         let (mut sender, stream) = futures::channel::mpsc::channel::<Result<bytes::Bytes, axum::BoxError>>(4);
         let body = Body::new(axum::body::Body::from_stream(stream));
-        let mut body = until(&stop, http::Response::new(body)).into_body();
+        let mut body = end_on_stop(&stop, http::Response::new(body)).into_body();
         sender.try_send(Ok("one".into())).unwrap();
         assert_eq!(frame(&mut body).await.unwrap().into_data().unwrap(), "one");
         sender.try_send(Ok("two".into())).unwrap();
@@ -154,7 +154,7 @@ mod tests {
         let response = http::Response::builder().header("content-disposition", "attachment").body(Body::new(stalled));
         let stop = CancellationToken::new();
         stop.cancel();
-        let body = axum::body::Body::new(until(&stop, response.unwrap()).into_body());
+        let body = axum::body::Body::new(end_on_stop(&stop, response.unwrap()).into_body());
         assert!(axum::body::to_bytes(body, 100).await.is_err());
     }
 
@@ -162,7 +162,7 @@ mod tests {
     async fn who_is_revoked_gets_nothing_more() {
         let endless = futures::stream::repeat_with(|| Ok::<_, axum::BoxError>(bytes::Bytes::from("more")));
         let response = http::Response::new(Body::new(axum::body::Body::from_stream(endless)));
-        let mut body = when(async { error::not_allowed("revoked") }, response).into_body();
+        let mut body = end_when(async { error::not_allowed("revoked") }, response).into_body();
         assert_eq!(frame(&mut body).await.unwrap().into_trailers().unwrap()["grpc-status"], "7");
         assert!(frame(&mut body).await.is_none());
     }

@@ -14,7 +14,7 @@ use tonic_health::pb::{
 use crate::error;
 
 /// Says why this node cannot take jobs. `None` if it can.
-pub type Unready = Arc<dyn Fn() -> Option<&'static str> + Send + Sync>;
+pub type ReadinessCheck = Arc<dyn Fn() -> Option<&'static str> + Send + Sync>;
 
 /// How often a watched status is polled. No event reports the loss of a majority.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -45,17 +45,17 @@ const ALWAYS_SERVING: [&str; 4] =
 
 /// Serves `grpc.health.v1.Health`.
 pub struct Service {
-    unready: Unready,
+    unready: ReadinessCheck,
 }
 
 impl Service {
     #[must_use]
-    pub fn new(unready: Unready) -> Self {
+    pub fn new(unready: ReadinessCheck) -> Self {
         Self { unready }
     }
 }
 
-fn status(service: &str, unready: &Unready) -> ServingStatus {
+fn status(service: &str, unready: &ReadinessCheck) -> ServingStatus {
     if ALWAYS_SERVING.contains(&service) {
         return ServingStatus::Serving;
     }

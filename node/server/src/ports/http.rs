@@ -16,7 +16,7 @@ use axum::{
     routing::get,
     serve::{IncomingStream, Listener},
 };
-use hodei_web::error::Failed;
+use hodei_web::error::HttpError;
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::mpsc,
@@ -29,7 +29,7 @@ use tower::{Service, ServiceExt as _};
 
 use super::{
     anonymous::{ConnectionActivity, Limited, Visitors},
-    health::Unready,
+    health::ReadinessCheck,
     http1::HEADER_READ_TIMEOUT,
     listener::ConnInfo,
 };
@@ -48,7 +48,7 @@ const TLS_HANDSHAKE_BYTE: u8 = 22;
 pub async fn serve<S>(
     listener: TcpListener,
     tls: mpsc::Sender<TcpStream>,
-    unready: Unready,
+    unready: ReadinessCheck,
     service: S,
     stop: CancellationToken,
 ) -> std::io::Result<()>
@@ -86,13 +86,13 @@ where
 {
     let from = client.address.ip().to_canonical();
     if !from.is_loopback() {
-        return Failed::needs_tls().into_response();
+        return HttpError::needs_tls().into_response();
     }
 
     request.extensions_mut().insert(ConnInfo {
         certified: None,
         chain: [].into(),
-        from: Some(from),
+        remote_ip: Some(from),
         activity: client.activity,
     });
     match service.oneshot(request.map(Body::new)).await {
@@ -142,7 +142,7 @@ impl Listener for PlainListener {
                     // If the handshake queue is full, the connection is dropped and the client must retry.
                     Ok(Some(Classified::Tls(stream))) => drop(self.tls.try_send(stream)),
                     Ok(Some(Classified::Plain(stream, address))) => {
-                        let activity = self.visitors.enter();
+                        let activity = self.visitors.admit();
                         let connection = Limited::with_idle_timeout(stream, activity.clone(), HEADER_READ_TIMEOUT);
                         return (connection, Client { address, activity });
                     }

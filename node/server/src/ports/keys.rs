@@ -91,7 +91,7 @@ fn wall_clock() -> Millis {
 mod tests {
     use hodei_state::{
         command::{Command, CreateKey},
-        more::More,
+        extensions::Extensions,
     };
 
     use super::*;
@@ -108,7 +108,7 @@ mod tests {
             name: "ci".to_owned(),
             scope: Scope::Read,
             ttl_ms: 60_000,
-            more: More::default(),
+            extensions: Extensions::default(),
         };
         let look = |key: &ApiKey, clock| find(&replica.state(), &key.hash(), Millis(clock));
         assert_eq!(look(&key, 0), Err(KeyRefusal::Unknown));
@@ -116,7 +116,7 @@ mod tests {
         assert_eq!(look(&key, 0), Ok(KeyIdentity { key: KeyId(1), caller: owner, scope: Scope::Read }));
         assert_eq!(look(&ApiKey::random(), 0), Err(KeyRefusal::Unknown));
         assert!(matches!(look(&key, 2_000_000), Err(KeyRefusal::Expired { .. })));
-        replica.done(owner, Command::RevokeKey { key: KeyId(1), more: More::default() });
+        replica.done(owner, Command::RevokeKey { key: KeyId(1), extensions: Extensions::default() });
         assert!(matches!(look(&key, 0), Err(KeyRefusal::Revoked { .. })));
     }
 }

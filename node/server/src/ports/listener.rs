@@ -15,7 +15,7 @@ use std::{
 };
 
 use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
-use hodei_client::pki::subject::Certified;
+use hodei_client::pki::subject::CertifiedIdentity;
 use hodei_common::{
     connection::Connection,
     net::{self, Socket},
@@ -73,7 +73,7 @@ impl Listener for TcpListener {
 
 /// Enlarges a listener's backlog, so that many agents can connect at once.
 #[must_use]
-pub fn for_crowds(listener: TcpListener) -> Box<dyn Listener> {
+pub fn with_large_backlog(listener: TcpListener) -> Box<dyn Listener> {
     // With the default backlog of 128, the kernel drops packets in a burst, and each agent loses a second or more.
     if let Err(error) = listen(&listener, Backlog::MAXCONN) {
         tracing::warn!(%error, "cannot enlarge the queue of connections");
@@ -91,10 +91,10 @@ pub struct Http2Connections {
 #[derive(Clone, Debug)]
 pub struct ConnInfo {
     /// The identity in the client's certificate, whose chain is verified. `None` if the client showed no certificate.
-    pub certified: Option<Certified>,
+    pub certified: Option<CertifiedIdentity>,
     /// Empty if the client showed no certificate.
     pub chain: Chain,
-    pub from: Option<IpAddr>,
+    pub remote_ip: Option<IpAddr>,
     /// Tracks the connection's requests, for the limits of [`super::anonymous`].
     pub activity: ConnectionActivity,
 }
@@ -131,7 +131,7 @@ pub fn incoming(
                 () = stop.cancelled() => return,
                 () = sender.closed() => return,
                 Some(listener) = extra_listeners.recv() => {
-                    tasks.spawn(acceptor.clone().run(for_crowds(listener), sender.clone()));
+                    tasks.spawn(acceptor.clone().run(with_large_backlog(listener), sender.clone()));
                 }
                 Some(tcp) = http_streams.recv() => {
                     tasks.spawn(http_acceptor.clone().adopt(tcp, sender.clone()));
@@ -246,7 +246,8 @@ impl Acceptor {
         let (_, session) = tls.get_ref();
         let alpn = session.alpn_protocol().map(<[u8]>::to_vec);
         let chain = Chain::from(session.peer_certificates().unwrap_or_default());
-        let certified = chain.first().map(|leaf| Certified::read(leaf)).transpose().map_err(io::Error::other)?;
+        let certified =
+            chain.first().map(|leaf| CertifiedIdentity::read(leaf)).transpose().map_err(io::Error::other)?;
 
         let is_agent = certified.as_ref().is_some_and(|certified| matches!(certified.subject.caller, Caller::Agent(_)));
         if is_agent && self.connections.available_permits() < self.limit / RESERVE_DIVISOR {
@@ -256,14 +257,14 @@ impl Acceptor {
             )));
         }
 
-        let activity = if certified.is_some() { ConnectionActivity::default() } else { self.visitors.enter() };
+        let activity = if certified.is_some() { ConnectionActivity::default() } else { self.visitors.admit() };
         let visitor_activity = certified.is_none().then(|| activity.clone());
-        let client = Client { info: ConnInfo { certified, chain, from, activity }, _permit: permit };
+        let client = Client { info: ConnInfo { certified, chain, remote_ip: from, activity }, _permit: permit };
         let mut connection = Connection::new(tls, client);
 
         let is_http1 = match alpn {
             Some(protocol) => protocol == HTTP1,
-            None => !connection.first().await?.starts_with(PREFACE),
+            None => !connection.peek().await?.starts_with(PREFACE),
         };
         let protocol = if is_http1 { Protocol::Http1 } else { Protocol::Http2 };
         Ok((Limited::new(connection, visitor_activity), protocol))

@@ -54,7 +54,7 @@ where
         let path = request.uri().path();
         let is_rpc = operations::is_rpc(path);
         let route = operations::label(path).unwrap_or(OTHER);
-        let from = request.extensions().get::<ConnInfo>().and_then(|info| info.from).map(tracing::field::display);
+        let from = request.extensions().get::<ConnInfo>().and_then(|info| info.remote_ip).map(tracing::field::display);
         let span = tracing::error_span!("request", id = NEXT_ID.fetch_add(1, Ordering::Relaxed), route, from);
 
         let started = Instant::now();

@@ -1,6 +1,6 @@
 //! Prevents cross-site request forgery (CSRF) with the user's client certificate.
 
-use hodei_web::error::Failed;
+use hodei_web::error::HttpError;
 use http::{HeaderMap, StatusCode, Uri, header};
 
 use crate::error;
@@ -9,7 +9,7 @@ use crate::error;
 ///
 /// # Errors
 /// The request is from another site.
-pub fn check_origin(headers: &HeaderMap, uri: &Uri) -> Result<(), Failed> {
+pub fn check_origin(headers: &HeaderMap, uri: &Uri) -> Result<(), HttpError> {
     let text = |name| headers.get(name).and_then(|value: &http::HeaderValue| value.to_str().ok());
     let host = uri.authority().map(http::uri::Authority::as_str).or_else(|| text(header::HOST));
     let is_own = |origin: &str| origin.split_once("://").map(|(_, host)| host) == host;
@@ -27,13 +27,13 @@ pub fn check_origin(headers: &HeaderMap, uri: &Uri) -> Result<(), Failed> {
 ///
 /// # Errors
 /// The request has another content type.
-pub fn check_rpc(headers: &HeaderMap) -> Result<(), Failed> {
+pub fn check_rpc(headers: &HeaderMap) -> Result<(), HttpError> {
     let kind = headers.get(header::CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
     let kind = kind.split([';', '+']).next().unwrap_or_default().trim();
     if kind.eq_ignore_ascii_case("application/grpc") {
         return Ok(());
     }
-    Err(Failed::invalid("Content-Type", "application/grpc").with(StatusCode::UNSUPPORTED_MEDIA_TYPE))
+    Err(HttpError::invalid("Content-Type", "application/grpc").with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE))
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::config::Reach;
+use crate::config::AdvertisedAddress;
 
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -78,7 +78,7 @@ pub(super) async fn for_workers(
 
     if addresses.is_empty() && machine.is_some() {
         // The nodes listen only on loopback, as with `dev`. Open the port on this machine's external address.
-        let own = Reach::Any { port: listeners.port, v6: false }.find(&[], None, None).await;
+        let own = AdvertisedAddress::Any { port: listeners.port, v6: false }.find(&[], None, None).await;
         let own = own.ok().and_then(|own| own.parse::<SocketAddr>().ok()).filter(|own| !own.ip().is_loopback());
         if let Some(own) = own {
             addresses.push(listeners.open(own.ip()).await?);

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
-use hodei_providers::{Failure, FailureKind, Kind, Kit, Owner, Provider as Engine, Secret, Settings};
+use hodei_providers::{Failure, FailureKind, Kind, Owner, Provider as Engine, ProviderContext, Secret, Settings};
 use hodei_state::{State, ids::ClusterId, provider::Provider};
 
 use crate::{
@@ -82,12 +82,12 @@ impl Engines {
             Kind::named(kind).ok_or_else(|| refused(format!("this node does not support providers of kind {kind}")))?;
         let program = std::env::current_exe()
             .map_err(|error| refused(format!("cannot locate the node's executable: {error}")))?;
-        let kit = Kit {
+        let kit = ProviderContext {
             owner: Owner { cluster: self.cluster.clone(), provider: name.to_owned() },
             agent: program.with_file_name("hodei-agent"),
             directory: self.directory.join(name),
         };
-        (kind.make)(settings, kit)
+        (kind.build)(settings, kit)
     }
 }
 

@@ -82,7 +82,7 @@ const KINDS: [(&str, &str, &[Variable]); 3] = [
 ///
 /// # Errors
 /// A variable has an invalid value, or a required one is missing.
-pub fn wanted() -> Result<Vec<InitialProvider>, Failure> {
+pub fn initial_providers() -> Result<Vec<InitialProvider>, Failure> {
     from(|name| env::var(name).ok().filter(|value| !value.is_empty()))
 }
 
@@ -119,7 +119,7 @@ fn from(variable: impl Fn(&str) -> Option<String>) -> Result<Vec<InitialProvider
             secrets.push(("kubeconfig", Secret::from(read(&path)?)));
         }
         if kind == "docker" {
-            match docker::find(&variable) {
+            match docker::discover(&variable) {
                 Ok(Some(engine)) => {
                     secrets.extend(engine.tls.into_iter().flat_map(Tls::secrets));
                     settings.insert("host", engine.host);
@@ -157,7 +157,7 @@ pub(super) async fn register(provisioner: &Provisioner, wanted: Vec<InitialProvi
         }
         tracing::info!(provider = name, "registered a provider from the environment");
 
-        let written = durable::make_directory(&provisioner.directory).and_then(|_| fs::write(&marker, ""));
+        let written = durable::create_directory(&provisioner.directory).and_then(|_| fs::write(&marker, ""));
         if let Err(error) = written {
             tracing::warn!(%error, "the next start will register the provider {name} again");
         }
@@ -199,7 +199,7 @@ impl InitialProvider {
             settings,
             node_id: if is_local { provisioner.handle.node_id() } else { 0 },
         });
-        let pool = pool::put(v1::Pool {
+        let pool = pool::put_command(v1::Pool {
             name: name.to_owned(),
             providers: vec![name.to_owned()],
             image: self.image.clone().unwrap_or_default(),

@@ -8,8 +8,8 @@ use hodei_raft::{Dialer, Handle};
 use hodei_state::{
     State,
     command::{Command, Envelope},
+    extensions::Extensions,
     ids::{Caller, ClusterId},
-    more::More,
 };
 use tokio::time::timeout;
 use tonic::Code;
@@ -51,7 +51,7 @@ impl Inspector {
         let state = self.handle.view().state;
         let node = state.provider(provider)?.node.map(|node| state.data_holder(node));
         let Some(node) = node.filter(|node| *node != self.handle.node_id()) else {
-            return self.ask(&state, provider).await;
+            return self.inspect_locally(&state, provider).await;
         };
 
         let request = GetProviderHealthRequest { name: provider.to_owned() };
@@ -68,7 +68,7 @@ impl Inspector {
     }
 
     /// Checks an engine that this node can reach.
-    pub async fn ask(&self, state: &State, provider: &str) -> Option<RegisterProviderResponse> {
+    pub async fn inspect_locally(&self, state: &State, provider: &str) -> Option<RegisterProviderResponse> {
         let mut engines =
             Engines::new(self.cluster, self.key_ring.clone(), self.sources.clone(), self.directory.clone());
         engines.read_links(state, &[state.provider(provider)?]).await;
@@ -87,8 +87,9 @@ impl Inspector {
 
     async fn record_failure(&self, provider: &str, failure: Failure) -> Option<RegisterProviderResponse> {
         tracing::warn!(provider, %failure, "an engine cannot be used");
-        let failed = Some((kind(failure.kind), failure.words));
-        let command = Command::ProviderHealth { provider: provider.to_owned(), failed, more: More::default() };
+        let failed = Some((kind(failure.kind), failure.message));
+        let command =
+            Command::ProviderHealth { provider: provider.to_owned(), failed, extensions: Extensions::default() };
         let envelope = Envelope { caller: Caller::Node(self.handle.node_id()), command };
 
         let reply = self.handle.propose(envelope, self.handle.deadline(PROPOSE_TIMEOUT)).await;

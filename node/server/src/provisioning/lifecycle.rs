@@ -7,16 +7,18 @@
 use std::{mem, time::Duration};
 
 use hodei_common::retry::Backoff;
-use hodei_providers::{Exit, Failure, FailureKind, Observed, Phase as EnginePhase, Polled, Provider, Step};
+use hodei_providers::{
+    CreateStep, Exit, Failure, FailureKind, ObservedWorker, Phase as EnginePhase, PolledWorker, Provider,
+};
 use hodei_raft::Topic;
 use hodei_scheduler::pools;
 use hodei_state::{
     State,
     command::Command,
+    extensions::Extensions,
     ids::{Caller, WorkerId},
-    more::More,
     outcome::Outcome,
-    provider::{self, MadeWorker, POOL_SHAPES_LEVEL, Phase},
+    provider::{self, POOL_SHAPES_LEVEL, Phase, ProvisionedWorker},
     registry::WorkerState,
 };
 use tokio::{
@@ -24,7 +26,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{Provisioner, RETRY_DELAY, engines::EngineResult, notes::Note, uploads};
+use super::{Provisioner, RETRY_DELAY, engines::EngineResult, notes::ProgressWriter, uploads};
 
 const POLL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(5));
 /// Spaces out a worker's progress messages, because each one costs a Raft log entry.
@@ -56,7 +58,8 @@ pub(super) async fn run(provisioner: Provisioner, id: WorkerId, engine: EngineRe
     loop {
         changes.borrow_and_update();
         let state = provisioner.handle.view().state;
-        let Some(provisioned) = state.made_worker(id).filter(|provisioned| provisioned.gone_at.is_none()).cloned()
+        let Some(provisioned) =
+            state.provisioned_worker(id).filter(|provisioned| provisioned.gone_at.is_none()).cloned()
         else {
             return;
         };
@@ -64,7 +67,7 @@ pub(super) async fn run(provisioner: Provisioner, id: WorkerId, engine: EngineRe
         // In the phase `Created`, `create` may have been interrupted, or have returned with a queued machine.
         let is_queued = provisioned.phase == Phase::Created && (provisioned.engine_id.is_some() || watch.is_some());
         let pause = match &provisioned.phase {
-            Phase::Wanted | Phase::Pulling | Phase::Created if !is_queued => {
+            Phase::Ordered | Phase::Pulling | Phase::Created if !is_queued => {
                 lifecycle.create(state, &provisioned, &mut changes).await;
                 watch = Some(PollState::new(is_custom));
                 Duration::ZERO
@@ -124,10 +127,14 @@ impl PollState {
     }
 
     /// Polls the engine. Until the worker has enrolled, also reads its console periodically.
-    async fn poll(&mut self, provider: &dyn Provider, provisioned: &MadeWorker) -> Result<Option<Polled>, Failure> {
+    async fn poll(
+        &mut self,
+        provider: &dyn Provider,
+        provisioned: &ProvisionedWorker,
+    ) -> Result<Option<PolledWorker>, Failure> {
         let worker = provisioned.id.to_string();
         let Some(mut polled) = provider.poll(&worker).await? else { return Ok(None) };
-        if !provisioned.is_coming() {
+        if !provisioned.is_starting() {
             return Ok(Some(polled));
         }
 
@@ -141,7 +148,7 @@ impl PollState {
         }
 
         self.last_line = polled.last_line.take().or(self.last_line.take());
-        polled.observed.words = self.with_last_line(&polled.observed.words);
+        polled.observed.message = self.with_last_line(&polled.observed.message);
         Ok(Some(polled))
     }
 
@@ -158,7 +165,7 @@ struct Lifecycle<'a> {
     provisioner: &'a Provisioner,
     engine: &'a EngineResult,
     id: WorkerId,
-    note: Note<'a>,
+    note: ProgressWriter<'a>,
 }
 
 impl Lifecycle<'_> {
@@ -167,7 +174,12 @@ impl Lifecycle<'_> {
     }
 
     fn is_in(&self, phase: &Phase) -> bool {
-        self.provisioner.handle.view().state.made_worker(self.id).is_some_and(|provisioned| provisioned.phase == *phase)
+        self.provisioner
+            .handle
+            .view()
+            .state
+            .provisioned_worker(self.id)
+            .is_some_and(|provisioned| provisioned.phase == *phase)
     }
 
     fn has_stored_messages(&self) -> bool {
@@ -175,7 +187,7 @@ impl Lifecycle<'_> {
     }
 
     /// Creates the worker, unless it is released meanwhile.
-    async fn create(&self, state: State, provisioned: &MadeWorker, changes: &mut watch::Receiver<u64>) {
+    async fn create(&self, state: State, provisioned: &ProvisionedWorker, changes: &mut watch::Receiver<u64>) {
         let (steps, mut step_receiver) = mpsc::unbounded_channel();
         let creating = async {
             let provider = self.provider()?;
@@ -186,7 +198,7 @@ impl Lifecycle<'_> {
 
             hodei_state::failpoint!("provision::before-create");
             let on_step = move |step| {
-                if matches!(step, Step::Created) {
+                if matches!(step, CreateStep::Created) {
                     hodei_state::failpoint!("provision::between-create-and-start");
                 }
                 // Fails only if the receiver was dropped.
@@ -204,7 +216,7 @@ impl Lifecycle<'_> {
         let released = async {
             while changes.changed().await.is_ok() {
                 let state = self.provisioner.handle.view().state;
-                if state.made_worker(self.id).is_none_or(MadeWorker::is_over) {
+                if state.provisioned_worker(self.id).is_none_or(ProvisionedWorker::is_retired) {
                     return;
                 }
             }
@@ -219,7 +231,7 @@ impl Lifecycle<'_> {
             Ok(observed) => {
                 hodei_state::failpoint!("provision::before-report");
                 let phase = if observed.phase == EnginePhase::Created { Phase::Created } else { Phase::Started };
-                self.report(phase, Some(observed.id), Some(&observed.words)).await;
+                self.report(phase, Some(observed.id), Some(&observed.message)).await;
                 self.clear_provider_failure(provisioned).await;
             }
             Err(failure) => self.handle_failure(provisioned, failure).await,
@@ -227,26 +239,29 @@ impl Lifecycle<'_> {
     }
 
     /// Reports the progress of [`Provider::create`].
-    async fn report_step(&self, step: Step) {
+    async fn report_step(&self, step: CreateStep) {
         match step {
-            Step::Pulling => self.report(Phase::Pulling, None, None).await,
-            Step::Created => self.report(Phase::Created, None, None).await,
+            CreateStep::Pulling => self.report(Phase::Pulling, None, None).await,
+            CreateStep::Created => self.report(Phase::Created, None, None).await,
             // Reported once `create` has returned the engine's id for the worker.
-            Step::Started => {}
-            Step::Waits(message) if self.has_stored_messages() => {
-                self.report(Phase::Wanted, None, Some(&message)).await;
+            CreateStep::Started => {}
+            CreateStep::Waiting(message) if self.has_stored_messages() => {
+                self.report(Phase::Ordered, None, Some(&message)).await;
             }
-            Step::Waits(message) => self.note.write(one_line(&message)),
-            Step::EndsIn(time) => {
-                let more = More::default().with(MadeWorker::ENDS_IN, &time.as_millis().try_into().unwrap_or(u64::MAX));
+            CreateStep::Waiting(message) => self.note.write(one_line(&message)),
+            CreateStep::EndsIn(time) => {
+                let extensions = Extensions::default()
+                    .with(ProvisionedWorker::ENDS_IN, &time.as_millis().try_into().unwrap_or(u64::MAX));
                 let phase = Phase::Created;
-                self.provisioner.commit(Command::WorkerStep { worker: self.id, phase, engine_id: None, more }).await;
+                self.provisioner
+                    .commit(Command::WorkerProgress { worker: self.id, phase, engine_id: None, extensions })
+                    .await;
             }
         }
     }
 
     /// Asks the engine about the worker and reports what has changed, unless the worker's phase changes meanwhile.
-    async fn poll(&self, provisioned: &MadeWorker, watch: &mut PollState, changes: &mut watch::Receiver<u64>) {
+    async fn poll(&self, provisioned: &ProvisionedWorker, watch: &mut PollState, changes: &mut watch::Receiver<u64>) {
         let Ok(provider) = self.provider() else { return };
         let phase_changed = async { while changes.changed().await.is_ok() && self.is_in(&provisioned.phase) {} };
         let polled = tokio::select! {
@@ -255,37 +270,38 @@ impl Lifecycle<'_> {
             polled = watch.poll(provider, provisioned) => polled,
         };
 
-        let Polled { observed, cause, is_lost, .. } = match polled {
+        let PolledWorker { observed, cause, is_lost, .. } = match polled {
             Ok(Some(polled)) => polled,
             Ok(None) if Instant::now() >= watch.missing_after => return self.handle_vanished(provisioned, watch).await,
             Ok(None) => return,
-            Err(failure) => return self.report_waiting(provisioned, watch, &failure.words).await,
+            Err(failure) => return self.report_waiting(provisioned, watch, &failure.message).await,
         };
 
         watch.missing_after = Instant::now();
         match observed.phase {
-            EnginePhase::Running if is_lost => self.handle_lost(provisioned, &observed.words).await,
+            EnginePhase::Running if is_lost => self.handle_lost(provisioned, &observed.message).await,
             EnginePhase::Running if provisioned.phase == Phase::Created => {
-                self.report(Phase::Started, None, Some(&observed.words)).await;
+                self.report(Phase::Started, None, Some(&observed.message)).await;
             }
             EnginePhase::Created | EnginePhase::Running => {
-                self.report_waiting(provisioned, watch, &observed.words).await
+                self.report_waiting(provisioned, watch, &observed.message).await
             }
             EnginePhase::Exited(exit) => {
                 let message =
-                    observed.failure().map_or_else(|| "its agent has ended".to_owned(), |failure| failure.words);
+                    observed.failure().map_or_else(|| "its agent has ended".to_owned(), |failure| failure.message);
                 if provisioned.phase != Phase::Enrolled {
                     return self.handle_failure(provisioned, Failure::new(cause, message)).await;
                 }
                 tracing::info!(worker = %self.id, code = exit.code, "a worker has exited");
-                let is_reclaimed = exit.code == Exit::TAKEN_AWAY && !exit.out_of_memory;
+                let is_reclaimed = exit.code == Exit::RECLAIMED && !exit.out_of_memory;
                 self.exited(message, is_reclaimed).await;
             }
         }
     }
 
     async fn exited(&self, message: String, is_reclaimed: bool) {
-        let decide = |state: &State| Some(pools::exited(state, state.made_worker(self.id)?, message, is_reclaimed));
+        let decide =
+            |state: &State| Some(pools::exited(state, state.provisioned_worker(self.id)?, message, is_reclaimed));
         let command = decide(&self.provisioner.handle.view().state);
         if let Some(command) = command {
             self.provisioner.commit(command).await;
@@ -293,9 +309,9 @@ impl Lifecycle<'_> {
     }
 
     /// Reports a changed progress message. Backs off, because a message that contains a time changes with every poll.
-    async fn report_waiting(&self, provisioned: &MadeWorker, watch: &mut PollState, message: &str) {
+    async fn report_waiting(&self, provisioned: &ProvisionedWorker, watch: &mut PollState, message: &str) {
         self.note.write(one_line(message));
-        let has_changed = provisioned.is_coming() && provisioned.message().unwrap_or_default() != one_line(message);
+        let has_changed = provisioned.is_starting() && provisioned.message().unwrap_or_default() != one_line(message);
         if has_changed && self.has_stored_messages() && Instant::now() >= watch.next_message_at {
             watch.next_message_at = Instant::now() + watch.messages.next_delay();
             self.report(provisioned.phase.clone(), None, Some(message)).await;
@@ -304,8 +320,8 @@ impl Lifecycle<'_> {
 
     /// Handles a worker that was removed from its engine externally. Its attempts count as ended only if its agent has
     /// announced its shutdown.
-    async fn handle_vanished(&self, provisioned: &MadeWorker, watch: &PollState) {
-        if provisioned.is_coming() && watch.last_line.is_some() {
+    async fn handle_vanished(&self, provisioned: &ProvisionedWorker, watch: &PollState) {
+        if provisioned.is_starting() && watch.last_line.is_some() {
             return self.handle_lost(provisioned, &watch.with_last_line("it was deleted before it enrolled")).await;
         }
 
@@ -320,19 +336,21 @@ impl Lifecycle<'_> {
 
     /// Handles a worker whose processes may still be running, so that its attempts end only when their leases expire.
     /// A worker without attempts is given up at once, so that waiting jobs get a replacement.
-    async fn handle_lost(&self, provisioned: &MadeWorker, reason: &str) {
+    async fn handle_lost(&self, provisioned: &ProvisionedWorker, reason: &str) {
         let is_idle = self.provisioner.handle.view().state.live_attempts(self.id).next().is_none();
         if provisioned.phase != Phase::Enrolled {
             let phase = Phase::Failed { failure: provider::Failure::StartTimeout, message: one_line(reason) };
             self.report(phase, None, None).await;
         } else if is_idle {
             tracing::info!(worker = %self.id, why = reason, "an engine has lost a worker");
-            self.provisioner.commit(Command::ReleaseWorker { worker: self.id, more: More::default() }).await;
+            self.provisioner
+                .commit(Command::ReleaseWorker { worker: self.id, extensions: Extensions::default() })
+                .await;
         }
     }
 
     /// Stops and destroys the worker, and commits that it is gone. Repeated failures become the provider's error.
-    async fn remove(&self, provisioned: &MadeWorker, has_failed: &mut bool) {
+    async fn remove(&self, provisioned: &ProvisionedWorker, has_failed: &mut bool) {
         if let Err(failure) = self.stop_and_destroy(provisioned, *has_failed).await {
             tracing::warn!(worker = %self.id, %failure, "cannot remove a worker yet");
             // A single failure may be a race with the engine.
@@ -345,13 +363,13 @@ impl Lifecycle<'_> {
         if mem::take(has_failed) {
             self.clear_provider_failure(provisioned).await;
         }
-        let command = Command::WorkerGone { worker: self.id, more: More::default() };
+        let command = Command::WorkerGone { worker: self.id, extensions: Extensions::default() };
         if let Outcome::Refused(refusal) = self.provisioner.commit(command).await {
             tracing::debug!(worker = %self.id, %refusal, "a worker is not gone yet");
         }
     }
 
-    async fn stop_and_destroy(&self, provisioned: &MadeWorker, is_retry: bool) -> Result<(), Failure> {
+    async fn stop_and_destroy(&self, provisioned: &ProvisionedWorker, is_retry: bool) -> Result<(), Failure> {
         let provider = self.provider()?;
         let worker = self.id.to_string();
         let mut observed = match (provider.status(&worker).await, &provisioned.engine_id) {
@@ -391,7 +409,7 @@ impl Lifecycle<'_> {
     }
 
     /// Waits until the agent has closed its session or the engine has seen it end, for at most [`EXIT_TIMEOUT`].
-    async fn await_exit(&self, provider: &dyn Provider) -> Option<Observed> {
+    async fn await_exit(&self, provider: &dyn Provider) -> Option<ObservedWorker> {
         let worker = self.id.to_string();
         let mut changes = self.provisioner.handle.subscribe(Topic::Worker(self.id));
 
@@ -406,7 +424,9 @@ impl Lifecycle<'_> {
         let ended = async {
             loop {
                 match provider.poll(&worker).await {
-                    Ok(Some(Polled { observed, is_lost, .. })) if is_lost || observed.phase != EnginePhase::Running => {
+                    Ok(Some(PolledWorker { observed, is_lost, .. }))
+                        if is_lost || observed.phase != EnginePhase::Running =>
+                    {
                         return Some(observed);
                     }
                     Ok(None) => return None,
@@ -426,40 +446,41 @@ impl Lifecycle<'_> {
     async fn report(&self, phase: Phase, engine_id: Option<String>, message: Option<&str>) {
         self.note.write(message.map(one_line).unwrap_or_default());
         let message = message.filter(|_| self.has_stored_messages());
-        let more =
-            message.map_or_else(More::default, |message| More::default().with(MadeWorker::MESSAGE, &one_line(message)));
-        self.provisioner.commit(Command::WorkerStep { worker: self.id, phase, engine_id, more }).await;
+        let extensions = message.map_or_else(Extensions::default, |message| {
+            Extensions::default().with(ProvisionedWorker::MESSAGE, &one_line(message))
+        });
+        self.provisioner.commit(Command::WorkerProgress { worker: self.id, phase, engine_id, extensions }).await;
     }
 
-    fn has_provider_error(&self, provisioned: &MadeWorker) -> bool {
+    fn has_provider_error(&self, provisioned: &ProvisionedWorker) -> bool {
         self.provisioner
             .handle
             .view()
             .state
             .provider(&provisioned.provider)
-            .is_some_and(|provider| provider.trouble.is_some())
+            .is_some_and(|provider| provider.error.is_some())
     }
 
-    async fn clear_provider_failure(&self, provisioned: &MadeWorker) {
+    async fn clear_provider_failure(&self, provisioned: &ProvisionedWorker) {
         if self.has_provider_error(provisioned) {
             self.provisioner.report_health(&provisioned.provider, None).await;
         }
     }
 
-    async fn handle_failure(&self, provisioned: &MadeWorker, failure: Failure) {
+    async fn handle_failure(&self, provisioned: &ProvisionedWorker, failure: Failure) {
         tracing::warn!(worker = %self.id, provider = provisioned.provider, %failure, "cannot create a worker");
         let kind = kind(failure.kind);
-        let is_provider_fault = !kind.is_of_image() && !kind.is_of_size() && !kind.is_passing();
+        let is_provider_fault = !kind.is_image_related() && !kind.is_size_related() && !kind.is_transient();
         if is_provider_fault {
             self.provisioner.report_failure(provisioned, &failure).await;
         }
-        self.report(Phase::Failed { failure: kind, message: failure.words }, None, None).await;
+        self.report(Phase::Failed { failure: kind, message: failure.message }, None, None).await;
     }
 }
 
 /// Sanitizes and truncates an engine's message for display.
 fn one_line(message: &str) -> String {
-    Failure::new(FailureKind::Refused, message).words.chars().take(MAX_MESSAGE_CHARS).collect()
+    Failure::new(FailureKind::Refused, message).message.chars().take(MAX_MESSAGE_CHARS).collect()
 }
 
 /// Whether a worker's agent has drained itself for a shutdown and then disconnected.

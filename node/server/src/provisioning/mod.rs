@@ -10,6 +10,7 @@
 mod addresses;
 mod agents;
 mod engines;
+mod health;
 mod initial;
 mod inspector;
 mod lifecycle;
@@ -17,7 +18,6 @@ mod notes;
 mod size;
 mod spec;
 mod sweep;
-mod trouble;
 pub mod uploads;
 
 use std::{
@@ -43,11 +43,11 @@ pub use self::engines::secret_settings;
 pub use self::{
     addresses::WorkerListeners,
     agents::Agents,
-    initial::{InitialProvider, wanted},
+    initial::{InitialProvider, initial_providers},
     inspector::Inspector,
-    notes::Notes,
+    notes::ProgressMessages,
 };
-use crate::{pki::authorities::Authorities, secret_sources::Sources, secrets::KeyRing};
+use crate::{pki::ca_tracker::CaTracker, secret_sources::Sources, secrets::KeyRing};
 
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often to reconcile even without a change notification.
@@ -65,13 +65,13 @@ pub struct Provisioner {
     pub key_ring: Arc<KeyRing>,
     pub sources: Sources,
     /// Supplies the CA whose hash is part of each token.
-    pub authorities: Authorities,
+    pub ca_tracker: CaTracker,
     /// Providers may keep files here, each in a directory of its own.
     pub directory: PathBuf,
     /// Opens the node's port on the networks of engines.
     pub listeners: WorkerListeners,
     pub agents: Agents,
-    pub notes: Notes,
+    pub notes: ProgressMessages,
 }
 
 /// Registers the initial providers, and runs the tasks of this node's engines until `stop`.
@@ -134,7 +134,7 @@ impl Tasks {
     fn reconcile(&mut self, state: &State, engines: &mut Engines, provisioner: &Provisioner, providers: &[&Provider]) {
         let managed: BTreeSet<&str> = providers.iter().map(|provider| provider.name.as_str()).collect();
         let wanted: BTreeMap<WorkerId, &str> = state
-            .made_workers()
+            .provisioned_workers()
             .filter(|provisioned| provisioned.gone_at.is_none() && managed.contains(provisioned.provider.as_str()))
             .map(|provisioned| (provisioned.id, provisioned.provider.as_str()))
             .collect();

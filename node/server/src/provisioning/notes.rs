@@ -11,9 +11,9 @@ use hodei_state::ids::WorkerId;
 
 /// The latest progress message of each worker. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct Notes(Arc<Mutex<BTreeMap<WorkerId, String>>>);
+pub struct ProgressMessages(Arc<Mutex<BTreeMap<WorkerId, String>>>);
 
-impl Notes {
+impl ProgressMessages {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<WorkerId, String>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -25,18 +25,18 @@ impl Notes {
     }
 
     /// Returns the handle that writes one worker's message.
-    pub(super) fn begin(&self, worker: WorkerId) -> Note<'_> {
-        Note { notes: self, worker }
+    pub(super) fn begin(&self, worker: WorkerId) -> ProgressWriter<'_> {
+        ProgressWriter { notes: self, worker }
     }
 }
 
 /// Writes one worker's message, and removes it on drop.
-pub(super) struct Note<'a> {
-    notes: &'a Notes,
+pub(super) struct ProgressWriter<'a> {
+    notes: &'a ProgressMessages,
     worker: WorkerId,
 }
 
-impl Note<'_> {
+impl ProgressWriter<'_> {
     /// Replaces the message. An empty string removes it.
     pub(super) fn write(&self, message: String) {
         let mut notes = self.notes.lock();
@@ -48,7 +48,7 @@ impl Note<'_> {
     }
 }
 
-impl Drop for Note<'_> {
+impl Drop for ProgressWriter<'_> {
     fn drop(&mut self) {
         self.write(String::new());
     }
@@ -60,7 +60,7 @@ mod tests {
 
     #[test]
     fn a_note_is_there_as_long_as_its_worker_waits() {
-        let notes = Notes::default();
+        let notes = ProgressMessages::default();
         let worker = WorkerId(1);
         let note = notes.begin(worker);
         note.write("no room".to_owned());

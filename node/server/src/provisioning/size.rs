@@ -13,7 +13,7 @@ const MIN_FREE_MEMORY_BYTES: u64 = 1 << 30;
 /// # Errors
 /// If the machine is too small.
 pub(super) fn size(ordered: &Capacity, requested: &Capacity, machine: &Capabilities) -> Result<Size, Failure> {
-    let default = hodei_scheduler::pools::with_default(Capacity::default());
+    let default = hodei_scheduler::pools::with_default_size(Capacity::default());
     let fit = |unit: &str, wanted: u64, is_default: bool, available: Option<u64>| match available {
         Some(available) if wanted > available && is_default => Ok(available),
         Some(available) if wanted > available => {
@@ -35,7 +35,7 @@ pub(super) fn size(ordered: &Capacity, requested: &Capacity, machine: &Capabilit
 
 /// The resources that a machine must have free for a worker: the full `size` of those that its jobs or its pool
 /// request, and a small minimum of the others.
-pub(super) fn least(size: &Size, asked: &Capacity, pool: &Capacity) -> Size {
+pub(super) fn min_free(size: &Size, asked: &Capacity, pool: &Capacity) -> Size {
     let required =
         |asked: u64, pool: u64, size: u64, minimum: u64| if asked + pool > 0 { size } else { size.min(minimum) };
     Size {
@@ -69,9 +69,9 @@ mod tests {
         let (none, of) =
             (Capacity::default(), |cpu_millis, memory_mb| Capacity { cpu_millis, memory_mb, ..Capacity::default() });
         let size = Size { cpu_millis: 2_000, memory: 4 << 30, gpus: 1 };
-        assert_eq!(least(&size, &none, &none), Size { cpu_millis: 500, memory: 1 << 30, gpus: 1 });
-        assert_eq!(least(&size, &of(2_000, 0), &of(0, 4_096)), size);
+        assert_eq!(min_free(&size, &none, &none), Size { cpu_millis: 500, memory: 1 << 30, gpus: 1 });
+        assert_eq!(min_free(&size, &of(2_000, 0), &of(0, 4_096)), size);
         let small = Size { cpu_millis: 250, memory: 1 << 20, gpus: 0 };
-        assert_eq!(least(&small, &none, &none), small);
+        assert_eq!(min_free(&small, &none, &none), small);
     }
 }

@@ -9,7 +9,7 @@ use hodei_providers::{
 use hodei_scheduler::pools;
 use hodei_state::{
     State,
-    provider::{MadeWorker, Pool, Pull},
+    provider::{Pool, ProvisionedWorker, Pull},
 };
 
 use super::{Provisioner, addresses, agents::Installed, engines, size};
@@ -20,7 +20,7 @@ impl Provisioner {
     pub(super) async fn worker_spec(
         &self,
         state: &State,
-        provisioned: &MadeWorker,
+        provisioned: &ProvisionedWorker,
         engine: &dyn Provider,
     ) -> Result<WorkerSpec, Failure> {
         let refused = |message: String| Failure::new(FailureKind::Refused, message);
@@ -42,13 +42,13 @@ impl Provisioner {
         let image = image.unwrap_or_default();
         let credential = self.credential(state, &image).await?;
 
-        let asked = pools::asked(state, provisioned);
-        let size = size::size(&provisioned.size, &pool.size.or_more(&asked), &engine.capabilities().await?)?;
+        let asked = pools::min_requested(state, provisioned);
+        let size = size::size(&provisioned.size, &pool.size.max_each(&asked), &engine.capabilities().await?)?;
         let addresses = addresses::for_workers(state, &self.listeners, engine).await?;
 
         let secret = self.key_ring.worker_secret(state, provisioned.id);
         let secret = secret.ok_or_else(|| refused("the token of the worker has expired".to_owned()))?;
-        let token = Token::new(Role::Agent, self.authorities.current().hash(), secret).reveal();
+        let token = Token::new(Role::Agent, self.ca_tracker.current().hash(), secret).reveal();
 
         let mut labels = pool.labels.clone();
         labels.insert(Pool::LABEL.to_owned(), pool.name.clone());
@@ -62,7 +62,7 @@ impl Provisioner {
             },
             credential,
             size,
-            least: size::least(&size, &asked, &pool.size),
+            min_size: size::min_free(&size, &asked, &pool.size),
             may_wait: !pools::has_alternative(state, provisioned),
             capacity: provisioned.size.slots,
             labels,
@@ -89,7 +89,7 @@ impl Provisioner {
 
         let members = state.members().filter(|member| member.removed_at.is_none());
         let node_keys: Vec<_> = members.map(|member| member.key).collect();
-        let ca = self.authorities.current();
+        let ca = self.ca_tracker.current();
         let script = sha256.map(|sha256| {
             let path = format!("{AGENTS}{architecture}/{sha256}");
             Bootstrap {

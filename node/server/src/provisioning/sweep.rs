@@ -6,7 +6,7 @@ use hodei_providers::{Failure, WorkerEntry};
 use hodei_state::ids::WorkerId;
 use tokio::time::{Instant, interval};
 
-use super::{Provisioner, RETRY_DELAY, engines::EngineResult, trouble::ListHistory};
+use super::{Provisioner, RETRY_DELAY, engines::EngineResult, health::ListHistory};
 
 /// Orphans must be removed within 30 seconds, which includes the time that the sweep takes.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(20);
@@ -62,7 +62,7 @@ async fn sweep(
     };
     let is_orphan = |entry: &WorkerEntry| {
         let id = entry.worker.parse::<WorkerId>().ok();
-        id.and_then(|id| view.state.made_worker(id)).is_none_or(|provisioned| provisioned.gone_at.is_some())
+        id.and_then(|id| view.state.provisioned_worker(id)).is_none_or(|provisioned| provisioned.gone_at.is_some())
     };
 
     let mut swept = Ok(SweepOutcome::Completed);

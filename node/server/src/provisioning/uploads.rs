@@ -25,8 +25,9 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a worker may still upload. It counts from the release, so another node does not start over.
 pub fn time_left(state: &State, id: WorkerId) -> Duration {
-    let Some(provisioned) =
-        state.made_worker(id).filter(|provisioned| provisioned.phase == Phase::Released && provisioned.assigned > 0)
+    let Some(provisioned) = state
+        .provisioned_worker(id)
+        .filter(|provisioned| provisioned.phase == Phase::Released && provisioned.assigned > 0)
     else {
         return Duration::ZERO;
     };

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use futures::future::try_join_all;
 use hodei_proto::v1::FetchLinkedSecretRequest;
-use hodei_providers::{Secret, secret_source::Values};
+use hodei_providers::{Secret, secret_source::SourceValues};
 use hodei_state::{ids::SecretId, secret_link::SecretLink};
 use tokio::time::{Instant, sleep};
 
@@ -56,7 +56,7 @@ impl Sources {
     ) -> Result<Vec<(SecretId, Secret)>, FailedRead> {
         let Some(first) = groups.pop() else { return Ok(Vec::new()) };
         let others = groups.iter().map(|group| group.link.reference.clone()).collect();
-        let Values { value, others } = self.read_reference(recipient, &first, others, end_by).await?;
+        let SourceValues { value, others } = self.read_reference(recipient, &first, others, end_by).await?;
 
         // Read separately the references that the source did not return along with the first.
         let mut values = vec![(&first, value)];
@@ -85,7 +85,7 @@ impl Sources {
         LinkGroup { link, secrets }: &LinkGroup<'_>,
         others: Vec<String>,
         end_by: Instant,
-    ) -> Result<Values, FailedRead> {
+    ) -> Result<SourceValues, FailedRead> {
         let job_id = attempt.job.to_string();
         let attempt = attempt.attempt;
         let owner = owner.to_string();

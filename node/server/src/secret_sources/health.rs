@@ -7,7 +7,7 @@ use std::{
 };
 
 use futures::{StreamExt as _, stream};
-use hodei_providers::secret_source::{self, Get, SourceError, Values};
+use hodei_providers::secret_source::{self, GetRequest, SourceError, SourceValues};
 use hodei_raft::Topic;
 use hodei_state::{
     State,
@@ -45,7 +45,7 @@ impl<'a> SuspectGuard<'a> {
         Self { sources, suspect: Some((source, reference)) }
     }
 
-    pub(super) fn finish(mut self, read: &Result<Values, SourceError>) {
+    pub(super) fn finish(mut self, read: &Result<SourceValues, SourceError>) {
         if !matches!(read, Err(SourceError::Unavailable(_))) {
             self.suspect = None;
         }
@@ -87,7 +87,7 @@ impl Sources {
                 }
             }
             errors = checked;
-            self.0.warnings.checked_sources(errors.clone());
+            self.0.warnings.set_secret_source_errors(errors.clone());
 
             let interval = if errors.values().all(String::is_empty) { CHECK_INTERVAL } else { FAILING_CHECK_INTERVAL };
             sleep(MIN_CHECK_INTERVAL).await;
@@ -125,7 +125,7 @@ impl Sources {
 
     async fn check_suspect(&self, suspect: (String, String)) -> Option<(String, String)> {
         let (source, reference) = &suspect;
-        let get = Get { reference, job: None, attempt: None, owner: None };
+        let get = GetRequest { reference, job: None, attempt: None, owner: None };
         let read = secret_source::get(&self.0.directory.join(source), &self.calling_node(), get).await;
         if let Err(error @ (SourceError::Busy(_) | SourceError::Unavailable(_))) = read {
             return Some((reference_key(source, reference), error_message(&error)));

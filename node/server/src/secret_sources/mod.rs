@@ -31,7 +31,7 @@ use hodei_proto::v1::{
 pub use hodei_providers::secret_source::SourceError;
 use hodei_providers::{
     Secret,
-    secret_source::{self, CALL_TIMEOUT, CallingNode, Get, Values},
+    secret_source::{self, CALL_TIMEOUT, CallingNode, GetRequest, SourceValues},
 };
 use hodei_raft::{Dialer, Handle};
 use hodei_state::{
@@ -129,7 +129,7 @@ impl Sources {
     ///
     /// # Errors
     /// [`SourceError::Busy`] if there is no result by `end_by`. Any other error means that the link fails.
-    pub async fn try_out(&self, link: &SecretLink, end_by: Instant) -> Result<(), SourceError> {
+    pub async fn test_link(&self, link: &SecretLink, end_by: Instant) -> Result<(), SourceError> {
         let candidates = self.candidates(link);
         let mut nodes = candidates.clone().unwrap_or_else(|_| vec![self.0.handle.node_id()]);
         let others: Vec<_> = self.0.handle.inspect(|state| {
@@ -152,7 +152,7 @@ impl Sources {
         &self,
         request: &FetchLinkedSecretRequest,
         start_by: Instant,
-    ) -> Result<Values, SourceError> {
+    ) -> Result<SourceValues, SourceError> {
         self.call(request, start_by).await
     }
 
@@ -162,7 +162,7 @@ impl Sources {
         nodes: Vec<NodeId>,
         request: &FetchLinkedSecretRequest,
         deadline: Deadline,
-    ) -> Result<Values, SourceError> {
+    ) -> Result<SourceValues, SourceError> {
         let source = request.link.as_ref().map_or("", |link| &link.source);
         let mut first_error = None;
         for node in nodes {
@@ -191,7 +191,7 @@ impl Sources {
         node: NodeId,
         request: &FetchLinkedSecretRequest,
         deadline: Deadline,
-    ) -> Result<Values, SourceError> {
+    ) -> Result<SourceValues, SourceError> {
         let mut backoff = THROTTLE_BACKOFF;
         loop {
             let read = if node == self.0.handle.node_id() {
@@ -208,7 +208,7 @@ impl Sources {
         }
     }
 
-    async fn call(&self, request: &FetchLinkedSecretRequest, start_by: Instant) -> Result<Values, SourceError> {
+    async fn call(&self, request: &FetchLinkedSecretRequest, start_by: Instant) -> Result<SourceValues, SourceError> {
         let v1::SecretLink { source, reference } = request.link.clone().unwrap_or_default();
         let command = self.0.directory.join(&source);
         let permits = Arc::clone(
@@ -218,7 +218,7 @@ impl Sources {
             .await
             .map_err(|_| SourceError::Busy("too many calls are waiting".to_owned()))?;
 
-        let get = Get {
+        let get = GetRequest {
             reference: &reference,
             job: Some(request.job_id.as_str()).filter(|job| !job.is_empty()),
             attempt: Some(request.attempt).filter(|attempt| *attempt > 0),
@@ -228,12 +228,12 @@ impl Sources {
         let read = secret_source::get(&command, &self.calling_node(), get).await;
         guard.finish(&read);
 
-        let Values { value, mut others } = read?;
+        let SourceValues { value, mut others } = read?;
         check_value(value.reveal().as_bytes()).map_err(|error| SourceError::Refused(error.to_string()))?;
         others.retain(|reference, value| {
             request.others.contains(reference) && check_value(value.reveal().as_bytes()).is_ok()
         });
-        Ok(Values { value, others })
+        Ok(SourceValues { value, others })
     }
 
     async fn call_remote(
@@ -241,7 +241,7 @@ impl Sources {
         node: NodeId,
         request: &FetchLinkedSecretRequest,
         deadline: Deadline,
-    ) -> Result<Values, SourceError> {
+    ) -> Result<SourceValues, SourceError> {
         let channel = self.0.dialer.channel(node).ok_or_else(|| unavailable("its address is not known"))?;
         // Cap the timeout, so that a hanging node leaves time to try the next one.
         let within = deadline.end_by.saturating_duration_since(Instant::now()).min(CALL_TIMEOUT + RETRY_DELAY);
@@ -258,7 +258,7 @@ impl Sources {
 
         let others = response.others.into_iter().map(|other| (other.name, other.value.into())).collect();
         match response.result {
-            Some(Fetched::Value(fetched)) => Ok(Values { value: fetched.value.into(), others }),
+            Some(Fetched::Value(fetched)) => Ok(SourceValues { value: fetched.value.into(), others }),
             Some(Fetched::Refused(reason)) => Err(SourceError::Refused(reason)),
             Some(Fetched::Unavailable(reason)) => Err(SourceError::failed(reason)),
             None => Err(unavailable("empty response")),

@@ -9,7 +9,7 @@ use hodei_raft::{Handle, Topic};
 use hodei_state::{
     State,
     command::{Command, Reseal},
-    more::More,
+    extensions::Extensions,
     outcome::Outcome,
     secrets_key::SealedItem,
 };
@@ -62,7 +62,9 @@ pub(super) fn next_batch(key_ring: &KeyRing, state: &State, unreadable: &mut BTr
         }
 
         match key_ring.resealed(state, item) {
-            Ok(sealed) => commands.push(Command::Reseal(Box::new(Reseal { item, sealed, more: More::default() }))),
+            Ok(sealed) => {
+                commands.push(Command::Reseal(Box::new(Reseal { item, sealed, extensions: Extensions::default() })))
+            }
             Err(error) => {
                 tracing::error!(%error, "cannot encrypt {} with the new secrets key", describe(state, item));
                 unreadable.insert(item);

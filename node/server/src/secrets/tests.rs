@@ -6,9 +6,9 @@ use hodei_state::{
     FEATURE_LEVEL,
     ca::CrossCertificate,
     command::{AddCa, AddSecretsKey, CaChange, Command, CreateToken, Envelope, PutSecret},
+    extensions::Extensions,
     ids::{Caller, Millis, Role},
     invariants,
-    more::More,
     outcome::Outcome,
 };
 use hodei_test_support::fixture::{ADMIN, founding};
@@ -52,7 +52,7 @@ impl Cluster {
 
     fn rotation(&self, request: u128) -> Command {
         let link = self.ring().next_key(&self.state).unwrap();
-        Command::AddSecretsKey(Box::new(AddSecretsKey { request, link, more: More::default() }))
+        Command::AddSecretsKey(Box::new(AddSecretsKey { request, link, extensions: Extensions::default() }))
     }
 
     fn rotate(&mut self) {
@@ -77,7 +77,7 @@ impl Cluster {
 
 /// A state with a secret that this ring has sealed.
 pub(crate) fn with_secret(ring: &KeyRing) -> State {
-    let mut cluster = Cluster::new(*ring.key());
+    let mut cluster = Cluster::new(*ring.first_key());
     cluster.apply(cluster.put(ring, "db", 1, b"hunter2"));
     cluster.state
 }
@@ -113,14 +113,14 @@ fn each_key_of_the_cluster_finds_the_others_and_no_other_key_does() {
     cluster.rotate();
     cluster.rotate();
     let stranger = KeyRing::new(CLUSTER, new_key());
-    assert!(!stranger.fits(&cluster.state), "even without secrets");
-    assert!(!stranger.fits(&with_secret(&cluster.ring())), "even without rotations");
+    assert!(!stranger.has_keys_for(&cluster.state), "even without secrets");
+    assert!(!stranger.has_keys_for(&with_secret(&cluster.ring())), "even without rotations");
     let newest = cluster.ring().newest(&cluster.state).unwrap();
     let found = KeyRing::new(CLUSTER, newest.bytes.clone()).find(&cluster.state, cluster.ring().first.id).unwrap();
     assert_eq!(*found.bytes, cluster.first_key);
 
     cluster.state.become_copy(ClusterId(2), ADMIN);
-    assert!(stranger.fits(&cluster.state), "a copy starts with a key of its own");
+    assert!(stranger.has_keys_for(&cluster.state), "a copy starts with a key of its own");
 }
 
 #[test]
@@ -153,7 +153,7 @@ fn the_keys_of_cas_are_resealed_and_a_damaged_secret_holds_up_nothing() {
         key: seal(b"two"),
         csr: None,
         issuers: Vec::new(),
-        more: More::default(),
+        extensions: Extensions::default(),
     };
     cluster.apply(Command::ChangeCa(Box::new(CaChange::Add(add))));
     let damaged = PutSecret { secret: SecretId(1), name: "a".into(), key: ring.first.id, sealed: vec![0; 40] };
@@ -214,7 +214,7 @@ fn secrets_keep_their_values_whatever_crosses_a_rotation() {
         for secret in cluster.state.secrets() {
             let purpose = Purpose::Secret { name: &secret.name, version: secret.id };
             assert_eq!(
-                *newest.open(purpose, cluster.state.sealed(secret.id)).unwrap(),
+                *newest.open(purpose, cluster.state.sealed_value(secret.id)).unwrap(),
                 value(secret.id),
                 "seed {seed}"
             );
@@ -224,7 +224,7 @@ fn secrets_keep_their_values_whatever_crosses_a_rotation() {
             (expected, Vec::new()),
             "seed {seed}"
         );
-        assert!(cluster.ring().fits(&cluster.state), "seed {seed}");
+        assert!(cluster.ring().has_keys_for(&cluster.state), "seed {seed}");
     }
 }
 

@@ -21,7 +21,7 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 use async_recursion::async_recursion as boxed;
 use hodei_client::{
     failure::{CommandResult, Failure},
-    pki::book::Book,
+    pki::address_book::AddressBook,
     stdio,
 };
 use hodei_logs::measure;
@@ -57,7 +57,7 @@ use crate::{
     archive::Archive,
     audit,
     backup::{self, Backups},
-    config::{Config, Reach},
+    config::{AdvertisedAddress, Config},
     data_dir::{DataDir, Identity},
     doctor::Doctor,
     grpc,
@@ -65,14 +65,14 @@ use crate::{
         membership,
         peers::{
             Peers,
-            hello::{self, Greeter, Inbox, LocalNode},
+            hello::{self, HelloSender, Inbox, LocalNode},
         },
         twin::{self, TwinDetector},
         upgrade::{Announcer, Finalizer},
     },
     metrics::{Metrics, of_node::Sources},
     pki::{
-        authorities::Authorities,
+        ca_tracker::CaTracker,
         credentials::{self, Credentials},
         http_port::HttpPort,
         renewal::Renewal,
@@ -115,16 +115,16 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
 pub async fn serve(mut node: Node, identity: Identity, ready: Ready, http_api: HttpApi) -> CommandResult {
     let reach = node.reach();
     let sockets = node.sockets.take().ok_or_else(|| Failure::other("the node has no listening socket"))?;
-    let opened = Opened { config: node.config, dir: node.dir, identity, reach };
+    let opened = PreparedNode { config: node.config, dir: node.dir, identity, reach };
     serve_on(Platform::of_this_machine(sockets)?, opened, ready, http_api).await
 }
 
 /// Everything that a node needs to run, except its [`Platform`].
-pub struct Opened {
+pub struct PreparedNode {
     pub config: Config,
     pub dir: DataDir,
     pub identity: Identity,
-    pub reach: Reach,
+    pub reach: AdvertisedAddress,
 }
 
 /// Like [`serve`], on any platform.
@@ -132,7 +132,7 @@ pub struct Opened {
 /// # Errors
 /// Why the node could not start, or why it stopped.
 #[boxed]
-pub async fn serve_on(platform: Platform, node: Opened, ready: Ready, http_api: HttpApi) -> CommandResult {
+pub async fn serve_on(platform: Platform, node: PreparedNode, ready: Ready, http_api: HttpApi) -> CommandResult {
     let Platform { ports, start_replica, open_archive, listen_for_stop } = platform;
     let (app, tasks) = App::start(node, ports, &start_replica, &open_archive, http_api).await?;
     let result = tokio::select! {
@@ -148,12 +148,12 @@ struct App {
     config: Config,
     dir: Arc<DataDir>,
     identity: Identity,
-    reach: Reach,
+    reach: AdvertisedAddress,
     /// Where another process with this node's identity may run.
-    suspect: Option<String>,
+    twin_address: Option<String>,
     myself: Arc<LocalNode>,
     credentials: Credentials,
-    authorities: Authorities,
+    ca_tracker: CaTracker,
     peers: Arc<Peers>,
     handle: Handle,
     work: Work,
@@ -171,17 +171,17 @@ struct App {
 
 impl App {
     async fn start(
-        Opened { config, dir, identity, reach }: Opened,
+        PreparedNode { config, dir, identity, reach }: PreparedNode,
         ports: Ports,
         start_replica: &StartReplica,
         open_archive: &OpenStore,
         http_api: HttpApi,
     ) -> Result<(Self, Tasks), Failure> {
         // Open the replica. If it has lost data, the node gets a new identity here.
-        let previous_address = hodei_client::pki::node_files::noted_address(&dir);
-        let advertise = address(&reach, &config, &dir, previous_address.as_deref()).await?;
+        let previous_address = hodei_client::pki::node_files::saved_address(&dir);
+        let advertise = advertised_address(&reach, &config, &dir, previous_address.as_deref()).await?;
         let previous_start = identity.start_counter;
-        let OpenReplica { mut identity, credentials, dialing, peers, handle } =
+        let OpenReplica { mut identity, credentials, client_tls: dialing, peers, handle } =
             replica::open_or_replace(&config, &dir, identity, &advertise, start_replica).await?;
         let pki_failure =
             |error: hodei_client::pki::PkiError| Failure::other(format!("{}: {error}", dir.path().display()));
@@ -192,22 +192,26 @@ impl App {
         }
 
         let dir = Arc::new(dir);
-        let subject = credentials::node(identity.cluster_id, identity.node_id);
-        let http_port = HttpPort::new(dir.clone(), credentials.authority.clone(), subject, &advertise, &config.web);
+        let subject = credentials::node_subject(identity.cluster_id, identity.node_id);
+        let http_port = HttpPort::new(dir.clone(), credentials.ca.clone(), subject, &advertise, &config.web);
         let http_tls = watch::Sender::new(Arc::new(http_port.load()?));
 
         let own = Arc::new(Announcer::start(&dir, &identity, &advertise, previous_start, config.finalize_after)?);
         let founding = credentials.key_ring.founding();
-        let myself =
-            Arc::new(LocalNode { cluster: identity.cluster_id, founding, node: identity.node_id, own: own.clone() });
+        let myself = Arc::new(LocalNode {
+            cluster: identity.cluster_id,
+            founding,
+            node: identity.node_id,
+            announcer: own.clone(),
+        });
 
         // Stay silent if a copy of this node may run at its previous address. Earlier releases did not record that
         // address in the data directory, so fall back to the state.
         let previous_address =
             previous_address.or_else(|| handle.inspect(|state| Some(state.member(myself.node)?.address.clone())));
-        let suspect = twin::suspect(previous_address.as_deref(), &advertise);
+        let suspect = twin::address_to_probe(previous_address.as_deref(), &advertise);
         if suspect.is_none() {
-            peers.speak();
+            peers.resume_sending();
         }
 
         // Start the parts that run jobs.
@@ -228,10 +232,10 @@ impl App {
         let pressure = peers.warnings.pressure.clone();
         let log_space_bytes = config.log_space.map(|mb| mb << 20);
         work.peer.background.spawn(measure::run(bundles, log_space_bytes, pressure));
-        backup::tidy(&dir);
+        backup::remove_unfinished(&dir);
 
         // Build the parts for operators: backups, upgrades, the doctor and metrics.
-        let authorities = Authorities::new(handle.clone(), &credentials);
+        let authorities = CaTracker::new(handle.clone(), &credentials);
         let background = work.peer.background.clone();
         let backup_config = config.backup.clone();
         let backups = Backups::new(
@@ -258,7 +262,7 @@ impl App {
             handle: handle.clone(),
             warnings: peers.warnings.clone(),
             dir: dir.path().to_owned(),
-            authorities: authorities.clone(),
+            cas: authorities.clone(),
             doctor: doctor.clone(),
         };
         let metrics = Arc::new(Metrics::new(sources, work.peer.leader.clone()));
@@ -268,10 +272,10 @@ impl App {
             dir,
             identity,
             reach,
-            suspect,
+            twin_address: suspect,
             myself,
             credentials,
-            authorities,
+            ca_tracker: authorities,
             peers,
             handle,
             work,
@@ -288,18 +292,18 @@ impl App {
         let mut tasks = app.spawn(ports, http_api, serving.subscribe(), http_tls.subscribe())?;
         tasks.run(
             "HTTP certificate renewal",
-            http_port.run(http_tls, app.authorities.subscribe(), own.clone(), app.stop.clone()),
+            http_port.run(http_tls, app.ca_tracker.subscribe(), own.clone(), app.stop.clone()),
         );
 
         let renewal = Renewal {
             dir: app.dir.clone(),
             credentials: app.credentials.clone(),
-            authorities: app.authorities.clone(),
+            ca_tracker: app.ca_tracker.clone(),
             server: serving,
             client: dialing,
             warnings: app.peers.warnings.clone(),
             handle: app.handle.clone(),
-            own,
+            announcer: own,
         };
         tasks.run("node certificate renewal", renewal.run(app.stop.clone()));
         Ok((app, tasks))
@@ -308,7 +312,7 @@ impl App {
     /// Starts the servers and the loops that run beside [`App::run`].
     fn spawn(
         &self,
-        Ports { grpc, grpc_number, http }: Ports,
+        Ports { grpc, grpc_port: grpc_number, http }: Ports,
         http_api: HttpApi,
         tls: watch::Receiver<Arc<rustls::ServerConfig>>,
         http_tls: watch::Receiver<Arc<rustls::ServerConfig>>,
@@ -318,7 +322,7 @@ impl App {
         self.spawn_loops(&mut tasks, inbox.clone(), hellos);
         let services = Arc::new(self.services(inbox));
         let cluster = services.cluster.clone();
-        let unready: health::Unready = Arc::new(move || cluster.unready());
+        let unready: health::ReadinessCheck = Arc::new(move || cluster.unready_reason());
 
         // Provisioning may open additional listeners for its workers.
         let (listeners, extra_listeners) = mpsc::channel(4);
@@ -328,13 +332,13 @@ impl App {
             handle: self.handle.clone(),
             cluster: self.identity.cluster_id,
             key_ring: self.credentials.key_ring.clone(),
-            authorities: self.authorities.clone(),
+            ca_tracker: self.ca_tracker.clone(),
             directory: self.dir.join("providers"),
             listeners: provisioning::WorkerListeners::new(grpc_number, listeners),
             agents: agents.clone(),
             notes: self.work.peer.explainer.notes.clone(),
         };
-        let initial_providers = provisioning::wanted()?;
+        let initial_providers = provisioning::initial_providers()?;
         tasks.run("worker provisioning", provisioning::run(provisioner, initial_providers, self.stop.clone()));
 
         let (http1, connections) = mpsc::channel(64);
@@ -346,8 +350,8 @@ impl App {
         let rpcs = grpc::routes(&services, &self.handle, unready.clone()).into_axum_router();
         let routes = Routes::from(rpcs.merge(api).merge(ports::agents::routes(self.handle.clone(), agents))).prepare();
         let stop = self.stop.clone();
-        let drain_layer = MapResponseLayer::new(move |response| drain::until(&stop, response));
-        let registry = StateRegistry::new(self.identity.cluster_id, self.handle.clone(), self.authorities.clone());
+        let drain_layer = MapResponseLayer::new(move |response| drain::end_on_stop(&stop, response));
+        let registry = StateRegistry::new(self.identity.cluster_id, self.handle.clone(), self.ca_tracker.clone());
 
         let (log, lines) = audit::Log::new();
         let directory = self.dir.join(audit::DIRECTORY);
@@ -383,7 +387,7 @@ impl App {
     }
 
     fn spawn_loops(&self, tasks: &mut Tasks, inbox: Inbox, hellos: mpsc::Receiver<hodei_state::command::NodeHello>) {
-        let greeter = Greeter {
+        let greeter = HelloSender {
             myself: (*self.myself).clone(),
             peers: self.peers.clone(),
             seeds: self.config.peers.clone(),
@@ -391,15 +395,15 @@ impl App {
             dir: self.dir.clone(),
             inbox,
             removed: self.removed.clone(),
-            deaf: HashMap::new(),
+            unreachable_reports: HashMap::new(),
             met_other_founding: false,
         };
         tasks.run("Hello", greeter.run(self.stop.clone()));
 
-        let own = self.myself.own.clone();
+        let own = self.myself.announcer.clone();
         let peers = self.peers.clone();
         let dir = self.dir.clone();
-        tasks.run("address monitor", self.reach.clone().follow(own, peers, dir, self.stop.clone()));
+        tasks.run("address monitor", self.reach.clone().monitor(own, peers, dir, self.stop.clone()));
         tasks.run("Hello committer", hello::commit(self.handle.clone(), hellos, self.stop.clone()));
         tasks.run("upgrade finalizer", self.finalizer.clone().run(self.stop.clone()));
         tasks.run("doctor", self.doctor.clone().run(self.stop.clone()));
@@ -427,7 +431,7 @@ impl App {
             cluster: Arc::new(Cluster::new(
                 self.finalizer.clone(),
                 &self.credentials,
-                self.authorities.clone(),
+                self.ca_tracker.clone(),
                 NodeParts {
                     backups: self.backups.clone(),
                     census: self.work.peer.census.clone(),
@@ -445,7 +449,7 @@ impl App {
             cas: api::cas::Cas::new(
                 handle.clone(),
                 self.identity.cluster_id,
-                self.authorities.clone(),
+                self.ca_tracker.clone(),
                 self.credentials.key_ring.clone(),
             ),
             limits: Limits::new(self.handle.clone()),
@@ -493,7 +497,7 @@ impl App {
 
         tokio::select! {
             () = stop_signal => Ok(0),
-            other = twin.found(self.suspect.clone()) => Err(other),
+            other = twin.detect(self.twin_address.clone()) => Err(other),
             fatal = self.handle.fatal() => Err(Failure::other(fatal.to_string())),
             () = wait_until_removed(&self.handle, self.myself.node, &self.removed) => {
                 Err(Failure::not_allowed(format!("node {} was removed from the cluster", self.myself.node)))
@@ -516,7 +520,7 @@ impl App {
 
         self.stop.cancel();
         self.work.shutdown().await;
-        tasks.end(DRAIN_TIMEOUT).await;
+        tasks.shutdown(DRAIN_TIMEOUT).await;
         if timeout(REPLICA_SHUTDOWN_TIMEOUT, self.handle.shutdown()).await.is_err() {
             tracing::error!("the replica did not stop in time");
         }
@@ -524,13 +528,13 @@ impl App {
 }
 
 /// The address at which others reach this node.
-async fn address(
-    reach: &Reach,
+async fn advertised_address(
+    reach: &AdvertisedAddress,
     config: &Config,
     dir: &DataDir,
     previous_address: Option<&str>,
 ) -> Result<String, Failure> {
-    let book = dir.read_toml::<Book>("peers.toml")?.unwrap_or_default();
+    let book = dir.read_toml::<AddressBook>("peers.toml")?.unwrap_or_default();
     let members: Vec<_> =
         book.entries().map(|(_, address, _)| address.to_owned()).chain(config.peers.iter().cloned()).collect();
     match reach.find(&members, previous_address, None).await {
@@ -571,7 +575,7 @@ async fn wait_until_removed(handle: &Handle, me: NodeId, removal_reported: &Canc
     }
 
     let leaving = async {
-        while handle.status().counts_in(me) && !removal_reported.is_cancelled() {
+        while handle.status().has_member(me) && !removal_reported.is_cancelled() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };

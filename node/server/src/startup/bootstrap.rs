@@ -1,6 +1,6 @@
 //! Unattended bootstrap: several nodes that start at the same time form one cluster.
 //!
-//! [`make`] writes the files beforehand (`hodei-node bootstrap`):
+//! [`create_files`] writes the files beforehand (`hodei-node bootstrap`):
 //!
 //! ```text
 //! nodes/    ca.pem ca.key token cluster.toml   for every node
@@ -9,7 +9,7 @@
 //! ```
 //!
 //! Every node starts with the same files and the same list of nodes (`run --bootstrap DIR --peer A,B,C`). If its data
-//! directory is not prepared, [`enter`] decides what the node is: the first node of the list founds the cluster, and
+//! directory is not prepared, [`found_or_join`] decides what the node is: the first node of the list founds the cluster, and
 //! the others join it with the token.
 //!
 //! The first node must not found a second cluster after it has lost its data directory. So it first asks the others
@@ -22,10 +22,10 @@ use std::{fs, io, path::Path, time::Duration};
 use async_recursion::async_recursion as boxed;
 use hodei_api_types::clock;
 use hodei_client::{
-    enrol::{Refused, broken},
+    enroll::{EnrollmentError, certificate_error},
     failure::{self, Failure},
     files::Files,
-    pki::ca::Authority,
+    pki::ca::SigningCa,
 };
 use hodei_common::{
     base32, durable,
@@ -72,14 +72,14 @@ struct Plan {
 ///
 /// # Errors
 /// Bad input: the directory is not writable or has other files, or `ttl` is too short or too long.
-pub fn make(path: &Path, ttl: Duration) -> Result<bool, Failure> {
+pub fn create_files(path: &Path, ttl: Duration) -> Result<bool, Failure> {
     if ttl < Duration::from_secs(1) || ttl > MAX_TTL {
         return Err(Failure::bad_input("--ttl: expected 1s to 366 days"));
     }
 
     let files = Files::new(DIRECTORY_LABEL, path);
     let not_writable = |error: io::Error| files.not_writable(&error);
-    durable::make_directory(path).map_err(not_writable)?;
+    durable::create_directory(path).map_err(not_writable)?;
     // The lock is held until this function returns, so that two processes do not mix their files.
     let directory = fs::File::open(path).map_err(not_writable)?;
     directory.lock().map_err(not_writable)?;
@@ -96,7 +96,7 @@ pub fn make(path: &Path, ttl: Duration) -> Result<bool, Failure> {
 
     let cluster_id = ClusterId(Uuid::now_v7().as_u128());
     let expires_at = clock::unix_seconds().saturating_add_unsigned(ttl.as_secs());
-    let ca = Authority::create(cluster_id).map_err(broken)?;
+    let ca = SigningCa::create(cluster_id).map_err(certificate_error)?;
     let mut founder = prepare::write_admin(&files, &ca, cluster_id)?;
     files.write("nodes/ca.pem", ca.pem().as_bytes(), durable::PUBLIC)?;
     files.write("nodes/ca.key", ca.key_pem().as_bytes(), durable::SECRET)?;
@@ -107,7 +107,7 @@ pub fn make(path: &Path, ttl: Duration) -> Result<bool, Failure> {
         let token = Token::new(role, ca.hash(), Secret::random());
         let path = files.join(name);
         if let Some(parent) = path.parent() {
-            durable::make_directory(parent).map_err(not_writable)?;
+            durable::create_directory(parent).map_err(not_writable)?;
         }
         // The file gets no checksum, so that its content can be passed to any command as a token.
         let text = format!("{}\n", token.reveal());
@@ -127,7 +127,7 @@ pub fn make(path: &Path, ttl: Duration) -> Result<bool, Failure> {
 /// # Errors
 /// Bad input if files are missing or have expired, or if `--peer` is not set. Otherwise as for [`prepare::join`].
 #[boxed]
-pub async fn enter(node: &Node, from: &Path) -> Result<Identity, Refused> {
+pub async fn found_or_join(node: &Node, from: &Path) -> Result<Identity, EnrollmentError> {
     let files = Files::new(DIRECTORY_LABEL, from);
     let peers = &node.config.peers;
     let Some(first) = peers.first() else {
@@ -139,7 +139,7 @@ pub async fn enter(node: &Node, from: &Path) -> Result<Identity, Refused> {
     let token = token.map_err(|error| Failure::bad_input(format!("cannot read {}: {error}", path.display())))?;
     let token: Token = token.parse().map_err(|error| Failure::bad_input(format!("{}: {error}", path.display())))?;
 
-    let own_address = node.reachable(peers, JOIN_TIMEOUT).await?;
+    let own_address = node.advertised_address(peers, JOIN_TIMEOUT).await?;
     let mut others: Vec<_> = peers.iter().filter(|peer| !peer.eq_ignore_ascii_case(&own_address)).cloned().collect();
     others.sort();
     others.dedup();
@@ -148,16 +148,16 @@ pub async fn enter(node: &Node, from: &Path) -> Result<Identity, Refused> {
     let time_left = plan.as_ref().map_or(0, |plan| plan.expires_at.saturating_sub(clock::unix_seconds()));
     let time_left = Duration::from_secs(u64::try_from(time_left).unwrap_or(0));
     let is_founder = first.eq_ignore_ascii_case(&own_address);
-    node.keep_settings()?;
+    node.save_settings()?;
     // The responder stops when this function returns. After that, the node's real server answers on the socket.
     let _responder = start_responder(first, node, &files, plan.as_ref())?;
 
     if is_founder {
-        match agreement::seek(&others, first, &token, time_left).await {
+        match agreement::discover(&others, first, &token, time_left).await {
             Ok(Discovery::Cluster) => {}
-            Ok(Discovery::Nothing) => return Ok(found(node, &files)?),
+            Ok(Discovery::NoCluster) => return Ok(found_cluster(node, &files)?),
             // The files have expired, so founding fails with an error that explains this.
-            Err(_) if time_left.is_zero() => return Ok(found(node, &files)?),
+            Err(_) if time_left.is_zero() => return Ok(found_cluster(node, &files)?),
             Err(failure) => return Err(failure.into()),
         }
     }
@@ -165,7 +165,7 @@ pub async fn enter(node: &Node, from: &Path) -> Result<Identity, Refused> {
     tracing::info!(nodes = others.join(","), "joining");
     let started = Instant::now();
     loop {
-        let Refused { mut failure, keep } =
+        let EnrollmentError { mut failure, keep_files: keep } =
             match prepare::join(&node.dir, &others, &token, &own_address, JOIN_TIMEOUT).await {
                 Ok(identity) => return Ok(identity),
                 Err(refused) => refused,
@@ -177,7 +177,7 @@ pub async fn enter(node: &Node, from: &Path) -> Result<Identity, Refused> {
                 format!("{}; {first} creates the cluster and must advertise this address", failure.message);
         }
         if !is_unreachable || started.elapsed() >= time_left {
-            return Err(Refused { failure, keep });
+            return Err(EnrollmentError { failure, keep_files: keep });
         }
         tracing::warn!("{failure}; retrying");
     }
@@ -196,11 +196,11 @@ fn start_responder(
     else {
         return Ok(None);
     };
-    let ca = Authority::load(&certificate, &key).map_err(broken)?;
+    let ca = SigningCa::load(&certificate, &key).map_err(certificate_error)?;
     WaitResponder::for_first(first, &sockets.grpc, plan.cluster_id, &ca).map(Some)
 }
 
-fn found(node: &Node, files: &Files) -> Result<Identity, Failure> {
+fn found_cluster(node: &Node, files: &Files) -> Result<Identity, Failure> {
     let location = files.path().display();
     let read = |name: &str| {
         files.read_pem(name)?.ok_or_else(|| {
@@ -221,8 +221,8 @@ fn found(node: &Node, files: &Files) -> Result<Identity, Failure> {
         )));
     }
 
-    let ca = Authority::load(&certificate, &key).map_err(broken)?;
-    prepare::found_with(&node.dir, plan.cluster_id, &ca, plan.founder)
+    let ca = SigningCa::load(&certificate, &key).map_err(certificate_error)?;
+    prepare::found_cluster_with(&node.dir, plan.cluster_id, &ca, plan.founder)
 }
 
 #[cfg(test)]
@@ -242,7 +242,7 @@ mod tests {
         let peers = Some(peers.iter().map(ToString::to_string).collect());
         let settings = Settings { data_dir: Some(dir.join(name)), advertise, peers, ..Settings::default() };
         let (config, sources) = Config::load(settings, None).unwrap();
-        Node::open(config, sources, Listen::Not).await.unwrap()
+        Node::open(config, sources, Listen::Never).await.unwrap()
     }
 
     fn all_files(dir: &Path) -> Vec<(String, u32, Vec<u8>)> {
@@ -262,7 +262,7 @@ mod tests {
     fn files_are_made_once_and_keep_their_secrets() {
         let base = tempfile::tempdir().unwrap();
         let dir = base.path().join("new");
-        assert!(make(&dir, FILES_TTL).unwrap());
+        assert!(create_files(&dir, FILES_TTL).unwrap());
         let made = all_files(&dir);
         assert_eq!(made.len(), 8, "{made:?}");
         for (name, mode, _) in &made {
@@ -270,11 +270,11 @@ mod tests {
             assert_eq!(*mode, if public { 0o644 } else { 0o600 }, "{name}");
         }
         assert_eq!(fs::metadata(&dir).unwrap().permissions().mode() & 0o777, 0o700);
-        assert!(!make(&dir, FILES_TTL).unwrap());
+        assert!(!create_files(&dir, FILES_TTL).unwrap());
         assert_eq!(all_files(&dir), made);
         // What a crash has left is made anew.
         fs::remove_file(dir.join(PLAN_FILE)).unwrap();
-        assert!(make(&dir, FILES_TTL).unwrap());
+        assert!(create_files(&dir, FILES_TTL).unwrap());
         assert_ne!(all_files(&dir), made);
     }
 
@@ -282,11 +282,11 @@ mod tests {
     fn bad_input_makes_nothing() {
         let base = tempfile::tempdir().unwrap();
         fs::write(base.path().join("important"), "").unwrap();
-        let refused = make(base.path(), FILES_TTL).unwrap_err();
+        let refused = create_files(base.path(), FILES_TTL).unwrap_err();
         assert!(refused.exit == 2 && refused.message.contains("it holds important"), "{refused}");
-        let refused = make(&base.path().join("important/new"), FILES_TTL).unwrap_err();
+        let refused = create_files(&base.path().join("important/new"), FILES_TTL).unwrap_err();
         assert!(refused.exit == 2 && refused.message.contains("not writable"), "{refused}");
-        let refused = make(&base.path().join("new"), Duration::from_millis(5)).unwrap_err();
+        let refused = create_files(&base.path().join("new"), Duration::from_millis(5)).unwrap_err();
         assert!(refused.exit == 2 && refused.message.contains("--ttl"), "{refused}");
         assert_eq!(fs::read_dir(base.path()).unwrap().count(), 1);
     }
@@ -295,10 +295,10 @@ mod tests {
     async fn the_first_node_founds_the_cluster_of_the_files() {
         hodei_client::install_crypto();
         let base = tempfile::tempdir().unwrap();
-        make(&base.path().join("files"), FILES_TTL).unwrap();
+        create_files(&base.path().join("files"), FILES_TTL).unwrap();
         let files = base.path().join("files/nodes");
         let first = node(base.path(), "n1", &["first:50051"]).await;
-        let identity = enter(&first, &files).await.unwrap();
+        let identity = found_or_join(&first, &files).await.unwrap();
         let plan: Plan = Files::new(DIRECTORY_LABEL, &files).read_toml("cluster.toml").unwrap().unwrap();
         assert_eq!((identity.node_id, identity.cluster_id), (1, plan.cluster_id));
         assert_eq!(first.dir.identity().unwrap().unwrap().founder, Some(plan.founder));
@@ -312,10 +312,11 @@ mod tests {
     async fn files_that_cannot_found_a_cluster_are_refused() {
         hodei_client::install_crypto();
         let base = tempfile::tempdir().unwrap();
-        make(&base.path().join("files"), FILES_TTL).unwrap();
+        create_files(&base.path().join("files"), FILES_TTL).unwrap();
         let files = base.path().join("files/nodes");
         let refused = async |peers: &[&str], from: &Path| {
-            let Refused { failure, keep } = enter(&node(base.path(), "n1", peers).await, from).await.unwrap_err();
+            let EnrollmentError { failure, keep_files: keep } =
+                found_or_join(&node(base.path(), "n1", peers).await, from).await.unwrap_err();
             assert!(failure.exit == 2 && !keep, "{failure}");
             failure.message
         };

@@ -9,7 +9,7 @@ use std::{
 };
 
 use hodei_common::blocking::spawn_blocking;
-use hodei_raft::Storage;
+use hodei_raft::StorageConfig;
 use nix::fcntl::{FallocateFlags, OFlag, fallocate};
 use tokio::time::sleep;
 
@@ -42,7 +42,7 @@ pub async fn wait(dir: &Path) {
 /// The first directory that lacks space, and the bytes that it needs. Each directory is tested, because it may be a
 /// separate mount. Other errors are ignored here; the start reports them.
 fn find_full_directory(dir: &Path) -> Option<(PathBuf, u64)> {
-    let for_wal = Storage::default().log.wal.segment_bytes + OTHER_BYTES;
+    let for_wal = StorageConfig::default().log.wal.segment_bytes + OTHER_BYTES;
     let required = [(dir.join("wal"), for_wal), (dir.join("db"), OTHER_BYTES), (dir.to_owned(), OTHER_BYTES)];
     let is_full = |error: io::Error| matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
     required.into_iter().find(|(dir, bytes)| try_to_allocate(dir, *bytes).is_err_and(is_full))

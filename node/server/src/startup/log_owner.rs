@@ -88,7 +88,7 @@ fn may_lack_owner_file(record: Option<&OwnerRecord>, me: &Owner, identity: &Iden
 ///
 /// # Errors
 /// The directory cannot be written.
-pub fn note(dir: &DataDir, identity: &Identity) -> Result<(), Failure> {
+pub fn record(dir: &DataDir, identity: &Identity) -> Result<(), Failure> {
     let me = Owner::new(identity.cluster_id, identity.node_id);
     // Write the log's own file first, because the other file says that it exists.
     if !dir.read_toml(OWNER_FILE).is_ok_and(|record| record.as_ref() == Some(&me)) {

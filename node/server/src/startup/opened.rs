@@ -4,13 +4,13 @@ use std::{net::TcpListener, time::Duration};
 
 use async_recursion::async_recursion as boxed;
 use hodei_client::{
-    enrol::Refused,
+    enroll::EnrollmentError,
     failure::{CommandResult, Failure},
 };
 use hodei_common::hangup;
 
 use crate::{
-    config::{self, Config, Http, Reach, sources::Sources},
+    config::{self, AdvertisedAddress, Config, Http, sources::Sources},
     data_dir::DataDir,
     logging,
 };
@@ -28,11 +28,11 @@ pub struct Node {
 /// Whether a node binds its sockets, and what it does if the machine does not have their addresses yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Listen {
-    Not,
+    Never,
     /// Fail on a missing address. A node with a prepared directory waits instead, since its addresses worked before.
     Now,
     /// Wait for missing addresses.
-    Later,
+    WhenAvailable,
 }
 
 /// Sockets that are already listening.
@@ -57,8 +57,8 @@ impl Node {
         let dir = DataDir::open(&config.data_dir)?;
         let prepared = dir.identity()?.is_some();
         let sockets = match listen {
-            Listen::Not => Ok(None),
-            _ => Sockets::bind(&config, prepared || listen == Listen::Later).await.map(Some),
+            Listen::Never => Ok(None),
+            _ => Sockets::bind(&config, prepared || listen == Listen::WhenAvailable).await.map(Some),
         };
 
         match sockets {
@@ -73,21 +73,21 @@ impl Node {
 
     /// How others reach this node.
     #[must_use]
-    pub fn reach(&self) -> Reach {
+    pub fn reach(&self) -> AdvertisedAddress {
         let bound = self.sockets.as_ref().and_then(|sockets| sockets.grpc.local_addr().ok());
         let configured = || self.config.listen.parse().ok();
         match (bound.or_else(configured), &self.config.advertise) {
-            (Some(address), _) => self.config.reach(address),
-            (None, advertise) => Reach::At(advertise.clone().unwrap_or_else(|| self.config.listen.clone())),
+            (Some(address), _) => self.config.advertised_address(address),
+            (None, advertise) => AdvertisedAddress::At(advertise.clone().unwrap_or_else(|| self.config.listen.clone())),
         }
     }
 
     /// The address at which others will reach this new node.
     ///
     /// # Errors
-    /// See [`Reach::find`].
+    /// See [`AdvertisedAddress::find`].
     #[boxed]
-    pub async fn reachable(&self, members: &[String], timeout: Duration) -> Result<String, Failure> {
+    pub async fn advertised_address(&self, members: &[String], timeout: Duration) -> Result<String, Failure> {
         self.reach().find(members, None, Some(timeout)).await
     }
 
@@ -95,16 +95,16 @@ impl Node {
     ///
     /// # Errors
     /// The directory cannot be written.
-    pub fn keep_settings(&self) -> Result<(), Failure> {
-        self.sources.keep(&self.dir)
+    pub fn save_settings(&self) -> Result<(), Failure> {
+        self.sources.save(&self.dir)
     }
 
     /// Aborts the preparation of the directory. Removes the files written so far, unless a retry needs them.
     ///
     /// # Errors
     /// Always returns the given failure.
-    pub fn give_up(self, refused: impl Into<Refused>) -> CommandResult {
-        let Refused { failure, keep } = refused.into();
+    pub fn abort(self, refused: impl Into<EnrollmentError>) -> CommandResult {
+        let EnrollmentError { failure, keep_files: keep } = refused.into();
         if !keep {
             self.dir.discard();
         }

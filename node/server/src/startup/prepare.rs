@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use async_recursion::async_recursion as boxed;
 use hodei_client::{
-    enrol::{self, Admitted, Refused, broken},
+    enroll::{self, CompletedEnrollment, EnrollmentError, certificate_error},
     failure::Failure,
     files::Files,
     net::tls,
-    pki::{ca::Authority, subject::Subject},
+    pki::{ca::SigningCa, subject::Subject},
 };
 use hodei_common::{base32, durable, request, token::Token};
 use hodei_state::{
@@ -34,23 +34,28 @@ use crate::{
 ///
 /// # Errors
 /// Bad input: the directory is not writable.
-pub fn found(dir: &DataDir) -> Result<Identity, Failure> {
+pub fn found_cluster(dir: &DataDir) -> Result<Identity, Failure> {
     let cluster = ClusterId(Uuid::now_v7().as_u128());
-    let ca = Authority::create(cluster).map_err(broken)?;
+    let ca = SigningCa::create(cluster).map_err(certificate_error)?;
     let founder = write_admin(dir, &ca, cluster)?;
-    found_with(dir, cluster, &ca, founder)
+    found_cluster_with(dir, cluster, &ca, founder)
 }
 
 /// Creates node 1 of a cluster whose CA and first administrator exist already.
 ///
 /// # Errors
 /// Bad input: the directory is not writable.
-pub fn found_with(dir: &DataDir, cluster: ClusterId, ca: &Authority, founder: Founder) -> Result<Identity, Failure> {
+pub fn found_cluster_with(
+    dir: &DataDir,
+    cluster: ClusterId,
+    ca: &SigningCa,
+    founder: Founder,
+) -> Result<Identity, Failure> {
     recovery::discard(dir)?;
-    let node_key = KeyPair::generate().map_err(broken)?;
-    let node = ca.issue(credentials::node(cluster, 1), &node_key).map_err(broken)?;
+    let node_key = KeyPair::generate().map_err(certificate_error)?;
+    let node = ca.issue(credentials::node_subject(cluster, 1), &node_key).map_err(certificate_error)?;
 
-    credentials::write_authority(dir, ca)?;
+    credentials::write_ca(dir, ca)?;
     dir.write("pki/node.key", node_key.serialize_pem().as_bytes(), durable::SECRET)?;
     dir.write("pki/node.pem", node.as_bytes(), durable::PUBLIC)?;
     let secrets = credentials::secrets_key_text(&secrets::new_key());
@@ -72,16 +77,16 @@ pub fn found_with(dir: &DataDir, cluster: ClusterId, ca: &Authority, founder: Fo
 ///
 /// # Errors
 /// Bad input: the directory is not writable.
-pub fn write_admin(dir: &Files, ca: &Authority, cluster: ClusterId) -> Result<Founder, Failure> {
+pub fn write_admin(dir: &Files, ca: &SigningCa, cluster: ClusterId) -> Result<Founder, Failure> {
     let (admin, key) = new_admin(dir, ca, cluster)?;
     Ok(Founder { admin, admin_key: base32::encode(&key), tokens: Vec::new() })
 }
 
 /// Writes a new identity to `admin/`, and returns its id and the hash of its key.
-pub(crate) fn new_admin(dir: &Files, ca: &Authority, cluster: ClusterId) -> Result<(UserId, [u8; 32]), Failure> {
+pub(crate) fn new_admin(dir: &Files, ca: &SigningCa, cluster: ClusterId) -> Result<(UserId, [u8; 32]), Failure> {
     let admin = UserId(Uuid::now_v7().as_u128());
-    let key = KeyPair::generate().map_err(broken)?;
-    let certificate = ca.issue(Subject { cluster, caller: Caller::Admin(admin) }, &key).map_err(broken)?;
+    let key = KeyPair::generate().map_err(certificate_error)?;
+    let certificate = ca.issue(Subject { cluster, caller: Caller::Admin(admin) }, &key).map_err(certificate_error)?;
     dir.write("admin/key.pem", key.serialize_pem().as_bytes(), durable::SECRET)?;
     dir.write("admin/cert.pem", certificate.as_bytes(), durable::PUBLIC)?;
     dir.write("admin/ca.pem", ca.bundle_pem().as_bytes(), durable::PUBLIC)?;
@@ -89,8 +94,8 @@ pub(crate) fn new_admin(dir: &Files, ca: &Authority, cluster: ClusterId) -> Resu
 }
 
 /// The files that let a joining node repeat its request after a crash.
-const ENROLLMENT_FILES: enrol::EnrolmentFiles =
-    enrol::EnrolmentFiles { key: "pki/node.key", memo: "pki/enrolment.toml" };
+const ENROLLMENT_FILES: enroll::EnrollmentFiles =
+    enroll::EnrollmentFiles { key: "pki/node.key", nonce: "pki/enrolment.toml" };
 
 /// Checks that a prepared directory belongs to the cluster that a token names.
 ///
@@ -100,7 +105,7 @@ pub fn check_token(dir: &DataDir, token: &Token) -> Result<(), Failure> {
     // The node's chain also has the CAs that were removed.
     let pem = dir.read("pki/ca.pem")?.unwrap_or_default() + "\n" + &dir.read_pem("pki/node.pem")?.unwrap_or_default();
     let known = tls::certificates("ca.pem", pem.as_bytes()).map_err(|error| Failure::other(error.to_string()))?;
-    if known.iter().any(|ca| hodei_common::sha256(ca) == token.authority) {
+    if known.iter().any(|ca| hodei_common::sha256(ca) == token.ca_hash) {
         return Ok(());
     }
 
@@ -112,14 +117,14 @@ pub fn check_token(dir: &DataDir, token: &Token) -> Result<(), Failure> {
 
 /// Whether an earlier process has begun to join, and may have been admitted.
 #[must_use]
-pub fn has_begun(dir: &DataDir) -> bool {
-    dir.join(ENROLLMENT_FILES.memo).exists()
+pub fn has_begun_joining(dir: &DataDir) -> bool {
+    dir.join(ENROLLMENT_FILES.nonce).exists()
 }
 
 /// Becomes a member of the token's cluster.
 ///
 /// # Errors
-/// See [`enrol::exchange`]; a token for another role is not allowed. After a definite refusal, [`DataDir::discard`]
+/// See [`enroll::exchange`]; a token for another role is not allowed. After a definite refusal, [`DataDir::discard`]
 /// removes what is left.
 #[boxed]
 pub async fn join(
@@ -128,7 +133,7 @@ pub async fn join(
     token: &Token,
     advertise: &str,
     timeout: Duration,
-) -> Result<Identity, Refused> {
+) -> Result<Identity, EnrollmentError> {
     if token.role != Role::Node {
         let is_user = matches!(token.role, Role::User | Role::Admin);
         let hint = if is_user { ". To use the cluster with this token, run `hodei-node enroll`" } else { "" };
@@ -137,15 +142,15 @@ pub async fn join(
     }
 
     recovery::discard(dir)?;
-    let admitted = enrol::exchange(dir, ENROLLMENT_FILES, addresses, token, advertise, timeout).await?;
+    let admitted = enroll::exchange(dir, ENROLLMENT_FILES, addresses, token, advertise, timeout).await?;
     // The cluster counts this node as a member now. If writing fails, a retry needs the enrollment files, so keep them.
-    persist_admission(dir, &admitted).map_err(|failure| Refused { failure, keep: true })
+    persist_admission(dir, &admitted).map_err(|failure| EnrollmentError { failure, keep_files: true })
 }
 
-fn persist_admission(dir: &DataDir, admitted: &Admitted) -> Result<Identity, Failure> {
+fn persist_admission(dir: &DataDir, admitted: &CompletedEnrollment) -> Result<Identity, Failure> {
     let invalid = |reason: String| Failure::other(format!("invalid response from the cluster: {reason}"));
-    let answer = &admitted.answer;
-    let ca = Authority::load(&answer.ca_bundle_pem, &answer.ca_key_pem).map_err(|error| invalid(error.to_string()))?;
+    let answer = &admitted.response;
+    let ca = SigningCa::load(&answer.ca_bundle_pem, &answer.ca_key_pem).map_err(|error| invalid(error.to_string()))?;
     let Caller::Node(node_id) = admitted.subject.caller else {
         return Err(invalid("the certificate is not a node certificate".into()));
     };
@@ -156,13 +161,13 @@ fn persist_admission(dir: &DataDir, admitted: &Admitted) -> Result<Identity, Fai
     let level = admitted.level;
     let identity = Identity { cluster_id, node_id, start_counter: 0, log_begun: false, level, founder: None };
 
-    credentials::write_authority(dir, &ca)?;
+    credentials::write_ca(dir, &ca)?;
     dir.write(credentials::SECRETS_KEY, credentials::secrets_key_text(secrets_key).as_bytes(), durable::SECRET)?;
     dir.write("pki/node.pem", answer.certificate_pem.as_bytes(), durable::PUBLIC)?;
-    dir.write_toml("peers.toml", &hodei_client::pki::book::Book::of(&answer.members, node_id))?;
+    dir.write_toml("peers.toml", &hodei_client::pki::address_book::AddressBook::of(&answer.members, node_id))?;
     dir.write_identity(&identity)?;
 
     // The directory is prepared now, so it does no harm if this file stays.
-    let _ = durable::remove(&dir.join(ENROLLMENT_FILES.memo));
+    let _ = durable::remove(&dir.join(ENROLLMENT_FILES.nonce));
     Ok(identity)
 }

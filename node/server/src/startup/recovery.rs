@@ -16,10 +16,10 @@ use async_recursion::async_recursion as boxed;
 use hodei_client::{
     failure::Failure,
     net::connector::{self, ConnectError},
-    pki::book::Book,
+    pki::address_book::AddressBook,
 };
 use hodei_common::{blocking::spawn_blocking, durable};
-use hodei_raft::{SalvagedReplica, Storage};
+use hodei_raft::{SalvagedReplica, StorageConfig};
 use hodei_state::ids::NodeId;
 use rustls::ClientConfig;
 
@@ -49,9 +49,9 @@ pub struct OtherMember {
 /// # Errors
 /// The disk cannot be read, or nothing is left of the state.
 #[boxed]
-pub async fn look(dir: &DataDir) -> Result<SalvagedReplica, Failure> {
+pub async fn salvage(dir: &DataDir) -> Result<SalvagedReplica, Failure> {
     let path = dir.path().to_owned();
-    let read = spawn_blocking(move || SalvagedReplica::read(&path, &Storage::default())).await;
+    let read = spawn_blocking(move || SalvagedReplica::read(&path, &StorageConfig::default())).await;
     read.map_err(|error| Failure::other(error.to_string()))?.map_err(|error| Failure::other(error.to_string()))
 }
 
@@ -59,8 +59,8 @@ pub async fn look(dir: &DataDir) -> Result<SalvagedReplica, Failure> {
 ///
 /// # Errors
 /// `peers.toml` cannot be read.
-pub fn others(dir: &DataDir, salvaged: &SalvagedReplica, me: NodeId) -> Result<Vec<OtherMember>, Failure> {
-    let book = dir.read_toml::<Book>("peers.toml")?.unwrap_or_default();
+pub fn other_members(dir: &DataDir, salvaged: &SalvagedReplica, me: NodeId) -> Result<Vec<OtherMember>, Failure> {
+    let book = dir.read_toml::<AddressBook>("peers.toml")?.unwrap_or_default();
     let present = salvaged.state().members().filter(|member| member.id != me && member.removed_at.is_none());
     let other =
         |id: NodeId, address: &str| OtherMember { node: id, address: book.address(id).unwrap_or(address).to_owned() };
@@ -69,7 +69,7 @@ pub fn others(dir: &DataDir, salvaged: &SalvagedReplica, me: NodeId) -> Result<V
 
 /// The members that still answer. If there are any, the cluster still exists, and a recovery would split it in two.
 #[boxed]
-pub async fn alive(others: &[OtherMember], tls: &Arc<ClientConfig>) -> Vec<OtherMember> {
+pub async fn live_members(others: &[OtherMember], tls: &Arc<ClientConfig>) -> Vec<OtherMember> {
     let probes = others.iter().map(|other| async move {
         // The node at that address may have another id by now.
         let answer = connector::connect(&other.address, hodei_common::verify::ANY_NODE, tls.clone()).await;
@@ -84,7 +84,7 @@ pub async fn alive(others: &[OtherMember], tls: &Arc<ClientConfig>) -> Vec<Other
 /// # Errors
 /// The state does not allow this member to continue, or the disk cannot be written.
 #[boxed]
-pub async fn go_on_alone(dir: &DataDir, identity: &Identity, salvaged: SalvagedReplica) -> Result<(), Failure> {
+pub async fn become_only_member(dir: &DataDir, identity: &Identity, salvaged: SalvagedReplica) -> Result<(), Failure> {
     let staging_dir = dir.join(RECOVERING);
     let me = identity.node_id;
     let wall = backup::now();
@@ -95,7 +95,7 @@ pub async fn go_on_alone(dir: &DataDir, identity: &Identity, salvaged: SalvagedR
     // No other member is left to send Hellos to, or to ask for a new id.
     replacement::forget(dir)?;
     log_owner::forget(dir)?;
-    dir.write_toml("peers.toml", &Book::default())?;
+    dir.write_toml("peers.toml", &AddressBook::default())?;
 
     dir.write(COMPLETE, b"", durable::PUBLIC)?;
     resume(dir)
@@ -118,7 +118,7 @@ fn install(dir: &DataDir) -> io::Result<()> {
         let new = dir.join(RECOVERING).join(part);
         let replaced = new.exists();
         if replaced || part == "db" {
-            replacement::put_away(dir, &[part])?;
+            replacement::move_to_damaged(dir, &[part])?;
         }
         if replaced {
             put_in_place(&new, &dir.join(part))?;

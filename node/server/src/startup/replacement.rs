@@ -16,10 +16,10 @@ use std::{fs, io, path::Path, sync::Arc, time::Duration};
 
 use hodei_client::{
     Client,
-    enrol::broken,
+    enroll::certificate_error,
     failure::{Failure, code},
     net::tls,
-    pki::{book::Book, ca::Authority, subject::Certified},
+    pki::{address_book::AddressBook, ca::SigningCa, subject::CertifiedIdentity},
 };
 use hodei_common::{base32, durable, request};
 use hodei_proto::v1::{EnrollResponse, ReplaceRequest};
@@ -65,7 +65,7 @@ struct Progress {
 struct Admission {
     node_id: NodeId,
     certificate_pem: String,
-    members: Book,
+    members: AddressBook,
 }
 
 /// Finishes a replacement that was interrupted after the cluster had answered.
@@ -84,7 +84,7 @@ pub fn resume(dir: &DataDir, identity: Identity) -> Result<Identity, Failure> {
 ///
 /// # Errors
 /// The members refuse, no member is known, or the directory cannot be written.
-pub async fn obtain(
+pub async fn obtain_new_identity(
     dir: &DataDir,
     identity: &Identity,
     tls: Arc<ClientConfig>,
@@ -92,7 +92,7 @@ pub async fn obtain(
     address: &str,
     why: &str,
 ) -> Result<Identity, Failure> {
-    let book = dir.read_toml::<Book>("peers.toml")?.unwrap_or_default();
+    let book = dir.read_toml::<AddressBook>("peers.toml")?.unwrap_or_default();
     let members = book.entries().map(|(_, address, _)| address.to_owned());
     let addresses: Vec<_> = members.chain(seeds.iter().cloned()).collect();
     if addresses.is_empty() {
@@ -103,14 +103,14 @@ pub async fn obtain(
     let mut identity = identity.clone();
     let mut message = ReplaceRequest {
         nonce: base32::decode::<16>(&progress.nonce).ok_or_else(|| damaged(dir))?.to_vec(),
-        csr_der: request::create(&key).map_err(broken)?,
+        csr_der: request::create(&key).map_err(certificate_error)?,
         address: address.to_owned(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         feature_level: identity.level,
     };
 
     tracing::error!(node = identity.node_id, why, "quarantined: asking the cluster for a new id");
-    let client = Client::to(addresses, tls, REQUEST_TIMEOUT);
+    let client = Client::new(addresses, tls, REQUEST_TIMEOUT);
     let answer = loop {
         match client.write(&message).await {
             Ok(answer) => break answer,
@@ -133,10 +133,10 @@ pub async fn obtain(
     };
 
     // Store the CA in use. The new replica knows no member's key, so only that CA can vouch for the other nodes.
-    let ca = Authority::load(&answer.ca_bundle_pem, &answer.ca_key_pem);
+    let ca = SigningCa::load(&answer.ca_bundle_pem, &answer.ca_key_pem);
     let ca = ca.map_err(|error| Failure::other(format!("invalid response from the cluster: {error}")))?;
     let answer = check_response(&identity, &key, &answer)?;
-    credentials::write_authority(dir, &ca)?;
+    credentials::write_ca(dir, &ca)?;
     // Persist the answer before anything of the old node is changed.
     progress.answer = Some(answer.clone());
     dir.write_toml(PROGRESS_FILE, &progress)?;
@@ -159,10 +159,10 @@ pub fn forget(dir: &DataDir) -> Result<(), Failure> {
 /// never exists without it.
 fn begin_or_resume(dir: &DataDir, why: &str) -> Result<(KeyPair, Progress), Failure> {
     if let (Some(progress), Some(pem)) = (dir.read_toml::<Progress>(PROGRESS_FILE)?, dir.read(KEY_FILE)?) {
-        return Ok((KeyPair::from_pem(&pem).map_err(broken)?, progress));
+        return Ok((KeyPair::from_pem(&pem).map_err(certificate_error)?, progress));
     }
 
-    let key = KeyPair::generate().map_err(broken)?;
+    let key = KeyPair::generate().map_err(certificate_error)?;
     let mut nonce = [0; 16];
     rand::rng().fill_bytes(&mut nonce);
     let progress = Progress { nonce: base32::encode(&nonce), why: why.to_owned(), answer: None };
@@ -177,13 +177,13 @@ fn check_response(identity: &Identity, key: &KeyPair, answer: &EnrollResponse) -
     let invalid = |why: &str| Failure::other(format!("invalid response from the cluster: {why}"));
     let chain = tls::certificates("certificate", answer.certificate_pem.as_bytes());
     let chain = chain.map_err(|error| invalid(&error.to_string()))?;
-    let certified = Certified::read(&chain[0]).map_err(|error| invalid(&error.to_string()))?;
+    let certified = CertifiedIdentity::read(&chain[0]).map_err(|error| invalid(&error.to_string()))?;
 
     match certified.subject.caller {
         Caller::Node(node_id)
             if certified.subject.cluster == identity.cluster_id && certified.key == request::key_hash(key) =>
         {
-            let members = Book::of(&answer.members, node_id);
+            let members = AddressBook::of(&answer.members, node_id);
             Ok(Admission { node_id, certificate_pem: answer.certificate_pem.clone(), members })
         }
         _ => Err(invalid("the certificate is not for this node's new key")),
@@ -203,7 +203,7 @@ fn adopt_new_identity(dir: &DataDir, old: &Identity, answer: &Admission) -> Resu
 
     if old.node_id != answer.node_id {
         let key = read_new_key(dir, answer)?;
-        put_away(dir, &REPLICA_DIRS).map_err(|error| dir.not_writable(&error))?;
+        move_to_damaged(dir, &REPLICA_DIRS).map_err(|error| dir.not_writable(&error))?;
         dir.write("pki/node.key", key.as_bytes(), durable::SECRET)?;
         dir.write("pki/node.pem", answer.certificate_pem.as_bytes(), durable::PUBLIC)?;
         dir.write_toml("peers.toml", &answer.members)?;
@@ -219,9 +219,9 @@ fn adopt_new_identity(dir: &DataDir, old: &Identity, answer: &Admission) -> Resu
 fn read_new_key(dir: &DataDir, answer: &Admission) -> Result<String, Failure> {
     let pem =
         dir.read(KEY_FILE)?.ok_or_else(|| Failure::other(format!("{} is missing", dir.join(KEY_FILE).display())))?;
-    let key = KeyPair::from_pem(&pem).map_err(broken)?;
+    let key = KeyPair::from_pem(&pem).map_err(certificate_error)?;
     let chain = tls::certificates("certificate", answer.certificate_pem.as_bytes()).map_err(|_| damaged(dir))?;
-    let certified = Certified::read(&chain[0]).map_err(|_| damaged(dir))?;
+    let certified = CertifiedIdentity::read(&chain[0]).map_err(|_| damaged(dir))?;
 
     if certified.key != request::key_hash(&key) {
         let progress = dir.join(PROGRESS_FILE);
@@ -239,9 +239,9 @@ fn read_new_key(dir: &DataDir, answer: &Admission) -> Result<String, Failure> {
 ///
 /// # Errors
 /// The disk cannot be written.
-pub fn put_away(dir: &DataDir, parts: &[&str]) -> io::Result<()> {
+pub fn move_to_damaged(dir: &DataDir, parts: &[&str]) -> io::Result<()> {
     let damaged_dir = dir.join(DAMAGED);
-    durable::make_directory(&damaged_dir)?;
+    durable::create_directory(&damaged_dir)?;
 
     for part in parts {
         let from = dir.join(part);

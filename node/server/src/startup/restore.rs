@@ -9,11 +9,11 @@ use async_recursion::async_recursion as boxed;
 use hodei_client::{
     failure::Failure,
     net::tls,
-    pki::{book::Book, ca::Authority},
+    pki::{address_book::AddressBook, ca::SigningCa},
 };
 use hodei_common::{blocking::spawn_blocking, durable, request};
-use hodei_object_store::{Place, Setting, Store, sealed};
-use hodei_raft::{Backup, SalvagedReplica};
+use hodei_object_store::{Setting, Store, StoreConfig, sealed};
+use hodei_raft::{RestoreOptions, SalvagedReplica};
 use hodei_state::{
     FEATURE_LEVEL, State,
     command::ReplaceNode,
@@ -26,8 +26,8 @@ use uuid::Uuid;
 
 use crate::{
     backup::{
-        about::{FORMAT, Manifest, StoreHeartbeat},
-        names::{self, ALIVE, END, Name},
+        manifest::{FORMAT, Manifest, StoreHeartbeat},
+        names::{self, BACKUP_SUFFIX, BackupName, HEARTBEAT_OBJECT},
         now,
     },
     data_dir::{DataDir, Identity},
@@ -52,7 +52,7 @@ pub enum Source {
     File(std::path::PathBuf),
     Object {
         store: Store,
-        name: Name,
+        name: BackupName,
         /// The URL of the next older backup of the same cluster, to suggest if this one is damaged.
         older: Option<String>,
     },
@@ -67,7 +67,7 @@ impl Source {
     #[boxed]
     pub async fn find(
         from: Option<&str>,
-        configured: Option<&Place>,
+        configured: Option<&StoreConfig>,
         settings: BTreeMap<String, Setting>,
     ) -> Result<Self, Failure> {
         let Some(from) = from.or(configured.map(|place| place.to.as_str())) else {
@@ -82,7 +82,7 @@ impl Source {
             Some(path) => {
                 let path = std::path::absolute(path).map_err(|error| Failure::bad_input(format!("{path}: {error}")))?;
                 let address = format!("file://{}", path.display());
-                if path.is_file() && split(&address).is_none() {
+                if path.is_file() && split_url(&address).is_none() {
                     return Ok(Self::File(path));
                 }
                 address
@@ -91,9 +91,9 @@ impl Source {
         };
 
         // Open the store. The configured settings apply only to a store of the same kind.
-        let (to, wanted) = split(&from).map_or((from, None), |(to, name)| (to, Some(name)));
+        let (to, wanted) = split_url(&from).map_or((from, None), |(to, name)| (to, Some(name)));
         let configured = configured.cloned().filter(|place| place.to.starts_with("s3://") == to.starts_with("s3://"));
-        let mut place = Place { to: to.clone(), ..configured.unwrap_or_default() };
+        let mut place = StoreConfig { to: to.clone(), ..configured.unwrap_or_default() };
         place.settings.extend(settings);
         let store = Store::open(&place).map_err(Failure::bad_input)?;
         let backups = list_backups(&store).await?;
@@ -114,7 +114,7 @@ impl Source {
     #[boxed]
     pub async fn check_dead(&self) -> Result<(), Failure> {
         let Self::Object { store, name, .. } = self else { return Ok(()) };
-        read_heartbeat(store, &name.alive()).await?.map_or(Ok(()), check_heartbeat_expired)
+        read_heartbeat(store, &name.heartbeat_name()).await?.map_or(Ok(()), check_heartbeat_expired)
     }
 
     /// Fetches the backup and decrypts it into `directory`, which must be empty. `key` is the path of the key file.
@@ -169,7 +169,7 @@ impl std::fmt::Display for Source {
 }
 
 /// All backups in a store, oldest first.
-async fn list_backups(store: &Store) -> Result<Vec<Name>, Failure> {
+async fn list_backups(store: &Store) -> Result<Vec<BackupName>, Failure> {
     let unreachable = |error: hodei_object_store::StoreError| Failure::unreachable(error.to_string());
     let mut objects = Vec::new();
     for directory in store.directories().await.map_err(unreachable)? {
@@ -182,9 +182,9 @@ async fn list_backups(store: &Store) -> Result<Vec<Name>, Failure> {
 }
 
 /// The newest backup that is not dated in the future, or the newest of all if every backup is.
-async fn newest_plausible(store: &Store, backups: &[Name], to: &str) -> Result<Name, Failure> {
+async fn newest_plausible(store: &Store, backups: &[BackupName], to: &str) -> Result<BackupName, Failure> {
     let newest = newest(backups, to)?;
-    let heartbeat = read_heartbeat(store, &newest.alive()).await?;
+    let heartbeat = read_heartbeat(store, &newest.heartbeat_name()).await?;
 
     // A backup that is ahead of both this machine's clock and the cluster's last heartbeat had a wrong clock.
     let heartbeat_at = Millis(heartbeat.map_or(u64::MAX, |heartbeat| heartbeat.at_ms));
@@ -214,12 +214,12 @@ fn check_heartbeat_expired(alive: StoreHeartbeat) -> Result<(), Failure> {
 }
 
 /// Splits the URL of a backup into the store's URL and the backup's name, which is the last three path segments.
-fn split(address: &str) -> Option<(String, Name)> {
-    let at = address.strip_suffix(END)?.rmatch_indices('/').nth(2)?.0;
-    Some((address[..at].to_owned(), Name::read(&address[at + 1..])?))
+fn split_url(address: &str) -> Option<(String, BackupName)> {
+    let at = address.strip_suffix(BACKUP_SUFFIX)?.rmatch_indices('/').nth(2)?.0;
+    Some((address[..at].to_owned(), BackupName::parse(&address[at + 1..])?))
 }
 
-fn newest(backups: &[Name], to: &str) -> Result<Name, Failure> {
+fn newest(backups: &[BackupName], to: &str) -> Result<BackupName, Failure> {
     let newest = backups.last().ok_or_else(|| {
         Failure::bad_input(format!(
             "{to} has no backup below CLUSTER/N/; if the backup files are directly in it, name one"
@@ -240,10 +240,10 @@ fn newest(backups: &[Name], to: &str) -> Result<Name, Failure> {
 }
 
 pub struct OpenedBackup {
-    pub about: Manifest,
+    pub manifest: Manifest,
     directory: std::path::PathBuf,
     replica: SalvagedReplica,
-    ca: Authority,
+    ca: SigningCa,
     /// The content of `pki/secrets.key`.
     secrets_key: String,
 }
@@ -265,14 +265,14 @@ impl OpenedBackup {
         }
 
         let key = |name: &str| keys.get(Path::new(name)).ok_or_else(|| damaged(format!("{name} is missing")));
-        let ca = Authority::load(key("pki/ca.pem")?, key("pki/ca.key")?).map_err(|error| damaged(error.to_string()))?;
+        let ca = SigningCa::load(key("pki/ca.pem")?, key("pki/ca.key")?).map_err(|error| damaged(error.to_string()))?;
 
-        let replica = SalvagedReplica::of_copy(&directory.join("state.snap"), &directory.join("payloads"));
+        let replica = SalvagedReplica::from_copy(&directory.join("state.snap"), &directory.join("payloads"));
         let replica = replica.map_err(|error| damaged(error.to_string()))?;
         if replica.state().cluster().is_none_or(|cluster| cluster.id.to_string() != about.cluster) {
             return Err(damaged("the state belongs to another cluster".into()));
         }
-        Ok(Self { about, directory, replica, ca, secrets_key: key(SECRETS_KEY)?.clone() })
+        Ok(Self { manifest: about, directory, replica, ca, secrets_key: key(SECRETS_KEY)?.clone() })
     }
 
     #[must_use]
@@ -284,7 +284,7 @@ impl OpenedBackup {
     #[must_use]
     pub fn age(&self) -> Option<Duration> {
         let now = now().0;
-        let then = self.about.taken_at_ms;
+        let then = self.manifest.taken_at_ms;
         (now.saturating_add(MAX_CLOCK_SKEW_MS) >= then).then(|| Duration::from_millis(now.saturating_sub(then)))
     }
 
@@ -294,9 +294,9 @@ impl OpenedBackup {
     /// # Errors
     /// The cluster is alive.
     #[boxed]
-    pub async fn check_dead_in(&self, place: &Place) -> Result<(), Failure> {
+    pub async fn check_dead_in(&self, place: &StoreConfig) -> Result<(), Failure> {
         let Ok(store) = Store::open(place) else { return Ok(()) };
-        let alive = read_heartbeat(&store, &format!("{}/{ALIVE}", self.about.cluster)).await;
+        let alive = read_heartbeat(&store, &format!("{}/{HEARTBEAT_OBJECT}", self.manifest.cluster)).await;
         alive.ok().flatten().map_or(Ok(()), check_heartbeat_expired)
     }
 
@@ -305,16 +305,16 @@ impl OpenedBackup {
     /// # Errors
     /// The CA in the backup cannot issue certificates.
     #[boxed]
-    pub async fn alive(&self, dir: &DataDir) -> Result<Vec<recovery::OtherMember>, Failure> {
-        let others = recovery::others(dir, &self.replica, 0)?;
+    pub async fn live_members(&self, dir: &DataDir) -> Result<Vec<recovery::OtherMember>, Failure> {
+        let others = recovery::other_members(dir, &self.replica, 0)?;
         let Some(first) = others.first() else { return Ok(Vec::new()) };
-        Ok(recovery::alive(&others, &self.probe_tls_config(first.node)?).await)
+        Ok(recovery::live_members(&others, &self.probe_tls_config(first.node)?).await)
     }
 
     /// A TLS configuration for probing the lost nodes, with a fresh key and a certificate for `node`.
     fn probe_tls_config(&self, node: NodeId) -> Result<Arc<ClientConfig>, Failure> {
         let key = KeyPair::generate().map_err(|error| Failure::other(error.to_string()))?;
-        let chain = self.ca.issue(credentials::node(self.cluster(), node), &key);
+        let chain = self.ca.issue(credentials::node_subject(self.cluster(), node), &key);
         let chain = chain.map_err(|error| Failure::other(error.to_string()))?;
 
         let key = key.serialize_pem();
@@ -346,7 +346,7 @@ impl OpenedBackup {
         let key = KeyPair::generate().map_err(|error| Failure::other(error.to_string()))?;
         let mut nonce = [0; 16];
         rand::rng().fill_bytes(&mut nonce);
-        let level = self.about.feature_level.max(HOLD_LEVEL);
+        let level = self.manifest.feature_level.max(HOLD_LEVEL);
         let replace = ReplaceNode {
             node: lost,
             nonce,
@@ -358,13 +358,13 @@ impl OpenedBackup {
 
         let copy = as_copy.then(|| ClusterId::of_copy(Uuid::now_v7().as_u128()));
         if let Some(copy) = copy {
-            self.ca = Authority::create(copy).map_err(|error| Failure::other(error.to_string()))?;
+            self.ca = SigningCa::create(copy).map_err(|error| Failure::other(error.to_string()))?;
             self.secrets_key = credentials::secrets_key_text(&secrets::new_key()).to_string();
         }
         let cluster_id = copy.unwrap_or_else(|| self.cluster());
 
         let admin = prepare::new_admin(dir, &self.ca, cluster_id)?;
-        let backup = Backup { taken_at: Millis(self.about.taken_at_ms), replace, admin, copy };
+        let backup = RestoreOptions { taken_at: Millis(self.manifest.taken_at_ms), replace, admin, copy };
 
         // Write the replica, which assigns the new node's id.
         let replica = self.replica;
@@ -375,7 +375,7 @@ impl OpenedBackup {
         let node_id = written
             .map_err(|error| Failure::other(error.to_string()))?
             .map_err(|error| Failure::other(error.to_string()))?;
-        let chain = self.ca.issue(credentials::node(cluster_id, node_id), &key);
+        let chain = self.ca.issue(credentials::node_subject(cluster_id, node_id), &key);
         let chain = chain.map_err(|error| Failure::other(error.to_string()))?;
 
         let move_payloads = || -> io::Result<()> {
@@ -394,7 +394,7 @@ impl OpenedBackup {
         dir.write(SECRETS_KEY, self.secrets_key.as_bytes(), durable::SECRET)?;
         dir.write("pki/node.key", key.serialize_pem().as_bytes(), durable::SECRET)?;
         dir.write("pki/node.pem", chain.as_bytes(), durable::PUBLIC)?;
-        dir.write_toml("peers.toml", &Book::default())?;
+        dir.write_toml("peers.toml", &AddressBook::default())?;
         dir.write(COMPLETE, b"", durable::PUBLIC)?;
 
         hodei_state::failpoint!("restore::before-identity");
@@ -412,7 +412,7 @@ mod tests {
     #[tokio::test]
     async fn the_newest_backup_of_one_cluster_is_found() {
         let dir = tempfile::tempdir().unwrap();
-        let place = Place { to: format!("file://{}", dir.path().display()), ..Place::default() };
+        let place = StoreConfig { to: format!("file://{}", dir.path().display()), ..StoreConfig::default() };
         let find = |from: Option<String>| {
             let place = place.clone();
             async move { Source::find(from.as_deref(), Some(&place), BTreeMap::new()).await }
@@ -421,7 +421,8 @@ mod tests {
             |backups: Result<Source, Failure>| backups.err().map(|failure| failure.message).unwrap_or_default();
         assert!(reason(find(None).await).contains("has no backup"));
         let store = Store::open(&place).unwrap();
-        let [old, new] = ["c1/0/2020-12-21T09-30-00Z", "c1/9/2020-12-20T09-30-00Z"].map(|name| format!("{name}{END}"));
+        let [old, new] =
+            ["c1/0/2020-12-21T09-30-00Z", "c1/9/2020-12-20T09-30-00Z"].map(|name| format!("{name}{BACKUP_SUFFIX}"));
         for name in [&old, &new, &format!(".snapshot/{old}"), &format!("lost+found/{old}")] {
             store.put(name, vec![1].into()).await.unwrap();
         }
@@ -432,13 +433,13 @@ mod tests {
         let older = Some(format!("{}/{old}", place.to));
         assert_eq!(named(&find(None).await.unwrap()), (new.clone(), older));
         assert_eq!(named(&find(Some(format!("{}/{old}", place.to))).await.unwrap()), (old.clone(), None));
-        let future = format!("c1/9/2999-01-01T00-00-00Z{END}");
+        let future = format!("c1/9/2999-01-01T00-00-00Z{BACKUP_SUFFIX}");
         store.put(&future, vec![1].into()).await.unwrap();
         for (at_ms, expected) in [(u64::MAX / 2, &future), (1, &new)] {
             store.put("c1/alive", StoreHeartbeat { recovered_at_ms: 9, at_ms }.text().into()).await.unwrap();
             assert_eq!(&named(&find(None).await.unwrap()).0, expected, "the cluster's last clock decides");
         }
-        store.put(&format!("c2/0/2026-12-21T09-30-00Z{END}"), vec![1].into()).await.unwrap();
+        store.put(&format!("c2/0/2026-12-21T09-30-00Z{BACKUP_SUFFIX}"), vec![1].into()).await.unwrap();
         assert!(reason(find(None).await).contains("name one"));
         let of_one = find(Some(dir.path().join("c1").display().to_string())).await.unwrap();
         assert_eq!(named(&of_one).0, new.trim_start_matches("c1/"));

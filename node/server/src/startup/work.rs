@@ -12,9 +12,9 @@ use futures::{
 };
 use hodei_common::background::Background;
 use hodei_logs::{
-    bundles::{self, BundlePeers, Bundles, Received},
+    bundles::{self, BundlePeers, Bundles, UploadResponses},
     copies::{repair, send::Copies},
-    hub::{Copied, Hub, Pulled, Upstream},
+    hub::{CopyResponses, Hub, PullResponses, Upstream},
     ledger::Ledger,
 };
 use hodei_proto::v1::{
@@ -54,7 +54,7 @@ use crate::{
     describe, error,
     gateway::{
         self, Relay,
-        session::{Gateway, SentAway, Spread, Turnstile},
+        session::{Gateway, Redirects, Spread, Turnstile},
     },
     leader::{self, client::LeaderClient},
     members::{Members, peers::warnings::Warnings},
@@ -113,7 +113,7 @@ pub fn start(
     if let Some(archive) = &archive {
         bundles.use_archive(Arc::new(archive.clone()));
     }
-    warnings.archives_to(archive.as_ref().map_or(0, Archive::fingerprint));
+    warnings.set_archive_settings(archive.as_ref().map_or(0, Archive::fingerprint));
     let archiver = Archiver {
         handle: handle.clone(),
         archive: archive.clone(),
@@ -144,10 +144,10 @@ pub fn start(
     ));
 
     // Keep a second copy of each log.
-    let repairing = stop.run_until_cancelled_owned(repair::run(hub.clone(), warnings.lacking_logs.clone()));
+    let repairing = stop.run_until_cancelled_owned(repair::run(hub.clone(), warnings.missing_logs.clone()));
     background.spawn(repairing.map(drop));
     let copies = Copies::start(&hub);
-    warnings.follow_backlog(copies.backlog.clone());
+    warnings.set_backlog(copies.backlog.clone());
 
     let gateway = Gateway {
         handle: handle.clone(),
@@ -160,7 +160,7 @@ pub fn start(
         key_ring,
         warnings: warnings.clone(),
         sources: sources.clone(),
-        sent_away: SentAway::default(),
+        redirects: Redirects::default(),
         spread: Spread::default(),
         turnstile: Turnstile::default(),
     };
@@ -181,7 +181,7 @@ pub fn start(
 impl Work {
     /// Ends all streams and loops, and waits up to [`SHUTDOWN_TIMEOUT`] for them.
     pub async fn shutdown(&self) {
-        if timeout(SHUTDOWN_TIMEOUT, self.background.end()).await.is_err() {
+        if timeout(SHUTDOWN_TIMEOUT, self.background.shut_down()).await.is_err() {
             tracing::warn!("timed out waiting for streams to close");
         }
     }
@@ -244,7 +244,7 @@ impl PeerUpstream {
     fn client(&self, node: NodeId) -> Result<PeerServiceClient<Channel>, Status> {
         let unknown = || error::unavailable(format!("the address of node {node} is not known"));
         let channel = self.members.bulk_channel(node).ok_or_else(unknown)?;
-        Ok(PeerServiceClient::new(channel).max_decoding_message_size(hodei_proto::MAX_MESSAGE))
+        Ok(PeerServiceClient::new(channel).max_decoding_message_size(hodei_proto::MAX_MESSAGE_BYTES))
     }
 }
 
@@ -262,7 +262,7 @@ fn messages<T: Send + 'static>(answers: Streaming<T>) -> BoxStream<'static, Resu
 }
 
 impl Upstream for PeerUpstream {
-    fn pull(&self, holder: NodeId, request: PullLogRequest) -> BoxFuture<'_, Result<Pulled, Status>> {
+    fn pull(&self, holder: NodeId, request: PullLogRequest) -> BoxFuture<'_, Result<PullResponses, Status>> {
         async move { Ok(messages(self.client(holder)?.pull_log(request).await?.into_inner())) }.boxed()
     }
 
@@ -278,7 +278,7 @@ impl Upstream for PeerUpstream {
         &self,
         partner: NodeId,
         requests: mpsc::Receiver<CopyLogsRequest>,
-    ) -> BoxFuture<'_, Result<Copied, Status>> {
+    ) -> BoxFuture<'_, Result<CopyResponses, Status>> {
         let requests = ReceiverStream::new(requests);
         async move { Ok(messages(self.client(partner)?.copy_logs(requests).await?.into_inner())) }.boxed()
     }
@@ -297,7 +297,7 @@ impl BundlePeers for PeerUpstream {
         &self,
         node: NodeId,
         requests: mpsc::Receiver<UploadRequest>,
-    ) -> BoxFuture<'_, Result<Received, Status>> {
+    ) -> BoxFuture<'_, Result<UploadResponses, Status>> {
         let requests = ReceiverStream::new(requests);
         async move { Ok(messages(self.client(node)?.copy_bundle(requests).await?.into_inner())) }.boxed()
     }

@@ -10,7 +10,7 @@ use std::{
     sync::Arc,
 };
 
-use hodei_client::{failure::Failure, net::tls, pki::book::Book};
+use hodei_client::{failure::Failure, net::tls, pki::address_book::AddressBook};
 use hodei_common::{durable, seal};
 use hodei_damage::{
     Case, FOREIGN, MISSING, Matrix, Of, Row, STALE, Verdict, WHOLE, cases, copy_dir, directory, harm_dir, row, whole,
@@ -36,7 +36,7 @@ const ADMIN: &str = "admin";
 #[derive(Clone, PartialEq)]
 struct LoadedFiles {
     identity: Identity,
-    book: Book,
+    book: AddressBook,
     authority: (Vec<u8>, Vec<u8>),
     own: (Vec<CertificateDer<'static>>, [u8; 32]),
     secrets: [u8; 32],
@@ -56,24 +56,24 @@ impl Victim {
     fn new() -> Self {
         let mut victim = Self { root: hodei_damage::scratch(), older: BTreeMap::new() };
         let dir = DataDir::open(victim.root.path()).unwrap();
-        let founded = prepare::found(&dir).unwrap();
+        let founded = prepare::found_cluster(&dir).unwrap();
         // Of an id before a replacement.
-        let authority = Credentials::load(&dir, &founded, None).unwrap().authority;
+        let authority = Credentials::load(&dir, &founded, None).unwrap().ca;
         // Whose log it is counts if there is one.
         dir.write("wal/mark", b"", durable::PUBLIC).unwrap();
         let now = |name: &str| fs::read(dir.join(name)).unwrap();
         let mut older = |name: &'static str, content: Vec<u8>| victim.older.entry(name).or_default().push(content);
         let (key, cert) = (now("pki/node.key"), now("pki/node.pem"));
         let others = KeyPair::generate().unwrap();
-        let certificate = authority.issue(credentials::node(founded.cluster_id, 9), &others).unwrap();
+        let certificate = authority.issue(credentials::node_subject(founded.cluster_id, 9), &others).unwrap();
         dir.write("pki/node.key", others.serialize_pem().as_bytes(), durable::SECRET).unwrap();
         dir.write("pki/node.pem", certificate.as_bytes(), durable::PUBLIC).unwrap();
         let replaced = Identity { node_id: 9, founder: None, ..founded.clone() };
         dir.write_identity(&replaced).unwrap();
-        log_owner::note(&dir, &replaced).unwrap();
+        log_owner::record(&dir, &replaced).unwrap();
         older("wal/owner.toml", now("wal/owner.toml"));
         older("log-owner.toml", now("log-owner.toml"));
-        log_owner::note(&dir, &founded).unwrap();
+        log_owner::record(&dir, &founded).unwrap();
         older("pki/node.key", now("pki/node.key"));
         older("pki/node.pem", now("pki/node.pem"));
         older("identity.toml", now("identity.toml"));
@@ -81,7 +81,7 @@ impl Victim {
         older("pki/node.pem", cert);
         fs::write(dir.join("pki/node.key"), key).unwrap();
         let key = KeyPair::from_pem(&dir.read("pki/node.key").unwrap().unwrap()).unwrap();
-        let renewed = authority.issue(credentials::node(founded.cluster_id, 1), &key).unwrap();
+        let renewed = authority.issue(credentials::node_subject(founded.cluster_id, 1), &key).unwrap();
         dir.write("pki/node.pem", renewed.as_bytes(), durable::PUBLIC).unwrap();
         for start in 0..3 {
             let founder = founded.founder.clone().filter(|_| start == 0);
@@ -91,7 +91,7 @@ impl Victim {
                 older("identity.toml", now("identity.toml"));
             }
         }
-        let mut book = Book::default();
+        let mut book = AddressBook::default();
         for start in 0..3 {
             book.learn(2, &format!("10.0.0.2:{}", 7000 + start), start);
             book.learn(3, "10.0.0.3:7000", 1);
@@ -107,7 +107,7 @@ impl Victim {
         let note: toml::Table = toml::from_str("nonce = \"aaaabbbbccccddddeeeeffff22\"\nwhy = \"lost\"\n").unwrap();
         dir.write_toml("pki/replacement.toml", &note).unwrap();
         older("pki/replacement.toml", now("pki/replacement.toml"));
-        let certificate = authority.issue(credentials::node(founded.cluster_id, 4), &others).unwrap();
+        let certificate = authority.issue(credentials::node_subject(founded.cluster_id, 4), &others).unwrap();
         let answer =
             format!("{note}[answer]\nnode_id = 4\ncertificate_pem = '''{certificate}'''\n[answer.members.members]\n");
         dir.write_toml("pki/replacement.toml", &toml::from_str::<toml::Table>(&answer).unwrap()).unwrap();
@@ -137,17 +137,17 @@ fn open(root: &Path) -> Result<LoadedFiles, Failure> {
         Ok::<_, Failure>(hodei_common::request::key_hash(&key))
     };
     let notes = ["pki/enrolment.toml", "pki/replacement.toml"].map(|name| Ok((name, dir.read_toml(name)?)));
-    let admin = hodei_client::pki::person_files::read_files(&root.join(ADMIN))?;
+    let admin = hodei_client::pki::user_files::read_files(&root.join(ADMIN))?;
     let tls_error = |error: tls::PemError| Failure::other(error.to_string());
     let mut admins = tls::certificates("ca.pem", &admin.ca).map_err(tls_error)?;
     // Whether the authority stands behind it makes no difference: nodes have it.
     admins.extend(tls::certificates("cert.pem", &admin.cert).map_err(tls_error)?.into_iter().take(1));
-    let authority_key = tls::private_key(credentials.authority.key_pem().as_bytes()).map_err(tls_error)?;
+    let authority_key = tls::private_key(credentials.ca.key_pem().as_bytes()).map_err(tls_error)?;
     Ok(LoadedFiles {
         book: dir.read_toml("peers.toml")?.unwrap_or_default(),
-        authority: (credentials.authority.der().to_vec(), authority_key.secret_der().to_vec()),
-        own: (certificates("pki/node.pem")?, credentials.key),
-        secrets: *credentials.key_ring.key(),
+        authority: (credentials.ca.der().to_vec(), authority_key.secret_der().to_vec()),
+        own: (certificates("pki/node.pem")?, credentials.key_hash),
+        secrets: *credentials.key_ring.first_key(),
         notes: notes.into_iter().collect::<Result<_, Failure>>()?,
         replacement_key: dir.read("pki/replacement.key")?.map(key).transpose()?,
         admin: admins,
@@ -179,7 +179,7 @@ fn replaced(intact: &LoadedFiles, found: &LoadedFiles) -> Verdict {
         // The state names the key of each secret: `app::open`.
         let key_ring = |key: [u8; 32]| KeyRing::new(intact.identity.cluster_id, key.into());
         let state = secrets::tests::with_secret(&key_ring(intact.secrets));
-        if key_ring(found.secrets).fits(&state) {
+        if key_ring(found.secrets).has_keys_for(&state) {
             return Verdict::Silent("another secrets key".to_owned());
         }
         (like.secrets, verdict) = (intact.secrets, Verdict::Refused);
@@ -200,7 +200,7 @@ fn foreign(other: &Victim, name: &str) -> Vec<u8> {
     match name {
         // Of the same cluster: with the addresses of its other members.
         "peers.toml" => {
-            let mut book = Book::default();
+            let mut book = AddressBook::default();
             book.learn(1, "10.0.0.1:7000", 4);
             book.learn(3, "10.0.0.3:7000", 1);
             seal::seal(toml::to_string(&book).unwrap().as_bytes())
@@ -228,7 +228,7 @@ impl StartedReplica {
     async fn new() -> Self {
         let root = hodei_damage::scratch();
         let dir = DataDir::open(root.path()).unwrap();
-        let identity = prepare::found(&dir).unwrap();
+        let identity = prepare::found_cluster(&dir).unwrap();
         let mut begun = Self { root, identity };
         // A mount that is new.
         fs::create_dir_all(dir.join("wal/lost+found")).unwrap();
@@ -247,7 +247,7 @@ impl StartedReplica {
             &config::Raft::default(),
             &dir,
             &mut self.identity,
-            hodei_raft::Founding::default(),
+            hodei_raft::FoundingId::default(),
             tls,
             &hodei_raft::start,
         )

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use hodei_client::net::tls;
 use hodei_client::pki::{
-    ca::Authority,
-    subject::{Certified, Subject},
+    ca::SigningCa,
+    subject::{CertifiedIdentity, Subject},
 };
 use hodei_common::verify::NodeVerifier;
 use hodei_state::ids::{Caller, ClusterId, UserId, WorkerId};
@@ -22,7 +22,7 @@ use crate::{
 
 const CLUSTER: ClusterId = ClusterId(0x0199_a1b2_c3d4_7e5f_8a9b_0c1d_2e3f_4a5b);
 
-fn party(authority: &Authority, caller: Caller) -> (String, String) {
+fn party(authority: &SigningCa, caller: Caller) -> (String, String) {
     let key = KeyPair::generate().unwrap();
     (authority.issue(Subject { cluster: CLUSTER, caller }, &key).unwrap(), key.serialize_pem())
 }
@@ -50,14 +50,14 @@ async fn handshake(server: ServerConfig, client: ClientConfig, name: &str) -> Re
     connected.map(drop).map_err(|error| error.to_string())
 }
 
-fn trusting(authority: &Authority) -> ClientConfig {
+fn trusting(authority: &SigningCa) -> ClientConfig {
     hodei_client::install_crypto();
     tls::client_config(authority.pem().as_bytes(), None).unwrap()
 }
 
 #[tokio::test]
 async fn a_node_is_dialled_by_its_own_name_and_by_the_common_one() {
-    let authority = Authority::create(CLUSTER).unwrap();
+    let authority = SigningCa::create(CLUSTER).unwrap();
     let (cert, key) = party(&authority, Caller::Node(7));
     for name in ["7.node.hodei.internal", "node.hodei.internal"] {
         handshake(server(&cert, &key), trusting(&authority), name).await.unwrap();
@@ -68,7 +68,7 @@ async fn a_node_is_dialled_by_its_own_name_and_by_the_common_one() {
 }
 
 /// A client that goes by the host that it dials, as gRPC's libraries do.
-fn other_client(authority: &Authority) -> ClientConfig {
+fn other_client(authority: &SigningCa) -> ClientConfig {
     hodei_client::install_crypto();
     let roots = tls::roots(vec![authority.der().clone()]).unwrap();
     ClientConfig::builder_with_provider(Arc::new(hodei_common::verify::crypto_provider()))
@@ -82,10 +82,10 @@ fn other_client(authority: &Authority) -> ClientConfig {
 async fn other_clients_verify_the_advertised_host() {
     let root = tempfile::tempdir().unwrap();
     let dir = DataDir::open(root.path()).unwrap();
-    let identity = prepare::found(&dir).unwrap();
+    let identity = prepare::found_cluster(&dir).unwrap();
     let load = |address| Credentials::load(&dir, &identity, address).unwrap();
     let connect = async |credentials: &Credentials, host| {
-        let client = other_client(&credentials.authority);
+        let client = other_client(&credentials.ca);
         handshake(credentials.server_config().unwrap(), client, host).await
     };
     let on_disk = || dir.read("pki/node.pem").unwrap().unwrap();
@@ -97,7 +97,7 @@ async fn other_clients_verify_the_advertised_host() {
         assert_ne!(before, on_disk(), "a node that moves renews its certificate");
         connect(&credentials, host).await.unwrap();
         connect(&credentials, "elsewhere.example.com").await.unwrap_err();
-        handshake(credentials.server_config().unwrap(), trusting(&credentials.authority), tls::ANY_NODE).await.unwrap();
+        handshake(credentials.server_config().unwrap(), trusting(&credentials.ca), tls::ANY_NODE).await.unwrap();
         let before = on_disk();
         connect(&load(Some(address)), host).await.unwrap();
         assert_eq!(before, on_disk(), "nothing has changed");
@@ -109,7 +109,7 @@ async fn other_clients_verify_the_advertised_host() {
 
 #[tokio::test]
 async fn another_authority_s_node_is_refused() {
-    let (ours, theirs) = (Authority::create(CLUSTER).unwrap(), Authority::create(CLUSTER).unwrap());
+    let (ours, theirs) = (SigningCa::create(CLUSTER).unwrap(), SigningCa::create(CLUSTER).unwrap());
     let (cert, key) = party(&theirs, Caller::Node(7));
     let refused = handshake(server(&cert, &key), trusting(&ours), tls::ANY_NODE).await.unwrap_err();
     assert!(refused.contains("invalid peer certificate"), "{refused}");
@@ -117,7 +117,7 @@ async fn another_authority_s_node_is_refused() {
 
 #[tokio::test]
 async fn the_pin_accepts_exactly_the_authority_it_names() {
-    let (ours, theirs) = (Authority::create(CLUSTER).unwrap(), Authority::create(CLUSTER).unwrap());
+    let (ours, theirs) = (SigningCa::create(CLUSTER).unwrap(), SigningCa::create(CLUSTER).unwrap());
     let (cert, key) = party(&ours, Caller::Node(1));
 
     let pin = NodeVerifier::pinned(ours.hash());
@@ -143,7 +143,7 @@ async fn the_pin_accepts_exactly_the_authority_it_names() {
 /// Years before and after now, for certificates of wrong clocks and of parties that were away for long.
 const YEARS: [i64; 4] = [-9, -2, 2, 9];
 
-fn dated(authority: &Authority, caller: Caller, years: i64) -> (String, String) {
+fn dated(authority: &SigningCa, caller: Caller, years: i64) -> (String, String) {
     let key = KeyPair::generate().unwrap();
     let from = time::OffsetDateTime::now_utc() + time::Duration::days(365 * years);
     let subject = Subject { cluster: CLUSTER, caller };
@@ -152,7 +152,7 @@ fn dated(authority: &Authority, caller: Caller, years: i64) -> (String, String) 
 
 #[tokio::test]
 async fn dates_of_nodes_refuse_nobody() {
-    let (ours, theirs) = (Authority::create(CLUSTER).unwrap(), Authority::create(CLUSTER).unwrap());
+    let (ours, theirs) = (SigningCa::create(CLUSTER).unwrap(), SigningCa::create(CLUSTER).unwrap());
     for years in YEARS {
         let (cert, key) = dated(&ours, Caller::Node(7), years);
         handshake(server(&cert, &key), trusting(&ours), tls::ANY_NODE).await.unwrap();
@@ -164,7 +164,7 @@ async fn dates_of_nodes_refuse_nobody() {
 }
 
 /// What a node says to a client that shows this certificate.
-async fn shown(authority: &Authority, (cert, key): (String, String)) -> Result<(), String> {
+async fn shown(authority: &SigningCa, (cert, key): (String, String)) -> Result<(), String> {
     hodei_client::install_crypto();
     let (own, own_key) = party(authority, Caller::Node(1));
     let roots = tls::roots(vec![authority.der().clone()]).unwrap();
@@ -180,7 +180,7 @@ async fn shown(authority: &Authority, (cert, key): (String, String)) -> Result<(
 
 #[tokio::test]
 async fn only_the_end_dates_of_people_count() {
-    let (ours, theirs) = (Authority::create(CLUSTER).unwrap(), Authority::create(CLUSTER).unwrap());
+    let (ours, theirs) = (SigningCa::create(CLUSTER).unwrap(), SigningCa::create(CLUSTER).unwrap());
     for years in YEARS {
         for machine in [Caller::Node(7), Caller::Agent(WorkerId(3))] {
             shown(&ours, dated(&ours, machine, years)).await.unwrap();
@@ -198,12 +198,12 @@ async fn only_the_end_dates_of_people_count() {
 
 #[test]
 fn certificates_are_renewed_by_age_and_when_dated_ahead() {
-    let authority = Authority::create(CLUSTER).unwrap();
+    let authority = SigningCa::create(CLUSTER).unwrap();
     let now = hodei_api_types::clock::unix_seconds();
     let due = |caller, age_days: i64| {
         let (pem, _) = party(&authority, caller);
         let leaf = tls::certificates("test", pem.as_bytes()).unwrap().remove(0);
-        Certified::read(&leaf).unwrap().dates.is_due(now + age_days * 86_400)
+        CertifiedIdentity::read(&leaf).unwrap().dates.needs_renewal(now + age_days * 86_400)
     };
     let (machine, person) = (Caller::Agent(WorkerId(3)), Caller::User(UserId(4)));
     assert_eq!([-1, 0, 2, 400].map(|age| due(machine, age)), [true, false, true, true]);
@@ -212,7 +212,7 @@ fn certificates_are_renewed_by_age_and_when_dated_ahead() {
 
 #[test]
 fn certificates_say_who_and_for_how_long() {
-    let authority = Authority::create(CLUSTER).unwrap();
+    let authority = SigningCa::create(CLUSTER).unwrap();
     let now = time::OffsetDateTime::now_utc().unix_timestamp();
     for (caller, days) in [
         (Caller::Node(2), 90),
@@ -223,7 +223,7 @@ fn certificates_say_who_and_for_how_long() {
         let (pem, _) = party(&authority, caller);
         let chain = tls::certificates("test", pem.as_bytes()).unwrap();
         assert_eq!(chain.len(), 2, "the authority comes with it");
-        let read = Certified::read(&chain[0]).unwrap();
+        let read = CertifiedIdentity::read(&chain[0]).unwrap();
         assert_eq!(read.subject, Subject { cluster: CLUSTER, caller });
         assert!((read.dates.not_after - now - days * 86_400).abs() < 60);
         let (_, parsed) = x509_parser::parse_x509_certificate(&chain[0]).unwrap();
@@ -231,12 +231,12 @@ fn certificates_say_who_and_for_how_long() {
         assert!(!parsed.is_ca());
         assert!(now - parsed.validity().not_before.timestamp() >= 7200);
     }
-    assert!(Certified::read(authority.der()).is_err(), "the authority is no party");
+    assert!(CertifiedIdentity::read(authority.der()).is_err(), "the authority is no party");
 }
 
 #[test]
 fn an_authority_needs_its_own_key() {
-    let (one, other) = (Authority::create(CLUSTER).unwrap(), Authority::create(CLUSTER).unwrap());
-    assert!(Authority::load(one.pem(), one.key_pem()).is_ok());
-    assert!(Authority::load(one.pem(), other.key_pem()).is_err());
+    let (one, other) = (SigningCa::create(CLUSTER).unwrap(), SigningCa::create(CLUSTER).unwrap());
+    assert!(SigningCa::load(one.pem(), one.key_pem()).is_ok());
+    assert!(SigningCa::load(one.pem(), other.key_pem()).is_err());
 }

@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, iter, sync::Arc};
 
 use hodei_client::{
     net::tls,
-    pki::{ca::Authority, subject::Subject},
+    pki::{ca::SigningCa, subject::Subject},
 };
 use hodei_common::{certificate::Certificate, durable, refusal::ConnectError, verify::NodeVerifier};
 use hodei_state::{
@@ -32,14 +32,14 @@ fn release_accepts(ca_pem: &str, node: &Node) -> bool {
         WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::new(hodei_common::verify::crypto_provider()))
             .build()
             .unwrap();
-    let (name, end) = (tls::ANY_NODE.try_into().unwrap(), Certificate::read(&chain[0]).unwrap().dates.within());
+    let (name, end) = (tls::ANY_NODE.try_into().unwrap(), Certificate::parse(&chain[0]).unwrap().validity.valid_time());
     verifier.verify_server_cert(&chain[0], &chain[1..], &name, &[], end).is_ok()
 }
 
 /// What an agent checks of its files when it starts.
 fn agent_starts(ca_pem: &str, chain: &str) -> bool {
     let (roots, chain) = (tls::roots(certificates(ca_pem)).unwrap(), certificates(chain));
-    let end = Certificate::read(&chain[0]).unwrap().dates.within();
+    let end = Certificate::parse(&chain[0]).unwrap().validity.valid_time();
     WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::new(hodei_common::verify::crypto_provider()))
         .build()
         .unwrap()
@@ -48,7 +48,7 @@ fn agent_starts(ca_pem: &str, chain: &str) -> bool {
 }
 
 fn renew(party: &mut Party, at: &Node) {
-    let authority = &at.credentials.authority;
+    let authority = &at.credentials.ca;
     party.ca_pem = bundle_for(party.caller, &certificates(&party.chain), authority);
     let is_agent = matches!(party.caller, Caller::Agent(_));
     assert!(!is_agent || agent_starts(&party.ca_pem, &party.chain), "after a crash between the two files");
@@ -78,13 +78,13 @@ fn a_released_agent_that_knows_only_the_first_ca_connects_after_six_rotations() 
 #[test]
 fn a_ca_that_cannot_verify_a_chain_of_any_length_gets_one_explanation() {
     let mut world = World::new();
-    let (mut node, of_copy) = (world.join(), Authority::create(CLUSTER).unwrap());
-    let refusal = |ca: &Authority, node: &Node| {
+    let (mut node, of_copy) = (world.join(), SigningCa::create(CLUSTER).unwrap());
+    let refusal = |ca: &SigningCa, node: &Node| {
         let chain = certificates(&node.dir.read_pem("pki/node.pem").unwrap().unwrap());
         let (verifier, name) =
             (NodeVerifier::trusting(vec![ca.der().clone()]).unwrap(), tls::ANY_NODE.try_into().unwrap());
-        let now = Certificate::read(&chain[0]).unwrap().dates.within();
-        ConnectError::of(&verifier.verify_server_cert(&chain[0], &chain[1..], &name, &[], now).unwrap_err())
+        let now = Certificate::parse(&chain[0]).unwrap().validity.valid_time();
+        ConnectError::from_error(&verifier.verify_server_cert(&chain[0], &chain[1..], &name, &[], now).unwrap_err())
     };
     for rotations in 1..=7 {
         world.rotate();
@@ -109,7 +109,7 @@ fn a_node_sleeps_through_use_and_remove() {
     }
     sleeper.apply(world.state());
     sleeper.restart();
-    assert_eq!(sleeper.credentials.authority.bundle_pem(), world.ca(2).pem());
+    assert_eq!(sleeper.credentials.ca.bundle_pem(), world.ca(2).pem());
 }
 
 #[test]
@@ -141,7 +141,7 @@ fn a_joining_node_does_not_fall_back_while_it_applies_the_log() {
     let mut node = world.join();
     for state in &world.log {
         node.apply(state);
-        assert_eq!(node.credentials.authority.der(), world.ca(3).der());
+        assert_eq!(node.credentials.ca.der(), world.ca(3).der());
     }
 }
 
@@ -243,7 +243,7 @@ fn random_history(seed: u64) {
         let is_accepted = then.knows_first || then.lets_in(&world, now.in_use);
         assert_eq!([awake.reaches(other), other.reaches(awake)], [is_accepted; 2], "{at}: node {node}");
         let mut thief = Party::forged(Caller::Admin(ADMIN), &world.with_chain(ca));
-        thief.ca_pem = other.credentials.authority.pem().to_owned();
+        thief.ca_pem = other.credentials.ca.pem().to_owned();
         assert_eq!(other.serves(thief.config()), then.lets_in(&world, ca), "{at}: a new key under CA {ca}");
     }
 }

@@ -18,7 +18,7 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         // Fail quickly if no node answers or backups are not configured.
         super::list::backups(global).await?;
-        let answer = global.client()?.at_least(BACKUP_TIMEOUT).write_once(&BackUpRequest {}).await?;
+        let answer = global.client()?.with_min_timeout(BACKUP_TIMEOUT).write_once(&BackUpRequest {}).await?;
         super::print(global.output, answer.backup.as_ref().map(json::Backup::from).as_slice())
     }
 }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use hodei_cli::exit::Failure;
-use hodei_object_store::Place;
+use hodei_object_store::StoreConfig;
 use hodei_server::startup::restore::Source;
 
 use crate::commands::store::BucketArgs;
@@ -23,7 +23,7 @@ pub struct SourceArgs {
 
 impl SourceArgs {
     /// Finds the backup. `configured` is the backup location in the configuration file.
-    pub async fn find(&self, configured: Option<&Place>) -> Result<Source, Failure> {
+    pub async fn find(&self, configured: Option<&StoreConfig>) -> Result<Source, Failure> {
         Source::find(self.from.as_deref(), configured, self.bucket.settings()).await
     }
 }

@@ -45,7 +45,7 @@ fn everything(root: &Path) -> Selection {
 }
 
 /// `?a` is optional, and `!a` excluded.
-fn outputs(root: &Path, texts: &[&str], max_bytes: u64) -> Chosen {
+fn outputs(root: &Path, texts: &[&str], max_bytes: u64) -> SelectedOutputs {
     let excluded = patterns(&texts.iter().filter_map(|text| text.strip_prefix('!')).collect::<Vec<_>>());
     let kept = texts.iter().filter(|text| !text.starts_with('!'));
     let patterns: Vec<_> =
@@ -69,7 +69,7 @@ fn bundle_of(root: &Path) -> Vec<u8> {
 }
 
 fn unpack_all(bundle: &[u8], to: &Path) -> Result<Unpacked> {
-    unpack(Cursor::new(bundle), to, &Unpack::default(), &mut |_| {})
+    unpack(Cursor::new(bundle), to, &UnpackOptions::default(), &mut |_| {})
 }
 
 /// In the notation of [`folder`], without contents.

@@ -12,7 +12,7 @@ fn outputs_come_with_their_folders_and_follow_no_link() {
     let root = folder(&["dist/a.deb", "dist/a.txt", "dist/sub/b.deb", "empty/", "other/c", &link]);
     shell(root.path(), "mkfifo dist/pipe.deb other/pipe; ln dist/a.deb hard");
     let wanted = ["dist/*.deb", "out/key", "out", "empty", "empty/*", "dist/a.deb", "**/key", "dist/pipe.deb", "hard"];
-    let Chosen { selection, missing, found, warnings } = outputs(root.path(), &wanted, MAX_UNPACKED);
+    let SelectedOutputs { selection, missing, matched: found, warnings } = outputs(root.path(), &wanted, MAX_UNPACKED);
     assert_eq!(found, [true, false, true, true, false, true, false, false, true]);
     assert_eq!(names(&packed(&selection)), ["dist/", "dist/a.deb", "empty/", "hard", &link]);
     assert_eq!(selection.left_out(), [root.path().join("dist/pipe.deb")]);
@@ -55,7 +55,7 @@ fn a_link_brings_its_target_into_the_bundle_and_out_of_it() {
     assert!(chosen.missing.is_none() && chosen.warnings[0].ends_with(": out/key, out/loop, out/up"), "{chosen:?}");
 
     let to = tempdir().unwrap();
-    let only = Unpack { patterns: &patterns(&["out/best"]), ..Unpack::default() };
+    let only = UnpackOptions { patterns: &patterns(&["out/best"]), ..UnpackOptions::default() };
     assert_eq!(unpack(Cursor::new(&bundle), to.path(), &only, &mut |_| {}).unwrap().files, 3);
     assert_eq!(fs::read_to_string(to.path().join("out/best")).unwrap(), "runs/9/model");
 }
@@ -64,7 +64,7 @@ fn a_link_brings_its_target_into_the_bundle_and_out_of_it() {
 fn outputs_that_fit_are_kept_and_the_others_named() {
     let root = folder(&["result=123456", "a=12", "b=123", "huge=123456789012"]);
     let kept = |patterns: &[&str]| {
-        let Chosen { selection, missing, warnings, .. } = outputs(root.path(), patterns, 9);
+        let SelectedOutputs { selection, missing, warnings, .. } = outputs(root.path(), patterns, 9);
         let named = |why: &String| why.rsplit_once(": ").unwrap().1.to_owned();
         (names(&packed(&selection)).join(" "), missing.as_ref().map(named), warnings.first().map(named))
     };
@@ -76,7 +76,8 @@ fn outputs_that_fit_are_kept_and_the_others_named() {
 fn too_many_optional_files_cost_no_required_one() {
     let root = folder(&["cache/", "result"]);
     (0..MAX_ENTRIES).for_each(|number| drop(File::create(root.path().join(format!("cache/{number}"))).unwrap()));
-    let Chosen { selection, missing, warnings, .. } = outputs(root.path(), &["?cache", "result"], MAX_UNPACKED);
+    let SelectedOutputs { selection, missing, warnings, .. } =
+        outputs(root.path(), &["?cache", "result"], MAX_UNPACKED);
     assert_eq!((missing, selection.paths().last()), (None, Some(Path::new("result"))));
     assert!(selection.files() > 199_990 && warnings[0].starts_with("not all of `cache` is kept"), "{warnings:?}");
 }
@@ -224,7 +225,7 @@ fn a_pattern_passes_through_links_to_folders() {
 
     let bundle = packed(&outputs(root.path(), &["latest"], MAX_UNPACKED).selection);
     let to = tempdir().unwrap();
-    let only = Unpack { patterns: &patterns(&["latest/m"]), ..Unpack::default() };
+    let only = UnpackOptions { patterns: &patterns(&["latest/m"]), ..UnpackOptions::default() };
     unpack(Cursor::new(&bundle), to.path(), &only, &mut |_| {}).unwrap();
     assert_eq!((to.path().join("latest/m").exists(), to.path().join("latest/log").exists()), (true, false));
 }

@@ -12,8 +12,10 @@ fn patterns_choose_and_the_prefix_places() {
     let bundle = bundle_of(from.path());
     let to = to.path().join("new/out");
     let mut done = 0;
-    let options =
-        Unpack { prefix: Path::new("./7/debs/"), patterns: &patterns(&["dist/*.deb", "none", "**/l", "*/a.deb"]) };
+    let options = UnpackOptions {
+        prefix: Path::new("./7/debs/"),
+        patterns: &patterns(&["dist/*.deb", "none", "**/l", "*/a.deb"]),
+    };
     let unpacked = unpack(Cursor::new(&bundle), &to, &options, &mut |bytes| done = bytes).unwrap();
     assert_eq!(
         (unpacked, done),
@@ -26,7 +28,7 @@ fn patterns_choose_and_the_prefix_places() {
     expected.retain(|path, _| !path.starts_with("other") && !path.ends_with("a.txt"));
     assert_eq!(look(&to.join("7/debs")), expected);
     for prefix in ["../a", "/a"] {
-        let options = Unpack { prefix: Path::new(prefix), patterns: &[] };
+        let options = UnpackOptions { prefix: Path::new(prefix), patterns: &[] };
         assert!(refused(unpack(Cursor::new(&bundle), &to, &options, &mut |_| {}), prefix).is_bad_input());
     }
 }
@@ -49,7 +51,7 @@ fn links_in_the_way_are_replaced_and_not_followed() {
     fs::hard_link(outside.path().join("other"), to.path().join("p/hard")).unwrap();
     let from = folder(&["folder/file=new", "file=new", "new", "hard", "x/y", "l->x"]);
     for prefix in ["p", "q"] {
-        let options = Unpack { prefix: Path::new(prefix), patterns: &[] };
+        let options = UnpackOptions { prefix: Path::new(prefix), patterns: &[] };
         unpack(Cursor::new(bundle_of(from.path())), to.path(), &options, &mut |_| {}).unwrap();
         assert_eq!(look(&to.path().join(prefix)), look(from.path()));
     }
@@ -80,7 +82,7 @@ fn a_large_or_overwritten_file_is_whole_at_all_times() {
 
     let mut open = File::open(&path).unwrap();
     let mut old = String::new();
-    unpack(Cursor::new(&bundle), to.path(), &Unpack::default(), &mut |_| {
+    unpack(Cursor::new(&bundle), to.path(), &UnpackOptions::default(), &mut |_| {
         assert_eq!(look(to.path())[Path::new("a")], before[Path::new("a")]);
     })
     .unwrap();
@@ -88,7 +90,7 @@ fn a_large_or_overwritten_file_is_whole_at_all_times() {
     assert_eq!((old.as_str(), look(to.path())), ("old", look(from.path())));
 
     fs::remove_file(&path).unwrap();
-    unpack(Cursor::new(&bundle), to.path(), &Unpack::default(), &mut |_| assert!(!path.exists())).unwrap();
+    unpack(Cursor::new(&bundle), to.path(), &UnpackOptions::default(), &mut |_| assert!(!path.exists())).unwrap();
     assert_eq!(look(to.path()), look(from.path()));
 }
 
@@ -110,7 +112,7 @@ fn read_only_folders_take_a_second_bundle() {
         assert!(fs::read_dir(to.path().join("a/b")).is_err(), "a folder keeps its mode");
         chmod(to.path().join("a/b"), 0o555);
         assert_eq!(look(to.path()), look(from.path()));
-        unpack(Cursor::new(&other), to.path(), &Unpack { prefix: Path::new("a/b"), patterns: &[] }, &mut |_| {})
+        unpack(Cursor::new(&other), to.path(), &UnpackOptions { prefix: Path::new("a/b"), patterns: &[] }, &mut |_| {})
             .unwrap();
     };
     std::thread::scope(|scope| scope.spawn(as_any_user).join().unwrap());

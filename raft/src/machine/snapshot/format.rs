@@ -290,9 +290,9 @@ mod tests {
 
     use hodei_state::{
         command::{Command, CreateKey, Envelope, Init},
+        extensions::Extensions,
         ids::{Caller, ClusterId, KeyId, Millis, UserId},
         key::Scope,
-        more::More,
     };
 
     use super::*;
@@ -346,7 +346,8 @@ mod tests {
             let secret = std::array::from_fn(|at| number.to_le_bytes()[at % 4]);
             let key = KeyId(number.into());
             let name = number.to_string();
-            let create = CreateKey { key, secret, name, scope: Scope::Read, ttl_ms: 1, more: More::default() };
+            let create =
+                CreateKey { key, secret, name, scope: Scope::Read, ttl_ms: 1, extensions: Extensions::default() };
             let create = Envelope { caller: Caller::Admin(UserId(1)), command: Command::CreateKey(Box::new(create)) };
             state.apply(1 + u64::from(number), 0, Millis(10 * u64::from(number)), &create);
         }

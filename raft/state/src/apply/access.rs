@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::{Context, Result};
 use crate::command::{AccessCommand, CreateToken, PutSecret, UsersChange};
-use crate::format::{invalid::check, more::More};
+use crate::format::{extensions::Extensions, invalid::check};
 use crate::model::{
     access::{MAX_SECRET_USERS, Rights, User, check_user_name},
     events::Event,
@@ -19,20 +19,30 @@ const UNUSED_NAME: &str = "a name that no other user has or had, in any letter c
 impl State {
     pub(super) fn change_access(&mut self, context: Context, command: &AccessCommand) -> Result {
         match command {
-            AccessCommand::CreateNamedToken { token, name, more: _ } => self.create_named_token(context, token, name),
-            AccessCommand::RenameUser { user, name, more: _ } => self.rename_user(context, *user, name),
-            AccessCommand::PutRestrictedSecret { put, users, more: _ } => self.put_restricted(context, put, users),
-            AccessCommand::SetSecretUsers { name, change, more: _ } => self.set_secret_users(context, name, change),
-            AccessCommand::SetRights { rights, more: _ } => Ok(self.set_rights(context, *rights)),
-            AccessCommand::CreateBoundToken { token, binding, more: _ } => {
+            AccessCommand::CreateNamedToken { token, name, extensions: _ } => {
+                self.create_named_token(context, token, name)
+            }
+            AccessCommand::RenameUser { user, name, extensions: _ } => self.rename_user(context, *user, name),
+            AccessCommand::PutRestrictedSecret { put, users, extensions: _ } => {
+                self.put_restricted(context, put, users)
+            }
+            AccessCommand::SetSecretUsers { name, change, extensions: _ } => {
+                self.set_secret_users(context, name, change)
+            }
+            AccessCommand::SetRights { rights, extensions: _ } => Ok(self.set_rights(context, *rights)),
+            AccessCommand::CreateBoundToken { token, binding, extensions: _ } => {
                 self.create_bound_token(context, token, binding)
             }
-            AccessCommand::PutTeam { name, members, more: _ } => self.put_team(name, members),
-            AccessCommand::RemoveTeam { name, more: _ } => self.remove_team(context, name),
-            AccessCommand::SetAccount { user, account, more: _ } => self.set_account(*user, account.as_deref()),
-            AccessCommand::TransferWork { from, to, more: _ } => self.transfer_work(context, *from, *to),
-            AccessCommand::SetDefaultTeam { user, team, more: _ } => self.set_default_team(*user, team.as_deref()),
-            AccessCommand::SetMember { team, user, is_member, more: _ } => self.set_member(team, *user, *is_member),
+            AccessCommand::PutTeam { name, members, extensions: _ } => self.put_team(name, members),
+            AccessCommand::RemoveTeam { name, extensions: _ } => self.remove_team(context, name),
+            AccessCommand::SetAccount { user, account, extensions: _ } => self.set_account(*user, account.as_deref()),
+            AccessCommand::TransferWork { from, to, extensions: _ } => self.transfer_work(context, *from, *to),
+            AccessCommand::SetDefaultTeam { user, team, extensions: _ } => {
+                self.set_default_team(*user, team.as_deref())
+            }
+            AccessCommand::SetMember { team, user, is_member, extensions: _ } => {
+                self.set_member(team, *user, *is_member)
+            }
         }
     }
 
@@ -49,13 +59,13 @@ impl State {
         let known = self.user_named(name);
         let id = known.unwrap_or(UserId(create.token.0));
         check(known.is_some() || (id.0 != 0 && !self.is_user(id)), "id", "an id that is not already in use")?;
-        check(self.person(id).is_none(), "name", UNUSED_NAME)?;
+        check(self.enrolled_user(id).is_none(), "name", UNUSED_NAME)?;
 
         let created = self.create_token(context, create)?;
         if let Some(earlier) = self.valid_token_of(id) {
             self.revoke_token(context, earlier)?;
         }
-        self.put_user(User { id, name: name.to_owned(), token: Some(create.token), more: More::default() });
+        self.put_user(User { id, name: name.to_owned(), token: Some(create.token), extensions: Extensions::default() });
         Ok(created)
     }
 
@@ -71,7 +81,7 @@ impl State {
         let token = old.and_then(|old| old.token);
         // Take the name from a user who has not enrolled and no longer can.
         if let Some(other) = self.user_named(name).filter(|other| *other != id) {
-            check(self.person(other).is_none(), "name", UNUSED_NAME)?;
+            check(self.enrolled_user(other).is_none(), "name", UNUSED_NAME)?;
             check(
                 self.valid_token_of(other).is_none(),
                 "name",
@@ -79,22 +89,22 @@ impl State {
             )?;
             self.delete_user(other);
         }
-        if self.person(id).is_none() {
+        if self.enrolled_user(id).is_none() {
             self.delete_user(id);
         }
 
-        self.put_user(User { id, name: name.to_owned(), token, more: More::default() });
+        self.put_user(User { id, name: name.to_owned(), token, extensions: Extensions::default() });
         self.emit(&Event::UserRenamed { user: id, name: name.to_owned(), by: context.caller });
         Ok(Outcome::Done)
     }
 
     /// Whether a user has enrolled with this id, or has been issued a token for it.
     fn is_user(&self, id: UserId) -> bool {
-        self.users.contains(&id) || self.person(id).is_some()
+        self.users.contains(&id) || self.enrolled_user(id).is_some()
     }
 
     pub(super) fn check_user_exists(&self, id: UserId) -> Result<()> {
-        if self.is_user(id) { Ok(()) } else { Err(Refusal::UnknownPerson { person: id }) }
+        if self.is_user(id) { Ok(()) } else { Err(Refusal::UnknownUser { user: id }) }
     }
 
     /// The token with which a user who has not enrolled can still do so.
@@ -118,7 +128,7 @@ impl State {
 
     fn set_secret_users(&mut self, context: Context, name: &str, change: &UsersChange) -> Result {
         if self.secret_named(name).is_none() {
-            return Err(Refusal::Unknown { what: format!("secret {name}") });
+            return Err(Refusal::Unknown { object: format!("secret {name}") });
         }
 
         let users = match (change, self.secret_users(name)) {
@@ -185,7 +195,7 @@ impl State {
         // The id stands for the same user in both roles.
         let roles = [Caller::User(user), Caller::Admin(user)];
         if roles.iter().all(|role| self.identity(*role).is_none()) {
-            return Err(Refusal::UnknownPerson { person: user });
+            return Err(Refusal::UnknownUser { user });
         }
         let active_roles: Vec<_> = roles.into_iter().filter(|role| !self.is_revoked(*role)).collect();
         if active_roles.is_empty() {
@@ -194,13 +204,15 @@ impl State {
 
         let is_other_admin =
             |party: Caller| matches!(party, Caller::Admin(id) if id != user) && !self.is_revoked(party);
-        if active_roles.contains(&Caller::Admin(user)) && !self.people().any(|identity| is_other_admin(identity.who)) {
+        if active_roles.contains(&Caller::Admin(user))
+            && !self.user_identities().any(|identity| is_other_admin(identity.caller))
+        {
             return Err(Refusal::LastAdministrator);
         }
 
         for role in active_roles {
             self.revoke(role, self.stamp());
-            self.emit(&Event::PersonRevoked { person: role, by: context.caller });
+            self.emit(&Event::UserRevoked { user: role, by: context.caller });
             self.pause_schedules_of(role, context.caller);
             if self.feature_level() >= HANDOVER_LEVEL {
                 self.hold_all(context.caller, |job| job.owner == role);

@@ -16,7 +16,7 @@ impl State {
     /// Estimates the memory of all tables. Tombstones do not count while some have expired: they are deleted only when
     /// commands are applied, so they must not cause commands to be refused.
     #[must_use]
-    pub fn bytes_of_jobs(&self, now: Millis) -> u64 {
+    pub fn estimated_memory_bytes(&self, now: Millis) -> u64 {
         let tombstones = &self.indexes.tombstones;
         let none_expired = tombstones.get_min().is_some_and(|(until, _)| now < *until);
         let tombstone_bytes = if none_expired { tombstones.len() as u64 * TOMBSTONE_BYTES } else { 0 };
@@ -30,15 +30,19 @@ impl State {
     pub fn adds_work(&self, Envelope { caller, command }: &Envelope) -> bool {
         let (id, is_new) = match command {
             Command::SubmitJob(submit) => (submit.job.0, self.known_submission(*caller, submit).is_none()),
-            Command::SubmitOnTerms(submit) => {
-                let is_from_file = self.planned(submit.pipeline).is_some();
+            Command::SubmitWithOptions(submit) => {
+                let is_from_file = self.pipeline_progress(submit.pipeline).is_some();
                 (submit.job.job.0, !is_from_file && self.known_submission(*caller, &submit.job).is_none())
             }
             Command::RetryJob { job, .. } => (job.0, self.job(*job).is_none()),
             Command::StartJob(start) => {
                 let has_ended = self.job(start.job).is_some_and(|job| job.state.is_terminal());
-                let is_repeated = self.terms(start.job).is_some_and(|options| options.start == Some(start.request));
-                (start.request.0, start.again && has_ended && !is_repeated && self.job(start.request).is_none())
+                let is_repeated =
+                    self.job_options(start.job).is_some_and(|options| options.start_request == Some(start.request));
+                (
+                    start.request.0,
+                    start.rerun_if_ended && has_ended && !is_repeated && self.job(start.request).is_none(),
+                )
             }
             Command::CreatePipeline(create) => (create.pipeline.0, self.known_creation(*caller, create).is_none()),
             _ => return false,

@@ -7,17 +7,17 @@ use super::{
 use crate::command::{AddEntries, validate};
 use crate::format::invalid::check;
 use crate::model::{
-    array::{self, Array, ArrivedEntries, DERIVED_IDS_LEVEL, PER_ROW, TaskState, task_id},
+    array::{self, Array, ArrivedEntries, DERIVED_IDS_LEVEL, TASKS_PER_ROW, TaskState, task_id},
     gang::Assignment,
     ids::JobId,
     job::{CancelRequest, Job, JobState, Reason, StartFailure},
     outcome::{Outcome, Refusal},
-    pipeline::{Released, Terms},
+    pipeline::{HoldRelease, JobOptions},
     spec::JobSpec,
 };
 use crate::state::State;
 
-/// Number of low bits of [`Released::offset`] that hold the command's position within its log entry. The high bits
+/// Number of low bits of [`HoldRelease::offset`] that hold the command's position within its log entry. The high bits
 /// order the jobs that come from one command: tasks that wait for another attempt first, then their array.
 pub(super) const OFFSET_BITS: u32 = 10;
 /// Maximum size of the entries of all arrays that are kept, in bytes.
@@ -27,12 +27,12 @@ const MAX_SCANNED_TASKS: u32 = 50_000;
 
 impl State {
     /// Inserts an array. It comes after its own tasks in the queue.
-    pub(super) fn insert_array(&mut self, job: Job, spec: &JobSpec, options: Terms, array: Array) {
+    pub(super) fn insert_array(&mut self, job: Job, spec: &JobSpec, options: JobOptions, array: Array) {
         let last = u32::MAX >> OFFSET_BITS;
         let released = Some(self.release_position((job.submitted_index, job.submitted_offset), last));
-        let open_needs = options.open_needs + u32::from(array.startable() == 0);
-        self.insert_job(job, spec, Some(Terms { released, open_needs, ..options }));
-        self.change_array(array);
+        let open_needs = options.blockers + u32::from(array.startable() == 0);
+        self.insert_job(job, spec, Some(JobOptions { released, blockers: open_needs, ..options }));
+        self.update_array(array);
     }
 
     /// Appends entries to an array. The array starts when all its entries have arrived.
@@ -68,14 +68,14 @@ impl State {
         };
         let array = Array { entries: Some(arrived), ..array.clone() };
         self.put_entries(id, entries.clone());
-        self.change_array(array);
+        self.update_array(array);
         Ok(Outcome::Done)
     }
 
     /// The queue position of one of several jobs that come from the same command: an array, one of its tasks, or a job
     /// whose last dependency the command settles. `place` orders these jobs.
-    pub(super) fn release_position(&self, (index, offset): (u64, u32), place: u32) -> Released {
-        Released { index, offset: (offset & ((1 << OFFSET_BITS) - 1)) | (place << OFFSET_BITS), at: self.stamp() }
+    pub(super) fn release_position(&self, (index, offset): (u64, u32), place: u32) -> HoldRelease {
+        HoldRelease { index, offset: (offset & ((1 << OFFSET_BITS) - 1)) | (place << OFFSET_BITS), at: self.stamp() }
     }
 
     /// Creates the job of the next task and assigns it to a worker. A late or repeated command starts another task if
@@ -88,16 +88,16 @@ impl State {
         check: CapacityCheck,
     ) -> Result {
         let (job, array, spec) = self.waiting_array(array_id)?;
-        let may_start = self.terms(array_id).is_some_and(|options| options.open_needs == 0) && !array.is_gang();
-        let number = array.number(array.next).filter(|_| may_start);
+        let may_start = self.job_options(array_id).is_some_and(|options| options.blockers == 0) && !array.is_gang();
+        let number = array.number(array.next_position).filter(|_| may_start);
         let number = number.ok_or_else(|| out_of_date("no task of the array may start now"))?;
 
-        let needed = self.needed_on(array_id, &spec, assignment.on.worker);
+        let needed = self.footprint_on(array_id, &spec, assignment.session.worker);
         self.check_limits(job, needed, check)?;
-        self.check_worker(assignment.on, &needed, &self.tenant(job), check)?;
+        self.check_worker(assignment.session, &needed, &self.tenant(job), check)?;
 
         let id = task_id(array_id, number);
-        let position = array.next;
+        let position = array.next_position;
         if self.collides_with_task(id) {
             self.fail_open_task(array.clone(), format!("job {id} has the id of task {number}"));
             return Ok(Outcome::Done);
@@ -137,46 +137,53 @@ impl State {
         let Some(id) = array.number(position).map(|number| task_id(array_id, number)) else { return };
 
         let released = self.release_position((job.submitted_index, job.submitted_offset), position + 1);
-        let array_options = self.terms(array_id);
+        let array_options = self.job_options(array_id);
         let (queue, limits) =
             array_options.map(|options| (options.queue.clone(), options.limits.clone())).unwrap_or_default();
-        let machines = array_options.and_then(Terms::machines);
+        let machines = array_options.and_then(JobOptions::machines);
         // A gang member starts only with its gang. An open dependency keeps it out of the queue.
         let open_needs = u32::from(machines.is_some());
-        let options =
-            Terms { released: Some(released), queue, limits, open_needs, ..Terms::of_task(id, array_id, position) }
-                .with(Terms::TEAM, &self.team_of(array_id))
-                .with(Terms::CHARGED_TEAM, &array_options.and_then(Terms::only_charged_team))
-                .with(Terms::SETUP_TIMEOUT, &array_options.and_then(Terms::setup_timeout))
-                .with(Terms::EXCLUSIVE, self.is_exclusive(array_id).then_some(&()))
-                .with(Terms::MACHINES, &machines);
+        let options = JobOptions {
+            released: Some(released),
+            queue,
+            limits,
+            blockers: open_needs,
+            ..JobOptions::of_task(id, array_id, position)
+        }
+        .with(JobOptions::TEAM, &self.team_of(array_id))
+        .with(JobOptions::CHARGED_TEAM, &array_options.and_then(JobOptions::only_charged_team))
+        .with(JobOptions::SETUP_TIMEOUT, &array_options.and_then(JobOptions::setup_timeout))
+        .with(JobOptions::EXCLUSIVE, self.is_exclusive(array_id).then_some(&()))
+        .with(JobOptions::MACHINES, &machines);
 
         let task = Job { owner: job.owner, ..self.pending_job(context, id, job.digest) };
         let mut array = array.clone();
         array.tasks.count(None, JobState::Pending);
-        self.note_task(array_id, position, TaskState::Started);
-        array.next = self.next_open_task(&array, array.next);
+        self.set_task_state(array_id, position, TaskState::Started);
+        array.next_position = self.next_open_task(&array, array.next_position);
         self.put_array(array);
         self.insert_task(task, &spec, options);
     }
 
     /// Fails the next task of an array without creating a job for it.
     pub(super) fn fail_open_task(&mut self, mut array: Array, message: String) {
-        self.note_task(array.job, array.next, TaskState::Failed);
+        self.set_task_state(array.job, array.next_position, TaskState::Failed);
         array.tasks.count(None, JobState::Failed);
-        array.next = self.next_open_task(&array, array.next);
+        array.next_position = self.next_open_task(&array, array.next_position);
         array.failure.get_or_insert_with(|| Box::new(Reason::CouldNotStart { cause: StartFailure::Other, message }));
-        self.change_array(array);
+        self.update_array(array);
     }
 
     /// The position of the first open task at or after `from`, or the number of tasks if there is none.
     pub(super) fn next_open_task(&self, array: &Array, mut from: u32) -> u32 {
         let all = array.tasks.all;
         while from < all {
-            let row = from / PER_ROW;
+            let row = from / TASKS_PER_ROW;
             let Some(states) = self.task_states.get(&(array.job, row)) else { return from };
-            let end = all.min((row + 1) * PER_ROW);
-            if let Some(open) = (from..end).find(|position| states.get(position % PER_ROW) == TaskState::Open) {
+            let end = all.min((row + 1) * TASKS_PER_ROW);
+            if let Some(open) =
+                (from..end).find(|position| states.get(position % TASKS_PER_ROW) == TaskState::Unstarted)
+            {
                 return open;
             }
             from = end;
@@ -187,18 +194,18 @@ impl State {
     /// Stops an array that has unfinished tasks: no new task starts, and [`State::cancel_tasks`] cancels the started
     /// ones.
     pub(super) fn stop_array(&mut self, id: JobId) {
-        if let Some(array) = self.array(id).filter(|array| array.tasks.busy() > 0).cloned() {
-            self.change_array(Array { stopped: true, ..array });
+        if let Some(array) = self.array(id).filter(|array| array.tasks.active() > 0).cloned() {
+            self.update_array(Array { stopped: true, ..array });
         }
     }
 
     /// Abandons the open tasks of an array, for example because no worker can be provisioned. Started tasks continue.
     /// Returns false if the job is not an array with such tasks.
     pub(super) fn abandon_open_tasks(&mut self, id: JobId, reason: &Reason) -> bool {
-        let Some(mut array) = self.array(id).filter(|array| array.tasks.busy() > 0).cloned() else { return false };
-        array.next = array.tasks.all;
+        let Some(mut array) = self.array(id).filter(|array| array.tasks.active() > 0).cloned() else { return false };
+        array.next_position = array.tasks.all;
         array.failure.get_or_insert_with(|| Box::new(reason.clone()));
-        self.change_array(array);
+        self.update_array(array);
         true
     }
 
@@ -217,8 +224,8 @@ impl State {
         });
 
         // Collect the started tasks, from where the previous command stopped.
-        let mut position = array.told;
-        let until = array.next.min(position.saturating_add(MAX_SCANNED_TASKS));
+        let mut position = array.cancelled_up_to;
+        let until = array.next_position.min(position.saturating_add(MAX_SCANNED_TASKS));
         let mut tasks = Vec::new();
         while position < until && tasks.len() < MAX_REMOVALS {
             if self.task_state(array_id, position) == TaskState::Started
@@ -236,7 +243,7 @@ impl State {
         }
 
         if let Some(array) = self.array(array_id).cloned() {
-            self.put_array(Array { told: position, ..array });
+            self.put_array(Array { cancelled_up_to: position, ..array });
         }
         Ok(Outcome::Done)
     }
@@ -257,7 +264,7 @@ impl State {
         }
         let id = task_id(array_id, number);
         let is_open =
-            |position: &u32| self.task_state(array_id, *position) == TaskState::Open && self.job(id).is_none();
+            |position: &u32| self.task_state(array_id, *position) == TaskState::Unstarted && self.job(id).is_none();
         let Some(position) = self.array(array_id).and_then(|array| array.position(number)).filter(is_open) else {
             return Err(Refusal::UnknownJob { job: id });
         };
@@ -275,7 +282,7 @@ impl State {
     pub(super) fn remove_tasks(&mut self, array_id: JobId, limit: usize) -> (usize, bool) {
         let Some(array) = self.array(array_id).cloned() else { return (0, true) };
 
-        let mut position = array.removed;
+        let mut position = array.removed_up_to;
         let mut removed = 0;
         let until = array.tasks.all.min(position.saturating_add(MAX_SCANNED_TASKS));
         while position < until && removed < limit {
@@ -290,7 +297,7 @@ impl State {
         }
 
         let is_done = position >= array.tasks.all;
-        self.put_array(Array { removed: position, ..array });
+        self.put_array(Array { removed_up_to: position, ..array });
         (removed, is_done)
     }
 }

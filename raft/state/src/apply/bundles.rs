@@ -1,7 +1,7 @@
 //! Commands by which nodes record bundles and the progress of the archive, and remove unused files.
 
 use super::{MAX_REMOVALS, Result};
-use crate::format::{invalid::check, more::More};
+use crate::format::{extensions::Extensions, invalid::check};
 use crate::model::{
     files::{ArchiveMark, Bundle, BundleInfo, Digest, MAX_PLACED, StoredBundle, unknown_bundle},
     ids::{JobId, Millis, NodeId, UserId},
@@ -29,7 +29,8 @@ impl State {
         let unclaimed = known.map_or(0, |known| known.unclaimed).saturating_add(1);
         let earlier = known.and_then(Bundle::uploaders).into_iter().flatten().filter(|user| Some(*user) != uploader);
         let uploaders: Vec<_> = uploader.into_iter().chain(earlier).take(MAX_UPLOADERS).collect();
-        let bundle = Bundle { info: *info, holders, uploaded_at: self.stamp(), unclaimed, more: More::default() };
+        let bundle =
+            Bundle { info: *info, holders, uploaded_at: self.stamp(), unclaimed, extensions: Extensions::default() };
         self.put_bundle(bundle.with(Bundle::UPLOADERS, (!uploaders.is_empty()).then_some(&uploaders)));
         Ok(Outcome::Done)
     }
@@ -59,7 +60,7 @@ impl State {
 
     /// Merges two lists of holders, and drops nodes that are no longer members.
     fn merge_holders(&self, old: &[NodeId], new: &[NodeId]) -> Vec<NodeId> {
-        let mut holders = self.living(&[old, new].concat());
+        let mut holders = self.current_holders(&[old, new].concat());
         holders.truncate(MAX_HOLDERS);
         holders
     }
@@ -94,7 +95,7 @@ impl State {
             let expired_bundle = index.unused.get_min().copied().filter(|(at, _)| *at <= stamp);
             match (expired_bundle, index.orphans.get_min().copied()) {
                 (Some((_, digest)), _) => self.delete_bundle(&digest),
-                (None, Some(orphan)) => self.dismantle(orphan),
+                (None, Some(orphan)) => self.delete_orphan_row(orphan),
                 (None, None) => break,
             }
         }
@@ -105,10 +106,10 @@ impl State {
     pub(super) fn mark_archived(&mut self, place: u64, through: (Millis, JobId)) -> Outcome {
         let mark = match self.archive_mark() {
             _ if place == 0 => None,
-            Some(mark) if mark.place == place => {
+            Some(mark) if mark.location_id == place => {
                 Some(ArchiveMark { through: through.max(mark.through), ..mark.clone() })
             }
-            _ => Some(ArchiveMark { place, through, lost: 0, more: More::default() }),
+            _ => Some(ArchiveMark { location_id: place, through, lost: 0, extensions: Extensions::default() }),
         };
 
         if mark.as_ref() == self.archive_mark() {

@@ -7,9 +7,11 @@
 use std::{fmt::Display, iter};
 
 use super::Context;
-use crate::command::{Command, CreatePipeline, PutSchedule, PutTemplate, RetentionCommand, StartJob, SubmitOnTerms};
+use crate::command::{
+    Command, CreatePipeline, PutSchedule, PutTemplate, RetentionCommand, StartJob, SubmitWithOptions,
+};
 use crate::model::{
-    access::{Owned, Rights},
+    access::{OwnedObject, Rights},
     ids::{Caller, PipelineId, WorkerId},
     job::{Job, JobState},
     limit::Group,
@@ -18,7 +20,7 @@ use crate::model::{
     schedule::Schedule,
     team::{HANDOVER_LEVEL, Ownership, Viewer},
 };
-use crate::state::{State, sharing::LESSER_KEY};
+use crate::state::{State, sharing::ADMIN_SCOPE_REQUIRED};
 
 /// From this feature level on, nodes may cancel jobs and pipelines whose submission was abandoned.
 const NODES_CANCEL_LEVEL: u32 = 3;
@@ -37,9 +39,9 @@ enum Right<'a> {
     /// A user or an administrator. The command changes nothing that belongs to another user.
     User,
     /// An administrator, or a user who may change this object.
-    Owner(Owned<'a>),
+    Owner(OwnedObject<'a>),
     /// As `Owner`, or any member.
-    NodeOrOwner(Owned<'a>),
+    NodeOrOwner(OwnedObject<'a>),
     /// An administrator, or the worker's own agent.
     AdminOrAgent(WorkerId),
     /// The worker's own agent.
@@ -53,7 +55,9 @@ fn required_right(command: &Command) -> Right<'_> {
         Command::NodeHello(hello) => Right::ThisNode(hello.node),
         Command::ReplaceNode(replace) => Right::ThisNode(replace.node),
         Command::Recover { survivor } => Right::ThisNode(*survivor),
-        Command::CancelTasks { array, more } if more.has(Command::ONE_TASK) => Right::Owner(Owned::TeamJob(*array)),
+        Command::CancelTasks { array, extensions } if extensions.has(Command::ONE_TASK) => {
+            Right::Owner(OwnedObject::TeamJob(*array))
+        }
         Command::Init(_)
         | Command::UseToken(_)
         | Command::Assign { .. }
@@ -65,8 +69,8 @@ fn required_right(command: &Command) -> Right<'_> {
         | Command::SetAsideOver { .. }
         | Command::Preempt { .. }
         | Command::ProviderHealth { .. }
-        | Command::WantWorker(_)
-        | Command::WorkerStep { .. }
+        | Command::OrderWorker(_)
+        | Command::WorkerProgress { .. }
         | Command::WorkerExited { .. }
         | Command::ReleaseWorker { .. }
         | Command::WorkerGone { .. }
@@ -75,9 +79,9 @@ fn required_right(command: &Command) -> Right<'_> {
         | Command::StartTask { .. }
         | Command::StartRound { .. }
         | Command::CancelTasks { .. }
-        | Command::SettleNeeds { .. }
-        | Command::Fire(_)
-        | Command::Fired(_)
+        | Command::SettleDependencies { .. }
+        | Command::FireSchedule(_)
+        | Command::ScheduleFired(_)
         | Command::SettleRuns(_)
         | Command::AddBundle { .. }
         | Command::PlaceBundles { .. }
@@ -94,7 +98,7 @@ fn required_right(command: &Command) -> Right<'_> {
         | Command::ChangeScheduler(_)
         | Command::RemoveSecret { .. }
         | Command::AddSecretsKey(_)
-        | Command::RevokePerson { .. }
+        | Command::RevokeUser { .. }
         | Command::Access(_)
         | Command::SetProviderState { .. }
         | Command::LinkSecret(_)
@@ -103,8 +107,8 @@ fn required_right(command: &Command) -> Right<'_> {
         Command::Retention(command) => match **command {
             RetentionCommand::Configure { .. } => Right::Admin,
             RetentionCommand::NoteShortage { .. } => Right::Node,
-            RetentionCommand::RemoveJob { job, .. } => Right::Owner(Owned::JobRecord(job)),
-            RetentionCommand::RemovePipeline { pipeline, .. } => Right::Owner(Owned::PipelineRecord(pipeline)),
+            RetentionCommand::RemoveJob { job, .. } => Right::Owner(OwnedObject::JobRemoval(job)),
+            RetentionCommand::RemovePipeline { pipeline, .. } => Right::Owner(OwnedObject::PipelineRemoval(pipeline)),
         },
         Command::DrainWorker(drain) => Right::AdminOrAgent(drain.worker),
         // A node creates its first provider itself, together with the provider's secret.
@@ -116,38 +120,38 @@ fn required_right(command: &Command) -> Right<'_> {
         | Command::PutProvider(_)
         | Command::PutPool(_) => Right::NodeOrAdmin,
         // The leader cancels abandoned submissions.
-        Command::CancelJob { job, .. } => Right::NodeOrOwner(Owned::TeamJob(*job)),
-        Command::CancelPipeline { pipeline, .. } => Right::NodeOrOwner(Owned::TeamPipeline(*pipeline)),
+        Command::CancelJob { job, .. } => Right::NodeOrOwner(OwnedObject::TeamJob(*job)),
+        Command::CancelPipeline { pipeline, .. } => Right::NodeOrOwner(OwnedObject::TeamPipeline(*pipeline)),
         // The handlers of `AddEntries` and `RevokeKey` find only the caller's own arrays and keys.
         Command::SubmitJob(_) | Command::AddEntries(_) | Command::CreateKey(_) | Command::RevokeKey { .. } => {
             Right::User
         }
-        Command::RetryJob { of, .. } => Right::Owner(Owned::TeamJob(*of)),
-        Command::HoldJob { job, .. } => Right::Owner(Owned::Job(*job)),
-        Command::StartJob(start) => Right::Owner(Owned::Job(start.job)),
-        Command::SetPriority(set) => Right::Owner(Owned::Job(set.job)),
-        Command::SubmitOnTerms(submission) => owner_or_any_user(submission.pipeline.map(Owned::Pipeline)),
+        Command::RetryJob { of, .. } => Right::Owner(OwnedObject::TeamJob(*of)),
+        Command::HoldJob { job, .. } => Right::Owner(OwnedObject::Job(*job)),
+        Command::StartJob(start) => Right::Owner(OwnedObject::Job(start.job)),
+        Command::SetPriority(set) => Right::Owner(OwnedObject::Job(set.job)),
+        Command::SubmitWithOptions(submission) => owner_or_any_user(submission.pipeline.map(OwnedObject::Pipeline)),
         // A malformed field counts as "not a retry". The handler does not retry a pipeline in that case either.
         Command::CreatePipeline(create) => {
-            let retry_of = create.more.get(CreatePipeline::PLANNED).ok().flatten().flatten();
-            owner_or_any_user(retry_of.map(Owned::Retried))
+            let retry_of = create.extensions.get(CreatePipeline::PLANNED).ok().flatten().flatten();
+            owner_or_any_user(retry_of.map(OwnedObject::PipelineRetry))
         }
-        Command::StartPipeline(start) => Right::Owner(Owned::Pipeline(start.pipeline)),
-        Command::PutSchedule(put) => Right::Owner(Owned::Schedule(&put.name)),
-        Command::PauseSchedule(pause) => Right::Owner(Owned::Schedule(&pause.name)),
-        Command::RemoveSchedule(schedule) => Right::Owner(Owned::Schedule(&schedule.name)),
-        Command::PutTemplate(put) => Right::Owner(Owned::Template(&put.name)),
-        Command::RemoveTemplate(template) => Right::Owner(Owned::Template(&template.name)),
-        Command::PutLimit(put) => Right::Owner(Owned::Limit(&put.name)),
-        Command::RemoveLimit(limit) => Right::Owner(Owned::Limit(&limit.name)),
+        Command::StartPipeline(start) => Right::Owner(OwnedObject::Pipeline(start.pipeline)),
+        Command::PutSchedule(put) => Right::Owner(OwnedObject::Schedule(&put.name)),
+        Command::PauseSchedule(pause) => Right::Owner(OwnedObject::Schedule(&pause.name)),
+        Command::RemoveSchedule(schedule) => Right::Owner(OwnedObject::Schedule(&schedule.name)),
+        Command::PutTemplate(put) => Right::Owner(OwnedObject::Template(&put.name)),
+        Command::RemoveTemplate(template) => Right::Owner(OwnedObject::Template(&template.name)),
+        Command::PutLimit(put) => Right::Owner(OwnedObject::Limit(&put.name)),
+        Command::RemoveLimit(limit) => Right::Owner(OwnedObject::Limit(&limit.name)),
         Command::OpenSession(open) => Right::Agent(open.on.worker),
         Command::AttachWorker { worker, .. }
         | Command::DetachWorker { worker, .. }
         | Command::CloseSession { worker } => Right::AgentOrGateway(worker.worker),
         Command::JobStarted { by, .. }
         | Command::JobDeclined { by, .. }
-        | Command::JobTurnedAway { by, .. }
-        | Command::JobGivenBack { by, .. }
+        | Command::JobRejected { by, .. }
+        | Command::JobReturned { by, .. }
         | Command::ProcessEnded { by, .. }
         | Command::JobResult { by, .. } => Right::AgentOrGateway(by.worker),
         Command::JobFinished(finished) => Right::AgentOrGateway(finished.by.worker),
@@ -159,7 +163,7 @@ fn supplies_code(command: &Command) -> bool {
     match command {
         Command::StartJob(start) => start.spec.is_some() || !start.constraints.is_empty(),
         Command::SubmitJob(_)
-        | Command::SubmitOnTerms(_)
+        | Command::SubmitWithOptions(_)
         | Command::AddEntries(_)
         | Command::CreatePipeline(_)
         | Command::PutSchedule(_)
@@ -169,15 +173,15 @@ fn supplies_code(command: &Command) -> bool {
 }
 
 fn forbid(reason: String) -> Result<(), Refusal> {
-    Err(Refusal::Forbidden { why: reason })
+    Err(Refusal::Forbidden { reason })
 }
 
-fn owner_or_any_user(object: Option<Owned<'_>>) -> Right<'_> {
+fn owner_or_any_user(object: Option<OwnedObject<'_>>) -> Right<'_> {
     object.map_or(Right::User, Right::Owner)
 }
 
 impl<'a> Right<'a> {
-    fn object(&self) -> Option<Owned<'a>> {
+    fn object(&self) -> Option<OwnedObject<'a>> {
         if let Self::Owner(object) | Self::NodeOrOwner(object) = self { Some(*object) } else { None }
     }
 
@@ -206,7 +210,7 @@ impl State {
 
     /// Whether a pipeline belongs to the caller, or is a direct or later retry of one that does.
     fn owns_pipeline_or_original(&self, caller: Caller, id: PipelineId) -> bool {
-        let chain = iter::successors(self.pipeline(id), |retry| self.pipeline(retry.planned()?.retry_of?));
+        let chain = iter::successors(self.pipeline(id), |retry| self.pipeline(retry.progress()?.retry_of?));
         chain.take(MAX_RETRY_CHAIN).any(|pipeline| pipeline.owner == caller)
     }
 
@@ -245,7 +249,7 @@ impl State {
                 self.check_spec_change(caller, job, start)?;
             } else if job.state.is_terminal() && job.state != JobState::Succeeded {
                 // This is a plain retry, which the job's team may request too.
-                object = Some(Owned::TeamJob(job.id));
+                object = Some(OwnedObject::TeamJob(job.id));
             }
         }
         if user.is_admin {
@@ -265,7 +269,7 @@ impl State {
     /// Checks that the caller may start a job with a changed spec. This also applies to administrators.
     fn check_spec_change(&self, caller: Caller, job: &Job, start: &StartJob) -> Result<(), Refusal> {
         if self.is_private() && job.owner != caller {
-            let owner = self.shown(job.owner);
+            let owner = self.display_name(job.owner);
             return forbid(format!("only {owner} may change job {}, because it runs as its owner", job.id));
         }
         if !self.changes_only_memory(start) {
@@ -281,7 +285,7 @@ impl State {
         match held.filter(|job| self.feature_level() >= HANDOVER_LEVEL && self.is_revoked(job.owner)) {
             Some(job) => forbid(format!(
                 "{} is revoked, so only administrators may release job {}",
-                self.shown(job.owner),
+                self.display_name(job.owner),
                 job.id
             )),
             None => Ok(()),
@@ -299,18 +303,18 @@ impl State {
     /// `None` for a malformed field, which is refused later.
     fn team_for(&self, command: &Command) -> Option<String> {
         match command {
-            Command::SubmitOnTerms(submit) => {
-                submit.more.get(SubmitOnTerms::TEAM).ok()?.or_else(|| self.pipeline(submit.pipeline?)?.team())
+            Command::SubmitWithOptions(submit) => {
+                submit.extensions.get(SubmitWithOptions::TEAM).ok()?.or_else(|| self.pipeline(submit.pipeline?)?.team())
             }
-            Command::CreatePipeline(create) => create.more.get(CreatePipeline::TEAM).ok()?.or_else(|| {
-                let retry_of = create.more.get(CreatePipeline::PLANNED).ok()?.flatten()?;
+            Command::CreatePipeline(create) => create.extensions.get(CreatePipeline::TEAM).ok()?.or_else(|| {
+                let retry_of = create.extensions.get(CreatePipeline::PLANNED).ok()?.flatten()?;
                 self.pipeline(retry_of)?.team()
             }),
             Command::PutSchedule(put) => {
-                put.more.get(PutSchedule::TEAM).ok()?.or_else(|| self.schedule(&put.name)?.team())
+                put.extensions.get(PutSchedule::TEAM).ok()?.or_else(|| self.schedule(&put.name)?.team())
             }
             Command::PutTemplate(put) => {
-                put.more.get(PutTemplate::TEAM).ok()?.or_else(|| self.template(&put.name)?.team())
+                put.extensions.get(PutTemplate::TEAM).ok()?.or_else(|| self.template(&put.name)?.team())
             }
             Command::PauseSchedule(pause) => self.schedule(&pause.name)?.team(),
             Command::RemoveSchedule(remove) => self.schedule(&remove.name)?.team(),
@@ -324,7 +328,7 @@ impl State {
     /// The additional checks under private rights, for a caller who does not act as an administrator.
     fn check_private(&self, user: Viewer, command: &Command) -> Result<(), Refusal> {
         if matches!(user.caller, Caller::Admin(_)) && supplies_code(command) {
-            return forbid(LESSER_KEY.to_owned());
+            return forbid(ADMIN_SCOPE_REQUIRED.to_owned());
         }
 
         let started = match command {
@@ -339,11 +343,13 @@ impl State {
         }
 
         // A job may take inputs only from jobs that the user may read.
-        let Command::SubmitOnTerms(submission) = command else { return Ok(()) };
-        let files = submission.more.get(SubmitOnTerms::FILES).ok().flatten().unwrap_or_default();
+        let Command::SubmitWithOptions(submission) = command else { return Ok(()) };
+        let files = submission.extensions.get(SubmitWithOptions::FILES).ok().flatten().unwrap_or_default();
         let mut sources = files.inputs.iter().filter_map(|input| self.job(input.job));
         match sources.find(|job| !self.may_read_job(user, job.id)) {
-            Some(job) => forbid(format!("the outputs of job {} are private to {}", job.id, self.shown(job.owner))),
+            Some(job) => {
+                forbid(format!("the outputs of job {} are private to {}", job.id, self.display_name(job.owner)))
+            }
             None => Ok(()),
         }
     }
@@ -353,9 +359,9 @@ impl State {
     ///
     /// # Errors
     /// The object belongs to another user, or to the administrators.
-    pub fn check_owner(&self, caller: Caller, object: Owned<'_>) -> Result<(), Refusal> {
+    pub fn check_owner(&self, caller: Caller, object: OwnedObject<'_>) -> Result<(), Refusal> {
         let check = |noun: &str, name: &dyn Display, owner: Option<Caller>| match owner {
-            Some(owner) if owner != caller => forbid(format!("{noun} {name} belongs to {}", self.shown(owner))),
+            Some(owner) if owner != caller => forbid(format!("{noun} {name} belongs to {}", self.display_name(owner))),
             _ => Ok(()),
         };
         let job_owner = |job| self.job(job).map(|job| job.owner);
@@ -363,18 +369,20 @@ impl State {
 
         match object {
             // These rules apply even under shared rights.
-            Owned::JobRecord(job) => check("job", &job, job_owner(job)),
-            Owned::PipelineRecord(id) => check("pipeline", &id, self.pipelines.get(&id).map(|pipeline| pipeline.owner)),
-            Owned::Terminal(job) => {
+            OwnedObject::JobRemoval(job) => check("job", &job, job_owner(job)),
+            OwnedObject::PipelineRemoval(id) => {
+                check("pipeline", &id, self.pipelines.get(&id).map(|pipeline| pipeline.owner))
+            }
+            OwnedObject::Terminal(job) => {
                 check("job", &job, job_owner(job))?;
                 match self.team_of(job).filter(|team| !self.is_in_team(caller.into(), team)) {
-                    Some(team) => forbid(format!("{} is not a member of team {team}", self.shown(caller))),
+                    Some(team) => forbid(format!("{} is not a member of team {team}", self.display_name(caller))),
                     None => Ok(()),
                 }
             }
             // An administrator's API key with user scope passes this arm, and is refused below unless rights are
             // shared.
-            Owned::Limit(name)
+            OwnedObject::Limit(name)
                 if matches!(
                     (caller, Group::of_limit(name)),
                     (Caller::User(_), Ok(Group::Queue(_) | Group::User(_) | Group::EachUser | Group::Team(_)))
@@ -385,25 +393,29 @@ impl State {
             _ if self.rights() == Rights::Shared => Ok(()),
 
             // Some objects are open to users other than their owner, such as members of their team.
-            Owned::TeamJob(job) if shares(self.job_ownership(job)) => Ok(()),
-            Owned::TeamPipeline(id) | Owned::Retried(id) if shares(self.pipeline(id).map(Pipeline::ownership)) => {
+            OwnedObject::TeamJob(job) if shares(self.job_ownership(job)) => Ok(()),
+            OwnedObject::TeamPipeline(id) | OwnedObject::PipelineRetry(id)
+                if shares(self.pipeline(id).map(Pipeline::ownership)) =>
+            {
                 Ok(())
             }
-            Owned::TeamSchedule(name) if shares(self.schedule(name).map(Schedule::ownership)) => Ok(()),
-            Owned::Schedule(name) if self.is_left_to(caller, self.schedule(name).map(Schedule::ownership)) => Ok(()),
-            Owned::Template(name) if self.is_left_to(caller, self.template_ownership(name)) => Ok(()),
+            OwnedObject::TeamSchedule(name) if shares(self.schedule(name).map(Schedule::ownership)) => Ok(()),
+            OwnedObject::Schedule(name) if self.may_take_over(caller, self.schedule(name).map(Schedule::ownership)) => {
+                Ok(())
+            }
+            OwnedObject::Template(name) if self.may_take_over(caller, self.template_ownership(name)) => Ok(()),
 
             // Everything else requires ownership.
-            Owned::Job(job) | Owned::TeamJob(job) => check("job", &job, job_owner(job)),
-            Owned::Retried(id) if self.owns_pipeline_or_original(caller, id) => Ok(()),
-            Owned::Pipeline(id) | Owned::TeamPipeline(id) | Owned::Retried(id) => {
+            OwnedObject::Job(job) | OwnedObject::TeamJob(job) => check("job", &job, job_owner(job)),
+            OwnedObject::PipelineRetry(id) if self.owns_pipeline_or_original(caller, id) => Ok(()),
+            OwnedObject::Pipeline(id) | OwnedObject::TeamPipeline(id) | OwnedObject::PipelineRetry(id) => {
                 check("pipeline", &id, self.pipeline(id).map(|pipeline| pipeline.owner))
             }
-            Owned::Schedule(name) | Owned::TeamSchedule(name) => {
+            OwnedObject::Schedule(name) | OwnedObject::TeamSchedule(name) => {
                 check("schedule", &name, self.schedule(name).map(|schedule| schedule.owner))
             }
-            Owned::Template(name) => check("template", &name, self.template_owner(name)),
-            Owned::Limit(_) => forbid("only administrators may change limits".to_owned()),
+            OwnedObject::Template(name) => check("template", &name, self.template_owner(name)),
+            OwnedObject::Limit(_) => forbid("only administrators may change limits".to_owned()),
         }
     }
 }

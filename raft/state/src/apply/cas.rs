@@ -5,8 +5,8 @@ use std::iter;
 use super::{Result, providers::IfBusy};
 use crate::command::{AddCa, CaChange};
 use crate::format::{
-    invalid::{Invalid, check},
-    more::More,
+    extensions::Extensions,
+    invalid::{InvalidField, check},
 };
 use crate::model::{
     ca::{CaNumber, CaRequest, CaState, ClusterCa, FIRST_CA, MAX_BYTES, MAX_CAS, MAX_ISSUERS},
@@ -24,8 +24,8 @@ impl State {
         match change {
             CaChange::Add(add) => self.add_ca(add),
             CaChange::Request(request) => self.request_ca(request),
-            CaChange::Use { ca, more: _ } => self.use_ca(*ca),
-            CaChange::Remove { ca, force, more: _ } => self.remove_ca(*ca, *force),
+            CaChange::Use { ca, extensions: _ } => self.use_ca(*ca),
+            CaChange::Remove { ca, force, extensions: _ } => self.remove_ca(*ca, *force),
         }
     }
 
@@ -37,12 +37,12 @@ impl State {
         match &add.csr {
             None if self.spare_ca(add.key.key).is_some() => return Ok(Outcome::Unchanged),
             Some(csr) if self.ca_request().is_none_or(|request| request.csr != *csr) => {
-                return Err(Refusal::OutOfDate { why: "the signing request was answered or replaced".to_owned() });
+                return Err(Refusal::OutOfDate { reason: "the signing request was answered or replaced".to_owned() });
             }
             _ => {}
         }
         if add.cross.signed_by != self.ca_in_use().map_or(FIRST_CA, |ca| ca.number) {
-            return Err(Refusal::OutOfDate { why: format!("CA {} is not in use", add.cross.signed_by) });
+            return Err(Refusal::OutOfDate { reason: format!("CA {} is not in use", add.cross.signed_by) });
         }
 
         check_size(&[&add.certificate, &add.cross.certificate, &add.key.bytes])?;
@@ -55,7 +55,7 @@ impl State {
 
         // The first CA gets its row only when a second CA is added.
         if self.ca(FIRST_CA).is_none() {
-            let expected = || Invalid { field: "first".to_owned(), expected: "the CA in use".to_owned() };
+            let expected = || InvalidField { field: "first".to_owned(), expected: "the CA in use".to_owned() };
             let (certificate, key) = add.first.as_ref().ok_or_else(expected)?;
             check_size(&[certificate, &key.bytes])?;
             self.put_ca(ClusterCa { state: CaState::InUse, ..self.next_ca(certificate, key) });
@@ -83,7 +83,7 @@ impl State {
             state: CaState::Unused,
             added_at: self.stamp(),
             changed_at: self.stamp(),
-            more: More::default(),
+            extensions: Extensions::default(),
         }
     }
 
@@ -121,8 +121,9 @@ impl State {
     /// Releases the workers that were ordered up to `retired_at` and have not enrolled, so that their pools replace
     /// them. Their tokens may name a CA that no longer works, so their agents would fail, and with them their jobs.
     fn release_unenrolled_workers(&mut self, retired_at: Millis) -> Result<()> {
-        let unenrolled =
-            self.made_workers().filter(|provisioned| provisioned.is_coming() && provisioned.wanted_at <= retired_at);
+        let unenrolled = self
+            .provisioned_workers()
+            .filter(|provisioned| provisioned.is_starting() && provisioned.ordered_at <= retired_at);
         let unenrolled: Vec<_> = unenrolled.map(|provisioned| provisioned.id).collect();
         for worker in unenrolled {
             self.release_worker(worker, IfBusy::Refuse)?;
@@ -131,7 +132,7 @@ impl State {
     }
 
     fn remove_ca(&mut self, number: CaNumber, force: bool) -> Result {
-        let in_use = |by| Refusal::InUse { what: format!("CA {number}"), by };
+        let in_use = |by| Refusal::InUse { object: format!("CA {number}"), by };
         let Some(ca) = self.stored_ca(number)?.filter(|ca| ca.state != CaState::InUse) else {
             return Err(in_use("the nodes: `ca use` another CA first".to_owned()));
         };
@@ -160,7 +161,7 @@ impl State {
     /// Looks up a CA. `None`: it is the first CA, which has no row while it is the only one and therefore in use.
     fn stored_ca(&self, number: CaNumber) -> Result<Option<ClusterCa>> {
         match self.ca(number) {
-            None if number != FIRST_CA => Err(Refusal::Unknown { what: format!("CA {number}") }),
+            None if number != FIRST_CA => Err(Refusal::Unknown { object: format!("CA {number}") }),
             stored => Ok(stored.cloned()),
         }
     }
@@ -178,7 +179,7 @@ impl State {
 }
 
 /// Checks that the parts fit into one row.
-fn check_size(parts: &[&[u8]]) -> std::result::Result<(), Invalid> {
+fn check_size(parts: &[&[u8]]) -> std::result::Result<(), InvalidField> {
     let fits = parts.iter().map(|part| part.len()).sum::<usize>() <= MAX_BYTES;
     check(fits, "certificate", "at most 2,900 bytes, together with its cross certificate and its key")
 }

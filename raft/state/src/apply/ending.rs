@@ -5,18 +5,18 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{MAX_REMOVALS, Result};
 use crate::format::invalid::check;
 use crate::model::{
-    agent::STOPPED_LEVEL,
+    agent::STOP_EVICTS_LEVEL,
     delivery::{Defect, ENDED_MACHINE_BACKOFF_RANGE_MS, SHORT_ATTEMPT_MS},
-    events::{End, Event},
+    events::{EndReason, Event},
     flapping::{Loss, SetAside},
     ids::{AttemptRef, Caller, JobId, Millis, WorkerId},
     job::{
-        Attempt, AttemptEnd, Budget, EndedBy, Job, JobState, LogEnd, Next, Reason, RetriesUsed, StartFailure,
-        TakenBack, cancelled, finish,
+        Attempt, AttemptEnd, EndedBy, Eviction, Job, JobState, LogEnd, Reason, RetriesUsed, RetryBudget, RetryDecision,
+        StartFailure, cancelled, finish,
     },
     outcome::Outcome,
-    pipeline::Terms,
-    provider::{COST_CONTROL_LEVEL, MadeWorker},
+    pipeline::JobOptions,
+    provider::{COST_CONTROL_LEVEL, ProvisionedWorker},
     registry::{Worker, WorkerState},
     spec::{JobSpec, Retry},
 };
@@ -45,7 +45,7 @@ struct Ending<'a> {
     by: EndedBy,
     reason: &'a Reason,
     worker: WorkerId,
-    eviction: Option<TakenBack>,
+    eviction: Option<Eviction>,
     /// Whether the job may have another attempt.
     can_retry: bool,
     retry_cold: bool,
@@ -89,7 +89,7 @@ impl State {
         let is_cancelled = job.cancel.is_some();
         let eviction = self.eviction_at_end(&attempt, &reason);
         let gang = self.gang_of(job.id).filter(|_| !is_cancelled);
-        let has_succeeded = reason.is_success() || (gang.is_some() && reason.is_unmatched());
+        let has_succeeded = reason.is_success() || (gang.is_some() && reason.is_unmatched_output());
         let is_lost = matches!(reason, Reason::WorkerLost { .. });
         let went_silent = is_lost && matches!(by, EndedBy::Expiry | EndedBy::Dead);
         let reflects_on_worker =
@@ -100,7 +100,7 @@ impl State {
         };
         let mut penalty = RequeuePenalty::default();
         if by != EndedBy::Declined && !is_cancelled {
-            let is_drained = eviction == Some(TakenBack::Drained);
+            let is_drained = eviction == Some(Eviction::Drained);
             self.record_machine_result(&attempt, is_drained || is_lost, reflects_on_worker);
             if is_drained {
                 penalty = self.requeue_penalty(&attempt, &spec.retry);
@@ -112,21 +112,21 @@ impl State {
         let reason = penalty.failure.map_or(reason, |message| Reason::WorkerLost { message });
         let next = if gang.is_some() {
             // `conclude_round` decides later. It reads only the attempts' rows, so record the eviction there.
-            attempt.taken_back = attempt.own_take_back().or(eviction).or(attempt.taken_back);
+            attempt.eviction = attempt.own_eviction().or(eviction).or(attempt.eviction);
             job.state = JobState::Pending;
-            Next::PutBack
+            RetryDecision::Requeue
         } else {
             let can_retry = !must_fail && self.may_start_again(&job, &spec.retry);
             let retry_cold = details.retry_cold && !has_succeeded;
             let ending = Ending { by, reason: &reason, worker, eviction, can_retry, retry_cold };
             self.decide_after_attempt(&mut job, &spec.retry, &ending)
         };
-        if next == Next::PutBack {
+        if next == RetryDecision::Requeue {
             job.not_before = job.not_before.max(penalty.not_before);
         }
 
         // Write the rows and emit the events.
-        let end = End::from(&reason);
+        let end = EndReason::from(&reason);
         let ended = AttemptEnd { at: self.stamp(), by, reason, log, next };
         self.stop_meter(&attempt, &ended, &spec, details.ran_ms);
         self.put_attempt(Attempt { end: Some(ended), ..attempt });
@@ -146,18 +146,18 @@ impl State {
 
     /// The eviction that ends an attempt, if any. An eviction is not the fault of the job or the worker, whether the
     /// worker returned the attempt or its lease expired.
-    fn eviction_at_end(&self, attempt: &Attempt, reason: &Reason) -> Option<TakenBack> {
+    fn eviction_at_end(&self, attempt: &Attempt, reason: &Reason) -> Option<Eviction> {
         match *reason {
-            Reason::TakenBack { why: eviction, .. } => Some(eviction),
+            Reason::Evicted { eviction, .. } => Some(eviction),
             Reason::WorkerLost { .. } => attempt
-                .own_take_back()
-                .or_else(|| self.is_worker_shutting_down(attempt.worker).then_some(TakenBack::Drained)),
+                .own_eviction()
+                .or_else(|| self.is_worker_shutting_down(attempt.worker).then_some(Eviction::Drained)),
             _ => None,
         }
     }
 
     /// Requeues or finishes a job whose attempt has ended. For gangs, [`State::conclude_round`] does this.
-    fn decide_after_attempt(&self, job: &mut Job, retry: &Retry, ending: &Ending<'_>) -> Next {
+    fn decide_after_attempt(&self, job: &mut Job, retry: &Retry, ending: &Ending<'_>) -> RetryDecision {
         let Ending { by, reason, worker, eviction, can_retry, retry_cold } = *ending;
         let now = self.stamp();
 
@@ -171,13 +171,13 @@ impl State {
             if retry_cold && can_retry && self.warm_key(job.id).is_some() {
                 job.state = JobState::Pending;
                 job.not_before = None;
-                return Next::PutBack;
+                return RetryDecision::Requeue;
             }
         }
 
         if self.failed_before_cancel(job, reason) {
             finish(job, reason.clone(), now);
-            return Next::End;
+            return RetryDecision::End;
         }
         retry_or_finish(job, retry, reason.clone(), worker, can_retry, now)
     }
@@ -204,7 +204,7 @@ impl State {
             let next =
                 retry_or_finish(&mut job, &spec.retry, end.reason.clone(), attempt.worker, can_retry, self.stamp());
             let state = job.state;
-            let event_end = End::from(&end.reason);
+            let event_end = EndReason::from(&end.reason);
             self.put_attempt(Attempt { end: Some(AttemptEnd { next, ..end }), ..attempt });
             self.update_job(job);
             self.emit_attempt_end(attempt.id, attempt.worker, EndedBy::Result, state, event_end);
@@ -217,7 +217,7 @@ impl State {
     fn is_worker_shutting_down(&self, worker: WorkerId) -> bool {
         let Some(worker) = self.worker(worker) else { return false };
         let level = self.feature_level();
-        (level >= STOPPED_LEVEL && worker.is_ending())
+        (level >= STOP_EVICTS_LEVEL && worker.is_shutting_down())
             || (level >= COST_CONTROL_LEVEL && worker.ends_at().is_some_and(|end| end <= self.stamp()))
     }
 
@@ -232,8 +232,8 @@ impl State {
     }
 
     /// The row of a provisioned worker that is ending, unless an administrator has drained or removed it.
-    fn self_terminated_worker(&self, id: WorkerId) -> Option<&MadeWorker> {
-        let provisioned = self.made_worker(id).filter(|_| self.feature_level() >= COST_CONTROL_LEVEL)?;
+    fn self_terminated_worker(&self, id: WorkerId) -> Option<&ProvisionedWorker> {
+        let provisioned = self.provisioned_worker(id).filter(|_| self.feature_level() >= COST_CONTROL_LEVEL)?;
         (self.may_have_ended_by_itself(id) && !self.is_revoked(Caller::Agent(id))).then_some(provisioned)
     }
 
@@ -245,7 +245,7 @@ impl State {
 
         // Collect the attempts that have lost their machine, with their end times.
         let earlier = self.attempts(attempt.id.job).filter(|attempt| !attempt.was_declined()).filter_map(|attempt| {
-            let end = attempt.end.as_ref().filter(|end| end.next == Next::PutBack)?;
+            let end = attempt.end.as_ref().filter(|end| end.next == RetryDecision::Requeue)?;
             self.may_have_ended_by_itself(attempt.worker).then_some((attempt, end.at))
         });
         let ended: Vec<_> = earlier.chain([(attempt, now)]).collect();
@@ -267,17 +267,17 @@ impl State {
     /// The backoff starts after the pool's own backoff, so that the next machine goes to other jobs. Jobs that shared
     /// the machine return one by one, in the opposite order each time. A job that kills machines then kills some while
     /// it runs alone, and so reaches the maximum before the innocent jobs do.
-    fn staggered_backoff_end(&self, attempt: &Attempt, provisioned: &MadeWorker, times: u32) -> Option<Millis> {
+    fn staggered_backoff_end(&self, attempt: &Attempt, provisioned: &ProvisionedWorker, times: u32) -> Option<Millis> {
         let backoff_ms = Defect::FinishedNothing.backoff_ms(times)?;
         let pool_errors = self
             .provider(&provisioned.provider)
             .into_iter()
-            .flat_map(|provider| provider.unfit_troubles(&provisioned.pool));
+            .flat_map(|provider| provider.unfit_errors(&provisioned.pool));
         let start = pool_errors.map(|error| error.next_try).fold(attempt.assigned_at, Millis::max);
 
         let jobs_after = self.live_attempts(provisioned.id).count().saturating_sub(1) as u64;
         let jobs_before = u64::from(provisioned.assigned.min(provisioned.size.slots)).saturating_sub(jobs_after + 1);
-        let turn_ms = backoff_ms + 2 * self.stamp().0.saturating_sub(provisioned.wanted_at.0);
+        let turn_ms = backoff_ms + 2 * self.stamp().0.saturating_sub(provisioned.ordered_at.0);
         let place = if times.is_multiple_of(2) { jobs_before } else { jobs_after };
 
         Some(start.plus((backoff_ms + place * turn_ms).min(ENDED_MACHINE_BACKOFF_RANGE_MS.1)))
@@ -286,8 +286,8 @@ impl State {
     /// Whether a worker is provisioned and was not drained, except by its own agent. True if its rows are gone.
     fn may_have_ended_by_itself(&self, id: WorkerId) -> bool {
         self.worker(id).is_none_or(|worker| {
-            (self.made_worker(id).is_some() || worker.provider.is_some())
-                && (worker.drain.is_none() || worker.is_ending())
+            (self.provisioned_worker(id).is_some() || worker.provider.is_some())
+                && (worker.drain.is_none() || worker.is_shutting_down())
         })
     }
 
@@ -313,7 +313,9 @@ impl State {
     /// Whether the job had already failed and was only kept for inspection when it was cancelled. It then ends as
     /// failed.
     fn failed_before_cancel(&self, job: &Job, reason: &Reason) -> bool {
-        let is_kept = || self.terms(job.id).and_then(Terms::attended).is_some_and(|mode| mode.keep_on_failure_ms > 0);
+        let is_kept = || {
+            self.job_options(job.id).and_then(JobOptions::interactive).is_some_and(|mode| mode.keep_on_failure_ms > 0)
+        };
         let has_failed = !reason.is_success()
             && matches!(
                 reason,
@@ -330,17 +332,17 @@ impl State {
     pub(super) fn requeue_declined(
         &self,
         job: &mut Job,
-        eviction: Option<TakenBack>,
+        eviction: Option<Eviction>,
         worker: WorkerId,
         reason: &Reason,
-    ) -> Next {
+    ) -> RetryDecision {
         let wait = match eviction {
-            Some(TakenBack::Lacking) => REJECTION_BACKOFF_MS,
+            Some(Eviction::WorkerShortage) => REJECTION_BACKOFF_MS,
             Some(_) => 0,
             // No backoff is needed: a job never returns to a worker that it has declined itself.
-            None if reason.is_own_decline() => 0,
+            None if reason.is_declined_by_process() => 0,
             None => {
-                job.avoid = Some(worker);
+                job.avoid_worker = Some(worker);
                 let earlier = self.attempts(job.id).rev().skip(1);
                 let declines = earlier.take_while(|attempt| self.counts_as_declined(attempt)).take(6).count();
                 [0, 1, 2, 4, 8, 16, 32][declines] * REJECTION_BACKOFF_MS
@@ -349,7 +351,7 @@ impl State {
 
         job.state = JobState::Pending;
         job.not_before = Some(self.stamp().plus(wait)).filter(|_| wait > 0);
-        Next::PutBack
+        RetryDecision::Requeue
     }
 
     /// Whether a job may have another attempt after its newest one.
@@ -378,7 +380,7 @@ impl State {
         worker: WorkerId,
         by: EndedBy,
         state: JobState,
-        end: End,
+        end: EndReason,
     ) {
         let AttemptRef { job, attempt, .. } = id;
         if by == EndedBy::Expiry {
@@ -397,18 +399,18 @@ impl State {
         let worker = self.worker(worker)?;
         let spec = self.spec(attempt.job)?;
 
-        let used = worker.used.minus(&self.needed_on(attempt.job, &spec, worker.id));
+        let used = worker.used.minus(&self.footprint_on(attempt.job, &spec, worker.id));
         let capacity = worker.next_capacity().unwrap_or(worker.capacity);
         let mut worker = Worker { capacity, used, ..worker.clone() };
-        worker.more.remove(Worker::NEXT_CAPACITY);
+        worker.extensions.remove(Worker::NEXT_CAPACITY);
 
         if let Some(succeeded) = effect.succeeded {
-            worker.learn(succeeded);
+            worker.record_result(succeeded);
         }
         let lost_since = effect.lost_since.filter(|_| worker.removed_at.is_none());
         let now = self.stamp();
         let policy = self.set_aside_policy();
-        let set_aside = lost_since.and_then(|began| worker.lose(Loss::Attempt, began, now, policy));
+        let set_aside = lost_since.and_then(|began| worker.record_loss(Loss::Attempt, began, now, policy));
 
         if self.live_attempts(worker.id).next().is_none() {
             worker.state = match worker.state {
@@ -442,24 +444,26 @@ const REJECTION_BACKOFF_MS: u64 = 2_000;
 pub(super) fn requeue_evicted(
     job: &mut Job,
     retry: &Retry,
-    eviction: TakenBack,
+    eviction: Eviction,
     reason: Reason,
     can_retry: bool,
     now: Millis,
-) -> Next {
+) -> RetryDecision {
     let next = match eviction {
-        TakenBack::Lacking | TakenBack::NoRoom | TakenBack::RoundEnded => Next::PutBack,
-        TakenBack::Drained if can_retry => Next::PutBack,
-        TakenBack::Drained => Next::MaxAttempts,
-        TakenBack::Preempted { .. } => spend_retry(&mut job.retries, Budget::Preemption, retry, can_retry),
+        Eviction::WorkerShortage | Eviction::NoCapacity | Eviction::RoundEnded => RetryDecision::Requeue,
+        Eviction::Drained if can_retry => RetryDecision::Requeue,
+        Eviction::Drained => RetryDecision::MaxAttempts,
+        Eviction::Preempted { .. } => spend_retry(&mut job.retries, RetryBudget::Preemption, retry, can_retry),
     };
 
     match next {
-        Next::PutBack | Next::Retry { .. } => {
+        RetryDecision::Requeue | RetryDecision::Retry { .. } => {
             job.state = JobState::Pending;
-            job.not_before = (eviction == TakenBack::Lacking).then(|| now.plus(REJECTION_BACKOFF_MS));
+            job.not_before = (eviction == Eviction::WorkerShortage).then(|| now.plus(REJECTION_BACKOFF_MS));
         }
-        Next::End | Next::Spent { .. } | Next::MaxAttempts => finish(job, reason, now),
+        RetryDecision::End | RetryDecision::BudgetExhausted { .. } | RetryDecision::MaxAttempts => {
+            finish(job, reason, now);
+        }
     }
     next
 }
@@ -472,34 +476,34 @@ pub(super) fn retry_or_finish(
     worker: WorkerId,
     can_retry: bool,
     now: Millis,
-) -> Next {
+) -> RetryDecision {
     if let Some(request) = job.cancel.as_ref().filter(|_| !crate::armed!("bug::cancel-lost")) {
         let reason = cancelled(request, Some(&reason));
         finish(job, reason, now);
-        return Next::End;
+        return RetryDecision::End;
     }
 
     let next = match retry_budget(&reason, retry) {
         Some(budget) => spend_retry(&mut job.retries, budget, retry, can_retry),
-        None => Next::End,
+        None => RetryDecision::End,
     };
-    let Next::Retry { budget, .. } = next else {
+    let RetryDecision::Retry { budget, .. } = next else {
         finish(job, reason, now);
         return next;
     };
 
     job.state = JobState::Pending;
     job.not_before = backoff(job, retry).map(|wait| now.plus(wait));
-    job.avoid = Some(worker);
-    Next::Retry { budget, not_before: job.not_before }
+    job.avoid_worker = Some(worker);
+    RetryDecision::Retry { budget, not_before: job.not_before }
 }
 
 /// The budget that pays for a retry after this end; `None` if this end is not retried.
-pub(super) fn retry_budget(reason: &Reason, retry: &Retry) -> Option<Budget> {
+pub(super) fn retry_budget(reason: &Reason, retry: &Retry) -> Option<RetryBudget> {
     let failure =
-        |code: i32| (retry.exit_codes.is_empty() || retry.exit_codes.contains(&code)).then_some(Budget::Failure);
+        |code: i32| (retry.exit_codes.is_empty() || retry.exit_codes.contains(&code)).then_some(RetryBudget::Failure);
     match reason {
-        reason if reason.is_success() || reason.is_own_decline() => None,
+        reason if reason.is_success() || reason.is_declined_by_process() => None,
         Reason::Cancelled { .. } | Reason::Skipped { .. } => None,
         Reason::Exited { code } | Reason::ExitedAfterKill { code } | Reason::OutputsMissing { code, .. } => {
             failure(*code)
@@ -509,32 +513,32 @@ pub(super) fn retry_budget(reason: &Reason, retry: &Retry) -> Option<Budget> {
         Reason::OutOfMemory => failure(137),
         Reason::CouldNotStart { cause: StartFailure::NotFound, .. } => failure(127),
         Reason::CouldNotStart { .. } => failure(126),
-        Reason::Timeout { .. } => Some(Budget::Timeout),
+        Reason::Timeout { .. } => Some(RetryBudget::Timeout),
         Reason::WorkerLost { .. }
         | Reason::NotProvisioned { .. }
         | Reason::SecretUnavailable { .. }
-        | Reason::TakenBack { .. } => Some(Budget::Infrastructure),
+        | Reason::Evicted { .. } => Some(RetryBudget::Infrastructure),
     }
 }
 
 /// Uses one retry of a budget, if the budget and the maximum number of attempts allow it.
-fn spend_retry(used: &mut RetriesUsed, budget: Budget, retry: &Retry, can_retry: bool) -> Next {
+fn spend_retry(used: &mut RetriesUsed, budget: RetryBudget, retry: &Retry, can_retry: bool) -> RetryDecision {
     let (used, allowed) = match budget {
-        Budget::Infrastructure => (&mut used.infrastructure, retry.infrastructure),
-        Budget::Failure => (&mut used.failure, retry.failure),
-        Budget::Timeout => (&mut used.timeout, retry.timeout),
-        Budget::Preemption => (&mut used.preemption, retry.preemption),
+        RetryBudget::Infrastructure => (&mut used.infrastructure, retry.infrastructure),
+        RetryBudget::Failure => (&mut used.failure, retry.failure),
+        RetryBudget::Timeout => (&mut used.timeout, retry.timeout),
+        RetryBudget::Preemption => (&mut used.preemption, retry.preemption),
     };
 
     if *used >= allowed {
-        return Next::Spent { budget };
+        return RetryDecision::BudgetExhausted { budget };
     }
     if !can_retry {
-        return Next::MaxAttempts;
+        return RetryDecision::MaxAttempts;
     }
 
     *used += 1;
-    Next::Retry { budget, not_before: None }
+    RetryDecision::Retry { budget, not_before: None }
 }
 
 /// How long the next attempt waits; `None` if not at all. The wait doubles with each retry up to the longest backoff.

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use crate::command::validate::MAX_MEMORY_MB;
-use crate::format::more::More;
+use crate::format::extensions::Extensions;
 use crate::model::{
     agent,
+    dependencies::Dependencies,
     files::{self, Digest, Input, JobFiles, OutputBundle, Outputs, RunOutputs},
     ids::{JobId, PipelineId},
     job::{JobState, Reason},
-    needs::Needs,
     outcome::Refusal,
     spec::JobSpec,
 };
@@ -21,11 +21,11 @@ impl State {
         &self,
         files: &JobFiles,
         pipeline: Option<PipelineId>,
-        dependencies: Option<&Needs>,
+        dependencies: Option<&Dependencies>,
     ) -> Result<(), Refusal> {
         self.check_bundles(&files.bundles)?;
 
-        let is_planned = self.planned(pipeline).is_some();
+        let is_planned = self.pipeline_progress(pipeline).is_some();
         for &Input { job, .. } in &files.inputs {
             let is_needed = dependencies.is_some_and(|dependencies| dependencies.jobs.binary_search(&job).is_ok());
             let refuse = |expected: &str| {
@@ -59,7 +59,7 @@ impl State {
         sent: &[Digest],
         inputs: impl Iterator<Item = &'a Input>,
     ) -> JobSpec {
-        let bytes = self.bytes_of(sent, inputs);
+        let bytes = self.disk_bytes_for(sent, inputs);
         spec.resources.storage_mb = spec.resources.storage_mb.max((bytes >> 20).min(MAX_MEMORY_MB));
         agent::require(&mut spec.extras.get_or_insert_default().constraints, agent::FILES);
         spec
@@ -67,7 +67,7 @@ impl State {
 
     /// Calls [`State::spec_with_files`] with the files of an existing job, if it has any.
     pub(super) fn spec_with_files_of(&self, job: JobId, spec: JobSpec) -> JobSpec {
-        if self.has_files(job) { self.spec_with_files(spec, self.sent(job), self.inputs(job)) } else { spec }
+        if self.has_files(job) { self.spec_with_files(spec, self.uploads(job), self.inputs(job)) } else { spec }
     }
 
     /// The spec of a job once its upstream jobs have ended and the size of its inputs is known. `None`: no inputs.
@@ -89,25 +89,25 @@ impl State {
     fn initial_outputs(&self, id: JobId, name: Option<&str>) -> Outputs {
         let array = self.array(id);
         let mut earlier = None;
-        let mut inherited = files::Totals::default();
+        let mut inherited = files::OutputTotals::default();
         if array.is_some_and(|array| array.tasks.succeeded > 0)
             && let Some(&original) = self.job(id).and_then(|job| job.retry_of.as_deref())
             && let Some(outputs) = self.outputs.get(&original)
         {
             earlier = Some(original);
             inherited =
-                self.outputs_to_remake(original).fold(outputs.succeeded, |totals, lost| totals.without(&lost.bundle));
+                self.outputs_to_recreate(original).fold(outputs.succeeded, |totals, lost| totals.without(&lost.bundle));
         }
 
-        let pipeline = self.terms(id).and_then(|options| options.pipeline);
-        let planned_pipeline = pipeline.filter(|_| self.planned(pipeline).is_some());
+        let pipeline = self.job_options(id).and_then(|options| options.pipeline);
+        let planned_pipeline = pipeline.filter(|_| self.pipeline_progress(pipeline).is_some());
         Outputs {
             is_array: array.is_some(),
-            earlier,
+            retry_of: earlier,
             run: planned_pipeline.zip(name.map(str::to_owned)),
             all: inherited,
             succeeded: inherited,
-            more: More::default(),
+            extensions: Extensions::default(),
         }
     }
 
@@ -140,7 +140,7 @@ impl State {
     /// Lets a new pipeline keep the outputs of the one that it retries.
     pub(super) fn inherit_pipeline_outputs(&mut self, pipeline: PipelineId, retry_of: Option<PipelineId>) {
         if retry_of.is_some_and(|of| self.run_outputs.contains(&of)) {
-            self.insert_run_outputs(pipeline, RunOutputs { earlier: retry_of, more: More::default() });
+            self.insert_run_outputs(pipeline, RunOutputs { retry_of, extensions: Extensions::default() });
         }
     }
 
@@ -161,7 +161,7 @@ impl State {
         };
 
         // A gang member's partial outputs count towards its gang only if they are not lost.
-        let has_lost_part = outputs.is_some() && reason.is_unmatched() && self.gang_of(job).is_some();
+        let has_lost_part = outputs.is_some() && reason.is_unmatched_output() && self.gang_of(job).is_some();
         let code = reason.exit_code().filter(|_| reason.is_success() || has_lost_part);
         (code.map_or_else(|| reason.clone(), |code| Reason::OutputsMissing { code, message }), None)
     }
@@ -172,7 +172,7 @@ impl State {
         let has_succeeded = succeeded || self.job(job).is_some_and(|job| job.state == JobState::Succeeded);
         self.put_output(
             self.task(job).unwrap_or((job, 0)),
-            OutputBundle { digest, has_succeeded, more: More::default() },
+            OutputBundle { digest, has_succeeded, extensions: Extensions::default() },
         );
     }
 }

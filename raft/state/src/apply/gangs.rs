@@ -8,13 +8,16 @@ use super::{
     ending::{requeue_evicted, retry_budget, retry_or_finish},
     scheduling::{CapacityCheck, out_of_date},
 };
-use crate::format::invalid::{check, shorten};
+use crate::format::invalid::{check, truncate};
 use crate::model::{
     array::{Array, task_id},
-    events::{End, Event},
-    gang::{Assignment, Cause, MAX_MACHINES},
+    events::{EndReason, Event},
+    gang::{Assignment, MAX_MACHINES, RoundCause},
     ids::{AttemptRef, JobId},
-    job::{Attempt, AttemptEnd, Budget, EndedBy, Job, JobState, Next, Reason, TakenBack, exit_of, finish},
+    job::{
+        Attempt, AttemptEnd, EndedBy, Eviction, Job, JobState, Reason, RetryBudget, RetryDecision, exit_status_of,
+        finish,
+    },
     outcome::Outcome,
     registry::Capacity,
     spec::Retry,
@@ -28,7 +31,7 @@ impl State {
     /// Assigns all members of a gang, or none. The outcome names the attempt of rank 0.
     pub(super) fn start_round(&mut self, context: Context, id: JobId, round: u32, members: &[Assignment]) -> Result {
         let (job, array, spec) = self.waiting_array(id)?;
-        let distinct = members.iter().map(|member| member.on.worker).collect::<BTreeSet<_>>().len();
+        let distinct = members.iter().map(|member| member.session.worker).collect::<BTreeSet<_>>().len();
         let size = array.tasks.all as usize;
         let is_whole = array.is_gang() && members.len() == size && distinct == size;
         check(is_whole, "members", "a worker of its own for each member of a gang")?;
@@ -37,13 +40,13 @@ impl State {
         }
 
         // Check the limits and every worker before the first write.
-        let needed = |member: &Assignment| self.needed_on(id, &spec, member.on.worker);
-        let largest = members.iter().fold(Capacity::default(), |largest, member| largest.or_more(&needed(member)));
+        let needed = |member: &Assignment| self.footprint_on(id, &spec, member.session.worker);
+        let largest = members.iter().fold(Capacity::default(), |largest, member| largest.max_each(&needed(member)));
         self.check_limits(job, largest, CapacityCheck::Free)?;
         let tenant = self.tenant(job);
         let mut workers = Vec::new();
         for member in members {
-            workers.push(self.check_worker(member.on, &needed(member), &tenant, CapacityCheck::Free)?.clone());
+            workers.push(self.check_worker(member.session, &needed(member), &tenant, CapacityCheck::Free)?.clone());
         }
         let port = self.free_port(context.index, array.port()).ok_or_else(|| out_of_date("no port is free"))?;
 
@@ -77,9 +80,9 @@ impl State {
     /// If the job is a gang member, evicts all live attempts of its round.
     pub(super) fn end_round_of(&mut self, member: JobId) {
         let Some(gang) = self.gang_of(member) else { return };
-        let running = self.round(gang).filter(|attempt| attempt.is_live() && attempt.taken_back.is_none());
+        let running = self.round(gang).filter(|attempt| attempt.is_live() && attempt.eviction.is_none());
         for attempt in running.cloned().collect::<Vec<_>>() {
-            self.put_attempt(Attempt { taken_back: Some(TakenBack::RoundEnded), ..attempt });
+            self.put_attempt(Attempt { eviction: Some(Eviction::RoundEnded), ..attempt });
         }
     }
 
@@ -101,21 +104,21 @@ impl State {
         self.merge_round_outputs(id, &mut round);
 
         // The member that ends first gives the gang its reason.
-        round.sort_by_key(Cause::of);
+        round.sort_by_key(RoundCause::of);
         let Some((judged, next)) = self.round_verdict(&round) else { return };
-        let Job { retries, not_before, avoid, .. } = judged;
-        self.update_job(Job { retries, not_before, avoid, ..gang });
+        let Job { retries, not_before, avoid_worker: avoid, .. } = judged;
+        self.update_job(Job { retries, not_before, avoid_worker: avoid, ..gang });
 
         for attempt in round {
             let (Some(job), Some(end)) = (self.job(attempt.id.job), attempt.end.clone()) else { continue };
             let is_cause = job.id == judged.id;
-            let event_end = End::from(&end.reason);
+            let event_end = EndReason::from(&end.reason);
             let base = if is_cause { &judged } else { job };
-            let mut job = Job { retries, avoid, not_before: None, ..base.clone() };
+            let mut job = Job { retries, avoid_worker: avoid, not_before: None, ..base.clone() };
             if judged.state.is_terminal() && !is_cause {
                 // A member succeeds only if its round does, so that no dependent starts on part of a failed gang.
                 let reason = if end.reason.is_success() && judged.state != JobState::Succeeded {
-                    Reason::TakenBack { why: TakenBack::RoundEnded, exit_code: Some(0), signal: None }
+                    Reason::Evicted { eviction: Eviction::RoundEnded, exit_code: Some(0), signal: None }
                 } else {
                     end.reason.clone()
                 };
@@ -138,7 +141,7 @@ impl State {
 
     /// Decides the next state of the member that caused the round to end, as if it were a single job. That member's
     /// attempt must come first in `round`.
-    fn round_verdict(&self, round: &[Attempt]) -> Option<(Job, Next)> {
+    fn round_verdict(&self, round: &[Attempt]) -> Option<(Job, RetryDecision)> {
         let cause = round.first()?;
         let mut job = self.job(cause.id.job)?.clone();
         let mut retry = self.spec(cause.id.job)?.retry;
@@ -151,13 +154,13 @@ impl State {
         let can_retry = self.may_start_again(&job, &retry);
         let now = self.stamp();
         let has_succeeded = round.iter().flat_map(|attempt| &attempt.end).all(|end| end.reason.is_success());
-        let next = match cause.own_take_back().filter(|_| !has_succeeded) {
-            eviction if Cause::of(cause) == Cause::Declined => {
+        let next = match cause.own_eviction().filter(|_| !has_succeeded) {
+            eviction if RoundCause::of(cause) == RoundCause::Declined => {
                 self.requeue_declined(&mut job, eviction, cause.worker, reason)
             }
             Some(eviction) => {
-                let (exit_code, signal) = exit_of(reason);
-                let reason = Reason::TakenBack { why: eviction, exit_code, signal };
+                let (exit_code, signal) = exit_status_of(reason);
+                let reason = Reason::Evicted { eviction, exit_code, signal };
                 requeue_evicted(&mut job, &retry, eviction, reason, can_retry, now)
             }
             None => retry_or_finish(&mut job, &retry, reason.clone(), cause.worker, can_retry, now),
@@ -174,14 +177,15 @@ impl State {
             |index: usize| reasons().filter_map(Reason::found_outputs).any(|digits| digits.get(index) == Some(&b'1'));
         let lacking = outputs.iter().filter(|output| !output.optional).enumerate().find(|(index, _)| !is_found(*index));
 
-        let pooled = match lacking.filter(|_| reasons().all(Reason::is_unmatched)) {
+        let pooled = match lacking.filter(|_| reasons().all(Reason::is_unmatched_output)) {
             None => Reason::Exited { code: 0 },
             // Older agents do not report which outputs they have found.
             Some(_) if reasons().any(|reason| reason.found_outputs().is_none()) => return,
-            Some((_, output)) => Reason::unmatched(&shorten(&output.path, MAX_PATTERN_SHOWN)),
+            Some((_, output)) => Reason::unmatched_output(&truncate(&output.path, MAX_PATTERN_SHOWN)),
         };
 
-        for end in round.iter_mut().flat_map(|attempt| &mut attempt.end).filter(|end| end.reason.is_unmatched()) {
+        for end in round.iter_mut().flat_map(|attempt| &mut attempt.end).filter(|end| end.reason.is_unmatched_output())
+        {
             end.reason = pooled.clone();
         }
     }
@@ -191,9 +195,9 @@ impl State {
 /// a shell reports the SIGKILL or SIGTERM that stopped it.
 fn is_retryable_exit(reason: &Reason, retry: &Retry) -> bool {
     match *reason {
-        Reason::TakenBack { exit_code: Some(code), .. } => {
+        Reason::Evicted { exit_code: Some(code), .. } => {
             !matches!(code, 0 | 137 | 143) && retry.exit_codes.contains(&code)
         }
-        _ => retry_budget(reason, retry) == Some(Budget::Failure),
+        _ => retry_budget(reason, retry) == Some(RetryBudget::Failure),
     }
 }

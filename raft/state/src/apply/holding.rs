@@ -1,17 +1,17 @@
-//! Commands for jobs with [`Terms`]: submit, hold and start.
+//! Commands for jobs with [`JobOptions`]: submit, hold and start.
 
 use super::{Context, Result};
-use crate::command::{StartJob, Submission, SubmitOnTerms, validate};
+use crate::command::{StartJob, Submission, SubmitWithOptions, validate};
 use crate::format::invalid::check;
 use crate::model::{
     array::{Array, TaskState, task_id},
+    dependencies::ANCESTRY_LEVEL,
     events::Event,
     gang,
     ids::{Caller, JobId},
     job::{Job, JobState},
-    needs::ANCESTRY_LEVEL,
     outcome::{Outcome, Refusal},
-    pipeline::{Hold, Released, Terms},
+    pipeline::{Hold, HoldRelease, JobOptions},
     spec::JobSpec,
     team::HANDOVER_LEVEL,
 };
@@ -20,15 +20,15 @@ use crate::state::State;
 impl State {
     /// Submits a job with options, such as a pipeline, a hold, dependencies or tasks. Repeated submissions are
     /// recognised as for plain jobs.
-    pub(super) fn submit_with_options(&mut self, context: Context, command: &SubmitOnTerms) -> Result {
+    pub(super) fn submit_with_options(&mut self, context: Context, command: &SubmitWithOptions) -> Result {
         let submission = Submission::checked(command)?;
-        let Submission { job: submitted, pipeline, tasks, needs: dependencies, resumes, files, .. } = &submission;
+        let Submission { job: submitted, pipeline, tasks, dependencies, resumes, files, .. } = &submission;
         let id = submitted.job;
         if let Some(known) = self.known_submission(context.caller, submitted) {
             return known;
         }
 
-        if self.planned(*pipeline).is_none() {
+        if self.pipeline_progress(*pipeline).is_none() {
             self.check_id(id)?;
         } else {
             self.check_no_outputs(id)?;
@@ -60,20 +60,20 @@ impl State {
             return Err(Refusal::AlreadyTerminal { job: id, state: job.state });
         }
         if job.state != JobState::Pending {
-            return Err(Refusal::NotWaiting { job: id, state: job.state });
+            return Err(Refusal::NotPending { job: id, state: job.state });
         }
         if self.hold(job).is_some() {
             return Ok(Outcome::Unchanged);
         }
         check(self.array(id).is_none_or(Array::is_gang) && self.task(id).is_none(), "job", "a job without tasks")?;
         if self.is_round_live(id) {
-            return Err(Refusal::NotWaiting { job: id, state: JobState::Running });
+            return Err(Refusal::NotPending { job: id, state: JobState::Running });
         }
 
         let by = context.caller;
         let since = self.stamp();
-        let options = Terms { hold: Some(Hold { by, since, fresh: false }), ..self.options_or_default(id) };
-        self.update_terms(options, None);
+        let options = JobOptions { hold: Some(Hold { by, since, never_queued: false }), ..self.options_or_default(id) };
+        self.update_job_options(options, None);
         self.emit(&Event::JobHeld { job: id, by });
         Ok(Outcome::Done)
     }
@@ -85,19 +85,19 @@ impl State {
         for id in open.map(|(id, _)| *id).collect::<Vec<_>>() {
             let mut options = self.options_or_default(id);
             if options.hold.is_none() && self.gang_of(id).is_none() {
-                options.hold = Some(Hold { by, since, fresh: false });
-                self.update_terms(options, None);
+                options.hold = Some(Hold { by, since, never_queued: false });
+                self.update_job_options(options, None);
             }
         }
     }
 
     /// Lifts the holds that [`State::hold_all`] has put on the tasks of an array.
     fn release_tasks(&mut self, of: JobId) {
-        let Some(array) = self.array(of).filter(|array| array.tasks.busy() > 0) else { return };
+        let Some(array) = self.array(of).filter(|array| array.tasks.active() > 0) else { return };
         let started = (0..array.tasks.all).filter(|position| self.task_state(of, *position) == TaskState::Started);
-        let tasks = started.filter_map(|position| self.terms(task_id(of, array.number(position)?)));
+        let tasks = started.filter_map(|position| self.job_options(task_id(of, array.number(position)?)));
         for options in tasks.filter(|options| options.hold.is_some()).cloned().collect::<Vec<_>>() {
-            self.update_terms(Terms { hold: None, ..options }, None);
+            self.update_job_options(JobOptions { hold: None, ..options }, None);
         }
     }
 
@@ -112,7 +112,7 @@ impl State {
             return known;
         }
         let job = self.known_job(id)?;
-        let is_repeated = self.terms(id).is_some_and(|options| options.start == Some(request));
+        let is_repeated = self.job_options(id).is_some_and(|options| options.start_request == Some(request));
         if is_repeated {
             return Ok(Outcome::Submitted { job: id, existing: true });
         }
@@ -120,7 +120,7 @@ impl State {
         let spec = self.changed_spec(start)?;
         let spec = spec.as_ref();
         if job.state.is_terminal() {
-            return if start.again {
+            return if start.rerun_if_ended {
                 self.rerun_job(context, request, id, spec)
             } else {
                 Err(Refusal::AlreadyTerminal { job: id, state: job.state })
@@ -128,9 +128,9 @@ impl State {
         }
 
         let hold = self.hold(job);
-        let replaceable = hold.is_some_and(|hold| hold.fresh);
+        let replaceable = hold.is_some_and(|hold| hold.never_queued);
         check(spec.is_none() || replaceable, "spec", "no new spec, because the job has already been queued")?;
-        let mut options = Terms { start: Some(request), ..self.options_or_default(id) };
+        let mut options = JobOptions { start_request: Some(request), ..self.options_or_default(id) };
         // A new spec has its own priority.
         options.priority = options.priority.filter(|_| spec.is_none());
         if hold.is_some() {
@@ -147,10 +147,10 @@ impl State {
                 self.check_queued_bytes(spec)?;
             }
             options.hold = None;
-            options.released = Some(Released { index: context.index, offset: context.offset, at: self.stamp() });
+            options.released = Some(HoldRelease { index: context.index, offset: context.offset, at: self.stamp() });
         }
 
-        self.update_terms(options, spec);
+        self.update_job_options(options, spec);
         if hold.is_some() {
             self.emit(&Event::JobReleased { job: id, by: context.caller });
             self.record_pipeline_job_start(id);
@@ -175,12 +175,12 @@ impl State {
         validate::stored_spec(&spec)?;
         if let machines @ 2.. = self.machines(start.job) {
             gang::check_spec(machines, &spec)?;
-            gang::keep_off_pools(&mut spec);
+            gang::exclude_pools(&mut spec);
         }
         Ok(Some(self.spec_with_files_of(start.job, spec)))
     }
 
-    pub(super) fn options_or_default(&self, job: JobId) -> Terms {
-        self.terms(job).cloned().unwrap_or(Terms { job, ..Terms::default() })
+    pub(super) fn options_or_default(&self, job: JobId) -> JobOptions {
+        self.job_options(job).cloned().unwrap_or(JobOptions { job, ..JobOptions::default() })
     }
 }

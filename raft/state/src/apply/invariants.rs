@@ -10,13 +10,13 @@ use crate::format::codec;
 use crate::model::{
     agent,
     array::TaskCounts,
-    files::Totals,
+    files::OutputTotals,
     fit,
     ids::Caller,
     job::{Attempt, EndedBy, Job, JobState},
     key::Scope,
     pipeline::{JobCounts, PipelineState},
-    provider::MadeWorker,
+    provider::ProvisionedWorker,
     registry::{Worker, WorkerState},
 };
 use crate::state::State;
@@ -80,7 +80,7 @@ fn check_rows(state: &State, violations: &mut Violations) {
     let rows: Vec<_> = state.rows().collect();
     violations.check(rows.is_sorted_by(|a, b| a.0 < b.0), || "rows are not in key order".to_string());
     for (key, bytes) in &rows {
-        violations.check(bytes.len() <= codec::MAX_ROW, || format!("row {key:?} has {} bytes", bytes.len()));
+        violations.check(bytes.len() <= codec::MAX_ROW_BYTES, || format!("row {key:?} has {} bytes", bytes.len()));
     }
     match State::from_rows(rows) {
         Err(corrupt) => violations.check(false, || format!("not rebuilt: {corrupt}")),
@@ -120,7 +120,7 @@ fn check_job(state: &State, job: &Job, violations: &mut Violations) {
         });
     }
 
-    let has_tasks = state.array(id).is_some_and(|array| array.tasks.busy() > 0);
+    let has_tasks = state.array(id).is_some_and(|array| array.tasks.active() > 0);
     let cancelled = job.cancel.is_none() || job.state != JobState::Pending || has_tasks;
     violations.check(cancelled, || format!("job {id} is pending although it was cancelled"));
 
@@ -147,7 +147,7 @@ fn check_attempt(state: &State, attempt: &Attempt, violations: &mut Violations) 
         // Only a later session can report an attempt dead, and past sessions are never opened again. An engine can also
         // prove that the agent has ended.
         let session = state.worker(attempt.worker).map(|worker| worker.session);
-        let proven = state.made_worker(attempt.worker).is_some_and(MadeWorker::is_over);
+        let proven = state.provisioned_worker(attempt.worker).is_some_and(ProvisionedWorker::is_retired);
         let dependent = end.by != EndedBy::Dead || session != Some(attempt.session) || proven;
         violations.check(dependent, || format!("attempt {id:?} was found dead by its own session"));
     }
@@ -158,11 +158,11 @@ fn check_queue(state: &State, violations: &mut Violations) {
     let stamp = state.stamp();
     let jobs = state.jobs.iter().map(|(_, job)| job).filter(|job| job.state == JobState::Pending);
     let jobs = jobs.filter(|job| state.hold(job).is_none());
-    let jobs = jobs.filter(|job| state.terms(job.id).is_none_or(|options| options.open_needs == 0));
+    let jobs = jobs.filter(|job| state.job_options(job.id).is_none_or(|options| options.blockers == 0));
     let (waiting, queued): (Vec<_>, Vec<_>) = jobs.partition(|job| job.not_before.is_some_and(|until| until > stamp));
 
     let mut orders: Vec<_> =
-        queued.iter().filter_map(|job| state.spec(job.id).map(|spec| state.order(job, &spec))).collect();
+        queued.iter().filter_map(|job| state.spec(job.id).map(|spec| state.queue_position(job, &spec))).collect();
     orders.sort_unstable();
 
     let expected: Vec<_> = orders.into_iter().filter_map(|order| state.queued_job(order)).map(|job| job.id).collect();
@@ -170,7 +170,7 @@ fn check_queue(state: &State, violations: &mut Violations) {
     violations.check(pending.starts_with(&expected), || format!("the queue is {pending:?}, not {expected:?}"));
     violations.check(pending.len() == expected.len() + waiting.len(), || "jobs in backoff are missing".to_string());
 
-    let released = state.terms.iter().filter(|(_, options)| options.released.is_some()).count();
+    let released = state.job_options.iter().filter(|(_, options)| options.released.is_some()).count();
     violations
         .check(released == state.indexes.released.len(), || "two jobs have the same place in the queue".to_string());
 }
@@ -178,7 +178,7 @@ fn check_queue(state: &State, violations: &mut Violations) {
 /// Checks the task counts of arrays, and that an array is in the queue exactly as long as a task may start.
 fn check_arrays(state: &State, violations: &mut Violations) {
     let mut counts: BTreeMap<_, TaskCounts> = BTreeMap::new();
-    for (id, options) in state.terms.iter() {
+    for (id, options) in state.job_options.iter() {
         if let Some(((array, position), job)) = options.task().zip(state.job(*id)) {
             counts.entry(array).or_default().count(None, job.state);
             let noted = state.task_state(array, position);
@@ -190,15 +190,16 @@ fn check_arrays(state: &State, violations: &mut Violations) {
         let counted = counts.get(id).copied().unwrap_or_default();
         let busy = (array.tasks.waiting, array.tasks.live) == (counted.waiting, counted.live);
         violations.check(busy, || format!("array {id} has {counted:?}, not {:?}", array.tasks));
-        let limit = array.max_parallel == 0 || array.tasks.busy() <= array.max_parallel;
+        let limit = array.max_parallel == 0 || array.tasks.active() <= array.max_parallel;
         violations.check(limit, || format!("array {id} runs too many tasks: {:?}", array.tasks));
 
         let Some(job) = state.job(*id) else { continue };
-        violations
-            .check(job.state.is_terminal() || !array.is_over(), || format!("array {id} is {:?}: {array:?}", job.state));
-        let options = state.terms(*id).cloned().unwrap_or_default();
-        let open = options.dependent().map_or(0, |dependent| dependent.open);
-        let fits = job.state.is_terminal() || options.open_needs == open + u32::from(array.startable() == 0);
+        violations.check(job.state.is_terminal() || !array.is_finished(), || {
+            format!("array {id} is {:?}: {array:?}", job.state)
+        });
+        let options = state.job_options(*id).cloned().unwrap_or_default();
+        let open = options.dependency_state().map_or(0, |dependent| dependent.unsettled);
+        let fits = job.state.is_terminal() || options.blockers == open + u32::from(array.startable() == 0);
         violations.check(fits, || format!("array {id} does not wait as it should"));
     }
 }
@@ -210,8 +211,8 @@ fn check_gangs(state: &State, violations: &mut Violations) {
         let workers: BTreeSet<_> = round.iter().map(|attempt| attempt.worker).collect();
         let numbers: BTreeSet<_> = round.iter().map(|attempt| (attempt.id.attempt, attempt.id.fence)).collect();
         let is_whole =
-            workers.len() == array.tasks.all as usize && numbers.len() == 1 && array.tasks.busy() == array.tasks.all;
-        violations.check(array.tasks.busy() == 0 || is_whole, || format!("gang {id} is not whole: {round:?}"));
+            workers.len() == array.tasks.all as usize && numbers.len() == 1 && array.tasks.active() == array.tasks.all;
+        violations.check(array.tasks.active() == 0 || is_whole, || format!("gang {id} is not whole: {round:?}"));
     }
 
     let ports: BTreeSet<_> = state.indexes.ports.iter().map(|(port, _)| port).collect();
@@ -221,25 +222,25 @@ fn check_gangs(state: &State, violations: &mut Violations) {
 /// Checks that each job waits for exactly its unsettled dependencies, and that ended upstream jobs are being settled.
 fn check_dependencies(state: &State, violations: &mut Violations) {
     let mut open: BTreeMap<_, u32> = BTreeMap::new();
-    for (upstream, dependent) in &state.unsettled_needs().collect::<Vec<_>>() {
+    for (upstream, dependent) in &state.unsettled_dependencies().collect::<Vec<_>>() {
         *open.entry(*dependent).or_default() += 1;
         violations
             .check(state.job(*dependent).is_some(), || format!("{dependent} needs {upstream}, but does not exist"));
         let is_settling = state.indexes.settling.contains(upstream);
-        violations.check(state.end_of(*upstream).is_some() == is_settling, || {
+        violations.check(state.upstream_result(*upstream).is_some() == is_settling, || {
             format!("{upstream} is not settled as it ends")
         });
     }
 
-    for (id, options) in state.terms.iter() {
+    for (id, options) in state.job_options.iter() {
         let waits = state.job(*id).is_some_and(|job| job.state == JobState::Pending);
-        let Some(dependent) = options.dependent() else { continue };
+        let Some(dependent) = options.dependency_state() else { continue };
         let rows = open.get(id).copied().unwrap_or_default();
         let waits = waits || options.has_ancestry();
         let has_begun = state.job(*id).is_some_and(|job| job.attempt > 0);
         violations.check(!has_begun || rows == 0, || format!("job {id} has begun before what it needs has ended"));
-        violations.check(!waits || dependent.open == rows, || {
-            format!("job {id} waits for {}, not {rows} jobs", dependent.open)
+        violations.check(!waits || dependent.unsettled == rows, || {
+            format!("job {id} waits for {}, not {rows} jobs", dependent.unsettled)
         });
     }
 }
@@ -247,7 +248,7 @@ fn check_dependencies(state: &State, violations: &mut Violations) {
 /// Checks the job counts and states of pipelines, and that no API key may do more than its owner.
 fn check_pipelines(state: &State, violations: &mut Violations) {
     let mut counts: BTreeMap<_, JobCounts> = BTreeMap::new();
-    for (job, options) in state.terms.iter() {
+    for (job, options) in state.job_options.iter() {
         if let (Some(pipeline), Some(job)) = (options.pipeline, state.job(*job)) {
             counts.entry(pipeline).or_default().add(job.state);
         }
@@ -272,7 +273,9 @@ fn check_workers(state: &State, violations: &mut Violations) {
     for worker in state.workers() {
         let id = worker.id;
         let live = state.live_attempts(id).count();
-        violations.check(worker.used == state.taken(id), || format!("worker {id}: what is used is not what is taken"));
+        violations.check(worker.used == state.occupied_capacity(id), || {
+            format!("worker {id}: what is used is not what is taken")
+        });
         let fits = match worker.state {
             WorkerState::Ready | WorkerState::Terminated => live == 0,
             WorkerState::Busy | WorkerState::Terminating => live > 0,
@@ -281,16 +284,17 @@ fn check_workers(state: &State, violations: &mut Violations) {
         };
         violations.check(fits, || format!("worker {id} is {:?} with {live} live attempts", worker.state));
 
-        let attached = worker.serves() || worker.state == WorkerState::Draining;
+        let attached = worker.is_serving() || worker.state == WorkerState::Draining;
         violations.check(!attached || worker.gateway.is_some(), || format!("worker {id} is ready at no gateway"));
-        let drained = worker.drain.is_none() || !worker.serves();
+        let drained = worker.drain.is_none() || !worker.is_serving();
         violations.check(drained, || format!("worker {id} takes jobs although it is drained"));
         let gone = matches!(worker.state, WorkerState::Terminating | WorkerState::Terminated);
         let revoked = state.is_revoked(Caller::Agent(id));
         violations
             .check(worker.removed_at.is_none() || (gone && revoked), || format!("worker {id} is not quite removed"));
 
-        violations.check(worker.recent <= Worker::RECENT_BEST, || format!("worker {id} fares better than well"));
+        violations
+            .check(worker.success_rate <= Worker::MAX_SUCCESS_RATE, || format!("worker {id} fares better than well"));
         let in_order = worker.flaps.recent.is_sorted_by(|a, b| a.at <= b.at) && worker.flaps.recent.len() <= 16;
         violations.check(in_order, || format!("worker {id}: its flaps are not in order"));
         let reason = worker.set_aside.is_none_or(|aside| aside.until > aside.since && worker.removed_at.is_none());
@@ -310,12 +314,12 @@ fn check_files(state: &State, violations: &mut Violations) {
     }
 
     for (owner, outputs) in state.outputs.iter().filter(|(owner, _)| state.kept_outputs(**owner).is_some()) {
-        let mut sum = Totals::default();
+        let mut sum = OutputTotals::default();
         state.outputs(*owner, None).for_each(|output| sum.add(&output.bundle));
         violations.check(sum == outputs.all, || format!("the outputs of {owner} are {sum:?}, not {:?}", outputs.all));
     }
 
-    for (owner, _) in &state.indexes.files.takers {
+    for (owner, _) in &state.indexes.files.consumers {
         violations
             .check(!state.indexes.files.orphans.contains(owner), || format!("{owner:?} is needed while it is removed"));
     }
@@ -323,7 +327,7 @@ fn check_files(state: &State, violations: &mut Violations) {
 
 fn check_secrets(state: &State, violations: &mut Violations) {
     for secret in state.secrets() {
-        let whole = state.sealed(secret.id).len() == secret.len as usize;
+        let whole = state.sealed_value(secret.id).len() == secret.len as usize;
         violations.check(whole, || format!("secret {} is not whole", secret.name));
         let is_linked = state.secret_link(secret.id).is_some();
         violations.check(is_linked == secret.is_linked(), || {
@@ -373,14 +377,16 @@ fn check_parties(state: &State, violations: &mut Violations) {
 
     let served = state.members().any(|member| member.removed_at.is_none());
     violations.check(served, || "the cluster has no member".to_string());
-    let administrator =
-        state.people().any(|identity| matches!(identity.who, Caller::Admin(_)) && identity.revoked_at.is_none());
+    let administrator = state
+        .user_identities()
+        .any(|identity| matches!(identity.caller, Caller::Admin(_)) && identity.revoked_at.is_none());
     violations.check(administrator, || "the cluster has no administrator".to_string());
 
     for token in state.tokens() {
         let used = state.token_uses(token.id).count();
         // A token that is being deleted has already lost some of its uses.
-        let all = used == token.used as usize || (token.forgotten_at() <= state.stamp() && used < token.used as usize);
+        let all =
+            used == token.used as usize || (token.retained_until() <= state.stamp() && used < token.used as usize);
         violations.check(all && token.used <= token.uses, || format!("token {} is overused", token.id));
         let used_up = token.used_up_at.is_some() == (token.used == token.uses);
         violations.check(used_up, || format!("token {}: used up unlike its uses", token.id));

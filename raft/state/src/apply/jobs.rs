@@ -5,12 +5,12 @@ use crate::command::{SubmitJob, validate};
 use crate::format::invalid::check;
 use crate::model::{
     array::DERIVED_IDS_LEVEL,
-    events::{End, Event},
+    dependencies::{SHARED_DEPENDENCIES_LEVEL, ancestors_barrier},
+    events::{EndReason, Event},
     ids::{Caller, JobId},
     job::{CancelRequest, Job, JobState, RetriesUsed, cancelled, finish},
-    needs::{SHARED_NEEDS_LEVEL, ancestors_of},
     outcome::{Outcome, Refusal},
-    pipeline::Terms,
+    pipeline::JobOptions,
     registry::Tombstone,
     spec::JobSpec,
 };
@@ -45,7 +45,7 @@ impl State {
 
         let idempotency_key = submission.idempotency_key.clone();
         let job = Job { idempotency_key, ..self.pending_job(context, submission.job, submission.digest) };
-        self.insert_job(job, &submission.spec, self.plain_terms(submission.job, context.caller));
+        self.insert_job(job, &submission.spec, self.default_options(submission.job, context.caller));
         Ok(Outcome::Submitted { job: submission.job, existing: false })
     }
 
@@ -65,7 +65,7 @@ impl State {
             cancel: None,
             retries: RetriesUsed::default(),
             not_before: None,
-            avoid: None,
+            avoid_worker: None,
             started_at: None,
             finished_at: None,
             retry_of: None,
@@ -83,7 +83,8 @@ impl State {
         if self.feature_level() >= DERIVED_IDS_LEVEL {
             self.check_not_derived(id)?;
         }
-        let is_ambiguous = self.feature_level() >= SHARED_NEEDS_LEVEL && self.job(ancestors_of(id)).is_some();
+        let is_ambiguous =
+            self.feature_level() >= SHARED_DEPENDENCIES_LEVEL && self.job(ancestors_barrier(id)).is_some();
         check(!is_ambiguous, "id", "a new UUIDv7")?;
         self.check_no_outputs(id)
     }
@@ -99,7 +100,7 @@ impl State {
             return Some(known);
         }
         let key = submission.idempotency_key.as_deref()?;
-        let job = *self.indexes.keys.get(&(caller, key.into()))?;
+        let job = *self.indexes.idempotency_keys.get(&(caller, key.into()))?;
         self.match_submission(job, caller, submission)
     }
 
@@ -144,7 +145,7 @@ impl State {
         let mut state = self.request_cancel(job, request);
         self.emit(&Event::JobCancelRequested { job: id, by: context.caller });
         if state.is_terminal() {
-            self.emit(&Event::JobEnded { job: id, attempt, worker: None, state, end: End::Cancelled });
+            self.emit(&Event::JobEnded { job: id, attempt, worker: None, state, end: EndReason::Cancelled });
         } else if self.machines(id) > 1 {
             // Cancel the members in the same command, so that `conclude_round` cannot decide the round first.
             self.cancel_tasks(id)?;
@@ -156,7 +157,7 @@ impl State {
     /// Records a cancel request, and ends the job if it has no live attempt or unfinished task. Returns its state.
     pub(super) fn request_cancel(&mut self, mut job: Job, request: CancelRequest) -> JobState {
         let id = job.id;
-        let has_tasks = self.array(id).is_some_and(|array| array.tasks.busy() > 0);
+        let has_tasks = self.array(id).is_some_and(|array| array.tasks.active() > 0);
         if job.state == JobState::Pending && !has_tasks {
             let reason = cancelled(&request, None);
             finish(&mut job, reason, self.stamp());
@@ -180,7 +181,7 @@ impl State {
         let mut has_more = false;
         for id in jobs {
             // A task needs no tombstone, because its array records how it ended.
-            if self.terms(*id).is_some_and(Terms::is_task) {
+            if self.job_options(*id).is_some_and(JobOptions::is_task) {
                 if self.job(*id).is_some_and(|job| job.state.is_terminal()) {
                     self.remove_job(*id);
                     removed += 1;
@@ -188,7 +189,7 @@ impl State {
                 continue;
             }
 
-            let is_standalone = self.terms(*id).is_none_or(|options| options.pipeline.is_none());
+            let is_standalone = self.job_options(*id).is_none_or(|options| options.pipeline.is_none());
             if is_standalone && self.job(*id).is_some_and(|job| job.state.is_terminal()) {
                 let (count, is_gone) = self.remove_with_tasks(*id, MAX_REMOVALS.saturating_sub(removed));
                 removed += count;
@@ -220,13 +221,14 @@ impl State {
     /// Removes an ended job and leaves a tombstone. Returns false if there is no such job, or it is still needed.
     pub(super) fn remove_ended_job(&mut self, id: JobId) -> bool {
         let Some(job) = self.job(id).filter(|job| job.state.is_terminal()) else { return false };
-        if self.is_needed(id) {
+        if self.has_dependents(id) {
             return false;
         }
 
         let idempotency_key = job.idempotency_key.clone();
-        let keeps_key =
-            idempotency_key.is_some() && self.feature_level() >= KEYS_LEVEL && self.indexes.keys.len() <= MAX_KEYS;
+        let keeps_key = idempotency_key.is_some()
+            && self.feature_level() >= KEYS_LEVEL
+            && self.indexes.idempotency_keys.len() <= MAX_KEYS;
         let until = self.stamp().plus(if keeps_key { IDEMPOTENCY_KEY_TTL_MS } else { TOMBSTONE_TTL_MS });
         let tombstone = Tombstone { owner: job.owner, idempotency_key, digest: job.digest, until };
 

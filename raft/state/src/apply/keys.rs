@@ -3,8 +3,8 @@
 use super::{Context, Result};
 use crate::command::CreateKey;
 use crate::format::{
-    invalid::{check, plain_text},
-    more::More,
+    extensions::Extensions,
+    invalid::{check, is_plain_text},
 };
 use crate::model::{
     events::Event,
@@ -22,7 +22,7 @@ impl State {
     pub(super) fn create_key(&mut self, context: Context, create: &CreateKey) -> Result {
         let owner = context.caller;
         check(create.key != KeyId(0), "id", "a UUIDv7")?;
-        check(plain_text(&create.name, 128), "name", "1 to 128 bytes without control characters")?;
+        check(is_plain_text(&create.name, 128), "name", "1 to 128 bytes without control characters")?;
         check((1..=MAX_TTL_MS).contains(&create.ttl_ms), "ttl", "1 ms to 366 days")?;
         check(
             Some(create.scope) <= Scope::widest(owner),
@@ -31,7 +31,7 @@ impl State {
         )?;
 
         if let Some(key) = self.api_key(create.key) {
-            let same = key.secret == create.secret
+            let same = key.secret_hash == create.secret
                 && key.name == create.name
                 && key.scope == create.scope
                 && key.owner == owner;
@@ -40,11 +40,11 @@ impl State {
         }
 
         check(!self.indexes.key_secrets.contains_key(&create.secret), "secret", "a secret that is not already in use")?;
-        let parent = create.more.get(CreateKey::PARENT)?;
+        let parent = create.extensions.get(CreateKey::PARENT)?;
         // The node may have authenticated the request before the parent key and its descendants were revoked.
         let is_valid = |id| self.api_key(id).is_some_and(|parent| parent.owner == owner && parent.revoked_at.is_none());
         if !parent.is_none_or(is_valid) {
-            return Err(Refusal::Forbidden { why: "this API key was revoked".to_owned() });
+            return Err(Refusal::Forbidden { reason: "this API key was revoked".to_owned() });
         }
 
         let now = self.stamp();
@@ -54,14 +54,14 @@ impl State {
         let expires_at = now.plus(create.ttl_ms);
         let key = ApiKey {
             id: create.key,
-            secret: create.secret,
+            secret_hash: create.secret,
             name: create.name.clone(),
             scope: create.scope,
             owner,
             created_at: now,
             expires_at,
             revoked_at: None,
-            more: More::default(),
+            extensions: Extensions::default(),
         };
         self.put_api_key(key.with(ApiKey::PARENT, parent.as_ref()));
         self.emit(&Event::KeyCreated { key: create.key, by: owner });

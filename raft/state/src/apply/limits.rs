@@ -2,12 +2,12 @@
 
 use super::{Context, Result};
 use crate::command::{PutLimit, RemoveByName, SetPriority};
-use crate::format::{invalid::check, more::More};
+use crate::format::{extensions::Extensions, invalid::check};
 use crate::model::{
     events::Event,
     limit::{CANONICAL_NAMES_LEVEL, EACH_USER_LEVEL, Group, Limit, MAX_LIMITS, MAX_WEIGHT, Measure, canonical_name},
     outcome::{Outcome, Refusal},
-    pipeline::Terms,
+    pipeline::JobOptions,
     team,
 };
 use crate::state::State;
@@ -25,7 +25,7 @@ impl State {
         let known = self.limit(&name);
         check(known.is_some() || self.limits.len() < MAX_LIMITS, "name", "at most 10,000 limits")?;
 
-        let changes = put.more.get(PutLimit::RESOURCES)?.unwrap_or_default();
+        let changes = put.extensions.get(PutLimit::RESOURCES)?.unwrap_or_default();
         let is_empty = put.running.is_none() && put.weight.is_none() && changes.is_empty();
         check(!is_empty, "running", "a number of jobs, or a weight")?;
         check(!changes.contains_key(&Measure::Jobs), "resources", "cores, memory or GPUs")?;
@@ -41,12 +41,12 @@ impl State {
         check(!is_named || resources.is_empty(), "name", "queue:NAME, user:NAME or team:NAME to limit resources")?;
 
         // A named limit without a row allows one job at a time.
-        let before = known.map_or(is_named.then_some(1), |known| known.running);
+        let before = known.map_or(is_named.then_some(1), |known| known.max_running);
         let limit = Limit {
             name: name.clone(),
-            running: put.running.unwrap_or(before),
+            max_running: put.running.unwrap_or(before),
             weight: put.weight.or(known.and_then(|known| known.weight)),
-            more: More::default(),
+            extensions: Extensions::default(),
         }
         .with(Limit::RESOURCES, Some(&resources).filter(|resources| !resources.is_empty()));
         // A user whose bounds were all lifted needs a mark, or the default for all users would apply again.
@@ -64,11 +64,15 @@ impl State {
     }
 
     /// Removes the row of a limit. A named limit then allows one job at a time.
-    pub(super) fn remove_limit(&mut self, context: Context, RemoveByName { name, more: _ }: &RemoveByName) -> Result {
+    pub(super) fn remove_limit(
+        &mut self,
+        context: Context,
+        RemoveByName { name, extensions: _ }: &RemoveByName,
+    ) -> Result {
         let group = Group::of_limit(name)?;
         let name = self.limit_row_name(name);
         if self.limit(&name).is_none() {
-            return Err(Refusal::Unknown { what: format!("limit {name}") });
+            return Err(Refusal::Unknown { object: format!("limit {name}") });
         }
 
         self.delete_limit(group, &name);
@@ -97,7 +101,7 @@ impl State {
     /// Changes the priority of a job that has not ended. A running job keeps its worker. A gang and its members share
     /// one priority.
     pub(super) fn set_priority(&mut self, context: Context, set: &SetPriority) -> Result {
-        let SetPriority { job: id, priority, more: _ } = *set;
+        let SetPriority { job: id, priority, extensions: _ } = *set;
         let id = self.gang_of(id).unwrap_or(id);
         let job = self.known_job(id)?;
         if job.state.is_terminal() {
@@ -107,10 +111,10 @@ impl State {
             return Ok(Outcome::Unchanged);
         }
 
-        let affected: Vec<_> = self.ranks(id).chain([job]).map(|job| (job.id, job.attempt)).collect();
+        let affected: Vec<_> = self.gang_members(id).chain([job]).map(|job| (job.id, job.attempt)).collect();
         for (id, attempt) in affected {
             let attempt = self.attempt(id, attempt).filter(|attempt| attempt.is_live()).cloned();
-            self.update_terms(Terms { priority: Some(priority), ..self.options_or_default(id) }, None);
+            self.update_job_options(JobOptions { priority: Some(priority), ..self.options_or_default(id) }, None);
             if let Some(attempt) = attempt {
                 self.indexes.change_priority(&attempt, priority);
             }

@@ -2,8 +2,8 @@
 
 use super::{Context, Result, sessions::without_stream};
 use crate::command::{Init, NodeHello, ReplaceNode, RetireNode, validate};
+use crate::format::extensions::RowExtensions;
 use crate::format::invalid::check;
-use crate::format::more::RowMore;
 use crate::model::{
     events::Event,
     flapping::SetAsidePolicy,
@@ -49,7 +49,7 @@ impl State {
             weights: Weights::default(),
             set_aside: SetAsidePolicy::default(),
             recovered_at: None,
-            more: RowMore::default(),
+            extensions: RowExtensions::default(),
         });
         self.add_member(Member {
             id: FIRST_NODE,
@@ -134,9 +134,11 @@ impl State {
     /// of the old id are lost. That is safe, because no node can use the old id any more.
     pub(super) fn retire_node(&mut self, retire: &RetireNode) -> Result {
         let node = retire.node;
-        let newcomer = retire.newcomer;
+        let newcomer = retire.new_id;
         // Since the leader proposed this, either member may have been removed or have changed its address.
-        let Some(old) = self.old_self(newcomer).filter(|old| old.id == node) else { return Ok(Outcome::Unchanged) };
+        let Some(old) = self.predecessor_at_address(newcomer).filter(|old| old.id == node) else {
+            return Ok(Outcome::Unchanged);
+        };
 
         // Do not set `replaced_by`: the new member has none of the job output that the old one held.
         self.retire(old.clone());

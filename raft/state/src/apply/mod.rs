@@ -9,6 +9,7 @@ mod arrays;
 mod bundles;
 mod caller;
 mod cas;
+mod dependencies;
 mod ending;
 mod files;
 mod gangs;
@@ -18,7 +19,6 @@ mod jobs;
 mod keys;
 mod limits;
 mod members;
-mod needs;
 mod never_started;
 mod pipelines;
 mod providers;
@@ -41,10 +41,10 @@ mod workers;
 use serde::de::DeserializeOwned;
 
 use self::{ending::RunDetails, providers::IfBusy, scheduling::CapacityCheck};
-use crate::command::{Command, Envelope, JobFinished, SchedulerChange, SubmitOnTerms};
+use crate::command::{Command, Envelope, JobFinished, SchedulerChange, SubmitWithOptions};
 use crate::format::{
-    invalid::Invalid,
-    more::{Field, Fields, More},
+    extensions::{Extensions, Field, Fields},
+    invalid::InvalidField,
 };
 use crate::model::{
     gang::Assignment,
@@ -83,9 +83,9 @@ impl State {
         match self.dispatch(context, &envelope.command) {
             Ok(outcome) => {
                 self.admit_pipelines();
-                // `SettleNeeds` has already settled a batch. A second batch would reuse the same queue positions.
-                if !matches!(envelope.command, Command::SettleNeeds { .. }) {
-                    self.settle_dependencies(context, needs::SETTLED_AFTER_EACH_COMMAND);
+                // `SettleDependencies` has already settled a batch. A second batch would reuse the same queue positions.
+                if !matches!(envelope.command, Command::SettleDependencies { .. }) {
+                    self.settle_dependencies(context, dependencies::SETTLED_AFTER_EACH_COMMAND);
                 }
                 self.emit_pipeline_ends();
                 outcome
@@ -98,10 +98,10 @@ impl State {
     /// rejected only from [`STRICT_FIELDS_LEVEL`] on.
     fn level_3_field<F: Fields, T: DeserializeOwned>(
         &self,
-        more: &More<F>,
+        extensions: &Extensions<F>,
         field: Field<F, T>,
-    ) -> std::result::Result<Option<T>, Invalid> {
-        match more.get(field) {
+    ) -> std::result::Result<Option<T>, InvalidField> {
+        match extensions.get(field) {
             Err(_) if self.feature_level() < STRICT_FIELDS_LEVEL => Ok(None),
             read => read,
         }
@@ -125,7 +125,7 @@ impl State {
             Command::CreateToken(create) => self.create_token(context, create),
             Command::RevokeToken { token } => self.revoke_token(context, *token),
             Command::UseToken(used) => self.use_token(context, used),
-            Command::RevokePerson { person, more: _ } => self.revoke_user(context, *person),
+            Command::RevokeUser { user: person, extensions: _ } => self.revoke_user(context, *person),
             Command::Access(change) => self.change_access(context, change),
             Command::ChangeCa(change) => self.change_ca(change),
 
@@ -134,10 +134,10 @@ impl State {
             Command::RemoveJobs { jobs } => self.remove_jobs(context, jobs),
 
             &Command::Assign { job, attempt, on, heartbeat, choice } => {
-                self.assign(context, job, attempt, Assignment { on, heartbeat, choice }, CapacityCheck::Free)
+                self.assign(context, job, attempt, Assignment { session: on, heartbeat, choice }, CapacityCheck::Free)
             }
-            &Command::AssignAhead { job, attempt, on, heartbeat, choice, more: _ } => {
-                self.assign(context, job, attempt, Assignment { on, heartbeat, choice }, CapacityCheck::Total)
+            &Command::AssignAhead { job, attempt, on, heartbeat, choice, extensions: _ } => {
+                self.assign(context, job, attempt, Assignment { session: on, heartbeat, choice }, CapacityCheck::Total)
             }
             Command::AttemptLost { attempt } => self.attempt_lost(*attempt),
             Command::AttemptOverdue { attempt } => self.attempt_overdue(*attempt),
@@ -149,16 +149,18 @@ impl State {
 
             Command::JobStarted { attempt, by, part } => self.job_started(*attempt, *by, *part),
             Command::JobDeclined { attempt, by, reason } => self.job_declined(*attempt, *by, reason),
-            Command::JobTurnedAway { attempt, by, more: _ } => self.job_rejected(*attempt, *by),
-            Command::JobGivenBack { attempt, by, more } => {
-                self.job_returned(*attempt, *by, more.get(Command::SOURCE_ERROR)?.as_deref())
+            Command::JobRejected { attempt, by, extensions: _ } => self.job_rejected(*attempt, *by),
+            Command::JobReturned { attempt, by, extensions } => {
+                self.job_returned(*attempt, *by, extensions.get(Command::SOURCE_ERROR)?.as_deref())
             }
             Command::JobResult { attempt, by, reason, log, part } => {
                 let (reason, _) = self.verify_outputs(attempt.job, reason, None);
                 self.job_result(*attempt, *by, &reason, *log, *part, RunDetails::default())
             }
             Command::JobFinished(finished) => {
-                self.with_bundle(finished.more.get(JobFinished::BUNDLE)?, None, |state| state.job_finished(finished))
+                self.with_bundle(finished.extensions.get(JobFinished::BUNDLE)?, None, |state| {
+                    state.job_finished(finished)
+                })
             }
             Command::PlaceLog { attempt, part } => self.place_log(*attempt, *part),
 
@@ -183,64 +185,73 @@ impl State {
             Command::Reseal(reseal) => self.reseal(reseal),
 
             Command::PutProvider(put) => self.put_provider(context, put),
-            Command::SetProviderState { provider, state, more: _ } => {
+            Command::SetProviderState { provider, state, extensions: _ } => {
                 self.set_provider_state(context, provider, *state)
             }
-            Command::ProviderHealth { provider, failed, more } => match more.get(Command::DESCRIPTION)? {
+            Command::ProviderHealth { provider, failed, extensions } => match extensions.get(Command::DESCRIPTION)? {
                 Some((has_images, can_list)) => self.describe_provider(provider, has_images, can_list),
-                None => self.provider_health(provider, failed.as_ref(), more.get(Command::ORDERED_AT)?),
+                None => self.provider_health(provider, failed.as_ref(), extensions.get(Command::ORDERED_AT)?),
             },
-            Command::RemoveProvider { provider, more: _ } => self.remove_provider(context, provider),
+            Command::RemoveProvider { provider, extensions: _ } => self.remove_provider(context, provider),
             Command::PutPool(put) => self.put_pool(context, put),
-            Command::RemovePool { pool, more: _ } => self.remove_pool(context, pool),
-            Command::WantWorker(want) => self.order_worker(context, want),
-            Command::WorkerStep { worker, phase, engine_id, more } => {
-                self.record_worker_phase(*worker, phase, engine_id.as_ref(), more)
+            Command::RemovePool { pool, extensions: _ } => self.remove_pool(context, pool),
+            Command::OrderWorker(want) => self.order_worker(context, want),
+            Command::WorkerProgress { worker, phase, engine_id, extensions } => {
+                self.record_worker_phase(*worker, phase, engine_id.as_ref(), extensions)
             }
-            Command::WorkerExited { worker, message, more } => {
-                self.worker_exited(*worker, message, more.has(Command::TAKEN_AWAY))
+            Command::WorkerExited { worker, message, extensions } => {
+                self.worker_exited(*worker, message, extensions.has(Command::TAKEN_AWAY))
             }
-            Command::ReleaseWorker { worker, more } => {
-                self.release_worker(*worker, if more.has(Command::DRAIN) { IfBusy::Drain } else { IfBusy::Refuse })
+            Command::ReleaseWorker { worker, extensions } => self
+                .release_worker(*worker, if extensions.has(Command::DRAIN) { IfBusy::Drain } else { IfBusy::Refuse }),
+            Command::WorkerGone { worker, extensions: _ } => self.worker_gone(*worker),
+            Command::FailJobs { jobs, extensions, .. } if extensions.has(Command::ALL_UNFIT) => {
+                self.fail_declined(jobs)
             }
-            Command::WorkerGone { worker, more: _ } => self.worker_gone(*worker),
-            Command::FailJobs { jobs, more, .. } if more.has(Command::ALL_UNFIT) => self.fail_declined(jobs),
-            Command::FailJobs { jobs, message, more } => self.fail_jobs(jobs, message, more.has(Command::TOO_LATE)),
+            Command::FailJobs { jobs, message, extensions } => {
+                self.fail_jobs(jobs, message, extensions.has(Command::TOO_LATE))
+            }
 
             Command::CreatePipeline(create) => self.create_pipeline(context, create),
-            Command::CancelPipeline { pipeline, reason, more } if more.has(Command::AS_REPLACED) => {
+            Command::CancelPipeline { pipeline, reason, extensions } if extensions.has(Command::AS_REPLACED) => {
                 self.cancel_replaced(context, *pipeline, reason)
             }
-            Command::CancelPipeline { pipeline, reason, more } => {
-                let all = self.level_3_field(more, Command::CANCEL_ALL)?.unwrap_or(false);
+            Command::CancelPipeline { pipeline, reason, extensions } => {
+                let all = self.level_3_field(extensions, Command::CANCEL_ALL)?.unwrap_or(false);
                 self.cancel_pipeline(context, *pipeline, reason, all)
             }
             Command::StartPipeline(start) => self.start_pipeline(context, start),
-            Command::SettleNeeds { more } => Ok(self.admit_and_settle(context, more.get(Command::ADMIT)?.as_deref())),
-            Command::RemovePipelines { pipelines, more: _ } => self.remove_pipelines(context, pipelines),
-            Command::SubmitOnTerms(submit) => {
-                let bundle = submit.more.get(SubmitOnTerms::BUNDLE)?;
+            Command::SettleDependencies { extensions } => {
+                Ok(self.admit_and_settle(context, extensions.get(Command::ADMIT)?.as_deref()))
+            }
+            Command::RemovePipelines { pipelines, extensions: _ } => self.remove_pipelines(context, pipelines),
+            Command::SubmitWithOptions(submit) => {
+                let bundle = submit.extensions.get(SubmitWithOptions::BUNDLE)?;
                 self.with_bundle(bundle, context.caller.user(), |state| state.submit_with_options(context, submit))
             }
-            Command::HoldJob { job, more: _ } => self.hold_job(context, *job),
+            Command::HoldJob { job, extensions: _ } => self.hold_job(context, *job),
             Command::StartJob(start) => self.start_job(context, start),
 
             Command::AddEntries(add) => self.add_entries(context, add),
-            &Command::StartTask { array, on, heartbeat, choice, ahead, more: _ } => {
+            &Command::StartTask { array, on, heartbeat, choice, ahead, extensions: _ } => {
                 let check = if ahead { CapacityCheck::Total } else { CapacityCheck::Free };
-                self.start_task(context, array, Assignment { on, heartbeat, choice }, check)
+                self.start_task(context, array, Assignment { session: on, heartbeat, choice }, check)
             }
-            Command::StartRound { gang, round, members, more: _ } => self.start_round(context, *gang, *round, members),
-            Command::CancelTasks { array, more } => match more.get(Command::ONE_TASK)? {
+            Command::StartRound { gang, round, members, extensions: _ } => {
+                self.start_round(context, *gang, *round, members)
+            }
+            Command::CancelTasks { array, extensions } => match extensions.get(Command::ONE_TASK)? {
                 Some((number, reason)) => self.cancel_task(context, *array, number, &reason),
                 None => self.cancel_tasks(*array),
             },
 
             Command::CreateKey(create) => self.create_key(context, create),
-            Command::RevokeKey { key, more } => self.revoke_key(context, *key, more.has(Command::DESCENDANTS)),
+            Command::RevokeKey { key, extensions } => {
+                self.revoke_key(context, *key, extensions.has(Command::DESCENDANTS))
+            }
 
-            Command::ReachTime { now, more } => {
-                let target = more.get(Command::STEP_TO)?;
+            Command::ReachTime { now, extensions } => {
+                let target = extensions.get(Command::STEP_TO)?;
                 let outcome = self.reach_time(*now);
                 let has_stepped = target.is_some_and(|target| self.step_clock(target));
                 Ok(if has_stepped { Outcome::Done } else { outcome })
@@ -251,18 +262,20 @@ impl State {
             Command::PutSchedule(put) => self.put_schedule(context, put),
             Command::RemoveSchedule(schedule) => self.remove_schedule(context, schedule),
             Command::PauseSchedule(pause) => self.pause_schedule(context, pause),
-            Command::Fire(fire) => self.fire(fire),
-            Command::Fired(fired) => self.fired(fired),
+            Command::FireSchedule(fire) => self.fire(fire),
+            Command::ScheduleFired(fired) => self.fired(fired),
             Command::SettleRuns(settle) => self.settle_runs(settle),
             Command::PutTemplate(put) => self.put_template(context, put),
             Command::RemoveTemplate(template) => self.remove_template(context, template),
 
-            Command::AddBundle { info, holders, more } => self.add_bundle(info, holders, more.get(Command::UPLOADER)?),
-            Command::PlaceBundles { node, added, lost, more: _ } => self.place_bundles(*node, added, lost),
+            Command::AddBundle { info, holders, extensions } => {
+                self.add_bundle(info, holders, extensions.get(Command::UPLOADER)?)
+            }
+            Command::PlaceBundles { node, added, lost, extensions: _ } => self.place_bundles(*node, added, lost),
             Command::Retention(command) => self.change_retention(context, command),
-            Command::RemoveFiles { more: _ } => Ok(self.remove_files()),
-            Command::ProcessEnded { attempt, by, more: _ } => self.process_ended(*attempt, *by),
-            Command::MarkArchived { place, through, more: _ } => Ok(self.mark_archived(*place, *through)),
+            Command::RemoveFiles { extensions: _ } => Ok(self.remove_files()),
+            Command::ProcessEnded { attempt, by, extensions: _ } => self.process_ended(*attempt, *by),
+            Command::MarkArchived { place, through, extensions: _ } => Ok(self.mark_archived(*place, *through)),
         }
     }
 }

@@ -22,7 +22,7 @@ impl State {
     /// stale copy that misses a running process. It is also ignored for an attempt whose start is recorded, and for an
     /// attempt from before a recovery, whose result may be lost.
     #[must_use]
-    pub fn never_started(&self, open: &OpenSession) -> Vec<Command> {
+    pub fn decline_never_started(&self, open: &OpenSession) -> Vec<Command> {
         let last = self.worker(open.on.worker).filter(|last| open.previous == Some(last.session));
         let Some(last) = last.filter(|last| !last.boot_id.is_empty() && last.boot_id == open.info.boot_id) else {
             return Vec::new();

@@ -5,16 +5,16 @@ use super::{
     jobs::{IDEMPOTENCY_KEY_TTL_MS, KEYS_LEVEL},
 };
 use crate::command::{CreatePipeline, validate};
-use crate::format::{invalid::check, more::More};
+use crate::format::{extensions::Extensions, invalid::check};
 use crate::model::{
+    dependencies::{ANCESTRY_LEVEL, PipelineProgress, SHARED_DEPENDENCIES_LEVEL, rest_barrier, start_barrier},
     events::Event,
     ids::{Caller, JobId, PipelineId},
-    limit::{Group, Queuing, check_job_limits},
-    needs::{ANCESTRY_LEVEL, Planned, SHARED_NEEDS_LEVEL, rest_of, start_of},
+    limit::{Group, QueueOptions, check_job_limits},
     outcome::{Outcome, Refusal},
-    pipeline::{JobCounts, MAX_JOBS, MAX_PIPELINES, Pipeline, PipelineState, SCHEDULED_PIPELINES_LEVEL, Terms},
+    pipeline::{JobCounts, JobOptions, MAX_JOBS, MAX_PIPELINES, Pipeline, PipelineState, SCHEDULED_PIPELINES_LEVEL},
 };
-use crate::state::{State, index::Owner};
+use crate::state::{State, index::OutputOwner};
 
 /// Maximum number of jobs that one command cancels, so that no command takes long.
 const MAX_CANCELS: usize = 1_000;
@@ -37,47 +37,51 @@ impl State {
         }
 
         self.check_id(JobId(create.pipeline.0))?;
-        let planned = self.level_3_field(&create.more, CreatePipeline::PLANNED)?;
+        let planned = self.level_3_field(&create.extensions, CreatePipeline::PLANNED)?;
         let retry_of = planned.flatten();
-        let has_ancestry = create.more.has(CreatePipeline::ANCESTRY);
+        let has_ancestry = create.extensions.has(CreatePipeline::ANCESTRY);
         if has_ancestry {
             // An existing retry is returned, so that two requests do not retry a pipeline twice.
             let retry = retry_of.and_then(|of| self.retry_of_pipeline(self.pipeline(of)?));
             if let Some(retry) = retry {
                 return Ok(Outcome::PipelineCreated { pipeline: retry.id, existing: true });
             }
-            let is_free = [start_of, rest_of].iter().all(|part| self.job(part(create.pipeline)).is_none());
+            let is_free = [start_barrier, rest_barrier].iter().all(|part| self.job(part(create.pipeline)).is_none());
             check(is_free, "id", "a new UUIDv7")?;
         }
         let resumed = retry_of.filter(|_| has_ancestry);
         self.check_pipeline_outputs(create.pipeline, resumed)?;
 
         // Validate the options.
-        let limits = create.more.get(CreatePipeline::LIMITS)?.unwrap_or_default();
+        let limits = create.extensions.get(CreatePipeline::LIMITS)?.unwrap_or_default();
         let is_planned_with_ancestry = has_ancestry && planned.is_some();
         check(limits.is_empty() || is_planned_with_ancestry, "limits", "a pipeline with a file")?;
-        Queuing { limits: limits.clone(), ..Queuing::default() }.check()?;
-        let job_limits = create.more.get(CreatePipeline::JOB_LIMITS)?.unwrap_or_default();
+        QueueOptions { limits: limits.clone(), ..QueueOptions::default() }.check()?;
+        let job_limits = create.extensions.get(CreatePipeline::JOB_LIMITS)?.unwrap_or_default();
         check_job_limits(&job_limits)?;
         check(self.pipelines.len() < MAX_PIPELINES, "pipeline", "at most 100,000 pipelines")?;
-        let labels = create.more.get(CreatePipeline::LABELS)?;
-        let replace = create.more.get(CreatePipeline::REPLACE)?;
+        let labels = create.extensions.get(CreatePipeline::LABELS)?;
+        let replace = create.extensions.get(CreatePipeline::REPLACE)?;
         check(replace.is_none() || is_planned_with_ancestry, "replace", "a pipeline with a file")?;
 
         let retried_team = retry_of.and_then(|of| self.pipeline(of)).map(|of| ("pipeline", of.team()));
-        let team = self.checked_team(create.more.get(CreatePipeline::TEAM)?, retried_team)?;
-        let charged = self.team_to_charge(context.caller, create.more.get(CreatePipeline::CHARGED_TEAM)?, retry_of);
+        let team = self.checked_team(create.extensions.get(CreatePipeline::TEAM)?, retried_team)?;
+        let charged =
+            self.team_to_charge(context.caller, create.extensions.get(CreatePipeline::CHARGED_TEAM)?, retry_of);
 
-        let shares_dependencies = is_planned_with_ancestry && self.feature_level() >= SHARED_NEEDS_LEVEL;
+        let shares_dependencies = is_planned_with_ancestry && self.feature_level() >= SHARED_DEPENDENCIES_LEVEL;
         let mut pipeline = self
             .new_pipeline_row(context, create)
             .with(Pipeline::ANCESTRY, has_ancestry.then_some(&()))
-            .with(Pipeline::SHARED_NEEDS, shares_dependencies.then_some(&()))
-            .with(Pipeline::ROLLBACK_RULES, create.more.has(CreatePipeline::ROLLBACK_RULES).then_some(&()))
+            .with(Pipeline::SHARED_DEPENDENCIES, shares_dependencies.then_some(&()))
+            .with(Pipeline::ROLLBACK_RULES, create.extensions.has(CreatePipeline::ROLLBACK_RULES).then_some(&()))
             .with(Pipeline::LABELS, &labels)
             .with(Pipeline::REPLACE, &replace)
             .with(Pipeline::CHARGED_TEAM, &charged.filter(|_| team.is_none()))
-            .with(Pipeline::PLANNED, &planned.map(|retry_of| Planned { retry_of, ..Planned::default() }))
+            .with(
+                Pipeline::PROGRESS,
+                &planned.map(|retry_of| PipelineProgress { retry_of, ..PipelineProgress::default() }),
+            )
             .with(Pipeline::TEAM, &team);
         if !limits.is_empty() {
             pipeline = pipeline.with(Pipeline::LIMITS, &limits).with(Pipeline::JOB_LIMITS, &job_limits);
@@ -107,9 +111,9 @@ impl State {
             updated_at: now,
             started_at: None,
             ended_at: None,
-            last: None,
+            last_started: None,
             removed_at: None,
-            more: More::default(),
+            extensions: Extensions::default(),
         }
     }
 
@@ -144,13 +148,13 @@ impl State {
                 // Jobs that have ended do not wait for their ancestors any more.
                 let jobs: Vec<JobId> = self.pipeline_jobs(id, None).map(|job| job.id).collect();
                 for job in jobs {
-                    self.may_settle(job);
+                    self.mark_for_settling(job);
                 }
             }
             self.emit(&Event::PipelineCancelled { pipeline: id, by: context.caller });
         }
 
-        let jobs = self.to_cancel(self.known_pipeline(id)?, all, MAX_CANCELS);
+        let jobs = self.jobs_to_cancel(self.known_pipeline(id)?, all, MAX_CANCELS);
         for job in &jobs {
             self.cancel_job(context, *job, reason)?;
         }
@@ -176,9 +180,9 @@ impl State {
     fn spare_due_handlers(&mut self, id: PipelineId) {
         let Some(pipeline) = self.pipeline(id).filter(|pipeline| pipeline.has_rollback_rules()) else { return };
         let handlers: Vec<_> =
-            self.due_handlers(pipeline).into_iter().filter_map(|job| self.terms(job)).cloned().collect();
+            self.due_handlers(pipeline).into_iter().filter_map(|job| self.job_options(job)).cloned().collect();
         for options in handlers {
-            self.update_terms(options.with(Terms::SPARED, &()), None);
+            self.update_job_options(options.with(JobOptions::SPARED, &()), None);
         }
     }
 
@@ -186,7 +190,7 @@ impl State {
     /// there are too many jobs for one command, the scheduler cancels the rest later.
     pub(super) fn replace_pipelines(&mut self, context: Context, group: Group) {
         let active: Vec<_> = self.indexes.admission.replaceable(group).filter_map(|id| self.pipeline(id)).collect();
-        let replaces = |pipeline: &&&Pipeline| pipeline.planned().is_some_and(|planned| planned.retry_of.is_none());
+        let replaces = |pipeline: &&&Pipeline| pipeline.progress().is_some_and(|planned| planned.retry_of.is_none());
         let Some(newest) = active.iter().filter(replaces).max_by_key(|pipeline| pipeline.position()) else { return };
 
         let reason = format!("replaced by pipeline {}", newest.id);
@@ -206,7 +210,7 @@ impl State {
 
     /// Grants the pipelines that the scheduler has chosen their limits, if they are still next in line.
     pub(super) fn admit_chosen(&mut self, chosen: &[PipelineId]) {
-        let in_turn = self.indexes.admission.in_turn().into_iter().filter(|(.., id)| chosen.contains(id));
+        let in_turn = self.indexes.admission.eligible().into_iter().filter(|(.., id)| chosen.contains(id));
         for pipeline in in_turn.filter_map(|(.., id)| self.pipeline(id)).cloned().collect::<Vec<_>>() {
             let demand = pipeline.demand();
             if demand.own.iter().all(|limit| self.indexes.groups.has_free_slot(*limit))
@@ -234,13 +238,13 @@ impl State {
         let mut changed = false;
         let mut removed = 0;
         for id in pipelines {
-            let Some(pipeline) = self.pipelines.get(id).filter(|pipeline| pipeline.is_at_rest()).cloned() else {
+            let Some(pipeline) = self.pipelines.get(id).filter(|pipeline| pipeline.all_jobs_ended()).cloned() else {
                 continue;
             };
             if removed >= MAX_REMOVALS {
                 break;
             }
-            if pipeline.is_empty_shell() && self.keeps_key(&pipeline) {
+            if pipeline.is_tombstone() && self.keeps_key(&pipeline) {
                 continue;
             }
 
@@ -263,7 +267,7 @@ impl State {
                 let removed_at = rest.removed_at.or(Some(self.stamp()));
                 self.put_pipeline(Pipeline { removed_at, ..rest });
             }
-            self.may_be_orphan(Owner::Run(*id));
+            self.mark_if_orphan(OutputOwner::Run(*id));
         }
 
         if !changed {
@@ -287,7 +291,7 @@ impl State {
 
     /// Updates a job's pipeline, if it has one, after the job was started.
     pub(super) fn record_pipeline_job_start(&mut self, job: JobId) {
-        let pipeline = self.terms(job).and_then(|options| options.pipeline).and_then(|id| self.pipeline(id));
+        let pipeline = self.job_options(job).and_then(|options| options.pipeline).and_then(|id| self.pipeline(id));
         let Some(pipeline) = pipeline.cloned() else { return };
 
         let id = pipeline.id;
@@ -298,7 +302,7 @@ impl State {
             state: if state_changes { PipelineState::Active } else { pipeline.state },
             started_at: pipeline.started_at.or(Some(now)),
             updated_at: now,
-            last: Some(job),
+            last_started: Some(job),
             ..pipeline
         });
         if state_changes {

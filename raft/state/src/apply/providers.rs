@@ -1,23 +1,23 @@
 //! Commands for providers, pools and provisioned workers.
 
 use super::{Context, Result, scheduling::out_of_date};
-use crate::command::{PutPool, PutProvider, WantWorker};
+use crate::command::{OrderWorker, PutPool, PutProvider};
 use crate::format::{
-    invalid::{check, plain_text, shorten},
-    more::More,
+    extensions::Extensions,
+    invalid::{check, is_plain_text, truncate},
 };
 use crate::model::{
-    events::{End, Event},
+    events::{EndReason, Event},
     ids::{Caller, JobId, Millis, Role, TokenId, WorkerId},
-    job::{Attempt, Deadline, EndedBy, Job, JobState, Reason, TakenBack, finish},
+    job::{Attempt, Deadline, EndedBy, Eviction, Job, JobState, Reason, finish},
     outcome::{Outcome, Refusal},
     provider::{
-        COST_CONTROL_LEVEL, Failure, MadeWorker, POOL_SHAPES_LEVEL, Phase, Pool, Provider, ProviderState, Trouble,
-        backoff_ms,
+        COST_CONTROL_LEVEL, Failure, POOL_SHAPES_LEVEL, Phase, Pool, Provider, ProviderError, ProviderState,
+        ProvisionedWorker, backoff_ms,
     },
     registry::{Token, Worker, WorkerState},
 };
-use crate::state::{State, providers::size_of};
+use crate::state::{State, providers::counted_pool_size};
 
 /// How long a worker's token stays valid beyond the time that the worker may be queued. Covers the image pull.
 const TOKEN_TTL_MS: u64 = 3_600_000;
@@ -41,7 +41,7 @@ impl State {
         check(is_name(&put.name), "name", EXPECTED_NAME)?;
         let kinds = ["docker", "kubernetes", "process", "firecracker", "custom"];
         check(kinds.contains(&put.kind.as_str()), "kind", "docker, kubernetes, process, firecracker or custom")?;
-        let plain = |(key, value): (&String, &String)| plain_text(key, 64) && value.len() <= 16_000;
+        let plain = |(key, value): (&String, &String)| is_plain_text(key, 64) && value.len() <= 16_000;
         let size: usize = put.settings.iter().map(|(key, value)| key.len() + value.len()).sum();
         check(
             put.settings.iter().all(plain) && size <= 20_000,
@@ -63,16 +63,18 @@ impl State {
             settings: put.settings.clone(),
             node: put.node,
             state: known.map_or(ProviderState::Active, |known| known.state),
-            trouble: None,
+            error: None,
             added_at: known.map_or(self.stamp(), |known| known.added_at),
-            more: More::default(),
+            extensions: Extensions::default(),
         };
 
         // A custom provider keeps its reported capabilities while its executable stays the same.
         let has_same_command =
             |known: &&Provider| known.is_custom() && known.settings.get("command") == put.settings.get("command");
         let provider = match known.filter(has_same_command) {
-            Some(same_executable) => provider.described(same_executable.has_images(), same_executable.can_list()),
+            Some(same_executable) => {
+                provider.with_capabilities(same_executable.has_images(), same_executable.can_list())
+            }
             None => provider,
         };
 
@@ -90,7 +92,7 @@ impl State {
             return Ok(Outcome::Unchanged);
         }
 
-        let provider = Provider { state, trouble: None, ..provider.clone() };
+        let provider = Provider { state, error: None, ..provider.clone() };
         self.write_provider(provider);
         self.emit(&Event::ProviderStateSet { name: name.to_string(), state, by: context.caller });
         Ok(Outcome::Done)
@@ -99,7 +101,7 @@ impl State {
     pub(super) fn describe_provider(&mut self, name: &str, has_images: bool, can_list: bool) -> Result {
         let known = self.known_provider(name)?;
         check(known.is_custom(), "provider", "a custom provider")?;
-        let provider = known.clone().described(has_images, can_list);
+        let provider = known.clone().with_capabilities(has_images, can_list);
         if provider == *known {
             return Ok(Outcome::Unchanged);
         }
@@ -116,21 +118,27 @@ impl State {
         ordered_at: Option<Millis>,
     ) -> Result {
         let provider = self.known_provider(name)?;
-        let is_counted = provider.trouble.as_ref().zip(ordered_at).is_some_and(|(error, at)| at <= error.at);
-        if is_counted || (failed.is_none() && provider.trouble.is_none()) {
+        let is_counted = provider.error.as_ref().zip(ordered_at).is_some_and(|(error, at)| at <= error.at);
+        if is_counted || (failed.is_none() && provider.error.is_none()) {
             return Ok(Outcome::Unchanged);
         }
 
         let now = self.stamp();
         let error = failed.map(|(failure, message)| {
-            let times = provider.trouble.as_ref().map_or(0, |error| error.times).saturating_add(1);
-            let message = shorten(message, MAX_MESSAGE);
-            Trouble { failure: *failure, message, times, at: now, next_try: now.plus(backoff_ms(times)) }
+            let times = provider.error.as_ref().map_or(0, |error| error.consecutive_failures).saturating_add(1);
+            let message = truncate(message, MAX_MESSAGE);
+            ProviderError {
+                failure: *failure,
+                message,
+                consecutive_failures: times,
+                at: now,
+                next_try: now.plus(backoff_ms(times)),
+            }
         });
 
         // Only the first failure and the recovery emit an event.
-        let health_changed = provider.trouble.is_some() != error.is_some();
-        let provider = Provider { trouble: error, ..provider.clone() };
+        let health_changed = provider.error.is_some() != error.is_some();
+        let provider = Provider { error, ..provider.clone() };
         self.write_provider(provider);
         if health_changed {
             self.emit(&Event::ProviderHealth { name: name.to_string(), failure: failed.map(|(failure, _)| *failure) });
@@ -143,12 +151,12 @@ impl State {
         self.known_provider(name)?;
         let pool = self.pools().find(|pool| pool.providers.iter().any(|provider| provider == name));
         if let Some(pool) = pool {
-            return Err(Refusal::InUse { what: format!("provider {name}"), by: format!("pool {}", pool.name) });
+            return Err(Refusal::InUse { object: format!("provider {name}"), by: format!("pool {}", pool.name) });
         }
         if let Some(worker) =
-            self.made_workers().find(|provisioned| provisioned.provider == name && provisioned.gone_at.is_none())
+            self.provisioned_workers().find(|provisioned| provisioned.provider == name && provisioned.gone_at.is_none())
         {
-            return Err(Refusal::InUse { what: format!("provider {name}"), by: format!("worker {}", worker.id) });
+            return Err(Refusal::InUse { object: format!("provider {name}"), by: format!("worker {}", worker.id) });
         }
 
         self.delete_provider(name);
@@ -173,12 +181,12 @@ impl State {
             idle_ms: put.idle_ms,
             jobs_per_worker: put.jobs_per_worker,
             pull: put.pull,
-            next: known.map_or(1, |known| known.next),
-            more: put.more.for_row()?,
+            next_number: known.map_or(1, |known| known.next_number),
+            extensions: put.extensions.for_row()?,
         };
 
         let is_same = known == Some(&pool);
-        let forgot_deliveries = self.forget_deliveries(&put.name);
+        let forgot_deliveries = self.clear_deliveries(&put.name);
         if is_same && !forgot_deliveries {
             return Ok(Outcome::Unchanged);
         }
@@ -199,10 +207,10 @@ impl State {
             self.known_provider(provider)?;
         }
 
-        check(put.image.as_ref().is_none_or(|image| plain_text(image, 512)), "image", "1 to 512 bytes")?;
-        let allowed = put.allowed_images.iter().all(|image| plain_text(image, 128));
+        check(put.image.as_ref().is_none_or(|image| is_plain_text(image, 512)), "image", "1 to 512 bytes")?;
+        let allowed = put.allowed_images.iter().all(|image| is_plain_text(image, 128));
         check(allowed && put.allowed_images.len() <= 10, "allow_image", "at most 10 patterns of 1 to 128 bytes")?;
-        let labels = put.labels.iter().all(|(key, value)| plain_text(key, 64) && value.len() <= 64);
+        let labels = put.labels.iter().all(|(key, value)| is_plain_text(key, 64) && value.len() <= 64);
         check(labels && put.labels.len() <= 10, "label", "at most 10 labels of at most 64 bytes")?;
 
         check((1..=MAX_WORKERS).contains(&put.max), "max", "1 to 10,000")?;
@@ -215,7 +223,7 @@ impl State {
         )?;
         check((1..=Pool::MAX_SLOTS).contains(&put.size.slots), "slots", "1 to 1,000")?;
         self.check_shape(put)?;
-        if let Some(team) = put.more.get(Pool::TEAM)? {
+        if let Some(team) = put.extensions.get(Pool::TEAM)? {
             self.check_team_exists(&team)?;
         }
         Ok(())
@@ -223,12 +231,12 @@ impl State {
 
     fn check_shape(&self, put: &PutPool) -> Result<()> {
         let in_bounds = |ms| (1_000..=Pool::MAX_START_WITHIN_MS).contains(&ms);
-        check(put.more.get(Pool::START_WITHIN)?.is_none_or(in_bounds), "start_within", "1 second to 30 days")?;
+        check(put.extensions.get(Pool::START_WITHIN)?.is_none_or(in_bounds), "start_within", "1 second to 30 days")?;
         let (youngest, oldest) = Pool::MAX_AGE_RANGE_MS;
-        let max_age = put.more.get(Pool::MAX_AGE)?;
+        let max_age = put.extensions.get(Pool::MAX_AGE)?;
         check(max_age.is_none_or(|ms| (youngest..=oldest).contains(&ms)), "max_age", "10 seconds to 366 days")?;
 
-        if let Some(name) = put.more.get(Pool::ARCHITECTURE)? {
+        if let Some(name) = put.extensions.get(Pool::ARCHITECTURE)? {
             // The name becomes part of a file name and of a URL.
             let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
             check(is_plain && (1..=32).contains(&name.len()), "architecture", "a name such as x86_64 or arm64")?;
@@ -236,7 +244,7 @@ impl State {
             check(is_custom, "architecture", "none, because only custom providers choose an architecture")?;
         }
 
-        if put.more.get(Pool::FIXED_SIZE)? == Some(true) {
+        if put.extensions.get(Pool::FIXED_SIZE)? == Some(true) {
             check(put.size.cpu_millis > 0 && put.size.memory_mb > 0, "fixed_size", "the cpu and memory of a machine")?;
         }
         Ok(())
@@ -247,16 +255,16 @@ impl State {
     fn mark_outdated(&mut self, pool: &Pool) {
         let Some(old) = self.pool(&pool.name).filter(|_| self.feature_level() >= COST_CONTROL_LEVEL) else { return };
         for provisioned in self.outdated_workers(old, pool).cloned().collect::<Vec<_>>() {
-            self.put_made(provisioned.with(MadeWorker::OUTDATED, &()));
+            self.put_provisioned_worker(provisioned.with(ProvisionedWorker::OUTDATED, &()));
         }
     }
 
     /// Extends the tokens of workers that have not enrolled yet, if the changed pool waits longer for them.
     fn extend_tokens(&mut self, pool: &Pool) {
         let unenrolled =
-            self.made_workers().filter(|provisioned| provisioned.pool == pool.name && provisioned.is_coming());
+            self.provisioned_workers().filter(|provisioned| provisioned.pool == pool.name && provisioned.is_starting());
         let extended = unenrolled.filter_map(|provisioned| {
-            let expires_at = self.token_expiry(pool, self.provider(&provisioned.provider)?, provisioned.wanted_at);
+            let expires_at = self.token_expiry(pool, self.provider(&provisioned.provider)?, provisioned.ordered_at);
             let token = self.token(TokenId(provisioned.id.0)).filter(|token| token.expires_at < expires_at)?;
             Some(Token { expires_at, ..token.clone() })
         });
@@ -267,7 +275,8 @@ impl State {
 
     fn token_expiry(&self, pool: &Pool, provider: &Provider, wanted_at: Millis) -> Millis {
         let may_queue = provider.is_custom() && self.feature_level() >= POOL_SHAPES_LEVEL;
-        let queued_ms = pool.start_within_ms().unwrap_or(if may_queue { MadeWorker::QUEUE_TIMEOUT_MS } else { 0 });
+        let queued_ms =
+            pool.start_within_ms().unwrap_or(if may_queue { ProvisionedWorker::QUEUE_TIMEOUT_MS } else { 0 });
         wanted_at.plus(queued_ms + TOKEN_TTL_MS)
     }
 
@@ -275,16 +284,16 @@ impl State {
     pub(super) fn remove_pool(&mut self, context: Context, name: &str) -> Result {
         self.known_pool(name)?;
         self.delete_pool(name);
-        self.forget_deliveries(name);
+        self.clear_deliveries(name);
         self.emit(&Event::PoolRemoved { name: name.to_string(), by: context.caller });
         Ok(Outcome::Done)
     }
 
     /// Records the order for a worker. Only then may its provider create anything. The order's number ensures that a
     /// proposal does not create two workers if its answer is lost and it is planned again.
-    pub(super) fn order_worker(&mut self, context: Context, order: &WantWorker) -> Result {
+    pub(super) fn order_worker(&mut self, context: Context, order: &OrderWorker) -> Result {
         let pool = self.known_pool(&order.pool)?;
-        if pool.next != order.number {
+        if pool.next_number != order.number {
             return Err(out_of_date("another worker of the pool is due"));
         }
         let provider = self.known_provider(&order.provider)?;
@@ -294,26 +303,30 @@ impl State {
         if !provider.serves(pool, order.image.as_deref()) {
             return Err(out_of_date("the pool has no workers of this image"));
         }
-        if size_of(self, pool, &order.provider) >= pool.max as usize {
+        if counted_pool_size(self, pool, &order.provider) >= pool.max as usize {
             return Err(out_of_date("the pool has reached its maximum size"));
         }
 
         let token = TokenId(order.worker.0);
         let taken = self.identity(Caller::Agent(order.worker)).is_some() || self.token(token).is_some();
         check(order.worker.0 != 0 && !taken, "worker", "an id that is not already in use")?;
-        check(!self.indexes.secrets.contains_key(&order.secret), "secret", "a secret that is not already in use")?;
+        check(
+            !self.indexes.token_secrets.contains_key(&order.secret),
+            "secret",
+            "a secret that is not already in use",
+        )?;
 
         let now = self.stamp();
         let expires_at = self.token_expiry(pool, provider, now);
         let name = pool.name.clone();
         let jobs = pool.jobs_per_worker;
         let team = pool.team();
-        let pool = Pool { next: pool.next.saturating_add(1), ..pool.clone() };
+        let pool = Pool { next_number: pool.next_number.saturating_add(1), ..pool.clone() };
         self.write_pool(pool);
         self.put_token(Token {
             id: token,
             role: Role::Agent,
-            secret: order.secret,
+            secret_hash: order.secret,
             created_by: context.caller,
             created_at: now,
             expires_at,
@@ -321,26 +334,26 @@ impl State {
             used: 0,
             revoked_at: None,
             used_up_at: None,
-            more: More::default(),
+            extensions: Extensions::default(),
         });
 
-        let provisioned = MadeWorker {
+        let provisioned = ProvisionedWorker {
             id: order.worker,
             pool: name.clone(),
             provider: order.provider.clone(),
             image: order.image.clone(),
             size: order.size,
-            jobs,
+            max_jobs: jobs,
             assigned: 0,
-            phase: Phase::Wanted,
+            phase: Phase::Ordered,
             engine_id: None,
-            wanted_at: now,
+            ordered_at: now,
             active_at: now,
             gone_at: None,
-            more: More::default(),
+            extensions: Extensions::default(),
         };
-        self.put_made(provisioned.with(MadeWorker::TEAM, team.as_ref()));
-        self.emit(&Event::WorkerWanted { worker: order.worker, pool: name });
+        self.put_provisioned_worker(provisioned.with(ProvisionedWorker::TEAM, team.as_ref()));
+        self.emit(&Event::WorkerOrdered { worker: order.worker, pool: name });
         Ok(Outcome::Done)
     }
 
@@ -351,36 +364,37 @@ impl State {
         id: WorkerId,
         phase: &Phase,
         engine_id: Option<&String>,
-        more: &More<MadeWorker>,
+        extensions: &Extensions<ProvisionedWorker>,
     ) -> Result {
         let provisioned = self.known_provisioned_worker(id)?;
-        let message = more.get(MadeWorker::MESSAGE)?;
-        let status = message.as_deref().filter(|text| !text.is_empty()).map(|text| shorten(text, MAX_MESSAGE));
-        let gone_by = more.get(MadeWorker::ENDS_IN)?.map(|ms| self.stamp().plus(ms));
-        let more = provisioned.with_message(status.as_ref()).with(MadeWorker::GONE_BY, gone_by.as_ref()).more;
+        let message = extensions.get(ProvisionedWorker::MESSAGE)?;
+        let status = message.as_deref().filter(|text| !text.is_empty()).map(|text| truncate(text, MAX_MESSAGE));
+        let gone_by = extensions.get(ProvisionedWorker::ENDS_IN)?.map(|ms| self.stamp().plus(ms));
+        let extensions =
+            provisioned.with_message(status.as_ref()).with(ProvisionedWorker::GONE_BY, gone_by.as_ref()).extensions;
         let engine_id = engine_id.cloned().or_else(|| provisioned.engine_id.clone());
 
         let advances = match phase {
             Phase::Enrolled | Phase::Released => return Err(out_of_date("providers do not report this phase")),
-            Phase::Failed { .. } => !provisioned.is_over(),
-            step => provisioned.is_coming() && provisioned.phase.order() < step.order(),
+            Phase::Failed { .. } => !provisioned.is_retired(),
+            step => provisioned.is_starting() && provisioned.phase.order() < step.order(),
         };
 
         if !advances {
             // A late report can still carry details, because the agent may enroll before the provider has answered.
-            let has_new_details =
-                (message.is_some() && provisioned.is_coming()) || (gone_by.is_some() && provisioned.gone_at.is_none());
-            if !has_new_details || provisioned.more == more {
+            let has_new_details = (message.is_some() && provisioned.is_starting())
+                || (gone_by.is_some() && provisioned.gone_at.is_none());
+            if !has_new_details || provisioned.extensions == extensions {
                 return Ok(Outcome::Unchanged);
             }
-            let provisioned = MadeWorker { engine_id, more, ..provisioned.clone() };
-            self.put_made(provisioned);
+            let provisioned = ProvisionedWorker { engine_id, extensions, ..provisioned.clone() };
+            self.put_provisioned_worker(provisioned);
             return Ok(Outcome::Done);
         }
 
         let phase = match phase {
             Phase::Failed { failure, message } => {
-                Phase::Failed { failure: *failure, message: shorten(message, MAX_MESSAGE) }
+                Phase::Failed { failure: *failure, message: truncate(message, MAX_MESSAGE) }
             }
             step => step.clone(),
         };
@@ -389,11 +403,11 @@ impl State {
         if let Phase::Failed { failure, message } = &phase {
             self.record_unfit(&provisioned, *failure, message);
         }
-        let provisioned = MadeWorker { phase, engine_id, active_at: self.stamp(), more, ..provisioned };
-        self.put_made(provisioned);
+        let provisioned = ProvisionedWorker { phase, engine_id, active_at: self.stamp(), extensions, ..provisioned };
+        self.put_provisioned_worker(provisioned);
         if let Some(failure) = failure {
             self.revoke_worker_token(id);
-            self.emit(&Event::WorkerNotMade { worker: id, failure });
+            self.emit(&Event::WorkerProvisioningFailed { worker: id, failure });
         }
         Ok(Outcome::Done)
     }
@@ -401,21 +415,21 @@ impl State {
     /// Releases a worker: it gets no more jobs, and its provider deletes it.
     pub(super) fn release_worker(&mut self, id: WorkerId, if_busy: IfBusy) -> Result {
         let provisioned = self.known_provisioned_worker(id)?;
-        if provisioned.is_over() {
+        if provisioned.is_retired() {
             return Ok(Outcome::Unchanged);
         }
 
         let live = self.live_attempts(id).count();
         if live > 0 && if_busy == IfBusy::Drain {
-            self.put_made(MadeWorker { jobs: provisioned.assigned, ..provisioned.clone() });
+            self.put_provisioned_worker(ProvisionedWorker { max_jobs: provisioned.assigned, ..provisioned.clone() });
             return Ok(Outcome::Done);
         }
         if live > 0 {
             return Err(Refusal::WorkerBusy { worker: id, live: u32::try_from(live).unwrap_or(u32::MAX) });
         }
 
-        let provisioned = MadeWorker { phase: Phase::Released, active_at: self.stamp(), ..provisioned.clone() };
-        self.put_made(provisioned);
+        let provisioned = ProvisionedWorker { phase: Phase::Released, active_at: self.stamp(), ..provisioned.clone() };
+        self.put_provisioned_worker(provisioned);
         self.revoke_worker_token(id);
         self.emit(&Event::WorkerReleased { worker: id });
         Ok(Outcome::Done)
@@ -427,9 +441,9 @@ impl State {
         let live: Vec<Attempt> = self.live_attempts(id).cloned().collect();
         let ended = !live.is_empty();
         for attempt in live {
-            let reason = Reason::WorkerLost { message: shorten(message, MAX_MESSAGE) };
-            let eviction = attempt.taken_back.or(is_reclaimed.then_some(TakenBack::Drained));
-            self.end_attempt(Attempt { taken_back: eviction, ..attempt }, EndedBy::Dead, reason, None);
+            let reason = Reason::WorkerLost { message: truncate(message, MAX_MESSAGE) };
+            let eviction = attempt.eviction.or(is_reclaimed.then_some(Eviction::Drained));
+            self.end_attempt(Attempt { eviction, ..attempt }, EndedBy::Dead, reason, None);
         }
 
         if let Some(worker) = self.worker(id).filter(|worker| worker.removed_at.is_none()) {
@@ -454,8 +468,8 @@ impl State {
         }
 
         let now = self.stamp();
-        let provisioned = MadeWorker { gone_at: Some(now), ..provisioned.clone() };
-        self.put_made(provisioned);
+        let provisioned = ProvisionedWorker { gone_at: Some(now), ..provisioned.clone() };
+        self.put_provisioned_worker(provisioned);
         self.revoke_worker_token(id);
 
         if self.identity(Caller::Agent(id)).is_some_and(|identity| identity.revoked_at.is_none()) {
@@ -478,7 +492,7 @@ impl State {
         for id in jobs {
             let waits = |job: &&Job| {
                 if too_late {
-                    self.had_to_start(job)
+                    self.missed_start_deadline(job)
                 } else {
                     job.state == JobState::Pending && self.hold(job).is_none() && self.machines(job.id) == 1
                 }
@@ -490,9 +504,9 @@ impl State {
             let reason = if too_late {
                 Reason::Timeout { deadline: Deadline::Start }
             } else {
-                Reason::NotProvisioned { message: shorten(message, MAX_MESSAGE) }
+                Reason::NotProvisioned { message: truncate(message, MAX_MESSAGE) }
             };
-            let end = End::from(&reason);
+            let end = EndReason::from(&reason);
             if self.abandon_open_tasks(*id, &reason) {
                 failed += 1;
                 continue;
@@ -510,19 +524,24 @@ impl State {
 
     /// Records activity of a provisioned worker, and adds `assigned` to its job count.
     pub(super) fn record_worker_activity(&mut self, id: WorkerId, assigned: u32) {
-        if let Some(provisioned) = self.made_worker(id).cloned() {
+        if let Some(provisioned) = self.provisioned_worker(id).cloned() {
             if provisioned.assigned == 0 && assigned > 0 {
                 self.record_use(&provisioned);
             }
             let assigned = provisioned.assigned.saturating_add(assigned);
-            self.put_made(MadeWorker { assigned, active_at: self.stamp(), ..provisioned });
+            self.put_provisioned_worker(ProvisionedWorker { assigned, active_at: self.stamp(), ..provisioned });
         }
     }
 
     /// Records that a provisioned worker has enrolled with its token.
     pub(super) fn record_worker_enrollment(&mut self, id: WorkerId) {
-        if let Some(provisioned) = self.made_worker(id).filter(|provisioned| provisioned.is_coming()).cloned() {
-            self.put_made(MadeWorker { phase: Phase::Enrolled, active_at: self.stamp(), ..provisioned });
+        if let Some(provisioned) = self.provisioned_worker(id).filter(|provisioned| provisioned.is_starting()).cloned()
+        {
+            self.put_provisioned_worker(ProvisionedWorker {
+                phase: Phase::Enrolled,
+                active_at: self.stamp(),
+                ..provisioned
+            });
         }
     }
 
@@ -535,15 +554,15 @@ impl State {
     }
 
     fn known_provider(&self, name: &str) -> Result<&Provider> {
-        self.provider(name).ok_or_else(|| Refusal::Unknown { what: format!("provider {name}") })
+        self.provider(name).ok_or_else(|| Refusal::Unknown { object: format!("provider {name}") })
     }
 
     fn known_pool(&self, name: &str) -> Result<&Pool> {
-        self.pool(name).ok_or_else(|| Refusal::Unknown { what: format!("pool {name}") })
+        self.pool(name).ok_or_else(|| Refusal::Unknown { object: format!("pool {name}") })
     }
 
-    fn known_provisioned_worker(&self, id: WorkerId) -> Result<&MadeWorker> {
-        self.made_worker(id).ok_or(Refusal::UnknownWorker { worker: id })
+    fn known_provisioned_worker(&self, id: WorkerId) -> Result<&ProvisionedWorker> {
+        self.provisioned_worker(id).ok_or(Refusal::UnknownWorker { worker: id })
     }
 }
 
@@ -551,7 +570,7 @@ impl Phase {
     /// Phases come in this order, but some may be skipped.
     fn order(&self) -> u8 {
         match self {
-            Self::Wanted => 0,
+            Self::Ordered => 0,
             Self::Pulling => 1,
             Self::Created => 2,
             Self::Started => 3,

@@ -17,7 +17,7 @@ impl State {
     /// Removes all other members, so that their requests are refused if one of them comes back.
     ///
     /// The lost members may have assigned jobs of which the survivor does not know. Those attempts may still run until
-    /// their leases expire. No job is therefore assigned before a full lease has passed ([`State::held_back`]), so that
+    /// their leases expire. No job is therefore assigned before a full lease has passed ([`State::with_recovery_delay`]), so that
     /// two attempts of a job never overlap.
     pub(super) fn recover(&mut self, context: Context, survivor: NodeId) -> Result {
         let cluster = self.cluster().ok_or(Refusal::WrongClusterState)?.clone();
@@ -37,7 +37,7 @@ impl State {
             self.remove_node(context, node)?;
         }
 
-        self.forget_missed_runs();
+        self.skip_missed_runs();
         // Rewriting a pending job applies the delay of `held_back` to it.
         let pending: Vec<Job> = self.pending().cloned().collect();
         for job in pending {
@@ -58,7 +58,7 @@ impl State {
     /// Whether this session may have been known only to the lost members: its worker has opened no session since the
     /// newest recovery, and the state does not record this one as ended.
     #[must_use]
-    pub fn may_have_lost(&self, on: SessionRef) -> bool {
+    pub fn may_have_lost_session(&self, on: SessionRef) -> bool {
         let Some(recovered_at) = self.recovery_timer() else { return false };
         self.worker(on.worker)
             .is_none_or(|worker| worker.opened_at <= recovered_at && !worker.past_sessions.contains(&on.session))

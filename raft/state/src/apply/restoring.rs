@@ -74,10 +74,10 @@ impl State {
             self.delete_provider(&name);
         }
         let provisioned =
-            self.made_workers.iter().map(|(id, provisioned)| (provisioned.gone_at.unwrap_or_default(), *id));
+            self.provisioned_workers.iter().map(|(id, provisioned)| (provisioned.gone_at.unwrap_or_default(), *id));
         for (gone_at, worker) in provisioned.collect::<Vec<_>>() {
-            self.indexes.gone.remove(&(gone_at, worker));
-            self.made_workers.remove(&worker, &mut self.dirty);
+            self.indexes.deleted_workers.remove(&(gone_at, worker));
+            self.provisioned_workers.remove(&worker, &mut self.dirty);
         }
         self.rebuild_meters();
 
@@ -87,7 +87,7 @@ impl State {
         }
         self.forget_secrets_keys();
         for key in self.api_keys().map(|key| key.id).collect::<Vec<_>>() {
-            self.forget_api_key(key);
+            self.delete_api_key(key);
         }
 
         for schedule in self.schedules().cloned().collect::<Vec<_>>() {
@@ -112,10 +112,10 @@ impl State {
 
     /// Whether a job may have run after the backup from which the cluster was restored, and was not released since.
     #[must_use]
-    pub fn may_have_run_unseen(&self, id: JobId) -> bool {
+    pub fn may_have_run_since_backup(&self, id: JobId) -> bool {
         let Some(restored_at) = self.cluster().and_then(|cluster| cluster.recovered_at) else { return false };
         let was_open = self.job(id).is_some_and(|job| job.finished_at.is_none_or(|end| end > restored_at));
-        let hold = self.terms(self.whole(id)).and_then(|options| options.hold);
+        let hold = self.job_options(self.array_or_job(id)).and_then(|options| options.hold);
         was_open && hold.is_some_and(|hold| hold.since <= restored_at)
     }
 

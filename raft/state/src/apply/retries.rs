@@ -4,12 +4,12 @@ use super::{Context, Result};
 use crate::format::invalid::check;
 use crate::model::{
     array::{Array, TaskSet, TaskState},
+    dependencies::{ANCESTRY_LEVEL, Dependencies, DependencyState},
     ids::{Caller, JobId},
     job::{Job, JobState},
-    limit::Queuing,
-    needs::{ANCESTRY_LEVEL, Dependent, Needs},
+    limit::QueueOptions,
     outcome::{Outcome, Refusal},
-    pipeline::Terms,
+    pipeline::JobOptions,
     schedule::TRACKING_LEVEL,
     spec::JobSpec,
 };
@@ -26,7 +26,7 @@ impl State {
         }
 
         let old = self.known_job(original)?;
-        let is_complete = old.state == JobState::Succeeded && self.outputs_to_remake(original).next().is_none();
+        let is_complete = old.state == JobState::Succeeded && self.outputs_to_recreate(original).next().is_none();
         if !old.state.is_terminal() || is_complete {
             return Err(Refusal::NothingToRetry { job: original, state: old.state });
         }
@@ -77,9 +77,13 @@ impl State {
         check(owner == context.caller || !self.is_revoked(owner), "job", "a job whose owner is not revoked")?;
         let job = Job { owner, retry_of: Some(Box::new(original)), ..self.pending_job(context, id, old.digest) };
 
-        check(retry.attended.as_ref().is_none_or(|mode| !mode.input), "job", "a job whose input can be repeated")?;
         check(
-            self.planned(retry.pipeline).is_none(),
+            retry.interactive.as_ref().is_none_or(|mode| !mode.has_stdin),
+            "job",
+            "a job whose input can be repeated",
+        )?;
+        check(
+            self.pipeline_progress(retry.pipeline).is_none(),
             "job",
             "a job without a pipeline file: use `pipeline retry` to rerun unsuccessful jobs",
         )?;
@@ -91,22 +95,23 @@ impl State {
         }
         self.check_queued_bytes(&retry.job.spec)?;
 
-        retry.needs = self.retried_dependencies(original, retry.needs)?;
+        retry.dependencies = self.retried_dependencies(original, retry.dependencies)?;
         retry.files = self.retried_files(original);
         if let Some(files) = &retry.files {
-            self.check_files(files, retry.pipeline, retry.needs.as_ref())?;
+            self.check_files(files, retry.pipeline, retry.dependencies.as_ref())?;
         }
         // Below this level, a retry inherits neither the start time nor the start deadline of the old job.
         if self.feature_level() < ANCESTRY_LEVEL {
-            retry.queuing = Queuing { queue: retry.queuing.queue, limits: retry.queuing.limits, ..Queuing::default() };
+            retry.queuing =
+                QueueOptions { queue: retry.queuing.queue, limits: retry.queuing.limits, ..QueueOptions::default() };
         }
 
-        match self.terms(original) {
-            Some(&Terms { priority, .. }) => {
+        match self.job_options(original) {
+            Some(&JobOptions { priority, .. }) => {
                 let array = retry.tasks.take().map(|tasks| self.retried_array(id, original, tasks));
                 self.insert_submission(job, retry, array, priority);
             }
-            None => self.insert_job(job, &retry.job.spec, self.plain_terms(id, owner)),
+            None => self.insert_job(job, &retry.job.spec, self.default_options(id, owner)),
         }
         if self.feature_level() >= TRACKING_LEVEL {
             self.reopen_run(id.0);
@@ -115,13 +120,15 @@ impl State {
     }
 
     /// The dependencies of a retry: the newest retry of each upstream job of the old job.
-    fn retried_dependencies(&self, original: JobId, old: Option<Needs>) -> Result<Option<Needs>> {
-        let options = self.terms(original).filter(|options| options.has_ancestry());
-        let Some((old, Dependent { open, failed, .. })) = old.zip(options.and_then(Terms::dependent)) else {
+    fn retried_dependencies(&self, original: JobId, old: Option<Dependencies>) -> Result<Option<Dependencies>> {
+        let options = self.job_options(original).filter(|options| options.has_ancestry());
+        let Some((old, DependencyState { unsettled: open, failed, .. })) =
+            old.zip(options.and_then(JobOptions::dependency_state))
+        else {
             // A job from a lower feature level records only the upstream job that caused it to be skipped.
             let failed = self.skipped_for(original).filter(|_| self.feature_level() >= ANCESTRY_LEVEL);
             let failed = failed.map(|failed| self.known_job(failed)).transpose()?;
-            return Ok(failed.map(|failed| Needs { jobs: vec![failed.id], ..Needs::default() }));
+            return Ok(failed.map(|failed| Dependencies { jobs: vec![failed.id], ..Dependencies::default() }));
         };
 
         let mut jobs = Vec::new();
@@ -136,7 +143,7 @@ impl State {
 
         jobs.sort_unstable();
         jobs.dedup();
-        Ok(Some(Needs { jobs, ..old }))
+        Ok(Some(Dependencies { jobs, ..old }))
     }
 
     /// The array of a retry, with the entries and the successes of the old one.
@@ -156,19 +163,19 @@ impl State {
             return false;
         };
 
-        let lost: Vec<_> = self.outputs_to_remake(original).filter_map(|output| old.position(output.task?)).collect();
+        let lost: Vec<_> = self.outputs_to_recreate(original).filter_map(|output| old.position(output.task?)).collect();
         if old.tasks.succeeded < old.tasks.all || !lost.is_empty() {
             array.tasks.succeeded = self.copy_successes(original, array.job);
         }
 
         for position in lost {
             if self.task_state(array.job, position) == TaskState::Succeeded {
-                self.note_task(array.job, position, TaskState::Open);
+                self.set_task_state(array.job, position, TaskState::Unstarted);
                 array.tasks.succeeded -= 1;
             }
         }
 
-        array.next = self.next_open_task(array, 0);
+        array.next_position = self.next_open_task(array, 0);
         true
     }
 }

@@ -1,10 +1,10 @@
 //! Commands for schedules.
 
 use super::{Context, Result, scheduling::out_of_date, templates::check_file};
-use crate::command::{Fire, Fired, PauseSchedule, PutSchedule, RemoveByName, SettleRuns};
+use crate::command::{FireSchedule, PauseSchedule, PutSchedule, RemoveByName, ScheduleFired, SettleRuns};
 use crate::format::{
-    invalid::{Invalid, check, shorten},
-    more::{Field, Fields, More},
+    extensions::{Extensions, Field, Fields},
+    invalid::{InvalidField, check, truncate},
 };
 use crate::model::{
     events::Event,
@@ -12,7 +12,7 @@ use crate::model::{
     outcome::{Outcome, Refusal},
     retention::RETENTION_LEVEL,
     schedule::{
-        Due, Expectation, LONGEST_PROBLEM, MAX_SCHEDULES, NEWEST_RUN_LEVEL, Run, RunEnd, RunResult, Schedule,
+        DueDecision, Expectation, MAX_PROBLEM_BYTES, MAX_SCHEDULES, NEWEST_RUN_LEVEL, Run, RunEnd, RunResult, Schedule,
         ScheduledWork, TRACKING_LEVEL, check_name,
     },
     team::HANDOVER_LEVEL,
@@ -29,12 +29,12 @@ impl State {
         let known = self.schedule(&put.name).cloned();
         check(known.is_some() || self.schedules.len() < MAX_SCHEDULES, "name", "at most 10,000 schedules")?;
 
-        let now = self.wall_clock(&put.more, PutSchedule::NOW)?;
-        let within_ms = put.more.get(PutSchedule::EXPECT_SUCCESS_WITHIN)?;
-        let bundles = put.more.get(PutSchedule::BUNDLES)?.unwrap_or_default();
+        let now = self.wall_clock(&put.extensions, PutSchedule::NOW)?;
+        let within_ms = put.extensions.get(PutSchedule::EXPECT_SUCCESS_WITHIN)?;
+        let bundles = put.extensions.get(PutSchedule::BUNDLES)?.unwrap_or_default();
         self.check_bundles(&bundles)?;
         let fixed_team = known.as_ref().map(|known| ("schedule", known.team()));
-        let team = self.checked_team(put.more.get(PutSchedule::TEAM)?, fixed_team)?;
+        let team = self.checked_team(put.extensions.get(PutSchedule::TEAM)?, fixed_team)?;
 
         let (due, runs) = known.as_ref().map_or((None, Vec::new()), |known| (known.due, known.runs.clone()));
         let mut schedule = Schedule {
@@ -48,7 +48,7 @@ impl State {
             since: now,
             runs,
             problem: None,
-            more: More::default(),
+            extensions: Extensions::default(),
         };
 
         if self.feature_level() >= TRACKING_LEVEL {
@@ -56,18 +56,20 @@ impl State {
                 self.carry_over(known, &mut schedule, now);
             }
             let since = schedule.expectation().map_or(now, |expected| expected.since);
-            schedule.more.set(Schedule::EXPECTATION, &within_ms.map(|within_ms| Expectation { within_ms, since }));
+            schedule
+                .extensions
+                .set(Schedule::EXPECTATION, &within_ms.map(|within_ms| Expectation { within_ms, since }));
         }
 
         // Putting a transferred schedule accepts the transfer.
         let transferred = schedule.is_transferred().then_some(false);
         self.write_schedule(schedule.with(Schedule::TEAM, &team).with(Schedule::TRANSFERRED, &transferred));
-        let dialect = put.more.has(PutSchedule::CURRENT_DIALECT).then_some(());
+        let dialect = put.extensions.has(PutSchedule::CURRENT_DIALECT).then_some(());
         let work = ScheduledWork::new(put.work.clone(), &bundles).with(ScheduledWork::CURRENT_DIALECT, &dialect);
         self.write_work(&put.name, work);
         if self.feature_level() >= RETENTION_LEVEL {
             for digest in &bundles {
-                self.claim(digest);
+                self.claim_upload(digest);
             }
         }
         self.emit(&Event::SchedulePut { name: put.name.clone(), by: context.caller });
@@ -81,22 +83,22 @@ impl State {
             new.next = old.next;
             new.since = old.since;
         }
-        new.more = old.more;
+        new.extensions = old.extensions;
     }
 
     /// The wall-clock time in a command. Commands of level 3 have none, and use the stamp.
     fn wall_clock<F: Fields>(
         &self,
-        more: &More<F>,
+        extensions: &Extensions<F>,
         field: Field<F, WallTime>,
-    ) -> std::result::Result<WallTime, Invalid> {
-        Ok(more.get(field)?.unwrap_or(WallTime(self.stamp().0)))
+    ) -> std::result::Result<WallTime, InvalidField> {
+        Ok(extensions.get(field)?.unwrap_or(WallTime(self.stamp().0)))
     }
 
     pub(super) fn remove_schedule(
         &mut self,
         context: Context,
-        RemoveByName { name, more: _ }: &RemoveByName,
+        RemoveByName { name, extensions: _ }: &RemoveByName,
     ) -> Result {
         self.known_schedule(name)?;
         self.delete_schedule(name);
@@ -114,15 +116,15 @@ impl State {
             return Ok(Outcome::Unchanged);
         }
 
-        let now = self.wall_clock(&pause.more, PauseSchedule::NOW)?;
+        let now = self.wall_clock(&pause.extensions, PauseSchedule::NOW)?;
         if is_tracked {
             check(pause.paused || !self.is_revoked(schedule.owner), "name", "a schedule whose owner is not revoked")?;
             if !pause.paused && schedule.is_transferred() {
                 check(self.feature_level() >= HANDOVER_LEVEL, "name", "a schedule that its new owner has put")?;
                 check(context.caller == schedule.owner, "name", "a schedule that its new owner has resumed")?;
-                schedule.more.set(Schedule::TRANSFERRED, &false);
+                schedule.extensions.set(Schedule::TRANSFERRED, &false);
             }
-            schedule.more.set(Schedule::PAUSED_ON_REQUEST, &pause.paused);
+            schedule.extensions.set(Schedule::PAUSED_ON_REQUEST, &pause.paused);
             schedule.restart_expectation(now);
         }
 
@@ -136,7 +138,7 @@ impl State {
     }
 
     /// Records that a schedule is due. Each due time is accepted only once, even if several leaders propose it.
-    pub(super) fn fire(&mut self, fire: &Fire) -> Result {
+    pub(super) fn fire(&mut self, fire: &FireSchedule) -> Result {
         let mut schedule = self.known_schedule(&fire.name)?.clone();
         if schedule.paused.is_some() {
             return Err(out_of_date("the schedule is paused"));
@@ -144,7 +146,7 @@ impl State {
         if schedule.next != Some(fire.at) {
             return Err(out_of_date("the schedule is next due at a different time"));
         }
-        if matches!(fire.due, Due::Run(_)) && schedule.due.is_some() {
+        if matches!(fire.due, DueDecision::Run(_)) && schedule.due.is_some() {
             return Err(out_of_date("the last run is not submitted yet"));
         }
 
@@ -152,11 +154,13 @@ impl State {
             track_fire(&mut schedule, fire);
         }
         match fire.due {
-            Due::Run(at) if schedule.run(at).is_none() || crate::armed!("bug::time-runs-twice") => {
+            DueDecision::Run(at) if schedule.run(at).is_none() || crate::armed!("bug::time-runs-twice") => {
                 schedule.due = Some(at);
             }
-            Due::Missed => self.remember_run(&mut schedule, Run { at: fire.at, result: RunResult::Missed }),
-            Due::Run(_) | Due::Moved => {}
+            DueDecision::Missed => {
+                self.add_run_to_history(&mut schedule, Run { at: fire.at, result: RunResult::Missed });
+            }
+            DueDecision::Run(_) | DueDecision::Moved => {}
         }
 
         schedule.next = fire.next;
@@ -165,8 +169,8 @@ impl State {
     }
 
     /// Records the result of submitting a run.
-    pub(super) fn fired(&mut self, fired: &Fired) -> Result {
-        let Fired { name, at, result, problem, more: _ } = fired;
+    pub(super) fn fired(&mut self, fired: &ScheduleFired) -> Result {
+        let ScheduleFired { name, at, result, problem, extensions: _ } = fired;
         let mut schedule = self.known_schedule(name)?.clone();
 
         if self.feature_level() >= TRACKING_LEVEL && (Run { at: *at, result: *result }).is_started() {
@@ -178,15 +182,15 @@ impl State {
         }
 
         schedule.due = schedule.due.filter(|due| due != at);
-        self.remember_run(&mut schedule, Run { at: *at, result: *result });
-        schedule.problem = problem.as_ref().map(|problem| shorten(problem, LONGEST_PROBLEM));
+        self.add_run_to_history(&mut schedule, Run { at: *at, result: *result });
+        schedule.problem = problem.as_ref().map(|problem| truncate(problem, MAX_PROBLEM_BYTES));
         self.write_schedule(schedule);
         self.emit(&Event::ScheduleRan { name: name.clone(), at: *at, result: *result });
         Ok(Outcome::Done)
     }
 
     /// Records the results of the open runs that have ended.
-    pub(super) fn settle_runs(&mut self, SettleRuns { name, now, more: _ }: &SettleRuns) -> Result {
+    pub(super) fn settle_runs(&mut self, SettleRuns { name, now, extensions: _ }: &SettleRuns) -> Result {
         let mut schedule = self.known_schedule(name)?.clone();
         let ended = self.unsettled_runs(&schedule);
         if ended.is_empty() {
@@ -194,7 +198,7 @@ impl State {
         }
 
         let outcomes = self.outcomes(&schedule);
-        schedule.more.set(Schedule::SETTLED, &outcomes);
+        schedule.extensions.set(Schedule::SETTLED, &outcomes);
         let counts = |run: Run| self.feature_level() < NEWEST_RUN_LEVEL || outcomes.last_success == Some(run);
         if ended.iter().any(|(run, end)| *end == RunEnd::Succeeded && counts(*run)) {
             schedule.restart_expectation(*now);
@@ -208,19 +212,19 @@ impl State {
     }
 
     fn known_schedule(&self, name: &str) -> Result<&Schedule> {
-        self.schedule(name).ok_or_else(|| Refusal::Unknown { what: format!("schedule {name}") })
+        self.schedule(name).ok_or_else(|| Refusal::Unknown { object: format!("schedule {name}") })
     }
 }
 
 /// Records which missed times a run catches up, and resets times in the schedule that a fast clock left in the future.
-fn track_fire(schedule: &mut Schedule, fire: &Fire) {
-    if let Due::Run(at) = fire.due {
+fn track_fire(schedule: &mut Schedule, fire: &FireSchedule) {
+    if let DueDecision::Run(at) = fire.due {
         schedule.runs.retain(|run| *run != Run { at, result: RunResult::Missed });
         if at != fire.at && schedule.run(at).is_none() {
-            let mut outcomes = schedule.settled();
+            let mut outcomes = schedule.settled_outcomes();
             outcomes.missed_since.retain(|at, _| schedule.run(*at).is_some());
             outcomes.missed_since.insert(at, fire.at);
-            schedule.more.set(Schedule::SETTLED, &outcomes);
+            schedule.extensions.set(Schedule::SETTLED, &outcomes);
         }
     }
 

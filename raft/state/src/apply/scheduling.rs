@@ -8,11 +8,11 @@ use crate::model::{
     events::Event,
     gang::Assignment,
     ids::{AttemptRef, Caller, JobId},
-    job::{Attempt, Deadline, EndedBy, Job, JobState, Reason, TakenBack},
+    job::{Attempt, Deadline, EndedBy, Eviction, Job, JobState, Reason},
     limit::Measure,
     outcome::{Outcome, Refusal},
     registry::{Capacity, Cluster, SessionRef, Worker, WorkerState},
-    score::HALF_LIVES_MS,
+    score::HALF_LIFE_RANGE_MS,
     spec::JobSpec,
     team::TEAMS_LEVEL,
 };
@@ -59,10 +59,10 @@ impl State {
             return Err(out_of_date("the job waits for its backoff to pass"));
         }
 
-        let needed = self.needed_on(id, &spec, assignment.on.worker);
+        let needed = self.footprint_on(id, &spec, assignment.session.worker);
         self.check_limits(job, needed, check)?;
         let tenant = self.tenant(job);
-        let worker = self.check_worker(assignment.on, &needed, &tenant, check)?;
+        let worker = self.check_worker(assignment.session, &needed, &tenant, check)?;
 
         let attempt = self.begin_attempt(context, job.clone(), &spec, &tenant, worker.clone(), assignment);
         Ok(Outcome::Assigned { attempt })
@@ -81,7 +81,7 @@ impl State {
         let id = job.id;
         let attempt = job.attempt.saturating_add(1);
         let on = worker.session_ref();
-        let used = worker.used.plus(&self.needed_on(id, spec, worker.id));
+        let used = worker.used.plus(&self.footprint_on(id, spec, worker.id));
         let worker = Worker { used, state: WorkerState::Busy, ..worker };
         job.state = JobState::Scheduled;
         job.attempt = attempt;
@@ -104,7 +104,7 @@ impl State {
             assigned_at: self.stamp(),
             started_at: None,
             overdue_at: None,
-            taken_back: None,
+            eviction: None,
             end: None,
         });
 
@@ -120,9 +120,9 @@ impl State {
     pub(super) fn configure_scheduler(&mut self, change: &SchedulerChange) -> Result {
         check(*change != SchedulerChange::default(), "scheduler", "at least one value")?;
         let before = self.cluster().ok_or(Refusal::WrongClusterState)?;
-        let weights = change.weights.of(before.weights)?;
-        let set_aside = change.set_aside.of(before.set_aside)?;
-        let is_in_range = change.half_life_ms.is_none_or(|ms| HALF_LIVES_MS.contains(&ms));
+        let weights = change.weights.applied_to(before.weights)?;
+        let set_aside = change.set_aside.applied_to(before.set_aside)?;
+        let is_in_range = change.half_life_ms.is_none_or(|ms| HALF_LIFE_RANGE_MS.contains(&ms));
         check(is_in_range, "half_life", "1 minute to 366 days")?;
 
         let cluster = Cluster { weights, set_aside, ..before.clone() }
@@ -138,7 +138,7 @@ impl State {
     /// Checks that no limit of the job is reached. `needed` is the job's largest footprint on any of its workers. A job
     /// with limits is not assigned ahead, because it would count against them before it runs.
     pub(super) fn check_limits(&self, job: &Job, needed: Capacity, check: CapacityCheck) -> Result<()> {
-        let options = self.terms(job.id);
+        let options = self.job_options(job.id);
         let bounds = || self.bounds_on(job.owner, options, move || needed);
         if check == CapacityCheck::Total && self.is_exclusive(job.id) {
             return Err(out_of_date("an exclusive job is not assigned ahead"));
@@ -147,9 +147,9 @@ impl State {
             return Err(out_of_date("a job with limits is not assigned ahead"));
         }
 
-        match self.first_of(bounds(), options, |_, free| free) {
+        match self.first_blocking_limit(bounds(), options, |_, free| free) {
             Some(full) if full.measure == Measure::Jobs => {
-                Err(out_of_date(&format!("{} of {} jobs of limit {} run", full.running, full.most, full.name)))
+                Err(out_of_date(&format!("{} of {} jobs of limit {} run", full.used, full.max, full.name)))
             }
             Some(full) => Err(out_of_date(&format!("{}: {full}", full.name))),
             None => Ok(()),
@@ -168,19 +168,19 @@ impl State {
             return Err(Refusal::StaleSession { session: on.session });
         }
 
-        let spent = self.made_worker(on.worker).is_some_and(|provisioned| !provisioned.takes_jobs());
+        let spent = self.provisioned_worker(on.worker).is_some_and(|provisioned| !provisioned.takes_jobs());
         if spent || !worker.takes_jobs() || self.is_revoked(Caller::Agent(on.worker)) {
             return Err(out_of_date("the worker takes no jobs"));
         }
         // No feature level check is needed: below `TEAMS_LEVEL`, the state has nothing that could bar a job.
-        if self.tenancy(worker).bar(tenant).is_some() {
+        if self.tenancy(worker).restriction(tenant).is_some() {
             return Err(out_of_date("the worker may not run the jobs of this owner or team"));
         }
 
         let fits = match check {
-            CapacityCheck::Free => worker.free().holds(needed),
+            CapacityCheck::Free => worker.free().can_hold(needed),
             CapacityCheck::Total => {
-                worker.capacity.holds(needed)
+                worker.capacity.can_hold(needed)
                     && worker.used.slots < worker.capacity.slots.saturating_add(MAX_AHEAD)
                     && !self.is_held_exclusively(worker.id)
             }
@@ -202,7 +202,7 @@ impl State {
             return Err(Refusal::UnknownJob { job: for_job });
         };
 
-        if !attempt.is_live() || attempt.taken_back.is_some() {
+        if !attempt.is_live() || attempt.eviction.is_some() {
             return Ok(Outcome::Unchanged);
         }
         if self.has_process_ended(id.job, id.attempt) {
@@ -218,7 +218,7 @@ impl State {
             return Err(out_of_date("it is not preemptible, or has reached its preemption limit"));
         }
 
-        let attempt = Attempt { taken_back: Some(TakenBack::Preempted { for_job }), ..attempt.clone() };
+        let attempt = Attempt { eviction: Some(Eviction::Preempted { for_job }), ..attempt.clone() };
         let AttemptRef { job, attempt: number, .. } = id;
         let preempted = Event::JobPreempted { job, attempt: number, worker: attempt.worker, for_job };
         self.put_attempt(attempt);
@@ -265,5 +265,5 @@ impl State {
 }
 
 pub(super) fn out_of_date(reason: &str) -> Refusal {
-    Refusal::OutOfDate { why: reason.to_string() }
+    Refusal::OutOfDate { reason: reason.to_string() }
 }

@@ -4,13 +4,15 @@ use std::collections::BTreeSet;
 
 use super::{Context, Result};
 use crate::command::{LinkSecret, PutSecret, validate};
-use crate::format::{invalid::check, more::More};
+use crate::format::{extensions::Extensions, invalid::check};
 use crate::model::{
     access::registry_secret,
     ids::{AttemptRef, Caller, SecretId, UserId, WorkerId},
     job::Job,
     outcome::{Outcome, Refusal},
-    secret::{MAX_BYTES, MAX_PAST, MAX_SEAL, MAX_SECRETS, MAX_VALUE, Secret, SecretUse, WITHHOLDING_LEVEL},
+    secret::{
+        MAX_BYTES, MAX_PAST_VERSIONS, MAX_SEAL_OVERHEAD, MAX_SECRETS, MAX_VALUE, Secret, SecretUse, WITHHOLDING_LEVEL,
+    },
     secret_link::{self, SecretLink},
     spec::JobSpec,
 };
@@ -22,7 +24,7 @@ impl State {
     pub(super) fn put_secret(&mut self, context: Context, put: &PutSecret) -> Result {
         validate::secret_name(&put.name, "name")?;
         check(put.secret != SecretId(0), "id", "a UUIDv7")?;
-        check((1..=MAX_VALUE + MAX_SEAL).contains(&put.sealed.len()), "value", "1 byte to 64 KiB")?;
+        check((1..=MAX_VALUE + MAX_SEAL_OVERHEAD).contains(&put.sealed.len()), "value", "1 byte to 64 KiB")?;
 
         let was_stored = self.secret(put.secret).is_some();
         let outcome = self.put_secret_version(context, put)?;
@@ -55,7 +57,7 @@ impl State {
         if let Some(old) = &old {
             past.clone_from(&old.past);
             past.push(old.id);
-            past.drain(..past.len().saturating_sub(MAX_PAST));
+            past.drain(..past.len().saturating_sub(MAX_PAST_VERSIONS));
             self.delete_secret(old.id);
         }
 
@@ -110,13 +112,13 @@ impl State {
         let mut names = extras.secrets.iter().map(|secret| &secret.name).chain(&registry);
 
         let includes_user =
-            |id: &UserId| user.user() == Some(*id) || self.team_with_id(*id).is_some_and(|team| team.has(user));
+            |id: &UserId| user.user() == Some(*id) || self.team_with_id(*id).is_some_and(|team| team.has_member(user));
         // The jobs of a revoked user continue, and must not get the value that replaces a stolen one.
         let is_denied = |users: &[UserId]| self.is_revoked(user) || !users.iter().any(includes_user);
 
         match names.find(|name| self.secret_users(name).is_some_and(is_denied)) {
             Some(name) => {
-                Err(Refusal::Forbidden { why: format!("{} may not use the secret {name}", self.shown(user)) })
+                Err(Refusal::Forbidden { reason: format!("{} may not use the secret {name}", self.display_name(user)) })
             }
             None => Ok(()),
         }
@@ -129,7 +131,9 @@ impl State {
     pub fn check_secret_recipient(&self, spec: &JobSpec, owner: Caller) -> Result<()> {
         self.check_secret_users(spec, owner)?;
         if spec.extras.as_ref().is_some_and(|extras| !extras.secrets.is_empty()) && self.is_revoked(owner) {
-            return Err(Refusal::Forbidden { why: format!("{} was revoked, and gets no secrets", self.shown(owner)) });
+            return Err(Refusal::Forbidden {
+                reason: format!("{} was revoked, and gets no secrets", self.display_name(owner)),
+            });
         }
         Ok(())
     }
@@ -165,7 +169,7 @@ impl State {
     /// Creates a secret, or a new version of one, whose value lives in a secret source. This replaces a stored value or
     /// another link.
     pub(super) fn link_secret(&mut self, context: Context, link: &LinkSecret) -> Result {
-        let LinkSecret { secret, name, source, reference, users, more: _ } = link;
+        let LinkSecret { secret, name, source, reference, users, extensions: _ } = link;
         validate::secret_name(name, "name")?;
         check(*secret != SecretId(0), "id", "a UUIDv7")?;
         secret_link::validate(source, reference)?;
@@ -178,7 +182,8 @@ impl State {
         let outcome = self.put_secret_version(context, &version)?;
         // A repeated command writes no version.
         if !was_stored && self.secret(*secret).is_some() {
-            let link = SecretLink { source: source.clone(), reference: reference.clone(), more: More::default() };
+            let link =
+                SecretLink { source: source.clone(), reference: reference.clone(), extensions: Extensions::default() };
             self.secret_links.put(*secret, link, &mut self.dirty);
             if let Some(users) = users {
                 self.restrict_secret(context, name, users);

@@ -2,20 +2,20 @@
 
 use super::{Context, Result};
 use crate::command::{AddSecretsKey, Reseal};
-use crate::format::{invalid::check, more::More};
+use crate::format::{extensions::Extensions, invalid::check};
 use crate::model::{
     outcome::Outcome,
-    secret::{MAX_SEAL, Secret},
+    secret::{MAX_SEAL_OVERHEAD, Secret},
     secrets_key::{FIRST_KEY, MAX_KEYS, SealedItem, SecretsKey},
 };
 use crate::state::State;
 
 /// Maximum size of a sealed key of 256 bits.
-const MAX_SEALED_KEY: usize = 32 + MAX_SEAL;
+const MAX_SEALED_KEY: usize = 32 + MAX_SEAL_OVERHEAD;
 
 impl State {
     pub(super) fn add_secrets_key(&mut self, context: Context, add: &AddSecretsKey) -> Result {
-        let AddSecretsKey { request, link, more: _ } = add;
+        let AddSecretsKey { request, link, extensions: _ } = add;
         if self.secrets_keys().any(|key| key.request == *request) {
             return Ok(Outcome::Unchanged);
         }
@@ -32,15 +32,21 @@ impl State {
 
         let added_at = self.stamp();
         let added_by = context.caller;
-        let key =
-            SecretsKey { number, request: *request, link: link.clone(), added_at, added_by, more: More::default() };
+        let key = SecretsKey {
+            number,
+            request: *request,
+            link: link.clone(),
+            added_at,
+            added_by,
+            extensions: Extensions::default(),
+        };
         self.secrets_keys.put(number, key, &mut self.dirty);
         Ok(Outcome::Done)
     }
 
     /// Replaces a sealed value by the same value under the newest key. Does nothing if the value was replaced or
     /// removed, or the key was rotated again, since the command was proposed.
-    pub(super) fn reseal(&mut self, Reseal { item, sealed, more: _ }: &Reseal) -> Result {
+    pub(super) fn reseal(&mut self, Reseal { item, sealed, extensions: _ }: &Reseal) -> Result {
         if self.newest_secrets_key().is_none_or(|key| key.link.new_id() != sealed.key) {
             return Ok(Outcome::Unchanged);
         }

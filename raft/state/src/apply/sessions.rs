@@ -3,18 +3,18 @@
 use std::collections::BTreeSet;
 
 use super::{Result, ending::RunDetails};
-use crate::command::{JobFinished, OpenSession, PlacePart, validate};
+use crate::command::{JobFinished, LogPartLocation, OpenSession, validate};
 use crate::format::{
-    invalid::{check, shorten},
-    more::More,
+    extensions::Extensions,
+    invalid::{check, truncate},
 };
 use crate::model::{
-    agent::STOPPED_LEVEL,
+    agent::STOP_EVICTS_LEVEL,
+    dependencies::check_values,
     events::Event,
     flapping::{Flaps, Loss},
     ids::{AttemptRef, Caller, NodeId},
-    job::{Attempt, Deadline, EndedBy, JobState, LogEnd, LogPart, Reason, TakenBack},
-    needs::check_values,
+    job::{Attempt, Deadline, EndedBy, Eviction, JobState, LogEnd, LogPart, Reason},
     outcome::{Outcome, Refusal},
     registry::{Capacity, SessionRef, Worker, WorkerState},
 };
@@ -59,7 +59,7 @@ impl State {
         let mut worker = self.worker_for_new_session(known, open);
         let now = self.stamp();
         let policy = self.set_aside_policy();
-        let set_aside = lost_since.and_then(|began| worker.lose(Loss::Session, began, now, policy));
+        let set_aside = lost_since.and_then(|began| worker.record_loss(Loss::Session, began, now, policy));
         self.put_worker(worker);
         self.record_delivery(id);
         self.emit(&Event::WorkerRegistered { worker: id, session });
@@ -88,7 +88,7 @@ impl State {
         let own = self.live_attempts(worker.id).filter(|attempt| attempt.session == worker.session);
         let mut own = own.map(|attempt| adopted.contains(&attempt.id)).peekable();
         let handed_over = own.peek().is_some() && own.all(|adopted| adopted);
-        !closed && !worker.is_ending() && !handed_over
+        !closed && !worker.is_shutting_down() && !handed_over
     }
 
     /// Ends an attempt that the new session reports dead. Ignored if the attempt now belongs to the new session,
@@ -146,10 +146,10 @@ impl State {
             // A drain that the agent requested applied only to the process that was shutting down.
             drain: known.and_then(|worker| worker.drain).filter(|drain| !matches!(drain.by, Caller::Agent(_))),
             removed_at: known.and_then(|worker| worker.removed_at),
-            recent: known.map_or(Worker::RECENT_BEST, |worker| worker.recent),
+            success_rate: known.map_or(Worker::MAX_SUCCESS_RATE, |worker| worker.success_rate),
             flaps: known.map_or_else(Flaps::default, |worker| worker.flaps.clone()),
             set_aside: known.and_then(|worker| worker.set_aside),
-            more: More::default(),
+            extensions: Extensions::default(),
         }
         .with(Worker::TEAM, &self.team_of_worker(open.on.worker))
         .with(Worker::NEXT_CAPACITY, (capacity != info.capacity).then_some(&info.capacity))
@@ -238,7 +238,7 @@ impl State {
     }
 
     /// Records that the attempt's process runs. A late or repeated report can only add the location of the log.
-    pub(super) fn job_started(&mut self, id: AttemptRef, by: SessionRef, part: Option<PlacePart>) -> Result {
+    pub(super) fn job_started(&mut self, id: AttemptRef, by: SessionRef, part: Option<LogPartLocation>) -> Result {
         let attempt = match self.owned_attempt(id, by, EndedBy::Result)? {
             Some(attempt) if attempt.started_at.is_none() => attempt.clone(),
             _ => return self.place_log_if_any(id, part),
@@ -271,20 +271,24 @@ impl State {
     /// The session has not started the attempt and never will. Another worker should run the job. Clusters below
     /// feature level 3 count this as a fault of the infrastructure.
     pub(super) fn job_declined(&mut self, id: AttemptRef, by: SessionRef, reason: &str) -> Result {
-        let message = format!("declined: {}", shorten(reason, MAX_MESSAGE));
+        let message = format!("declined: {}", truncate(reason, MAX_MESSAGE));
         self.end_unstarted_attempt(id, by, Reason::WorkerLost { message })
     }
 
     /// The session has not started the attempt, because its worker lacks something that every job needs.
     pub(super) fn job_rejected(&mut self, id: AttemptRef, by: SessionRef) -> Result {
-        self.end_unstarted_attempt(id, by, Reason::TakenBack { why: TakenBack::Lacking, exit_code: None, signal: None })
+        self.end_unstarted_attempt(
+            id,
+            by,
+            Reason::Evicted { eviction: Eviction::WorkerShortage, exit_code: None, signal: None },
+        )
     }
 
     /// The session has not started the attempt, because no capacity became free in time or a secret source failed.
     pub(super) fn job_returned(&mut self, id: AttemptRef, by: SessionRef, source_error: Option<&str>) -> Result {
         let reason = match source_error {
-            Some(error) => Reason::SecretUnavailable { message: shorten(error, MAX_MESSAGE) },
-            None => Reason::TakenBack { why: TakenBack::NoRoom, exit_code: None, signal: None },
+            Some(error) => Reason::SecretUnavailable { message: truncate(error, MAX_MESSAGE) },
+            None => Reason::Evicted { eviction: Eviction::NoCapacity, exit_code: None, signal: None },
         };
         self.end_unstarted_attempt(id, by, reason)
     }
@@ -294,11 +298,11 @@ impl State {
             return Ok(Outcome::Unchanged);
         };
         if attempt.started_at.is_some() {
-            return Err(Refusal::OutOfDate { why: "the process was reported to run".to_string() });
+            return Err(Refusal::OutOfDate { reason: "the process was reported to run".to_string() });
         }
 
         let reason = match self.pending_eviction(attempt) {
-            Some(eviction) => Reason::TakenBack { why: eviction, exit_code: None, signal: None },
+            Some(eviction) => Reason::Evicted { eviction, exit_code: None, signal: None },
             None => reason,
         };
         self.end_attempt(attempt.clone(), EndedBy::Declined, reason, None);
@@ -315,7 +319,7 @@ impl State {
         by: SessionRef,
         reason: &Reason,
         log: LogEnd,
-        part: Option<PlacePart>,
+        part: Option<LogPartLocation>,
         details: RunDetails,
     ) -> Result {
         let Some(attempt) = self.owned_attempt(id, by, EndedBy::Result)? else {
@@ -326,16 +330,16 @@ impl State {
         let cancelled = self.job(id.job).is_some_and(|job| job.cancel.is_some());
         let reason = match *reason {
             // The agent stopped the attempt because it is shutting down. An earlier eviction takes precedence.
-            Reason::TakenBack { why: TakenBack::Drained, exit_code, signal }
-                if self.feature_level() >= STOPPED_LEVEL =>
+            Reason::Evicted { eviction: Eviction::Drained, exit_code, signal }
+                if self.feature_level() >= STOP_EVICTS_LEVEL =>
             {
-                Reason::TakenBack { why: attempt.own_take_back().unwrap_or(TakenBack::Drained), exit_code, signal }
+                Reason::Evicted { eviction: attempt.own_eviction().unwrap_or(Eviction::Drained), exit_code, signal }
             }
             // A lost worker is recorded as such, even if the gang's round had already ended.
-            Reason::WorkerLost { .. } if attempt.taken_back == Some(TakenBack::RoundEnded) => reason_to_record(
+            Reason::WorkerLost { .. } if attempt.eviction == Some(Eviction::RoundEnded) => reason_to_record(
                 reason,
                 cancelled,
-                self.pending_eviction(&Attempt { taken_back: None, ..attempt.clone() }),
+                self.pending_eviction(&Attempt { eviction: None, ..attempt.clone() }),
             )?,
             _ => reason_to_record(reason, cancelled, self.pending_eviction(&attempt))?,
         };
@@ -352,14 +356,14 @@ impl State {
     /// Like [`State::job_result`], for an attempt that also reports values, outputs or usage. Values and outputs are
     /// kept if the attempt ends its job. Those of a gang member are kept until the next round.
     pub(super) fn job_finished(&mut self, finished: &JobFinished) -> Result {
-        let JobFinished { attempt, by, reason, log, part, values, more } = finished;
+        let JobFinished { attempt, by, reason, log, part, values, extensions } = finished;
         check_values(values)?;
 
         // If only this worker is unfit for the job, treat the failure as a decline, so that another worker is tried.
-        if more.has(JobFinished::UNFIT)
+        if extensions.has(JobFinished::UNFIT)
             && let Some(live) = self.owned_attempt(*attempt, *by, EndedBy::Result)?
             && matches!(reason, Reason::CouldNotStart { .. } | Reason::WorkerLost { .. })
-            && (live.started_at.is_none() || reason.is_own_decline())
+            && (live.started_at.is_none() || reason.is_declined_by_process())
             && self.may_start_elsewhere(live)
         {
             let live = live.clone();
@@ -370,12 +374,14 @@ impl State {
             return Ok(Outcome::Done);
         }
 
-        let usage = more.get(JobFinished::USAGE)?;
-        let reported = more.get(JobFinished::OUTPUTS)?;
+        let usage = extensions.get(JobFinished::USAGE)?;
+        let reported = extensions.get(JobFinished::OUTPUTS)?;
         let (reason, outputs) = self.verify_outputs(attempt.job, reason, reported);
         let was_live = self.attempt(attempt.job, attempt.attempt).is_some_and(Attempt::is_live);
-        let details =
-            RunDetails { retry_cold: more.has(JobFinished::RETRY_COLD), ran_ms: more.get(JobFinished::RAN_MS)? };
+        let details = RunDetails {
+            retry_cold: extensions.has(JobFinished::RETRY_COLD),
+            ran_ms: extensions.get(JobFinished::RAN_MS)?,
+        };
         let outcome = self.job_result(*attempt, *by, &reason, *log, *part, details)?;
 
         // A command without usage and outputs was sent for its values, so they are stored even if they are empty.
@@ -389,7 +395,11 @@ impl State {
             self.put_values(attempt.job, values.clone());
         }
         if let Some(digest) = outputs.filter(|_| ends_job) {
-            self.record_outputs(attempt.job, digest, is_member && (reason.is_success() || reason.is_unmatched()));
+            self.record_outputs(
+                attempt.job,
+                digest,
+                is_member && (reason.is_success() || reason.is_unmatched_output()),
+            );
         }
         Ok(outcome)
     }
@@ -397,7 +407,7 @@ impl State {
     /// Whether another worker may have what this attempt lacked. Not so for an image, whose containers are all alike.
     fn may_start_elsewhere(&self, attempt: &Attempt) -> bool {
         self.job(attempt.id.job).is_some_and(|job| job.cancel.is_none())
-            && self.made_worker(attempt.worker).is_none_or(|provisioned| provisioned.image.is_none())
+            && self.provisioned_worker(attempt.worker).is_none_or(|provisioned| provisioned.image.is_none())
             && (self.workers.len() > 1 || self.pools.len() > 0)
     }
 
@@ -414,9 +424,9 @@ impl State {
 
     /// The eviction under which the worker may return the attempt without costing the job a retry: the attempt's own
     /// eviction, or a drain of the worker.
-    fn pending_eviction(&self, attempt: &Attempt) -> Option<TakenBack> {
+    fn pending_eviction(&self, attempt: &Attempt) -> Option<Eviction> {
         let drained = || self.worker(attempt.worker).is_some_and(|worker| worker.drain.is_some());
-        attempt.taken_back.or_else(|| drained().then_some(TakenBack::Drained))
+        attempt.eviction.or_else(|| drained().then_some(Eviction::Drained))
     }
 
     /// The live attempt that a session owns. Returns `None` if the attempt has already ended in the way that the
@@ -437,7 +447,7 @@ impl State {
     }
 
     /// Records where another part of an attempt's log is. The attempt may have ended.
-    pub(super) fn place_log(&mut self, id: AttemptRef, part: PlacePart) -> Result {
+    pub(super) fn place_log(&mut self, id: AttemptRef, part: LogPartLocation) -> Result {
         self.known_attempt(id)?;
         match self.updated_part(id, part)? {
             None => Ok(Outcome::Unchanged),
@@ -449,17 +459,17 @@ impl State {
     }
 
     /// Records the location of the log from a report that contains nothing else new.
-    fn place_log_if_any(&mut self, id: AttemptRef, part: Option<PlacePart>) -> Result {
+    fn place_log_if_any(&mut self, id: AttemptRef, part: Option<LogPartLocation>) -> Result {
         part.map_or(Ok(Outcome::Unchanged), |part| self.place_log(id, part))
     }
 
     fn put_part_if_any(&mut self, part: Option<LogPart>) {
         if let Some(part) = part {
-            self.put_part(part);
+            self.put_log_part(part);
         }
     }
 
-    fn updated_part_if_any(&self, id: AttemptRef, place: Option<PlacePart>) -> Result<Option<LogPart>> {
+    fn updated_part_if_any(&self, id: AttemptRef, place: Option<LogPartLocation>) -> Result<Option<LogPart>> {
         place.map_or(Ok(None), |place| self.updated_part(id, place))
     }
 
@@ -468,7 +478,7 @@ impl State {
     /// The new holder goes last in the list, because the last holder is assumed to have the most of the log. But if the
     /// worker has moved to another gateway, the holder goes first: its report is late, and the current gateway receives
     /// everything that the holder has.
-    fn updated_part(&self, id: AttemptRef, place: PlacePart) -> Result<Option<LogPart>> {
+    fn updated_part(&self, id: AttemptRef, place: LogPartLocation) -> Result<Option<LogPart>> {
         if self.member(place.holder).is_none() {
             return Err(Refusal::UnknownNode { node: place.holder });
         }
@@ -515,20 +525,20 @@ pub(super) fn without_stream(worker: Worker) -> Worker {
 
 /// Converts an agent's reason into the one to record, and refuses reasons that only the cluster may give. A cancel that
 /// was never requested means that the agent gave up the attempt, either for an eviction or on its own.
-fn reason_to_record(reason: &Reason, cancel_requested: bool, eviction: Option<TakenBack>) -> Result<Reason> {
+fn reason_to_record(reason: &Reason, cancel_requested: bool, eviction: Option<Eviction>) -> Result<Reason> {
     if let Some(eviction) = eviction.filter(|_| !cancel_requested) {
         match reason {
             Reason::Cancelled { exit_code, signal, .. } => {
-                return Ok(Reason::TakenBack { why: eviction, exit_code: *exit_code, signal: *signal });
+                return Ok(Reason::Evicted { eviction, exit_code: *exit_code, signal: *signal });
             }
-            Reason::WorkerLost { .. } => return Ok(Reason::TakenBack { why: eviction, exit_code: None, signal: None }),
+            Reason::WorkerLost { .. } => return Ok(Reason::Evicted { eviction, exit_code: None, signal: None }),
             _ => {}
         }
     }
 
     Ok(match reason {
         Reason::NotProvisioned { .. }
-        | Reason::TakenBack { .. }
+        | Reason::Evicted { .. }
         | Reason::Skipped { .. }
         | Reason::SecretUnavailable { .. } => {
             let expected = "a reason that an agent may report".to_owned();
@@ -538,14 +548,14 @@ fn reason_to_record(reason: &Reason, cancel_requested: bool, eviction: Option<Ta
             Reason::WorkerLost { message: "given up by its worker".to_string() }
         }
         Reason::Cancelled { by, reason, exit_code, signal } => {
-            Reason::Cancelled { by: *by, reason: shorten(reason, 256), exit_code: *exit_code, signal: *signal }
+            Reason::Cancelled { by: *by, reason: truncate(reason, 256), exit_code: *exit_code, signal: *signal }
         }
-        Reason::WorkerLost { message } => Reason::WorkerLost { message: shorten(message, MAX_MESSAGE) },
+        Reason::WorkerLost { message } => Reason::WorkerLost { message: truncate(message, MAX_MESSAGE) },
         Reason::OutputsMissing { code, message } => {
-            Reason::OutputsMissing { code: *code, message: shorten(message, MAX_MESSAGE) }
+            Reason::OutputsMissing { code: *code, message: truncate(message, MAX_MESSAGE) }
         }
         Reason::CouldNotStart { cause, message } => {
-            Reason::CouldNotStart { cause: *cause, message: shorten(message, MAX_MESSAGE) }
+            Reason::CouldNotStart { cause: *cause, message: truncate(message, MAX_MESSAGE) }
         }
         Reason::Exited { .. }
         | Reason::ExitedAfterKill { .. }

@@ -1,7 +1,7 @@
 //! Commands for teams, for the accounts and default teams of users, and for the transfer of a user's work.
 
 use super::{Context, Result, access::distinct};
-use crate::format::{invalid::check, more::More};
+use crate::format::{extensions::Extensions, invalid::check};
 use crate::model::{
     access::{MAX_SECRET_USERS, Profile},
     events::Event,
@@ -23,7 +23,7 @@ impl State {
             self.check_user_exists(*member)?;
         }
 
-        let team = Team { name: name.to_owned(), members: distinct(members), more: More::default() };
+        let team = Team { name: name.to_owned(), members: distinct(members), extensions: Extensions::default() };
         match self.team(name) {
             Some(old) if *old == team => return Ok(Outcome::Unchanged),
             old => check(old.is_some() || self.teams.len() < MAX_TEAMS, "name", "at most 1,000 teams")?,
@@ -35,7 +35,7 @@ impl State {
     }
 
     pub(super) fn set_member(&mut self, name: &str, user: UserId, is_member: bool) -> Result {
-        let team = self.team(name).ok_or_else(|| Refusal::Unknown { what: format!("team {name}") })?;
+        let team = self.team(name).ok_or_else(|| Refusal::Unknown { object: format!("team {name}") })?;
         let others = team.members.iter().copied().filter(|member| *member != user);
         let members: Vec<_> = others.chain(is_member.then_some(user)).collect();
         self.put_team(name, &members)
@@ -46,7 +46,7 @@ impl State {
     pub(super) fn remove_team(&mut self, context: Context, name: &str) -> Result {
         let id = team_id(name);
         if self.team(name).is_none() {
-            return Err(Refusal::Unknown { what: format!("team {name}") });
+            return Err(Refusal::Unknown { object: format!("team {name}") });
         }
 
         for secret in self.secrets().map(|secret| secret.name.clone()).collect::<Vec<_>>() {
@@ -75,7 +75,7 @@ impl State {
 
     fn drop_default_team(&mut self, user: UserId, team: &str) {
         if self.default_team(Caller::User(user)).as_deref() == Some(team) {
-            self.change_profile(user, |profile| profile.more.remove(Profile::TEAM));
+            self.change_profile(user, |profile| profile.extensions.remove(Profile::TEAM));
         }
     }
 
@@ -89,15 +89,15 @@ impl State {
         }
 
         self.change_profile(user, |profile| match team {
-            Some(team) => profile.more.set(Profile::TEAM, &team.to_owned()),
-            None => profile.more.remove(Profile::TEAM),
+            Some(team) => profile.extensions.set(Profile::TEAM, &team.to_owned()),
+            None => profile.extensions.remove(Profile::TEAM),
         });
         Ok(Outcome::Done)
     }
 
     /// Records that a user has lost read access to something, which ends the user's open streams.
     fn record_access_loss(&mut self, user: UserId) {
-        self.change_profile(user, |profile| profile.losses = profile.losses.saturating_add(1));
+        self.change_profile(user, |profile| profile.access_losses = profile.access_losses.saturating_add(1));
     }
 
     /// Resolves the team that a command has `named`. If the team cannot change, `fixed` has the kind of object that
@@ -136,8 +136,8 @@ impl State {
     /// account they run, but the successor gets access to them. Schedules are paused, so that nothing runs under the
     /// successor's account without review.
     pub(super) fn transfer_work(&mut self, context: Context, from: UserId, to: UserId) -> Result {
-        let old = self.person(from).ok_or(Refusal::UnknownPerson { person: from })?;
-        let new = self.person(to).ok_or(Refusal::UnknownPerson { person: to })?;
+        let old = self.enrolled_user(from).ok_or(Refusal::UnknownUser { user: from })?;
+        let new = self.enrolled_user(to).ok_or(Refusal::UnknownUser { user: to })?;
         check(from != to && !self.is_revoked(new), "to", "another user, who is not revoked")?;
 
         for schedule in self.schedules().filter(|schedule| schedule.owner == old).cloned().collect::<Vec<_>>() {

@@ -2,7 +2,7 @@
 
 use super::{Context, Result};
 use crate::command::{PutTemplate, RemoveByName, validate::stored_body};
-use crate::format::{invalid::check, more::More};
+use crate::format::{extensions::Extensions, invalid::check};
 use crate::model::{
     access::ACCESS_LEVEL,
     events::Event,
@@ -27,14 +27,14 @@ impl State {
         let has_capacity = || self.templates.len() < MAX_TEMPLATES || self.templates().count() < MAX_TEMPLATES;
         check(self.template(&put.name).is_some() || has_capacity(), "name", "at most 10,000 templates")?;
         let known = self.template(&put.name).map(|template| ("template", template.team()));
-        let team = self.checked_team(put.more.get(PutTemplate::TEAM)?, known)?;
+        let team = self.checked_team(put.extensions.get(PutTemplate::TEAM)?, known)?;
 
         // The same file adds no version, unless the caller does not follow the newest version. So an administrator can
         // adopt a user's file by putting it again.
         let last = self.template_versions(&put.name).next_back();
         let is_followed =
             || self.version_for(context.caller, &put.name, None).is_some_and(|file| file.version == newest);
-        let dialect = put.more.get(PutTemplate::CURRENT_DIALECT)?;
+        let dialect = put.extensions.get(PutTemplate::CURRENT_DIALECT)?;
         if let Some(last) = last.filter(|last| last.digest == put.digest).cloned()
             && (self.feature_level() < TRACKING_LEVEL || is_followed())
         {
@@ -51,18 +51,19 @@ impl State {
             at: self.stamp(),
             digest: put.digest,
             file: put.file.clone(),
-            more: More::default(),
+            extensions: Extensions::default(),
         };
 
-        let mut more = More::default();
+        let mut extensions = Extensions::default();
         if self.feature_level() >= ACCESS_LEVEL {
             // An owner who has left the team loses the template, so as not to read its later versions.
             let stays = |owner: &Caller| team.as_ref().is_none_or(|team| self.is_in_team((*owner).into(), team));
-            more = more.with(Template::OWNER, &self.template_owner(&put.name).filter(stays).unwrap_or(context.caller));
+            extensions = extensions
+                .with(Template::OWNER, &self.template_owner(&put.name).filter(stays).unwrap_or(context.caller));
         }
 
         self.write_template(
-            Template { name: put.name.clone(), newest: version, more }.with(Template::TEAM, &team),
+            Template { name: put.name.clone(), newest: version, extensions }.with(Template::TEAM, &team),
             file.with(TemplateVersion::CURRENT_DIALECT, &dialect),
         );
         if let Some(old) = version.checked_sub(MAX_VERSIONS) {
@@ -75,10 +76,10 @@ impl State {
     pub(super) fn remove_template(
         &mut self,
         context: Context,
-        RemoveByName { name, more: _ }: &RemoveByName,
+        RemoveByName { name, extensions: _ }: &RemoveByName,
     ) -> Result {
         if self.template(name).is_none() {
-            return Err(Refusal::Unknown { what: format!("template {name}") });
+            return Err(Refusal::Unknown { object: format!("template {name}") });
         }
 
         self.delete_template(name);

@@ -2,13 +2,13 @@
 
 use super::{Context, Result, members::NewNode, providers::IfBusy};
 use crate::command::{CreateToken, UseToken};
-use crate::format::{invalid::check, more::More};
+use crate::format::{extensions::Extensions, invalid::check};
 use crate::model::{
     access::TokenBinding,
     events::Event,
     ids::{Caller, ClusterId, NodeId, Role, TokenId, UserId, WorkerId},
     outcome::{Outcome, Refusal},
-    provider::{MadeWorker, POOL_SHAPES_LEVEL},
+    provider::{POOL_SHAPES_LEVEL, ProvisionedWorker},
     registry::{Identity, Token, TokenUse},
 };
 use crate::state::State;
@@ -25,20 +25,24 @@ impl State {
 
         if let Some(token) = self.token(create.token) {
             let same = token.role == create.role
-                && token.secret == create.secret
+                && token.secret_hash == create.secret
                 && token.uses == create.uses
                 && token.created_by == context.caller;
             check(same, "token", "an id that is not already in use")?;
             return Ok(Outcome::TokenCreated { expires_at: token.expires_at });
         }
-        check(!self.indexes.secrets.contains_key(&create.secret), "secret", "a secret that is not already in use")?;
+        check(
+            !self.indexes.token_secrets.contains_key(&create.secret),
+            "secret",
+            "a secret that is not already in use",
+        )?;
 
         let now = self.stamp();
         let expires_at = now.plus(create.ttl_ms);
         self.put_token(Token {
             id: create.token,
             role: create.role,
-            secret: create.secret,
+            secret_hash: create.secret,
             created_by: context.caller,
             created_at: now,
             expires_at,
@@ -46,7 +50,7 @@ impl State {
             used: 0,
             revoked_at: None,
             used_up_at: None,
-            more: More::default(),
+            extensions: Extensions::default(),
         });
         self.emit(&Event::TokenCreated { token: create.token, role: create.role, by: context.caller });
         Ok(Outcome::TokenCreated { expires_at })
@@ -103,7 +107,9 @@ impl State {
 
         // A provisioned worker cannot enroll without its token, and its jobs would fail. Let its pool replace it.
         let worker = WorkerId(id.0);
-        if self.feature_level() >= POOL_SHAPES_LEVEL && self.made_worker(worker).is_some_and(MadeWorker::is_coming) {
+        if self.feature_level() >= POOL_SHAPES_LEVEL
+            && self.provisioned_worker(worker).is_some_and(ProvisionedWorker::is_starting)
+        {
             self.release_worker(worker, IfBusy::Refuse)?;
         }
         Ok(Outcome::Done)
@@ -114,7 +120,7 @@ impl State {
     /// or has expired, until the token is forgotten ([`Token::RETENTION_MS`]).
     pub(super) fn use_token(&mut self, context: Context, used: &UseToken) -> Result {
         let cluster = self.cluster().ok_or(Refusal::WrongClusterState)?.id;
-        let token = self.indexes.secrets.get(&used.secret).and_then(|id| self.token(*id));
+        let token = self.indexes.token_secrets.get(&used.secret).and_then(|id| self.token(*id));
         let token = token.ok_or(Refusal::TokenUnknown)?.clone();
         if token.revoked_at.is_some() {
             return Err(Refusal::TokenRevoked);
@@ -164,12 +170,13 @@ impl State {
 
     /// A party that was removed or revoked must not return under another id with the same key.
     fn check_key(&self, key: [u8; 32]) -> Result<()> {
-        if let Some(row) = self.user_keys.get(&key).filter(|row| row.revoked_at.is_some() || self.is_revoked(row.who)) {
-            return Err(Refusal::CallerRevoked { caller: row.who });
+        if let Some(row) = self.user_keys.get(&key).filter(|row| row.revoked_at.is_some() || self.is_revoked(row.owner))
+        {
+            return Err(Refusal::CallerRevoked { caller: row.owner });
         }
 
         let first = (key, Caller::Node(0));
-        let mut holders = self.indexes.party_keys.range(first..).take_while(|(of, _)| *of == key);
+        let mut holders = self.indexes.identity_keys.range(first..).take_while(|(of, _)| *of == key);
         match holders.find(|(_, party)| self.is_revoked(*party)) {
             Some(&(_, caller)) => Err(Refusal::CallerRevoked { caller }),
             None => Ok(()),
@@ -195,7 +202,9 @@ impl State {
         let party = match token.role {
             Role::Node => return self.issue_node(used).map(Caller::Node),
             // The token of a provisioned worker is valid only for that worker.
-            Role::Agent if self.made_worker(WorkerId(token.id.0)).is_some() => Caller::Agent(WorkerId(token.id.0)),
+            Role::Agent if self.provisioned_worker(WorkerId(token.id.0)).is_some() => {
+                Caller::Agent(WorkerId(token.id.0))
+            }
             Role::Agent => Caller::Agent(WorkerId(used.id)),
             Role::User => Caller::User(user()),
             Role::Admin => Caller::Admin(user()),
@@ -219,6 +228,7 @@ impl State {
     /// Whether any party has this key, or had it before it was revoked.
     pub(super) fn is_key_known(&self, key: [u8; 32]) -> bool {
         let first = (key, Caller::Node(0));
-        self.user_keys.contains(&key) || self.indexes.party_keys.range(first..).next().is_some_and(|(of, _)| *of == key)
+        self.user_keys.contains(&key)
+            || self.indexes.identity_keys.range(first..).next().is_some_and(|(of, _)| *of == key)
     }
 }

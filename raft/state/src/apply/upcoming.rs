@@ -11,7 +11,7 @@ use crate::state::State;
 impl State {
     /// Whether a job that is submitted now may be assigned at once: a worker has a free slot, and no job waits for one.
     #[must_use]
-    pub fn waits_for_jobs(&self) -> bool {
+    pub fn can_assign_immediately(&self) -> bool {
         !self.indexes.available.is_empty() && self.indexes.queue.is_empty()
     }
 
@@ -20,7 +20,7 @@ impl State {
     #[must_use]
     pub fn after_submissions(&self, index: u64, at: Millis, commands: &[Envelope]) -> Option<Self> {
         let submits =
-            |envelope: &Envelope| matches!(envelope.command, Command::SubmitJob(_) | Command::SubmitOnTerms(_));
+            |envelope: &Envelope| matches!(envelope.command, Command::SubmitJob(_) | Command::SubmitWithOptions(_));
         if !commands.iter().all(submits) {
             return None;
         }

@@ -1,7 +1,7 @@
 //! Additional keys of a user, such as the key of a second laptop, and the replacement of all keys by a new one.
 
 use super::{Context, Result};
-use crate::format::{invalid::check, more::More};
+use crate::format::{extensions::Extensions, invalid::check};
 use crate::model::{
     access::{MAX_USER_KEYS, TokenBinding, UserKey},
     events::Event,
@@ -15,7 +15,7 @@ use crate::state::State;
 impl State {
     /// Checks that a user is enrolled and may get another key, and returns the user's identity.
     pub(super) fn key_holder(&self, user: UserId, replace: bool) -> Result<Caller> {
-        let holder = self.person(user).ok_or(Refusal::UnknownPerson { person: user })?;
+        let holder = self.enrolled_user(user).ok_or(Refusal::UnknownUser { user })?;
         check(!self.is_revoked(holder), "user", "a user who is not revoked")?;
         check(
             replace || self.keys_of(holder).count() < MAX_USER_KEYS,
@@ -26,7 +26,11 @@ impl State {
     }
 
     pub(super) fn add_user_key(&mut self, holder: Caller, key: [u8; 32]) {
-        self.user_keys.put(key, UserKey { who: holder, revoked_at: None, more: More::default() }, &mut self.dirty);
+        self.user_keys.put(
+            key,
+            UserKey { owner: holder, revoked_at: None, extensions: Extensions::default() },
+            &mut self.dirty,
+        );
     }
 
     /// Revokes a user's keys, and every credential with which a thief of a key could regain access: the user's API
@@ -35,7 +39,7 @@ impl State {
         for key in self.keys_of(holder).collect::<Vec<_>>() {
             self.user_keys.put(
                 key,
-                UserKey { who: holder, revoked_at: Some(self.stamp()), more: More::default() },
+                UserKey { owner: holder, revoked_at: Some(self.stamp()), extensions: Extensions::default() },
                 &mut self.dirty,
             );
         }

@@ -7,9 +7,9 @@ use crate::model::{
     events::Event,
     flapping::{Flaps, SetAside},
     ids::{Caller, Millis, WorkerId},
-    job::{Attempt, EndedBy, Reason, TakenBack},
+    job::{Attempt, EndedBy, Eviction, Reason},
     outcome::{Outcome, Refusal},
-    provider::{MadeWorker, Phase},
+    provider::{Phase, ProvisionedWorker},
     registry::{Drain, Worker, WorkerState},
 };
 use crate::state::State;
@@ -44,7 +44,7 @@ impl State {
         let deadline = request.deadline_ms.map(|ms| at.plus(ms));
         let drain = Drain { nonce: request.nonce, by: context.caller, at, deadline, requeue: request.requeue };
         let mut worker = Worker { drain: Some(drain), ..worker.clone() };
-        if worker.serves() {
+        if worker.is_serving() {
             worker.state = WorkerState::Draining;
         }
         self.put_worker(worker);
@@ -64,7 +64,7 @@ impl State {
         let passed = |drain: &Drain| drain.nonce == nonce && drain.deadline.is_some_and(|due| due <= stamp);
         let Some(drain) = worker.drain.filter(passed) else {
             return Err(Refusal::OutOfDate {
-                why: "the worker has no such drain, or its deadline has not passed".to_string(),
+                reason: "the worker has no such drain, or its deadline has not passed".to_string(),
             });
         };
         if drain.requeue {
@@ -85,7 +85,7 @@ impl State {
         let drained = worker.drain.is_some();
         let set_aside = worker.set_aside.is_some();
         if worker.drain.is_some_and(|drain| matches!(drain.by, Caller::Agent(_))) {
-            return Err(Refusal::WorkerEnding { worker: id });
+            return Err(Refusal::WorkerShuttingDown { worker: id });
         }
         if !drained && !set_aside {
             return Ok(Outcome::Unchanged);
@@ -114,7 +114,7 @@ impl State {
         match worker.set_aside {
             None => return Ok(Outcome::Unchanged),
             Some(set_aside) if set_aside.until > stamp => {
-                return Err(Refusal::OutOfDate { why: "the worker is set aside for longer".to_string() });
+                return Err(Refusal::OutOfDate { reason: "the worker is set aside for longer".to_string() });
             }
             Some(_) => {}
         }
@@ -165,9 +165,9 @@ impl State {
         self.evict_all(id);
 
         // The provider deletes a released worker even if it runs jobs. The confirmed exit then ends their attempts.
-        if let Some(provisioned) = self.made_worker(id).filter(|provisioned| !provisioned.is_over()) {
-            let provisioned = MadeWorker { phase: Phase::Released, active_at: now, ..provisioned.clone() };
-            self.put_made(provisioned);
+        if let Some(provisioned) = self.provisioned_worker(id).filter(|provisioned| !provisioned.is_retired()) {
+            let provisioned = ProvisionedWorker { phase: Phase::Released, active_at: now, ..provisioned.clone() };
+            self.put_provisioned_worker(provisioned);
         }
         self.emit(&Event::WorkerRemoved { worker: id, by: context.caller, force });
         Ok(Outcome::Done)
@@ -181,12 +181,12 @@ impl State {
         };
         let live: Vec<Attempt> = self
             .live_attempts(id)
-            .filter(|attempt| attempt.taken_back.is_none() && !may_finish(attempt))
+            .filter(|attempt| attempt.eviction.is_none() && !may_finish(attempt))
             .cloned()
             .collect();
         for attempt in live {
             let job = attempt.id.job;
-            self.put_attempt(Attempt { taken_back: Some(TakenBack::Drained), ..attempt });
+            self.put_attempt(Attempt { eviction: Some(Eviction::Drained), ..attempt });
             self.end_round_of(job);
         }
     }

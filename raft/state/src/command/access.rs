@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Command, CreateToken, PutSecret};
-use crate::format::more::More;
+use crate::format::extensions::Extensions;
 use crate::model::{
     access::{Rights, TokenBinding},
     ids::{KeyId, UserId},
@@ -17,67 +17,67 @@ pub enum AccessCommand {
     CreateNamedToken {
         token: CreateToken,
         name: String,
-        more: More,
+        extensions: Extensions,
     },
     RenameUser {
         user: UserId,
         name: String,
-        more: More,
+        extensions: Extensions,
     },
     /// Puts a secret, and replaces its users in the same step.
     PutRestrictedSecret {
         put: PutSecret,
         users: Vec<UserId>,
-        more: More,
+        extensions: Extensions,
     },
     /// Changes the users of the secret with this name.
     SetSecretUsers {
         name: String,
         change: UsersChange,
-        more: More,
+        extensions: Extensions,
     },
     SetRights {
         rights: Rights,
-        more: More,
+        extensions: Extensions,
     },
     CreateBoundToken {
         token: CreateToken,
         binding: TokenBinding,
-        more: More,
+        extensions: Extensions,
     },
     /// Creates a team, or replaces its members.
     PutTeam {
         name: String,
         members: Vec<UserId>,
-        more: More,
+        extensions: Extensions,
     },
     RemoveTeam {
         name: String,
-        more: More,
+        extensions: Extensions,
     },
     SetAccount {
         user: UserId,
         account: Option<String>,
-        more: More,
+        extensions: Extensions,
     },
     /// Transfers a user's schedules and templates to another user, who also gets access to the user's jobs.
     TransferWork {
         from: UserId,
         to: UserId,
-        more: More,
+        extensions: Extensions,
     },
     /// Sets the team that a user's later jobs are charged to unless they name another.
     SetDefaultTeam {
         user: UserId,
         team: Option<String>,
-        more: More,
+        extensions: Extensions,
     },
     /// Adds a user to a team, or removes a user from it.
     SetMember {
         team: String,
         user: UserId,
         is_member: bool,
-        more: More,
+        extensions: Extensions,
     },
 }
 
@@ -131,5 +131,5 @@ pub struct CreateKey {
     pub scope: Scope,
     /// How long the key is valid, counted from the stamp of the command.
     pub ttl_ms: u64,
-    pub more: More<Self>,
+    pub extensions: Extensions<Self>,
 }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::format::more::More;
+use crate::format::extensions::Extensions;
 use crate::model::{
     ca::{CaNumber, CaRequest, CrossCertificate},
     secrets_key::Sealed,
@@ -16,13 +16,13 @@ pub enum CaChange {
     Request(CaRequest),
     Use {
         ca: CaNumber,
-        more: More,
+        extensions: Extensions,
     },
     Remove {
         ca: CaNumber,
         /// Remove the CA even if agents of earlier releases may need it to start.
         force: bool,
-        more: More,
+        extensions: Extensions,
     },
 }
 
@@ -39,5 +39,5 @@ pub struct AddCa {
     pub csr: Option<String>,
     /// The certificates of the external CA and of its issuers, in DER.
     pub issuers: Vec<Vec<u8>>,
-    pub more: More,
+    pub extensions: Extensions,
 }

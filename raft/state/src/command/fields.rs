@@ -1,30 +1,31 @@
-//! The extension fields of commands ([`crate::more`]), and the feature levels that they require.
+//! The extension fields of commands ([`crate::extensions`]), and the feature levels that they require.
 
 use std::collections::BTreeMap;
 
 use super::{
-    Command, CreateKey, CreatePipeline, JobFinished, PauseSchedule, PutLimit, PutSchedule, PutTemplate, SubmitOnTerms,
+    Command, CreateKey, CreatePipeline, JobFinished, PauseSchedule, PutLimit, PutSchedule, PutTemplate,
+    SubmitWithOptions,
 };
-use crate::format::more::{CommandFields, More, fields};
+use crate::format::extensions::{CommandFields, Extensions, fields};
 use crate::model::{
     array::{Entries, TaskSet},
-    attended::Attended,
     ca::CaRequest,
     condition::Condition,
+    dependencies::{Dependencies, RollbackTargets},
     files::{Digest, JobFiles, StoredBundle},
     ids::{JobId, KeyId, Millis, PipelineId, UserId, WallTime},
+    interactive::Interactive,
     job::AttemptUsage,
-    limit::{Measure, Queuing},
-    needs::{Needs, Undoes},
-    provider::{MadeWorker, Pool},
+    limit::{Measure, QueueOptions},
+    provider::{Pool, ProvisionedWorker},
 };
 
-/// Declares the extension fields of all commands. An entry reads `Set in Variant(pattern) => more, Owner { fields };`.
+/// Declares the extension fields of all commands. An entry reads `Set in Variant(pattern) => extensions, Owner { fields };`.
 ///
-/// `Set` is the `F` of the command's `More<F>`, and `more` is the expression that reaches that value. `Owner` gets a
+/// `Set` is the `F` of the command's `Extensions<F>`, and `extensions` is the expression that reaches that value. `Owner` gets a
 /// constant for each field. `Owner { fields }` is omitted if a row declares the fields.
 macro_rules! command_fields {
-    ($($set:ident in $variant:ident $parts:tt => $more:expr $(, $owner:ident $fields:tt)?;)+) => {
+    ($($set:ident in $variant:ident $parts:tt => $extensions:expr $(, $owner:ident $fields:tt)?;)+) => {
         $(impl CommandFields for $set {}
         $(fields!($set, $owner $fields);)?)+
 
@@ -33,7 +34,7 @@ macro_rules! command_fields {
             pub(super) fn fields_level(&self) -> u32 {
                 let mut level = 0;
                 $(if let Self::$variant $parts = self {
-                    level = level.max($more.level());
+                    level = level.max($extensions.level());
                 })+
                 level
             }
@@ -42,15 +43,15 @@ macro_rules! command_fields {
 }
 
 command_fields! {
-    SubmitOnTerms in SubmitOnTerms(command) => command.more, SubmitOnTerms {
+    SubmitWithOptions in SubmitWithOptions(command) => command.extensions, SubmitWithOptions {
         /// The job is an array of these tasks.
         1, level 3, pub TASKS: TaskSet, named("array");
         /// The job's dependencies.
-        2, level 3, pub DEPENDENCIES: Needs, named("depends_on");
+        2, level 3, pub DEPENDENCIES: Dependencies, named("depends_on");
         /// When the job may start.
-        3, level 3, pub QUEUING: Queuing, named("queue");
+        3, level 3, pub QUEUING: QueueOptions, named("queue");
         /// The job is interactive.
-        4, level 3, pub INTERACTIVE: Attended, named("attended");
+        4, level 3, pub INTERACTIVE: Interactive, named("attended");
         /// A condition on the values of upstream jobs.
         5, level 4, pub CONDITION: Condition, named("if");
         /// The job is a retry of this ended array, and skips the tasks that succeeded there.
@@ -60,26 +61,26 @@ command_fields! {
         8, level 5, pub TEAM: String;
         /// An upload of [`Self::FILES`] that came with the request.
         9, level 5, pub BUNDLE: StoredBundle;
-        /// See [`crate::pipeline::Terms::WARM`].
+        /// See [`crate::pipeline::JobOptions::WARM`].
         10, level 5, pub WARM: String;
-        /// See [`crate::pipeline::Terms::SETUP_TIMEOUT`].
+        /// See [`crate::pipeline::JobOptions::SETUP_TIMEOUT`].
         11, level 5, pub SETUP_TIMEOUT: u64;
         /// The job is a gang with this number of members.
         12, level 5, pub MACHINES: u32;
-        /// See [`crate::pipeline::Terms::CAPTURED`].
+        /// See [`crate::pipeline::JobOptions::CAPTURED`].
         13, level 6, pub CAPTURED: (), named("captured_env");
         /// The team to charge, if the job has no team and its owner is a member.
         14, level 6, pub CHARGED_TEAM: String;
-        /// See [`crate::pipeline::Terms::EXCLUSIVE`].
+        /// See [`crate::pipeline::JobOptions::EXCLUSIVE`].
         15, level 6, pub EXCLUSIVE: ();
         /// The job is a rollback.
-        16, level 6, pub UNDOES: Undoes, large();
+        16, level 6, pub UNDOES: RollbackTargets, large();
     };
-    CreatePipeline in CreatePipeline(command) => command.more, CreatePipeline {
+    CreatePipeline in CreatePipeline(command) => command.extensions, CreatePipeline {
         /// The pipeline has a file, so its jobs start only after all of them are submitted. The value is the pipeline
         /// that this one retries, if any.
         1, level 3, pub PLANNED: Option<PipelineId>, named("retry_of");
-        /// The pipeline follows the rules of [`crate::needs::ANCESTRY_LEVEL`] for as long as it exists.
+        /// The pipeline follows the rules of [`crate::dependencies::ANCESTRY_LEVEL`] for as long as it exists.
         2, level 4, pub ANCESTRY: ();
         /// The limits that a pipeline with a file holds from its start to its end.
         3, level 4, pub LIMITS: Vec<String>;
@@ -89,12 +90,12 @@ command_fields! {
         6, level 5, pub LABELS: BTreeMap<String, String>;
         /// See [`crate::pipeline::Pipeline::REPLACE`].
         7, level 5, pub REPLACE: String;
-        /// As [`SubmitOnTerms::CHARGED_TEAM`].
+        /// As [`SubmitWithOptions::CHARGED_TEAM`].
         8, level 6, pub CHARGED_TEAM: String;
-        /// The pipeline follows the rules of [`crate::needs::ROLLBACK_LEVEL`].
+        /// The pipeline follows the rules of [`crate::dependencies::ROLLBACK_LEVEL`].
         9, level 6, pub ROLLBACK_RULES: ();
     };
-    JobFinished in JobFinished(command) => command.more, JobFinished {
+    JobFinished in JobFinished(command) => command.extensions, JobFinished {
         1, level 4, pub USAGE: AttemptUsage;
         /// The bundle of the attempt's outputs. It is recorded if the attempt ends the job.
         2, level 4, pub OUTPUTS: Digest;
@@ -108,7 +109,7 @@ command_fields! {
         /// How long the attempt has run, as its agent has measured it.
         6, level 5, pub RAN_MS: u64;
     };
-    PutSchedule in PutSchedule(command) => command.more, PutSchedule {
+    PutSchedule in PutSchedule(command) => command.extensions, PutSchedule {
         /// The majority's wall-clock time, from which `next` was computed.
         1, level 4, pub NOW: WallTime;
         /// The longest expected time without a success, in milliseconds.
@@ -119,77 +120,77 @@ command_fields! {
         /// As [`PutTemplate::CURRENT_DIALECT`].
         5, level 5, pub CURRENT_DIALECT: ();
     };
-    PutLimit in PutLimit(command) => command.more, PutLimit {
+    PutLimit in PutLimit(command) => command.extensions, PutLimit {
         /// The resource bounds to change. `None`: unlimited.
         1, level 5, pub RESOURCES: BTreeMap<Measure, Option<u64>>;
     };
-    PutTemplate in PutTemplate(command) => command.more, PutTemplate {
+    PutTemplate in PutTemplate(command) => command.extensions, PutTemplate {
         1, level 5, pub TEAM: String;
         /// See [`crate::template::TemplateVersion::CURRENT_DIALECT`].
         2, level 5, pub CURRENT_DIALECT: ();
     };
-    SettleNeeds in SettleNeeds { more } => more, Command {
-        /// For [`Command::SettleNeeds`]: the pipelines that are granted their limits before anything is settled.
+    SettleDependencies in SettleDependencies { extensions } => extensions, Command {
+        /// For [`Command::SettleDependencies`]: the pipelines that are granted their limits before anything is settled.
         1, level 5, pub ADMIT: Vec<PipelineId>;
     };
-    AddBundle in AddBundle { more, .. } => more, Command {
+    AddBundle in AddBundle { extensions, .. } => extensions, Command {
         /// For [`Command::AddBundle`]: the user who uploaded the bundle.
         1, level 5, pub UPLOADER: UserId;
     };
-    PauseSchedule in PauseSchedule(command) => command.more, PauseSchedule {
+    PauseSchedule in PauseSchedule(command) => command.extensions, PauseSchedule {
         /// As [`PutSchedule::NOW`].
         1, level 4, pub NOW: WallTime;
     };
-    FailJobs in FailJobs { more, .. } => more, Command {
+    FailJobs in FailJobs { extensions, .. } => extensions, Command {
         /// For [`Command::FailJobs`]: the jobs have missed their start deadline.
         1, level 3, pub TOO_LATE: bool;
         /// For [`Command::FailJobs`]: a worker was unfit for the jobs, and no other worker can start them.
         2, level 5, pub ALL_UNFIT: ();
     };
-    CancelTasks in CancelTasks { more, .. } => more, Command {
+    CancelTasks in CancelTasks { extensions, .. } => extensions, Command {
         /// For [`Command::CancelTasks`]: a user cancels one task, started or not. Holds its number and the reason.
         1, level 4, pub ONE_TASK: (u32, String), named("reason");
     };
-    CancelPipeline in CancelPipeline { more, .. } => more, Command {
+    CancelPipeline in CancelPipeline { extensions, .. } => extensions, Command {
         /// For [`Command::CancelPipeline`]: also cancel the jobs that always run.
         1, level 3, pub CANCEL_ALL: bool, named("all");
         /// For [`Command::CancelPipeline`]: a newer pipeline replaces this one. The command then does nothing during a
         /// rollback, and spares failure handlers that are due.
         2, level 6, pub AS_REPLACED: ();
     };
-    JobGivenBack in JobGivenBack { more, .. } => more, Command {
-        /// For [`Command::JobGivenBack`]: which secret could not be read from its source, and why.
+    JobReturned in JobReturned { extensions, .. } => extensions, Command {
+        /// For [`Command::JobReturned`]: which secret could not be read from its source, and why.
         1, level 4, pub SOURCE_ERROR: String;
     };
-    CreateKey in CreateKey(command) => command.more, CreateKey {
+    CreateKey in CreateKey(command) => command.extensions, CreateKey {
         /// The API key that authenticated the request.
         1, level 5, pub PARENT: KeyId;
     };
-    RevokeKey in RevokeKey { more, .. } => more, Command {
+    RevokeKey in RevokeKey { extensions, .. } => extensions, Command {
         /// For [`Command::RevokeKey`]: also revoke all keys that were created with this key, recursively.
         1, level 5, pub DESCENDANTS: ();
     };
-    ProviderHealth in ProviderHealth { more, .. } => more, Command {
+    ProviderHealth in ProviderHealth { extensions, .. } => extensions, Command {
         /// For [`Command::ProviderHealth`]: when the failed order was placed. Concurrent orders count as one failure.
         1, level 5, pub ORDERED_AT: Millis;
         /// For [`Command::ProviderHealth`]: instead of health, the command reports whether a custom provider runs
         /// images, and whether it can list its workers.
         2, level 5, pub DESCRIPTION: (bool, bool);
     };
-    WorkerExited in WorkerExited { more, .. } => more, Command {
+    WorkerExited in WorkerExited { extensions, .. } => extensions, Command {
         /// For [`Command::WorkerExited`]: the machine was reclaimed or reached its time limit. Its jobs use no retry.
         1, level 5, pub TAKEN_AWAY: ();
     };
-    ReleaseWorker in ReleaseWorker { more, .. } => more, Command {
+    ReleaseWorker in ReleaseWorker { extensions, .. } => extensions, Command {
         /// For [`Command::ReleaseWorker`]: if the worker has live attempts, drain it instead of refusing the command.
         1, level 5, pub DRAIN: ();
     };
-    ReachTime in ReachTime { more, .. } => more, Command {
+    ReachTime in ReachTime { extensions, .. } => extensions, Command {
         /// For [`Command::ReachTime`]: the stamp steps forward to this time ([`crate::ClockWatch`]).
         1, level 6, pub STEP_TO: Millis;
     };
-    Pool in PutPool(command) => command.more;
-    MadeWorker in WorkerStep { more, .. } => more;
+    Pool in PutPool(command) => command.extensions;
+    ProvisionedWorker in WorkerProgress { extensions, .. } => extensions;
 }
 
 impl Command {
@@ -197,8 +198,8 @@ impl Command {
     #[must_use]
     pub fn with_bundle(mut self, bundle: &StoredBundle) -> Self {
         match &mut self {
-            Self::SubmitOnTerms(submit) => submit.more.set(SubmitOnTerms::BUNDLE, bundle),
-            Self::JobFinished(finished) => finished.more.set(JobFinished::BUNDLE, bundle),
+            Self::SubmitWithOptions(submit) => submit.extensions.set(SubmitWithOptions::BUNDLE, bundle),
+            Self::JobFinished(finished) => finished.extensions.set(JobFinished::BUNDLE, bundle),
             _ => {}
         }
         self
@@ -213,13 +214,13 @@ pub enum CancelTasks {}
 #[derive(Clone, PartialEq, Eq)]
 pub enum CancelPipeline {}
 #[derive(Clone, PartialEq, Eq)]
-pub enum JobGivenBack {}
+pub enum JobReturned {}
 #[derive(Clone, PartialEq, Eq)]
 pub enum AddBundle {}
 #[derive(Clone, PartialEq, Eq)]
 pub enum RevokeKey {}
 #[derive(Clone, PartialEq, Eq)]
-pub enum SettleNeeds {}
+pub enum SettleDependencies {}
 #[derive(Clone, PartialEq, Eq)]
 pub enum ProviderHealth {}
 #[derive(Clone, PartialEq, Eq)]
@@ -231,4 +232,5 @@ pub enum ReachTime {}
 
 // Asserts that these types have no extension fields. Commands embed them whole, so such a field would not count towards
 // the command's feature level. Add the field to the command instead.
-const _: fn(Attended, AttemptUsage, CaRequest, Entries) -> [More; 4] = |a, b, c, d| [a.more, b.more, c.more, d.more];
+const _: fn(Interactive, AttemptUsage, CaRequest, Entries) -> [Extensions; 4] =
+    |a, b, c, d| [a.extensions, b.extensions, c.extensions, d.extensions];

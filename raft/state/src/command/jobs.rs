@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::Command;
-use crate::format::more::More;
+use crate::format::extensions::Extensions;
 use crate::model::{
     ids::JobId,
     spec::{Body, JobSpec},
@@ -14,7 +14,7 @@ impl Command {
     pub fn body_mut(&mut self) -> Option<&mut Body> {
         match self {
             Self::SubmitJob(submission) => Some(&mut submission.spec.body),
-            Self::SubmitOnTerms(submission) => Some(&mut submission.job.spec.body),
+            Self::SubmitWithOptions(submission) => Some(&mut submission.job.spec.body),
             Self::StartJob(start) => start.spec.as_mut().map(|spec| &mut spec.body),
             Self::AddEntries(add) => Some(&mut add.entries.body),
             Self::StartPipeline(start) => Some(&mut start.file),
@@ -41,7 +41,7 @@ pub struct SubmitJob {
 pub struct SetPriority {
     pub job: JobId,
     pub priority: i32,
-    pub more: More,
+    pub extensions: Extensions,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,12 +52,12 @@ pub struct PutLimit {
     pub running: Option<Option<u32>>,
     /// The fair-share weight of a queue, a user or a team. `None`: unchanged.
     pub weight: Option<u32>,
-    pub more: More<Self>,
+    pub extensions: Extensions<Self>,
 }
 
 /// Removes a limit, a schedule or a template.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemoveByName {
     pub name: String,
-    pub more: More,
+    pub extensions: Extensions,
 }

@@ -9,26 +9,26 @@
 //! What a release has written is frozen: structs and enums in the log, in rows, in snapshots and in messages between
 //! nodes. Nodes compare hashes of encoded rows, so one more field in an old row would make equal nodes differ.
 //!
-//! - A new fact goes into a field of `more` ([`crate::more`]), or into a new kind of row (`state/rows/mod.rs`).
+//! - A new fact goes into a field of `extensions` ([`crate::extensions`]), or into a new kind of row (`state/rows/mod.rs`).
 //! - A changed command is a new variant at the end of [`Command`].
 //! - Changed behaviour of an old command needs a new level, and so does a new variant of an enum inside a command, a
 //!   row or an outcome ([`Reason`], [`crate::events::Event`], [`crate::outcome::Outcome`]).
-//! - A new struct, or a new command with named fields, ends with `more: More`. It holds the fields that later releases
-//!   add ([`crate::more::More`]).
+//! - A new struct, or a new command with named fields, ends with `extensions: Extensions`. It holds the fields that later releases
+//!   add ([`crate::extensions::Extensions`]).
 //! - `apply` must compute the same state from an old log for ever. So new behaviour depends on something that only a
-//!   log of the new level has: a new command, a field in `more`, or [`crate::State::feature_level`], which rises at the
+//!   log of the new level has: a new command, a field in `extensions`, or [`crate::State::feature_level`], which rises at the
 //!   same entry on every replica. It never depends on [`FEATURE_LEVEL`].
 //!
 //! [`Command::feature_level`] has no wildcard, so a new variant does not compile until it is given a level. The same
 //! holds for a new field or kind of row.
 
-use super::{Command, SubmitOnTerms};
+use super::{Command, SubmitWithOptions};
 use crate::model::{
     array::TaskNumbers,
     condition::PATTERNS_LEVEL,
     files::EXCLUSIONS_LEVEL,
     ids::Role,
-    job::{Deadline, Reason, StartFailure, TakenBack},
+    job::{Deadline, Eviction, Reason, StartFailure},
     limit::{EACH_USER, EACH_USER_LEVEL},
     spec::{Body, Extras, JobSpec, OutputPolicy},
 };
@@ -52,10 +52,10 @@ impl Command {
             Self::CreateToken(create) => role_level(create.role),
             Self::UseToken(used) => role_level(used.role),
             Self::SubmitJob(submission) => spec_level(&submission.spec),
-            Self::SubmitOnTerms(submission) if has_pattern(submission) => PATTERNS_LEVEL,
-            Self::SubmitOnTerms(submission) if has_exclusions(submission) => EXCLUSIONS_LEVEL,
-            Self::SubmitOnTerms(submission) if has_entries_with_gaps(submission) => 4,
-            Self::SubmitOnTerms(submission) => spec_level(&submission.job.spec).max(2),
+            Self::SubmitWithOptions(submission) if has_pattern(submission) => PATTERNS_LEVEL,
+            Self::SubmitWithOptions(submission) if has_exclusions(submission) => EXCLUSIONS_LEVEL,
+            Self::SubmitWithOptions(submission) if has_entries_with_gaps(submission) => 4,
+            Self::SubmitWithOptions(submission) => spec_level(&submission.job.spec).max(2),
             Self::StartJob(start) => start.spec.as_ref().map_or(2, |changed| spec_level(changed).max(2)),
             Self::PutLimit(put) if put.name == EACH_USER => EACH_USER_LEVEL,
             Self::RemoveLimit(limit) if limit.name == EACH_USER => EACH_USER_LEVEL,
@@ -90,19 +90,19 @@ impl Command {
             | Self::SetAsideOver { .. }
             | Self::ReplaceNode(_)
             | Self::Recover { .. } => 1,
-            Self::RevokePerson { .. }
-            | Self::JobTurnedAway { .. }
+            Self::RevokeUser { .. }
+            | Self::JobRejected { .. }
             | Self::PutProvider(_)
             | Self::SetProviderState { .. }
             | Self::ProviderHealth { .. }
             | Self::RemoveProvider { .. }
             | Self::RemovePool { .. }
-            | Self::WantWorker(_)
+            | Self::OrderWorker(_)
             | Self::WorkerExited { .. }
             | Self::ReleaseWorker { .. }
             | Self::WorkerGone { .. }
             | Self::PutPool(_)
-            | Self::WorkerStep { .. }
+            | Self::WorkerProgress { .. }
             | Self::FailJobs { .. }
             | Self::CreatePipeline(_)
             | Self::CancelPipeline { .. }
@@ -111,21 +111,21 @@ impl Command {
             | Self::CreateKey(_)
             | Self::RevokeKey { .. }
             | Self::AssignAhead { .. }
-            | Self::JobGivenBack { .. } => 2,
+            | Self::JobReturned { .. } => 2,
             Self::RetireNode(_)
             | Self::StartTask { .. }
             | Self::CancelTasks { .. }
             | Self::AddEntries(_)
             | Self::StartPipeline(_)
-            | Self::SettleNeeds { .. }
+            | Self::SettleDependencies { .. }
             | Self::PutLimit(_)
             | Self::RemoveLimit(_)
             | Self::SetPriority(_)
             | Self::PutSchedule(_)
             | Self::PauseSchedule(_)
             | Self::RemoveSchedule(_)
-            | Self::Fire(_)
-            | Self::Fired(_)
+            | Self::FireSchedule(_)
+            | Self::ScheduleFired(_)
             | Self::PutTemplate(_)
             | Self::RemoveTemplate(_) => 3,
             Self::JobFinished(finished) => reason_level(&finished.reason).max(3),
@@ -165,18 +165,18 @@ fn spec_level(spec: &JobSpec) -> u32 {
 }
 
 /// Below level 4, the tasks of an array with entries are numbered from 1 without gaps.
-fn has_entries_with_gaps(submission: &SubmitOnTerms) -> bool {
+fn has_entries_with_gaps(submission: &SubmitWithOptions) -> bool {
     // `apply` rejects malformed tasks at every level.
-    let Ok(Some(tasks)) = submission.more.get(SubmitOnTerms::TASKS) else { return false };
+    let Ok(Some(tasks)) = submission.extensions.get(SubmitWithOptions::TASKS) else { return false };
     tasks.has_entries && !matches!(tasks.numbers[..], [TaskNumbers { first: 1, step: 1, .. }])
 }
 
-fn has_pattern(submission: &SubmitOnTerms) -> bool {
-    matches!(submission.more.get(SubmitOnTerms::CONDITION), Ok(Some(condition)) if condition.has_pattern())
+fn has_pattern(submission: &SubmitWithOptions) -> bool {
+    matches!(submission.extensions.get(SubmitWithOptions::CONDITION), Ok(Some(condition)) if condition.has_pattern())
 }
 
-fn has_exclusions(submission: &SubmitOnTerms) -> bool {
-    matches!(submission.more.get(SubmitOnTerms::FILES), Ok(Some(files)) if files.has_exclusions())
+fn has_exclusions(submission: &SubmitWithOptions) -> bool {
+    matches!(submission.extensions.get(SubmitWithOptions::FILES), Ok(Some(files)) if files.has_exclusions())
 }
 
 fn role_level(role: Role) -> u32 {
@@ -208,11 +208,11 @@ fn reason_level(reason: &Reason) -> u32 {
         | Reason::NotProvisioned { .. }
         | Reason::Cancelled { .. }
         | Reason::Timeout { deadline: Deadline::Run | Deadline::Backstop }
-        | Reason::TakenBack { why: TakenBack::Drained | TakenBack::Preempted { .. }, .. } => 1,
-        Reason::TakenBack { why: TakenBack::Lacking | TakenBack::NoRoom, .. } => 2,
+        | Reason::Evicted { eviction: Eviction::Drained | Eviction::Preempted { .. }, .. } => 1,
+        Reason::Evicted { eviction: Eviction::WorkerShortage | Eviction::NoCapacity, .. } => 2,
         Reason::ExitedAfterKill { .. } | Reason::Skipped { .. } | Reason::Timeout { deadline: Deadline::Start } => 3,
         Reason::OutputsMissing { .. } | Reason::SecretUnavailable { .. } => 4,
-        Reason::TakenBack { why: TakenBack::RoundEnded, .. } => 5,
+        Reason::Evicted { eviction: Eviction::RoundEnded, .. } => 5,
         Reason::CouldNotStart { cause, .. } => match cause {
             StartFailure::NotFound
             | StartFailure::NotPermitted
@@ -229,7 +229,7 @@ fn reason_level(reason: &Reason) -> u32 {
 mod tests {
     use super::*;
     use crate::command::{StartJob, SubmitJob};
-    use crate::format::more::More;
+    use crate::format::extensions::Extensions;
     use crate::model::{
         ids::JobId,
         spec::{Array, Extras},
@@ -256,20 +256,20 @@ mod tests {
             let start = StartJob {
                 job: JobId(1),
                 request: JobId(2),
-                again: false,
+                rerun_if_ended: false,
                 spec: Some(spec),
                 constraints: Vec::new(),
-                more: More::default(),
+                extensions: Extensions::default(),
             };
-            let on_terms = SubmitOnTerms {
+            let on_terms = SubmitWithOptions {
                 job: submission.clone(),
                 pipeline: None,
                 hold: true,
                 description: None,
-                more: More::default(),
+                extensions: Extensions::default(),
             };
             assert_eq!(Command::SubmitJob(Box::new(submission)).feature_level(), plain, "{name}");
-            assert_eq!(Command::SubmitOnTerms(Box::new(on_terms)).feature_level(), later, "{name}");
+            assert_eq!(Command::SubmitWithOptions(Box::new(on_terms)).feature_level(), later, "{name}");
             assert_eq!(Command::StartJob(Box::new(start)).feature_level(), later, "{name}");
         }
     }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::format::more::More;
+use crate::format::extensions::Extensions;
 use crate::model::ids::{ClusterId, NodeId, Role, TokenId, UserId};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,8 +56,8 @@ pub struct RetireNode {
     /// The old id of the member.
     pub node: NodeId,
     /// The id under which the member has joined again.
-    pub newcomer: NodeId,
-    pub more: More,
+    pub new_id: NodeId,
+    pub extensions: Extensions,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::format::{
     codec::{CodecError, decode, encode},
-    more::More,
+    extensions::Extensions,
 };
 use crate::model::{
     files::{BundleInfo, Digest},
@@ -31,7 +31,7 @@ use crate::model::{
         AttemptRef, Caller, JobId, KeyId, Millis, NodeId, PipelineId, SecretId, TokenId, UserId, WallTime, WorkerId,
     },
     job::{LogEnd, Reason},
-    provider::{Failure, MadeWorker, Phase, ProviderState},
+    provider::{Failure, Phase, ProviderState, ProvisionedWorker},
     registry::SessionRef,
     score::{Choice, WeightsChange},
 };
@@ -40,14 +40,14 @@ pub use access::{AccessCommand, CreateKey, UsersChange};
 pub use cas::{AddCa, CaChange};
 pub use jobs::{PutLimit, RemoveByName, SetPriority, SubmitJob};
 pub use members::{CreateToken, Init, NodeHello, ReplaceNode, RetireNode, UseToken};
-pub use pipelines::{AddEntries, CreatePipeline, StartJob, StartPipeline, SubmitOnTerms};
-pub use providers::{PutPool, PutProvider, WantWorker};
+pub use pipelines::{AddEntries, CreatePipeline, StartJob, StartPipeline, SubmitWithOptions};
+pub use providers::{OrderWorker, PutPool, PutProvider};
 pub use retention::RetentionCommand;
 pub use scheduler::SchedulerChange;
-pub use schedules::{Fire, Fired, PauseSchedule, PutSchedule, PutTemplate, SettleRuns};
+pub use schedules::{FireSchedule, PauseSchedule, PutSchedule, PutTemplate, ScheduleFired, SettleRuns};
 pub use secrets::{AddSecretsKey, LinkSecret, PutSecret, Reseal};
 pub use submission::Submission;
-pub use workers::{DrainWorker, JobFinished, OpenSession, PlacePart};
+pub use workers::{DrainWorker, JobFinished, LogPartLocation, OpenSession};
 
 /// Maximum size in memory of a decoded batch of commands. A log entry carries at most about 1 MiB of commands, plus one
 /// submission of up to 1 MiB. The rest allows for the overhead of the decoded structures.
@@ -141,7 +141,7 @@ pub enum Command {
         /// The reporting session.
         by: SessionRef,
         /// Where the attempt's log is, if there is any output yet.
-        part: Option<PlacePart>,
+        part: Option<LogPartLocation>,
     },
     /// The session has not started the attempt and never will.
     JobDeclined {
@@ -160,13 +160,13 @@ pub enum Command {
         /// The totals against which the complete log is verified.
         log: LogEnd,
         /// Where the attempt's log is, unless an earlier command said so.
-        part: Option<PlacePart>,
+        part: Option<LogPartLocation>,
     },
     /// Records where another part of an attempt's log is. Accepted for ended attempts too.
     PlaceLog {
         attempt: AttemptRef,
         /// Where this part of the log is.
-        part: PlacePart,
+        part: LogPartLocation,
     },
     /// Drains a worker: it gets no new jobs until [`Command::UndrainWorker`]. Replaces an earlier drain, unless the
     /// nonce is the same.
@@ -230,17 +230,17 @@ pub enum Command {
     },
     /// Revokes a user or an administrator, and the tokens that this user created. The last administrator cannot be
     /// revoked. Level 2.
-    RevokePerson {
-        person: UserId,
-        more: More,
+    RevokeUser {
+        user: UserId,
+        extensions: Extensions,
     },
     /// The session has not started the attempt and never will, because its worker lacks something that every job needs,
     /// such as disk space. This costs the job no retry. Level 2.
-    JobTurnedAway {
+    JobRejected {
         attempt: AttemptRef,
         /// The reporting session.
         by: SessionRef,
-        more: More,
+        extensions: Extensions,
     },
 
     /// Adds a provider, or replaces its settings. Level 2, like all commands below.
@@ -249,56 +249,56 @@ pub enum Command {
     SetProviderState {
         provider: String,
         state: ProviderState,
-        more: More,
+        extensions: Extensions,
     },
     /// The node that drives a provider reports that its engine has failed, or works again.
     ProviderHealth {
         provider: String,
         /// The kind of failure and the engine's error message; `None`: the engine works.
         failed: Option<(Failure, String)>,
-        more: More<fields::ProviderHealth>,
+        extensions: Extensions<fields::ProviderHealth>,
     },
     /// Removes a provider that no pool uses.
     RemoveProvider {
         provider: String,
-        more: More,
+        extensions: Extensions,
     },
     /// Adds a pool, or changes it.
     PutPool(Box<PutPool>),
     /// Removes a pool. Its workers are released when they are idle.
     RemovePool {
         pool: String,
-        more: More,
+        extensions: Extensions,
     },
     /// The leader orders a worker. Nothing is created before this command is committed.
-    WantWorker(Box<WantWorker>),
+    OrderWorker(Box<OrderWorker>),
     /// The node that drives a provider reports the provisioning phase of a worker.
-    WorkerStep {
+    WorkerProgress {
         worker: WorkerId,
         /// Pulling, Created, Started or Failed.
         phase: Phase,
         /// The engine's own id of the worker, once it is known.
         engine_id: Option<String>,
-        /// May hold a [`MadeWorker::MESSAGE`]. An empty message clears the previous one.
-        more: More<MadeWorker>,
+        /// May hold a [`ProvisionedWorker::MESSAGE`]. An empty message clears the previous one.
+        extensions: Extensions<ProvisionedWorker>,
     },
     /// The engine has confirmed that a worker's agent has exited, so its attempts have ended too.
     WorkerExited {
         worker: WorkerId,
         /// The engine's description of the exit.
         message: String,
-        more: More<fields::WorkerExited>,
+        extensions: Extensions<fields::WorkerExited>,
     },
     /// The worker gets no more jobs, and its provider deletes it. Refused while the worker has live attempts, unless
     /// [`Self::DRAIN`] is set.
     ReleaseWorker {
         worker: WorkerId,
-        more: More<fields::ReleaseWorker>,
+        extensions: Extensions<fields::ReleaseWorker>,
     },
     /// The provider has deleted all of a worker's resources from its engine.
     WorkerGone {
         worker: WorkerId,
-        more: More,
+        extensions: Extensions,
     },
     /// Fails jobs for which no worker can be provisioned, or that have not started in time.
     FailJobs {
@@ -306,7 +306,7 @@ pub enum Command {
         jobs: Vec<JobId>,
         /// The reason that users see.
         message: String,
-        more: More<fields::FailJobs>,
+        extensions: Extensions<fields::FailJobs>,
     },
 
     /// Creates a pipeline without jobs.
@@ -316,20 +316,20 @@ pub enum Command {
         pipeline: PipelineId,
         /// At most 256 bytes.
         reason: String,
-        more: More<fields::CancelPipeline>,
+        extensions: Extensions<fields::CancelPipeline>,
     },
     /// Removes pipelines with their jobs (retention), at most 1,000 jobs at once. Pipelines with jobs that have not
     /// ended are skipped.
     RemovePipelines {
         pipelines: Vec<PipelineId>,
-        more: More,
+        extensions: Extensions,
     },
     /// Submits a job with options, such as a pipeline, a hold, dependencies or tasks.
-    SubmitOnTerms(Box<SubmitOnTerms>),
+    SubmitWithOptions(Box<SubmitWithOptions>),
     /// Takes a pending job out of the queue until it is started.
     HoldJob {
         job: JobId,
-        more: More,
+        extensions: Extensions,
     },
     /// Starts a held job: it enters the queue. Can also run an ended job again.
     StartJob(Box<StartJob>),
@@ -338,7 +338,7 @@ pub enum Command {
     /// Revokes an API key. The caller is its owner or an administrator.
     RevokeKey {
         key: KeyId,
-        more: More<fields::RevokeKey>,
+        extensions: Extensions<fields::RevokeKey>,
     },
     /// The scheduler's decision to assign a short job before its worker has free capacity. The agent starts the attempt
     /// as soon as others have ended. `apply` checks the same as for [`Command::Assign`], except that the job only has
@@ -354,15 +354,15 @@ pub enum Command {
         heartbeat: u64,
         /// Why the scheduler chose this worker.
         choice: Choice,
-        more: More,
+        extensions: Extensions,
     },
     /// The session returns an attempt that it has not started, because no capacity became free in time or a secret was
     /// unavailable.
-    JobGivenBack {
+    JobReturned {
         attempt: AttemptRef,
         /// The session that owned the attempt.
         by: SessionRef,
-        more: More<fields::JobGivenBack>,
+        extensions: Extensions<fields::JobReturned>,
     },
     /// A member lost its disk and has joined again at the same address. Its old id is removed. Level 3, like all
     /// commands below.
@@ -380,21 +380,21 @@ pub enum Command {
         choice: Choice,
         /// Whether the task is assigned before the worker has free capacity.
         ahead: bool,
-        more: More,
+        extensions: Extensions,
     },
     /// Cancels the next 1,000 tasks of a stopped array.
     CancelTasks {
         /// The job of the array.
         array: JobId,
-        more: More<fields::CancelTasks>,
+        extensions: Extensions<fields::CancelTasks>,
     },
     /// Appends entries to an array.
     AddEntries(Box<AddEntries>),
     /// Starts a pipeline with a file, after all its jobs have been submitted.
     StartPipeline(Box<StartPipeline>),
     /// Settles the next 1,000 dependencies on jobs that have ended.
-    SettleNeeds {
-        more: More<fields::SettleNeeds>,
+    SettleDependencies {
+        extensions: Extensions<fields::SettleDependencies>,
     },
     /// A [`Command::JobResult`] with values for dependents, outputs or usage.
     JobFinished(Box<JobFinished>),
@@ -409,9 +409,9 @@ pub enum Command {
     /// Pauses or resumes a schedule.
     PauseSchedule(PauseSchedule),
     /// The leader reports that a schedule is due, and when it is due next.
-    Fire(Box<Fire>),
+    FireSchedule(Box<FireSchedule>),
     /// Records the result of submitting a schedule's run.
-    Fired(Box<Fired>),
+    ScheduleFired(Box<ScheduleFired>),
     /// Adds a version of a template.
     PutTemplate(Box<PutTemplate>),
     /// Removes a template with all versions.
@@ -421,7 +421,7 @@ pub enum Command {
     /// [`crate::usage`] needs it, or the stamp is behind. Level 4.
     ReachTime {
         now: WallTime,
-        more: More<fields::ReachTime>,
+        extensions: Extensions<fields::ReachTime>,
     },
     /// Records the ends of a schedule's runs. Level 4, like all commands below.
     SettleRuns(SettleRuns),
@@ -432,18 +432,18 @@ pub enum Command {
         /// The members that store the bundle durably. If empty, the command is refused unless a recorded holder is
         /// left.
         holders: Vec<NodeId>,
-        more: More<fields::AddBundle>,
+        extensions: Extensions<fields::AddBundle>,
     },
     /// A member has received or lost copies of bundles. At most 1,000 of each; unknown bundles are skipped.
     PlaceBundles {
         node: NodeId,
         added: Vec<Digest>,
         lost: Vec<Digest>,
-        more: More,
+        extensions: Extensions,
     },
     /// Deletes the next 1,000 rows of unused bundles and outputs (retention). `apply` chooses them.
     RemoveFiles {
-        more: More,
+        extensions: Extensions,
     },
     /// An attempt's processes have ended, but its outputs are still being uploaded. From now on the attempt does not
     /// time out, and is neither preempted nor evicted by a drain.
@@ -451,14 +451,14 @@ pub enum Command {
         attempt: AttemptRef,
         /// The reporting session.
         by: SessionRef,
-        more: More,
+        extensions: Extensions,
     },
     /// Records that all jobs up to this end time and id are archived.
     MarkArchived {
         /// Identifies the archive's location. A new location resets the mark. 0: there is no archive.
         place: u64,
         through: (Millis, JobId),
-        more: More,
+        extensions: Extensions,
     },
     /// Adds, uses or removes a CA.
     ChangeCa(Box<CaChange>),
@@ -479,7 +479,7 @@ pub enum Command {
         round: u32,
         /// Ordered by rank.
         members: Vec<Assignment>,
-        more: More,
+        extensions: Extensions,
     },
     /// [`Command::ConfigureScheduler`] with further settings. Level 6.
     ChangeScheduler(Box<SchedulerChange>),

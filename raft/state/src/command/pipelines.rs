@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::SubmitJob;
-use crate::format::more::More;
+use crate::format::extensions::Extensions;
 use crate::model::{
     array::Entries,
     ids::{JobId, PipelineId},
@@ -22,11 +22,11 @@ pub struct CreatePipeline {
     pub idempotency_key: Option<String>,
     /// SHA-256 of the request as received.
     pub digest: [u8; 32],
-    pub more: More<Self>,
+    pub extensions: Extensions<Self>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SubmitOnTerms {
+pub struct SubmitWithOptions {
     /// The submission. Its digest covers the fields below.
     pub job: SubmitJob,
     /// The pipeline that the job belongs to.
@@ -35,7 +35,7 @@ pub struct SubmitOnTerms {
     pub description: Option<String>,
     /// Whether the job waits until a user starts it.
     pub hold: bool,
-    pub more: More<Self>,
+    pub extensions: Extensions<Self>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,7 +53,7 @@ pub struct StartPipeline {
     pub jobs: u32,
     /// The pipeline file with its parameters, as encoded by the node.
     pub file: Body,
-    pub more: More,
+    pub extensions: Extensions,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,10 +63,10 @@ pub struct StartJob {
     /// new job gets this id.
     pub request: JobId,
     /// Whether to run the job again as a new one if it has ended. Otherwise an ended job is refused.
-    pub again: bool,
+    pub rerun_if_ended: bool,
     /// Replaces the job's spec. Refused if the job was in the queue before.
     pub spec: Option<JobSpec>,
     /// Constraints on the worker that are added to the job's spec.
     pub constraints: Vec<Constraint>,
-    pub more: More,
+    pub extensions: Extensions,
 }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::format::more::More;
+use crate::format::extensions::Extensions;
 use crate::model::{
     ids::{JobId, PipelineId},
     retention::Shortage,
@@ -11,13 +11,13 @@ use crate::model::{
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RetentionCommand {
     /// `None` leaves a setting as it is.
-    Configure { age_ms: Option<u64>, count: Option<u64>, more: More },
+    Configure { age_ms: Option<u64>, count: Option<u64>, extensions: Extensions },
     /// Records that a shortage makes the leader remove jobs before their retention ends.
-    NoteShortage { of: Shortage, more: More },
+    NoteShortage { of: Shortage, extensions: Extensions },
     /// Removes an ended job or array with the files that nothing else needs. A large array takes several commands.
-    RemoveJob { job: JobId, more: More },
+    RemoveJob { job: JobId, extensions: Extensions },
     /// Removes a pipeline whose jobs have all ended, like [`Self::RemoveJob`].
-    RemovePipeline { pipeline: PipelineId, more: More },
+    RemovePipeline { pipeline: PipelineId, extensions: Extensions },
 }
 
 impl From<RetentionCommand> for super::Command {

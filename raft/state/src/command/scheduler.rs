@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::Command;
-use crate::format::more::More;
+use crate::format::extensions::Extensions;
 use crate::model::{
     flapping::SetAsideChange,
     score::{Backfill, WeightsChange},
@@ -17,14 +17,14 @@ pub struct SchedulerChange {
     pub backfill: Option<Backfill>,
     /// See [`crate::State::half_life_ms`].
     pub half_life_ms: Option<u64>,
-    pub more: More,
+    pub extensions: Extensions,
 }
 
 impl From<SchedulerChange> for Command {
     /// The command of the lowest feature level that makes this change.
     fn from(change: SchedulerChange) -> Self {
         match change {
-            SchedulerChange { weights, set_aside, backfill: None, half_life_ms: None, more: _ } => {
+            SchedulerChange { weights, set_aside, backfill: None, half_life_ms: None, extensions: _ } => {
                 Self::ConfigureScheduler { weights, set_aside }
             }
             change => Self::ChangeScheduler(Box::new(change)),

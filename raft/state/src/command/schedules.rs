@@ -2,10 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::format::more::More;
+use crate::format::extensions::Extensions;
 use crate::model::{
     ids::WallTime,
-    schedule::{Due, RunResult, Timing},
+    schedule::{DueDecision, RunResult, Timing},
     spec::Body,
 };
 
@@ -18,7 +18,7 @@ pub struct PutSchedule {
     pub next: Option<WallTime>,
     /// The job or pipeline that the schedule starts ([`crate::schedule::ScheduledWork`]).
     pub work: Body,
-    pub more: More<Self>,
+    pub extensions: Extensions<Self>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,7 +27,7 @@ pub struct PauseSchedule {
     pub paused: bool,
     /// When a resumed schedule is due next.
     pub next: Option<WallTime>,
-    pub more: More<Self>,
+    pub extensions: Extensions<Self>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,29 +35,29 @@ pub struct SettleRuns {
     pub name: String,
     /// The majority's wall-clock time.
     pub now: WallTime,
-    pub more: More,
+    pub extensions: Extensions,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fire {
+pub struct FireSchedule {
     pub name: String,
     /// When the schedule was due. The command is refused if this is no longer the schedule's next time.
     pub at: WallTime,
     /// Whether a run starts, the time was missed, or the time has only moved.
-    pub due: Due,
+    pub due: DueDecision,
     /// When the schedule is due next.
     pub next: Option<WallTime>,
-    pub more: More,
+    pub extensions: Extensions,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fired {
+pub struct ScheduleFired {
     pub name: String,
     /// The time of the run.
     pub at: WallTime,
     pub result: RunResult,
     pub problem: Option<String>,
-    pub more: More,
+    pub extensions: Extensions,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,5 +66,5 @@ pub struct PutTemplate {
     /// SHA-256 of the file.
     pub digest: [u8; 32],
     pub file: Body,
-    pub more: More<Self>,
+    pub extensions: Extensions<Self>,
 }

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::format::more::More;
+use crate::format::extensions::Extensions;
 use crate::model::{
     ids::{SecretId, UserId},
     secrets_key::{KeyLink, Sealed, SealedItem},
@@ -38,7 +38,7 @@ pub struct LinkSecret {
     pub reference: String,
     /// Restricts the secret to these users. `None` leaves its users unchanged.
     pub users: Option<Vec<UserId>>,
-    pub more: More,
+    pub extensions: Extensions,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,7 +47,7 @@ pub struct AddSecretsKey {
     pub request: u128,
     /// Links the new key to its predecessor, which must be the newest key.
     pub link: KeyLink,
-    pub more: More,
+    pub extensions: Extensions,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,5 +55,5 @@ pub struct Reseal {
     pub item: SealedItem,
     /// The same value, sealed with the newest key.
     pub sealed: Sealed,
-    pub more: More,
+    pub extensions: Extensions,
 }

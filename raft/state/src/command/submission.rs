@@ -7,26 +7,26 @@
 
 use serde::Serialize;
 
-use super::{Command, SubmitJob, SubmitOnTerms, validate};
+use super::{Command, SubmitJob, SubmitWithOptions, validate};
 use crate::format::{
-    invalid::{Invalid, check},
-    more::{Field, More},
+    extensions::{Extensions, Field},
+    invalid::{InvalidField, check},
 };
 use crate::model::{
     array::{self, TaskSet},
-    attended::Attended,
     condition::Condition,
+    dependencies::{self, Dependencies, MAX_UNDONE, RollbackTargets},
     files::JobFiles,
     gang,
     ids::{JobId, PipelineId},
-    limit::Queuing,
-    needs::{self, MAX_UNDONE, Needs, Undoes},
+    interactive::Interactive,
+    limit::QueueOptions,
 };
 
-/// The feature level of [`SubmitOnTerms::WARM`] and [`SubmitOnTerms::SETUP_TIMEOUT`].
+/// The feature level of [`SubmitWithOptions::WARM`] and [`SubmitWithOptions::SETUP_TIMEOUT`].
 const HINTS_LEVEL: u32 = 5;
 
-/// A job with all its options. It is never stored: [`SubmitOnTerms`] is its encoding, and describes the fields.
+/// A job with all its options. It is never stored: [`SubmitWithOptions`] is its encoding, and describes the fields.
 #[derive(Clone, Debug, Default)]
 pub struct Submission {
     pub job: SubmitJob,
@@ -34,11 +34,11 @@ pub struct Submission {
     pub description: Option<String>,
     pub hold: bool,
     pub tasks: Option<TaskSet>,
-    pub needs: Option<Needs>,
-    pub queuing: Queuing,
-    pub attended: Option<Attended>,
+    pub dependencies: Option<Dependencies>,
+    pub queuing: QueueOptions,
+    pub interactive: Option<Interactive>,
     pub condition: Option<Condition>,
-    pub undoes: Option<Undoes>,
+    pub undoes: Option<RollbackTargets>,
     pub resumes: Option<JobId>,
     /// `None` if the job has no files; never empty.
     pub files: Option<JobFiles>,
@@ -59,29 +59,29 @@ impl Submission {
     #[must_use]
     pub fn into_command(self) -> Command {
         let Self { job, pipeline, description, hold, .. } = self;
-        let queuing = Some(self.queuing).filter(|queuing| *queuing != Queuing::default());
+        let queuing = Some(self.queuing).filter(|queuing| *queuing != QueueOptions::default());
 
-        let mut more = More::default();
-        set_if_some(&mut more, SubmitOnTerms::TASKS, self.tasks);
-        set_if_some(&mut more, SubmitOnTerms::DEPENDENCIES, self.needs);
-        set_if_some(&mut more, SubmitOnTerms::QUEUING, queuing);
-        set_if_some(&mut more, SubmitOnTerms::INTERACTIVE, self.attended);
-        set_if_some(&mut more, SubmitOnTerms::CONDITION, self.condition);
-        set_if_some(&mut more, SubmitOnTerms::UNDOES, self.undoes);
-        set_if_some(&mut more, SubmitOnTerms::RESUMES, self.resumes);
-        set_if_some(&mut more, SubmitOnTerms::FILES, self.files);
-        set_if_some(&mut more, SubmitOnTerms::TEAM, self.team);
-        set_if_some(&mut more, SubmitOnTerms::CHARGED_TEAM, self.charged_team);
-        set_if_some(&mut more, SubmitOnTerms::WARM, self.warm);
-        set_if_some(&mut more, SubmitOnTerms::SETUP_TIMEOUT, self.setup_timeout_ms);
-        set_if_some(&mut more, SubmitOnTerms::MACHINES, self.machines);
-        set_if_some(&mut more, SubmitOnTerms::CAPTURED, self.has_captured_env.then_some(()));
-        set_if_some(&mut more, SubmitOnTerms::EXCLUSIVE, self.is_exclusive.then_some(()));
+        let mut extensions = Extensions::default();
+        set_if_some(&mut extensions, SubmitWithOptions::TASKS, self.tasks);
+        set_if_some(&mut extensions, SubmitWithOptions::DEPENDENCIES, self.dependencies);
+        set_if_some(&mut extensions, SubmitWithOptions::QUEUING, queuing);
+        set_if_some(&mut extensions, SubmitWithOptions::INTERACTIVE, self.interactive);
+        set_if_some(&mut extensions, SubmitWithOptions::CONDITION, self.condition);
+        set_if_some(&mut extensions, SubmitWithOptions::UNDOES, self.undoes);
+        set_if_some(&mut extensions, SubmitWithOptions::RESUMES, self.resumes);
+        set_if_some(&mut extensions, SubmitWithOptions::FILES, self.files);
+        set_if_some(&mut extensions, SubmitWithOptions::TEAM, self.team);
+        set_if_some(&mut extensions, SubmitWithOptions::CHARGED_TEAM, self.charged_team);
+        set_if_some(&mut extensions, SubmitWithOptions::WARM, self.warm);
+        set_if_some(&mut extensions, SubmitWithOptions::SETUP_TIMEOUT, self.setup_timeout_ms);
+        set_if_some(&mut extensions, SubmitWithOptions::MACHINES, self.machines);
+        set_if_some(&mut extensions, SubmitWithOptions::CAPTURED, self.has_captured_env.then_some(()));
+        set_if_some(&mut extensions, SubmitWithOptions::EXCLUSIVE, self.is_exclusive.then_some(()));
 
-        if pipeline.is_none() && description.is_none() && !hold && more == More::default() {
+        if pipeline.is_none() && description.is_none() && !hold && extensions == Extensions::default() {
             return Command::SubmitJob(Box::new(job));
         }
-        Command::SubmitOnTerms(Box::new(SubmitOnTerms { job, pipeline, description, hold, more }))
+        Command::SubmitWithOptions(Box::new(SubmitWithOptions { job, pipeline, description, hold, extensions }))
     }
 
     /// Drops the hints that a cluster of this feature level cannot store. The job runs without them.
@@ -96,51 +96,51 @@ impl Submission {
     ///
     /// # Errors
     /// Names the first unsupported option.
-    pub fn check_gang(&self) -> Result<(), Invalid> {
+    pub fn check_gang(&self) -> Result<(), InvalidField> {
         let Some(machines) = self.machines else { return Ok(()) };
         gang::check_spec(machines, &self.job.spec)?;
         check(self.tasks.is_none(), "array", "no array, because the job has machines")?;
         check(self.warm.is_none(), "warm", "no warm process, because the job has machines")?;
-        let is_kept = self.attended.as_ref().is_some_and(|mode| mode.keep_on_failure_ms > 0);
+        let is_kept = self.interactive.as_ref().is_some_and(|mode| mode.keep_on_failure_ms > 0);
         check(!is_kept, "keep_on_failure", "no time, because the job has machines")?;
-        check(self.attended.is_none(), "machines", "no machines, because the job is interactive")
+        check(self.interactive.is_none(), "machines", "no machines, because the job is interactive")
     }
 
     /// Decodes and checks a command. Keep the order of the checks: it decides the outcome of a command with two errors.
-    pub(crate) fn checked(command: &SubmitOnTerms) -> Result<Self, Invalid> {
-        let SubmitOnTerms { job, pipeline, description, hold, more } = command;
+    pub(crate) fn checked(command: &SubmitWithOptions) -> Result<Self, InvalidField> {
+        let SubmitWithOptions { job, pipeline, description, hold, extensions } = command;
         validate::stored(job)?;
         validate::description(description.as_deref())?;
 
-        let tasks = more.get(SubmitOnTerms::TASKS)?;
-        let needs = more.get(SubmitOnTerms::DEPENDENCIES)?;
-        let queuing = more.get(SubmitOnTerms::QUEUING)?.unwrap_or_default();
+        let tasks = extensions.get(SubmitWithOptions::TASKS)?;
+        let dependencies = extensions.get(SubmitWithOptions::DEPENDENCIES)?;
+        let queuing = extensions.get(SubmitWithOptions::QUEUING)?.unwrap_or_default();
         queuing.check()?;
-        let attended = more.get(SubmitOnTerms::INTERACTIVE)?;
+        let attended = extensions.get(SubmitWithOptions::INTERACTIVE)?;
         if let Some(mode) = &attended {
             mode.check()?;
         }
-        let condition = more.get(SubmitOnTerms::CONDITION)?;
+        let condition = extensions.get(SubmitWithOptions::CONDITION)?;
         if let Some(condition) = &condition {
             condition.check()?;
         }
 
-        let undoes = more.get(SubmitOnTerms::UNDOES)?;
+        let undoes = extensions.get(SubmitWithOptions::UNDOES)?;
         check(undoes.as_ref().is_none_or(|undoes| undoes.jobs.len() <= MAX_UNDONE), "undoes", "at most 10,000 jobs")?;
-        let resumes = more.get(SubmitOnTerms::RESUMES)?;
-        let files = more.get(SubmitOnTerms::FILES)?.filter(|files| !files.is_empty());
+        let resumes = extensions.get(SubmitWithOptions::RESUMES)?;
+        let files = extensions.get(SubmitWithOptions::FILES)?.filter(|files| !files.is_empty());
         if let Some(files) = &files {
             files.check()?;
         }
         if let Some(tasks) = &tasks {
             array::check_numbers(&tasks.numbers)?;
         }
-        if let Some(dependencies) = &needs {
-            needs::check_needs(dependencies, job.job)?;
+        if let Some(dependencies) = &dependencies {
+            dependencies::validate_dependencies(dependencies, job.job)?;
         }
 
-        let warm = more.get(SubmitOnTerms::WARM)?;
-        let setup_timeout_ms = more.get(SubmitOnTerms::SETUP_TIMEOUT)?;
+        let warm = extensions.get(SubmitWithOptions::WARM)?;
+        let setup_timeout_ms = extensions.get(SubmitWithOptions::SETUP_TIMEOUT)?;
         validate::hints(warm.as_deref(), setup_timeout_ms)?;
 
         let submission = Self {
@@ -149,20 +149,20 @@ impl Submission {
             description: description.clone(),
             hold: *hold,
             tasks,
-            needs,
+            dependencies,
             queuing,
-            attended,
+            interactive: attended,
             condition,
             undoes,
             resumes,
             files,
-            team: more.get(SubmitOnTerms::TEAM)?,
-            charged_team: more.get(SubmitOnTerms::CHARGED_TEAM)?,
+            team: extensions.get(SubmitWithOptions::TEAM)?,
+            charged_team: extensions.get(SubmitWithOptions::CHARGED_TEAM)?,
             warm,
             setup_timeout_ms,
-            machines: more.get(SubmitOnTerms::MACHINES)?,
-            has_captured_env: more.get(SubmitOnTerms::CAPTURED)?.is_some(),
-            is_exclusive: more.get(SubmitOnTerms::EXCLUSIVE)?.is_some(),
+            machines: extensions.get(SubmitWithOptions::MACHINES)?,
+            has_captured_env: extensions.get(SubmitWithOptions::CAPTURED)?.is_some(),
+            is_exclusive: extensions.get(SubmitWithOptions::EXCLUSIVE)?.is_some(),
             entries: Vec::new(),
         };
         submission.check_gang()?;
@@ -170,8 +170,12 @@ impl Submission {
     }
 }
 
-fn set_if_some<T: Serialize>(more: &mut More<SubmitOnTerms>, field: Field<SubmitOnTerms, T>, value: Option<T>) {
+fn set_if_some<T: Serialize>(
+    extensions: &mut Extensions<SubmitWithOptions>,
+    field: Field<SubmitWithOptions, T>,
+    value: Option<T>,
+) {
     if let Some(value) = value {
-        more.set(field, &value);
+        extensions.set(field, &value);
     }
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use super::{CreatePipeline, PutPool, SubmitJob};
 use crate::format::{
     codec,
-    invalid::{check, plain_text, shorten},
+    invalid::{check, is_plain_text, truncate},
 };
 use crate::model::{
     agent,
@@ -18,7 +18,7 @@ use crate::model::{
     spec::{Action, Body, Constraint, Execution, Extras, JobSpec, Resources, Retry, SecretRef, defaults},
 };
 
-pub use crate::format::invalid::Invalid;
+pub use crate::format::invalid::InvalidField;
 
 /// The largest body in bytes that is stored in the spec's row. A larger body is stored in a payload file.
 pub const MAX_INLINE_BODY: usize = 1024;
@@ -53,26 +53,26 @@ const MAX_SLOTS: u32 = 100_000;
 ///
 /// # Errors
 /// If a value is out of its limits. The error names the first one.
-pub fn submit(submission: &SubmitJob) -> Result<(), Invalid> {
+pub fn submit(submission: &SubmitJob) -> Result<(), InvalidField> {
     check(submission.job != JobId(0), "id", "a UUIDv7")?;
     idempotency_key(submission.idempotency_key.as_deref())?;
     spec(&submission.spec)
 }
 
 /// Checks a submission as it is stored: a body larger than [`MAX_INLINE_BODY`] must be in a payload file.
-pub(crate) fn stored(submission: &SubmitJob) -> Result<(), Invalid> {
+pub(crate) fn stored(submission: &SubmitJob) -> Result<(), InvalidField> {
     submit(submission)?;
     stored_body(&submission.spec.body, "command")
 }
 
 /// Checks a spec as it is stored.
-pub(crate) fn stored_spec(spec: &JobSpec) -> Result<(), Invalid> {
+pub(crate) fn stored_spec(spec: &JobSpec) -> Result<(), InvalidField> {
     self::spec(spec)?;
     stored_body(&spec.body, "command")
 }
 
 /// Checks a body as it is stored.
-pub(crate) fn stored_body(body: &Body, field: &str) -> Result<(), Invalid> {
+pub(crate) fn stored_body(body: &Body, field: &str) -> Result<(), InvalidField> {
     let fits = !matches!(body, Body::Inline(bytes) if bytes.len() > MAX_INLINE_BODY);
     check(fits, field, "a body of at most 1 KiB, or a payload")
 }
@@ -81,7 +81,7 @@ pub(crate) fn stored_body(body: &Body, field: &str) -> Result<(), Invalid> {
 ///
 /// # Errors
 /// If the text is too long or has control characters other than line breaks and tabs.
-pub fn description(text: Option<&str>) -> Result<(), Invalid> {
+pub fn description(text: Option<&str>) -> Result<(), InvalidField> {
     let plain = |text: &str| text.chars().all(|char| !char.is_control() || char == '\n' || char == '\t');
     let is_valid = text.is_none_or(|text| (1..=1_024).contains(&text.len()) && plain(text));
     check(is_valid, "description", "1 to 1,024 bytes without control characters except line breaks")
@@ -91,7 +91,7 @@ pub fn description(text: Option<&str>) -> Result<(), Invalid> {
 ///
 /// # Errors
 /// If a value is out of its limits. The error names the first one.
-pub fn hints(warm: Option<&str>, setup_timeout_ms: Option<u64>) -> Result<(), Invalid> {
+pub fn hints(warm: Option<&str>, setup_timeout_ms: Option<u64>) -> Result<(), InvalidField> {
     let is_key = |key: &str| (1..=128).contains(&key.len()) && !key.contains(char::is_control);
     check(warm.is_none_or(is_key), "warm", "1 to 128 bytes without control characters")?;
     check(setup_timeout_ms.is_none_or(|ms| (1..=DAY_MS).contains(&ms)), "setup_timeout", "1 ms to 24 hours")
@@ -101,25 +101,25 @@ pub fn hints(warm: Option<&str>, setup_timeout_ms: Option<u64>) -> Result<(), In
 ///
 /// # Errors
 /// If a value is out of its limits. The error names the first one.
-pub fn pipeline(create: &CreatePipeline) -> Result<(), Invalid> {
+pub fn pipeline(create: &CreatePipeline) -> Result<(), InvalidField> {
     check(create.pipeline != PipelineId(0), "id", "a UUIDv7")?;
-    check(plain_text(&create.name, MAX_NAME), "name", "1 to 128 bytes without control characters")?;
+    check(is_plain_text(&create.name, MAX_NAME), "name", "1 to 128 bytes without control characters")?;
     description(create.description.as_deref())?;
     idempotency_key(create.idempotency_key.as_deref())?;
 
-    let own_labels = create.more.get(CreatePipeline::LABELS)?;
-    let replace = create.more.get(CreatePipeline::REPLACE)?;
+    let own_labels = create.extensions.get(CreatePipeline::LABELS)?;
+    let replace = create.extensions.get(CreatePipeline::REPLACE)?;
     if let Some(own_labels) = &own_labels {
         labels(own_labels)?;
     }
-    let is_group = replace.as_ref().is_none_or(|group| plain_text(group, MAX_GROUP));
+    let is_group = replace.as_ref().is_none_or(|group| is_plain_text(group, MAX_GROUP));
     check(is_group, "replace", "1 to 256 bytes without control characters")?;
     let fits = (own_labels.is_none() && replace.is_none()) || codec::encoded_len(create) <= MAX_PIPELINE_BYTES;
     check(fits, "labels", "at most 2,700 bytes together with name, description, limits and group")
 }
 
-fn idempotency_key(key: Option<&str>) -> Result<(), Invalid> {
-    let is_valid = key.is_none_or(|key| plain_text(key, MAX_NAME));
+fn idempotency_key(key: Option<&str>) -> Result<(), InvalidField> {
+    let is_valid = key.is_none_or(|key| is_plain_text(key, MAX_NAME));
     check(is_valid, "idempotency_key", "1 to 128 bytes without control characters")
 }
 
@@ -127,7 +127,7 @@ fn idempotency_key(key: Option<&str>) -> Result<(), Invalid> {
 ///
 /// # Errors
 /// If a value is out of its limits. The error names the first one.
-pub fn spec(spec: &JobSpec) -> Result<(), Invalid> {
+pub fn spec(spec: &JobSpec) -> Result<(), InvalidField> {
     if let Some(text) = &spec.name {
         name(text)?;
     }
@@ -159,17 +159,17 @@ pub fn spec(spec: &JobSpec) -> Result<(), Invalid> {
 ///
 /// # Errors
 /// If the text is not a valid name.
-pub fn name(name: &str) -> Result<(), Invalid> {
-    check(plain_text(name, MAX_NAME), "name", "1 to 128 bytes without control characters")?;
+pub fn name(name: &str) -> Result<(), InvalidField> {
+    check(is_plain_text(name, MAX_NAME), "name", "1 to 128 bytes without control characters")?;
     check(name != "last" && name.parse::<JobId>().is_err(), "name", "a name that is neither `last` nor a whole id")
 }
 
-fn resources(resources: &Resources) -> Result<(), Invalid> {
+fn resources(resources: &Resources) -> Result<(), InvalidField> {
     check(resources.cpu_millis <= MAX_CPU_MILLIS, "resources.cpu_cores", "at most 1,000,000 cores")?;
     check(resources.memory_mb <= MAX_MEMORY_MB, "resources.memory_mb", "at most 1 PiB")?;
     check(resources.storage_mb <= MAX_MEMORY_MB, "resources.storage_mb", "at most 1 PiB")?;
     check(resources.gpu <= MAX_GPU, "resources.gpu", "at most 1,024")?;
-    let architecture = resources.architecture.as_ref().is_none_or(|text| plain_text(text, 32));
+    let architecture = resources.architecture.as_ref().is_none_or(|text| is_plain_text(text, 32));
     check(architecture, "resources.architecture", "1 to 32 bytes, for example x86_64")
 }
 
@@ -178,7 +178,7 @@ fn resources(resources: &Resources) -> Result<(), Invalid> {
 ///
 /// # Errors
 /// If an agent would reject a label.
-pub fn pool_labels(pool: &PutPool) -> Result<(), Invalid> {
+pub fn pool_labels(pool: &PutPool) -> Result<(), InvalidField> {
     check(!pool.labels.keys().any(|key| key.starts_with('-')), "labels", "keys that do not start with a hyphen")?;
     let mut all = pool.labels.clone();
     all.insert(Pool::LABEL.to_string(), pool.name.clone());
@@ -190,12 +190,12 @@ pub fn pool_labels(pool: &PutPool) -> Result<(), Invalid> {
 ///
 /// # Errors
 /// There are too many labels, or one is too long.
-pub fn labels(labels: &BTreeMap<String, String>) -> Result<(), Invalid> {
+pub fn labels(labels: &BTreeMap<String, String>) -> Result<(), InvalidField> {
     check(labels.len() <= MAX_LABELS, "labels", "at most 64")?;
     for (key, value) in labels {
         check(!key.is_empty(), "labels", "keys that are not empty")?;
-        let field = || format!("labels.{}", shorten(key, MAX_LABEL_KEY));
-        check(plain_text(key, MAX_LABEL_KEY), &field(), "a key of 1 to 64 bytes without control characters")?;
+        let field = || format!("labels.{}", truncate(key, MAX_LABEL_KEY));
+        check(is_plain_text(key, MAX_LABEL_KEY), &field(), "a key of 1 to 64 bytes without control characters")?;
         check(value.len() <= MAX_LABEL_VALUE, &field(), "a value of at most 256 bytes")?;
         check(!value.chars().any(char::is_control), &field(), "a value without control characters")?;
     }
@@ -204,7 +204,7 @@ pub fn labels(labels: &BTreeMap<String, String>) -> Result<(), Invalid> {
     check(bytes <= MAX_LABEL_BYTES, "labels", "at most 1 KiB together")
 }
 
-fn retry(retry: &Retry) -> Result<(), Invalid> {
+fn retry(retry: &Retry) -> Result<(), InvalidField> {
     for (field, budget) in [
         ("retry.infrastructure", retry.infrastructure),
         ("retry.failure", retry.failure),
@@ -225,7 +225,7 @@ fn retry(retry: &Retry) -> Result<(), Invalid> {
     check(retry.backoff_initial_ms <= retry.backoff_max_ms, "retry.backoff_initial", "at most retry.backoff_max")
 }
 
-fn extras(extras: &Extras) -> Result<(), Invalid> {
+fn extras(extras: &Extras) -> Result<(), InvalidField> {
     check(extras.constraints.len() <= 16, "constraints", "at most 16")?;
     check(extras.preferences.len() <= 16, "preferences", "at most 16")?;
     check(extras.depends_on.len() <= 64, "depends_on", "at most 64")?;
@@ -240,7 +240,7 @@ fn extras(extras: &Extras) -> Result<(), Invalid> {
 
     for (index, secret) in extras.secrets.iter().enumerate() {
         secret_name(&secret.name, &format!("secrets[{index}].name"))?;
-        let env = secret.env.as_ref().is_none_or(|env| plain_text(env, MAX_NAME) && !env.contains('='));
+        let env = secret.env.as_ref().is_none_or(|env| is_plain_text(env, MAX_NAME) && !env.contains('='));
         check(env, &format!("secrets[{index}].env"), "a variable's name of 1 to 128 bytes")?;
         check(
             is_unique_secret(&extras.secrets[..index], secret),
@@ -250,8 +250,8 @@ fn extras(extras: &Extras) -> Result<(), Invalid> {
     }
 
     check(extras.array.as_ref().is_none_or(|array| array.count > 0), "array.count", "at least 1")?;
-    check(extras.image.as_ref().is_none_or(|image| plain_text(image, 512)), "image", "1 to 512 bytes")?;
-    check(extras.user.as_ref().is_none_or(|user| plain_text(user, 64)), "user", "1 to 64 bytes")
+    check(extras.image.as_ref().is_none_or(|image| is_plain_text(image, 512)), "image", "1 to 512 bytes")?;
+    check(extras.user.as_ref().is_none_or(|user| is_plain_text(user, 64)), "user", "1 to 64 bytes")
 }
 
 /// Whether `secret` conflicts with none of the entries before it: each variable is set once, and each secret is given
@@ -268,15 +268,15 @@ fn is_unique_secret(before: &[SecretRef], secret: &SecretRef) -> bool {
 ///
 /// # Errors
 /// If the text is not a valid name. `field` is its path.
-pub fn secret_name(name: &str, field: &str) -> Result<(), Invalid> {
+pub fn secret_name(name: &str, field: &str) -> Result<(), InvalidField> {
     let known = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-/".contains(&byte);
     let is_valid = (1..=MAX_NAME).contains(&name.len()) && name.bytes().all(known);
     check(is_valid, field, "1 to 128 letters, digits, _, ., - or /")
 }
 
-fn constraint(constraint: &Constraint, field: &str) -> Result<(), Invalid> {
-    check(plain_text(&constraint.attribute, MAX_NAME), &format!("{field}.attribute"), "1 to 128 bytes")?;
-    check(plain_text(&constraint.operator, 16), &format!("{field}.operator"), "1 to 16 bytes")?;
+fn constraint(constraint: &Constraint, field: &str) -> Result<(), InvalidField> {
+    check(is_plain_text(&constraint.attribute, MAX_NAME), &format!("{field}.attribute"), "1 to 128 bytes")?;
+    check(is_plain_text(&constraint.operator, 16), &format!("{field}.operator"), "1 to 16 bytes")?;
     check(constraint.value.len() <= MAX_LABEL_VALUE, &format!("{field}.value"), "at most 256 bytes")
 }
 
@@ -284,7 +284,7 @@ fn constraint(constraint: &Constraint, field: &str) -> Result<(), Invalid> {
 ///
 /// # Errors
 /// If a value cannot be executed as given. The error names the first one.
-pub fn execution(execution: &Execution) -> Result<(), Invalid> {
+pub fn execution(execution: &Execution) -> Result<(), InvalidField> {
     match &execution.action {
         Action::Exec { cmd, args } => {
             check(!cmd.is_empty() && no_nul(cmd), "command.shell.cmd", "a command that is not empty and has no NUL")?;
@@ -300,7 +300,7 @@ pub fn execution(execution: &Execution) -> Result<(), Invalid> {
     for (key, value) in &execution.env {
         let named = !key.is_empty() && no_nul(key) && !key.contains('=');
         check(named, "env", "names that are not empty and have neither = nor NUL")?;
-        check(no_nul(value), &format!("env.{}", shorten(key, MAX_NAME)), "a value without NUL")?;
+        check(no_nul(value), &format!("env.{}", truncate(key, MAX_NAME)), "a value without NUL")?;
     }
     let has_values = execution.captured.iter().all(|name| execution.env.contains_key(name));
     check(has_values, "captured_env", "names that env gives a value")?;
@@ -315,13 +315,13 @@ pub fn execution(execution: &Execution) -> Result<(), Invalid> {
 ///
 /// # Errors
 /// If a name is already taken. The error names the first one.
-pub fn variables(execution: &Execution, resources: &Resources, extras: &Extras) -> Result<(), Invalid> {
+pub fn variables(execution: &Execution, resources: &Resources, extras: &Extras) -> Result<(), InvalidField> {
     const TAKEN: &str = "a name that Hodei does not set itself";
     let gpus: &[&str] = if resources.gpu > 0 { &SET_WITH_GPUS } else { &[] };
     let taken = |name: &str| ALWAYS_SET.contains(&name) || gpus.contains(&name);
 
     for name in execution.env.keys() {
-        check(!taken(name), &format!("env.{}", shorten(name, MAX_NAME)), TAKEN)?;
+        check(!taken(name), &format!("env.{}", truncate(name, MAX_NAME)), TAKEN)?;
     }
     for (index, secret) in extras.secrets.iter().enumerate() {
         let Some(name) = &secret.env else { continue };
@@ -337,7 +337,7 @@ pub fn variables(execution: &Execution, resources: &Resources, extras: &Extras) 
 ///
 /// # Errors
 /// If a part of the spec would be ignored. The error names the first one.
-pub fn supported(spec: &JobSpec) -> Result<(), Invalid> {
+pub fn supported(spec: &JobSpec) -> Result<(), InvalidField> {
     let Some(extras) = &spec.extras else {
         return Ok(());
     };
@@ -346,16 +346,16 @@ pub fn supported(spec: &JobSpec) -> Result<(), Invalid> {
     check(extras.array.is_none(), "array", UNSUPPORTED)?;
 
     for (index, constraint) in extras.constraints.iter().enumerate() {
-        crate::model::fit::understood(constraint, &format!("constraints[{index}]"))?;
+        crate::model::fit::check_constraint(constraint, &format!("constraints[{index}]"))?;
     }
     for (index, preference) in extras.preferences.iter().enumerate() {
-        crate::model::fit::understood_preference(preference, &format!("preferences[{index}]"))?;
+        crate::model::fit::check_preference(preference, &format!("preferences[{index}]"))?;
     }
     Ok(())
 }
 
 /// Checks what an agent reports about its worker.
-pub(crate) fn agent(info: &AgentInfo) -> Result<(), Invalid> {
+pub(crate) fn agent(info: &AgentInfo) -> Result<(), InvalidField> {
     let capacity = &info.capacity;
     check((1..=MAX_SLOTS).contains(&capacity.slots), "capacity.slots", "1 to 100,000")?;
     check(capacity.cpu_millis <= MAX_CPU_MILLIS, "capacity.cpu", "at most 1,000,000 cores")?;
@@ -373,7 +373,7 @@ pub(crate) fn agent(info: &AgentInfo) -> Result<(), Invalid> {
 }
 
 /// Checks a node's address and version.
-pub(crate) fn node(address: &str, version: &str) -> Result<(), Invalid> {
+pub(crate) fn node(address: &str, version: &str) -> Result<(), InvalidField> {
     let port = address.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok());
     check(port && address.len() <= 256, "address", "host:port, at most 256 bytes")?;
     check(version.len() <= 64, "version", "at most 64 bytes")

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::format::more::More;
+use crate::format::extensions::Extensions;
 use crate::model::{
     ids::{AttemptRef, NodeId, SessionId, WorkerId},
     job::{LogEnd, Reason},
@@ -49,15 +49,15 @@ pub struct JobFinished {
     /// The totals against which the complete log is verified.
     pub log: LogEnd,
     /// Where the attempt's log is, unless an earlier command said so.
-    pub part: Option<PlacePart>,
+    pub part: Option<LogPartLocation>,
     /// The values that the job wrote for its dependents.
     pub values: BTreeMap<String, String>,
-    pub more: More<Self>,
+    pub extensions: Extensions<Self>,
 }
 
 /// Where a part of an attempt's log is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PlacePart {
+pub struct LogPartLocation {
     /// The node that stores the part.
     pub holder: NodeId,
     /// Sequence of the first log entry in this part.

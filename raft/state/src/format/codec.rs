@@ -11,7 +11,7 @@ use serde::{Serialize, de::DeserializeOwned};
 const VERSION: u8 = 1;
 
 /// Maximum size of a row in bytes. Data that could exceed it is split into several rows or refused by validation.
-pub const MAX_ROW: usize = 3 * 1024;
+pub const MAX_ROW_BYTES: usize = 3 * 1024;
 
 /// Most rows and commands fit into this buffer. Growing a vector step by step would cost more than encoding them.
 const INITIAL_CAPACITY: usize = 1024;
@@ -43,7 +43,7 @@ pub(crate) fn encoded_len<T: Serialize>(value: &T) -> usize {
 
 /// Decodes the bytes of [`encode_row`]. The limit is for the size in memory, which is larger than the size on disk.
 pub(crate) fn decode_row<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
-    const LIMIT: usize = 16 * MAX_ROW;
+    const LIMIT: usize = 16 * MAX_ROW_BYTES;
     decode::<T, LIMIT>(bytes)
 }
 
@@ -69,7 +69,7 @@ pub(crate) fn body(bytes: &[u8]) -> Result<&[u8], CodecError> {
 
 /// Decodes the next value and removes its bytes from `rest`.
 pub(crate) fn next<T: DeserializeOwned>(rest: &mut &[u8]) -> Result<T, CodecError> {
-    let config = bincode::config::standard().with_limit::<MAX_ROW>();
+    let config = bincode::config::standard().with_limit::<MAX_ROW_BYTES>();
     let (value, consumed) =
         bincode::serde::decode_from_slice(rest, config).map_err(|error| CodecError::Malformed(error.to_string()))?;
     *rest = &rest[consumed..];
@@ -97,7 +97,7 @@ pub(crate) fn decode<T: DeserializeOwned, const LIMIT: usize>(bytes: &[u8]) -> R
 }
 
 /// Whether `numbers` is `first`, `first + 1`, …, without gaps or duplicates.
-pub(crate) const fn counts_from(first: u16, numbers: &[u16]) -> bool {
+pub(crate) const fn is_consecutive_from(first: u16, numbers: &[u16]) -> bool {
     let mut index = 0;
     while index < numbers.len() && numbers[index] as usize == first as usize + index {
         index += 1;

@@ -3,22 +3,22 @@
 /// A field with an invalid value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{field}: expected {expected}")]
-pub struct Invalid {
+pub struct InvalidField {
     /// The path of the field, as in a job file.
     pub field: String,
     pub expected: String,
 }
 
-pub(crate) fn check(is_valid: bool, field: &str, expected: &str) -> Result<(), Invalid> {
-    if is_valid { Ok(()) } else { Err(Invalid { field: field.to_string(), expected: expected.to_string() }) }
+pub(crate) fn check(is_valid: bool, field: &str, expected: &str) -> Result<(), InvalidField> {
+    if is_valid { Ok(()) } else { Err(InvalidField { field: field.to_string(), expected: expected.to_string() }) }
 }
 
-pub(crate) fn plain_text(text: &str, max: usize) -> bool {
+pub(crate) fn is_plain_text(text: &str, max: usize) -> bool {
     (1..=max).contains(&text.len()) && !text.chars().any(char::is_control)
 }
 
 /// Truncates a string to at most `max` bytes, at a character boundary.
-pub fn shorten(text: &str, max: usize) -> String {
+pub fn truncate(text: &str, max: usize) -> String {
     let mut end = text.len().min(max);
     while !text.is_char_boundary(end) {
         end -= 1;

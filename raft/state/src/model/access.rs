@@ -12,8 +12,8 @@ use super::{
     provider::name_key,
 };
 use crate::format::{
-    invalid::{Invalid, check},
-    more::{More, RowMore, row_fields},
+    extensions::{Extensions, RowExtensions, row_fields},
+    invalid::{InvalidField, check},
 };
 
 /// The feature level that introduces user names, restricted secrets and [`Rights`].
@@ -30,14 +30,14 @@ pub struct User {
     pub name: String,
     /// The newest token that was created for this user.
     pub token: Option<TokenId>,
-    pub more: More,
+    pub extensions: Extensions,
 }
 
-/// Maps a current or former name to its user. The row's key is [`user_key`].
+/// Maps a current or former name to its user. The row's key is [`user_name_key`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserName {
     pub user: UserId,
-    pub more: More,
+    pub extensions: Extensions,
 }
 
 /// Settings that administrators have made for a user. Most users have no such row.
@@ -48,8 +48,8 @@ pub struct Profile {
     /// The user who has taken over this user's jobs and pipelines, and when. Work created later is not included.
     pub successor: Option<(UserId, Millis)>,
     /// How often the user has lost read access. The user's open streams are closed when this counter grows.
-    pub losses: u32,
-    pub more: RowMore<Self>,
+    pub access_losses: u32,
+    pub extensions: RowExtensions<Self>,
 }
 
 row_fields!(Profile {
@@ -60,9 +60,9 @@ row_fields!(Profile {
 /// An additional or revoked public key of a user. The row's key is the SHA-256 of the public key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserKey {
-    pub who: Caller,
+    pub owner: Caller,
     pub revoked_at: Option<Millis>,
-    pub more: More,
+    pub extensions: Extensions,
 }
 
 /// The existing user or team that a token is for.
@@ -81,7 +81,7 @@ pub enum TokenBinding {
 pub struct SecretUsers {
     /// Sorted ids. A team's id covers all of its members. If the list is empty, no job may use the secret.
     pub users: Vec<UserId>,
-    pub more: More,
+    pub extensions: Extensions,
 }
 
 /// Who may read and change jobs, arrays, pipelines, schedules, templates and limits.
@@ -126,12 +126,12 @@ pub struct UnknownRights;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RightsSetting {
     pub rights: Rights,
-    pub more: More,
+    pub extensions: Extensions,
 }
 
 /// An operation on an object that may require ownership ([`crate::State::check_owner`]).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Owned<'a> {
+pub enum OwnedObject<'a> {
     /// Changing a job, an array or a task.
     Job(JobId),
     /// Cancelling or retrying a job. Members of the job's team may do this too.
@@ -139,14 +139,14 @@ pub enum Owned<'a> {
     /// `job exec` and `job attach`, which give access to the job's processes and secrets.
     Terminal(JobId),
     /// Removing a job, which cannot be undone.
-    JobRecord(JobId),
-    PipelineRecord(PipelineId),
+    JobRemoval(JobId),
+    PipelineRemoval(PipelineId),
     Pipeline(PipelineId),
     /// Cancelling a pipeline. Members of the pipeline's team may do this too.
     TeamPipeline(PipelineId),
     /// Retrying a pipeline. Members of its team may do this too, and so may the owners of the earlier pipelines in its
     /// chain of retries.
-    Retried(PipelineId),
+    PipelineRetry(PipelineId),
     Schedule(&'a str),
     /// Running a schedule now. Members of the schedule's team may do this too.
     TeamSchedule(&'a str),
@@ -155,12 +155,12 @@ pub enum Owned<'a> {
 }
 
 /// The case-insensitive row key of a user name.
-pub(crate) fn user_key(name: &str) -> u128 {
+pub(crate) fn user_name_key(name: &str) -> u128 {
     name_key(&name.to_ascii_lowercase())
 }
 
 /// Checks a user's name. It has no `/` or `:` and is no UUID, so it cannot be mistaken for another user's id.
-pub(crate) fn check_user_name(name: &str) -> Result<(), Invalid> {
+pub(crate) fn check_user_name(name: &str) -> Result<(), InvalidField> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-@".contains(&byte);
     let starts_with_letter = name.starts_with(|first: char| first.is_ascii_alphabetic());
     let is_valid = name.len() <= 63 && starts_with_letter && name.bytes().all(is_allowed);

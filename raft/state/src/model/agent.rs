@@ -21,13 +21,13 @@ const AT_LEAST: &str = ">=";
 /// From this feature level on, an attempt whose worker is stopped counts as evicted in two more cases: the agent
 /// reports the stop without having announced a shutdown, or it announces a shutdown and dies before it reports the
 /// attempt.
-pub const STOPPED_LEVEL: u32 = 4;
+pub const STOP_EVICTS_LEVEL: u32 = 4;
 
 /// From this feature level on, every node forwards requests for a job's live usage to the agent.
 pub const LIVE_USAGE_LEVEL: u32 = 6;
 
 /// The first agent version that runs interactive jobs.
-pub const ATTENDED: u32 = 2;
+pub const INTERACTIVE: u32 = 2;
 /// The first agent version that collects the values that a job writes for its dependents.
 pub const VALUES: u32 = 2;
 /// The first agent version that transfers files.
@@ -110,7 +110,7 @@ impl Worker {
 
     /// Whether the agent has announced its shutdown, because it got SIGTERM or its lifetime is over.
     #[must_use]
-    pub fn is_ending(&self) -> bool {
+    pub fn is_shutting_down(&self) -> bool {
         self.drain.is_some_and(|drain| matches!(drain.by, Caller::Agent(_)))
     }
 }
@@ -123,7 +123,7 @@ mod tests {
     fn one_constraint_asks_for_the_newest_agent_that_is_needed() {
         let other = Constraint { operator: "<".to_owned(), ..at_least(9) };
         let mut constraints = vec![other.clone()];
-        for version in [ATTENDED, FILES, VALUES, FILES] {
+        for version in [INTERACTIVE, FILES, VALUES, FILES] {
             require(&mut constraints, version);
         }
         assert_eq!(constraints, [other, at_least(FILES)]);

@@ -12,19 +12,19 @@
 //! An **entry** is a string that is passed to one task as its input.
 //!
 //! While an array may not start another task, it leaves the queue. This wait counts as one open dependency in
-//! [`Terms::open_needs`](crate::pipeline::Terms).
+//! [`JobOptions::blockers`](crate::pipeline::JobOptions).
 
 use serde::{Deserialize, Serialize};
 
 use super::{
+    dependencies,
     ids::JobId,
     job::{JobState, Reason},
-    needs,
     spec::Body,
 };
 use crate::format::{
-    invalid::{Invalid, check},
-    more::{More, RowMore, row_fields},
+    extensions::{Extensions, RowExtensions, row_fields},
+    invalid::{InvalidField, check},
 };
 
 /// From this feature level on, `apply` rejects a submitted id that the cluster would derive itself, such as a task id.
@@ -36,13 +36,13 @@ pub const MAX_RANGES: usize = 100;
 /// Maximum size of the entries of an array, in bytes.
 pub const MAX_ENTRY_BYTES: u64 = 64 << 20;
 /// Maximum size of the entries in one command, in bytes.
-pub const MAX_PART: usize = 64 << 10;
+pub const MAX_PART_BYTES: usize = 64 << 10;
 /// Maximum number of commands over which the entries of an array may be split.
 const MAX_PARTS: u32 = 2_048;
 /// Separates entries in a row.
 const END_OF_ENTRY: u8 = 0;
 /// How many tasks share a row of states.
-pub(crate) const PER_ROW: u32 = 4_096;
+pub(crate) const TASKS_PER_ROW: u32 = 4_096;
 /// An array starts no new task while this many of its tasks wait for a retry.
 const MAX_WAITING: u32 = 10_000;
 
@@ -76,14 +76,14 @@ pub struct Entries {
     pub count: u32,
     /// The entries, encoded by [`join_entries`].
     pub body: Body,
-    pub more: More,
+    pub extensions: Extensions,
 }
 
 /// The state of a task as its array records it. It is available even if the task has no job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TaskState {
     /// The task has not started, and has no job yet.
-    Open,
+    Unstarted,
     /// The task's job runs, or waits for another attempt.
     Started,
     Succeeded,
@@ -108,16 +108,16 @@ pub struct Array {
     pub tasks: TaskCounts,
     /// The position of the next task to start. All later tasks are unstarted too, except those that had already
     /// succeeded in the array that this one retries.
-    pub next: u32,
+    pub next_position: u32,
     /// If set, the array starts no more tasks and cancels those that have started.
     pub stopped: bool,
     /// The position up to which a stopped array has cancelled its tasks.
-    pub told: u32,
+    pub cancelled_up_to: u32,
     /// The position up to which the jobs of tasks were removed.
-    pub removed: u32,
+    pub removed_up_to: u32,
     /// Why the first unsuccessful task ended. A failure takes precedence over an earlier cancellation.
     pub failure: Option<Box<Reason>>,
-    pub more: RowMore<Self>,
+    pub extensions: RowExtensions<Self>,
 }
 
 row_fields!(Array {
@@ -149,7 +149,7 @@ pub struct TaskCounts {
     pub cancelled: u32,
 }
 
-/// The states of [`PER_ROW`] tasks, two in a byte.
+/// The states of [`TASKS_PER_ROW`] tasks, two in a byte.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TaskStates {
     #[serde(with = "serde_bytes")]
@@ -178,14 +178,14 @@ impl TaskCounts {
 
     /// Tasks that were not started yet, or never will be.
     #[must_use]
-    pub fn open(&self) -> u32 {
+    pub fn unstarted(&self) -> u32 {
         let Self { all, waiting, live, succeeded, failed, cancelled } = *self;
         all.saturating_sub(waiting + live + succeeded + failed + cancelled)
     }
 
     /// Tasks that were started and have not ended.
     #[must_use]
-    pub fn busy(&self) -> u32 {
+    pub fn active(&self) -> u32 {
         self.waiting.saturating_add(self.live)
     }
 }
@@ -201,12 +201,12 @@ impl Array {
             max_fails,
             entries: has_entries.then(ArrivedEntries::default),
             tasks: TaskCounts { all, ..TaskCounts::default() },
-            next: 0,
+            next_position: 0,
             stopped: false,
-            told: 0,
-            removed: 0,
+            cancelled_up_to: 0,
+            removed_up_to: 0,
             failure: None,
-            more: More::default(),
+            extensions: Extensions::default(),
         }
     }
 
@@ -217,7 +217,7 @@ impl Array {
 
     #[must_use]
     pub fn is_gang(&self) -> bool {
-        self.more.has(Self::PORT)
+        self.extensions.has(Self::PORT)
     }
 
     /// The number of entries that have not arrived yet.
@@ -233,32 +233,32 @@ impl Array {
             return 0;
         }
         if self.is_gang() {
-            let all_members_wait = self.tasks.waiting + self.tasks.open() == self.tasks.all;
+            let all_members_wait = self.tasks.waiting + self.tasks.unstarted() == self.tasks.all;
             return all_members_wait.into();
         }
-        if self.next >= self.tasks.all {
+        if self.next_position >= self.tasks.all {
             return 0;
         }
 
         let allowed =
-            if self.max_parallel == 0 { u32::MAX } else { self.max_parallel.saturating_sub(self.tasks.busy()) };
-        self.tasks.open().min(allowed)
+            if self.max_parallel == 0 { u32::MAX } else { self.max_parallel.saturating_sub(self.tasks.active()) };
+        self.tasks.unstarted().min(allowed)
     }
 
     /// Whether the array will never start another task.
     #[must_use]
-    pub fn starts_no_more(&self) -> bool {
-        self.stopped || self.next >= self.tasks.all
+    pub fn is_exhausted(&self) -> bool {
+        self.stopped || self.next_position >= self.tasks.all
     }
 
     /// Whether all started tasks have ended, and no more will start.
-    pub(crate) fn is_over(&self) -> bool {
-        self.tasks.busy() == 0 && self.starts_no_more()
+    pub(crate) fn is_finished(&self) -> bool {
+        self.tasks.active() == 0 && self.is_exhausted()
     }
 
     /// Whether the array is stopped and still has tasks to cancel.
     pub(crate) fn is_stopping(&self) -> bool {
-        self.stopped && self.told < self.next && self.tasks.busy() > 0
+        self.stopped && self.cancelled_up_to < self.next_position && self.tasks.active() > 0
     }
 
     /// The number of the task at a position.
@@ -301,15 +301,15 @@ impl Array {
 }
 
 impl TaskStates {
-    pub(crate) fn open() -> Self {
-        Self { packed: vec![0; PER_ROW as usize / 2] }
+    pub(crate) fn unstarted() -> Self {
+        Self { packed: vec![0; TASKS_PER_ROW as usize / 2] }
     }
 
     pub(crate) fn get(&self, index: u32) -> TaskState {
         let byte = self.packed.get(index as usize / 2).copied().unwrap_or_default();
         let nibble = if index.is_multiple_of(2) { byte & 15 } else { byte >> 4 };
         match nibble {
-            0 => TaskState::Open,
+            0 => TaskState::Unstarted,
             1 => TaskState::Started,
             2 => TaskState::Succeeded,
             3 => TaskState::Failed,
@@ -379,9 +379,9 @@ impl Entries {
 }
 
 /// Checks that an array stays within its limits if `entries` are added.
-pub(crate) fn check_entries(array: &Array, arrived: ArrivedEntries, entries: &Entries) -> Result<(), Invalid> {
+pub(crate) fn check_entries(array: &Array, arrived: ArrivedEntries, entries: &Entries) -> Result<(), InvalidField> {
     let bytes = entries.bytes();
-    let fits = bytes <= MAX_PART as u64 && entries.count > 0 && arrived.parts < MAX_PARTS;
+    let fits = bytes <= MAX_PART_BYTES as u64 && entries.count > 0 && arrived.parts < MAX_PARTS;
     check(fits, "array.entries", "at most 2,048 non-empty parts of at most 64 KiB each")?;
     check(arrived.bytes.saturating_add(bytes) <= MAX_ENTRY_BYTES, "array.entries", "at most 64 MiB")?;
 
@@ -393,7 +393,7 @@ pub(crate) fn check_entries(array: &Array, arrived: ArrivedEntries, entries: &En
 ///
 /// # Errors
 /// If the numbers are not ascending, or there are too many.
-pub fn check_numbers(numbers: &[TaskNumbers]) -> Result<(), Invalid> {
+pub fn check_numbers(numbers: &[TaskNumbers]) -> Result<(), InvalidField> {
     const RANGES: &str = "ranges such as 1-100 or 0-90:10";
     check((1..=MAX_RANGES).contains(&numbers.len()), "array.ids", RANGES)?;
     let total = numbers.iter().fold(0_u32, |total, range| total.saturating_add(range.count));
@@ -422,7 +422,7 @@ pub fn task_id(array: JobId, number: u32) -> JobId {
     seed[..16].copy_from_slice(&array.0.to_be_bytes());
     seed[16..].copy_from_slice(&number.to_be_bytes());
 
-    let hashed = needs::derived(array.0, &seed).0;
+    let hashed = dependencies::derive_id(array.0, &seed).0;
     let block = u128::from(number / 256) << 64;
     JobId((hashed & !BLOCK_MASK) | (block & BLOCK_MASK))
 }
@@ -464,17 +464,17 @@ mod tests {
 
     #[test]
     fn states_do_not_touch_their_neighbours() {
-        use TaskState::{Failed, Open, Started, Succeeded, Timeout};
-        let mut states = TaskStates::open();
+        use TaskState::{Failed, Started, Succeeded, Timeout, Unstarted};
+        let mut states = TaskStates::unstarted();
         for (at, state) in [(0, Timeout), (1, Failed), (2, Started), (4_095, Succeeded)] {
             states.set(at, state);
         }
         states.set(1, Succeeded);
         let found = [0, 1, 2, 3, 4_095].map(|at| states.get(at));
-        assert_eq!(found, [Timeout, Succeeded, Started, Open, Succeeded]);
+        assert_eq!(found, [Timeout, Succeeded, Started, Unstarted, Succeeded]);
         let (successes, count) = states.only_successes();
         let found = [0, 1, 2, 3, 4_095].map(|at| successes.get(at));
-        assert_eq!((found, count), ([Open, Succeeded, Open, Open, Succeeded], 2));
+        assert_eq!((found, count), ([Unstarted, Succeeded, Unstarted, Unstarted, Succeeded], 2));
     }
 
     #[test]

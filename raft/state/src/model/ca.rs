@@ -16,7 +16,7 @@ use super::{
     ids::Millis,
     secrets_key::{Sealed, SecretsKeyId},
 };
-use crate::format::more::More;
+use crate::format::extensions::Extensions;
 
 /// CAs are numbered from 1, and a number is never reused.
 pub type CaNumber = u32;
@@ -47,7 +47,7 @@ pub struct ClusterCa {
     pub added_at: Millis,
     /// When `state` last changed.
     pub changed_at: Millis,
-    pub more: More,
+    pub extensions: Extensions,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,7 +74,7 @@ pub struct CrossCertificate {
 pub struct CaIssuer {
     /// DER-encoded.
     pub certificate: Vec<u8>,
-    pub more: More,
+    pub extensions: Extensions,
 }
 
 /// A key that waits for its certificate from an external CA. There is at most one.
@@ -83,5 +83,5 @@ pub struct CaRequest {
     /// The certificate signing request, PEM.
     pub csr: String,
     pub key: Sealed,
-    pub more: More,
+    pub extensions: Extensions,
 }

@@ -16,7 +16,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::ids::Millis;
-use crate::format::more::More;
+use crate::format::extensions::Extensions;
 
 /// From this feature level on, the stamp follows the wall clocks within a term.
 pub const CLOCK_STEP_LEVEL: u32 = 6;
@@ -27,7 +27,7 @@ pub(crate) struct ClockSteps {
     pub(crate) total_ms: u64,
     /// The stamp before each step and the step's length, oldest first.
     recent: Vec<(Millis, u64)>,
-    more: More,
+    extensions: Extensions,
 }
 
 impl ClockSteps {

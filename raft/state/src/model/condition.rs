@@ -7,15 +7,15 @@
 use serde::{Deserialize, Serialize};
 
 use super::{
+    dependencies::{Comparison, MAX_COMPARISONS_BYTES},
     ids::JobId,
-    needs::{Comparison, MAX_COMPARISONS},
 };
 use crate::format::{
     codec,
-    invalid::{Invalid, check},
+    invalid::{InvalidField, check},
 };
 
-/// The feature level of [`Test::Matches`], [`Test::NotMatches`] and [`HAS_RUN`].
+/// The feature level of [`Predicate::Matches`], [`Predicate::NotMatches`] and [`HAS_RUN`].
 pub const PATTERNS_LEVEL: u32 = 5;
 /// A reserved key that pipeline files cannot refer to. Its value is `true` for every ended job that was not skipped.
 pub const HAS_RUN: &str = "";
@@ -31,7 +31,7 @@ pub enum Condition<J = JobId> {
         /// Used if the job wrote no such value. Without it, the dependent job fails.
         default: Option<String>,
         /// What the value is compared with.
-        test: Test,
+        test: Predicate,
     },
     /// `&&`, from left to right until a part is false.
     All(Vec<Self>),
@@ -41,7 +41,7 @@ pub enum Condition<J = JobId> {
 
 /// An operator with its right operand. Equality compares strings, and order compares integers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Test {
+pub enum Predicate {
     /// `==`
     Equal(String),
     /// `!=`
@@ -69,7 +69,7 @@ pub fn matches(text: &str, pattern: &str) -> bool {
     parts.try_fold(rest, |rest, part| Some(rest.split_once(part)?.1)).is_some_and(|rest| rest.ends_with(last))
 }
 
-impl Test {
+impl Predicate {
     /// `None` if the operator needs an integer and the value is not one.
     fn holds(&self, value: &str) -> Option<bool> {
         let integer = || value.trim().parse::<i64>().ok();
@@ -91,7 +91,7 @@ impl<J: Copy> Condition<J> {
     ///
     /// # Errors
     /// A message for the user: a value that decides the result is missing or is not an integer.
-    pub fn holds<'a>(&'a self, value_of: &impl Fn(J, &str) -> Option<&'a str>) -> Result<bool, String> {
+    pub fn evaluate<'a>(&'a self, value_of: &impl Fn(J, &str) -> Option<&'a str>) -> Result<bool, String> {
         let (parts, short_circuits_on) = match self {
             Self::Value { job, key, default, test } => {
                 let value = job.and_then(|job| value_of(job, key)).or(default.as_deref());
@@ -103,7 +103,7 @@ impl<J: Copy> Condition<J> {
         };
 
         for part in parts {
-            if part.holds(value_of)? == short_circuits_on {
+            if part.evaluate(value_of)? == short_circuits_on {
                 return Ok(short_circuits_on);
             }
         }
@@ -141,7 +141,7 @@ impl Condition {
 
     pub(crate) fn has_pattern(&self) -> bool {
         match self {
-            Self::Value { test, .. } => matches!(test, Test::Matches(_) | Test::NotMatches(_)),
+            Self::Value { test, .. } => matches!(test, Predicate::Matches(_) | Predicate::NotMatches(_)),
             Self::All(parts) | Self::Any(parts) => parts.iter().any(Self::has_pattern),
         }
     }
@@ -150,19 +150,19 @@ impl Condition {
     ///
     /// # Errors
     /// If the condition is too large.
-    pub fn check(&self) -> Result<(), Invalid> {
-        check(codec::encoded_len(self) <= MAX_COMPARISONS, "if", "comparisons of at most 1,000 bytes")
+    pub fn check(&self) -> Result<(), InvalidField> {
+        check(codec::encoded_len(self) <= MAX_COMPARISONS_BYTES, "if", "comparisons of at most 1,000 bytes")
     }
 }
 
 impl From<&Comparison> for Condition {
     fn from(comparison: &Comparison) -> Self {
-        let Comparison { job, key, default, is_equal, other } = comparison.clone();
+        let Comparison { job, key, default, is_equal, operand: other } = comparison.clone();
         Self::Value {
             job: Some(job),
             key,
             default,
-            test: if is_equal { Test::Equal(other) } else { Test::NotEqual(other) },
+            test: if is_equal { Predicate::Equal(other) } else { Predicate::NotEqual(other) },
         }
     }
 }

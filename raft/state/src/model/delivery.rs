@@ -5,7 +5,7 @@
 //! [`Delivery`] for each pool and size. Updating the pool or the provider clears these records.
 //!
 //! The scheduler's `provision::orders` decides what to order for a job that does not fit the delivery. In a pool with a
-//! fixed size, `provision::prospect` assumes that new machines equal the last delivery.
+//! fixed size, `provision::prediction` assumes that new machines equal the last delivery.
 //!
 //! A machine also wastes money if it boots and cannot run any job, or shuts down during its first jobs.
 //! [`UnfitMachines`] holds the backoff after such machines.
@@ -14,10 +14,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     ids::Millis,
-    provider::{Failure, MadeWorker, Pool, Provider, Trouble},
+    provider::{Failure, Pool, Provider, ProviderError, ProvisionedWorker},
     registry::Capacity,
 };
-use crate::format::more::More;
+use crate::format::extensions::Extensions;
 
 /// The initial and the maximum backoff before another order, after a machine that no job fitted.
 const RETRY_BACKOFF_RANGE_MS: (u64, u64) = (1_000, 900_000);
@@ -46,17 +46,17 @@ pub struct Delivery {
     pub at: Millis,
     /// The number of consecutive tries whose machines got no job. Machines that were ordered together are one try.
     pub(crate) unused_tries: u32,
-    pub(crate) more: More,
+    pub(crate) extensions: Extensions,
 }
 
 impl Delivery {
     /// When to order another machine for a job that does not fit this delivery. The backoff doubles with each try.
     pub fn next_try(&self, pool: &Pool) -> Millis {
-        if pool.has_fixed_size() { self.late_try() } else { self.backoff_end(RETRY_BACKOFF_RANGE_MS) }
+        if pool.has_fixed_size() { self.next_slow_try() } else { self.backoff_end(RETRY_BACKOFF_RANGE_MS) }
     }
 
     /// When to order another machine if it is unlikely to differ from this delivery.
-    pub fn late_try(&self) -> Millis {
+    pub fn next_slow_try(&self) -> Millis {
         self.backoff_end(LATE_RETRY_BACKOFF_RANGE_MS)
     }
 
@@ -97,49 +97,54 @@ pub(crate) struct UnfitMachines {
     pub(crate) pool: String,
     pub(crate) defect: Defect,
     /// The error and its backoff. `at` is when the first machine of the newest try failed.
-    pub(crate) trouble: Trouble,
-    pub(crate) more: More,
+    pub(crate) error: ProviderError,
+    pub(crate) extensions: Extensions,
 }
 
 impl Provider {
     fn unfit_machines(&self) -> Vec<UnfitMachines> {
-        self.more.stored(Self::UNFIT_MACHINES).unwrap_or_default()
+        self.extensions.stored(Self::UNFIT_MACHINES).unwrap_or_default()
     }
 
     /// The errors for which the pool backs off after unfit machines. A machine that works clears them.
-    pub fn unfit_troubles(&self, pool: &str) -> impl Iterator<Item = Trouble> {
+    pub fn unfit_errors(&self, pool: &str) -> impl Iterator<Item = ProviderError> {
         self.unfit_machines()
             .into_iter()
             .filter(move |record| record.pool == pool)
-            .filter(|record| record.defect.backoff_ms(record.trouble.times).is_some())
-            .map(|record| record.trouble)
+            .filter(|record| record.defect.backoff_ms(record.error.consecutive_failures).is_some())
+            .map(|record| record.error)
     }
 
     /// Returns the row with one more defective machine recorded. Drops the oldest record if there are too many.
     pub(crate) fn with_unfit_machine(
         &self,
-        provisioned: &MadeWorker,
+        provisioned: &ProvisionedWorker,
         defect: Defect,
         (failure, message): (Failure, String),
         now: Millis,
     ) -> Self {
         let mut records = self.unfit_machines();
         let index = records.iter().position(|record| record.pool == provisioned.pool && record.defect == defect);
-        let last = index.map(|index| records.remove(index).trouble);
+        let last = index.map(|index| records.remove(index).error);
 
         // The streak ends if no machine was ordered for a long time after the backoff.
-        let streak = last.filter(|last| provisioned.wanted_at < last.next_try.plus(UNFIT_BACKOFF_RANGE_MS.1));
+        let streak = last.filter(|last| provisioned.ordered_at < last.next_try.plus(UNFIT_BACKOFF_RANGE_MS.1));
         let (times, at) = match streak {
             // A machine that was ordered before the newest try failed belongs to that try.
-            Some(last) if provisioned.wanted_at <= last.at => (last.times, last.at),
-            Some(last) => (last.times.saturating_add(1), now),
+            Some(last) if provisioned.ordered_at <= last.at => (last.consecutive_failures, last.at),
+            Some(last) => (last.consecutive_failures.saturating_add(1), now),
             None => (1, now),
         };
         let next_try = now.plus(defect.backoff_ms(times).unwrap_or(0));
-        let error = Trouble { failure, message, times, at, next_try };
+        let error = ProviderError { failure, message, consecutive_failures: times, at, next_try };
 
         records.drain(..records.len().saturating_sub(MAX_UNFIT_RECORDS - 1));
-        records.push(UnfitMachines { pool: provisioned.pool.clone(), defect, trouble: error, more: More::default() });
+        records.push(UnfitMachines {
+            pool: provisioned.pool.clone(),
+            defect,
+            error,
+            extensions: Extensions::default(),
+        });
         self.with_unfit_machines(records)
     }
 
@@ -154,13 +159,13 @@ impl Provider {
 
     fn with_unfit_machines(&self, records: Vec<UnfitMachines>) -> Self {
         let mut provider = self.clone();
-        provider.more.remove(Self::UNFIT_MACHINES);
+        provider.extensions.remove(Self::UNFIT_MACHINES);
         provider.with(Self::UNFIT_MACHINES, (!records.is_empty()).then_some(records).as_ref())
     }
 
     /// Returns the row after a clock step. Each backoff keeps its remaining time.
     pub(crate) fn shifted(&self, step_ms: u64) -> Self {
-        let shift = |error: &mut Trouble| {
+        let shift = |error: &mut ProviderError| {
             error.at = error.at.plus(step_ms);
             error.next_try = error.next_try.plus(step_ms);
         };
@@ -171,11 +176,11 @@ impl Provider {
         }
         let mut unfit = self.unfit_machines();
         for record in &mut unfit {
-            shift(&mut record.trouble);
+            shift(&mut record.error);
         }
 
         let mut provider = self.with_deliveries(&deliveries).with_unfit_machines(unfit);
-        if let Some(error) = &mut provider.trouble {
+        if let Some(error) = &mut provider.error {
             shift(error);
         }
         provider
@@ -187,12 +192,12 @@ impl Provider {
     }
 
     pub fn deliveries(&self) -> Vec<Delivery> {
-        self.more.stored(Self::DELIVERIES).unwrap_or_default()
+        self.extensions.stored(Self::DELIVERIES).unwrap_or_default()
     }
 
     pub(crate) fn with_deliveries(&self, deliveries: &[Delivery]) -> Self {
         let mut provider = self.clone();
-        provider.more.remove(Self::DELIVERIES);
+        provider.extensions.remove(Self::DELIVERIES);
         provider.with(Self::DELIVERIES, (!deliveries.is_empty()).then_some(&deliveries.to_vec()))
     }
 }

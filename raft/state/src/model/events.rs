@@ -8,13 +8,13 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     ids::{Caller, JobId, KeyId, Millis, NodeId, PipelineId, Role, SessionId, TokenId, WallTime, WorkerId},
-    job::{JobState, Reason, StartFailure, TakenBack},
+    job::{Eviction, JobState, Reason, StartFailure},
     provider::{Failure, ProviderState},
     schedule::{RunEnd, RunResult},
 };
 
 /// Minimum number of events that are kept. It must be the same on all nodes.
-pub const KEPT: u64 = 20_000;
+pub const MIN_KEPT_EVENTS: u64 = 20_000;
 
 /// The position of an event. Positions are ordered like the events: by log index, then by offset.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -27,7 +27,7 @@ pub struct EventPosition {
 
 /// An event with its position and time.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Occurred {
+pub struct EventRecord {
     /// The position of the event. A reader resumes after it.
     pub position: EventPosition,
     /// The stamp of the event's log entry.
@@ -66,9 +66,9 @@ pub enum Event {
     /// An attempt's lease expired. The next event says what happened to the job.
     AttemptLost { job: JobId, attempt: u32, worker: WorkerId },
     /// An attempt ended, and the job is in the queue again.
-    JobRequeued { job: JobId, attempt: u32, worker: WorkerId, end: End },
+    JobRequeued { job: JobId, attempt: u32, worker: WorkerId, end: EndReason },
     /// A job ended. `worker` is `None` if the job was not assigned when it ended.
-    JobEnded { job: JobId, attempt: u32, worker: Option<WorkerId>, state: JobState, end: End },
+    JobEnded { job: JobId, attempt: u32, worker: Option<WorkerId>, state: JobState, end: EndReason },
     /// Finished jobs were removed.
     JobsRemoved { jobs: u32, by: Caller },
     /// A new agent process took over its worker.
@@ -101,7 +101,7 @@ pub enum Event {
     /// A node continues alone, because all others were permanently lost. Entries that only they had are lost too.
     ClusterRecovered { survivor: NodeId },
     /// A user or an administrator was revoked. Level 2, like all variants below.
-    PersonRevoked { person: Caller, by: Caller },
+    UserRevoked { user: Caller, by: Caller },
     /// A provider was added or changed.
     ProviderPut { name: String, by: Caller },
     /// A provider was activated, put into maintenance or disabled.
@@ -115,9 +115,9 @@ pub enum Event {
     /// A pool was removed.
     PoolRemoved { name: String, by: Caller },
     /// A worker was ordered from a provider.
-    WorkerWanted { worker: WorkerId, pool: String },
+    WorkerOrdered { worker: WorkerId, pool: String },
     /// A worker could not be provisioned, or exited early.
-    WorkerNotMade { worker: WorkerId, failure: Failure },
+    WorkerProvisioningFailed { worker: WorkerId, failure: Failure },
     /// A provisioned worker gets no more jobs and will be deleted.
     WorkerReleased { worker: WorkerId },
     /// A pipeline was created.
@@ -164,7 +164,7 @@ pub enum Event {
 
 /// Why an attempt ended, in short. The job's row has the details.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum End {
+pub enum EndReason {
     /// The process exited with this code.
     Exited(i32),
     /// This signal ended the process.
@@ -181,8 +181,8 @@ pub enum End {
     Timeout,
     /// See [`Reason::CouldNotStart`].
     CouldNotStart(StartFailure),
-    /// See [`Reason::TakenBack`].
-    TakenBack(TakenBack),
+    /// See [`Reason::Evicted`].
+    Evicted(Eviction),
     /// See [`Reason::Skipped`]. The flag is `true` if an upstream job has failed. Level 3.
     Skipped(bool),
     /// See [`Reason::OutputsMissing`]. Level 4.
@@ -191,7 +191,7 @@ pub enum End {
     SecretUnavailable,
 }
 
-impl From<&Reason> for End {
+impl From<&Reason> for EndReason {
     fn from(reason: &Reason) -> Self {
         match reason {
             Reason::Exited { code } | Reason::ExitedAfterKill { code } => Self::Exited(*code),
@@ -202,7 +202,7 @@ impl From<&Reason> for End {
             Reason::Cancelled { .. } => Self::Cancelled,
             Reason::Timeout { .. } => Self::Timeout,
             Reason::CouldNotStart { cause, .. } => Self::CouldNotStart(*cause),
-            Reason::TakenBack { why, .. } => Self::TakenBack(*why),
+            Reason::Evicted { eviction: why, .. } => Self::Evicted(*why),
             Reason::Skipped { failed } => Self::Skipped(failed.is_some()),
             Reason::OutputsMissing { .. } => Self::OutputsMissing,
             Reason::SecretUnavailable { .. } => Self::SecretUnavailable,
@@ -251,8 +251,8 @@ impl Event {
             | Self::WorkerSetAsideEnded { worker, .. }
             | Self::JobPreempted { worker, .. }
             | Self::SecretUsed { worker, .. }
-            | Self::WorkerWanted { worker, .. }
-            | Self::WorkerNotMade { worker, .. }
+            | Self::WorkerOrdered { worker, .. }
+            | Self::WorkerProvisioningFailed { worker, .. }
             | Self::WorkerReleased { worker }
             | Self::TokenUsed { issued: Caller::Agent(worker), .. } => Some(*worker),
             Self::JobEnded { worker, .. } => *worker,
@@ -264,7 +264,7 @@ impl Event {
 /// Some of the requested events were already dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("events up to {}.{} are no longer retained", newest_dropped.index, newest_dropped.offset)]
-pub struct Compacted {
+pub struct EventsCompacted {
     /// The position of the newest dropped event. A reader that resumes after this position misses nothing.
     pub newest_dropped: EventPosition,
 }

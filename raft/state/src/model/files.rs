@@ -24,8 +24,8 @@ use super::{
 };
 use crate::format::{
     codec,
-    invalid::{Invalid, check},
-    more::{More, RowMore, row_fields},
+    extensions::{Extensions, RowExtensions, row_fields},
+    invalid::{InvalidField, check},
 };
 
 /// The feature level that introduces input and output files.
@@ -82,7 +82,7 @@ pub struct Bundle {
     /// The number of uploads of this bundle that no job has claimed as an input or output yet. Their uploaders may
     /// still refer to the bundle, so it is kept for [`UPLOAD_TTL_MS`].
     pub unclaimed: u32,
-    pub more: RowMore<Self>,
+    pub extensions: RowExtensions<Self>,
 }
 
 row_fields!(Bundle {
@@ -159,19 +159,19 @@ pub struct OutputRef {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveMark {
     /// Identifies the archive's location. Never 0.
-    pub place: u64,
+    pub location_id: u64,
     /// Jobs are archived in the order of end time and id. This is the last archived pair.
     pub through: (Millis, JobId),
     /// How many jobs were removed before they were archived.
     pub lost: u64,
-    pub more: More,
+    pub extensions: Extensions,
 }
 
 /// One row of a job's files. The first row has the uploads and the outputs. Inputs overflow into further rows.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FilesPart {
     pub(crate) files: JobFiles,
-    pub(crate) more: More,
+    pub(crate) extensions: Extensions,
 }
 
 /// The row of a job or an array that declares outputs. It may outlive the job.
@@ -179,24 +179,24 @@ pub(crate) struct FilesPart {
 pub(crate) struct Outputs {
     pub(crate) is_array: bool,
     /// The retried array, from which this array inherits the outputs of successful tasks.
-    pub(crate) earlier: Option<JobId>,
+    pub(crate) retry_of: Option<JobId>,
     /// The run of a pipeline file that keeps these outputs, and the job's name there.
     pub(crate) run: Option<(PipelineId, String)>,
     /// The totals of all bundles, including inherited ones.
-    pub(crate) all: Totals,
+    pub(crate) all: OutputTotals,
     /// The totals of the bundles of successful tasks, which a retry inherits.
-    pub(crate) succeeded: Totals,
-    pub(crate) more: More,
+    pub(crate) succeeded: OutputTotals,
+    pub(crate) extensions: Extensions,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Totals {
+pub(crate) struct OutputTotals {
     pub(crate) bundles: u64,
     pub(crate) files: u64,
     pub(crate) bytes: u64,
 }
 
-impl Totals {
+impl OutputTotals {
     pub(crate) fn add(&mut self, info: &BundleInfo) {
         self.bundles += 1;
         self.files = self.files.saturating_add(info.files.into());
@@ -215,7 +215,7 @@ impl Totals {
 pub(crate) struct OutputBundle {
     pub(crate) digest: Digest,
     pub(crate) has_succeeded: bool,
-    pub(crate) more: More,
+    pub(crate) extensions: Extensions,
 }
 
 /// Keeps the outputs of one run of a pipeline file. The row exists if a job of this run or of an earlier run declares
@@ -223,14 +223,14 @@ pub(crate) struct OutputBundle {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RunOutputs {
     /// The run that this one retries.
-    pub(crate) earlier: Option<PipelineId>,
-    pub(crate) more: More,
+    pub(crate) retry_of: Option<PipelineId>,
+    pub(crate) extensions: Extensions,
 }
 
 /// Marks a live attempt whose processes have exited and whose outputs are being uploaded.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Uploading {
-    pub(crate) more: More,
+    pub(crate) extensions: Extensions,
 }
 
 impl JobFiles {
@@ -248,7 +248,7 @@ impl JobFiles {
     ///
     /// # Errors
     /// Names the first invalid field.
-    pub fn check(&self) -> Result<(), Invalid> {
+    pub fn check(&self) -> Result<(), InvalidField> {
         check_bundles(&self.bundles)?;
 
         check(self.outputs.len() <= MAX_OUTPUTS, "outputs", "at most 256 patterns")?;
@@ -265,11 +265,11 @@ impl JobFiles {
     /// Splits the files into rows. They must have passed [`Self::check`].
     pub(crate) fn into_parts(mut self) -> Vec<FilesPart> {
         /// Leaves two bytes for the length prefix of `inputs` to grow.
-        const MAX_PART_BYTES: usize = codec::MAX_ROW - 2;
+        const MAX_PART_BYTES: usize = codec::MAX_ROW_BYTES - 2;
 
         let inputs = std::mem::take(&mut self.inputs);
         let mut parts = Vec::new();
-        let mut part = FilesPart { files: self, more: More::default() };
+        let mut part = FilesPart { files: self, extensions: Extensions::default() };
         let mut size = codec::encoded_len(&part);
 
         for input in inputs {
@@ -286,12 +286,12 @@ impl JobFiles {
     }
 }
 
-pub(crate) fn check_bundles(bundles: &[Digest]) -> Result<(), Invalid> {
+pub(crate) fn check_bundles(bundles: &[Digest]) -> Result<(), InvalidField> {
     check(bundles.len() <= MAX_BUNDLES, "bundles", "at most 8 uploads")
 }
 
 pub(crate) fn unknown_bundle(digest: &Digest) -> Refusal {
-    Refusal::Unknown { what: format!("bundle {}", hex(digest)) }
+    Refusal::Unknown { object: format!("bundle {}", hex(digest)) }
 }
 
 pub(crate) fn hex(digest: &Digest) -> String {

@@ -15,7 +15,7 @@
 //! | `=`, `!=` | equals, or does not equal, the value; an attribute that is not set equals no value; `amd64` equals `x86_64` |
 //! | `in`, `not_in` | equals one, or none, of the comma-separated values |
 //! | `exists`, `not_exists` | is set, or is not set; the value must be empty |
-//! | `<`, `<=`, `>`, `>=` | is set and compares to the value in this way ([`order`]) |
+//! | `<`, `<=`, `>`, `>=` | is set and compares to the value in this way ([`compare`]) |
 //!
 //! Deliberately missing: regular expressions. `in` and the comparison of versions cover their usual purposes, and a
 //! regular expression would have to be evaluated for each pair of a job and a worker.
@@ -28,7 +28,7 @@ use super::{
     registry::{Worker, WorkerState},
     spec::{Constraint, JobSpec, Preference},
 };
-use crate::format::invalid::{Invalid, check};
+use crate::format::invalid::{InvalidField, check};
 
 const ATTRIBUTES: &str = "label.<key>, architecture, kernel, hostname, provider, region or team";
 const OPERATORS: &str = "=, !=, in, not_in, exists, not_exists, <, <=, > or >=";
@@ -51,7 +51,7 @@ pub fn needs_report(constraint: &Constraint, gpus: u32) -> bool {
 }
 
 /// Whether the job's timeout, if it has one, fits into the worker's remaining lifetime.
-pub fn lasts(spec: &JobSpec, worker: &Worker, now: Millis) -> bool {
+pub fn fits_lifetime(spec: &JobSpec, worker: &Worker, now: Millis) -> bool {
     spec.timeout_ms.is_none_or(|timeout| worker.time_left_ms(now).is_none_or(|left| timeout <= left))
 }
 
@@ -135,7 +135,7 @@ pub fn affinity(preferences: &[Preference], worker: &Worker) -> i64 {
 ///
 /// # Errors
 /// Names the invalid part of the constraint, whose path is `field`.
-pub(crate) fn understood(constraint: &Constraint, field: &str) -> Result<(), Invalid> {
+pub(crate) fn check_constraint(constraint: &Constraint, field: &str) -> Result<(), InvalidField> {
     let attribute = constraint.attribute.as_str();
     let known = matches!(attribute, "architecture" | "kernel" | "provider" | "hostname" | "region" | "team")
         || attribute.strip_prefix("label.").is_some_and(|key| !key.is_empty());
@@ -162,14 +162,14 @@ pub(crate) fn understood(constraint: &Constraint, field: &str) -> Result<(), Inv
 ///
 /// # Errors
 /// Names the invalid part of the preference, whose path is `field`.
-pub(crate) fn understood_preference(preference: &Preference, field: &str) -> Result<(), Invalid> {
-    understood(&preference.constraint, field)?;
+pub(crate) fn check_preference(preference: &Preference, field: &str) -> Result<(), InvalidField> {
+    check_constraint(&preference.constraint, field)?;
     let is_in_range = (1..=MAX_WEIGHT).contains(&preference.weight.unsigned_abs());
     check(is_in_range, &format!("{field}.weight"), "-100 to 100, and not 0")
 }
 
 /// The worker's value of an attribute; `None` if it is not set.
-pub fn actual<'a>(attribute: &str, worker: &'a Worker) -> Option<Cow<'a, str>> {
+pub fn attribute_value<'a>(attribute: &str, worker: &'a Worker) -> Option<Cow<'a, str>> {
     let value = match attribute {
         "architecture" => &worker.architecture,
         "kernel" => &worker.kernel,
@@ -186,7 +186,7 @@ pub fn actual<'a>(attribute: &str, worker: &'a Worker) -> Option<Cow<'a, str>> {
 /// waits rather than run in the wrong place.
 pub fn holds(constraint: &Constraint, worker: &Worker) -> bool {
     let Constraint { attribute, operator, value } = constraint;
-    let actual = actual(attribute, worker);
+    let actual = attribute_value(attribute, worker);
     let actual = actual.as_deref();
 
     let is_architecture = attribute == "architecture";
@@ -196,7 +196,7 @@ pub fn holds(constraint: &Constraint, worker: &Worker) -> bool {
     };
     let listed = || value.split(',').any(|item| equals(item.trim()));
     let ordered =
-        || actual.filter(|actual| is_comparable(actual) && is_comparable(value)).map(|actual| order(actual, value));
+        || actual.filter(|actual| is_comparable(actual) && is_comparable(value)).map(|actual| compare(actual, value));
 
     match operator.as_str() {
         "=" => equals(value),
@@ -221,7 +221,7 @@ fn is_comparable(text: &str) -> bool {
 /// Compares two strings. Two integers are compared by value. Everything else is compared as versions: runs of digits by
 /// value, and the text between them lexically. If one version is a prefix of the other, the shorter one is less.
 /// So `5.10` comes after `5.9`, and `6.1.0-18-amd64` after `6.1`.
-pub fn order(a: &str, b: &str) -> Ordering {
+pub fn compare(a: &str, b: &str) -> Ordering {
     match (a.parse::<i64>(), b.parse::<i64>()) {
         (Ok(a), Ok(b)) => a.cmp(&b),
         _ => compare_versions(a, b),
@@ -273,12 +273,12 @@ mod tests {
     fn numbers_and_versions_are_ordered() {
         let rising = ["-3", "2", "9", "10", "5.4.9", "5.10", "5.10.0-8", "6", "6.1", "6.1.0-18-amd64"];
         for pair in [&rising[..4], &rising[4..]].iter().flat_map(|part| part.windows(2)) {
-            assert_eq!(order(pair[0], pair[1]), Ordering::Less, "{pair:?}");
-            assert_eq!(order(pair[1], pair[0]), Ordering::Greater, "{pair:?}");
+            assert_eq!(compare(pair[0], pair[1]), Ordering::Less, "{pair:?}");
+            assert_eq!(compare(pair[1], pair[0]), Ordering::Greater, "{pair:?}");
         }
         let huge = "123456789012345678901234567890";
-        assert_eq!(order(huge, &format!("{huge}1")), Ordering::Less);
-        assert_eq!(order("1.02", "1.2"), Ordering::Equal);
+        assert_eq!(compare(huge, &format!("{huge}1")), Ordering::Less);
+        assert_eq!(compare("1.02", "1.2"), Ordering::Equal);
         assert!(!is_comparable("amd64") && !is_comparable("") && !is_comparable("-") && is_comparable("5.10"));
     }
 }

@@ -29,7 +29,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::ids::Millis;
-use crate::format::invalid::{Invalid, check};
+use crate::format::invalid::{InvalidField, check};
 
 /// The largest allowed value of [`SetAsidePolicy::flaps`]. The worker's row stores that many flaps.
 const MAX_FLAPS: u32 = 16;
@@ -83,7 +83,7 @@ impl SetAsideChange {
     ///
     /// # Errors
     /// If a value is out of bounds.
-    pub fn of(&self, policy: SetAsidePolicy) -> Result<SetAsidePolicy, Invalid> {
+    pub fn applied_to(&self, policy: SetAsidePolicy) -> Result<SetAsidePolicy, InvalidField> {
         let policy = SetAsidePolicy {
             flaps: self.flaps.unwrap_or(policy.flaps),
             window_ms: self.window_ms.unwrap_or(policy.window_ms),
@@ -122,9 +122,9 @@ pub struct Flaps {
     /// The newest flap and those in the window before it, oldest first. At most [`SetAsidePolicy::flaps`] are kept.
     pub recent: Vec<Flap>,
     /// The number of consecutive times that the worker has been set aside.
-    pub spells: u32,
+    pub streak: u32,
     /// The end of the most recent span for which the worker was set aside.
-    pub spell_end: Millis,
+    pub last_span_end: Millis,
 }
 
 /// A worker gets no jobs for a while because it has flapped too often.
@@ -165,11 +165,11 @@ impl Flaps {
 
         // Each new span doubles, unless the worker has been stable for long enough.
         if current.is_none() {
-            let was_stable = now > self.spell_end.plus(policy.longest_ms);
-            self.spells = if was_stable { 1 } else { self.spells.saturating_add(1) };
+            let was_stable = now > self.last_span_end.plus(policy.longest_ms);
+            self.streak = if was_stable { 1 } else { self.streak.saturating_add(1) };
         }
 
-        let until = now.plus(policy.span_ms(self.spells));
+        let until = now.plus(policy.span_ms(self.streak));
         let lost = |kind: Loss| self.recent.iter().filter(|flap| flap.loss == kind).count();
         let set_aside = SetAside {
             since: current.map_or(now, |current| current.since),
@@ -177,7 +177,7 @@ impl Flaps {
             sessions: u32::try_from(lost(Loss::Session)).unwrap_or(u32::MAX),
             attempts: u32::try_from(lost(Loss::Attempt)).unwrap_or(u32::MAX),
         };
-        self.spell_end = set_aside.until;
+        self.last_span_end = set_aside.until;
         Some(set_aside)
     }
 }

@@ -7,7 +7,7 @@
 //! exclusive attempt is live. If the agent reports a new capacity meanwhile, it is kept in
 //! [`Worker::NEXT_CAPACITY`](super::registry::Worker::NEXT_CAPACITY).
 
-use super::{limit::Measure, pipeline::Terms, registry::Capacity, spec::JobSpec};
+use super::{limit::Measure, pipeline::JobOptions, registry::Capacity, spec::JobSpec};
 
 /// The resources that each attempt of a job needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,21 +18,24 @@ pub struct Footprint {
 }
 
 impl Footprint {
-    pub fn of(spec: &JobSpec, options: Option<&Terms>) -> Self {
-        Self { requested: Capacity::needed(&spec.resources), is_exclusive: options.is_some_and(Terms::is_exclusive) }
+    pub fn of(spec: &JobSpec, options: Option<&JobOptions>) -> Self {
+        Self {
+            requested: Capacity::needed(&spec.resources),
+            is_exclusive: options.is_some_and(JobOptions::is_exclusive),
+        }
     }
 
     /// The resources that an attempt occupies on a worker of this capacity.
     pub fn on(&self, capacity: &Capacity) -> Capacity {
-        if self.is_exclusive { self.requested.or_more(capacity) } else { self.requested }
+        if self.is_exclusive { self.requested.max_each(capacity) } else { self.requested }
     }
 }
 
 /// The maximum worker size that an exclusive job's limits allow, by measure. Empty for other jobs.
 #[derive(Clone, Debug, Default)]
-pub struct Ceiling(pub Vec<(Measure, u64)>);
+pub struct MaxWorkerSize(pub Vec<(Measure, u64)>);
 
-impl Ceiling {
+impl MaxWorkerSize {
     pub fn admits(&self, capacity: &Capacity) -> bool {
         self.0.iter().all(|(measure, max)| measure.of(capacity) <= *max)
     }

@@ -22,13 +22,13 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     fit,
-    job::{Attempt, EndedBy, Reason, TakenBack},
+    job::{Attempt, EndedBy, Eviction, Reason},
     provider::Pool,
     registry::SessionRef,
     score::Choice,
     spec::{Constraint, JobSpec},
 };
-use crate::format::invalid::{Invalid, check};
+use crate::format::invalid::{InvalidField, check};
 
 pub const MAX_MACHINES: u32 = 64;
 /// The range from which each round gets a port. It lies below ephemeral ports, the node ports of Kubernetes, and the
@@ -38,14 +38,14 @@ pub const PORTS: Range<u16> = 20_000..29_000;
 /// The scheduler's decision for one member. The fields are those of `Assign`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Assignment {
-    pub on: SessionRef,
+    pub session: SessionRef,
     pub heartbeat: u64,
     pub choice: Choice,
 }
 
 /// Why an agent cannot attach a member to rank 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NoAccess {
+pub enum GangAccessError {
     /// The attempt does not exist, or this node has not applied its assignment yet.
     Unknown,
     /// The attempt is on another worker, or does not belong to a gang.
@@ -57,10 +57,10 @@ pub enum NoAccess {
 /// Why a member's attempt ended, in order of precedence: the lowest variant among all members decides the round. The
 /// order of arrival cannot decide, because a lost member makes the others fail, and their results may arrive first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Cause {
+pub enum RoundCause {
     Declined,
     /// The member's worker was drained, or the member was preempted.
-    TakenBack,
+    Evicted,
     Lost,
     /// The member timed out, ran out of memory or could not start.
     Killed,
@@ -70,20 +70,20 @@ pub enum Cause {
     Succeeded,
 }
 
-impl Cause {
+impl RoundCause {
     pub fn of(attempt: &Attempt) -> Self {
         let Some(end) = &attempt.end else { return Self::Stopped };
         match end.reason {
-            Reason::TakenBack { why: TakenBack::RoundEnded, .. } => Self::Stopped,
+            Reason::Evicted { eviction: Eviction::RoundEnded, .. } => Self::Stopped,
             _ if end.by == EndedBy::Declined => Self::Declined,
-            _ if attempt.own_take_back().is_some() => Self::TakenBack,
+            _ if attempt.own_eviction().is_some() => Self::Evicted,
             _ if end.reason.is_success() => Self::Succeeded,
             Reason::WorkerLost { .. } => Self::Lost,
             Reason::Timeout { .. }
             | Reason::OutOfMemory
             | Reason::ExitedAfterKill { .. }
             | Reason::CouldNotStart { .. } => Self::Killed,
-            _ if attempt.taken_back.is_none() => Self::FirstFailure,
+            _ if attempt.eviction.is_none() => Self::FirstFailure,
             _ => Self::Stopped,
         }
     }
@@ -93,14 +93,14 @@ impl Cause {
 ///
 /// # Errors
 /// Names the first field that is invalid for a gang.
-pub fn check_spec(machines: u32, spec: &JobSpec) -> Result<(), Invalid> {
+pub fn check_spec(machines: u32, spec: &JobSpec) -> Result<(), InvalidField> {
     check((2..=MAX_MACHINES).contains(&machines), "machines", "2 to 64")?;
     check(fit::image(spec).is_none(), "image", "no image, because the job has machines")?;
     check(fit::pools(spec).next().is_none(), "pool", "no pool, because the job has machines")
 }
 
 /// Adds a constraint that excludes the workers of pools, so that no pool orders machines for only a part of a gang.
-pub fn keep_off_pools(spec: &mut JobSpec) {
+pub fn exclude_pools(spec: &mut JobSpec) {
     let attribute = format!("label.{}", Pool::LABEL);
     let operator = "not_exists".to_owned();
     let constraint = Constraint { attribute, operator, value: String::new() };

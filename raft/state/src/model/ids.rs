@@ -206,7 +206,7 @@ impl Caller {
 
     /// Whether the caller is a user or an administrator.
     #[must_use]
-    pub fn is_person(self) -> bool {
+    pub fn is_user(self) -> bool {
         matches!(self, Self::User(_) | Self::Admin(_))
     }
 }
@@ -223,7 +223,7 @@ impl fmt::Display for Caller {
 }
 
 /// The position of a command in the log: the log index, and the offset within that entry.
-pub type Position = (u64, u32);
+pub type LogPosition = (u64, u32);
 
 /// The caller that a worker's certificate names.
 impl From<WorkerId> for Caller {

@@ -6,7 +6,7 @@ use super::{
     ids::{AttemptRef, Caller, JobId, Millis, NodeId, SessionId, WorkerId},
     score::Choice,
 };
-use crate::format::more::More;
+use crate::format::extensions::Extensions;
 
 /// The safety margin of a lease is a tenth of its length, but at least this long. It covers the drift between clocks
 /// and the time that a process takes to die.
@@ -66,7 +66,7 @@ pub struct Job {
     /// The job is not scheduled before this time (backoff).
     pub not_before: Option<Millis>,
     /// The worker of the last attempt that failed or was lost. The scheduler prefers other workers.
-    pub avoid: Option<WorkerId>,
+    pub avoid_worker: Option<WorkerId>,
     /// When the first process of the job started.
     pub started_at: Option<Millis>,
     pub finished_at: Option<Millis>,
@@ -95,7 +95,7 @@ pub struct RetriesUsed {
 
 /// The retry budget that pays for another attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Budget {
+pub enum RetryBudget {
     Infrastructure,
     Failure,
     Timeout,
@@ -104,20 +104,20 @@ pub enum Budget {
 
 /// What happens to the job after an attempt has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Next {
+pub enum RetryDecision {
     /// The job ended: it succeeded, was cancelled, or failed in a way that is not retried.
     End,
     /// The job gets another attempt.
     Retry {
         /// The budget that paid for the attempt.
-        budget: Budget,
+        budget: RetryBudget,
         /// The end of the backoff, if there is one.
         not_before: Option<Millis>,
     },
     /// The job gets another attempt, which costs no retry.
-    PutBack,
+    Requeue,
     /// The job ended: the budget for another attempt was used up.
-    Spent { budget: Budget },
+    BudgetExhausted { budget: RetryBudget },
     /// The job ended: it has used the maximum number of attempts.
     MaxAttempts,
 }
@@ -144,7 +144,7 @@ pub struct Attempt {
     pub overdue_at: Option<Millis>,
     /// If set, the attempt is being evicted: it is stopped and its job is requeued, although neither has failed. The
     /// agent stops the attempt as for a cancel, and its lease is extended for the grace period only.
-    pub taken_back: Option<TakenBack>,
+    pub eviction: Option<Eviction>,
     /// How the attempt ended; `None` while it is live.
     pub end: Option<AttemptEnd>,
 }
@@ -184,15 +184,15 @@ impl Attempt {
     }
 
     /// Why the attempt is evicted. Ignores an eviction that another member of its gang has caused.
-    pub(crate) fn own_take_back(&self) -> Option<TakenBack> {
-        self.taken_back.filter(|eviction| *eviction != TakenBack::RoundEnded)
+    pub(crate) fn own_eviction(&self) -> Option<Eviction> {
+        self.eviction.filter(|eviction| *eviction != Eviction::RoundEnded)
     }
 
     /// Whether the attempt failed in a warm process, and its job was requeued to run in a fresh one.
     pub(crate) fn was_retried_cold(&self) -> bool {
         let Some(end) = &self.end else { return false };
-        let was_evicted = self.taken_back.is_some() || matches!(end.reason, Reason::TakenBack { .. });
-        end.by == EndedBy::Result && end.next == Next::PutBack && !was_evicted
+        let was_evicted = self.eviction.is_some() || matches!(end.reason, Reason::Evicted { .. });
+        end.by == EndedBy::Result && end.next == RetryDecision::Requeue && !was_evicted
     }
 }
 
@@ -203,12 +203,12 @@ pub struct AttemptUsage {
     pub cpu_ms: u64,
     /// The peak resident set size of the largest process.
     pub peak_memory_kib: u64,
-    pub more: More,
+    pub extensions: Extensions,
 }
 
 /// Why an attempt is evicted. An evicted attempt is stopped, and its job is requeued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum TakenBack {
+pub enum Eviction {
     /// The worker is drained or was removed. This costs the job no retry.
     Drained,
     /// A job of higher priority needs the capacity. Preemption has its own budget, which is checked before an attempt
@@ -219,10 +219,10 @@ pub enum TakenBack {
     },
     /// The worker lacks something that every job needs, and has not started the attempt. This costs the job no retry.
     /// Level 2.
-    Lacking,
+    WorkerShortage,
     /// The attempt was assigned in advance, but no capacity became free in time. Its process was never started. This
     /// costs the job no retry. Level 2.
-    NoRoom,
+    NoCapacity,
     /// Another member of the gang has ended the round. That member's result decides which retry is charged. Level 5.
     RoundEnded,
 }
@@ -250,7 +250,7 @@ pub struct AttemptEnd {
     /// The totals and checksum of the attempt's complete log; `None` if no result was reported.
     pub log: Option<LogEnd>,
     /// What happened to the job.
-    pub next: Next,
+    pub next: RetryDecision,
 }
 
 /// Why a job or an attempt ended.
@@ -292,8 +292,8 @@ pub enum Reason {
     },
     /// The attempt was evicted. Includes the exit status of its process, if it had one. This ends the job only if the
     /// job may not be started again.
-    TakenBack {
-        why: TakenBack,
+    Evicted {
+        eviction: Eviction,
         /// The exit code, if the process exited.
         exit_code: Option<i32>,
         /// The signal, if one ended the process.
@@ -329,15 +329,15 @@ impl Reason {
     }
 
     /// Whether the only problem is a required output that matches no file. All agent versions use this message prefix.
-    pub(crate) fn is_unmatched(&self) -> bool {
+    pub(crate) fn is_unmatched_output(&self) -> bool {
         matches!(self, Self::OutputsMissing { message, .. } if message.starts_with(UNMATCHED_OUTPUT_PREFIX))
     }
 
-    pub(crate) fn unmatched(pattern: &str) -> Self {
+    pub(crate) fn unmatched_output(pattern: &str) -> Self {
         Self::OutputsMissing { code: 0, message: format!("{UNMATCHED_OUTPUT_PREFIX}{pattern}`") }
     }
 
-    /// Which required outputs a gang member has found, if [some are missing](Self::is_unmatched): one ASCII digit per
+    /// Which required outputs a gang member has found, if [some are missing](Self::is_unmatched_output): one ASCII digit per
     /// output, `1` for a match. `None` for agents of version 0.4, which do not report this.
     pub(crate) fn found_outputs(&self) -> Option<&[u8]> {
         let Self::OutputsMissing { message, .. } = self else { return None };
@@ -346,7 +346,7 @@ impl Reason {
     }
 
     /// Whether the job's own process has declined its worker.
-    pub fn is_own_decline(&self) -> bool {
+    pub fn is_declined_by_process(&self) -> bool {
         matches!(self, Self::CouldNotStart { cause: StartFailure::Declined, .. })
     }
 
@@ -355,7 +355,7 @@ impl Reason {
     pub fn exit_code(&self) -> Option<i32> {
         match self {
             Self::Exited { code } | Self::ExitedAfterKill { code } | Self::OutputsMissing { code, .. } => Some(*code),
-            Self::Cancelled { exit_code, .. } | Self::TakenBack { exit_code, .. } => *exit_code,
+            Self::Cancelled { exit_code, .. } | Self::Evicted { exit_code, .. } => *exit_code,
             _ => None,
         }
     }
@@ -370,7 +370,7 @@ impl Reason {
             | Self::Signaled { .. }
             | Self::OutOfMemory
             | Self::Timeout { deadline: Deadline::Run } => true,
-            Self::Cancelled { exit_code, signal, .. } | Self::TakenBack { exit_code, signal, .. } => {
+            Self::Cancelled { exit_code, signal, .. } | Self::Evicted { exit_code, signal, .. } => {
                 exit_code.is_some() || signal.is_some()
             }
             Self::WorkerLost { .. }
@@ -449,7 +449,7 @@ pub fn lease_ms(lost_after_ms: u64) -> u64 {
 pub(crate) fn finish(job: &mut Job, reason: Reason, now: Millis) {
     job.state = match reason {
         ref reason if reason.is_success() => JobState::Succeeded,
-        Reason::Cancelled { .. } | Reason::Skipped { .. } | Reason::TakenBack { why: TakenBack::RoundEnded, .. } => {
+        Reason::Cancelled { .. } | Reason::Skipped { .. } | Reason::Evicted { eviction: Eviction::RoundEnded, .. } => {
             JobState::Cancelled
         }
         Reason::Timeout { .. } => JobState::Timeout,
@@ -462,18 +462,18 @@ pub(crate) fn finish(job: &mut Job, reason: Reason, now: Millis) {
 
 /// Builds the reason of a cancelled job. Includes the exit status from `end`, if there is one.
 pub(crate) fn cancelled(request: &CancelRequest, end: Option<&Reason>) -> Reason {
-    let (exit_code, signal) = end.map_or((None, None), exit_of);
+    let (exit_code, signal) = end.map_or((None, None), exit_status_of);
     Reason::Cancelled { by: request.by, reason: request.reason.clone(), exit_code, signal }
 }
 
 /// The exit code and the signal of an ended attempt.
-pub(crate) fn exit_of(reason: &Reason) -> (Option<i32>, Option<i32>) {
+pub(crate) fn exit_status_of(reason: &Reason) -> (Option<i32>, Option<i32>) {
     match reason {
         Reason::Exited { code } | Reason::ExitedAfterKill { code } | Reason::OutputsMissing { code, .. } => {
             (Some(*code), None)
         }
         Reason::Signaled { signal } => (None, Some(*signal)),
-        Reason::Cancelled { exit_code, signal, .. } | Reason::TakenBack { exit_code, signal, .. } => {
+        Reason::Cancelled { exit_code, signal, .. } | Reason::Evicted { exit_code, signal, .. } => {
             (*exit_code, *signal)
         }
         _ => (None, None),

@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::ids::{Caller, KeyId, Millis};
-use crate::format::more::{RowMore, row_fields};
+use crate::format::extensions::{RowExtensions, row_fields};
 
 /// Maximum number of keys that one user may have at a time.
 pub const MAX_KEYS: usize = 100;
@@ -59,7 +59,7 @@ pub struct UnknownScope;
 pub struct ApiKey {
     pub id: KeyId,
     /// SHA-256 of the key's secret.
-    pub secret: [u8; 32],
+    pub secret_hash: [u8; 32],
     /// The display name.
     pub name: String,
     pub scope: Scope,
@@ -68,7 +68,7 @@ pub struct ApiKey {
     pub created_at: Millis,
     pub expires_at: Millis,
     pub revoked_at: Option<Millis>,
-    pub more: RowMore<Self>,
+    pub extensions: RowExtensions<Self>,
 }
 
 row_fields!(ApiKey {
@@ -82,7 +82,7 @@ impl ApiKey {
 
     /// When the key is deleted.
     #[must_use]
-    pub fn forgotten_at(&self) -> Millis {
+    pub fn retained_until(&self) -> Millis {
         self.revoked_at.map_or(self.expires_at, |revoked| revoked.min(self.expires_at)).plus(Self::RETENTION_MS)
     }
 }

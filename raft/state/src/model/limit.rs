@@ -11,7 +11,7 @@
 //! Only live attempts count, so an ended job never occupies a limit. `apply` checks the limits for each assignment.
 //! Lowering a limit does not stop running jobs.
 //!
-//! A limit bounds each [`Measure`] separately, and a job is subject only to the [`Bound`]s on resources that it needs.
+//! A limit bounds each [`Measure`] separately, and a job is subject only to the [`LimitBound`]s on resources that it needs.
 //! So a job without a GPU never waits for a bound on GPUs.
 //!
 //! A job that requests no memory may use memory up to its lowest memory bound, which its agent enforces. It counts as
@@ -25,14 +25,14 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     ids::{Caller, Millis, UserId, WallTime},
-    pipeline::Terms,
+    pipeline::JobOptions,
     provider::name_key,
     registry::Capacity,
     spec::Resources,
 };
 use crate::format::{
-    invalid::{Invalid, check},
-    more::{RowMore, row_fields},
+    extensions::{RowExtensions, row_fields},
+    invalid::{InvalidField, check},
 };
 
 /// Maximum number of limits that are set.
@@ -71,17 +71,17 @@ impl Group {
     ///
     /// # Errors
     /// If `name` is not a valid limit name.
-    pub fn of_limit(name: &str) -> Result<Self, Invalid> {
+    pub fn of_limit(name: &str) -> Result<Self, InvalidField> {
         const EXPECTED: &str = "a name of letters, digits, _, . and -, queue:NAME, user:ID, user:* or team:NAME";
         let group = match name.split_once(':') {
-            None if is_name(name) => Some(Self::Named(name_key(name))),
-            Some(("queue", queue)) if is_name(queue) => Some(Self::Queue(name_key(queue))),
-            Some(("team", team)) if is_name(team) => Some(Self::Team(name_key(team))),
+            None if is_valid_name(name) => Some(Self::Named(name_key(name))),
+            Some(("queue", queue)) if is_valid_name(queue) => Some(Self::Queue(name_key(queue))),
+            Some(("team", team)) if is_valid_name(team) => Some(Self::Team(name_key(team))),
             Some(("user", "*")) => Some(Self::EachUser),
             Some(("user", id)) => id.parse().ok().map(Self::User),
             _ => None,
         };
-        group.ok_or_else(|| Invalid { field: "name".to_string(), expected: EXPECTED.to_string() })
+        group.ok_or_else(|| InvalidField { field: "name".to_string(), expected: EXPECTED.to_string() })
     }
 }
 
@@ -114,7 +114,7 @@ impl Measure {
 
     /// Formats an amount with its unit.
     #[must_use]
-    pub fn text(self, amount: u64) -> String {
+    pub fn format(self, amount: u64) -> String {
         let (number, unit) = match self {
             Self::Memory if amount.is_multiple_of(1_024) => return format!("{} GiB", amount / 1_024),
             Self::Memory => return format!("{amount} MiB"),
@@ -134,13 +134,13 @@ pub type LimitKey = (Group, Measure);
 
 /// A limit's maximum for one measure, with the amount that a job needs of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Bound {
+pub struct LimitBound {
     pub key: LimitKey,
-    pub most: u64,
+    pub max: u64,
     /// The amount that must be free for the job to start. Never 0.
     pub needed: u64,
     /// The largest amount that one start can use. It exceeds `needed` only if the amount depends on the worker.
-    pub takes: u64,
+    pub max_used: u64,
 }
 
 /// From this feature level on, a group has one row, under its [`canonical_name`].
@@ -156,23 +156,23 @@ pub(crate) fn canonical_name(name: &str) -> String {
 
 /// Whether a string is a valid name for a limit, a queue, a team, a schedule or a template.
 #[must_use]
-pub fn is_name(name: &str) -> bool {
+pub fn is_valid_name(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
     (1..=63).contains(&name.len()) && name.bytes().all(is_allowed)
 }
 
 /// The groups that a job belongs to: its named limits, its queue, its user and its team.
-pub fn groups_of(owner: Caller, options: Option<&Terms>) -> impl Iterator<Item = Group> + '_ {
+pub fn groups_of(owner: Caller, options: Option<&JobOptions>) -> impl Iterator<Item = Group> + '_ {
     let named = options.into_iter().flat_map(|options| &options.limits).map(|limit| Group::Named(name_key(limit)));
     named.chain([queue_of(options)]).chain(owner.user().map(Group::User)).chain(team_of(options))
 }
 
-pub(crate) fn team_of(options: Option<&Terms>) -> Option<Group> {
+pub(crate) fn team_of(options: Option<&JobOptions>) -> Option<Group> {
     options?.charged_team().map(|team| Group::Team(name_key(&team)))
 }
 
 /// The queue that a job is in.
-pub fn queue_of(options: Option<&Terms>) -> Group {
+pub fn queue_of(options: Option<&JobOptions>) -> Group {
     Group::Queue(name_key(options.and_then(|options| options.queue.as_deref()).unwrap_or(DEFAULT_QUEUE)))
 }
 
@@ -181,10 +181,10 @@ pub struct Limit {
     /// For example `deploy` or `queue:ci`. The module documentation lists all forms.
     pub name: String,
     /// Maximum number of concurrent jobs; `None` means unlimited.
-    pub running: Option<u32>,
+    pub max_running: Option<u32>,
     /// The fair-share weight of a queue, a user or a team. The default is 1.
     pub weight: Option<u32>,
-    pub more: RowMore<Self>,
+    pub extensions: RowExtensions<Self>,
 }
 
 row_fields!(Limit {
@@ -198,14 +198,17 @@ impl Limit {
     /// Whether this user limit overrides the bounds of [`EACH_USER`]. A row that only sets a weight does not.
     #[must_use]
     pub fn replaces_default(&self) -> bool {
-        self.weight.is_none() || self.running.is_some() || self.more.has(Self::RESOURCES) || self.more.has(Self::LIFTED)
+        self.weight.is_none()
+            || self.max_running.is_some()
+            || self.extensions.has(Self::RESOURCES)
+            || self.extensions.has(Self::LIFTED)
     }
 
     /// The maximum for a measure; `None` means unlimited.
     #[must_use]
-    pub fn most(&self, measure: Measure) -> Option<u64> {
+    pub fn max_of(&self, measure: Measure) -> Option<u64> {
         match measure {
-            Measure::Jobs => self.running.map(u64::from),
+            Measure::Jobs => self.max_running.map(u64::from),
             _ => self.resources()?.get(&measure).copied(),
         }
     }
@@ -215,7 +218,7 @@ impl Limit {
 #[derive(Clone, Copy, Debug)]
 pub struct NewJob<'a> {
     pub owner: Caller,
-    pub queuing: &'a Queuing,
+    pub queuing: &'a QueueOptions,
     /// The team that the job is charged to.
     pub team: Option<&'a String>,
     pub machines: Option<u32>,
@@ -224,37 +227,37 @@ pub struct NewJob<'a> {
 
 /// A limit that keeps a job from starting.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FullLimit {
+pub struct BlockingLimit {
     pub name: String,
     /// The group whose jobs are counted. For [`EACH_USER`], this is the job's owner.
     pub group: Group,
     pub measure: Measure,
     /// The amount in use.
-    pub running: u64,
+    pub used: u64,
     /// The amount that the limit allows.
-    pub most: u64,
+    pub max: u64,
     /// The amount that the job needs.
     pub needed: u64,
     /// Explains how jobs without a memory request are counted, if that may be why the job waits.
     pub hint: Option<&'static str>,
 }
 
-impl FullLimit {
+impl BlockingLimit {
     /// Whether the job would not start even if nothing else ran.
     #[must_use]
     pub fn never_fits(&self) -> bool {
-        self.needed > self.most
+        self.needed > self.max
     }
 }
 
-impl std::fmt::Display for FullLimit {
+impl std::fmt::Display for BlockingLimit {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let [running, max, needed] = [self.running, self.most, self.needed].map(|amount| self.measure.text(amount));
+        let [running, max, needed] = [self.used, self.max, self.needed].map(|amount| self.measure.format(amount));
         write!(f, "the job needs {needed}, and its limit allows {max}")?;
 
-        match self.most.checked_sub(self.needed) {
+        match self.max.checked_sub(self.needed) {
             None => write!(f, ": it cannot start unless the limit is raised"),
-            Some(left_for_others) if self.running > left_for_others => write!(f, ", with {running} in use"),
+            Some(left_for_others) if self.used > left_for_others => write!(f, ", with {running} in use"),
             Some(_) => write!(f, ", with {running} in use and more reserved for jobs ahead"),
         }?;
         self.hint.map_or(Ok(()), |hint| write!(f, "; {hint}"))
@@ -263,7 +266,7 @@ impl std::fmt::Display for FullLimit {
 
 /// The submitted options, other than priority, that decide when a job may start.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Queuing {
+pub struct QueueOptions {
     /// The queue's name; `None` means [`DEFAULT_QUEUE`].
     pub queue: Option<String>,
     /// The named limits that apply to the job, without duplicates.
@@ -278,16 +281,16 @@ pub struct Queuing {
 ///
 /// # Errors
 /// If there are too many for the pipeline's row, or a name is invalid.
-pub fn check_job_limits(limits: &[String]) -> Result<(), Invalid> {
+pub fn check_job_limits(limits: &[String]) -> Result<(), InvalidField> {
     check(limits.len() <= 16, "limits", "at most 16 different limits across the jobs of the pipeline")?;
-    limits.iter().try_for_each(|name| Queuing { limits: vec![name.clone()], ..Queuing::default() }.check())
+    limits.iter().try_for_each(|name| QueueOptions { limits: vec![name.clone()], ..QueueOptions::default() }.check())
 }
 
-impl Queuing {
+impl QueueOptions {
     /// Reconstructs the options that a job was submitted with. Jobs from before level 4 store only their start
     /// deadline, so their `start_within_ms` is computed from it.
     #[must_use]
-    pub fn of(options: &Terms, submitted_at: Millis) -> Self {
+    pub fn of(options: &JobOptions, submitted_at: Millis) -> Self {
         let from = options.start_at.map_or(0, |at| at.0).max(submitted_at.0);
         let start_within_ms = options.start_within().or(options.start_by.map(|by| by.0.saturating_sub(from)));
         Self {
@@ -302,13 +305,13 @@ impl Queuing {
     ///
     /// # Errors
     /// Names the first invalid field.
-    pub fn check(&self) -> Result<(), Invalid> {
+    pub fn check(&self) -> Result<(), InvalidField> {
         const NAME: &str = "1 to 63 letters, digits, _, . or -";
-        check(self.queue.as_deref().is_none_or(is_name), "queue", NAME)?;
+        check(self.queue.as_deref().is_none_or(is_valid_name), "queue", NAME)?;
 
         check(self.limits.len() <= MAX_PER_JOB, "limits", "at most 4")?;
         for (index, limit) in self.limits.iter().enumerate() {
-            check(is_name(limit), &format!("limits[{index}]"), NAME)?;
+            check(is_valid_name(limit), &format!("limits[{index}]"), NAME)?;
             check(!self.limits[..index].contains(limit), &format!("limits[{index}]"), "each limit once")?;
         }
 
@@ -336,7 +339,7 @@ mod tests {
     fn a_job_names_a_limit_once() {
         let limits = |limits: &[&str]| {
             let limits = limits.iter().map(ToString::to_string).collect();
-            Queuing { limits, ..Queuing::default() }.check().map_err(|invalid| invalid.to_string())
+            QueueOptions { limits, ..QueueOptions::default() }.check().map_err(|invalid| invalid.to_string())
         };
         assert_eq!(limits(&["a", "b", "c", "d"]), Ok(()));
         assert!(limits(&["a", "b", "a"]).unwrap_err().starts_with("limits[2]"));

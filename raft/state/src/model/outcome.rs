@@ -6,7 +6,7 @@ use super::{
     ids::{AttemptRef, Caller, ClusterId, JobId, KeyId, Millis, NodeId, PipelineId, SessionId, UserId, WorkerId},
     job::JobState,
 };
-use crate::format::invalid::Invalid;
+use crate::format::invalid::InvalidField;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
@@ -103,10 +103,10 @@ pub enum Refusal {
     AlreadyTerminal { job: JobId, state: JobState },
     /// The state has changed since the decision was made: for example, the job is no longer pending or the worker not
     /// ready.
-    #[error("the decision is out of date: {why}")]
+    #[error("the decision is out of date: {reason}")]
     OutOfDate {
         /// The precondition that no longer holds.
-        why: String,
+        reason: String,
     },
     /// The worker still runs jobs.
     #[error("worker {worker} still runs jobs: {live}")]
@@ -115,7 +115,7 @@ pub enum Refusal {
     WorkerRemoved { worker: WorkerId },
     /// The agent is shutting down, and drains its worker itself.
     #[error("worker {worker} is being drained by its agent, which is shutting down")]
-    WorkerEnding { worker: WorkerId },
+    WorkerShuttingDown { worker: WorkerId },
     /// The worker does not have enough free capacity.
     #[error("worker {worker} has no free capacity")]
     NoCapacity { worker: WorkerId },
@@ -170,22 +170,22 @@ pub enum Refusal {
     #[error("job {job} is {state:?}: only a job that failed, timed out or was cancelled can be retried")]
     NothingToRetry { job: JobId, state: JobState },
     /// No user or administrator has this id. Level 2, like all variants below.
-    #[error("no user or administrator {person}")]
-    UnknownPerson { person: UserId },
+    #[error("no user or administrator {user}")]
+    UnknownUser { user: UserId },
     /// Without an administrator, nobody could create a token for another one.
     #[error("the last administrator cannot be revoked")]
     LastAdministrator,
     /// No object has this name.
-    #[error("no {what}")]
+    #[error("no {object}")]
     Unknown {
         /// The object's kind and name.
-        what: String,
+        object: String,
     },
     /// An object cannot be removed, because another object refers to it.
-    #[error("{what} is used by {by}")]
+    #[error("{object} is used by {by}")]
     InUse {
         /// The object to remove.
-        what: String,
+        object: String,
         /// The object that refers to it.
         by: String,
     },
@@ -203,17 +203,17 @@ pub enum Refusal {
     #[error("pipeline {pipeline} was cancelled")]
     PipelineCancelled { pipeline: PipelineId },
     #[error("job {job} is {state:?}: only a pending job can be held")]
-    NotWaiting { job: JobId, state: JobState },
+    NotPending { job: JobId, state: JobState },
     /// The pipeline was removed. Its idempotency key stays reserved for a week. Level 3.
     #[error("pipeline {pipeline} has ended and was removed")]
     PipelineRemoved { pipeline: PipelineId },
     /// The object belongs to another user, or the secret is restricted to other users. Level 4.
-    #[error("{why}")]
-    Forbidden { why: String },
+    #[error("{reason}")]
+    Forbidden { reason: String },
 }
 
-impl From<Invalid> for Refusal {
-    fn from(Invalid { field, expected }: Invalid) -> Self {
+impl From<InvalidField> for Refusal {
+    fn from(InvalidField { field, expected }: InvalidField) -> Self {
         Self::Invalid { field, expected }
     }
 }

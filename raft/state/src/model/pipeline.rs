@@ -1,10 +1,10 @@
-//! The rows of pipelines, and of job options ([`Terms`]): a job's pipeline, hold, queue, limits and dependencies.
+//! The rows of pipelines, and of job options ([`JobOptions`]): a job's pipeline, hold, queue, limits and dependencies.
 //!
 //! A **pipeline** is a named group of jobs. It can be created empty and get jobs later. A **held** job is pending, but
 //! not in the queue: it waits until a user starts it. Its queue position then counts from its release, and until
 //! its first release its spec can still be replaced.
 //!
-//! A **plain** job has no options, and therefore no [`Terms`] row.
+//! A **plain** job has no options, and therefore no [`JobOptions`] row.
 //!
 //! ```text
 //! submitted with a hold ──► held ──► released ──► queued, and so on like every job
@@ -16,16 +16,16 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    attended::Attended,
     condition::Condition,
-    ids::{Caller, JobId, Millis, PipelineId, Position, WallTime},
+    dependencies::{DependencyState, PipelineProgress, RunWhen},
+    ids::{Caller, JobId, LogPosition, Millis, PipelineId, WallTime},
+    interactive::Interactive,
     job::JobState,
     limit::Group,
-    needs::{Dependent, Planned, When},
     provider::name_key,
     team::Ownership,
 };
-use crate::format::more::{More, RowMore, row_fields};
+use crate::format::extensions::{Extensions, RowExtensions, row_fields};
 
 /// Maximum number of jobs in a pipeline.
 pub const MAX_JOBS: u32 = 100_000;
@@ -35,7 +35,7 @@ pub const SCHEDULED_PIPELINES_LEVEL: u32 = 5;
 
 /// The options that apply to a job besides its spec. Unlike the spec, they can change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Terms {
+pub struct JobOptions {
     pub job: JobId,
     /// The pipeline that the job belongs to.
     pub pipeline: Option<PipelineId>,
@@ -44,35 +44,35 @@ pub struct Terms {
     /// If set, a pending job is held.
     pub hold: Option<Hold>,
     /// When the job was last released; `None` if it never was.
-    pub released: Option<Released>,
+    pub released: Option<HoldRelease>,
     /// The id of the newest request to start the job, for recognising a repeated request.
-    pub start: Option<JobId>,
+    pub start_request: Option<JobId>,
     /// The name of the job's queue; `None` means `default`.
     pub queue: Option<String>,
     /// The named limits that apply to the job.
     pub limits: Vec<String>,
     /// The number of unsettled dependencies, plus 1 for an array that may not start another task now. The job is queued
     /// only while this is 0.
-    pub open_needs: u32,
+    pub blockers: u32,
     /// The job is not started before this time.
     pub start_at: Option<WallTime>,
     /// The job times out if it has not started by this time.
     pub start_by: Option<Millis>,
     /// The priority, if it was changed after the submission.
     pub priority: Option<i32>,
-    pub more: RowMore<Self>,
+    pub extensions: RowExtensions<Self>,
 }
 
-row_fields!(Terms {
+row_fields!(JobOptions {
     /// Set for a task: its array, and its position in that array.
     1, level 3, pub TASK: (JobId, u32) => task;
     /// The state of the job's dependencies. Unset if it never had any.
-    2, level 3, pub DEPENDENT: Dependent => dependent;
+    2, level 3, pub DEPENDENCY_STATE: DependencyState => dependency_state;
     /// The options of an interactive job.
-    3, level 3, pub ATTENDED: Attended => attended;
+    3, level 3, pub INTERACTIVE: Interactive => interactive;
     /// A condition on the values of upstream jobs. The job runs only if it is true.
     4, level 4, pub(crate) CONDITION: Condition => condition;
-    /// The job follows the rules of [`crate::needs::ANCESTRY_LEVEL`].
+    /// The job follows the rules of [`crate::dependencies::ANCESTRY_LEVEL`].
     5, level 4, pub(crate) ANCESTRY: ();
     /// `--start-within` in milliseconds. The time counts only while the job is in the queue ([`crate::start_time`]).
     /// Jobs from before level 4 have only `start_by`.
@@ -92,13 +92,13 @@ row_fields!(Terms {
     12, level 6, pub CHARGED_TEAM: String => only_charged_team;
     /// Each attempt occupies a whole worker. Copied to tasks.
     13, level 6, pub EXCLUSIVE: ();
-    /// The job is a rollback. The value is [`crate::needs::Undoes::has_earlier_work`].
+    /// The job is a rollback. The value is [`crate::dependencies::RollbackTargets::has_earlier_work`].
     14, level 6, pub(crate) ROLLBACK: bool;
     /// The job is a failure handler that was due when its pipeline was replaced, so it runs despite the cancellation.
     15, level 6, pub(crate) SPARED: ();
 });
 
-impl Terms {
+impl JobOptions {
     /// The team that the job is charged to, whether or not that team may read the job.
     pub(crate) fn charged_team(&self) -> Option<String> {
         self.team().or_else(|| self.only_charged_team())
@@ -106,41 +106,42 @@ impl Terms {
 
     /// The gang of which the job is a member.
     pub(crate) fn gang(&self) -> Option<JobId> {
-        if !self.more.has(Self::MACHINES) {
+        if !self.extensions.has(Self::MACHINES) {
             return None;
         }
         self.task().map(|(gang, _rank)| gang)
     }
 
     pub(crate) fn of_task(job: JobId, array: JobId, position: u32) -> Self {
-        Self { job, more: More::default().with(Self::TASK, &(array, position)), ..Self::default() }
+        Self { job, extensions: Extensions::default().with(Self::TASK, &(array, position)), ..Self::default() }
     }
 
     pub(crate) fn is_exclusive(&self) -> bool {
-        self.more.has(Self::EXCLUSIVE)
+        self.extensions.has(Self::EXCLUSIVE)
     }
 
     pub(crate) fn is_rollback(&self) -> bool {
-        self.more.has(Self::ROLLBACK)
+        self.extensions.has(Self::ROLLBACK)
     }
 
     pub(crate) fn is_task(&self) -> bool {
-        self.more.has(Self::TASK)
+        self.extensions.has(Self::TASK)
     }
 
-    /// Whether the job's dependents also depend on its ancestors ([`crate::needs::ANCESTRY_LEVEL`]).
+    /// Whether the job's dependents also depend on its ancestors ([`crate::dependencies::ANCESTRY_LEVEL`]).
     pub(crate) fn has_ancestry(&self) -> bool {
-        self.more.has(Self::ANCESTRY)
+        self.extensions.has(Self::ANCESTRY)
     }
 
     /// Whether the job has unfinished ancestors for which its dependents must wait too.
     pub(crate) fn has_open_ancestors(&self) -> bool {
-        self.has_ancestry() && self.dependent().is_some_and(|dependent| dependent.open > 0)
+        self.has_ancestry() && self.dependency_state().is_some_and(|dependent| dependent.unsettled > 0)
     }
 
     /// Whether the job runs even if its pipeline is cancelled.
     pub(crate) fn runs_always(&self) -> bool {
-        self.more.has(Self::SPARED) || self.dependent().is_some_and(|dependent| dependent.when == When::Always)
+        self.extensions.has(Self::SPARED)
+            || self.dependency_state().is_some_and(|dependent| dependent.when == RunWhen::Always)
     }
 }
 
@@ -150,20 +151,20 @@ pub struct Hold {
     pub by: Caller,
     pub since: Millis,
     /// Whether the job was never in the queue. Only then may its spec be replaced.
-    pub fresh: bool,
+    pub never_queued: bool,
 }
 
 impl Hold {
     /// Whether a restore from a backup placed the hold. That is the only case in which a node holds a job.
     #[must_use]
-    pub fn is_of_restore(self) -> bool {
+    pub fn is_from_restore(self) -> bool {
         matches!(self.by, Caller::Node(_))
     }
 }
 
 /// When a held job entered the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Released {
+pub struct HoldRelease {
     /// Log index of the release. Within a priority, the queue is ordered by it.
     pub index: u64,
     /// Position of the release within its log entry. A command that releases several jobs must give each of them a
@@ -215,16 +216,16 @@ pub struct Pipeline {
     /// When the pipeline was cancelled, or when the last job of a planned pipeline ended.
     pub ended_at: Option<Millis>,
     /// The job that was started last.
-    pub last: Option<JobId>,
+    pub last_started: Option<JobId>,
     /// When the pipeline's removal began. Removal takes several commands if there are many jobs.
     pub removed_at: Option<Millis>,
-    pub more: RowMore<Self>,
+    pub extensions: RowExtensions<Self>,
 }
 
 row_fields!(Pipeline {
     /// The progress of a pipeline with a file. Unset for other pipelines.
-    1, level 3, pub PLANNED: Planned => planned;
-    /// The pipeline's jobs follow the rules of [`crate::needs::ANCESTRY_LEVEL`].
+    1, level 3, pub PROGRESS: PipelineProgress => progress;
+    /// The pipeline's jobs follow the rules of [`crate::dependencies::ANCESTRY_LEVEL`].
     2, level 4, pub(crate) ANCESTRY: ();
     /// The names of the limits that the pipeline holds from its start to its end.
     3, level 4, pub(crate) LIMITS: Vec<String>;
@@ -233,15 +234,15 @@ row_fields!(Pipeline {
     /// The names of the other limits that the pipeline's jobs need.
     5, level 4, pub(crate) JOB_LIMITS: Vec<String>;
     6, level 5, pub TEAM: String => team;
-    /// The pipeline's jobs may share dependency rows through [`crate::needs::ancestors_of`].
-    7, level 5, pub(crate) SHARED_NEEDS: ();
+    /// The pipeline's jobs may share dependency rows through [`crate::dependencies::ancestors_barrier`].
+    7, level 5, pub(crate) SHARED_DEPENDENCIES: ();
     8, level 5, pub LABELS: BTreeMap<String, String> => labels;
     /// The replacement group. The pipeline cancels earlier pipelines of its team or owner in the same group, and waits
     /// until they have ended.
     9, level 5, pub REPLACE: String => replace;
-    /// The [`Terms::CHARGED_TEAM`] of the pipeline's jobs.
+    /// The [`JobOptions::CHARGED_TEAM`] of the pipeline's jobs.
     10, level 6, pub CHARGED_TEAM: String => only_charged_team;
-    /// The pipeline follows the rules of [`crate::needs::ROLLBACK_LEVEL`].
+    /// The pipeline follows the rules of [`crate::dependencies::ROLLBACK_LEVEL`].
     11, level 6, pub(crate) ROLLBACK_RULES: ();
 });
 
@@ -281,34 +282,34 @@ pub(crate) fn is_failure(state: JobState) -> bool {
 impl Pipeline {
     #[must_use]
     pub fn ownership(&self) -> Ownership {
-        Ownership { owner: self.owner, team: self.team(), since: self.created_at }
+        Ownership { owner: self.owner, team: self.team(), created_at: self.created_at }
     }
 
     pub(crate) fn has_ancestry(&self) -> bool {
-        self.more.has(Self::ANCESTRY)
+        self.extensions.has(Self::ANCESTRY)
     }
 
-    /// Whether the pipeline's jobs may share dependency rows through [`crate::needs::ancestors_of`].
+    /// Whether the pipeline's jobs may share dependency rows through [`crate::dependencies::ancestors_barrier`].
     #[must_use]
-    pub fn shares_needs(&self) -> bool {
-        self.more.has(Self::SHARED_NEEDS)
+    pub fn shares_dependencies(&self) -> bool {
+        self.extensions.has(Self::SHARED_DEPENDENCIES)
     }
 
-    /// Whether the pipeline follows the rules of [`crate::needs::ROLLBACK_LEVEL`].
+    /// Whether the pipeline follows the rules of [`crate::dependencies::ROLLBACK_LEVEL`].
     #[must_use]
     pub fn has_rollback_rules(&self) -> bool {
-        self.more.has(Self::ROLLBACK_RULES)
+        self.extensions.has(Self::ROLLBACK_RULES)
     }
 
     /// The names of the limits that the pipeline holds from its start to its end.
     #[must_use]
     pub fn limits(&self) -> Vec<String> {
-        self.more.stored(Self::LIMITS).unwrap_or_default()
+        self.extensions.stored(Self::LIMITS).unwrap_or_default()
     }
 
     /// The names of the other limits that the jobs need. Recorded only if the pipeline has limits of its own.
     pub(crate) fn job_limits(&self) -> Vec<String> {
-        self.more.stored(Self::JOB_LIMITS).unwrap_or_default()
+        self.extensions.stored(Self::JOB_LIMITS).unwrap_or_default()
     }
 
     pub(crate) fn demand(&self) -> LimitDemand {
@@ -328,60 +329,60 @@ impl Pipeline {
 
     /// Whether the pipeline's jobs may run: all have been submitted, and the pipeline has acquired its limits.
     pub(crate) fn is_admitted(&self) -> bool {
-        let needs_limits = self.more.has(Self::LIMITS) || self.more.has(Self::REPLACE);
-        let has_acquired_limits = !needs_limits || self.more.has(Self::ADMITTED);
-        has_acquired_limits && self.planned().is_none_or(|planned| planned.started)
+        let needs_limits = self.extensions.has(Self::LIMITS) || self.extensions.has(Self::REPLACE);
+        let has_acquired_limits = !needs_limits || self.extensions.has(Self::ADMITTED);
+        has_acquired_limits && self.progress().is_none_or(|planned| planned.started)
     }
 
     /// Whether only its limits keep the pipeline from running.
     #[must_use]
     pub fn waits_for_limits(&self) -> bool {
-        self.state == PipelineState::Active && !self.is_admitted() && !self.is_at_rest()
+        self.state == PipelineState::Active && !self.is_admitted() && !self.all_jobs_ended()
     }
 
     /// Whether the pipeline currently counts against its limits.
     pub(crate) fn holds_limits(&self) -> bool {
-        self.more.has(Self::ADMITTED) && !self.is_at_rest()
+        self.extensions.has(Self::ADMITTED) && !self.all_jobs_ended()
     }
 
     /// Whether a pipeline with a file was cancelled before all of its jobs were submitted.
     #[must_use]
     pub fn is_abandoned(&self) -> bool {
-        self.state == PipelineState::Cancelled && self.planned().is_some_and(|planned| !planned.started)
+        self.state == PipelineState::Cancelled && self.progress().is_some_and(|planned| !planned.started)
     }
 
     /// Whether a pipeline with a file has run to its end. Other pipelines are never complete: they can get more jobs.
     #[must_use]
     pub fn is_complete(&self) -> bool {
-        self.is_at_rest() && self.planned().is_some_and(|planned| planned.started)
+        self.all_jobs_ended() && self.progress().is_some_and(|planned| planned.started)
     }
 
     /// Whether the pipeline has a result. A pipeline without a file becomes active again if it gets another job.
     #[must_use]
     pub fn has_ended(&self) -> bool {
-        let has_jobs = || self.jobs.all > 0 && self.planned().is_none_or(|planned| planned.started);
-        self.is_at_rest() && (self.state == PipelineState::Cancelled || has_jobs())
+        let has_jobs = || self.jobs.all > 0 && self.progress().is_none_or(|planned| planned.started);
+        self.all_jobs_ended() && (self.state == PipelineState::Cancelled || has_jobs())
     }
 
     /// Whether all of its jobs have ended. Only then can the pipeline be removed.
     #[must_use]
-    pub fn is_at_rest(&self) -> bool {
+    pub fn all_jobs_ended(&self) -> bool {
         self.jobs.ended == self.jobs.all
     }
 
-    pub(crate) fn position(&self) -> Position {
+    pub(crate) fn position(&self) -> LogPosition {
         (self.created_index, self.created_offset)
     }
 
     /// The pipeline's key in the index that retention reads; `None` while a job is unfinished. Pipelines with jobs sort
     /// before empty ones, and then by time.
-    pub(crate) fn rest(&self) -> Option<(bool, Millis, PipelineId)> {
-        let since = self.removed_at.filter(|_| self.is_empty_shell()).unwrap_or(self.updated_at);
-        self.is_at_rest().then_some((self.jobs.all == 0, since, self.id))
+    pub(crate) fn retention_key(&self) -> Option<(bool, Millis, PipelineId)> {
+        let since = self.removed_at.filter(|_| self.is_tombstone()).unwrap_or(self.updated_at);
+        self.all_jobs_ended().then_some((self.jobs.all == 0, since, self.id))
     }
 
     /// Whether the pipeline and all its jobs were removed, and the row remains only for its idempotency key.
-    pub fn is_empty_shell(&self) -> bool {
+    pub fn is_tombstone(&self) -> bool {
         self.removed_at.is_some() && self.jobs.all == 0
     }
 }

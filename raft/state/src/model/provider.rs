@@ -1,7 +1,7 @@
 //! The rows of providers, pools and provisioned workers.
 //!
 //! A **provider** drives one engine, such as a Docker daemon. A **pool** defines the size, image and number of its
-//! workers, and which providers may create them. A [`MadeWorker`] is a worker that the cluster has ordered from a
+//! workers, and which providers may create them. A [`ProvisionedWorker`] is a worker that the cluster has ordered from a
 //! provider. Its row exists before anything is created, so the engine never has a resource that the cluster does not
 //! know of.
 //!
@@ -23,7 +23,7 @@ use super::{
     ids::{Caller, Millis, NodeId, WorkerId},
     registry::Capacity,
 };
-use crate::format::more::{More, RowMore, row_fields};
+use crate::format::extensions::{Extensions, RowExtensions, row_fields};
 
 /// From this feature level on, pools have an architecture, a fixed size and a start deadline, and the state records the
 /// messages and deliveries of providers.
@@ -57,9 +57,9 @@ pub struct Provider {
     /// Whether the provider may create workers.
     pub state: ProviderState,
     /// The newest failure of the engine itself. The next success clears it.
-    pub trouble: Option<Trouble>,
+    pub error: Option<ProviderError>,
     pub added_at: Millis,
-    pub more: RowMore<Self>,
+    pub extensions: RowExtensions<Self>,
 }
 
 row_fields!(Provider {
@@ -84,12 +84,12 @@ pub enum ProviderState {
 
 /// A failure of an engine, with the resulting backoff.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Trouble {
+pub struct ProviderError {
     pub failure: Failure,
     /// The engine's error message.
     pub message: String,
     /// The number of consecutive failures.
-    pub times: u32,
+    pub consecutive_failures: u32,
     /// The time of the last failure.
     pub at: Millis,
     /// No worker is ordered from this provider before this time.
@@ -126,20 +126,20 @@ pub enum Failure {
 impl Failure {
     /// Whether the failure concerns only workers of this size and larger ones.
     #[must_use]
-    pub fn is_of_size(self) -> bool {
+    pub fn is_size_related(self) -> bool {
         matches!(self, Self::Unschedulable | Self::NoGpu)
     }
 
     /// Whether the failure concerns only workers of this image.
     #[must_use]
-    pub fn is_of_image(self) -> bool {
+    pub fn is_image_related(self) -> bool {
         matches!(self, Self::ImageMissing | Self::ImageDenied | Self::WrongArchitecture | Self::AgentFailed)
     }
 
     /// Whether the failure is transient, as with a slow registry, a quota or a full disk. Jobs with the same image then
     /// wait for the next try, and other jobs are not affected.
     #[must_use]
-    pub fn is_passing(self) -> bool {
+    pub fn is_transient(self) -> bool {
         matches!(self, Self::Quota | Self::DiskFull | Self::StartTimeout)
     }
 
@@ -164,7 +164,7 @@ impl Failure {
 }
 
 /// The extension fields of a pool, in the unchecked form that commands carry.
-pub type PoolFields = More<Pool>;
+pub type PoolFields = Extensions<Pool>;
 
 /// The size, image and number of the workers to provision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -192,12 +192,12 @@ pub struct Pool {
     /// When images are pulled.
     pub pull: Pull,
     /// The number of the next worker. Each order increments it.
-    pub next: u64,
-    pub more: RowMore<Self>,
+    pub next_number: u64,
+    pub extensions: RowExtensions<Self>,
 }
 
 row_fields!(Pool {
-    /// The time allowed from ordering a worker until its agent enrolls. If unset, the timeouts of [`MadeWorker`] apply.
+    /// The time allowed from ordering a worker until its agent enrolls. If unset, the timeouts of [`ProvisionedWorker`] apply.
     1, level 4, pub START_WITHIN: u64 => start_within_ms;
     /// The architecture of the pool's workers, as agents report it.
     2, level 4, pub ARCHITECTURE: String => architecture;
@@ -223,7 +223,7 @@ pub enum Pull {
 
 /// A worker that the cluster provisions. The row exists from the order until some time after the worker is deleted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MadeWorker {
+pub struct ProvisionedWorker {
     /// The engine knows the worker as `hodei-worker-<id>`.
     pub id: WorkerId,
     pub pool: String,
@@ -233,23 +233,23 @@ pub struct MadeWorker {
     /// The ordered capacity.
     pub size: Capacity,
     /// How many jobs the worker may run in its life; 0 means unlimited. A drain lowers this to `assigned`.
-    pub jobs: u32,
+    pub max_jobs: u32,
     /// How many jobs have been assigned to the worker.
     pub assigned: u32,
     pub phase: Phase,
     /// The engine's own id of the worker.
     pub engine_id: Option<String>,
-    pub wanted_at: Millis,
+    pub ordered_at: Millis,
     /// When the worker last made progress in starting, or ran a job.
     pub active_at: Millis,
     /// When the provider finished deleting the worker. The row's retention counts from this time, which is moved
     /// forward as long as the worker's failure counts against its image.
     pub gone_at: Option<Millis>,
-    pub more: RowMore<Self>,
+    pub extensions: RowExtensions<Self>,
 }
 
-row_fields!(MadeWorker {
-    /// The engine's status message for a starting worker. Also a field of [`crate::command::Command::WorkerStep`].
+row_fields!(ProvisionedWorker {
+    /// The engine's status message for a starting worker. Also a field of [`crate::command::Command::WorkerProgress`].
     1, level 4, pub MESSAGE: String;
     /// The pool's team at the time of the order.
     2, level 5, pub TEAM: String => team;
@@ -259,7 +259,7 @@ row_fields!(MadeWorker {
     4, level 5, pub(crate) HAS_RUN: ();
     /// If the provider cannot list its workers: the time by which this worker is certain to be gone.
     5, level 5, pub GONE_BY: Millis => gone_by;
-    /// The milliseconds until [`Self::GONE_BY`]. Set only in [`crate::command::Command::WorkerStep`], never in a row.
+    /// The milliseconds until [`Self::GONE_BY`]. Set only in [`crate::command::Command::WorkerProgress`], never in a row.
     6, level 5, pub ENDS_IN: u64;
     /// The pool has changed since the order, and would now order a different kind of worker.
     7, level 5, pub OUTDATED: ();
@@ -271,7 +271,7 @@ row_fields!(MadeWorker {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Phase {
     /// Nothing was created yet.
-    Wanted,
+    Ordered,
     /// The engine pulls the image.
     Pulling,
     /// The engine has created the worker. The machine of a custom provider is queued or boots.
@@ -290,7 +290,7 @@ pub enum Phase {
     Released,
 }
 
-impl MadeWorker {
+impl ProvisionedWorker {
     /// How long the row of a deleted worker is kept, so that users can see what happened: ten minutes.
     pub const RETENTION_MS: u64 = 600_000;
     /// How long a worker may take from one step to the next before it counts as failed: five minutes.
@@ -301,32 +301,32 @@ impl MadeWorker {
     /// The engine's last status message, while the worker is starting.
     #[must_use]
     pub fn message(&self) -> Option<String> {
-        self.more.stored(Self::MESSAGE).filter(|_| self.is_coming())
+        self.extensions.stored(Self::MESSAGE).filter(|_| self.is_starting())
     }
 
     /// Returns the row with its status message replaced.
     pub(crate) fn with_message(&self, message: Option<&String>) -> Self {
         let mut provisioned = self.clone();
-        provisioned.more.remove(Self::MESSAGE);
+        provisioned.extensions.remove(Self::MESSAGE);
         provisioned.with(Self::MESSAGE, message)
     }
 
     /// Whether the worker is still being provisioned.
     #[must_use]
-    pub fn is_coming(&self) -> bool {
-        matches!(self.phase, Phase::Wanted | Phase::Pulling | Phase::Created | Phase::Started)
+    pub fn is_starting(&self) -> bool {
+        matches!(self.phase, Phase::Ordered | Phase::Pulling | Phase::Created | Phase::Started)
     }
 
     /// Whether the worker has failed or was released, so that the provider must delete it.
     #[must_use]
-    pub fn is_over(&self) -> bool {
+    pub fn is_retired(&self) -> bool {
         matches!(self.phase, Phase::Failed { .. } | Phase::Released)
     }
 
     /// Whether the worker may be given another job.
     #[must_use]
     pub fn takes_jobs(&self) -> bool {
-        !self.is_over() && (self.jobs == 0 || self.assigned < self.jobs)
+        !self.is_retired() && (self.max_jobs == 0 || self.assigned < self.max_jobs)
     }
 }
 
@@ -346,19 +346,19 @@ impl Provider {
     /// Whether the provider can create workers from images.
     #[must_use]
     pub fn has_images(&self) -> bool {
-        self.kind != "process" && !self.more.has(Self::NO_IMAGES)
+        self.kind != "process" && !self.extensions.has(Self::NO_IMAGES)
     }
 
     /// Whether the provider can list and stop its workers. Otherwise the leader decides when they count as gone.
     #[must_use]
     pub fn can_list(&self) -> bool {
-        !self.more.has(Self::NO_LIST)
+        !self.extensions.has(Self::NO_LIST)
     }
 
     /// Returns the row with the capabilities that the provider's executable has reported.
-    pub(crate) fn described(mut self, has_images: bool, can_list: bool) -> Self {
+    pub(crate) fn with_capabilities(mut self, has_images: bool, can_list: bool) -> Self {
         for (field, is_able) in [(Self::NO_IMAGES, has_images), (Self::NO_LIST, can_list)] {
-            self.more.remove(field);
+            self.extensions.remove(field);
             self = self.with(field, (!is_able).then_some(&()));
         }
         self
@@ -372,8 +372,10 @@ impl Provider {
 
     /// Whether this failure means that the provider's other workers use up its capacity. Docker has no quotas, so there
     /// a quota failure is a registry's rate limit instead.
-    pub fn lacked_room(&self, failure: Failure) -> bool {
-        failure.is_of_size() || failure == Failure::DiskFull || (failure == Failure::Quota && self.kind != "docker")
+    pub fn is_capacity_failure(&self, failure: Failure) -> bool {
+        failure.is_size_related()
+            || failure == Failure::DiskFull
+            || (failure == Failure::Quota && self.kind != "docker")
     }
 
     /// Whether this provider can create the pool's workers for jobs that name `image`.
@@ -402,13 +404,13 @@ impl Pool {
     /// Whether each worker is a machine of exactly [`Self::size`], whatever its jobs ask for.
     #[must_use]
     pub fn has_fixed_size(&self) -> bool {
-        self.more.stored(Self::FIXED_SIZE).unwrap_or_default()
+        self.extensions.stored(Self::FIXED_SIZE).unwrap_or_default()
     }
 
     /// Whether the pool orders workers for, and runs, only jobs that name it.
     #[must_use]
     pub fn is_on_request(&self) -> bool {
-        self.more.has(Self::ON_REQUEST)
+        self.extensions.has(Self::ON_REQUEST)
     }
 
     /// Whether the pool allows `image`. For `None`, whether it has a default image.
@@ -435,7 +437,7 @@ impl Pool {
             return Capacity { storage_mb, ..self.size };
         }
 
-        with_default(Capacity {
+        with_default_size(Capacity {
             slots: self.size.slots,
             cpu_millis: nonzero_or(needed.cpu_millis, self.size.cpu_millis),
             memory_mb: nonzero_or(needed.memory_mb, self.size.memory_mb),
@@ -447,7 +449,7 @@ impl Pool {
 
 /// Fills in defaults for the slots, CPU and memory of a worker size if they are zero.
 #[must_use]
-pub fn with_default(size: Capacity) -> Capacity {
+pub fn with_default_size(size: Capacity) -> Capacity {
     Capacity {
         slots: size.slots.max(1),
         cpu_millis: nonzero_or(size.cpu_millis, DEFAULT_CPU_MILLIS),

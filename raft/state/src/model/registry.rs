@@ -11,7 +11,7 @@ use super::{
     score::{Backfill, Weights},
     spec::Resources,
 };
-use crate::format::more::{RowMore, row_fields, trailer};
+use crate::format::extensions::{RowExtensions, row_fields, trailer};
 
 /// The state of a worker: `Creating → Connecting → Ready ⇄ Busy → Draining → Terminating → Terminated`. A worker can
 /// also become `Disconnected`, for example from Ready or Busy.
@@ -51,7 +51,7 @@ pub struct Capacity {
 
 impl Capacity {
     /// The request of one attempt: a slot and the resources of its spec. An exclusive attempt occupies more than it
-    /// requests ([`crate::State::needed_on`]).
+    /// requests ([`crate::State::footprint_on`]).
     #[must_use]
     pub fn needed(resources: &Resources) -> Self {
         Self {
@@ -89,7 +89,7 @@ impl Capacity {
 
     /// The larger amount of each resource.
     #[must_use]
-    pub fn or_more(&self, other: &Self) -> Self {
+    pub fn max_each(&self, other: &Self) -> Self {
         Self {
             slots: self.slots.max(other.slots),
             cpu_millis: self.cpu_millis.max(other.cpu_millis),
@@ -101,7 +101,7 @@ impl Capacity {
 
     /// The smaller amount of each resource.
     #[must_use]
-    pub fn or_less(&self, other: &Self) -> Self {
+    pub fn min_each(&self, other: &Self) -> Self {
         Self {
             slots: self.slots.min(other.slots),
             cpu_millis: self.cpu_millis.min(other.cpu_millis),
@@ -113,7 +113,7 @@ impl Capacity {
 
     /// How many times `needed` fits into this capacity.
     #[must_use]
-    pub fn times(&self, needed: &Self) -> u64 {
+    pub fn fit_count(&self, needed: &Self) -> u64 {
         let kinds = [
             (u64::from(self.slots), u64::from(needed.slots)),
             (self.cpu_millis, needed.cpu_millis),
@@ -126,7 +126,7 @@ impl Capacity {
 
     /// Whether `needed` fits into this capacity.
     #[must_use]
-    pub fn holds(&self, needed: &Self) -> bool {
+    pub fn can_hold(&self, needed: &Self) -> bool {
         self.slots >= needed.slots
             && self.cpu_millis >= needed.cpu_millis
             && self.memory_mb >= needed.memory_mb
@@ -186,13 +186,13 @@ pub struct Worker {
     pub removed_at: Option<Millis>,
     /// The success rate of the newest attempts in thousandths: 1,000 if all succeeded, 0 if all failed. It is a moving
     /// average in which the newest attempt weighs an eighth.
-    pub recent: u16,
+    pub success_rate: u16,
     /// The worker's recent flaps.
     pub flaps: Flaps,
     /// If set, the worker gets no jobs for a while because it has flapped too often.
     pub set_aside: Option<SetAside>,
     #[serde(with = "trailer")]
-    pub more: RowMore<Self>,
+    pub extensions: RowExtensions<Self>,
 }
 
 row_fields!(Worker {
@@ -214,26 +214,32 @@ impl Worker {
 
     /// When the worker was removed, if it has no live attempts any more. Only then can its row be deleted.
     #[must_use]
-    pub fn forgettable_since(&self) -> Option<Millis> {
+    pub fn deletable_since(&self) -> Option<Millis> {
         self.removed_at.filter(|_| self.state == WorkerState::Terminated)
     }
 
-    /// The highest value of [`Worker::recent`], and the value of a new worker.
-    pub const RECENT_BEST: u16 = 1_000;
+    /// The highest value of [`Worker::success_rate`], and the value of a new worker.
+    pub const MAX_SUCCESS_RATE: u16 = 1_000;
 
-    /// Updates [`Worker::recent`] when an attempt ends. About the last twenty attempts matter. Only exit code 0 counts
+    /// Updates [`Worker::success_rate`] when an attempt ends. About the last twenty attempts matter. Only exit code 0 counts
     /// as a success. Do not call this for attempts whose end says nothing about the worker: those that were cancelled
     /// or evicted.
-    pub(crate) fn learn(&mut self, succeeded: bool) {
-        let kept = u32::from(self.recent.min(Self::RECENT_BEST)) * 7;
+    pub(crate) fn record_result(&mut self, succeeded: bool) {
+        let kept = u32::from(self.success_rate.min(Self::MAX_SUCCESS_RATE)) * 7;
         // Round towards the newest result, so that the average can reach 0 and 1,000 again.
-        let recent = if succeeded { (kept + u32::from(Self::RECENT_BEST)).div_ceil(8) } else { kept / 8 };
-        self.recent = u16::try_from(recent).unwrap_or(Self::RECENT_BEST);
+        let recent = if succeeded { (kept + u32::from(Self::MAX_SUCCESS_RATE)).div_ceil(8) } else { kept / 8 };
+        self.success_rate = u16::try_from(recent).unwrap_or(Self::MAX_SUCCESS_RATE);
     }
 
     /// Records the loss of a session or an attempt that began at `began`. Returns `Some` if this sets the worker aside
     /// or prolongs the time for which it is set aside.
-    pub(crate) fn lose(&mut self, loss: Loss, began: Millis, now: Millis, policy: SetAsidePolicy) -> Option<SetAside> {
+    pub(crate) fn record_loss(
+        &mut self,
+        loss: Loss,
+        began: Millis,
+        now: Millis,
+        policy: SetAsidePolicy,
+    ) -> Option<SetAside> {
         let set_aside = self.flaps.record(self.set_aside, loss, (began, now), policy)?;
         self.set_aside = Some(set_aside);
         Some(set_aside)
@@ -261,12 +267,12 @@ impl Worker {
     /// Whether the worker may get jobs.
     #[must_use]
     pub fn takes_jobs(&self) -> bool {
-        self.serves() && self.set_aside.is_none()
+        self.is_serving() && self.set_aside.is_none()
     }
 
     /// Whether the worker has a stream and is not drained.
     #[must_use]
-    pub fn serves(&self) -> bool {
+    pub fn is_serving(&self) -> bool {
         matches!(self.state, WorkerState::Ready | WorkerState::Busy)
     }
 }
@@ -313,7 +319,7 @@ pub struct Cluster {
     /// ([`crate::command::Command::Recover`]).
     pub recovered_at: Option<Millis>,
     #[serde(with = "trailer")]
-    pub more: RowMore<Self>,
+    pub extensions: RowExtensions<Self>,
 }
 
 row_fields!(Cluster {
@@ -327,7 +333,7 @@ pub struct Token {
     pub id: TokenId,
     pub role: Role,
     /// SHA-256 of the secret.
-    pub secret: [u8; 32],
+    pub secret_hash: [u8; 32],
     pub created_by: Caller,
     pub created_at: Millis,
     pub expires_at: Millis,
@@ -338,7 +344,7 @@ pub struct Token {
     pub revoked_at: Option<Millis>,
     pub used_up_at: Option<Millis>,
     #[serde(with = "trailer")]
-    pub more: RowMore<Self>,
+    pub extensions: RowExtensions<Self>,
 }
 
 row_fields!(Token {
@@ -351,7 +357,7 @@ impl Token {
     pub const RETENTION_MS: u64 = 7 * 24 * 3_600_000;
 
     #[must_use]
-    pub fn forgotten_at(&self) -> Millis {
+    pub fn retained_until(&self) -> Millis {
         let invalid_since = [self.revoked_at, self.used_up_at].into_iter().flatten().fold(self.expires_at, Millis::min);
         invalid_since.plus(Self::RETENTION_MS)
     }
@@ -371,7 +377,7 @@ pub struct TokenUse {
 /// A node, agent or user to which a certificate was issued.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    pub who: Caller,
+    pub caller: Caller,
     /// SHA-256 of the public key.
     pub key: [u8; 32],
     /// When the identity was registered.
@@ -379,7 +385,7 @@ pub struct Identity {
     /// When the identity was revoked. Its requests are refused from then on.
     pub revoked_at: Option<Millis>,
     #[serde(with = "trailer")]
-    pub more: RowMore<Self>,
+    pub extensions: RowExtensions<Self>,
 }
 
 row_fields!(Identity {
@@ -389,7 +395,7 @@ row_fields!(Identity {
 
 impl Identity {
     pub(crate) fn new(who: Caller, key: [u8; 32], issued_at: Millis) -> Self {
-        Self { who, key, issued_at, revoked_at: None, more: RowMore::default() }
+        Self { caller: who, key, issued_at, revoked_at: None, extensions: RowExtensions::default() }
     }
 }
 

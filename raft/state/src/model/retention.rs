@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::ids::Millis;
-use crate::format::more::More;
+use crate::format::extensions::Extensions;
 
 /// From this feature level on, retention is configurable, and owners can remove their jobs.
 pub const RETENTION_LEVEL: u32 = 5;
@@ -15,14 +15,14 @@ pub struct Policy {
     /// Maximum number of ended jobs.
     pub count: u64,
     /// When jobs were last removed earlier than the policy says, and why.
-    pub early: Option<(Millis, Shortage)>,
-    pub more: More,
+    pub last_early_removal: Option<(Millis, Shortage)>,
+    pub extensions: Extensions,
 }
 
 impl Default for Policy {
     /// Seven days, 100,000 jobs.
     fn default() -> Self {
-        Self { age_ms: 7 * 24 * 3_600_000, count: 100_000, early: None, more: More::default() }
+        Self { age_ms: 7 * 24 * 3_600_000, count: 100_000, last_early_removal: None, extensions: Extensions::default() }
     }
 }
 

@@ -15,17 +15,17 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{
+    dependencies::derive_id,
     files::Digest,
     ids::{Caller, Millis, WallTime},
-    limit::is_name,
-    needs::derived,
+    limit::is_valid_name,
     provider::name_key,
     spec::Body,
     team::Ownership,
 };
 use crate::format::{
-    invalid::{Invalid, check, plain_text},
-    more::{More, RowMore, row_fields},
+    extensions::{Extensions, RowExtensions, row_fields},
+    invalid::{InvalidField, check, is_plain_text},
 };
 
 pub const MAX_SCHEDULES: usize = 10_000;
@@ -39,7 +39,7 @@ pub const NAME_VARIABLE: &str = "HODEI_SCHEDULE";
 /// From this feature level on, an older run that ends late does not override the result of a newer run.
 pub const NEWEST_RUN_LEVEL: u32 = 6;
 /// Maximum length of [`Schedule::problem`], in bytes.
-pub(crate) const LONGEST_PROBLEM: usize = 256;
+pub(crate) const MAX_PROBLEM_BYTES: usize = 256;
 
 /// What happens to runs that could not start on time, for example because the cluster was down.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,9 +74,9 @@ pub struct Timing {
 }
 
 impl Timing {
-    pub(crate) fn check(&self) -> Result<(), Invalid> {
-        check(plain_text(&self.cron, 256), "cron", "1 to 256 bytes")?;
-        check(plain_text(&self.timezone, 64), "timezone", "1 to 64 bytes, for example Europe/Madrid")
+    pub(crate) fn check(&self) -> Result<(), InvalidField> {
+        check(is_plain_text(&self.cron, 256), "cron", "1 to 256 bytes")?;
+        check(is_plain_text(&self.timezone, 64), "timezone", "1 to 64 bytes, for example Europe/Madrid")
     }
 }
 
@@ -100,12 +100,12 @@ pub struct Schedule {
     pub runs: Vec<Run>,
     /// Why the newest run could not be submitted.
     pub problem: Option<String>,
-    pub more: RowMore<Self>,
+    pub extensions: RowExtensions<Self>,
 }
 
 row_fields!(Schedule {
     /// The recorded results of ended runs.
-    1, level 4, pub(crate) SETTLED: Outcomes;
+    1, level 4, pub(crate) SETTLED: RunOutcomes;
     /// Whether the pause comes from `schedule pause`, as opposed to the revocation of the owner.
     2, level 4, pub(crate) PAUSED_ON_REQUEST: bool;
     /// From [`TRACKING_LEVEL`] on, every put sets this field, even if the value is `None`.
@@ -118,13 +118,13 @@ row_fields!(Schedule {
 impl Schedule {
     #[must_use]
     pub fn ownership(&self) -> Ownership {
-        Ownership { owner: self.owner, team: self.team(), since: self.put_at }
+        Ownership { owner: self.owner, team: self.team(), created_at: self.put_at }
     }
 
     /// Reads [`Self::TRANSFERRED`].
     #[must_use]
     pub fn is_transferred(&self) -> bool {
-        self.more.stored(Self::TRANSFERRED).unwrap_or(false)
+        self.extensions.stored(Self::TRANSFERRED).unwrap_or(false)
     }
 }
 
@@ -169,7 +169,7 @@ pub enum RunResult {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduledWork {
     pub body: Body,
-    pub more: RowMore<Self>,
+    pub extensions: RowExtensions<Self>,
 }
 
 row_fields!(ScheduledWork {
@@ -181,19 +181,22 @@ row_fields!(ScheduledWork {
 
 impl ScheduledWork {
     pub(crate) fn new(body: Body, bundles: &[Digest]) -> Self {
-        let more =
-            if bundles.is_empty() { More::default() } else { More::default().with(Self::BUNDLES, &bundles.to_vec()) };
-        Self { body, more }
+        let extensions = if bundles.is_empty() {
+            Extensions::default()
+        } else {
+            Extensions::default().with(Self::BUNDLES, &bundles.to_vec())
+        };
+        Self { body, extensions }
     }
 
     pub(crate) fn bundles(&self) -> Vec<Digest> {
-        self.more.stored(Self::BUNDLES).unwrap_or_default()
+        self.extensions.stored(Self::BUNDLES).unwrap_or_default()
     }
 }
 
-/// The leader's decision about a due time, in [`crate::command::Fire`].
+/// The leader's decision about a due time, in [`crate::command::FireSchedule`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Due {
+pub enum DueDecision {
     /// The run for this time starts now.
     Run(WallTime),
     /// The run was missed, and is not caught up on.
@@ -212,27 +215,27 @@ impl Schedule {
     /// How often the schedule is expected to succeed.
     #[must_use]
     pub fn expectation(&self) -> Option<Expectation> {
-        self.more.stored(Self::EXPECTATION).flatten()
+        self.extensions.stored(Self::EXPECTATION).flatten()
     }
 
     /// Restarts the period within which a success is expected.
     pub(crate) fn restart_expectation(&mut self, since: WallTime) {
         if let Some(expected) = self.expectation() {
-            self.more.set(Self::EXPECTATION, &Some(Expectation { since, ..expected }));
+            self.extensions.set(Self::EXPECTATION, &Some(Expectation { since, ..expected }));
         }
     }
 
     /// Whether the schedule was last put below [`TRACKING_LEVEL`].
     pub(crate) fn is_legacy(&self) -> bool {
-        !self.more.has(Self::EXPECTATION)
+        !self.extensions.has(Self::EXPECTATION)
     }
 
-    pub(crate) fn settled(&self) -> Outcomes {
-        self.more.stored(Self::SETTLED).unwrap_or_default()
+    pub(crate) fn settled_outcomes(&self) -> RunOutcomes {
+        self.extensions.stored(Self::SETTLED).unwrap_or_default()
     }
 
     pub(crate) fn is_paused_on_request(&self) -> bool {
-        self.more.stored(Self::PAUSED_ON_REQUEST).unwrap_or(false)
+        self.extensions.stored(Self::PAUSED_ON_REQUEST).unwrap_or(false)
     }
 }
 
@@ -242,12 +245,12 @@ pub fn run_id(schedule: &str, at: WallTime) -> u128 {
     let uuid = (u128::from(at.0) << 80) | (7 << 76) | (2 << 62);
     let mut seed = name_key(schedule).to_be_bytes().to_vec();
     seed.extend_from_slice(&at.0.to_be_bytes());
-    derived(uuid, &seed).0
+    derive_id(uuid, &seed).0
 }
 
 /// Checks the name of a schedule or a template.
-pub(crate) fn check_name(name: &str) -> Result<(), Invalid> {
-    check(is_name(name), "name", "1 to 63 letters, digits, _, . or -")
+pub(crate) fn check_name(name: &str) -> Result<(), InvalidField> {
+    check(is_valid_name(name), "name", "1 to 63 letters, digits, _, . or -")
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -275,7 +278,7 @@ impl RunEnd {
 
 /// The results of a schedule's runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Outcomes {
+pub struct RunOutcomes {
     /// The results of the runs in the history, by due time.
     pub ends: BTreeMap<WallTime, RunEnd>,
     /// One history entry can cover several missed due times. This maps such an entry to the first of these times.
@@ -284,14 +287,14 @@ pub struct Outcomes {
     pub last_success: Option<Run>,
     /// The newest failed run. Cleared when its retry or a newer run succeeds.
     pub failure: Option<Run>,
-    pub more: More,
+    pub extensions: Extensions,
 }
 
 /// The row of a run that has dropped out of its schedule's history before its result was recorded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenRun {
     pub run: Run,
-    pub more: More,
+    pub extensions: Extensions,
 }
 
 /// Whether a schedule needs attention. If several variants apply, the first one counts.

@@ -8,7 +8,7 @@
 //! | spread | none of its slots is taken before the job comes |
 //! | load | its machine is idle, by the newest heartbeat; 500 if nothing is known |
 //! | affinity | all preferences of the job hold for the worker (see `fit`) |
-//! | reliability | the newest attempts on the worker have succeeded ([`crate::registry::Worker::recent`]) |
+//! | reliability | the newest attempts on the worker have succeeded ([`crate::registry::Worker::success_rate`]) |
 //!
 //! A job without GPUs gets negative bin packing and spread on a worker with a free GPU, to keep it free for GPU jobs.
 //!
@@ -25,14 +25,14 @@ use std::{ops::RangeInclusive, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::format::invalid::{Invalid, check};
+use crate::format::invalid::{InvalidField, check};
 
 const MAX_WEIGHT: u32 = 1_000;
 
 /// The half-life of fair share until an administrator sets one.
 pub const DEFAULT_HALF_LIFE_MS: u64 = 3_600_000;
 /// The half-lives that an administrator may set: one minute to 366 days.
-pub const HALF_LIVES_MS: RangeInclusive<u64> = 60_000..=366 * 24 * 3_600_000;
+pub const HALF_LIFE_RANGE_MS: RangeInclusive<u64> = 60_000..=366 * 24 * 3_600_000;
 
 /// The weight of each criterion, 0 to 1,000.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,7 +75,7 @@ impl WeightsChange {
     ///
     /// # Errors
     /// If a weight is out of bounds.
-    pub fn of(&self, weights: Weights) -> Result<Weights, Invalid> {
+    pub fn applied_to(&self, weights: Weights) -> Result<Weights, InvalidField> {
         let weights = Weights {
             bin_packing: self.bin_packing.unwrap_or(weights.bin_packing),
             spread: self.spread.unwrap_or(weights.spread),
@@ -123,11 +123,11 @@ impl Backfill {
 }
 
 impl FromStr for Backfill {
-    type Err = Invalid;
+    type Err = InvalidField;
 
-    fn from_str(name: &str) -> Result<Self, Invalid> {
+    fn from_str(name: &str) -> Result<Self, InvalidField> {
         let found = Self::ALL.into_iter().find(|backfill| backfill.as_str() == name);
-        found.ok_or_else(|| Invalid { field: "backfill".into(), expected: "estimates, timeouts or off".into() })
+        found.ok_or_else(|| InvalidField { field: "backfill".into(), expected: "estimates, timeouts or off".into() })
     }
 }
 

@@ -15,16 +15,16 @@ pub const WITHHOLDING_LEVEL: u32 = 5;
 /// Maximum size of a secret's value, in bytes.
 pub const MAX_VALUE: usize = 64 * 1024;
 /// Maximum number of bytes that sealing adds to a value.
-pub const MAX_SEAL: usize = 64;
+pub const MAX_SEAL_OVERHEAD: usize = 64;
 pub const MAX_SECRETS: usize = 1_000;
 /// Maximum size of all sealed values together, in bytes.
 pub const MAX_BYTES: u64 = 16 << 20;
 /// Maximum number of recorded uses. Beyond that, the oldest are removed.
 pub const MAX_USES: usize = 100_000;
 /// Size of a part of a sealed value, in bytes.
-pub(crate) const PART: usize = 2_048;
+pub(crate) const PART_BYTES: usize = 2_048;
 /// Number of past version ids that are kept to recognise a repeated `put`.
-pub(crate) const MAX_PAST: usize = 16;
+pub(crate) const MAX_PAST_VERSIONS: usize = 16;
 
 /// The newest version of a secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 
 use super::secret::Secret;
 use crate::format::{
-    invalid::{Invalid, check, plain_text},
-    more::More,
+    extensions::Extensions,
+    invalid::{InvalidField, check, is_plain_text},
 };
 
 const MAX_SOURCE_BYTES: usize = 64;
@@ -28,7 +28,7 @@ pub struct SecretLink {
     pub source: String,
     /// Names the value within the source. Only the source interprets it.
     pub reference: String,
-    pub more: More,
+    pub extensions: Extensions,
 }
 
 /// The errors of the sources and references that fail on every node. A key is a source's name or a [`reference_key`].
@@ -53,11 +53,11 @@ pub struct Outage {
 ///
 /// # Errors
 /// The first field that is invalid.
-pub fn validate(source: &str, reference: &str) -> Result<(), Invalid> {
+pub fn validate(source: &str, reference: &str) -> Result<(), InvalidField> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_-".contains(&byte);
     let is_name = (1..=MAX_SOURCE_BYTES).contains(&source.len()) && source.bytes().all(is_allowed);
     check(is_name, "source", "the name of a secret source: 1 to 64 letters, digits, _ or -")?;
-    check(plain_text(reference, MAX_REFERENCE_BYTES), "reference", "1 to 1,024 bytes without control characters")
+    check(is_plain_text(reference, MAX_REFERENCE_BYTES), "reference", "1 to 1,024 bytes without control characters")
 }
 
 impl Secret {

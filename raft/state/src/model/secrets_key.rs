@@ -14,7 +14,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::ids::{Caller, Millis, SecretId};
-use crate::format::more::More;
+use crate::format::extensions::Extensions;
 
 /// Identifies a secrets key without revealing it.
 pub type SecretsKeyId = [u8; 8];
@@ -63,7 +63,7 @@ pub struct SecretsKey {
     pub link: KeyLink,
     pub added_at: Millis,
     pub added_by: Caller,
-    pub more: More,
+    pub extensions: Extensions,
 }
 
 /// An item that is sealed with a secrets key.

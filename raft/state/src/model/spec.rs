@@ -89,7 +89,7 @@ pub struct Execution {
     pub working_directory: Option<String>,
     /// The variables in `env` that were captured from the submitter's environment. Only the job's owner may read their
     /// values. If there are any, their [list](captured) is appended to the encoded body, and the job has
-    /// [`crate::pipeline::Terms::CAPTURED`].
+    /// [`crate::pipeline::JobOptions::CAPTURED`].
     #[serde(skip)]
     pub captured: BTreeSet<String>,
 }

@@ -13,7 +13,7 @@
 use super::{
     ids::{Millis, WallTime},
     job::{Job, JobState},
-    pipeline::Terms,
+    pipeline::JobOptions,
 };
 
 /// The `not_before` of a deferred job.
@@ -22,6 +22,6 @@ pub const DEFERRED: Millis = Millis(u64::MAX);
 pub(crate) const WALL_CLOCK_LEVEL: u32 = 4;
 
 /// The time that a job is deferred until; `None` if it is not deferred.
-pub(crate) fn deferred_until(job: &Job, options: Option<&Terms>) -> Option<WallTime> {
+pub(crate) fn deferred_until(job: &Job, options: Option<&JobOptions>) -> Option<WallTime> {
     options?.start_at.filter(|_| job.state == JobState::Pending && job.not_before == Some(DEFERRED))
 }

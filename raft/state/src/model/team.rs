@@ -7,12 +7,12 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     ids::{Caller, Millis, UserId},
-    limit::is_name,
+    limit::is_valid_name,
     provider::name_key,
 };
 use crate::format::{
-    invalid::{Invalid, check},
-    more::More,
+    extensions::Extensions,
+    invalid::{InvalidField, check},
 };
 
 /// The feature level that introduces teams, accounts, additional user keys and private rights.
@@ -31,12 +31,12 @@ pub struct Team {
     pub name: String,
     /// Sorted, and at most [`super::access::MAX_SECRET_USERS`].
     pub members: Vec<UserId>,
-    pub more: More,
+    pub extensions: Extensions,
 }
 
 impl Team {
     #[must_use]
-    pub fn has(&self, caller: Caller) -> bool {
+    pub fn has_member(&self, caller: Caller) -> bool {
         caller.user().is_some_and(|user| self.members.binary_search(&user).is_ok())
     }
 }
@@ -51,8 +51,8 @@ pub fn team_id(name: &str) -> UserId {
 ///
 /// # Errors
 /// If the name is invalid.
-pub fn check_team_name(name: &str, field: &str) -> Result<(), Invalid> {
-    check(is_name(name), field, "1 to 63 letters, digits, _, . or -")
+pub fn check_team_name(name: &str, field: &str) -> Result<(), InvalidField> {
+    check(is_valid_name(name), field, "1 to 63 letters, digits, _, . or -")
 }
 
 /// The user and the team that an object belongs to.
@@ -61,7 +61,7 @@ pub struct Ownership {
     pub owner: Caller,
     pub team: Option<String>,
     /// When the object was created. The owner's successor gets only objects that were created before the transfer.
-    pub since: Millis,
+    pub created_at: Millis,
 }
 
 /// A caller, and whether it acts as an administrator. An administrator who uses an API key of a lower scope does not.

@@ -6,7 +6,7 @@ use super::{
     ids::{Caller, Millis},
     spec::Body,
 };
-use crate::format::more::{RowMore, row_fields};
+use crate::format::extensions::{RowExtensions, row_fields};
 
 /// From this feature level on, each new version records the dialect in which its file is parsed.
 pub const DIALECT_LEVEL: u32 = 5;
@@ -20,7 +20,7 @@ pub struct Template {
     pub name: String,
     /// The number of its newest version.
     pub newest: u32,
-    pub more: RowMore<Self>,
+    pub extensions: RowExtensions<Self>,
 }
 
 row_fields!(Template {
@@ -39,7 +39,7 @@ pub struct TemplateVersion {
     /// SHA-256 of the file.
     pub digest: [u8; 32],
     pub file: Body,
-    pub more: RowMore<Self>,
+    pub extensions: RowExtensions<Self>,
 }
 
 row_fields!(TemplateVersion {

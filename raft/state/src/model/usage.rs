@@ -12,7 +12,7 @@ use super::{
     limit::Measure,
     registry::Capacity,
 };
-use crate::format::more::{More, RowMore, row_fields};
+use crate::format::extensions::{Extensions, RowExtensions, row_fields};
 
 /// From this feature level on, usage is counted.
 pub const USAGE_LEVEL: u32 = 5;
@@ -101,7 +101,7 @@ impl Amounts {
 pub struct DailyUsage {
     pub account: Account,
     pub used: Amounts,
-    pub more: RowMore<Self>,
+    pub extensions: RowExtensions<Self>,
 }
 
 row_fields!(DailyUsage {
@@ -119,8 +119,8 @@ pub struct UsageClock {
     pub(crate) day: Day,
     /// Earlier periods, oldest first. They are kept because attempts that are still live may have run in them.
     pub(crate) past: Vec<Period>,
-    pub(crate) present: Period,
-    pub(crate) more: More,
+    pub(crate) current: Period,
+    pub(crate) extensions: Extensions,
 }
 
 /// A range of stamps with a constant offset from the wall clock. It lasts until the next period begins. Each clock
@@ -158,22 +158,22 @@ impl Period {
 
 impl UsageClock {
     pub fn wall_time(&self, stamp: Millis) -> WallTime {
-        self.present.wall_time(stamp)
+        self.current.wall_time(stamp)
     }
 
     pub(crate) fn stamp(&self, at: WallTime) -> Millis {
-        Millis(at.0.saturating_add_signed(self.present.ahead_ms))
+        Millis(at.0.saturating_add_signed(self.current.ahead_ms))
     }
 
     pub(crate) fn begin(&mut self, period: Period) {
-        self.past.push(std::mem::replace(&mut self.present, period));
+        self.past.push(std::mem::replace(&mut self.current, period));
         self.past.drain(..self.past.len().saturating_sub(MAX_PERIODS));
     }
 
     /// Splits a range of stamps into days, and returns the milliseconds on each recorded day. Counts only the periods
     /// that `include` accepts. `include` is called with a period and its end.
     pub(crate) fn days(&self, stamps: Range<Millis>, include: impl Fn(Period, Millis) -> bool) -> Vec<(Day, u64)> {
-        let newest_first = [&self.present].into_iter().chain(self.past.iter().rev());
+        let newest_first = [&self.current].into_iter().chain(self.past.iter().rev());
         let with_ends =
             newest_first.scan(Millis(u64::MAX), |until, period| Some((*period, std::mem::replace(until, period.from))));
 
@@ -187,7 +187,7 @@ impl UsageClock {
 
     /// Whether the clock maps `stamp` to `now`, within the tolerance.
     #[must_use]
-    pub fn is_right(&self, stamp: Millis, now: WallTime) -> bool {
+    pub fn is_accurate(&self, stamp: Millis, now: WallTime) -> bool {
         self.wall_time(stamp).0.abs_diff(now.0) <= CLOCK_TOLERANCE_MS
     }
 }

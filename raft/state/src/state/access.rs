@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use super::State;
-use crate::format::more::More;
+use crate::format::extensions::Extensions;
 use crate::model::{
-    access::{Rights, RightsSetting, SecretUsers, User, UserName, user_key},
+    access::{Rights, RightsSetting, SecretUsers, User, UserName, user_name_key},
     ids::{Caller, KeyId, Millis, Role, TokenId, UserId},
     key::{ApiKey, KeyRefusal},
     provider::name_key,
@@ -20,14 +20,14 @@ impl State {
 
     /// The name by which messages refer to a caller: the user name, or else `role/id`.
     #[must_use]
-    pub fn shown(&self, caller: Caller) -> String {
+    pub fn display_name(&self, caller: Caller) -> String {
         self.name_of(caller).map_or_else(|| caller.to_string(), str::to_owned)
     }
 
     /// The user who has or had a name. The comparison ignores case.
     #[must_use]
     pub fn user_named(&self, name: &str) -> Option<UserId> {
-        self.user_names.get(&user_key(name)).map(|name| name.user)
+        self.user_names.get(&user_name_key(name)).map(|name| name.user)
     }
 
     /// The user that a named token was created for.
@@ -40,7 +40,7 @@ impl State {
 
     /// The user or administrator with this id; `None` if no such user has enrolled.
     #[must_use]
-    pub fn person(&self, user: UserId) -> Option<Caller> {
+    pub fn enrolled_user(&self, user: UserId) -> Option<Caller> {
         [Caller::Admin(user), Caller::User(user)].into_iter().find(|caller| self.identity(*caller).is_some())
     }
 
@@ -69,13 +69,17 @@ impl State {
     }
 
     pub(crate) fn put_user(&mut self, user: User) {
-        self.user_names.put(user_key(&user.name), UserName { user: user.id, more: More::default() }, &mut self.dirty);
+        self.user_names.put(
+            user_name_key(&user.name),
+            UserName { user: user.id, extensions: Extensions::default() },
+            &mut self.dirty,
+        );
         self.users.put(user.id, user, &mut self.dirty);
     }
 
     /// Deletes a user who has not enrolled, and so has only one name.
     pub(crate) fn delete_user(&mut self, id: UserId) {
-        let Some(key) = self.users.get(&id).map(|user| user_key(&user.name)) else { return };
+        let Some(key) = self.users.get(&id).map(|user| user_name_key(&user.name)) else { return };
         self.user_names.remove(&key, &mut self.dirty);
         self.users.remove(&id, &mut self.dirty);
     }
@@ -83,13 +87,15 @@ impl State {
     pub(crate) fn put_secret_users(&mut self, secret: &str, users: Option<Vec<UserId>>) {
         let key = name_key(secret);
         match users {
-            Some(users) => self.secret_users.put(key, SecretUsers { users, more: More::default() }, &mut self.dirty),
+            Some(users) => {
+                self.secret_users.put(key, SecretUsers { users, extensions: Extensions::default() }, &mut self.dirty);
+            }
             None => self.secret_users.remove(&key, &mut self.dirty),
         }
     }
 
     pub(crate) fn put_rights(&mut self, rights: Rights) {
-        self.rights_setting.put((), RightsSetting { rights, more: More::default() }, &mut self.dirty);
+        self.rights_setting.put((), RightsSetting { rights, extensions: Extensions::default() }, &mut self.dirty);
     }
 
     #[must_use]

@@ -3,14 +3,14 @@
 use std::iter;
 
 use super::{State, index};
-use crate::format::invalid::{Invalid, check};
+use crate::format::invalid::{InvalidField, check};
 use crate::model::{
-    array::{Array, Entries, PER_ROW, TaskState, TaskStates, task_id},
-    events::{End, Event},
+    array::{Array, Entries, TASKS_PER_ROW, TaskState, TaskStates, task_id},
+    dependencies::pipelines_of_barrier,
+    events::{EndReason, Event},
     ids::JobId,
     job::{Job, JobState, Reason, cancelled, finish},
-    needs::pipeline_of,
-    pipeline::{Terms, is_failure},
+    pipeline::{JobOptions, is_failure},
     spec::JobSpec,
 };
 
@@ -37,7 +37,7 @@ impl State {
     /// The state of a job as users see it. An array is stored as pending until it ends, but is shown as running once a
     /// task has started. A gang and all of its members are shown as running while any member is live.
     #[must_use]
-    pub fn shown_state(&self, job: &Job) -> JobState {
+    pub fn display_state(&self, job: &Job) -> JobState {
         if job.state != JobState::Pending {
             return job.state;
         }
@@ -51,15 +51,15 @@ impl State {
     /// The array and the number of a task; `None` if the job is not a task.
     #[must_use]
     pub fn task(&self, job: JobId) -> Option<(JobId, u32)> {
-        let (array, position) = self.terms(job).and_then(Terms::task)?;
+        let (array, position) = self.job_options(job).and_then(JobOptions::task)?;
         Some((array, self.array(array)?.number(position)?))
     }
 
     /// The state of the task at a position. It stays available after the task's job is removed.
     #[must_use]
     pub fn task_state(&self, array: JobId, position: u32) -> TaskState {
-        let states = self.task_states.get(&(array, position / PER_ROW));
-        states.map_or(TaskState::Open, |states| states.get(position % PER_ROW))
+        let states = self.task_states.get(&(array, position / TASKS_PER_ROW));
+        states.map_or(TaskState::Unstarted, |states| states.get(position % TASKS_PER_ROW))
     }
 
     /// The job of the task with this number, if it has one. If the array is a retry and the task had already succeeded,
@@ -79,8 +79,9 @@ impl State {
             is_inherited.then_some(earlier.id)
         };
 
-        let job_in =
-            |array| self.job(task_id(array, number)).filter(|job| self.terms(job.id).is_some_and(Terms::is_task));
+        let job_in = |array| {
+            self.job(task_id(array, number)).filter(|job| self.job_options(job.id).is_some_and(JobOptions::is_task))
+        };
         iter::successors(Some(array), inherited_from).find_map(job_in)
     }
 
@@ -88,11 +89,12 @@ impl State {
     ///
     /// # Errors
     /// If the cluster derives this id itself.
-    pub fn check_not_derived(&self, id: JobId) -> Result<(), Invalid> {
+    pub fn check_not_derived(&self, id: JobId) -> Result<(), InvalidField> {
         let same_timestamp = JobId(id.0 & !AFTER_VERSION_MASK)..=JobId(id.0 | AFTER_VERSION_MASK);
         let is_task =
             self.arrays.range(same_timestamp).take(MAX_ARRAYS_SEARCHED).any(|(_, array)| array.has_task_id(id));
-        let is_barrier = pipeline_of(id).iter().any(|(pipeline, _)| self.planned(Some(*pipeline)).is_some());
+        let is_barrier =
+            pipelines_of_barrier(id).iter().any(|(pipeline, _)| self.pipeline_progress(Some(*pipeline)).is_some());
         let is_derived = is_task || is_barrier || self.is_future_run(id.0);
         check(!is_derived, "id", "a new UUIDv7, not an id that the cluster derives")
     }
@@ -137,21 +139,21 @@ impl State {
         self.arrays.put(array.job, array, &mut self.dirty);
     }
 
-    pub(crate) fn note_task(&mut self, array: JobId, position: u32, state: TaskState) {
-        let key = (array, position / PER_ROW);
-        let mut states = self.task_states.get(&key).cloned().unwrap_or_else(TaskStates::open);
-        states.set(position % PER_ROW, state);
+    pub(crate) fn set_task_state(&mut self, array: JobId, position: u32, state: TaskState) {
+        let key = (array, position / TASKS_PER_ROW);
+        let mut states = self.task_states.get(&key).cloned().unwrap_or_else(TaskStates::unstarted);
+        states.set(position % TASKS_PER_ROW, state);
         self.task_states.put(key, states, &mut self.dirty);
     }
 
     /// Inserts the job of a task. Unlike other jobs, it appears in no job list and emits no submission event.
-    pub(crate) fn insert_task(&mut self, job: Job, spec: &JobSpec, options: Terms) {
+    pub(crate) fn insert_task(&mut self, job: Job, spec: &JobSpec, options: JobOptions) {
         let id = job.id;
         let stamp = self.stamp();
         self.indexes.add_job(&job, spec, Some(&options), stamp);
         self.specs.insert(id, spec, &mut self.dirty);
         self.jobs.put(id, job, &mut self.dirty);
-        self.terms.put(id, options, &mut self.dirty);
+        self.job_options.put(id, options, &mut self.dirty);
     }
 
     /// Deletes the rows of an array whose job is removed.
@@ -159,7 +161,7 @@ impl State {
         let Some(array) = self.arrays.get(&id) else { return };
         self.indexes.stopping.remove(&id);
 
-        for row in 0..=array.tasks.all / PER_ROW {
+        for row in 0..=array.tasks.all / TASKS_PER_ROW {
             self.task_states.remove(&(id, row), &mut self.dirty);
         }
 
@@ -174,25 +176,28 @@ impl State {
     }
 
     /// Whether an event is suppressed. All events about tasks are, except the first failures of each array.
-    pub(crate) fn is_untold(&self, event: &Event) -> bool {
-        let Some((array, _)) = event.job().and_then(|job| self.terms(job)).and_then(Terms::task) else { return false };
+    pub(crate) fn is_suppressed(&self, event: &Event) -> bool {
+        let Some((array, _)) = event.job().and_then(|job| self.job_options(job)).and_then(JobOptions::task) else {
+            return false;
+        };
         let failed = self.array(array).map_or(0, |array| array.tasks.failed);
         let fails = |state: JobState| is_failure(state) && state != JobState::Cancelled;
         !matches!(event, Event::JobEnded { state, .. } if fails(*state) && failed <= MAX_FAILURE_EVENTS)
     }
 
     /// Updates an array after one of its tasks has changed state, which may end the array. Ignores other jobs.
-    pub(super) fn follow_task(&mut self, id: JobId, before: JobState, after: JobState) {
+    pub(super) fn count_in_array(&mut self, id: JobId, before: JobState, after: JobState) {
         if before == after {
             return;
         }
-        let Some((array_id, position)) = self.terms(id).and_then(Terms::task) else { return };
+        let Some((array_id, position)) = self.job_options(id).and_then(JobOptions::task) else { return };
         let Some(mut array) = self.array(array_id).cloned() else { return };
 
         array.tasks.count(Some(before), after);
         if after.is_terminal() {
-            let task_state = if crate::armed!("bug::ended-task-open-again") { TaskState::Open } else { after.into() };
-            self.note_task(array_id, position, task_state);
+            let task_state =
+                if crate::armed!("bug::ended-task-open-again") { TaskState::Unstarted } else { after.into() };
+            self.set_task_state(array_id, position, task_state);
 
             // Keep the first failure. A real failure replaces an earlier cancellation.
             let reason = || self.job(id)?.reason.as_deref();
@@ -210,18 +215,18 @@ impl State {
             } else {
                 // If a task failed because it found no fit worker, the other tasks would fail too. This is not assumed
                 // with `max_fails`, by which the user says that the tasks differ.
-                array.stopped |= after == JobState::Failed && reason().is_some_and(Reason::is_own_decline);
+                array.stopped |= after == JobState::Failed && reason().is_some_and(Reason::is_declined_by_process);
             }
         }
 
-        self.change_array(array);
+        self.update_array(array);
     }
 
     /// Writes the row of an array. Ends the array's job if all tasks are done. Otherwise keeps that job in the queue
     /// exactly while a task may start.
-    pub(crate) fn change_array(&mut self, array: Array) {
+    pub(crate) fn update_array(&mut self, array: Array) {
         let id = array.job;
-        let is_over = array.is_over();
+        let is_over = array.is_finished();
         let is_blocked = array.startable() == 0;
 
         self.put_array(array);
@@ -229,10 +234,10 @@ impl State {
             return self.end_array(id);
         }
 
-        let Some(options) = self.terms(id) else { return };
-        let open_needs = u32::from(is_blocked) + options.dependent().map_or(0, |dependent| dependent.open);
-        if options.open_needs != open_needs {
-            self.update_terms(Terms { open_needs, ..options.clone() }, None);
+        let Some(options) = self.job_options(id) else { return };
+        let open_needs = u32::from(is_blocked) + options.dependency_state().map_or(0, |dependent| dependent.unsettled);
+        if options.blockers != open_needs {
+            self.update_job_options(JobOptions { blockers: open_needs, ..options.clone() }, None);
         }
     }
 
@@ -245,7 +250,7 @@ impl State {
             (None, Some(failure)) => (**failure).clone(),
             (None, None) => Reason::Exited { code: 0 },
         };
-        let end = End::from(&reason);
+        let end = EndReason::from(&reason);
 
         finish(&mut job, reason, self.stamp());
         let state = job.state;

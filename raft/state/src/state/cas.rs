@@ -3,7 +3,7 @@
 use std::iter;
 
 use super::State;
-use crate::format::more::More;
+use crate::format::extensions::Extensions;
 use crate::model::{
     agent,
     ca::{CaIssuer, CaNumber, CaRequest, CaState, ClusterCa},
@@ -80,7 +80,7 @@ impl State {
 
     pub(crate) fn put_ca_issuers(&mut self, number: CaNumber, certificates: &[Vec<u8>]) {
         for (position, certificate) in (0..).zip(certificates) {
-            let issuer = CaIssuer { certificate: certificate.clone(), more: More::default() };
+            let issuer = CaIssuer { certificate: certificate.clone(), extensions: Extensions::default() };
             self.ca_issuers.put((number, position), issuer, &mut self.dirty);
         }
     }

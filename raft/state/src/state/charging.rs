@@ -2,24 +2,24 @@
 //!
 //! | the job | is charged to | and shares its content |
 //! | --- | --- | --- |
-//! | has a team ([`Terms::TEAM`]) | that team | with that team |
+//! | has a team ([`JobOptions::TEAM`]) | that team | with that team |
 //! | names a team to charge, and its owner is a member | that team | with nobody |
 //! | has an owner with a default team ([`Profile::TEAM`]) | that team | with nobody |
 //!
-//! The first matching case applies. It is decided at submission, and the last two cases store [`Terms::CHARGED_TEAM`].
+//! The first matching case applies. It is decided at submission, and the last two cases store [`JobOptions::CHARGED_TEAM`].
 
 use super::State;
 use crate::model::{
     access::Profile,
     ids::{Caller, JobId, PipelineId},
-    pipeline::Terms,
+    pipeline::JobOptions,
 };
 
 impl State {
     /// The team that a job is charged to.
     #[must_use]
     pub fn charged_team_of(&self, job: JobId) -> Option<String> {
-        self.terms(job)?.charged_team()
+        self.job_options(job)?.charged_team()
     }
 
     /// The team that a user's jobs are charged to unless they name another. The user need not be a member.
@@ -31,7 +31,7 @@ impl State {
     /// Whether a user may charge jobs to a team: the user is a member, or it is the user's default team.
     #[must_use]
     pub fn may_charge(&self, user: Caller, team: &str) -> bool {
-        self.team(team).is_some_and(|team| team.has(user)) || self.default_team(user).as_deref() == Some(team)
+        self.team(team).is_some_and(|team| team.has_member(user)) || self.default_team(user).as_deref() == Some(team)
     }
 
     /// The team to charge for new work that belongs to no team: the `named` team or else the pipeline's, if the owner
@@ -44,8 +44,8 @@ impl State {
     }
 
     /// The job options for a submission that has none: only the owner's default team. `None` if there is no such team.
-    pub(crate) fn plain_terms(&self, job: JobId, owner: Caller) -> Option<Terms> {
+    pub(crate) fn default_options(&self, job: JobId, owner: Caller) -> Option<JobOptions> {
         let team = self.default_team(owner)?;
-        Some(Terms { job, ..Terms::default() }.with(Terms::CHARGED_TEAM, &team))
+        Some(JobOptions { job, ..JobOptions::default() }.with(JobOptions::CHARGED_TEAM, &team))
     }
 }

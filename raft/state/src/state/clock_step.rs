@@ -6,8 +6,8 @@ use super::{State, rows::Meta};
 use crate::model::{
     ids::{JobId, Millis, TokenId},
     job::Job,
-    pipeline::Terms,
-    provider::MadeWorker,
+    pipeline::JobOptions,
+    provider::ProvisionedWorker,
     registry::{Token, Worker},
 };
 
@@ -65,7 +65,7 @@ impl State {
             let Some(job) = self.submitted_at_position(position) else { continue };
             // For a job from before feature level 4, the backoff may be its start time. That is a date, and must not
             // move.
-            let start_at = self.terms(job.id).and_then(|options| options.start_at);
+            let start_at = self.job_options(job.id).and_then(|options| options.start_at);
             if start_at.is_none_or(|at| at.0 != until.0) {
                 self.update_job(Job { not_before: Some(until.plus(step_ms)), ..job.clone() });
             }
@@ -78,10 +78,10 @@ impl State {
         let assigned = self.indexes.live.keys().map(|&(_, job, _)| job);
 
         for job in waiting.chain(assigned).collect::<BTreeSet<JobId>>() {
-            if let Some(options) = self.terms(job)
+            if let Some(options) = self.job_options(job)
                 && let Some(by) = options.start_by
             {
-                self.update_terms(Terms { start_by: Some(by.plus(step_ms)), ..options.clone() }, None);
+                self.update_job_options(JobOptions { start_by: Some(by.plus(step_ms)), ..options.clone() }, None);
             }
         }
     }
@@ -109,7 +109,7 @@ impl State {
             let mut worker = old.clone().with(Worker::SILENT_SINCE, &silent_since);
             shift(&mut worker.opened_at);
             // A pool's maximum age counts from the registration.
-            if self.made_worker(worker.id).is_some() {
+            if self.provisioned_worker(worker.id).is_some() {
                 shift(&mut worker.registered_at);
             }
 
@@ -122,7 +122,7 @@ impl State {
             for flap in &mut worker.flaps.recent {
                 shift(&mut flap.at);
             }
-            shift(&mut worker.flaps.spell_end);
+            shift(&mut worker.flaps.last_span_end);
 
             // Bypass `put_worker`, which would restore the unshifted `SILENT_SINCE` from the old row.
             self.indexes.set_worker(Some(old), &worker);
@@ -136,18 +136,18 @@ impl State {
         }
 
         // Writing the rows fills this index again, with the shifted times.
-        self.indexes.gone.clear();
-        for (_, old) in self.made_workers.clone().iter() {
+        self.indexes.deleted_workers.clear();
+        for (_, old) in self.provisioned_workers.clone().iter() {
             let gone_by = old.gone_by().map(|at| at.plus(step_ms));
-            self.put_made(MadeWorker {
-                wanted_at: old.wanted_at.plus(step_ms),
+            self.put_provisioned_worker(ProvisionedWorker {
+                ordered_at: old.ordered_at.plus(step_ms),
                 active_at: old.active_at.plus(step_ms),
                 gone_at: old.gone_at.map(|at| at.plus(step_ms)),
-                ..old.clone().with(MadeWorker::GONE_BY, &gone_by)
+                ..old.clone().with(ProvisionedWorker::GONE_BY, &gone_by)
             });
 
             // The enrollment token must stay valid for as long as the worker may take to start.
-            if let Some(token) = self.token(TokenId(old.id.0)).filter(|_| old.is_coming()) {
+            if let Some(token) = self.token(TokenId(old.id.0)).filter(|_| old.is_starting()) {
                 self.put_token(Token { expires_at: token.expires_at.plus(step_ms), ..token.clone() });
             }
         }

@@ -8,19 +8,19 @@ use std::{
 
 use super::{
     CorruptRow, State,
-    index::{BundleUse, Owner, Taker},
+    index::{BundleUse, OutputConsumer, OutputOwner},
     rows::RowKey,
 };
 use crate::model::{
+    dependencies::planned_job_id,
     files::{
         self, ArchiveMark, Bundle, BundleInfo, Digest, Input, JobFiles, OutputBundle, OutputRef, Outputs, RunOutputs,
         Uploading,
     },
     ids::{JobId, Millis, NodeId, PipelineId},
     job::{Attempt, Job},
-    needs::planned_job,
     outcome::Refusal,
-    pipeline::Terms,
+    pipeline::JobOptions,
     provider::name_key,
     retention::Policy,
     schedule::ScheduledWork,
@@ -43,30 +43,32 @@ impl State {
     /// The members that hold a bundle, sorted. A replaced node is mapped to the node that took over its data.
     #[must_use]
     pub fn holders(&self, bundle: &Bundle) -> Vec<NodeId> {
-        self.living(&bundle.holders)
+        self.current_holders(&bundle.holders)
     }
 
-    pub(crate) fn living(&self, holders: &[NodeId]) -> Vec<NodeId> {
+    pub(crate) fn current_holders(&self, holders: &[NodeId]) -> Vec<NodeId> {
         let current = holders.iter().map(|holder| self.data_holder(*holder)).filter(|holder| self.is_member(*holder));
         current.collect::<BTreeSet<_>>().into_iter().collect()
     }
 
     /// The bundles whose [`State::holders`] satisfy `predicate`. Other bundles are not read.
     pub fn bundles_held(&self, predicate: impl Fn(&[NodeId]) -> bool) -> impl Iterator<Item = &Bundle> {
-        let groups = self.indexes.files.by_holders.iter().filter(move |(holders, _)| predicate(&self.living(holders)));
+        let groups =
+            self.indexes.files.by_holders.iter().filter(move |(holders, _)| predicate(&self.current_holders(holders)));
         groups.flat_map(|(_, digests)| digests.iter()).filter_map(|digest| self.bundle(digest))
     }
 
     /// Counts [`State::bundles_held`] without iterating over the bundles.
     #[must_use]
     pub fn count_bundles_held(&self, predicate: impl Fn(&[NodeId]) -> bool) -> usize {
-        let groups = self.indexes.files.by_holders.iter().filter(|(holders, _)| predicate(&self.living(holders)));
+        let groups =
+            self.indexes.files.by_holders.iter().filter(|(holders, _)| predicate(&self.current_holders(holders)));
         groups.map(|(_, digests)| digests.len()).sum()
     }
 
     /// The uploads that a job or a schedule refers to. Output bundles are not read.
     pub fn used_uploads(&self) -> impl Iterator<Item = BundleInfo> {
-        self.indexes.files.sent.iter().filter_map(|digest| self.bundle(digest)).map(|bundle| bundle.info)
+        self.indexes.files.uploads.iter().filter_map(|digest| self.bundle(digest)).map(|bundle| bundle.info)
     }
 
     /// Checks that a job or a schedule can refer to these uploads.
@@ -89,7 +91,7 @@ impl State {
     /// The files of a job; `None` if it has none. For a task, returns the files of its array.
     #[must_use]
     pub fn job_files(&self, job: JobId) -> Option<JobFiles> {
-        let job = self.whole(job);
+        let job = self.array_or_job(job);
         let JobFiles { bundles, outputs, .. } = &self.job_files.get(&(job, 0))?.files;
         Some(JobFiles {
             bundles: bundles.clone(),
@@ -100,20 +102,20 @@ impl State {
 
     /// Whether a job has outputs that are not optional.
     pub(crate) fn requires_outputs(&self, job: JobId) -> bool {
-        let first = self.job_files.get(&(self.whole(job), 0));
+        let first = self.job_files.get(&(self.array_or_job(job), 0));
         first.is_some_and(|part| part.files.outputs.iter().any(|output| !output.optional))
     }
 
     /// The job's array if the job is a task, and otherwise the job itself.
-    pub fn whole(&self, job: JobId) -> JobId {
-        self.terms(job).and_then(Terms::task).map_or(job, |(array, _)| array)
+    pub fn array_or_job(&self, job: JobId) -> JobId {
+        self.job_options(job).and_then(JobOptions::task).map_or(job, |(array, _)| array)
     }
 
     pub(crate) fn has_files(&self, job: JobId) -> bool {
         self.job_files.contains(&(job, 0))
     }
 
-    pub fn sent(&self, job: JobId) -> &[Digest] {
+    pub fn uploads(&self, job: JobId) -> &[Digest] {
         self.job_files.get(&(job, 0)).map_or(&[], |part| &part.files.bundles)
     }
 
@@ -123,13 +125,13 @@ impl State {
 
     /// The outputs row of a job or an array. It outlives the job as long as something refers to the outputs.
     pub(crate) fn kept_outputs(&self, owner: JobId) -> Option<&Outputs> {
-        self.outputs.get(&owner).filter(|_| !self.indexes.files.orphans.contains(&Owner::Job(owner)))
+        self.outputs.get(&owner).filter(|_| !self.indexes.files.orphans.contains(&OutputOwner::Job(owner)))
     }
 
     /// `owner`, followed by the retried arrays from which it inherits outputs, newest first. Empty if it keeps no
     /// outputs.
     fn lineage(&self, owner: JobId) -> impl Iterator<Item = JobId> {
-        iter::successors(self.kept_outputs(owner).map(|_| owner), |later| self.outputs.get(later)?.earlier)
+        iter::successors(self.kept_outputs(owner).map(|_| owner), |later| self.outputs.get(later)?.retry_of)
     }
 
     /// The outputs of a job, a task or an array, ordered by task number and starting after the number `after`. An array
@@ -181,15 +183,15 @@ impl State {
 
     /// The ids and names of the jobs from which a pipeline retry inherits outputs, because it does not rerun them.
     /// These jobs and their pipelines may have been removed.
-    pub fn taken_over(&self, pipeline: PipelineId) -> impl Iterator<Item = (JobId, String)> {
-        let earlier = |later: &PipelineId| self.run_outputs.get(later)?.earlier;
+    pub fn inherited_outputs(&self, pipeline: PipelineId) -> impl Iterator<Item = (JobId, String)> {
+        let earlier = |later: &PipelineId| self.run_outputs.get(later)?.retry_of;
         let runs = iter::successors(self.pipeline(pipeline).and_then(|_| earlier(&pipeline)), earlier);
 
         // If several earlier runs have a job of the same name, the newest run wins.
         let mut seen_names = BTreeSet::new();
         runs.flat_map(|run| self.indexes.files.jobs_of(run)).filter_map(move |job| {
             let (_, name) = self.outputs.get(&job)?.run.as_ref()?;
-            let is_rerun = self.job(planned_job(pipeline, name)).is_some();
+            let is_rerun = self.job(planned_job_id(pipeline, name)).is_some();
             (!is_rerun && seen_names.insert(name)).then(|| (job, name.clone()))
         })
     }
@@ -197,16 +199,18 @@ impl State {
     /// Whether a bundle is among a job's uploads or inputs. The cost does not depend on the size of upstream arrays.
     #[must_use]
     pub fn is_input_of(&self, job: JobId, digest: &Digest) -> bool {
-        let job = self.whole(job);
-        if self.sent(job).contains(digest) {
+        let job = self.array_or_job(job);
+        if self.uploads(job).contains(digest) {
             return true;
         }
 
         // Fast path: most bundles have a single producer, which can be checked without reading the job's inputs.
         let index = &self.indexes.files;
         let is_direct_input = |bundle_use| match bundle_use {
-            BundleUse::Output { owner, .. } => index.takers.contains(&(Owner::Job(owner), Taker::Input(job))),
-            BundleUse::Sent => false,
+            BundleUse::Output { owner, .. } => {
+                index.consumers.contains(&(OutputOwner::Job(owner), OutputConsumer::Input(job)))
+            }
+            BundleUse::Upload => false,
         };
         if index.uses_of(*digest).take(2).any(is_direct_input) {
             return true;
@@ -224,11 +228,11 @@ impl State {
     /// the download counts, because the size of the matching files is unknown.
     #[must_use]
     pub fn input_bytes(&self, job: JobId) -> u64 {
-        let job = self.whole(job);
-        self.bytes_of(self.sent(job), self.inputs(job))
+        let job = self.array_or_job(job);
+        self.disk_bytes_for(self.uploads(job), self.inputs(job))
     }
 
-    pub(crate) fn bytes_of<'a>(&self, uploads: &[Digest], inputs: impl Iterator<Item = &'a Input>) -> u64 {
+    pub(crate) fn disk_bytes_for<'a>(&self, uploads: &[Digest], inputs: impl Iterator<Item = &'a Input>) -> u64 {
         let inputs: Vec<_> = inputs.collect();
         let uploads = || uploads.iter().filter_map(|digest| self.bundle(digest)).map(|bundle| bundle.info);
 
@@ -246,7 +250,7 @@ impl State {
 
     /// Whether any bundle is permanently lost. This cheap check usually spares a scan of an array's outputs.
     #[must_use]
-    pub fn lacks_bundles(&self) -> bool {
+    pub fn has_lost_bundles(&self) -> bool {
         self.archive_mark().is_none() && self.count_bundles_held(<[NodeId]>::is_empty) > 0
     }
 
@@ -258,22 +262,22 @@ impl State {
 
     /// The lost outputs of a successful job, or of the successful tasks of an array.
     pub fn lost_outputs(&self, job: JobId) -> impl Iterator<Item = OutputRef> {
-        let outputs = self.lacks_bundles().then(|| self.outputs(job, None)).into_iter().flatten();
+        let outputs = self.has_lost_bundles().then(|| self.outputs(job, None)).into_iter().flatten();
         outputs.filter(|output| output.has_succeeded && self.is_bundle_lost(&output.bundle.digest))
     }
 
     /// The [lost outputs](State::lost_outputs) that a retry produces again.
-    pub fn outputs_to_remake(&self, job: JobId) -> impl Iterator<Item = OutputRef> {
+    pub fn outputs_to_recreate(&self, job: JobId) -> impl Iterator<Item = OutputRef> {
         self.lost_outputs(job).take_while(|_| self.feature_level() >= files::LOST_OUTPUTS_LEVEL)
     }
 
     /// Whether an unfinished job uses the outputs of `job` as inputs, or has inherited them as a retry.
-    pub fn has_unfinished_taker(&self, job: JobId) -> bool {
-        self.indexes.files.takers_of(Owner::Job(job)).any(|consumer| match consumer {
-            Taker::Input(later) | Taker::Retry(Owner::Job(later)) => {
+    pub fn has_unfinished_consumer(&self, job: JobId) -> bool {
+        self.indexes.files.consumers_of(OutputOwner::Job(job)).any(|consumer| match consumer {
+            OutputConsumer::Input(later) | OutputConsumer::Retry(OutputOwner::Job(later)) => {
                 self.job(later).is_some_and(|later| !later.state.is_terminal())
             }
-            Taker::Retry(Owner::Run(_)) => false,
+            OutputConsumer::Retry(OutputOwner::Run(_)) => false,
         })
     }
 
@@ -293,7 +297,7 @@ impl State {
 
         let mut owners = BTreeSet::new();
         for job in self.unfinished_jobs_with_files() {
-            pinned.extend(self.sent(job));
+            pinned.extend(self.uploads(job));
             owners.extend(self.inputs(job).map(|input| input.job).chain([job]));
         }
 
@@ -322,9 +326,9 @@ impl State {
     /// The numbers of unfinished jobs and of schedules that refer to bundles. After a restore, these bundles are
     /// missing from the nodes' disks. An array counts as one job.
     #[must_use]
-    pub fn without_inputs(&self) -> (usize, usize) {
+    pub fn count_bundle_users(&self) -> (usize, usize) {
         let needs_bundles = |job: &JobId| {
-            !self.sent(*job).is_empty() || self.inputs(*job).any(|input| self.output_totals(input.job).is_some())
+            !self.uploads(*job).is_empty() || self.inputs(*job).any(|input| self.output_totals(input.job).is_some())
         };
         let jobs = self.unfinished_jobs_with_files().filter(needs_bundles).count();
         let schedules = self.scheduled_work.iter().filter(|(_, work)| !work.bundles().is_empty()).count();
@@ -385,7 +389,7 @@ impl State {
     pub(crate) fn put_job_files(&mut self, job: JobId, files: JobFiles) {
         self.index_job_files(job, &files);
         for digest in &files.bundles {
-            self.claim(digest);
+            self.claim_upload(digest);
         }
         for (n, part) in (0..).zip(files.into_parts()) {
             self.job_files.put((job, n), part, &mut self.dirty);
@@ -394,15 +398,18 @@ impl State {
 
     /// Records that a job or a schedule has claimed one upload of a bundle. Once all uploads are claimed, only
     /// references keep the bundle, so removing the job frees the disk space at once.
-    pub(crate) fn claim(&mut self, digest: &Digest) {
+    pub(crate) fn claim_upload(&mut self, digest: &Digest) {
         if let Some(bundle) = self.bundle(digest).filter(|bundle| bundle.unclaimed > 0).cloned() {
             self.put_bundle(Bundle { unclaimed: bundle.unclaimed - 1, ..bundle });
         }
     }
 
     fn index_job_files(&mut self, job: JobId, files: &JobFiles) {
-        self.add_uses(&files.bundles, BundleUse::Sent);
-        self.indexes.files.takers.extend(files.inputs.iter().map(|input| (Owner::Job(input.job), Taker::Input(job))));
+        self.add_uses(&files.bundles, BundleUse::Upload);
+        self.indexes
+            .files
+            .consumers
+            .extend(files.inputs.iter().map(|input| (OutputOwner::Job(input.job), OutputConsumer::Input(job))));
     }
 
     /// Deletes the file rows of a removed job. Its outputs stay until nothing refers to them.
@@ -410,30 +417,30 @@ impl State {
         let parts = self.job_files.range((job, 0)..=(job, u32::MAX));
         for (key, part) in parts.map(|(key, part)| (*key, part.clone())).collect::<Vec<_>>() {
             self.job_files.remove(&key, &mut self.dirty);
-            self.remove_uses(&part.files.bundles, BundleUse::Sent);
+            self.remove_uses(&part.files.bundles, BundleUse::Upload);
             for input in part.files.inputs {
-                self.release(Owner::Job(input.job), Taker::Input(job));
+                self.release_outputs(OutputOwner::Job(input.job), OutputConsumer::Input(job));
             }
         }
 
-        self.may_be_orphan(Owner::Job(job));
+        self.mark_if_orphan(OutputOwner::Job(job));
     }
 
-    fn release(&mut self, owner: Owner, consumer: Taker) {
-        self.indexes.files.takers.remove(&(owner, consumer));
-        self.may_be_orphan(owner);
+    fn release_outputs(&mut self, owner: OutputOwner, consumer: OutputConsumer) {
+        self.indexes.files.consumers.remove(&(owner, consumer));
+        self.mark_if_orphan(owner);
     }
 
     /// Marks outputs for removal if their owner is gone and nothing refers to them.
-    pub(crate) fn may_be_orphan(&mut self, owner: Owner) {
+    pub(crate) fn mark_if_orphan(&mut self, owner: OutputOwner) {
         let is_owner_gone = match owner {
-            Owner::Job(job) => {
+            OutputOwner::Job(job) => {
                 self.outputs.get(&job).is_some_and(|outputs| outputs.run.is_none()) && !self.has_files(job)
             }
-            Owner::Run(run) => self.run_outputs.contains(&run) && self.pipeline(run).is_none(),
+            OutputOwner::Run(run) => self.run_outputs.contains(&run) && self.pipeline(run).is_none(),
         };
 
-        if is_owner_gone && !self.indexes.files.has_takers(owner) {
+        if is_owner_gone && !self.indexes.files.has_consumers(owner) {
             self.indexes.files.orphans.insert(owner);
         }
     }
@@ -449,8 +456,8 @@ impl State {
 
     fn index_outputs(&mut self, job: JobId, outputs: &Outputs) {
         let index = &mut self.indexes.files;
-        if let Some(earlier) = outputs.earlier {
-            index.takers.insert((Owner::Job(earlier), Taker::Retry(Owner::Job(job))));
+        if let Some(earlier) = outputs.retry_of {
+            index.consumers.insert((OutputOwner::Job(earlier), OutputConsumer::Retry(OutputOwner::Job(job))));
         }
         if let Some((run, _)) = &outputs.run {
             index.by_run.insert((*run, job));
@@ -463,8 +470,11 @@ impl State {
     }
 
     fn index_run_outputs(&mut self, run: PipelineId, outputs: &RunOutputs) {
-        if let Some(earlier) = outputs.earlier {
-            self.indexes.files.takers.insert((Owner::Run(earlier), Taker::Retry(Owner::Run(run))));
+        if let Some(earlier) = outputs.retry_of {
+            self.indexes
+                .files
+                .consumers
+                .insert((OutputOwner::Run(earlier), OutputConsumer::Retry(OutputOwner::Run(run))));
         }
     }
 
@@ -480,7 +490,7 @@ impl State {
         self.outputs.put(owner, outputs, &mut self.dirty);
 
         self.add_uses(&[row.digest], BundleUse::Output { owner, has_succeeded: row.has_succeeded });
-        self.claim(&row.digest);
+        self.claim_upload(&row.digest);
         self.output_bundles.put((owner, number), row, &mut self.dirty);
     }
 
@@ -491,39 +501,39 @@ impl State {
             self.delete_output(gang, rank);
         }
 
-        let zero = files::Totals::default();
+        let zero = files::OutputTotals::default();
         self.outputs.put(gang, Outputs { all: zero, succeeded: zero, ..outputs }, &mut self.dirty);
     }
 
     /// Takes one step in deleting orphaned outputs: deletes one output of a job, or detaches one job from a run. When
     /// none is left, deletes the orphan's own row, which releases the outputs that it has inherited.
-    pub(crate) fn dismantle(&mut self, orphan: Owner) {
+    pub(crate) fn delete_orphan_row(&mut self, orphan: OutputOwner) {
         let earlier = match orphan {
-            Owner::Job(owner) => {
+            OutputOwner::Job(owner) => {
                 let first = self.output_numbers(owner).next();
                 if let Some(number) = first {
                     return self.delete_output(owner, number);
                 }
 
-                let earlier = self.outputs.get(&owner).and_then(|outputs| outputs.earlier);
+                let earlier = self.outputs.get(&owner).and_then(|outputs| outputs.retry_of);
                 self.outputs.remove(&owner, &mut self.dirty);
-                earlier.map(Owner::Job)
+                earlier.map(OutputOwner::Job)
             }
-            Owner::Run(run) => {
+            OutputOwner::Run(run) => {
                 let first = self.indexes.files.jobs_of(run).next();
                 if let Some(job) = first {
                     return self.leave_run(run, job);
                 }
 
-                let earlier = self.run_outputs.get(&run).and_then(|outputs| outputs.earlier);
+                let earlier = self.run_outputs.get(&run).and_then(|outputs| outputs.retry_of);
                 self.run_outputs.remove(&run, &mut self.dirty);
-                earlier.map(Owner::Run)
+                earlier.map(OutputOwner::Run)
             }
         };
 
         self.indexes.files.orphans.remove(&orphan);
         if let Some(earlier) = earlier {
-            self.release(earlier, Taker::Retry(orphan));
+            self.release_outputs(earlier, OutputConsumer::Retry(orphan));
         }
     }
 
@@ -539,7 +549,7 @@ impl State {
         if let Some(outputs) = self.outputs.get(&job).cloned() {
             self.outputs.put(job, Outputs { run: None, ..outputs }, &mut self.dirty);
         }
-        self.may_be_orphan(Owner::Job(job));
+        self.mark_if_orphan(OutputOwner::Job(job));
     }
 
     /// Records that the processes of a live attempt have exited. The row is deleted when the attempt ends.
@@ -613,7 +623,7 @@ impl State {
         }
         for (&name, work) in rows.scheduled_work.iter() {
             check_references(exist(&work.bundles()), RowKey::ScheduledWork(name))?;
-            self.add_uses(&work.bundles(), BundleUse::Sent);
+            self.add_uses(&work.bundles(), BundleUse::Upload);
         }
         for (&(owner, n), &OutputBundle { digest, has_succeeded, .. }) in rows.output_bundles.iter() {
             check_references(rows.outputs.contains(&owner) && exist(&[digest]), RowKey::OutputBundle(owner, n))?;
@@ -629,22 +639,22 @@ impl State {
     fn rebuild_output_references(&mut self, rows: &Self) -> Result<(), CorruptRow> {
         for (&job, outputs) in rows.outputs.iter() {
             let run_exists = outputs.run.as_ref().is_none_or(|(run, _)| rows.run_outputs.contains(run));
-            let earlier_exists = outputs.earlier.is_none_or(|earlier| rows.outputs.contains(&earlier));
+            let earlier_exists = outputs.retry_of.is_none_or(|earlier| rows.outputs.contains(&earlier));
             check_references(run_exists && earlier_exists, RowKey::Outputs(job))?;
             self.index_outputs(job, outputs);
         }
         for (&run, outputs) in rows.run_outputs.iter() {
-            let earlier_exists = outputs.earlier.is_none_or(|earlier| rows.run_outputs.contains(&earlier));
+            let earlier_exists = outputs.retry_of.is_none_or(|earlier| rows.run_outputs.contains(&earlier));
             check_references(earlier_exists, RowKey::RunOutputs(run))?;
             self.index_run_outputs(run, outputs);
         }
 
         // Orphans can be recognised only after all references are indexed.
         for (&job, _) in rows.outputs.iter() {
-            self.may_be_orphan(Owner::Job(job));
+            self.mark_if_orphan(OutputOwner::Job(job));
         }
         for (&run, _) in rows.run_outputs.iter() {
-            self.may_be_orphan(Owner::Run(run));
+            self.mark_if_orphan(OutputOwner::Run(run));
         }
         Ok(())
     }
@@ -655,5 +665,5 @@ fn check_references(all_exist: bool, key: RowKey) -> Result<(), CorruptRow> {
 }
 
 fn dangling_reference(key: RowKey) -> CorruptRow {
-    CorruptRow { key, why: "it refers to a row that does not exist".to_owned() }
+    CorruptRow { key, reason: "it refers to a row that does not exist".to_owned() }
 }

@@ -6,11 +6,11 @@
 use super::State;
 use crate::model::{
     fit,
-    footprint::{Ceiling, Footprint},
+    footprint::{Footprint, MaxWorkerSize},
     ids::{JobId, WorkerId},
     job::Job,
     limit::{Measure, groups_of},
-    pipeline::Terms,
+    pipeline::JobOptions,
     registry::Capacity,
     spec::JobSpec,
 };
@@ -19,7 +19,7 @@ impl State {
     /// Whether each attempt of a job takes a whole worker.
     #[must_use]
     pub fn is_exclusive(&self, job: JobId) -> bool {
-        self.terms(job).is_some_and(Terms::is_exclusive)
+        self.job_options(job).is_some_and(JobOptions::is_exclusive)
     }
 
     /// Whether a live attempt holds the whole worker.
@@ -30,39 +30,39 @@ impl State {
 
     /// The resources that an attempt of a job occupies on a worker.
     #[must_use]
-    pub fn needed_on(&self, job: JobId, spec: &JobSpec, worker: WorkerId) -> Capacity {
+    pub fn footprint_on(&self, job: JobId, spec: &JobSpec, worker: WorkerId) -> Capacity {
         let capacity = self.worker(worker).map(|worker| worker.capacity).unwrap_or_default();
-        Footprint::of(spec, self.terms(job)).on(&capacity)
+        Footprint::of(spec, self.job_options(job)).on(&capacity)
     }
 
-    pub fn ceiling(&self, job: &Job) -> Ceiling {
-        let Some(options) = self.terms(job.id).filter(|options| options.is_exclusive()) else {
-            return Ceiling::default();
+    pub fn max_worker_size(&self, job: &Job) -> MaxWorkerSize {
+        let Some(options) = self.job_options(job.id).filter(|options| options.is_exclusive()) else {
+            return MaxWorkerSize::default();
         };
         let machines = u64::from(options.machines().unwrap_or(1));
 
         let groups = groups_of(job.owner, Some(options));
         let bounds = groups.flat_map(|group| Measure::ALL.into_iter().zip(self.indexes.groups.bounds(group)));
         let on_resources = bounds.filter(|(measure, _)| *measure != Measure::Jobs);
-        Ceiling(on_resources.filter_map(|(measure, max)| Some((measure, max? / machines))).collect())
+        MaxWorkerSize(on_resources.filter_map(|(measure, max)| Some((measure, max? / machines))).collect())
     }
 
     /// The most resources that a job's next attempt could occupy. For an exclusive job, this covers all suitable
     /// workers or, if there are none, the workers that pools would order. `apply` must not use it, because it reads
     /// constraints.
-    pub(crate) fn most_needed(&self, job: &Job) -> Capacity {
+    pub(crate) fn max_footprint(&self, job: &Job) -> Capacity {
         let Some(spec) = self.spec(job.id) else { return Capacity::default() };
-        let Footprint { requested, is_exclusive } = Footprint::of(&spec, self.terms(job.id));
+        let Footprint { requested, is_exclusive } = Footprint::of(&spec, self.job_options(job.id));
         if !is_exclusive {
             return requested;
         }
 
-        let ceiling = self.ceiling(job);
-        let is_possible = |size: &Capacity| size.holds(&requested) && ceiling.admits(size);
-        let larger = |max: Capacity, size: Capacity| max.or_more(&size);
+        let ceiling = self.max_worker_size(job);
+        let is_possible = |size: &Capacity| size.can_hold(&requested) && ceiling.admits(size);
+        let larger = |max: Capacity, size: Capacity| max.max_each(&size);
 
         let workers = self.known_workers().filter(|worker| fit::suits(&spec, worker)).map(|worker| worker.capacity);
-        let orders = self.pools().map(|pool| pool.size_for(&requested).or_more(&requested));
+        let orders = self.pools().map(|pool| pool.size_for(&requested).max_each(&requested));
         let largest = workers.filter(is_possible).reduce(larger);
         largest.or_else(|| orders.filter(is_possible).reduce(larger)).unwrap_or(requested)
     }

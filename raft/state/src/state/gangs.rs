@@ -3,34 +3,34 @@
 use super::State;
 use crate::model::{
     array::task_id,
-    gang::{Cause, NoAccess, PORTS},
+    gang::{GangAccessError, PORTS, RoundCause},
     ids::{AttemptRef, Caller, JobId},
     job::{Attempt, Job},
-    pipeline::Terms,
+    pipeline::JobOptions,
 };
 
 impl State {
     /// The size of a gang, or of a member's gang; 1 for any other job.
     #[must_use]
     pub fn machines(&self, job: JobId) -> u32 {
-        self.terms(job).and_then(Terms::machines).unwrap_or(1)
+        self.job_options(job).and_then(JobOptions::machines).unwrap_or(1)
     }
 
     /// The gang that a member belongs to; `None` for any other job, including the gang itself.
     #[must_use]
     pub fn gang_of(&self, member: JobId) -> Option<JobId> {
-        self.terms(member)?.gang()
+        self.job_options(member)?.gang()
     }
 
     /// The members of a gang, ordered by rank. Empty before the first round, or if the job is not a gang.
-    pub fn ranks(&self, gang: JobId) -> impl Iterator<Item = &Job> {
-        let started = self.array(gang).filter(|array| array.is_gang()).map_or(0, |array| array.next);
+    pub fn gang_members(&self, gang: JobId) -> impl Iterator<Item = &Job> {
+        let started = self.array(gang).filter(|array| array.is_gang()).map_or(0, |array| array.next_position);
         (0..started).filter_map(move |rank| self.job(task_id(gang, rank)))
     }
 
     /// The attempts of a gang's newest round, by rank.
     pub fn round(&self, gang: JobId) -> impl Iterator<Item = &Attempt> {
-        self.ranks(gang).filter_map(|member| self.attempt(member.id, member.attempt))
+        self.gang_members(gang).filter_map(|member| self.attempt(member.id, member.attempt))
     }
 
     /// The attempt of rank 0 in the round of `member`. `caller` must be the agent that runs `member`. Knowing the fence
@@ -38,19 +38,19 @@ impl State {
     ///
     /// # Errors
     /// If the attempt is unknown, has ended or is not the caller's.
-    pub fn first_rank_for(&self, caller: Caller, member: AttemptRef) -> Result<&Attempt, NoAccess> {
+    pub fn first_rank_for(&self, caller: Caller, member: AttemptRef) -> Result<&Attempt, GangAccessError> {
         let attempt = self.attempt(member.job, member.attempt).filter(|attempt| attempt.id == member);
-        let attempt = attempt.ok_or(NoAccess::Unknown)?;
+        let attempt = attempt.ok_or(GangAccessError::Unknown)?;
         let gang = self.gang_of(member.job).filter(|_| caller == Caller::Agent(attempt.worker));
-        let gang = gang.ok_or(NoAccess::Foreign)?;
+        let gang = gang.ok_or(GangAccessError::Foreign)?;
 
         let rank_zero = self.attempt(task_id(gang, 0), member.attempt);
-        rank_zero.filter(|rank_zero| rank_zero.is_live() && attempt.is_live()).ok_or(NoAccess::Ended)
+        rank_zero.filter(|rank_zero| rank_zero.is_live() && attempt.is_live()).ok_or(GangAccessError::Ended)
     }
 
     /// The number of a gang's next round.
     pub fn next_round(&self, gang: JobId) -> u32 {
-        self.ranks(gang).next().map_or(1, |member| member.attempt.saturating_add(1))
+        self.gang_members(gang).next().map_or(1, |member| member.attempt.saturating_add(1))
     }
 
     /// Whether a member of this gang has a live attempt.
@@ -61,8 +61,8 @@ impl State {
     /// Whether an attempt was declined. For a gang member, whether any attempt of the same round was declined.
     pub(crate) fn counts_as_declined(&self, attempt: &Attempt) -> bool {
         let Some(gang) = self.gang_of(attempt.id.job) else { return attempt.was_declined() };
-        let mut round = self.ranks(gang).filter_map(|member| self.attempt(member.id, attempt.id.attempt));
-        round.any(|attempt| Cause::of(attempt) == Cause::Declined)
+        let mut round = self.gang_members(gang).filter_map(|member| self.attempt(member.id, attempt.id.attempt));
+        round.any(|attempt| RoundCause::of(attempt) == RoundCause::Declined)
     }
 
     /// Picks a port for a new round. No live round may use it on any worker, because two workers may share a host.

@@ -9,13 +9,13 @@ use std::collections::BTreeSet;
 
 use super::State;
 use crate::model::{
+    dependencies::{DependencyState, RunWhen, ancestors_barrier},
     ids::JobId,
     job::{Attempt, Job},
-    needs::{Dependent, When, ancestors_of},
-    pipeline::{Pipeline, Terms},
+    pipeline::{JobOptions, Pipeline},
 };
 
-/// Maximum number of jobs that are searched for handlers, below [`crate::needs::ROLLBACK_LEVEL`].
+/// Maximum number of jobs that are searched for handlers, below [`crate::dependencies::ROLLBACK_LEVEL`].
 const MAX_SEARCHED: usize = 10_000;
 /// If an array has assigned more tasks than this, it is assumed that one of them has started a process.
 const MAX_TASKS_SEARCHED: u32 = 1_000;
@@ -29,20 +29,21 @@ impl State {
         };
 
         let task = |position| self.task_job(job.id, array.number(position)?);
-        let any_task = || (0..array.next).any(|position| task(position).is_none_or(|task| self.may_have_started(task)));
-        job.started_at.is_some() && (array.is_gang() || array.next > MAX_TASKS_SEARCHED || any_task())
+        let any_task =
+            || (0..array.next_position).any(|position| task(position).is_none_or(|task| self.may_have_started(task)));
+        job.started_at.is_some() && (array.is_gang() || array.next_position > MAX_TASKS_SEARCHED || any_task())
     }
 
     /// Whether any job that a rollback undoes may have started. `None` if the job is not a rollback.
     pub(crate) fn has_work_to_undo(&self, rollback: JobId) -> Option<bool> {
-        let has_earlier_work = self.terms(rollback)?.more.stored(Terms::ROLLBACK)?;
+        let has_earlier_work = self.job_options(rollback)?.extensions.stored(JobOptions::ROLLBACK)?;
         let may_have_started = |id| self.job(id).is_none_or(|job| self.may_have_started(job));
         Some(has_earlier_work || self.undone_by(rollback).any(may_have_started))
     }
 
     /// The handlers of which `job` is a follow-up step.
-    pub(super) fn continued_by(&self, job: JobId) -> Vec<JobId> {
-        self.terms(job).and_then(Terms::condition).map(|condition| condition.handlers()).unwrap_or_default()
+    pub(super) fn handlers_followed_by(&self, job: JobId) -> Vec<JobId> {
+        self.job_options(job).and_then(JobOptions::condition).map(|condition| condition.handlers()).unwrap_or_default()
     }
 
     /// Whether a rollback is due or running. A pipeline that replaces this one must then wait for all of its jobs.
@@ -55,16 +56,16 @@ impl State {
         let rolls_back = |job: JobId| self.has_work_to_undo(job) == Some(true);
         self.due_handlers(pipeline)
             .into_iter()
-            .any(|job| rolls_back(job) || self.continued_by(job).into_iter().any(rolls_back))
+            .any(|job| rolls_back(job) || self.handlers_followed_by(job).into_iter().any(rolls_back))
     }
 
-    /// The rule below [`crate::needs::ROLLBACK_LEVEL`], by which every failure handler counts as a rollback.
+    /// The rule below [`crate::dependencies::ROLLBACK_LEVEL`], by which every failure handler counts as a rollback.
     fn has_any_due_handler(&self, pipeline: &Pipeline) -> bool {
         let is_due = |job: &Job| {
             let Some(dependent) = self.dependent(job.id) else { return false };
             let is_due_handler =
-                dependent.when == When::Failure && (dependent.failed.is_some() || dependent.after_rest);
-            let is_due_step = || dependent.open == 0 && !self.continued_by(job.id).is_empty();
+                dependent.when == RunWhen::Failure && (dependent.failed.is_some() || dependent.after_rest);
+            let is_due_step = || dependent.unsettled == 0 && !self.handlers_followed_by(job.id).is_empty();
             is_due_handler || is_due_step()
         };
 
@@ -79,18 +80,18 @@ impl State {
         }
 
         let downstream = self.downstream_of_failures(pipeline);
-        let is_handler = |job| self.dependent(job).is_some_and(|dependent| dependent.when == When::Failure);
+        let is_handler = |job| self.dependent(job).is_some_and(|dependent| dependent.when == RunWhen::Failure);
         let is_due = |job: JobId| downstream.contains(&job) && is_handler(job);
 
         let live = self.pipeline_jobs(pipeline.id, None).filter(|job| !job.state.is_terminal()).map(|job| job.id);
-        live.filter(|job| is_due(*job) || self.continued_by(*job).into_iter().any(is_due)).collect()
+        live.filter(|job| is_due(*job) || self.handlers_followed_by(*job).into_iter().any(is_due)).collect()
     }
 
     /// The jobs of a pipeline that a failure has reached, or will reach when their dependencies are settled.
     fn downstream_of_failures(&self, pipeline: &Pipeline) -> BTreeSet<JobId> {
-        let has_rest_failed = pipeline.planned().is_some_and(|planned| planned.failed.is_some());
+        let has_rest_failed = pipeline.progress().is_some_and(|planned| planned.failed.is_some());
         let has_failed_upstream =
-            |dependent: Dependent| dependent.failed.is_some() || (dependent.after_rest && has_rest_failed);
+            |dependent: DependencyState| dependent.failed.is_some() || (dependent.after_rest && has_rest_failed);
 
         let mut to_visit = Vec::new();
         for job in self.pipeline_jobs(pipeline.id, None) {
@@ -98,20 +99,20 @@ impl State {
                 to_visit.push(job.id);
             }
             if self.counts_as_failure(job) {
-                to_visit.extend(self.waiting_for(job.id));
+                to_visit.extend(self.dependents(job.id));
             }
         }
 
         let mut reached = BTreeSet::new();
         while let Some(job) = to_visit.pop() {
             if reached.insert(job) {
-                to_visit.extend(self.waiting_for(job).chain(self.waiting_for(ancestors_of(job))));
+                to_visit.extend(self.dependents(job).chain(self.dependents(ancestors_barrier(job))));
             }
         }
         reached
     }
 
-    fn dependent(&self, job: JobId) -> Option<Dependent> {
-        self.terms(job)?.dependent()
+    fn dependent(&self, job: JobId) -> Option<DependencyState> {
+        self.job_options(job)?.dependency_state()
     }
 }

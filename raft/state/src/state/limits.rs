@@ -3,8 +3,8 @@
 use super::State;
 use crate::model::{
     ids::{JobId, UserId},
-    limit::{FullLimit, Group, Limit, Measure, NewJob, groups_of},
-    pipeline::Terms,
+    limit::{BlockingLimit, Group, Limit, Measure, NewJob, groups_of},
+    pipeline::JobOptions,
     provider::name_key,
     registry::Capacity,
 };
@@ -46,28 +46,32 @@ impl State {
 
     /// The limit that keeps a job from starting.
     #[must_use]
-    pub fn limit_in_the_way(&self, job: JobId) -> Option<FullLimit> {
-        self.full_limit(self.job(job)?)
+    pub fn blocking_limit(&self, job: JobId) -> Option<BlockingLimit> {
+        self.blocking_limit_of(self.job(job)?)
     }
 
     /// The limit that would keep a job from starting if it were submitted now.
     #[must_use]
-    pub fn limit_for(&self, NewJob { owner, queuing, team, machines, resources }: NewJob<'_>) -> Option<FullLimit> {
+    pub fn blocking_limit_for_new(
+        &self,
+        NewJob { owner, queuing, team, machines, resources }: NewJob<'_>,
+    ) -> Option<BlockingLimit> {
         if self.limits.len() == 0 && queuing.limits.is_empty() {
             return None;
         }
 
-        let options = Terms { queue: queuing.queue.clone(), limits: queuing.limits.clone(), ..Terms::default() };
-        let options = options.with(Terms::TEAM, team).with(Terms::MACHINES, &machines);
+        let options =
+            JobOptions { queue: queuing.queue.clone(), limits: queuing.limits.clone(), ..JobOptions::default() };
+        let options = options.with(JobOptions::TEAM, team).with(JobOptions::MACHINES, &machines);
         let bounds = self.bounds_on(owner, Some(&options), || Capacity::needed(resources));
-        self.first_of(bounds, Some(&options), |_, free| free)
+        self.first_blocking_limit(bounds, Some(&options), |_, free| free)
     }
 
     /// The memory in MiB that an attempt may use if its job requests none; `None` if no limit bounds its memory.
     #[must_use]
     pub fn memory_limit_mb(&self, job: JobId) -> Option<u64> {
-        let lowest = self.indexes.groups.lowest_memory_bound(groups_of(self.job(job)?.owner, self.terms(job)))?;
-        Some(lowest.div_ceil(self.terms(job).and_then(Terms::machines).unwrap_or(1).into()))
+        let lowest = self.indexes.groups.lowest_memory_bound(groups_of(self.job(job)?.owner, self.job_options(job)))?;
+        Some(lowest.div_ceil(self.job_options(job).and_then(JobOptions::machines).unwrap_or(1).into()))
     }
 
     pub(crate) fn put_limit_row(&mut self, group: Group, limit: Limit) {

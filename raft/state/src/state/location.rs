@@ -64,7 +64,7 @@ impl State {
     /// Finds the attempts with a log part that is on `node`, and that no other member is known to hold completely.
     /// Returns their number, and the newest `max_examples` of them.
     #[must_use]
-    pub fn only_holder_of(&self, node: NodeId, max_examples: usize) -> (usize, Vec<(JobId, u32)>) {
+    pub fn logs_held_only_by(&self, node: NodeId, max_examples: usize) -> (usize, Vec<(JobId, u32)>) {
         let is_lost = |part: &LogPart| {
             let end = self.attempt(part.job, part.attempt).and_then(|attempt| attempt.end.as_ref());
             end.is_some_and(|end| end.by != EndedBy::Result)

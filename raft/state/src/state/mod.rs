@@ -5,6 +5,7 @@ mod arrays;
 mod cas;
 mod charging;
 mod clock_step;
+mod dependencies;
 mod files;
 mod footprint;
 mod gangs;
@@ -12,7 +13,6 @@ mod handlers;
 pub mod index;
 mod limits;
 pub(crate) mod location;
-mod needs;
 mod pipelines;
 pub mod providers;
 mod registry;
@@ -35,12 +35,12 @@ use std::{collections::BTreeMap, iter};
 use self::{
     index::{
         Counts,
-        queue::{Class, Order, class_of},
+        queue::{JobClass, QueuePosition, class_of},
     },
     rows::RowKey,
 };
 use crate::model::{
-    events::{Compacted, EventPosition, Occurred},
+    events::{EventPosition, EventRecord, EventsCompacted},
     flapping::SetAsidePolicy,
     ids::{JobId, Millis, WorkerId},
     job::{Attempt, AttemptUsage, Job},
@@ -57,10 +57,10 @@ const MAX_BACKOFF_ENDED: usize = 1_024;
 
 /// A row that cannot be decoded or contradicts other rows. The storage or snapshot that contains it must not be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("row {key:?}: {why}")]
+#[error("row {key:?}: {reason}")]
 pub struct CorruptRow {
     pub key: RowKey,
-    pub why: String,
+    pub reason: String,
 }
 
 /// The result of [`State::take_changes`].
@@ -160,7 +160,7 @@ impl State {
     /// A job's spec, with its current priority. Each call decodes the spec, so call this once and keep the result.
     #[must_use]
     pub fn spec(&self, job: JobId) -> Option<JobSpec> {
-        let priority = self.terms.get(&job).and_then(|options| options.priority);
+        let priority = self.job_options.get(&job).and_then(|options| options.priority);
         self.specs.get(&job).map(|spec| with_priority(spec, priority))
     }
 
@@ -193,7 +193,7 @@ impl State {
         let mut walk = self.indexes.queue.walk();
         let queued = iter::from_fn(move || {
             let (order, class) = walk.next()?;
-            walk.go_on((order, class));
+            walk.continue_class((order, class));
             Some(order)
         });
 
@@ -203,7 +203,7 @@ impl State {
     }
 
     /// The job at a queue position, which contains the log position of the job's submission or of its last release.
-    pub fn queued_job(&self, (_, index, offset): Order) -> Option<&Job> {
+    pub fn queued_job(&self, (_, index, offset): QueuePosition) -> Option<&Job> {
         let released = || self.indexes.released.get(&(index, offset)).and_then(|id| self.jobs.get(id));
         self.submitted_at_position((index, offset)).or_else(released)
     }
@@ -257,10 +257,13 @@ impl State {
     ///
     /// # Errors
     /// If some of these events were already dropped.
-    pub fn events_after(&self, position: EventPosition) -> Result<impl Iterator<Item = Occurred> + '_, Compacted> {
+    pub fn events_after(
+        &self,
+        position: EventPosition,
+    ) -> Result<impl Iterator<Item = EventRecord> + '_, EventsCompacted> {
         let newest_dropped = self.newest_dropped_event();
         if position < newest_dropped {
-            return Err(Compacted { newest_dropped });
+            return Err(EventsCompacted { newest_dropped });
         }
         Ok(self.events.after(position))
     }
@@ -272,12 +275,12 @@ impl State {
     }
 
     /// Jobs whose backoff has ended by the leader's clock, but not yet by the newest applied stamp.
-    pub fn backoff_ended(&self, now: Millis) -> BTreeMap<Order, Class> {
+    pub fn backoff_ended(&self, now: Millis) -> BTreeMap<QueuePosition, JobClass> {
         let due = self.indexes.backoff.iter().take_while(|(until, _)| *until <= now).take(MAX_BACKOFF_ENDED);
         due.filter_map(|&(_, position)| {
             let job = self.submitted_at_position(position)?;
             let spec = self.spec(job.id)?;
-            Some((self.order(job, &spec), class_of(&spec, job.owner, self.terms(job.id))))
+            Some((self.queue_position(job, &spec), class_of(&spec, job.owner, self.job_options(job.id))))
         })
         .collect()
     }

@@ -8,16 +8,16 @@ use std::{
 
 use super::{
     State,
-    index::{self, queue::Order},
+    index::{self, queue::QueuePosition},
 };
 use crate::command::{Submission, SubmitJob};
 use crate::model::{
     array::TaskSet,
+    dependencies::{Dependencies, DependencyState, planned_job_id},
     ids::{Caller, JobId, Millis, PipelineId},
     job::{Attempt, Job, JobState, Reason},
-    limit::Queuing,
-    needs::{Dependent, Needs, planned_job},
-    pipeline::{Hold, Pipeline, PipelineState, Terms, is_failure},
+    limit::QueueOptions,
+    pipeline::{Hold, JobOptions, Pipeline, PipelineState, is_failure},
     spec::JobSpec,
 };
 
@@ -28,8 +28,8 @@ const MAX_JOBS_SEARCHED: usize = 10_000;
 impl State {
     /// A job's options; `None` if it has none.
     #[must_use]
-    pub fn terms(&self, job: JobId) -> Option<&Terms> {
-        self.terms.get(&job)
+    pub fn job_options(&self, job: JobId) -> Option<&JobOptions> {
+        self.job_options.get(&job)
     }
 
     /// Reconstructs from a job's rows a submission that would create an equal job. It omits an array's entries, and
@@ -40,12 +40,13 @@ impl State {
         let id = job.id;
         let submitted = SubmitJob { job: id, digest: job.digest, idempotency_key: None, spec: self.spec(id)? };
         let plain = Submission { job: submitted, files: self.job_files(id), ..Submission::default() };
-        let Some(options) = self.terms(id) else { return Some(plain) };
+        let Some(options) = self.job_options(id) else { return Some(plain) };
 
-        let to_dependencies = |Dependent { after_rest, when, comparisons, allow_failure, uses_values, .. }| {
-            let jobs = self.dependencies(id).collect();
-            Needs { jobs, after_rest, when, comparisons, allow_failure, uses_values }
-        };
+        let to_dependencies =
+            |DependencyState { after_rest, when, comparisons, allow_failure, uses_values, .. }| {
+                let jobs = self.dependencies(id).collect();
+                Dependencies { jobs, after_rest, when, comparisons, allow_failure, uses_values }
+            };
         let tasks = self.array(id).filter(|array| !array.is_gang()).map(|array| TaskSet {
             numbers: array.numbers.clone(),
             max_parallel: array.max_parallel,
@@ -57,9 +58,9 @@ impl State {
             pipeline: options.pipeline,
             description: options.description.clone(),
             tasks,
-            needs: options.dependent().map(to_dependencies),
-            queuing: Queuing::of(options, job.submitted_at),
-            attended: options.attended(),
+            dependencies: options.dependency_state().map(to_dependencies),
+            queuing: QueueOptions::of(options, job.submitted_at),
+            interactive: options.interactive(),
             team: options.team(),
             charged_team: options.only_charged_team(),
             warm: options.warm(),
@@ -75,14 +76,14 @@ impl State {
     /// process.
     #[must_use]
     pub fn warm_key(&self, job: JobId) -> Option<String> {
-        let key = self.terms(self.whole(job))?.warm()?;
+        let key = self.job_options(self.array_or_job(job))?.warm()?;
         (!self.attempts(job).any(Attempt::was_retried_cold)).then_some(key)
     }
 
     /// The job that a caller has submitted with an idempotency key. It may have been removed.
     #[must_use]
     pub fn job_with_key(&self, caller: Caller, key: &str) -> Option<JobId> {
-        self.indexes.keys.get(&(caller, key.into())).copied()
+        self.indexes.idempotency_keys.get(&(caller, key.into())).copied()
     }
 
     /// The pipeline that a caller has created with an idempotency key. It may have been removed.
@@ -94,7 +95,7 @@ impl State {
     /// The hold on a pending job, if there is one.
     #[must_use]
     pub fn hold(&self, job: &Job) -> Option<Hold> {
-        self.terms(job.id).and_then(|options| options.hold).filter(|_| job.state == JobState::Pending)
+        self.job_options(job.id).and_then(|options| options.hold).filter(|_| job.state == JobState::Pending)
     }
 
     #[must_use]
@@ -113,8 +114,12 @@ impl State {
     #[must_use]
     pub fn pipeline_state(&self, pipeline: &Pipeline) -> PipelineState {
         match pipeline.state {
-            PipelineState::Created | PipelineState::Active if pipeline.jobs.all > 0 && pipeline.is_at_rest() => {
-                if self.has_failed(pipeline) { PipelineState::Failed } else { PipelineState::Succeeded }
+            PipelineState::Created | PipelineState::Active if pipeline.jobs.all > 0 && pipeline.all_jobs_ended() => {
+                if self.has_failed(pipeline) {
+                    PipelineState::Failed
+                } else {
+                    PipelineState::Succeeded
+                }
             }
             state => state,
         }
@@ -122,7 +127,7 @@ impl State {
 
     /// Whether a job of the pipeline ended without success and was not retried.
     pub(super) fn has_failed(&self, pipeline: &Pipeline) -> bool {
-        if let Some(planned) = pipeline.planned() {
+        if let Some(planned) = pipeline.progress() {
             return planned.has_failed;
         }
         if pipeline.jobs.failed == 0 {
@@ -156,7 +161,7 @@ impl State {
 
     /// Up to `max` jobs that a pipeline's cancellation has yet to cancel, newest first. Jobs that always run are
     /// spared, unless `all` is set or the pipeline was never admitted.
-    pub fn to_cancel(&self, pipeline: &Pipeline, all: bool, max: usize) -> Vec<JobId> {
+    pub fn jobs_to_cancel(&self, pipeline: &Pipeline, all: bool, max: usize) -> Vec<JobId> {
         let newest = |runs_always: bool| {
             let range = (pipeline.id, runs_always, (0, 0))..=(pipeline.id, runs_always, (u64::MAX, u32::MAX));
             self.indexes.cancellable.range(range).rev().take(max).map(|(.., position)| *position)
@@ -217,7 +222,7 @@ impl State {
         let first_run = self.earlier_runs(pipeline).last().unwrap_or(pipeline).position();
 
         let is_first_run =
-            |other: &Pipeline| other.planned().is_some_and(|planned| planned.started && planned.retry_of.is_none());
+            |other: &Pipeline| other.progress().is_some_and(|planned| planned.started && planned.retry_of.is_none());
         let mut newer = self.pipelines_newest_first(None).take_while(|other| other.position() > first_run);
         newer.find(|other| other.replace_group() == Some(group) && is_first_run(other))
     }
@@ -228,7 +233,7 @@ impl State {
         let mut seen_names = BTreeSet::new();
         self.earlier_runs(retry).flat_map(|run| self.pipeline_jobs(run.id, None)).filter(move |job| {
             let name = self.spec(job.id).and_then(|spec| spec.name).unwrap_or_default();
-            let is_rerun = self.job(planned_job(retry.id, &name)).is_some();
+            let is_rerun = self.job(planned_job_id(retry.id, &name)).is_some();
             !is_rerun && seen_names.insert(name)
         })
     }
@@ -236,18 +241,18 @@ impl State {
     /// The pipelines that `retry` retries, directly or indirectly, newest first.
     fn earlier_runs<'a>(&'a self, retry: &'a Pipeline) -> impl Iterator<Item = &'a Pipeline> {
         let earlier = |later: &&'a Pipeline| {
-            self.pipeline(later.planned()?.retry_of?).filter(|earlier| earlier.position() < later.position())
+            self.pipeline(later.progress()?.retry_of?).filter(|earlier| earlier.position() < later.position())
         };
         iter::successors(earlier(&retry), earlier)
     }
 
-    pub fn order(&self, job: &Job, spec: &JobSpec) -> Order {
-        index::order(job, spec, self.terms(job.id))
+    pub fn queue_position(&self, job: &Job, spec: &JobSpec) -> QueuePosition {
+        index::queue_position(job, spec, self.job_options(job.id))
     }
 
     /// When a job entered the queue, as a timer: at its submission or, if it was held, at its release.
     pub fn queued_at(&self, job: &Job) -> Millis {
-        let released = self.terms(job.id).and_then(|options| options.released);
+        let released = self.job_options(job.id).and_then(|options| options.released);
         self.as_timer(released.map_or(job.submitted_at, |released| released.at))
     }
 }

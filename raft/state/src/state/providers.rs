@@ -3,12 +3,13 @@
 use std::cmp::Reverse;
 
 use super::State;
-use crate::format::{invalid::shorten, more::More};
+use crate::format::{extensions::Extensions, invalid::truncate};
 use crate::model::{
     delivery::{Defect, Delivery},
     ids::{Caller, Millis, WorkerId},
     provider::{
-        COST_CONTROL_LEVEL, Failure, MadeWorker, POOL_SHAPES_LEVEL, Phase, Pool, Provider, ProviderState, name_key,
+        COST_CONTROL_LEVEL, Failure, POOL_SHAPES_LEVEL, Phase, Pool, Provider, ProviderState, ProvisionedWorker,
+        name_key,
     },
     registry::WorkerState,
 };
@@ -43,35 +44,36 @@ impl State {
 
     /// The provisioning record of a worker; `None` if the cluster has not ordered the worker.
     #[must_use]
-    pub fn made_worker(&self, worker: WorkerId) -> Option<&MadeWorker> {
-        self.made_workers.get(&worker)
+    pub fn provisioned_worker(&self, worker: WorkerId) -> Option<&ProvisionedWorker> {
+        self.provisioned_workers.get(&worker)
     }
 
     /// All provisioned workers, including those that are only ordered or were recently deleted.
-    pub fn made_workers(&self) -> impl DoubleEndedIterator<Item = &MadeWorker> {
-        self.made_workers.iter().map(|(_, provisioned)| provisioned)
+    pub fn provisioned_workers(&self) -> impl DoubleEndedIterator<Item = &ProvisionedWorker> {
+        self.provisioned_workers.iter().map(|(_, provisioned)| provisioned)
     }
 
     /// Whether a provisioned worker has failed or was released, so that its agent should exit.
     #[must_use]
     pub fn is_dismissed(&self, worker: WorkerId) -> bool {
-        self.made_worker(worker).is_some_and(MadeWorker::is_over)
+        self.provisioned_worker(worker).is_some_and(ProvisionedWorker::is_retired)
     }
 
     /// Whether no job has started a process on a worker. Below [`COST_CONTROL_LEVEL`], whether no job was assigned to
     /// it.
-    pub fn never_ran(&self, provisioned: &MadeWorker) -> bool {
+    pub fn never_ran(&self, provisioned: &ProvisionedWorker) -> bool {
         provisioned.assigned == 0
-            || (self.feature_level() >= COST_CONTROL_LEVEL && !provisioned.more.has(MadeWorker::HAS_RUN))
+            || (self.feature_level() >= COST_CONTROL_LEVEL && !provisioned.extensions.has(ProvisionedWorker::HAS_RUN))
     }
 
     /// Records that a job has started a process on a worker, which proves that the pool's machines can run jobs.
     pub(crate) fn record_run(&mut self, id: WorkerId) {
-        let is_first =
-            |provisioned: &&MadeWorker| self.feature_level() >= COST_CONTROL_LEVEL && self.never_ran(provisioned);
-        let Some(provisioned) = self.made_worker(id).filter(is_first).cloned() else { return };
+        let is_first = |provisioned: &&ProvisionedWorker| {
+            self.feature_level() >= COST_CONTROL_LEVEL && self.never_ran(provisioned)
+        };
+        let Some(provisioned) = self.provisioned_worker(id).filter(is_first).cloned() else { return };
         self.clear_defect(&provisioned, Defect::RanNothing);
-        self.put_made(provisioned.with(MadeWorker::HAS_RUN, &()));
+        self.put_provisioned_worker(provisioned.with(ProvisionedWorker::HAS_RUN, &()));
     }
 
     /// Records that a job has finished or run for a long time on a worker, which proves that the pool's machines stay
@@ -79,7 +81,7 @@ impl State {
     pub(crate) fn record_work(&mut self, id: WorkerId) {
         let Some(provisioned) = self.unproven_machine(id).cloned() else { return };
         self.clear_defect(&provisioned, Defect::FinishedNothing);
-        self.put_made(provisioned.with(MadeWorker::HAS_WORKED, &()));
+        self.put_provisioned_worker(provisioned.with(ProvisionedWorker::HAS_WORKED, &()));
     }
 
     /// Records that a worker shut down unexpectedly during a short attempt. If it has finished no work, its pool backs
@@ -95,12 +97,13 @@ impl State {
     }
 
     /// The worker, if it comes from a custom provider and has not done any useful work yet.
-    fn unproven_machine(&self, id: WorkerId) -> Option<&MadeWorker> {
-        let provisioned = self.made_worker(id).filter(|_| self.feature_level() >= COST_CONTROL_LEVEL)?;
-        (!provisioned.more.has(MadeWorker::HAS_WORKED) && is_custom(self, provisioned)).then_some(provisioned)
+    fn unproven_machine(&self, id: WorkerId) -> Option<&ProvisionedWorker> {
+        let provisioned = self.provisioned_worker(id).filter(|_| self.feature_level() >= COST_CONTROL_LEVEL)?;
+        (!provisioned.extensions.has(ProvisionedWorker::HAS_WORKED) && is_custom(self, provisioned))
+            .then_some(provisioned)
     }
 
-    fn clear_defect(&mut self, provisioned: &MadeWorker, defect: Defect) {
+    fn clear_defect(&mut self, provisioned: &ProvisionedWorker, defect: Defect) {
         if let Some(provider) = self.provider(&provisioned.provider)
             && let Some(updated) = provider.without_unfit_machines(&provisioned.pool, Some(defect))
         {
@@ -110,7 +113,7 @@ impl State {
 
     /// Whether a machine has fewer GPUs than its pool orders for every worker. Such a machine counts as defective, and
     /// not as a sample of what the provider delivers.
-    pub fn lacks_gpus(&self, provisioned: &MadeWorker) -> bool {
+    pub fn lacks_gpus(&self, provisioned: &ProvisionedWorker) -> bool {
         let (Some(pool), Some(worker)) = (self.pool(&provisioned.pool), self.worker(provisioned.id)) else {
             return false;
         };
@@ -121,13 +124,13 @@ impl State {
 
     /// The workers that become outdated when their pool changes from `old` to `new`. Covers only differences that
     /// cannot be detected later from the workers' rows.
-    pub fn outdated_workers<'a>(&'a self, old: &'a Pool, new: &'a Pool) -> impl Iterator<Item = &'a MadeWorker> {
+    pub fn outdated_workers<'a>(&'a self, old: &'a Pool, new: &'a Pool) -> impl Iterator<Item = &'a ProvisionedWorker> {
         let affects_all =
             old.labels != new.labels || old.jobs_per_worker != new.jobs_per_worker || old.size.slots != new.size.slots;
         let new_architecture = new.architecture();
         let is_architecture_changed = old.architecture() != new_architecture;
 
-        let is_outdated = move |provisioned: &MadeWorker| {
+        let is_outdated = move |provisioned: &ProvisionedWorker| {
             let has_old_image = provisioned.image.is_none() && old.image != new.image;
             // The provider's default architecture is unknown, so only a reported and explicitly named one can match.
             let has_new_architecture = || {
@@ -136,13 +139,13 @@ impl State {
             };
             affects_all || has_old_image || (is_architecture_changed && !has_new_architecture())
         };
-        self.made_workers().filter(move |provisioned| {
-            provisioned.pool == new.name && !provisioned.is_over() && is_outdated(provisioned)
+        self.provisioned_workers().filter(move |provisioned| {
+            provisioned.pool == new.name && !provisioned.is_retired() && is_outdated(provisioned)
         })
     }
 
     /// Starts or extends a pool's backoff if this failing worker has booted, and so was billed, without running a job.
-    pub(crate) fn record_unfit(&mut self, provisioned: &MadeWorker, failure: Failure, message: &str) {
+    pub(crate) fn record_unfit(&mut self, provisioned: &ProvisionedWorker, failure: Failure, message: &str) {
         let Some(provider) = self.provider(&provisioned.provider).filter(|provider| provider.is_custom()) else {
             return;
         };
@@ -150,20 +153,20 @@ impl State {
         // A machine may boot and fail between two polls, and so still appear as `Created`. Only a transient failure or
         // a lack of capacity shows that it never booted.
         let has_booted = matches!(provisioned.phase, Phase::Started | Phase::Enrolled)
-            || (provisioned.phase == Phase::Created && !failure.is_passing() && !failure.is_of_size());
+            || (provisioned.phase == Phase::Created && !failure.is_transient() && !failure.is_size_related());
         // If a job's image may be the cause, the failure must not delay other jobs.
-        let is_pool_at_fault = has_booted && provisioned.image.is_none() && !failure.is_of_image();
+        let is_pool_at_fault = has_booted && provisioned.image.is_none() && !failure.is_image_related();
         if self.feature_level() < COST_CONTROL_LEVEL || !is_pool_at_fault || !self.never_ran(provisioned) {
             return;
         }
 
-        let error = (failure, shorten(message, MAX_UNFIT_MESSAGE));
+        let error = (failure, truncate(message, MAX_UNFIT_MESSAGE));
         self.write_provider(provider.with_unfit_machine(provisioned, Defect::RanNothing, error, self.stamp()));
     }
 
     /// Records what a custom provider has delivered, when the worker has opened its first session.
     pub(crate) fn record_delivery(&mut self, id: WorkerId) {
-        let (Some(provisioned), Some(worker)) = (self.made_worker(id), self.worker(id)) else { return };
+        let (Some(provisioned), Some(worker)) = (self.provisioned_worker(id), self.worker(id)) else { return };
         let Some(provider) = self.provider(&provisioned.provider).filter(|provider| provider.is_custom()) else {
             return;
         };
@@ -176,7 +179,7 @@ impl State {
         let index = deliveries.iter().position(|delivery| delivery.is_for(&provisioned.pool, provisioned.size));
         let unused_tries = match index.map(|index| deliveries.remove(index)) {
             // A machine that was ordered before the last delivery belongs to the same try.
-            Some(last) if provisioned.wanted_at <= last.at => last.unused_tries,
+            Some(last) if provisioned.ordered_at <= last.at => last.unused_tries,
             Some(last) => last.unused_tries.saturating_add(1),
             None => 1,
         };
@@ -190,13 +193,13 @@ impl State {
             lifetime_ms: worker.lifetime_ms(),
             at: self.stamp(),
             unused_tries,
-            more: More::default(),
+            extensions: Extensions::default(),
         });
         self.write_provider(provider.with_deliveries(&deliveries));
     }
 
     /// Records that a worker has got a job, which resets the backoff for orders of its pool and size.
-    pub(crate) fn record_use(&mut self, provisioned: &MadeWorker) {
+    pub(crate) fn record_use(&mut self, provisioned: &ProvisionedWorker) {
         let Some(provider) = self.provider(&provisioned.provider) else { return };
         let mut deliveries = provider.deliveries();
         let is_unused =
@@ -208,7 +211,7 @@ impl State {
     }
 
     /// Clears a pool's records of deliveries and unfit machines. Returns whether there were any.
-    pub(crate) fn forget_deliveries(&mut self, pool: &str) -> bool {
+    pub(crate) fn clear_deliveries(&mut self, pool: &str) -> bool {
         let without_records = |provider: &Provider| {
             let (removed, kept): (Vec<_>, Vec<_>) =
                 provider.deliveries().into_iter().partition(|delivery| delivery.pool == pool);
@@ -229,37 +232,42 @@ impl State {
 }
 
 /// How many of a pool's workers count against its maximum when it orders from this provider.
-pub fn size_of(state: &State, pool: &Pool, provider: &str) -> usize {
-    counted(state, pool, provider).count()
+pub fn counted_pool_size(state: &State, pool: &Pool, provider: &str) -> usize {
+    counted_workers(state, pool, provider).count()
 }
 
 /// The workers that count against a pool's maximum. A worker counts from its order until its deletion is confirmed. A
 /// failing provider may not confirm this for a long time, so its written-off workers do not block other providers.
-pub fn counted<'a>(state: &'a State, pool: &Pool, provider: &str) -> impl Iterator<Item = &'a MadeWorker> {
-    let existing =
-        state.made_workers().filter(move |provisioned| provisioned.pool == pool.name && provisioned.gone_at.is_none());
+pub fn counted_workers<'a>(
+    state: &'a State,
+    pool: &Pool,
+    provider: &str,
+) -> impl Iterator<Item = &'a ProvisionedWorker> {
+    let existing = state
+        .provisioned_workers()
+        .filter(move |provisioned| provisioned.pool == pool.name && provisioned.gone_at.is_none());
     existing.filter(move |provisioned| provisioned.provider == provider || !is_written_off(state, provisioned))
 }
 
 /// Whether a worker can be assumed to cost nothing, although its provider has not confirmed the deletion.
 /// `apply` calls this, so changing the rule needs a new feature level.
-pub fn is_written_off(state: &State, provisioned: &MadeWorker) -> bool {
-    provisioned.is_over()
+pub fn is_written_off(state: &State, provisioned: &ProvisionedWorker) -> bool {
+    provisioned.is_retired()
         && state.feature_level() >= COST_CONTROL_LEVEL
         && (is_refused(state, provisioned) || is_abandoned(state, provisioned))
 }
 
 /// Whether the agent has exited or was removed while its provider is failing or inactive. The contract of custom
 /// providers requires a machine to shut down when its agent exits.
-fn is_abandoned(state: &State, provisioned: &MadeWorker) -> bool {
-    let is_unavailable = |provider: &Provider| provider.trouble.is_some() || provider.state != ProviderState::Active;
+fn is_abandoned(state: &State, provisioned: &ProvisionedWorker) -> bool {
+    let is_unavailable = |provider: &Provider| provider.error.is_some() || provider.state != ProviderState::Active;
     state.provider(&provisioned.provider).is_some_and(|provider| provider.is_custom() && is_unavailable(provider))
         && state.worker(provisioned.id).is_some_and(|worker| worker.state == WorkerState::Terminated)
 }
 
 /// Whether the platform has definitely rejected an order. After any other failure, such as a timeout, a machine may
 /// exist and be billed.
-fn is_refused(state: &State, provisioned: &MadeWorker) -> bool {
+fn is_refused(state: &State, provisioned: &ProvisionedWorker) -> bool {
     matches!(
         provisioned.phase,
         Phase::Failed { failure: Failure::NotAllowed | Failure::Quota | Failure::Unschedulable, .. }
@@ -268,7 +276,7 @@ fn is_refused(state: &State, provisioned: &MadeWorker) -> bool {
 }
 
 /// Whether the worker comes from a custom provider.
-pub fn is_custom(state: &State, provisioned: &MadeWorker) -> bool {
+pub fn is_custom(state: &State, provisioned: &ProvisionedWorker) -> bool {
     state.provider(&provisioned.provider).is_some_and(Provider::is_custom)
 }
 
@@ -278,12 +286,15 @@ pub fn image_failures<'a>(
     pool: &str,
     image: Option<&str>,
     now: Millis,
-) -> Vec<(&'a MadeWorker, Failure, &'a String)> {
-    let of_image =
-        || state.made_workers().filter(|provisioned| provisioned.pool == pool && provisioned.image.as_deref() == image);
+) -> Vec<(&'a ProvisionedWorker, Failure, &'a String)> {
+    let of_image = || {
+        state
+            .provisioned_workers()
+            .filter(|provisioned| provisioned.pool == pool && provisioned.image.as_deref() == image)
+    };
     let mut failed: Vec<_> = of_image()
         .filter_map(|provisioned| match &provisioned.phase {
-            Phase::Failed { failure, message } if failure.is_of_image() => Some((provisioned, *failure, message)),
+            Phase::Failed { failure, message } if failure.is_image_related() => Some((provisioned, *failure, message)),
             _ => None,
         })
         .collect();
@@ -292,13 +303,13 @@ pub fn image_failures<'a>(
     // A custom provider's machine may take longer than the window to fail. So an older failure still counts if another
     // machine was ordered within its window, and that machine is starting or has a failure that counts.
     let mut order_times: Vec<_> =
-        of_image().filter(|provisioned| provisioned.is_coming()).map(|provisioned| provisioned.wanted_at).collect();
+        of_image().filter(|provisioned| provisioned.is_starting()).map(|provisioned| provisioned.ordered_at).collect();
     failed.retain(|(provisioned, ..)| {
         let window = provisioned.active_at..provisioned.active_at.plus(IMAGE_FAILURE_WINDOW_MS);
         let was_retried = || is_custom(state, provisioned) && order_times.iter().any(|at| window.contains(at));
         let counts = window.end > now || was_retried();
         if counts {
-            order_times.push(provisioned.wanted_at);
+            order_times.push(provisioned.ordered_at);
         }
         counts
     });
@@ -309,9 +320,9 @@ pub fn image_failures<'a>(
 
 /// Whether the row of a deleted worker must be kept, because it is still among the [`image_failures`].
 /// `apply` calls this, so changing the rule needs a new feature level.
-pub(crate) fn still_counts(state: &State, provisioned: &MadeWorker) -> bool {
+pub(crate) fn counts_against_image(state: &State, provisioned: &ProvisionedWorker) -> bool {
     let failures = || image_failures(state, &provisioned.pool, provisioned.image.as_deref(), state.stamp());
     state.feature_level() >= POOL_SHAPES_LEVEL
-        && matches!(provisioned.phase, Phase::Failed { failure, .. } if failure.is_of_image())
+        && matches!(provisioned.phase, Phase::Failed { failure, .. } if failure.is_image_related())
         && failures().iter().any(|(failed, ..)| failed.id == provisioned.id)
 }

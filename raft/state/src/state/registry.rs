@@ -37,7 +37,7 @@ impl State {
     /// An older member with the same address as `newcomer`. An address leads to one node only. So if `newcomer` has
     /// just joined and is reachable there, it is the older member's machine, which has lost its disk.
     #[must_use]
-    pub fn old_self(&self, newcomer: NodeId) -> Option<&Member> {
+    pub fn predecessor_at_address(&self, newcomer: NodeId) -> Option<&Member> {
         let newcomer = self.member(newcomer).filter(|member| member.removed_at.is_none())?;
         let mut older = self.members().take_while(|member| member.id < newcomer.id);
         older.find(|old| old.removed_at.is_none() && old.address.eq_ignore_ascii_case(&newcomer.address))
@@ -60,7 +60,7 @@ impl State {
     }
 
     /// Users and administrators, including revoked ones.
-    pub fn people(&self) -> impl Iterator<Item = &Identity> {
+    pub fn user_identities(&self) -> impl Iterator<Item = &Identity> {
         // Users and administrators sort after nodes and agents.
         self.identities.range(Caller::User(UserId(0))..).map(|(_, identity)| identity)
     }
@@ -69,7 +69,7 @@ impl State {
     #[must_use]
     pub fn has_key(&self, caller: Caller, key: &[u8; 32]) -> bool {
         match self.user_keys.get(key) {
-            Some(row) if row.who == caller => row.revoked_at.is_none(),
+            Some(row) if row.owner == caller => row.revoked_at.is_none(),
             _ => self.identity(caller).is_some_and(|identity| identity.key == *key),
         }
     }

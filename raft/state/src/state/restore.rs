@@ -6,7 +6,7 @@ use crate::model::{
     ids::WorkerId,
     job::{Attempt, JobState},
     limit::{Group, groups_of},
-    pipeline::Terms,
+    pipeline::JobOptions,
     registry::Capacity,
 };
 
@@ -73,16 +73,16 @@ impl State {
             if newest.is_some_and(Attempt::is_live) != is_assigned || newest.is_none() != (job.attempt == 0) {
                 return Err(corrupt(RowKey::Job(*id), "its newest attempt does not fit its state"));
             }
-            self.indexes.add_job(job, &spec, self.terms.get(id), stamp);
+            self.indexes.add_job(job, &spec, self.job_options.get(id), stamp);
             self.indexes.set_declined(job, || newest);
         }
 
-        for (id, options) in self.terms.iter() {
+        for (id, options) in self.job_options.iter() {
             if !self.jobs.contains(id) {
-                return Err(corrupt(RowKey::Terms(*id), "there is no such job"));
+                return Err(corrupt(RowKey::JobOptions(*id), "there is no such job"));
             }
             if options.pipeline.is_some_and(|pipeline| !self.pipelines.contains(&pipeline)) {
-                return Err(corrupt(RowKey::Terms(*id), "there is no such pipeline"));
+                return Err(corrupt(RowKey::JobOptions(*id), "there is no such pipeline"));
             }
         }
         Ok(())
@@ -132,7 +132,7 @@ impl State {
                 .filter(|job| if attempt.is_live() { number == job.attempt } else { number <= job.attempt });
             let job = job.ok_or_else(|| corrupt(RowKey::Attempt(id, number), "its job does not refer to it"))?;
 
-            let options = self.terms.get(&id);
+            let options = self.job_options.get(&id);
             let priority = options.and_then(|options| options.priority);
             let spec_and_footprint = || {
                 let spec = with_priority(self.specs.get(&id)?, priority);
@@ -143,7 +143,7 @@ impl State {
             if attempt.is_live()
                 && let Some((_, needed)) = spec_and_footprint()
             {
-                let gang = options.and_then(Terms::gang);
+                let gang = options.and_then(JobOptions::gang);
                 self.indexes.groups.count(groups_of(job.owner, options), &needed, gang, Change::Add);
             }
 
@@ -167,8 +167,8 @@ impl State {
             let Some(tombstone) = self.tombstones.get(id) else { continue };
             let Some(key) = &tombstone.idempotency_key else { continue };
             let key = (tombstone.owner, key.as_str().into());
-            if indexes.keys.get(&key).is_none_or(|holder| !self.jobs.contains(holder)) {
-                indexes.keys.insert(key, *id);
+            if indexes.idempotency_keys.get(&key).is_none_or(|holder| !self.jobs.contains(holder)) {
+                indexes.idempotency_keys.insert(key, *id);
             }
         }
     }
@@ -182,7 +182,7 @@ impl State {
             indexes.add_token(token);
         }
         for (caller, identity) in self.identities.iter() {
-            indexes.party_keys.insert((identity.key, *caller));
+            indexes.identity_keys.insert((identity.key, *caller));
         }
 
         for (id, secret) in self.secrets.iter() {
@@ -197,26 +197,27 @@ impl State {
         for (_, worker) in self.workers.iter() {
             self.indexes.set_worker(None, worker);
         }
-        for (id, provisioned) in self.made_workers.iter() {
+        for (id, provisioned) in self.provisioned_workers.iter() {
             if let Some(at) = provisioned.gone_at {
-                self.indexes.gone.insert((at, *id));
+                self.indexes.deleted_workers.insert((at, *id));
             }
         }
     }
 
     fn rebuild_dependencies(&mut self) {
-        self.indexes.needs_of = self.unsettled_needs().map(|(upstream, dependent)| (dependent, upstream)).collect();
+        self.indexes.dependencies =
+            self.unsettled_dependencies().map(|(upstream, dependent)| (dependent, upstream)).collect();
 
-        let mut upstream_jobs: Vec<_> = self.unsettled_needs().map(|(upstream, _)| upstream).collect();
+        let mut upstream_jobs: Vec<_> = self.unsettled_dependencies().map(|(upstream, _)| upstream).collect();
         upstream_jobs.dedup();
         for upstream in upstream_jobs {
-            self.may_settle(upstream);
+            self.mark_for_settling(upstream);
         }
     }
 
     fn check_capacity(&self) -> Result<(), CorruptRow> {
         for (id, worker) in self.workers.iter() {
-            if worker.used != self.taken(*id) {
+            if worker.used != self.occupied_capacity(*id) {
                 return Err(corrupt(RowKey::Worker(*id), "its used capacity does not match its live attempts"));
             }
         }
@@ -228,13 +229,13 @@ impl State {
     }
 
     /// The capacity that a worker's live attempts occupy, computed from their specs.
-    pub(crate) fn taken(&self, worker: WorkerId) -> Capacity {
+    pub(crate) fn occupied_capacity(&self, worker: WorkerId) -> Capacity {
         let jobs = self.live_attempts(worker).map(|attempt| attempt.id.job);
-        let held = jobs.filter_map(|job| Some(self.needed_on(job, &self.specs.get(&job)?, worker)));
+        let held = jobs.filter_map(|job| Some(self.footprint_on(job, &self.specs.get(&job)?, worker)));
         held.fold(Capacity::default(), |sum, held| sum.plus(&held))
     }
 }
 
 fn corrupt(key: RowKey, reason: &str) -> CorruptRow {
-    CorruptRow { key, why: reason.to_string() }
+    CorruptRow { key, reason: reason.to_string() }
 }

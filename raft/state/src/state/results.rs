@@ -33,12 +33,13 @@ impl State {
     pub fn is_current_in_pipeline(&self, job: JobId) -> bool {
         let earlier = successors(Some(job), |job| self.job(*job)?.retry_of.as_deref().copied());
         let first = earlier.take(MAX_RETRIES_SEARCHED).last().unwrap_or(job);
-        self.planned(self.terms(job).and_then(|options| options.pipeline)).is_some() || self.current_run(first) == job
+        self.pipeline_progress(self.job_options(job).and_then(|options| options.pipeline)).is_some()
+            || self.current_run(first) == job
     }
 
     /// Whether the job itself has failed, without `allow_failure`. A cancelled array counts if one of its tasks had
     /// failed.
-    pub(super) fn is_at_fault(&self, job: &Job) -> bool {
+    pub(super) fn has_own_failure(&self, job: &Job) -> bool {
         let has_failed_task = || {
             self.feature_level() >= SCHEDULED_PIPELINES_LEVEL
                 && self.array(job.id).is_some_and(|array| array.tasks.failed > 0)
@@ -55,7 +56,7 @@ impl State {
         match job.state {
             JobState::Pending | JobState::Scheduled | JobState::Running => None,
             JobState::Succeeded => Some(RunEnd::Succeeded),
-            JobState::Cancelled if !is_skipped && !self.is_at_fault(job) => Some(RunEnd::Cancelled),
+            JobState::Cancelled if !is_skipped && !self.has_own_failure(job) => Some(RunEnd::Cancelled),
             JobState::Failed | JobState::Timeout | JobState::Cancelled => Some(RunEnd::Failed),
         }
     }
@@ -74,8 +75,8 @@ impl State {
     /// A job of the pipeline that has itself failed and was not retried. Prefers the first failure, if that is
     /// recorded.
     pub(super) fn pipeline_failure(&self, pipeline: &Pipeline) -> Option<&Job> {
-        let first = pipeline.planned().and_then(|planned| self.job(planned.failed?));
+        let first = pipeline.progress().and_then(|planned| self.job(planned.failed?));
         let mut jobs = first.into_iter().chain(self.pipeline_jobs(pipeline.id, None));
-        jobs.find(|job| self.is_at_fault(job) && self.is_current_in_pipeline(job.id))
+        jobs.find(|job| self.has_own_failure(job) && self.is_current_in_pipeline(job.id))
     }
 }

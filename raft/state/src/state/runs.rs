@@ -1,21 +1,21 @@
 //! Follows the runs of a schedule to their end.
 //!
 //! A run is **open** from its submission until [`crate::command::SettleRuns`] copies its result into the schedule's
-//! [`Outcomes`], where it outlives the job. An open run that drops out of the bounded history gets a row of its own
+//! [`RunOutcomes`], where it outlives the job. An open run that drops out of the bounded history gets a row of its own
 //! ([`OpenRun`]). Readers do not wait for that command: [`State::outcomes`] includes the open runs that have ended.
 //! A retry of a run's job or pipeline opens the run again.
 
 use std::iter::successors;
 
 use super::State;
-use crate::format::more::More;
+use crate::format::extensions::Extensions;
 use crate::model::{
     ids::{JobId, PipelineId, WallTime},
     job::Job,
     pipeline::{Pipeline, PipelineState},
     provider::name_key,
     schedule::{
-        Health, MAX_RUNS, NEWEST_RUN_LEVEL, OpenRun, Outcomes, Overlap, Run, RunEnd, RunResult, Schedule,
+        Health, MAX_RUNS, NEWEST_RUN_LEVEL, OpenRun, Overlap, Run, RunEnd, RunOutcomes, RunResult, Schedule,
         TRACKING_LEVEL, run_id,
     },
 };
@@ -40,7 +40,7 @@ fn is_newer(schedule: &Schedule, run: Run, other: Run) -> bool {
 impl State {
     /// The open runs of a schedule, oldest first.
     fn open_runs(&self, schedule: &Schedule) -> Vec<Run> {
-        let ends = schedule.settled().ends;
+        let ends = schedule.settled_outcomes().ends;
         let recent = schedule.runs.iter().filter(|run| run.is_started() && !ends.contains_key(&run.at));
         self.older_open_runs(&schedule.name).chain(recent.copied()).collect()
     }
@@ -86,7 +86,7 @@ impl State {
             return self.current_run(JobId(id)).0;
         }
 
-        let has_started = |retry: &&Pipeline| retry.planned().is_some_and(|planned| planned.started);
+        let has_started = |retry: &&Pipeline| retry.progress().is_some_and(|planned| planned.started);
         let retries =
             successors(self.pipeline(PipelineId(id)), |pipeline| self.retry_of_pipeline(pipeline).filter(has_started));
         retries.last().map_or(id, |newest| newest.id.0)
@@ -97,7 +97,7 @@ impl State {
     pub(crate) fn reopen_run(&mut self, retry: u128) {
         let earlier = |id: &u128| match self.job(JobId(*id)) {
             Some(job) => job.retry_of.as_deref().map(|job| job.0),
-            None => self.planned(Some(PipelineId(*id)))?.retry_of.map(|pipeline| pipeline.0),
+            None => self.pipeline_progress(Some(PipelineId(*id)))?.retry_of.map(|pipeline| pipeline.0),
         };
         let first = successors(Some(retry), earlier).take(MAX_RETRIES_SEARCHED).last().unwrap_or(retry);
 
@@ -105,9 +105,9 @@ impl State {
         let of_run = |schedule: &&Schedule| run_id(&schedule.name, at) == first;
         let Some(mut schedule) = self.schedules().find(of_run).cloned() else { return };
 
-        let mut outcomes = schedule.settled();
+        let mut outcomes = schedule.settled_outcomes();
         if outcomes.ends.remove(&at).is_some() {
-            schedule.more.set(Schedule::SETTLED, &outcomes);
+            schedule.extensions.set(Schedule::SETTLED, &outcomes);
             self.write_schedule(schedule);
         }
     }
@@ -115,9 +115,9 @@ impl State {
     /// If the pipeline is a run of a schedule with [`Overlap::Replace`], returns the newest run that supersedes it.
     #[must_use]
     pub fn replacing_run(&self, pipeline: &Pipeline) -> Option<PipelineId> {
-        let earlier = |later: &&Pipeline| self.pipeline(later.planned()?.retry_of?);
+        let earlier = |later: &&Pipeline| self.pipeline(later.progress()?.retry_of?);
         let oldest = successors(Some(pipeline), earlier).take(MAX_RETRIES_SEARCHED).last()?;
-        let first = oldest.planned()?.retry_of.unwrap_or(oldest.id).0;
+        let first = oldest.progress()?.retry_of.unwrap_or(oldest.id).0;
 
         let schedule = self.schedules().find(|schedule| run_id(&schedule.name, due_time(first)) == first)?;
         let newest_run = schedule.runs.iter().rfind(|run| run.result == RunResult::Pipeline)?;
@@ -135,7 +135,7 @@ impl State {
 
         let Some(pipeline) = self.pipeline(PipelineId(id)) else { return Some(RunEnd::Unknown) };
         let has_ended = !matches!(self.pipeline_state(pipeline), PipelineState::Created | PipelineState::Active);
-        pipeline.is_at_rest().then(|| if has_ended { self.pipeline_result(pipeline) } else { RunEnd::Unknown })
+        pipeline.all_jobs_ended().then(|| if has_ended { self.pipeline_result(pipeline) } else { RunEnd::Unknown })
     }
 
     /// The job or task that caused a run to fail, unless it was removed.
@@ -147,9 +147,9 @@ impl State {
 
     /// The job or task that has failed in the job or pipeline with this id.
     fn failure_in(&self, id: u128, run: Run) -> Option<&Job> {
-        let has_failed = |job: &&Job| self.is_at_fault(job);
+        let has_failed = |job: &&Job| self.has_own_failure(job);
         let job = if run.result == RunResult::Pipeline {
-            let pipeline = self.pipeline(PipelineId(id)).filter(|pipeline| pipeline.planned().is_some())?;
+            let pipeline = self.pipeline(PipelineId(id)).filter(|pipeline| pipeline.progress().is_some())?;
             self.pipeline_failure(pipeline)?
         } else {
             self.job(JobId(id)).filter(has_failed)?
@@ -164,8 +164,8 @@ impl State {
 
     /// The results of a schedule's runs, including results that are not recorded in its row yet.
     #[must_use]
-    pub fn outcomes(&self, schedule: &Schedule) -> Outcomes {
-        let mut outcomes = schedule.settled();
+    pub fn outcomes(&self, schedule: &Schedule) -> RunOutcomes {
+        let mut outcomes = schedule.settled_outcomes();
         for (run, end) in self.unsettled_runs(schedule) {
             if schedule.run(run.at).is_some() {
                 outcomes.ends.insert(run.at, end);
@@ -214,7 +214,7 @@ impl State {
     }
 
     /// Adds a run to the history, and drops the oldest one if the history is full.
-    pub(crate) fn remember_run(&mut self, schedule: &mut Schedule, run: Run) {
+    pub(crate) fn add_run_to_history(&mut self, schedule: &mut Schedule, run: Run) {
         let key = name_key(&schedule.name);
         if schedule.run(run.at).is_none() && !self.open_runs.contains(&(key, run.at)) {
             schedule.runs.push(run);
@@ -229,12 +229,16 @@ impl State {
         }
 
         // If the dropped run is still open, it moves to a row of its own.
-        let mut outcomes = schedule.settled();
+        let mut outcomes = schedule.settled_outcomes();
         outcomes.missed_since.remove(&oldest.at);
         if outcomes.ends.remove(&oldest.at).is_none() && oldest.is_started() {
-            self.open_runs.put((key, oldest.at), OpenRun { run: oldest, more: More::default() }, &mut self.dirty);
+            self.open_runs.put(
+                (key, oldest.at),
+                OpenRun { run: oldest, extensions: Extensions::default() },
+                &mut self.dirty,
+            );
         }
-        schedule.more.set(Schedule::SETTLED, &outcomes);
+        schedule.extensions.set(Schedule::SETTLED, &outcomes);
     }
 
     pub(crate) fn delete_open_run(&mut self, schedule: &str, at: WallTime) {

@@ -14,7 +14,9 @@ impl State {
     /// Whether a schedule's file must be parsed in the current dialect, without falling back to that of release 0.3.0.
     #[must_use]
     pub fn has_current_dialect(&self, schedule: &str) -> bool {
-        self.scheduled_work.get(&name_key(schedule)).is_some_and(|work| work.more.has(ScheduledWork::CURRENT_DIALECT))
+        self.scheduled_work
+            .get(&name_key(schedule))
+            .is_some_and(|work| work.extensions.has(ScheduledWork::CURRENT_DIALECT))
     }
 
     #[must_use]
@@ -35,7 +37,7 @@ impl State {
 
     /// Whether a schedule has submitted the job or its pipeline, without a user asking for that run.
     pub(super) fn is_scheduled_job(&self, job: JobId) -> bool {
-        let pipeline = self.terms(job).and_then(|options| options.pipeline);
+        let pipeline = self.job_options(job).and_then(|options| options.pipeline);
         self.is_due_run(pipeline.map_or(job.0, |pipeline| pipeline.0), job)
     }
 
@@ -67,8 +69,8 @@ impl State {
     }
 
     pub(crate) fn write_work(&mut self, schedule: &str, work: ScheduledWork) {
-        self.remove_uses(&self.schedule_bundles(schedule), BundleUse::Sent);
-        self.add_uses(&work.bundles(), BundleUse::Sent);
+        self.remove_uses(&self.schedule_bundles(schedule), BundleUse::Upload);
+        self.add_uses(&work.bundles(), BundleUse::Upload);
         self.scheduled_work.put(name_key(schedule), work, &mut self.dirty);
     }
 
@@ -77,7 +79,7 @@ impl State {
             self.delete_open_run(name, run.at);
         }
         self.schedules.remove(&name_key(name), &mut self.dirty);
-        self.remove_uses(&self.schedule_bundles(name), BundleUse::Sent);
+        self.remove_uses(&self.schedule_bundles(name), BundleUse::Upload);
         self.scheduled_work.remove(&name_key(name), &mut self.dirty);
     }
 
@@ -89,14 +91,14 @@ impl State {
                 self.write_schedule(Schedule { paused: Some(by), ..schedule });
             } else if self.feature_level() >= TRACKING_LEVEL {
                 // A user has already paused this schedule. Record that, because older pauses lack the flag.
-                schedule.more.set(Schedule::PAUSED_ON_REQUEST, &true);
+                schedule.extensions.set(Schedule::PAUSED_ON_REQUEST, &true);
                 self.write_schedule(schedule);
             }
         }
     }
 
     /// Prevents all schedules from catching up on the runs that they have missed so far.
-    pub(crate) fn forget_missed_runs(&mut self) {
+    pub(crate) fn skip_missed_runs(&mut self) {
         let since = crate::model::ids::WallTime(self.stamp().0);
         for schedule in self.schedules().cloned().collect::<Vec<_>>() {
             self.write_schedule(Schedule { since, due: None, ..schedule });

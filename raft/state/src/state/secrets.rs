@@ -26,7 +26,7 @@ impl State {
     }
 
     #[must_use]
-    pub fn sealed(&self, secret: SecretId) -> Vec<u8> {
+    pub fn sealed_value(&self, secret: SecretId) -> Vec<u8> {
         let parts = self.secret_parts.range((secret, 0)..=(secret, u32::MAX));
         parts.flat_map(|(_, part)| part.bytes.iter().copied()).collect()
     }

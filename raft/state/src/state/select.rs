@@ -162,7 +162,7 @@ impl State {
     fn find_by_name(&self, name: &str, caller: Caller) -> Option<JobId> {
         let own = self.own_named(name, caller).next();
         let of_teams = || {
-            let teams = self.teams().filter(|team| team.has(caller));
+            let teams = self.teams().filter(|team| team.has_member(caller));
             let newest = teams.filter_map(|team| {
                 let mut jobs = self.named(name, NameScope::Of(team_id(&team.name)));
                 jobs.find(|job| self.team_of(job.id).as_ref() == Some(&team.name))

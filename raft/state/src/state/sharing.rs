@@ -7,20 +7,20 @@ use std::collections::BTreeSet;
 
 use super::{
     State,
-    index::{BundleUse, Owner, Taker},
+    index::{BundleUse, OutputConsumer, OutputOwner},
 };
 use crate::model::{
     access::{Profile, Rights},
     files::{Bundle, Digest},
     ids::{Caller, JobId, Millis, UserId, WorkerId},
     outcome::Refusal,
-    pipeline::Terms,
-    provider::MadeWorker,
+    pipeline::JobOptions,
+    provider::ProvisionedWorker,
     team::{Ownership, Team, Viewer, team_id},
     usage::{DailyUsage, Day, OTHER_QUEUES, start_of},
 };
 
-pub(crate) const LESSER_KEY: &str = "under private rights, an administrator's jobs have an administrator's rights on workers: use an \
+pub(crate) const ADMIN_SCOPE_REQUIRED: &str = "under private rights, an administrator's jobs have an administrator's rights on workers: use an \
                                      API key of scope admin, or one of a plain user";
 
 impl State {
@@ -49,7 +49,7 @@ impl State {
     /// Whether a user is in a team, or acts as an administrator.
     #[must_use]
     pub fn is_in_team(&self, user: Viewer, team: &str) -> bool {
-        user.is_admin || self.team(team).is_some_and(|team| team.has(user.caller))
+        user.is_admin || self.team(team).is_some_and(|team| team.has_member(user.caller))
     }
 
     /// Checks that a user may submit or change a team's work. The check passes if the team does not exist.
@@ -60,18 +60,19 @@ impl State {
         if self.team(team).is_none() || self.is_in_team(user, team) {
             return Ok(());
         }
-        Err(Refusal::Forbidden { why: format!("{} is not a member of team {team}", self.shown(user.caller)) })
+        Err(Refusal::Forbidden { reason: format!("{} is not a member of team {team}", self.display_name(user.caller)) })
     }
 
     #[must_use]
     pub fn team_of(&self, job: JobId) -> Option<String> {
-        self.terms(job)?.team()
+        self.job_options(job)?.team()
     }
 
     /// The team that a worker was enrolled or ordered for.
     #[must_use]
     pub fn team_of_worker(&self, worker: WorkerId) -> Option<String> {
-        self.made_worker(worker).map_or_else(|| self.identity(Caller::Agent(worker))?.team(), MadeWorker::team)
+        self.provisioned_worker(worker)
+            .map_or_else(|| self.identity(Caller::Agent(worker))?.team(), ProvisionedWorker::team)
     }
 
     /// The Unix account under which isolating workers run a user's jobs.
@@ -97,8 +98,12 @@ impl State {
 
     /// A counter that grows whenever the user loses read access to something.
     #[must_use]
-    pub fn view_losses(&self, caller: Caller) -> u64 {
-        if self.is_private() { 1 + self.profile(caller).map_or(0, |profile| u64::from(profile.losses)) } else { 0 }
+    pub fn access_losses(&self, caller: Caller) -> u64 {
+        if self.is_private() {
+            1 + self.profile(caller).map_or(0, |profile| u64::from(profile.access_losses))
+        } else {
+            0
+        }
     }
 
     #[must_use]
@@ -106,29 +111,29 @@ impl State {
         let job = self.job(id)?;
         // A task counts as created together with its array, so that a transfer covers either both or neither.
         let since = self.task(id).and_then(|(array, _)| self.job(array)).unwrap_or(job).submitted_at;
-        Some(Ownership { owner: job.owner, team: self.team_of(id), since })
+        Some(Ownership { owner: job.owner, team: self.team_of(id), created_at: since })
     }
 
     #[must_use]
     pub fn template_ownership(&self, name: &str) -> Option<Ownership> {
         let since = self.template_versions(name).next_back()?.at;
-        Some(Ownership { owner: self.template_owner(name)?, team: self.template(name)?.team(), since })
+        Some(Ownership { owner: self.template_owner(name)?, team: self.template(name)?.team(), created_at: since })
     }
 
     /// Whether the caller is the object's owner, a member of its team, or has taken over the owner's work.
     #[must_use]
-    pub fn shares(&self, caller: Caller, Ownership { owner, team, since }: &Ownership) -> bool {
+    pub fn shares(&self, caller: Caller, Ownership { owner, team, created_at: since }: &Ownership) -> bool {
         let successor = || self.profile(*owner)?.successor.filter(|(_, at)| since <= at);
         *owner == caller
-            || team.as_deref().and_then(|team| self.team(team)).is_some_and(|team| team.has(caller))
+            || team.as_deref().and_then(|team| self.team(team)).is_some_and(|team| team.has_member(caller))
             || successor().is_some_and(|(user, _)| caller.user() == Some(user))
     }
 
     /// Whether the caller may take over an object, because the caller is in the object's team and the owner has left
     /// it.
-    pub(crate) fn is_left_to(&self, caller: Caller, ownership: Option<Ownership>) -> bool {
+    pub(crate) fn may_take_over(&self, caller: Caller, ownership: Option<Ownership>) -> bool {
         let Some(Ownership { owner, team: Some(team), .. }) = ownership else { return false };
-        !self.is_in_team(owner.into(), &team) && self.team(&team).is_some_and(|team| team.has(caller))
+        !self.is_in_team(owner.into(), &team) && self.team(&team).is_some_and(|team| team.has_member(caller))
     }
 
     /// Checks that a user may rerun an object under its owner's account, as a retry does under private rights. The user
@@ -141,14 +146,14 @@ impl State {
             return Ok(());
         }
         if matches!(user.caller, Caller::Admin(_)) {
-            return Err(Refusal::Forbidden { why: LESSER_KEY.to_owned() });
+            return Err(Refusal::Forbidden { reason: ADMIN_SCOPE_REQUIRED.to_owned() });
         }
 
         match team {
             Some(team) if self.is_in_team(user, team) => self.check_member((*owner).into(), team),
             _ if *owner == user.caller => Ok(()),
             _ => Err(Refusal::Forbidden {
-                why: format!("it would run as {}; submit it yourself instead", self.shown(*owner)),
+                reason: format!("it would run as {}; submit it yourself instead", self.display_name(*owner)),
             }),
         }
     }
@@ -170,7 +175,7 @@ impl State {
     }
 
     pub(crate) fn has_captured_env(&self, job: JobId) -> bool {
-        self.terms(self.whole(job)).is_some_and(|options| options.more.has(Terms::CAPTURED))
+        self.job_options(self.array_or_job(job)).is_some_and(|options| options.extensions.has(JobOptions::CAPTURED))
     }
 
     /// Whether the caller may read a job's captured variables, or run other code with them. Only the owner may, not
@@ -186,9 +191,9 @@ impl State {
     /// If the job has captured another user's environment.
     pub fn check_env(&self, caller: Caller, job: JobId) -> Result<(), Refusal> {
         let Some(row) = self.job(job).filter(|_| !self.may_use_env(caller, job)) else { return Ok(()) };
-        let owner = self.shown(row.owner);
+        let owner = self.display_name(row.owner);
         let reason = format!("only {owner} may change or enter job {job}, because it has its owner's environment");
-        Err(Refusal::Forbidden { why: reason })
+        Err(Refusal::Forbidden { reason })
     }
 
     /// The queue name of a usage row, or [`OTHER_QUEUES`] if the viewer may not see it. The rest of the row is public,
@@ -196,8 +201,8 @@ impl State {
     #[must_use]
     pub fn visible_queue<'a>(&self, viewer: Viewer, row: &'a DailyUsage, day: Day) -> &'a str {
         let account = &row.account;
-        let team = || account.team.clone().filter(|_| !row.more.has(DailyUsage::ONLY_CHARGED));
-        let ownership = || Some(Ownership { owner: account.owner, team: team(), since: Millis(start_of(day).0) });
+        let team = || account.team.clone().filter(|_| !row.extensions.has(DailyUsage::ONLY_CHARGED));
+        let ownership = || Some(Ownership { owner: account.owner, team: team(), created_at: Millis(start_of(day).0) });
         if self.may_read(viewer, ownership) { &account.queue } else { OTHER_QUEUES }
     }
 
@@ -213,13 +218,13 @@ impl State {
         }
 
         // The ownership of a removed job is unknown. Its outputs are allowed if the owner has never lost any access.
-        let has_lost_nothing = self.profile(owner.caller).is_none_or(|profile| profile.losses == 0);
+        let has_lost_nothing = self.profile(owner.caller).is_none_or(|profile| profile.access_losses == 0);
         let may_read =
             |id| self.job_ownership(id).map_or(has_lost_nothing, |ownership| self.shares(owner.caller, &ownership));
 
-        let Some(input) = self.inputs(self.whole(job)).find(|input| !may_read(input.job)) else { return Ok(()) };
-        let reason = format!("{} may no longer read the outputs of job {}", self.shown(owner.caller), input.job);
-        Err(Refusal::Forbidden { why: reason })
+        let Some(input) = self.inputs(self.array_or_job(job)).find(|input| !may_read(input.job)) else { return Ok(()) };
+        let reason = format!("{} may no longer read the outputs of job {}", self.display_name(owner.caller), input.job);
+        Err(Refusal::Forbidden { reason })
     }
 
     /// Whether the viewer may read a template. Every user may read a template that has no team.
@@ -248,14 +253,14 @@ impl State {
         let index = &self.indexes.files;
         let is_readable_output = index.uses_of(*digest).any(|bundle_use| match bundle_use {
             BundleUse::Output { owner, .. } => self.may_read_outputs(viewer, owner),
-            BundleUse::Sent => false,
+            BundleUse::Upload => false,
         });
         if is_readable_output {
             return true;
         }
 
         // Otherwise the bundle must be an upload of a schedule or a job that the viewer may read.
-        if !index.sent.contains(digest) {
+        if !index.uploads.contains(digest) {
             return false;
         }
         let mut jobs = self.job_files.iter().rev().filter(|(_, part)| part.files.bundles.contains(digest));
@@ -267,7 +272,7 @@ impl State {
     /// Whether the viewer may read a job's outputs. Outputs can outlive their job, so access is also granted through
     /// the job's pipeline run, through retries that inherit them, and through jobs that use them as inputs.
     fn may_read_outputs(&self, viewer: Viewer, job: JobId) -> bool {
-        let mut to_visit = vec![Owner::Job(job)];
+        let mut to_visit = vec![OutputOwner::Job(job)];
         let mut seen = BTreeSet::new();
         while let Some(owner) = to_visit.pop() {
             if !seen.insert(owner) {
@@ -275,23 +280,25 @@ impl State {
             }
 
             match owner {
-                Owner::Job(job) if self.may_read_job(viewer, job) => return true,
-                Owner::Run(run) if self.may_read(viewer, || Some(self.pipeline(run)?.ownership())) => return true,
-                Owner::Job(job) => {
+                OutputOwner::Job(job) if self.may_read_job(viewer, job) => return true,
+                OutputOwner::Run(run) if self.may_read(viewer, || Some(self.pipeline(run)?.ownership())) => {
+                    return true;
+                }
+                OutputOwner::Job(job) => {
                     if let Some((run, _)) = self.outputs.get(&job).and_then(|outputs| outputs.run.as_ref()) {
-                        to_visit.push(Owner::Run(*run));
+                        to_visit.push(OutputOwner::Run(*run));
                     }
                 }
-                Owner::Run(_) => {}
+                OutputOwner::Run(_) => {}
             }
 
-            for consumer in self.indexes.files.takers_of(owner) {
+            for consumer in self.indexes.files.consumers_of(owner) {
                 match consumer {
-                    Taker::Input(job) if self.may_read_job(viewer, job) && self.check_inputs(job).is_ok() => {
+                    OutputConsumer::Input(job) if self.may_read_job(viewer, job) && self.check_inputs(job).is_ok() => {
                         return true;
                     }
-                    Taker::Input(_) => {}
-                    Taker::Retry(retry) => to_visit.push(retry),
+                    OutputConsumer::Input(_) => {}
+                    OutputConsumer::Retry(retry) => to_visit.push(retry),
                 }
             }
         }

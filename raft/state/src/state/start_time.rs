@@ -4,9 +4,9 @@ use super::State;
 use crate::model::{
     ids::{JobId, Millis, WallTime},
     job::{Job, JobState, Reason, lease_ms},
-    limit::{MIN_START_WITHIN_MS, Queuing},
+    limit::{MIN_START_WITHIN_MS, QueueOptions},
     outcome::Outcome,
-    pipeline::Terms,
+    pipeline::JobOptions,
     spec::JobSpec,
     start_time::{DEFERRED, WALL_CLOCK_LEVEL},
 };
@@ -16,8 +16,8 @@ const MAX_DUE: usize = 1_000;
 
 impl State {
     /// Whether a job has missed its start deadline.
-    pub fn had_to_start(&self, job: &Job) -> bool {
-        let Some(deadline) = self.terms(job.id).and_then(|options| options.start_by) else { return false };
+    pub fn missed_start_deadline(&self, job: &Job) -> bool {
+        let Some(deadline) = self.job_options(job.id).and_then(|options| options.start_by) else { return false };
         deadline <= self.stamp()
             && self.indexes.start_by.contains(&(deadline, job.id))
             && self.awaits_first_start(job.id)
@@ -42,7 +42,7 @@ impl State {
     pub(crate) fn reach_time(&mut self, now: WallTime) -> Outcome {
         let due = self.indexes.start_times.iter().take_while(|(at, _)| *at <= now).take(MAX_DUE);
         let due: Vec<_> =
-            due.filter_map(|&(at, id)| Some((at, self.job(id)?.clone(), self.terms(id)?.clone()))).collect();
+            due.filter_map(|&(at, id)| Some((at, self.job(id)?.clone(), self.job_options(id)?.clone()))).collect();
         let was_clock_corrected = self.correct_usage_clock(now);
         let outcome = if was_clock_corrected || !due.is_empty() { Outcome::Done } else { Outcome::Unchanged };
 
@@ -54,32 +54,32 @@ impl State {
             self.update_job(Job { not_before: None, ..job });
             if let Some(within) = options.start_within() {
                 let start_by = Some(self.stamp().plus(within.max(MIN_START_WITHIN_MS).saturating_sub(elapsed)));
-                self.update_terms(Terms { start_by, ..options }, None);
+                self.update_job_options(JobOptions { start_by, ..options }, None);
             }
         }
         outcome
     }
 
-    /// Adds queue, limits and start times to the options of a new job. [`Queuing::of`] reads them back.
-    pub(crate) fn with_queuing(&self, options: Terms, queuing: Queuing) -> Terms {
-        let Queuing { queue, limits, start_at, start_within_ms } = queuing;
-        let options = Terms { queue, limits, start_at, ..options };
+    /// Adds queue, limits and start times to the options of a new job. [`QueueOptions::of`] reads them back.
+    pub(crate) fn with_queue_options(&self, options: JobOptions, queuing: QueueOptions) -> JobOptions {
+        let QueueOptions { queue, limits, start_at, start_within_ms } = queuing;
+        let options = JobOptions { queue, limits, start_at, ..options };
 
         let Some(within_ms) = start_within_ms else { return options };
         if self.feature_level() >= WALL_CLOCK_LEVEL {
-            return options.with(Terms::START_WITHIN, &within_ms);
+            return options.with(JobOptions::START_WITHIN, &within_ms);
         }
 
         let from = Millis(start_at.unwrap_or_default().0).max(self.stamp());
-        Terms { start_by: Some(from.plus(within_ms.max(MIN_START_WITHIN_MS))), ..options }
+        JobOptions { start_by: Some(from.plus(within_ms.max(MIN_START_WITHIN_MS))), ..options }
     }
 
     /// Sets the start deadline when a job enters the queue, and clears it if the job leaves the queue without starting.
-    pub(crate) fn with_deadline(&self, job: &Job, options: Terms) -> Terms {
+    pub(crate) fn with_deadline(&self, job: &Job, options: JobOptions) -> JobOptions {
         let Some(within) = options.start_within().filter(|_| job.started_at.is_none()) else { return options };
-        let is_queued = options.hold.is_none() && options.open_needs == 0 && job.not_before != Some(DEFERRED);
+        let is_queued = options.hold.is_none() && options.blockers == 0 && job.not_before != Some(DEFERRED);
         let start_by = options.start_by.unwrap_or(self.stamp().plus(within.max(MIN_START_WITHIN_MS)));
-        Terms { start_by: is_queued.then_some(start_by), ..options }
+        JobOptions { start_by: is_queued.then_some(start_by), ..options }
     }
 
     /// Whether the job's start deadline still applies: the job has had no attempts, except those that were declined
@@ -92,7 +92,7 @@ impl State {
     }
 
     /// Delays a pending job after a recovery until a lease that the lost members may have granted has expired.
-    pub(super) fn held_back(&self, job: Job, spec: &JobSpec) -> Job {
+    pub(super) fn with_recovery_delay(&self, job: Job, spec: &JobSpec) -> Job {
         match self.end_of_lost_leases(spec).filter(|until| *until > self.stamp()) {
             Some(until) if job.state == JobState::Pending => Job { not_before: job.not_before.max(Some(until)), ..job },
             _ => job,
@@ -102,7 +102,7 @@ impl State {
     /// The end of a pending job's delay after a recovery, which may have passed. `None` if the job was not delayed, or
     /// waits longer for another reason.
     #[must_use]
-    pub fn held_back_until(&self, job: &Job) -> Option<Millis> {
+    pub fn recovery_delay_end(&self, job: &Job) -> Option<Millis> {
         // Most clusters have had no recovery, and need not decode the spec.
         self.recovery_timer()?;
         let until = self.end_of_lost_leases(&self.spec(job.id)?)?;

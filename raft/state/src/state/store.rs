@@ -1,19 +1,19 @@
 //! All writes of `apply` to the tables. Each function also updates the indexes. The functions are private to the crate;
 //! other crates change the state through [`State::apply`].
 
-use super::{State, index::Change, providers::still_counts, rows::Meta};
-use crate::format::more::More;
+use super::{State, index::Change, providers::counts_against_image, rows::Meta};
+use crate::format::extensions::Extensions;
 use crate::model::{
+    dependencies::PipelineProgress,
     events::Event,
     ids::{AttemptRef, Caller, JobId, KeyId, Millis, PipelineId, SecretId, TokenId, WorkerId},
     job::{Attempt, AttemptUsage, Job, JobState, LogPart},
     key::ApiKey,
     limit::groups_of,
-    needs::Planned,
-    pipeline::{Pipeline, Terms},
-    provider::{MadeWorker, Pool, Provider, name_key},
+    pipeline::{JobOptions, Pipeline},
+    provider::{Pool, Provider, ProvisionedWorker, name_key},
     registry::{Cluster, Identity, Member, Token, TokenUse, Tombstone, Worker},
-    secret::{MAX_USES, PART, Secret, SecretPart, SecretUse},
+    secret::{MAX_USES, PART_BYTES, Secret, SecretPart, SecretUse},
     spec::JobSpec,
     start_time::DEFERRED,
 };
@@ -53,7 +53,7 @@ impl State {
             let job =
                 self.submitted_at_position(position).expect("the backoff index contains only existing jobs").clone();
             let spec = self.specs.get(&job.id).expect("every job has a spec");
-            self.indexes.backoff_over(until, &job, &spec, self.terms.get(&job.id));
+            self.indexes.end_backoff(until, &job, &spec, self.job_options.get(&job.id));
         }
     }
 
@@ -67,15 +67,15 @@ impl State {
         }
 
         for _ in 0..TOKEN_ROWS_PER_COMMAND {
-            match self.indexes.forgotten.get_min() {
+            match self.indexes.token_deletions.get_min() {
                 Some(&(at, token)) if at <= stamp => self.delete_token_row(token),
                 _ => break,
             }
         }
 
         for _ in 0..KEYS_PER_COMMAND {
-            match self.indexes.forgotten_keys.get_min() {
-                Some(&(at, key)) if at <= stamp => self.forget_api_key(key),
+            match self.indexes.key_deletions.get_min() {
+                Some(&(at, key)) if at <= stamp => self.delete_api_key(key),
                 _ => break,
             }
         }
@@ -95,8 +95,8 @@ impl State {
         }
 
         for _ in 0..WORKERS_PER_COMMAND {
-            match self.indexes.gone.get_min().copied() {
-                Some((at, worker)) if at.plus(MadeWorker::RETENTION_MS) <= stamp => {
+            match self.indexes.deleted_workers.get_min().copied() {
+                Some((at, worker)) if at.plus(ProvisionedWorker::RETENTION_MS) <= stamp => {
                     self.delete_provisioned_worker(at, worker);
                 }
                 _ => break,
@@ -106,7 +106,7 @@ impl State {
 
     /// Records an event in the entry that is being applied.
     pub(crate) fn emit(&mut self, event: &Event) {
-        if self.is_untold(event) {
+        if self.is_suppressed(event) {
             return;
         }
         let stamp = self.stamp();
@@ -130,8 +130,8 @@ impl State {
     }
 
     pub(crate) fn put_identity(&mut self, identity: Identity) {
-        self.indexes.party_keys.insert((identity.key, identity.who));
-        self.identities.put(identity.who, identity, &mut self.dirty);
+        self.indexes.identity_keys.insert((identity.key, identity.caller));
+        self.identities.put(identity.caller, identity, &mut self.dirty);
     }
 
     pub(crate) fn put_token(&mut self, token: Token) {
@@ -170,7 +170,7 @@ impl State {
     /// Deletes the row of a removed worker. Its identity stays revoked for ever, so that neither its id nor its key can
     /// be used again.
     fn delete_worker(&mut self, id: WorkerId) {
-        if let Some(since) = self.worker(id).and_then(Worker::forgettable_since) {
+        if let Some(since) = self.worker(id).and_then(Worker::deletable_since) {
             self.indexes.removed_workers.remove(&(since, id));
             self.workers.remove(&id, &mut self.dirty);
         }
@@ -192,22 +192,24 @@ impl State {
         self.pools.remove(&name_key(name), &mut self.dirty);
     }
 
-    pub(crate) fn put_made(&mut self, provisioned: MadeWorker) {
+    pub(crate) fn put_provisioned_worker(&mut self, provisioned: ProvisionedWorker) {
         if let Some(at) = provisioned.gone_at {
-            self.indexes.gone.insert((at, provisioned.id));
+            self.indexes.deleted_workers.insert((at, provisioned.id));
         }
-        self.made_workers.put(provisioned.id, provisioned, &mut self.dirty);
+        self.provisioned_workers.put(provisioned.id, provisioned, &mut self.dirty);
     }
 
     /// Deletes the rows, the token and the identity of a provisioned worker that is gone. The identity need not stay
     /// revoked, because its private key was destroyed with the worker.
     fn delete_provisioned_worker(&mut self, at: Millis, id: WorkerId) {
-        self.indexes.gone.remove(&(at, id));
-        if let Some(provisioned) = self.made_worker(id).filter(|provisioned| still_counts(self, provisioned)).cloned() {
-            return self.put_made(MadeWorker { gone_at: Some(self.stamp()), ..provisioned });
+        self.indexes.deleted_workers.remove(&(at, id));
+        if let Some(provisioned) =
+            self.provisioned_worker(id).filter(|provisioned| counts_against_image(self, provisioned)).cloned()
+        {
+            return self.put_provisioned_worker(ProvisionedWorker { gone_at: Some(self.stamp()), ..provisioned });
         }
 
-        self.made_workers.remove(&id, &mut self.dirty);
+        self.provisioned_workers.remove(&id, &mut self.dirty);
         self.delete_worker(id);
         while self.token(TokenId(id.0)).is_some() {
             self.delete_token_row(TokenId(id.0));
@@ -215,7 +217,7 @@ impl State {
 
         let caller = Caller::Agent(id);
         if let Some(identity) = self.identity(caller) {
-            self.indexes.party_keys.remove(&(identity.key, caller));
+            self.indexes.identity_keys.remove(&(identity.key, caller));
             self.identities.remove(&caller, &mut self.dirty);
         }
     }
@@ -229,12 +231,12 @@ impl State {
 
         // Limits change only when an attempt begins or ends, so the spec is decoded only then.
         let spec = if was_live == attempt.is_live() { None } else { self.spec(job_id) };
-        let needed = spec.as_ref().map(|spec| self.needed_on(job_id, spec, attempt.worker));
+        let needed = spec.as_ref().map(|spec| self.footprint_on(job_id, spec, attempt.worker));
         if let Some((needed, job)) = needed.zip(self.jobs.get(&job_id)) {
             let change = if attempt.is_live() { Change::Add } else { Change::Remove };
-            let options = self.terms.get(&job_id);
+            let options = self.job_options.get(&job_id);
             let groups = groups_of(job.owner, options);
-            let gang = options.and_then(Terms::gang);
+            let gang = options.and_then(JobOptions::gang);
             self.indexes.groups.count(groups, &needed, gang, change);
             if needed.memory_mb == 0 {
                 self.count_slot_memory(job_id, attempt.worker, change);
@@ -245,20 +247,20 @@ impl State {
             self.start_meter(&attempt);
         }
 
-        self.indexes.set_attempt(&attempt, self.terms.get(&job_id), || spec.zip(needed));
+        self.indexes.set_attempt(&attempt, self.job_options.get(&job_id), || spec.zip(needed));
         if !attempt.is_live() {
             self.uploading.remove(&key, &mut self.dirty);
         }
         self.attempts.put(key, attempt, &mut self.dirty);
     }
 
-    pub(crate) fn put_part(&mut self, part: LogPart) {
+    pub(crate) fn put_log_part(&mut self, part: LogPart) {
         self.log_parts.put((part.job, part.attempt, part.number), part, &mut self.dirty);
     }
 
     /// Inserts a new version of a secret. The caller has deleted the old version.
     pub(crate) fn insert_secret(&mut self, secret: Secret, sealed: &[u8]) {
-        for (n, part) in (0..).zip(sealed.chunks(PART)) {
+        for (n, part) in (0..).zip(sealed.chunks(PART_BYTES)) {
             let part = SecretPart { bytes: part.to_vec() };
             self.secret_parts.put((secret.id, n), part, &mut self.dirty);
         }
@@ -291,11 +293,11 @@ impl State {
     }
 
     /// Inserts a new job with its spec and its options.
-    pub(crate) fn insert_job(&mut self, job: Job, spec: &JobSpec, options: Option<Terms>) {
+    pub(crate) fn insert_job(&mut self, job: Job, spec: &JobSpec, options: Option<JobOptions>) {
         self.emit(&Event::JobSubmitted { job: job.id, by: job.owner });
 
         let stamp = self.stamp();
-        let job = self.held_back(job, spec);
+        let job = self.with_recovery_delay(job, spec);
         let options = options.map(|options| self.with_deadline(&job, options));
 
         self.indexes.add_job(&job, spec, options.as_ref(), stamp);
@@ -304,7 +306,7 @@ impl State {
         let state = job.state;
         self.jobs.put(id, job, &mut self.dirty);
         if let Some(options) = options {
-            self.terms.put(id, options, &mut self.dirty);
+            self.job_options.put(id, options, &mut self.dirty);
             self.count_in_pipeline(id, None, Some(state));
         }
     }
@@ -317,8 +319,8 @@ impl State {
             return;
         };
 
-        let job = self.held_back(job, &spec);
-        self.indexes.change_job(old, &job, &spec, self.terms.get(&job.id), stamp);
+        let job = self.with_recovery_delay(job, &spec);
+        self.indexes.change_job(old, &job, &spec, self.job_options.get(&job.id), stamp);
         self.indexes.set_declined(&job, || self.attempts.get(&(job.id, job.attempt)));
 
         let id = job.id;
@@ -327,14 +329,14 @@ impl State {
         self.jobs.put(id, job, &mut self.dirty);
 
         self.count_in_pipeline(id, Some(before), Some(after));
-        self.follow_task(id, before, after);
+        self.count_in_array(id, before, after);
         if after.is_terminal() {
-            self.may_settle(id);
+            self.mark_for_settling(id);
         }
     }
 
     /// Replaces a job's options, and optionally its spec. The job's pipeline must not change.
-    pub(crate) fn update_terms(&mut self, options: Terms, new_spec: Option<&JobSpec>) {
+    pub(crate) fn update_job_options(&mut self, options: JobOptions, new_spec: Option<&JobSpec>) {
         let id = options.job;
         let stamp = self.stamp();
         let (Some(old), Some(old_spec)) = (self.jobs.get(&id), self.specs.get(&id)) else {
@@ -343,22 +345,22 @@ impl State {
         };
 
         let spec = new_spec.unwrap_or(&old_spec);
-        let job = self.held_back(old.clone(), spec);
+        let job = self.with_recovery_delay(old.clone(), spec);
         let options = self.with_deadline(&job, options);
 
-        self.indexes.remove_job(old, &old_spec, self.terms.get(&id), stamp);
+        self.indexes.remove_job(old, &old_spec, self.job_options.get(&id), stamp);
         self.indexes.add_job(&job, spec, Some(&options), stamp);
 
         if let Some(spec) = new_spec {
             self.specs.insert(id, spec, &mut self.dirty);
         }
         self.jobs.put(id, job, &mut self.dirty);
-        self.terms.put(id, options, &mut self.dirty);
+        self.job_options.put(id, options, &mut self.dirty);
     }
 
     /// Updates the pipeline of a job that was added, changed its state or was removed.
     fn count_in_pipeline(&mut self, job: JobId, before: Option<JobState>, after: Option<JobState>) {
-        let pipeline = self.terms.get(&job).and_then(|options| options.pipeline);
+        let pipeline = self.job_options.get(&job).and_then(|options| options.pipeline);
         let Some(old) = pipeline.and_then(|id| self.pipelines.get(&id)) else { return };
 
         let mut jobs = old.jobs;
@@ -375,25 +377,25 @@ impl State {
         // Removing a job must not touch `updated_at`, which decides when retention removes the remaining jobs.
         let updated_at = if after.is_some() { self.stamp() } else { old.updated_at };
         let pipeline = Pipeline { jobs, updated_at, ..old.clone() };
-        let planned = old.planned().map(|planned| self.count_in_plan(planned, job, before, after));
-        self.put_pipeline(pipeline.with(Pipeline::PLANNED, &planned));
+        let planned = old.progress().map(|planned| self.count_in_plan(planned, job, before, after));
+        self.put_pipeline(pipeline.with(Pipeline::PROGRESS, &planned));
     }
 
     fn count_in_plan(
         &self,
-        mut planned: Planned,
+        mut planned: PipelineProgress,
         id: JobId,
         before: Option<JobState>,
         after: Option<JobState>,
-    ) -> Planned {
+    ) -> PipelineProgress {
         let failed = self.job(id).and_then(|job| self.failure_of(job));
         planned.has_failed |= failed.is_some();
 
-        if self.terms(id).and_then(Terms::dependent).is_some_and(|dependent| dependent.after_rest) {
+        if self.job_options(id).and_then(JobOptions::dependency_state).is_some_and(|dependent| dependent.after_rest) {
             return planned;
         }
         let is_open = |state: Option<JobState>| u32::from(state.is_some_and(|state| !state.is_terminal()));
-        planned.rest = (planned.rest + is_open(after)).saturating_sub(is_open(before));
+        planned.unfinished_rest = (planned.unfinished_rest + is_open(after)).saturating_sub(is_open(before));
         planned.failed = planned.failed.or(failed);
         planned
     }
@@ -408,7 +410,7 @@ impl State {
         }
 
         self.pipelines.put(id, pipeline, &mut self.dirty);
-        self.may_settle_pipeline(id);
+        self.mark_barriers_for_settling(id);
     }
 
     /// Deletes a pipeline without jobs.
@@ -426,7 +428,7 @@ impl State {
         self.api_keys.put(key.id, key, &mut self.dirty);
     }
 
-    pub(crate) fn forget_api_key(&mut self, id: KeyId) {
+    pub(crate) fn delete_api_key(&mut self, id: KeyId) {
         let Some(key) = self.api_keys.get(&id) else { return };
         let parent = key.parent();
         self.indexes.remove_api_key(key);
@@ -434,7 +436,7 @@ impl State {
 
         // Attach the key's children to its parent, so that revoking an ancestor still reaches them.
         for child in self.api_keys().filter(|child| child.parent() == Some(id)).cloned().collect::<Vec<_>>() {
-            let orphan = ApiKey { more: More::default(), ..child };
+            let orphan = ApiKey { extensions: Extensions::default(), ..child };
             self.put_api_key(orphan.with(ApiKey::PARENT, parent.as_ref()));
         }
     }
@@ -448,7 +450,7 @@ impl State {
         let (Some(job), Some(spec)) = (self.jobs.get(&id), self.specs.get(&id)) else {
             return;
         };
-        self.indexes.remove_job(job, &spec, self.terms.get(&id), stamp);
+        self.indexes.remove_job(job, &spec, self.job_options.get(&id), stamp);
         let state = job.state;
 
         let log_parts: Vec<_> =
@@ -467,11 +469,11 @@ impl State {
         }
 
         self.count_in_pipeline(id, Some(state), None);
-        self.remove_needs_of(id);
+        self.remove_dependencies_of(id);
         self.delete_array(id);
 
         self.values.remove(&id, &mut self.dirty);
-        self.terms.remove(&id, &mut self.dirty);
+        self.job_options.remove(&id, &mut self.dirty);
         self.jobs.remove(&id, &mut self.dirty);
         self.specs.remove(&id, &mut self.dirty);
         self.delete_job_files(id);
@@ -491,8 +493,8 @@ impl State {
         if let Some(key) = &tombstone.idempotency_key {
             // A newer job may have the key by now, because expired tombstones are deleted a few at a time.
             let key = (tombstone.owner, key.as_str().into());
-            if self.indexes.keys.get(&key) == Some(&job) {
-                self.indexes.keys.remove(&key);
+            if self.indexes.idempotency_keys.get(&key) == Some(&job) {
+                self.indexes.idempotency_keys.remove(&key);
             }
         }
         self.tombstones.remove(&job, &mut self.dirty);

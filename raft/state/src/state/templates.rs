@@ -51,7 +51,7 @@ impl State {
     /// The user who put the first version of a template.
     #[must_use]
     pub fn template_owner(&self, name: &str) -> Option<Caller> {
-        let recorded = self.template(name)?.more.stored(Template::OWNER);
+        let recorded = self.template(name)?.extensions.stored(Template::OWNER);
         recorded.or_else(|| self.template_versions(name).next().map(|oldest| oldest.by))
     }
 

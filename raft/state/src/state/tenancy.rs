@@ -1,4 +1,4 @@
-//! Whose jobs a worker may run. The scheduler, provisioning, explanations and `apply` all ask [`Tenancy::bar`].
+//! Whose jobs a worker may run. The scheduler, provisioning, explanations and `apply` all ask [`Tenancy::restriction`].
 //!
 //! - A team's worker runs only the jobs that are charged to that team, and only while their owner may submit such jobs.
 //! - Under private rights, a team's worker runs a job that the team may not read only if the worker isolates jobs.
@@ -12,7 +12,7 @@ use crate::model::{
     access::Rights,
     ids::{Caller, WorkerId},
     job::Job,
-    provider::{MadeWorker, Pool, Provider},
+    provider::{Pool, Provider, ProvisionedWorker},
     registry::Worker,
 };
 
@@ -38,7 +38,7 @@ impl Tenant {
 /// Whose jobs a worker runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Tenancy {
-    Everybody,
+    AllUsers,
     Team {
         name: String,
         /// The rights are private and the worker does not isolate jobs, so it runs only jobs that the team may read.
@@ -55,7 +55,7 @@ pub enum Tenancy {
 
 /// Why a worker may not run a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Bar {
+pub enum Restriction {
     OtherTeam,
     /// The rights are private, and the worker does not isolate the jobs of different users.
     NotIsolating,
@@ -68,13 +68,15 @@ pub enum Bar {
 }
 
 impl Tenancy {
-    pub fn bar(&self, tenant: &Tenant) -> Option<Bar> {
+    pub fn restriction(&self, tenant: &Tenant) -> Option<Restriction> {
         match self {
-            Self::Everybody | Self::Unused => None,
-            Self::Team { name, .. } if tenant.team.as_ref() != Some(name) => Some(Bar::OtherTeam),
-            Self::Team { needs_sharing, .. } => (*needs_sharing && !tenant.is_shared).then_some(Bar::NotIsolating),
-            Self::Administrators => tenant.user.map(|_| Bar::NotIsolating),
-            Self::Used(user) => (tenant.user != *user).then_some(Bar::OtherOwner),
+            Self::AllUsers | Self::Unused => None,
+            Self::Team { name, .. } if tenant.team.as_ref() != Some(name) => Some(Restriction::OtherTeam),
+            Self::Team { needs_sharing, .. } => {
+                (*needs_sharing && !tenant.is_shared).then_some(Restriction::NotIsolating)
+            }
+            Self::Administrators => tenant.user.map(|_| Restriction::NotIsolating),
+            Self::Used(user) => (tenant.user != *user).then_some(Restriction::OtherOwner),
         }
     }
 
@@ -94,14 +96,14 @@ impl State {
     }
 
     pub fn tenancy(&self, worker: &Worker) -> Tenancy {
-        let provider = || self.provider(&self.made_worker(worker.id)?.provider);
+        let provider = || self.provider(&self.provisioned_worker(worker.id)?.provider);
         let team = worker.team().filter(|_| worker.isolates() || self.may_serve_team(provider()));
 
         self.resolve_tenancy(team, || {
             if worker.isolates() {
-                return Some(Tenancy::Everybody);
+                return Some(Tenancy::AllUsers);
             }
-            let provisioned = self.made_worker(worker.id)?;
+            let provisioned = self.provisioned_worker(worker.id)?;
             self.provider(&provisioned.provider).filter(|provider| provider.is_dedicated())?;
             Some(if provisioned.assigned == 0 {
                 Tenancy::Unused
@@ -134,9 +136,9 @@ impl State {
     fn resolve_tenancy(&self, team: Option<String>, if_private: impl Fn() -> Option<Tenancy>) -> Tenancy {
         match team {
             Some(name) => {
-                Tenancy::Team { name, needs_sharing: self.is_private() && if_private() != Some(Tenancy::Everybody) }
+                Tenancy::Team { name, needs_sharing: self.is_private() && if_private() != Some(Tenancy::AllUsers) }
             }
-            None if self.rights() != Rights::Private => Tenancy::Everybody,
+            None if self.rights() != Rights::Private => Tenancy::AllUsers,
             None => if_private().unwrap_or(Tenancy::Administrators),
         }
     }
@@ -144,11 +146,11 @@ impl State {
     /// Records whose job a provisioned worker is about to get. This is needed under any rights, because they can
     /// change.
     pub(crate) fn record_tenant(&mut self, worker: WorkerId, tenant: &Tenant) {
-        let Some(provisioned) = self.made_worker(worker) else { return };
+        let Some(provisioned) = self.provisioned_worker(worker) else { return };
         let known = provisioned.sole_user().flatten();
         let sole = tenant.user.filter(|user| provisioned.assigned == 0 || known == Some(*user));
         if sole != known {
-            self.put_made(provisioned.clone().with(MadeWorker::SOLE_USER, &sole));
+            self.put_provisioned_worker(provisioned.clone().with(ProvisionedWorker::SOLE_USER, &sole));
         }
     }
 

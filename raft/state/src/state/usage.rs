@@ -23,12 +23,12 @@ use std::{
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{State, rows::Table};
-use crate::format::{codec, more::More};
+use crate::format::{codec, extensions::Extensions};
 use crate::model::{
     ids::{Caller, Millis, WallTime},
     job::{Attempt, AttemptEnd, EndedBy, lease_ms},
     limit::DEFAULT_QUEUE,
-    pipeline::Terms,
+    pipeline::JobOptions,
     registry::{Capacity, Worker},
     spec::JobSpec,
     usage::{
@@ -64,7 +64,8 @@ fn key_of(day: Day, Subaccount { account, is_only_charged }: &Subaccount) -> (Da
 }
 
 fn row_of(Subaccount { account, is_only_charged }: Subaccount, used: Amounts) -> DailyUsage {
-    DailyUsage { account, used, more: More::default() }.with(DailyUsage::ONLY_CHARGED, is_only_charged.then_some(&()))
+    DailyUsage { account, used, extensions: Extensions::default() }
+        .with(DailyUsage::ONLY_CHARGED, is_only_charged.then_some(&()))
 }
 
 impl State {
@@ -115,7 +116,14 @@ impl State {
             self.indexes.meters.reset(settled, settled);
             let day = day_of(since);
             let present = Period { from: settled, ahead_ms: 0, is_gap: false };
-            self.put_usage_clock(UsageClock { since, settled, day, past: Vec::new(), present, more: More::default() });
+            self.put_usage_clock(UsageClock {
+                since,
+                settled,
+                day,
+                past: Vec::new(),
+                current: present,
+                extensions: Extensions::default(),
+            });
         }
     }
 
@@ -128,7 +136,7 @@ impl State {
         let day = day_of(clock.wall_time(now));
 
         if now > before.plus(MAX_GAP_MS) {
-            let present = clock.present;
+            let present = clock.current;
             self.settle_usage(before, now);
             self.mark_busy_workers_silent(before);
             self.begin_period(Period { from: before, is_gap: true, ..present });
@@ -153,7 +161,9 @@ impl State {
     /// Corrects the usage clock with a reading of the wall clock. Returns whether a correction was needed.
     pub(crate) fn correct_usage_clock(&mut self, now: WallTime) -> bool {
         let stamp = self.stamp();
-        let Some(clock) = self.usage_clock().filter(|clock| !clock.is_right(stamp, now)).cloned() else { return false };
+        let Some(clock) = self.usage_clock().filter(|clock| !clock.is_accurate(stamp, now)).cloned() else {
+            return false;
+        };
         let Some(ahead_ms) = stamp.0.checked_signed_diff(now.0) else { return false };
 
         self.put_usage_clock(UsageClock { since: clock.since.min(now), ..clock });
@@ -167,7 +177,7 @@ impl State {
     pub(super) fn shift_usage(&mut self, step_ms: u64) {
         let Some(mut clock) = self.usage_clock().cloned() else { return };
         clock.settled = clock.settled.plus(step_ms);
-        for period in clock.past.iter_mut().chain([&mut clock.present]) {
+        for period in clock.past.iter_mut().chain([&mut clock.current]) {
             period.from = period.from.plus(step_ms);
             period.ahead_ms = period.ahead_ms.saturating_add_unsigned(step_ms);
         }
@@ -189,13 +199,13 @@ impl State {
     /// first. It becomes one after [`AFTER_GAP_MS`], because the leader would have detached a dead worker by then.
     fn silent_since(&self, worker: &Worker) -> Option<Millis> {
         let is_after_gap =
-            || self.usage_clock().is_some_and(|clock| self.stamp() < clock.present.from.plus(AFTER_GAP_MS));
+            || self.usage_clock().is_some_and(|clock| self.stamp() < clock.current.from.plus(AFTER_GAP_MS));
         worker.silent_since().filter(|_| worker.gateway.is_none() || is_after_gap())
     }
 
     /// Sets [`Worker::SILENT_SINCE`] in a worker's new row, based on its stored row.
     pub(super) fn with_silence(&self, mut worker: Worker) -> Worker {
-        worker.more.remove(Worker::SILENT_SINCE);
+        worker.extensions.remove(Worker::SILENT_SINCE);
         let Some(old) = self.worker(worker.id).filter(|_| worker.used.slots > 0 && self.usage_clock().is_some()) else {
             return worker;
         };
@@ -278,7 +288,7 @@ impl State {
         let started_at = attempt.started_at?;
         let settled = self.usage_clock().map_or(started_at, |clock| clock.settled.max(started_at));
         // Usage counts slots as jobs, and an exclusive attempt is one job.
-        let held = Capacity { slots: 1, ..self.needed_on(attempt.id.job, spec, attempt.worker) };
+        let held = Capacity { slots: 1, ..self.footprint_on(attempt.id.job, spec, attempt.worker) };
         Some((self.account(attempt)?, Amounts::rate(&held), started_at..settled))
     }
 
@@ -295,10 +305,12 @@ impl State {
 
     fn account(&self, attempt: &Attempt) -> Option<Subaccount> {
         let job = attempt.id.job;
-        let queue = self.terms(job).and_then(|options| options.queue.as_deref()).unwrap_or(DEFAULT_QUEUE).to_owned();
-        let pool = self.made_worker(attempt.worker).map(|provisioned| provisioned.pool.clone());
+        let queue =
+            self.job_options(job).and_then(|options| options.queue.as_deref()).unwrap_or(DEFAULT_QUEUE).to_owned();
+        let pool = self.provisioned_worker(attempt.worker).map(|provisioned| provisioned.pool.clone());
         let account = Account { owner: self.job(job)?.owner, team: self.charged_team_of(job), queue, pool };
-        let is_only_charged = self.terms(job).is_some_and(|options| options.more.has(Terms::CHARGED_TEAM));
+        let is_only_charged =
+            self.job_options(job).is_some_and(|options| options.extensions.has(JobOptions::CHARGED_TEAM));
         Some(Subaccount { account, is_only_charged })
     }
 

@@ -17,7 +17,7 @@ fn gpus(gpu: u32) -> JobSpec {
 }
 
 fn misfit_of(site: &mut Site, spec: JobSpec) -> Option<Misfit> {
-    let job = Subject::Job(site.submit_as(ADMIN, spec, More::default()));
+    let job = Subject::Job(site.submit_as(ADMIN, spec, Extensions::default()));
     let found = misfit(&site.world.state, job);
     assert_eq!(fits_nothing(&site.world.state, job), found.is_some());
     found
@@ -34,7 +34,7 @@ fn a_job_fits_nothing_only_if_no_worker_or_pool_could_ever_run_it() {
     assert_eq!(misfit_of(&mut site, gpus(2)), None);
     site.run(1_000);
     assert_eq!(misfit_of(&mut site, gpus(2)), None, "a busy worker counts");
-    let lack = Shortage { what: "gpu", needed: 4, there: 2 };
+    let lack = Shortage { resource: "gpu", needed: 4, available: 2 };
     assert_eq!(misfit_of(&mut site, gpus(4)), Some(Misfit::TooSmall(vec![lack])), "a team's worker does not");
     let both = needing(Resources { gpu: 2, memory_mb: 900, ..Resources::default() });
     assert_eq!(misfit_of(&mut site, both), Some(Misfit::TooSmall(Vec::new())));
@@ -52,7 +52,7 @@ fn a_list_gives_each_job_the_blocker_of_its_explanation() {
     let running = site.submit("true");
     site.run(1_000);
     let specs = [spec("true"), gpus(1), spec("true"), gpus(1)];
-    let mut jobs = specs.map(|spec| site.submit_as(ADMIN, spec, More::default())).to_vec();
+    let mut jobs = specs.map(|spec| site.submit_as(ADMIN, spec, Extensions::default())).to_vec();
     jobs.push(running);
     site.run(1_000);
     let world = &site.world;
@@ -63,5 +63,5 @@ fn a_list_gives_each_job_the_blocker_of_its_explanation() {
         assert_eq!(found.get(job).map(|wait| wait.blocker), explained.blocker);
     }
     let shown: Vec<_> = found.values().map(|wait| (wait.blocker, wait.misfit.is_some())).collect();
-    assert_eq!(shown, [(Blocker::NoRoom, false), (Blocker::TooSmall, true)].repeat(2));
+    assert_eq!(shown, [(Blocker::NoCapacity, false), (Blocker::TooSmall, true)].repeat(2));
 }

@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use hodei_scheduler::{pools, provision};
 use hodei_state::{
     command::{Command, PutPool},
+    extensions::Extensions,
     ids::{AttemptRef, JobId, SessionId, WorkerId},
     job::{Job, JobState, LogEnd, Reason},
     level::FEATURE_LEVEL,
-    more::More,
     outcome::Outcome,
-    provider::{COST_CONTROL_LEVEL, Failure, MadeWorker, Phase, Pool},
+    provider::{COST_CONTROL_LEVEL, Failure, Phase, Pool, ProvisionedWorker},
     registry::SessionRef,
     spec::Resources,
 };
@@ -72,7 +72,7 @@ struct Cloud {
 fn pool(max: u32, level: u32) -> PutPool {
     let mut pool = PutPool { idle_ms: IDLE_TICKS * TICK_MS, ..super::pool("cloud".to_string(), max) };
     if level >= COST_CONTROL_LEVEL {
-        pool.more = pool.more.with(Pool::MAX_AGE, &(MAX_AGE_TICKS * TICK_MS));
+        pool.extensions = pool.extensions.with(Pool::MAX_AGE, &(MAX_AGE_TICKS * TICK_MS));
     }
     pool
 }
@@ -90,67 +90,69 @@ impl Cloud {
             let reason = Reason::Exited { code: 0 };
             self.world.apply(NODE, Command::JobResult { attempt, by, reason, log: LogEnd::default(), part: None });
         }
-        let made: Vec<_> = self.world.state.made_workers().filter(|made| made.gone_at.is_none()).cloned().collect();
+        let made: Vec<_> =
+            self.world.state.provisioned_workers().filter(|made| made.gone_at.is_none()).cloned().collect();
         for made in &made {
             self.run_agent(made);
             self.call_provider(made);
         }
         self.world.hear();
         for (worker, _) in self.machines.iter().filter(|(_, machine)| machine.defect == Fault::FullDisks) {
-            self.world.liveness.lacks(session(*worker), "disk space");
+            self.world.liveness.record_shortage(session(*worker), "disk space");
         }
         self.lead();
         let state = &self.world.state;
-        let serving = || state.made_workers().filter(|made| made.takes_jobs());
+        let serving = || state.provisioned_workers().filter(|made| made.takes_jobs());
         let max = state.pool("cloud").unwrap().max as usize;
         prop_assert!(serving().count() <= max, "more machines than the maximum take jobs");
-        let is_old = |made: &MadeWorker| {
+        let is_old = |made: &ProvisionedWorker| {
             state.worker(made.id).is_some_and(|worker| worker.registered_at.0 + MAX_AGE_TICKS * TICK_MS <= now)
         };
         prop_assert!(!serving().any(is_old), "an old machine takes jobs");
         Ok(())
     }
 
-    fn run_agent(&mut self, made: &MadeWorker) {
+    fn run_agent(&mut self, made: &ProvisionedWorker) {
         let Some(machine) = self.machines.get(&made.id).filter(|it| it.booted_at <= self.world.now) else { return };
         if self.world.state.is_dismissed(made.id) {
             self.machines.remove(&made.id);
         } else if self.fault == Fault::Poweroffs && self.world.state.live_attempts(made.id).next().is_some() {
             self.attempts.retain(|_, (by, _)| by.worker != made.id);
             self.machines.remove(&made.id);
-        } else if made.is_coming() && machine.defect == Fault::Crashes {
+        } else if made.is_starting() && machine.defect == Fault::Crashes {
             enrol(&mut self.world, made.id);
             self.machines.remove(&made.id);
-        } else if made.is_coming() {
+        } else if made.is_starting() {
             connect(&mut self.world, made.id, [].into());
         }
     }
 
     /// What the acting node does for a worker.
-    fn call_provider(&mut self, made: &MadeWorker) {
+    fn call_provider(&mut self, made: &ProvisionedWorker) {
         let (world, worker) = (&mut self.world, made.id);
         let failed = |failure| Phase::Failed { failure, message: String::new() };
         match (self.fault, &made.phase) {
-            (Fault::ExpiredCredentials, Phase::Wanted) => {
-                let (provider, more) =
-                    (made.provider.clone(), More::default().with(Command::ORDERED_AT, &made.wanted_at));
+            (Fault::ExpiredCredentials, Phase::Ordered) => {
+                let (provider, extensions) =
+                    (made.provider.clone(), Extensions::default().with(Command::ORDERED_AT, &made.ordered_at));
                 let health = Some((Failure::NotAllowed, String::new()));
-                world.apply(NODE, Command::ProviderHealth { provider, failed: health, more });
+                world.apply(NODE, Command::ProviderHealth { provider, failed: health, extensions });
                 step(world, worker, failed(Failure::NotAllowed));
             }
-            (Fault::Throttling, Phase::Wanted) if world.now >= made.wanted_at.0 + THROTTLING_TICKS * TICK_MS => {
+            (Fault::Throttling, Phase::Ordered) if world.now >= made.ordered_at.0 + THROTTLING_TICKS * TICK_MS => {
                 step(world, worker, failed(Failure::StartTimeout));
             }
             (Fault::ExpiredCredentials | Fault::Throttling, _) => {}
-            (defect, Phase::Wanted) => {
+            (defect, Phase::Ordered) => {
                 self.machines.insert(worker, Machine { booted_at: world.now + BOOT_TICKS * TICK_MS, defect });
                 step(world, worker, Phase::Started);
                 let provider = made.provider.clone();
-                world.apply(NODE, Command::ProviderHealth { provider, failed: None, more: More::default() });
+                world
+                    .apply(NODE, Command::ProviderHealth { provider, failed: None, extensions: Extensions::default() });
             }
             (_, Phase::Failed { .. } | Phase::Released) => {
                 self.machines.remove(&worker);
-                world.apply(NODE, Command::WorkerGone { worker, more: More::default() });
+                world.apply(NODE, Command::WorkerGone { worker, extensions: Extensions::default() });
             }
             (_, Phase::Enrolled) if !self.machines.contains_key(&worker) => {
                 let command = pools::exited(&world.state, made, String::new(), self.fault == Fault::Poweroffs);
@@ -172,7 +174,7 @@ impl Cloud {
                 self.attempts.insert(attempt, (by, world.now + JOB_TICKS * TICK_MS));
             }
         }
-        for order in decided.wants {
+        for order in decided.orders {
             want(world, order);
         }
         for command in decided.commands {

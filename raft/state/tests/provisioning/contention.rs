@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use hodei_scheduler::provision;
 use hodei_state::{
-    command::{Command, PutLimit, PutPool, SubmitJob, SubmitOnTerms},
+    command::{Command, PutLimit, PutPool, SubmitJob, SubmitWithOptions},
+    extensions::Extensions,
     ids::{AttemptRef, Caller, JobId, SessionId, WorkerId},
     job::{JobState, LogEnd, Reason},
     level::FEATURE_LEVEL,
-    limit::Queuing,
-    more::More,
+    limit::QueueOptions,
     outcome::Outcome,
-    provider::{MadeWorker, Phase},
+    provider::{Phase, ProvisionedWorker},
     registry::{AgentInfo, Capacity, SessionRef},
     spec::{Body, Extras, JobSpec, Resources, defaults},
 };
@@ -51,7 +51,12 @@ struct Site {
 impl Site {
     fn new(max: u32, slots: u32, jobs_per_worker: u32) -> Self {
         let size = Capacity { slots, ..Capacity::default() };
-        let pool = PutPool { size, jobs_per_worker, more: More::default(), ..super::pool("site".to_string(), max) };
+        let pool = PutPool {
+            size,
+            jobs_per_worker,
+            extensions: Extensions::default(),
+            ..super::pool("site".to_string(), max)
+        };
         Self {
             world: world_with_pool(FEATURE_LEVEL, pool),
             work: BTreeMap::new(),
@@ -64,8 +69,12 @@ impl Site {
     }
 
     fn set_weight(&mut self, queue: &str, weight: u32) {
-        let put =
-            PutLimit { name: format!("queue:{queue}"), running: None, weight: Some(weight), more: More::default() };
+        let put = PutLimit {
+            name: format!("queue:{queue}"),
+            running: None,
+            weight: Some(weight),
+            extensions: Extensions::default(),
+        };
         self.world.apply(ADMIN, Command::PutLimit(Box::new(put)));
     }
 
@@ -80,11 +89,11 @@ impl Site {
             body: Body::Inline(vec![1]),
             ..JobSpec::default()
         };
-        let queuing = Queuing { queue: Some(work.queue.to_string()), ..Queuing::default() };
-        let more = More::default().with(SubmitOnTerms::QUEUING, &queuing);
+        let queuing = QueueOptions { queue: Some(work.queue.to_string()), ..QueueOptions::default() };
+        let extensions = Extensions::default().with(SubmitWithOptions::QUEUING, &queuing);
         let submission = SubmitJob { job, digest: [0; 32], idempotency_key: None, spec };
-        let submit = SubmitOnTerms { job: submission, pipeline: None, description: None, hold: false, more };
-        self.world.apply(ADMIN, Command::SubmitOnTerms(Box::new(submit)));
+        let submit = SubmitWithOptions { job: submission, pipeline: None, description: None, hold: false, extensions };
+        self.world.apply(ADMIN, Command::SubmitWithOptions(Box::new(submit)));
         self.work.insert(job, work);
         job
     }
@@ -97,7 +106,8 @@ impl Site {
         for _ in 0..ticks {
             self.world.now += TICK_MS;
             self.run_attempts();
-            let made: Vec<_> = self.world.state.made_workers().filter(|made| made.gone_at.is_none()).cloned().collect();
+            let made: Vec<_> =
+                self.world.state.provisioned_workers().filter(|made| made.gone_at.is_none()).cloned().collect();
             made.iter().for_each(|made| self.advance(made));
             self.world.hear();
             self.lead();
@@ -107,7 +117,7 @@ impl Site {
     fn run_attempts(&mut self) {
         for (attempt, (by, end)) in self.attempts.clone() {
             *self.usage.entry(self.work[&attempt.job].queue).or_default() += 1;
-            let reason = match self.world.state.attempt(attempt.job, attempt.attempt).unwrap().taken_back {
+            let reason = match self.world.state.attempt(attempt.job, attempt.attempt).unwrap().eviction {
                 Some(_) => Reason::Cancelled {
                     by: Caller::Agent(by.worker),
                     reason: String::new(),
@@ -122,11 +132,11 @@ impl Site {
         }
     }
 
-    fn advance(&mut self, made: &MadeWorker) {
-        if made.is_over() {
+    fn advance(&mut self, made: &ProvisionedWorker) {
+        if made.is_retired() {
             self.unused += u64::from(made.assigned == 0);
-            self.world.apply(NODE, Command::WorkerGone { worker: made.id, more: More::default() });
-        } else if made.is_coming() && self.world.now >= made.wanted_at.0 + BOOT_TICKS * TICK_MS {
+            self.world.apply(NODE, Command::WorkerGone { worker: made.id, extensions: Extensions::default() });
+        } else if made.is_starting() && self.world.now >= made.ordered_at.0 + BOOT_TICKS * TICK_MS {
             let memory_mb = MEMORY_OF_TYPES_MB.into_iter().find(|has| *has >= made.size.memory_mb).unwrap();
             let capacity = Capacity { memory_mb: memory_mb * 95 / 100, ..made.size };
             connect_as(&mut self.world, made.id, AgentInfo { capacity, ..AgentInfo::default() });
@@ -137,8 +147,8 @@ impl Site {
         let world = &mut self.world;
         let plan = world.plan();
         let decided = provision(&world.state, world.liveness.memory(), world.now(), &plan);
-        world.liveness.provisioned(&decided);
-        for order in decided.wants {
+        world.liveness.record_provision(&decided);
+        for order in decided.orders {
             self.orders += 1;
             let worker = want(world, order);
             step(world, worker, Phase::Started);
@@ -179,7 +189,7 @@ proptest! {
         let patient = site.submit(Work { queue: "patient", ticks: 1, ..Work::default() });
         site.run(arrives);
         prop_assert_eq!(site.orders, u64::from(max));
-        prop_assert!(site.world.state.made_workers().all(MadeWorker::takes_jobs), "a worker drains for a later job");
+        prop_assert!(site.world.state.provisioned_workers().all(ProvisionedWorker::takes_jobs), "a worker drains for a later job");
 
         let urgent = site.submit(Work { queue: "urgent", priority: 1, ticks: 1, ..Work::default() });
         site.run(MAX_JOB_TICKS + BOOT_TICKS + 3);
@@ -188,7 +198,7 @@ proptest! {
         // One for the urgent job, and one that takes its place afterwards. While a worker drains, another may become preemptible.
         prop_assert!(site.orders <= u64::from(max) + 2 + site.preempted_on.len() as u64, "{} orders", site.orders);
         prop_assert!(site.preempted_on.len() <= 1, "jobs were preempted on several workers");
-        let is_gone = |worker: &WorkerId| site.world.state.made_worker(*worker).unwrap().is_over();
+        let is_gone = |worker: &WorkerId| site.world.state.provisioned_worker(*worker).unwrap().is_retired();
         prop_assert!(site.preempted_on.iter().all(is_gone), "a preemption has freed no place");
     }
 

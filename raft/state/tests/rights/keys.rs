@@ -2,9 +2,9 @@
 
 use hodei_state::{
     command::{Command, CreateKey},
+    extensions::Extensions,
     ids::KeyId,
     key::{ApiKey, Scope},
-    more::More,
     outcome::Outcome,
 };
 
@@ -14,17 +14,18 @@ use crate::crowds::World;
 const YEAR_MS: u64 = 365 * 24 * 3_600_000;
 
 fn create(id: u8, parent: Option<u128>, ttl_ms: u64) -> Command {
-    let more = parent.map_or_else(More::default, |parent| More::default().with(CreateKey::PARENT, &KeyId(parent)));
+    let extensions =
+        parent.map_or_else(Extensions::default, |parent| Extensions::default().with(CreateKey::PARENT, &KeyId(parent)));
     let (key, name) = (KeyId(id.into()), "ci".to_owned());
-    Command::CreateKey(Box::new(CreateKey { key, secret: [id; 32], name, scope: Scope::User, ttl_ms, more }))
+    Command::CreateKey(Box::new(CreateKey { key, secret: [id; 32], name, scope: Scope::User, ttl_ms, extensions }))
 }
 
 fn revoke(id: u128) -> Command {
-    Command::RevokeKey { key: KeyId(id), more: More::default() }
+    Command::RevokeKey { key: KeyId(id), extensions: Extensions::default() }
 }
 
 fn revoke_with_descendants(id: u128) -> Command {
-    Command::RevokeKey { key: KeyId(id), more: More::default().with(Command::DESCENDANTS, &()) }
+    Command::RevokeKey { key: KeyId(id), extensions: Extensions::default().with(Command::DESCENDANTS, &()) }
 }
 
 fn not_revoked(world: &World) -> Vec<u128> {

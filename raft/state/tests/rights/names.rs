@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use hodei_state::{
     command::{AccessCommand, Command, Envelope},
+    extensions::Extensions,
     ids::{Caller, Millis, UserId},
-    more::More,
     outcome::{Outcome, Refusal},
 };
 use proptest::prelude::*;
@@ -13,7 +13,7 @@ use proptest::prelude::*;
 use super::{ADMIN, ANA_ID, BOB_ID, NODE, enrol, invite, outcome, team};
 
 fn rename(user: UserId, name: &str) -> Command {
-    AccessCommand::RenameUser { user, name: name.to_owned(), more: More::default() }.into()
+    AccessCommand::RenameUser { user, name: name.to_owned(), extensions: Extensions::default() }.into()
 }
 
 #[test]
@@ -69,10 +69,10 @@ proptest! {
             };
             let state = &mut world.state;
             state.apply(index, 0, Millis(world.now + index * 100), &Envelope { caller, command });
-            for person in state.people() {
-                if let Some(name) = state.name_of(person.who) {
-                    let first = *used.entry(name.to_lowercase()).or_insert(person.who);
-                    prop_assert_eq!(first, person.who);
+            for person in state.user_identities() {
+                if let Some(name) = state.name_of(person.caller) {
+                    let first = *used.entry(name.to_lowercase()).or_insert(person.caller);
+                    prop_assert_eq!(first, person.caller);
                 }
             }
             for (name, who) in &used {

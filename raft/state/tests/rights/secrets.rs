@@ -1,9 +1,9 @@
 //! Secrets for some users.
 
 use hodei_state::{
-    command::{AccessCommand, Command, PutSecret, SubmitOnTerms, UsersChange},
+    command::{AccessCommand, Command, PutSecret, SubmitWithOptions, UsersChange},
+    extensions::Extensions,
     ids::{JobId, SecretId, UserId},
-    more::More,
     outcome::{Outcome, Refusal},
     score::Choice,
     spec::{Extras, JobSpec, SecretRef},
@@ -17,12 +17,14 @@ fn put(id: u128, name: &str, users: Option<&[UserId]>) -> Command {
     let put = PutSecret { secret: SecretId(id), name: name.to_owned(), key: [1; 8], sealed: vec![1; 40] };
     match users {
         None => Command::PutSecret(Box::new(put)),
-        Some(users) => AccessCommand::PutRestrictedSecret { put, users: users.to_vec(), more: More::default() }.into(),
+        Some(users) => {
+            AccessCommand::PutRestrictedSecret { put, users: users.to_vec(), extensions: Extensions::default() }.into()
+        }
     }
 }
 
 fn change(change: UsersChange) -> Command {
-    AccessCommand::SetSecretUsers { name: "db".to_owned(), change, more: More::default() }.into()
+    AccessCommand::SetSecretUsers { name: "db".to_owned(), change, extensions: Extensions::default() }.into()
 }
 
 fn with(extras: Extras) -> JobSpec {
@@ -40,11 +42,11 @@ fn no_command_brings_a_secret_to_another_user() {
     world.apply(ANA, submit(submission(1, with_secret())));
     world.apply(ANA, cancel(1));
     for (user, job) in [(ANA, 2), (BOB, 3)] {
-        world.apply(user, submit(SubmitOnTerms { hold: true, ..submission(job, plain()) }));
+        world.apply(user, submit(SubmitWithOptions { hold: true, ..submission(job, plain()) }));
     }
     let new_jobs = [
         Command::SubmitJob(Box::new(submission(9, with_secret()).job)),
-        submit(SubmitOnTerms { hold: true, ..submission(9, with_secret()) }),
+        submit(SubmitWithOptions { hold: true, ..submission(9, with_secret()) }),
         array(9, with_secret()),
         Command::RetryJob { job: JobId(9), of: JobId(1) },
         start(1, None),
@@ -93,14 +95,15 @@ fn only_an_explicit_command_opens_a_secret_to_everybody() {
         assert!(matches!(outcome(&world, ADMIN, &change(of_open_secret)), Outcome::Refused(Refusal::Invalid { .. })));
     }
     let unknown = outcome(&world, ADMIN, &put(4, "db", Some(&[ANA_ID, UserId(7)])));
-    assert_eq!(unknown, Outcome::Refused(Refusal::UnknownPerson { person: UserId(7) }));
+    assert_eq!(unknown, Outcome::Refused(Refusal::UnknownUser { user: UserId(7) }));
 }
 
 #[test]
 fn an_attempt_of_a_user_who_was_denied_or_revoked_meanwhile_gets_no_secret() {
-    for meanwhile in
-        [change(UsersChange::Deny(vec![BOB_ID])), Command::RevokePerson { person: BOB_ID, more: More::default() }]
-    {
+    for meanwhile in [
+        change(UsersChange::Deny(vec![BOB_ID])),
+        Command::RevokeUser { user: BOB_ID, extensions: Extensions::default() },
+    ] {
         let mut world = team();
         world.apply(ADMIN, put(1, "db", Some(&[ANA_ID, BOB_ID])));
         for (user, job) in [(ANA, 1), (BOB, 2)] {
@@ -123,7 +126,7 @@ fn an_attempt_of_a_revoked_user_gets_not_even_a_secret_for_everybody() {
     for (user, job) in [(ANA, 1), (BOB, 2)] {
         world.apply(user, submit(submission(job, with_secret())));
     }
-    world.apply(ADMIN, Command::RevokePerson { person: BOB_ID, more: More::default() });
+    world.apply(ADMIN, Command::RevokeUser { user: BOB_ID, extensions: Extensions::default() });
     world.apply(ADMIN, start(2, None));
     let on = world.state.workers().next().unwrap().session_ref();
     for job in [1, 2].map(JobId) {

@@ -4,11 +4,11 @@ use hodei_state::{
     SelectError, State,
     access::TokenBinding,
     command::{OpenSession, PutSecret},
+    dependencies::Dependencies,
     files::{BundleInfo, Input, JobFiles, Output},
     ids::{SecretId, SessionId, WallTime, WorkerId},
     invariants,
     limit::Group,
-    needs::Needs,
     registry::{AgentInfo, SessionRef},
     schedule::run_id,
     spec::{Constraint, Extras, SecretRef},
@@ -31,17 +31,18 @@ fn lab() -> World {
 }
 
 fn put_team(name: &str, members: &[UserId]) -> Command {
-    AccessCommand::PutTeam { name: name.to_owned(), members: members.to_vec(), more: More::default() }.into()
+    AccessCommand::PutTeam { name: name.to_owned(), members: members.to_vec(), extensions: Extensions::default() }
+        .into()
 }
 
 /// The command with a team, if it can have one.
 fn of_team(team: &str, mut command: Command) -> Command {
     let team = &team.to_owned();
     match &mut command {
-        Command::SubmitOnTerms(it) => it.more = it.more.clone().with(SubmitOnTerms::TEAM, team),
-        Command::CreatePipeline(it) => it.more = it.more.clone().with(CreatePipeline::TEAM, team),
-        Command::PutSchedule(it) => it.more = it.more.clone().with(PutSchedule::TEAM, team),
-        Command::PutTemplate(it) => it.more = it.more.clone().with(PutTemplate::TEAM, team),
+        Command::SubmitWithOptions(it) => it.extensions = it.extensions.clone().with(SubmitWithOptions::TEAM, team),
+        Command::CreatePipeline(it) => it.extensions = it.extensions.clone().with(CreatePipeline::TEAM, team),
+        Command::PutSchedule(it) => it.extensions = it.extensions.clone().with(PutSchedule::TEAM, team),
+        Command::PutTemplate(it) => it.extensions = it.extensions.clone().with(PutTemplate::TEAM, team),
         _ => {}
     }
     command
@@ -52,10 +53,11 @@ fn job(id: u128, name: &str) -> Command {
 }
 
 fn with_files(id: u128, files: &JobFiles) -> Command {
-    let needs = Needs { jobs: files.inputs.iter().map(|input| input.job).collect(), ..Needs::default() };
-    let more = More::default().with(SubmitOnTerms::FILES, files);
-    let more = if needs.jobs.is_empty() { more } else { more.with(SubmitOnTerms::DEPENDENCIES, &needs) };
-    submit(SubmitOnTerms { more, ..submission(id, plain()) })
+    let needs = Dependencies { jobs: files.inputs.iter().map(|input| input.job).collect(), ..Dependencies::default() };
+    let extensions = Extensions::default().with(SubmitWithOptions::FILES, files);
+    let extensions =
+        if needs.jobs.is_empty() { extensions } else { extensions.with(SubmitWithOptions::DEPENDENCIES, &needs) };
+    submit(SubmitWithOptions { extensions, ..submission(id, plain()) })
 }
 
 fn refusal(world: &World, caller: Caller, command: &Command) -> String {
@@ -71,26 +73,26 @@ fn readers(world: &World, job: u128) -> Vec<Caller> {
 
 fn bound_token(token: u8, role: Role, binding: TokenBinding) -> Command {
     let token = CreateToken { token: TokenId(token.into()), role, secret: [token; 32], ttl_ms: 1_000, uses: 1 };
-    AccessCommand::CreateBoundToken { token, binding, more: More::default() }.into()
+    AccessCommand::CreateBoundToken { token, binding, extensions: Extensions::default() }.into()
 }
 
 #[test]
 fn only_members_add_work_to_a_team_and_it_keeps_its_team() {
     let mut world = lab();
     world.apply(ADMIN, put_team("ops", &[ANA_ID]));
-    for command in [job(1, "build"), pipeline(5, More::default()), schedule(), template(1)] {
+    for command in [job(1, "build"), pipeline(5, Extensions::default()), schedule(), template(1)] {
         assert_eq!(refusal(&world, EVE, &of_team("web", command.clone())), "eve is not a member of team web");
         assert!(refusal(&world, ANA, &of_team("wbe", command.clone())).starts_with("team: expected an existing team"));
         world.apply(ANA, of_team("web", command));
     }
-    let in_pipeline = submit(SubmitOnTerms { pipeline: Some(PipelineId(5)), ..submission(50, plain()) });
+    let in_pipeline = submit(SubmitWithOptions { pipeline: Some(PipelineId(5)), ..submission(50, plain()) });
     for command in [in_pipeline, schedule(), template(2)] {
         assert!(refusal(&world, ANA, &of_team("ops", command.clone())).contains("fixed at its creation"));
         world.apply(ANA, command);
     }
     world.apply(ANA, of_team("web", array(4, plain())));
-    let one_task = More::default().with(Command::ONE_TASK, &(1, String::new()));
-    world.apply(BOB, Command::CancelTasks { array: JobId(4), more: one_task });
+    let one_task = Extensions::default().with(Command::ONE_TASK, &(1, String::new()));
+    world.apply(BOB, Command::CancelTasks { array: JobId(4), extensions: one_task });
     let (state, task) = (&world.state, world.state.task_job(JobId(4), 1).unwrap().id);
     let teams = [
         state.team_of(JobId(50)),
@@ -105,26 +107,27 @@ fn only_members_add_work_to_a_team_and_it_keeps_its_team() {
 #[test]
 fn members_read_cancel_and_retry_and_nothing_else() {
     let mut world = lab();
-    for command in [job(1, "build"), job(2, "test"), pipeline(5, More::default()), schedule(), template(1)] {
+    for command in [job(1, "build"), job(2, "test"), pipeline(5, Extensions::default()), schedule(), template(1)] {
         world.apply(ANA, of_team("web", command));
     }
     world.apply(ANA, job(3, "own"));
     assert_eq!((readers(&world, 1), readers(&world, 3)), (vec![ANA, BOB, ADMIN], vec![ANA, ADMIN]));
     assert!(!world.state.may_read_job(Viewer { caller: ADMIN, is_admin: false }, JobId(1)));
-    assert!(world.state.check_owner(BOB, Owned::Terminal(JobId(1))).is_err());
-    let hold = Command::HoldJob { job: JobId(2), more: More::default() };
+    assert!(world.state.check_owner(BOB, OwnedObject::Terminal(JobId(1))).is_err());
+    let hold = Command::HoldJob { job: JobId(2), extensions: Extensions::default() };
     for command in [hold, cancel(3), schedule(), template(2), Command::RemoveSchedule(named("nightly"))] {
         assert!(refusal(&world, BOB, &command).ends_with("belongs to ana"), "{command:?}");
     }
-    let cancel_all = Command::CancelPipeline { pipeline: PipelineId(5), reason: String::new(), more: More::default() };
+    let cancel_all =
+        Command::CancelPipeline { pipeline: PipelineId(5), reason: String::new(), extensions: Extensions::default() };
     for command in [cancel(1), Command::RetryJob { job: JobId(10), of: JobId(1) }, start(1, None), cancel_all] {
         assert!(refusal(&world, EVE, &command).ends_with("belongs to ana"), "{command:?}");
         world.apply(BOB, command);
     }
-    let losses = world.state.view_losses(BOB);
+    let losses = world.state.access_losses(BOB);
     world.apply(ADMIN, put_team("web", &[ANA_ID]));
     assert_eq!(readers(&world, 1), [ANA, ADMIN]);
-    assert_eq!([ANA, BOB].map(|user| world.state.view_losses(user)), [losses, losses + 1]);
+    assert_eq!([ANA, BOB].map(|user| world.state.access_losses(user)), [losses, losses + 1]);
 }
 
 #[test]
@@ -134,7 +137,7 @@ fn a_removed_member_only_reads_and_cancels_own_work_of_the_team() {
         world.apply(BOB, of_team("web", command));
     }
     world.apply(ADMIN, put_team("web", &[ANA_ID]));
-    assert!(world.state.check_owner(BOB, Owned::Terminal(JobId(1))).is_err());
+    assert!(world.state.check_owner(BOB, OwnedObject::Terminal(JobId(1))).is_err());
     world.apply(BOB, cancel(1));
     let retry = Command::RetryJob { job: JobId(10), of: JobId(1) };
     let removals = [Command::RemoveSchedule(named("nightly")), Command::RemoveTemplate(named("release"))];
@@ -153,7 +156,7 @@ fn nobody_gets_code_run_under_the_account_of_another() {
     let mut world = lab();
     world.apply(ANA, of_team("web", job(1, "build")));
     world.apply(ANA, cancel(1));
-    world.apply(ANA, submit(SubmitOnTerms { hold: true, ..submission(2, plain()) }));
+    world.apply(ANA, submit(SubmitWithOptions { hold: true, ..submission(2, plain()) }));
     for (id, caller) in [(10, BOB), (11, ADMIN)] {
         let retry = Command::RetryJob { job: JobId(id), of: JobId(1) };
         for existing in [false, true] {
@@ -166,11 +169,11 @@ fn nobody_gets_code_run_under_the_account_of_another() {
     }
     // The job of an administrator may name any Unix user, so a key of a lesser scope submits none.
     let limited = Viewer { caller: ADMIN, is_admin: false };
-    world.apply(ADMIN, submit(SubmitOnTerms { hold: true, ..submission(4, plain()) }));
+    world.apply(ADMIN, submit(SubmitWithOptions { hold: true, ..submission(4, plain()) }));
     for command in [job(3, "x"), schedule(), template(1), start(4, None)] {
         assert!(world.state.check_user(limited, &command).is_err(), "{command:?}");
     }
-    world.apply(ADMIN, Command::RevokePerson { person: ANA_ID, more: More::default() });
+    world.apply(ADMIN, Command::RevokeUser { user: ANA_ID, extensions: Extensions::default() });
     let retry = Command::RetryJob { job: JobId(12), of: JobId(1) };
     assert_eq!(refusal(&world, BOB, &retry), "job: expected a job whose owner is not revoked");
 }
@@ -224,7 +227,11 @@ fn files_are_for_those_who_may_read_their_job() {
     let info = BundleInfo { digest: [7; 32], size: 1, unpacked: 1, files: 1 };
     world.apply(
         NODE,
-        Command::AddBundle { info, holders: vec![1], more: More::default().with(Command::UPLOADER, &ANA_ID) },
+        Command::AddBundle {
+            info,
+            holders: vec![1],
+            extensions: Extensions::default().with(Command::UPLOADER, &ANA_ID),
+        },
     );
     let users = |world: &World| [ANA, BOB, EVE].map(|user| world.state.may_use_bundle(user.into(), &info.digest));
     assert_eq!(users(&world), [true, false, false]);
@@ -249,7 +256,8 @@ fn secrets_and_limits_take_teams_and_end_with_them() {
     let put = PutSecret { secret: SecretId(1), name: "db".to_owned(), key: [1; 8], sealed: vec![1] };
     world.apply(
         ADMIN,
-        AccessCommand::PutRestrictedSecret { put, users: vec![team_id("web")], more: More::default() }.into(),
+        AccessCommand::PutRestrictedSecret { put, users: vec![team_id("web")], extensions: Extensions::default() }
+            .into(),
     );
     let secrets = vec![SecretRef { name: "db".to_owned(), env: None }];
     let spec = JobSpec { extras: Some(Box::new(Extras { secrets, ..Extras::default() })), ..plain() };
@@ -267,9 +275,9 @@ fn secrets_and_limits_take_teams_and_end_with_them() {
         world.apply(NODE, command);
     }
     assert_eq!(world.state.running_in(Group::of_limit("team:web").unwrap()), 2);
-    assert_eq!(world.state.limit_in_the_way(JobId(3)).unwrap().name, "team:web");
+    assert_eq!(world.state.blocking_limit(JobId(3)).unwrap().name, "team:web");
 
-    world.apply(ADMIN, AccessCommand::RemoveTeam { name: "web".to_owned(), more: More::default() }.into());
+    world.apply(ADMIN, AccessCommand::RemoveTeam { name: "web".to_owned(), extensions: Extensions::default() }.into());
     world.apply(ADMIN, put_team("web", &[EVE_ID]));
     assert_eq!((users(&world), world.state.limit("team:web")), ([false, false], None));
     assert_eq!(invariants::check(&world.state), []);
@@ -279,7 +287,8 @@ fn secrets_and_limits_take_teams_and_end_with_them() {
 fn a_team_with_a_weight_takes_its_turns_as_one_user() {
     let mut world = lab();
     world.apply(ADMIN, set_rights(Rights::Owners));
-    let weight = PutLimit { name: "team:web".to_owned(), running: None, weight: Some(3), more: More::default() };
+    let weight =
+        PutLimit { name: "team:web".to_owned(), running: None, weight: Some(3), extensions: Extensions::default() };
     world.apply(ADMIN, Command::PutLimit(Box::new(weight)));
     for id in 1..=4 {
         world.apply(EVE, job(id, "sweep"));
@@ -322,7 +331,7 @@ fn a_successor_gets_the_work_so_far_but_runs_nothing_unseen() {
     for command in [job(1, "train"), schedule(), template(1)] {
         world.apply(ANA, command);
     }
-    let transfer = |from, to| AccessCommand::TransferWork { from, to, more: More::default() }.into();
+    let transfer = |from, to| AccessCommand::TransferWork { from, to, extensions: Extensions::default() }.into();
     world.apply(ADMIN, transfer(ANA_ID, EVE_ID));
     world.now += 1;
     world.apply(ANA, job(2, "later"));
@@ -333,7 +342,8 @@ fn a_successor_gets_the_work_so_far_but_runs_nothing_unseen() {
         assert_eq!(refusal(&world, EVE, &again), "it would run as ana; submit it yourself instead");
     }
 
-    let resume = PauseSchedule { name: "nightly".to_owned(), paused: false, next: None, more: More::default() };
+    let resume =
+        PauseSchedule { name: "nightly".to_owned(), paused: false, next: None, extensions: Extensions::default() };
     let resume = Command::PauseSchedule(resume);
     assert_eq!(refusal(&world, ADMIN, &resume), "name: expected a schedule that its new owner has resumed");
     let status =
@@ -354,7 +364,7 @@ fn a_successor_gets_the_work_so_far_but_runs_nothing_unseen() {
 fn one_member_is_added_or_dropped_and_the_others_stay() {
     let mut world = lab();
     let set = |team: &str, user, is_member| {
-        AccessCommand::SetMember { team: team.to_owned(), user, is_member, more: More::default() }.into()
+        AccessCommand::SetMember { team: team.to_owned(), user, is_member, extensions: Extensions::default() }.into()
     };
     world.apply(ANA, of_team("web", job(1, "build")));
     world.apply(ADMIN, set("web", EVE_ID, true));
@@ -392,8 +402,8 @@ fn the_largest_worker_of_a_team_can_be_loaded() {
 }
 
 fn capturing(mut command: Command) -> Command {
-    if let Command::SubmitOnTerms(it) = &mut command {
-        it.more = it.more.clone().with(SubmitOnTerms::CAPTURED, &());
+    if let Command::SubmitWithOptions(it) = &mut command {
+        it.extensions = it.extensions.clone().with(SubmitWithOptions::CAPTURED, &());
     }
     of_team("web", command)
 }
@@ -408,9 +418,12 @@ fn a_captured_environment_stays_its_owners_in_tasks_retries_and_transfers() {
         world.apply(BOB, Command::RetryJob { job: JobId(2), of: JobId(1) });
         world.apply(ADMIN, start(1, None));
         world.apply(ANA, capturing(array(4, plain())));
-        let one_task = More::default().with(Command::ONE_TASK, &(1, String::new()));
-        world.apply(BOB, Command::CancelTasks { array: JobId(4), more: one_task });
-        world.apply(ADMIN, AccessCommand::TransferWork { from: ANA_ID, to: EVE_ID, more: More::default() }.into());
+        let one_task = Extensions::default().with(Command::ONE_TASK, &(1, String::new()));
+        world.apply(BOB, Command::CancelTasks { array: JobId(4), extensions: one_task });
+        world.apply(
+            ADMIN,
+            AccessCommand::TransferWork { from: ANA_ID, to: EVE_ID, extensions: Extensions::default() }.into(),
+        );
         let task = world.state.task_job(JobId(4), 1).unwrap().id;
         for job in [JobId(1), JobId(2), JobId(101), JobId(4), task] {
             let allowed = [ANA, BOB, EVE, ADMIN].map(|user| world.state.may_use_env(user, job));
@@ -424,7 +437,7 @@ fn a_captured_environment_stays_its_owners_in_tasks_retries_and_transfers() {
 fn only_the_owner_chooses_what_runs_with_a_captured_environment_and_where() {
     let mut world = lab();
     world.apply(ADMIN, set_rights(Rights::Shared));
-    world.apply(ANA, capturing(submit(SubmitOnTerms { hold: true, ..submission(1, plain()) })));
+    world.apply(ANA, capturing(submit(SubmitWithOptions { hold: true, ..submission(1, plain()) })));
     world.apply(ANA, capturing(submit(submission(2, plain()))));
     world.apply(ANA, cancel(2));
     let mut larger = plain();
@@ -458,7 +471,7 @@ fn a_revoked_users_jobs_wait_for_an_administrator() {
     for (user, command) in [(ANA, job(1, "train")), (ANA, array(4, plain())), (BOB, job(2, "other"))] {
         world.apply(user, command);
     }
-    world.apply(ADMIN, Command::RevokePerson { person: ANA_ID, more: More::default() });
+    world.apply(ADMIN, Command::RevokeUser { user: ANA_ID, extensions: Extensions::default() });
     let held = |world: &World| [1, 4, 2].map(|id| world.state.hold(world.state.job(JobId(id)).unwrap()).is_some());
     assert_eq!(held(&world), [true, true, false]);
     assert!(refusal(&world, BOB, &start(1, None)).starts_with("ana is revoked, so only administrators may release"));

@@ -3,12 +3,12 @@
 
 use hodei_state::{
     command::{
-        Command, CreateKey, CreatePipeline, CreateToken, Envelope, PutPool, PutProvider, StartJob, SubmitJob,
-        SubmitOnTerms, WantWorker,
+        Command, CreateKey, CreatePipeline, CreateToken, Envelope, OrderWorker, PutPool, PutProvider, StartJob,
+        SubmitJob, SubmitWithOptions,
     },
+    extensions::Extensions,
     ids::{Caller, JobId, KeyId, PipelineId, Role, TokenId, UserId, WorkerId},
     key::Scope,
-    more::More,
     provider::{Failure, Phase, ProviderState, Pull},
     registry::Capacity,
     spec::Constraint,
@@ -33,12 +33,12 @@ pub fn history() -> Vec<(u64, Envelope)> {
     history.push(NODE, Command::UseToken(super::use_token(0x71, Role::Admin, 0x72, second.0)));
     let made = token(0x73, Role::User, Caller::Admin(second));
     history.push(made.caller, made.command);
-    history.push(ADMIN, Command::RevokePerson { person: second, more: More::default() });
+    history.push(ADMIN, Command::RevokeUser { user: second, extensions: Extensions::default() });
     history.workers();
     let attempt = history.place(30, super::full_spec(30));
-    history.push(NODE, Command::JobTurnedAway { attempt, by: super::NEXT, more: More::default() });
+    history.push(NODE, Command::JobRejected { attempt, by: super::NEXT, extensions: Extensions::default() });
     let attempt = history.place_ahead(31, super::full_spec(31));
-    history.push(NODE, Command::JobGivenBack { attempt, by: super::NEXT, more: More::default() });
+    history.push(NODE, Command::JobReturned { attempt, by: super::NEXT, extensions: Extensions::default() });
     providers(&mut history);
     pipelines(&mut history);
     history.entries
@@ -46,18 +46,23 @@ pub fn history() -> Vec<(u64, Envelope)> {
 
 /// A provider with a pool and a worker, from the wish for the worker until it is gone.
 fn providers(history: &mut History) {
-    let more = More::default;
+    let extensions = Extensions::default;
     let (docker, pool) = (|| "docker".to_string(), || "builders".to_string());
     let size = Capacity { slots: 1, cpu_millis: 2_000, memory_mb: 4_096, storage_mb: 0, gpu: 0 };
     let settings = [("host".to_string(), "unix:///run/docker.sock".to_string())].into();
-    let put = PutProvider { name: docker(), kind: docker(), settings, node: Some(1), more: more() };
+    let put = PutProvider { name: docker(), kind: docker(), settings, node: Some(1), extensions: extensions() };
     history.push(ADMIN, Command::PutProvider(Box::new(put)));
-    history
-        .push(ADMIN, Command::SetProviderState { provider: docker(), state: ProviderState::Maintenance, more: more() });
-    history.push(ADMIN, Command::SetProviderState { provider: docker(), state: ProviderState::Active, more: more() });
+    history.push(
+        ADMIN,
+        Command::SetProviderState { provider: docker(), state: ProviderState::Maintenance, extensions: extensions() },
+    );
+    history.push(
+        ADMIN,
+        Command::SetProviderState { provider: docker(), state: ProviderState::Active, extensions: extensions() },
+    );
     let failed = Some((Failure::Unreachable, "no such file".to_string()));
-    history.push(NODE, Command::ProviderHealth { provider: docker(), failed, more: More::default() });
-    history.push(NODE, Command::ProviderHealth { provider: docker(), failed: None, more: More::default() });
+    history.push(NODE, Command::ProviderHealth { provider: docker(), failed, extensions: Extensions::default() });
+    history.push(NODE, Command::ProviderHealth { provider: docker(), failed: None, extensions: Extensions::default() });
     let put = PutPool {
         name: pool(),
         providers: vec![docker()],
@@ -70,12 +75,12 @@ fn providers(history: &mut History) {
         idle_ms: 60_000,
         jobs_per_worker: 1,
         pull: Pull::Always,
-        more: More::default(),
+        extensions: Extensions::default(),
     };
     history.push(ADMIN, Command::PutPool(Box::new(put)));
     for number in 1..=2_u8 {
         let worker = WorkerId(0xc0 + u128::from(number));
-        let want = WantWorker {
+        let want = OrderWorker {
             worker,
             secret: [0xc0 + number; 32],
             pool: pool(),
@@ -83,27 +88,36 @@ fn providers(history: &mut History) {
             provider: docker(),
             image: (number == 1).then(|| "debian:12".to_string()),
             size,
-            more: more(),
+            extensions: extensions(),
         };
-        history.push(NODE, Command::WantWorker(Box::new(want)));
+        history.push(NODE, Command::OrderWorker(Box::new(want)));
         let engine_id = Some("0123abcd".to_string());
-        history.push(NODE, Command::WorkerStep { worker, phase: Phase::Created, engine_id, more: More::default() });
+        history.push(
+            NODE,
+            Command::WorkerProgress { worker, phase: Phase::Created, engine_id, extensions: Extensions::default() },
+        );
         if number == 1 {
-            history.push(NODE, Command::ReleaseWorker { worker, more: More::default() });
-            history.push(NODE, Command::WorkerGone { worker, more: more() });
+            history.push(NODE, Command::ReleaseWorker { worker, extensions: Extensions::default() });
+            history.push(NODE, Command::WorkerGone { worker, extensions: extensions() });
         }
     }
     let worker = WorkerId(0xc2);
     let phase = Phase::Failed { failure: Failure::AgentFailed, message: "exit code 2".to_string() };
-    history.push(NODE, Command::WorkerStep { worker, phase, engine_id: None, more: More::default() });
-    history.push(NODE, Command::WorkerExited { worker, message: "exit code 2".to_string(), more: More::default() });
-    history.push(NODE, Command::WorkerGone { worker, more: more() });
+    history.push(NODE, Command::WorkerProgress { worker, phase, engine_id: None, extensions: Extensions::default() });
+    history.push(
+        NODE,
+        Command::WorkerExited { worker, message: "exit code 2".to_string(), extensions: Extensions::default() },
+    );
+    history.push(NODE, Command::WorkerGone { worker, extensions: extensions() });
     let jobs = vec![JobId(0xdead)];
-    history.push(NODE, Command::FailJobs { jobs, message: "no such image".to_string(), more: More::default() });
-    history.push(ADMIN, Command::RemovePool { pool: pool(), more: more() });
-    history.push(ADMIN, Command::RemoveProvider { provider: docker(), more: more() });
+    history.push(
+        NODE,
+        Command::FailJobs { jobs, message: "no such image".to_string(), extensions: Extensions::default() },
+    );
+    history.push(ADMIN, Command::RemovePool { pool: pool(), extensions: extensions() });
+    history.push(ADMIN, Command::RemoveProvider { provider: docker(), extensions: extensions() });
     // These rows stay, so that the golden bytes have each kind of row.
-    let put = PutProvider { name: docker(), kind: docker(), settings: [].into(), node: None, more: more() };
+    let put = PutProvider { name: docker(), kind: docker(), settings: [].into(), node: None, extensions: extensions() };
     history.push(ADMIN, Command::PutProvider(Box::new(put)));
     let put = PutPool {
         name: "plain".to_string(),
@@ -117,7 +131,7 @@ fn providers(history: &mut History) {
         idle_ms: 0,
         jobs_per_worker: 0,
         pull: Pull::Never,
-        more: More::default(),
+        extensions: Extensions::default(),
     };
     history.push(ADMIN, Command::PutPool(Box::new(put)));
 }
@@ -133,7 +147,7 @@ fn pipelines(history: &mut History) {
             description: description(),
             idempotency_key: Some(format!("night-{number}")),
             digest: [number; 32],
-            more: More::default(),
+            extensions: Extensions::default(),
         };
         history.push(user, Command::CreatePipeline(Box::new(create)));
     }
@@ -142,8 +156,9 @@ fn pipelines(history: &mut History) {
         let idempotency_key = Some(format!("held-{job}"));
         let job = SubmitJob { job: JobId(u128::from(job)), digest: [job; 32], idempotency_key, spec };
         let pipeline = pipeline.map(PipelineId);
-        let submission = SubmitOnTerms { job, pipeline, description: description(), hold, more: More::default() };
-        Command::SubmitOnTerms(Box::new(submission))
+        let submission =
+            SubmitWithOptions { job, pipeline, description: description(), hold, extensions: Extensions::default() };
+        Command::SubmitWithOptions(Box::new(submission))
     };
     for (job, pipeline, hold) in
         [(41, Some(0x92), true), (42, Some(0x92), true), (43, None, true), (44, Some(0x93), false)]
@@ -156,19 +171,34 @@ fn pipelines(history: &mut History) {
             Some(_) => vec![Constraint { attribute: "kernel".into(), operator: ">=".into(), value: "6.1".into() }],
             None => Vec::new(),
         };
-        Command::StartJob(Box::new(StartJob { job, request, again, spec, constraints, more: More::default() }))
+        Command::StartJob(Box::new(StartJob {
+            job,
+            request,
+            rerun_if_ended: again,
+            spec,
+            constraints,
+            extensions: Extensions::default(),
+        }))
     };
     history.push(user, start(41, 0xa1, false, Some(super::full_spec(45))));
     history.push(ADMIN, start(43, 0xa3, true, None));
-    history.push(ADMIN, Command::HoldJob { job: JobId(43), more: More::default() });
+    history.push(ADMIN, Command::HoldJob { job: JobId(43), extensions: Extensions::default() });
     let reason = "no longer wanted".to_string();
-    history.push(user, Command::CancelPipeline { pipeline: PipelineId(0x93), reason, more: More::default() });
-    history.push(NODE, Command::RemovePipelines { pipelines: vec![PipelineId(0x94)], more: More::default() });
+    history
+        .push(user, Command::CancelPipeline { pipeline: PipelineId(0x93), reason, extensions: Extensions::default() });
+    history
+        .push(NODE, Command::RemovePipelines { pipelines: vec![PipelineId(0x94)], extensions: Extensions::default() });
     for (key, owner, scope) in [(0xf1_u8, user, Scope::Read), (0xf2, user, Scope::User), (0xf3, ADMIN, Scope::Admin)] {
         let (name, id) = (format!("ci-{key}"), KeyId(u128::from(key)));
-        let create =
-            CreateKey { key: id, secret: [key; 32], name, scope, ttl_ms: 2_592_000_000, more: More::default() };
+        let create = CreateKey {
+            key: id,
+            secret: [key; 32],
+            name,
+            scope,
+            ttl_ms: 2_592_000_000,
+            extensions: Extensions::default(),
+        };
         history.push(owner, Command::CreateKey(Box::new(create)));
     }
-    history.push(ADMIN, Command::RevokeKey { key: KeyId(0xf1), more: More::default() });
+    history.push(ADMIN, Command::RevokeKey { key: KeyId(0xf1), extensions: Extensions::default() });
 }

@@ -5,18 +5,18 @@ use hodei_state::{
     access::Rights,
     array::{TaskNumbers, TaskSet},
     command::{
-        AccessCommand, AddSecretsKey, Command, CreatePipeline, CreateToken, Envelope, Fire, Fired, JobFinished,
-        NodeHello, PauseSchedule, PutSchedule, PutSecret, PutTemplate, RemoveByName, Reseal, SettleRuns, StartPipeline,
-        SubmitOnTerms, UsersChange,
+        AccessCommand, AddSecretsKey, Command, CreatePipeline, CreateToken, Envelope, FireSchedule, JobFinished,
+        NodeHello, PauseSchedule, PutSchedule, PutSecret, PutTemplate, RemoveByName, Reseal, ScheduleFired, SettleRuns,
+        StartPipeline, SubmitWithOptions, UsersChange,
     },
-    condition::{Condition, Test},
+    condition::{Condition, Predicate},
+    dependencies::Dependencies,
+    extensions::Extensions,
     files::{BundleInfo, Input, JobFiles, Output},
     ids::{AttemptRef, Caller, JobId, Millis, PipelineId, Role, SecretId, TokenId, UserId, WallTime},
     job::{AttemptUsage, LogEnd, Reason, StartFailure},
-    limit::Queuing,
-    more::More,
-    needs::Needs,
-    schedule::{Due, MAX_RUNS, MissedRuns, Overlap, RunResult, Timing},
+    limit::QueueOptions,
+    schedule::{DueDecision, MAX_RUNS, MissedRuns, Overlap, RunResult, Timing},
     score::Choice,
     secrets_key::{KeyLink, Sealed, SealedItem},
     spec::Body,
@@ -34,14 +34,14 @@ pub fn history() -> Vec<(u64, Envelope)> {
     schedules(&mut history);
     pools(&mut history);
     let (name, file) = ("old".to_string(), Body::Inline(b"file".to_vec()));
-    let put = PutTemplate { name: name.clone(), digest: [6; 32], file, more: More::default() };
+    let put = PutTemplate { name: name.clone(), digest: [6; 32], file, extensions: Extensions::default() };
     history.push(ADMIN, Command::PutTemplate(Box::new(put)));
-    history.push(ADMIN, Command::RemoveTemplate(RemoveByName { name, more: More::default() }));
-    history.push(NODE, Command::ReachTime { now: WallTime(5), more: More::default() });
+    history.push(ADMIN, Command::RemoveTemplate(RemoveByName { name, extensions: Extensions::default() }));
+    history.push(NODE, Command::ReachTime { now: WallTime(5), extensions: Extensions::default() });
     history.workers();
     pipeline(&mut history);
     let attempt = history.place(70, super::full_spec(70));
-    let usage = AttemptUsage { cpu_ms: 1_500, peak_memory_kib: 2_048, more: More::default() };
+    let usage = AttemptUsage { cpu_ms: 1_500, peak_memory_kib: 2_048, extensions: Extensions::default() };
     let finished = JobFinished {
         attempt,
         by: super::NEXT,
@@ -49,7 +49,7 @@ pub fn history() -> Vec<(u64, Envelope)> {
         log: LogEnd::default(),
         part: None,
         values: [].into(),
-        more: More::default().with(JobFinished::USAGE, &usage),
+        extensions: Extensions::default().with(JobFinished::USAGE, &usage),
     };
     history.push(NODE, Command::JobFinished(Box::new(finished)));
     files(&mut history);
@@ -63,10 +63,17 @@ pub fn history() -> Vec<(u64, Envelope)> {
 /// A rotation of the secrets key, and a resealing of each kind of item.
 fn secrets_keys(history: &mut History) {
     let sealed = |key: u8| Sealed { key: [key; 8], bytes: vec![key; 60] };
-    let add = AddSecretsKey { request: 0x5e4, link: KeyLink { new: sealed(8), old: sealed(9) }, more: More::default() };
+    let add = AddSecretsKey {
+        request: 0x5e4,
+        link: KeyLink { new: sealed(8), old: sealed(9) },
+        extensions: Extensions::default(),
+    };
     history.push(ADMIN, Command::AddSecretsKey(Box::new(add)));
     for item in [SealedItem::Secret(SecretId(0x5e5)), SealedItem::CaKey(77)] {
-        history.push(NODE, Command::Reseal(Box::new(Reseal { item, sealed: sealed(9), more: More::default() })));
+        history.push(
+            NODE,
+            Command::Reseal(Box::new(Reseal { item, sealed: sealed(9), extensions: Extensions::default() })),
+        );
     }
 }
 
@@ -76,7 +83,7 @@ fn cas(history: &mut History) {
         ca::{CaRequest, CrossCertificate},
         command::{AddCa, CaChange},
     };
-    let (key, more) = (|| Sealed { key: [3; 8], bytes: vec![4; 40] }, More::default);
+    let (key, extensions) = (|| Sealed { key: [3; 8], bytes: vec![4; 40] }, Extensions::default);
     let cross = CrossCertificate { signed_by: 1, certificate: vec![5; 3] };
     let add = AddCa {
         first: Some((vec![1; 3], key())),
@@ -85,13 +92,13 @@ fn cas(history: &mut History) {
         key: key(),
         csr: None,
         issuers: vec![vec![7; 3]],
-        more: more(),
+        extensions: extensions(),
     };
     for change in [
         CaChange::Add(add),
-        CaChange::Use { ca: 2, more: more() },
-        CaChange::Remove { ca: 1, force: true, more: more() },
-        CaChange::Request(CaRequest { csr: "csr".to_string(), key: key(), more: more() }),
+        CaChange::Use { ca: 2, extensions: extensions() },
+        CaChange::Remove { ca: 1, force: true, extensions: extensions() },
+        CaChange::Request(CaRequest { csr: "csr".to_string(), key: key(), extensions: extensions() }),
     ] {
         history.push(ADMIN, Command::ChangeCa(Box::new(change)));
     }
@@ -105,28 +112,31 @@ fn secret_links(history: &mut History) {
         source: "vault".to_string(),
         reference: "kv/data/db#password".to_string(),
         users: None,
-        more: More::default(),
+        extensions: Extensions::default(),
     };
     history.push(ADMIN, Command::LinkSecret(Box::new(link)));
-    submit(history, 110, None, More::default());
+    submit(history, 110, None, Extensions::default());
     let (job, by) = (JobId(110), super::NEXT);
     let fence =
         history.push(NODE, Command::Assign { job, attempt: 1, on: by, heartbeat: 77, choice: Choice::default() });
-    let more = More::default().with(Command::SOURCE_ERROR, &"sealed".to_string());
-    history.push(NODE, Command::JobGivenBack { attempt: AttemptRef { job, attempt: 1, fence }, by, more });
+    let extensions = Extensions::default().with(Command::SOURCE_ERROR, &"sealed".to_string());
+    history.push(NODE, Command::JobReturned { attempt: AttemptRef { job, attempt: 1, fence }, by, extensions });
 }
 /// Jobs and a schedule with files, each way in which such a job ends, a retried pipeline, and the mark of the archive.
 fn files(history: &mut History) {
-    let more = More::default;
+    let extensions = Extensions::default;
     let info = BundleInfo { digest: [7; 32], size: 900, unpacked: 3 << 20, files: 12 };
-    history.push(NODE, Command::AddBundle { info, holders: vec![1], more: More::default() });
-    history.push(NODE, Command::PlaceBundles { node: 2, added: vec![info.digest], lost: vec![[8; 32]], more: more() });
+    history.push(NODE, Command::AddBundle { info, holders: vec![1], extensions: Extensions::default() });
+    history.push(
+        NODE,
+        Command::PlaceBundles { node: 2, added: vec![info.digest], lost: vec![[8; 32]], extensions: extensions() },
+    );
     let schedule = history.entries.iter().find_map(|(_, envelope)| match &envelope.command {
         Command::PutSchedule(put) => Some(PutSchedule { name: "files".to_string(), ..*put.clone() }),
         _ => None,
     });
-    let with_bundles = More::default().with(PutSchedule::BUNDLES, &vec![info.digest]);
-    history.push(ADMIN, Command::PutSchedule(Box::new(PutSchedule { more: with_bundles, ..schedule.unwrap() })));
+    let with_bundles = Extensions::default().with(PutSchedule::BUNDLES, &vec![info.digest]);
+    history.push(ADMIN, Command::PutSchedule(Box::new(PutSchedule { extensions: with_bundles, ..schedule.unwrap() })));
     let outputs = vec![Output { path: "dist/*".to_string(), optional: true }];
     let files = JobFiles { bundles: vec![info.digest], inputs: Vec::new(), outputs };
     let reasons = [
@@ -136,63 +146,73 @@ fn files(history: &mut History) {
         None,
     ];
     for (job, reason) in (80..).zip(reasons) {
-        submit(history, job, None, More::default().with(SubmitOnTerms::FILES, &files));
+        submit(history, job, None, Extensions::default().with(SubmitWithOptions::FILES, &files));
         let (job, by) = (JobId(job), super::NEXT);
         let fence =
             history.push(NODE, Command::Assign { job, attempt: 1, on: by, heartbeat: 77, choice: Choice::default() });
         let attempt = AttemptRef { job, attempt: 1, fence };
-        history.push(NODE, Command::ProcessEnded { attempt, by, more: more() });
+        history.push(NODE, Command::ProcessEnded { attempt, by, extensions: extensions() });
         if let Some(reason) = reason {
-            let more = More::default().with(JobFinished::OUTPUTS, &info.digest);
+            let extensions = Extensions::default().with(JobFinished::OUTPUTS, &info.digest);
             let finished =
-                JobFinished { attempt, by, reason, log: LogEnd::default(), part: None, values: [].into(), more };
+                JobFinished { attempt, by, reason, log: LogEnd::default(), part: None, values: [].into(), extensions };
             history.push(NODE, Command::JobFinished(Box::new(finished)));
         }
     }
     let inputs = vec![Input { job: JobId(80), path: "*.deb".to_string(), to: "debs".to_string(), optional: true }];
     let files = JobFiles { inputs, ..files };
     for (id, retry_of) in [(90, None), (92, Some(PipelineId(90)))] {
-        let more = More::default().with(CreatePipeline::PLANNED, &retry_of).with(CreatePipeline::ANCESTRY, &());
+        let extensions =
+            Extensions::default().with(CreatePipeline::PLANNED, &retry_of).with(CreatePipeline::ANCESTRY, &());
         let (pipeline, name) = (PipelineId(id), "ci".to_string());
-        let create = CreatePipeline { pipeline, name, description: None, idempotency_key: None, digest: [5; 32], more };
+        let create =
+            CreatePipeline { pipeline, name, description: None, idempotency_key: None, digest: [5; 32], extensions };
         history.push(ADMIN, Command::CreatePipeline(Box::new(create)));
-        let more =
-            More::default().with(SubmitOnTerms::DEPENDENCIES, &Needs::default()).with(SubmitOnTerms::FILES, &files);
-        submit(history, id + 1, Some(pipeline), more);
+        let extensions = Extensions::default()
+            .with(SubmitWithOptions::DEPENDENCIES, &Dependencies::default())
+            .with(SubmitWithOptions::FILES, &files);
+        submit(history, id + 1, Some(pipeline), extensions);
     }
-    history.push(NODE, Command::MarkArchived { place: 0xa2c, through: (Millis(9), JobId(70)), more: more() });
+    history
+        .push(NODE, Command::MarkArchived { place: 0xa2c, through: (Millis(9), JobId(70)), extensions: extensions() });
     history.push(NODE, Command::RemoveJobs { jobs: vec![JobId(80)] });
-    history.push(NODE, Command::RemoveFiles { more: more() });
+    history.push(NODE, Command::RemoveFiles { extensions: extensions() });
 }
 
 /// A pipeline that holds a limit, with a condition and the retry of an array; a cancelled task; a deferred job.
 fn pipeline(history: &mut History) {
     let numbers = vec![TaskNumbers { first: 1, step: 1, count: 2 }];
     let tasks = TaskSet { numbers, max_parallel: 0, max_fails: 0, has_entries: false };
-    let array = || More::default().with(SubmitOnTerms::TASKS, &tasks);
+    let array = || Extensions::default().with(SubmitWithOptions::TASKS, &tasks);
     submit(history, 40, None, array());
     for task in 1..=2_u32 {
-        let more = More::default().with(Command::ONE_TASK, &(task, "bad input".into()));
-        history.push(ADMIN, Command::CancelTasks { array: JobId(40), more });
+        let extensions = Extensions::default().with(Command::ONE_TASK, &(task, "bad input".into()));
+        history.push(ADMIN, Command::CancelTasks { array: JobId(40), extensions });
     }
-    let (pipeline, more) = (PipelineId(50), More::default().with(CreatePipeline::PLANNED, &None::<PipelineId>));
-    let more = more.with(CreatePipeline::ANCESTRY, &()).with(CreatePipeline::LIMITS, &vec!["etl".into()]);
-    let more = more.with(CreatePipeline::JOB_LIMITS, &vec!["db".into()]);
+    let (pipeline, extensions) =
+        (PipelineId(50), Extensions::default().with(CreatePipeline::PLANNED, &None::<PipelineId>));
+    let extensions = extensions.with(CreatePipeline::ANCESTRY, &()).with(CreatePipeline::LIMITS, &vec!["etl".into()]);
+    let extensions = extensions.with(CreatePipeline::JOB_LIMITS, &vec!["db".into()]);
     let name = "etl".to_string();
-    let create = CreatePipeline { pipeline, name, description: None, idempotency_key: None, digest: [5; 32], more };
+    let create =
+        CreatePipeline { pipeline, name, description: None, idempotency_key: None, digest: [5; 32], extensions };
     history.push(ADMIN, Command::CreatePipeline(Box::new(create)));
-    let first = array().with(SubmitOnTerms::DEPENDENCIES, &Needs::default()).with(SubmitOnTerms::RESUMES, &JobId(40));
+    let first = array()
+        .with(SubmitWithOptions::DEPENDENCIES, &Dependencies::default())
+        .with(SubmitWithOptions::RESUMES, &JobId(40));
     submit(history, 51, Some(pipeline), first);
     let value = |test| Condition::Value { job: Some(JobId(51)), key: "n".to_string(), default: None, test };
-    let order = [Test::Less(1), Test::AtMost(2), Test::Greater(3), Test::AtLeast(4)].map(value);
-    let equality = [Test::Equal("a".to_string()), Test::NotEqual("b".to_string())].map(value);
+    let order = [Predicate::Less(1), Predicate::AtMost(2), Predicate::Greater(3), Predicate::AtLeast(4)].map(value);
+    let equality = [Predicate::Equal("a".to_string()), Predicate::NotEqual("b".to_string())].map(value);
     let condition = Condition::Any(vec![Condition::All(order.into()), Condition::All(equality.into())]);
-    let needs = More::default().with(SubmitOnTerms::DEPENDENCIES, &Needs { jobs: vec![JobId(51)], ..Needs::default() });
-    submit(history, 52, Some(pipeline), needs.with(SubmitOnTerms::CONDITION, &condition));
-    let start = StartPipeline { pipeline, jobs: 2, file: Body::Inline(b"file".to_vec()), more: More::default() };
+    let needs = Extensions::default()
+        .with(SubmitWithOptions::DEPENDENCIES, &Dependencies { jobs: vec![JobId(51)], ..Dependencies::default() });
+    submit(history, 52, Some(pipeline), needs.with(SubmitWithOptions::CONDITION, &condition));
+    let start =
+        StartPipeline { pipeline, jobs: 2, file: Body::Inline(b"file".to_vec()), extensions: Extensions::default() };
     history.push(ADMIN, Command::StartPipeline(Box::new(start)));
-    let queuing = Queuing { start_at: Some(WallTime(6)), start_within_ms: Some(7), ..Queuing::default() };
-    submit(history, 60, None, More::default().with(SubmitOnTerms::QUEUING, &queuing));
+    let queuing = QueueOptions { start_at: Some(WallTime(6)), start_within_ms: Some(7), ..QueueOptions::default() };
+    submit(history, 60, None, Extensions::default().with(SubmitWithOptions::QUEUING, &queuing));
 }
 
 impl History {
@@ -224,49 +244,79 @@ fn schedules(history: &mut History) {
         },
         next: Some(WallTime(100)),
         work: Body::Inline(b"work".to_vec()),
-        more: More::default().with(PutSchedule::NOW, &WallTime(5)).with(PutSchedule::EXPECT_SUCCESS_WITHIN, &7_u64),
+        extensions: Extensions::default()
+            .with(PutSchedule::NOW, &WallTime(5))
+            .with(PutSchedule::EXPECT_SUCCESS_WITHIN, &7_u64),
     };
     history.push(ADMIN, Command::PutSchedule(Box::new(put.clone())));
     let fired = |at: u64| {
         let (at, result) = (WallTime(at), RunResult::Job);
-        Command::Fired(Box::new(Fired { name: name(), at, result, problem: None, more: More::default() }))
+        Command::ScheduleFired(Box::new(ScheduleFired {
+            name: name(),
+            at,
+            result,
+            problem: None,
+            extensions: Extensions::default(),
+        }))
     };
     // The first run drops out of the history while it is open.
     history.push(NODE, fired(1));
-    let (due, next) = (Due::Run(WallTime(200)), Some(WallTime(300)));
+    let (due, next) = (DueDecision::Run(WallTime(200)), Some(WallTime(300)));
     for at in 2..=MAX_RUNS as u64 {
         history.push(NODE, fired(at));
     }
     history.push(
         NODE,
-        Command::Fire(Box::new(Fire { name: name(), at: WallTime(100), due, next, more: More::default() })),
+        Command::FireSchedule(Box::new(FireSchedule {
+            name: name(),
+            at: WallTime(100),
+            due,
+            next,
+            extensions: Extensions::default(),
+        })),
     );
     history.push(NODE, fired(200));
     // Another schedule has a settled run.
     let report = || "report".to_string();
     history.push(ADMIN, Command::PutSchedule(Box::new(PutSchedule { name: report(), ..put })));
-    let run =
-        Fired { name: report(), at: WallTime(1), result: RunResult::Pipeline, problem: None, more: More::default() };
-    history.push(NODE, Command::Fired(Box::new(run)));
-    history.push(NODE, Command::SettleRuns(SettleRuns { name: report(), now: WallTime(201), more: More::default() }));
-    let more = More::default().with(PauseSchedule::NOW, &WallTime(500));
-    history.push(ADMIN, Command::PauseSchedule(PauseSchedule { name: name(), paused: true, next: None, more }));
+    let run = ScheduleFired {
+        name: report(),
+        at: WallTime(1),
+        result: RunResult::Pipeline,
+        problem: None,
+        extensions: Extensions::default(),
+    };
+    history.push(NODE, Command::ScheduleFired(Box::new(run)));
+    history.push(
+        NODE,
+        Command::SettleRuns(SettleRuns { name: report(), now: WallTime(201), extensions: Extensions::default() }),
+    );
+    let extensions = Extensions::default().with(PauseSchedule::NOW, &WallTime(500));
+    history.push(ADMIN, Command::PauseSchedule(PauseSchedule { name: name(), paused: true, next: None, extensions }));
 }
 
 /// A user with a name, an administrator with two, each change of a secret's users, and both kinds of rights.
 fn access(history: &mut History) {
-    let (more, name) = (More::default, || "team/key".to_string());
+    let (extensions, name) = (Extensions::default, || "team/key".to_string());
     let token = CreateToken { token: TokenId(0xa7a), role: Role::User, secret: [0xa7; 32], ttl_ms: 60_000, uses: 1 };
-    let mut commands = vec![AccessCommand::CreateNamedToken { token, name: "Ana".to_string(), more: more() }];
-    let rename = |name: &str| AccessCommand::RenameUser { user: UserId(0xad), name: name.to_string(), more: more() };
+    let mut commands =
+        vec![AccessCommand::CreateNamedToken { token, name: "Ana".to_string(), extensions: extensions() }];
+    let rename =
+        |name: &str| AccessCommand::RenameUser { user: UserId(0xad), name: name.to_string(), extensions: extensions() };
     commands.extend(["root", "ops"].map(rename));
     let (put, users) =
         (PutSecret { secret: SecretId(0xa7b), name: name(), key: [1; 8], sealed: vec![9; 40] }, || vec![UserId(0xa7a)]);
-    commands.push(AccessCommand::PutRestrictedSecret { put, users: users(), more: more() });
+    commands.push(AccessCommand::PutRestrictedSecret { put, users: users(), extensions: extensions() });
     let changes =
         [UsersChange::Deny(users()), UsersChange::Allow(users()), UsersChange::Everybody, UsersChange::Only(users())];
-    commands.extend(changes.map(|change| AccessCommand::SetSecretUsers { name: name(), change, more: more() }));
-    commands.extend([Rights::Owners, Rights::Shared].map(|rights| AccessCommand::SetRights { rights, more: more() }));
+    commands.extend(changes.map(|change| AccessCommand::SetSecretUsers {
+        name: name(),
+        change,
+        extensions: extensions(),
+    }));
+    commands.extend(
+        [Rights::Owners, Rights::Shared].map(|rights| AccessCommand::SetRights { rights, extensions: extensions() }),
+    );
     for command in commands {
         history.push(ADMIN, command.into());
     }
@@ -275,9 +325,9 @@ fn access(history: &mut History) {
 /// A pool of machines with a shape, and a worker that waits in its provider's queue.
 fn pools(history: &mut History) {
     use hodei_state::{
-        command::{PutPool, PutProvider, WantWorker},
+        command::{OrderWorker, PutPool, PutProvider},
         ids::WorkerId,
-        provider::{MadeWorker, Phase, Pool, Pull},
+        provider::{Phase, Pool, ProvisionedWorker, Pull},
         registry::Capacity,
     };
 
@@ -287,11 +337,11 @@ fn pools(history: &mut History) {
         kind: "custom".to_string(),
         settings: [].into(),
         node: None,
-        more: More::default(),
+        extensions: Extensions::default(),
     };
     history.push(ADMIN, Command::PutProvider(Box::new(put)));
     let size = Capacity { slots: 8, cpu_millis: 8_000, memory_mb: 16_384, storage_mb: 1_024, gpu: 0 };
-    let more = More::default().with(Pool::START_WITHIN, &60_000_u64).with(Pool::FIXED_SIZE, &true);
+    let extensions = Extensions::default().with(Pool::START_WITHIN, &60_000_u64).with(Pool::FIXED_SIZE, &true);
     let put = PutPool {
         name: name(),
         providers: vec![name()],
@@ -304,10 +354,10 @@ fn pools(history: &mut History) {
         idle_ms: 0,
         jobs_per_worker: 0,
         pull: Pull::Missing,
-        more: more.with(Pool::ARCHITECTURE, &"aarch64".to_string()),
+        extensions: extensions.with(Pool::ARCHITECTURE, &"aarch64".to_string()),
     };
     history.push(ADMIN, Command::PutPool(Box::new(put)));
-    let want = WantWorker {
+    let want = OrderWorker {
         worker,
         secret: [0xc4; 32],
         pool: name(),
@@ -315,9 +365,12 @@ fn pools(history: &mut History) {
         provider: name(),
         image: None,
         size,
-        more: More::default(),
+        extensions: Extensions::default(),
     };
-    history.push(NODE, Command::WantWorker(Box::new(want)));
-    let more = More::default().with(MadeWorker::MESSAGE, &"queued".to_string());
-    history.push(NODE, Command::WorkerStep { worker, phase: Phase::Created, engine_id: Some("7".to_string()), more });
+    history.push(NODE, Command::OrderWorker(Box::new(want)));
+    let extensions = Extensions::default().with(ProvisionedWorker::MESSAGE, &"queued".to_string());
+    history.push(
+        NODE,
+        Command::WorkerProgress { worker, phase: Phase::Created, engine_id: Some("7".to_string()), extensions },
+    );
 }

@@ -6,18 +6,18 @@ use hodei_state::{
     array::task_id,
     command::{
         AccessCommand, Command, CreateKey, CreatePipeline, CreateToken, Envelope, JobFinished, NodeHello, OpenSession,
-        PutLimit, PutPool, PutProvider, PutSchedule, PutTemplate, RetentionCommand, StartPipeline, SubmitJob,
-        SubmitOnTerms, WantWorker,
+        OrderWorker, PutLimit, PutPool, PutProvider, PutSchedule, PutTemplate, RetentionCommand, StartPipeline,
+        SubmitJob, SubmitWithOptions,
     },
+    dependencies::{Dependencies, ancestors_barrier},
+    extensions::Extensions,
     files::{BundleInfo, JobFiles, Output, StoredBundle},
     gang::Assignment,
     ids::{AttemptRef, Caller, JobId, KeyId, Millis, PipelineId, Role, SessionId, TokenId, UserId, WorkerId},
     job::{LogEnd, Reason, StartFailure},
     key::Scope,
     limit::Measure,
-    more::More,
-    needs::{Needs, ancestors_of},
-    provider::{Failure, MadeWorker, Phase, Pool, Pull},
+    provider::{Failure, Phase, Pool, ProvisionedWorker, Pull},
     registry::{AgentInfo, Capacity, SessionRef},
     retention::Shortage,
     schedule::{MissedRuns, Overlap, Timing},
@@ -55,7 +55,7 @@ pub fn history() -> Vec<(u64, Envelope)> {
     retention(&mut history);
     shared_needs(&mut history);
     replaced_pipeline(&mut history);
-    history.push(ADMIN, AccessCommand::SetRights { rights: Rights::Private, more: More::default() }.into());
+    history.push(ADMIN, AccessCommand::SetRights { rights: Rights::Private, extensions: Extensions::default() }.into());
     history.entries
 }
 
@@ -65,17 +65,24 @@ fn team() -> String {
 
 fn enrol(history: &mut History, token: u8, role: Role, binding: TokenBinding) {
     let create = CreateToken { token: TokenId(token.into()), role, secret: [token; 32], ttl_ms: 60_000, uses: 1 };
-    history.push(ADMIN, AccessCommand::CreateBoundToken { token: create, binding, more: More::default() }.into());
+    history.push(
+        ADMIN,
+        AccessCommand::CreateBoundToken { token: create, binding, extensions: Extensions::default() }.into(),
+    );
     history.push(NODE, Command::UseToken(use_token(token, role, token, token.into())));
 }
 
 fn shared_needs(history: &mut History) {
     let (pipeline, name) = (PipelineId(0x510), "matrices".to_string());
-    let more = More::default().with(CreatePipeline::PLANNED, &None).with(CreatePipeline::ANCESTRY, &());
-    let create = CreatePipeline { pipeline, name, description: None, idempotency_key: None, digest: [5; 32], more };
+    let extensions = Extensions::default().with(CreatePipeline::PLANNED, &None).with(CreatePipeline::ANCESTRY, &());
+    let create =
+        CreatePipeline { pipeline, name, description: None, idempotency_key: None, digest: [5; 32], extensions };
     history.push(ADMIN, Command::CreatePipeline(Box::new(create)));
-    for (job, jobs) in [(0x511, Vec::new()), (0x512, vec![JobId(0x511)]), (0x513, vec![ancestors_of(JobId(0x512))])] {
-        let needs = More::default().with(SubmitOnTerms::DEPENDENCIES, &Needs { jobs, ..Needs::default() });
+    for (job, jobs) in
+        [(0x511, Vec::new()), (0x512, vec![JobId(0x511)]), (0x513, vec![ancestors_barrier(JobId(0x512))])]
+    {
+        let needs = Extensions::default()
+            .with(SubmitWithOptions::DEPENDENCIES, &Dependencies { jobs, ..Dependencies::default() });
         submit(history, job, Some(pipeline), needs);
     }
 }
@@ -83,35 +90,60 @@ fn shared_needs(history: &mut History) {
 fn replaced_pipeline(history: &mut History) {
     for id in [0x520, 0x530] {
         let (pipeline, name) = (PipelineId(id), "ci".to_string());
-        let more = (More::default().with(CreatePipeline::PLANNED, &None).with(CreatePipeline::ANCESTRY, &()))
-            .with(CreatePipeline::LABELS, &[("branch".to_string(), "main".to_string())].into())
-            .with(CreatePipeline::REPLACE, &"app/main".to_string());
-        let create = CreatePipeline { pipeline, name, description: None, idempotency_key: None, digest: [5; 32], more };
+        let extensions =
+            (Extensions::default().with(CreatePipeline::PLANNED, &None).with(CreatePipeline::ANCESTRY, &()))
+                .with(CreatePipeline::LABELS, &[("branch".to_string(), "main".to_string())].into())
+                .with(CreatePipeline::REPLACE, &"app/main".to_string());
+        let create =
+            CreatePipeline { pipeline, name, description: None, idempotency_key: None, digest: [5; 32], extensions };
         history.push(ADMIN, Command::CreatePipeline(Box::new(create)));
-        submit(history, id + 1, Some(pipeline), More::default().with(SubmitOnTerms::DEPENDENCIES, &Needs::default()));
-        let start = StartPipeline { pipeline, jobs: 1, file: Body::Inline(b"file".to_vec()), more: More::default() };
+        submit(
+            history,
+            id + 1,
+            Some(pipeline),
+            Extensions::default().with(SubmitWithOptions::DEPENDENCIES, &Dependencies::default()),
+        );
+        let start = StartPipeline {
+            pipeline,
+            jobs: 1,
+            file: Body::Inline(b"file".to_vec()),
+            extensions: Extensions::default(),
+        };
         history.push(ADMIN, Command::StartPipeline(Box::new(start)));
     }
-    history.push(NODE, Command::SettleNeeds { more: More::default().with(Command::ADMIT, &vec![PipelineId(0x530)]) });
+    history.push(
+        NODE,
+        Command::SettleDependencies {
+            extensions: Extensions::default().with(Command::ADMIT, &vec![PipelineId(0x530)]),
+        },
+    );
 }
 
 fn users(history: &mut History) {
     for name in [team(), "gone".to_string()] {
-        history.push(ADMIN, AccessCommand::PutTeam { name, members: vec![USER], more: More::default() }.into());
+        history.push(
+            ADMIN,
+            AccessCommand::PutTeam { name, members: vec![USER], extensions: Extensions::default() }.into(),
+        );
     }
-    history.push(ADMIN, AccessCommand::RemoveTeam { name: "gone".to_string(), more: More::default() }.into());
+    history
+        .push(ADMIN, AccessCommand::RemoveTeam { name: "gone".to_string(), extensions: Extensions::default() }.into());
     let account = Some("ana".to_string());
-    history.push(ADMIN, AccessCommand::SetAccount { user: USER, account, more: More::default() }.into());
+    history.push(ADMIN, AccessCommand::SetAccount { user: USER, account, extensions: Extensions::default() }.into());
     enrol(history, 0x51, Role::User, TokenBinding::User { user: USER, replace: true });
 }
 
 fn api_keys(history: &mut History) {
-    for (key, more) in [(1, More::default()), (2, More::default().with(CreateKey::PARENT, &KeyId(1)))] {
+    for (key, extensions) in [(1, Extensions::default()), (2, Extensions::default().with(CreateKey::PARENT, &KeyId(1)))]
+    {
         let (secret, name) = ([key; 32], "ci".to_string());
-        let create = CreateKey { key: KeyId(key.into()), secret, name, scope: Scope::User, ttl_ms: 60_000, more };
+        let create = CreateKey { key: KeyId(key.into()), secret, name, scope: Scope::User, ttl_ms: 60_000, extensions };
         history.push(ADMIN, Command::CreateKey(Box::new(create)));
     }
-    history.push(ADMIN, Command::RevokeKey { key: KeyId(1), more: More::default().with(Command::DESCENDANTS, &()) });
+    history.push(
+        ADMIN,
+        Command::RevokeKey { key: KeyId(1), extensions: Extensions::default().with(Command::DESCENDANTS, &()) },
+    );
 }
 
 fn team_workers(history: &mut History) {
@@ -126,7 +158,7 @@ fn team_workers(history: &mut History) {
         kind: "custom".to_string(),
         settings: [].into(),
         node: None,
-        more: More::default(),
+        extensions: Extensions::default(),
     };
     history.push(ADMIN, Command::PutProvider(Box::new(put)));
     let put = PutPool {
@@ -141,67 +173,77 @@ fn team_workers(history: &mut History) {
         idle_ms: 0,
         jobs_per_worker: 0,
         pull: Pull::Missing,
-        more: More::default().with(Pool::TEAM, &team()).with(Pool::MAX_AGE, &3_600_000),
+        extensions: Extensions::default().with(Pool::TEAM, &team()).with(Pool::MAX_AGE, &3_600_000),
     };
     let relabelled = PutPool { labels: [("stage".to_string(), "test".to_string())].into(), ..put.clone() };
     history.push(ADMIN, Command::PutPool(Box::new(put)));
-    let (worker, secret, more) = (WorkerId(0xc5), [0xc5; 32], More::default());
-    let want = WantWorker { worker, secret, pool: team(), number: 1, provider: team(), image: None, size: SLOT, more };
-    history.push(NODE, Command::WantWorker(Box::new(want)));
+    let (worker, secret, extensions) = (WorkerId(0xc5), [0xc5; 32], Extensions::default());
+    let want =
+        OrderWorker { worker, secret, pool: team(), number: 1, provider: team(), image: None, size: SLOT, extensions };
+    history.push(NODE, Command::OrderWorker(Box::new(want)));
     history.push(ADMIN, Command::PutPool(Box::new(relabelled)));
     unfit_machine(history, worker);
 }
 
 fn unfit_machine(history: &mut History, worker: WorkerId) {
-    let more = More::default().with(Command::DESCRIPTION, &(false, false));
-    history.push(NODE, Command::ProviderHealth { provider: team(), failed: None, more });
-    let more = More::default().with(MadeWorker::ENDS_IN, &900_000);
-    history.push(NODE, Command::WorkerStep { worker, phase: Phase::Started, engine_id: None, more });
+    let extensions = Extensions::default().with(Command::DESCRIPTION, &(false, false));
+    history.push(NODE, Command::ProviderHealth { provider: team(), failed: None, extensions });
+    let extensions = Extensions::default().with(ProvisionedWorker::ENDS_IN, &900_000);
+    history.push(NODE, Command::WorkerProgress { worker, phase: Phase::Started, engine_id: None, extensions });
     let phase = Phase::Failed { failure: Failure::StartTimeout, message: "evicted".to_string() };
-    history.push(NODE, Command::WorkerStep { worker, phase, engine_id: None, more: More::default() });
+    history.push(NODE, Command::WorkerProgress { worker, phase, engine_id: None, extensions: Extensions::default() });
     let failed = Some((Failure::NotAllowed, "expired".to_string()));
-    let more = More::default().with(Command::ORDERED_AT, &Millis(1));
-    history.push(NODE, Command::ProviderHealth { provider: team(), failed, more });
+    let extensions = Extensions::default().with(Command::ORDERED_AT, &Millis(1));
+    history.push(NODE, Command::ProviderHealth { provider: team(), failed, extensions });
 }
 
 fn team_work(history: &mut History) {
-    submit(history, 0x500, None, More::default().with(SubmitOnTerms::TEAM, &team()));
-    let (pipeline, more) = (PipelineId(0x501), More::default().with(CreatePipeline::TEAM, &team()));
-    let create =
-        CreatePipeline { pipeline, name: team(), description: None, idempotency_key: None, digest: [5; 32], more };
+    submit(history, 0x500, None, Extensions::default().with(SubmitWithOptions::TEAM, &team()));
+    let (pipeline, extensions) = (PipelineId(0x501), Extensions::default().with(CreatePipeline::TEAM, &team()));
+    let create = CreatePipeline {
+        pipeline,
+        name: team(),
+        description: None,
+        idempotency_key: None,
+        digest: [5; 32],
+        extensions,
+    };
     history.push(ADMIN, Command::CreatePipeline(Box::new(create)));
-    let (file, more) = (
+    let (file, extensions) = (
         Body::Inline(b"file".to_vec()),
-        More::default().with(PutTemplate::TEAM, &team()).with(PutTemplate::CURRENT_DIALECT, &()),
+        Extensions::default().with(PutTemplate::TEAM, &team()).with(PutTemplate::CURRENT_DIALECT, &()),
     );
     history.push(
         ADMIN,
-        Command::PutTemplate(Box::new(PutTemplate { name: team(), digest: [5; 32], file: file.clone(), more })),
+        Command::PutTemplate(Box::new(PutTemplate { name: team(), digest: [5; 32], file: file.clone(), extensions })),
     );
     let (cron, timezone) = ("0 2 * * *".to_string(), "UTC".to_string());
     let timing = Timing { cron, timezone, missed: MissedRuns::Latest, overlap: Overlap::Skip };
-    let more = More::default().with(PutSchedule::TEAM, &team()).with(PutSchedule::CURRENT_DIALECT, &());
+    let extensions = Extensions::default().with(PutSchedule::TEAM, &team()).with(PutSchedule::CURRENT_DIALECT, &());
     history.push(
         ADMIN,
-        Command::PutSchedule(Box::new(PutSchedule { name: team(), timing, next: None, work: file, more })),
+        Command::PutSchedule(Box::new(PutSchedule { name: team(), timing, next: None, work: file, extensions })),
     );
     let info = BundleInfo { digest: [5; 32], size: 100, unpacked: 1_000, files: 2 };
     history.push(
         NODE,
-        Command::AddBundle { info, holders: vec![1], more: More::default().with(Command::UPLOADER, &USER) },
+        Command::AddBundle { info, holders: vec![1], extensions: Extensions::default().with(Command::UPLOADER, &USER) },
     );
-    history.push(ADMIN, AccessCommand::TransferWork { from: UserId(0xad), to: USER, more: More::default() }.into());
+    history.push(
+        ADMIN,
+        AccessCommand::TransferWork { from: UserId(0xad), to: USER, extensions: Extensions::default() }.into(),
+    );
 }
 
 /// A worker declines a job, and no other can start it.
 fn unfit(history: &mut History) {
     let attempt = history.place(0x502, super::full_spec(50));
     let reason = Reason::CouldNotStart { cause: StartFailure::NoDirectory, message: "/home/ana".to_string() };
-    let (log, more) = (LogEnd::default(), More::default().with(JobFinished::UNFIT, &()));
-    let finished = JobFinished { attempt, by: super::NEXT, reason, log, part: None, values: [].into(), more };
+    let (log, extensions) = (LogEnd::default(), Extensions::default().with(JobFinished::UNFIT, &()));
+    let finished = JobFinished { attempt, by: super::NEXT, reason, log, part: None, values: [].into(), extensions };
     history.push(NODE, Command::JobFinished(Box::new(finished)));
-    let more = More::default().with(Command::ALL_UNFIT, &());
-    history.push(NODE, Command::FailJobs { jobs: vec![attempt.job], message: String::new(), more });
+    let extensions = Extensions::default().with(Command::ALL_UNFIT, &());
+    history.push(NODE, Command::FailJobs { jobs: vec![attempt.job], message: String::new(), extensions });
 }
 
 /// A job's upload comes with its submission, and its outputs with its result.
@@ -217,28 +259,30 @@ fn brought_bundles(history: &mut History) {
         history,
         job.0,
         None,
-        More::default().with(SubmitOnTerms::FILES, &files).with(SubmitOnTerms::BUNDLE, &stored(6)),
+        Extensions::default().with(SubmitWithOptions::FILES, &files).with(SubmitWithOptions::BUNDLE, &stored(6)),
     );
     let fence =
         history.push(NODE, Command::Assign { job, attempt: 1, on: by, heartbeat: 77, choice: Choice::default() });
     let (attempt, reason) = (AttemptRef { job, attempt: 1, fence }, Reason::Exited { code: 0 });
-    let more = More::default().with(JobFinished::OUTPUTS, &[7; 32]).with(JobFinished::BUNDLE, &stored(7));
-    let finished = JobFinished { attempt, by, reason, log: LogEnd::default(), part: None, values: [].into(), more };
+    let extensions = Extensions::default().with(JobFinished::OUTPUTS, &[7; 32]).with(JobFinished::BUNDLE, &stored(7));
+    let finished =
+        JobFinished { attempt, by, reason, log: LogEnd::default(), part: None, values: [].into(), extensions };
     history.push(NODE, Command::JobFinished(Box::new(finished)));
 }
 
 /// A warm job with a set-up, and the two results that only a job's socket and its own decline give.
 fn warm(history: &mut History) {
-    let more =
-        More::default().with(SubmitOnTerms::WARM, &"model".to_string()).with(SubmitOnTerms::SETUP_TIMEOUT, &60_000);
-    submit(history, 0x5a0, None, more);
+    let extensions = Extensions::default()
+        .with(SubmitWithOptions::WARM, &"model".to_string())
+        .with(SubmitWithOptions::SETUP_TIMEOUT, &60_000);
+    submit(history, 0x5a0, None, extensions);
     let declined = Reason::CouldNotStart { cause: StartFailure::Declined, message: "no numpy".to_string() };
     for (job, reason, field) in
         [(0x5a1, Reason::OutOfMemory, JobFinished::RETRY_COLD), (0x5a2, declined, JobFinished::UNFIT)]
     {
         let attempt = history.place(job, super::full_spec(50));
-        let (log, more) = (LogEnd::default(), More::default().with(field, &()));
-        let finished = JobFinished { attempt, by: super::NEXT, reason, log, part: None, values: [].into(), more };
+        let (log, extensions) = (LogEnd::default(), Extensions::default().with(field, &()));
+        let finished = JobFinished { attempt, by: super::NEXT, reason, log, part: None, values: [].into(), extensions };
         history.push(NODE, Command::JobFinished(Box::new(finished)));
     }
 }
@@ -249,11 +293,12 @@ fn gang(history: &mut History) {
     history.push(NODE, Command::AttachWorker { worker: second, stream: 1, gateway: 1 });
     let spec = JobSpec { lost_after_ms: 5_000, body: Body::Inline(vec![1]), ..JobSpec::default() };
     let job = SubmitJob { job: gang, digest: [6; 32], idempotency_key: None, spec };
-    let more = More::default().with(SubmitOnTerms::MACHINES, &2).with(SubmitOnTerms::TEAM, &team());
-    let submit = SubmitOnTerms { job, pipeline: None, description: None, hold: false, more };
-    history.push(ADMIN, Command::SubmitOnTerms(Box::new(submit)));
-    let members = [super::NEXT, second].map(|on| Assignment { on, heartbeat: 77, choice: Choice::default() }).into();
-    let fence = history.push(NODE, Command::StartRound { gang, round: 1, members, more: More::default() });
+    let extensions = Extensions::default().with(SubmitWithOptions::MACHINES, &2).with(SubmitWithOptions::TEAM, &team());
+    let submit = SubmitWithOptions { job, pipeline: None, description: None, hold: false, extensions };
+    history.push(ADMIN, Command::SubmitWithOptions(Box::new(submit)));
+    let members =
+        [super::NEXT, second].map(|on| Assignment { session: on, heartbeat: 77, choice: Choice::default() }).into();
+    let fence = history.push(NODE, Command::StartRound { gang, round: 1, members, extensions: Extensions::default() });
     let (attempt, reason) = (AttemptRef { job: task_id(gang, 0), attempt: 1, fence }, Reason::Exited { code: 1 });
     history.push(NODE, Command::JobResult { attempt, by: super::NEXT, reason, log: LogEnd::default(), part: None });
     history.push(NODE, Command::DetachWorker { worker: second, stream: 1 });
@@ -261,21 +306,25 @@ fn gang(history: &mut History) {
 
 fn usage(history: &mut History) {
     let bounds = [(Measure::Gpus, Some(4)), (Measure::Memory, Some(65_536)), (Measure::Cpu, None)].into();
-    let more = More::default().with(PutLimit::RESOURCES, &bounds);
-    let put = PutLimit { name: "queue:gpu".to_string(), running: None, weight: None, more };
+    let extensions = Extensions::default().with(PutLimit::RESOURCES, &bounds);
+    let put = PutLimit { name: "queue:gpu".to_string(), running: None, weight: None, extensions };
     history.push(ADMIN, Command::PutLimit(Box::new(put)));
     let (attempt, by) = (history.place(0x5b0, super::full_spec(52)), super::NEXT);
     history.push(NODE, Command::JobStarted { attempt, by, part: None });
-    let (reason, more) = (Reason::Exited { code: 0 }, More::default().with(JobFinished::RAN_MS, &2));
-    let finished = JobFinished { attempt, by, reason, log: LogEnd::default(), part: None, values: [].into(), more };
+    let (reason, extensions) = (Reason::Exited { code: 0 }, Extensions::default().with(JobFinished::RAN_MS, &2));
+    let finished =
+        JobFinished { attempt, by, reason, log: LogEnd::default(), part: None, values: [].into(), extensions };
     history.push(NODE, Command::JobFinished(Box::new(finished)));
 }
 
 fn retention(history: &mut History) {
-    let more = More::default;
-    history.push(ADMIN, RetentionCommand::Configure { age_ms: Some(3_600_000), count: Some(500), more: more() }.into());
+    let extensions = Extensions::default;
+    history.push(
+        ADMIN,
+        RetentionCommand::Configure { age_ms: Some(3_600_000), count: Some(500), extensions: extensions() }.into(),
+    );
     for of in [Shortage::Memory, Shortage::Space] {
-        history.push(NODE, RetentionCommand::NoteShortage { of, more: more() }.into());
+        history.push(NODE, RetentionCommand::NoteShortage { of, extensions: extensions() }.into());
     }
     let job = JobId(0x503);
     history.push(
@@ -288,7 +337,7 @@ fn retention(history: &mut History) {
         })),
     );
     history.push(ADMIN, Command::CancelJob { job, reason: String::new() });
-    history.push(ADMIN, RetentionCommand::RemoveJob { job, more: more() }.into());
+    history.push(ADMIN, RetentionCommand::RemoveJob { job, extensions: extensions() }.into());
     let pipeline = PipelineId(0x504);
     let create = CreatePipeline {
         pipeline,
@@ -296,8 +345,8 @@ fn retention(history: &mut History) {
         description: None,
         idempotency_key: None,
         digest: [4; 32],
-        more: More::default(),
+        extensions: Extensions::default(),
     };
     history.push(ADMIN, Command::CreatePipeline(Box::new(create)));
-    history.push(ADMIN, RetentionCommand::RemovePipeline { pipeline, more: more() }.into());
+    history.push(ADMIN, RetentionCommand::RemovePipeline { pipeline, extensions: extensions() }.into());
 }

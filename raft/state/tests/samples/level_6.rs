@@ -4,10 +4,10 @@
 use hodei_state::{
     command::{
         AccessCommand, Command, CreatePipeline, Envelope, NodeHello, OpenSession, PutLimit, SchedulerChange,
-        Submission, SubmitJob, SubmitOnTerms,
+        Submission, SubmitJob, SubmitWithOptions,
     },
+    extensions::Extensions,
     ids::{AttemptRef, Caller, JobId, Millis, PipelineId, SessionId, UserId, WallTime},
-    more::More,
     registry::{AgentInfo, Capacity, SessionRef},
     score::{Backfill, Choice, WeightsChange},
     spec::{Action, Body, Execution, JobSpec},
@@ -28,9 +28,9 @@ pub fn history() -> Vec<(u64, Envelope)> {
     }
     history.push(ADMIN, Command::SetFeatureLevel { level: 6 });
     history.workers();
-    submit(&mut history, 0x600, None, More::default().with(SubmitOnTerms::CAPTURED, &()));
-    let step = More::default().with(Command::STEP_TO, &Millis(1_700_000_600_000));
-    history.push(NODE, Command::ReachTime { now: WallTime(1_700_000_600_000), more: step });
+    submit(&mut history, 0x600, None, Extensions::default().with(SubmitWithOptions::CAPTURED, &()));
+    let step = Extensions::default().with(Command::STEP_TO, &Millis(1_700_000_600_000));
+    history.push(NODE, Command::ReachTime { now: WallTime(1_700_000_600_000), extensions: step });
     let weights = WeightsChange { spread: Some(60), ..WeightsChange::default() };
     let change = SchedulerChange {
         weights,
@@ -41,7 +41,12 @@ pub fn history() -> Vec<(u64, Envelope)> {
     history.push(ADMIN, change.into());
     charged_teams(&mut history);
     pool_on_request(&mut history);
-    let limit = PutLimit { name: "user:*".to_string(), running: Some(Some(4)), weight: None, more: More::default() };
+    let limit = PutLimit {
+        name: "user:*".to_string(),
+        running: Some(Some(4)),
+        weight: None,
+        extensions: Extensions::default(),
+    };
     history.push(ADMIN, Command::PutLimit(Box::new(limit)));
     exclusive(&mut history);
     rollbacks(&mut history);
@@ -51,15 +56,22 @@ pub fn history() -> Vec<(u64, Envelope)> {
 fn charged_teams(history: &mut History) {
     let team = "web".to_string();
     let members = ADMIN.user().into_iter().collect();
-    history.push(ADMIN, AccessCommand::PutTeam { name: team.clone(), members, more: More::default() }.into());
+    history
+        .push(ADMIN, AccessCommand::PutTeam { name: team.clone(), members, extensions: Extensions::default() }.into());
     history.push(
         ADMIN,
-        AccessCommand::SetDefaultTeam { user: UserId(9), team: Some(team.clone()), more: More::default() }.into(),
+        AccessCommand::SetDefaultTeam { user: UserId(9), team: Some(team.clone()), extensions: Extensions::default() }
+            .into(),
     );
-    let add = AccessCommand::SetMember { team: team.clone(), user: UserId(9), is_member: true, more: More::default() };
+    let add = AccessCommand::SetMember {
+        team: team.clone(),
+        user: UserId(9),
+        is_member: true,
+        extensions: Extensions::default(),
+    };
     history.push(ADMIN, add.into());
-    submit(history, 0x610, None, More::default().with(SubmitOnTerms::CHARGED_TEAM, &team));
-    let more = More::default().with(CreatePipeline::CHARGED_TEAM, &team);
+    submit(history, 0x610, None, Extensions::default().with(SubmitWithOptions::CHARGED_TEAM, &team));
+    let extensions = Extensions::default().with(CreatePipeline::CHARGED_TEAM, &team);
     let name = "ci".to_string();
     let create = CreatePipeline {
         pipeline: PipelineId(0x620),
@@ -67,7 +79,7 @@ fn charged_teams(history: &mut History) {
         description: None,
         idempotency_key: None,
         digest: [6; 32],
-        more,
+        extensions,
     };
     history.push(ADMIN, Command::CreatePipeline(Box::new(create)));
 }
@@ -94,32 +106,35 @@ fn exclusive(history: &mut History) {
 fn rollbacks(history: &mut History) {
     use hodei_state::{
         command::StartPipeline,
-        needs::{Needs, Undoes, When},
+        dependencies::{Dependencies, RollbackTargets, RunWhen},
     };
 
     let pipeline = PipelineId(0x680);
-    let more = More::default().with(CreatePipeline::PLANNED, &None).with(CreatePipeline::ANCESTRY, &());
-    let more = more.with(CreatePipeline::ROLLBACK_RULES, &());
+    let extensions = Extensions::default().with(CreatePipeline::PLANNED, &None).with(CreatePipeline::ANCESTRY, &());
+    let extensions = extensions.with(CreatePipeline::ROLLBACK_RULES, &());
     let name = "release".to_string();
-    let create = CreatePipeline { pipeline, name, description: None, idempotency_key: None, digest: [6; 32], more };
+    let create =
+        CreatePipeline { pipeline, name, description: None, idempotency_key: None, digest: [6; 32], extensions };
     history.push(ADMIN, Command::CreatePipeline(Box::new(create)));
     let [test, deploy, rollback] = [0x681, 0x682, 0x683].map(JobId);
-    let handler = Needs { jobs: vec![test, deploy], when: When::Failure, ..Needs::default() };
-    let undoes = Undoes { jobs: vec![deploy], has_earlier_work: false };
-    for (job, needs, undoes) in
-        [(test, Needs::default(), None), (deploy, Needs::default(), None), (rollback, handler, Some(undoes))]
-    {
+    let handler = Dependencies { jobs: vec![test, deploy], when: RunWhen::Failure, ..Dependencies::default() };
+    let undoes = RollbackTargets { jobs: vec![deploy], has_earlier_work: false };
+    for (job, needs, undoes) in [
+        (test, Dependencies::default(), None),
+        (deploy, Dependencies::default(), None),
+        (rollback, handler, Some(undoes)),
+    ] {
         let spec = JobSpec { lost_after_ms: 120_000, body: Body::Inline(vec![1]), ..JobSpec::default() };
         let job = SubmitJob { job, digest: [6; 32], idempotency_key: None, spec };
         let submission =
-            Submission { job, pipeline: Some(pipeline), needs: Some(needs), undoes, ..Submission::default() };
+            Submission { job, pipeline: Some(pipeline), dependencies: Some(needs), undoes, ..Submission::default() };
         history.push(ADMIN, submission.into_command());
     }
-    let start = StartPipeline { pipeline, jobs: 3, file: Body::Inline(vec![1]), more: More::default() };
+    let start = StartPipeline { pipeline, jobs: 3, file: Body::Inline(vec![1]), extensions: Extensions::default() };
     history.push(ADMIN, Command::StartPipeline(Box::new(start)));
     history.push(ADMIN, Command::CancelJob { job: test, reason: String::new() });
-    let more = More::default().with(Command::AS_REPLACED, &());
-    history.push(ADMIN, Command::CancelPipeline { pipeline, reason: String::new(), more });
+    let extensions = Extensions::default().with(Command::AS_REPLACED, &());
+    history.push(ADMIN, Command::CancelPipeline { pipeline, reason: String::new(), extensions });
 }
 
 fn pool_on_request(history: &mut History) {
@@ -130,7 +145,8 @@ fn pool_on_request(history: &mut History) {
 
     let name = || "lambda".to_string();
     let kind = "custom".to_string();
-    let provider = PutProvider { name: name(), kind, settings: [].into(), node: None, more: More::default() };
+    let provider =
+        PutProvider { name: name(), kind, settings: [].into(), node: None, extensions: Extensions::default() };
     history.push(ADMIN, Command::PutProvider(Box::new(provider)));
     let pool = PutPool {
         name: name(),
@@ -144,7 +160,7 @@ fn pool_on_request(history: &mut History) {
         idle_ms: 0,
         jobs_per_worker: 0,
         pull: Pull::Missing,
-        more: More::default().with(Pool::ON_REQUEST, &()),
+        extensions: Extensions::default().with(Pool::ON_REQUEST, &()),
     };
     history.push(ADMIN, Command::PutPool(Box::new(pool)));
 }

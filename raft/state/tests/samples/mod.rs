@@ -11,13 +11,13 @@ use std::collections::BTreeMap;
 
 use hodei_state::{
     command::{
-        Command, CreateToken, DrainWorker, Envelope, Init, NodeHello, OpenSession, PlacePart, PutSecret, ReplaceNode,
-        SubmitJob, UseToken,
+        Command, CreateToken, DrainWorker, Envelope, Init, LogPartLocation, NodeHello, OpenSession, PutSecret,
+        ReplaceNode, SubmitJob, UseToken,
     },
+    extensions::Extensions,
     flapping::SetAsideChange,
     ids::{AttemptRef, Caller, ClusterId, JobId, Role, SecretId, SessionId, TokenId, UserId, WorkerId},
     job::{Deadline, LogEnd, Reason, StartFailure},
-    more::More,
     registry::{AgentInfo, Capacity, SessionRef},
     score::{Choice, Score, WeightsChange},
     spec::{
@@ -161,13 +161,14 @@ impl History {
     /// Submits a job and assigns it ahead.
     fn place_ahead(&mut self, job: u128, spec: JobSpec) -> AttemptRef {
         let job = self.submit(job, spec);
-        let (choice, more) = (Choice::default(), More::default());
-        let fence = self.push(NODE, Command::AssignAhead { job, attempt: 1, on: NEXT, heartbeat: 78, choice, more });
+        let (choice, extensions) = (Choice::default(), Extensions::default());
+        let fence =
+            self.push(NODE, Command::AssignAhead { job, attempt: 1, on: NEXT, heartbeat: 78, choice, extensions });
         AttemptRef { job, attempt: 1, fence }
     }
 
     fn jobs(&mut self) {
-        let part = Some(PlacePart { holder: 1, first_sequence: 1 });
+        let part = Some(LogPartLocation { holder: 1, first_sequence: 1 });
         let reasons = [
             Reason::Exited { code: 0 },
             Reason::Exited { code: -3 },
@@ -199,7 +200,10 @@ impl History {
         self.push(NODE, Command::JobDeclined { attempt: declined, by: NEXT, reason: "no space left".to_string() });
         let live = self.place(23, full_spec(23));
         self.push(NODE, Command::JobStarted { attempt: live, by: NEXT, part: None });
-        self.push(NODE, Command::PlaceLog { attempt: live, part: PlacePart { holder: 2, first_sequence: 9_000 } });
+        self.push(
+            NODE,
+            Command::PlaceLog { attempt: live, part: LogPartLocation { holder: 2, first_sequence: 9_000 } },
+        );
         let preempted = self.place(26, full_spec(26));
         let urgent = self.submit(27, JobSpec { resources: Resources::default(), ..full_spec(-1) });
         self.push(NODE, Command::Preempt { attempt: preempted, for_job: urgent });

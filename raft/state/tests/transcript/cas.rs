@@ -6,7 +6,7 @@ use hodei_state::{
     State,
     ca::{CaRequest, CrossCertificate},
     command::{AddCa, CaChange, Command, Envelope},
-    more::More,
+    extensions::Extensions,
     secrets_key::Sealed,
 };
 
@@ -16,7 +16,7 @@ type Parsed<T> = Result<T, Box<dyn Error>>;
 
 /// The command that the line proposes; `None` if the line is about something else.
 pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
-    let more = More::default();
+    let extensions = Extensions::default();
     let key = || -> Parsed<_> { Ok(Sealed { key: [arguments.number("secrets_key", 1)?; 8], bytes: vec![7] }) };
     let change = match arguments.line.name.as_str() {
         "ca-add" => {
@@ -29,13 +29,13 @@ pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
                 key: key()?,
                 csr: arguments.text("csr").map(String::from),
                 issuers: arguments.all("issuer").map(Vec::from).collect(),
-                more,
+                extensions,
             })
         }
-        "ca-request" => CaChange::Request(CaRequest { csr: arguments.word(0)?.into(), key: key()?, more }),
-        "ca-use" => CaChange::Use { ca: arguments.word(0)?.parse()?, more },
+        "ca-request" => CaChange::Request(CaRequest { csr: arguments.word(0)?.into(), key: key()?, extensions }),
+        "ca-use" => CaChange::Use { ca: arguments.word(0)?.parse()?, extensions },
         "ca-remove" => {
-            CaChange::Remove { ca: arguments.word(0)?.parse()?, force: arguments.text("force").is_some(), more }
+            CaChange::Remove { ca: arguments.word(0)?.parse()?, force: arguments.text("force").is_some(), extensions }
         }
         _ => return super::templates::envelope(arguments),
     };

@@ -4,10 +4,10 @@ use std::{error::Error, fmt::Write as _};
 
 use hodei_state::{
     State,
-    command::{Command, Envelope, JobFinished, SubmitOnTerms},
+    command::{Command, Envelope, JobFinished, SubmitWithOptions},
+    extensions::Extensions,
     files::{BundleInfo, Digest, Input, JobFiles, Output},
     ids::{JobId, Millis},
-    more::More,
 };
 
 use super::{names, parse::Arguments};
@@ -24,27 +24,27 @@ pub(super) fn digests(arguments: &Arguments<'_>, key: &str) -> Parsed<Vec<Digest
 
 /// The command that the line proposes; `None` if the line is about something else.
 pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
-    let more = More::default();
+    let extensions = Extensions::default();
     let command = match arguments.line.name.as_str() {
         "upload" => {
             let digest = digest(arguments.word(0)?)?;
             let info =
                 BundleInfo { digest, size: 100, unpacked: arguments.number("bytes", 3_000)?, files: digest[0].into() };
             let holders = arguments.words()[1..].iter().map(|name| names::node(name)).collect::<Parsed<_>>()?;
-            Command::AddBundle { info, holders, more: More::default() }
+            Command::AddBundle { info, holders, extensions: Extensions::default() }
         }
         "place-bundles" => {
             let (added, lost) = (digests(arguments, "added")?, digests(arguments, "lost")?);
-            Command::PlaceBundles { node: names::node(arguments.word(0)?)?, added, lost, more }
+            Command::PlaceBundles { node: names::node(arguments.word(0)?)?, added, lost, extensions }
         }
-        "remove-files" => Command::RemoveFiles { more },
+        "remove-files" => Command::RemoveFiles { extensions },
         "process-ended" => {
             let (attempt, by) = (arguments.attempt(arguments.word(0)?)?, names::session_ref(arguments.word(1)?)?);
-            Command::ProcessEnded { attempt, by, more }
+            Command::ProcessEnded { attempt, by, extensions }
         }
         "archived" => {
             let through = (Millis(arguments.number_at(0)?), names::job(arguments.word(1)?)?);
-            Command::MarkArchived { place: arguments.number("place", 1)?, through, more }
+            Command::MarkArchived { place: arguments.number("place", 1)?, through, extensions }
         }
         _ => return super::limits::envelope(arguments),
     };
@@ -52,22 +52,33 @@ pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
 }
 
 /// [send=B]… [from=J[/PATTERN]]… [output=PATTERN]…
-pub(super) fn with_files(arguments: &Arguments<'_>, more: More<SubmitOnTerms>) -> Parsed<More<SubmitOnTerms>> {
+pub(super) fn with_files(
+    arguments: &Arguments<'_>,
+    extensions: Extensions<SubmitWithOptions>,
+) -> Parsed<Extensions<SubmitWithOptions>> {
     let inputs = arguments.all("from").map(|text| {
         let (job, path) = text.split_once('/').unwrap_or((text, ""));
         Ok(Input { job: names::job(job)?, path: path.to_string(), ..Input::default() })
     });
     let outputs = arguments.all("output").map(|path| Output { path: path.to_string(), optional: false }).collect();
     let files = JobFiles { bundles: digests(arguments, "send")?, inputs: inputs.collect::<Parsed<_>>()?, outputs };
-    Ok(if files.is_empty() { more } else { more.with(SubmitOnTerms::FILES, &files) })
+    Ok(if files.is_empty() { extensions } else { extensions.with(SubmitWithOptions::FILES, &files) })
 }
 
 /// left=B: the attempt has uploaded these outputs.
 pub(super) fn with_outputs(arguments: &Arguments<'_>, result: Command) -> Parsed<Command> {
     Ok(match (result, digests(arguments, "left")?.pop()) {
         (Command::JobResult { attempt, by, reason, log, part }, Some(digest)) => {
-            let more = More::default().with(JobFinished::OUTPUTS, &digest);
-            Command::JobFinished(Box::new(JobFinished { attempt, by, reason, log, part, values: [].into(), more }))
+            let extensions = Extensions::default().with(JobFinished::OUTPUTS, &digest);
+            Command::JobFinished(Box::new(JobFinished {
+                attempt,
+                by,
+                reason,
+                log,
+                part,
+                values: [].into(),
+                extensions,
+            }))
         }
         (result, _) => result,
     })
@@ -100,7 +111,7 @@ pub(super) fn query(state: &State, arguments: &Arguments<'_>) -> Parsed<Option<S
         "needed" => {
             let uploads = list(state.used_uploads().map(|info| name(&info.digest)));
             let pinned = list(state.pinned_bundles().iter().map(name));
-            format!("uploads {uploads}, pinned {pinned}, open jobs and schedules {:?}", state.without_inputs())
+            format!("uploads {uploads}, pinned {pinned}, open jobs and schedules {:?}", state.count_bundle_users())
         }
         "files" => {
             let job = names::job(arguments.word(0)?)?;
@@ -120,9 +131,9 @@ pub(super) fn query(state: &State, arguments: &Arguments<'_>) -> Parsed<Option<S
             }
             shown
         }
-        "taken-over" => {
-            list(state.taken_over(names::pipeline(arguments.word(0)?)?).map(|(job, name)| format!("{name}={job}")))
-        }
+        "taken-over" => list(
+            state.inherited_outputs(names::pipeline(arguments.word(0)?)?).map(|(job, name)| format!("{name}={job}")),
+        ),
         "archive" => {
             let after = state.archive_mark().map_or((Millis(0), JobId(0)), |mark| mark.through);
             let lacks = list(state.ended_after(after).map(|job| job.id.to_string()));

@@ -5,9 +5,9 @@ use std::{collections::BTreeMap, error::Error, fmt::Write as _};
 use hodei_state::{
     State,
     command::{Command, Envelope, PutLimit, RemoveByName},
+    extensions::Extensions,
     ids::WallTime,
     limit::{Group, Measure},
-    more::More,
     usage::Day,
 };
 
@@ -33,12 +33,17 @@ pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
                     bounds.insert(measure, (most != "any").then(|| most.parse()).transpose()?);
                 }
             }
-            let more =
-                if bounds.is_empty() { More::default() } else { More::default().with(PutLimit::RESOURCES, &bounds) };
-            let put = PutLimit { name: name()?, running: running.transpose()?, weight, more };
+            let extensions = if bounds.is_empty() {
+                Extensions::default()
+            } else {
+                Extensions::default().with(PutLimit::RESOURCES, &bounds)
+            };
+            let put = PutLimit { name: name()?, running: running.transpose()?, weight, extensions };
             ("a1", Command::PutLimit(Box::new(put)))
         }
-        "remove-limit" => ("a1", Command::RemoveLimit(RemoveByName { name: name()?, more: More::default() })),
+        "remove-limit" => {
+            ("a1", Command::RemoveLimit(RemoveByName { name: name()?, extensions: Extensions::default() }))
+        }
         _ => return super::secrets_keys::envelope(arguments),
     };
     let caller = names::caller(arguments.text("by").unwrap_or(default_caller))?;
@@ -51,10 +56,10 @@ pub(super) fn show(state: &State) -> Option<String> {
     limits.sort_by(|a, b| a.name.cmp(&b.name));
     for limit in limits {
         let running = Group::of_limit(&limit.name).map_or(0, |group| state.running_in(group));
-        writeln!(shown, "{}: {running} of {:?} run, weight {:?}", limit.name, limit.running, limit.weight).ok()?;
-        for (measure, most) in RESOURCES.iter().filter_map(|(_, measure)| Some((*measure, limit.most(*measure)?))) {
+        writeln!(shown, "{}: {running} of {:?} run, weight {:?}", limit.name, limit.max_running, limit.weight).ok()?;
+        for (measure, most) in RESOURCES.iter().filter_map(|(_, measure)| Some((*measure, limit.max_of(*measure)?))) {
             let counted = state.counted_in(Group::of_limit(&limit.name).ok()?, measure);
-            writeln!(shown, "  {} of {}", measure.text(counted), measure.text(most)).ok()?;
+            writeln!(shown, "  {} of {}", measure.format(counted), measure.format(most)).ok()?;
         }
     }
     Some(names::shorten(&shown))

@@ -22,14 +22,14 @@ use hodei_scheduler::{
     backlog::backlog,
     explain::{Subject, explain},
     plan, provision, retention,
-    silence::Streams,
+    silence::SilenceDetector,
 };
 use hodei_state::{
     Now, State,
     command::{Command, Envelope},
+    extensions::Extensions,
     ids::{Caller, Millis, Mono, UserId, WallTime},
     invariants,
-    more::More,
     outcome::Outcome,
     score::Usage,
     validate,
@@ -43,7 +43,7 @@ type Shown = Result<String, Box<dyn Error>>;
 pub struct Runner {
     state: State,
     liveness: Option<Liveness>,
-    streams: Streams,
+    streams: SilenceDetector,
     index: u64,
     offset: u32,
     batching: bool,
@@ -54,7 +54,7 @@ pub struct Runner {
 
 impl Default for Runner {
     fn default() -> Self {
-        let (state, streams) = (State::new(), Streams::default());
+        let (state, streams) = (State::new(), SilenceDetector::default());
         Self { state, liveness: None, streams, index: 0, offset: 0, batching: false, now: 1_000_000, wanted: 0 }
     }
 }
@@ -81,7 +81,9 @@ impl Runner {
                 return self.foresee(&envelope);
             }
             let never_started = match &envelope.command {
-                Command::OpenSession(open) if arguments.words().contains(&"knows-all") => view.never_started(open),
+                Command::OpenSession(open) if arguments.words().contains(&"knows-all") => {
+                    view.decline_never_started(open)
+                }
                 _ => Vec::new(),
             };
             let outcome = self.apply(&envelope);
@@ -99,13 +101,13 @@ impl Runner {
             }
             "step-clock" => self.step_clock(&arguments),
             "old-self" => {
-                let old = view.old_self(names::node(arguments.word(0)?)?);
+                let old = view.predecessor_at_address(names::node(arguments.word(0)?)?);
                 Ok(old.map_or("nobody".to_string(), |old| format!("n{}", old.id)))
             }
             "connected" => {
                 let nodes = arguments.words().iter().map(|name| names::node(name)).collect::<Result<Vec<_>, _>>()?;
                 let now = self.mono();
-                self.liveness()?.connected(nodes.into_iter(), now);
+                self.liveness()?.record_connected(nodes.into_iter(), now);
                 Ok(String::new())
             }
             "cap-attempts" => {
@@ -118,10 +120,10 @@ impl Runner {
             "sources-down" => {
                 let down =
                     arguments.words().iter().map(|source| ((*source).to_string(), "sealed".to_string())).collect();
-                self.liveness()?.outages(down);
+                self.liveness()?.record_outages(down);
                 Ok(String::new())
             }
-            "bytes" => Ok(format!("{} bytes", self.state.bytes_of_jobs(Millis(self.now)))),
+            "bytes" => Ok(format!("{} bytes", self.state.estimated_memory_bytes(Millis(self.now)))),
             "usage" => Ok(limits::usage(&self.state, arguments.number("wall", self.now)?)),
             "stamp" => Ok(format!("stamp {}", self.state.stamp().0)),
             "batch" => {
@@ -184,8 +186,8 @@ impl Runner {
     /// step-clock MS: the stamp follows a wall clock that is so far ahead.
     fn step_clock(&mut self, arguments: &Arguments<'_>) -> Shown {
         let target = self.now + arguments.number_at(0)?;
-        let more = More::default().with(Command::STEP_TO, &Millis(target));
-        let command = Command::ReachTime { now: WallTime(target), more };
+        let extensions = Extensions::default().with(Command::STEP_TO, &Millis(target));
+        let command = Command::ReachTime { now: WallTime(target), extensions };
         let shown = self.apply(&Envelope { caller: Caller::Node(1), command });
         self.now = self.state.stamp().0;
         Ok(shown)
@@ -198,7 +200,7 @@ impl Runner {
     fn detach_silent(&mut self) -> Shown {
         let (state, now) = (self.state.clone(), self.mono());
         let memory = self.liveness()?.memory().clone();
-        let commands = self.streams.silent(&state, &memory, now);
+        let commands = self.streams.detach_silent(&state, &memory, now);
         if commands.is_empty() {
             return Ok("nobody is silent".to_string());
         }
@@ -353,10 +355,10 @@ impl Runner {
             let cpu_used_millis = arguments.number("cpu", 0)?;
             let memory_used_mb = arguments.number("memory", 0)?;
             let memory_total_mb = arguments.number("total", 0)?;
-            liveness.report(on, Usage { cpu_used_millis, memory_used_mb, memory_total_mb });
+            liveness.record_usage(on, Usage { cpu_used_millis, memory_used_mb, memory_total_mb });
         }
-        liveness.lacks(on, arguments.text("lacks").unwrap_or_default());
-        liveness.waiting_room(on, arguments.number("waiting", 0)?);
+        liveness.record_shortage(on, arguments.text("lacks").unwrap_or_default());
+        liveness.record_queue_capacity(on, arguments.number("waiting", 0)?);
         Ok(show::grants(&grants))
     }
 
@@ -373,7 +375,7 @@ impl Runner {
 
     /// foresee: what the leader would add to the log entry that contains this command. Nothing is applied.
     fn foresee(&self, envelope: &Envelope) -> Shown {
-        if !self.state.waits_for_jobs() {
+        if !self.state.can_assign_immediately() {
             return Ok("nothing to foresee".to_string());
         }
         let next = self.state.after_submissions(self.index + 1, Millis(self.now), std::slice::from_ref(envelope));
@@ -389,7 +391,7 @@ impl Runner {
         let planned = plan(&self.state, self.liveness.as_ref().ok_or("elect a leader first")?, now);
         let rest = show::plan_rest(&planned, self.now);
         if apply && let Some(liveness) = self.liveness.as_mut() {
-            liveness.planned(&self.state, &planned, now.mono);
+            liveness.record_plan(&self.state, &planned, now.mono);
         }
         let shown = if apply { self.apply_all(planned.commands) } else { show::commands(&planned.commands) };
         let shown = format!("{shown}{rest}");
@@ -403,14 +405,14 @@ impl Runner {
         if with_plan {
             let (state, liveness) = (&self.state, self.liveness.as_mut().ok_or("elect a leader first")?);
             planned = plan(state, liveness, now);
-            liveness.planned(state, &planned, now.mono);
+            liveness.record_plan(state, &planned, now.mono);
         }
         let memory = self.liveness()?.memory().clone();
         let provision = provision(&self.state, &memory, now, &planned);
-        self.liveness()?.provisioned(&provision);
+        self.liveness()?.record_provision(&provision);
         let rest = providers::show_rest(&provision, self.now);
         let mut shown = self.apply_all(planned.commands);
-        for want in provision.wants {
+        for want in provision.orders {
             self.wanted += 1;
             let name = format!("w{}", 100 + self.wanted);
             let text = providers::show_want(&want);

@@ -6,8 +6,8 @@ use std::error::Error;
 use hodei_state::{
     State,
     array::task_id,
+    dependencies::planned_job_id,
     ids::{Caller, JobId, KeyId, PipelineId, SecretId, SessionId, TokenId, UserId, WorkerId},
-    needs::planned_job,
     registry::SessionRef,
 };
 
@@ -38,7 +38,7 @@ pub(super) fn id(name: &str, kind: char) -> Result<u128, Box<dyn Error>> {
 /// `j1`, or `j1.7` for task 7 of an array, or `p1.build` for a job of a pipeline file.
 pub(super) fn job(name: &str) -> Result<JobId, Box<dyn Error>> {
     match name.split_once('.') {
-        Some((run, job)) if run.starts_with('p') => Ok(planned_job(pipeline(run)?, job)),
+        Some((run, job)) if run.starts_with('p') => Ok(planned_job_id(pipeline(run)?, job)),
         Some((array, number)) => Ok(task_id(JobId(id(array, 'j')?), number.parse()?)),
         None => id(name, 'j').map(JobId),
     }
@@ -94,7 +94,7 @@ pub(super) fn name_tasks(text: String, state: &State) -> String {
     let planned = (1..=3).flat_map(|run| ["build", "test"].map(|job| format!("p{run}.{job}")));
     let text = planned.fold(text, |text, name| text.replace(&shorten(&job(&name).expect("a name").to_string()), &name));
     state.arrays().fold(text, |text, array| {
-        (0..array.next).filter_map(|position| array.number(position)).fold(text, |text, number| {
+        (0..array.next_position).filter_map(|position| array.number(position)).fold(text, |text, number| {
             let name = format!("{}.{number}", shorten(&array.job.to_string()));
             text.replace(&shorten(&task_id(array.job, number).to_string()), &name)
         })

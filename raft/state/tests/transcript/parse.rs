@@ -6,13 +6,13 @@ use goldenscript::Command as Line;
 use hodei_state::{
     State,
     command::{
-        Command, CreateToken, DrainWorker, Envelope, Init, NodeHello, OpenSession, PlacePart, PutSecret, ReplaceNode,
-        RetireNode, SchedulerChange, SubmitJob, UseToken,
+        Command, CreateToken, DrainWorker, Envelope, Init, LogPartLocation, NodeHello, OpenSession, PutSecret,
+        ReplaceNode, RetireNode, SchedulerChange, SubmitJob, UseToken,
     },
+    extensions::Extensions,
     flapping::SetAsideChange,
     ids::{AttemptRef, Caller, ClusterId, Role, UserId},
     job::{Deadline, LogEnd, Reason, StartFailure},
-    more::More,
     registry::{AgentInfo, Capacity},
     score::{Choice, WeightsChange},
     spec::{Body, Constraint, Extras, JobSpec, Preference, Resources, Retry, SecretRef, defaults},
@@ -80,7 +80,11 @@ impl<'a> Arguments<'a> {
             "replace-node" => (self.word(0)?, self.replace_node()?),
             "retire-node" => {
                 let newcomer = names::node(self.text("for").ok_or("expected for=NODE")?)?;
-                let retire = RetireNode { node: names::node(self.word(0)?)?, newcomer, more: More::default() };
+                let retire = RetireNode {
+                    node: names::node(self.word(0)?)?,
+                    new_id: newcomer,
+                    extensions: Extensions::default(),
+                };
                 ("n1", Command::RetireNode(retire))
             }
             "remove-node" => ("a1", Command::RemoveNode { node: names::node(self.word(0)?)? }),
@@ -94,7 +98,7 @@ impl<'a> Arguments<'a> {
                     Caller::User(person) | Caller::Admin(person) => person,
                     other => return Err(format!("{other} is no person").into()),
                 };
-                ("a1", Command::RevokePerson { person, more: More::default() })
+                ("a1", Command::RevokeUser { user: person, extensions: Extensions::default() })
             }
             "submit" => ("u1", Command::SubmitJob(Box::new(self.submission()?))),
             "cancel" => {
@@ -295,7 +299,7 @@ impl<'a> Arguments<'a> {
         Ok(Command::from(SchedulerChange {
             backfill: self.text("backfill").map(str::parse).transpose()?,
             half_life_ms: span("half_life")?,
-            more: More::default(),
+            extensions: Extensions::default(),
             set_aside: SetAsideChange {
                 flaps: weight("flaps")?,
                 window_ms: span("window")?,
@@ -361,10 +365,10 @@ impl<'a> Arguments<'a> {
         }))
     }
 
-    fn part(&self) -> Parsed<Option<PlacePart>> {
+    fn part(&self) -> Parsed<Option<LogPartLocation>> {
         let holder = self.text("holder").map(names::node).transpose()?;
         let first_sequence = self.number("from", 1)?;
-        Ok(holder.map(|holder| PlacePart { holder, first_sequence }))
+        Ok(holder.map(|holder| LogPartLocation { holder, first_sequence }))
     }
 
     fn started(&self) -> Parsed<Command> {
@@ -379,12 +383,12 @@ impl<'a> Arguments<'a> {
 
     fn turned_away(&self) -> Parsed<Command> {
         let (attempt, by) = (self.attempt(self.word(0)?)?, names::session_ref(self.word(1)?)?);
-        Ok(Command::JobTurnedAway { attempt, by, more: More::default() })
+        Ok(Command::JobRejected { attempt, by, extensions: Extensions::default() })
     }
 
     fn given_back(&self) -> Parsed<Command> {
         let (attempt, by) = (self.attempt(self.word(0)?)?, names::session_ref(self.word(1)?)?);
-        Ok(Command::JobGivenBack { attempt, by, more: More::default() })
+        Ok(Command::JobReturned { attempt, by, extensions: Extensions::default() })
     }
 
     /// result J/N W/S exit=N | signal=N | oom | oom-inside | timeout | lost | cancelled | not-provisioned | not-found |
@@ -403,7 +407,7 @@ impl<'a> Arguments<'a> {
                 "timeout" => Reason::Timeout { deadline: Deadline::Run },
                 "lost" => Reason::WorkerLost { message },
                 "stopped" => {
-                    Reason::TakenBack { why: hodei_state::job::TakenBack::Drained, exit_code: None, signal: Some(15) }
+                    Reason::Evicted { eviction: hodei_state::job::Eviction::Drained, exit_code: None, signal: Some(15) }
                 }
                 "not-provisioned" => Reason::NotProvisioned { message },
                 "not-found" => Reason::CouldNotStart { cause: StartFailure::NotFound, message },

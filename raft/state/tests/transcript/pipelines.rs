@@ -5,15 +5,16 @@ use std::{collections::BTreeMap, error::Error, fmt::Write as _};
 use hodei_state::{
     State,
     array::{Entries, TaskCounts, TaskNumbers, TaskSet, join_entries},
-    attended::Attended,
     command::{
-        AddEntries, Command, CreateKey, CreatePipeline, Envelope, JobFinished, StartJob, StartPipeline, SubmitOnTerms,
+        AddEntries, Command, CreateKey, CreatePipeline, Envelope, JobFinished, StartJob, StartPipeline,
+        SubmitWithOptions,
     },
-    condition::{Condition, Test},
+    condition::{Condition, Predicate},
+    dependencies::{Comparison, Dependencies, RunWhen},
+    extensions::Extensions,
     gang::Assignment,
     ids::{JobId, Millis},
-    more::More,
-    needs::{Comparison, Needs, When},
+    interactive::Interactive,
     pipeline::{JobCounts, Pipeline},
     score::Choice,
     spec::Body,
@@ -25,48 +26,51 @@ type Parsed<T> = Result<T, Box<dyn Error>>;
 
 /// The command that the line proposes; `None` if the line is about something else.
 pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
-    let more = More::default;
+    let extensions = Extensions::default;
     let (default_caller, command) = match arguments.line.name.as_str() {
         "pipeline" => ("u1", create(arguments)?),
         "cancel-pipeline" => {
             let pipeline = names::pipeline(arguments.word(0)?)?;
             let all: bool = arguments.number("all", false)?;
-            let more = if all { More::default().with(Command::CANCEL_ALL, &true) } else { More::default() };
-            ("u1", Command::CancelPipeline { pipeline, reason: "no longer wanted".to_string(), more })
+            let extensions =
+                if all { Extensions::default().with(Command::CANCEL_ALL, &true) } else { Extensions::default() };
+            ("u1", Command::CancelPipeline { pipeline, reason: "no longer wanted".to_string(), extensions })
         }
         "remove-pipelines" => {
             let pipelines = arguments.words().iter().map(|name| names::pipeline(name)).collect::<Parsed<_>>()?;
-            ("n1", Command::RemovePipelines { pipelines, more: more() })
+            ("n1", Command::RemovePipelines { pipelines, extensions: extensions() })
         }
         "submit-on" => ("u1", submit(arguments)?),
         "entries" => ("u1", entries(arguments)?),
         "start-pipeline" => {
             let (pipeline, jobs) = (names::pipeline(arguments.word(0)?)?, arguments.number("jobs", 0)?);
             let file = Body::Inline(b"file".to_vec());
-            ("u1", Command::StartPipeline(Box::new(StartPipeline { pipeline, jobs, file, more: more() })))
+            ("u1", Command::StartPipeline(Box::new(StartPipeline { pipeline, jobs, file, extensions: extensions() })))
         }
-        "settle" => ("n1", Command::SettleNeeds { more: More::default() }),
+        "settle" => ("n1", Command::SettleDependencies { extensions: Extensions::default() }),
         "start-task" => {
             let (array, on) = (names::job(arguments.word(0)?)?, names::session_ref(arguments.word(1)?)?);
             let (heartbeat, choice, ahead) = (1, Choice::default(), arguments.number("ahead", false)?);
-            ("n1", Command::StartTask { array, on, heartbeat, choice, ahead, more: more() })
+            ("n1", Command::StartTask { array, on, heartbeat, choice, ahead, extensions: extensions() })
         }
         "start-round" => {
             let (gang, round) = (names::job(arguments.word(0)?)?, arguments.number("round", 1)?);
             let member =
-                |name| Ok(Assignment { on: names::session_ref(name)?, heartbeat: 1, choice: Choice::default() });
+                |name| Ok(Assignment { session: names::session_ref(name)?, heartbeat: 1, choice: Choice::default() });
             let members = arguments.words()[1..].iter().copied().map(member).collect::<Parsed<_>>()?;
-            ("n1", Command::StartRound { gang, round, members, more: more() })
+            ("n1", Command::StartRound { gang, round, members, extensions: extensions() })
         }
         "cancel-task" => {
             let task = (arguments.word(1)?.parse()?, "bad input".to_string());
-            let more = More::default().with(Command::ONE_TASK, &task);
-            ("u1", Command::CancelTasks { array: names::job(arguments.word(0)?)?, more })
+            let extensions = Extensions::default().with(Command::ONE_TASK, &task);
+            ("u1", Command::CancelTasks { array: names::job(arguments.word(0)?)?, extensions })
         }
-        "hold" => ("u1", Command::HoldJob { job: names::job(arguments.word(0)?)?, more: more() }),
+        "hold" => ("u1", Command::HoldJob { job: names::job(arguments.word(0)?)?, extensions: extensions() }),
         "start" => ("u1", start(arguments)?),
         "key" => ("u1", key(arguments)?),
-        "revoke-key" => ("u1", Command::RevokeKey { key: names::key(arguments.word(0)?)?, more: More::default() }),
+        "revoke-key" => {
+            ("u1", Command::RevokeKey { key: names::key(arguments.word(0)?)?, extensions: Extensions::default() })
+        }
         _ => return super::queueing::envelope(arguments),
     };
     let caller = names::caller(arguments.text("by").unwrap_or(default_caller))?;
@@ -79,8 +83,8 @@ pub(super) fn with_values(arguments: &Arguments<'_>, result: Command) -> Command
     let values: BTreeMap<_, _> = arguments.all("value").filter_map(pair).collect();
     match result {
         Command::JobResult { attempt, by, reason, log, part } if !values.is_empty() => {
-            let more = More::default();
-            Command::JobFinished(Box::new(JobFinished { attempt, by, reason, log, part, values, more }))
+            let extensions = Extensions::default();
+            Command::JobFinished(Box::new(JobFinished { attempt, by, reason, log, part, values, extensions }))
         }
         result => result,
     }
@@ -89,14 +93,15 @@ pub(super) fn with_values(arguments: &Arguments<'_>, result: Command) -> Command
 /// pipeline P [name=N] [key=K] [digest=N] [description=D] [planned=true] [ancestry=true] [limit=L]… [job-limit=L]… [retry-of=P]
 fn create(arguments: &Arguments<'_>) -> Parsed<Command> {
     let planned: bool = arguments.number("planned", false)?;
-    let mut more = More::default();
+    let mut extensions = Extensions::default();
     if arguments.number("ancestry", false)? {
-        more = more.with(CreatePipeline::ANCESTRY, &());
+        extensions = extensions.with(CreatePipeline::ANCESTRY, &());
     }
     let limits: Vec<_> = arguments.all("limit").map(str::to_string).collect();
     if !limits.is_empty() {
-        more = more.with(CreatePipeline::LIMITS, &limits);
-        more = more.with(CreatePipeline::JOB_LIMITS, &arguments.all("job-limit").map(str::to_string).collect());
+        extensions = extensions.with(CreatePipeline::LIMITS, &limits);
+        extensions =
+            extensions.with(CreatePipeline::JOB_LIMITS, &arguments.all("job-limit").map(str::to_string).collect());
     }
     let retry_of = arguments.text("retry-of").map(names::pipeline).transpose()?;
     Ok(Command::CreatePipeline(Box::new(CreatePipeline {
@@ -105,52 +110,53 @@ fn create(arguments: &Arguments<'_>) -> Parsed<Command> {
         description: arguments.text("description").map(str::to_string),
         idempotency_key: arguments.text("key").map(str::to_string),
         digest: [arguments.number("digest", 1)?; 32],
-        more: if planned { more.with(CreatePipeline::PLANNED, &retry_of) } else { more },
+        extensions: if planned { extensions.with(CreatePipeline::PLANNED, &retry_of) } else { extensions },
     })))
 }
 
 /// submit-on J [pipeline=P] [hold=true] [description=D] [resumes=J] and all of `submit`, `with_files`,
 /// `tasks`, `needs`, `attended` and `queuing`
 fn submit(arguments: &Arguments<'_>) -> Parsed<Command> {
-    let mut more = super::queueing::queuing(arguments, super::files::with_files(arguments, More::default())?)?;
+    let mut extensions =
+        super::queueing::queuing(arguments, super::files::with_files(arguments, Extensions::default())?)?;
     if let Some(array) = arguments.text("resumes") {
-        more = more.with(SubmitOnTerms::RESUMES, &names::job(array)?);
+        extensions = extensions.with(SubmitWithOptions::RESUMES, &names::job(array)?);
     }
     if let Some(tasks) = tasks(arguments)? {
-        more = more.with(SubmitOnTerms::TASKS, &tasks);
+        extensions = extensions.with(SubmitWithOptions::TASKS, &tasks);
     }
     if let Some(needs) = needs(arguments)? {
-        more = more.with(SubmitOnTerms::DEPENDENCIES, &needs);
+        extensions = extensions.with(SubmitWithOptions::DEPENDENCIES, &needs);
     }
     if let Some(condition) = condition(arguments)? {
-        more = more.with(SubmitOnTerms::CONDITION, &condition);
+        extensions = extensions.with(SubmitWithOptions::CONDITION, &condition);
     }
     if let ms @ 1.. = arguments.number("setup-timeout", 0)? {
-        more = more.with(SubmitOnTerms::SETUP_TIMEOUT, &ms);
+        extensions = extensions.with(SubmitWithOptions::SETUP_TIMEOUT, &ms);
     }
     if let machines @ 1.. = arguments.number("machines", 0)? {
-        more = more.with(SubmitOnTerms::MACHINES, &machines);
+        extensions = extensions.with(SubmitWithOptions::MACHINES, &machines);
     }
     if arguments.number("exclusive", false)? {
-        more = more.with(SubmitOnTerms::EXCLUSIVE, &());
+        extensions = extensions.with(SubmitWithOptions::EXCLUSIVE, &());
     }
     if let Some(attended) = attended(arguments)? {
-        more = more.with(SubmitOnTerms::INTERACTIVE, &attended);
+        extensions = extensions.with(SubmitWithOptions::INTERACTIVE, &attended);
     }
-    Ok(Command::SubmitOnTerms(Box::new(SubmitOnTerms {
+    Ok(Command::SubmitWithOptions(Box::new(SubmitWithOptions {
         job: arguments.submission()?,
         pipeline: arguments.text("pipeline").map(names::pipeline).transpose()?,
         description: arguments.text("description").map(str::to_string),
         hold: arguments.number("hold", false)?,
-        more,
+        extensions,
     })))
 }
 
 /// [input=true] [keep=MS]
-fn attended(arguments: &Arguments<'_>) -> Parsed<Option<Attended>> {
+fn attended(arguments: &Arguments<'_>) -> Parsed<Option<Interactive>> {
     let (input, keep_on_failure_ms) = (arguments.number("input", false)?, arguments.number("keep", 0)?);
-    let attended = Attended { input, keep_on_failure_ms, ..Attended::default() };
-    Ok(Some(attended).filter(|attended| *attended != Attended::default()))
+    let attended = Interactive { has_stdin: input, keep_on_failure_ms, ..Interactive::default() };
+    Ok(Some(attended).filter(|attended| *attended != Interactive::default()))
 }
 
 /// [ids=FIRST/STEP/COUNT]… [max-parallel=N] [max-fails=N] [entries=true]
@@ -169,23 +175,23 @@ fn tasks(arguments: &Arguments<'_>) -> Parsed<Option<TaskSet>> {
 }
 
 /// [needs=J]… [after-rest=true] [if=failure|always|never] [where=J/KEY/VALUE]… [allow-failure=true] [part=true]
-fn needs(arguments: &Arguments<'_>) -> Parsed<Option<Needs>> {
+fn needs(arguments: &Arguments<'_>) -> Parsed<Option<Dependencies>> {
     let mut jobs = arguments.all("needs").map(names::job).collect::<Parsed<Vec<_>>>()?;
     jobs.sort_unstable();
     let comparisons = arguments.all("where").map(|text| {
         let parts: Vec<_> = text.split('/').collect();
         let [job, key, value] = parts[..] else { return Err("expected where=J/KEY/VALUE".into()) };
         let (job, key, other) = (names::job(job)?, key.to_string(), value.to_string());
-        Ok(Comparison { job, key, default: None, is_equal: true, other })
+        Ok(Comparison { job, key, default: None, is_equal: true, operand: other })
     });
-    let needs = Needs {
+    let needs = Dependencies {
         jobs,
         after_rest: arguments.number("after-rest", false)?,
         when: match arguments.text("if").unwrap_or("success") {
-            "success" => When::Success,
-            "failure" => When::Failure,
-            "always" => When::Always,
-            "never" => When::Never,
+            "success" => RunWhen::Success,
+            "failure" => RunWhen::Failure,
+            "always" => RunWhen::Always,
+            "never" => RunWhen::Never,
             other => return Err(format!("if={other}").into()),
         },
         comparisons: comparisons.collect::<Parsed<_>>()?,
@@ -193,7 +199,7 @@ fn needs(arguments: &Arguments<'_>) -> Parsed<Option<Needs>> {
         uses_values: false,
     };
     let is_part: bool = arguments.number("part", false)?;
-    Ok((is_part || needs != Needs::default()).then_some(needs))
+    Ok((is_part || needs != Dependencies::default()).then_some(needs))
 }
 
 /// [any-above=J/KEY/INTEGER]…
@@ -201,7 +207,7 @@ fn condition(arguments: &Arguments<'_>) -> Parsed<Option<Condition>> {
     let parts = arguments.all("any-above").map(|text| {
         let parts: Vec<_> = text.split('/').collect();
         let [job, key, bound] = parts[..] else { return Err("expected any-above=J/KEY/INTEGER".into()) };
-        let (job, test) = (Some(names::job(job)?), Test::Greater(bound.parse()?));
+        let (job, test) = (Some(names::job(job)?), Predicate::Greater(bound.parse()?));
         Ok(Condition::Value { job, key: key.to_string(), default: None, test })
     });
     let parts = parts.collect::<Parsed<Vec<_>>>()?;
@@ -212,8 +218,12 @@ fn condition(arguments: &Arguments<'_>) -> Parsed<Option<Condition>> {
 fn entries(arguments: &Arguments<'_>) -> Parsed<Command> {
     let entries = &arguments.words()[1..];
     let (first, count) = (arguments.number("first", 0)?, u32::try_from(entries.len())?);
-    let entries =
-        Entries { first, count, body: Body::Inline(join_entries(entries.iter().copied())), more: More::default() };
+    let entries = Entries {
+        first,
+        count,
+        body: Body::Inline(join_entries(entries.iter().copied())),
+        extensions: Extensions::default(),
+    };
     Ok(Command::AddEntries(Box::new(AddEntries { array: names::job(arguments.word(0)?)?, entries })))
 }
 
@@ -225,10 +235,10 @@ fn start(arguments: &Arguments<'_>) -> Parsed<Command> {
     Ok(Command::StartJob(Box::new(StartJob {
         job,
         request: request.unwrap_or(JobId(job.0 + 0xf000)),
-        again: arguments.number("again", false)?,
+        rerun_if_ended: arguments.number("again", false)?,
         spec: replace.then(|| arguments.spec()).transpose()?,
         constraints: arguments.all("also").map(super::parse::constraint).collect(),
-        more: More::default(),
+        extensions: Extensions::default(),
     })))
 }
 
@@ -241,7 +251,7 @@ fn key(arguments: &Arguments<'_>) -> Parsed<Command> {
         name: arguments.text("name").unwrap_or("ci").to_string(),
         scope: arguments.text("scope").unwrap_or("user").parse()?,
         ttl_ms: arguments.number("ttl", 60_000)?,
-        more: More::default(),
+        extensions: Extensions::default(),
     })))
 }
 
@@ -256,7 +266,7 @@ pub(super) fn query(state: &State, arguments: &Arguments<'_>, now: u64) -> Parse
     match arguments.line.name.as_str() {
         "pipelines" => {
             for pipeline in state.pipelines_newest_first(None) {
-                let Pipeline { id, name, jobs, updated_at, last, .. } = pipeline;
+                let Pipeline { id, name, jobs, updated_at, last_started: last, .. } = pipeline;
                 let state = state.pipeline_state(pipeline);
                 let JobCounts { all, ended, failed } = jobs;
                 let last = last.map_or("none".to_string(), |job| job.to_string());
@@ -281,15 +291,15 @@ pub(super) fn query(state: &State, arguments: &Arguments<'_>, now: u64) -> Parse
             write!(
                 shown,
                 "{:?}: {all} tasks, {live} live, {waiting} waiting, {succeeded} succeeded, {failed} failed, {cancelled} cancelled, next {}",
-                of.state, array.next
+                of.state, array.next_position
             )?;
         }
-        "terms" => match state.terms(names::job(arguments.word(0)?)?) {
+        "terms" => match state.job_options(names::job(arguments.word(0)?)?) {
             None => shown.push_str("none"),
             Some(terms) => write!(
                 shown,
                 "pipeline {:?}, hold {:?}, released {:?}, started by {:?}",
-                terms.pipeline, terms.hold, terms.released, terms.start
+                terms.pipeline, terms.hold, terms.released, terms.start_request
             )?,
         },
         // use-key K [secret=N]

@@ -2,13 +2,13 @@
 
 use std::error::Error;
 
-use hodei_scheduler::{Provision, Want, pools};
+use hodei_scheduler::{PlannedWorker, Provision, pools};
 use hodei_state::{
     State,
-    command::{AccessCommand, Command, Envelope, PutPool, PutProvider, UseToken, WantWorker},
+    command::{AccessCommand, Command, Envelope, OrderWorker, PutPool, PutProvider, UseToken},
+    extensions::Extensions,
     ids::{Millis, Role, WorkerId},
-    more::More,
-    provider::{Failure, MadeWorker, Phase, Pool, ProviderState, Pull},
+    provider::{Failure, Phase, Pool, ProviderState, ProvisionedWorker, Pull},
     registry::Capacity,
 };
 
@@ -37,7 +37,7 @@ fn failure(name: &str) -> Parsed<Failure> {
 
 /// The command that the line proposes; `None` if the line is about something else.
 pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
-    let more = More::default;
+    let extensions = Extensions::default;
     let (default_caller, command) = match arguments.line.name.as_str() {
         "provider" => ("a1", provider(arguments)?),
         "provider-state" => {
@@ -48,41 +48,43 @@ pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
                 other => return Err(format!("no state {other}").into()),
             };
             let provider = arguments.word(0)?.to_string();
-            ("a1", Command::SetProviderState { provider, state, more: more() })
+            ("a1", Command::SetProviderState { provider, state, extensions: extensions() })
         }
         "provider-health" => {
             let failed = arguments.text("failed").map(failure).transpose()?;
             let failed = failed.map(|failure| (failure, "the engine's words".to_string()));
             let provider = arguments.word(0)?.to_string();
             let ordered_at = arguments.text("ordered").map(str::parse).transpose()?;
-            let more =
-                ordered_at.map_or_else(More::default, |at| More::default().with(Command::ORDERED_AT, &Millis(at)));
-            ("n1", Command::ProviderHealth { provider, failed, more })
+            let extensions = ordered_at
+                .map_or_else(Extensions::default, |at| Extensions::default().with(Command::ORDERED_AT, &Millis(at)));
+            ("n1", Command::ProviderHealth { provider, failed, extensions })
         }
         "describe" => {
             let can = |key| arguments.text(key) != Some("no");
-            let more = More::default().with(Command::DESCRIPTION, &(can("images"), can("list")));
-            ("n1", Command::ProviderHealth { provider: arguments.word(0)?.to_string(), failed: None, more })
+            let extensions = Extensions::default().with(Command::DESCRIPTION, &(can("images"), can("list")));
+            ("n1", Command::ProviderHealth { provider: arguments.word(0)?.to_string(), failed: None, extensions })
         }
         "ends-in" => {
-            let (worker, more) = (
+            let (worker, extensions) = (
                 names::worker(arguments.word(0)?)?,
-                More::default().with(MadeWorker::ENDS_IN, &arguments.word(1)?.parse()?),
+                Extensions::default().with(ProvisionedWorker::ENDS_IN, &arguments.word(1)?.parse()?),
             );
-            ("n1", Command::WorkerStep { worker, phase: Phase::Created, engine_id: None, more })
+            ("n1", Command::WorkerProgress { worker, phase: Phase::Created, engine_id: None, extensions })
         }
-        "remove-provider" => ("a1", Command::RemoveProvider { provider: arguments.word(0)?.to_string(), more: more() }),
+        "remove-provider" => {
+            ("a1", Command::RemoveProvider { provider: arguments.word(0)?.to_string(), extensions: extensions() })
+        }
         "team" => {
             let (name, members) = (arguments.word(0)?.to_string(), Vec::new());
-            ("a1", AccessCommand::PutTeam { name, members, more: more() }.into())
+            ("a1", AccessCommand::PutTeam { name, members, extensions: extensions() }.into())
         }
         "pool" => ("a1", pool(arguments)?),
-        "remove-pool" => ("a1", Command::RemovePool { pool: arguments.word(0)?.to_string(), more: more() }),
+        "remove-pool" => ("a1", Command::RemovePool { pool: arguments.word(0)?.to_string(), extensions: extensions() }),
         "want" => {
             let (pool, number) = (arguments.word(1)?.to_string(), arguments.number("number", 1)?);
             let (provider, size) = ("docker".to_string(), Capacity { slots: 1, ..Capacity::default() });
             let image = arguments.text("image").map(str::to_string);
-            ("n1", want(names::worker(arguments.word(0)?)?, Want { pool, number, provider, image, size }))
+            ("n1", want(names::worker(arguments.word(0)?)?, PlannedWorker { pool, number, provider, image, size }))
         }
         "step" => {
             let phase = match arguments.word(1)? {
@@ -93,24 +95,30 @@ pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
             };
             let (worker, engine_id) = (names::worker(arguments.word(0)?)?, arguments.text("id").map(str::to_string));
             let message = arguments.text("message").map(str::to_string);
-            let more = message.map_or_else(More::default, |text| More::default().with(MadeWorker::MESSAGE, &text));
-            ("n1", Command::WorkerStep { worker, phase, engine_id, more })
+            let extensions = message
+                .map_or_else(Extensions::default, |text| Extensions::default().with(ProvisionedWorker::MESSAGE, &text));
+            ("n1", Command::WorkerProgress { worker, phase, engine_id, extensions })
         }
         "exited" => {
             let worker = names::worker(arguments.word(0)?)?;
             (
                 "n1",
-                Command::WorkerExited { worker, message: "its container has ended".to_string(), more: More::default() },
+                Command::WorkerExited {
+                    worker,
+                    message: "its container has ended".to_string(),
+                    extensions: Extensions::default(),
+                },
             )
         }
-        "release" => {
-            ("n1", Command::ReleaseWorker { worker: names::worker(arguments.word(0)?)?, more: More::default() })
-        }
-        "gone" => ("n1", Command::WorkerGone { worker: names::worker(arguments.word(0)?)?, more: more() }),
+        "release" => (
+            "n1",
+            Command::ReleaseWorker { worker: names::worker(arguments.word(0)?)?, extensions: Extensions::default() },
+        ),
+        "gone" => ("n1", Command::WorkerGone { worker: names::worker(arguments.word(0)?)?, extensions: extensions() }),
         "enrol" => ("n1", enrol(arguments)?),
         "fail" => {
             let jobs = arguments.words().iter().map(|name| names::job(name)).collect::<Parsed<_>>()?;
-            ("n1", Command::FailJobs { jobs, message: "no such image".to_string(), more: More::default() })
+            ("n1", Command::FailJobs { jobs, message: "no such image".to_string(), extensions: Extensions::default() })
         }
         _ => return Ok(None),
     };
@@ -126,7 +134,7 @@ fn provider(arguments: &Arguments<'_>) -> Parsed<Command> {
         kind: arguments.text("kind").unwrap_or("docker").to_string(),
         settings: settings.map(|(key, value)| (key.to_string(), value.to_string())).collect(),
         node: arguments.text("node").map(names::node).transpose()?,
-        more: More::default(),
+        extensions: Extensions::default(),
     })))
 }
 
@@ -138,24 +146,24 @@ fn pool(arguments: &Arguments<'_>) -> Parsed<Command> {
         providers.push("docker".to_string());
     }
     let labels = arguments.all("label").filter_map(|pair| pair.split_once('@'));
-    let mut more = More::default();
+    let mut extensions = Extensions::default();
     if arguments.text("size") == Some("fixed") {
-        more = more.with(Pool::FIXED_SIZE, &true);
+        extensions = extensions.with(Pool::FIXED_SIZE, &true);
     }
     if arguments.text("serves") == Some("on-request") {
-        more = more.with(Pool::ON_REQUEST, &());
+        extensions = extensions.with(Pool::ON_REQUEST, &());
     }
     if let Some(name) = arguments.text("arch") {
-        more = more.with(Pool::ARCHITECTURE, &name.to_string());
+        extensions = extensions.with(Pool::ARCHITECTURE, &name.to_string());
     }
     if let Some(ms) = arguments.text("within") {
-        more = more.with(Pool::START_WITHIN, &ms.parse::<u64>()?);
+        extensions = extensions.with(Pool::START_WITHIN, &ms.parse::<u64>()?);
     }
     if let Some(name) = arguments.text("team") {
-        more = more.with(Pool::TEAM, &name.to_string());
+        extensions = extensions.with(Pool::TEAM, &name.to_string());
     }
     if let Some(ms) = arguments.text("age") {
-        more = more.with(Pool::MAX_AGE, &ms.parse::<u64>()?);
+        extensions = extensions.with(Pool::MAX_AGE, &ms.parse::<u64>()?);
     }
     Ok(Command::PutPool(Box::new(PutPool {
         name: arguments.word(0)?.to_string(),
@@ -175,7 +183,7 @@ fn pool(arguments: &Arguments<'_>) -> Parsed<Command> {
         idle_ms: arguments.number("idle", 60_000)?,
         jobs_per_worker: arguments.number("jobs", 1)?,
         pull: Pull::Missing,
-        more,
+        extensions,
     })))
 }
 
@@ -203,10 +211,10 @@ fn enrol(arguments: &Arguments<'_>) -> Parsed<Command> {
 }
 
 /// What the leader proposes for a wanted worker.
-pub(super) fn want(worker: WorkerId, want: Want) -> Command {
-    let Want { pool, number, provider, image, size } = want;
+pub(super) fn want(worker: WorkerId, want: PlannedWorker) -> Command {
+    let PlannedWorker { pool, number, provider, image, size } = want;
     let secret = secret(worker);
-    Command::WantWorker(Box::new(WantWorker {
+    Command::OrderWorker(Box::new(OrderWorker {
         worker,
         secret,
         pool,
@@ -214,12 +222,12 @@ pub(super) fn want(worker: WorkerId, want: Want) -> Command {
         provider,
         image,
         size,
-        more: More::default(),
+        extensions: Extensions::default(),
     }))
 }
 
-pub(super) fn show_want(want: &Want) -> String {
-    let Want { pool, number, provider, image, size } = want;
+pub(super) fn show_want(want: &PlannedWorker) -> String {
+    let PlannedWorker { pool, number, provider, image, size } = want;
     let image = image.as_deref().unwrap_or("the pool's image");
     let disk = if size.storage_mb > 0 { format!(", {} MB of disk", size.storage_mb) } else { String::new() };
     format!(
@@ -239,9 +247,13 @@ pub(super) fn query(state: &State, name: &str) -> Option<String> {
             let mut all: Vec<_> = state.providers().collect();
             all.sort_by(|a, b| a.name.cmp(&b.name));
             let line = |provider: &hodei_state::provider::Provider| {
-                let trouble = provider.trouble.as_ref().map_or(String::new(), |trouble| {
+                let trouble = provider.error.as_ref().map_or(String::new(), |trouble| {
                     let next = trouble.next_try.0 - trouble.at.0;
-                    format!(", {} times {}, left alone for {next} ms", trouble.times, trouble.failure.name())
+                    format!(
+                        ", {} times {}, left alone for {next} ms",
+                        trouble.consecutive_failures,
+                        trouble.failure.name()
+                    )
                 });
                 format!("{} {} {:?}{trouble}\n", provider.name, provider.kind, provider.state)
             };
@@ -250,10 +262,10 @@ pub(super) fn query(state: &State, name: &str) -> Option<String> {
         "pools" => {
             let mut all: Vec<&Pool> = state.pools().collect();
             all.sort_by(|a, b| a.name.cmp(&b.name));
-            all.into_iter().map(|pool| format!("{} next {}, max {}\n", pool.name, pool.next, pool.max)).collect()
+            all.into_iter().map(|pool| format!("{} next {}, max {}\n", pool.name, pool.next_number, pool.max)).collect()
         }
         "made" => {
-            let line = |made: &MadeWorker| {
+            let line = |made: &ProvisionedWorker| {
                 let gone = if made.gone_at.is_some() { ", gone" } else { "" };
                 let phase = match &made.phase {
                     Phase::Failed { failure, .. } => format!("failed: {}", failure.name()),
@@ -262,17 +274,17 @@ pub(super) fn query(state: &State, name: &str) -> Option<String> {
                 let waits = made.message().map_or(String::new(), |message| format!(", waits: {message}"));
                 names::shorten(&format!("{} of {}: {phase}, {} jobs{gone}{waits}\n", made.id, made.pool, made.assigned))
             };
-            state.made_workers().map(line).collect()
+            state.provisioned_workers().map(line).collect()
         }
         "coming" => {
-            let line = |made: &MadeWorker| {
-                let asked = pools::asked(state, made);
+            let line = |made: &ProvisionedWorker| {
+                let asked = pools::min_requested(state, made);
                 let other = if pools::has_alternative(state, made) { "another" } else { "no other" };
                 let (worker, provider) = (made.id, &made.provider);
                 let asked = format!("{} millicores and {} MB asked for", asked.cpu_millis, asked.memory_mb);
                 names::shorten(&format!("{worker} from {provider}: {asked}, {other} provider can make it\n"))
             };
-            state.made_workers().filter(|made| made.is_coming()).map(line).collect()
+            state.provisioned_workers().filter(|made| made.is_starting()).map(line).collect()
         }
         _ => return None,
     })

@@ -3,10 +3,10 @@
 use std::error::Error;
 
 use hodei_state::{
-    command::{Command, Envelope, SetPriority, SubmitOnTerms},
+    command::{Command, Envelope, SetPriority, SubmitWithOptions},
+    extensions::Extensions,
     ids::WallTime,
-    limit::Queuing,
-    more::More,
+    limit::QueueOptions,
 };
 
 use super::{names, parse::Arguments, schedules::time};
@@ -17,11 +17,11 @@ type Parsed<T> = Result<T, Box<dyn Error>>;
 pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
     let (default_caller, command) = match arguments.line.name.as_str() {
         "reach-time" => {
-            ("n1", Command::ReachTime { now: WallTime(arguments.word(0)?.parse()?), more: More::default() })
+            ("n1", Command::ReachTime { now: WallTime(arguments.word(0)?.parse()?), extensions: Extensions::default() })
         }
         "priority" => {
             let (job, priority) = (names::job(arguments.word(0)?)?, arguments.word(1)?.parse()?);
-            ("u1", Command::SetPriority(SetPriority { job, priority, more: More::default() }))
+            ("u1", Command::SetPriority(SetPriority { job, priority, extensions: Extensions::default() }))
         }
         _ => return super::secret_links::envelope(arguments),
     };
@@ -30,12 +30,19 @@ pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
 }
 
 /// [queue=NAME] [limit=NAME]… [start-at=MS] [start-within=MS]
-pub(super) fn queuing(arguments: &Arguments<'_>, more: More<SubmitOnTerms>) -> Parsed<More<SubmitOnTerms>> {
-    let queuing = Queuing {
+pub(super) fn queuing(
+    arguments: &Arguments<'_>,
+    extensions: Extensions<SubmitWithOptions>,
+) -> Parsed<Extensions<SubmitWithOptions>> {
+    let queuing = QueueOptions {
         queue: arguments.text("queue").map(str::to_string),
         limits: arguments.all("limit").map(str::to_string).collect(),
         start_at: time(arguments, "start-at")?.map(|at| WallTime(at.0)),
         start_within_ms: arguments.text("start-within").map(str::parse).transpose()?,
     };
-    Ok(if queuing == Queuing::default() { more } else { more.with(SubmitOnTerms::QUEUING, &queuing) })
+    Ok(if queuing == QueueOptions::default() {
+        extensions
+    } else {
+        extensions.with(SubmitWithOptions::QUEUING, &queuing)
+    })
 }

@@ -4,10 +4,10 @@ use std::{error::Error, fmt::Write as _};
 
 use hodei_state::{
     State,
-    command::{Command, Envelope, Fire, Fired, PauseSchedule, PutSchedule, RemoveByName},
+    command::{Command, Envelope, FireSchedule, PauseSchedule, PutSchedule, RemoveByName, ScheduleFired},
+    extensions::Extensions,
     ids::WallTime,
-    more::More,
-    schedule::{Due, MissedRuns, Overlap, RunResult, Timing},
+    schedule::{DueDecision, MissedRuns, Overlap, RunResult, Timing},
     spec::Body,
 };
 
@@ -20,10 +20,20 @@ pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
     let name = || arguments.word(0).map(str::to_string);
     let (default_caller, command) = match arguments.line.name.as_str() {
         "put-schedule" => ("u1", put_schedule(arguments)?),
-        "remove-schedule" => ("u1", Command::RemoveSchedule(RemoveByName { name: name()?, more: More::default() })),
+        "remove-schedule" => {
+            ("u1", Command::RemoveSchedule(RemoveByName { name: name()?, extensions: Extensions::default() }))
+        }
         line @ ("pause" | "resume") => {
             let (paused, next) = (line == "pause", time(arguments, "next")?);
-            ("u1", Command::PauseSchedule(PauseSchedule { name: name()?, paused, next, more: More::default() }))
+            (
+                "u1",
+                Command::PauseSchedule(PauseSchedule {
+                    name: name()?,
+                    paused,
+                    next,
+                    extensions: Extensions::default(),
+                }),
+            )
         }
         "fire" => ("n1", fire(arguments)?),
         "fired" => ("n1", fired(arguments)?),
@@ -54,7 +64,11 @@ fn put_schedule(arguments: &Arguments<'_>) -> Parsed<Command> {
         },
         next: time(arguments, "next")?,
         work: Body::Inline(b"work".to_vec()),
-        more: if bundles.is_empty() { More::default() } else { More::default().with(PutSchedule::BUNDLES, &bundles) },
+        extensions: if bundles.is_empty() {
+            Extensions::default()
+        } else {
+            Extensions::default().with(PutSchedule::BUNDLES, &bundles)
+        },
     })))
 }
 
@@ -62,13 +76,13 @@ fn put_schedule(arguments: &Arguments<'_>) -> Parsed<Command> {
 fn fire(arguments: &Arguments<'_>) -> Parsed<Command> {
     let at = time(arguments, "at")?.ok_or("expected at=MS")?;
     let due = match arguments.text("run") {
-        Some("missed") => Due::Missed,
-        Some("moved") => Due::Moved,
-        Some(run) => Due::Run(WallTime(run.parse()?)),
-        None => Due::Run(at),
+        Some("missed") => DueDecision::Missed,
+        Some("moved") => DueDecision::Moved,
+        Some(run) => DueDecision::Run(WallTime(run.parse()?)),
+        None => DueDecision::Run(at),
     };
     let (name, next) = (arguments.word(0)?.to_string(), time(arguments, "next")?);
-    Ok(Command::Fire(Box::new(Fire { name, at, due, next, more: More::default() })))
+    Ok(Command::FireSchedule(Box::new(FireSchedule { name, at, due, next, extensions: Extensions::default() })))
 }
 
 /// fired NAME at=MS result=job|pipeline|overlapped|refused [problem=TEXT]
@@ -79,12 +93,12 @@ fn fired(arguments: &Arguments<'_>) -> Parsed<Command> {
         Some("refused") => RunResult::Refused,
         _ => RunResult::Job,
     };
-    Ok(Command::Fired(Box::new(Fired {
+    Ok(Command::ScheduleFired(Box::new(ScheduleFired {
         name: arguments.word(0)?.to_string(),
         at: time(arguments, "at")?.ok_or("expected at=MS")?,
         result,
         problem: arguments.text("problem").map(str::to_string),
-        more: More::default(),
+        extensions: Extensions::default(),
     })))
 }
 

@@ -4,7 +4,7 @@ use std::error::Error;
 
 use hodei_state::{
     command::{Command, Envelope, LinkSecret},
-    more::More,
+    extensions::Extensions,
 };
 
 use super::{names, parse::Arguments};
@@ -22,15 +22,15 @@ pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
                 source: arguments.word(2)?.to_string(),
                 reference: arguments.word(3)?.to_string(),
                 users: None,
-                more: More::default(),
+                extensions: Extensions::default(),
             };
             ("a1", Command::LinkSecret(Box::new(link)))
         }
         // source-failed J/N W/S
         "source-failed" => {
             let (attempt, by) = (arguments.attempt(arguments.word(0)?)?, names::session_ref(arguments.word(1)?)?);
-            let more = More::default().with(Command::SOURCE_ERROR, &"sealed".to_string());
-            ("n1", Command::JobGivenBack { attempt, by, more })
+            let extensions = Extensions::default().with(Command::SOURCE_ERROR, &"sealed".to_string());
+            ("n1", Command::JobReturned { attempt, by, extensions })
         }
         _ => return super::files::envelope(arguments),
     };

@@ -5,7 +5,7 @@ use std::error::Error;
 use hodei_state::{
     State,
     command::{AddSecretsKey, Command, Envelope, Reseal},
-    more::More,
+    extensions::Extensions,
     secrets_key::{KeyLink, Sealed, SealedItem},
 };
 
@@ -15,7 +15,7 @@ type Parsed<T> = Result<T, Box<dyn Error>>;
 
 /// The command that the line proposes; `None` if the line is about something else.
 pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
-    let more = More::default();
+    let extensions = Extensions::default();
     let sealed = |at| -> Parsed<_> {
         Ok(Sealed { key: [arguments.word(at)?.parse()?; 8], bytes: vec![7; arguments.number("len", 30)?] })
     };
@@ -23,12 +23,12 @@ pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
         // rotate-key OLD NEW request=N [len=BYTES]
         "rotate-key" => {
             let (request, link) = (arguments.number("request", 0)?, KeyLink { new: sealed(0)?, old: sealed(1)? });
-            ("a1", Command::AddSecretsKey(Box::new(AddSecretsKey { request, link, more })))
+            ("a1", Command::AddSecretsKey(Box::new(AddSecretsKey { request, link, extensions })))
         }
         // reseal VERSION KEY [len=BYTES]
         "reseal" => {
             let item = SealedItem::Secret(names::secret(arguments.word(0)?)?);
-            ("n1", Command::Reseal(Box::new(Reseal { item, sealed: sealed(1)?, more })))
+            ("n1", Command::Reseal(Box::new(Reseal { item, sealed: sealed(1)?, extensions })))
         }
         _ => return super::schedules::envelope(arguments),
     };

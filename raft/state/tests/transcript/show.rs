@@ -5,17 +5,17 @@ use std::{error::Error, fmt::Write as _};
 use hodei_scheduler::{
     Grants, Plan,
     backlog::{Backlog, ClassStatus},
-    explain::{Explanation, JobStanding, Start},
-    upgrade::{self, Heard, Pending, Step, Upgraded},
+    explain::{Explanation, JobStanding, StartEstimate},
+    upgrade::{self, MemberUpgrade, ReachableMembers, UnfinalizedUpgrade, UpgradeStep},
     verdict::{Blocker, PoolVerdict, Shortage, WorkerVerdict},
 };
 use hodei_state::{
     Changes, LogLocation, SelectError, State,
     command::Command,
-    events::{EventPosition, Occurred},
+    events::{EventPosition, EventRecord},
     flapping::Loss,
     ids::{AttemptRef, Millis},
-    job::{Attempt, Job, Next, Reason, RetriesUsed},
+    job::{Attempt, Job, Reason, RetriesUsed, RetryDecision},
     outcome::Outcome,
     registry::Worker,
     score::Choice,
@@ -47,11 +47,11 @@ pub(super) fn command(command: &Command) -> String {
             format!("start a task of {array}{ahead} on {}/{} on heartbeat {heartbeat}", on.worker, on.session)
         }
         Command::StartRound { gang, round, members, .. } => {
-            let workers: Vec<_> = members.iter().map(|member| member.on.worker.to_string()).collect();
+            let workers: Vec<_> = members.iter().map(|member| member.session.worker.to_string()).collect();
             format!("start round {round} of {gang} on {}", workers.join(" "))
         }
-        Command::SettleNeeds { more } if more.has(Command::ADMIT) => {
-            let admitted = more.get(Command::ADMIT).unwrap().unwrap_or_default();
+        Command::SettleDependencies { extensions } if extensions.has(Command::ADMIT) => {
+            let admitted = extensions.get(Command::ADMIT).unwrap().unwrap_or_default();
             format!("admit {}", admitted.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "))
         }
         Command::CancelTasks { array, .. } => format!("cancel tasks of {array}"),
@@ -66,11 +66,15 @@ pub(super) fn command(command: &Command) -> String {
         Command::RemoveFiles { .. } => "remove files".to_string(),
         Command::WorkerExited { worker, message, .. } => format!("{worker} has exited: {message}"),
         Command::WorkerGone { worker, .. } => format!("{worker} is gone"),
-        Command::ReleaseWorker { worker, more } if more.has(Command::DRAIN) => format!("drain or release {worker}"),
+        Command::ReleaseWorker { worker, extensions } if extensions.has(Command::DRAIN) => {
+            format!("drain or release {worker}")
+        }
         Command::ReleaseWorker { worker, .. } => format!("release {worker}"),
-        Command::FailJobs { jobs, more, .. } if more.has(Command::TOO_LATE) => format!("too late for {jobs:?}"),
+        Command::FailJobs { jobs, extensions, .. } if extensions.has(Command::TOO_LATE) => {
+            format!("too late for {jobs:?}")
+        }
         Command::FailJobs { jobs, message, .. } => format!("fail {jobs:?}: {message}"),
-        Command::WorkerStep { worker, phase, .. } => format!("{worker}: {phase:?}"),
+        Command::WorkerProgress { worker, phase, .. } => format!("{worker}: {phase:?}"),
         other => format!("{other:?}"),
     })
 }
@@ -139,10 +143,10 @@ pub(super) fn query(state: &State, arguments: &Arguments<'_>) -> Result<String, 
             })
             .collect(),
         "people" => state
-            .people()
+            .user_identities()
             .map(|person| {
                 let revoked = person.revoked_at.map_or(String::new(), |at| format!(" revoked at {}", at.0));
-                format!("{}{revoked}\n", person.who)
+                format!("{}{revoked}\n", person.caller)
             })
             .collect(),
         "weights" => format!("{:?}", state.weights()),
@@ -170,7 +174,7 @@ pub(super) fn query(state: &State, arguments: &Arguments<'_>) -> Result<String, 
         }
         "only-holder" => {
             let node = names::node(arguments.word(0)?)?;
-            let (count, some) = state.only_holder_of(node, 2);
+            let (count, some) = state.logs_held_only_by(node, 2);
             let some: Vec<_> = some.iter().map(|(job, attempt)| format!("{job}/{attempt}")).collect();
             format!("{count} attempts, the newest {}", some.join(" "))
         }
@@ -194,10 +198,10 @@ pub(super) fn explanation(explanation: &Explanation, now: u64) -> String {
         start,
         backfill_timeout_ms,
         workers,
-        heard,
+        has_heartbeats: heard,
         pools,
         chosen_pool,
-        making,
+        starting_worker: making,
         progress,
         limit,
         outage,
@@ -222,7 +226,7 @@ pub(super) fn explanation(explanation: &Explanation, now: u64) -> String {
     progress.iter().for_each(|said| write!(shown, ", {said}").unwrap());
     limit.iter().for_each(|full| match full.measure {
         hodei_state::limit::Measure::Jobs => {
-            write!(shown, " {}: {} of {} run", full.name, full.running, full.most).unwrap();
+            write!(shown, " {}: {} of {} run", full.name, full.used, full.max).unwrap();
         }
         _ => write!(shown, " {}: {full}", full.name).unwrap(),
     });
@@ -230,9 +234,9 @@ pub(super) fn explanation(explanation: &Explanation, now: u64) -> String {
     making.iter().for_each(|worker| write!(shown, " of {worker}").unwrap());
     ahead.iter().for_each(|ahead| write!(shown, ", {ahead} ahead").unwrap());
     match start {
-        Some(Start::AfterBackoff(at)) => write!(shown, ", starts after its backoff {}", span(at)).unwrap(),
-        Some(Start::ByTimeouts(at)) => write!(shown, ", starts by time-outs {}", span(at)).unwrap(),
-        Some(Start::Expected(at)) => write!(shown, ", expected to start {}", span(at)).unwrap(),
+        Some(StartEstimate::AfterBackoff(at)) => write!(shown, ", starts after its backoff {}", span(at)).unwrap(),
+        Some(StartEstimate::ByTimeouts(at)) => write!(shown, ", starts by time-outs {}", span(at)).unwrap(),
+        Some(StartEstimate::Expected(at)) => write!(shown, ", expected to start {}", span(at)).unwrap(),
         Some(start) => write!(shown, ", starts {start:?}").unwrap(),
         None => {}
     }
@@ -243,11 +247,11 @@ pub(super) fn explanation(explanation: &Explanation, now: u64) -> String {
         let verdict = match verdict {
             WorkerVerdict::Fits(score) => format!("fits, score {}", score.total()),
             WorkerVerdict::Avoided(score) => format!("has just failed it, score {}", score.total()),
-            WorkerVerdict::Unheard { age, score, awaited } => {
+            WorkerVerdict::StaleHeartbeat { age, score, awaited } => {
                 let awaited = if *awaited { ", awaited" } else { "" };
                 format!("fits, score {}, newest heartbeat {age:?}{awaited}", score.total())
             }
-            WorkerVerdict::NoRoom { lacks, held_by, is_reserved, free_by } => {
+            WorkerVerdict::NoCapacity { lacks, held_by, is_reserved, free_by } => {
                 let held = if *is_reserved { "reserved for" } else { "held by" };
                 format!("{}, {held} {held_by:?}, free {:?}", self::lacks(lacks), free_by.as_ref().map(span))
             }
@@ -277,7 +281,7 @@ fn pool(verdict: &PoolVerdict, now: u64) -> String {
     let span = |at: &Millis| format!("in {} ms", at.0.saturating_sub(now));
     match verdict {
         PoolVerdict::Serves { provider, .. } => format!("can make a worker by {provider}"),
-        PoolVerdict::Trouble { provider, trouble } => {
+        PoolVerdict::ProviderFails { provider, error: trouble } => {
             let next = span(&trouble.next_try);
             format!(
                 "waits for {provider}, which is tried again {next}: {}: {}",
@@ -294,7 +298,18 @@ fn pool(verdict: &PoolVerdict, now: u64) -> String {
 }
 
 pub(super) fn backlog(backlog: &Backlog, now: u64) -> String {
-    let Backlog { counts, priorities, oldest, blocked, classes, left_off, capacity, used, workers, heard } = backlog;
+    let Backlog {
+        counts,
+        priorities,
+        oldest,
+        blocked,
+        classes,
+        omitted: left_off,
+        capacity,
+        used,
+        workers,
+        has_heartbeats: heard,
+    } = backlog;
     let age = |at: &Millis| format!("{} ms ago", now.saturating_sub(at.0));
     let mut shown = format!("{} pending, {} scheduled, {} running", counts.pending, counts.scheduled, counts.running);
     oldest.iter().for_each(|at| write!(shown, ", oldest {}", age(at)).unwrap());
@@ -324,8 +339,10 @@ pub(super) fn backlog(backlog: &Backlog, now: u64) -> String {
 }
 
 fn lacks(lacks: &[Shortage]) -> String {
-    let lacks: Vec<_> =
-        lacks.iter().map(|Shortage { what, needed, there }| format!("{there} of {needed} {what}")).collect();
+    let lacks: Vec<_> = lacks
+        .iter()
+        .map(|Shortage { resource: what, needed, available: there }| format!("{there} of {needed} {what}"))
+        .collect();
     lacks.join(", ")
 }
 
@@ -335,7 +352,7 @@ fn events(state: &State, arguments: &Arguments<'_>) -> Result<String, Box<dyn Er
     let since = EventPosition { index: index.parse()?, offset: offset.parse()? };
     match state.events_after(since) {
         Ok(events) => Ok(events
-            .map(|Occurred { position, at, event }| {
+            .map(|EventRecord { position, at, event }| {
                 format!("{}.{} at {}: {event:?}\n", position.index, position.offset, at.0)
             })
             .collect()),
@@ -363,16 +380,24 @@ fn members(state: &State) -> String {
 /// nodes that it hears, itself included, with the level that they can read and when they agree to finalization.
 fn upgrade(state: &State, arguments: &Arguments<'_>) -> Result<String, Box<dyn Error>> {
     let me = names::node(arguments.word(0)?)?;
-    let mut heard = Heard::new();
+    let mut heard = ReachableMembers::new();
     for argument in &arguments.line.args {
         let Some(Ok(node)) = argument.key.as_deref().map(names::node) else { continue };
         let (speaks, agrees) = argument.value.split_once('@').unwrap_or((&argument.value, "0"));
         let agrees_in_ms = (agrees != "never").then(|| agrees.parse()).transpose()?;
-        heard.insert(node, Upgraded { speaks: speaks.parse()?, agrees_in_ms });
+        heard.insert(node, MemberUpgrade { supported_level: speaks.parse()?, agrees_in_ms });
     }
     let says = state.member(me).map_or(0, |member| member.feature_level);
     let step = upgrade::next(state, me, arguments.number("says", says)?, &heard, arguments.number("asked", false)?);
-    let Step::Wait(Pending { level, begun, off, old, never, due_in_ms }) = step else {
+    let UpgradeStep::Wait(UnfinalizedUpgrade {
+        level,
+        begun,
+        unreachable: off,
+        outdated: old,
+        manual_only: never,
+        due_in_ms,
+    }) = step
+    else {
         return Ok(format!("{step:?}"));
     };
     let mut shown = format!("Wait for level {level}{}", if begun { ", begun" } else { "" });
@@ -394,7 +419,7 @@ fn job(state: &State, job: &Job) -> String {
     if let Some(until) = job.not_before {
         write!(shown, ", not before {}", until.0).unwrap();
     }
-    if let Some(worker) = job.avoid {
+    if let Some(worker) = job.avoid_worker {
         write!(shown, ", avoids {worker}").unwrap();
     }
     let used = job.retries;
@@ -424,21 +449,21 @@ fn attempt(attempt: &Attempt) -> String {
     if attempt.overdue_at.is_some() {
         shown.push_str(", overdue");
     }
-    if let Some(why) = attempt.taken_back {
+    if let Some(why) = attempt.eviction {
         write!(shown, ", taken back: {why:?}").unwrap();
     }
     match &attempt.end {
         Some(end) => {
             write!(shown, ", ended by {:?}: {}", end.by, reason(&end.reason)).unwrap();
             match end.next {
-                Next::End => {}
-                Next::Retry { budget, not_before: None } => write!(shown, "; retry from {budget:?}").unwrap(),
-                Next::Retry { budget, not_before: Some(at) } => {
+                RetryDecision::End => {}
+                RetryDecision::Retry { budget, not_before: None } => write!(shown, "; retry from {budget:?}").unwrap(),
+                RetryDecision::Retry { budget, not_before: Some(at) } => {
                     write!(shown, "; retry from {budget:?}, not before {}", at.0).unwrap();
                 }
-                Next::PutBack => shown.push_str("; put back"),
-                Next::Spent { budget } => write!(shown, "; {budget:?} is spent").unwrap(),
-                Next::MaxAttempts => shown.push_str("; may not be tried again"),
+                RetryDecision::Requeue => shown.push_str("; put back"),
+                RetryDecision::BudgetExhausted { budget } => write!(shown, "; {budget:?} is spent").unwrap(),
+                RetryDecision::MaxAttempts => shown.push_str("; may not be tried again"),
             }
         }
         None => shown.push_str(", live"),
@@ -458,8 +483,11 @@ fn reason(reason: &Reason) -> String {
 fn worker(state: &State, worker: &Worker) -> String {
     let gateway = worker.gateway.map_or("no gateway".to_string(), |node| format!("gateway n{node}"));
     let live: Vec<_> = state.live_attempts(worker.id).map(|attempt| reference(&attempt.id)).collect();
-    let recent =
-        if worker.recent == Worker::RECENT_BEST { String::new() } else { format!(", recent {}", worker.recent) };
+    let recent = if worker.success_rate == Worker::MAX_SUCCESS_RATE {
+        String::new()
+    } else {
+        format!(", recent {}", worker.success_rate)
+    };
     let drain = worker.drain.map_or(String::new(), |drain| {
         let deadline = drain.deadline.map_or(String::new(), |due| format!(" until {}", due.0));
         format!(", drained by {}{deadline}{}", drain.by, if drain.requeue { ", requeued" } else { "" })
@@ -507,7 +535,7 @@ fn references(attempts: &[AttemptRef]) -> String {
 fn secrets(state: &State) -> String {
     let mut shown = String::new();
     for secret in state.secrets() {
-        let (sealed, past) = (state.sealed(secret.id).len(), secret.past.len());
+        let (sealed, past) = (state.sealed_value(secret.id).len(), secret.past.len());
         let (name, version, id) = (&secret.name, secret.version, secret.id);
         let value = state
             .secret_link(id)

@@ -5,7 +5,7 @@ use std::{error::Error, fmt::Write as _};
 use hodei_state::{
     State,
     command::{Command, Envelope, PutTemplate, RemoveByName},
-    more::More,
+    extensions::Extensions,
     spec::Body,
 };
 
@@ -20,9 +20,19 @@ pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
         "template" => {
             let digest = [arguments.number("digest", 1)?; 32];
             let file = Body::Inline(b"file".to_vec());
-            ("u1", Command::PutTemplate(Box::new(PutTemplate { name: name()?, digest, file, more: More::default() })))
+            (
+                "u1",
+                Command::PutTemplate(Box::new(PutTemplate {
+                    name: name()?,
+                    digest,
+                    file,
+                    extensions: Extensions::default(),
+                })),
+            )
         }
-        "remove-template" => ("u1", Command::RemoveTemplate(RemoveByName { name: name()?, more: More::default() })),
+        "remove-template" => {
+            ("u1", Command::RemoveTemplate(RemoveByName { name: name()?, extensions: Extensions::default() }))
+        }
         _ => return super::providers::envelope(arguments),
     };
     let caller = names::caller(arguments.text("by").unwrap_or(default_caller))?;

@@ -10,7 +10,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use hodei_slurm::getopt::Parsed;
+use hodei_slurm::getopt::ParsedArgs;
 
 use super::{Call, Failure, Outcome, print};
 use crate::slurm::{
@@ -53,7 +53,7 @@ pub(super) async fn run(call: Call) -> Outcome {
 }
 
 /// Whether the program needs a PMI server, which Hodei lacks. Without one, each MPI task would run as the only rank.
-fn needs_pmi(options: &Parsed, name: &OsStr) -> bool {
+fn needs_pmi(options: &ParsedArgs, name: &OsStr) -> bool {
     let links_mpi = |program: &Path| {
         let libraries = Command::new("ldd").arg(program).stdin(Stdio::null()).output();
         libraries.is_ok_and(|output| String::from_utf8_lossy(&output.stdout).contains("libmpi"))

@@ -3,7 +3,7 @@
 use std::{ffi::OsString, time::Duration};
 
 use hodei_slurm::{
-    getopt::{self, Opt, Parsed, Problem, Until},
+    getopt::{self, Opt, OptionErrorKind, ParsedArgs, Until},
     hostlist,
     ignored::IGNORED,
     values::{self, count, mebibytes},
@@ -31,7 +31,7 @@ const OWN_OPTIONS: &[Opt] = &[
     Opt::value("gpus-per-node"),
     Opt::value("gpus-per-task"),
     Opt::value("gres"),
-    Opt::switch("help").short('h').or("usage"),
+    Opt::switch("help").short('h').alias("usage"),
     Opt::value("input").short('i'),
     Opt::value("jobid"),
     Opt::optional_value("kill-on-bad-exit").short('K'),
@@ -43,7 +43,7 @@ const OWN_OPTIONS: &[Opt] = &[
     Opt::value("nodelist").short('w'),
     Opt::value("nodes").short('N'),
     Opt::value("ntasks").short('n'),
-    Opt::value("ntasks-per-node").or("tasks-per-node"),
+    Opt::value("ntasks-per-node").alias("tasks-per-node"),
     Opt::value("open-mode"),
     Opt::value("output").short('o'),
     Opt::switch("overcommit").short('O'),
@@ -57,7 +57,7 @@ const OWN_OPTIONS: &[Opt] = &[
     Opt::value("account").short('A'),
     Opt::value("comment"),
     Opt::value("constraint").short('C'),
-    Opt::value("cpu-bind").or("cpu_bind"),
+    Opt::value("cpu-bind").alias("cpu_bind"),
     Opt::value("job-name").short('J'),
     Opt::value("mail-type"),
     Opt::value("mail-user"),
@@ -85,9 +85,9 @@ pub fn accepted() -> Vec<Opt> {
     [OWN_OPTIONS, IGNORED].concat()
 }
 
-pub fn parse(words: &[String], variables: &Variables) -> Result<Parsed, Failure> {
-    let mut parsed = getopt::parse(&accepted(), words, Until::FirstOperand).map_err(|error| match error.problem {
-        Problem::Unknown => Failure::Refused(error.word),
+pub fn parse(words: &[String], variables: &Variables) -> Result<ParsedArgs, Failure> {
+    let mut parsed = getopt::parse(&accepted(), words, Until::FirstOperand).map_err(|error| match error.kind {
+        OptionErrorKind::Unknown => Failure::Refused(error.word),
         _ => Failure::Error(error.to_string()),
     })?;
 
@@ -106,7 +106,7 @@ pub struct Limits {
     pub wait: Option<Duration>,
 }
 
-pub fn limits(options: &Parsed) -> Result<Limits, Failure> {
+pub fn limits(options: &ParsedArgs) -> Result<Limits, Failure> {
     let minutes = options.read("time", values::minutes)?.filter(|minutes| *minutes > 0);
     let seconds = options.read("wait", str::parse::<u32>)?.filter(|seconds| *seconds > 0);
     Ok(Limits {
@@ -116,7 +116,7 @@ pub fn limits(options: &Parsed) -> Result<Limits, Failure> {
     })
 }
 
-pub fn demand(options: &Parsed, variables: &Variables, job: &Job) -> Result<Demand, Failure> {
+pub fn demand(options: &ParsedArgs, variables: &Variables, job: &Job) -> Result<Demand, Failure> {
     if let Some(id) = options.get("jobid").filter(|id| !job.has_id(id)) {
         return Err(Failure::Refused(format!("--jobid={id}: steps in another job")));
     }
@@ -152,7 +152,7 @@ pub fn demand(options: &Parsed, variables: &Variables, job: &Job) -> Result<Dema
 }
 
 /// Determines how many tasks the step has, and on how many and which machines they may run.
-fn shape(options: &Parsed, variables: &Variables, job: &Job) -> Result<Demand, Failure> {
+fn shape(options: &ParsedArgs, variables: &Variables, job: &Job) -> Result<Demand, Failure> {
     let required = ranks(options, "nodelist", job)?;
     let excluded = ranks(options, "exclude", job)?;
     let first = options.read("relative", str::parse::<Rank>)?.unwrap_or(0);
@@ -195,7 +195,7 @@ fn shape(options: &Parsed, variables: &Variables, job: &Job) -> Result<Demand, F
 }
 
 /// The ranks of the machines that an option lists. If workers share a name, each mention selects the next one.
-fn ranks(options: &Parsed, option: &str, job: &Job) -> Result<Vec<Rank>, Failure> {
+fn ranks(options: &ParsedArgs, option: &str, job: &Job) -> Result<Vec<Rank>, Failure> {
     let mut ranks = Vec::new();
     for name in options.read(option, hostlist::expand)?.unwrap_or_default() {
         let has_name = |rank: &Rank| {
@@ -212,7 +212,7 @@ fn ranks(options: &Parsed, option: &str, job: &Job) -> Result<Vec<Rank>, Failure
     Ok(ranks)
 }
 
-fn gpus(options: &Parsed, variables: &Variables, job: &Job, shape: &Demand) -> Result<Gpus, Failure> {
+fn gpus(options: &ParsedArgs, variables: &Variables, job: &Job, shape: &Demand) -> Result<Gpus, Failure> {
     let number = |name| Ok::<_, String>(options.read(name, values::gpus)?.map(|(_, number)| number));
     let gres = options.read("gres", values::gres).map_err(Failure::Refused)?.map(|(_, number)| number);
     let share_of_total = number("gpus")?.map(|gpus| gpus.div_ceil(shape.machines));
@@ -240,7 +240,7 @@ fn gpus(options: &Parsed, variables: &Variables, job: &Job, shape: &Demand) -> R
 }
 
 /// Builds the program that the tasks run. The caller fills in its directory and inherited limits.
-pub fn program(options: &Parsed, variables: Variables, words: Vec<OsString>) -> Result<Program, Failure> {
+pub fn program(options: &ParsedArgs, variables: Variables, words: Vec<OsString>) -> Result<Program, Failure> {
     let pattern = |name| options.get(name).map(|value| if value == "none" { "/dev/null" } else { value });
     let file = |pattern: Option<&str>| pattern.filter(|pattern| *pattern != "all").map(str::to_owned);
     let input = match options.get("input") {
@@ -267,7 +267,7 @@ pub fn program(options: &Parsed, variables: Variables, words: Vec<OsString>) -> 
     })
 }
 
-fn exported(options: &Parsed, mut variables: Variables) -> Result<Variables, Failure> {
+fn exported(options: &ParsedArgs, mut variables: Variables) -> Result<Variables, Failure> {
     let items = values::exports(options.get("export").unwrap_or("ALL"));
     if !items.iter().any(|item| item.eq_ignore_ascii_case("ALL")) {
         let is_kept = |name: &str| ALWAYS_EXPORTED.iter().any(|start| format!("{name}=").starts_with(start));

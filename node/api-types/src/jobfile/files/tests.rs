@@ -1,9 +1,9 @@
 use hodei_proto::v1;
-use hodei_state::command::{Command, Submission, SubmitOnTerms};
+use hodei_state::command::{Command, Submission, SubmitWithOptions};
 
 use crate::{
     convert::{
-        files::{hex, keep},
+        files::{hex, keep_submitted},
         submissions::{features, submission},
     },
     jobfile,
@@ -22,9 +22,9 @@ fn submit(spec: v1::JobSpec) -> Result<Submission, String> {
     submission(v1::SubmitJobRequest { job, ..v1::SubmitJobRequest::default() }, None).map_err(|bad| bad.to_string())
 }
 
-fn command(keys: &str) -> Box<SubmitOnTerms> {
+fn command(keys: &str) -> Box<SubmitWithOptions> {
     match submit(spec(keys).unwrap()).unwrap().into_command() {
-        Command::SubmitOnTerms(command) => command,
+        Command::SubmitWithOptions(command) => command,
         other => panic!("{other:?}"),
     }
 }
@@ -72,15 +72,15 @@ fn mistakes_name_their_field() {
 #[test]
 fn an_input_is_a_dependency() {
     let command = command("inputs = [{job = 'EARLIER', to = './debs//'}, 'EARLIER']\nif = 'failure'");
-    let needs = command.more.get(SubmitOnTerms::DEPENDENCIES).unwrap().unwrap();
-    assert_eq!((needs.jobs, needs.when), (vec![EARLIER.parse().unwrap()], hodei_state::needs::When::Failure));
-    assert_eq!(command.more.get(SubmitOnTerms::FILES).unwrap().unwrap().inputs[0].to, "debs");
+    let needs = command.extensions.get(SubmitWithOptions::DEPENDENCIES).unwrap().unwrap();
+    assert_eq!((needs.jobs, needs.when), (vec![EARLIER.parse().unwrap()], hodei_state::dependencies::RunWhen::Failure));
+    assert_eq!(command.extensions.get(SubmitWithOptions::FILES).unwrap().unwrap().inputs[0].to, "debs");
 }
 
 #[test]
 fn only_files_change_the_digest_and_the_level() {
     assert_ne!(command("outputs = 'a'").job.digest, command("outputs = 'b'").job.digest);
-    assert_eq!(Command::SubmitOnTerms(command("outputs = 'a'")).feature_level(), hodei_state::files::FILES_LEVEL);
+    assert_eq!(Command::SubmitWithOptions(command("outputs = 'a'")).feature_level(), hodei_state::files::FILES_LEVEL);
     let plain = spec("outputs = []").unwrap();
     let Command::SubmitJob(submitted) = submit(plain.clone()).unwrap().into_command() else {
         panic!("it has no files")
@@ -93,7 +93,7 @@ fn a_new_spec_keeps_the_files() {
     let kept = || submit(spec("outputs = 'a'").unwrap()).unwrap().files;
     let start = |keys: &str, kept| {
         let mut new = spec(keys).unwrap();
-        keep(&mut new, kept).map(|()| new.files.is_some()).map_err(|bad| bad.field)
+        keep_submitted(&mut new, kept).map(|()| new.files.is_some()).map_err(|bad| bad.field)
     };
     assert_eq!([start("", kept()), start("outputs = 'a'", kept()), start("", None)], [Ok(true), Ok(true), Ok(false)]);
     assert_eq!(

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, rc::Rc};
 use serde_json::{Map, Value};
 
 use super::{prefix_path, resolve_plain_scalar};
-use crate::jobfile::{BadJobFile, Dialect};
+use crate::jobfile::{Dialect, JobFileError};
 
 /// The memory limit of the expanded data. A few lines of aliases can expand to terabytes.
 const MAX_MEMORY_BYTES: usize = 96 << 20;
@@ -85,7 +85,7 @@ impl Position {
 
 /// # Errors
 /// The data is too large, or the value of a merge key is not a map.
-pub(super) fn expand(document: &Node, dialect: Dialect) -> Result<Value, BadJobFile> {
+pub(super) fn expand(document: &Node, dialect: Dialect) -> Result<Value, JobFileError> {
     let top = if dialect == Dialect::Current { Position::Job } else { Position::Typed };
     Expansion { memory: 0 }.value(document, top)
 }
@@ -95,13 +95,13 @@ struct Expansion {
 }
 
 impl Expansion {
-    fn charge_memory(&mut self, bytes: usize) -> Result<(), BadJobFile> {
+    fn charge_memory(&mut self, bytes: usize) -> Result<(), JobFileError> {
         self.memory += VALUE_BYTES + bytes;
-        let too_large = || BadJobFile::Syntax("too many values: the data takes more than 96 MiB".to_owned());
+        let too_large = || JobFileError::Syntax("too many values: the data takes more than 96 MiB".to_owned());
         if self.memory > MAX_MEMORY_BYTES { Err(too_large()) } else { Ok(()) }
     }
 
-    fn value(&mut self, node: &Node, position: Position) -> Result<Value, BadJobFile> {
+    fn value(&mut self, node: &Node, position: Position) -> Result<Value, JobFileError> {
         match node {
             Node::Plain(text) | Node::String(text) => {
                 self.charge_memory(text.len())?;
@@ -136,9 +136,9 @@ impl Expansion {
 
     /// Adds a map's entries to `all`. The map's own keys override merged keys, and earlier merged maps override later
     /// ones.
-    fn merge<'a>(&mut self, map: &'a Node, all: &mut BTreeMap<&'a str, &'a Node>) -> Result<(), BadJobFile> {
+    fn merge<'a>(&mut self, map: &'a Node, all: &mut BTreeMap<&'a str, &'a Node>) -> Result<(), JobFileError> {
         let Node::Map { entries, merged } = map else {
-            return Err(BadJobFile::field("<<", "expected a map or a list of maps"));
+            return Err(JobFileError::field("<<", "expected a map or a list of maps"));
         };
 
         self.charge_memory(MAP_BYTES)?;

@@ -13,7 +13,7 @@ use saphyr_parser::{Event, Parser, ScalarStyle, ScanError, Tag};
 use serde_json::{Number, Value};
 
 use self::expand::{Node, expand};
-use super::{BadJobFile, Dialect, hidden, read::MAX_TABLES, unique::DUPLICATE};
+use super::{Dialect, JobFileError, hidden, read::MAX_TABLES, unique::DUPLICATE};
 
 mod expand;
 
@@ -24,7 +24,7 @@ const MAX_DEPTH: usize = 64;
 ///
 /// # Errors
 /// A syntax error with its position, or the path of a duplicate key.
-pub(super) fn parse(text: &str, dialect: Dialect) -> Result<Value, BadJobFile> {
+pub(super) fn parse(text: &str, dialect: Dialect) -> Result<Value, JobFileError> {
     let text = without_tabs(text);
     let mut reader = Reader { events: Parser::new_from_str(&text), anchors: HashMap::new(), maps: 0, dialect };
 
@@ -35,7 +35,7 @@ pub(super) fn parse(text: &str, dialect: Dialect) -> Result<Value, BadJobFile> {
                 let event = reader.next()?;
                 document = Some(reader.node(event, 0)?.0);
             }
-            Event::DocumentStart(_) => return Err(BadJobFile::Syntax("expected one document".to_owned())),
+            Event::DocumentStart(_) => return Err(JobFileError::Syntax("expected one document".to_owned())),
             Event::StreamEnd => break,
             _ => {}
         }
@@ -82,7 +82,7 @@ struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    fn next(&mut self) -> Result<Event<'a>, BadJobFile> {
+    fn next(&mut self) -> Result<Event<'a>, JobFileError> {
         match self.events.next_event() {
             Some(Ok((event, span))) => {
                 // Reject invisible characters and typographic quotes around a plain scalar. YAML would treat them as
@@ -101,7 +101,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads the value that begins with `event`.
-    fn node(&mut self, event: Event<'a>, depth: usize) -> Result<NodeWithDepth, BadJobFile> {
+    fn node(&mut self, event: Event<'a>, depth: usize) -> Result<NodeWithDepth, JobFileError> {
         if depth > MAX_DEPTH {
             return Err(too_deep());
         }
@@ -135,7 +135,7 @@ impl<'a> Reader<'a> {
         Ok(nested)
     }
 
-    fn sequence(&mut self, depth: usize) -> Result<(Node, usize), BadJobFile> {
+    fn sequence(&mut self, depth: usize) -> Result<(Node, usize), JobFileError> {
         let mut nodes = Vec::new();
         let mut levels = 0;
         loop {
@@ -150,10 +150,10 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn mapping(&mut self, depth: usize) -> Result<(Node, usize), BadJobFile> {
+    fn mapping(&mut self, depth: usize) -> Result<(Node, usize), JobFileError> {
         self.maps += 1;
         if self.maps > MAX_TABLES {
-            return Err(BadJobFile::Syntax("expected at most 100,000 maps".to_owned()));
+            return Err(JobFileError::Syntax("expected at most 100,000 maps".to_owned()));
         }
 
         let mut entries = BTreeMap::new();
@@ -179,40 +179,40 @@ impl<'a> Reader<'a> {
 }
 
 /// An error about the current value. Its callers add the path with [`prefix_path`].
-fn value_error(problem: impl Into<String>) -> BadJobFile {
-    BadJobFile::Field { field: String::new(), problem: problem.into() }
+fn value_error(problem: impl Into<String>) -> JobFileError {
+    JobFileError::Field { field: String::new(), problem: problem.into() }
 }
 
 /// Prepends a key or an index to the path of an error.
-fn prefix_path(step: &str, error: BadJobFile) -> BadJobFile {
-    let BadJobFile::Field { field, problem } = error else { return error };
+fn prefix_path(step: &str, error: JobFileError) -> JobFileError {
+    let JobFileError::Field { field, problem } = error else { return error };
     let dot = if field.is_empty() || field.starts_with('[') { "" } else { "." };
-    BadJobFile::Field { field: format!("{step}{dot}{field}"), problem }
+    JobFileError::Field { field: format!("{step}{dot}{field}"), problem }
 }
 
-fn too_deep() -> BadJobFile {
-    BadJobFile::Syntax(format!("expected at most {MAX_DEPTH} levels"))
+fn too_deep() -> JobFileError {
+    JobFileError::Syntax(format!("expected at most {MAX_DEPTH} levels"))
 }
 
 /// Describes a syntax error and its position in one line.
-fn syntax_error(error: &ScanError) -> BadJobFile {
+fn syntax_error(error: &ScanError) -> JobFileError {
     let marker = error.marker();
     let info = error.info().lines().collect::<Vec<_>>().join(", ");
-    BadJobFile::Syntax(format!("{info} at line {} column {}", marker.line(), marker.col() + 1))
+    JobFileError::Syntax(format!("{info} at line {} column {}", marker.line(), marker.col() + 1))
 }
 
-fn check_container_tag(tag: Option<&Tag>, expected: &str) -> Result<(), BadJobFile> {
+fn check_container_tag(tag: Option<&Tag>, expected: &str) -> Result<(), JobFileError> {
     match tag {
         Some(tag) if !(tag.is_yaml_core_schema() && tag.suffix == expected) => Err(unknown_tag(tag)),
         _ => Ok(()),
     }
 }
 
-fn unknown_tag(tag: &Tag) -> BadJobFile {
+fn unknown_tag(tag: &Tag) -> JobFileError {
     value_error(format!("expected a value without the tag {}{}", tag.handle, tag.suffix))
 }
 
-fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>, dialect: Dialect) -> Result<Node, BadJobFile> {
+fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>, dialect: Dialect) -> Result<Node, JobFileError> {
     let is_plain = match tag {
         None => style == ScalarStyle::Plain,
         // YAML parses a lone `!` as a tag, but in a condition or a script the user means a negation.
@@ -273,7 +273,7 @@ mod tests {
 
     use super::*;
 
-    fn parse(text: &str) -> Result<Value, BadJobFile> {
+    fn parse(text: &str) -> Result<Value, JobFileError> {
         super::parse(text, Dialect::Current)
     }
 

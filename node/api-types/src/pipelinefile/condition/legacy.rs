@@ -2,7 +2,7 @@
 //!
 //! This is only a fallback for stored files with a condition that the current grammar rejects.
 
-use hodei_state::condition::{Condition, Test};
+use hodei_state::condition::{Condition, Predicate};
 
 use super::{EXPECTED, Part, constant};
 use crate::pipelinefile::{
@@ -30,7 +30,7 @@ pub(super) fn read(text: &str, scope: Scope<'_>, names: &JobIndex<'_>, used: &mu
     used.push(job);
     let key = reference.key.to_owned();
     let default = reference.default.map(str::to_owned);
-    let test = if is_equal { Test::Equal(other) } else { Test::NotEqual(other) };
+    let test = if is_equal { Predicate::Equal(other) } else { Predicate::NotEqual(other) };
     Ok(Part::Deferred(Condition::Value { job: Some(job), key, default, test }))
 }
 

@@ -3,11 +3,11 @@
 //! [`syntax`] parses the expression. Comparisons of parameters and matrix values are evaluated here. Comparisons with
 //! values of upstream jobs become a [`Condition`], which the core evaluates at run time.
 
-use hodei_state::condition::{Condition, PATTERNS_LEVEL, Test, matches};
+use hodei_state::condition::{Condition, PATTERNS_LEVEL, Predicate, matches};
 
 use self::syntax::{Expression, Operator, Word};
 use super::{
-    Comparison, Version, When,
+    Comparison, RunWhen, Version,
     budget::Cost,
     params::Kind,
     references::{self, Reference},
@@ -24,7 +24,7 @@ const EXPECTED: &str = "expected success, failure, always or a comparison";
 
 /// A term of an `if`. All terms must be true for the job to run.
 pub(super) enum Part {
-    When(When),
+    When(RunWhen),
     /// The result is already known.
     Constant(bool),
     /// The result depends on values of upstream jobs.
@@ -79,11 +79,17 @@ pub(super) fn read(
 /// 3.
 pub(super) fn to_stored_form(all: Vec<Condition<u32>>) -> (Vec<Comparison>, Option<Condition<u32>>) {
     let comparison = |condition: &Condition<u32>| match condition {
-        Condition::Value { job, key, default, test: test @ (Test::Equal(other) | Test::NotEqual(other)) } => {
+        Condition::Value { job, key, default, test: test @ (Predicate::Equal(other) | Predicate::NotEqual(other)) } => {
             let key = key.clone();
             let default = default.clone();
             let other = other.clone();
-            Some(Comparison { job: (*job)?, key, default, is_equal: matches!(test, Test::Equal(_)), other })
+            Some(Comparison {
+                job: (*job)?,
+                key,
+                default,
+                is_equal: matches!(test, Predicate::Equal(_)),
+                operand: other,
+            })
         }
         _ => None,
     };
@@ -246,7 +252,8 @@ impl Evaluator<'_> {
                 Ok(Part::Constant(matches(&text.text, &pattern.text) != is_negated))
             }
             (Operand::Deferred { job, key, default }, Operand::Resolved(pattern)) => {
-                let test = if is_negated { Test::NotMatches(pattern.text) } else { Test::Matches(pattern.text) };
+                let test =
+                    if is_negated { Predicate::NotMatches(pattern.text) } else { Predicate::Matches(pattern.text) };
                 Ok(Part::Deferred(Condition::Value { job: Some(job), key, default, test }))
             }
             _ => Err("expected a value and a pattern, as in ${params.branch} matches 'release/*'".to_owned().into()),
@@ -284,11 +291,11 @@ impl Evaluator<'_> {
     }
 }
 
-fn status(text: &str) -> Option<When> {
+fn status(text: &str) -> Option<RunWhen> {
     match text.trim() {
-        "success" => Some(When::Success),
-        "failure" => Some(When::Failure),
-        "always" => Some(When::Always),
+        "success" => Some(RunWhen::Success),
+        "failure" => Some(RunWhen::Failure),
+        "always" => Some(RunWhen::Always),
         _ => None,
     }
 }
@@ -346,12 +353,12 @@ fn deferred_comparison(
     other: ResolvedOperand,
 ) -> Result<Part, ConditionError> {
     let test = match operator {
-        Operator::Equal => Test::Equal(other.text),
-        Operator::NotEqual => Test::NotEqual(other.text),
-        Operator::Less => Test::Less(other.integer()?),
-        Operator::AtMost => Test::AtMost(other.integer()?),
-        Operator::Greater => Test::Greater(other.integer()?),
-        Operator::AtLeast => Test::AtLeast(other.integer()?),
+        Operator::Equal => Predicate::Equal(other.text),
+        Operator::NotEqual => Predicate::NotEqual(other.text),
+        Operator::Less => Predicate::Less(other.integer()?),
+        Operator::AtMost => Predicate::AtMost(other.integer()?),
+        Operator::Greater => Predicate::Greater(other.integer()?),
+        Operator::AtLeast => Predicate::AtLeast(other.integer()?),
     };
     Ok(Part::Deferred(Condition::Value { job: Some(job), key, default, test }))
 }

@@ -3,7 +3,7 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 use serde_json::json;
 
-use crate::pipelinefile::{Plan, When, parse, parse_stored};
+use crate::pipelinefile::{Plan, RunWhen, parse, parse_stored};
 
 fn file(condition: &str) -> String {
     let params = json!({
@@ -18,8 +18,8 @@ fn file(condition: &str) -> String {
 fn runs(plan: &Plan) -> Result<bool, String> {
     let job = plan.jobs.last().unwrap();
     let written = |_, key: &str| (key == "v").then_some("10");
-    let compared = job.comparisons.iter().all(|one| one.holds(written(one.job, &one.key)).unwrap());
-    Ok(job.when != When::Never && compared && job.condition.as_ref().map_or(Ok(true), |it| it.holds(&written))?)
+    let compared = job.comparisons.iter().all(|one| one.evaluate(written(one.job, &one.key)).unwrap());
+    Ok(job.when != RunWhen::Never && compared && job.condition.as_ref().map_or(Ok(true), |it| it.evaluate(&written))?)
 }
 
 fn plan(condition: &str) -> Result<Plan, String> {
@@ -45,7 +45,7 @@ fn a_condition_means_what_it_says() {
     ] {
         assert_eq!(plan(condition).and_then(|plan| runs(&plan)), Ok(expected), "{condition}");
     }
-    assert_eq!(plan("failure && ${a.v} > 1").unwrap().jobs[1].when, When::Failure);
+    assert_eq!(plan("failure && ${a.v} > 1").unwrap().jobs[1].when, RunWhen::Failure);
     assert_eq!(plan("${a.v} == 1 && !(${a.w} == 2)").unwrap().jobs[1].condition, None, "level 3 can decide it");
 }
 
@@ -109,8 +109,8 @@ proptest! {
         let plan = plan(&text).unwrap();
         prop_assert_eq!(runs(&plan), Ok(holds));
         let done = [("a".to_owned(), [("v".to_owned(), "10".to_owned())].into())].into();
-        let job = plan.rest(&done).jobs.remove(0);
-        let rest = job.condition.as_ref().map_or(Ok(true), |condition| condition.holds(&|_, _| None));
-        prop_assert_eq!(rest.map(|rest| rest && job.when != When::Never), Ok(holds));
+        let job = plan.without_done(&done).jobs.remove(0);
+        let rest = job.condition.as_ref().map_or(Ok(true), |condition| condition.evaluate(&|_, _| None));
+        prop_assert_eq!(rest.map(|rest| rest && job.when != RunWhen::Never), Ok(holds));
     }
 }

@@ -5,10 +5,10 @@ use hodei_scheduler::{Liveness, Plan, plan};
 use hodei_state::{
     Now, State,
     command::{Command, CreateToken, Envelope, Init, JobFinished, NodeHello, OpenSession, StartPipeline, UseToken},
+    extensions::Extensions,
     ids::{AttemptRef, Caller, ClusterId, JobId, Millis, Mono, PipelineId, Role, SessionId, TokenId, UserId, WorkerId},
     job::{LogEnd, Reason},
     level::FEATURE_LEVEL,
-    more::More,
     outcome::Outcome,
     registry::{AgentInfo, Capacity, SessionRef},
     score::Choice,
@@ -74,19 +74,19 @@ impl Cluster {
 
     pub fn submit(&mut self, pipeline: PipelineId, run: &Run) {
         let level = self.state.feature_level();
-        self.apply(ADMIN, Command::CreatePipeline(Box::new(run.creation(pipeline, None, [0; 32], level))));
+        self.apply(ADMIN, Command::CreatePipeline(Box::new(run.create_command(pipeline, None, [0; 32], level))));
         for submission in run.submissions(pipeline, level).unwrap() {
             self.apply(ADMIN, submission.into_command());
         }
         let jobs = run.plan.jobs.len().try_into().unwrap();
-        let start = StartPipeline { pipeline, jobs, file: Body::Inline(vec![1]), more: More::default() };
+        let start = StartPipeline { pipeline, jobs, file: Body::Inline(vec![1]), extensions: Extensions::default() };
         self.apply(ADMIN, Command::StartPipeline(Box::new(start)));
     }
 
     fn plan(&self, now: Now) -> Plan {
         let mut plan = plan(&self.state, &self.liveness, now);
         // The old leader proposes it only for more needs than these files have.
-        plan.commands.retain(|command| !(self.has_old_leader && matches!(command, Command::SettleNeeds { .. })));
+        plan.commands.retain(|command| !(self.has_old_leader && matches!(command, Command::SettleDependencies { .. })));
         plan
     }
 
@@ -99,7 +99,7 @@ impl Cluster {
         self.liveness.confirm(&self.state, WORKER, self.now, &[], now.mono, now.mono);
         for _ in 0..1_000 {
             let plan = self.plan(now);
-            self.liveness.planned(&self.state, &plan, now.mono);
+            self.liveness.record_plan(&self.state, &plan, now.mono);
             if plan.commands.is_empty() && plan.wake_at != Some(now.stamp) {
                 return started;
             }
@@ -136,8 +136,8 @@ impl Cluster {
             self.apply(NODE, Command::Assign { job, attempt: 1, on, heartbeat, choice });
         }
         while self.state.array(job).is_some_and(|array| array.startable() > 0) {
-            let more = More::default();
-            self.apply(NODE, Command::StartTask { array: job, on, heartbeat, choice, ahead: false, more });
+            let extensions = Extensions::default();
+            self.apply(NODE, Command::StartTask { array: job, on, heartbeat, choice, ahead: false, extensions });
         }
     }
 
@@ -153,7 +153,7 @@ impl Cluster {
             log: LogEnd::default(),
             part: None,
             values: writes.then(|| ("v".to_owned(), "yes".to_owned())).into_iter().collect(),
-            more: More::default(),
+            extensions: Extensions::default(),
         }
     }
 }

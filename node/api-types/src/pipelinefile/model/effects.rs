@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use hodei_proto::v1::PipelineSource;
 use hodei_state::{
     command::{Command, JobFinished},
+    dependencies::ROLLBACK_LEVEL,
+    extensions::Extensions,
     ids::{AttemptRef, PipelineId},
     invariants,
     job::{Reason, StartFailure},
     level::FEATURE_LEVEL,
-    more::More,
-    needs::ROLLBACK_LEVEL,
     pipeline::PipelineState,
 };
 
@@ -183,7 +183,8 @@ impl Night {
             // The site could not tell a job that a cancel stops from one that has succeeded.
             if has_faults && running.is_empty() && self.random.one_in(20) {
                 self.story.push("  cancel".to_owned());
-                let cancel = Command::CancelPipeline { pipeline: id, reason: String::new(), more: More::default() };
+                let cancel =
+                    Command::CancelPipeline { pipeline: id, reason: String::new(), extensions: Extensions::default() };
                 self.cluster.apply(ADMIN, cancel);
                 is_cancelled = true;
             }
@@ -194,7 +195,7 @@ impl Night {
         }
         let state = &self.cluster.state;
         let pipeline = state.pipeline(id).unwrap();
-        if pipeline.planned().unwrap().failed.is_some() && !is_cancelled && !self.site.has_reported {
+        if pipeline.progress().unwrap().failed.is_some() && !is_cancelled && !self.site.has_reported {
             return Err("a failure is not reported".to_owned());
         }
         Ok(state.pipeline_state(pipeline))
@@ -204,7 +205,7 @@ impl Night {
     fn next_attempts(&mut self, id: PipelineId) -> Result<Vec<AttemptRef>, String> {
         for _ in 0..MAX_IDLE_ROUNDS {
             let started = self.cluster.schedule();
-            if !started.is_empty() || self.cluster.state.pipeline(id).unwrap().is_at_rest() {
+            if !started.is_empty() || self.cluster.state.pipeline(id).unwrap().all_jobs_ended() {
                 return Ok(started);
             }
         }

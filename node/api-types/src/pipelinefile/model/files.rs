@@ -9,10 +9,10 @@ use hodei_state::{
     array::task_id,
     codec,
     command::{Command, JobFinished},
+    dependencies::planned_job_id,
+    extensions::Extensions,
     files::{BundleInfo, FILES_LEVEL},
     ids::{JobId, Mono, PipelineId},
-    more::More,
-    needs::planned_job,
     spec::Body,
 };
 
@@ -23,7 +23,7 @@ use crate::{
         files::hex,
         submissions::{submission, to_wire},
     },
-    files::{check_available, check_retry, check_taken_over},
+    files::{check_available, check_inherited_outputs, check_retry},
     jobfile, json,
     pipelinefile::{Run, parse},
 };
@@ -37,7 +37,7 @@ const FILE: &str = "name = 'p'
 fn started() -> (Cluster, Run) {
     let mut cluster = Cluster::new(FILES_LEVEL);
     let info = BundleInfo { digest: [7; 32], size: 100, unpacked: 100, files: 1 };
-    cluster.apply(NODE, Command::AddBundle { info, holders: vec![1], more: More::default() });
+    cluster.apply(NODE, Command::AddBundle { info, holders: vec![1], extensions: Extensions::default() });
     let source = v1::PipelineSource { bundles: vec![hex(&info.digest)], ..v1::PipelineSource::default() };
     let run = Run::new(parse(FILE, &BTreeMap::new()).unwrap(), source).unwrap();
     cluster.submit(PIPELINE, &run);
@@ -56,8 +56,8 @@ fn shown(cluster: &Cluster, id: JobId) -> v1::JobSpec {
 #[test]
 fn a_shown_spec_can_be_submitted_again() {
     let (mut cluster, _) = started();
-    let first = shown(&cluster, planned_job(PIPELINE, "test"));
-    let build = planned_job(PIPELINE, "build").to_string();
+    let first = shown(&cluster, planned_job_id(PIPELINE, "test"));
+    let build = planned_job_id(PIPELINE, "build").to_string();
     let files = first.files.clone().unwrap();
     assert_eq!((files.bundles, &files.inputs[0].job_id, first.constraints.len()), (vec![hex(&[7; 32])], &build, 1));
     // Outside of a pipeline file, the dependency is shown, too.
@@ -74,45 +74,46 @@ fn a_shown_spec_can_be_submitted_again() {
 /// Runs a job that leaves the bundle `[8; 32]`.
 fn succeed_with_outputs(cluster: &mut Cluster, job: JobId) {
     let info = BundleInfo { digest: [8; 32], size: 100, unpacked: 100, files: 1 };
-    cluster.apply(NODE, Command::AddBundle { info, holders: vec![1], more: More::default() });
+    cluster.apply(NODE, Command::AddBundle { info, holders: vec![1], extensions: Extensions::default() });
     cluster.settle();
     cluster.start(job);
-    let more = More::default().with(JobFinished::OUTPUTS, &info.digest);
-    cluster.apply(NODE, Command::JobFinished(Box::new(JobFinished { more, ..cluster.result(job, true, false) })));
+    let extensions = Extensions::default().with(JobFinished::OUTPUTS, &info.digest);
+    cluster.apply(NODE, Command::JobFinished(Box::new(JobFinished { extensions, ..cluster.result(job, true, false) })));
     cluster.settle();
 }
 
 #[test]
 fn retries_keep_their_files_when_earlier_runs_are_removed() {
     let (mut cluster, mut run) = started();
-    let files = shown(&cluster, planned_job(PIPELINE, "test")).files;
-    succeed_with_outputs(&mut cluster, planned_job(PIPELINE, "build"));
+    let files = shown(&cluster, planned_job_id(PIPELINE, "test")).files;
+    succeed_with_outputs(&mut cluster, planned_job_id(PIPELINE, "build"));
     for (old, new) in (0..3).map(|retry| (PipelineId(PIPELINE.0 + retry), PipelineId(PIPELINE.0 + retry + 1))) {
         cluster.settle();
-        cluster.start(planned_job(old, "test"));
-        cluster.exit(planned_job(old, "test"), false, false);
+        cluster.start(planned_job_id(old, "test"));
+        cluster.exit(planned_job_id(old, "test"), false, false);
         cluster.settle();
         run = Run::retry(&cluster.state, old, parse(FILE, &BTreeMap::new()).unwrap(), run.source).unwrap();
         cluster.submit(new, &run);
-        cluster.apply(NODE, Command::RemovePipelines { pipelines: vec![old], more: More::default() });
-        cluster.apply(NODE, Command::RemoveFiles { more: More::default() });
+        cluster.apply(NODE, Command::RemovePipelines { pipelines: vec![old], extensions: Extensions::default() });
+        cluster.apply(NODE, Command::RemoveFiles { extensions: Extensions::default() });
         assert!(cluster.state.pipeline(old).is_none());
-        assert_eq!(shown(&cluster, planned_job(new, "test")).files, files);
+        assert_eq!(shown(&cluster, planned_job_id(new, "test")).files, files);
     }
 }
 
 #[test]
 fn a_retry_is_refused_if_its_files_are_gone() {
     let (mut cluster, run) = started();
-    let build = planned_job(PIPELINE, "build");
-    let test = planned_job(PIPELINE, "test");
+    let build = planned_job_id(PIPELINE, "build");
+    let test = planned_job_id(PIPELINE, "test");
     succeed_with_outputs(&mut cluster, build);
     cluster.start(test);
     cluster.exit(test, false, false);
     let retry = Run::retry(&cluster.state, PIPELINE, parse(FILE, &BTreeMap::new()).unwrap(), run.source).unwrap();
     let jobs = retry.submissions(PipelineId(PIPELINE.0 + 1), FILES_LEVEL).unwrap();
     let mut refusal_without = |lost| {
-        cluster.apply(NODE, Command::PlaceBundles { node: 1, added: Vec::new(), lost, more: More::default() });
+        cluster
+            .apply(NODE, Command::PlaceBundles { node: 1, added: Vec::new(), lost, extensions: Extensions::default() });
         let checked = check_available(&cluster.state, jobs.iter().filter_map(|job| job.files.clone()));
         checked.err().map(|status| status.message().to_owned())
     };
@@ -131,17 +132,17 @@ fn a_retry_is_refused_if_it_cannot_take_over_what_has_succeeded() {
     let plan = parse(file, &BTreeMap::new()).unwrap();
     let mut cluster = Cluster::new(FILES_LEVEL);
     let run = Run::new(plan.clone(), v1::PipelineSource::default()).unwrap();
-    let report = planned_job(PIPELINE, "report");
-    let sweep = planned_job(PIPELINE, "sweep");
+    let report = planned_job_id(PIPELINE, "report");
+    let sweep = planned_job_id(PIPELINE, "sweep");
     cluster.submit(PIPELINE, &run);
     cluster.settle();
     cluster.start(report);
     cluster.start(sweep);
     for (job, byte, is_success) in [(report, 0, true), (task_id(sweep, 1), 1, true), (task_id(sweep, 2), 2, false)] {
         let info = BundleInfo { digest: [byte; 32], size: 100, unpacked: 100, files: 1 };
-        cluster.apply(NODE, Command::AddBundle { info, holders: vec![1], more: More::default() });
-        let more = More::default().with(JobFinished::OUTPUTS, &info.digest);
-        let finished = JobFinished { more, ..cluster.result(job, is_success, false) };
+        cluster.apply(NODE, Command::AddBundle { info, holders: vec![1], extensions: Extensions::default() });
+        let extensions = Extensions::default().with(JobFinished::OUTPUTS, &info.digest);
+        let finished = JobFinished { extensions, ..cluster.result(job, is_success, false) };
         cluster.apply(NODE, Command::JobFinished(Box::new(finished)));
     }
     cluster.settle();
@@ -149,9 +150,9 @@ fn a_retry_is_refused_if_it_cannot_take_over_what_has_succeeded() {
     let mut may_retry_without = |byte: u8| {
         let added = (0..3).filter(|other| *other != byte).map(|other| [other; 32]).collect();
         let lost = vec![[byte; 32]];
-        cluster.apply(NODE, Command::PlaceBundles { node: 1, added, lost, more: More::default() });
+        cluster.apply(NODE, Command::PlaceBundles { node: 1, added, lost, extensions: Extensions::default() });
         let state = &cluster.state;
-        (check_taken_over(state, retry.taken_over()).is_ok(), check_retry(state, JobId(1), sweep).is_ok())
+        (check_inherited_outputs(state, retry.inherited_jobs()).is_ok(), check_retry(state, JobId(1), sweep).is_ok())
     };
     assert_eq!(may_retry_without(0), (false, true), "the job that has succeeded");
     assert_eq!(may_retry_without(1), (false, false), "the task that has succeeded");
@@ -161,7 +162,7 @@ fn a_retry_is_refused_if_it_cannot_take_over_what_has_succeeded() {
 #[test]
 fn an_explanation_says_why_the_job_was_declined() {
     let (mut cluster, _) = started();
-    let build = planned_job(PIPELINE, "build");
+    let build = planned_job_id(PIPELINE, "build");
     let note = |cluster: &Cluster| {
         let state = &cluster.state;
         let now = Now { stamp: cluster.state.stamp(), mono: Mono(0) };

@@ -3,8 +3,8 @@
 use std::{collections::BTreeSet, fmt::Write as _};
 
 use hodei_state::{
+    dependencies::{ANCESTRY_LEVEL, ROLLBACK_LEVEL},
     files::FILES_LEVEL,
-    needs::{ANCESTRY_LEVEL, ROLLBACK_LEVEL},
 };
 
 use super::reference::{Earlier, If, Job, Reference, Status};

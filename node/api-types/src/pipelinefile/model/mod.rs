@@ -26,7 +26,8 @@ use std::collections::BTreeMap;
 
 use hodei_proto::v1::PipelineSource;
 use hodei_state::{
-    command::Command, ids::PipelineId, invariants, level::FEATURE_LEVEL, more::More, needs::planned_job,
+    command::Command, dependencies::planned_job_id, extensions::Extensions, ids::PipelineId, invariants,
+    level::FEATURE_LEVEL,
 };
 use hodei_test_support::sample;
 
@@ -98,11 +99,11 @@ fn two_matrices(pipeline: PipelineId, submits: impl Fn(usize) -> bool) -> (Clust
     let run = Run::new(parse(&file, &BTreeMap::new()).unwrap(), PipelineSource::default()).unwrap();
     let mut cluster = Cluster::new(FEATURE_LEVEL);
     let mut rows = 0;
-    cluster.apply(ADMIN, Command::CreatePipeline(Box::new(run.creation(pipeline, None, [0; 32], FEATURE_LEVEL))));
+    cluster.apply(ADMIN, Command::CreatePipeline(Box::new(run.create_command(pipeline, None, [0; 32], FEATURE_LEVEL))));
     for (_, job) in
         run.submissions(pipeline, FEATURE_LEVEL).unwrap().into_iter().enumerate().rev().filter(|(at, _)| submits(*at))
     {
-        rows += job.needs.as_ref().unwrap().jobs.len();
+        rows += job.dependencies.as_ref().unwrap().jobs.len();
         cluster.apply(ADMIN, job.into_command());
     }
     (cluster, rows)
@@ -111,7 +112,7 @@ fn two_matrices(pipeline: PipelineId, submits: impl Fn(usize) -> bool) -> (Clust
 #[test]
 fn a_dependency_on_a_matrix_costs_its_size() {
     let (cluster, rows) = two_matrices(PipelineId(1 << 120), |_| true);
-    assert_eq!((rows, cluster.state.open_dependencies(planned_job(PipelineId(1 << 120), "b/7"))), (40 + 39, 40));
+    assert_eq!((rows, cluster.state.open_dependencies(planned_job_id(PipelineId(1 << 120), "b/7"))), (40 + 39, 40));
 }
 
 #[test]
@@ -119,9 +120,13 @@ fn an_abandoned_pipeline_goes_whichever_of_its_jobs_have_come() {
     let pipeline = PipelineId(1 << 120);
     for missing in [0..1, 0..40, 40..41, 80..80] {
         let (mut cluster, _) = two_matrices(pipeline, |at| !missing.contains(&at));
-        cluster.apply(ADMIN, Command::CancelPipeline { pipeline, reason: String::new(), more: More::default() });
+        cluster.apply(
+            ADMIN,
+            Command::CancelPipeline { pipeline, reason: String::new(), extensions: Extensions::default() },
+        );
         for _ in 0..2 {
-            cluster.apply(NODE, Command::RemovePipelines { pipelines: vec![pipeline], more: More::default() });
+            cluster
+                .apply(NODE, Command::RemovePipelines { pipelines: vec![pipeline], extensions: Extensions::default() });
             assert_eq!(invariants::check(&cluster.state), Vec::new(), "{missing:?}");
             cluster.settle();
         }

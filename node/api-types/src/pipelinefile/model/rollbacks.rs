@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use hodei_proto::v1::PipelineSource;
 use hodei_state::{
     command::{Command, JobFinished},
+    dependencies::planned_job_id,
+    extensions::Extensions,
     files::BundleInfo,
     ids::{JobId, PipelineId},
     level::FEATURE_LEVEL,
-    more::More,
-    needs::planned_job,
 };
 
 use super::cluster::{ADMIN, Cluster, NODE};
@@ -40,7 +40,7 @@ impl Case {
     }
 
     fn job(&self, name: &str) -> JobId {
-        planned_job(self.id, name)
+        planned_job_id(self.id, name)
     }
 
     fn exit(&mut self, name: &str, is_success: bool) {
@@ -69,8 +69,8 @@ impl Case {
     }
 
     fn replace(&mut self) {
-        let more = More::default().with(Command::AS_REPLACED, &());
-        self.cluster.apply(ADMIN, Command::CancelPipeline { pipeline: self.id, reason: String::new(), more });
+        let extensions = Extensions::default().with(Command::AS_REPLACED, &());
+        self.cluster.apply(ADMIN, Command::CancelPipeline { pipeline: self.id, reason: String::new(), extensions });
     }
 
     fn is_cancelled(&self, name: &str) -> bool {
@@ -126,13 +126,18 @@ fn lost_outputs_are_made_again_without_their_descendants() {
         mail.depends_on = 'load'",
     );
     let info = BundleInfo { digest: [8; 32], size: 100, unpacked: 100, files: 1 };
-    case.cluster.apply(NODE, Command::AddBundle { info, holders: vec![1], more: More::default() });
+    case.cluster.apply(NODE, Command::AddBundle { info, holders: vec![1], extensions: Extensions::default() });
     case.cluster.schedule();
-    let more = More::default().with(JobFinished::OUTPUTS, &info.digest);
-    let result = JobFinished { more, ..case.cluster.result(case.job("extract"), true, false) };
+    let extensions = Extensions::default().with(JobFinished::OUTPUTS, &info.digest);
+    let result = JobFinished { extensions, ..case.cluster.result(case.job("extract"), true, false) };
     case.cluster.apply(NODE, Command::JobFinished(Box::new(result)));
     case.finish(&["mail"]);
-    let lost = Command::PlaceBundles { node: 1, added: Vec::new(), lost: vec![info.digest], more: More::default() };
+    let lost = Command::PlaceBundles {
+        node: 1,
+        added: Vec::new(),
+        lost: vec![info.digest],
+        extensions: Extensions::default(),
+    };
     case.cluster.apply(NODE, lost);
     let retry = &case.retry().run.plan.jobs;
     assert_eq!(retry.iter().map(|job| job.name.as_str()).collect::<Vec<_>>(), ["extract", "mail"]);
@@ -163,7 +168,7 @@ fn a_retry_names_the_failure_handlers_that_ran_without_undoes() {
         coverage = {depends_on = 'test', if = 'always'}",
     );
     case.finish(&["test"]);
-    assert_eq!(case.retry().run.unclear_handlers, ["silent"]);
+    assert_eq!(case.retry().run.handlers_without_undoes, ["silent"]);
 }
 
 #[test]
@@ -214,8 +219,8 @@ fn a_cancel_lets_a_rollback_finish_unless_it_is_for_all_jobs() {
             reopen.depends_on = 'back'",
         );
         case.exit("deploy", false);
-        let more = More::default().with(Command::CANCEL_ALL, &all);
-        case.cluster.apply(ADMIN, Command::CancelPipeline { pipeline: case.id, reason: String::new(), more });
+        let extensions = Extensions::default().with(Command::CANCEL_ALL, &all);
+        case.cluster.apply(ADMIN, Command::CancelPipeline { pipeline: case.id, reason: String::new(), extensions });
         assert_eq!([case.is_cancelled("docs"), case.is_cancelled("back")], [true, all]);
         assert_eq!(case.finish(&[]), expected);
     }

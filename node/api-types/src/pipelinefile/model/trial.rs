@@ -11,10 +11,10 @@ use hodei_state::{
     State,
     array::task_id,
     command::Command,
+    dependencies::planned_job_id,
+    extensions::Extensions,
     ids::{AttemptRef, JobId, PipelineId},
     job::JobState,
-    more::More,
-    needs::planned_job,
 };
 
 use super::{
@@ -67,7 +67,7 @@ impl Trial {
     }
 
     fn job_id(&self, at: usize) -> JobId {
-        planned_job(self.id(), &self.reference.jobs[at].name)
+        planned_job_id(self.id(), &self.reference.jobs[at].name)
     }
 
     pub fn waits(&self, state: &State) -> bool {
@@ -90,8 +90,8 @@ impl Trial {
     pub fn submit(&mut self, cluster: &mut Cluster, id: PipelineId) -> Checked {
         self.runs.push(id);
         cluster.submit(id, &self.run);
-        self.newest.extend(self.run.plan.jobs.iter().map(|job| (job.name.clone(), planned_job(id, &job.name))));
-        self.have_run.retain(|at| cluster.state.job(planned_job(id, &self.reference.jobs[*at].name)).is_none());
+        self.newest.extend(self.run.plan.jobs.iter().map(|job| (job.name.clone(), planned_job_id(id, &job.name))));
+        self.have_run.retain(|at| cluster.state.job(planned_job_id(id, &self.reference.jobs[*at].name)).is_none());
         self.run.plan.jobs.iter().try_for_each(|job| {
             let stored = cluster.state.job_files(self.newest[&job.name]).unwrap_or_default().inputs;
             let named = job.spec.files.iter().flat_map(|files| &files.inputs).map(|input| self.newest[&input.job_id]);
@@ -186,7 +186,8 @@ impl Trial {
 
     pub fn cancel(&mut self, cluster: &mut Cluster) {
         self.reference.cancel(self.waits(&cluster.state));
-        let cancel = Command::CancelPipeline { pipeline: self.id(), reason: String::new(), more: More::default() };
+        let cancel =
+            Command::CancelPipeline { pipeline: self.id(), reason: String::new(), extensions: Extensions::default() };
         cluster.apply(ADMIN, cancel);
     }
 }

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use hodei_proto::v1::{QueueJobRequest, SubmitJobRequest};
 use hodei_state::{
     command::{Command, PutLimit, Submission},
+    extensions::Extensions,
     ids::{JobId, PipelineId},
     invariants,
-    more::More,
     pipeline::{PipelineState, SCHEDULED_PIPELINES_LEVEL},
 };
 
@@ -66,7 +66,8 @@ impl World {
             self.idle.push(Trial::new(file, reference, replace));
         }
         if self.random.one_in(2) {
-            let put = PutLimit { name: "b".into(), running: Some(Some(2)), weight: None, more: More::default() };
+            let put =
+                PutLimit { name: "b".into(), running: Some(Some(2)), weight: None, extensions: Extensions::default() };
             self.cluster.apply(ADMIN, Command::PutLimit(Box::new(put)));
             self.most.insert("b", 2);
         }
@@ -233,7 +234,8 @@ impl World {
             return Err("a retry keeps a stale result".to_owned());
         }
         let pipelines = self.live.remove(at).runs;
-        self.cluster.apply(NODE, Command::RemovePipelines { pipelines: pipelines.clone(), more: More::default() });
+        self.cluster
+            .apply(NODE, Command::RemovePipelines { pipelines: pipelines.clone(), extensions: Extensions::default() });
         agree("a removed run", &pipelines.iter().find(|id| self.cluster.state.pipeline(**id).is_some()), &None)
     }
 }

@@ -35,7 +35,7 @@ fn an_input_from_a_matrix_has_a_folder_for_each_combination() {
         ]
     );
     assert_eq!(inputs(&plan, "test/arm"), ["build/arm/a/b  > arm"]);
-    let needs: Vec<_> = plan.jobs[2..].iter().map(|job| &job.needs[..]).collect();
+    let needs: Vec<_> = plan.jobs[2..].iter().map(|job| &job.dependencies[..]).collect();
     assert_eq!(needs, [&[0, 1][..], &[2], &[0]]);
 }
 

@@ -9,13 +9,13 @@ fn a_matrix_has_all_combinations() {
     let plan = with_jobs(&json!({ "t": job, "u": { "run": "x", "depends_on": ["t/1/b", "t"] } })).unwrap();
     let shown: Vec<_> = plan.jobs[..4].iter().map(|job| (job.name.as_str(), job.spec.env["X"].as_str())).collect();
     assert_eq!(shown, [("t/1/a", "a1"), ("t/1/b", "b1"), ("t/2/a", "a2"), ("t/2/b", "b2")]);
-    assert_eq!(plan.jobs[4].needs, [0, 1, 2, 3]);
+    assert_eq!(plan.jobs[4].dependencies, [0, 1, 2, 3]);
 
     let user = json!({
         "run": "x", "matrix": { "n": [1, 2] }, "depends_on": "t/${matrix.n}/a", "env": { "X": "${t/${matrix.n}/a.v:-${matrix.n}}" },
     });
     let plan = with_jobs(&json!({ "t": job, "u": user })).unwrap();
-    assert_eq!((&plan.jobs[5].needs[..], plan.jobs[5].spec.env["X"].as_str()), (&[2][..], "${t/2/a.v:-2}"));
+    assert_eq!((&plan.jobs[5].dependencies[..], plan.jobs[5].spec.env["X"].as_str()), (&[2][..], "${t/2/a.v:-2}"));
 
     let many: Vec<_> = (0..32).collect();
     for (matrix, expected) in [

@@ -3,7 +3,7 @@
 
 use super::*;
 
-fn in_version(version: &str, jobs: &str) -> Result<Plan, BadJobFile> {
+fn in_version(version: &str, jobs: &str) -> Result<Plan, JobFileError> {
     let params = "params.branch = {type = 'string', default = 'release/1'}
         params.site = {type = 'string', one_of = ['eu', 'us'], default = 'eu'}";
     read(&format!("{version}\nname = 'p'\n{params}\n{jobs}"))
@@ -47,7 +47,7 @@ fn a_warning_comes_only_where_the_versions_would_differ() {
 fn matches_takes_a_pattern() {
     let runs = |condition: &str| {
         let plan = in_version("version = 2", &format!("jobs.a = {{run = 'x', if = {condition:?}}}")).unwrap();
-        plan.jobs[0].when != When::Never
+        plan.jobs[0].when != RunWhen::Never
     };
     assert!(runs("${params.branch} matches 'release/*'") && runs("!(${params.branch} matches 'release')"));
     assert!(!runs("${params.branch} matches '*/2'") && !runs("${params.branch} == 'release/*'"));

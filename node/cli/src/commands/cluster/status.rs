@@ -1,7 +1,7 @@
 //! `cluster status`.
 
 use hodei_api_types::json::Cluster;
-use hodei_api_types::upgrade::waits_for;
+use hodei_api_types::upgrade::describe_blocking_nodes;
 use hodei_proto::v1::{PendingUpgrade, StatusRequest, StatusResponse};
 use hodei_state::access::Rights;
 use serde::Serialize;
@@ -51,7 +51,7 @@ impl Output for ClusterStatus {
 /// Describes a pending upgrade, and when it will be finalized.
 fn upgrade_text(upgrade: &PendingUpgrade) -> String {
     let PendingUpgrade { feature_level, begun, off, old, never, due_in_ms } = upgrade;
-    let blocker = waits_for(off, old);
+    let blocker = describe_blocking_nodes(off, old);
     if *begun {
         let blocker = blocker.map(|blocker| format!(" It waits because {blocker}.")).unwrap_or_default();
         return format!("The upgrade to feature level {feature_level} is being finalized.{blocker}");
@@ -79,7 +79,7 @@ fn rounded_duration(ms: u64) -> String {
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        let status = global.client()?.read_sound(&StatusRequest {}, |status| status.quorum).await?;
+        let status = global.client()?.read_from_healthy_node(&StatusRequest {}, |status| status.quorum).await?;
         output::warn(&status.warnings);
         output::print(global.output, &ClusterStatus(status))?;
         Ok(0)

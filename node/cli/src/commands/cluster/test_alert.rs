@@ -26,7 +26,7 @@ impl Args {
         // Find a reachable node with the usual timeout first, so that an unreachable cluster fails quickly.
         let client = global.client()?;
         client.read(&StatusRequest {}).await?;
-        let test = TestAlert::from(&client.at_least(TEST_TIMEOUT).write_once(&TestAlertsRequest {}).await?);
+        let test = TestAlert::from(&client.with_min_timeout(TEST_TIMEOUT).write_once(&TestAlertsRequest {}).await?);
 
         let rows = test.nodes.iter().map(|node| {
             let delivered = if node.delivered { "yes" } else { "no" };

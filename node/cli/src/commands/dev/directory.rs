@@ -49,7 +49,7 @@ impl ClusterDirectory {
         };
 
         let fail = |error: io::Error| Failure::bad_input(format!("cannot use {}: {error}", path.display()));
-        let created = durable::make_directory(&path).map_err(fail)?;
+        let created = durable::create_directory(&path).map_err(fail)?;
         for dir in &created {
             allow_traversal(dir).map_err(fail)?;
         }
@@ -76,7 +76,7 @@ impl ClusterDirectory {
 impl Drop for ClusterDirectory {
     fn drop(&mut self) {
         let removed = remove_contents(&self.path);
-        durable::unmake_directories(&self.created);
+        durable::remove_created_directories(&self.created);
         if let Err(error) = removed {
             output::note(format_args!("warning: {} is left behind: {error}", self.path.display()));
         }

@@ -23,9 +23,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The Docker engine that the first node will use, if the user has access to it.
 pub(super) fn engine() -> Option<Endpoint> {
-    let found = docker::find(|name| env::var(name).ok());
+    let found = docker::discover(|name| env::var(name).ok());
     let found = found
-        .inspect_err(|failure| output::note(format_args!("container jobs are unavailable: {}", failure.words)))
+        .inspect_err(|failure| output::note(format_args!("container jobs are unavailable: {}", failure.message)))
         .ok()?;
     match found.map_or_else(|| Endpoint::Socket(SOCKET.into()), |found| found.endpoint()) {
         Endpoint::Socket(path) if UnixStream::connect(&path).is_err() => None,
@@ -36,7 +36,7 @@ pub(super) fn engine() -> Option<Endpoint> {
 /// Waits until the pool for container jobs exists, and warns if such jobs would fail.
 pub(super) async fn wait_ready(client: &Client, agent: &Path) {
     if let Ok(Err(failure)) = Agent::read(agent).map(|agent| agent.check()) {
-        output::note(format_args!("warning: container jobs will fail: {}", failure.words));
+        output::note(format_args!("warning: container jobs will fail: {}", failure.message));
     }
 
     let has_pool = || async {
@@ -77,5 +77,5 @@ async fn remove(engine: Endpoint, agent: &Path, directory: &ClusterDirectory) ->
     for worker in engine.list().await? {
         engine.destroy(&worker.id).await?;
     }
-    engine.forget_agent().await
+    engine.remove_agent_volume().await
 }

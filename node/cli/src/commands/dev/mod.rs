@@ -233,8 +233,8 @@ impl Programs {
 
 /// A client with the identity of the new cluster's administrator.
 fn admin_client(directory: &ClusterDirectory, addresses: &[String]) -> Result<Client, Failure> {
-    let tls = hodei_client::pki::person_files::read_identity(&directory.path().join("node1/admin"))?;
-    Ok(Client::to(addresses.to_vec(), Arc::clone(&tls), REQUEST_TIMEOUT))
+    let tls = hodei_client::pki::user_files::read_identity(&directory.path().join("node1/admin"))?;
+    Ok(Client::new(addresses.to_vec(), Arc::clone(&tls), REQUEST_TIMEOUT))
 }
 
 async fn count_ready_workers(client: &Client) -> Result<usize, Failure> {

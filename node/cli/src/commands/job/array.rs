@@ -11,7 +11,7 @@ use sha2::{Digest as _, Sha256};
 use super::{get::get, merged::MergedLogs, selector, wait::wait_until_ended};
 use crate::{
     client::Client,
-    commands::progress::{self, Counts},
+    commands::progress::{self, JobCounts},
     exit::Failure,
     output,
 };
@@ -28,10 +28,10 @@ const MAX_FILE_BYTES: u64 = 64 << 20;
 /// The file cannot be read, is too large or is not text.
 pub fn read_entries(path: &Path) -> Result<(Vec<String>, Option<Ids>), Failure> {
     let name = path.display();
-    let invalid = |problem: String| Failure::bad_input(format!("array.entries: {problem}")).of("array.entries");
+    let invalid = |problem: String| Failure::bad_input(format!("array.entries: {problem}")).with_field("array.entries");
     let bytes = bounded::read_file_or_stdin(path, MAX_FILE_BYTES).map_err(|error| match error.kind() {
         ErrorKind::FileTooLarge => invalid(error.to_string()),
-        _ => Failure::bad_input(format!("cannot read {name}: {error}")).of("array.entries"),
+        _ => Failure::bad_input(format!("cannot read {name}: {error}")).with_field("array.entries"),
     })?;
 
     let EntryFile { entries, ids, blank_lines } = EntryFile::of(&bytes).map_err(invalid)?;
@@ -72,7 +72,7 @@ impl EntryFile {
         let last = *numbers.last().ok_or("expected a file with a line for each task")?;
         let has_gaps = last as usize != entries.len();
         let ids = has_gaps
-            .then(|| Ids::of(&numbers))
+            .then(|| Ids::from_sorted(&numbers))
             .transpose()
             .map_err(|_| "expected at most 100 groups of lines between blank lines; remove the blank lines")?;
         Ok(Self { blank_lines: text.lines().count() - entries.len(), entries, ids })
@@ -116,9 +116,9 @@ pub async fn send_entries(client: &Client, array: &str, entries: &[String]) -> R
 
 /// Counts the tasks of an array by state.
 #[must_use]
-pub fn counts(array: &ArrayStatus) -> Counts {
-    Counts {
-        all: array.tasks,
+pub fn counts(array: &ArrayStatus) -> JobCounts {
+    JobCounts {
+        total: array.tasks,
         ended: array.succeeded + array.failed + array.cancelled,
         running: array.running,
         failed: array.failed,
@@ -127,18 +127,18 @@ pub fn counts(array: &ArrayStatus) -> Counts {
 
 /// Describes the combined progress of arrays. Returns `None` if the cluster does not answer, or no job has tasks.
 pub async fn progress(client: &Client, jobs: &[String]) -> Option<String> {
-    let mut total = Counts::default();
+    let mut total = JobCounts::default();
     for job in jobs {
         if let Some(array) = get(client, job, true).await.ok()?.array {
-            let Counts { all, ended, running, failed } = counts(&array);
-            total.all += all;
+            let JobCounts { total: all, ended, running, failed } = counts(&array);
+            total.total += all;
             total.ended += ended;
             total.running += running;
             total.failed += failed;
         }
     }
 
-    (total.all > 0).then(|| format!("tasks: {total}"))
+    (total.total > 0).then(|| format!("tasks: {total}"))
 }
 
 /// Prints the output and the progress of all tasks until the array has ended. With `is_bare`, prints only the output,

@@ -35,10 +35,12 @@ impl Args {
         let Some(Attended { input, tty: true, .. }) = job.spec.and_then(|spec| spec.attended) else {
             let message =
                 format!("job: expected a job with a terminal; `hodei-node job logs -f {id}` follows its output");
-            return Err(Failure::bad_input(message).of("job"));
+            return Err(Failure::bad_input(message).with_field("job"));
         };
         if std::env::var("HODEI_JOB_ID").is_ok_and(|own_id| own_id == id) {
-            return Err(Failure::bad_input("job: cannot attach to the job in which this command runs").of("job"));
+            return Err(
+                Failure::bad_input("job: cannot attach to the job in which this command runs").with_field("job")
+            );
         }
 
         let mut session = Session::begin(Role::Guest, InputMode { input, tty: true }, Some(Signals::listen()?))?;
@@ -51,7 +53,7 @@ impl Args {
         tokio::select! {
             // Ignore errors here: following the job below reports them.
             _ = follower.run() => {}
-            code = session.left() => return Ok(code),
+            code = session.wait_until_left() => return Ok(code),
         }
 
         terminal::mute(!input);

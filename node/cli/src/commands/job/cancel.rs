@@ -48,7 +48,7 @@ impl Args {
         let client = &global.client()?;
 
         // A name may refer to another user's job, so it may need a confirmation.
-        for text in self.jobs.jobs.iter().filter(|text| *text != "-" && confirm::can_ask()) {
+        for text in self.jobs.jobs.iter().filter(|text| *text != "-" && confirm::can_prompt()) {
             // Ignore a failed lookup: the cancel request below reports an unknown job.
             if let Ok(job) = get(client, text, false).await
                 && job.name == *text
@@ -57,10 +57,10 @@ impl Args {
             }
         }
 
-        let jobs = self.jobs.named(client).await?;
+        let jobs = self.jobs.into_selection(client).await?;
         let reason = &self.reason;
         let cancel_one = |job: String| async move { Ok(CancelledJob::from(&cancel(client, &job, reason).await?)) };
-        jobs.each(global.output, cancel_one).await
+        jobs.run_each(global.output, cancel_one).await
     }
 }
 

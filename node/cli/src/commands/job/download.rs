@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use hodei_api_types::{json, reason::was_cut_off};
+use hodei_api_types::{json, reason::was_killed_after_grace};
 
 use super::{
     files::{Files, first_missing_output},
@@ -12,8 +12,9 @@ use crate::{
     Global,
     client::Client,
     commands::transfer::{
-        Owner, amount,
+        Owner,
         fetch::{Download, Downloaded, check_writable},
+        files_text,
     },
     exit::{CommandResult, Failure},
     output,
@@ -42,7 +43,7 @@ impl Args {
         let downloaded = download.run(&client, &owner).await?;
         let availability = downloaded.check_gone(&owner);
         if downloaded.bundles == 0 && downloaded.unfinished == 0 && availability.is_ok() {
-            return Err(Failure::other(self.files.none(&owner)));
+            return Err(Failure::other(self.files.no_files_message(&owner)));
         }
 
         if let Some(link) = downloaded.dangling.first() {
@@ -70,8 +71,8 @@ impl Args {
         let Downloaded { files, bytes, .. } = downloaded;
         if complete.is_ok() || files > 0 {
             let to = download.to.display().to_string();
-            let text = format!("downloaded {} to {to}", amount(files, bytes));
-            output::print_value(global.output, &text, json::Downloaded { to, files, bytes }, "")?;
+            let text = format!("downloaded {} to {to}", files_text(files, bytes));
+            output::print_value(global.output, &text, json::DownloadSummary { to, files, bytes }, "")?;
         }
         complete.map(|()| 0)
     }
@@ -100,7 +101,7 @@ async fn check_unsuccessful(
     };
     let risk = "so a file that it was writing may be incomplete";
     let warning = match reason {
-        Some(reason) if was_cut_off(&reason) => format!("was killed after its grace period, {risk}"),
+        Some(reason) if was_killed_after_grace(&reason) => format!("was killed after its grace period, {risk}"),
         Some(reason) if reason.kind == "timeout" => format!("timed out, {risk}"),
         // The job handled the signal and exited cleanly.
         Some(reason) if reason.kind == "cancelled" && reason.signal.is_none() => return Ok(()),

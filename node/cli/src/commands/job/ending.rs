@@ -9,12 +9,12 @@ const COULD_NOT_START: u8 = 126;
 const NOT_FOUND: u8 = 127;
 pub const CANCELLED: u8 = 130;
 
-pub fn is_over(job: &Job) -> bool {
-    is_end(job.state())
+pub fn has_ended(job: &Job) -> bool {
+    is_final_state(job.state())
 }
 
 /// Whether a job in this state has ended.
-pub fn is_end(state: JobState) -> bool {
+pub fn is_final_state(state: JobState) -> bool {
     matches!(state, JobState::Succeeded | JobState::Failed | JobState::Cancelled | JobState::Timeout)
 }
 

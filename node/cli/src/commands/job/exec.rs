@@ -79,7 +79,7 @@ impl Args {
             tokio::select! {
                 end = &mut printing => break match end? {
                     Ok(end) => (Reaction::Leave(u8::try_from(end.exit_code).unwrap_or(NOT_RUN)), end.message),
-                    Err(reason) => (session.on(Event::Lost), reason),
+                    Err(reason) => (session.handle(Event::ConnectionLost), reason),
                 },
                 Ok(permit) = to_job.reserve(), if !unsent.is_empty() => {
                     permit.send(TerminalInput { kind: unsent.pop_front() });

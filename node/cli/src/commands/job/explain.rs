@@ -3,7 +3,8 @@
 mod follow;
 
 use hodei_api_types::{
-    clock, convert::limits::shown_name, internal, jobfile::units::DurationText, json::Explanation, summary::amount_text,
+    clock, convert::limits::limit_display_name, internal, jobfile::units::DurationText, json::Explanation,
+    summary::amount_text,
 };
 use hodei_proto::v1::{
     GetSchedulingDecisionRequest, GetSchedulingDecisionResponse, Lack, PoolVerdict, Score, WorkerVerdict,
@@ -122,18 +123,18 @@ fn cause_text(answer: &GetSchedulingDecisionResponse) -> String {
     if answer.blocker.is_empty() && answer.chosen_worker_id.is_empty() {
         return answer.reason.as_ref().map(show::reason_text).unwrap_or_default();
     }
-    waits_for(answer)
+    pending_reason_text(answer)
 }
 
 /// Describes what a job waits for. If a worker is being provisioned for it, adds the provider and its progress.
-pub fn waits_for(answer: &GetSchedulingDecisionResponse) -> String {
+pub fn pending_reason_text(answer: &GetSchedulingDecisionResponse) -> String {
     if let Some(restriction) = hodei_api_types::reason::restriction_text(answer) {
         return restriction;
     }
 
     let reason = blocker_text(&answer.blocker);
     if let Some(limit) = &answer.limit {
-        let name = shown_name(&limit.name, &limit.user_name);
+        let name = limit_display_name(&limit.name, &limit.user_name);
         if !limit.reason.is_empty() {
             return format!("limit {name}: {}", limit.reason);
         }

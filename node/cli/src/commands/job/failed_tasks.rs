@@ -8,7 +8,7 @@ use crate::{client::Client, output};
 const MAX_LISTED_TASKS: usize = 5;
 
 /// Lists the first failed tasks and their entries on stderr. Prints nothing for a job without failed tasks.
-pub async fn tell(client: &Client, job: &Job) {
+pub async fn report(client: &Client, job: &Job) {
     let Some(array) = job.array.as_ref().filter(|array| array.failed > 0) else { return };
     let noun = if job.spec.as_ref().is_some_and(|spec| spec.machines > 0) { "rank" } else { "task" };
 

@@ -54,11 +54,11 @@ impl Files {
 
         let patterns = first.into_iter().chain(&self.patterns).map(|text| Pattern::parse(text));
         let patterns = patterns.collect::<Result<_, _>>();
-        Ok((owner, patterns.map_err(|error| Failure::bad_input(error.to_string()).of("pattern"))?))
+        Ok((owner, patterns.map_err(|error| Failure::bad_input(error.to_string()).with_field("pattern"))?))
     }
 
     /// The message for an owner without any file.
-    pub fn none(&self, owner: &Owner) -> String {
+    pub fn no_files_message(&self, owner: &Owner) -> String {
         format!("{owner} has no {} files", if self.inputs { "input" } else { "output" })
     }
 }
@@ -100,7 +100,7 @@ impl Args {
         owner.check_complete(unfinished, &unmatched)?;
 
         if is_empty && format == Format::Table {
-            output::note(format_args!("hodei: {}", self.files.none(&owner)));
+            output::note(format_args!("hodei: {}", self.files.no_files_message(&owner)));
         }
         Ok(0)
     }

@@ -9,7 +9,7 @@ use hodei_api_types::{
     error,
     log_entries::{self, GAP, STDERR},
 };
-use hodei_client::resuming::{Next, Resuming};
+use hodei_client::resuming::{ResumingStream, StreamItem};
 use hodei_proto::v1::{Job, LogBatch, LogEvent, SubscribeLogsRequest, log_event::Kind};
 use tonic::{Code, Status};
 
@@ -90,7 +90,7 @@ impl<'a> Follower<'a> {
     /// # Errors
     /// The request is rejected, no server answers (only without `follow`), or the output cannot be written.
     pub async fn run(&mut self) -> Result<FollowEnd, Failure> {
-        let mut stream = Resuming::new(self.client, self.selection.follow, output::note_reconnect);
+        let mut stream = ResumingStream::new(self.client, self.selection.follow, output::note_reconnect);
         loop {
             match self.read(&mut stream).await? {
                 StreamEnd::Finished(_) if self.completeness.has_unreachable_output() && !self.selection.follow => {
@@ -122,32 +122,32 @@ impl<'a> Follower<'a> {
     }
 
     /// Prints the events of one stream until it ends or breaks.
-    async fn read(&mut self, stream: &mut Resuming<'_, SubscribeLogsRequest>) -> Result<StreamEnd, Failure> {
+    async fn read(&mut self, stream: &mut ResumingStream<'_, SubscribeLogsRequest>) -> Result<StreamEnd, Failure> {
         loop {
             // Keep output buffered only while more output is immediately available.
-            let event = match stream.ready() {
+            let event = match stream.try_next() {
                 Some(event) => event,
                 None => {
                     self.sinks.flush().await?;
                     stream.next(|| self.request()).await?
                 }
             };
-            let is_output = matches!(event, Next::Message(LogEvent { kind: Some(Kind::Batch(_)) }));
+            let is_output = matches!(event, StreamItem::Message(LogEvent { kind: Some(Kind::Batch(_)) }));
             if !is_output || self.sinks.are_full() {
                 self.sinks.flush().await?;
             }
 
             let event = match event {
-                Next::Message(LogEvent { kind: Some(kind) }) => kind,
-                Next::Message(LogEvent { kind: None }) => continue,
-                Next::End if self.selection.follow => {
+                StreamItem::Message(LogEvent { kind: Some(kind) }) => kind,
+                StreamItem::Message(LogEvent { kind: None }) => continue,
+                StreamItem::End if self.selection.follow => {
                     return Ok(StreamEnd::Broken("the stream ended early".to_owned()));
                 }
-                Next::End => return Ok(StreamEnd::Finished(FollowEnd::Printed)),
-                Next::Broken(status) if is_rejection(&status) => return Err(Failure::from_status(&status)),
-                Next::Broken(status) => return Ok(StreamEnd::Broken(status.message().to_owned())),
+                StreamItem::End => return Ok(StreamEnd::Finished(FollowEnd::Printed)),
+                StreamItem::Broken(status) if is_rejection(&status) => return Err(Failure::from_status(&status)),
+                StreamItem::Broken(status) => return Ok(StreamEnd::Broken(status.message().to_owned())),
             };
-            stream.recovered();
+            stream.mark_recovered();
 
             match event {
                 Kind::Batch(batch) => self.print(&batch).await?,
@@ -203,7 +203,7 @@ impl<'a> Follower<'a> {
             for entry in log_entries::entries(batch).filter(|entry| entry.sequence >= self.next_sequence) {
                 if entry.kind == GAP {
                     self.sinks.flush().await?;
-                    report_gap("", entry.lost());
+                    report_gap("", entry.lost_lines());
                 } else {
                     self.sinks.write(entry.kind == STDERR, entry.data).await?;
                 }

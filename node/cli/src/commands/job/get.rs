@@ -5,7 +5,7 @@ use std::time::Duration;
 use hodei_proto::v1::{GetJobRequest, Job};
 use tokio::time::sleep;
 
-use super::{ending::is_over, selection::Jobs, selector, show::JobDetails};
+use super::{ending::has_ended, selection::Jobs, selector, show::JobDetails};
 use crate::{
     Global,
     client::Client,
@@ -33,7 +33,7 @@ pub struct Args {
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = &global.client()?;
-        let jobs = self.jobs.named(client).await?;
+        let jobs = self.jobs.into_selection(client).await?;
 
         let summary = global.output == Format::Table;
         let details = |job: String| async move {
@@ -41,7 +41,7 @@ impl Args {
                 GetJobRequest { job: selector(&job), stale: self.stale, summary, live: summary, brief: false };
             read(client, &message).await.map(JobDetails)
         };
-        jobs.each(global.output, details).await
+        jobs.run_each(global.output, details).await
     }
 }
 
@@ -68,7 +68,7 @@ pub async fn get_with_retries(client: &Client, text: &str) -> Result<Job, Failur
 
     loop {
         match get(client, &text, false).await {
-            Ok(task) if is_unstarted_task(&task) && !is_over(&task) => {
+            Ok(task) if is_unstarted_task(&task) && !has_ended(&task) => {
                 text = task.id;
                 sleep(TASK_POLL_INTERVAL).await;
             }

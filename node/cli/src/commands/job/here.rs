@@ -63,7 +63,7 @@ pub struct Environment {
 impl Environment {
     /// Reads the environment and splits it as the cluster's rights require. `wants_all` asks for every variable.
     pub async fn read(client: &Client, wants_all: bool) -> Result<Self, Failure> {
-        let status = client.read_sound(&StatusRequest {}, |status| status.quorum).await?;
+        let status = client.read_from_healthy_node(&StatusRequest {}, |status| status.quorum).await?;
         Ok(Self::for_cluster(variables(), &status, wants_all))
     }
 
@@ -211,13 +211,13 @@ pub fn wrap(command: Command, lacks_input: bool) -> Command {
 }
 
 /// Whether stdin is neither a terminal nor /dev/null.
-pub fn is_redirected() -> bool {
+pub fn is_stdin_redirected() -> bool {
     let device = |path| fs::metadata(path).map(|file| file.rdev()).ok();
     !io::stdin().is_terminal() && device("/dev/stdin") != device("/dev/null")
 }
 
 /// Whether the job would need its input more than once, for tasks or for retries.
-pub fn repeats(file: &JobFile) -> bool {
+pub fn may_run_repeatedly(file: &JobFile) -> bool {
     let retry = &file.retry;
     let retries = retry.failure.max(retry.timeout).max(retry.infrastructure).max(retry.preemption);
     file.array.is_some()
@@ -250,7 +250,9 @@ pub fn check_unsent_input() -> Result<(), Failure> {
         Err(_) => !is_shared_with_parent(),
     };
     if is_meant_for_job && rustix::io::ioctl_fionread(io::stdin()).is_ok_and(|bytes| bytes > 0) {
-        return Err(Failure::bad_input(format!("{reason}; let the job open a file, and add < /dev/null")).of("--here"));
+        return Err(
+            Failure::bad_input(format!("{reason}; let the job open a file, and add < /dev/null")).with_field("--here")
+        );
     }
 
     NOTE.call_once(|| output::note(format_args!("hodei: this job cannot read your input: {reason}")));

@@ -42,8 +42,8 @@ impl Output for StartedJob {
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = &global.client()?;
-        let jobs = self.jobs.named(client).await?;
-        jobs.each(global.output, |job| hold(client, job)).await
+        let jobs = self.jobs.into_selection(client).await?;
+        jobs.run_each(global.output, |job| hold(client, job)).await
     }
 }
 

@@ -1,6 +1,6 @@
 //! `job list`.
 
-use hodei_client::pki::person::Person;
+use hodei_client::pki::user::UserIdentity;
 use hodei_proto::v1::{Job, JobState, ListJobsRequest};
 
 use super::{options::Pair, show::JobList};
@@ -63,7 +63,7 @@ impl Args {
         let stale = self.stale;
         let client = global.client()?;
         if self.mine {
-            let user = Person::read(&Target::resolve(global)?.identity)?;
+            let user = UserIdentity::read(&Target::resolve(global)?.identity)?;
             self.user = Some(user.subject()?.caller.to_string());
         }
 

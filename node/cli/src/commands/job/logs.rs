@@ -5,7 +5,7 @@ use hodei_proto::v1::{Job, MergeLogsRequest};
 
 use super::session::terminal::Window;
 use super::{
-    ending::{exit_code, is_over},
+    ending::{exit_code, has_ended},
     follow::{FollowEnd, Follower, OutputSelection},
     get::{get, get_with_retries, is_unstarted_task},
     job_help,
@@ -102,7 +102,7 @@ impl Args {
             output::note(format_args!("hodei: {}", attempt_note(&job, None).unwrap_or_else(|| "cancelled".to_owned())));
             return Ok(if self.follow { exit_code(&job) } else { 0 });
         }
-        if self.follow && is_over(&job) && self.attempt > Some(job.attempt) {
+        if self.follow && has_ended(&job) && self.attempt > Some(job.attempt) {
             return Err(no_such_attempt(&job, self.attempt.unwrap_or_default()));
         }
 
@@ -119,7 +119,7 @@ impl Args {
         drop(window);
 
         let note = match &followed {
-            FollowEnd::Ended(job) if self.follow => show::beside_output(job.reason.as_ref()),
+            FollowEnd::Ended(job) if self.follow => show::end_note(job.reason.as_ref()),
             _ => attempt_note(&job, self.attempt),
         };
         if let Some(note) = note {
@@ -159,15 +159,15 @@ impl Args {
             matches!(&jobs[..], [job] if job.array.is_none()) && wanted.label.is_empty() && wanted.pipeline.is_empty();
         match (self.attempt, jobs.first()) {
             (Some(_), _) if !is_bare => {
-                return Err(Failure::bad_input("attempt: expected one job or task").of("attempt"));
+                return Err(Failure::bad_input("attempt: expected one job or task").with_field("attempt"));
             }
-            (Some(attempt), Some(job)) if attempt > job.attempt && (!self.follow || is_over(job)) => {
+            (Some(attempt), Some(job)) if attempt > job.attempt && (!self.follow || has_ended(job)) => {
                 return Err(no_such_attempt(job, attempt));
             }
             _ => {}
         }
 
-        let logs = MergedLogs { wanted, is_bare, timestamps: self.timestamps, is_json };
+        let logs = MergedLogs { request: wanted, is_bare, timestamps: self.timestamps, is_json };
         let is_complete = logs.run(client).await?;
         if !is_complete {
             return Ok(code::UNREACHABLE);
@@ -198,8 +198,8 @@ impl Args {
 fn attempt_note(job: &Job, attempt: Option<u32>) -> Option<String> {
     let number = attempt.unwrap_or(job.attempt);
     match job.attempts.iter().find(|attempt| attempt.number == number) {
-        Some(attempt) => show::beside_output(attempt.reason.as_ref()),
-        None if is_over(job) => show::beside_output(job.reason.as_ref()),
+        Some(attempt) => show::end_note(attempt.reason.as_ref()),
+        None if has_ended(job) => show::end_note(job.reason.as_ref()),
         None => Some(format!("the job waits and has no output yet (`hodei-node job explain {}` says why)", job.id)),
     }
 }
@@ -207,7 +207,7 @@ fn attempt_note(job: &Job, attempt: Option<u32>) -> Option<String> {
 /// The error for an `--attempt` beyond the job's last one.
 fn no_such_attempt(job: &Job, attempt: u32) -> Failure {
     let message = format!("job {} has no attempt {attempt}: its newest is {}", job.id, job.attempt);
-    Failure::other(message).coded(error::code::UNKNOWN_ATTEMPT)
+    Failure::other(message).with_code(error::code::UNKNOWN_ATTEMPT)
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, io};
 
 use hodei_api_types::log_entries::{self, GAP, STDERR};
 use hodei_client::{
-    resuming::{Next, Resuming},
+    resuming::{ResumingStream, StreamItem},
     stdio,
 };
 use hodei_proto::v1::{LogBatch, MergeLogsRequest, MergedLog, log_event::Kind};
@@ -22,7 +22,7 @@ use crate::{client::Client, exit::Failure, output};
 #[derive(Default)]
 pub struct MergedLogs {
     /// Selects the jobs and filters their lines.
-    pub wanted: MergeLogsRequest,
+    pub request: MergeLogsRequest,
     /// Whether to omit the job's name before each line.
     pub is_bare: bool,
     /// Whether to print a timestamp before each line.
@@ -58,7 +58,7 @@ impl MergedLogs {
     #[must_use]
     pub fn following(ids: impl IntoIterator<Item = String>) -> Self {
         let jobs = ids.into_iter().filter_map(|id| selector(&id)).collect();
-        Self { wanted: MergeLogsRequest { jobs, follow: true, ..MergeLogsRequest::default() }, ..Self::default() }
+        Self { request: MergeLogsRequest { jobs, follow: true, ..MergeLogsRequest::default() }, ..Self::default() }
     }
 
     /// Prints everything. Returns false if some output is on nodes that do not answer.
@@ -66,26 +66,28 @@ impl MergedLogs {
     /// # Errors
     /// The request is rejected, no server answers (only without `follow`), or the output cannot be written.
     pub async fn run(self, client: &Client) -> Result<bool, Failure> {
-        let mut message = MergeLogsRequest { without_job_ends: true, ..self.wanted.clone() };
-        let follow = self.wanted.follow;
+        let mut message = MergeLogsRequest { without_job_ends: true, ..self.request.clone() };
+        let follow = self.request.follow;
         let mut completeness = Completeness::default();
         let mut printers: BTreeMap<String, JobPrinter> = BTreeMap::new();
-        let mut stream = Resuming::new(client, follow, output::note_reconnect);
+        let mut stream = ResumingStream::new(client, follow, output::note_reconnect);
 
         loop {
             match stream.next(|| message.clone()).await? {
-                Next::Message(log) => {
-                    stream.recovered();
+                StreamItem::Message(log) => {
+                    stream.mark_recovered();
                     // Request everything after a reconnect: a new tail could skip lines that were not printed yet.
                     message.tail = 0;
                     self.print(&mut printers, &mut completeness, log)?;
                 }
-                Next::End => {
+                StreamItem::End => {
                     printers.values_mut().try_for_each(JobPrinter::finish_lines)?;
                     return Ok(!completeness.has_unreachable_output());
                 }
-                Next::Broken(status) if is_rejection(&status) || !follow => return Err(Failure::from_status(&status)),
-                Next::Broken(status) => stream.resume(status.message()).await,
+                StreamItem::Broken(status) if is_rejection(&status) || !follow => {
+                    return Err(Failure::from_status(&status));
+                }
+                StreamItem::Broken(status) => stream.resume(status.message()).await,
             }
         }
     }
@@ -150,9 +152,9 @@ impl JobPrinter {
 
         let mut texts = [Vec::new(), Vec::new()];
         let next = self.next_sequence;
-        for (at, entry) in log_entries::timed(batch).filter(|(_, entry)| entry.sequence >= next) {
+        for (at, entry) in log_entries::entries_with_times(batch).filter(|(_, entry)| entry.sequence >= next) {
             if entry.kind == GAP {
-                report_gap(&format!("{}: ", self.name), entry.lost());
+                report_gap(&format!("{}: ", self.name), entry.lost_lines());
                 continue;
             }
 

@@ -14,8 +14,8 @@ use hodei_api_types::{
         submissions::submission,
     },
     jobfile::{
-        self, Array, BadJobFile, Command, Constraint, Cores, Duration, Ids, Instant, JobFile, Output, Preference,
-        Secret, Shell, Size, array::BadIds, encoding, units,
+        self, Array, Command, Constraint, Cores, Duration, Ids, Instant, JobFile, JobFileError, Output, Preference,
+        Secret, Shell, Size, array::TaskIdsError, encoding, units,
     },
 };
 use hodei_client::bounded;
@@ -238,22 +238,22 @@ fn start_at(text: &str) -> Result<Instant, String> {
 }
 
 fn ids(text: &str) -> Result<Ids, String> {
-    text.parse().map_err(|bad: BadIds| format!("array.ids: {bad}"))
+    text.parse().map_err(|bad: TaskIdsError| format!("array.ids: {bad}"))
 }
 
 fn exit_code(text: &str) -> Result<i32, &'static str> {
     text.trim().parse().map_err(|_| "expected exit codes from 1 to 255 with single commas between them, such as 75,100")
 }
 
-pub fn cores(text: &str) -> Result<Cores, units::BadUnit> {
+pub fn cores(text: &str) -> Result<Cores, units::UnitError> {
     units::cores_millis(text).map(Cores)
 }
 
-pub fn size(text: &str) -> Result<Size, units::BadUnit> {
+pub fn size(text: &str) -> Result<Size, units::UnitError> {
     units::size_mb(text).map(Size)
 }
 
-pub fn duration(text: &str) -> Result<Duration, units::BadUnit> {
+pub fn duration(text: &str) -> Result<Duration, units::UnitError> {
     units::duration_ms(text).map(Duration)
 }
 
@@ -276,14 +276,14 @@ impl Options {
     }
 
     /// Builds a submission from a job file and the flags, which override the file. Validates it locally, so that bad
-    /// input is reported even if no server can be reached, and before any upload. [`attach`] adds the uploads.
+    /// input is reported even if no server can be reached, and before any upload. [`attach_uploads`] adds the uploads.
     pub fn submission(self, file: JobFile, command: Vec<String>) -> Result<QueueJobRequest, Failure> {
         let run_if = self.run_if.clone();
         let uploads = self.uploads.placeholders();
         let is_here = self.here;
         let stdin = self.stdin;
         let reads_entries_from_stdin = self.entries.as_ref().is_some_and(|path| path.as_os_str() == "-");
-        let has_input = is_here && stdin != Stdin::InUse && !reads_entries_from_stdin && here::is_redirected();
+        let has_input = is_here && stdin != Stdin::InUse && !reads_entries_from_stdin && here::is_stdin_redirected();
 
         let mut file = self.apply(file)?;
         let mut words = command.into_iter();
@@ -297,7 +297,8 @@ impl Options {
 
         // With --here, forward a redirected stdin if the job can take it. Otherwise make the job's reads from it fail.
         let has_own_stdin = file.warm.is_some() || file.secrets.iter().any(|secret| secret.env.is_none());
-        let forwards_stdin = has_input && stdin == Stdin::Sendable && !has_own_stdin && !here::repeats(&file);
+        let forwards_stdin =
+            has_input && stdin == Stdin::Sendable && !has_own_stdin && !here::may_run_repeatedly(&file);
         if has_input && !forwards_stdin {
             here::check_unsent_input()?;
         }
@@ -368,8 +369,8 @@ impl Options {
         file.exclude_outputs.extend(self.exclude_output);
 
         file.user = self.user.or(file.user);
-        file.team = self.team.or(file.team);
-        file.charged_team = file.charged_team.or_else(|| self.team.charged());
+        file.team = self.team.resolve(file.team);
+        file.charged_team = file.charged_team.or_else(|| self.team.charged_team());
         file.queue = self.queue.or(file.queue);
         file.limits.extend(self.limit);
 
@@ -391,7 +392,7 @@ impl Options {
             array.max_fails = self.max_fails.unwrap_or(array.max_fails);
         } else if self.max_parallel.or(self.max_fails).is_some() {
             return Err(Failure::bad_input("array: expected --array or --entries with --max-parallel or --max-fails")
-                .of("array"));
+                .with_field("array"));
         }
         Ok(file)
     }
@@ -402,7 +403,7 @@ fn replace_tasks(old: Array, ids: Option<Ids>, entries_path: Option<&Path>) -> R
     let (entries, line_numbers) = entries_path.map(read_entries).transpose()?.unzip();
     if old.entries.is_some() && entries.is_none() {
         let message = "--array would drop the entries of the file; use --entries, or remove them from the file";
-        return Err(Failure::bad_input(message).of("--array"));
+        return Err(Failure::bad_input(message).with_field("--array"));
     }
     let ids = ids.or(line_numbers.flatten());
 
@@ -416,7 +417,7 @@ fn replace_tasks(old: Array, ids: Option<Ids>, entries_path: Option<&Path>) -> R
 /// Validates a job as a node would. The digests of uploads and the ids of upstream jobs are not known yet, so
 /// placeholders stand in for them.
 fn validate(mut job: QueueJobRequest, placeholder_digests: &[String]) -> Result<(), Failure> {
-    attach(&mut job, placeholder_digests);
+    attach_uploads(&mut job, placeholder_digests);
     for upstream in job.spec.iter_mut().flat_map(upstream_jobs) {
         if upstream.parse::<JobId>().is_err() {
             *upstream = Uuid::now_v7().to_string();
@@ -424,12 +425,12 @@ fn validate(mut job: QueueJobRequest, placeholder_digests: &[String]) -> Result<
     }
 
     let request = SubmitJobRequest { job: Some(job), ..SubmitJobRequest::default() };
-    submission(request, None).map_err(|bad| Failure::bad_input(bad.to_string()).of(bad.field))?;
+    submission(request, None).map_err(|bad| Failure::bad_input(bad.to_string()).with_field(bad.field))?;
     Ok(())
 }
 
 /// Adds the uploaded bundles with these digests to a job's inputs.
-pub fn attach(job: &mut QueueJobRequest, digests: &[String]) {
+pub fn attach_uploads(job: &mut QueueJobRequest, digests: &[String]) {
     if let Some(spec) = &mut job.spec {
         add_bundles(spec, digests);
     }
@@ -460,11 +461,11 @@ pub fn read_text(path: &Path, kind: &str) -> Result<(String, String), Failure> {
 }
 
 /// The error for an invalid job file, with the offending field if it is known.
-pub fn bad_file(bad: &BadJobFile, message: String) -> Failure {
+pub fn bad_file(bad: &JobFileError, message: String) -> Failure {
     let failure = Failure::bad_input(message);
     match bad {
-        BadJobFile::Field { field, .. } => failure.of(field),
-        BadJobFile::Syntax(_) => failure,
+        JobFileError::Field { field, .. } => failure.with_field(field),
+        JobFileError::Syntax(_) => failure,
     }
 }
 

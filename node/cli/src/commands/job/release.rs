@@ -40,8 +40,8 @@ impl Args {
             return release_restored(client).await;
         }
 
-        let jobs = Jobs { jobs: self.jobs, task: self.task }.named(client).await?;
-        jobs.each(global.output, |job| release(client, job)).await
+        let jobs = Jobs { jobs: self.jobs, task: self.task }.into_selection(client).await?;
+        jobs.run_each(global.output, |job| release(client, job)).await
     }
 }
 

@@ -71,14 +71,14 @@ impl Args {
             Err(failure) if from_archive && failure.code == UNKNOWN_JOB && job.parse::<JobId>().is_ok() => Ok(job),
             found => found.map(|job| job.id),
         };
-        let jobs = self.jobs.named(client).await?.resolve(find).await?;
+        let jobs = self.jobs.into_selection(client).await?.resolve(find).await?;
 
-        let client = &global.client()?.at_least(REMOVAL_TIMEOUT);
+        let client = &global.client()?.with_min_timeout(REMOVAL_TIMEOUT);
         let remove_one = async |id: String| {
             let answer = client.write(&RemoveJobRequest { id: id.clone(), from_archive }).await?;
             check_archive(from_archive, answer.from_archive, &format!("job {id}"))?;
             Ok(Removed { id })
         };
-        jobs.each(global.output, remove_one).await
+        jobs.run_each(global.output, remove_one).await
     }
 }

@@ -47,7 +47,7 @@ impl Output for RetriedJob {
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = &global.client()?;
-        let jobs = self.jobs.named(client).await?;
+        let jobs = self.jobs.into_selection(client).await?;
 
         // Resolve names first: once a job is retried, its name and `last` refer to the new job.
         let dependents = &Mutex::new(BTreeMap::new());
@@ -83,7 +83,7 @@ impl Args {
             let _shared = order.read().await;
             retry(client, id, original, memory_mb).await
         };
-        ids.each(global.output, retry_one).await
+        ids.run_each(global.output, retry_one).await
     }
 }
 

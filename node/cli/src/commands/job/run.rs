@@ -4,7 +4,7 @@ use std::{future::pending, path::PathBuf, time};
 
 use futures::{FutureExt as _, future::Fuse};
 use hodei_api_types::convert::files::pattern_warnings;
-use hodei_api_types::{convert::attended, jobfile::JobFile};
+use hodei_api_types::{convert::interactive, jobfile::JobFile};
 use hodei_proto::v1::{Attended, GetSchedulingDecisionRequest, Job, JobSpec, JobState, SubmitJobRequest, TerminalSize};
 use tokio::time::{sleep, timeout};
 
@@ -12,13 +12,13 @@ use super::{
     array,
     cancel::cancel,
     ending::{self, exit_code},
-    explain::waits_for,
+    explain::pending_reason_text,
     follow::{FollowEnd, Follower, OutputSelection},
-    options::{Options, Stdin, attach, read_file},
+    options::{Options, Stdin, attach_uploads, read_file},
     selector,
     session::{
         InputMode, Session, SessionAction,
-        input::{Link, LinkEvent},
+        input::{InputLink, LinkEvent},
         rules::{Event, Reaction, Role},
         terminal,
     },
@@ -31,7 +31,7 @@ use crate::{
     client::Client,
     commands::{
         signals::Signals,
-        slurm::sbatch::script::unread_directives,
+        slurm::sbatch::script::ignored_directives_warning,
         transfer::{
             Owner,
             fetch::{Fetch, has_outputs},
@@ -79,11 +79,13 @@ impl Args {
             terminal::check()?;
         }
         if mode.input && self.file.as_ref().is_some_and(|file| file.as_os_str() == "-") {
-            return Err(Failure::bad_input("--file: expected a path, because --interactive needs stdin").of("--file"));
+            return Err(
+                Failure::bad_input("--file: expected a path, because --interactive needs stdin").with_field("--file")
+            );
         }
 
         let file = self.file.as_deref().map_or_else(|| Ok(JobFile::default()), read_file)?;
-        output::warn(unread_directives(&self.command).as_slice());
+        output::warn(ignored_directives_warning(&self.command).as_slice());
         self.options.inherit(global, &self.command).await?;
         if mode == InputMode::NONE && self.file.is_none_or(|file| file.as_os_str() != "-") {
             self.options.stdin = Stdin::Sendable;
@@ -102,8 +104,8 @@ impl Args {
         }
 
         let client = global.client()?;
-        let digests = uploads.upload(&client, self.fetch.folder(), global.output).await?;
-        attach(&mut request, &digests);
+        let digests = uploads.upload(&client, self.fetch.directory(), global.output).await?;
+        attach_uploads(&mut request, &digests);
         let submission = SubmitJobRequest { job: Some(request), ..SubmitJobRequest::default() };
         let notes = if global.output == Format::Quiet { Notes::WithoutId } else { Notes::All };
         let (id, end) = submit_and_follow(&client, submission, mode, notes).await?;
@@ -111,10 +113,10 @@ impl Args {
         // Download the results only if the job has ended.
         let Some(id) = id else { return Ok(end.exit) };
         if end.state.is_none() {
-            self.fetch.skip(&Owner::Job(id));
+            self.fetch.report_skipped(&Owner::Job(id));
             return Ok(end.exit);
         }
-        self.fetch.after(&client, &Owner::Job(id), end.exit, global.output).await
+        self.fetch.download_after_exit(&client, &Owner::Job(id), end.exit, global.output).await
     }
 }
 
@@ -132,7 +134,8 @@ pub fn make_interactive(spec: &mut JobSpec, mode: InputMode) -> Result<(), Failu
     if mode != InputMode::NONE {
         let keep = spec.attended.as_ref().map_or(0, |attended| attended.keep_on_failure_ms);
         spec.attended = Some(interactive_options(mode, keep));
-        attended::prepare(&mut spec.clone()).map_err(|bad| Failure::bad_input(bad.to_string()).of(bad.field))?;
+        interactive::prepare(&mut spec.clone())
+            .map_err(|bad| Failure::bad_input(bad.to_string()).with_field(bad.field))?;
     }
     Ok(())
 }
@@ -153,7 +156,7 @@ pub async fn submit_and_follow(
     let answer = tokio::select! {
         answer = submit(client, submission) => answer?,
         _ = signals.next() => {
-            give_up(&format!("job {id}"), cancel(client, &id, "interrupted"), &mut signals).await;
+            cancel_interrupted_submission(&format!("job {id}"), cancel(client, &id, "interrupted"), &mut signals).await;
             return Ok((None, SessionEnd::early(ending::CANCELLED)));
         }
     };
@@ -172,7 +175,7 @@ pub async fn submit_and_follow(
                 ended = array::follow_tasks(client, &answer.id, notes == Notes::Minimal) => ended?,
                 never = print_pending_reason(client, &answer.id).then(|()| pending()), if is_gang => return never,
             };
-            super::failed_tasks::tell(client, &ended).await;
+            super::failed_tasks::report(client, &ended).await;
             Ok(FollowEnd::Ended(Box::new(ended)))
         };
         run_session(client, &answer.id, tasks, Session::begin(Role::Owner, InputMode::NONE, Some(signals))?).await?
@@ -214,7 +217,7 @@ pub async fn run_session(
     mut session: Session,
 ) -> Result<SessionEnd, Failure> {
     let mode = session.mode();
-    let mut link = Link::new(client, job, mode != InputMode::NONE);
+    let mut link = InputLink::new(client, job, mode != InputMode::NONE);
     let cancelling = Fuse::terminated();
     tokio::pin!(following, cancelling);
 
@@ -234,7 +237,7 @@ pub async fn run_session(
                 }
             },
             link_event = link.next() => match link_event {
-                LinkEvent::Taken => continue,
+                LinkEvent::Acknowledged => continue,
                 LinkEvent::Connected => {
                     session.start_input()?;
                     for message in session.initial_messages() {
@@ -243,7 +246,7 @@ pub async fn run_session(
                     continue;
                 }
                 LinkEvent::Ended(event, reason) => {
-                    let reaction = session.on(event);
+                    let reaction = session.handle(event);
                     if !reason.is_empty() {
                         output::note(format_args!("hodei: {reason}; this window only shows the output"));
                     }
@@ -281,14 +284,18 @@ pub async fn run_session(
 /// Prints how the job has ended, unless its exit code says it all.
 fn report_end(followed: FollowEnd) -> SessionEnd {
     let FollowEnd::Ended(job) = followed else { return SessionEnd::early(code::FAILURE) };
-    if let Some(reason) = show::beside_output(job.reason.as_ref()) {
+    if let Some(reason) = show::end_note(job.reason.as_ref()) {
         output::note(format_args!("hodei: {reason}"));
     }
     SessionEnd { exit: exit_code(&job), state: Some(job.state()) }
 }
 
 /// Tries to cancel a submission that a signal has interrupted, and that may or may not have taken effect.
-pub async fn give_up<T>(subject: &str, cancelling: impl Future<Output = Result<T, Failure>>, signals: &mut Signals) {
+pub async fn cancel_interrupted_submission<T>(
+    subject: &str,
+    cancelling: impl Future<Output = Result<T, Failure>>,
+    signals: &mut Signals,
+) {
     let cancelled = tokio::select! {
         cancelled = cancelling => cancelled,
         _ = signals.next() => Err(Failure::other("interrupted")),
@@ -332,7 +339,7 @@ async fn print_pending_reason(client: &Client, job: &str) {
     if let Ok(answer) = client.read(&request).await
         && answer.standing == "pending"
     {
-        let mut reason = waits_for(&answer);
+        let mut reason = pending_reason_text(&answer);
         if let Some(pool) = answer.pools.iter().find(|pool| answer.blocker == "not_made" && !pool.failure.is_empty()) {
             reason = format!("{reason}: {}: {}", pool.failure, pool.message);
         }

@@ -54,7 +54,7 @@ impl Jobs {
     ///
     /// # Errors
     /// stdin cannot be read, or the arguments look like task numbers.
-    pub async fn named(self, client: &Client) -> Result<JobSelection, Failure> {
+    pub async fn into_selection(self, client: &Client) -> Result<JobSelection, Failure> {
         let mut input = String::new();
         if self.jobs.iter().any(|text| text == "-") {
             input = read_ids(io::stdin().lock())?;
@@ -92,7 +92,7 @@ async fn reject_task_numbers(client: &Client, numbers: &[String]) -> Result<(), 
         match job {
             Ok(job) if job.name != number => {
                 let message = format!("job: expected ids, names or ARRAY[N]; {number} looks like the number of a task");
-                return Err(Failure::bad_input(message).of("job"));
+                return Err(Failure::bad_input(message).with_field("job"));
             }
             Err(failure) if failure.exit == code::UNREACHABLE => return Err(failure),
             _ => {}
@@ -150,7 +150,7 @@ impl JobSelection {
     ///
     /// # Errors
     /// The operation failed for at least one job.
-    pub async fn each<T, Fut>(self, format: Format, operation: impl Fn(String) -> Fut) -> CommandResult
+    pub async fn run_each<T, Fut>(self, format: Format, operation: impl Fn(String) -> Fut) -> CommandResult
     where
         T: Output,
         Fut: Future<Output = Result<T, Failure>>,
@@ -217,7 +217,7 @@ impl Report {
                 // An unreachable cluster affects all jobs, so `end` reports it once.
                 if failure.exit != code::UNREACHABLE {
                     let failure = Failure { message: format!("{text}: {}", failure.message), ..failure.clone() };
-                    exit::tell(&failure, self.format);
+                    exit::print_failure(&failure, self.format);
                 }
 
                 if self.failed.is_none() || is_cluster_down {
@@ -286,7 +286,7 @@ mod tests {
         let calls = AtomicUsize::new(0);
         let each = async |jobs: Vec<String>| {
             calls.store(0, Ordering::Relaxed);
-            let ended = JobSelection { texts: jobs, is_single: false }.each(Format::Quiet, async |text: String| {
+            let ended = JobSelection { texts: jobs, is_single: false }.run_each(Format::Quiet, async |text: String| {
                 calls.fetch_add(1, Ordering::Relaxed);
                 match text.as_str() {
                     "unknown" => Err(Failure::other("no such job")),

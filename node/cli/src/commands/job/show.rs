@@ -12,7 +12,7 @@ use hodei_proto::v1::{Job, JobFiles, JobSpec, JobState, JobSummary, Reason, comm
 use serde::Serialize;
 
 use crate::{
-    commands::transfer::amount,
+    commands::transfer::files_text,
     output::{self, Output, is_hidden},
 };
 
@@ -82,7 +82,7 @@ impl Output for JobDetails {
             ("-memory", usage.map(|usage| format!("{} MiB at the peak", usage.peak_memory_mb)).unwrap_or_default()),
             ("log", log.unwrap_or_default()),
             ("output", if job.log_held_back { HELD_BACK.to_owned() } else { String::new() }),
-            ("files", job.outputs.map(|kept| amount(kept.files, kept.bytes)).unwrap_or_default()),
+            ("files", job.outputs.map(|kept| files_text(kept.files, kept.bytes)).unwrap_or_default()),
         ];
 
         let mut lines = vec![output::fields(11, rows)];
@@ -134,8 +134,8 @@ pub fn private_text(job: &Job) -> Option<String> {
 fn inputs_text(files: &JobFiles) -> String {
     let uploads = files.bundles.iter().map(|digest| format!("upload {}", output::short(digest)));
     let inputs = files.inputs.iter().take(MAX_SHOWN_INPUTS).map(|input| {
-        let source = if input.path.is_empty() { "all".to_owned() } else { word(&input.path) };
-        let to = if input.to.is_empty() { String::new() } else { format!(" to {}", word(&input.to)) };
+        let source = if input.path.is_empty() { "all".to_owned() } else { shell_word(&input.path) };
+        let to = if input.to.is_empty() { String::new() } else { format!(" to {}", shell_word(&input.to)) };
         format!("{source} of job {}{to}{}", output::short(&input.job_id), optional(input.optional))
     });
 
@@ -145,7 +145,7 @@ fn inputs_text(files: &JobFiles) -> String {
 }
 
 fn outputs_text(files: &JobFiles) -> String {
-    let outputs = files.outputs.iter().map(|output| word(&output.path) + optional(output.optional));
+    let outputs = files.outputs.iter().map(|output| shell_word(&output.path) + optional(output.optional));
     outputs.collect::<Vec<_>>().join(", ")
 }
 
@@ -233,7 +233,7 @@ fn time(ms: i64) -> String {
 }
 
 /// The note on how a job ended, to print after its output. `None` if it would add nothing to the exit code.
-pub fn beside_output(reason: Option<&Reason>) -> Option<String> {
+pub fn end_note(reason: Option<&Reason>) -> Option<String> {
     reason.filter(|reason| reason.kind != "exited" || !reason.message.is_empty()).map(reason_text)
 }
 
@@ -241,8 +241,8 @@ fn command_text(spec: &JobSpec) -> String {
     match spec.command.as_ref().and_then(|command| command.kind.as_ref()) {
         Some(command::Kind::Shell(shell)) => {
             // A shell would take a first word with `=` for an assignment.
-            let first = if shell.cmd.contains('=') { quoted(&shell.cmd) } else { word(&shell.cmd) };
-            std::iter::once(first).chain(shell.args.iter().map(|arg| word(arg))).collect::<Vec<_>>().join(" ")
+            let first = if shell.cmd.contains('=') { quoted(&shell.cmd) } else { shell_word(&shell.cmd) };
+            std::iter::once(first).chain(shell.args.iter().map(|arg| shell_word(arg))).collect::<Vec<_>>().join(" ")
         }
         Some(command::Kind::Script(script)) => {
             let first = script.content.lines().next().unwrap_or_default();
@@ -253,7 +253,7 @@ fn command_text(spec: &JobSpec) -> String {
 }
 
 /// One word of a command, in quotes if a shell needs them.
-pub fn word(word: &str) -> String {
+pub fn shell_word(word: &str) -> String {
     let plain = |c: char| c.is_alphanumeric() || "_@%+=:,./-".contains(c);
     if !word.is_empty() && word.chars().all(plain) { word.to_owned() } else { quoted(word) }
 }

@@ -21,12 +21,12 @@ use super::{
     array::{send_entries, split_entries},
     explain::SchedulingDecision,
     get::get,
-    options::{Options, Stdin, attach, read_file},
+    options::{Options, Stdin, attach_uploads, read_file},
 };
 use crate::{
     Global,
     client::Client,
-    commands::{slurm::sbatch::script::unread_directives, transfer::send::explain},
+    commands::{slurm::sbatch::script::ignored_directives_warning, transfer::send::print_selections},
     exit::{CommandResult, Failure},
     output::{self, Format, Output},
 };
@@ -95,7 +95,7 @@ impl Output for SubmittedJob {
 
 impl Args {
     pub async fn run(mut self, global: &Global) -> CommandResult {
-        output::warn(unread_directives(&self.command).as_slice());
+        output::warn(ignored_directives_warning(&self.command).as_slice());
         self.options.inherit(global, &self.command).await?;
         if self.file.iter().chain(&self.each).all(|file| file.as_os_str() != "-") {
             self.options.stdin = Stdin::Unsendable;
@@ -106,12 +106,12 @@ impl Args {
         }
         if self.list_files {
             let selection = self.options.uploads.select(None, global.output).await?;
-            explain(&selection, self.list_files)?;
+            print_selections(&selection, self.list_files)?;
             return Ok(0);
         }
 
         if self.file.is_none() && self.command.is_empty() {
-            return Err(Failure::bad_input(NO_COMMAND).coded("usage").of("command"));
+            return Err(Failure::bad_input(NO_COMMAND).with_code("usage").with_field("command"));
         }
         let file = self.file.as_deref().map_or_else(|| Ok(JobFile::default()), read_file)?;
         if self.pipeline.is_some() {
@@ -126,14 +126,14 @@ impl Args {
 
         let client = global.client()?;
         if self.dry_run {
-            explain(&uploads.select(None, global.output).await?, self.list_files)?;
+            print_selections(&uploads.select(None, global.output).await?, self.list_files)?;
             let query = GetSchedulingDecisionRequest { job: None, spec: request.spec };
             output::print(global.output, &SchedulingDecision(client.read(&query).await?))?;
             return Ok(0);
         }
 
         let digests = uploads.upload(&client, None, global.output).await?;
-        attach(&mut request, &digests);
+        attach_uploads(&mut request, &digests);
         let hold = self.hold.unwrap_or(self.pipeline.is_some());
         let pipeline = self.pipeline.unwrap_or_default();
         let message = SubmitJobRequest { job: Some(request), pipeline, description: String::new(), hold };

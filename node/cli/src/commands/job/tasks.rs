@@ -6,7 +6,7 @@ use hodei_api_types::json::{self, state};
 use hodei_proto::v1::{JobState, ListTasksRequest, Task};
 use serde::Serialize;
 
-use super::{ending::is_end, get::get, job_help, selector, show};
+use super::{ending::is_final_state, get::get, job_help, selector, show};
 use crate::{
     Global,
     client::Client,
@@ -105,7 +105,7 @@ fn duration(task: &Task) -> String {
     }
 
     let took = task.finished_at_ms.checked_sub(task.started_at_ms);
-    let took = took.filter(|_| task.started_at_ms > 0 && is_end(task.state()));
+    let took = took.filter(|_| task.started_at_ms > 0 && is_final_state(task.state()));
     took.map(|ms| format!("{}.{} s", ms / 1_000, ms % 1_000 / 100)).unwrap_or_default()
 }
 

@@ -3,13 +3,13 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use hodei_api_types::error;
-use hodei_client::resuming::{Next, Resuming};
+use hodei_client::resuming::{ResumingStream, StreamItem};
 use hodei_proto::v1::{Job, WatchJobsRequest};
 use tokio::time::timeout;
 
 use super::{
     array,
-    ending::{TIMED_OUT, exit_code, is_over},
+    ending::{TIMED_OUT, exit_code, has_ended},
     get::get_with_retries,
     selection::Jobs,
     selector,
@@ -52,8 +52,8 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = global.client()?;
         let jobs = self.jobs.selectors(&client).await?.texts();
-        if self.fetch.folder().is_some() && jobs.len() != 1 {
-            return Err(Failure::bad_input("--fetch: expected one job").of("--fetch"));
+        if self.fetch.directory().is_some() && jobs.len() != 1 {
+            return Err(Failure::bad_input("--fetch: expected one job").with_field("--fetch"));
         }
 
         let ended = match self.timeout {
@@ -64,7 +64,7 @@ impl Args {
         let exit = ended.iter().map(exit_code).find(|exit| *exit != 0).unwrap_or(0);
         let first = Owner::Job(ended.first().map(|job| job.id.clone()).unwrap_or_default());
         output::print(global.output, &JobList(ended))?;
-        self.fetch.after(&client, &first, exit, global.output).await
+        self.fetch.download_after_exit(&client, &first, exit, global.output).await
     }
 }
 
@@ -75,11 +75,11 @@ async fn wait_at_most(
     fetch: &Fetch,
 ) -> Result<Vec<Job>, Failure> {
     // Requests must time out before the wait does, so that the message below can say why the cluster is silent.
-    let client = client.at_most((limit / 2).max(MIN_REQUEST_TIMEOUT));
+    let client = client.with_max_timeout((limit / 2).max(MIN_REQUEST_TIMEOUT));
 
     timeout(limit, wait(&client, selectors, fetch)).await.unwrap_or_else(|_| {
         let known = format!("after {limit:?}, not all jobs are known to have ended");
-        let message = match client.trouble() {
+        let message = match client.last_error() {
             Some(error) => format!("{known}, and the cluster does not answer: {error}"),
             None => format!("{known}; they keep running"),
         };
@@ -93,7 +93,7 @@ async fn wait(client: &Client, selectors: &[String], fetch: &Fetch) -> Result<Ve
         jobs.push(get_with_retries(client, text).await?);
     }
 
-    if let Some(private) = jobs.iter().find_map(private_text).filter(|_| fetch.folder().is_some()) {
+    if let Some(private) = jobs.iter().find_map(private_text).filter(|_| fetch.directory().is_some()) {
         return Err(Failure::new(
             code::NOT_ALLOWED,
             error::code::NOT_ALLOWED,
@@ -119,20 +119,22 @@ async fn wait(client: &Client, selectors: &[String], fetch: &Fetch) -> Result<Ve
 pub async fn wait_until_ended(client: &Client, jobs: Vec<Job>) -> Result<Vec<Job>, Failure> {
     let ids: Vec<String> = jobs.iter().map(|job| job.id.clone()).collect();
     let mut ended: BTreeMap<String, Job> = BTreeMap::new();
-    ended.extend(jobs.into_iter().filter(is_over).map(|job| (job.id.clone(), job)));
+    ended.extend(jobs.into_iter().filter(has_ended).map(|job| (job.id.clone(), job)));
 
-    let mut stream = Resuming::new(client, true, output::note_reconnect);
+    let mut stream = ResumingStream::new(client, true, output::note_reconnect);
     while ids.iter().any(|id| !ended.contains_key(id)) {
         let unfinished = ids.iter().filter(|id| !ended.contains_key(*id)).take(MAX_WATCHED_JOBS);
         let request = WatchJobsRequest { jobs: unfinished.filter_map(|id| selector(id)).collect() };
         loop {
             match stream.next(|| request.clone()).await? {
-                Next::Message(answer) => ended.extend(answer.job.filter(is_over).map(|job| (job.id.clone(), job))),
-                Next::End => {
-                    stream.recovered();
+                StreamItem::Message(answer) => {
+                    ended.extend(answer.job.filter(has_ended).map(|job| (job.id.clone(), job)))
+                }
+                StreamItem::End => {
+                    stream.mark_recovered();
                     break;
                 }
-                Next::Broken(status) => {
+                StreamItem::Broken(status) => {
                     let failure = Failure::from_status(&status);
                     if error::detail(&status).is_some() && failure.exit == code::FAILURE {
                         return Err(failure);

@@ -43,10 +43,10 @@ fn resources(limit: &v1::Limit) -> [String; 3] {
     ];
     bounds.map(|(measure, used, quota)| {
         let Some(quota) = quota else { return String::new() };
-        let used = measure.text(used);
+        let used = measure.format(used);
         // Only memory repeats its unit, because usage and quota may have different units.
         let used = if measure == Measure::Memory { &used } else { used.split(' ').next().unwrap_or_default() };
-        format!("{used} of {}", measure.text(quota))
+        format!("{used} of {}", measure.format(quota))
     })
 }
 

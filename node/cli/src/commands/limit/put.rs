@@ -38,13 +38,13 @@ pub struct Args {
     gpus: Option<Bound>,
 }
 
-fn bound(text: &str, amount: fn(&str) -> Result<u64, units::BadUnit>) -> Result<Bound, String> {
+fn bound(text: &str, amount: fn(&str) -> Result<u64, units::UnitError>) -> Result<Bound, String> {
     let most = (text != "any").then(|| amount(text)).transpose().map_err(|expected| format!("{expected}, or any"))?;
     Ok(Bound { most })
 }
 
-fn gpus(text: &str) -> Result<u64, units::BadUnit> {
-    text.parse().map_err(|_| units::BadUnit("a number of GPUs"))
+fn gpus(text: &str) -> Result<u64, units::UnitError> {
+    text.parse().map_err(|_| units::UnitError("a number of GPUs"))
 }
 
 fn parse_max_running(text: &str) -> Result<Most, &'static str> {

@@ -27,7 +27,7 @@ pub struct Args {
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = global.client()?;
-        if confirm::can_ask() {
+        if confirm::can_prompt() {
             let request = GetPipelineRequest { pipeline: self.pipeline.clone(), ..Default::default() };
             if let Some(found) = client.read(&request).await?.pipeline.filter(|found| found.name == self.pipeline) {
                 confirm::cancel(global, &format!("pipeline {}", found.name), found.created_by.as_ref()).await?;

@@ -41,8 +41,8 @@ impl Args {
 
         let message = CreatePipelineRequest {
             labels: Pair::map(self.label),
-            team: self.team.checked(&client, None).await?,
-            charged_team: self.team.charged().unwrap_or_default(),
+            team: self.team.resolve_existing(&client, None).await?,
+            charged_team: self.team.charged_team().unwrap_or_default(),
             id: Uuid::now_v7().to_string(),
             name: self.name,
             description: self.description,

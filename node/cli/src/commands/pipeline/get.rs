@@ -1,7 +1,7 @@
 //! `pipeline get`.
 
 use hodei_api_types::json::{PipelineAndJobs, PipelineJob};
-use hodei_api_types::summary::state_word;
+use hodei_api_types::summary::state_label;
 use hodei_proto::v1::{GetPipelineRequest, GetPipelineResponse};
 use serde::Serialize;
 
@@ -76,7 +76,7 @@ fn job_row(job: &PipelineJob) -> [String; 8] {
         output::short(&job.id),
         job.name.clone().unwrap_or_default(),
         if job.held { "held".to_owned() } else { job.state.to_owned() },
-        state_word(job.state, job.held, job.reason.as_deref() == Some("skipped")).to_owned(),
+        state_label(job.state, job.held, job.reason.as_deref() == Some("skipped")).to_owned(),
         output::duration_between(job.started_at.as_ref(), job.finished_at.as_ref()),
         job.reason.clone().unwrap_or_default(),
         job.depends_on.join(", "),

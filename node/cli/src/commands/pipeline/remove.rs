@@ -27,7 +27,7 @@ impl Args {
         let found = client.read(&GetPipelineRequest { pipeline: self.pipeline, ..Default::default() }).await?;
         let id = found.pipeline.unwrap_or_default().id;
 
-        let client = client.at_least(REMOVAL_TIMEOUT);
+        let client = client.with_min_timeout(REMOVAL_TIMEOUT);
         let answer = client.write(&RemovePipelineRequest { id: id.clone(), from_archive: self.from_archive }).await?;
         check_archive(self.from_archive, answer.from_archive, &format!("pipeline {id}"))?;
         if global.output != Format::Quiet {

@@ -39,7 +39,7 @@ pub struct Args {
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         self.fetch.check(true)?;
-        let client = global.client()?.at_least(SUBMIT_TIMEOUT);
+        let client = global.client()?.with_min_timeout(SUBMIT_TIMEOUT);
         check_flags(&client, &[("--all", self.all)]).await?;
 
         // Resolve the name first. In a repeated request, it would refer to the new pipeline.

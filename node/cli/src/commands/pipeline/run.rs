@@ -30,10 +30,10 @@ use crate::{
             get::get,
             merged::MergedLogs,
             options::{Pair, bad_file, read_text},
-            run::give_up,
-            show::beside_output,
+            run::cancel_interrupted_submission,
+            show::end_note,
         },
-        progress::{self, Counts},
+        progress::{self, JobCounts},
         signals::Signals,
         team::flag::TeamFlag,
         transfer::{
@@ -155,7 +155,7 @@ fn check_images(plan: &Plan) -> Result<(), Failure> {
         let Err(expected) = check_image(&job.spec.image) else { continue };
         let field = format!("jobs.{}.image", job.name);
         if job.spec.image.contains(char::is_whitespace) {
-            return Err(Failure::bad_input(format!("{field}: expected {expected}")).of(field));
+            return Err(Failure::bad_input(format!("{field}: expected {expected}")).with_field(field));
         }
         output::note(format_args!(
             "warning: {field}: expected {expected}; only custom and Firecracker providers accept this name"
@@ -207,13 +207,13 @@ impl Args {
         flag.inherit(global).await?;
         let team = match &self.file.template {
             Some(template) => flag.for_template(&client, template).await?,
-            None => flag.checked(&client, None).await?,
+            None => flag.resolve_existing(&client, None).await?,
         };
 
         let request = RunPipelineRequest {
             team,
-            charged_team: flag.charged().unwrap_or_default(),
-            bundles: self.uploads.upload(&client, fetch.folder(), global.output).await?,
+            charged_team: flag.charged_team().unwrap_or_default(),
+            bundles: self.uploads.upload(&client, fetch.directory(), global.output).await?,
             id: Uuid::now_v7().to_string(),
             file: file.unwrap_or_default(),
             template: self.file.template.unwrap_or_default(),
@@ -224,7 +224,7 @@ impl Args {
             replace: self.replace.unwrap_or_default(),
         };
         let printed_warnings = plan.map(|plan| plan.warnings).unwrap_or_default();
-        Ok(PreparedRun { client: client.at_least(SUBMIT_TIMEOUT), request, printed_warnings })
+        Ok(PreparedRun { client: client.with_min_timeout(SUBMIT_TIMEOUT), request, printed_warnings })
     }
 
     /// Starts the pipeline and prints its id.
@@ -259,7 +259,7 @@ pub async fn run(
     let answer = tokio::select! {
         answer = starting => answer?,
         _ = signals.next() => {
-            give_up(&format!("pipeline {id}"), cancel(client, id), &mut signals).await;
+            cancel_interrupted_submission(&format!("pipeline {id}"), cancel(client, id), &mut signals).await;
             return Ok(ending::CANCELLED);
         }
     };
@@ -334,7 +334,7 @@ pub(super) async fn finish(global: &Global, client: &Client, id: &str, fetch: &F
 
     let exit = report_result(client, &pipeline).await?;
     let owner = Owner::Pipeline(pipeline.id.clone());
-    fetch.after(client, &owner, exit, global.output).await
+    fetch.download_after_exit(client, &owner, exit, global.output).await
 }
 
 async fn report_allowed_failures(client: &Client, id: &str) -> Result<(), Failure> {
@@ -423,8 +423,8 @@ async fn report_result(client: &Client, pipeline: &Pipeline) -> CommandResult {
     } else {
         String::new()
     };
-    failed_tasks::tell(client, &job).await;
-    if let Some(reason) = beside_output(job.reason.as_ref()) {
+    failed_tasks::report(client, &job).await;
+    if let Some(reason) = end_note(job.reason.as_ref()) {
         output::note(format_args!("hodei: job {}: {reason}", job.name));
     }
     output::note(format_args!("hodei: job {} has not succeeded{suffix}", job.name));
@@ -462,7 +462,12 @@ async fn page(client: &Client, pipeline: &str, limit: u32, page_token: String) -
     client.read(&message).await
 }
 
-fn counts(answer: &GetPipelineResponse) -> Counts {
+fn counts(answer: &GetPipelineResponse) -> JobCounts {
     let current = answer.pipeline.clone().unwrap_or_default();
-    Counts { all: current.jobs, ended: current.jobs_ended, running: current.jobs_running, failed: current.jobs_failed }
+    JobCounts {
+        total: current.jobs,
+        ended: current.jobs_ended,
+        running: current.jobs_running,
+        failed: current.jobs_failed,
+    }
 }

@@ -6,7 +6,7 @@ use hodei_client::net::local::{addresses_of, is_local};
 use hodei_proto::v1::{
     MembersRequest, PutRestrictedSecretRequest, PutSecretRequest, RegisterProviderRequest, StatusRequest,
 };
-use hodei_providers::docker::{self, Found};
+use hodei_providers::docker::{self, DiscoveredEngine};
 use hodei_state::access::ACCESS_LEVEL;
 use uuid::Uuid;
 
@@ -68,11 +68,11 @@ impl Args {
 
 /// Adds the host and TLS settings of the engine that the Docker CLI would use on this machine.
 async fn choose_engine(client: &Client, message: &mut RegisterProviderRequest) -> Result<(), Failure> {
-    let engine = match docker::find(|name| env::var(name).ok()) {
+    let engine = match docker::discover(|name| env::var(name).ok()) {
         Ok(Some(engine)) => engine,
         Ok(None) => return Ok(()),
         Err(failure) => {
-            output::note(format_args!("{}; using the engine on the node's machine", failure.words));
+            output::note(format_args!("{}; using the engine on the node's machine", failure.message));
             return Ok(());
         }
     };
@@ -80,7 +80,7 @@ async fn choose_engine(client: &Client, message: &mut RegisterProviderRequest) -
         return Ok(());
     }
 
-    output::note(format_args!("using the engine at {}, from {}", engine.host, engine.by));
+    output::note(format_args!("using the engine at {}, from {}", engine.host, engine.source));
     message.settings.insert("host".to_owned(), engine.host);
     for (setting, value) in engine.tls.into_iter().flat_map(docker::Tls::secrets) {
         let id = Uuid::now_v7().to_string();
@@ -109,7 +109,7 @@ async fn put_provider_secret(client: &Client, secret: PutSecretRequest) -> Resul
 
 /// Whether the user's engine suits the provider's node; `node` is 0 if the user named none. A local engine requires
 /// that all candidate nodes run on this machine. A remote engine is used only if no node was named.
-async fn suits_node(client: &Client, engine: &Found, node: u64) -> Result<bool, Failure> {
+async fn suits_node(client: &Client, engine: &DiscoveredEngine, node: u64) -> Result<bool, Failure> {
     if !engine.endpoint().is_local() {
         return Ok(node == 0);
     }

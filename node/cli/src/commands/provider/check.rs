@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use hodei_api_types::{
     jobfile::Constraint,
-    json::{Check, CheckStep},
+    json::{CheckStep, ProviderCheck},
     reason::reason_text,
 };
 use hodei_common::hangup;
@@ -25,7 +25,7 @@ use crate::{
     Global,
     client::Client,
     commands::{
-        job::{cancel::cancel, ending::is_over, explain::waits_for, get::get, submit::submit},
+        job::{cancel::cancel, ending::has_ended, explain::pending_reason_text, get::get, submit::submit},
         signals::Signals,
     },
     exit::{CommandResult, Failure, code},
@@ -55,7 +55,7 @@ pub struct Args {
     within: Duration,
 }
 
-impl Output for Check {
+impl Output for ProviderCheck {
     fn table(&self) -> String {
         let mut lines: Vec<String> =
             self.steps.iter().map(|step| format!("{:<9}{:>7} ms", step.step, step.after_ms)).collect();
@@ -82,7 +82,7 @@ impl Args {
         if let Some(error) = provider.trouble.clone() {
             let failure = Some(error.failure);
             let message = Some(error.message);
-            output::print(global.output, &Check { provider: self.name, steps: Vec::new(), failure, message })?;
+            output::print(global.output, &ProviderCheck { provider: self.name, steps: Vec::new(), failure, message })?;
             return Ok(code::FAILURE);
         }
 
@@ -139,7 +139,7 @@ async fn refresh_provider(client: &Client, name: &str) -> Result<v1::Provider, F
 
 async fn pending_reason(client: &Client, job: &str) -> String {
     let request = GetSchedulingDecisionRequest { job: Some(v1::JobSelector { text: job.to_owned() }), spec: None };
-    client.read(&request).await.map(|answer| format!(": {}", waits_for(&answer))).unwrap_or_default()
+    client.read(&request).await.map(|answer| format!(": {}", pending_reason_text(&answer))).unwrap_or_default()
 }
 
 /// Submits the check's job and returns its id. The job has a start deadline, so that it stops requesting a worker if
@@ -170,9 +170,9 @@ fn noop_job(pool: &str, image: String) -> QueueJobRequest {
 }
 
 /// Records when the worker reaches each phase, until the worker is gone or a failure occurs.
-async fn watch(client: &Client, provider: &str, pool: &str, job: &str) -> Result<Check, Failure> {
+async fn watch(client: &Client, provider: &str, pool: &str, job: &str) -> Result<ProviderCheck, Failure> {
     let started = Instant::now();
-    let mut check = Check { provider: provider.to_owned(), steps: Vec::new(), failure: None, message: None };
+    let mut check = ProviderCheck { provider: provider.to_owned(), steps: Vec::new(), failure: None, message: None };
     loop {
         let health = health(client, provider).await?;
         let error = health.provider.and_then(|provider| provider.trouble);
@@ -198,7 +198,7 @@ async fn watch(client: &Client, provider: &str, pool: &str, job: &str) -> Result
         // Read the job after the worker. If the worker is gone, the job then already has its result.
         let job = get(client, job, false).await?;
         let is_gone = worker.is_some_and(|worker| worker.phase == "gone");
-        if job.state() != JobState::Succeeded && (is_gone || is_over(&job)) {
+        if job.state() != JobState::Succeeded && (is_gone || has_ended(&job)) {
             check.failure = Some("job_failed".to_owned());
             check.message = Some(failure_message(&job));
             return Ok(check);

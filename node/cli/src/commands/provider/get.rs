@@ -1,6 +1,6 @@
 //! `provider get NAME`.
 
-use hodei_api_types::json::{MadeWorker, ProviderAndWorkers};
+use hodei_api_types::json::{ProviderAndWorkers, ProvisionedWorker};
 use hodei_proto::v1::GetProviderHealthRequest;
 use serde::Serialize;
 
@@ -64,7 +64,7 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let answer = global.client()?.read(&GetProviderHealthRequest { name: self.name.clone() }).await?;
         let provider = (&answer.provider.unwrap_or_default()).into();
-        let made: Vec<_> = answer.workers.iter().map(MadeWorker::from).collect();
+        let made: Vec<_> = answer.workers.iter().map(ProvisionedWorker::from).collect();
         let shown = made.len();
         output::print(global.output, &ProviderAndWorkers { provider, made })?;
         if shown >= MAX_WORKERS {

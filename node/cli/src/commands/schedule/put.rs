@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use hodei_api_types::{
-    cron::Times,
+    cron::CronSchedule,
     jobfile::{self, units},
     json::Schedule,
     pipelinefile,
@@ -64,8 +64,8 @@ pub struct Args {
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        Times::checked(&self.cron, &self.timezone)
-            .map_err(|error| Failure::bad_input(error.to_string()).of(error.field))?;
+        CronSchedule::new_strict(&self.cron, &self.timezone)
+            .map_err(|error| Failure::bad_input(error.to_string()).with_field(error.field))?;
 
         let params = Pair::map(self.param);
         let mut team_of_file = None;
@@ -93,7 +93,7 @@ impl Args {
         let client = global.client()?;
         let team = match &self.template {
             Some(template) => self.team.for_template(&client, template).await?,
-            None => self.team.checked(&client, team_of_file).await?,
+            None => self.team.resolve_existing(&client, team_of_file).await?,
         };
         let bundles = self.uploads.upload(&client, None, global.output).await?;
         let message = PutScheduleRequest {

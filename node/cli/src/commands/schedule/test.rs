@@ -2,7 +2,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use hodei_api_types::{cron::Times, jobfile::Instant, json::DueTime};
+use hodei_api_types::{cron::CronSchedule, jobfile::Instant, json::DueTime};
 use hodei_state::ids::WallTime;
 use serde::Serialize;
 
@@ -51,15 +51,17 @@ impl Output for DueTimes {
 
 impl Args {
     pub fn run(self, global: &Global) -> CommandResult {
-        let times = Times::checked(&self.cron, &self.timezone);
-        let times = times.map_err(|error| Failure::bad_input(error.to_string()).of(error.field))?;
+        let times = CronSchedule::new_strict(&self.cron, &self.timezone);
+        let times = times.map_err(|error| Failure::bad_input(error.to_string()).with_field(error.field))?;
 
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         let from =
             self.from.map_or_else(|| u64::try_from(now).unwrap_or_default(), |from| from.0.max(0).unsigned_abs());
-        let due: Vec<_> = times.next(WallTime(from), self.count as usize).iter().map(DueTime::from).collect();
+        let due: Vec<_> = times.upcoming(WallTime(from), self.count as usize).iter().map(DueTime::from).collect();
         if due.is_empty() {
-            return Err(Failure::bad_input("cron: expected an expression that matches a future time").of("cron"));
+            return Err(
+                Failure::bad_input("cron: expected an expression that matches a future time").with_field("cron")
+            );
         }
 
         output::print(global.output, &DueTimes(due))?;

@@ -75,7 +75,7 @@ impl Args {
         };
         if message == ConfigureSchedulerRequest::default() {
             let expected = "nothing to set: expected at least one flag, for example --spread 100 (all with --help)";
-            return Err(Failure::bad_input(expected).coded("usage"));
+            return Err(Failure::bad_input(expected).with_code("usage"));
         }
 
         let answer = global.client()?.write(&message).await?;

@@ -51,7 +51,7 @@ impl Command {
 
 async fn run_named(global: &Global, words: &[String]) -> CommandResult {
     let Some((name, words)) = words.split_first().filter(|(name, _)| NAMES.contains(&name.as_str())) else {
-        return Err(Failure::bad_input(format!("expected link, or one of {}", NAMES.join(", "))).coded("usage"));
+        return Err(Failure::bad_input(format!("expected link, or one of {}", NAMES.join(", "))).with_code("usage"));
     };
 
     // Only `srun` is handed to the enclosing job. The job's other commands fall back to `hodei-node slurm NAME`, so

@@ -103,7 +103,7 @@ fn step(settings: &Settings, command: &[String], request: &Request) -> Result<Op
             Some(name) => format!("--pty: cannot be combined with --{name}"),
             None => "--pty: expected one task; --cpus-per-task gives it more cores".to_owned(),
         };
-        return Err(Failure::bad_input(message).of("--pty"));
+        return Err(Failure::bad_input(message).with_field("--pty"));
     }
 
     let word = |name: &str| match settings.text(name)? {
@@ -130,7 +130,7 @@ fn input_mode(settings: &Settings, request: &Request) -> Result<InputMode, Failu
         return Ok(InputMode { input: true, tty: true });
     }
 
-    let has_input = here::is_redirected() && !settings.has("input");
+    let has_input = here::is_stdin_redirected() && !settings.has("input");
     if has_input && request.resources.machines > 1 {
         here::check_unsent_input()
             .map_err(|_| Failure::bad_input("a job on several machines cannot read stdin; use --input=FILE"))?;

@@ -3,7 +3,7 @@
 
 use hodei_proto::v1::{GetTemplateRequest, ListTeamsRequest};
 
-use super::own::Inherited;
+use super::own::InheritedTeams;
 use crate::{Global, client::Client, exit::Failure};
 
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -12,24 +12,24 @@ pub struct TeamFlag {
     #[arg(long, value_name = "TEAM")]
     team: Option<String>,
     #[arg(skip)]
-    inherited: Inherited,
+    inherited: InheritedTeams,
 }
 
 impl TeamFlag {
     /// Inherits the teams of the job in which this command runs. Only jobs and pipelines do so, because schedules and
     /// templates outlive the job that creates them.
     pub async fn inherit(&mut self, global: &Global) -> Result<(), Failure> {
-        self.inherited = Inherited::read(global).await?;
+        self.inherited = InheritedTeams::read(global).await?;
         Ok(())
     }
 
     /// The team to charge if the work gets no team.
-    pub fn charged(&self) -> Option<String> {
+    pub fn charged_team(&self) -> Option<String> {
         self.inherited.charged_team.clone()
     }
 
     /// Chooses the team by precedence. `declared` is the team in the file or template.
-    pub fn or(&self, declared: Option<String>) -> Option<String> {
+    pub fn resolve(&self, declared: Option<String>) -> Option<String> {
         let variable = || std::env::var_os("HODEI_TEAM").map(|team| team.to_string_lossy().into_owned());
         let named = self.team.clone().or(declared).or_else(variable);
         named.or_else(|| self.inherited.team.clone()).filter(|team| !team.is_empty())
@@ -44,21 +44,21 @@ impl TeamFlag {
     /// Chooses the team of a pipeline, schedule or template, and checks that it exists. An empty string means no team.
     ///
     /// Nodes of earlier releases would silently ignore the team. If the team exists, the cluster has no such nodes.
-    pub async fn checked(&self, client: &Client, declared: Option<String>) -> Result<String, Failure> {
-        let Some(name) = self.or(declared) else { return Ok(String::new()) };
+    pub async fn resolve_existing(&self, client: &Client, declared: Option<String>) -> Result<String, Failure> {
+        let Some(name) = self.resolve(declared) else { return Ok(String::new()) };
         if client.read(&ListTeamsRequest {}).await?.teams.iter().any(|team| team.name == name) {
             return Ok(name);
         }
         let message = format!("team: expected a name from `hodei-node team list`, not {name:?}");
-        Err(Failure::bad_input(message).of("team"))
+        Err(Failure::bad_input(message).with_field("team"))
     }
 
-    /// As [`TeamFlag::checked`], for work that runs a template.
+    /// As [`TeamFlag::resolve_existing`], for work that runs a template.
     pub async fn for_template(&self, client: &Client, template: &str) -> Result<String, Failure> {
-        if self.or(None).is_none() {
+        if self.resolve(None).is_none() {
             return Ok(String::new());
         }
         let found = client.read(&GetTemplateRequest { name: template.to_owned() }).await?.template;
-        self.checked(client, found.map(|found| found.team).filter(|team| !team.is_empty())).await
+        self.resolve_existing(client, found.map(|found| found.team).filter(|team| !team.is_empty())).await
     }
 }

@@ -3,28 +3,28 @@
 use std::env;
 
 use hodei_api_types::convert::submissions::{CHARGED_TEAM_VARIABLE, JOB_TEAM_VARIABLE};
-use hodei_client::pki::person::Person;
+use hodei_client::pki::user::UserIdentity;
 use hodei_proto::v1::{ListTeamsRequest, StatusRequest, Team};
 use hodei_state::{ids::Caller, team::CHARGING_LEVEL};
 
 use crate::{Global, exit::Failure, identity::Target};
 
 /// The caller and all teams of the cluster, for checking the caller's memberships.
-pub struct OwnTeams {
+pub struct Memberships {
     caller: Caller,
     teams: Vec<Team>,
 }
 
-impl OwnTeams {
+impl Memberships {
     /// Fetches the teams. Returns `None` if the cluster's feature level does not support charging teams.
     pub async fn read(global: &Global) -> Result<Option<Self>, Failure> {
         let client = global.client()?;
-        let status = client.read_sound(&StatusRequest {}, |status| status.quorum).await?;
+        let status = client.read_from_healthy_node(&StatusRequest {}, |status| status.quorum).await?;
         if status.feature_level < CHARGING_LEVEL {
             return Ok(None);
         }
 
-        let caller = Person::read(&Target::resolve(global)?.identity)?.subject()?.caller;
+        let caller = UserIdentity::read(&Target::resolve(global)?.identity)?.subject()?.caller;
         Ok(Some(Self { caller, teams: client.read(&ListTeamsRequest {}).await?.teams }))
     }
 
@@ -46,12 +46,12 @@ impl OwnTeams {
 
 /// The teams of the job in which this command runs.
 #[derive(Clone, Debug, Default)]
-pub struct Inherited {
+pub struct InheritedTeams {
     pub team: Option<String>,
     pub charged_team: Option<String>,
 }
 
-impl Inherited {
+impl InheritedTeams {
     /// Reads the teams from the environment. Omits a team that the caller is not in, because a job may submit with
     /// another identity or to another cluster.
     pub async fn read(global: &Global) -> Result<Self, Failure> {
@@ -62,7 +62,7 @@ impl Inherited {
             return Ok(Self::default());
         }
 
-        let Some(own) = OwnTeams::read(global).await? else { return Ok(Self::default()) };
+        let Some(own) = Memberships::read(global).await? else { return Ok(Self::default()) };
         Ok(Self {
             team: team.filter(|team| own.may_share_with(team)),
             charged_team: charged_team.filter(|team| own.is_member(team)),

@@ -34,7 +34,7 @@ impl Args {
         pipelinefile::params(&file).map_err(|error| bad_file(&error, format!("{name}: {error}")))?;
 
         let client = global.client()?;
-        let team = self.team.checked(&client, None).await?;
+        let team = self.team.resolve_existing(&client, None).await?;
         let message = PutTemplateRequest { name: self.name.clone(), file, team };
         let answer = client.write(&message).await?;
 

@@ -1,6 +1,6 @@
 //! `token list`.
 
-use hodei_api_types::json::{Party, Token};
+use hodei_api_types::json::{IssuedIdentity, Token};
 use hodei_proto::v1::{self, ListTokensRequest};
 
 use crate::{
@@ -38,7 +38,7 @@ impl Args {
     }
 }
 
-fn party(identity: &Party) -> String {
+fn party(identity: &IssuedIdentity) -> String {
     let id = if identity.role == "node" { identity.id.clone() } else { output::short(&identity.id) };
     identity.name.clone().unwrap_or_else(|| format!("{}/{id}", identity.role))
 }

@@ -8,7 +8,7 @@ use std::{
 
 use hodei_api_types::{
     error::code::UNKNOWN_BUNDLE,
-    files::{describe_gone, name_of_bundle},
+    files::{describe_lost_bundles, name_of_bundle},
 };
 use hodei_bundle::{Error, Index, Pattern, check_edits, check_kinds, choose_if, unpack_if};
 use hodei_client::{
@@ -18,11 +18,11 @@ use hodei_client::{
 use hodei_proto::v1::{JobSpec, PlacedBundle};
 use tokio::time::sleep;
 
-use super::{Owner, amount, bar::Bar, blocking, describe};
+use super::{Owner, bar::Bar, blocking, describe, files_text};
 use crate::{
     client::Client,
     commands::{
-        job::{ending::CANCELLED, show::word},
+        job::{ending::CANCELLED, show::shell_word},
         signals::Signals,
     },
     exit::{CommandResult, Failure},
@@ -40,25 +40,25 @@ pub struct Fetch {
 }
 
 impl Fetch {
-    pub fn folder(&self) -> Option<&Path> {
+    pub fn directory(&self) -> Option<&Path> {
         self.fetch.as_deref()
     }
 
     /// Checks in advance that the download can work, so that it does not fail only after the job has run.
     pub fn check(&self, may_have_outputs: bool) -> Result<(), Failure> {
-        match self.folder() {
+        match self.directory() {
             None => Ok(()),
             Some(folder) if may_have_outputs => check_writable("--fetch", folder),
             Some(_) => {
                 let message = "--fetch: expected a job with output files: use --output-file, or `outputs` in the file";
-                Err(Failure::bad_input(message).of("--fetch"))
+                Err(Failure::bad_input(message).with_field("--fetch"))
             }
         }
     }
 
     /// Tells the user how to download the outputs later, because `owner` is still running.
-    pub fn skip(&self, owner: &Owner) {
-        if let Some(to) = self.folder() {
+    pub fn report_skipped(&self, owner: &Owner) {
+        if let Some(to) = self.directory() {
             output::note(format_args!(
                 "hodei: nothing was fetched; `{}` downloads the available files",
                 download_command(owner, to)
@@ -68,8 +68,8 @@ impl Fetch {
 
     /// Downloads the outputs after `owner` has ended with the code `exit`, and returns that code. A failed download is
     /// an error if `exit` is 0, and only a note otherwise.
-    pub async fn after(&self, client: &Client, owner: &Owner, exit: u8, format: Format) -> CommandResult {
-        let Some(to) = self.folder() else { return Ok(exit) };
+    pub async fn download_after_exit(&self, client: &Client, owner: &Owner, exit: u8, format: Format) -> CommandResult {
+        let Some(to) = self.directory() else { return Ok(exit) };
         let fetched = async {
             let download = Download { to: to.to_owned(), inputs: false, patterns: Vec::new() };
             let downloaded = download.run(client, owner).await?;
@@ -83,7 +83,7 @@ impl Fetch {
                 if format != Format::Quiet {
                     output::note(format_args!(
                         "hodei: fetched {} to {}",
-                        amount(downloaded.files, downloaded.bytes),
+                        files_text(downloaded.files, downloaded.bytes),
                         to.display()
                     ));
                 }
@@ -105,7 +105,7 @@ impl Fetch {
 fn download_command(owner: &Owner, to: &Path) -> String {
     let (Owner::Job(id) | Owner::Pipeline(id)) = owner;
     let flag = if matches!(owner, Owner::Pipeline(_)) { "--pipeline " } else { "" };
-    format!("hodei-node job download {flag}{id} --to {}", word(&to.to_string_lossy()))
+    format!("hodei-node job download {flag}{id} --to {}", shell_word(&to.to_string_lossy()))
 }
 
 pub fn has_outputs(spec: &JobSpec) -> bool {
@@ -115,7 +115,8 @@ pub fn has_outputs(spec: &JobSpec) -> bool {
 /// Checks that a directory can be written to, or created, and leaves nothing behind.
 pub fn check_writable(flag: &str, folder: &Path) -> Result<(), Failure> {
     let existing = folder.ancestors().find(|path| path.symlink_metadata().is_ok()).unwrap_or(Path::new("."));
-    let refused = |error| Failure::bad_input(format!("{flag}: cannot write to {}: {error}", folder.display())).of(flag);
+    let refused =
+        |error| Failure::bad_input(format!("{flag}: cannot write to {}: {error}", folder.display())).with_field(flag);
     tempfile::tempfile_in(existing).map(drop).map_err(|error: io::Error| refused(error.kind()))
 }
 
@@ -150,9 +151,9 @@ pub struct Downloaded {
 
 impl Downloaded {
     pub fn check_gone(&self, owner: &Owner) -> Result<(), Failure> {
-        let Some(reason) = describe_gone(&self.gone) else { return Ok(()) };
+        let Some(reason) = describe_lost_bundles(&self.gone) else { return Ok(()) };
         let message = format!("the files of {owner} are incomplete: {}", output::printable(&reason));
-        Err(Failure::other(message).coded(UNKNOWN_BUNDLE))
+        Err(Failure::other(message).with_code(UNKNOWN_BUNDLE))
     }
 }
 
@@ -214,7 +215,7 @@ impl Download {
         let bar = Bar::new("downloading", list.unpacked);
         let mut finished_bytes = 0;
         for page in list.pages() {
-            let gone = reader.each::<Error>(&page, &mut |placed, source| {
+            let gone = reader.for_each::<Error>(&page, &mut |placed, source| {
                 self.unpack(placed, source, &mut downloaded, &mut |bytes| bar.set(finished_bytes + bytes))?;
                 finished_bytes += placed.bundle.as_ref().map_or(0, |bundle| bundle.unpacked);
                 Ok(())
@@ -238,7 +239,7 @@ impl Download {
 
         for mut page in list.pages() {
             page.retain(may_conflict);
-            reader.each::<Error>(&page, &mut |placed, source| {
+            reader.for_each::<Error>(&page, &mut |placed, source| {
                 let index = Index::read(source)?;
                 let (entries, _) = choose_if(&index, &mut self.filter(placed, &mut vec![false; self.patterns.len()])?);
                 check_kinds(&entries, &self.to, Path::new(&placed.folder))

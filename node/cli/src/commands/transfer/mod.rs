@@ -54,7 +54,7 @@ impl fmt::Display for Owner {
 }
 
 /// Formats a number of files and their size, such as `3 files (1.50 KiB)`.
-pub fn amount(files: u64, bytes: u64) -> String {
+pub fn files_text(files: u64, bytes: u64) -> String {
     format!("{files} file{} ({})", if files == 1 { "" } else { "s" }, HumanBytes(bytes))
 }
 

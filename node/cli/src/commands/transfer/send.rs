@@ -12,7 +12,7 @@ use hodei_bundle::{Error, Selection, pack};
 use hodei_client::stdio::text_to_reader;
 use hodei_proto::v1::{Bundle, JobSpec};
 
-use super::{amount, bar::Bar, blocking, describe};
+use super::{bar::Bar, blocking, describe, files_text};
 use crate::{
     client::Client,
     exit::Failure,
@@ -55,7 +55,7 @@ impl Uploads {
         let mut spec = spec.clone();
         files::add_bundles(&mut spec, &self.placeholders());
         files::check_directory(&spec)
-            .map_err(|bad| Failure::bad_input(format!("{prefix}{bad}")).of(format!("{prefix}{}", bad.field)))
+            .map_err(|bad| Failure::bad_input(format!("{prefix}{bad}")).with_field(format!("{prefix}{}", bad.field)))
     }
 
     /// Finds the files without reading them, and prints their number and size. `--send` skips `fetch_dir`.
@@ -85,7 +85,10 @@ impl Uploads {
 
             if format != Format::Quiet {
                 let sum = |part: fn(&Selection) -> u64| selections.iter().map(part).sum::<u64>();
-                output::note(format_args!("hodei: {} to send", amount(sum(Selection::files), sum(Selection::bytes))));
+                output::note(format_args!(
+                    "hodei: {} to send",
+                    files_text(sum(Selection::files), sum(Selection::bytes))
+                ));
             }
             Ok(selections)
         })
@@ -128,7 +131,7 @@ impl Uploads {
     fn walk(&self, excluded: Option<&Path>) -> Result<Vec<Selection>, Failure> {
         let refused = |flag: &str, error: Error| match error {
             Error::Changed(_) => changed(&error),
-            _ => Failure::bad_input(format!("{flag}: {}", describe(&error))).of(flag),
+            _ => Failure::bad_input(format!("{flag}: {}", describe(&error))).with_field(flag),
         };
 
         let mut contents = Selection::default();
@@ -139,7 +142,7 @@ impl Uploads {
             if folder.is_file() {
                 let message =
                     format!("--send: expected a directory; --input-file sends the file {}", printable_path(folder));
-                return Err(Failure::bad_input(message).of("--send"));
+                return Err(Failure::bad_input(message).with_field("--send"));
             }
             contents.add_contents(folder).map_err(|error| refused("--send", error))?;
         }
@@ -151,7 +154,7 @@ impl Uploads {
             if named.left_out().contains(path) {
                 let message =
                     format!("--input-file: expected a regular file or a directory, not {}", printable_path(path));
-                return Err(Failure::bad_input(message).of("--input-file"));
+                return Err(Failure::bad_input(message).with_field("--input-file"));
             }
         }
 
@@ -162,7 +165,7 @@ impl Uploads {
 }
 
 fn changed(error: &Error) -> Failure {
-    Failure::other(describe(error)).coded(FILE_CHANGED_CODE)
+    Failure::other(describe(error)).with_code(FILE_CHANGED_CODE)
 }
 
 fn retry_if_changed<T>(mut work: impl FnMut() -> Result<T, Failure>) -> Result<T, Failure> {
@@ -176,13 +179,14 @@ fn retry_if_changed<T>(mut work: impl FnMut() -> Result<T, Failure>) -> Result<T
 }
 
 /// For `--dry-run`: names some of the ignored files. With `all`, lists every sent and ignored file on stdout instead.
-pub fn explain(selections: &[Selection], all: bool) -> Result<(), Failure> {
+pub fn print_selections(selections: &[Selection], all: bool) -> Result<(), Failure> {
     let ignored = selections.iter().flat_map(Selection::ignored);
     if all {
         let sent =
             selections.iter().flat_map(Selection::paths).map(|path| format!("sent      {}\n", printable_path(path)));
-        let ignored = ignored
-            .map(|entry| format!("left out  {}  ({})\n", printable_path(&entry.path), printable_path(&entry.by)));
+        let ignored = ignored.map(|entry| {
+            format!("left out  {}  ({})\n", printable_path(&entry.path), printable_path(&entry.rule_file))
+        });
         return text_to_reader(&sent.chain(ignored).collect::<String>()).map(drop);
     }
 

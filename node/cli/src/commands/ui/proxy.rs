@@ -17,8 +17,8 @@ use hodei_api_types::error;
 use hodei_client::{Conn, net::SERVERS_KEY};
 use hodei_common::sha256;
 use hodei_proto::v1::ErrorDetail;
-use hodei_web::LARGEST;
-use hodei_web::{error::Failed, page};
+use hodei_web::MAX_REQUEST_BODY_BYTES;
+use hodei_web::{error::HttpError, page};
 use serde_json::Value;
 use tokio::net::TcpListener;
 use tonic::{Code, Status, metadata::MetadataMap};
@@ -78,11 +78,11 @@ impl Proxy {
 }
 
 /// Forwards a request to the cluster, or rejects it if it carries no key.
-async fn forward(State(shared): State<ProxyState>, request: Request) -> Result<Response, Failed> {
+async fn forward(State(shared): State<ProxyState>, request: Request) -> Result<Response, HttpError> {
     let (head, body) = request.into_parts();
-    let bytes = axum::body::to_bytes(body, LARGEST).await.map_err(|_| {
-        Failed::invalid("body", "at most 1 MiB; upload larger files to a node directly")
-            .with(StatusCode::PAYLOAD_TOO_LARGE)
+    let bytes = axum::body::to_bytes(body, MAX_REQUEST_BODY_BYTES).await.map_err(|_| {
+        HttpError::invalid("body", "at most 1 MiB; upload larger files to a node directly")
+            .with_status(StatusCode::PAYLOAD_TOO_LARGE)
     })?;
 
     let is_download = head.method == Method::POST && head.uri.path().ends_with("/download");
@@ -106,7 +106,7 @@ async fn forward(State(shared): State<ProxyState>, request: Request) -> Result<R
     let mut response = sent.map_err(|failure| {
         let code = if failure.code == "unreachable" { error::code::NOT_READY } else { failure.code.as_str() };
         let detail = ErrorDetail { code: code.to_owned(), ..ErrorDetail::default() };
-        Failed::from(error::with_detail(Code::Unavailable, failure.message, &detail))
+        HttpError::from(error::with_detail(Code::Unavailable, failure.message, &detail))
     })?;
 
     if response.status() == StatusCode::SERVICE_UNAVAILABLE {
@@ -163,7 +163,7 @@ impl UpstreamRequest {
 
         if response.status() == StatusCode::SERVICE_UNAVAILABLE {
             let (head, body) = response.into_parts();
-            let bytes = axum::body::to_bytes(body, LARGEST).await.unwrap_or_default();
+            let bytes = axum::body::to_bytes(body, MAX_REQUEST_BODY_BYTES).await.unwrap_or_default();
             let error: Value = serde_json::from_slice(&bytes).unwrap_or_default();
             // With `OUTPUT_AWAY`, this node works but the output's holders do not answer. Pass that response on, so
             // that the user sees which nodes are down.

@@ -70,7 +70,7 @@ impl Output for WorkerList {
                 output::short(&worker.id),
                 state(worker),
                 format!("{}/{}", free.slots, all.slots),
-                format!("{}/{}", cores(free.cpu_millis), cores(all.cpu_millis)),
+                format!("{}/{}", cores_text(free.cpu_millis), cores_text(all.cpu_millis)),
                 format!("{}/{}", free.memory_mb, all.memory_mb),
                 memory_share(free.memory_mb, all.memory_mb),
                 if shows_gpus { format!("{}/{}", free.gpu, all.gpu) } else { String::new() },
@@ -141,12 +141,12 @@ fn state(worker: &Worker) -> String {
 /// Describes how long a worker stays set aside, and why.
 #[must_use]
 pub fn set_aside_text(aside: &WorkerSetAside) -> String {
-    format!("until {}, after {}", time(aside.until_ms), losses(aside))
+    format!("until {}, after {}", time(aside.until_ms), losses_text(aside))
 }
 
 /// Formats the losses for which a worker was set aside, such as `2 lost sessions and 1 lost attempt`.
 #[must_use]
-pub fn losses(aside: &WorkerSetAside) -> String {
+pub fn losses_text(aside: &WorkerSetAside) -> String {
     let kinds = [(aside.sessions, "session"), (aside.attempts, "attempt")];
     let lost = kinds.iter().filter(|(count, _)| *count > 0);
     let lost = lost.map(|(count, noun)| format!("{count} lost {noun}{}", if *count == 1 { "" } else { "s" }));
@@ -171,12 +171,15 @@ fn drain_text(drain: &WorkerDrain) -> String {
 fn capacity_text(capacity: &Capacity) -> String {
     let Capacity { slots, cpu_millis, memory_mb, storage_mb, gpu } = *capacity;
     let gpu = if gpu > 0 { format!(", {gpu} GPUs") } else { String::new() };
-    format!("{slots} slots, {} cores, {memory_mb} MB of memory, {storage_mb} MB of storage{gpu}", cores(cpu_millis))
+    format!(
+        "{slots} slots, {} cores, {memory_mb} MB of memory, {storage_mb} MB of storage{gpu}",
+        cores_text(cpu_millis)
+    )
 }
 
 /// Formats millicores as cores, such as `1.5`.
 #[must_use]
-pub fn cores(millis: u64) -> String {
+pub fn cores_text(millis: u64) -> String {
     let text = format!("{}.{:03}", millis / 1_000, millis % 1_000);
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
@@ -247,6 +250,6 @@ mod tests {
 
     #[test]
     fn cores_are_decimal() {
-        assert_eq!([0, 250, 2_000, 12_500].map(cores), ["0", "0.25", "2", "12.5"]);
+        assert_eq!([0, 250, 2_000, 12_500].map(cores_text), ["0", "0.25", "2", "12.5"]);
     }
 }

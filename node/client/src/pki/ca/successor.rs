@@ -2,7 +2,7 @@
 //! signing request and checks the signed certificate.
 
 use hodei_common::{
-    certificate::{Certificate, NotOurs},
+    certificate::{Certificate, InvalidCertificate},
     verify::NodeVerifier,
 };
 use hodei_state::ids::{Caller, ClusterId};
@@ -18,13 +18,13 @@ use x509_parser::{
 };
 use zeroize::Zeroizing;
 
-use super::{Authority, CA_LIFETIME, CA_USAGES, base_params, ca_params, pem};
+use super::{CA_LIFETIME, CA_USAGES, SigningCa, base_params, ca_params, pem};
 use crate::{
     net::tls,
     pki::{PkiError, host::Host, lineage::public_key, subject::Subject},
 };
 
-impl Authority {
+impl SigningCa {
     /// Signs the name and key of another CA. Returns the cross certificate, in DER.
     pub fn cross_sign(&self, new: &Self) -> Result<Vec<u8>, PkiError> {
         let certificate = parse(new.der())?;
@@ -60,16 +60,17 @@ impl Authority {
     ///
     /// # Errors
     /// No certificate matches the key, or Hodei's programs would reject the certificates that this CA issues.
-    pub fn signed(cluster: ClusterId, chain_pem: &str, key_pem: &str) -> Result<Self, PkiError> {
+    pub fn from_signed_request(cluster: ClusterId, chain_pem: &str, key_pem: &str) -> Result<Self, PkiError> {
         let key = KeyPair::from_pem(key_pem)?.subject_public_key_info();
         let chain = tls::certificates("chain", chain_pem.as_bytes()).map_err(tls::TlsError::from)?;
         let (own, above): (Vec<_>, Vec<_>) = chain.into_iter().partition(|der| public_key(der) == Some(&key[..]));
-        let own = own.first().ok_or(NotOurs("none of the certificates is for the key of the signing request"))?;
+        let own =
+            own.first().ok_or(InvalidCertificate("none of the certificates is for the key of the signing request"))?;
         check_may_issue(&parse(own)?)?;
 
         let mut ca = Self::load(&pem([own]), key_pem)?;
-        ca.lineage.above = above;
-        ca.try_out(cluster, None)?;
+        ca.lineage.external_issuers = above;
+        ca.verify_trial_certificate(cluster, None)?;
         Ok(ca)
     }
 
@@ -77,24 +78,26 @@ impl Authority {
     ///
     /// # Errors
     /// [`PkiError::Trial`] if the CA's name constraints do not permit it.
-    pub fn try_out(&self, cluster: ClusterId, host: Option<&Host>) -> Result<(), PkiError> {
+    pub fn verify_trial_certificate(&self, cluster: ClusterId, host: Option<&Host>) -> Result<(), PkiError> {
         let chain = self.issue_node(Subject { cluster, caller: Caller::Node(1) }, &KeyPair::generate()?, host)?;
         let chain = tls::certificates("trial certificate", chain.as_bytes()).map_err(tls::TlsError::from)?;
 
         let verifier = NodeVerifier::trusting(vec![self.der().clone()]).map_err(tls::TlsError::from)?;
         let name = ServerName::try_from(tls::ANY_NODE).expect("it is a DNS name");
-        let now = Certificate::read(&chain[0])?.dates.within();
+        let now = Certificate::parse(&chain[0])?.validity.valid_time();
         verifier.verify_server_cert(&chain[0], &[], &name, &[], now).map(drop).map_err(PkiError::Trial)
     }
 }
 
-fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, NotOurs> {
-    x509_parser::parse_x509_certificate(der).map(|(_, parsed)| parsed).map_err(|_| NotOurs("not a certificate"))
+fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, InvalidCertificate> {
+    x509_parser::parse_x509_certificate(der)
+        .map(|(_, parsed)| parsed)
+        .map_err(|_| InvalidCertificate("not a certificate"))
 }
 
 /// Checks the properties of a CA certificate that other TLS libraries require, although `rustls-webpki` does not.
-fn check_may_issue(certificate: &X509Certificate<'_>) -> Result<(), NotOurs> {
-    let require = |holds: bool, reason| if holds { Ok(()) } else { Err(NotOurs(reason)) };
+fn check_may_issue(certificate: &X509Certificate<'_>) -> Result<(), InvalidCertificate> {
+    let require = |holds: bool, reason| if holds { Ok(()) } else { Err(InvalidCertificate(reason)) };
     require(certificate.is_ca(), "the certificate is not a CA certificate: it needs basicConstraints CA:TRUE")?;
 
     let usage = certificate.key_usage().ok().flatten();
@@ -112,9 +115,10 @@ fn check_may_issue(certificate: &X509Certificate<'_>) -> Result<(), NotOurs> {
 }
 
 /// Copies a name so that it encodes to the same bytes, because verifiers compare encoded names.
-fn copy_name(name: &X509Name<'_>) -> Result<DistinguishedName, NotOurs> {
-    let unusable =
-        NotOurs("the certificate's subject must consist of UTF-8 or ASCII attributes, at most one of each type");
+fn copy_name(name: &X509Name<'_>) -> Result<DistinguishedName, InvalidCertificate> {
+    let unusable = InvalidCertificate(
+        "the certificate's subject must consist of UTF-8 or ASCII attributes, at most one of each type",
+    );
     let mut copy = DistinguishedName::new();
     for attribute in name.iter_attributes() {
         let oid: Vec<_> = attribute.attr_type().iter().ok_or(unusable)?.collect();
@@ -146,16 +150,16 @@ mod tests {
     const CLUSTER: ClusterId = ClusterId(7);
 
     /// The intermediate that a company makes of a request, with these changes.
-    fn signed(change: impl FnOnce(&mut CertificateParams)) -> Result<Authority, PkiError> {
+    fn signed(change: impl FnOnce(&mut CertificateParams)) -> Result<SigningCa, PkiError> {
         let root_key = KeyPair::generate().unwrap();
         let mut root = CertificateParams::default();
         root.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let root_pem = root.self_signed(&root_key).unwrap().pem();
-        let (request, key) = Authority::request(CLUSTER).unwrap();
+        let (request, key) = SigningCa::request(CLUSTER).unwrap();
         let mut request = CertificateSigningRequestParams::from_pem(&request).unwrap();
         change(&mut request.params);
         let own = request.signed_by(&Issuer::new(root, root_key)).unwrap().pem();
-        Authority::signed(CLUSTER, &format!("{root_pem}{own}"), &key)
+        SigningCa::from_signed_request(CLUSTER, &format!("{root_pem}{own}"), &key)
     }
 
     #[test]
@@ -164,8 +168,8 @@ mod tests {
             params.distinguished_name.push(DnType::CountryName, DnValue::PrintableString("ES".try_into().unwrap()));
         });
         let intermediate = intermediate.unwrap();
-        let first = Authority::create(CLUSTER).unwrap();
-        let [root] = intermediate.above() else { panic!("one certificate is above it") };
+        let first = SigningCa::create(CLUSTER).unwrap();
+        let [root] = intermediate.external_issuers() else { panic!("one certificate is above it") };
         assert_eq!(intermediate.lineage().accepted(), [intermediate.der().clone()]);
         assert!(intermediate.http_chain().eq([intermediate.der(), root]) && has_signed(root, intermediate.der()));
 
@@ -178,7 +182,7 @@ mod tests {
 
     #[test]
     fn a_cross_certificate_holds_whatever_the_clock_of_the_issuing_node_says() {
-        let [first, second] = [(); 2].map(|()| Authority::create(CLUSTER).unwrap());
+        let [first, second] = [(); 2].map(|()| SigningCa::create(CLUSTER).unwrap());
         let cross = [first.cross_sign(&second).unwrap().into()];
         for year in [2001, 2200] {
             let subject = Subject { cluster: CLUSTER, caller: Caller::Node(1) };
@@ -197,7 +201,7 @@ mod tests {
             params.name_constraints = Some(NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() });
         });
         let constrained = constrained.unwrap();
-        let permits = |host: &str| constrained.try_out(CLUSTER, Host::named(host).as_ref()).is_ok();
+        let permits = |host: &str| constrained.verify_trial_certificate(CLUSTER, Host::named(host).as_ref()).is_ok();
         assert!(permits("a.example.com") && !permits("a.example.org"));
     }
 
@@ -225,10 +229,10 @@ mod tests {
         });
         assert!(for_uris.contains("trial certificate"), "{for_uris}");
 
-        let other = Authority::signed(
+        let other = SigningCa::from_signed_request(
             CLUSTER,
-            Authority::create(CLUSTER).unwrap().pem(),
-            &Authority::request(CLUSTER).unwrap().1,
+            SigningCa::create(CLUSTER).unwrap().pem(),
+            &SigningCa::request(CLUSTER).unwrap().1,
         );
         assert!(other.err().unwrap().to_string().contains("key of the signing request"));
     }

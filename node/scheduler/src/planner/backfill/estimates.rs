@@ -9,7 +9,7 @@ use hodei_state::{
     ids::{Caller, JobId},
     index::allowed_ms,
     job::{Attempt, AttemptEnd, EndedBy, Job},
-    pipeline::Terms,
+    pipeline::JobOptions,
     spec::JobSpec,
 };
 use imbl::OrdMap;
@@ -54,13 +54,13 @@ pub(crate) struct Estimates {
 impl Estimates {
     /// Records the run time of a finished attempt. Lost and evicted attempts are ignored, because they were cut short.
     pub(crate) fn record(&mut self, state: &State, attempt: &Attempt, end: &AttemptEnd) {
-        if end.by != EndedBy::Result || attempt.taken_back.is_some() {
+        if end.by != EndedBy::Result || attempt.eviction.is_some() {
             return;
         }
 
         let job = attempt.id.job;
         let ran_ms = end.at.0.saturating_sub(attempt.assigned_at.0);
-        match (state.gang_of(job), state.terms(job).and_then(Terms::task)) {
+        match (state.gang_of(job), state.job_options(job).and_then(JobOptions::task)) {
             // A gang counts once, through its first member.
             (Some(gang), _) if job != task_id(gang, 0) => {}
             (None, Some((array, _))) => {
@@ -85,11 +85,11 @@ impl Estimates {
 
     /// The job's estimated run time. An array uses its owner's history until one of its tasks has finished.
     pub(crate) fn mean_ms(&self, state: &State, job: &Job) -> Option<u64> {
-        self.by_array.get(&state.whole(job.id)).or_else(|| self.by_owner.get(&job.owner)).map(LastTwo::mean_ms)
+        self.by_array.get(&state.array_or_job(job.id)).or_else(|| self.by_owner.get(&job.owner)).map(LastTwo::mean_ms)
     }
 
     pub(crate) fn of(&self, state: &State, job: &Job, spec: &JobSpec) -> RunTime {
-        RunTime::new(self.mean_ms(state, job), allowed_ms(spec, state.terms(job.id)))
+        RunTime::new(self.mean_ms(state, job), allowed_ms(spec, state.job_options(job.id)))
     }
 
     /// The run time of a spec that is not submitted yet.

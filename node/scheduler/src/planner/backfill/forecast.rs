@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use hodei_state::{
     ids::{JobId, Millis, WorkerId},
     job::Job,
-    limit::{Bound, Group, Measure, groups_of},
+    limit::{Group, LimitBound, Measure, groups_of},
     registry::{Capacity, Worker},
 };
 
@@ -153,7 +153,7 @@ impl ChargedAttempts {
             if counted.memory_mb == 0 {
                 counted.memory_mb = state.slot_memory_mb(job, worker).unwrap_or_default();
             }
-            for group in groups_of(owner, state.terms(job)) {
+            for group in groups_of(owner, state.job_options(job)) {
                 by_group.entry(group).or_default().push((job, Span::of(live, now.stamp), counted));
             }
         }
@@ -164,7 +164,7 @@ impl ChargedAttempts {
     pub(super) fn timeline(
         &self,
         cx: Context<'_>,
-        bound: Bound,
+        bound: LimitBound,
         since: Option<Millis>,
         decisions: &Decisions,
     ) -> Timeline<u64> {
@@ -178,6 +178,6 @@ impl ChargedAttempts {
         // Attempts beyond `MAX_ATTEMPTS` were not read. Assume that they never end.
         let read: u64 = held.iter().map(|(_, amount)| amount).sum();
         let unread = decisions.limits.counted(cx.state, bound.key).saturating_sub(read);
-        Timeline::new(bound.most.saturating_sub(unread), bound.needed, held)
+        Timeline::new(bound.max.saturating_sub(unread), bound.needed, held)
     }
 }

@@ -32,7 +32,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use hodei_state::{
     ids::{JobId, WorkerId},
     job::Job,
-    limit::{Bound, Group, LimitKey},
+    limit::{Group, LimitBound, LimitKey},
     score::Backfill,
 };
 
@@ -73,7 +73,7 @@ struct Claims {
 }
 
 impl Claims {
-    fn push(&mut self, item: QueueItem, bounds: impl Iterator<Item = Bound>) {
+    fn push(&mut self, item: QueueItem, bounds: impl Iterator<Item = LimitBound>) {
         if self.known.insert(item) {
             self.jobs.push(item);
             for bound in bounds {
@@ -104,19 +104,19 @@ impl<'a> Waitlist<'a> {
     /// How many jobs like this one may start within its limits, given the reservations ahead.
     pub(super) fn allowed_starts(&self, job: &Job, precedence: Precedence, decisions: &Decisions) -> u32 {
         let free = decisions.limits.free_for(self.cx.state, job);
-        start_count(free.map(|(bound, free)| (bound, self.reserved.left_of(bound, free, precedence))))
+        start_count(free.map(|(bound, free)| (bound, self.reserved.usable_amount(bound, free, precedence))))
     }
 
     /// Handles the first job of a class that is blocked by a limit.
     pub(super) fn await_limits(&mut self, job: &Job, item: QueueItem, precedence: Precedence, decisions: &Decisions) {
         let state = self.cx.state;
         let mut full: Vec<_> = decisions.limits.free_for(state, job).collect();
-        full.retain(|(bound, free)| self.reserved.left_of(*bound, *free, precedence) < bound.needed);
+        full.retain(|(bound, free)| self.reserved.usable_amount(*bound, *free, precedence) < bound.needed);
 
         // If an earlier job of this plan or a pipeline has taken a limit, the job starts over with collecting its
         // limits.
         let is_taken = |key: LimitKey| decisions.limits.counts(key) || state.indexes().admission.is_held(key.0);
-        let is_lost = |(bound, free): &&(Bound, u64)| {
+        let is_lost = |(bound, free): &&(LimitBound, u64)| {
             (*free < bound.needed && is_taken(bound.key)) || self.reserved.is_claimed(bound.key, precedence)
         };
         let obstacle = match full.iter().find(is_lost) {
@@ -159,8 +159,8 @@ impl<'a> Waitlist<'a> {
 
     /// Whether unsettled claims could reserve so much of a job's limits that the job cannot start.
     pub(super) fn has_claims_on_limits(&self, job: &Job, decisions: &Decisions) -> bool {
-        let is_claimed = |(bound, free): (Bound, u64)| {
-            self.claims.limits.get(&bound.key).is_some_and(|claimed| free.saturating_sub(*claimed) < bound.takes)
+        let is_claimed = |(bound, free): (LimitBound, u64)| {
+            self.claims.limits.get(&bound.key).is_some_and(|claimed| free.saturating_sub(*claimed) < bound.max_used)
         };
         !self.claims.limits.is_empty() && decisions.limits.free_for(self.cx.state, job).any(is_claimed)
     }

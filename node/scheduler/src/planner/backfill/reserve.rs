@@ -7,7 +7,7 @@ use hodei_state::{
     array::Array,
     ids::{JobId, Millis, Mono},
     job::Job,
-    limit::{Bound, Group, Measure},
+    limit::{Group, LimitBound, Measure},
     registry::Worker,
     score::Backfill,
 };
@@ -46,7 +46,7 @@ struct JobForecast {
     /// `None` if the job reserves no workers.
     workers: Option<Forecast>,
     /// The resource quotas in which later jobs may backfill.
-    limits: Vec<(Bound, Timeline<u64>)>,
+    limits: Vec<(LimitBound, Timeline<u64>)>,
 }
 
 impl Forecaster {
@@ -101,7 +101,7 @@ impl Forecaster {
         // Backfill is allowed only in quotas that no job ahead has reserved, because two reservations must not count on
         // the end of the same attempt.
         let allows_backfill =
-            |bound: &&Bound| bound.key.1 != Measure::Jobs && !reserved.is_reserved_ahead(bound.key, precedence);
+            |bound: &&LimitBound| bound.key.1 != Measure::Jobs && !reserved.is_reserved_ahead(bound.key, precedence);
         for &bound in bounds.iter().filter(allows_backfill) {
             forecast.limits.push((bound, self.limit_timeline(cx, bound, waiting, decisions)));
         }
@@ -125,7 +125,7 @@ impl Forecaster {
     fn limit_timeline(
         &mut self,
         cx: Context<'_>,
-        bound: Bound,
+        bound: LimitBound,
         waiting: &BlockedJob,
         decisions: &Decisions,
     ) -> Timeline<u64> {
@@ -173,7 +173,9 @@ impl Forecaster {
         let spare_workers = workers.len().checked_sub(demand.machines)?;
         if spare_workers > 0 {
             // A job does not wait for the worker on which it has just failed.
-            workers.retain(|worker| job.avoid != Some(worker.id) || worker.free().holds(&demand.needed_on(worker)));
+            workers.retain(|worker| {
+                job.avoid_worker != Some(worker.id) || worker.free().can_hold(&demand.needed_on(worker))
+            });
         }
 
         let forecast = Forecast::new(cx, demand, workers, Some(waiting), decisions);
@@ -205,7 +207,7 @@ impl JobForecast {
         mut self,
         Context { state, now, .. }: Context<'_>,
         reservation: &mut Reservation,
-        bounds: &[Bound],
+        bounds: &[LimitBound],
         waiting: &mut BlockedJob,
     ) -> Option<()> {
         let overtaking = match state.backfill() {
@@ -291,7 +293,7 @@ fn keep_workers(forecast: &Forecast, waiting: &mut BlockedJob, now: Mono) -> Opt
 
 /// Whether an array has unstarted tasks, but has reached its limit of parallel tasks.
 pub(super) fn is_capped(array: &Array) -> bool {
-    array.startable() == 0 && !array.starts_no_more()
+    array.startable() == 0 && !array.is_exhausted()
 }
 
 /// The earlier capped arrays that occupy a reservation's workers and have the job's priority, queue and user. Empty
@@ -299,19 +301,19 @@ pub(super) fn is_capped(array: &Array) -> bool {
 fn capped_arrays(state: &State, Reservation { workers, footprint, precedence, .. }: &Reservation) -> BTreeSet<JobId> {
     // If a task belongs to such an array, returns the array and the capacity that the task holds.
     let capped = |task: JobId, worker| {
-        let array = state.array(state.whole(task)).filter(|array| is_capped(array))?;
+        let array = state.array(state.array_or_job(task)).filter(|array| is_capped(array))?;
         let job = state.job(array.job)?;
         let spec = state.spec(array.job)?;
-        let Precedence { share_key, order, .. } = Precedence::of(state, job, state.order(job, &spec));
+        let Precedence { share_key, order, .. } = Precedence::of(state, job, state.queue_position(job, &spec));
         let is_peer = share_key == precedence.share_key && order.0 == precedence.order.0 && order < precedence.order;
-        is_peer.then(|| (job.id, state.needed_on(job.id, &spec, worker)))
+        is_peer.then(|| (job.id, state.footprint_on(job.id, &spec, worker)))
     };
 
     let mut arrays = BTreeSet::new();
     for worker in workers.keys().filter_map(|id| state.worker(*id)) {
         let needed = &footprint.on(&worker.capacity);
         let mut free = worker.free();
-        if free.holds(needed) {
+        if free.can_hold(needed) {
             continue;
         }
 
@@ -319,7 +321,7 @@ fn capped_arrays(state: &State, Reservation { workers, footprint, precedence, ..
             free = free.plus(&holds);
             arrays.insert(array);
         }
-        if !free.holds(needed) {
+        if !free.can_hold(needed) {
             return BTreeSet::new();
         }
     }

@@ -6,7 +6,7 @@
 //! An attempt that was backfilled because of its estimate is expected to end at that estimate, until it overruns it.
 //! Using its timeout instead would postpone the expected start, and let ever longer jobs backfill.
 
-use hodei_state::{ids::Millis, index::Live, registry::Capacity};
+use hodei_state::{ids::Millis, index::LiveAttempt, registry::Capacity};
 
 /// Upper bound on the time between a plan and the stamp of its commands.
 const PROPOSAL_DELAY_MS: u64 = 1_000;
@@ -29,7 +29,7 @@ impl Amount for Capacity {
     }
 
     fn holds(&self, needed: &Self) -> bool {
-        Self::holds(self, needed)
+        Self::can_hold(self, needed)
     }
 }
 
@@ -59,7 +59,7 @@ pub(crate) struct Span {
 }
 
 impl Span {
-    pub(crate) fn of(live: &Live, now: Millis) -> Self {
+    pub(crate) fn of(live: &LiveAttempt, now: Millis) -> Self {
         let assigned_at = live.assigned_at;
         if live.must_stop() {
             return Self { assigned_at, end: now, is_certain: true, estimated_end: None };

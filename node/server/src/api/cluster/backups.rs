@@ -5,7 +5,7 @@ use tokio::time::timeout_at;
 use tonic::Status;
 
 use super::Cluster;
-use crate::{api::Call, audit, backup::names::Name, error};
+use crate::{api::Call, audit, backup::names::BackupName, error};
 
 impl Cluster {
     /// Creates a backup, and returns once it is verified. The backup continues if the caller stops waiting.
@@ -13,7 +13,7 @@ impl Cluster {
     /// # Errors
     /// Backups are not configured, no quorum, or the object store fails.
     pub async fn back_up(&self, call: Call, _: BackUpRequest) -> Result<BackUpResponse, Status> {
-        let Ok(created) = timeout_at(call.by, self.parts.backups.make_now()).await else {
+        let Ok(created) = timeout_at(call.deadline, self.parts.backups.create_now()).await else {
             return Err(error::outcome_unknown(
                 "the backup is still in progress; `hodei-node backup list` shows it when it is done",
             ));
@@ -21,7 +21,7 @@ impl Cluster {
 
         let created = created.map_err(error::internal)?;
         let (name, bytes, address) = created.map_err(error::failed_precondition)?;
-        audit::about(|| Some(format!("backup/{name}")));
+        audit::record_object(|| Some(format!("backup/{name}")));
         Ok(BackUpResponse { backup: Some(backup(&name, bytes, address)) })
     }
 
@@ -36,6 +36,6 @@ impl Cluster {
     }
 }
 
-fn backup(name: &Name, bytes: u64, address: String) -> v1::Backup {
+fn backup(name: &BackupName, bytes: u64, address: String) -> v1::Backup {
     v1::Backup { address, taken_at_ms: name.taken_at.0.cast_signed(), bytes }
 }

@@ -27,7 +27,7 @@ impl Cluster {
     /// Never.
     pub async fn list_findings(&self, call: Call, _: ListFindingsRequest) -> Result<ListFindingsResponse, Status> {
         tokio::join!(self.probe_members(), self.parts.doctor.inspect_definitions());
-        let Findings(findings) = call.filter(&self.handle.view().state, Findings(self.parts.doctor.findings()));
+        let Findings(findings) = call.redact(&self.handle.view().state, Findings(self.parts.doctor.findings()));
         Ok(ListFindingsResponse { findings, answered_by: self.myself.node })
     }
 
@@ -48,7 +48,7 @@ impl Cluster {
         }
 
         let failed = |error: &str| AlertDelivery { node_id: node, delivered: false, error: error.to_owned() };
-        let Some(channel) = self.peers.channel_to(node).filter(|_| self.peers.answers(node)) else {
+        let Some(channel) = self.peers.channel_to(node).filter(|_| self.peers.is_alive(node)) else {
             return failed("the node does not answer");
         };
 
@@ -80,7 +80,7 @@ impl Cluster {
             node_id: self.myself.node,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             settings: self.parts.settings.clone(),
-            log: logging::newest(),
+            log: logging::recent_lines(),
             metrics: self.parts.metrics.text().await.to_string(),
         })
     }

@@ -53,7 +53,7 @@ impl Cluster {
         let command = ReplaceNode {
             node,
             nonce: parse_nonce(request.nonce)?,
-            key: csr.key,
+            key: csr.key_hash,
             address: request.address,
             version: request.version,
             feature_level: request.feature_level,
@@ -85,7 +85,7 @@ impl Cluster {
         };
         if matches!(issued, Caller::Node(_)) {
             issuer.key_pem().clone_into(&mut answer.ca_key_pem);
-            answer.secrets_key = self.key_ring.key().to_vec();
+            answer.secrets_key = self.key_ring.first_key().to_vec();
         }
 
         hodei_state::failpoint!("token::before-answer");
@@ -108,7 +108,7 @@ impl Cluster {
             secret: token.secret_hash(),
             role: token.role,
             nonce,
-            key: csr.key,
+            key: csr.key_hash,
             id,
             address: request.address,
             version: request.version,
@@ -120,7 +120,7 @@ impl Cluster {
     /// Rejects an unknown token before anything is written to the log, because `Enroll` is unauthenticated.
     async fn check_known(&self, token: &Token, by: Instant) -> Result<(), Status> {
         let secret = token.secret_hash();
-        let known = |view: &hodei_raft::View| view.state.tokens().any(|token| token.secret == secret);
+        let known = |view: &hodei_raft::View| view.state.tokens().any(|token| token.secret_hash == secret);
         let trusted = || check_ca(self.authorities.current().lineage(), token);
 
         // A stale view is enough to accept a token: if it has been removed since, `apply` refuses the command.
@@ -151,9 +151,9 @@ impl Cluster {
 
 /// Checks that the CA that a token pins is still trusted, because the token's holder will rely on that CA.
 fn check_ca(lineage: &Lineage, token: &Token) -> Result<(), Status> {
-    if lineage.trusted().iter().any(|ca| sha256(ca) == token.authority) {
+    if lineage.trusted().iter().any(|ca| sha256(ca) == token.ca_hash) {
         Ok(())
-    } else if lineage.removed().any(|ca| sha256(ca) == token.authority) {
+    } else if lineage.removed().any(|ca| sha256(ca) == token.ca_hash) {
         Err(error::not_allowed("the token names a CA that was removed; create a new token"))
     } else {
         Err(error::refusal(&Refusal::TokenUnknown))

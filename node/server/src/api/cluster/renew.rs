@@ -5,7 +5,7 @@
 //! therefore answer it, and a lost answer does no harm.
 
 use hodei_client::pki::{
-    ca::{self, Authority},
+    ca::{self, SigningCa},
     lineage::has_signed,
     subject::Subject,
 };
@@ -31,7 +31,7 @@ impl Cluster {
     ) -> Result<RenewResponse, Status> {
         let caller = call.caller;
         let csr = parse_csr(&request.csr_der)?;
-        if csr.key != key {
+        if csr.key_hash != key {
             return Err(error::invalid("csr_der", "a request for the key of the certificate in use"));
         }
 
@@ -53,7 +53,7 @@ impl Cluster {
 
 /// The caller's trust bundle. An agent does not start if its `ca.pem` lacks the CA of its `cert.pem`, and may crash
 /// between writing the two. So its bundle includes the CA of its current certificate, even if that CA was removed.
-pub(crate) fn bundle_for(caller: Caller, present: &[CertificateDer<'_>], issuer: &Authority) -> String {
+pub(crate) fn bundle_for(caller: Caller, present: &[CertificateDer<'_>], issuer: &SigningCa) -> String {
     let own = present.first().filter(|_| matches!(caller, Caller::Agent(_)));
     let signer = own.and_then(|own| issuer.lineage().removed().find(|ca| has_signed(ca, own)));
     issuer.bundle_pem().to_owned() + &ca::pem(signer)

@@ -59,7 +59,7 @@ impl Cluster {
     pub(super) fn reserved(&self, token: &Token) -> Option<u128> {
         let state = self.handle.view().state;
         let secret = token.secret_hash();
-        let known = state.tokens().find(|known| known.secret == secret)?;
+        let known = state.tokens().find(|known| known.secret_hash == secret)?;
         (known.role == Role::Agent && known.uses == 1).then_some(known.id.0)
     }
 }

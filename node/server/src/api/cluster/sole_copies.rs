@@ -66,7 +66,7 @@ impl Cluster {
             return Ok(());
         }
 
-        let (holds, advice) = if self.peers.answers(node) {
+        let (holds, advice) = if self.peers.is_alive(node) {
             ("holds", "keep it running and try again soon, or see `hodei-node doctor` if no node makes the copies")
         } else {
             ("does not answer, and may hold", "start it, so that other nodes can copy what they lack")
@@ -80,10 +80,10 @@ impl Cluster {
     /// Counts the bundles that only `node` holds. A copy on an unresponsive member counts only if `node` is
     /// unresponsive too, and that member is not yet considered gone.
     fn count_sole_bundles(&self, state: &State, node: NodeId) -> usize {
-        let is_readable = self.peers.answers(node);
+        let is_readable = self.peers.is_alive(node);
         let mut other_holders = log_census::member_ids(state);
         other_holders
-            .retain(|&other| other != node && (self.peers.answers(other) || !(is_readable || self.is_gone(other))));
+            .retain(|&other| other != node && (self.peers.is_alive(other) || !(is_readable || self.is_gone(other))));
 
         state.count_bundles_held(|holders| {
             holders.contains(&node) && !holders.iter().any(|id| other_holders.contains(id))
@@ -130,7 +130,7 @@ impl Cluster {
 
     /// The logs that no other member is known to have, newest first.
     fn candidates(&self, state: &State, node: NodeId) -> Vec<Candidate> {
-        let held = state.only_holder_of(node, usize::MAX).1;
+        let held = state.logs_held_only_by(node, usize::MAX).1;
         let held: BTreeSet<_> = held.into_iter().map(|(job, attempt)| LogKey { job, attempt }).collect();
         let reports = self.repair_reports(state);
 
@@ -141,12 +141,12 @@ impl Cluster {
 
             // The second copy is the only one if the last holder is down or removed.
             let is_presumed_here = held.contains(&key) || !state.is_member(last_holder);
-            if !is_presumed_here && self.peers.answers(last_holder) {
+            if !is_presumed_here && self.peers.is_alive(last_holder) {
                 continue;
             }
 
             let ended_at = attempt.end.as_ref().map(|end| end.at);
-            let homes = copies::homes(state, last_holder, |other| self.is_gone(other));
+            let homes = copies::expected_holders(state, last_holder, |other| self.is_gone(other));
             let report = homes.iter().find(|home| **home != node).and_then(|home| reports.get(home));
             let is_presumed_copied = report.is_some_and(|report| !report.may_lack(key, last_holder, ended_at));
             if !is_presumed_copied || ended_at.is_none() {
@@ -162,8 +162,8 @@ impl Cluster {
     /// change reassigned the logs.
     fn repair_reports(&self, state: &State) -> BTreeMap<NodeId, RepairReport> {
         let changed_at = copies::members_changed_at(state).0.max(1);
-        let mut reports = self.peers.warnings.all(self.myself.node);
-        reports.retain(|node, report| self.peers.answers(*node) && report.looked_at_ms >= changed_at);
+        let mut reports = self.peers.warnings.reports(self.myself.node);
+        reports.retain(|node, report| self.peers.is_alive(*node) && report.looked_at_ms >= changed_at);
         reports.into_iter().map(|(node, report)| (node, RepairReport::new(report))).collect()
     }
 
@@ -174,11 +174,11 @@ impl Cluster {
             state.attempt(key.job, key.attempt).filter(|attempt| attempt.end.is_none())?;
             state.log_location(key.job, key.attempt).gateway
         });
-        gateway.is_some_and(|gateway| gateway != node && self.peers.answers(gateway))
+        gateway.is_some_and(|gateway| gateway != node && self.peers.is_alive(gateway))
     }
 
     fn is_gone(&self, node: NodeId) -> bool {
-        !self.peers.answers(node) && self.peers.silent_since(node).elapsed() > copies::MEMBER_SILENCE_TIMEOUT
+        !self.peers.is_alive(node) && self.peers.silent_since(node).elapsed() > copies::MEMBER_SILENCE_TIMEOUT
     }
 }
 

@@ -17,7 +17,7 @@ use super::Cluster;
 use crate::{
     api::{Call, log_census, privacy::Findings, retention},
     audit, describe,
-    doctor::{Severity, even, orphaned_providers},
+    doctor::{Severity, even_count_warning, orphaned_providers},
     error,
     members::{
         membership::{blocked_removal, remaining_voters},
@@ -40,7 +40,7 @@ impl Cluster {
         let cluster = view.state.cluster();
         let leader = self.peers.leader(&raft);
 
-        let Findings(findings) = call.filter(&view.state, Findings(self.parts.doctor.findings()));
+        let Findings(findings) = call.redact(&view.state, Findings(self.parts.doctor.findings()));
         let actionable = findings.iter().filter(|finding| Severity::of(finding) > Severity::Notice);
         let warnings = actionable.map(|finding| finding.message.clone()).collect();
 
@@ -85,7 +85,7 @@ impl Cluster {
     /// leader.
     pub(super) async fn probe_members(&self) {
         let applied = self.handle.status().applied.index;
-        hello::ask_again(&self.peers, &self.myself, applied).await;
+        hello::refresh_liveness(&self.peers, &self.myself, applied).await;
     }
 
     /// The members that are not removed, as this node sees them.
@@ -97,9 +97,10 @@ impl Cluster {
 
     fn node(&self, member: &Member, voter: bool, applied: u64) -> NodeStatus {
         let own = member.id == self.myself.node;
-        let seen = self.peers.sighting(member.id);
+        let seen = self.peers.last_contact(member.id);
         let version = seen.as_ref().map_or(&member.version, |seen| &seen.version);
-        let has_full_disk = self.peers.warnings.short_of(self.myself.node, "disk_full").contains_key(&member.id);
+        let has_full_disk =
+            self.peers.warnings.shortages_with_code(self.myself.node, "disk_full").contains_key(&member.id);
 
         NodeStatus {
             id: member.id,
@@ -131,21 +132,23 @@ impl Cluster {
     /// The other voters would have no majority; the node has the only copy of a log or bundle; a refusal; no quorum.
     pub async fn remove(&self, call: Call, request: RemoveRequest) -> Result<RemoveResponse, Status> {
         let node = request.node_id;
-        let permit = timeout_at(call.by, self.removal.acquire())
+        let permit = timeout_at(call.deadline, self.removal.acquire())
             .await
             .map_err(|_| membership_error(MembershipError::InProgress))?;
 
         let state = call.view(&self.handle, false).await?.state;
         self.check_remaining_majority(call, &state, node).await?;
         if !request.lose_logs && state.is_member(node) {
-            timeout_at(call.by, self.check_sole_copies(&state, node)).await.map_err(|_| log_census::timed_out())??;
+            timeout_at(call.deadline, self.check_sole_copies(&state, node))
+                .await
+                .map_err(|_| log_census::timed_out())??;
         }
         drop(state);
 
         let (_, position) = self.commit(call, Command::RemoveNode { node }).await?;
         drop(permit);
 
-        timeout_at(call.by, self.wait_until_out_of_raft(node)).await.map_err(|_| {
+        timeout_at(call.deadline, self.wait_until_out_of_raft(node)).await.map_err(|_| {
             error::outcome_unknown(self.blocked_removal().unwrap_or_else(|| {
                 format!("node {node} is removed, but still has a vote: keep it running, and repeat this command")
             }))
@@ -166,7 +169,7 @@ impl Cluster {
 
         let is_unhealthy = |voter: &NodeId| self.peers.warnings.unhealthy(self.myself.node, *voter).is_some();
         let unhealthy = voters.iter().copied().filter(is_unhealthy).collect();
-        let checked = timeout_at(call.by, self.handle.require_majority_of(voters, unhealthy)).await;
+        let checked = timeout_at(call.deadline, self.handle.require_majority_of(voters, unhealthy)).await;
         checked.map_err(|_| error::no_quorum("the remaining voters have not answered"))?.map_err(membership_error)?;
         Ok(())
     }
@@ -177,21 +180,21 @@ impl Cluster {
         )];
         let left = self.handle.view().state.members().filter(|member| member.removed_at.is_none()).count();
         if left > 0 && left % 2 == 0 {
-            warnings.push(even("members", left));
+            warnings.push(even_count_warning("members", left));
         }
         warnings.extend(orphaned_providers(&self.handle.view().state).into_iter().map(|finding| finding.message));
         warnings
     }
 
     fn blocked_removal(&self) -> Option<String> {
-        blocked_removal(&self.handle.view().state, &self.handle.status(), |node| self.peers.answers(node))
+        blocked_removal(&self.handle.view().state, &self.handle.status(), |node| self.peers.is_alive(node))
     }
 
     /// Waits until `node` has left Raft's configuration. A node that removes itself only sees the change begin.
     async fn wait_until_out_of_raft(&self, node: NodeId) {
         loop {
             let now = self.handle.status();
-            if !now.counts_in(node) && (!now.changing || node == self.myself.node) {
+            if !now.has_member(node) && (!now.is_membership_changing || node == self.myself.node) {
                 return;
             }
             sleep(MEMBERSHIP_POLL_INTERVAL).await;
@@ -217,8 +220,8 @@ impl Cluster {
             return Err(error::not_found(error::code::UNKNOWN_NODE, format!("node {to} is not a voter")));
         }
 
-        audit::about(|| to.map(|to| format!("node/{to}")));
-        let transferred = timeout_at(call.by, self.handle.transfer_leader(to)).await;
+        audit::record_object(|| to.map(|to| format!("node/{to}")));
+        let transferred = timeout_at(call.deadline, self.handle.transfer_leader(to)).await;
         let leadership = transferred
             .map_err(|_| error::outcome_unknown("no other leader is known yet"))?
             .map_err(membership_error)?;
@@ -232,7 +235,7 @@ fn membership_error(error: MembershipError) -> Status {
         MembershipError::NotLeader { .. } => error::no_quorum(error),
         MembershipError::InProgress | MembershipError::Stopped => error::unavailable(error.to_string()),
         MembershipError::Refused(reason) => error::failed_precondition(reason),
-        MembershipError::OtherLeads { .. } => error::done_otherwise(error.to_string()),
+        MembershipError::OtherElected { .. } => error::unintended_effect(error.to_string()),
         MembershipError::Unknown(reason) => error::outcome_unknown(reason),
     }
 }

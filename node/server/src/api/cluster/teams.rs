@@ -6,7 +6,7 @@ use hodei_proto::v1::{
     ListTeamsRequest, ListTeamsResponse, PutTeamRequest, PutTeamResponse, RemoveTeamRequest, RemoveTeamResponse,
     SetTeamMemberRequest,
 };
-use hodei_state::{State, command::AccessCommand, more::More, team::PREFIX};
+use hodei_state::{State, command::AccessCommand, extensions::Extensions, team::PREFIX};
 use tonic::Status;
 
 use super::Cluster;
@@ -29,7 +29,7 @@ impl Cluster {
 
         let before = call.view(&self.handle, false).await?.state;
         let members = find::users(&before, &members, "members")?;
-        let command = AccessCommand::PutTeam { name: name.clone(), members, more: More::default() };
+        let command = AccessCommand::PutTeam { name: name.clone(), members, extensions: Extensions::default() };
         self.change_team(call, &before, &name, command).await
     }
 
@@ -42,7 +42,8 @@ impl Cluster {
         let SetTeamMemberRequest { team, user, member } = request;
         let before = call.view(&self.handle, false).await?.state;
         let user = find::user(&before, &user, "user")?;
-        let command = AccessCommand::SetMember { team: team.clone(), user, is_member: member, more: More::default() };
+        let command =
+            AccessCommand::SetMember { team: team.clone(), user, is_member: member, extensions: Extensions::default() };
         self.change_team(call, &before, &team, command).await
     }
 
@@ -54,7 +55,7 @@ impl Cluster {
         command: AccessCommand,
     ) -> Result<PutTeamResponse, Status> {
         let (_, position) = self.commit(call, command.into()).await?;
-        self.handle.wait_applied(position.index, call.by).await.map_err(error::read)?;
+        self.handle.wait_applied(position.index, call.deadline).await.map_err(error::read)?;
 
         let team = self.handle.inspect(|state| state.team(name).map(|team| users::team(state, team)));
         let warnings = definitions::warnings(&self.handle, before, &position).await;
@@ -81,7 +82,7 @@ impl Cluster {
     #[boxed]
     pub async fn remove_team(&self, call: Call, request: RemoveTeamRequest) -> Result<RemoveTeamResponse, Status> {
         let before = call.view(&self.handle, false).await?.state;
-        let command = AccessCommand::RemoveTeam { name: request.name, more: More::default() };
+        let command = AccessCommand::RemoveTeam { name: request.name, extensions: Extensions::default() };
         let (_, position) = self.commit(call, command.into()).await?;
         let warnings = definitions::warnings(&self.handle, &before, &position).await;
         Ok(RemoveTeamResponse { position: Some(position), warnings })

@@ -10,8 +10,8 @@ use hodei_state::{
     State,
     access::TokenBinding,
     command::{AccessCommand, Command, CreateToken},
+    extensions::Extensions,
     ids::{Caller, Role, TokenId, UserId, WorkerId},
-    more::More,
     outcome::Outcome,
     registry,
 };
@@ -61,9 +61,12 @@ impl Cluster {
         let command = match (binding, request.name.as_str()) {
             (None, "") => Command::CreateToken(token),
             (None, name) => {
-                AccessCommand::CreateNamedToken { token, name: name.to_owned(), more: More::default() }.into()
+                AccessCommand::CreateNamedToken { token, name: name.to_owned(), extensions: Extensions::default() }
+                    .into()
             }
-            (Some(binding), "") => AccessCommand::CreateBoundToken { token, binding, more: More::default() }.into(),
+            (Some(binding), "") => {
+                AccessCommand::CreateBoundToken { token, binding, extensions: Extensions::default() }.into()
+            }
             (Some(_), _) => return Err(error::invalid("name", "none for a token with a user or a team")),
         };
         let (Outcome::TokenCreated { expires_at }, position) = self.commit(call, command).await? else {
@@ -73,7 +76,7 @@ impl Cluster {
         let mut warnings = Vec::new();
         if let Some(user) = replaced_user {
             // The old keys could store schedules and templates until this command, so wait until it is applied.
-            self.handle.wait_applied(position.index, call.by).await.map_err(error::outcome_unknown)?;
+            self.handle.wait_applied(position.index, call.deadline).await.map_err(error::outcome_unknown)?;
             warnings = remaining_definitions(&self.handle.view().state, user);
         }
 
@@ -103,8 +106,11 @@ impl Cluster {
                 let user = find::user(&state, text, "user")?;
                 let not_enrolled =
                     || error::invalid("user", "a user who has enrolled; for a new one, give the token a name");
-                let who = state.person(user).ok_or_else(not_enrolled)?;
-                Ok((Some(TokenBinding::User { user, replace: request.replace }), Some(to_proto::named(&state, &who))))
+                let who = state.enrolled_user(user).ok_or_else(not_enrolled)?;
+                Ok((
+                    Some(TokenBinding::User { user, replace: request.replace }),
+                    Some(to_proto::named_identity(&state, &who)),
+                ))
             }
             _ => Err(error::invalid("team", "none for a token with a user")),
         }
@@ -119,7 +125,7 @@ impl Cluster {
         let view = call.view(&self.handle, false).await?;
 
         // Hide the tokens of provisioned workers, which the cluster manages itself.
-        let managed = |token: &&registry::Token| view.state.made_worker(WorkerId(token.id.0)).is_none();
+        let managed = |token: &&registry::Token| view.state.provisioned_worker(WorkerId(token.id.0)).is_none();
         let tokens = view.state.tokens().filter(|token| after.is_none_or(|after| token.id > after)).filter(managed);
         let shown = |token: &&registry::Token| describe(&view.state, token);
         let (tokens, next_page_token) = size::page(tokens, usize::MAX, shown, |token| token.id.to_string());
@@ -140,8 +146,8 @@ impl Cluster {
 /// A warning for each schedule and template that an attacker could have stored with a stolen key of the user.
 fn remaining_definitions(state: &State, user: UserId) -> Vec<String> {
     const ADVICE: &str = "if a key was stolen, review or remove it";
-    let Some(user) = state.person(user) else { return Vec::new() };
-    let user_name = state.shown(user);
+    let Some(user) = state.enrolled_user(user) else { return Vec::new() };
+    let user_name = state.display_name(user);
     let mut warnings = Vec::new();
 
     for schedule in state.schedules().filter(|schedule| schedule.owner == user) {
@@ -183,7 +189,7 @@ fn describe(state: &State, token: &registry::Token) -> Token {
         expires_at_ms: to_proto::ms(token.expires_at),
         uses_left: token.uses.saturating_sub(token.used),
         revoked: token.revoked_at.is_some(),
-        issued: state.token_uses(token.id).map(|used| to_proto::named(state, &used.issued)).collect(),
+        issued: state.token_uses(token.id).map(|used| to_proto::named_identity(state, &used.issued)).collect(),
         name: name.unwrap_or_default().to_owned(),
         team,
     }

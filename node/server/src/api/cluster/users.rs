@@ -16,8 +16,8 @@ use hodei_proto::v1::{
 use hodei_state::{
     State,
     command::{AccessCommand, Command},
+    extensions::Extensions,
     ids::Caller,
-    more::More,
     registry::Identity,
     team::HANDOVER_LEVEL,
 };
@@ -39,9 +39,9 @@ impl Cluster {
         let after = paging::parse_token_with(&request.page_token, parse_caller)?;
         let view = call.view(&self.handle, false).await?;
 
-        let identities = view.state.people().filter(|user| after.is_none_or(|after| user.who > after));
+        let identities = view.state.user_identities().filter(|user| after.is_none_or(|after| user.caller > after));
         let (users, next_page_token) =
-            size::page(identities, usize::MAX, |user| describe_user(&view.state, user), |user| user.who.to_string());
+            size::page(identities, usize::MAX, |user| describe_user(&view.state, user), |user| user.caller.to_string());
         Ok(ListUsersResponse { users, position: Some(describe::position(view.position)), next_page_token })
     }
 
@@ -57,12 +57,12 @@ impl Cluster {
             }
             _ => status,
         })?;
-        if before.person(user).is_none() {
+        if before.enrolled_user(user).is_none() {
             let reason = format!("{} has not enrolled; revoke the token with `hodei-node token revoke`", request.id);
             return Err(error::failed_precondition(reason));
         }
 
-        let command = Command::RevokePerson { person: user, more: More::default() };
+        let command = Command::RevokeUser { user, extensions: Extensions::default() };
         let (_, position) = self.commit(call, command).await?;
 
         let mut warnings = definitions::warnings(&self.handle, &before, &position).await;
@@ -88,7 +88,7 @@ impl Cluster {
     pub async fn rename_user(&self, call: Call, request: RenameUserRequest) -> Result<RenameUserResponse, Status> {
         let state = call.view(&self.handle, false).await?.state;
         let user = find::user(&state, &request.user, "user")?;
-        let command = AccessCommand::RenameUser { user, name: request.name.clone(), more: More::default() };
+        let command = AccessCommand::RenameUser { user, name: request.name.clone(), extensions: Extensions::default() };
         let (_, position) = self.commit(call, command.into()).await?;
         let user = hodei_proto::v1::Identity { name: request.name, ..users::user(&state, user) };
         Ok(RenameUserResponse { user: Some(user), position: Some(position) })
@@ -103,8 +103,9 @@ impl Cluster {
         let state = call.view(&self.handle, false).await?.state;
         let user = find::user(&state, &request.user, "user")?;
         let account = Some(request.account).filter(|account| !account.is_empty());
-        let (_, position) =
-            self.commit(call, AccessCommand::SetAccount { user, account, more: More::default() }.into()).await?;
+        let (_, position) = self
+            .commit(call, AccessCommand::SetAccount { user, account, extensions: Extensions::default() }.into())
+            .await?;
         Ok(SetAccountResponse { user: Some(users::user(&state, user)), position: Some(position) })
     }
 
@@ -121,7 +122,7 @@ impl Cluster {
         let state = call.view(&self.handle, false).await?.state;
         let user = find::user(&state, &request.user, "user")?;
         let team = Some(request.team).filter(|team| !team.is_empty());
-        let command = AccessCommand::SetDefaultTeam { user, team, more: More::default() };
+        let command = AccessCommand::SetDefaultTeam { user, team, extensions: Extensions::default() };
         let (_, position) = self.commit(call, command.into()).await?;
         Ok(SetDefaultTeamResponse { user: Some(users::user(&state, user)), position: Some(position) })
     }
@@ -139,10 +140,11 @@ impl Cluster {
         let state = call.view(&self.handle, false).await?.state;
         let from = find::user(&state, &request.from, "from")?;
         let to = find::user(&state, &request.to, "to")?;
-        let (_, position) =
-            self.commit(call, AccessCommand::TransferWork { from, to, more: More::default() }.into()).await?;
+        let (_, position) = self
+            .commit(call, AccessCommand::TransferWork { from, to, extensions: Extensions::default() }.into())
+            .await?;
 
-        let owner = state.person(from);
+        let owner = state.enrolled_user(from);
         let schedules = state.schedules().filter(|schedule| Some(schedule.owner) == owner);
         let templates = state.templates().filter(|template| state.template_owner(&template.name) == owner);
         Ok(TransferWorkResponse {
@@ -161,7 +163,7 @@ impl Cluster {
         let rights = request.rights.parse().map_err(|_| error::invalid("rights", "private, owners or shared"))?;
         let before = call.view(&self.handle, false).await?.state;
         let (_, position) =
-            self.commit(call, AccessCommand::SetRights { rights, more: More::default() }.into()).await?;
+            self.commit(call, AccessCommand::SetRights { rights, extensions: Extensions::default() }.into()).await?;
 
         let mut warnings = definitions::warnings(&self.handle, &before, &position).await;
         warnings.extend(exclusion_warnings(&call.view(&self.handle, false).await?.state));
@@ -201,14 +203,14 @@ fn parse_caller(text: &str) -> Option<Caller> {
 }
 
 fn describe_user(state: &State, user: &Identity) -> User {
-    let keys = if user.revoked_at.is_some() { 0 } else { state.keys_of(user.who).count() };
+    let keys = if user.revoked_at.is_some() { 0 } else { state.keys_of(user.caller).count() };
     User {
-        identity: Some(to_proto::named(state, &user.who)),
+        identity: Some(to_proto::named_identity(state, &user.caller)),
         enrolled_at_ms: to_proto::ms(user.issued_at),
         revoked_at_ms: user.revoked_at.map_or(0, to_proto::ms),
-        account: state.account_of(user.who).unwrap_or_default().to_owned(),
-        teams: sorted(state.teams().filter(|team| team.has(user.who)).map(|team| team.name.clone())),
-        default_team: state.default_team(user.who).unwrap_or_default(),
+        account: state.account_of(user.caller).unwrap_or_default().to_owned(),
+        teams: sorted(state.teams().filter(|team| team.has_member(user.caller)).map(|team| team.name.clone())),
+        default_team: state.default_team(user.caller).unwrap_or_default(),
         keys: keys.try_into().unwrap_or(u32::MAX),
     }
 }

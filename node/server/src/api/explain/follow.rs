@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::Explainer;
 use crate::{
-    api::{Answers, Call},
+    api::{Call, ResponseStream},
     error,
 };
 
@@ -31,14 +31,14 @@ impl Explainer {
         mut request: GetSchedulingDecisionRequest,
         call: Call,
         background: &Background,
-    ) -> Result<Answers<GetSchedulingDecisionResponse>, Status> {
+    ) -> Result<ResponseStream<GetSchedulingDecisionResponse>, Status> {
         let first = self.answer(request.clone(), call).await?;
         // Pin the job's id, because its name could later select a newer job.
         request.job = request.job.map(|_| JobSelector { text: first.job_id.clone() });
 
         let (answers, receiver) = mpsc::channel(RESPONSE_BUFFER);
         let explainer = self.clone();
-        let stop = background.stop().clone();
+        let stop = background.stop_token().clone();
         background.spawn(async move {
             let result = tokio::select! {
                 () = stop.cancelled() => Err(error::unavailable("the node is stopping")),
@@ -74,7 +74,7 @@ impl Explainer {
             }
 
             ticker.tick().await;
-            answer = self.answer(request.clone(), call.again()).await?;
+            answer = self.answer(request.clone(), call.with_new_deadline()).await?;
         }
     }
 }

@@ -48,7 +48,8 @@ impl Explainer {
         self.compute(move || {
             let jobs: Vec<_> = request.job_ids.iter().filter_map(|id| id.parse().ok()).collect();
             let found = waits(&view.state, memory.as_ref(), now, &jobs);
-            let waits = found.iter().map(|(job, wait)| (job.to_string(), summary::wait(&view.state, wait))).collect();
+            let waits =
+                found.iter().map(|(job, wait)| (job.to_string(), summary::describe_wait(&view.state, wait))).collect();
             WaitsResponse { waits }
         })
         .await

@@ -29,8 +29,8 @@ use self::listing::{ArchivedOutputs, Direction, Listing};
 use super::Files;
 use crate::{
     api::{
-        Answers, Call,
-        find::{self, Found},
+        Call, ResponseStream,
+        find::{self, JobLocation},
         privacy::may_use_outputs,
     },
     error,
@@ -49,7 +49,7 @@ impl Files {
         &self,
         call: Call,
         request: ListBundlesRequest,
-    ) -> Result<Answers<ListBundlesResponse>, Status> {
+    ) -> Result<ResponseStream<ListBundlesResponse>, Status> {
         let listing = self.listing(call, request.files).await?;
         Ok(self.send(stream::unfold(Some(listing), async |listing| {
             let mut listing = listing?;
@@ -71,7 +71,7 @@ impl Files {
         &self,
         call: Call,
         request: ListFilesRequest,
-    ) -> Result<Answers<ListFilesResponse>, Status> {
+    ) -> Result<ResponseStream<ListFilesResponse>, Status> {
         let patterns = parse_patterns("patterns", &request.patterns)?;
         let contents = self.contents(call, request.files).await?.matching(patterns);
         Ok(self.send(stream::try_unfold((contents, false), move |(contents, is_done)| async move {
@@ -79,7 +79,7 @@ impl Files {
                 return contents.check_gone().map(|()| None);
             }
 
-            let (files, contents) = contents.page(FILES_PER_ANSWER, call.again().by).await?;
+            let (files, contents) = contents.page(FILES_PER_ANSWER, call.with_new_deadline().deadline).await?;
             let is_last = contents.position().is_none();
             let unfinished = if is_last { contents.unfinished() } else { 0 };
             Ok(Some((ListFilesResponse { files, unfinished }, (contents, is_last))))
@@ -135,7 +135,7 @@ impl Files {
                 let View { state, .. } = call.view(&self.handle, false).await?;
                 // A task can have files even if its job has not been created yet, or was removed.
                 if let Err(SelectError::NoJob { array, number, state: Some(task) }) =
-                    find::selected(&state, &selector.text, call.caller)
+                    find::select_job(&state, &selector.text, call.caller)
                     && !self.has_unseen_run(&state, array).await
                 {
                     call.check_read_job(&state, array)?;
@@ -143,14 +143,14 @@ impl Files {
                 }
 
                 match (find::readable_job(&state, Some(&selector), call, self.archive.as_ref()).await?, &self.archive) {
-                    (Found::Kept(job), _) => Listing::of_job(state, job, direction),
-                    (Found::Archived(job), Some(archive)) => {
+                    (JobLocation::InState(job), _) => Listing::of_job(state, job, direction),
+                    (JobLocation::Archived(job), Some(archive)) => {
                         let bundles = archive
                             .bundles_of(&job, inputs, |upstream| may_use_outputs(&state, &job.job, upstream))
                             .await?;
                         Listing::of_bundles(state, bundles)
                     }
-                    (Found::Archived(_), None) => Err(error::internal("an archived job without an archive")),
+                    (JobLocation::Archived(_), None) => Err(error::internal("an archived job without an archive")),
                 }
             }
             Some(Of::Pipeline(text)) => {

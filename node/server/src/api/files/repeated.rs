@@ -55,6 +55,6 @@ impl Files {
         let source = self.bundles.open(info, None);
         let reading = spawn_blocking(move || Reader::new(source)?.content_digest());
         let timed_out = |_| error::unavailable("timed out comparing the files with those of the first submission");
-        timeout_at(call.by, reading).await.map_err(timed_out)?.map_err(error::internal)?.map_err(bundle_error)
+        timeout_at(call.deadline, reading).await.map_err(timed_out)?.map_err(error::internal)?.map_err(bundle_error)
     }
 }

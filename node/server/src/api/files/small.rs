@@ -4,7 +4,7 @@ use std::{io::Cursor, ops::RangeInclusive, path::Path, time::Duration};
 
 use bytes::Bytes;
 use futures::StreamExt as _;
-use hodei_api_types::convert::files::{add_bundles, hex, packed};
+use hodei_api_types::convert::files::{add_bundles, bundle_info_from_summary, hex};
 use hodei_bundle::{Kind, Reader};
 use hodei_common::blocking::spawn_blocking;
 use hodei_logs::bundles::{SMALL_BYTES, Span};
@@ -35,7 +35,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An output file to fetch from the given tasks. A job that is not an array counts as task 0.
 #[derive(Clone, Debug)]
-pub struct WantedFile {
+pub struct RequestedOutput {
     pub path: String,
     pub tasks: Vec<RangeInclusive<u32>>,
 }
@@ -65,7 +65,8 @@ impl Files {
 
         let packing = spawn_blocking(move || {
             let mut bytes = Vec::new();
-            hodei_bundle::from_contents(&files, &mut bytes).map(|summary| (packed(summary), Bytes::from(bytes)))
+            hodei_bundle::from_contents(&files, &mut bytes)
+                .map(|summary| (bundle_info_from_summary(summary), Bytes::from(bytes)))
         });
         let refused = |error| error::invalid("files", format!("relative paths of files: {error}"));
         let (info, bytes) = packing.await.map_err(error::internal)?.map_err(refused)?;
@@ -93,8 +94,9 @@ impl Files {
         (info, bytes): (BundleInfo, Bytes),
     ) -> Result<QueueJobResponse, Status> {
         let timed_out = |_| error::unavailable("the files were not stored in time");
-        let stored =
-            tokio::time::timeout_at(call.by, self.bundles.store_small(info, bytes)).await.map_err(timed_out)??;
+        let stored = tokio::time::timeout_at(call.deadline, self.bundles.store_small(info, bytes))
+            .await
+            .map_err(timed_out)??;
 
         if self.handle.inspect(State::feature_level) >= STORED_BUNDLE_LEVEL {
             return submit_with(&self.handle, call, submission, Some(stored)).await;
@@ -109,7 +111,7 @@ impl Files {
         &self,
         call: Call,
         state: &State,
-        wanted: &[(JobId, &WantedFile)],
+        wanted: &[(JobId, &RequestedOutput)],
     ) -> Vec<TaskFile> {
         // Select the bundles that fit into the response.
         let mut selected = Vec::new();

@@ -6,7 +6,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use hodei_api_types::convert::events::{self, KINDS, is_of, kind};
+use hodei_api_types::convert::events::{self, KINDS, kind, matches_kind};
 use hodei_api_types::convert::users::with_names;
 use hodei_common::background::Background;
 use hodei_proto::v1::{ExecutionEvent, ExecutionEventStreamRequest, ExecutionEventStreamResponse};
@@ -20,7 +20,7 @@ use tokio::{sync::mpsc, time::timeout};
 use tonic::Status;
 
 use crate::{
-    api::{Answers, Call, find},
+    api::{Call, ResponseStream, find},
     error,
 };
 
@@ -63,7 +63,7 @@ impl Query {
     /// The first field that is wrong, or a selector that names nothing or several things.
     pub fn parse(state: &State, request: ExecutionEventStreamRequest, call: Call) -> Result<Self, Status> {
         for wanted in &request.kinds {
-            if !KINDS.iter().any(|kind| is_of(kind, wanted)) {
+            if !KINDS.iter().any(|kind| matches_kind(kind, wanted)) {
                 return Err(error::invalid(
                     "kinds",
                     format!(
@@ -101,12 +101,12 @@ impl Query {
     fn selects(&self, event: &Event) -> bool {
         let kind = kind(event);
         // Only administrators may list tokens, secrets and the keys of others, so only they see these events.
-        let for_admins = ["token", "secret", "key"].iter().any(|group| is_of(kind, group));
+        let for_admins = ["token", "secret", "key"].iter().any(|group| matches_kind(kind, group));
         let may_see = self.call.is_admin() || !for_admins;
         may_see
             && self.job.is_none_or(|job| event.job() == Some(job))
             && self.worker.is_none_or(|worker| event.worker() == Some(worker))
-            && (self.kinds.is_empty() || self.kinds.iter().any(|wanted| is_of(kind, wanted)))
+            && (self.kinds.is_empty() || self.kinds.iter().any(|wanted| matches_kind(kind, wanted)))
     }
 
     /// The next page, and whether more events follow it.
@@ -157,13 +157,13 @@ pub fn serve(
     background: &Background,
     state: State,
     query: Query,
-) -> Result<Answers<ExecutionEventStreamResponse>, Status> {
+) -> Result<ResponseStream<ExecutionEventStreamResponse>, Status> {
     // Read the first page now, so that compacted events fail the call itself instead of the stream.
     query.page(&state, query.after)?;
 
     let (answers, receiver) = mpsc::channel(RESPONSE_BUFFER + 1);
     let handle = handle.clone();
-    let stop = background.stop().clone();
+    let stop = background.stop_token().clone();
     background.spawn(async move {
         let result = tokio::select! {
             () = stop.cancelled() => Err(error::unavailable("the node is stopping")),

@@ -42,9 +42,9 @@ pub struct Filter {
     /// Submitted before this time.
     pub until: Option<Millis>,
     /// Overrides [`MAX_SCANNED_JOBS`].
-    pub looks: Option<usize>,
+    pub scan_limit: Option<usize>,
     /// Maximum number of jobs on a page, regardless of the request's limit.
-    pub page: usize,
+    pub page_size: usize,
 }
 
 /// A validated request.
@@ -85,7 +85,7 @@ impl Query {
             ended_since: Millis(u64::try_from(request.ended_since_ms).unwrap_or(0)),
             limit: limit as usize,
             before,
-            filter: Filter { page: MAX_PAGE_JOBS, ..Filter::default() },
+            filter: Filter { page_size: MAX_PAGE_JOBS, ..Filter::default() },
         })
     }
 
@@ -108,7 +108,7 @@ impl Query {
 
     fn selects(&self, state: &State, job: &Row) -> bool {
         let Filter { name, worker, held, since, until, .. } = &self.filter;
-        let by_state = self.states.is_empty() || self.states.contains(&state.shown_state(job));
+        let by_state = self.states.is_empty() || self.states.contains(&state.display_state(job));
         let has_labels = || {
             state
                 .spec(job.id)
@@ -148,7 +148,8 @@ pub async fn page(handle: &Handle, call: Call, view: View, query: Query) -> Resu
     let mut has_more = false;
     for (scanned, job) in query.candidates(&state).enumerate() {
         consume_budget().await;
-        if rows.len() == query.limit.min(query.filter.page) || scanned == query.filter.looks.unwrap_or(MAX_SCANNED_JOBS)
+        if rows.len() == query.limit.min(query.filter.page_size)
+            || scanned == query.filter.scan_limit.unwrap_or(MAX_SCANNED_JOBS)
         {
             has_more = rows.len() < query.limit;
             break;
@@ -172,7 +173,7 @@ pub async fn page(handle: &Handle, call: Call, view: View, query: Query) -> Resu
         } else {
             describe::job(handle, &state, id, call.env_reader()).await
         };
-        let Some(job) = call.filter(&state, job) else { continue };
+        let Some(job) = call.redact(&state, job) else { continue };
         bytes += job.encoded_len();
         if bytes > MAX_PAGE_BYTES && !jobs.is_empty() {
             has_more = true;

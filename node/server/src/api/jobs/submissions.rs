@@ -30,7 +30,7 @@ use tonic::Status;
 
 use super::Jobs;
 use crate::{
-    api::{Call, Rights, deadline},
+    api::{AccessCheck, Call, deadline},
     audit, error,
 };
 
@@ -52,7 +52,7 @@ pub struct Submissions<R> {
     /// Why the stream ends, if the client did not end it.
     end: Option<Status>,
     call: Call,
-    rights: Rights,
+    rights: AccessCheck,
     submit: Submit,
     leader: Box<dyn Fn() -> Option<Leader> + Send>,
     in_flight: FuturesUnordered<PendingSubmission>,
@@ -81,9 +81,9 @@ impl Future for PendingSubmission {
 
 impl<R> Submissions<R> {
     /// Submits `requests` as the caller of `call`, and rechecks `rights` for each one.
-    pub(super) fn new(jobs: Jobs, call: Call, rights: Rights, requests: R) -> Self {
+    pub(super) fn new(jobs: Jobs, call: Call, rights: AccessCheck, requests: R) -> Self {
         let handle = jobs.handle.clone();
-        let stop = jobs.background.stop().clone();
+        let stop = jobs.background.stop_token().clone();
         let submit: Submit = Box::new(move |call, request| {
             let jobs = jobs.clone();
             async move { jobs.queue_job(call, request).await }.boxed()
@@ -114,7 +114,7 @@ impl<R> Submissions<R> {
         self.rights.check()?;
         let job = job.ok_or_else(|| error::invalid("job", "a job"))?;
         let timeout = (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms));
-        let call = Call { by: deadline::after(timeout), ..self.call };
+        let call = Call { deadline: deadline::after(timeout), ..self.call };
         let bytes = job.encoded_len();
         self.bytes += bytes;
 
@@ -130,7 +130,7 @@ impl<R> Submissions<R> {
             Ok(job) => Answer::Job(job),
             Err(status) => {
                 audit::item_failed(&status);
-                Answer::Error(error::of_one(&status))
+                Answer::Error(error::to_request_error(&status))
             }
         };
         QueueJobsResponse { number, result: Some(result), leader: (self.leader)() }

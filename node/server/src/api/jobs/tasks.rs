@@ -92,7 +92,7 @@ pub async fn archived_page(
 
     // Fetch one extra task, whose number becomes the next page token.
     let scan_limit = if states.is_empty() { limit } else { MAX_LIMIT as usize };
-    let jobs = timeout_at(call.by, archive.task_page(array, from, scan_limit + 1)).await;
+    let jobs = timeout_at(call.deadline, archive.task_page(array, from, scan_limit + 1)).await;
     let jobs = jobs.map_err(|_| error::unavailable("timed out reading the archive"))??;
 
     let mut page = ListTasksResponse::default();
@@ -164,8 +164,8 @@ fn task(state: &State, array: &Array, position: u32) -> v1::Task {
     let number = array.number(position).unwrap_or_default();
     let has_ended = state.job(array.job).is_some_and(|job| job.state.is_terminal());
     let recorded_state = match state.task_state(array.job, position) {
-        TaskState::Open if has_ended || array.starts_no_more() => JobState::Cancelled,
-        TaskState::Open | TaskState::Started => JobState::Pending,
+        TaskState::Unstarted if has_ended || array.is_exhausted() => JobState::Cancelled,
+        TaskState::Unstarted | TaskState::Started => JobState::Pending,
         TaskState::Succeeded => JobState::Succeeded,
         TaskState::Failed => JobState::Failed,
         TaskState::Cancelled => JobState::Cancelled,
@@ -180,7 +180,7 @@ fn task(state: &State, array: &Array, position: u32) -> v1::Task {
     let newest = state.attempt(id, attempt);
     v1::Task {
         number,
-        state: to_proto::state(state.shown_state(job)).into(),
+        state: to_proto::state(state.display_state(job)).into(),
         job_id: id.to_string(),
         attempt,
         exit_code: reason.as_deref().and_then(Reason::exit_code),

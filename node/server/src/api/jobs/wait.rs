@@ -19,7 +19,7 @@ use super::{Jobs, watch::MAX_JOBS};
 use crate::{
     api::{
         Call,
-        files::{TaskFile, WantedFile},
+        files::{RequestedOutput, TaskFile},
     },
     describe, error,
 };
@@ -29,15 +29,15 @@ const MAX_TASKS_LISTED_INLINE: u32 = 1_000;
 
 /// A job to wait for. With `ended_tasks`, the wait also ends once more than that many tasks have ended.
 #[derive(Clone, Debug)]
-pub struct Awaited {
+pub struct AwaitedJob {
     pub job: JobId,
     pub ended_tasks: Option<u32>,
-    pub file: Option<WantedFile>,
+    pub file: Option<RequestedOutput>,
 }
 
 /// A job that has progressed beyond what the caller knew.
 #[derive(Debug)]
-pub struct Advance {
+pub struct JobProgress {
     pub id: JobId,
     /// `None`: there is no such job.
     pub job: Option<v1::Job>,
@@ -60,7 +60,7 @@ impl Jobs {
     /// # Errors
     /// Bad input, no quorum, or the archive cannot be read.
     #[boxed]
-    pub async fn wait(&self, call: Call, awaited: Vec<Awaited>, until: Instant) -> Result<Vec<Advance>, Status> {
+    pub async fn wait(&self, call: Call, awaited: Vec<AwaitedJob>, until: Instant) -> Result<Vec<JobProgress>, Status> {
         if awaited.is_empty() || awaited.len() > MAX_JOBS {
             return Err(error::invalid("jobs", "1 to 1,000 jobs"));
         }
@@ -68,7 +68,7 @@ impl Jobs {
         // Catch up first, so that a job that was just submitted does not count as removed.
         call.view(&self.handle, false).await?;
         let mut waits: FuturesUnordered<_> = awaited.iter().map(|awaited| awaited.advance(&self.handle)).collect();
-        let waiting = self.background.stop().run_until_cancelled(timeout_at(until, waits.next()));
+        let waiting = self.background.stop_token().run_until_cancelled(timeout_at(until, waits.next()));
         if waiting.await.is_none() {
             return Err(error::unavailable("the node is stopping"));
         }
@@ -76,13 +76,13 @@ impl Jobs {
         let View { state, .. } = self.handle.view();
         let mut advances = Vec::new();
         let mut listed_tasks = 0;
-        let by = call.again().by;
+        let by = call.with_new_deadline().deadline;
         let mut wanted = Vec::new();
         for awaited in awaited.iter().filter(|awaited| awaited.has_advanced(&state)) {
             let id = awaited.job;
             wanted.extend(awaited.file.as_ref().map(|file| (id, file)));
             let job = self.describe_or_archived(call, &state, id, by).await?;
-            let job = call.filter(&state, job);
+            let job = call.redact(&state, job);
 
             let count = state.array(id).map_or(0, |array| array.tasks.all);
             listed_tasks += count;
@@ -94,7 +94,7 @@ impl Jobs {
                 spawn_blocking(move || list(&state)).await.map_err(error::internal)?
             };
 
-            advances.push(Advance { id, job, tasks, files: Vec::new() });
+            advances.push(JobProgress { id, job, tasks, files: Vec::new() });
             if listed_tasks >= MAX_TASKS {
                 break;
             }
@@ -124,7 +124,7 @@ impl Jobs {
     }
 }
 
-impl Awaited {
+impl AwaitedJob {
     async fn advance(&self, handle: &Handle) {
         let mut changes = handle.subscribe(Topic::Job(self.job));
         while !handle.inspect(|state| self.has_advanced(state)) && changes.changed().await.is_ok() {}
@@ -146,7 +146,7 @@ impl EndedTasks {
         for (position, number) in (0..).zip(numbers) {
             let before = previous.replace(number);
             let ranges = match state.task_state(array.job, position) {
-                TaskState::Open | TaskState::Started => continue,
+                TaskState::Unstarted | TaskState::Started => continue,
                 TaskState::Succeeded => &mut ended.succeeded,
                 TaskState::Failed | TaskState::Cancelled | TaskState::Timeout => &mut ended.unsuccessful,
             };

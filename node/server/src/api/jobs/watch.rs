@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 use crate::{
-    api::{Answers, Call},
+    api::{Call, ResponseStream},
     describe, error,
 };
 
@@ -17,10 +17,15 @@ pub const MAX_JOBS: usize = 1_000;
 const RESPONSE_BUFFER: usize = 16;
 
 #[must_use]
-pub fn serve(handle: &Handle, background: &Background, call: Call, jobs: Vec<JobId>) -> Answers<WatchJobsResponse> {
+pub fn serve(
+    handle: &Handle,
+    background: &Background,
+    call: Call,
+    jobs: Vec<JobId>,
+) -> ResponseStream<WatchJobsResponse> {
     let (answers, receiver) = mpsc::channel(RESPONSE_BUFFER);
     let handle = handle.clone();
-    let stop = background.stop().clone();
+    let stop = background.stop_token().clone();
 
     background.spawn(async move {
         let mut watches: FuturesUnordered<_> =
@@ -59,7 +64,7 @@ async fn watch(
         };
 
         if sent.as_ref() != Some(row) {
-            let job = call.filter(&state, describe::job(handle, &state, job, call.env_reader()).await);
+            let job = call.redact(&state, describe::job(handle, &state, job, call.env_reader()).await);
             let position = Some(describe::position(position));
             answers.send(Ok(WatchJobsResponse { job, position })).await.map_err(|_| StreamClosed)?;
             sent = Some(row.clone());

@@ -14,7 +14,7 @@ use tonic::Status;
 use super::Logs;
 use crate::{
     api::{
-        Answers,
+        ResponseStream,
         answers::{Sender, produce},
         privacy::ownership,
     },
@@ -32,12 +32,12 @@ impl Logs {
         self.archive.as_ref()?.preferred(state, job).await
     }
 
-    pub(super) fn serve<T: Send + 'static>(&self, events: Events<T>) -> Answers<T> {
+    pub(super) fn serve<T: Send + 'static>(&self, events: Events<T>) -> ResponseStream<T> {
         self.spawn(|sender| async move { forward(events, &sender).await })
     }
 
     /// Merges the logs of several jobs. Archived logs come first, job by job. The logs on the nodes follow, by time.
-    pub(super) fn merge(&self, state: State, viewer: Viewer, mut request: merge::Request) -> Answers<MergedLog> {
+    pub(super) fn merge(&self, state: State, viewer: Viewer, mut request: merge::Request) -> ResponseStream<MergedLog> {
         let is_on_nodes = |requested: &NamedJob| {
             let job = requested.job;
             state.job(job).is_some() && state.array(job).is_none() && !Archive::may_be_preferred(&state, job)
@@ -48,7 +48,7 @@ impl Logs {
 
         let this = self.clone();
         self.spawn(|sender| async move {
-            let is_only_job = request.jobs.len() == 1 && request.to_come.is_none();
+            let is_only_job = request.jobs.len() == 1 && request.future_jobs.is_none();
             let mut on_nodes = Vec::new();
             for requested in request.jobs.clone() {
                 let (mut jobs, is_fully_archived) = this.archived(&archive, &state, requested.job).await?;
@@ -98,7 +98,7 @@ impl Logs {
         })
     }
 
-    fn spawn<T, F>(&self, send: impl FnOnce(Sender<T>) -> F) -> Answers<T>
+    fn spawn<T, F>(&self, send: impl FnOnce(Sender<T>) -> F) -> ResponseStream<T>
     where
         T: Send + 'static,
         F: Future<Output = Result<(), Status>> + Send + 'static,
@@ -113,7 +113,7 @@ impl Logs {
             }
         });
 
-        let stop = self.background.stop().clone();
+        let stop = self.background.stop_token().clone();
         self.background.spawn(async move {
             // Check for a stop first: it also ends the forwarded streams, which would otherwise look complete.
             tokio::select! {

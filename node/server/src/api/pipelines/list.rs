@@ -46,7 +46,7 @@ impl Pipelines {
                 && (states.is_empty() || states.contains(&pipelines::state(&state, pipeline).into()))
         };
 
-        let describe = |pipeline: &&Pipeline| call.filter(&state, pipelines::pipeline(&state, pipeline));
+        let describe = |pipeline: &&Pipeline| call.redact(&state, pipelines::pipeline(&state, pipeline));
         let token = |pipeline: &&Pipeline| format!("{}.{}", pipeline.created_index, pipeline.created_offset);
         let mut all = state.pipelines_newest_first(before);
         let mut last = None;

@@ -7,8 +7,8 @@ use hodei_proto::v1::{StartRestoredRequest, StartRestoredResponse};
 use hodei_state::{
     State,
     command::{Command, StartJob},
+    extensions::Extensions,
     ids::JobId,
-    more::More,
     outcome::Outcome,
 };
 use tokio::time::Instant;
@@ -30,7 +30,7 @@ const DEADLINE_MARGIN: Duration = Duration::from_secs(2);
 /// Tells the caller how long a recovery still holds back these jobs.
 pub(super) fn note_delay(state: &State, jobs: &[JobId]) {
     let now = state.stamp().max(backup::now());
-    let until = jobs.iter().take(MAX_SCANNED_JOBS).filter_map(|job| state.held_back_until(state.job(*job)?)).max();
+    let until = jobs.iter().take(MAX_SCANNED_JOBS).filter_map(|job| state.recovery_delay_end(state.job(*job)?)).max();
     if let Some(until) = until.filter(|until| *until > now) {
         let seconds = (until.0 - now.0).div_ceil(1_000);
         notes::add(&format!(
@@ -53,15 +53,15 @@ impl Pipelines {
         drop(state);
 
         let total = held.len();
-        let until = call.by.checked_sub(DEADLINE_MARGIN).unwrap_or(call.by);
+        let until = call.deadline.checked_sub(DEADLINE_MARGIN).unwrap_or(call.deadline);
         let starts = stream::iter(held).take_while(|_| std::future::ready(Instant::now() < until)).map(|job| {
             let start = StartJob {
                 job,
                 request: JobId(Uuid::now_v7().as_u128()),
-                again: false,
+                rerun_if_ended: false,
                 spec: None,
                 constraints: Vec::new(),
-                more: More::default(),
+                extensions: Extensions::default(),
             };
             call.propose(&self.handle, Command::StartJob(Box::new(start)))
         });

@@ -17,7 +17,7 @@ use hodei_api_types::{
         from_proto,
         users::{with_charged_team, with_team},
     },
-    files::{check_available, check_taken_over},
+    files::{check_available, check_inherited_outputs},
     jobfile::Dialect,
     pipelinefile::{self, PlannedJob, Run, Version},
 };
@@ -28,10 +28,10 @@ use hodei_raft::{Handle, View};
 use hodei_state::{
     State,
     command::{Command, CreatePipeline, StartPipeline, Submission},
+    dependencies::{ROLLBACK_LEVEL, SHARED_DEPENDENCIES_LEVEL, planned_job_id},
+    extensions::Extensions,
     files::FILES_LEVEL,
     ids::{Caller, JobId, PipelineId},
-    more::More,
-    needs::{ROLLBACK_LEVEL, SHARED_NEEDS_LEVEL, planned_job},
     outcome::Outcome,
     pipeline::{Pipeline, PipelineState},
     spec::Body,
@@ -197,7 +197,7 @@ impl Pipelines {
         let mut id = from_proto::id(&request.id, "id")?;
         let View { state, position } = call.view(&self.handle, false).await?;
         let mut old = find::pipeline(&state, &request.pipeline, call.caller)?;
-        audit::about(|| Some(old.id.to_string()));
+        audit::record_object(|| Some(old.id.to_string()));
 
         if state.is_private() {
             // The retry runs as the pipeline's owner, so the owner's code never runs under the caller's account.
@@ -211,7 +211,7 @@ impl Pipelines {
 
         // Follow the chain of earlier retries.
         while let Some(retry) = state.retry_of_pipeline(old) {
-            if retry.planned().is_some_and(|planned| !planned.started) && retry.owner == call.caller {
+            if retry.progress().is_some_and(|planned| !planned.started) && retry.owner == call.caller {
                 // This retry's submission was interrupted, so resume it.
                 id = retry.id;
                 break;
@@ -240,17 +240,17 @@ impl Pipelines {
         let warnings = handler_warnings(&run);
         let new = NewPipeline { id, idempotency_key: None, team: "", charged_team: "" };
         let answer = self.start(call, new, run, None).await?;
-        audit::created(&answer.id);
+        audit::record_created(&answer.id);
         Ok(RunPipelineResponse { warnings: [warnings, answer.warnings].concat(), ..answer })
     }
 
     /// Plans the retry of `old` from its stored file.
     async fn plan_retry(&self, state: &State, old: &Pipeline, request: &RetryPipelineRequest) -> Result<Run, Status> {
         let Some(source) = source(&self.handle, state, old.id).await? else {
-            let message = if old.planned().is_some() { "has not started" } else { "was not run from a file" };
+            let message = if old.progress().is_some() { "has not started" } else { "was not run from a file" };
             return Err(error::failed_precondition(format!("pipeline {} {message}", old.id)));
         };
-        if !old.is_at_rest() {
+        if !old.all_jobs_ended() {
             return Err(error::failed_precondition(format!("pipeline {} has not ended", old.id)));
         }
 
@@ -281,8 +281,8 @@ impl Pipelines {
 
         if pipeline.is_some_and(Pipeline::has_rollback_rules) {
             if !is_handling_failure {
-                let more = More::default().with(Command::AS_REPLACED, &());
-                call.commit(&self.handle, Command::CancelPipeline { pipeline: id, reason, more }).await?;
+                let extensions = Extensions::default().with(Command::AS_REPLACED, &());
+                call.commit(&self.handle, Command::CancelPipeline { pipeline: id, reason, extensions }).await?;
             }
             return Ok(());
         }
@@ -316,17 +316,17 @@ impl Pipelines {
         let level = state.feature_level();
         let jobs = run.submissions(id, level)?;
         check_available(&state, jobs.iter().filter_map(|job| job.files.clone()))?;
-        check_taken_over(&state, run.taken_over())?;
+        check_inherited_outputs(&state, run.inherited_jobs())?;
         for spec in jobs.iter().map(|submission| &submission.job.spec) {
             image::check_job(&state, spec)?;
             templates::check_secret_users(&state, spec, call.caller, stored.and_then(|stored| stored.author))?;
         }
 
         let (file, digest) = encode_source(&run, team)?;
-        let mut create = run.creation(id, idempotency_key, digest, level);
-        create.more = with_team(create.more, CreatePipeline::TEAM, team)?;
-        create.more = with_charged_team(create.more, charged_team)?;
-        validate::pipeline(&create).map_err(from_proto::Bad::from)?;
+        let mut create = run.create_command(id, idempotency_key, digest, level);
+        create.extensions = with_team(create.extensions, CreatePipeline::TEAM, team)?;
+        create.extensions = with_charged_team(create.extensions, charged_team)?;
+        validate::pipeline(&create).map_err(from_proto::FieldError::from)?;
 
         if stored.is_some_and(|stored| stored.is_dry_run) {
             return dry_run(&self.handle, call, Some(&create), &jobs).await.map(|()| RunPipelineResponse::default());
@@ -348,13 +348,13 @@ impl Pipelines {
 
         // Catch up to see an existing pipeline, or the new pipeline's team, whose limits affect the jobs' warnings.
         if existing || state.limits().next().is_some() {
-            self.handle.wait_applied(position.index, call.by).await.map_err(error::read)?;
+            self.handle.wait_applied(position.index, call.deadline).await.map_err(error::read)?;
         }
 
         // For a repeated request, resume the submission if it was interrupted.
         let jobs = if existing {
             let is_unfinished = |known: &Pipeline| {
-                known.owner == call.caller && known.planned().is_some_and(|planned| !planned.started)
+                known.owner == call.caller && known.progress().is_some_and(|planned| !planned.started)
             };
             if !self.handle.inspect(|state| state.pipeline(pipeline).is_some_and(is_unfinished)) {
                 return Ok(answer(position, Vec::new()));
@@ -369,7 +369,7 @@ impl Pipelines {
             Err(status) => return Err(self.abort_start(call, pipeline, status).await),
         };
 
-        let start = StartPipeline { pipeline, jobs: all, file: Body::Inline(file), more: More::default() };
+        let start = StartPipeline { pipeline, jobs: all, file: Body::Inline(file), extensions: Extensions::default() };
         match call.propose(&self.handle, Command::StartPipeline(Box::new(start))).await {
             Ok((Outcome::Done | Outcome::Unchanged, position)) => Ok(answer(position, warnings)),
             Ok((Outcome::Refused(refusal), _)) => Err(self.abort_start(call, pipeline, error::refusal(&refusal)).await),
@@ -410,7 +410,7 @@ impl Pipelines {
         let submit_one = async |submission: Submission| {
             let part = format!("jobs.{}", submission.job.spec.name.as_deref().unwrap_or_default());
             let answer =
-                submit(&self.handle, call, submission).await.map_err(|status| error::of_part(&part, &status))?;
+                submit(&self.handle, call, submission).await.map_err(|status| error::with_prefix(&part, &status))?;
             Ok::<_, Status>(answer.warnings.first().map(|warning| format!("{part}: {warning}")))
         };
         let submitted = stream::iter(jobs).map(submit_one).buffer_unordered(MAX_CONCURRENT_SUBMISSIONS);
@@ -418,7 +418,7 @@ impl Pipelines {
 
         for name in &run.held {
             // A refusal is harmless: the job has already ended, and will not run.
-            let hold = Command::HoldJob { job: planned_job(pipeline, name), more: More::default() };
+            let hold = Command::HoldJob { job: planned_job_id(pipeline, name), extensions: Extensions::default() };
             call.propose(&self.handle, hold).await?;
         }
         Ok(warnings.into_iter().take(MAX_WARNINGS).collect())
@@ -426,7 +426,7 @@ impl Pipelines {
 
     /// Handles a failure between a pipeline's creation and its start. If it is permanent, cancels the pipeline.
     async fn abort_start(&self, call: Call, pipeline: PipelineId, status: Status) -> Status {
-        if !error::is_lasting(&status) {
+        if !error::is_permanent(&status) {
             let message =
                 format!("pipeline {pipeline} has not started: {}; repeat the request to resume", status.message());
             return error::outcome_unknown(message);
@@ -447,7 +447,8 @@ fn check_run(run: &Run) -> Result<(), Status> {
     if !run.source.bundles.is_empty() {
         run.submissions(PipelineId(1), FILES_LEVEL)?;
     }
-    validate::pipeline(&run.creation(PipelineId(1), None, [0; 32], FILES_LEVEL)).map_err(from_proto::Bad::from)?;
+    validate::pipeline(&run.create_command(PipelineId(1), None, [0; 32], FILES_LEVEL))
+        .map_err(from_proto::FieldError::from)?;
     Ok(())
 }
 
@@ -458,8 +459,8 @@ fn has_work_left(state: &State, retry: &Pipeline) -> bool {
     }
 
     let own_jobs = state.pipeline_jobs(retry.id, None).map(|job| job.id);
-    let mut jobs = own_jobs.chain(state.taken_over(retry.id).map(|(job, _)| job));
-    state.lacks_bundles() && jobs.any(|job| state.outputs_to_remake(job).next().is_some())
+    let mut jobs = own_jobs.chain(state.inherited_outputs(retry.id).map(|(job, _)| job));
+    state.has_lost_bundles() && jobs.any(|job| state.outputs_to_recreate(job).next().is_some())
 }
 
 /// Returns the source to store with a pipeline, and the digest that identifies a repeated request.
@@ -482,8 +483,8 @@ fn encode_source(run: &Run, team: &str) -> Result<(Vec<u8>, [u8; 32]), Status> {
 fn level_at_creation(state: &State, pipeline: PipelineId, level: u32) -> u32 {
     match state.pipeline(pipeline) {
         Some(pipeline) if pipeline.has_rollback_rules() => level.max(ROLLBACK_LEVEL),
-        Some(pipeline) if pipeline.shares_needs() => level.min(ROLLBACK_LEVEL - 1),
-        _ => level.min(SHARED_NEEDS_LEVEL - 1),
+        Some(pipeline) if pipeline.shares_dependencies() => level.min(ROLLBACK_LEVEL - 1),
+        _ => level.min(SHARED_DEPENDENCIES_LEVEL - 1),
     }
 }
 
@@ -514,14 +515,14 @@ pub(super) async fn graph(
 
     let rest: Vec<_> = plan.jobs.iter().filter(|job| !job.after_rest).map(|job| job.name.clone()).collect();
     let names = |job: &PlannedJob| {
-        let upstream = job.needs.iter().filter_map(|at| plan.jobs.get(*at as usize));
+        let upstream = job.dependencies.iter().filter_map(|at| plan.jobs.get(*at as usize));
         let mut all: BTreeSet<_> = upstream.map(|job| job.name.clone()).collect();
         if job.after_rest {
             all.extend(rest.iter().cloned());
         }
         all.into_iter().collect()
     };
-    Ok(plan.jobs.iter().map(|job| (planned_job(pipeline.id, &job.name), names(job))).collect())
+    Ok(plan.jobs.iter().map(|job| (planned_job_id(pipeline.id, &job.name), names(job))).collect())
 }
 
 /// Rejects a retry that could overwrite the work of another run of its `--replace` group, or of a schedule whose runs
@@ -555,5 +556,5 @@ fn handler_warnings(run: &Run) -> Vec<String> {
              `undoes = [\"JOB\"]` or `undoes = []`{version}"
         )
     };
-    run.unclear_handlers.iter().take(MAX_HANDLERS_NAMED).map(warning).collect()
+    run.handlers_without_undoes.iter().take(MAX_HANDLERS_NAMED).map(warning).collect()
 }

@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use async_recursion::async_recursion as boxed;
-use hodei_api_types::convert::from_proto::{self, Bad};
+use hodei_api_types::convert::from_proto::{self, FieldError};
 use hodei_proto::v1::{
     FetchLinkedSecretRequest, FetchLinkedSecretResponse, LinkSecretRequest, LinkSecretResponse, SecretLink,
     SecretValue, fetch_linked_secret_response::Result as Fetched,
 };
-use hodei_providers::{Secret, secret_source::Values};
+use hodei_providers::{Secret, secret_source::SourceValues};
 use hodei_state::{
     State,
     command::{Command, LinkSecret},
-    more::More,
+    extensions::Extensions,
     secret_link,
 };
 use tokio::time::Instant;
@@ -38,9 +38,13 @@ impl Secrets {
         let state = call.view(&self.handle, false).await?.state;
         let users = (!request.users.is_empty()).then(|| find::users(&state, &request.users, "users")).transpose()?;
 
-        let link =
-            secret_link::SecretLink { source: source.clone(), reference: reference.clone(), more: More::default() };
-        let command = LinkSecret { secret, name: request.name, source, reference, users, more: More::default() };
+        let link = secret_link::SecretLink {
+            source: source.clone(),
+            reference: reference.clone(),
+            extensions: Extensions::default(),
+        };
+        let command =
+            LinkSecret { secret, name: request.name, source, reference, users, extensions: Extensions::default() };
 
         let trial = self.test_link(call, &link).await;
         if let Err(reason @ (SourceError::Refused(_) | SourceError::Unavailable(_))) = &trial
@@ -68,7 +72,7 @@ impl Secrets {
 
     async fn test_link(&self, call: Call, link: &secret_link::SecretLink) -> Result<(), SourceError> {
         let now = Instant::now();
-        self.sources.try_out(link, now + TRIAL_TIMEOUT.min(call.by.saturating_duration_since(now) / 2)).await
+        self.sources.test_link(link, now + TRIAL_TIMEOUT.min(call.deadline.saturating_duration_since(now) / 2)).await
     }
 
     /// Whether the command replaces a stored value, or another link that may work. A retried command replaces nothing.
@@ -94,8 +98,8 @@ impl Secrets {
 
         let to_message =
             |name, value: Secret| SecretValue { name, value: value.reveal().to_owned(), ..SecretValue::default() };
-        let (result, others) = match self.sources.read_for_peer(&request, call.by).await {
-            Ok(Values { value, others }) => {
+        let (result, others) = match self.sources.read_for_peer(&request, call.deadline).await {
+            Ok(SourceValues { value, others }) => {
                 let others = others.into_iter().map(|(reference, value)| to_message(reference, value));
                 (Fetched::Value(to_message(String::new(), value)), others.collect())
             }
@@ -108,7 +112,7 @@ impl Secrets {
     }
 }
 
-fn validate_link(link: Option<&SecretLink>) -> Result<SecretLink, Bad> {
+fn validate_link(link: Option<&SecretLink>) -> Result<SecretLink, FieldError> {
     let link = link.cloned().unwrap_or_default();
     secret_link::validate(&link.source, &link.reference)?;
     Ok(link)

@@ -9,7 +9,7 @@ use hodei_proto::v1::{
 use hodei_state::{
     access::ACCESS_LEVEL,
     command::{AccessCommand, UsersChange},
-    more::More,
+    extensions::Extensions,
 };
 use tonic::Status;
 
@@ -36,7 +36,11 @@ impl Secrets {
         let state = call.view(&self.handle, false).await?.state;
         definitions::check_level(&state, ACCESS_LEVEL)?;
         let users = find::users(&state, &request.users, "users")?;
-        self.commit_put(call, AccessCommand::PutRestrictedSecret { put, users, more: More::default() }.into()).await
+        self.commit_put(
+            call,
+            AccessCommand::PutRestrictedSecret { put, users, extensions: Extensions::default() }.into(),
+        )
+        .await
     }
 
     /// Changes which users' jobs may use a secret.
@@ -64,9 +68,10 @@ impl Secrets {
             (Change::Unspecified, _) => return Err(error::invalid("change", "allow, deny, only or everybody")),
         };
 
-        let command = AccessCommand::SetSecretUsers { name: request.name.clone(), change, more: More::default() };
+        let command =
+            AccessCommand::SetSecretUsers { name: request.name.clone(), change, extensions: Extensions::default() };
         let (_, position) = call.commit(&self.handle, command.into()).await?;
-        self.handle.wait_applied(position.index, call.by).await.map_err(error::read)?;
+        self.handle.wait_applied(position.index, call.deadline).await.map_err(error::read)?;
 
         let users = self.handle.inspect(|state| users::of_secret(state, &request.name));
         let warnings = definitions::warnings(&self.handle, &before, &position).await;

@@ -11,8 +11,9 @@ use crate::audit::{Actor, Endpoint, Line};
 const FIRST_DAY: i64 = 20_000 * DAY_MS;
 
 fn append(directory: &Path, node: NodeId, at: i64, user: u128, on: &str) -> PathBuf {
-    let by = Actor { who: Some(Caller::User(UserId(user))), ..Actor::default() };
-    let line = Line { at, on: Some(on.to_owned()), ..Line::new(by, Endpoint::Route("PUT", "/limits/{name}")) };
+    let by = Actor { caller: Some(Caller::User(UserId(user))), ..Actor::default() };
+    let line =
+        Line { at_ms: at, object: Some(on.to_owned()), ..Line::new(by, Endpoint::Route("PUT", "/limits/{name}")) };
     let (date, text) = line.write(node, None);
     let path = directory.join(format!("{date}.jsonl"));
     writeln!(File::options().create(true).append(true).open(&path).unwrap(), "{text}").unwrap();

@@ -2,15 +2,15 @@
 //!
 //! ```text
 //! findings ─► history ─ due alerts ─► AlertSender ─► the command
-//!                ▲                       └─ a failure is the finding `alerts_fail`
+//!                ▲                       └─ a failure is the finding `alert_failure`
 //!             absence: is a finding that is gone also resolved?
 //! ```
 //!
 //! The leader is responsible for sending alerts. If there is no leader, every node is. An alert may arrive twice.
 
 mod absence;
-mod courier;
 mod history;
+mod sender;
 
 use std::{collections::BTreeMap, time::Instant};
 
@@ -20,7 +20,7 @@ use hodei_raft::Leadership;
 use hodei_state::ids::NodeId;
 use tokio::time::{MissedTickBehavior, interval};
 
-pub use self::courier::{AlertSender, COMMAND_TIMEOUT};
+pub use self::sender::{AlertSender, COMMAND_TIMEOUT};
 use self::{absence::Evidence, history::AlertHistory};
 use super::{
     CHECK_INTERVAL, Doctor,
@@ -61,7 +61,7 @@ pub(super) fn examine_settings(reports: &BTreeMap<NodeId, Warnings>) -> Option<F
 
 /// Sends alerts until the future is dropped. It runs beside the checks, so that a hanging command does not delay them.
 pub(super) async fn run(doctor: &Doctor) {
-    let Some(courier) = &doctor.courier else { return };
+    let Some(courier) = &doctor.alert_sender else { return };
     let file = doctor.finalizer.dir.path().join(HISTORY_FILE);
     let mut history = AlertHistory::read(&file, Instant::now());
     let mut saved = history.keys();
@@ -106,7 +106,7 @@ fn due(doctor: &Doctor, history: &mut AlertHistory, last_start: Instant) -> Vec<
     history.update(&findings, |gone| evidence.explain(gone), Instant::now());
 
     let is_leader = matches!(*doctor.handle.leadership().borrow(), Leadership::Leading { .. });
-    let is_leaderless = doctor.leaderless.lock().is_some_and(|since| since.elapsed() > LEADERLESS_GRACE_PERIOD);
+    let is_leaderless = doctor.leaderless_since.lock().is_some_and(|since| since.elapsed() > LEADERLESS_GRACE_PERIOD);
     history.due(is_leader || is_leaderless, Instant::now())
 }
 

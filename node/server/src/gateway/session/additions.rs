@@ -5,7 +5,7 @@ use std::io;
 
 use hodei_api_types::{
     convert::{
-        submissions::{CHARGED_TEAM_VARIABLE, JOB_TEAM_VARIABLE, SET_FOR_RANKS},
+        submissions::{CHARGED_TEAM_VARIABLE, JOB_TEAM_VARIABLE, RANK_VARIABLES},
         to_proto,
     },
     pipelinefile::fill_values,
@@ -15,10 +15,10 @@ use hodei_proto::v1;
 use hodei_raft::Handle;
 use hodei_state::{
     State,
+    dependencies::planned_job_id,
     ids::{Caller, JobId},
     job::{Attempt, Job},
-    needs::planned_job,
-    pipeline::Terms,
+    pipeline::JobOptions,
     registry::Capacity,
     team::CHARGING_LEVEL,
 };
@@ -45,7 +45,7 @@ pub async fn add_variables(handle: &Handle, state: &State, job: JobId, spec: &mu
     add("HODEI_ARRAY_ID", array.to_string());
     add("HODEI_TASK_ID", number.to_string());
     if let Some(values) = rank_values(state, array, number) {
-        for (name, value) in SET_FOR_RANKS.into_iter().zip(values) {
+        for (name, value) in RANK_VARIABLES.into_iter().zip(values) {
             add(name, value);
         }
     }
@@ -55,7 +55,7 @@ pub async fn add_variables(handle: &Handle, state: &State, job: JobId, spec: &mu
     Ok(())
 }
 
-/// The values of [`SET_FOR_RANKS`]; `None` if the array is not a gang.
+/// The values of [`RANK_VARIABLES`]; `None` if the array is not a gang.
 fn rank_values(state: &State, gang: JobId, rank: u32) -> Option<[String; 5]> {
     let port = state.array(gang)?.port()?;
     let address = |attempt: &Attempt| Some(state.worker(attempt.worker)?.address());
@@ -95,7 +95,7 @@ fn team_variables(state: &State, job: JobId) -> impl Iterator<Item = (&'static s
 
 fn pipeline_variables(state: &State, job: JobId) -> Vec<(&'static str, String)> {
     let mut variables = Vec::new();
-    let pipeline = state.terms(job).and_then(|terms| state.pipeline(terms.pipeline?));
+    let pipeline = state.job_options(job).and_then(|terms| state.pipeline(terms.pipeline?));
     if let Some(pipeline) = pipeline {
         variables.push(("HODEI_PIPELINE_ID", pipeline.id.to_string()));
         variables.push(("HODEI_PIPELINE_NAME", one_line(&pipeline.name)));
@@ -136,9 +136,10 @@ fn one_line(text: &str) -> String {
 pub fn add_values(state: &State, job: JobId, spec: &mut v1::JobSpec) -> Result<(), String> {
     // A task has the spec of its array.
     let job = state.task(job).map_or(job, |(array, _)| array);
-    let terms = state.terms(job).filter(|terms| terms.dependent().is_some_and(|dependent| dependent.uses_values));
-    let Some(pipeline) = terms.and_then(|terms: &Terms| terms.pipeline) else { return Ok(()) };
-    fill_values(spec, &|name, key| state.values(planned_job(pipeline, name))?.get(key).cloned())
+    let terms =
+        state.job_options(job).filter(|terms| terms.dependency_state().is_some_and(|dependent| dependent.uses_values));
+    let Some(pipeline) = terms.and_then(|terms: &JobOptions| terms.pipeline) else { return Ok(()) };
+    fill_values(spec, &|name, key| state.values(planned_job_id(pipeline, name))?.get(key).cloned())
 }
 
 #[cfg(test)]

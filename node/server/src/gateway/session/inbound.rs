@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hodei_api_types::{convert::from_proto, log_entries};
-use hodei_logs::{frame::FLAG_LATE, hub::Open};
+use hodei_logs::{frame::FLAG_LATE, hub::OpenMode};
 use hodei_proto::v1::{self, worker_message::Kind};
 use hodei_state::{State, ids::AttemptRef};
 use tokio::time::{Instant, timeout};
@@ -128,7 +128,7 @@ impl Session {
         if heartbeat.session_id != self.on.session.to_string() {
             return Ok(());
         }
-        self.gateway.warnings.heard_agent(self.on.worker, heartbeat.certificate_age_s, &heartbeat.lacks);
+        self.gateway.warnings.record_agent_report(self.on.worker, heartbeat.certificate_age_s, &heartbeat.lacks);
 
         let changed = self.heartbeat_attempts != heartbeat.attempts
             || self.heartbeat_packed_attempts != heartbeat.packed_attempts;
@@ -199,22 +199,22 @@ impl Session {
         let last = log_entries::last_sequence(&batch);
         attempt.agent_last_sequence = attempt.agent_last_sequence.max(last);
 
-        self.reopen_log(attempt, Open::OrCreate, now).await?;
+        self.reopen_log(attempt, OpenMode::OrCreate, now).await?;
         let Some(file) = attempt.file.clone().filter(|file| !file.progress().failed) else { return Ok(()) };
-        if last < attempt.next {
+        if last < attempt.next_sequence {
             return Ok(());
         }
 
-        let fills_gap = origin == BatchOrigin::Gateway && !log_entries::leaves_hole(&batch, attempt.next);
-        if batch.first_sequence > attempt.next && !fills_gap {
+        let fills_gap = origin == BatchOrigin::Gateway && !log_entries::leaves_hole(&batch, attempt.next_sequence);
+        if batch.first_sequence > attempt.next_sequence && !fills_gap {
             return self.request_missing_entries(attempt, now).await;
         }
 
         let committed = self.gateway.handle.inspect(|state| CommittedState::of(state, self.on, attempt.id));
         let flags = if committed == CommittedState::Freed { FLAG_LATE } else { 0 };
         let hub = &self.gateway.hub;
-        if let Ok(Ok(())) = timeout(hub.patience(APPEND_TIMEOUT), hub.append(&file, batch, flags)).await {
-            attempt.next = last + 1;
+        if let Ok(Ok(())) = timeout(hub.extend_timeout(APPEND_TIMEOUT), hub.append(&file, batch, flags)).await {
+            attempt.next_sequence = last + 1;
             attempt.log_activity = now;
             attempt.place.schedule(now + PLACE_DELAY);
         } else {
@@ -235,12 +235,12 @@ impl Session {
     async fn handle_log_resume(&mut self, resume: &v1::LogResume) -> Result<(), SessionEnd> {
         let Some(id) = self.parse_attempt(resume.attempt.as_ref()) else { return Ok(()) };
         let Some(mut attempt) = self.attempts.remove(&id) else { return Ok(()) };
-        self.reopen_log(&mut attempt, Open::OrCreate, Instant::now()).await?;
+        self.reopen_log(&mut attempt, OpenMode::OrCreate, Instant::now()).await?;
 
-        let result = if resume.first_available > attempt.next {
-            tracing::warn!(parent: &span(id), from = attempt.next, to = resume.first_available, "a part of a log is lost");
+        let result = if resume.first_available > attempt.next_sequence {
+            tracing::warn!(parent: &span(id), from = attempt.next_sequence, to = resume.first_available, "a part of a log is lost");
             let now_ms = i64::try_from(self.gateway.handle.view().state.stamp().0).unwrap_or(i64::MAX);
-            let gap = log_entries::gap(attempt.next, resume.first_available, now_ms);
+            let gap = log_entries::gap(attempt.next_sequence, resume.first_available, now_ms);
             self.append(&mut attempt, gap, BatchOrigin::Gateway).await
         } else {
             Ok(())

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use hodei_api_types::convert::{self, to_proto};
-use hodei_logs::hub::Open;
+use hodei_logs::hub::OpenMode;
 use hodei_proto::v1::{self, node_message::Kind};
 use hodei_state::{
     State,
     files::STORED_BUNDLE_LEVEL,
     ids::{AttemptRef, JobId},
-    pipeline::Terms,
+    pipeline::JobOptions,
 };
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -42,7 +42,7 @@ impl Session {
         attempt.sync_with_state(state, &committed, self.gateway.handle.node_id(), now);
         let action = decide(&committed, attempt.reported_phase, attempt.sent_orders, now);
         attempt.resend_at = match action {
-            Action::Nothing(until) => until,
+            Action::Wait(until) => until,
             _ => None,
         };
 
@@ -73,7 +73,7 @@ impl Session {
         let Some(attempt) = self.attempts.get_mut(&id) else { return Ok(()) };
 
         let kind = match action {
-            Action::Nothing(_) => return Ok(()),
+            Action::Wait(_) => return Ok(()),
             Action::Started => {
                 attempt.started.schedule(now + START_DELAY);
                 return Ok(());
@@ -145,7 +145,7 @@ impl Session {
             tracing::error!(parent: &span(id), %error, "cannot read the entry of a task");
             return None;
         }
-        let footprint = state.needed_on(id.job, &spec, attempt.worker);
+        let footprint = state.footprint_on(id.job, &spec, attempt.worker);
         add_resources(footprint, state.worker(attempt.worker)?.capacity, &mut wire_spec);
         add_options(state, id.job, &mut wire_spec);
 
@@ -192,7 +192,7 @@ impl Session {
         }
 
         let Some(mut attempt) = self.attempts.remove(&id) else { return Ok(()) };
-        self.reopen_log(&mut attempt, Open::Existing, now).await?;
+        self.reopen_log(&mut attempt, OpenMode::Existing, now).await?;
         self.request_entries(&mut attempt, now).await?;
         self.attempts.insert(id, attempt);
         Ok(())
@@ -224,9 +224,9 @@ impl Session {
 
 /// Adds the options and files that the state stores apart from a job's spec.
 fn add_options(state: &State, job: JobId, spec: &mut v1::JobSpec) {
-    let interactive = state.terms(job).and_then(Terms::attended);
-    spec.attended = interactive.as_ref().map(convert::attended::to_wire);
+    let interactive = state.job_options(job).and_then(JobOptions::interactive);
+    spec.attended = interactive.as_ref().map(convert::interactive::to_wire);
     spec.warm = state.warm_key(job).unwrap_or_default();
-    spec.setup_timeout_ms = state.terms(job).and_then(Terms::setup_timeout).unwrap_or_default();
+    spec.setup_timeout_ms = state.job_options(job).and_then(JobOptions::setup_timeout).unwrap_or_default();
     spec.files = convert::files::of_job(state, job);
 }

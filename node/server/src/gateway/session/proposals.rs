@@ -5,11 +5,11 @@ use hodei_api_types::convert::{files, from_proto};
 use hodei_proto::v1;
 use hodei_state::{
     State,
-    agent::STOPPED_LEVEL,
-    command::{Command, Envelope, JobFinished, PlacePart},
+    agent::STOP_EVICTS_LEVEL,
+    command::{Command, Envelope, JobFinished, LogPartLocation},
+    extensions::Extensions,
     ids::{AttemptRef, Caller},
-    job::{AttemptUsage, Reason, TakenBack},
-    more::More,
+    job::{AttemptUsage, Eviction, Reason},
     outcome::Outcome,
     registry::SessionRef,
 };
@@ -53,7 +53,7 @@ impl Session {
     /// Starts the proposals that are due for an attempt.
     pub(super) fn run_proposals(&mut self, id: AttemptRef, now: Instant) {
         let holder = self.gateway.handle.node_id();
-        let here = PlacePart { holder, first_sequence: 1 };
+        let here = LogPartLocation { holder, first_sequence: 1 };
         let by = self.on;
         let mut commands = Vec::new();
         let mut outputs = None;
@@ -67,8 +67,10 @@ impl Session {
             commands.push((ProposalKind::Declined, decline_command(attempt, by, level)));
         }
         if attempt.process_ended.begin(now) {
-            commands
-                .push((ProposalKind::ProcessEnded, Command::ProcessEnded { attempt: id, by, more: More::default() }));
+            commands.push((
+                ProposalKind::ProcessEnded,
+                Command::ProcessEnded { attempt: id, by, extensions: Extensions::default() },
+            ));
         }
 
         if attempt.result.begin(now) {
@@ -174,11 +176,15 @@ impl Session {
 fn decline_command(attempt: &Attempt, by: SessionRef, level: u32) -> Command {
     let id = attempt.id;
     let free_retry = if let Some(error) = attempt.linked.source_error() {
-        Some(Command::JobGivenBack { attempt: id, by, more: More::default().with(Command::SOURCE_ERROR, error) })
+        Some(Command::JobReturned {
+            attempt: id,
+            by,
+            extensions: Extensions::default().with(Command::SOURCE_ERROR, error),
+        })
     } else if attempt.no_capacity {
-        Some(Command::JobGivenBack { attempt: id, by, more: More::default() })
+        Some(Command::JobReturned { attempt: id, by, extensions: Extensions::default() })
     } else if attempt.worker_unfit {
-        Some(Command::JobTurnedAway { attempt: id, by, more: More::default() })
+        Some(Command::JobRejected { attempt: id, by, extensions: Extensions::default() })
     } else {
         None
     };
@@ -195,7 +201,7 @@ fn result_command(
     report: v1::JobResult,
     attempt: AttemptRef,
     by: SessionRef,
-    part: Option<PlacePart>,
+    part: Option<LogPartLocation>,
     level: u32,
 ) -> Command {
     let v1::JobResult { attempt: _, bundle: _, reason, log, values, usage, outputs, unfit, retry_cold, ran_ms } =
@@ -203,8 +209,8 @@ fn result_command(
     let log = from_proto::log_end(log.as_ref());
 
     let reason = match reason.unwrap_or_default() {
-        v1::Reason { cause, exit_code, signal, .. } if cause == STOPPED && level >= STOPPED_LEVEL => {
-            Ok(Reason::TakenBack { why: TakenBack::Drained, exit_code, signal })
+        v1::Reason { cause, exit_code, signal, .. } if cause == STOPPED && level >= STOP_EVICTS_LEVEL => {
+            Ok(Reason::Evicted { eviction: Eviction::Drained, exit_code, signal })
         }
         reason => from_proto::reason(reason, by.worker.into()),
     };
@@ -217,25 +223,26 @@ fn result_command(
         (Reason::WorkerLost { message: format!("the agent's report is not understood: {error}") }, None)
     });
 
-    let mut more = More::default();
+    let mut extensions = Extensions::default();
     if let Some(v1::AttemptUsage { cpu_ms, peak_memory_kib }) = usage.filter(|_| level >= USAGE_LEVEL) {
-        more = more.with(JobFinished::USAGE, &AttemptUsage { cpu_ms, peak_memory_kib, more: More::default() });
+        extensions = extensions
+            .with(JobFinished::USAGE, &AttemptUsage { cpu_ms, peak_memory_kib, extensions: Extensions::default() });
     }
     if let Some(ms) = ran_ms.filter(|_| level >= hodei_state::usage::USAGE_LEVEL) {
-        more = more.with(JobFinished::RAN_MS, &ms);
+        extensions = extensions.with(JobFinished::RAN_MS, &ms);
     }
     if let Some(digest) = outputs {
-        more = more.with(JobFinished::OUTPUTS, &digest);
+        extensions = extensions.with(JobFinished::OUTPUTS, &digest);
     }
     if unfit && level >= UNFIT_LEVEL {
-        more = more.with(JobFinished::UNFIT, &());
+        extensions = extensions.with(JobFinished::UNFIT, &());
     }
     if retry_cold && level >= UNFIT_LEVEL {
-        more = more.with(JobFinished::RETRY_COLD, &());
+        extensions = extensions.with(JobFinished::RETRY_COLD, &());
     }
 
-    if (values.is_empty() && more == More::default()) || level < VALUES_LEVEL {
+    if (values.is_empty() && extensions == Extensions::default()) || level < VALUES_LEVEL {
         return Command::JobResult { attempt, by, reason, log, part };
     }
-    Command::JobFinished(Box::new(JobFinished { attempt, by, reason, log, part, values, more }))
+    Command::JobFinished(Box::new(JobFinished { attempt, by, reason, log, part, values, extensions }))
 }

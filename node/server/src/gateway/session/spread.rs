@@ -229,7 +229,7 @@ impl Session {
         for attempt in self.attempts.values() {
             bytes += attempt.file.as_ref().map_or(0, |file| file.progress().tally.bytes);
             // Output that has not arrived yet may have any size.
-            let has_pending_output = attempt.agent_last_sequence >= attempt.next.max(1);
+            let has_pending_output = attempt.agent_last_sequence >= attempt.next_sequence.max(1);
             if bytes > MAX_RESENT_BYTES || has_pending_output {
                 return Mobility::Pinned;
             }

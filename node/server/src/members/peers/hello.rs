@@ -18,8 +18,8 @@ use std::{
 use hodei_client::net::{connector, tls};
 use hodei_common::blocking::spawn_blocking;
 use hodei_proto::v1::{HelloRequest, HelloResponse, peer_service_client::PeerServiceClient};
-use hodei_raft::{Founding, Handle};
-use hodei_scheduler::upgrade::Upgraded;
+use hodei_raft::{FoundingId, Handle};
+use hodei_scheduler::upgrade::MemberUpgrade;
 use hodei_state::{
     State,
     command::{Command, Envelope, NodeHello},
@@ -56,29 +56,29 @@ const INBOX_CAPACITY: usize = 64;
 pub struct LocalNode {
     pub cluster: ClusterId,
     /// The founding of the cluster that this node belongs to.
-    pub founding: Founding,
+    pub founding: FoundingId,
     pub node: NodeId,
     /// The feature level, address and start counter that this node announces.
-    pub own: Arc<Announcer>,
+    pub announcer: Arc<Announcer>,
 }
 
 impl LocalNode {
     /// Where others reach this node.
     #[must_use]
     pub fn address(&self) -> String {
-        self.own.said().address
+        self.announcer.announcement().address
     }
 
     /// Whether this address and start counter, which other members have for this node, belong to a process that
     /// supersedes this one.
     #[must_use]
-    pub fn is_overtaken(&self, address: &str, start_counter: u64) -> bool {
-        let current = self.own.said();
+    pub fn is_superseded_by(&self, address: &str, start_counter: u64) -> bool {
+        let current = self.announcer.announcement();
         start_counter > current.start_counter || (start_counter == current.start_counter && address != current.address)
     }
 
     fn command(&self) -> NodeHello {
-        let Announcement { level, start_counter, address } = self.own.said();
+        let Announcement { level, start_counter, address } = self.announcer.announcement();
         NodeHello {
             node: self.node,
             address,
@@ -91,7 +91,7 @@ impl LocalNode {
     #[must_use]
     pub fn request(&self, peers: &Peers, applied_index: u64) -> HelloRequest {
         let hello = self.command();
-        let Upgraded { speaks, agrees_in_ms } = self.own.upgraded();
+        let MemberUpgrade { supported_level: speaks, agrees_in_ms } = self.announcer.upgrade_status();
 
         HelloRequest {
             cluster_id: self.cluster.to_string(),
@@ -102,7 +102,7 @@ impl LocalNode {
             version: hello.version,
             feature_level: hello.feature_level,
             applied_index,
-            warnings: Some(peers.warnings.own()),
+            warnings: Some(peers.warnings.local_report()),
             speaks_level: speaks,
             finalize_in_ms: agrees_in_ms,
         }
@@ -111,8 +111,8 @@ impl LocalNode {
 
 /// A member's upgrade status, from the fields of its Hello. The release of feature level 1 leaves these fields empty.
 #[must_use]
-pub fn upgraded(speaks_level: u32, finalize_in_ms: Option<u64>) -> Upgraded {
-    Upgraded { speaks: speaks_level.max(FIRST_LEVEL), agrees_in_ms: finalize_in_ms }
+pub fn upgrade_status(speaks_level: u32, finalize_in_ms: Option<u64>) -> MemberUpgrade {
+    MemberUpgrade { supported_level: speaks_level.max(FIRST_LEVEL), agrees_in_ms: finalize_in_ms }
 }
 
 /// Queues Hellos that are newer than the state, so that they are committed.
@@ -126,7 +126,7 @@ pub fn inbox() -> (Inbox, mpsc::Receiver<NodeHello>) {
 
 /// Whether a Hello is newer than what the state knows of its node.
 #[must_use]
-pub fn is_news(state: &State, hello: &NodeHello) -> bool {
+pub fn is_newer_than_state(state: &State, hello: &NodeHello) -> bool {
     state
         .member(hello.node)
         .is_some_and(|member| member.removed_at.is_none() && member.start_counter < hello.start_counter)
@@ -135,7 +135,7 @@ pub fn is_news(state: &State, hello: &NodeHello) -> bool {
 /// Commits the Hellos that are new to the state, until `stop`.
 pub async fn commit(handle: Handle, mut inbox: mpsc::Receiver<NodeHello>, stop: CancellationToken) {
     while let Some(Some(hello)) = stop.run_until_cancelled(inbox.recv()).await {
-        if !is_news(&handle.view().state, &hello) {
+        if !is_newer_than_state(&handle.view().state, &hello) {
             continue;
         }
 
@@ -150,7 +150,7 @@ pub async fn commit(handle: Handle, mut inbox: mpsc::Receiver<NodeHello>, stop: 
 }
 
 /// The task that sends Hellos.
-pub struct Greeter {
+pub struct HelloSender {
     pub myself: LocalNode,
     pub peers: Arc<Peers>,
     /// Addresses at which there may be a member.
@@ -163,7 +163,7 @@ pub struct Greeter {
     /// Cancelled when a member reports that this node was removed.
     pub removed: CancellationToken,
     /// For each member, how many of its consecutive answers have reported that it cannot reach this node.
-    pub deaf: HashMap<NodeId, u64>,
+    pub unreachable_reports: HashMap<NodeId, u64>,
     /// Whether a peer of another founding has answered, so that this is logged once.
     pub met_other_founding: bool,
 }
@@ -176,7 +176,7 @@ enum Recipient {
     Seed(String),
 }
 
-impl Greeter {
+impl HelloSender {
     /// Sends Hellos until `stop`.
     pub async fn run(mut self, stop: CancellationToken) {
         let mut ticks = time::interval(HELLO_INTERVAL);
@@ -205,11 +205,11 @@ impl Greeter {
     fn send_hellos(&self, in_flight: &mut HashSet<Recipient>, hellos: &mut JoinSet<HelloResult>) {
         let view = self.handle.view();
         let raft = self.handle.status();
-        self.peers.follow(&view.state, &raft);
+        self.peers.sync_addresses(&view.state, &raft);
         self.peers.check_health(&view.state, &raft);
 
         let own = self.myself.command();
-        if is_news(&view.state, &own) {
+        if is_newer_than_state(&view.state, &own) {
             // If the queue is full, the next tick retries.
             let _ = self.inbox.try_send(own);
         }
@@ -222,9 +222,9 @@ impl Greeter {
                 let peers = self.peers.clone();
                 let sent_at = Instant::now();
                 hellos.spawn(async move {
-                    let answer = say(&peers, channel, request).await;
+                    let answer = send(&peers, channel, request).await;
                     if let Ok(answer) = &answer {
-                        peers.round_trips.lock().entry(answer.node_id).or_default().note(sent_at.elapsed());
+                        peers.round_trips.lock().entry(answer.node_id).or_default().record(sent_at.elapsed());
                     }
                     (to, answer)
                 });
@@ -248,12 +248,12 @@ impl Greeter {
                     tracing::info!(address, node = answer.node_id, "found a member");
                     self.seeds.retain(|seed| seed != address);
                 }
-                self.heard(&answer);
+                self.handle_response(&answer);
             }
             Err(status) => {
                 tracing::debug!(?to, reason = status.message(), "no answer to Hello");
                 if let Recipient::Member(node) = to {
-                    self.peers.missed(*node, &status);
+                    self.peers.record_failure(*node, &status);
                 }
 
                 match error::detail(&status).as_ref().map(|detail| detail.code.as_str()) {
@@ -268,10 +268,10 @@ impl Greeter {
         }
     }
 
-    fn heard(&mut self, answer: &HelloResponse) {
-        self.peers.heard(answer);
+    fn handle_response(&mut self, answer: &HelloResponse) {
+        self.peers.record_response(answer);
 
-        let consecutive = self.deaf.entry(answer.node_id).or_default();
+        let consecutive = self.unreachable_reports.entry(answer.node_id).or_default();
         *consecutive = if answer.unreachable.is_empty() { 0 } else { *consecutive + 1 };
         if *consecutive == UNREACHABLE_ANSWERS {
             let node = answer.node_id;
@@ -299,16 +299,16 @@ impl Greeter {
     }
 }
 
-/// Sends another Hello to every recently heard member, and waits up to [`Peers::just_now`] for the answers. A member
-/// that does not answer counts as [`missed`](Peers::missed).
-pub async fn ask_again(peers: &Peers, myself: &LocalNode, applied_index: u64) {
-    let hellos = peers.all_heard_within(peers.just_now).into_iter().filter_map(|node| {
-        let hello = say(peers, peers.channel_to(node)?, myself.request(peers, applied_index));
+/// Sends another Hello to every recently heard member, and waits up to [`Peers::liveness_window`] for the answers. A member
+/// that does not answer counts as [`missed`](Peers::record_failure).
+pub async fn refresh_liveness(peers: &Peers, myself: &LocalNode, applied_index: u64) {
+    let hellos = peers.all_heard_within(peers.liveness_window).into_iter().filter_map(|node| {
+        let hello = send(peers, peers.channel_to(node)?, myself.request(peers, applied_index));
         Some(async move {
-            match time::timeout(peers.with_slack(peers.just_now), hello).await {
-                Ok(Ok(answer)) => peers.heard(&answer),
-                Ok(Err(status)) => peers.missed(node, &status),
-                Err(_) => peers.missed(node, &Status::deadline_exceeded("no answer in time")),
+            match time::timeout(peers.with_slack(peers.liveness_window), hello).await {
+                Ok(Ok(answer)) => peers.record_response(&answer),
+                Ok(Err(status)) => peers.record_failure(node, &status),
+                Err(_) => peers.record_failure(node, &Status::deadline_exceeded("no answer in time")),
             }
         })
     });
@@ -319,7 +319,7 @@ pub async fn ask_again(peers: &Peers, myself: &LocalNode, applied_index: u64) {
 ///
 /// # Errors
 /// The request times out, or the other node rejects it.
-pub async fn say(peers: &Peers, channel: Channel, request: HelloRequest) -> Result<HelloResponse, Status> {
+pub async fn send(peers: &Peers, channel: Channel, request: HelloRequest) -> Result<HelloResponse, Status> {
     let mut request = tonic::Request::new(request);
     let timeout = peers.with_slack(HELLO_TIMEOUT);
     request.set_timeout(timeout);

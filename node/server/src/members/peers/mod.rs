@@ -21,11 +21,11 @@ use std::{
 
 use hodei_client::{
     net::{connector, tls},
-    pki::book::Book,
+    pki::address_book::AddressBook,
 };
 use hodei_proto::v1::HelloResponse;
-use hodei_raft::{Samples, Status};
-use hodei_scheduler::upgrade::{Heard, Upgraded};
+use hodei_raft::{LatencySamples, Status};
+use hodei_scheduler::upgrade::{MemberUpgrade, ReachableMembers};
 use hodei_state::{State, ids::NodeId};
 use parking_lot::Mutex;
 use rustls::ClientConfig;
@@ -39,7 +39,7 @@ const HEALTH_LEVEL: u32 = 5;
 
 /// The last contact with a member.
 #[derive(Clone, Debug)]
-pub struct Sighting {
+pub struct LastContact {
     pub at: Instant,
     /// Whether the member has failed to answer since then.
     pub lost: bool,
@@ -48,7 +48,7 @@ pub struct Sighting {
     /// The version of the member's binary.
     pub version: String,
     /// The member's upgrade status.
-    pub upgraded: Upgraded,
+    pub upgraded: MemberUpgrade,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -61,52 +61,52 @@ enum ChannelKind {
 pub struct Peers {
     me: NodeId,
     tls: watch::Receiver<Arc<ClientConfig>>,
-    book: watch::Sender<Book>,
+    book: watch::Sender<AddressBook>,
     channels: Mutex<HashMap<(NodeId, ChannelKind), (String, Channel)>>,
     started_at: Instant,
-    sightings: Mutex<HashMap<NodeId, Sighting>>,
+    last_contacts: Mutex<HashMap<NodeId, LastContact>>,
     /// A member counts as alive if it was heard within this time.
-    pub just_now: Duration,
+    pub liveness_window: Duration,
     /// Added to timeouts and liveness windows when the disk or the network is slow.
     slack: Mutex<Duration>,
     healthy_at: Mutex<HashMap<NodeId, Instant>>,
-    round_trips: Mutex<HashMap<NodeId, Samples>>,
+    round_trips: Mutex<HashMap<NodeId, LatencySamples>>,
     outages: Outages,
     /// Whether messages to other members are held back.
     held_back: AtomicBool,
     /// The address and start counter that other members have for this node, if these belong to another process.
-    followed: watch::Sender<Option<(String, u64)>>,
+    superseded_by: watch::Sender<Option<(String, u64)>>,
     pub warnings: Arc<Warnings>,
 }
 
 impl Peers {
     #[must_use]
-    pub fn new(me: NodeId, tls: watch::Receiver<Arc<ClientConfig>>, book: Book, just_now: Duration) -> Self {
+    pub fn new(me: NodeId, tls: watch::Receiver<Arc<ClientConfig>>, book: AddressBook, just_now: Duration) -> Self {
         Self {
             me,
             tls,
             book: watch::channel(book).0,
             channels: Mutex::default(),
             started_at: Instant::now(),
-            sightings: Mutex::default(),
-            just_now,
+            last_contacts: Mutex::default(),
+            liveness_window: just_now,
             slack: Mutex::default(),
             healthy_at: Mutex::default(),
             round_trips: Mutex::default(),
             outages: Outages::default(),
             held_back: AtomicBool::new(false),
-            followed: watch::Sender::new(None),
+            superseded_by: watch::Sender::new(None),
             warnings: Arc::default(),
         }
     }
 
-    /// Sends nothing to other members until [`Peers::speak`], neither for Raft nor otherwise.
+    /// Sends nothing to other members until [`Peers::resume_sending`], neither for Raft nor otherwise.
     pub fn hold_back(&self) {
         self.held_back.store(true, Ordering::SeqCst);
     }
 
     /// Resumes sending after [`Peers::hold_back`].
-    pub fn speak(&self) {
+    pub fn resume_sending(&self) {
         self.held_back.store(false, Ordering::SeqCst);
     }
 
@@ -117,12 +117,12 @@ impl Peers {
 
     /// Reports the address and start counter that other members have for this node, if these belong to another process.
     #[must_use]
-    pub fn followed(&self) -> watch::Receiver<Option<(String, u64)>> {
-        self.followed.subscribe()
+    pub fn superseded_by(&self) -> watch::Receiver<Option<(String, u64)>> {
+        self.superseded_by.subscribe()
     }
 
     #[must_use]
-    pub fn book(&self) -> watch::Receiver<Book> {
+    pub fn book(&self) -> watch::Receiver<AddressBook> {
         self.book.subscribe()
     }
 
@@ -135,9 +135,9 @@ impl Peers {
 
     /// Copies the members' addresses from the state. A removed member is forgotten only once it has left Raft's
     /// membership. Until then Raft needs its address, even for the change that removes it.
-    pub fn follow(&self, state: &State, raft: &Status) {
+    pub fn sync_addresses(&self, state: &State, raft: &Status) {
         for member in state.members() {
-            if member.removed_at.is_some() && !raft.counts_in(member.id) {
+            if member.removed_at.is_some() && !raft.has_member(member.id) {
                 self.forget(member.id);
             } else {
                 self.learn(member.id, &member.address, member.start_counter);
@@ -156,14 +156,15 @@ impl Peers {
     /// Whether a member answers, and [reports](hodei_raft::Handle::unhealthy) a reachable leader and a working disk.
     #[must_use]
     pub fn is_healthy(&self, node: NodeId) -> bool {
-        self.answers(node) && self.warnings.unhealthy(self.me, node).is_none()
+        self.is_alive(node) && self.warnings.unhealthy(self.me, node).is_none()
     }
 
     /// Whether a member is known to reach the leader. False for older releases, which do not report a missing leader.
     #[must_use]
     pub fn reaches_leader(&self, node: NodeId) -> bool {
-        let reports_health =
-            || node == self.me || self.sighting(node).is_some_and(|seen| seen.upgraded.speaks >= HEALTH_LEVEL);
+        let reports_health = || {
+            node == self.me || self.last_contact(node).is_some_and(|seen| seen.upgraded.supported_level >= HEALTH_LEVEL)
+        };
         self.is_healthy(node) && reports_health()
     }
 
@@ -175,16 +176,16 @@ impl Peers {
 
     /// Whether a member is this node, or was heard recently.
     #[must_use]
-    pub fn answers(&self, node: NodeId) -> bool {
-        node == self.me || self.heard_within(node, self.just_now)
+    pub fn is_alive(&self, node: NodeId) -> bool {
+        node == self.me || self.heard_within(node, self.liveness_window)
     }
 
     /// The leader, if a majority still follows it as far as this node can know. A follower must have heard from the
     /// leader lately, and the leader itself must have heard from a majority lately.
     #[must_use]
     pub fn leader(&self, raft: &Status) -> Option<NodeId> {
-        let majority = || raft.voters.iter().filter(|&&voter| self.answers(voter)).count() * 2 > raft.voters.len();
-        let is_confirmed = |leader| self.answers(leader) && (leader != self.me || majority());
+        let majority = || raft.voters.iter().filter(|&&voter| self.is_alive(voter)).count() * 2 > raft.voters.len();
+        let is_confirmed = |leader| self.is_alive(leader) && (leader != self.me || majority());
         raft.leader.filter(|&leader| raft.quorum && is_confirmed(leader))
     }
 
@@ -195,9 +196,9 @@ impl Peers {
 
     /// The live member with the highest sustained round-trip time.
     #[must_use]
-    pub fn farthest(&self) -> Option<(NodeId, Duration)> {
-        let times: Vec<_> = self.round_trips.lock().iter().map(|(node, times)| (*node, times.lasting())).collect();
-        times.into_iter().filter(|(node, _)| self.answers(*node)).max_by_key(|(_, time)| *time)
+    pub fn slowest_member(&self) -> Option<(NodeId, Duration)> {
+        let times: Vec<_> = self.round_trips.lock().iter().map(|(node, times)| (*node, times.sustained())).collect();
+        times.into_iter().filter(|(node, _)| self.is_alive(*node)).max_by_key(|(_, time)| *time)
     }
 
     /// Forgets a removed member, so that it is no longer dialled.
@@ -206,42 +207,42 @@ impl Peers {
         self.channels.lock().retain(|(to, _), _| *to != node);
         self.outages.forget(node);
         self.warnings.forget(node);
-        self.sightings.lock().remove(&node);
+        self.last_contacts.lock().remove(&node);
         self.healthy_at.lock().remove(&node);
         self.round_trips.lock().remove(&node);
     }
 
-    pub fn saw(&self, node: NodeId, applied_index: u64, version: &str, upgraded: Upgraded) {
+    pub fn record_contact(&self, node: NodeId, applied_index: u64, version: &str, upgraded: MemberUpgrade) {
         let version = version.to_owned();
-        let sighting = Sighting { at: Instant::now(), lost: false, applied_index, version, upgraded };
-        self.sightings.lock().insert(node, sighting);
+        let sighting = LastContact { at: Instant::now(), lost: false, applied_index, version, upgraded };
+        self.last_contacts.lock().insert(node, sighting);
     }
 
     /// Records a member's answer to a Hello.
-    pub fn heard(&self, answer: &HelloResponse) {
-        self.outages.reached(answer.node_id);
-        let upgraded = hello::upgraded(answer.speaks_level, answer.finalize_in_ms);
-        self.saw(answer.node_id, answer.applied_index, &answer.version, upgraded);
-        self.warnings.heard_node(answer.node_id, answer.warnings.clone());
+    pub fn record_response(&self, answer: &HelloResponse) {
+        self.outages.record_success(answer.node_id);
+        let upgraded = hello::upgrade_status(answer.speaks_level, answer.finalize_in_ms);
+        self.record_contact(answer.node_id, answer.applied_index, &answer.version, upgraded);
+        self.warnings.record_node_report(answer.node_id, answer.warnings.clone());
     }
 
-    /// Notifies [`Peers::followed`] if the answer shows that another process has superseded this one.
+    /// Notifies [`Peers::superseded_by`] if the answer shows that another process has superseded this one.
     fn check_superseded(&self, myself: &hello::LocalNode, answer: &HelloResponse) {
         let address = answer.members.get(&self.me);
         let start = answer.start_counters.get(&self.me);
         if let (Some(address), Some(&start)) = (address, start)
-            && myself.is_overtaken(address, start)
+            && myself.is_superseded_by(address, start)
         {
-            self.followed.send_replace(Some((address.clone(), start)));
+            self.superseded_by.send_replace(Some((address.clone(), start)));
         }
     }
 
     /// Records that a member has failed to answer. It stops counting as alive at once.
-    pub fn missed(&self, node: NodeId, why: &tonic::Status) {
+    pub fn record_failure(&self, node: NodeId, why: &tonic::Status) {
         if let Some(address) = self.book.borrow().address(node) {
-            self.outages.missed(node, address, why);
+            self.outages.record_failure(node, address, why);
         }
-        if let Some(sighting) = self.sightings.lock().get_mut(&node) {
+        if let Some(sighting) = self.last_contacts.lock().get_mut(&node) {
             sighting.lost = true;
         }
     }
@@ -249,12 +250,12 @@ impl Peers {
     /// Why a member is unreachable at its address. `None` if it is reachable, or if the outage has only just begun.
     #[must_use]
     pub fn unreachable(&self, node: NodeId) -> Option<String> {
-        self.outages.why(node)
+        self.outages.reason(node)
     }
 
     #[must_use]
-    pub fn sighting(&self, node: NodeId) -> Option<Sighting> {
-        self.sightings.lock().get(&node).cloned()
+    pub fn last_contact(&self, node: NodeId) -> Option<LastContact> {
+        self.last_contacts.lock().get(&node).cloned()
     }
 
     /// When a member was last heard, or when this process started if it never was.
@@ -263,27 +264,27 @@ impl Peers {
         if node == self.me {
             return Instant::now();
         }
-        self.sightings.lock().get(&node).map_or(self.started_at, |sighting| sighting.at)
+        self.last_contacts.lock().get(&node).map_or(self.started_at, |sighting| sighting.at)
     }
 
     /// Whether a member was heard within `window`, and has not failed to answer since.
     #[must_use]
     pub fn heard_within(&self, node: NodeId, window: Duration) -> bool {
         let window = self.with_slack(window);
-        self.sightings.lock().get(&node).is_some_and(|sighting| !sighting.lost && sighting.at.elapsed() <= window)
+        self.last_contacts.lock().get(&node).is_some_and(|sighting| !sighting.lost && sighting.at.elapsed() <= window)
     }
 
     /// The members that were heard within `window`, and have not failed to answer since.
     #[must_use]
     pub fn all_heard_within(&self, window: Duration) -> Vec<NodeId> {
-        self.upgraded_within(window).into_keys().collect()
+        self.upgrade_statuses_within(window).into_keys().collect()
     }
 
     /// The upgrade status of each member that was heard within `window` and has not failed to answer since.
     #[must_use]
-    pub fn upgraded_within(&self, window: Duration) -> Heard {
+    pub fn upgrade_statuses_within(&self, window: Duration) -> ReachableMembers {
         let window = self.with_slack(window);
-        let sightings = self.sightings.lock();
+        let sightings = self.last_contacts.lock();
         let heard = sightings.iter().filter(|(_, sighting)| !sighting.lost && sighting.at.elapsed() <= window);
         heard.map(|(&node, sighting)| (node, sighting.upgraded)).collect()
     }
@@ -309,7 +310,7 @@ impl Peers {
 
     /// A new channel, which shares its connection with no other.
     #[must_use]
-    pub fn own_channel_to(&self, node: NodeId) -> Option<Channel> {
+    pub fn dedicated_channel_to(&self, node: NodeId) -> Option<Channel> {
         self.new_channel(node, &self.address_to_dial(node)?)
     }
 

@@ -23,25 +23,28 @@ pub struct Outages(Mutex<HashMap<NodeId, Outage>>);
 
 struct Outage {
     since: Instant,
-    why: String,
+    reason: String,
     logged: bool,
 }
 
 impl Outages {
     /// Records that a member has not answered at `address`.
-    pub fn missed(&self, node: NodeId, address: &str, status: &Status) {
+    pub fn record_failure(&self, node: NodeId, address: &str, status: &Status) {
         let mut outages = self.0.lock();
-        let outage =
-            outages.entry(node).or_insert_with(|| Outage { since: Instant::now(), why: String::new(), logged: false });
-        outage.why = format!("{address}: {}", reason(status));
+        let outage = outages.entry(node).or_insert_with(|| Outage {
+            since: Instant::now(),
+            reason: String::new(),
+            logged: false,
+        });
+        outage.reason = format!("{address}: {}", reason(status));
 
         if outage.since.elapsed() >= OUTAGE_GRACE_PERIOD && !outage.logged {
             outage.logged = true;
-            tracing::warn!("cannot reach node {node} at {}", outage.why);
+            tracing::warn!("cannot reach node {node} at {}", outage.reason);
         }
     }
 
-    pub fn reached(&self, node: NodeId) {
+    pub fn record_success(&self, node: NodeId) {
         if self.0.lock().remove(&node).is_some_and(|outage| outage.logged) {
             tracing::info!("reached node {node} again");
         }
@@ -53,10 +56,10 @@ impl Outages {
 
     /// The member's address and the error, once its outage has outlasted the grace period.
     #[must_use]
-    pub fn why(&self, node: NodeId) -> Option<String> {
+    pub fn reason(&self, node: NodeId) -> Option<String> {
         let outages = self.0.lock();
         let outage = outages.get(&node)?;
-        (outage.since.elapsed() >= OUTAGE_GRACE_PERIOD).then(|| outage.why.clone())
+        (outage.since.elapsed() >= OUTAGE_GRACE_PERIOD).then(|| outage.reason.clone())
     }
 }
 
@@ -92,11 +95,11 @@ mod tests {
     #[test]
     fn a_member_that_was_missed_once_is_not_unreachable() {
         let all = Outages::default();
-        all.missed(2, "a:1", &Status::unavailable("x"));
-        assert_eq!(all.why(2), None);
+        all.record_failure(2, "a:1", &Status::unavailable("x"));
+        assert_eq!(all.reason(2), None);
         all.0.lock().get_mut(&2).unwrap().since = Instant::now().checked_sub(OUTAGE_GRACE_PERIOD).unwrap();
-        assert_eq!(all.why(2).as_deref(), Some("a:1: x"));
-        all.reached(2);
-        assert_eq!(all.why(2), None);
+        assert_eq!(all.reason(2).as_deref(), Some("a:1: x"));
+        all.record_success(2);
+        assert_eq!(all.reason(2), None);
     }
 }

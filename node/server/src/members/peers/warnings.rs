@@ -11,7 +11,7 @@ use std::{
 };
 
 use hodei_api_types::clock;
-use hodei_common::certificate::Dates;
+use hodei_common::certificate::Validity;
 use hodei_logs::{
     copies::{
         repair::{MissingLogs, SharedMissingLogs},
@@ -43,22 +43,22 @@ const MAX_REPORT_CHARS: usize = 400;
 /// Collects the reports of agents and nodes.
 #[derive(Default)]
 pub struct Warnings {
-    own: Mutex<Option<Dates>>,
+    certificate_dates: Mutex<Option<Validity>>,
     /// This node's agents that are overdue for renewal, each with the age of its certificate in seconds.
-    late: Mutex<AgentReports<u64>>,
+    overdue_agents: Mutex<AgentReports<u64>>,
     /// What this node's agents lack.
     lacking: Mutex<AgentReports<String>>,
     /// The workers that fail to start jobs that other workers can start, each with an example. Set only on the leader.
     defects: Mutex<AgentReports<JobId>>,
-    others: Mutex<HashMap<NodeId, (v1::Warnings, Instant)>>,
+    peer_reports: Mutex<HashMap<NodeId, (v1::Warnings, Instant)>>,
     /// The logs whose second copy belongs on this node but is missing.
-    pub lacking_logs: SharedMissingLogs,
+    pub missing_logs: SharedMissingLogs,
     /// The logs that this node has yet to copy to a second node.
     backlog: OnceLock<SharedBacklog>,
     /// Whether this node has an alert command.
     has_alerts: OnceLock<bool>,
     /// Set while the alert command fails.
-    pub alerts_fail: Mutex<Option<Finding>>,
+    pub alert_failure: Mutex<Option<Finding>>,
     /// How far logs and files exceed this node's space.
     pub pressure: Arc<Mutex<Pressure>>,
     /// Whether this node is short of disk space, and the jobs whose output it holds back.
@@ -85,7 +85,7 @@ struct AgentReports<T>(BTreeMap<String, (T, Instant)>);
 
 impl<T: Clone> AgentReports<T> {
     /// Records a report about an agent. `None` clears the agent's warning.
-    fn heard(&mut self, worker: WorkerId, warning: Option<T>) {
+    fn record(&mut self, worker: WorkerId, warning: Option<T>) {
         let worker = worker.to_string();
         match warning {
             None => drop(self.0.remove(&worker)),
@@ -104,35 +104,35 @@ impl<T: Clone> AgentReports<T> {
 
 impl Warnings {
     /// Records the dates of this node's current certificate.
-    pub fn renewed(&self, dates: Dates) {
-        *self.own.lock() = Some(dates);
+    pub fn set_certificate_dates(&self, dates: Validity) {
+        *self.certificate_dates.lock() = Some(dates);
     }
 
     /// Whether the end date of this node's certificate has passed at this Unix time.
     #[must_use]
-    pub fn own_has_expired(&self, now: i64) -> bool {
-        self.own.lock().is_some_and(|dates| dates.not_after <= now)
+    pub fn has_certificate_expired(&self, now: i64) -> bool {
+        self.certificate_dates.lock().is_some_and(|dates| dates.not_after <= now)
     }
 
     /// When this node's certificate expires, in Unix time. `None` until the certificate is loaded.
     #[must_use]
-    pub fn own_ends(&self) -> Option<i64> {
-        self.own.lock().map(|dates| dates.not_after)
+    pub fn certificate_expiry(&self) -> Option<i64> {
+        self.certificate_dates.lock().map(|dates| dates.not_after)
     }
 
     /// Records an agent's report: its certificate's age in seconds (0 if unknown), and what it lacks (empty if
     /// nothing).
-    pub fn heard_agent(&self, worker: WorkerId, age: u64, lacks: &str) {
-        self.late.lock().heard(worker, (age > OVERDUE_AGE_SECS).then_some(age));
+    pub fn record_agent_report(&self, worker: WorkerId, age: u64, lacks: &str) {
+        self.overdue_agents.lock().record(worker, (age > OVERDUE_AGE_SECS).then_some(age));
         let lacks = lacks.chars().take(MAX_REPORT_CHARS).collect::<String>();
-        self.lacking.lock().heard(worker, (!lacks.is_empty()).then_some(lacks));
+        self.lacking.lock().record(worker, (!lacks.is_empty()).then_some(lacks));
     }
 
-    pub fn found_defects(&self, found: BTreeMap<WorkerId, JobId>) {
+    pub fn set_defects(&self, found: BTreeMap<WorkerId, JobId>) {
         let mut defects = self.defects.lock();
         defects.0.clear();
         for (worker, job) in found {
-            defects.heard(worker, Some(job));
+            defects.record(worker, Some(job));
         }
     }
 
@@ -143,19 +143,21 @@ impl Warnings {
 
     /// What this node reports to the others.
     #[must_use]
-    pub fn own(&self) -> v1::Warnings {
-        let age = self.own.lock().map_or(0, |dates| clock::unix_seconds().saturating_sub(dates.not_before));
+    pub fn local_report(&self) -> v1::Warnings {
+        let age =
+            self.certificate_dates.lock().map_or(0, |dates| clock::unix_seconds().saturating_sub(dates.not_before));
         let certificate_age_s = u64::try_from(age).unwrap_or(0);
-        let late_agents = self.late.lock().fresh();
+        let late_agents = self.overdue_agents.lock().fresh();
         let lacking_agents = self.lacking.lock().fresh();
 
-        let MissingLogs { looked_at_ms, of: logs_to_copy, keys, complete_before } = self.lacking_logs.lock().clone();
+        let MissingLogs { scanned_at_ms: looked_at_ms, by_holder: logs_to_copy, keys, complete_before } =
+            self.missing_logs.lock().clone();
         let backlog = self.backlog.get().map(|backlog| *backlog.lock()).unwrap_or_default();
         let sent_before = if backlog.logs == 0 { backlog.counted_at.plus(1) } else { Millis(0) };
 
         let mut findings = self.findings.lock().clone();
         findings.extend(self.shortages.lock().clone());
-        findings.extend(self.alerts_fail.lock().clone());
+        findings.extend(self.alert_failure.lock().clone());
 
         let Pressure { excess, swept_at, refuses_files } = *self.pressure.lock();
         let backup_settings = self.backup_settings.get().copied();
@@ -188,12 +190,12 @@ impl Warnings {
         }
     }
 
-    pub fn heard_node(&self, node: NodeId, warnings: Option<v1::Warnings>) {
-        self.others.lock().insert(node, (warnings.unwrap_or_default(), Instant::now()));
+    pub fn record_node_report(&self, node: NodeId, warnings: Option<v1::Warnings>) {
+        self.peer_reports.lock().insert(node, (warnings.unwrap_or_default(), Instant::now()));
     }
 
     pub fn forget(&self, node: NodeId) {
-        self.others.lock().remove(&node);
+        self.peer_reports.lock().remove(&node);
     }
 
     /// Why a node is unhealthy, according to its own report.
@@ -203,7 +205,7 @@ impl Warnings {
             return *self.own_health.lock();
         }
 
-        let others = self.others.lock();
+        let others = self.peer_reports.lock();
         let (report, _) = others.get(&node).filter(|(_, heard)| heard.elapsed() < REPORT_TTL)?;
         // Releases before 0.5.0 send only the finding, not `lacks_leader`.
         let lacks_leader = report.lacks_leader || report.findings.iter().any(|finding| finding.code == CUT_OFF);
@@ -213,24 +215,24 @@ impl Warnings {
     /// Whether logs take too much of a node's disk.
     #[must_use]
     pub fn has_full_logs(&self, me: NodeId, node: NodeId) -> bool {
-        self.all(me).get(&node).is_some_and(|report| report.full_logs)
+        self.reports(me).get(&node).is_some_and(|report| report.full_logs)
     }
 
-    pub fn holds_back(&self, disk_is_short: bool, jobs: Vec<JobId>) {
+    pub fn set_held_logs(&self, disk_is_short: bool, jobs: Vec<JobId>) {
         *self.held_logs.lock() = (disk_is_short, jobs);
     }
 
     /// Whether another node has reported that it has no disk space for the largest logs.
     #[must_use]
     pub fn is_disk_short(&self, node: NodeId) -> bool {
-        self.others.lock().get(&node).is_some_and(|(report, _)| report.disk_is_short)
+        self.peer_reports.lock().get(&node).is_some_and(|(report, _)| report.disk_is_short)
     }
 
     /// The jobs whose output any node holds back.
     #[must_use]
     pub fn held_logs(&self) -> Vec<JobId> {
         let mut jobs = self.held_logs.lock().1.clone();
-        for (report, _) in self.others.lock().values().filter(|(_, heard)| heard.elapsed() < PRESSURE_TTL) {
+        for (report, _) in self.peer_reports.lock().values().filter(|(_, heard)| heard.elapsed() < PRESSURE_TTL) {
             jobs.extend(report.held_logs.iter().filter_map(|job| job.parse::<JobId>().ok()));
         }
         jobs
@@ -245,7 +247,7 @@ impl Warnings {
             refuses_files: report.refuses_files,
         };
 
-        let others = self.others.lock();
+        let others = self.peer_reports.lock();
         let fresh = others.iter().filter(|(_, (_, heard))| heard.elapsed() < PRESSURE_TTL);
         let own = Some(*self.pressure.lock()).filter(|own| own.excess > 0);
         fresh
@@ -257,13 +259,13 @@ impl Warnings {
     /// The number of logs whose second copy belongs on this node but is missing.
     #[must_use]
     pub fn own_logs_to_copy(&self) -> u64 {
-        self.lacking_logs.lock().of.values().sum()
+        self.missing_logs.lock().by_holder.values().sum()
     }
 
     /// A warning about nodes whose logs take too much of the disk.
     #[must_use]
-    pub fn of_space(&self, me: NodeId) -> Option<String> {
-        let full = self.all(me).into_iter().filter(|(_, report)| report.full_logs);
+    pub fn disk_space_warning(&self, me: NodeId) -> Option<String> {
+        let full = self.reports(me).into_iter().filter(|(_, report)| report.full_logs);
         let full: Vec<_> = full.map(|(node, _)| node.to_string()).collect();
         let (nodes, have) = if full.len() == 1 { ("node", "has") } else { ("nodes", "have") };
         let warning = format!(
@@ -273,17 +275,17 @@ impl Warnings {
         (!full.is_empty()).then_some(warning)
     }
 
-    pub fn follow_backlog(&self, backlog: SharedBacklog) {
+    pub fn set_backlog(&self, backlog: SharedBacklog) {
         let _ = self.backlog.set(backlog);
     }
 
-    pub fn sends_alerts(&self, has_command: bool) {
+    pub fn set_has_alerts(&self, has_command: bool) {
         let _ = self.has_alerts.set(has_command);
     }
 
     /// The nodes and workers that do not renew their certificates, each as `kind/id` with a warning.
     #[must_use]
-    pub fn late(&self, me: NodeId) -> Vec<(String, String)> {
+    pub fn overdue_certificates(&self, me: NodeId) -> Vec<(String, String)> {
         let overdue =
             |kind: &str, id: String, age: u64| (format!("{kind}/{id}"), not_renewed(&format!("{kind} {id}"), age));
         let warnings_of_node = |(node, report): (NodeId, v1::Warnings)| {
@@ -292,50 +294,50 @@ impl Warnings {
             own.into_iter()
                 .chain(report.late_agents.into_iter().map(move |(worker, age)| overdue("worker", worker, age)))
         };
-        self.all(me).into_iter().flat_map(warnings_of_node).collect()
+        self.reports(me).into_iter().flat_map(warnings_of_node).collect()
     }
 
     /// Records the findings of this node's local checks.
-    pub fn found(&self, findings: Vec<Finding>) {
+    pub fn set_findings(&self, findings: Vec<Finding>) {
         *self.findings.lock() = findings;
     }
 
     /// Records whether this node is short of memory or disk space.
-    pub fn found_shortages(&self, findings: Vec<Finding>) {
+    pub fn set_shortages(&self, findings: Vec<Finding>) {
         *self.shortages.lock() = findings;
     }
 
     /// The findings of the nodes that have the shortage with this code.
     #[must_use]
-    pub fn short_of(&self, me: NodeId, code: &str) -> BTreeMap<NodeId, Finding> {
+    pub fn shortages_with_code(&self, me: NodeId, code: &str) -> BTreeMap<NodeId, Finding> {
         let shortage = |report: v1::Warnings| report.findings.into_iter().find(|found| found.code == code);
-        self.all(me).into_iter().filter_map(|(node, report)| Some((node, shortage(report)?))).collect()
+        self.reports(me).into_iter().filter_map(|(node, report)| Some((node, shortage(report)?))).collect()
     }
 
     /// Records the fingerprint of this node's backup settings, or 0 if it has none.
-    pub fn backs_up_to(&self, fingerprint: u64) {
+    pub fn set_backup_settings(&self, fingerprint: u64) {
         let _ = self.backup_settings.set(fingerprint);
     }
 
     /// The fingerprint of the backup settings of each node that reports one.
     #[must_use]
     pub fn backup_settings(&self, me: NodeId) -> Vec<(NodeId, u64)> {
-        self.all(me).into_iter().filter_map(|(node, report)| Some((node, report.backup_settings?))).collect()
+        self.reports(me).into_iter().filter_map(|(node, report)| Some((node, report.backup_settings?))).collect()
     }
 
     /// Records the fingerprint of this node's archive settings, or 0 if it has none.
-    pub fn archives_to(&self, fingerprint: u64) {
+    pub fn set_archive_settings(&self, fingerprint: u64) {
         let _ = self.archive_settings.set(fingerprint);
     }
 
     /// The fingerprint of the archive settings of each node that reports one.
     #[must_use]
     pub fn archive_settings(&self, me: NodeId) -> Vec<(NodeId, u64)> {
-        self.all(me).into_iter().filter_map(|(node, report)| Some((node, report.archive_settings?))).collect()
+        self.reports(me).into_iter().filter_map(|(node, report)| Some((node, report.archive_settings?))).collect()
     }
 
     /// Records the error of each secret source on this node, or an empty string if the source works.
-    pub fn checked_sources(&self, errors: BTreeMap<String, String>) {
+    pub fn set_secret_source_errors(&self, errors: BTreeMap<String, String>) {
         *self.secret_sources.lock() = errors;
     }
 
@@ -343,7 +345,7 @@ impl Warnings {
     #[must_use]
     pub fn secret_sources(&self, me: NodeId) -> BTreeMap<String, BTreeMap<NodeId, String>> {
         let mut sources: BTreeMap<String, BTreeMap<NodeId, String>> = BTreeMap::new();
-        for (node, report) in self.all(me) {
+        for (node, report) in self.reports(me) {
             for (source, error) in report.secret_sources {
                 sources.entry(source).or_default().insert(node, error);
             }
@@ -354,14 +356,14 @@ impl Warnings {
     /// The findings of all nodes' local checks.
     #[must_use]
     pub fn findings(&self, me: NodeId) -> Vec<Finding> {
-        self.all(me).into_values().flat_map(|report| report.findings).collect()
+        self.reports(me).into_values().flat_map(|report| report.findings).collect()
     }
 
     #[must_use]
-    pub fn of_agents(&self, me: NodeId) -> Vec<String> {
+    pub fn agent_warnings(&self, me: NodeId) -> Vec<String> {
         let mut late = BTreeMap::new();
         let mut lacking = BTreeMap::new();
-        for v1::Warnings { late_agents, lacking_agents, .. } in self.all(me).into_values() {
+        for v1::Warnings { late_agents, lacking_agents, .. } in self.reports(me).into_values() {
             late.extend(late_agents);
             lacking.extend(lacking_agents);
         }
@@ -374,10 +376,10 @@ impl Warnings {
 
     /// The newest report of each node that was heard lately.
     #[must_use]
-    pub fn all(&self, me: NodeId) -> BTreeMap<NodeId, v1::Warnings> {
-        let others = self.others.lock();
+    pub fn reports(&self, me: NodeId) -> BTreeMap<NodeId, v1::Warnings> {
+        let others = self.peer_reports.lock();
         let fresh = others.iter().filter(|(_, (_, heard))| heard.elapsed() < REPORT_TTL);
-        fresh.map(|(node, (report, _))| (*node, report.clone())).chain([(me, self.own())]).collect()
+        fresh.map(|(node, (report, _))| (*node, report.clone())).chain([(me, self.local_report())]).collect()
     }
 }
 
@@ -391,17 +393,18 @@ mod tests {
 
     use super::*;
 
-    fn since(not_before: i64) -> Dates {
-        Dates { role: Role::Node, not_before, not_after: not_before + 90 * DAY_SECS.cast_signed() }
+    fn since(not_before: i64) -> Validity {
+        Validity { role: Role::Node, not_before, not_after: not_before + 90 * DAY_SECS.cast_signed() }
     }
 
     #[test]
     fn a_node_knows_when_its_certificate_has_expired() {
         let own = Warnings::default();
-        assert!(!own.own_has_expired(i64::MAX), "it has not read its certificate yet");
-        own.renewed(since(0));
+        assert!(!own.has_certificate_expired(i64::MAX), "it has not read its certificate yet");
+        own.set_certificate_dates(since(0));
         assert!(
-            !own.own_has_expired(90 * DAY_SECS.cast_signed() - 1) && own.own_has_expired(90 * DAY_SECS.cast_signed())
+            !own.has_certificate_expired(90 * DAY_SECS.cast_signed() - 1)
+                && own.has_certificate_expired(90 * DAY_SECS.cast_signed())
         );
     }
 
@@ -410,43 +413,43 @@ mod tests {
         let one = Warnings::default();
         let two = Warnings::default();
         let now = clock::unix_seconds();
-        one.renewed(since(now - 60));
-        two.renewed(since(now - 5 * DAY_SECS.cast_signed()));
-        two.heard_agent(WorkerId(1), 4 * DAY_SECS + 7, "");
-        two.heard_agent(WorkerId(2), 4 * DAY_SECS, "");
-        two.heard_agent(WorkerId(2), DAY_SECS, "");
-        assert!(one.late(1).is_empty() && one.of_agents(1).is_empty());
-        one.heard_node(2, Some(two.own()));
-        one.heard_node(3, None);
-        let said = one.late(1);
+        one.set_certificate_dates(since(now - 60));
+        two.set_certificate_dates(since(now - 5 * DAY_SECS.cast_signed()));
+        two.record_agent_report(WorkerId(1), 4 * DAY_SECS + 7, "");
+        two.record_agent_report(WorkerId(2), 4 * DAY_SECS, "");
+        two.record_agent_report(WorkerId(2), DAY_SECS, "");
+        assert!(one.overdue_certificates(1).is_empty() && one.agent_warnings(1).is_empty());
+        one.record_node_report(2, Some(two.local_report()));
+        one.record_node_report(3, None);
+        let said = one.overdue_certificates(1);
         assert_eq!(said[0].1, "node 2 has not renewed its certificate for 5 days; its log says why");
-        assert_eq!((said.len(), &said), (2, &two.late(2)), "the node and its agent");
-        let late = one.of_agents(1);
+        assert_eq!((said.len(), &said), (2, &two.overdue_certificates(2)), "the node and its agent");
+        let late = one.agent_warnings(1);
         assert!(late.len() == 1 && late[0].starts_with(&format!("worker {} ", WorkerId(1))), "{late:?}");
-        assert_eq!(late, two.of_agents(2));
+        assert_eq!(late, two.agent_warnings(2));
     }
 
     #[test]
     fn a_removed_node_is_no_longer_short_of_memory() {
         let one = Warnings::default();
         let two = Warnings::default();
-        two.found_shortages(vec![Finding { code: "memory".to_owned(), ..Finding::default() }]);
-        one.heard_node(2, Some(two.own()));
-        assert!(one.short_of(1, "memory").contains_key(&2));
+        two.set_shortages(vec![Finding { code: "memory".to_owned(), ..Finding::default() }]);
+        one.record_node_report(2, Some(two.local_report()));
+        assert!(one.shortages_with_code(1, "memory").contains_key(&2));
         one.forget(2);
-        assert!(one.short_of(1, "memory").is_empty());
+        assert!(one.shortages_with_code(1, "memory").is_empty());
     }
 
     #[test]
     fn any_node_says_what_a_worker_lacks_until_it_lacks_nothing() {
         let one = Warnings::default();
         let two = Warnings::default();
-        two.heard_agent(WorkerId(1), 0, "inodes: 0 free in /data");
-        one.heard_node(2, Some(two.own()));
+        two.record_agent_report(WorkerId(1), 0, "inodes: 0 free in /data");
+        one.record_node_report(2, Some(two.local_report()));
         let expected = format!("worker {} gets no jobs; it lacks inodes: 0 free in /data", WorkerId(1));
-        assert_eq!(one.of_agents(1), [expected]);
-        two.heard_agent(WorkerId(1), 0, "");
-        one.heard_node(2, Some(two.own()));
-        assert!(one.of_agents(1).is_empty());
+        assert_eq!(one.agent_warnings(1), [expected]);
+        two.record_agent_report(WorkerId(1), 0, "");
+        one.record_node_report(2, Some(two.local_report()));
+        assert!(one.agent_warnings(1).is_empty());
     }
 }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use hodei_api_types::clock;
-use hodei_client::pki::subject::Certified;
+use hodei_client::pki::subject::CertifiedIdentity;
 use hodei_state::{
     ids::{Caller, Role},
     key::Scope,
@@ -25,7 +25,7 @@ use crate::{
 /// A certificate that has passed the handshake.
 #[derive(Clone)]
 pub(super) struct ClientCertificate {
-    pub(super) certified: Certified,
+    pub(super) certified: CertifiedIdentity,
     chain: Chain,
 }
 
@@ -146,7 +146,7 @@ async fn check_status<R: Registry>(
     }
 
     let is_allowed = match caller_status {
-        CallerStatus::Good => true,
+        CallerStatus::Active => true,
         CallerStatus::Unknown => among_nodes,
         CallerStatus::Leaving => access == Access::Members,
         CallerStatus::Revoked => hodei_state::armed!("bug::revoked-served"),

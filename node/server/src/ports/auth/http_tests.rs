@@ -7,7 +7,7 @@ use std::sync::{
 };
 
 use hodei_client::pki::subject::Subject;
-use hodei_common::certificate::Dates;
+use hodei_common::certificate::Validity;
 use hodei_state::ids::{UserId, WorkerId};
 use http::StatusCode;
 
@@ -85,8 +85,8 @@ async fn send(known: Known, mut request: http::Request<Body>, shown: Shown, body
     });
     let certified = match shown {
         Shown::Certificate(caller) => {
-            let dates = Dates { role: hodei_client::pki::subject::role(caller), not_before: 0, not_after: i64::MAX };
-            Some(Certified { subject: Subject { cluster: OURS, caller }, key: [0; 32], dates })
+            let dates = Validity { role: hodei_client::pki::subject::role(caller), not_before: 0, not_after: i64::MAX };
+            Some(CertifiedIdentity { subject: Subject { cluster: OURS, caller }, key: [0; 32], dates })
         }
         Shown::Key(key) => {
             request.headers_mut().insert("authorization", format!("Bearer {key}").parse().unwrap());
@@ -97,7 +97,7 @@ async fn send(known: Known, mut request: http::Request<Body>, shown: Shown, body
     request.extensions_mut().insert(ConnInfo {
         certified,
         chain: [].into(),
-        from: None,
+        remote_ip: None,
         activity: ConnectionActivity::default(),
     });
     let origins = Origins::new(&["https://ci.example.com".to_owned()]);
@@ -120,7 +120,7 @@ async fn ask(caller_status: CallerStatus, method: &str, path: &str, shown: Shown
 async fn each_route_is_for_those_who_have_its_scope() {
     for (route, operation) in operations::routes() {
         let path = format!("{BASE}{}", route.path.replace("{id}", "x").replace("{name}", "x"));
-        let ask = async |shown| ask(CallerStatus::Good, route.method, &path, shown).await;
+        let ask = async |shown| ask(CallerStatus::Active, route.method, &path, shown).await;
         let json = "application/json".to_owned();
         for nobody in [Shown::Nothing, Shown::Key("revoked"), Shown::Key("expired")] {
             assert_eq!(ask(nobody).await, (StatusCode::UNAUTHORIZED, json.clone()), "{route:?} {nobody:?}");
@@ -143,18 +143,18 @@ async fn each_route_is_for_those_who_have_its_scope() {
 
 #[tokio::test]
 async fn only_the_page_is_for_everybody() {
-    assert_eq!(ask(CallerStatus::Good, "GET", "/", Shown::Nothing).await.0, StatusCode::OK);
-    assert_eq!(ask(CallerStatus::Good, "POST", "/", Shown::Nothing).await.0, StatusCode::NOT_FOUND);
+    assert_eq!(ask(CallerStatus::Active, "GET", "/", Shown::Nothing).await.0, StatusCode::OK);
+    assert_eq!(ask(CallerStatus::Active, "POST", "/", Shown::Nothing).await.0, StatusCode::NOT_FOUND);
     let user = Shown::Certificate(USER);
     assert_eq!(ask(CallerStatus::Revoked, "GET", "/jobs", user).await.0, StatusCode::UNAUTHORIZED);
-    assert_eq!(ask(CallerStatus::Good, "PUT", "/jobs", user).await.0, StatusCode::METHOD_NOT_ALLOWED);
+    assert_eq!(ask(CallerStatus::Active, "PUT", "/jobs", user).await.0, StatusCode::METHOD_NOT_ALLOWED);
 }
 
 #[tokio::test]
 async fn rpcs_take_no_api_key() {
     let path = "/hodei.v1.JobExecutionService/ListJobs";
     let request = http::Request::post(path).header("content-type", "application/grpc").body(Body::empty()).unwrap();
-    let response = send(known(CallerStatus::Good), request, Shown::Key("admin"), Body::empty()).await;
+    let response = send(known(CallerStatus::Active), request, Shown::Key("admin"), Body::empty()).await;
     assert_eq!(Status::from_header_map(response.headers()).unwrap().code(), tonic::Code::Unauthenticated);
 }
 
@@ -166,7 +166,7 @@ async fn browsers_call_no_rpc_with_the_user_s_certificate() {
             request = request.header(*name, *value);
         }
         let request = request.body(Body::empty()).unwrap();
-        let response = send(known(CallerStatus::Good), request, Shown::Certificate(USER), Body::empty()).await;
+        let response = send(known(CallerStatus::Active), request, Shown::Certificate(USER), Body::empty()).await;
         response.status().as_u16()
     };
     let grpc = ("content-type", "application/grpc");
@@ -182,7 +182,7 @@ async fn pages_of_other_sites_need_a_key_and_a_named_origin() {
     let ask = async |origin: &str, shown| {
         let request = http::Request::get("/jobs").header("host", "node:8080").header("origin", origin);
         let response =
-            send(known(CallerStatus::Good), request.body(Body::empty()).unwrap(), shown, Body::empty()).await;
+            send(known(CallerStatus::Active), request.body(Body::empty()).unwrap(), shown, Body::empty()).await;
         (response.status().as_u16(), response.headers().contains_key("access-control-allow-origin"))
     };
     let named = "https://ci.example.com";
@@ -198,7 +198,7 @@ async fn pages_of_other_sites_need_a_key_and_a_named_origin() {
 async fn an_open_stream_ends_with_its_key() {
     let endless =
         Body::new(axum::body::Body::from_stream(futures::stream::pending::<Result<bytes::Bytes, Infallible>>()));
-    let known = known(CallerStatus::Good);
+    let known = known(CallerStatus::Active);
     let revoked = known.revoked.clone();
     let request = http::Request::get("/api/v1/events/stream").body(Body::empty()).unwrap();
     let response = send(known, request, Shown::Key("read"), endless).await;

@@ -60,13 +60,13 @@ impl Registry for Known {
     }
 }
 
-fn certified(cluster: ClusterId, caller: Caller) -> Certified {
-    let dates = Dates { role: hodei_client::pki::subject::role(caller), not_before: 0, not_after: i64::MAX };
-    Certified { subject: Subject { cluster, caller }, key: [0; 32], dates }
+fn certified(cluster: ClusterId, caller: Caller) -> CertifiedIdentity {
+    let dates = Validity { role: hodei_client::pki::subject::role(caller), not_before: 0, not_after: i64::MAX };
+    CertifiedIdentity { subject: Subject { cluster, caller }, key: [0; 32], dates }
 }
 
 /// Sends a request through the layer; the service behind it answers with who it saw.
-async fn send(known: Known, path: &str, shown: Option<Certified>) -> Result<Option<Caller>, Status> {
+async fn send(known: Known, path: &str, shown: Option<CertifiedIdentity>) -> Result<Option<Caller>, Status> {
     let inner = tower::service_fn(|request: http::Request<Body>| async move {
         let mut response = http::Response::new(Body::empty());
         response.extensions_mut().insert(request.extensions().get::<Peer>().copied());
@@ -79,7 +79,7 @@ async fn send(known: Known, path: &str, shown: Option<Certified>) -> Result<Opti
     request.extensions_mut().insert(ConnInfo {
         certified: shown,
         chain: [].into(),
-        from: None,
+        remote_ip: None,
         activity: ConnectionActivity::default(),
     });
     // A caller cannot bring its own.
@@ -97,7 +97,7 @@ fn access(path: &str) -> Option<Access> {
 }
 
 fn good() -> Known {
-    Known { caller_status: CallerStatus::Good, quorum: true }
+    Known { caller_status: CallerStatus::Active, quorum: true }
 }
 
 const CALLERS: [Caller; 4] =
@@ -327,7 +327,8 @@ async fn identities_that_are_not_ours_or_not_any_more() {
             let refused = |known, shown| async move { send(known, path, Some(shown)).await.unwrap_err().code() };
             assert_eq!(refused(good(), certified(ClusterId(2), caller)).await, Code::Unauthenticated);
             let expired =
-                send(good(), path, Some(Certified { dates: Dates { not_after: 1, ..ours.dates }, ..ours })).await;
+                send(good(), path, Some(CertifiedIdentity { dates: Validity { not_after: 1, ..ours.dates }, ..ours }))
+                    .await;
             match caller {
                 Caller::Node(_) | Caller::Agent(_) => assert_eq!(expired.unwrap(), Some(caller)),
                 Caller::User(_) | Caller::Admin(_) => {
@@ -362,7 +363,7 @@ fn an_open_stream_takes_nothing_more_from_who_may_nothing_more() {
     let user = Caller::User(UserId(4));
     let shown = certified(OURS, user);
     let code = |known: Known, shown| {
-        let (peer, Certified { dates, .. }) = (Peer { caller: user, key: [0; 32] }, shown);
+        let (peer, CertifiedIdentity { dates, .. }) = (Peer { caller: user, key: [0; 32] }, shown);
         let allowed = AuthorizedCaller {
             peer,
             key: None,
@@ -374,7 +375,7 @@ fn an_open_stream_takes_nothing_more_from_who_may_nothing_more() {
         check_still_allowed(&known, allowed).map_err(|status| error::detail(&status).unwrap().code)
     };
     assert_eq!(code(good(), shown), Ok(()));
-    let expired = Certified { dates: Dates { not_after: 1, ..shown.dates }, ..shown };
+    let expired = CertifiedIdentity { dates: Validity { not_after: 1, ..shown.dates }, ..shown };
     assert_eq!(code(good(), expired), Err(error::code::EXPIRED.to_owned()));
     let revoked = Known { caller_status: CallerStatus::Revoked, quorum: true };
     assert_eq!(code(revoked, shown), Err(error::code::REVOKED.to_owned()));
@@ -399,7 +400,7 @@ async fn a_node_that_was_removed_may_still_ask_to_be_replaced() {
     let foreign = send(revoked(), path, Some(certified(ClusterId(2), node))).await;
     assert_eq!(foreign.unwrap_err().code(), Code::Unauthenticated);
     let ours = certified(OURS, node);
-    let expired = Certified { dates: Dates { not_after: 1, ..ours.dates }, ..ours };
+    let expired = CertifiedIdentity { dates: Validity { not_after: 1, ..ours.dates }, ..ours };
     assert_eq!(send(revoked(), path, Some(expired)).await.unwrap(), Some(node));
 }
 

@@ -37,9 +37,9 @@ pub async fn complete(
         .ok_or_else(|| Failure::other(format!("{} is damaged", dir.join("identity.toml").display())))?;
     let init = Init {
         cluster: identity.cluster_id,
-        ca: credentials.authority.der().to_vec(),
+        ca: credentials.ca.der().to_vec(),
         address: myself.address(),
-        key: credentials.key,
+        key: credentials.key_hash,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         feature_level: identity.level,
         admin: (founder.admin, admin_key),

@@ -6,7 +6,7 @@ use std::{io, sync::Arc};
 use futures::future::BoxFuture;
 use hodei_client::failure::Failure;
 use hodei_common::hangup;
-use hodei_object_store::{Place, Store};
+use hodei_object_store::{Store, StoreConfig};
 use hodei_raft::{Dialer, Handle, StartError};
 use tokio::{
     net::TcpListener,
@@ -21,7 +21,7 @@ use crate::{
 pub type StartReplica =
     dyn Fn(hodei_raft::Config, Arc<dyn Dialer>) -> BoxFuture<'static, Result<Handle, StartError>> + Send + Sync;
 
-pub type OpenStore = dyn Fn(&Place) -> Result<Store, String> + Send + Sync;
+pub type OpenStore = dyn Fn(&StoreConfig) -> Result<Store, String> + Send + Sync;
 
 /// Installs the handlers for stop signals. The returned future resolves when such a signal arrives.
 pub type ListenForStop = Box<dyn FnOnce() -> io::Result<BoxFuture<'static, ()>> + Send>;
@@ -36,7 +36,7 @@ pub struct Platform {
 pub struct Ports {
     /// For peers, agents and clients.
     pub grpc: Box<dyn Listener>,
-    pub grpc_number: u16,
+    pub grpc_port: u16,
     /// For probes.
     pub http: Option<TcpListener>,
 }
@@ -45,8 +45,8 @@ impl Platform {
     pub(super) fn of_this_machine(Sockets { grpc, http }: Sockets) -> Result<Self, Failure> {
         let failed = |error: io::Error| Failure::other(format!("cannot listen: {error}"));
         let ports = Ports {
-            grpc_number: grpc.local_addr().map_err(failed)?.port(),
-            grpc: listener::for_crowds(TcpListener::from_std(grpc).map_err(failed)?),
+            grpc_port: grpc.local_addr().map_err(failed)?.port(),
+            grpc: listener::with_large_backlog(TcpListener::from_std(grpc).map_err(failed)?),
             http: http.map(TcpListener::from_std).transpose().map_err(failed)?,
         };
 

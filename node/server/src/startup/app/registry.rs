@@ -7,7 +7,7 @@ use tonic::Status;
 
 use crate::{
     error,
-    pki::{authorities::Authorities, verify::Chain},
+    pki::{ca_tracker::CaTracker, verify::Chain},
     ports::{
         auth::{CallerStatus, Registry},
         keys::{self, KeyIdentity},
@@ -17,13 +17,13 @@ use crate::{
 pub struct StateRegistry {
     cluster: ClusterId,
     handle: Handle,
-    authorities: Authorities,
+    ca_tracker: CaTracker,
 }
 
 impl StateRegistry {
     #[must_use]
-    pub fn new(cluster: ClusterId, handle: Handle, authorities: Authorities) -> Self {
-        Self { cluster, handle, authorities }
+    pub fn new(cluster: ClusterId, handle: Handle, authorities: CaTracker) -> Self {
+        Self { cluster, handle, ca_tracker: authorities }
     }
 }
 
@@ -35,7 +35,7 @@ impl Registry for StateRegistry {
     fn caller_status(&self, caller: Caller) -> CallerStatus {
         let caller_status = self.handle.inspect(|state| match (state.identity(caller), caller) {
             (None, _) => CallerStatus::Unknown,
-            (Some(_), _) if !state.is_revoked(caller) => CallerStatus::Good,
+            (Some(_), _) if !state.is_revoked(caller) => CallerStatus::Active,
             // A removed node may still vote while it leaves. A replaced node may not, because it has lost what it had
             // promised to Raft.
             (Some(_), Caller::Node(node)) if state.member(node).is_some_and(|member| member.replaced_by.is_none()) => {
@@ -45,7 +45,7 @@ impl Registry for StateRegistry {
         });
 
         match (caller_status, caller) {
-            (CallerStatus::Leaving, Caller::Node(node)) if !self.handle.status().counts_in(node) => {
+            (CallerStatus::Leaving, Caller::Node(node)) if !self.handle.status().has_member(node) => {
                 CallerStatus::Revoked
             }
             (caller_status, _) => caller_status,
@@ -61,13 +61,13 @@ impl Registry for StateRegistry {
     }
 
     fn view_losses(&self, caller: Caller) -> u64 {
-        self.handle.inspect(|state| state.view_losses(caller))
+        self.handle.inspect(|state| state.access_losses(caller))
     }
 
     fn vouches_for(&self, chain: &Chain) -> bool {
         chain
             .split_first()
-            .is_some_and(|(leaf, intermediates)| self.authorities.current().vouches_for(leaf, intermediates))
+            .is_some_and(|(leaf, intermediates)| self.ca_tracker.current().vouches_for(leaf, intermediates))
     }
 
     fn servers(&self) -> String {
@@ -122,8 +122,8 @@ mod tests {
         let handle = hodei_raft::start(config, Arc::new(Alone)).await.unwrap();
         handle.initialize().await.unwrap();
         let files = DataDir::open(&dir.path().join("files")).unwrap();
-        let credentials = Credentials::load(&files, &prepare::found(&files).unwrap(), None).unwrap();
-        let known = StateRegistry::new(ClusterId(1), handle.clone(), Authorities::new(handle.clone(), &credentials));
+        let credentials = Credentials::load(&files, &prepare::found_cluster(&files).unwrap(), None).unwrap();
+        let known = StateRegistry::new(ClusterId(1), handle.clone(), CaTracker::new(handle.clone(), &credentials));
         let soon = || Instant::now() + Duration::from_secs(20);
         let early = known.refresh(soon()).await.unwrap_err();
         assert_eq!(early.code(), Code::Unavailable, "{early}");
@@ -131,6 +131,6 @@ mod tests {
             handle.propose(envelope, soon()).await.unwrap();
         }
         known.refresh(soon()).await.unwrap();
-        assert_eq!(known.caller_status(Caller::Admin(ADMIN)), CallerStatus::Good);
+        assert_eq!(known.caller_status(Caller::Admin(ADMIN)), CallerStatus::Active);
     }
 }

@@ -2,8 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use hodei_client::{failure::Failure, pki::book::Book};
-use hodei_raft::{Founding, Handle};
+use hodei_client::{failure::Failure, pki::address_book::AddressBook};
+use hodei_raft::{FoundingId, Handle};
 use tokio::sync::watch;
 
 use super::platform::StartReplica;
@@ -19,7 +19,7 @@ pub(super) struct OpenReplica {
     pub(super) identity: Identity,
     pub(super) credentials: Credentials,
     /// The TLS configuration with which peers are dialled.
-    pub(super) dialing: watch::Sender<Arc<rustls::ClientConfig>>,
+    pub(super) client_tls: watch::Sender<Arc<rustls::ClientConfig>>,
     pub(super) peers: Arc<Peers>,
     pub(super) handle: Handle,
 }
@@ -45,11 +45,13 @@ pub(super) async fn open_or_replace(
         let founding = credentials.key_ring.founding();
 
         let reason = match open(&config.raft, dir, &mut identity, founding, dialing.subscribe(), start).await {
-            Ok((_, handle)) if !handle.inspect(|state| credentials.key_ring.fits(state)) => {
+            Ok((_, handle)) if !handle.inspect(|state| credentials.key_ring.has_keys_for(state)) => {
                 let path = dir.join(SECRETS_KEY);
                 return Err(Failure::other(format!("{} is not this cluster's secrets key", path.display())));
             }
-            Ok((peers, handle)) => return Ok(OpenReplica { identity, credentials, dialing, peers, handle }),
+            Ok((peers, handle)) => {
+                return Ok(OpenReplica { identity, credentials, client_tls: dialing, peers, handle });
+            }
             // Replace the replica at most once per start: if the new one is lost too, the next one would be as well. A
             // founder whose cluster has not committed its first command has nobody to ask for a new id.
             Err(OpenError::Lost(reason)) if !replaced && identity.founder.is_none() => reason,
@@ -57,7 +59,7 @@ pub(super) async fn open_or_replace(
             Err(OpenError::Failed(failure)) => return Err(failure),
         };
 
-        identity = replacement::obtain(dir, &identity, tls, &config.peers, advertise, &reason).await?;
+        identity = replacement::obtain_new_identity(dir, &identity, tls, &config.peers, advertise, &reason).await?;
         replaced = true;
     }
 }
@@ -81,13 +83,13 @@ pub(crate) async fn open(
     timing: &config::Raft,
     dir: &DataDir,
     identity: &mut Identity,
-    founding: Founding,
+    founding: FoundingId,
     tls: watch::Receiver<Arc<rustls::ClientConfig>>,
     start: &StartReplica,
 ) -> Result<(Arc<Peers>, Handle), OpenError> {
     log_owner::check(dir, identity).map_err(OpenError::Lost)?;
 
-    let book = dir.read_toml::<Book>("peers.toml")?.unwrap_or_default();
+    let book = dir.read_toml::<AddressBook>("peers.toml")?.unwrap_or_default();
     let peers = Arc::new(Peers::new(identity.node_id, tls, book, 2 * Duration::from_millis(timing.election_max_ms)));
     // Stay silent until it is known that no other process has this node's identity.
     peers.hold_back();
@@ -103,7 +105,7 @@ pub(crate) async fn open(
 
     let handle = match start(raft, peers.clone()).await {
         Ok(handle) => handle,
-        Err(error) if error.is_loss() => return Err(OpenError::Lost(error.to_string())),
+        Err(error) if error.is_data_loss() => return Err(OpenError::Lost(error.to_string())),
         Err(error) => return Err(OpenError::Failed(Failure::other(error.to_string()))),
     };
 
@@ -113,6 +115,6 @@ pub(crate) async fn open(
         handle.inspect(|state| state.member(identity.node_id).map_or(0, |member| member.start_counter));
     identity.count_start(committed_counter);
     dir.write_identity(identity)?;
-    log_owner::note(dir, identity)?;
+    log_owner::record(dir, identity)?;
     Ok((peers, handle))
 }

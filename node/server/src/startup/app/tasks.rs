@@ -66,7 +66,7 @@ impl Tasks {
     }
 
     /// Waits for all tasks, and aborts those that have not ended within `grace_period`.
-    pub async fn end(self, grace_period: Duration) {
+    pub async fn shutdown(self, grace_period: Duration) {
         let deadline = Instant::now() + grace_period;
         let mut set = self.set;
         while let Ok(Some(_)) = timeout_at(deadline, set.join_next()).await {}

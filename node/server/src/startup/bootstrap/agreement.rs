@@ -16,13 +16,13 @@ use std::{net::TcpListener, sync::Arc, time::Duration};
 
 use futures::future::join_all;
 use hodei_client::{
-    enrol::broken,
+    enroll::certificate_error,
     failure::Failure,
     net::{
-        connector::{self, CONNECT_TIMEOUT, REACH_TIMEOUT},
+        connector::{self, CONNECT_TIMEOUT, TCP_CONNECT_TIMEOUT},
         tls,
     },
-    pki::{ca::Authority, host::Host, subject::Subject},
+    pki::{ca::SigningCa, host::Host, subject::Subject},
 };
 use hodei_common::{
     base32, connection, sha256,
@@ -53,7 +53,7 @@ pub enum Discovery {
     /// A node serves already: join its cluster.
     Cluster,
     /// There is no cluster, as far as a majority knows.
-    Nothing,
+    NoCluster,
 }
 
 /// The result of probing a node.
@@ -77,8 +77,13 @@ fn name(first: &str) -> String {
 ///
 /// # Errors
 /// Unreachable: too few nodes have answered.
-pub async fn seek(others: &[String], first: &str, token: &Token, time_limit: Duration) -> Result<Discovery, Failure> {
-    let tls = NodeVerifier::pinned(token.authority).client_config(None).map(Arc::new);
+pub async fn discover(
+    others: &[String],
+    first: &str,
+    token: &Token,
+    time_limit: Duration,
+) -> Result<Discovery, Failure> {
+    let tls = NodeVerifier::pinned(token.ca_hash).client_config(None).map(Arc::new);
     let tls = tls.map_err(|error| Failure::other(error.to_string()))?;
     let started = Instant::now();
     let mut majority_since = None;
@@ -119,14 +124,14 @@ fn evaluate(answers: &[ProbeResult], waited: Duration) -> Option<Discovery> {
         return Some(Discovery::Cluster);
     }
     let all = answers.iter().all(|answer| *answer == ProbeResult::Waits);
-    (all || (is_majority(answers) && waited >= STRAGGLER_GRACE_PERIOD)).then_some(Discovery::Nothing)
+    (all || (is_majority(answers) && waited >= STRAGGLER_GRACE_PERIOD)).then_some(Discovery::NoCluster)
 }
 
 async fn probe(other: &str, first: &str, tls: &Arc<ClientConfig>) -> ProbeResult {
     let Ok(waiting) = ServerName::try_from(name(first)) else { return ProbeResult::Silent };
     let (serves, waits) = tokio::join!(
         connector::connect(other, tls::ANY_NODE, tls.clone()),
-        connection::dial(other, waiting, tls.clone(), REACH_TIMEOUT, CONNECT_TIMEOUT)
+        connection::dial(other, waiting, tls.clone(), TCP_CONNECT_TIMEOUT, CONNECT_TIMEOUT)
     );
     match (serves, waits) {
         (Ok(_), _) => ProbeResult::Serves,
@@ -146,30 +151,30 @@ impl WaitResponder {
     ///
     /// # Errors
     /// The certificate cannot be issued, or the listener cannot be used.
-    pub fn for_first(first: &str, listener: &TcpListener, cluster: ClusterId, ca: &Authority) -> Result<Self, Failure> {
+    pub fn for_first(first: &str, listener: &TcpListener, cluster: ClusterId, ca: &SigningCa) -> Result<Self, Failure> {
         // No node has the id 0, so this certificate is good for nothing else.
         let placeholder = Subject { cluster, caller: Caller::Node(0) };
-        let key = KeyPair::generate().map_err(broken)?;
+        let key = KeyPair::generate().map_err(certificate_error)?;
         let names: Vec<_> = Host::named(&name(first)).into_iter().collect();
-        let chain = ca.issue_http(placeholder, &names, &key).map_err(broken)?;
-        let chain = tls::certificates("certificate", chain.as_bytes()).map_err(broken)?;
-        let key = tls::private_key(key.serialize_pem().as_bytes()).map_err(broken)?;
+        let chain = ca.issue_http(placeholder, &names, &key).map_err(certificate_error)?;
+        let chain = tls::certificates("certificate", chain.as_bytes()).map_err(certificate_error)?;
+        let key = tls::private_key(key.serialize_pem().as_bytes()).map_err(certificate_error)?;
         let config = ServerConfig::builder_with_provider(Arc::new(crypto_provider()))
             .with_safe_default_protocol_versions()
-            .map_err(broken)?
+            .map_err(certificate_error)?
             .with_no_client_auth()
             .with_single_cert(chain, key)
-            .map_err(broken)?;
+            .map_err(certificate_error)?;
 
         let listener = listener.try_clone().and_then(tokio::net::TcpListener::from_std);
         let listener = listener.map_err(|error| Failure::other(format!("cannot listen: {error}")))?;
         let mut answering = JoinSet::new();
-        answering.spawn(answer(listener, name(first), Arc::new(config)));
+        answering.spawn(accept_probes(listener, name(first), Arc::new(config)));
         Ok(Self { _answering: answering })
     }
 }
 
-async fn answer(listener: tokio::net::TcpListener, name: String, config: Arc<ServerConfig>) {
+async fn accept_probes(listener: tokio::net::TcpListener, name: String, config: Arc<ServerConfig>) {
     let mut handshakes = JoinSet::new();
     loop {
         let Ok((tcp, _)) = listener.accept().await else {
@@ -208,11 +213,11 @@ mod tests {
     fn a_cluster_is_founded_by_a_majority_that_has_none() {
         use ProbeResult::{Serves, Silent, Waits};
         let later = |answers: &[ProbeResult]| evaluate(answers, STRAGGLER_GRACE_PERIOD);
-        assert_eq!(evaluate(&[], Duration::ZERO), Some(Discovery::Nothing), "a cluster of one node");
-        assert_eq!(evaluate(&[Waits, Waits], Duration::ZERO), Some(Discovery::Nothing));
+        assert_eq!(evaluate(&[], Duration::ZERO), Some(Discovery::NoCluster), "a cluster of one node");
+        assert_eq!(evaluate(&[Waits, Waits], Duration::ZERO), Some(Discovery::NoCluster));
         assert_eq!(
             (evaluate(&[Waits, Silent], Duration::ZERO), later(&[Waits, Silent])),
-            (None, Some(Discovery::Nothing))
+            (None, Some(Discovery::NoCluster))
         );
         for few in [&[Silent, Silent][..], &[Silent], &[Waits, Silent, Silent], &[Waits, Silent, Silent, Silent]] {
             assert_eq!(later(few), None, "{few:?}");
@@ -226,15 +231,15 @@ mod tests {
     async fn a_waiting_node_agrees_to_one_founder_only() {
         hodei_client::install_crypto();
         let cluster = ClusterId(5);
-        let ca = Authority::create(cluster).unwrap();
+        let ca = SigningCa::create(cluster).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         listener.set_nonblocking(true).unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let tls = |ca: &Authority| NodeVerifier::pinned(ca.hash()).client_config(None).map(Arc::new).unwrap();
+        let tls = |ca: &SigningCa| NodeVerifier::pinned(ca.hash()).client_config(None).map(Arc::new).unwrap();
         let waiting = WaitResponder::for_first("A:1", &listener, cluster, &ca).unwrap();
         assert_eq!(probe(&address, "a:1", &tls(&ca)).await, ProbeResult::Waits);
         assert_eq!(probe(&address, "b:1", &tls(&ca)).await, ProbeResult::Silent);
-        let other = Authority::create(cluster).unwrap();
+        let other = SigningCa::create(cluster).unwrap();
         assert_eq!(probe(&address, "a:1", &tls(&other)).await, ProbeResult::Silent, "a node of other files");
         drop(waiting);
         assert_eq!(probe(&address, "a:1", &tls(&ca)).await, ProbeResult::Silent);

@@ -51,7 +51,7 @@ impl Members for Alone {
         None
     }
 
-    fn own_channel(&self, _: NodeId) -> Option<Channel> {
+    fn dedicated_channel(&self, _: NodeId) -> Option<Channel> {
         None
     }
 

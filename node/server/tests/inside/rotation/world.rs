@@ -6,9 +6,9 @@ use std::sync::Arc;
 use hodei_client::{
     net::tls,
     pki::{
-        ca::Authority,
+        ca::SigningCa,
         lineage::Lineage,
-        subject::{Certified, Subject},
+        subject::{CertifiedIdentity, Subject},
     },
 };
 use hodei_common::{durable, request};
@@ -16,8 +16,8 @@ use hodei_state::{
     FEATURE_LEVEL, State,
     ca::{CaNumber, CaRequest, CrossCertificate, FIRST_CA},
     command::{AddCa, CaChange, Command, CreateToken, Envelope, Init, UseToken},
+    extensions::Extensions,
     ids::{Caller, ClusterId, Millis, Role, TokenId},
-    more::More,
     outcome::Outcome,
 };
 use hodei_test_support::fixture::ADMIN;
@@ -30,7 +30,7 @@ use zeroize::Zeroizing;
 use crate::{
     data_dir::{DataDir, Identity},
     pki::{
-        authorities::successor,
+        ca_tracker::successor,
         credentials::{self, Credentials},
         dialing::MemberKeys,
     },
@@ -44,14 +44,14 @@ pub struct World {
     /// The state after each command, beginning with the empty one.
     pub log: Vec<State>,
     /// Each CA by its number, less one, as a thief would have it.
-    pub cas: Vec<Authority>,
+    pub cas: Vec<SigningCa>,
     key_ring: KeyRing,
 }
 
 impl World {
     pub fn new() -> Self {
         hodei_client::install_crypto();
-        let first = Authority::create(CLUSTER).unwrap();
+        let first = SigningCa::create(CLUSTER).unwrap();
         let init = Init {
             cluster: CLUSTER,
             ca: first.der().to_vec(),
@@ -87,21 +87,21 @@ impl World {
         self.state().ca_in_use().map_or(FIRST_CA, |ca| ca.number)
     }
 
-    pub fn ca(&self, number: CaNumber) -> &Authority {
+    pub fn ca(&self, number: CaNumber) -> &SigningCa {
         &self.cas[number as usize - 1]
     }
 
     /// A CA with the chain that it has, or would have, if it is in use.
-    pub fn with_chain(&self, number: CaNumber) -> Authority {
+    pub fn with_chain(&self, number: CaNumber) -> SigningCa {
         let (ca, state) = (self.ca(number), self.state());
         let lineage = state.ca(number).map_or_else(|| ca.lineage().clone(), |row| Lineage::of(state, row));
-        Authority::new(lineage, ca.key_pem()).unwrap()
+        SigningCa::new(lineage, ca.key_pem()).unwrap()
     }
 
     /// Adds a CA by way of a signing request, because only so can there be several unused ones.
     pub fn add(&mut self) -> CaNumber {
-        let (new, signed_by, csr) = (Authority::create(CLUSTER).unwrap(), self.in_use(), "request".to_owned());
-        let seal = |ca: &Authority| self.key_ring.seal_ca_key(self.state(), ca.der(), ca.key_pem().as_bytes()).unwrap();
+        let (new, signed_by, csr) = (SigningCa::create(CLUSTER).unwrap(), self.in_use(), "request".to_owned());
+        let seal = |ca: &SigningCa| self.key_ring.seal_ca_key(self.state(), ca.der(), ca.key_pem().as_bytes()).unwrap();
         let add = AddCa {
             first: Some((self.ca(FIRST_CA).der().to_vec(), seal(self.ca(FIRST_CA)))),
             certificate: new.der().to_vec(),
@@ -109,20 +109,20 @@ impl World {
             key: seal(&new),
             csr: Some(csr.clone()),
             issuers: Vec::new(),
-            more: More::default(),
+            extensions: Extensions::default(),
         };
-        self.change(CaChange::Request(CaRequest { csr, key: add.key.clone(), more: More::default() }));
+        self.change(CaChange::Request(CaRequest { csr, key: add.key.clone(), extensions: Extensions::default() }));
         self.change(CaChange::Add(add));
         self.cas.push(new);
         self.cas.len() as CaNumber
     }
 
     pub fn use_ca(&mut self, ca: CaNumber) {
-        self.change(CaChange::Use { ca, more: More::default() });
+        self.change(CaChange::Use { ca, extensions: Extensions::default() });
     }
 
     pub fn remove(&mut self, ca: CaNumber) {
-        self.change(CaChange::Remove { ca, force: true, more: More::default() });
+        self.change(CaChange::Remove { ca, force: true, extensions: Extensions::default() });
     }
 
     pub fn rotate(&mut self) {
@@ -156,7 +156,7 @@ impl World {
         let (party, root) = (self.enrol(Role::Node), tempfile::tempdir().unwrap());
         let Caller::Node(node_id) = party.caller else { unreachable!() };
         let dir = DataDir::open(root.path()).unwrap();
-        credentials::write_authority(&dir, &self.with_chain(self.in_use())).unwrap();
+        credentials::write_ca(&dir, &self.with_chain(self.in_use())).unwrap();
         for (name, text) in [
             ("pki/node.pem", &party.chain),
             ("pki/node.key", &party.key.serialize_pem()),
@@ -180,12 +180,12 @@ pub struct Party {
 }
 
 impl Party {
-    pub fn new(caller: Caller, key: KeyPair, authority: &Authority) -> Self {
+    pub fn new(caller: Caller, key: KeyPair, authority: &SigningCa) -> Self {
         let chain = authority.issue(Subject { cluster: CLUSTER, caller }, &key).unwrap();
         Self { caller, key, ca_pem: authority.bundle_pem().to_owned(), chain }
     }
 
-    pub fn forged(caller: Caller, stolen: &Authority) -> Self {
+    pub fn forged(caller: Caller, stolen: &SigningCa) -> Self {
         Self::new(caller, KeyPair::generate().unwrap(), stolen)
     }
 
@@ -216,8 +216,8 @@ pub struct Node {
 impl Node {
     pub fn apply(&mut self, state: &State) {
         self.state = state.clone();
-        if let Some(next) = successor(&self.credentials.authority, state, &self.credentials.key_ring).unwrap() {
-            self.credentials = self.credentials.under(Arc::new(next), &self.dir).unwrap();
+        if let Some(next) = successor(&self.credentials.ca, state, &self.credentials.key_ring).unwrap() {
+            self.credentials = self.credentials.renewed_with_ca(Arc::new(next), &self.dir).unwrap();
         }
     }
 
@@ -237,9 +237,9 @@ impl Node {
     /// Whether a client accepts this node, and this node lets its requests pass.
     pub fn serves(&self, client: ClientConfig) -> bool {
         handshake(client, tls::ANY_NODE, self.credentials.server_config().unwrap()).is_ok_and(|chain| {
-            let shown = Certified::read(&chain[0]).unwrap();
+            let shown = CertifiedIdentity::read(&chain[0]).unwrap();
             self.state.identity(shown.subject.caller).is_some_and(|identity| identity.key == shown.key)
-                || self.credentials.authority.vouches_for(&chain[0], &chain[1..])
+                || self.credentials.ca.vouches_for(&chain[0], &chain[1..])
         })
     }
 

@@ -17,9 +17,9 @@ use imbl::{OrdMap, OrdSet};
 
 use super::{Change, groups::Groups};
 use crate::model::{
-    ids::{PipelineId, Position},
+    ids::{LogPosition, PipelineId},
     job::Job,
-    limit::{FullLimit, Group, Measure},
+    limit::{BlockingLimit, Group, Measure},
     pipeline::{LimitDemand, Pipeline, PipelineState, SCHEDULED_PIPELINES_LEVEL},
     registry::Capacity,
 };
@@ -28,7 +28,7 @@ use crate::state::State;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Admission {
     /// Pipelines that wait, by their limits and then by age.
-    pub waiting: OrdMap<(LimitDemand, Position), PipelineId>,
+    pub waiting: OrdMap<(LimitDemand, LogPosition), PipelineId>,
     /// Limits with the pipelines that hold them.
     held: OrdSet<(Group, PipelineId)>,
     /// Limits with the admitted pipelines whose jobs need them.
@@ -74,7 +74,7 @@ impl Admission {
         }
 
         if let Some(group) = pipeline.replace_group()
-            && !pipeline.is_at_rest()
+            && !pipeline.all_jobs_ended()
         {
             match pipeline.state {
                 PipelineState::Active => update(&mut self.replaceable, (group, id), change),
@@ -85,7 +85,7 @@ impl Admission {
     }
 
     /// The oldest waiting pipeline for each set of limits.
-    fn heads(&self) -> impl Iterator<Item = (&LimitDemand, Position, PipelineId)> {
+    fn heads(&self) -> impl Iterator<Item = (&LimitDemand, LogPosition, PipelineId)> {
         let heads = successors(self.waiting.iter().next(), |((demand, _), _)| {
             self.waiting.range((Excluded((demand.clone(), (u64::MAX, u32::MAX))), Unbounded)).next()
         });
@@ -103,7 +103,7 @@ impl Admission {
 
     /// The waiting pipelines that are first in line for all of their limits, oldest first. No two have a limit in
     /// common.
-    pub fn in_turn(&self) -> Vec<(&LimitDemand, Position, PipelineId)> {
+    pub fn eligible(&self) -> Vec<(&LimitDemand, LogPosition, PipelineId)> {
         let mut heads = self.heads().collect::<Vec<_>>();
         heads.sort_unstable_by_key(|(_, position, _)| *position);
 
@@ -151,8 +151,9 @@ impl State {
 
     /// The limit that the job's pipeline waits for. Prefers a full limit to a free one for which others are ahead in
     /// line.
-    pub fn pipeline_limit(&self, job: &Job) -> Option<FullLimit> {
-        let pipeline = self.pipeline(self.terms(job.id)?.pipeline?).filter(|pipeline| pipeline.waits_for_limits())?;
+    pub fn pipeline_limit(&self, job: &Job) -> Option<BlockingLimit> {
+        let pipeline =
+            self.pipeline(self.job_options(job.id)?.pipeline?).filter(|pipeline| pipeline.waits_for_limits())?;
         let named = self.awaited_limits(pipeline).into_iter().map(|name| (Group::of_limit(&name).ok(), name));
         let replaced = pipeline.replace().map(|name| (pipeline.replace_group(), format!("replace:{name}")));
 
@@ -160,9 +161,9 @@ impl State {
         let limits = named.chain(replaced).filter_map(|(group, name)| {
             let group = group?;
             let running = groups.running(group).into();
-            let max = groups.most(group)?;
-            Some(FullLimit { name, group, measure: Measure::Jobs, running, most: max, needed: 1, hint: None })
+            let max = groups.max_jobs(group)?;
+            Some(BlockingLimit { name, group, measure: Measure::Jobs, used: running, max, needed: 1, hint: None })
         });
-        limits.min_by_key(|limit| limit.running < limit.most)
+        limits.min_by_key(|limit| limit.used < limit.max)
     }
 }

@@ -5,8 +5,8 @@ use std::{iter::successors, ops::Bound};
 use super::Indexes;
 use crate::model::{
     ids::{AttemptRef, JobId, Millis, SessionId, WorkerId},
-    job::{Attempt, AttemptEnd, Job, JobState, TakenBack},
-    pipeline::Terms,
+    job::{Attempt, AttemptEnd, Eviction, Job, JobState},
+    pipeline::JobOptions,
     registry::{Capacity, SessionRef},
     spec::JobSpec,
 };
@@ -15,7 +15,7 @@ use crate::state::State;
 /// The summary of a live attempt that the leader's lease table and forecasts read. The lease table finds changes by
 /// comparing this index with an older copy, which is cheap because the copies share their unchanged parts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Live {
+pub struct LiveAttempt {
     pub fence: u64,
     pub session: SessionId,
     pub lost_after_ms: u64,
@@ -26,7 +26,7 @@ pub struct Live {
     pub started_at: Option<Millis>,
     pub overdue: bool,
     is_cancelled: bool,
-    is_taken_back: bool,
+    is_evicted: bool,
     /// The attempt's processes have exited, and only the upload of its outputs remains.
     pub(crate) is_uploading: bool,
     /// The job's priority, if the attempt is preemptible.
@@ -34,13 +34,13 @@ pub struct Live {
 }
 
 /// The maximum run time of an attempt: the sum of the job's timeout, setup timeout and grace period.
-pub fn allowed_ms(spec: &JobSpec, options: Option<&Terms>) -> Option<u64> {
-    let extra_ms = spec.grace_period_ms.saturating_add(options.and_then(Terms::setup_timeout).unwrap_or(0));
+pub fn allowed_ms(spec: &JobSpec, options: Option<&JobOptions>) -> Option<u64> {
+    let extra_ms = spec.grace_period_ms.saturating_add(options.and_then(JobOptions::setup_timeout).unwrap_or(0));
     spec.timeout_ms.map(|timeout| timeout.saturating_add(extra_ms))
 }
 
-impl Live {
-    fn new(attempt: &Attempt, (spec, needed): &(JobSpec, Capacity), options: Option<&Terms>) -> Self {
+impl LiveAttempt {
+    fn new(attempt: &Attempt, (spec, needed): &(JobSpec, Capacity), options: Option<&JobOptions>) -> Self {
         Self {
             fence: attempt.id.fence,
             session: attempt.session,
@@ -51,7 +51,7 @@ impl Live {
             started_at: None,
             overdue: false,
             is_cancelled: false,
-            is_taken_back: false,
+            is_evicted: false,
             is_uploading: false,
             preemptible: spec.preemptible.then_some(spec.priority),
         }
@@ -59,7 +59,7 @@ impl Live {
 
     /// Whether the attempt must stop within its grace period. The period does not apply to the upload of outputs.
     pub fn must_stop(&self) -> bool {
-        (self.is_cancelled || self.is_taken_back) && !self.is_uploading
+        (self.is_cancelled || self.is_evicted) && !self.is_uploading
     }
 
     /// When the process started, and after how many milliseconds its agent should have stopped it. `None` if the job
@@ -96,7 +96,7 @@ impl Indexes {
     pub(crate) fn set_attempt(
         &mut self,
         attempt: &Attempt,
-        options: Option<&Terms>,
+        options: Option<&JobOptions>,
         spec: impl FnOnce() -> Option<(JobSpec, Capacity)>,
     ) {
         let key = (attempt.worker, attempt.id.job, attempt.id.attempt);
@@ -104,7 +104,7 @@ impl Indexes {
 
         let old = self.live.get(&key).copied();
         let live = match old {
-            None if attempt.is_live() => spec().map(|spec| Live::new(attempt, &spec, options)),
+            None if attempt.is_live() => spec().map(|spec| LiveAttempt::new(attempt, &spec, options)),
             old => old,
         };
         self.set_preemption(attempt, key, live.and_then(|live| live.preemptible));
@@ -114,7 +114,7 @@ impl Indexes {
             live.started_at = attempt.started_at;
             live.assigned_at = attempt.assigned_at;
             live.overdue = attempt.overdue_at.is_some();
-            live.is_taken_back = attempt.taken_back.is_some();
+            live.is_evicted = attempt.eviction.is_some();
             self.live.insert(key, live);
         } else {
             self.live.remove(&key);
@@ -138,7 +138,7 @@ impl Indexes {
     }
 
     /// The live attempts on a worker, in order.
-    pub fn live_on(&self, worker: WorkerId) -> impl Iterator<Item = (AttemptRef, &Live)> {
+    pub fn live_on(&self, worker: WorkerId) -> impl Iterator<Item = (AttemptRef, &LiveAttempt)> {
         let on_worker = self.live.range((worker, JobId(0), 0)..=(worker, JobId(u128::MAX), u32::MAX));
         on_worker.map(|(&(_, job, attempt), live)| (AttemptRef { job, attempt, fence: live.fence }, live))
     }
@@ -166,7 +166,7 @@ impl Indexes {
         let Some(live) = self.live.get_mut(&key) else { return };
         live.is_uploading = true;
         if let Some(priority) = live.preemptible.take() {
-            self.victims.remove(&(priority, key));
+            self.preemptible.remove(&(priority, key));
         }
     }
 
@@ -176,20 +176,20 @@ impl Indexes {
         let Some(live) = self.live.get_mut(&key) else { return };
         let Some(old) = live.preemptible else { return };
         live.preemptible = Some(priority);
-        self.victims.remove(&(old, key));
+        self.preemptible.remove(&(old, key));
         self.set_preemption(attempt, key, Some(priority));
     }
 
     fn set_preemption(&mut self, attempt: &Attempt, key: LiveKey, preemptible: Option<i32>) {
         if let Some(priority) = preemptible {
-            if attempt.is_live() && attempt.taken_back.is_none() {
-                self.victims.insert((priority, key));
+            if attempt.is_live() && attempt.eviction.is_none() {
+                self.preemptible.insert((priority, key));
             } else {
-                self.victims.remove(&(priority, key));
+                self.preemptible.remove(&(priority, key));
             }
         }
 
-        if let Some(TakenBack::Preempted { for_job }) = attempt.taken_back {
+        if let Some(Eviction::Preempted { for_job }) = attempt.eviction {
             if attempt.is_live() {
                 self.preempted.insert((for_job, key));
             } else {

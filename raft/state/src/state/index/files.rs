@@ -11,24 +11,24 @@ use crate::model::{
 
 /// A job or a pipeline run that has outputs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Owner {
+pub enum OutputOwner {
     Job(JobId),
     Run(PipelineId),
 }
 
-/// A job or a run that refers to the outputs of an [`Owner`].
+/// A job or a run that refers to the outputs of an [`OutputOwner`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Taker {
+pub enum OutputConsumer {
     /// The job uses the outputs as an input.
     Input(JobId),
-    Retry(Owner),
+    Retry(OutputOwner),
 }
 
 /// A reference to a bundle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BundleUse {
     /// The bundle is an upload of a job or a schedule.
-    Sent,
+    Upload,
     Output {
         owner: JobId,
         has_succeeded: bool,
@@ -39,18 +39,18 @@ pub enum BundleUse {
 pub struct FileIndexes {
     /// Reference counts. Entries are removed when they reach 0.
     pub uses: OrdMap<(Digest, BundleUse), u32>,
-    /// The bundles with a [`BundleUse::Sent`].
-    pub(crate) sent: OrdSet<Digest>,
+    /// The bundles with a [`BundleUse::Upload`].
+    pub(crate) uploads: OrdSet<Digest>,
     /// Unreferenced bundles, by expiry time.
     pub(crate) unused: OrdSet<(Millis, Digest)>,
     /// Bundles by the list of holders in their row. There are few distinct lists. Membership changes do not update
     /// them.
     pub(crate) by_holders: OrdMap<Vec<NodeId>, OrdSet<Digest>>,
-    pub(crate) takers: OrdSet<(Owner, Taker)>,
+    pub(crate) consumers: OrdSet<(OutputOwner, OutputConsumer)>,
     /// The outputs that each run keeps.
     pub(crate) by_run: OrdSet<(PipelineId, JobId)>,
     /// Unreferenced outputs. Some of their rows may have been deleted already.
-    pub(crate) orphans: OrdSet<Owner>,
+    pub(crate) orphans: OrdSet<OutputOwner>,
 }
 
 impl FileIndexes {
@@ -76,8 +76,8 @@ impl FileIndexes {
     pub(crate) fn add_use(&mut self, bundle: &Bundle, bundle_use: BundleUse) {
         let digest = bundle.info.digest;
         *self.uses.entry((digest, bundle_use)).or_default() += 1;
-        if bundle_use == BundleUse::Sent {
-            self.sent.insert(digest);
+        if bundle_use == BundleUse::Upload {
+            self.uploads.insert(digest);
         }
         self.unused.remove(&(bundle.expires_at(), digest));
     }
@@ -89,8 +89,8 @@ impl FileIndexes {
             _ => drop(self.uses.remove(&(digest, bundle_use))),
         }
 
-        if !self.uses.contains_key(&(digest, BundleUse::Sent)) {
-            self.sent.remove(&digest);
+        if !self.uses.contains_key(&(digest, BundleUse::Upload)) {
+            self.uploads.remove(&digest);
         }
         if self.uses_of(digest).next().is_none() {
             self.unused.insert((bundle.expires_at(), digest));
@@ -98,16 +98,16 @@ impl FileIndexes {
     }
 
     pub(crate) fn uses_of(&self, digest: Digest) -> impl Iterator<Item = BundleUse> {
-        let uses = self.uses.range((Included((digest, BundleUse::Sent)), Unbounded));
+        let uses = self.uses.range((Included((digest, BundleUse::Upload)), Unbounded));
         uses.map_while(move |(&(key, bundle_use), _)| (key == digest).then_some(bundle_use))
     }
 
-    pub(crate) fn has_takers(&self, owner: Owner) -> bool {
-        self.takers_of(owner).next().is_some()
+    pub(crate) fn has_consumers(&self, owner: OutputOwner) -> bool {
+        self.consumers_of(owner).next().is_some()
     }
 
-    pub(crate) fn takers_of(&self, owner: Owner) -> impl Iterator<Item = Taker> {
-        let takers = self.takers.range((owner, Taker::Input(JobId(0)))..);
+    pub(crate) fn consumers_of(&self, owner: OutputOwner) -> impl Iterator<Item = OutputConsumer> {
+        let takers = self.consumers.range((owner, OutputConsumer::Input(JobId(0)))..);
         takers.map_while(move |&(key, consumer)| (key == owner).then_some(consumer))
     }
 

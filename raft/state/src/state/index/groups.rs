@@ -6,8 +6,8 @@ use super::{Change, slot_memory::SlotMemory};
 use crate::model::{
     ids::{Caller, JobId},
     job::Job,
-    limit::{Bound, EACH_USER, FullLimit, Group, Limit, LimitKey, Measure, SLOT_MEMORY_LEVEL, groups_of},
-    pipeline::Terms,
+    limit::{BlockingLimit, EACH_USER, Group, Limit, LimitBound, LimitKey, Measure, SLOT_MEMORY_LEVEL, groups_of},
+    pipeline::JobOptions,
     registry::Capacity,
 };
 use crate::state::State;
@@ -60,7 +60,7 @@ impl Payer {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Bounds {
     /// The maxima, indexed by [`Measure`].
-    most: [Option<u64>; 4],
+    max: [Option<u64>; 4],
     weight: Option<u32>,
     /// See [`Limit::replaces_default`].
     replaces_default: bool,
@@ -85,7 +85,7 @@ impl Groups {
         match limit {
             Some(limit) => {
                 let bounds = Bounds {
-                    most: Measure::ALL.map(|measure| limit.most(measure)),
+                    max: Measure::ALL.map(|measure| limit.max_of(measure)),
                     weight: limit.weight,
                     replaces_default: limit.replaces_default(),
                 };
@@ -179,7 +179,7 @@ impl Groups {
     }
 
     /// The maximum number of concurrent jobs of a group; `None` means unlimited.
-    pub fn most(&self, group: Group) -> Option<u64> {
+    pub fn max_jobs(&self, group: Group) -> Option<u64> {
         self.bounds(group)[Measure::Jobs as usize]
     }
 
@@ -187,7 +187,7 @@ impl Groups {
     pub(crate) fn bounds(&self, group: Group) -> [Option<u64>; 4] {
         let is_named = matches!(group, Group::Named(_));
         let unset = || Measure::ALL.map(|measure| (is_named && measure == Measure::Jobs).then_some(1));
-        self.limits.get(&self.limiting_group(group)).map_or_else(unset, |bounds| bounds.most)
+        self.limits.get(&self.limiting_group(group)).map_or_else(unset, |bounds| bounds.max)
     }
 
     /// The group whose limit applies: [`Group::EachUser`] for a user without a limit, and otherwise `group` itself.
@@ -198,7 +198,7 @@ impl Groups {
 
     /// Whether a group's limit allows one more job.
     pub fn has_free_slot(&self, group: Group) -> bool {
-        self.most(group).is_none_or(|max| u64::from(self.running(group)) < max)
+        self.max_jobs(group).is_none_or(|max| u64::from(self.running(group)) < max)
     }
 
     /// The number of a group's jobs that have a live attempt.
@@ -235,7 +235,7 @@ impl Groups {
     }
 
     /// Explains how jobs without a memory request are counted, if that may be why a job waits for this bound.
-    fn hint(&self, Bound { key, most: max, needed, .. }: Bound) -> Option<&'static str> {
+    fn hint(&self, LimitBound { key, max, needed, .. }: LimitBound) -> Option<&'static str> {
         let (group, measure) = key;
         if measure != Measure::Memory || needed > max {
             None
@@ -260,7 +260,7 @@ impl Groups {
 
     /// The queue and the user under which a payer competes in fair share. A team with a weight competes as a single
     /// user.
-    pub fn party(&self, payer: Payer) -> (Group, Option<Group>) {
+    pub fn share_key(&self, payer: Payer) -> (Group, Option<Group>) {
         (payer.queue, payer.team.filter(|team| self.has_weight(*team)).or(payer.user))
     }
 
@@ -282,8 +282,8 @@ impl Groups {
 
 impl State {
     /// The bounds that apply to a job.
-    pub fn limits_on<'a>(&'a self, job: &'a Job) -> impl Iterator<Item = Bound> + 'a {
-        self.bounds_on(job.owner, self.terms(job.id), || self.most_needed(job))
+    pub fn limits_on<'a>(&'a self, job: &'a Job) -> impl Iterator<Item = LimitBound> + 'a {
+        self.bounds_on(job.owner, self.job_options(job.id), || self.max_footprint(job))
     }
 
     /// The bounds that apply to a job with this owner and these options. `capacity` returns the footprint of one
@@ -291,9 +291,9 @@ impl State {
     pub(crate) fn bounds_on<'a>(
         &'a self,
         owner: Caller,
-        options: Option<&'a Terms>,
+        options: Option<&'a JobOptions>,
         capacity: impl Fn() -> Capacity + 'a,
-    ) -> impl Iterator<Item = Bound> + 'a {
+    ) -> impl Iterator<Item = LimitBound> + 'a {
         let groups = &self.indexes.groups;
         // Fast path: most clusters set no limits, and most jobs name none.
         let has_no_limits = groups.limits.is_empty() && options.is_none_or(|options| options.limits.is_empty());
@@ -303,7 +303,7 @@ impl State {
             .flat_map(|group| Measure::ALL.map(|measure| (group, measure)).into_iter().zip(groups.bounds(group)));
 
         // Pair each maximum with the amount that the job needs, and skip measures that it does not use.
-        let machines = u64::from(options.and_then(Terms::machines).unwrap_or(1));
+        let machines = u64::from(options.and_then(JobOptions::machines).unwrap_or(1));
         let mut footprint = None;
         maxima.filter_map(move |((group, measure), max)| {
             let max = max?;
@@ -315,57 +315,49 @@ impl State {
                 (Measure::Memory, 0) => groups.unrequested_memory(groups_of(owner, options), machines.max(1))?,
                 _ => (requested, requested),
             };
-            (needed > 0).then_some(Bound { key: (group, measure), most: max, needed, takes: max_used })
+            (needed > 0).then_some(LimitBound { key: (group, measure), max, needed, max_used })
         })
     }
 
     /// The first limit that keeps a job from starting.
-    pub fn full_limit(&self, job: &Job) -> Option<FullLimit> {
-        self.first_limit(job, |_, free| free)
+    pub fn blocking_limit_of(&self, job: &Job) -> Option<BlockingLimit> {
+        self.blocking_limit_with(job, |_, free| free)
     }
 
-    /// Like [`State::full_limit`], but `available` says how much of each bound's free amount the job may use.
-    pub fn first_limit(&self, job: &Job, available: impl Fn(Bound, u64) -> u64) -> Option<FullLimit> {
-        self.first_of(self.limits_on(job), self.terms(job.id), available)
+    /// Like [`State::blocking_limit_of`], but `available` says how much of each bound's free amount the job may use.
+    pub fn blocking_limit_with(&self, job: &Job, available: impl Fn(LimitBound, u64) -> u64) -> Option<BlockingLimit> {
+        self.first_blocking_limit(self.limits_on(job), self.job_options(job.id), available)
     }
 
     /// The first of `bounds` that blocks a job. `available` says how much of a bound's free amount the job may use.
-    pub(crate) fn first_of(
+    pub(crate) fn first_blocking_limit(
         &self,
-        bounds: impl Iterator<Item = Bound>,
-        options: Option<&Terms>,
-        available: impl Fn(Bound, u64) -> u64,
-    ) -> Option<FullLimit> {
+        bounds: impl Iterator<Item = LimitBound>,
+        options: Option<&JobOptions>,
+        available: impl Fn(LimitBound, u64) -> u64,
+    ) -> Option<BlockingLimit> {
         let groups = &self.indexes.groups;
-        let is_full = |bound: &Bound| {
-            let free = bound.most.saturating_sub(groups.counted(bound.key));
+        let is_full = |bound: &LimitBound| {
+            let free = bound.max.saturating_sub(groups.counted(bound.key));
             available(*bound, free) < bound.needed
         };
         // Prefer a bound that the job exceeds on its own, because waiting does not help then.
-        let bound = bounds.filter(is_full).min_by_key(|bound| bound.needed <= bound.most)?;
+        let bound = bounds.filter(is_full).min_by_key(|bound| bound.needed <= bound.max)?;
 
-        let Bound { key, most: max, needed, .. } = bound;
+        let LimitBound { key, max, needed, .. } = bound;
         let (group, measure) = key;
         let name = limit_name(groups.limiting_group(group), options);
-        Some(FullLimit {
-            name,
-            group,
-            measure,
-            running: groups.counted(key),
-            most: max,
-            needed,
-            hint: groups.hint(bound),
-        })
+        Some(BlockingLimit { name, group, measure, used: groups.counted(key), max, needed, hint: groups.hint(bound) })
     }
 
     /// The queue and the user of a job, for fair share.
     pub fn queue_and_user(&self, job: &Job) -> (Group, Option<Group>) {
-        self.indexes.groups.party(Payer::of(groups_of(job.owner, self.terms(job.id))))
+        self.indexes.groups.share_key(Payer::of(groups_of(job.owner, self.job_options(job.id))))
     }
 }
 
 /// The name of one of a job's limits. A group holds only a hash of the name, so it is looked up in the job's options.
-fn limit_name(group: Group, options: Option<&Terms>) -> String {
+fn limit_name(group: Group, options: Option<&JobOptions>) -> String {
     match group {
         Group::Named(_) => {
             let names = options.map(|options| &options.limits[..]).unwrap_or_default();
@@ -377,6 +369,6 @@ fn limit_name(group: Group, options: Option<&Terms>) -> String {
         }
         Group::User(id) => format!("user:{id}"),
         Group::EachUser => EACH_USER.to_owned(),
-        Group::Team(_) => format!("team:{}", options.and_then(Terms::charged_team).unwrap_or_default()),
+        Group::Team(_) => format!("team:{}", options.and_then(JobOptions::charged_team).unwrap_or_default()),
     }
 }

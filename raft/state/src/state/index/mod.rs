@@ -20,14 +20,14 @@ use self::{
     files::FileIndexes,
     groups::Groups,
     meters::Meters,
-    queue::{Class, Order, Queue, class_of},
+    queue::{JobClass, Queue, QueuePosition, class_of},
 };
 use crate::model::{
     array::Array,
-    ids::{Caller, JobId, KeyId, Millis, PipelineId, Position, SecretId, TokenId, UserId, WallTime, WorkerId},
+    ids::{Caller, JobId, KeyId, LogPosition, Millis, PipelineId, SecretId, TokenId, UserId, WallTime, WorkerId},
     job::{Job, JobState, RetriesUsed},
     key::ApiKey,
-    pipeline::{Pipeline, Terms},
+    pipeline::{JobOptions, Pipeline},
     registry::{Token, Worker},
     spec::JobSpec,
     start_time::deferred_until,
@@ -36,9 +36,9 @@ use crate::model::{
 
 pub use self::counts::Counts;
 pub use self::{
-    attempts::{Live, LiveKey, allowed_ms},
+    attempts::{LiveAttempt, LiveKey, allowed_ms},
     counts::body_len,
-    files::{BundleUse, Owner, Taker},
+    files::{BundleUse, OutputConsumer, OutputOwner},
 };
 
 /// Whether an item enters or leaves an index.
@@ -60,13 +60,13 @@ impl Change {
 /// The index that a job belongs to in its current state, with its key. Jobs with a live attempt belong to none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum JobIndex {
-    Queue(Class, Order),
+    Queue(JobClass, QueuePosition),
     /// Pending jobs in backoff.
-    Backoff(Millis, Position),
+    Backoff(Millis, LogPosition),
     /// Jobs that wait only for their start time.
-    Deferred(Position),
+    Deferred(LogPosition),
     Held {
-        position: Position,
+        position: LogPosition,
         by_restore: bool,
     },
     /// Ended jobs that retention removes individually, by end time.
@@ -76,9 +76,9 @@ enum JobIndex {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Indexes {
     /// Jobs by age.
-    pub(crate) submitted: OrdMap<Position, JobId>,
+    pub(crate) submitted: OrdMap<LogPosition, JobId>,
     /// The jobs of tasks, by age. They are kept apart from `submitted`, because job lists omit them.
-    pub(crate) tasks: OrdMap<Position, JobId>,
+    pub(crate) tasks: OrdMap<LogPosition, JobId>,
     /// Arrays with tasks that still have to be cancelled.
     pub stopping: OrdSet<JobId>,
     /// Gangs with a live round, by the round's port.
@@ -92,52 +92,52 @@ pub struct Indexes {
     /// Ended jobs and barriers that still have unsettled dependents.
     pub settling: OrdSet<JobId>,
     /// Unsettled dependencies, as pairs of dependent and upstream job.
-    pub(crate) needs_of: OrdSet<(JobId, JobId)>,
+    pub(crate) dependencies: OrdSet<(JobId, JobId)>,
     /// Job ids with their hex digits reversed, so that all ids with a common suffix are one range.
     pub(crate) suffixes: OrdSet<u128>,
     /// Jobs by a hash of their name in each [`NameScope`], then by age. Hashes may collide, so readers must compare the
     /// jobs.
-    pub(crate) names: OrdSet<(u64, Position)>,
+    pub(crate) names: OrdSet<(u64, LogPosition)>,
     /// Jobs by submitter, then by age.
-    pub(crate) owners: OrdMap<Caller, OrdSet<Position>>,
+    pub(crate) owners: OrdMap<Caller, OrdSet<LogPosition>>,
     /// Idempotency keys of jobs and tombstones, scoped to the caller.
-    pub(crate) keys: OrdMap<(Caller, Arc<str>), JobId>,
+    pub(crate) idempotency_keys: OrdMap<(Caller, Arc<str>), JobId>,
     /// Pending jobs that may be scheduled.
     pub queue: Queue,
     /// Jobs that are queued or in backoff, by age.
-    pub pending: OrdSet<Position>,
+    pub pending: OrdSet<LogPosition>,
     /// Pending jobs in backoff, by the end of the backoff.
-    pub backoff: OrdSet<(Millis, Position)>,
+    pub backoff: OrdSet<(Millis, LogPosition)>,
     /// Held jobs by age.
-    pub held: OrdSet<Position>,
+    pub held: OrdSet<LogPosition>,
     /// The subset of `held` that a restore from a backup has put on hold.
-    pub(crate) restored: OrdSet<Position>,
+    pub(crate) restored: OrdSet<LogPosition>,
     /// Jobs that were held, by the position of their release in the log.
-    pub(crate) released: OrdMap<Position, JobId>,
+    pub(crate) released: OrdMap<LogPosition, JobId>,
     /// Ended jobs by end time, excluding tasks and the jobs of pipelines.
     pub finished: OrdSet<(Millis, JobId)>,
     /// Pipelines by age.
-    pub(crate) pipelines: OrdMap<Position, PipelineId>,
+    pub(crate) pipelines: OrdMap<LogPosition, PipelineId>,
     /// Jobs of pipelines, by pipeline and then by age.
-    pub(crate) by_pipeline: OrdSet<(PipelineId, Position)>,
+    pub(crate) by_pipeline: OrdSet<(PipelineId, LogPosition)>,
     /// Jobs of pipelines that have neither ended nor been cancelled: by pipeline, by whether they always run, then by
     /// age.
-    pub(crate) cancellable: OrdSet<(PipelineId, bool, Position)>,
+    pub(crate) cancellable: OrdSet<(PipelineId, bool, LogPosition)>,
     /// Job retries, by the retried job and then by age.
-    pub(crate) retries: OrdMap<(JobId, Position), JobId>,
+    pub(crate) retries: OrdMap<(JobId, LogPosition), JobId>,
     /// Pipeline retries, by the retried pipeline and then by age.
-    pub(crate) pipeline_retries: OrdMap<(PipelineId, Position), PipelineId>,
+    pub(crate) pipeline_retries: OrdMap<(PipelineId, LogPosition), PipelineId>,
     pub admission: Admission,
     /// Idempotency keys of pipelines, scoped to the caller.
     pub(crate) pipeline_keys: OrdMap<(Caller, Arc<str>), PipelineId>,
-    /// Pipelines whose jobs have all ended ([`Pipeline::rest`]).
-    pub at_rest: OrdSet<(bool, Millis, PipelineId)>,
+    /// Pipelines whose jobs have all ended ([`Pipeline::retention_key`]).
+    pub finished_pipelines: OrdSet<(bool, Millis, PipelineId)>,
     /// Tombstones by the time when they expire.
     pub(crate) tombstones: OrdSet<(Millis, JobId)>,
     /// Live attempts by worker.
-    pub live: OrdMap<LiveKey, Live>,
+    pub live: OrdMap<LiveKey, LiveAttempt>,
     /// Live attempts of preemptible jobs that are not being evicted yet, by priority.
-    pub victims: OrdSet<(i32, LiveKey)>,
+    pub preemptible: OrdSet<(i32, LiveKey)>,
     /// Live attempts that are being preempted, by the job that waits for their capacity.
     pub preempted: OrdSet<(JobId, LiveKey)>,
     /// Pending jobs whose newest attempt was on an unfit worker.
@@ -153,18 +153,18 @@ pub struct Indexes {
     /// Removed workers without live attempts, by the time of their removal.
     pub(crate) removed_workers: OrdSet<(Millis, WorkerId)>,
     /// Provisioned workers that their provider has deleted, by deletion time.
-    pub(crate) gone: OrdSet<(Millis, WorkerId)>,
+    pub(crate) deleted_workers: OrdSet<(Millis, WorkerId)>,
     /// API keys by the hash of their secret.
     pub(crate) key_secrets: OrdMap<[u8; 32], KeyId>,
     /// API keys by the time when they are deleted.
-    pub(crate) forgotten_keys: OrdSet<(Millis, KeyId)>,
+    pub(crate) key_deletions: OrdSet<(Millis, KeyId)>,
     /// Tokens by the hash of their secret.
-    pub(crate) secrets: OrdMap<[u8; 32], TokenId>,
+    pub(crate) token_secrets: OrdMap<[u8; 32], TokenId>,
     pub(crate) secret_names: OrdMap<Arc<str>, SecretId>,
     /// Tokens by the time when they are deleted.
-    pub(crate) forgotten: OrdSet<(Millis, TokenId)>,
+    pub(crate) token_deletions: OrdSet<(Millis, TokenId)>,
     /// Identities by the hash of their public key.
-    pub(crate) party_keys: OrdSet<([u8; 32], Caller)>,
+    pub(crate) identity_keys: OrdSet<([u8; 32], Caller)>,
     pub(crate) counts: Counts,
     /// The bounds and the current use of limits.
     pub groups: Groups,
@@ -174,14 +174,14 @@ pub struct Indexes {
     /// Deferred jobs by start time, including those that are held or have open dependencies.
     pub(crate) start_times: OrdSet<(WallTime, JobId)>,
     /// Jobs that wait only for their start time.
-    pub deferred: OrdSet<Position>,
+    pub deferred: OrdSet<LogPosition>,
     /// All ended jobs and tasks, by end time.
     pub(crate) ended: OrdSet<(Millis, JobId)>,
     pub files: FileIndexes,
 }
 
 impl Indexes {
-    pub(crate) fn add_job(&mut self, job: &Job, spec: &JobSpec, options: Option<&Terms>, stamp: Millis) {
+    pub(crate) fn add_job(&mut self, job: &Job, spec: &JobSpec, options: Option<&JobOptions>, stamp: Millis) {
         let position = position(job);
         self.suffixes.insert(reverse_digits(job.id.0));
         if let Some(released) = options.and_then(|options| options.released) {
@@ -189,7 +189,7 @@ impl Indexes {
         }
         self.add_by_state(job, spec, options, stamp);
 
-        if options.is_some_and(Terms::is_task) {
+        if options.is_some_and(JobOptions::is_task) {
             self.tasks.insert(position, job.id);
             return;
         }
@@ -201,7 +201,7 @@ impl Indexes {
         self.names.extend(name_hashes(job, spec, options).map(|hash| (hash, position)));
         self.owners.entry(job.owner).or_default().insert(position);
         if let Some(key) = &job.idempotency_key {
-            self.keys.insert((job.owner, key.as_str().into()), job.id);
+            self.idempotency_keys.insert((job.owner, key.as_str().into()), job.id);
         }
         if let Some(pipeline) = options.and_then(|options| options.pipeline) {
             self.by_pipeline.insert((pipeline, position));
@@ -209,7 +209,7 @@ impl Indexes {
     }
 
     /// Removes a job. Its idempotency key stays in the index, because the tombstone has it now.
-    pub(crate) fn remove_job(&mut self, job: &Job, spec: &JobSpec, options: Option<&Terms>, stamp: Millis) {
+    pub(crate) fn remove_job(&mut self, job: &Job, spec: &JobSpec, options: Option<&JobOptions>, stamp: Millis) {
         let position = position(job);
         self.suffixes.remove(&reverse_digits(job.id.0));
         if let Some(released) = options.and_then(|options| options.released) {
@@ -217,7 +217,7 @@ impl Indexes {
         }
         self.remove_by_state(job, spec, options, stamp);
 
-        if options.is_some_and(Terms::is_task) {
+        if options.is_some_and(JobOptions::is_task) {
             self.tasks.remove(&position);
             return;
         }
@@ -261,13 +261,20 @@ impl Indexes {
 
     /// Updates the indexes that depend on a job's state. The submitter, the position and the idempotency key of a job
     /// never change.
-    pub(crate) fn change_job(&mut self, old: &Job, new: &Job, spec: &JobSpec, options: Option<&Terms>, stamp: Millis) {
+    pub(crate) fn change_job(
+        &mut self,
+        old: &Job,
+        new: &Job,
+        spec: &JobSpec,
+        options: Option<&JobOptions>,
+        stamp: Millis,
+    ) {
         self.remove_by_state(old, spec, options, stamp);
         self.add_by_state(new, spec, options, stamp);
     }
 
-    fn add_by_state(&mut self, job: &Job, spec: &JobSpec, options: Option<&Terms>, stamp: Millis) {
-        let is_task = options.is_some_and(Terms::is_task);
+    fn add_by_state(&mut self, job: &Job, spec: &JobSpec, options: Option<&JobOptions>, stamp: Millis) {
+        let is_task = options.is_some_and(JobOptions::is_task);
         // Tasks share the body of their array, so it is counted only for the array.
         self.counts.add(job, if is_task { 0 } else { body_len(spec) });
 
@@ -306,8 +313,8 @@ impl Indexes {
         }
     }
 
-    fn remove_by_state(&mut self, job: &Job, spec: &JobSpec, options: Option<&Terms>, stamp: Millis) {
-        let is_task = options.is_some_and(Terms::is_task);
+    fn remove_by_state(&mut self, job: &Job, spec: &JobSpec, options: Option<&JobOptions>, stamp: Millis) {
+        let is_task = options.is_some_and(JobOptions::is_task);
         self.counts.sub(job, if is_task { 0 } else { body_len(spec) });
 
         if let Some(end) = ended_task_key(job).filter(|_| is_task) {
@@ -343,22 +350,22 @@ impl Indexes {
     }
 
     /// Moves a job whose backoff has ended back to its queue position.
-    pub(crate) fn backoff_over(&mut self, until: Millis, job: &Job, spec: &JobSpec, options: Option<&Terms>) {
+    pub(crate) fn end_backoff(&mut self, until: Millis, job: &Job, spec: &JobSpec, options: Option<&JobOptions>) {
         self.backoff.remove(&(until, position(job)));
-        self.queue.insert(class_of(spec, job.owner, options), order(job, spec, options));
+        self.queue.insert(class_of(spec, job.owner, options), queue_position(job, spec, options));
     }
 
     /// Updates the indexes for a pipeline that was created, changed or removed.
     pub(crate) fn set_pipeline(&mut self, old: Option<&Pipeline>, new: Option<&Pipeline>) {
         if let Some(old) = old {
-            if let Some(key) = old.rest() {
-                self.at_rest.remove(&key);
+            if let Some(key) = old.retention_key() {
+                self.finished_pipelines.remove(&key);
             }
             self.admission.count(old, &mut self.groups, Change::Remove);
         }
         if let Some(new) = new {
-            if let Some(key) = new.rest() {
-                self.at_rest.insert(key);
+            if let Some(key) = new.retention_key() {
+                self.finished_pipelines.insert(key);
             }
             self.admission.count(new, &mut self.groups, Change::Add);
         }
@@ -388,23 +395,23 @@ impl Indexes {
     }
 
     pub(crate) fn add_api_key(&mut self, key: &ApiKey) {
-        self.key_secrets.insert(key.secret, key.id);
-        self.forgotten_keys.insert((key.forgotten_at(), key.id));
+        self.key_secrets.insert(key.secret_hash, key.id);
+        self.key_deletions.insert((key.retained_until(), key.id));
     }
 
     pub(crate) fn remove_api_key(&mut self, key: &ApiKey) {
-        self.key_secrets.remove(&key.secret);
-        self.forgotten_keys.remove(&(key.forgotten_at(), key.id));
+        self.key_secrets.remove(&key.secret_hash);
+        self.key_deletions.remove(&(key.retained_until(), key.id));
     }
 
     pub(crate) fn add_token(&mut self, token: &Token) {
-        self.secrets.insert(token.secret, token.id);
-        self.forgotten.insert((token.forgotten_at(), token.id));
+        self.token_secrets.insert(token.secret_hash, token.id);
+        self.token_deletions.insert((token.retained_until(), token.id));
     }
 
     pub(crate) fn remove_token(&mut self, token: &Token) {
-        self.secrets.remove(&token.secret);
-        self.forgotten.remove(&(token.forgotten_at(), token.id));
+        self.token_secrets.remove(&token.secret_hash);
+        self.token_deletions.remove(&(token.retained_until(), token.id));
     }
 
     pub(crate) fn set_worker(&mut self, old: Option<&Worker>, worker: &Worker) {
@@ -424,7 +431,7 @@ impl Indexes {
             self.set_aside.insert((set_aside.until, worker.id));
         }
 
-        if let Some(since) = worker.forgettable_since() {
+        if let Some(since) = worker.deletable_since() {
             self.removed_workers.insert((since, worker.id));
         }
 
@@ -443,20 +450,20 @@ fn drain_deadline(worker: &Worker) -> Option<Millis> {
 
 /// The start deadline of a job that has not started. If the job has had attempts, the deadline applies only if
 /// [`crate::State::awaits_first_start`] also holds.
-fn start_by(job: &Job, options: Option<&Terms>) -> Option<Millis> {
+fn start_by(job: &Job, options: Option<&JobOptions>) -> Option<Millis> {
     let waits = job.state == JobState::Pending && job.retries == RetriesUsed::default() && job.started_at.is_none();
     options?.start_by.filter(|_| waits && deferred_until(job, options).is_none())
 }
 
 /// The key of a job in [`Indexes::cancellable`].
-fn cancellable(job: &Job, options: Option<&Terms>) -> Option<(PipelineId, bool, Position)> {
+fn cancellable(job: &Job, options: Option<&JobOptions>) -> Option<(PipelineId, bool, LogPosition)> {
     let options = options.filter(|_| !job.state.is_terminal() && job.cancel.is_none())?;
     Some((options.pipeline?, options.runs_always(), position(job)))
 }
 
 /// The key of a pipeline in [`Indexes::pipeline_retries`].
-fn retry_key(pipeline: &Pipeline) -> Option<(PipelineId, Position)> {
-    Some((pipeline.planned()?.retry_of?, pipeline.position()))
+fn retry_key(pipeline: &Pipeline) -> Option<(PipelineId, LogPosition)> {
+    Some((pipeline.progress()?.retry_of?, pipeline.position()))
 }
 
 /// The key of a task in [`Indexes::ended_tasks`], which is the order in which retention removes tasks.
@@ -482,13 +489,13 @@ pub(crate) fn hash_name(name: &str, scope: NameScope) -> u64 {
     xxh3_64(name.as_bytes()) ^ seed
 }
 
-fn name_hashes<'a>(job: &Job, spec: &'a JobSpec, options: Option<&Terms>) -> impl Iterator<Item = u64> + use<'a> {
-    let ids = job.owner.user().into_iter().chain(options.and_then(Terms::team).map(|team| team_id(&team)));
+fn name_hashes<'a>(job: &Job, spec: &'a JobSpec, options: Option<&JobOptions>) -> impl Iterator<Item = u64> + use<'a> {
+    let ids = job.owner.user().into_iter().chain(options.and_then(JobOptions::team).map(|team| team_id(&team)));
     ids.map(NameScope::Of).chain([NameScope::All]).filter_map(|scope| Some(hash_name(spec.name.as_ref()?, scope)))
 }
 
 /// The queue position of a job. The age of a job that was held counts from its release.
-pub(crate) fn order(job: &Job, spec: &JobSpec, options: Option<&Terms>) -> Order {
+pub(crate) fn queue_position(job: &Job, spec: &JobSpec, options: Option<&JobOptions>) -> QueuePosition {
     let released = options.and_then(|options| options.released);
     let (index, offset) = released.map_or_else(|| position(job), |released| (released.index, released.offset));
     let priority = options.and_then(|options| options.priority).unwrap_or(spec.priority);
@@ -496,25 +503,27 @@ pub(crate) fn order(job: &Job, spec: &JobSpec, options: Option<&Terms>) -> Order
 }
 
 /// The log position of a job's submission.
-pub fn position(job: &Job) -> Position {
+pub fn position(job: &Job) -> LogPosition {
     (job.submitted_index, job.submitted_offset)
 }
 
-fn index_of(job: &Job, spec: &JobSpec, options: Option<&Terms>, stamp: Millis) -> Option<JobIndex> {
+fn index_of(job: &Job, spec: &JobSpec, options: Option<&JobOptions>, stamp: Millis) -> Option<JobIndex> {
     if let Some(hold) = options.and_then(|options| options.hold).filter(|_| job.state == JobState::Pending) {
-        return Some(JobIndex::Held { position: position(job), by_restore: hold.is_of_restore() });
+        return Some(JobIndex::Held { position: position(job), by_restore: hold.is_from_restore() });
     }
 
     match (job.state, job.not_before) {
-        (JobState::Pending, _) if options.is_some_and(|options| options.open_needs > 0) => None,
+        (JobState::Pending, _) if options.is_some_and(|options| options.blockers > 0) => None,
         (JobState::Pending, _) if deferred_until(job, options).is_some() => Some(JobIndex::Deferred(position(job))),
         (JobState::Pending, Some(until)) if until > stamp => Some(JobIndex::Backoff(until, position(job))),
-        (JobState::Pending, _) => Some(JobIndex::Queue(class_of(spec, job.owner, options), order(job, spec, options))),
+        (JobState::Pending, _) => {
+            Some(JobIndex::Queue(class_of(spec, job.owner, options), queue_position(job, spec, options)))
+        }
         (JobState::Scheduled | JobState::Running, _) => None,
         // Retention removes these jobs together with their pipeline or array.
         (_, _) if options.is_some_and(|options| options.pipeline.is_some() || options.is_task()) => None,
         // The job must not be removed yet, because its dependents wait for its ancestors through it.
-        (_, _) if options.is_some_and(Terms::has_open_ancestors) => None,
+        (_, _) if options.is_some_and(JobOptions::has_open_ancestors) => None,
         (_, _) => Some(JobIndex::Finished(job.finished_at.unwrap_or_default())),
     }
 }

@@ -12,20 +12,20 @@ use imbl::{OrdMap, OrdSet};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::format::codec;
-use crate::model::{fit, ids::Caller, pipeline::Terms, spec::JobSpec};
+use crate::model::{fit, ids::Caller, pipeline::JobOptions, spec::JobSpec};
 
 /// A job's position in the queue: its priority, then the log index and offset of its submission or release.
-pub type Order = (Reverse<i32>, u64, u32);
+pub type QueuePosition = (Reverse<i32>, u64, u32);
 
-/// A hash of everything that decides when a job can start. The upper half is the job's [`Fit`]. The lower half covers
+/// A hash of everything that decides when a job can start. The upper half is the job's [`FitHash`]. The lower half covers
 /// its user, queue, limits and secrets. If two classes collide, their jobs can at worst delay each other.
-pub type Class = u64;
+pub type JobClass = u64;
 
 /// A hash of everything that decides which workers a job fits and how well, apart from its owner.
-pub type Fit = u32;
+pub type FitHash = u32;
 
 /// The class of a job with this spec.
-pub fn class_of(spec: &JobSpec, owner: Caller, options: Option<&Terms>) -> Class {
+pub fn class_of(spec: &JobSpec, owner: Caller, options: Option<&JobOptions>) -> JobClass {
     let named_groups = options
         .filter(|options| options.queue.is_some() || !options.limits.is_empty())
         .map(|options| (&options.queue, &options.limits));
@@ -34,45 +34,45 @@ pub fn class_of(spec: &JobSpec, owner: Caller, options: Option<&Terms>) -> Class
 
     let mut fit_hash = hash_fit(spec, options);
     // Limits decide which workers an exclusive job may hold.
-    if options.is_some_and(Terms::is_exclusive) {
+    if options.is_some_and(JobOptions::is_exclusive) {
         fit_hash ^= !limits_hash;
     }
 
     (fit_hash >> 32 << 32) | (limits_hash >> 32)
 }
 
-fn hash_fit(spec: &JobSpec, options: Option<&Terms>) -> u64 {
+fn hash_fit(spec: &JobSpec, options: Option<&JobOptions>) -> u64 {
     let constraints = fit::constraints(spec);
     let preferences = fit::preferences(spec);
     let image = fit::image(spec);
     let times = (spec.lost_after_ms, spec.timeout_ms);
     let mut hash = xxh3_64(&codec::encode_row(&(&spec.resources, times, constraints, preferences, image)));
 
-    hash ^= options.and_then(Terms::team).map_or(0, |team| xxh3_64(team.as_bytes()));
+    hash ^= options.and_then(JobOptions::team).map_or(0, |team| xxh3_64(team.as_bytes()));
     // A job that is only charged to a team suits fewer of the team's workers, so it must hash differently.
-    hash ^= options.and_then(Terms::only_charged_team).map_or(0, |team| !xxh3_64(team.as_bytes()));
-    hash ^= options.and_then(Terms::machines).map_or(0, |machines| xxh3_64(&machines.to_le_bytes()));
+    hash ^= options.and_then(JobOptions::only_charged_team).map_or(0, |team| !xxh3_64(team.as_bytes()));
+    hash ^= options.and_then(JobOptions::machines).map_or(0, |machines| xxh3_64(&machines.to_le_bytes()));
     hash
 }
 
 /// The half of a class that covers its requirements for a worker.
-pub fn fit_of(class: Class) -> Fit {
-    Fit::try_from(class >> 32).unwrap_or_default()
+pub fn fit_of(class: JobClass) -> FitHash {
+    FitHash::try_from(class >> 32).unwrap_or_default()
 }
 
 /// The pending jobs that may be scheduled now, by class and order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Queue {
-    by_class: OrdSet<(Class, Order)>,
-    heads: OrdSet<(Order, Class)>,
+    by_class: OrdSet<(JobClass, QueuePosition)>,
+    heads: OrdSet<(QueuePosition, JobClass)>,
     /// Number of jobs of each class, by priority. There are no entries with 0.
-    sizes: OrdMap<(Class, Reverse<i32>), u64>,
+    sizes: OrdMap<(JobClass, Reverse<i32>), u64>,
     /// Number of jobs of all classes, by priority. There are no entries with 0.
     priorities: OrdMap<Reverse<i32>, u64>,
 }
 
 impl Queue {
-    pub(crate) fn insert(&mut self, class: Class, order: Order) {
+    pub(crate) fn insert(&mut self, class: JobClass, order: QueuePosition) {
         let head = self.head(class);
         if self.by_class.insert((class, order)).is_none() {
             *self.sizes.entry((class, order.0)).or_default() += 1;
@@ -87,7 +87,7 @@ impl Queue {
         }
     }
 
-    pub(crate) fn remove(&mut self, class: Class, order: Order) {
+    pub(crate) fn remove(&mut self, class: JobClass, order: QueuePosition) {
         if self.by_class.remove(&(class, order)).is_none() {
             return;
         }
@@ -104,17 +104,17 @@ impl Queue {
         self.heads.is_empty()
     }
 
-    pub fn contains(&self, class: Class, order: Order) -> bool {
+    pub fn contains(&self, class: JobClass, order: QueuePosition) -> bool {
         self.by_class.contains(&(class, order))
     }
 
     /// The first job of each class, in the order of the queue.
-    pub fn heads(&self) -> impl ExactSizeIterator<Item = (Order, Class)> + '_ {
+    pub fn heads(&self) -> impl ExactSizeIterator<Item = (QueuePosition, JobClass)> + '_ {
         self.heads.iter().copied()
     }
 
     /// Number of jobs of a class, and the highest and the lowest priority among them.
-    pub fn size(&self, class: Class) -> (u64, (i32, i32)) {
+    pub fn size(&self, class: JobClass) -> (u64, (i32, i32)) {
         let by_priority = self.sizes.range((class, Reverse(i32::MAX))..=(class, Reverse(i32::MIN)));
 
         let mut total = 0;
@@ -136,29 +136,29 @@ impl Queue {
     }
 
     /// The jobs of a class, in order.
-    pub fn of_class(&self, class: Class) -> impl Iterator<Item = Order> + '_ {
+    pub fn of_class(&self, class: JobClass) -> impl Iterator<Item = QueuePosition> + '_ {
         std::iter::successors(self.head(class), move |order| self.after(class, Some(*order)))
     }
 
     /// The first job of a class.
-    pub fn head(&self, class: Class) -> Option<Order> {
+    pub fn head(&self, class: JobClass) -> Option<QueuePosition> {
         self.after(class, None)
     }
 
     /// The next job of a class after `order`, or the class's first job if `order` is `None`.
-    pub fn after(&self, class: Class, order: Option<Order>) -> Option<Order> {
+    pub fn after(&self, class: JobClass, order: Option<QueuePosition>) -> Option<QueuePosition> {
         use std::ops::Bound::{Excluded, Included};
-        const FIRST: Order = (Reverse(i32::MAX), 0, 0);
-        const LAST: Order = (Reverse(i32::MIN), u64::MAX, u32::MAX);
+        const FIRST: QueuePosition = (Reverse(i32::MAX), 0, 0);
+        const LAST: QueuePosition = (Reverse(i32::MIN), u64::MAX, u32::MAX);
 
         let start = order.map_or(Included((class, FIRST)), |order| Excluded((class, order)));
         self.by_class.range((start, Included((class, LAST)))).next().map(|&(_, order)| order)
     }
 
-    /// Walks the queue in order. After a job of a class, the walk skips the rest of that class unless [`Walk::go_on`]
+    /// Walks the queue in order. After a job of a class, the walk skips the rest of that class unless [`Walk::continue_class`]
     /// is called.
     pub fn walk(&self) -> Walk<'_> {
-        let mut heads: Box<dyn Iterator<Item = (Order, Class)> + '_> = Box::new(self.heads.iter().copied());
+        let mut heads: Box<dyn Iterator<Item = (QueuePosition, JobClass)> + '_> = Box::new(self.heads.iter().copied());
         let head = heads.next();
         Walk { queue: self, heads, head, continuations: BTreeSet::new() }
     }
@@ -174,14 +174,14 @@ fn decrement<K: Ord + Clone>(counts: &mut OrdMap<K, u64>, key: &K) {
 /// Merges the heads of all classes with the next jobs of those classes in which the walk continues.
 pub struct Walk<'a> {
     queue: &'a Queue,
-    heads: Box<dyn Iterator<Item = (Order, Class)> + 'a>,
-    head: Option<(Order, Class)>,
-    continuations: BTreeSet<(Order, Class)>,
+    heads: Box<dyn Iterator<Item = (QueuePosition, JobClass)> + 'a>,
+    head: Option<(QueuePosition, JobClass)>,
+    continuations: BTreeSet<(QueuePosition, JobClass)>,
 }
 
 impl Walk<'_> {
     /// The job that [`Iterator::next`] will return.
-    pub(crate) fn peek(&self) -> Option<(Order, Class)> {
+    pub(crate) fn peek(&self) -> Option<(QueuePosition, JobClass)> {
         match (self.head, self.continuations.first().copied()) {
             (Some(head), Some(continuations)) => Some(head.min(continuations)),
             (head, continuations) => head.or(continuations),
@@ -189,7 +189,7 @@ impl Walk<'_> {
     }
 
     /// Continues with the class of the job that was just returned.
-    pub fn go_on(&mut self, (order, class): (Order, Class)) {
+    pub fn continue_class(&mut self, (order, class): (QueuePosition, JobClass)) {
         if let Some(next) = self.queue.after(class, Some(order)) {
             self.continuations.insert((next, class));
         }
@@ -197,9 +197,9 @@ impl Walk<'_> {
 }
 
 impl Iterator for Walk<'_> {
-    type Item = (Order, Class);
+    type Item = (QueuePosition, JobClass);
 
-    fn next(&mut self) -> Option<(Order, Class)> {
+    fn next(&mut self) -> Option<(QueuePosition, JobClass)> {
         let next = self.peek()?;
         if self.head == Some(next) {
             self.head = self.heads.next();

@@ -2,7 +2,7 @@
 //!
 //! Limits are checked before a worker is chosen, so the exact amount is not known yet. A job may start if the smallest
 //! slot of any worker is free in its limit, but a plan deducts the largest slot for each start
-//! ([`Bound`](crate::model::limit::Bound)). So `apply` accepts every start that a plan proposes. If workers differ, the
+//! ([`Bound`](crate::model::limit::LimitBound)). So `apply` accepts every start that a plan proposes. If workers differ, the
 //! last job may exceed the limit by less than one slot.
 
 use imbl::{OrdMap, OrdSet};
@@ -12,7 +12,7 @@ use crate::model::{
     ids::{JobId, WorkerId},
     job::Attempt,
     limit::{Group, groups_of},
-    pipeline::Terms,
+    pipeline::JobOptions,
     registry::{Worker, WorkerState},
 };
 use crate::state::State;
@@ -101,7 +101,8 @@ impl State {
 
     /// The memory that an attempt without a memory request counts as on a worker; `None` if no limit bounds its memory.
     pub fn slot_memory_mb(&self, job: JobId, worker: WorkerId) -> Option<u64> {
-        let limit_mb = self.indexes.groups.lowest_memory_bound(groups_of(self.job(job)?.owner, self.terms(job)))?;
+        let limit_mb =
+            self.indexes.groups.lowest_memory_bound(groups_of(self.job(job)?.owner, self.job_options(job)))?;
         let slot = Slot { mb_per_slot: mb_per_slot(self.worker(worker)?), machines: self.machines(job).into() };
         Some(slot.counted_mb(limit_mb))
     }
@@ -125,16 +126,17 @@ impl State {
     }
 
     fn without_memory<'a>(&self, attempts: impl Iterator<Item = &'a Attempt>) -> Vec<(JobId, WorkerId)> {
-        let lacks_request =
-            |&(job, worker): &_| self.spec(job).is_some_and(|spec| self.needed_on(job, &spec, worker).memory_mb == 0);
+        let lacks_request = |&(job, worker): &_| {
+            self.spec(job).is_some_and(|spec| self.footprint_on(job, &spec, worker).memory_mb == 0)
+        };
         attempts.map(|attempt| (attempt.id.job, attempt.worker)).filter(lacks_request).collect()
     }
 
     fn count_slot(&mut self, job: JobId, mb_per_slot: u64, change: Change) {
         let Some(owner) = self.job(job).map(|job| job.owner) else { return };
-        let options = self.terms(job);
+        let options = self.job_options(job);
         let groups = groups_of(owner, options).filter(|group| !matches!(group, Group::Named(_))).collect();
-        let machines = options.and_then(Terms::machines).unwrap_or(1).max(1).into();
+        let machines = options.and_then(JobOptions::machines).unwrap_or(1).max(1).into();
         self.indexes.groups.slot_memory.count(groups, Slot { mb_per_slot, machines }, change);
     }
 }

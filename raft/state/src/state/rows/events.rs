@@ -6,7 +6,7 @@
 //! hash is needed. The division into rows depends only on the log, never on when a node was restarted or asked for a
 //! hash.
 //!
-//! At least the newest [`KEPT`] events are kept; whole rows are dropped, so there can be a few more. The position of
+//! At least the newest [`MIN_KEPT_EVENTS`] events are kept; whole rows are dropped, so there can be a few more. The position of
 //! the newest dropped event is stored, so that a reader gets an error exactly if it has missed events.
 
 use std::{ops::Bound, sync::Arc};
@@ -17,9 +17,9 @@ use super::{
     RowKey,
     table::{DUPLICATE_ROW, Dirty, hash_row, scan_start},
 };
-use crate::format::codec::{self, CodecError, MAX_ROW};
+use crate::format::codec::{self, CodecError, MAX_ROW_BYTES};
 use crate::model::{
-    events::{Event, EventPosition, KEPT, Occurred},
+    events::{Event, EventPosition, EventRecord, MIN_KEPT_EVENTS},
     ids::Millis,
 };
 
@@ -92,7 +92,7 @@ impl Events {
         self.rows.remove(&key);
         self.hash_sum = self.hash_sum.wrapping_sub(row.hash);
 
-        let Occurred { position, at, .. } = row.newest(key);
+        let EventRecord { position, at, .. } = row.newest(key);
         OpenRow { key, bytes: row.bytes.to_vec(), count: row.count, newest: (position, at) }
     }
 
@@ -109,7 +109,7 @@ impl Events {
         while let Some((key, row)) = self.rows.get_min() {
             let key = *key;
             let row = Arc::clone(row);
-            if self.kept - u64::from(row.count) < KEPT {
+            if self.kept - u64::from(row.count) < MIN_KEPT_EVENTS {
                 break;
             }
 
@@ -174,7 +174,7 @@ impl Events {
     }
 
     /// Events after a position, oldest first. The cost depends on the number of rows that are read.
-    pub(crate) fn after(&self, position: EventPosition) -> impl Iterator<Item = Occurred> + '_ {
+    pub(crate) fn after(&self, position: EventPosition) -> impl Iterator<Item = EventRecord> + '_ {
         // The row that holds the position begins at or before it.
         let first = self.rows.range(..=position).next_back().map_or(position, |(key, _)| *key);
         let sealed = self.rows.range(first..).map(|(key, row)| (*key, &row.bytes[..]));
@@ -185,7 +185,7 @@ impl Events {
 }
 
 impl Row {
-    fn newest(&self, key: EventPosition) -> Occurred {
+    fn newest(&self, key: EventPosition) -> EventRecord {
         let mut events = decode(key, &self.bytes).expect("only rows that decode are kept");
         events.pop().expect("a row holds an event")
     }
@@ -222,7 +222,7 @@ impl OpenRow {
         let old_len = self.bytes.len();
         codec::append(&mut self.bytes, &(position.index - newest.index, at.0.saturating_sub(newest_at.0)));
         codec::append(&mut self.bytes, event);
-        if self.bytes.len() > MAX_ROW {
+        if self.bytes.len() > MAX_ROW_BYTES {
             self.bytes.truncate(old_len);
             return false;
         }
@@ -237,9 +237,9 @@ fn row_key(key: EventPosition) -> RowKey {
     RowKey::Events(key.index, key.offset)
 }
 
-fn decode(key: EventPosition, bytes: &[u8]) -> Result<Vec<Occurred>, CodecError> {
+fn decode(key: EventPosition, bytes: &[u8]) -> Result<Vec<EventRecord>, CodecError> {
     let mut rest = codec::body(bytes)?;
-    let mut events: Vec<Occurred> = Vec::new();
+    let mut events: Vec<EventRecord> = Vec::new();
     let mut position = key;
     let mut at = Millis(0);
 
@@ -251,7 +251,7 @@ fn decode(key: EventPosition, bytes: &[u8]) -> Result<Vec<Occurred>, CodecError>
             0 => EventPosition { offset: position.offset.saturating_add(1), ..position },
             _ => EventPosition { index: position.index.saturating_add(index_delta), offset: 0 },
         };
-        events.push(Occurred { position, at, event: codec::next(&mut rest)? });
+        events.push(EventRecord { position, at, event: codec::next(&mut rest)? });
     }
     Ok(events)
 }
@@ -289,10 +289,10 @@ mod tests {
     #[test]
     fn the_newest_events_are_kept_without_a_gap() {
         for per_entry in [1, 7, 500] {
-            let count = 3 * KEPT + 5;
+            let count = 3 * MIN_KEPT_EVENTS + 5;
             let (events, dropped, dirty) = filled(count, per_entry);
             let read: Vec<_> = events.after(dropped).collect();
-            assert!((KEPT..KEPT + 200).contains(&(read.len() as u64)), "{}", read.len());
+            assert!((MIN_KEPT_EVENTS..MIN_KEPT_EVENTS + 200).contains(&(read.len() as u64)), "{}", read.len());
             assert_eq!(events.kept(), read.len() as u64);
             let jobs = read.iter().map(|one| one.event.job().unwrap().0 ^ ID);
             assert!(jobs.eq(u128::from(count) - read.len() as u128..count.into()), "a gap");
@@ -302,7 +302,7 @@ mod tests {
             assert!(dirty.iter().filter_map(row).eq(stored.iter().cloned()));
             let mut again = Events::default();
             for (key, bytes) in stored {
-                assert!(bytes.len() <= MAX_ROW);
+                assert!(bytes.len() <= MAX_ROW_BYTES);
                 assert_eq!(again.load(key, &bytes), Some(Ok(())));
             }
             assert_eq!((again.hash(), again.kept()), (events.hash(), events.kept()));
@@ -341,8 +341,7 @@ mod tests {
     #[test]
     fn a_submission_costs_little_room() {
         let (events, ..) = filled(1_000, 50);
-        let bytes: usize =
-            events.encoded_from(RowKey::Meta).map(|(key, row)| key.to_bytes().len() + row.len()).sum();
+        let bytes: usize = events.encoded_from(RowKey::Meta).map(|(key, row)| key.to_bytes().len() + row.len()).sum();
         assert!(bytes <= 60 * 1_000, "{bytes}");
     }
 }

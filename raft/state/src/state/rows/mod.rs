@@ -15,8 +15,8 @@ use self::{
 use super::{CorruptRow, index::Indexes};
 use crate::format::codec;
 use crate::model::{
-    access, array, ca, clock_step, files, job, limit, needs, pipeline, provider, registry, retention, schedule, secret,
-    secret_link, secrets_key, team, template, usage,
+    access, array, ca, clock_step, dependencies, files, job, limit, pipeline, provider, registry, retention, schedule,
+    secret, secret_link, secrets_key, team, template, usage,
 };
 use crate::model::{
     events::EventPosition,
@@ -66,7 +66,7 @@ macro_rules! row_value {
 macro_rules! rows {
     ($($(#[$doc:meta])* $number:literal, level $level:literal, $variant:ident $(($($part:ident: $type:ty),+))?
         => $table:ident: $store:ident $(<$value:ty>)? $(, |$row:ident| $fits:expr)?;)+) => {
-        const _: () = assert!(codec::counts_from(0, &[$($number),+]), "a new kind of row goes to the end");
+        const _: () = assert!(codec::is_consecutive_from(0, &[$($number),+]), "a new kind of row goes to the end");
 
         /// The key of one row.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -135,9 +135,9 @@ macro_rules! rows {
             /// Puts a stored row into its table.
             pub(crate) fn load(&mut self, key: RowKey, bytes: &[u8]) -> Result<(), CorruptRow> {
                 $(if let Some(loaded) = self.$table.load(key, bytes) {
-                    return loaded.map_err(|why| CorruptRow { key, why });
+                    return loaded.map_err(|reason| CorruptRow { key, reason });
                 })*
-                Err(CorruptRow { key, why: "unknown kind of row".to_owned() })
+                Err(CorruptRow { key, reason: "unknown kind of row".to_owned() })
             }
 
             /// The highest feature level of any stored row or field. This reads all rows, and is meant for tests that
@@ -162,7 +162,7 @@ rows! {
     /// A member, even if it was removed.
     2, level 1, Member(node: NodeId) => members: Table<registry::Member>, |row| row.id == node;
     /// A node, agent or user to which a certificate was issued.
-    3, level 1, Identity(who: Caller) => identities: Table<registry::Identity>, |row| row.who == who;
+    3, level 1, Identity(who: Caller) => identities: Table<registry::Identity>, |row| row.caller == who;
     4, level 1, Token(token: TokenId) => tokens: Table<registry::Token>, |row| row.id == token;
     /// One use of a token, by nonce.
     5, level 1, TokenUse(token: TokenId, nonce: [u8; 16]) => token_uses: Table<registry::TokenUse>,
@@ -190,9 +190,9 @@ rows! {
     /// A pool, by the hash of its name.
     17, level 2, Pool(name: u128) => pools: Table<provider::Pool>, |row| name_key(&row.name) == name;
     /// A worker that the cluster has ordered from a provider.
-    18, level 2, MadeWorker(id: WorkerId) => made_workers: Table<provider::MadeWorker>, |row| row.id == id;
+    18, level 2, ProvisionedWorker(id: WorkerId) => provisioned_workers: Table<provider::ProvisionedWorker>, |row| row.id == id;
     /// A job's options. Jobs without options have no such row.
-    19, level 2, Terms(job: JobId) => terms: Table<pipeline::Terms>, |row| row.job == job;
+    19, level 2, JobOptions(job: JobId) => job_options: Table<pipeline::JobOptions>, |row| row.job == job;
     20, level 2, Pipeline(id: PipelineId) => pipelines: Table<pipeline::Pipeline>, |row| row.id == id;
     21, level 2, ApiKey(id: KeyId) => api_keys: Table<ApiKey>, |row| row.id == id;
     /// An array, by its job.
@@ -202,10 +202,10 @@ rows! {
     /// A block of an array's entries, by the position of its first task.
     24, level 3, Entries(job: JobId, first: u32) => entries: Table<array::Entries>, |row| row.first == first;
     /// A dependency, by upstream job and dependent.
-    25, level 3, Need(earlier: JobId, later: JobId) => needs: Table<needs::Need>;
+    25, level 3, Dependency(earlier: JobId, later: JobId) => dependencies: Table<dependencies::Dependency>;
     /// The values that an ended job wrote for its dependents.
-    26, level 3, Values(job: JobId) => values: Table<needs::Values>;
-    27, level 3, PipelineFile(id: PipelineId) => pipeline_files: Table<needs::PipelineFile>;
+    26, level 3, Values(job: JobId) => values: Table<dependencies::Values>;
+    27, level 3, PipelineFile(id: PipelineId) => pipeline_files: Table<dependencies::PipelineFile>;
     /// A limit, by the hash of its name.
     28, level 3, Limit(name: u128) => limits: Table<limit::Limit>, |row| name_key(&row.name) == name;
     /// A schedule, by the hash of its name.

@@ -31,7 +31,7 @@ impl Specs {
 
     pub(crate) fn insert(&mut self, job: JobId, spec: &JobSpec, dirty: &mut Dirty) {
         let bytes = codec::encode_row(spec);
-        debug_assert!(bytes.len() <= codec::MAX_ROW, "spec of {job} has {} bytes", bytes.len());
+        debug_assert!(bytes.len() <= codec::MAX_ROW_BYTES, "spec of {job} has {} bytes", bytes.len());
         self.set(job, bytes.into());
         dirty.insert(RowKey::Spec(job));
     }

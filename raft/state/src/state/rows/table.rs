@@ -86,7 +86,7 @@ impl<V: RowValue> Table<V> {
     pub(crate) fn set(&mut self, key: V::Key, value: V) {
         let bytes = codec::encode_row(&value);
         // Validation and splitting keep every row below this limit, and storage relies on it.
-        debug_assert!(bytes.len() <= codec::MAX_ROW, "row {:?} has {} bytes", V::row_key(key), bytes.len());
+        debug_assert!(bytes.len() <= codec::MAX_ROW_BYTES, "row {:?} has {} bytes", V::row_key(key), bytes.len());
 
         let hash = hash_row(V::row_key(key), &bytes);
         let old = self.rows.insert(key, Arc::new(HashedRow { hash, value }));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hodei_api_types::json;
-use hodei_client::resuming::{Next, Resuming};
+use hodei_client::resuming::{ResumingStream, StreamItem};
 use hodei_proto::v1::{GetSchedulingDecisionRequest, GetSchedulingDecisionResponse};
 
 use super::{SchedulingDecision, selector};
@@ -21,11 +21,11 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 /// The input is invalid, the job is unknown, or no node answers the first request.
 pub async fn follow(client: &Client, mut request: GetSchedulingDecisionRequest, format: Format) -> CommandResult {
     let mut is_first = true;
-    let mut stream = Resuming::new(client, false, output::note_reconnect);
+    let mut stream = ResumingStream::new(client, false, output::note_reconnect);
     stream.delay = RECONNECT_DELAY;
 
     loop {
-        let Next::Message(answer) = stream.next(|| request.clone()).await? else {
+        let StreamItem::Message(answer) = stream.next(|| request.clone()).await? else {
             stream.resume_quietly(RECONNECT_DELAY).await;
             continue;
         };
@@ -39,7 +39,7 @@ pub async fn follow(client: &Client, mut request: GetSchedulingDecisionRequest, 
 
         is_first = false;
         stream.outlasts_outages = true;
-        stream.recovered();
+        stream.mark_recovered();
     }
 }
 

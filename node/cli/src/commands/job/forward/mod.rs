@@ -73,7 +73,9 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let Ports { local, remote: port } = self.ports;
         if self.stdio && local.is_some() {
-            return Err(Failure::bad_input("--stdio: expected only the job's port, without LOCAL").of("--stdio"));
+            return Err(
+                Failure::bad_input("--stdio: expected only the job's port, without LOCAL").with_field("--stdio")
+            );
         }
 
         let client = global.client()?.for_sessions();

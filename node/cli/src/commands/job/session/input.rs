@@ -83,7 +83,7 @@ impl Unconfirmed {
 pub enum LinkEvent {
     Connected,
     /// The job has acknowledged input.
-    Taken,
+    Acknowledged,
     /// The connection has ended. The string is a reason to show to the user, or empty.
     Ended(Event, String),
 }
@@ -95,7 +95,7 @@ enum State<'a> {
 }
 
 /// A connection to a job's stdin that reconnects when it breaks.
-pub struct Link<'a> {
+pub struct InputLink<'a> {
     client: &'a Client,
     job: &'a str,
     state: State<'a>,
@@ -104,7 +104,7 @@ pub struct Link<'a> {
     unsent: VecDeque<Kind>,
 }
 
-impl<'a> Link<'a> {
+impl<'a> InputLink<'a> {
     /// Creates a link that connects as soon as the job runs. Unless `is_enabled`, it never connects.
     pub fn new(client: &'a Client, job: &'a str, is_enabled: bool) -> Self {
         let state = if is_enabled { State::Connecting(connect(client, job).boxed_local()) } else { State::Closed };
@@ -157,11 +157,11 @@ impl<'a> Link<'a> {
                 output = from_job.message() => match output.ok().flatten().map(|output| output.kind) {
                     Some(Some(terminal_output::Kind::Taken(received))) => {
                         self.unconfirmed.confirm(received);
-                        return LinkEvent::Taken;
+                        return LinkEvent::Acknowledged;
                     }
                     Some(Some(terminal_output::Kind::End(end))) => break end_event(end),
                     Some(_) => {}
-                    None => break (Event::Lost, String::new()),
+                    None => break (Event::ConnectionLost, String::new()),
                 },
                 Ok(permit) = to_job.reserve(), if !self.unsent.is_empty() => {
                     permit.send(TerminalInput { kind: self.unsent.pop_front() });
@@ -177,7 +177,8 @@ impl<'a> Link<'a> {
             client.reconnect(RECONNECT_DELAY).await;
             connect(client, job).await
         };
-        self.state = if event == Event::Lost { State::Connecting(reconnect.boxed_local()) } else { State::Closed };
+        self.state =
+            if event == Event::ConnectionLost { State::Connecting(reconnect.boxed_local()) } else { State::Closed };
         LinkEvent::Ended(event, reason)
     }
 }

@@ -106,14 +106,14 @@ impl Session {
             },
         };
 
-        match self.on(event) {
+        match self.handle(event) {
             Reaction::SendEof => SessionAction::Send(Kind::EndOfInput(true)),
             reaction => SessionAction::React(event, reaction),
         }
     }
 
     /// Waits until the user leaves the session, without reading stdin. Returns the exit code.
-    pub async fn left(&mut self) -> u8 {
+    pub async fn wait_until_left(&mut self) -> u8 {
         loop {
             if let SessionAction::React(_, Reaction::Leave(code)) = self.next(false).await {
                 return code;
@@ -122,8 +122,8 @@ impl Session {
     }
 
     /// Decides how to react to an event. Leaves raw mode if no more input is forwarded.
-    pub fn on(&mut self, event: Event) -> Reaction {
-        let reaction = self.role.on(event);
+    pub fn handle(&mut self, event: Event) -> Reaction {
+        let reaction = self.role.handle(event);
         if !matches!(reaction, Reaction::Continue | Reaction::SendEof) {
             self.mode.input = false;
             self.stdin = None;

@@ -42,7 +42,7 @@ pub enum Event {
     /// Another client has taken the terminal.
     Displaced,
     /// The connection has broken.
-    Lost,
+    ConnectionLost,
 }
 
 /// The client's reaction to an [`Event`].
@@ -61,14 +61,14 @@ pub enum Reaction {
 
 impl Role {
     /// Moves to the role that follows from `event`, and returns the reaction.
-    pub fn on(&mut self, event: Event) -> Reaction {
+    pub fn handle(&mut self, event: Event) -> Reaction {
         use {Event::*, Role::*};
         let (role, reaction) = match (*self, event) {
             (role, HangUp) => (role, Reaction::Leave(HUNG_UP)),
             (Cancelling, Signal(_)) => (Cancelling, Reaction::Leave(CANCELLED)),
             (Owner, Signal(_) | BrokenInput) | (Owner | Guest, Stop) => (Cancelling, Reaction::Cancel),
             (role, Signal(number)) => (role, Reaction::Leave(128 + number)),
-            (role @ (Cancelling | Watcher), _) | (role @ (Owner | Guest), Lost) => (role, Reaction::Continue),
+            (role @ (Cancelling | Watcher), _) | (role @ (Owner | Guest), ConnectionLost) => (role, Reaction::Continue),
             (role, EndOfInput) => (role, Reaction::SendEof),
             (Command, _) => (Command, Reaction::Leave(NOT_RUN)),
             (role, Detach) => (role, Reaction::Leave(0)),
@@ -98,9 +98,9 @@ mod tests {
             (Detach, [Leave(0), Leave(0), Continue, Continue, Leave(125)]),
             (Refused, [Watch, Watch, Continue, Continue, Leave(125)]),
             (Displaced, [Watch, Watch, Continue, Continue, Leave(125)]),
-            (Lost, [Continue, Continue, Continue, Continue, Leave(125)]),
+            (ConnectionLost, [Continue, Continue, Continue, Continue, Leave(125)]),
         ] {
-            assert_eq!(roles.map(|mut role| role.on(event)), steps, "{event:?}");
+            assert_eq!(roles.map(|mut role| role.handle(event)), steps, "{event:?}");
         }
     }
 
@@ -111,10 +111,10 @@ mod tests {
             (Owner, Displaced, Signal(2), Leave(130)),
             (Guest, Refused, Stop, Continue),
             (Owner, Refused, Signal(2), Cancel),
-            (Owner, Lost, Detach, Leave(0)),
+            (Owner, ConnectionLost, Detach, Leave(0)),
         ] {
-            role.on(first);
-            assert_eq!(role.on(then), reaction, "{first:?}, then {then:?}");
+            role.handle(first);
+            assert_eq!(role.handle(then), reaction, "{first:?}, then {then:?}");
         }
     }
 }

@@ -50,7 +50,7 @@ fn screen() -> MutexGuard<'static, Option<ScreenState>> {
 
 /// Rejects `--tty` if stdin is not a terminal.
 pub fn check() -> Result<(), Failure> {
-    let refused = || Failure::bad_input("tty: stdin is not a terminal").of("tty");
+    let refused = || Failure::bad_input("tty: stdin is not a terminal").with_field("tty");
     if io::stdin().is_terminal() { Ok(()) } else { Err(refused()) }
 }
 

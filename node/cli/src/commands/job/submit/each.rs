@@ -28,7 +28,7 @@ use super::{
 };
 use crate::{
     Global,
-    commands::job::options::{Options, attach, bad_file},
+    commands::job::options::{Options, attach_uploads, bad_file},
     exit::{CommandResult, Failure, code},
     output::{self, Format, Output as _},
 };
@@ -60,7 +60,7 @@ pub async fn run(global: &Global, path: &Path, options: Options) -> CommandResul
         let stop = CancellationToken::new();
         let submit_one = |(number, mut request): Request| {
             if let Ok(job) = &mut request {
-                attach(job, digests);
+                attach_uploads(job, digests);
             }
             let submitter = submitter.clone();
             async move {

@@ -10,7 +10,7 @@ use std::{
     thread,
 };
 
-use hodei_api_types::jobfile::{BadJobFile, encoding};
+use hodei_api_types::jobfile::{JobFileError, encoding};
 use hodei_client::bounded;
 use serde::de::IgnoredAny;
 use tokio::sync::mpsc;
@@ -77,7 +77,7 @@ fn send_items(mut input: impl BufRead, items: &mpsc::Sender<InputItem>) {
 
         let is_last = line.is_err();
         // Drop the decoder's "line 1": the caller adds the line number within the file.
-        let unreadable = |bad: BadJobFile| Failure::bad_input(bad.to_string().replace("line 1 has", "it has"));
+        let unreadable = |bad: JobFileError| Failure::bad_input(bad.to_string().replace("line 1 has", "it has"));
         let text = line.and_then(|bytes| encoding::decode(&bytes).map_err(unreadable));
         // Accept trailing commas, which are common in handwritten lists.
         let text = text.map(|text| text.trim().trim_end_matches(',').trim_end().to_owned());

@@ -18,7 +18,7 @@ mod targets;
 use std::env;
 
 use hodei_client::stdio::text_to_reader;
-use hodei_slurm::clock::{Civil, Clock};
+use hodei_slurm::clock::{CivilTime, Clock};
 use jiff::{Timestamp, fmt::strtime};
 
 use crate::{
@@ -34,7 +34,7 @@ fn print(render: impl FnOnce(&Clock) -> Result<String, String>) -> CommandResult
     let zoned = |time| Timestamp::from_second(time).unwrap_or_default().to_zoned_datetime(zone.clone());
     let local = |time| {
         let time = zoned(time);
-        Civil {
+        CivilTime {
             year: time.year().into(),
             month: time.month().unsigned_abs(),
             day: time.day().unsigned_abs(),

@@ -436,7 +436,7 @@ mod tests {
                 JobSpec { labels: [("slurm.user".to_owned(), submitter.to_owned())].into(), ..JobSpec::default() };
             translator.common(&Job { id: ID.to_owned(), submitted_by: Some(owner), spec: Some(spec), ..Job::default() })
         });
-        let selected = |filter: Filter| (0..rows.len()).filter(|at| filter.admits(&rows[*at])).collect::<Vec<_>>();
+        let selected = |filter: Filter| (0..rows.len()).filter(|at| filter.matches_job(&rows[*at])).collect::<Vec<_>>();
         let of_user = |user: &str| selected(Filter { users: vec![user.to_owned()], ..Filter::default() });
 
         assert_eq!(selected(Filter { only_mine: true, ..Filter::default() }), [0, 1]);

@@ -15,7 +15,7 @@ use super::{
 use crate::{
     Global,
     client::Client,
-    commands::job::{cancel::cancel, ending::is_over, get::get},
+    commands::job::{cancel::cancel, ending::has_ended, get::get},
     exit::{CommandResult, Failure, code},
     output,
 };
@@ -99,7 +99,7 @@ async fn cancel_one(client: &Client, target: &Target) -> Result<(), Failure> {
     match cancel(client, &target.selector, &format!("{CANCEL_REASON}{}", Uid::current())).await {
         Err(failure) if failure.code == UNKNOWN_JOB => Ok(()),
         // The job may have ended since it was listed.
-        Err(failure) if failure.code == REFUSED && is_over(&get(client, &target.selector, false).await?) => Ok(()),
+        Err(failure) if failure.code == REFUSED && has_ended(&get(client, &target.selector, false).await?) => Ok(()),
         answer => answer.map(drop),
     }
 }

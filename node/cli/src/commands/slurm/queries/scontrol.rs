@@ -129,7 +129,7 @@ async fn show(global: &Global, subject: &str, is_one_line: bool) -> CommandResul
         entity @ ("hostlist" | "hostlistsorted") => {
             let mut names = non_empty_hosts(name)?;
             if entity == "hostlistsorted" {
-                names.sort_by_cached_key(|name| hostlist::order(name));
+                names.sort_by_cached_key(|name| hostlist::sort_key(name));
             }
             output::line(&hostlist::compress(&names)).map(|()| 0)
         }

@@ -7,7 +7,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use hodei_api_types::error::code::{AMBIGUOUS, UNKNOWN_JOB, UNKNOWN_WORKER};
-use hodei_client::pki::person::Person;
+use hodei_client::pki::user::UserIdentity;
 use hodei_proto::v1::{
     GetAvailableWorkersRequest, GetJobRequest, Job, JobSelector, JobState, ListJobsRequest, ListTasksRequest,
     ListTeamsRequest, Task, Worker,
@@ -59,7 +59,7 @@ pub async fn rows(global: &Global, scope: Scope<'_>) -> Result<Vec<Row>, Failure
 /// Reads and translates the jobs of a scope, in the order of their submission.
 pub async fn read(global: &Global, scope: Scope<'_>) -> Result<Vec<Entry>, Failure> {
     let client = &global.client()?;
-    let caller = Person::read(&Target::resolve(global)?.identity)?.certificate.id().to_owned();
+    let caller = UserIdentity::read(&Target::resolve(global)?.identity)?.certificate.id().to_owned();
     let numbers: BTreeSet<_> = scope.filter.jobs.iter().map(|job| job.number).collect();
     let jobs = if numbers.is_empty() {
         list(client, scope, |_| true).await?
@@ -72,7 +72,7 @@ pub async fn read(global: &Global, scope: Scope<'_>) -> Result<Vec<Entry>, Failu
     let mut translator = Translator::new(caller, name);
     let mut jobs: Vec<_> = jobs.into_iter().map(|job| (translator.common(&job), job)).collect();
     // Keep named jobs even if the filter rejects them, so that their ids are not reported as invalid.
-    jobs.retain(|(common, _)| !scope.filter.jobs.is_empty() || scope.filter.admits(common));
+    jobs.retain(|(common, _)| !scope.filter.jobs.is_empty() || scope.filter.matches_job(common));
 
     // The rows also need the tasks of arrays and gangs, and the host names of all workers involved.
     let requests = stream::iter(&jobs).map(|(_, job)| tasks(client, job, scope));

@@ -65,7 +65,9 @@ pub async fn resolve(client: &Client, settings: &Settings, file: &mut JobFile) -
 
     for id in ids {
         let job = match get(client, &id, false).await {
-            Err(failure) if failure.exit == code::FAILURE => return Err(setting.reject(&failure).coded(failure.code)),
+            Err(failure) if failure.exit == code::FAILURE => {
+                return Err(setting.reject(&failure).with_code(failure.code));
+            }
             found => found?,
         };
         if is_unstarted_task(&job) {

@@ -61,7 +61,7 @@ impl Launch {
     pub fn new(settings: &Settings, script: Script, request: &Request) -> Result<Self, Failure> {
         if script.interpreter().is_none() {
             let message = format!("{}, line 1: expected an interpreter, such as #!/bin/bash", script.source);
-            return Err(Failure::bad_input(message).of(SCRIPT));
+            return Err(Failure::bad_input(message).with_field(SCRIPT));
         }
 
         let file = |pattern: &str| if pattern.is_empty() { Err("expected a file") } else { Ok(pattern.to_owned()) };
@@ -70,7 +70,7 @@ impl Launch {
             "append" | "truncate" => Ok(mode == "append"),
             _ => Err("expected append or truncate"),
         })?;
-        let notice = settings.read("signal", values::notice)?.filter(|_| request.file.timeout.is_some());
+        let notice = settings.read("signal", values::warning_signal)?.filter(|_| request.file.timeout.is_some());
 
         let batch = Batch {
             source: script.source.clone(),

@@ -48,7 +48,7 @@ use crate::{
     Global,
     client::Client,
     commands::job::{
-        ending::exit_code, options::read_text, show::beside_output, submit::submit_quietly, wait::wait_until_ended,
+        ending::exit_code, options::read_text, show::end_note, submit::submit_quietly, wait::wait_until_ended,
     },
     exit::{CommandResult, Failure, code},
     output::{self, Format},
@@ -172,16 +172,20 @@ async fn submit(
 fn read_script(flags: &Flags, operands: &[String]) -> Result<Script, Failure> {
     match (flags.wrapped(), operands) {
         (Some(command), []) => Ok(Script::wrapping(command)),
-        (Some(_), _) => Err(Failure::bad_input("--wrap: cannot be combined with a script or arguments").of("--wrap")),
+        (Some(_), _) => {
+            Err(Failure::bad_input("--wrap: cannot be combined with a script or arguments").with_field("--wrap"))
+        }
         (None, []) if io::stdin().is_terminal() => {
-            Err(Failure::bad_input("expected a script, or --wrap (more with --help)").coded("usage"))
+            Err(Failure::bad_input("expected a script, or --wrap (more with --help)").with_code("usage"))
         }
         (None, _) => {
             let path = operands.first().map_or("-", String::as_str);
-            let (text, source) = read_text(Path::new(path), SCRIPT).map_err(|failure| failure.of(SCRIPT))?;
+            let (text, source) = read_text(Path::new(path), SCRIPT).map_err(|failure| failure.with_field(SCRIPT))?;
             // Parsed directives take many times their size in memory.
             if text.len() > MAX_SPEC {
-                return Err(Failure::bad_input("command: expected at most 1 MiB for the whole job").of("command"));
+                return Err(
+                    Failure::bad_input("command: expected at most 1 MiB for the whole job").with_field("command")
+                );
             }
 
             let name = Path::new(path).file_name().and_then(|name| name.to_str()).filter(|name| *name != "-");
@@ -204,7 +208,7 @@ fn record_refusal(failure: &Failure) {
 /// Waits for the job and returns its exit code. As in Slurm, an array has the highest exit code of its tasks.
 async fn wait(client: &Client, id: String, is_array: bool) -> CommandResult {
     let ended = wait_until_ended(client, vec![Job { id: id.clone(), ..Job::default() }]).await?;
-    if let Some(reason) = ended.iter().find_map(|job| beside_output(job.reason.as_ref())) {
+    if let Some(reason) = ended.iter().find_map(|job| end_note(job.reason.as_ref())) {
         output::note(format_args!("hodei: {reason}"));
     }
 

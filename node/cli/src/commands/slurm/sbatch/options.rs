@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, fmt::Display};
 
-use hodei_slurm::getopt::{self, Problem, Until};
+use hodei_slurm::getopt::{self, OptionErrorKind, Until};
 
 use super::{
     script::{self, Line, Script},
@@ -32,7 +32,7 @@ impl Setting {
     }
 
     pub fn reject(&self, problem: impl Display) -> Failure {
-        Failure::bad_input(self.message(problem)).of(format!("--{}", self.name))
+        Failure::bad_input(self.message(problem)).with_field(format!("--{}", self.name))
     }
 }
 
@@ -44,13 +44,15 @@ impl Flags {
     /// Returns the options, and the operands that follow them.
     pub fn parse(table: &Table, words: &[String], origin: &str) -> Result<(Self, Vec<String>), Failure> {
         let parse = |options| getopt::parse(options, words, Until::FirstOperand);
-        let parsed = parse(&table.options).or_else(|error| match error.problem {
-            Problem::Ambiguous if table.command == SBATCH.command => parse(&ORIGINAL_OPTIONS).map_err(|_| error),
+        let parsed = parse(&table.options).or_else(|error| match error.kind {
+            OptionErrorKind::Ambiguous if table.command == SBATCH.command => {
+                parse(&ORIGINAL_OPTIONS).map_err(|_| error)
+            }
             _ => Err(error),
         });
         let parsed = parsed.map_err(|error| {
-            let advice = match error.problem {
-                Problem::Unknown => format!("; `{} --help` lists the supported options", table.command),
+            let advice = match error.kind {
+                OptionErrorKind::Unknown => format!("; `{} --help` lists the supported options", table.command),
                 _ => String::new(),
             };
             Failure::bad_input(format!("{origin}: {error}{advice}"))
@@ -81,7 +83,9 @@ impl Flags {
             Some(stray) if stray.is_ascii() => {
                 Err(reject(&format!("expected an option or a # comment, not {stray:?}")))
             }
-            Some(stray) => Err(reject(&getopt::Error { word: stray.clone(), problem: Problem::NotAscii }.to_string())),
+            Some(stray) => {
+                Err(reject(&getopt::Error { word: stray.clone(), kind: OptionErrorKind::NotAscii }.to_string()))
+            }
         }
     }
 

@@ -8,7 +8,7 @@ use hodei_slurm::{
     node::DEFAULT_PARTITION,
     values,
 };
-use hodei_state::{limit::is_name, validate};
+use hodei_state::{limit::is_valid_name, validate};
 use jiff::Timestamp;
 
 use super::{dependency, options::Settings, resources::Resources};
@@ -214,7 +214,7 @@ fn priority(nice: &str) -> Result<i32, &'static str> {
 
 /// The queue for a list of partitions, which is the first one. All names must be valid.
 fn queue(partitions: &str) -> Result<String, &'static str> {
-    let first = partitions.split(',').next().filter(|_| partitions.split(',').all(is_name));
+    let first = partitions.split(',').next().filter(|_| partitions.split(',').all(is_valid_name));
     first.map(str::to_owned).ok_or("expected names of letters, digits, _, . and -")
 }
 

@@ -5,7 +5,7 @@ use std::{fs::File, io::Read as _, path::Path};
 const DIRECTIVE: &str = "#SBATCH";
 /// Directives that Slurm translates, and Hodei does not.
 const FOREIGN_DIRECTIVES: [&str; 3] = ["#PBS", "#BSUB", "#SLURM"];
-/// How many bytes at the start of a file [`unread_directives`] searches.
+/// How many bytes at the start of a file [`ignored_directives_warning`] searches.
 const HEAD_BYTES: u64 = 64 << 10;
 
 #[derive(Debug)]
@@ -91,7 +91,7 @@ pub fn words(directive: &str) -> Option<Vec<String>> {
 }
 
 /// Returns a warning if a command runs a local batch script, directly or through a shell, which ignores its directives.
-pub fn unread_directives(command: &[String]) -> Option<String> {
+pub fn ignored_directives_warning(command: &[String]) -> Option<String> {
     let is_shell = |program: &str| ["sh", "bash", "zsh"].iter().any(|shell| Path::new(program).ends_with(shell));
     let path = match command {
         [shell, rest @ ..] if is_shell(shell) => rest.iter().find(|word| !word.starts_with('-')),

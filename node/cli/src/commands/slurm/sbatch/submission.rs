@@ -16,7 +16,7 @@ use crate::{
             options::bad_file,
         },
         slurm::numbers::unused_id,
-        team::{flag::TeamFlag, own::OwnTeams},
+        team::{flag::TeamFlag, own::Memberships},
         worker::read_workers,
     },
     exit::{CommandResult, Failure},
@@ -43,7 +43,7 @@ impl Submission {
         mut warnings: Vec<String>,
     ) -> Result<Self, Failure> {
         let (status, (workers, _), pools, (id, number)) = tokio::try_join!(
-            client.read_sound(&StatusRequest {}, |status| status.quorum),
+            client.read_from_healthy_node(&StatusRequest {}, |status| status.quorum),
             read_workers(client, false, false),
             client.read(&ListPoolsRequest {}),
             unused_id(client),
@@ -77,7 +77,7 @@ pub fn validated_request(id: String, file: JobFile, hold: bool) -> Result<Submit
     file.check().map_err(|bad| bad_file(&bad, bad.to_string()))?;
     let job = QueueJobRequest { id, spec: Some(file.into_spec()), idempotency_key: String::new() };
     let message = SubmitJobRequest { job: Some(job), hold, ..SubmitJobRequest::default() };
-    submission(message.clone(), None).map_err(|bad| Failure::bad_input(bad.to_string()).of(bad.field))?;
+    submission(message.clone(), None).map_err(|bad| Failure::bad_input(bad.to_string()).with_field(bad.field))?;
     Ok(message)
 }
 
@@ -91,14 +91,14 @@ pub async fn explain(global: &Global, client: &Client, message: SubmitJobRequest
 async fn set_teams(global: &Global, account: Option<&str>, file: &mut JobFile) -> Result<Option<String>, Failure> {
     let mut flag = TeamFlag::default();
     flag.inherit(global).await?;
-    file.team = flag.or(None);
-    file.charged_team = flag.charged();
+    file.team = flag.resolve(None);
+    file.charged_team = flag.charged_team();
 
     let Some(account) = account else { return Ok(None) };
     if let Some(team) = &file.team {
         return Ok((team != account).then(|| format!("ignored: --account, because the job belongs to team {team}")));
     }
-    match OwnTeams::read(global).await?.filter(|own| !own.is_empty()) {
+    match Memberships::read(global).await?.filter(|own| !own.is_empty()) {
         Some(own) if own.is_member(account) => {
             file.charged_team = Some(account.to_owned());
             Ok(None)

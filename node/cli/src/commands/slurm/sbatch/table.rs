@@ -53,7 +53,7 @@ const ORIGINAL_COMMON: &[Opt] = &[
     Opt::value("nodelist").short('w'),
     Opt::value("nodes").short('N'),
     Opt::value("ntasks").short('n'),
-    Opt::value("ntasks-per-node").or("tasks-per-node"),
+    Opt::value("ntasks-per-node").alias("tasks-per-node"),
     Opt::value("open-mode"),
     Opt::value("output").short('o'),
     Opt::value("partition").short('p'),
@@ -81,7 +81,7 @@ const COMMON: &[Opt] = &[
     Opt::value("distribution").short('m'),
     Opt::optional_value("exclusive"),
     Opt::value("gpu-bind"),
-    Opt::switch("help").short('h').or("usage"),
+    Opt::switch("help").short('h').alias("usage"),
     Opt::value("input").short('i'),
     Opt::value("mincpus"),
     Opt::optional_value("nice"),
@@ -97,7 +97,7 @@ const COMMON: &[Opt] = &[
 const SBATCH_ONLY: &[Opt] = &[Opt::optional_value("get-user-env"), Opt::value("wait-all-nodes")];
 
 const SRUN_ONLY: &[Opt] = &[
-    Opt::value("cpu-bind").or("cpu_bind"),
+    Opt::value("cpu-bind").alias("cpu_bind"),
     Opt::switch("exact"),
     Opt::optional_value("kill-on-bad-exit").short('K'),
     Opt::switch("label").short('l'),

@@ -13,7 +13,7 @@ use std::{
 use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use futures::{StreamExt as _, stream, stream::BoxStream};
-use hodei_api_types::files::{describe_gone, name_of_bundle};
+use hodei_api_types::files::{describe_lost_bundles, name_of_bundle};
 use hodei_bundle::{Entry, Index, Kind, Pattern};
 use hodei_common::blocking::{block_on, spawn_blocking};
 use hodei_logs::bundles::{Bundles, Span};
@@ -159,7 +159,7 @@ impl Contents {
     /// A bundle was skipped because it no longer exists.
     pub fn check_gone(&self) -> Result<(), Status> {
         let incomplete = |error| error::not_found(error::code::UNKNOWN_BUNDLE, format!("files are missing: {error}"));
-        describe_gone(&self.gone).map(incomplete).map_or(Ok(()), Err)
+        describe_lost_bundles(&self.gone).map(incomplete).map_or(Ok(()), Err)
     }
 
     /// Where the next page begins, or `None` after the last page.

@@ -144,7 +144,7 @@ impl Listing {
             listing.parts = task_outputs(&listing.state, array, number);
             listing.unsuccessful = 0;
             listing.incomplete = 0;
-            listing.unfinished = u32::from(listing.unfinished > 0 && task == TaskState::Open);
+            listing.unfinished = u32::from(listing.unfinished > 0 && task == TaskState::Unstarted);
             listing.stopping = false;
         }
         Ok(listing)
@@ -190,7 +190,7 @@ impl Listing {
         let mut folders = BTreeSet::new();
 
         // Oldest first, so that a job that joins the pipeline later shifts no position and renames no folder.
-        for (job, name) in state.taken_over(pipeline).chain(own_jobs.into_iter().rev()) {
+        for (job, name) in state.inherited_outputs(pipeline).chain(own_jobs.into_iter().rev()) {
             // A job without a name, or whose folder is taken, gets its id as the folder.
             let folder = (!name.is_empty()).then(|| folder_of(&name)).filter(|folder| folders.insert(folder.clone()));
             let placement = Placement { folder: folder.unwrap_or_else(|| job.to_string()), ..Placement::default() };

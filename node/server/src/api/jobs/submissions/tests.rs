@@ -20,13 +20,13 @@ fn request(number: u64, id: &str) -> QueueJobsRequest {
 }
 
 /// A stream whose submissions are committed at once, except those with these ids.
-fn serve(requests: Requests, rights: Rights, stop: &CancellationToken) -> Submissions<Requests> {
+fn serve(requests: Requests, rights: AccessCheck, stop: &CancellationToken) -> Submissions<Requests> {
     let submit = |call: Call, request: QueueJobRequest| match request.id.as_str() {
         "bad" => future::ready(Err(error::invalid("id", "a UUID"))).boxed(),
         "never" => future::pending().boxed(),
         "late" => sleep(Duration::from_secs(1)).map(|()| Ok(QueueJobResponse::default())).boxed(),
         "deadline" => {
-            let left = format!("{:?}", call.by - Instant::now());
+            let left = format!("{:?}", call.deadline - Instant::now());
             future::ready(Ok(QueueJobResponse { id: left, ..QueueJobResponse::default() })).boxed()
         }
         _ => future::ready(Ok(QueueJobResponse { id: request.id, ..QueueJobResponse::default() })).boxed(),
@@ -46,8 +46,8 @@ fn serve(requests: Requests, rights: Rights, stop: &CancellationToken) -> Submis
     }
 }
 
-fn all() -> Rights {
-    Rights::new(|| Ok(()))
+fn all() -> AccessCheck {
+    AccessCheck::new(|| Ok(()))
 }
 
 /// Each answer as its number and the id or the error's code; the end of the stream last.
@@ -82,7 +82,7 @@ async fn each_submission_has_its_own_answer_and_deadline() {
 async fn who_is_revoked_submits_nothing_more() {
     let served = Arc::new(AtomicBool::new(true));
     let still = served.clone();
-    let rights = Rights::new(move || match still.load(Ordering::Relaxed) {
+    let rights = AccessCheck::new(move || match still.load(Ordering::Relaxed) {
         true => Ok(()),
         false => Err(error::revoked(Caller::User(UserId(1)))),
     });

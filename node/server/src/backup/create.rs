@@ -4,45 +4,45 @@ use std::{fs, path::Path, sync::Arc, time::Duration};
 
 use hodei_object_store::{
     Store,
-    sealed::{Recipients, Sealing},
+    sealed::{Recipients, SealedWriter},
 };
-use hodei_raft::Copied;
+use hodei_raft::StateCopy;
 use hodei_state::ids::Millis;
 use tokio::sync::oneshot;
 
-use super::{Backups, about::Manifest, due, names::Name};
+use super::{Backups, due, manifest::Manifest, names::BackupName};
 use crate::{
-    config::backup::Backup,
-    data_dir::{DataDir, MAKING},
+    config::backup::BackupConfig,
+    data_dir::{BACKUP_STAGING_DIR, DataDir},
     pki::credentials::SECRETS_KEY,
 };
 
 /// The directory in which a backup is assembled.
-pub const WORK_DIR: &str = MAKING;
+pub const WORK_DIR: &str = BACKUP_STAGING_DIR;
 /// How long a quorum may take to confirm the state.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Backups {
     /// Starts a backup, and replies with its name, size and URL. The backup continues if the receiver is dropped.
     #[must_use]
-    pub fn make_now(self: &Arc<Self>) -> oneshot::Receiver<Result<(Name, u64, String), String>> {
+    pub fn create_now(self: &Arc<Self>) -> oneshot::Receiver<Result<(BackupName, u64, String), String>> {
         let (reply, receiver) = oneshot::channel();
         let this = self.clone();
         self.background.spawn(async move {
             let creating = async {
                 let config = this.configured()?;
-                let (name, bytes) = this.make(config).await?;
+                let (name, bytes) = this.create(config).await?;
                 let address = format!("{}/{name}", config.place.to.trim_end_matches('/'));
                 Ok((name, bytes, address))
             };
-            let created = this.background.stop().run_until_cancelled(creating).await;
+            let created = this.background.stop_token().run_until_cancelled(creating).await;
             let _ = reply.send(created.unwrap_or_else(|| Err("the node is stopping".to_owned())));
         });
         receiver
     }
 
     /// Creates a backup and deletes expired backups. Returns the new backup's name and size.
-    pub(super) async fn make(&self, config: &Backup) -> Result<(Name, u64), String> {
+    pub(super) async fn create(&self, config: &BackupConfig) -> Result<(BackupName, u64), String> {
         let _one_at_a_time = self.creating.lock().await;
         let read = self.handle.read(self.handle.deadline(READ_TIMEOUT)).await.map_err(|error| error.to_string())?;
         let recovered_at = read.state.cluster().ok_or("the cluster is not founded yet")?.recovered_at;
@@ -54,7 +54,7 @@ impl Backups {
         let work = self.dir.join(WORK_DIR);
         let created = self.create_in(&work, config, &store).await;
         // If this fails, leftovers are removed before the next backup or at the next start.
-        let _ = hodei_raft::os::at_leisure(move || remove_gradually(&work)).await;
+        let _ = hodei_raft::os::run_at_low_priority(move || remove_gradually(&work)).await;
         let (name, bytes) = created?;
 
         let names: Vec<_> = self.names(&store).await?.into_iter().map(|(name, _)| name).collect();
@@ -71,7 +71,7 @@ impl Backups {
             }
         }
 
-        let mut known = self.known.lock();
+        let mut known = self.status.lock();
         known.newest = Some(name.taken_at);
         known.failure = None;
         known.delete_error = delete_error;
@@ -79,28 +79,28 @@ impl Backups {
     }
 
     /// Copies the state into `work`, encrypts the copy, uploads it and verifies the upload.
-    async fn create_in(&self, work: &Path, config: &Backup, store: &Store) -> Result<(Name, u64), String> {
+    async fn create_in(&self, work: &Path, config: &BackupConfig, store: &Store) -> Result<(BackupName, u64), String> {
         let failed = |error: std::io::Error| format!("cannot write the backup to {}: {error}", work.display());
         let copy = work.join("state.snap");
         let sealed = work.join("sealed");
-        super::tidy(&self.dir);
+        super::remove_unfinished(&self.dir);
         fs::create_dir(work).map_err(failed)?;
 
         let taken_at = self.now().await;
         // Read the CA before copying the state. A restored node starts with the CA in its files and catches up with
         // the state, so the files must not be newer than the state.
-        let ca = self.authorities.current();
+        let ca = self.cas.current();
         let copied = self.handle.copy_to(copy.clone()).await.map_err(failed)?;
         let about = Manifest::of(&copied.state, taken_at).ok_or("the cluster is not founded yet")?;
         let cluster = self.cluster.to_string();
         let recovered_at = Millis(about.recovered_at_ms);
-        let name = Name { recovered_at, taken_at: Millis(taken_at.0 / 1_000 * 1_000), cluster };
+        let name = BackupName { recovered_at, taken_at: Millis(taken_at.0 / 1_000 * 1_000), cluster };
 
         let dir = self.dir.clone();
         let recipients = config.recipients.clone();
         let into = sealed.clone();
-        let sealing = hodei_raft::os::at_leisure(move || {
-            let recipients = Recipients::read(&recipients)?;
+        let sealing = hodei_raft::os::run_at_low_priority(move || {
+            let recipients = Recipients::parse(&recipients)?;
             let keys = [("pki/ca.pem", ca.bundle_pem()), ("pki/ca.key", ca.key_pem())];
             seal(&into, &recipients, &about, &copy, &copied, &dir, &keys)
         });
@@ -138,13 +138,13 @@ fn seal(
     recipients: &Recipients,
     about: &Manifest,
     copy: &Path,
-    copied: &Copied,
+    copied: &StateCopy,
     dir: &DataDir,
     keys: &[(&str, &str)],
 ) -> Result<(), String> {
     let secrets = dir.read(SECRETS_KEY).map_err(|failure| failure.to_string())?.unwrap_or_default();
     let write = || -> std::io::Result<()> {
-        let mut sealing = Sealing::begin(into, recipients)?;
+        let mut sealing = SealedWriter::create(into, recipients)?;
         sealing.add("backup.toml", about.text().as_bytes())?;
         for (name, content) in keys {
             sealing.add(name, content.as_bytes())?;
@@ -155,7 +155,7 @@ fn seal(
             let name = payload.file_name().unwrap_or_default().to_string_lossy();
             sealing.add_file(&format!("payloads/{name}"), payload)?;
         }
-        sealing.end()
+        sealing.finish()
     };
     write().map_err(|error| format!("cannot write the backup to {}: {error}", into.display()))
 }

@@ -8,7 +8,7 @@ use rustls::ClientConfig;
 use crate::{failure::Failure, net::tls};
 
 /// The contents of an identity's PEM files.
-pub struct Parts {
+pub struct IdentityPem {
     /// The CAs that the client trusts.
     pub ca: Vec<u8>,
     /// The certificate, followed by its chain.
@@ -20,7 +20,7 @@ pub struct Parts {
 ///
 /// # Errors
 /// Bad input: a file is missing or damaged.
-pub fn read_files(dir: &Path) -> Result<Parts, Failure> {
+pub fn read_files(dir: &Path) -> Result<IdentityPem, Failure> {
     let read = |name: &str| {
         let path = dir.join(name);
         let missing = || Failure::bad_input(format!("no identity in {}: there is no {name}", dir.display()));
@@ -30,7 +30,7 @@ pub fn read_files(dir: &Path) -> Result<Parts, Failure> {
         })?;
         found.ok_or_else(missing)
     };
-    Ok(Parts { ca: read("ca.pem")?, cert: read("cert.pem")?, key: read("key.pem")? })
+    Ok(IdentityPem { ca: read("ca.pem")?, cert: read("cert.pem")?, key: read("key.pem")? })
 }
 
 /// The TLS configuration of a client with this identity.
@@ -38,7 +38,7 @@ pub fn read_files(dir: &Path) -> Result<Parts, Failure> {
 /// # Errors
 /// As for [`read_files`]; or the identity cannot be used.
 pub fn read_identity(dir: &Path) -> Result<Arc<ClientConfig>, Failure> {
-    let Parts { ca, cert, key } = read_files(dir)?;
+    let IdentityPem { ca, cert, key } = read_files(dir)?;
     tls::client_config(&ca, Some((&cert, &key)))
         .map(Arc::new)
         .map_err(|error| Failure::bad_input(format!("the identity in {} is not usable: {error}", dir.display())))

@@ -41,7 +41,7 @@ impl ApiError {
 
     /// Whether the name now belongs to an object with another UID. Deletes report this with 409, and patches with 422.
     pub(super) fn is_uid_mismatch(&self) -> bool {
-        self.is_conflict() || (self.code == Some(422) && self.failure.words.contains("metadata.uid"))
+        self.is_conflict() || (self.code == Some(422) && self.failure.message.contains("metadata.uid"))
     }
 
     /// Whether the object would exceed a quota.

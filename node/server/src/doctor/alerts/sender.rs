@@ -107,7 +107,7 @@ impl AlertSender {
         let mut errors = self.errors.lock();
         change(&mut errors);
         let reason = errors.executable.as_deref().or(errors.delivery.as_deref());
-        *self.warnings.alerts_fail.lock() = reason.map(|reason| self.finding(reason));
+        *self.warnings.alert_failure.lock() = reason.map(|reason| self.finding(reason));
     }
 
     fn finding(&self, reason: &str) -> Finding {

@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use crate::format::{
-    invalid::{Invalid, check},
-    more::More,
+    extensions::Extensions,
+    invalid::{InvalidField, check},
 };
 
 /// The longest time for which a failed job is kept.
@@ -14,14 +14,14 @@ const MAX_KIND_BYTES: usize = 64;
 
 /// The options of an interactive job. The agent implements them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Attended {
+pub struct Interactive {
     /// Whether the job's stdin comes from a client. Input cannot be replayed, so such a job never runs twice.
-    pub input: bool,
+    pub has_stdin: bool,
     /// The terminal in which the job runs.
     pub terminal: Option<Terminal>,
     /// How long the job is kept after a failure, so that a user can inspect it.
     pub keep_on_failure_ms: u64,
-    pub more: More,
+    pub extensions: Extensions,
 }
 
 /// The type and size of the client's terminal.
@@ -33,12 +33,12 @@ pub struct Terminal {
     pub columns: u16,
 }
 
-impl Attended {
+impl Interactive {
     /// Validates the submitted options.
     ///
     /// # Errors
     /// Names the first invalid field.
-    pub fn check(&self) -> Result<(), Invalid> {
+    pub fn check(&self) -> Result<(), InvalidField> {
         let is_kind = |kind: &str| kind.len() <= MAX_KIND_BYTES && kind.chars().all(|letter| letter.is_ascii_graphic());
         check(
             self.terminal.as_ref().is_none_or(|terminal| is_kind(&terminal.kind)),

@@ -7,7 +7,7 @@
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use hodei_api_types::convert::to_proto;
-use hodei_logs::{copies::partner, hub::Open};
+use hodei_logs::{copies::partner, hub::OpenMode};
 use hodei_proto::v1::{LogWanted, node_message};
 use hodei_state::ids::WorkerId;
 use parking_lot::Mutex;
@@ -48,11 +48,11 @@ impl WriteFailures {
 
 /// The agents that this node has recently redirected.
 #[derive(Clone, Debug, Default)]
-pub struct SentAway(Arc<Mutex<HashMap<WorkerId, Instant>>>);
+pub struct Redirects(Arc<Mutex<HashMap<WorkerId, Instant>>>);
 
-impl SentAway {
+impl Redirects {
     /// Records a redirect and returns true, unless the worker was redirected recently.
-    fn send(&self, worker: WorkerId, now: Instant) -> bool {
+    fn try_redirect(&self, worker: WorkerId, now: Instant) -> bool {
         let mut sent = self.0.lock();
         sent.retain(|_, at| now < *at + MIN_REDIRECT_INTERVAL);
         let first = !sent.contains_key(&worker);
@@ -69,7 +69,7 @@ impl Session {
     pub(super) async fn reopen_log(
         &mut self,
         attempt: &mut Attempt,
-        open: Open,
+        open: OpenMode,
         now: Instant,
     ) -> Result<(), SessionEnd> {
         let before = attempt.file.as_ref().map(|file| file.progress());
@@ -96,7 +96,8 @@ impl Session {
             return self.record_write_failure(attempt, progress.durable, now);
         }
 
-        let wanted = LogWanted { attempt: Some(to_proto::attempt_ref(&attempt.id)), from_sequence: attempt.next };
+        let wanted =
+            LogWanted { attempt: Some(to_proto::attempt_ref(&attempt.id)), from_sequence: attempt.next_sequence };
         self.send(node_message::Kind::LogWanted(wanted)).await
     }
 
@@ -105,7 +106,7 @@ impl Session {
         let is_too_long = attempt.file.as_ref().is_some_and(|file| self.gateway.hub.is_too_long(file));
         if attempt.write_failures.record(durable, now)
             && self.has_alternative_node(is_too_long)
-            && self.gateway.sent_away.send(self.on.worker, now)
+            && self.gateway.redirects.try_redirect(self.on.worker, now)
         {
             return Err(SessionEnd::CannotStoreLogs);
         }
@@ -114,7 +115,7 @@ impl Session {
 
     /// Redirects the agent if this node has no space left for logs and another node has some.
     pub(super) async fn redirect_if_full(&mut self) -> Result<(), SessionEnd> {
-        let Gateway { hub, warnings, handle, sent_away, .. } = &self.gateway;
+        let Gateway { hub, warnings, handle, redirects: sent_away, .. } = &self.gateway;
         if !hub.is_full() {
             return Ok(());
         }
@@ -124,7 +125,7 @@ impl Session {
         let lacks_space =
             |node| warnings.has_full_logs(me, node) || hub.upstream().unhealthy_for(node) > PEER_SILENCE_TIMEOUT;
         let Some(next) = partner(&state, me, lacks_space) else { return Ok(()) };
-        if !sent_away.send(self.on.worker, Instant::now()) {
+        if !sent_away.try_redirect(self.on.worker, Instant::now()) {
             return Ok(());
         }
 
@@ -169,13 +170,13 @@ mod tests {
     #[test]
     fn an_agent_is_not_sent_round_in_circles() {
         let commands = Instant::now();
-        let sent = SentAway::default();
+        let sent = Redirects::default();
         let [one, other] = [1, 2].map(WorkerId);
         assert!(
-            sent.send(one, commands)
-                && !sent.send(one, commands + MIN_REDIRECT_INTERVAL / 2)
-                && sent.send(other, commands)
+            sent.try_redirect(one, commands)
+                && !sent.try_redirect(one, commands + MIN_REDIRECT_INTERVAL / 2)
+                && sent.try_redirect(other, commands)
         );
-        assert!(sent.send(one, commands + MIN_REDIRECT_INTERVAL));
+        assert!(sent.try_redirect(one, commands + MIN_REDIRECT_INTERVAL));
     }
 }

@@ -3,12 +3,12 @@
 use hodei_proto::v1;
 use hodei_state::{
     agent,
-    attended::{Attended, Terminal},
-    more::More,
+    extensions::Extensions,
+    interactive::{Interactive, Terminal},
 };
 
 use super::{
-    from_proto::{self, Bad},
+    from_proto::{self, FieldError},
     to_proto,
 };
 
@@ -17,54 +17,54 @@ use super::{
 ///
 /// # Errors
 /// A setting is invalid, or another field of the spec conflicts with an interactive job.
-pub fn prepare(spec: &mut v1::JobSpec) -> Result<Option<Attended>, Bad> {
+pub fn prepare(spec: &mut v1::JobSpec) -> Result<Option<Interactive>, FieldError> {
     let Some(wire) = &spec.attended else { return Ok(None) };
 
-    let size = |field: &str, cells: u32| u16::try_from(cells).map_err(|_| Bad::new(field, "at most 65535"));
+    let size = |field: &str, cells: u32| u16::try_from(cells).map_err(|_| FieldError::new(field, "at most 65535"));
     let terminal = |wire: &v1::Attended| {
         let rows = size("rows", wire.rows)?;
         let columns = size("columns", wire.columns)?;
-        Ok::<_, Bad>(Terminal { kind: wire.term.clone(), rows, columns })
+        Ok::<_, FieldError>(Terminal { kind: wire.term.clone(), rows, columns })
     };
-    let attended = Attended {
-        input: wire.input,
+    let attended = Interactive {
+        has_stdin: wire.input,
         terminal: wire.tty.then(|| terminal(wire)).transpose()?,
         keep_on_failure_ms: wire.keep_on_failure_ms,
-        more: More::default(),
+        extensions: Extensions::default(),
     };
     attended.check()?;
 
     if spec.array.is_some() {
-        return Err(Bad::new("array", "no array, because the job is interactive"));
+        return Err(FieldError::new("array", "no array, because the job is interactive"));
     }
-    let takes_input = attended.input || attended.terminal.is_some();
+    let takes_input = attended.has_stdin || attended.terminal.is_some();
     if takes_input && let Some(at) = spec.secrets.iter().position(|secret| secret.env.is_empty()) {
         let expected = "the name of a variable, because stdin is reserved for the job's input";
-        return Err(Bad::new(format!("secrets[{at}].env"), expected));
+        return Err(FieldError::new(format!("secrets[{at}].env"), expected));
     }
 
     let retry = spec.retry.get_or_insert_default();
     if attended.keep_on_failure_ms > 0 && retry.failure.unwrap_or(0) > 0 {
-        return Err(Bad::new("retry.failure", "0, because the job is kept after a failure"));
+        return Err(FieldError::new("retry.failure", "0, because the job is kept after a failure"));
     }
-    if attended.input {
+    if attended.has_stdin {
         if retry.max_attempts > 1 {
-            return Err(Bad::new("retry.max_attempts", "1, because input cannot be repeated"));
+            return Err(FieldError::new("retry.max_attempts", "1, because input cannot be repeated"));
         }
         retry.max_attempts = 1;
     }
 
     let mut constraints = spec.constraints.drain(..).map(from_proto::constraint).collect();
-    agent::require(&mut constraints, agent::ATTENDED);
+    agent::require(&mut constraints, agent::INTERACTIVE);
     spec.constraints.extend(constraints.iter().map(to_proto::constraint));
     Ok(Some(attended))
 }
 
 #[must_use]
-pub fn to_wire(attended: &Attended) -> v1::Attended {
+pub fn to_wire(attended: &Interactive) -> v1::Attended {
     let Terminal { kind, rows, columns } = attended.terminal.clone().unwrap_or_default();
     v1::Attended {
-        input: attended.input,
+        input: attended.has_stdin,
         tty: attended.terminal.is_some(),
         term: kind,
         rows: rows.into(),

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// Addresses by node id.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Book {
+pub struct AddressBook {
     /// Keyed by the id in decimal, because TOML keys must be strings.
     #[serde(default)]
     members: BTreeMap<String, Entry>,
@@ -22,7 +22,7 @@ struct Entry {
     start_counter: u64,
 }
 
-impl Book {
+impl AddressBook {
     /// A book of second-hand addresses, without that of `me`. They get start counter 0, so any address that a node
     /// advertises itself replaces them.
     #[must_use]
@@ -73,7 +73,7 @@ mod tests {
 
     #[test]
     fn the_newest_start_says_where_a_node_is() {
-        let mut book = Book::default();
+        let mut book = AddressBook::default();
         assert!(book.learn(2, "a:1", 0));
         assert!(!book.learn(2, "b:1", 0), "hearsay does not replace hearsay");
         assert!(book.learn(2, "c:1", 3));
@@ -81,7 +81,7 @@ mod tests {
         assert!(!book.learn(2, "d:1", 2));
         assert_eq!(book.address(2), Some("c:1"));
         let text = toml::to_string(&book).unwrap();
-        assert_eq!(toml::from_str::<Book>(&text).unwrap(), book);
+        assert_eq!(toml::from_str::<AddressBook>(&text).unwrap(), book);
         assert!(book.forget(2) && book.address(2).is_none());
     }
 }

@@ -1,17 +1,17 @@
-//! Reads and writes the rows of dependencies, values and pipeline files. [`crate::needs`] explains the terms.
+//! Reads and writes the rows of dependencies, values and pipeline files. [`crate::dependencies`] explains the terms.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::State;
 use crate::model::{
     condition::{Condition, HAS_RUN},
+    dependencies::{
+        Comparison, Dependency, DependencyState, PipelineFile, PipelineProgress, RunWhen, Values, ancestors_barrier,
+        pipelines_of_barrier, rest_barrier, start_barrier, undone_key,
+    },
     ids::{JobId, PipelineId},
     job::{Job, JobState, Reason, StartFailure},
-    needs::{
-        Comparison, Dependent, Need, PipelineFile, Planned, Values, When, ancestors_of, pipeline_of, rest_of, start_of,
-        undone_key,
-    },
-    pipeline::{Pipeline, PipelineState, Terms, is_failure},
+    pipeline::{JobOptions, Pipeline, PipelineState, is_failure},
     spec::Body,
 };
 
@@ -33,14 +33,14 @@ impl State {
 
     /// The progress of a pipeline, if it has a file.
     #[must_use]
-    pub fn planned(&self, pipeline: Option<PipelineId>) -> Option<Planned> {
-        self.pipeline(pipeline?)?.planned()
+    pub fn pipeline_progress(&self, pipeline: Option<PipelineId>) -> Option<PipelineProgress> {
+        self.pipeline(pipeline?)?.progress()
     }
 
     /// Whether a job has failed and `allow_failure` excuses the failure. A job that never ran is not excused.
     #[must_use]
     pub fn is_allowed_failure(&self, job: &Job) -> bool {
-        let Some(options) = self.terms(job.id).filter(|_| is_failure(job.state)) else { return false };
+        let Some(options) = self.job_options(job.id).filter(|_| is_failure(job.state)) else { return false };
 
         let could_not_start = matches!(
             job.reason.as_deref(),
@@ -48,7 +48,8 @@ impl State {
         );
         // An array has no attempts of its own, so only `started_at` shows that it has run.
         let has_run = (job.attempt > 0 || job.started_at.is_some()) && !could_not_start;
-        (has_run || !options.has_ancestry()) && options.dependent().is_some_and(|dependent| dependent.allow_failure)
+        (has_run || !options.has_ancestry())
+            && options.dependency_state().is_some_and(|dependent| dependent.allow_failure)
     }
 
     /// Whether a job has ended with a failure that stops its dependents and fails its pipeline.
@@ -60,10 +61,13 @@ impl State {
     /// run.
     pub(crate) fn failure_of(&self, job: &Job) -> Option<JobId> {
         let own = self.counts_as_failure(job).then_some(job.id);
-        let inherited = || self.terms(job.id).filter(|options| options.has_ancestry())?.dependent()?.failed;
+        let inherited =
+            || self.job_options(job.id).filter(|options| options.has_ancestry())?.dependency_state()?.failed;
         match job.reason.as_deref() {
             // A rollback with nothing to undo must not stop steps that also follow other handlers.
-            Some(Reason::Skipped { failed: None }) if self.terms(job.id).is_some_and(Terms::is_rollback) => None,
+            Some(Reason::Skipped { failed: None }) if self.job_options(job.id).is_some_and(JobOptions::is_rollback) => {
+                None
+            }
             Some(Reason::Skipped { .. }) => inherited().or(own),
             Some(Reason::CouldNotStart { .. }) => own.or_else(inherited),
             _ => own,
@@ -72,11 +76,11 @@ impl State {
 
     /// The result of an upstream job or a barrier: `None` if it has not ended, `Some(None)` if it has succeeded, and
     /// `Some(Some(job))` if `job` has failed.
-    pub(crate) fn end_of(&self, upstream: JobId) -> Option<Option<JobId>> {
+    pub(crate) fn upstream_result(&self, upstream: JobId) -> Option<Option<JobId>> {
         // The barrier for a job's ancestors ends when that job has no open dependency. In an abandoned pipeline, the
         // job itself may end first, and then its result applies.
-        if let Some(Dependent { open, failed, .. }) = self.shared_dependencies(upstream) {
-            return if open == 0 { Some(failed) } else { self.end_of(ancestors_of(upstream)) };
+        if let Some(DependencyState { unsettled: open, failed, .. }) = self.shared_dependencies(upstream) {
+            return if open == 0 { Some(failed) } else { self.upstream_result(ancestors_barrier(upstream)) };
         }
 
         if let Some(job) = self.job(upstream) {
@@ -85,33 +89,37 @@ impl State {
         }
 
         // Otherwise the id is the barrier for the start or for the rest of a pipeline.
-        pipeline_of(upstream).into_iter().find_map(|(id, is_start)| {
+        pipelines_of_barrier(upstream).into_iter().find_map(|(id, is_start)| {
             let pipeline = self.pipelines.get(&id)?;
-            let Planned { rest, failed, .. } = pipeline.planned()?;
+            let PipelineProgress { unfinished_rest: rest, failed, .. } = pipeline.progress()?;
             let has_begun =
                 pipeline.is_admitted() || pipeline.is_complete() || pipeline.state == PipelineState::Cancelled;
             if is_start { has_begun.then_some(None) } else { (has_begun && rest == 0).then_some(failed) }
         })
     }
 
-    /// If `barrier` is the [`ancestors_of`] a job, returns the state of that job's dependencies.
-    fn shared_dependencies(&self, barrier: JobId) -> Option<Dependent> {
-        let options = self.terms(ancestors_of(barrier))?;
-        self.pipelines.get(&options.pipeline?).filter(|pipeline| pipeline.shares_needs()).and(options.dependent())
+    /// If `barrier` is the [`ancestors_barrier`] a job, returns the state of that job's dependencies.
+    fn shared_dependencies(&self, barrier: JobId) -> Option<DependencyState> {
+        let options = self.job_options(ancestors_barrier(barrier))?;
+        self.pipelines
+            .get(&options.pipeline?)
+            .filter(|pipeline| pipeline.shares_dependencies())
+            .and(options.dependency_state())
     }
 
     /// The number of upstream jobs that `job` still waits for.
     #[must_use]
     pub fn open_dependencies(&self, job: JobId) -> u32 {
-        let own = self.terms(job).and_then(Terms::dependent).map_or(0, |dependent| dependent.open);
+        let own =
+            self.job_options(job).and_then(JobOptions::dependency_state).map_or(0, |dependent| dependent.unsettled);
         self.unsettled_upstreams(job)
             .find_map(|upstream| self.shared_dependencies(upstream))
-            .map_or(own, |shared| shared.open.max(1))
+            .map_or(own, |shared| shared.unsettled.max(1))
     }
 
     fn unsettled_upstreams(&self, downstream: JobId) -> impl Iterator<Item = JobId> {
         self.indexes
-            .needs_of
+            .dependencies
             .range((downstream, JobId(0))..=(downstream, JobId(u128::MAX)))
             .map(|(_, upstream)| *upstream)
     }
@@ -119,7 +127,7 @@ impl State {
     /// Whether a job's dependents must still wait for its ancestors. Never in an abandoned pipeline, in which some
     /// ancestors may not have been submitted.
     fn awaits_ancestors(&self, job: JobId) -> bool {
-        let Some(options) = self.terms(job).filter(|options| options.has_open_ancestors()) else { return false };
+        let Some(options) = self.job_options(job).filter(|options| options.has_open_ancestors()) else { return false };
         let pipeline = options.pipeline.and_then(|id| self.pipelines.get(&id));
         !pipeline.is_some_and(Pipeline::is_abandoned)
     }
@@ -130,15 +138,17 @@ impl State {
     pub fn failures_before(&self, job: JobId, max: usize) -> Option<Vec<&Job>> {
         // A follow-up step gets the same list as the first of its handlers that has run.
         let has_run = |handler: &JobId| self.job(*handler).is_some_and(|job| job.started_at.is_some());
-        let job = self.continued_by(job).into_iter().find(has_run).unwrap_or(job);
-        let options = self.terms(job)?;
-        let dependent =
-            options.dependent().filter(|dependent| matches!(dependent.when, When::Failure | When::Always))?;
+        let job = self.handlers_followed_by(job).into_iter().find(has_run).unwrap_or(job);
+        let options = self.job_options(job)?;
+        let dependent = options
+            .dependency_state()
+            .filter(|dependent| matches!(dependent.when, RunWhen::Failure | RunWhen::Always))?;
 
         // Failures among the job's dependencies come first, and then other failures in its pipeline file.
         let direct = self.dependencies(job).filter_map(|id| self.failure_of(self.job(id)?));
-        let planned =
-            options.pipeline.filter(|_| dependent.failed.is_some() && self.planned(options.pipeline).is_some());
+        let planned = options
+            .pipeline
+            .filter(|_| dependent.failed.is_some() && self.pipeline_progress(options.pipeline).is_some());
         let others = planned
             .into_iter()
             .flat_map(|pipeline| self.pipeline_jobs(pipeline, None).take(MAX_SEARCHED))
@@ -161,30 +171,30 @@ impl State {
         Some(failed)
     }
 
-    fn dependency_rows(&self, first: JobId) -> impl Iterator<Item = (JobId, &Need)> {
-        self.needs.range((first, JobId(0))..=(first, JobId(u128::MAX))).map(|((_, second), row)| (*second, row))
+    fn dependency_rows(&self, first: JobId) -> impl Iterator<Item = (JobId, &Dependency)> {
+        self.dependencies.range((first, JobId(0))..=(first, JobId(u128::MAX))).map(|((_, second), row)| (*second, row))
     }
 
     /// All unsettled dependencies, as pairs of upstream job and dependent.
-    pub(crate) fn unsettled_needs(&self) -> impl Iterator<Item = (JobId, JobId)> {
-        self.needs.iter().filter(|(_, row)| !row.is_record()).map(|(key, _)| *key)
+    pub(crate) fn unsettled_dependencies(&self) -> impl Iterator<Item = (JobId, JobId)> {
+        self.dependencies.iter().filter(|(_, row)| !row.is_record()).map(|(key, _)| *key)
     }
 
     /// The first job with an unsettled dependency on `upstream`.
-    pub(crate) fn needed_by(&self, upstream: JobId) -> Option<JobId> {
-        self.waiting_for(upstream).next()
+    pub(crate) fn first_dependent(&self, upstream: JobId) -> Option<JobId> {
+        self.dependents(upstream).next()
     }
 
     /// All jobs with an unsettled dependency on `upstream`.
-    pub(super) fn waiting_for(&self, upstream: JobId) -> impl Iterator<Item = JobId> {
+    pub(super) fn dependents(&self, upstream: JobId) -> impl Iterator<Item = JobId> {
         self.dependency_rows(upstream).filter(|(_, row)| !row.is_record()).map(|(downstream, _)| downstream)
     }
 
     /// Whether there is an unsettled dependency on a job, or on the barrier for its ancestors.
-    pub fn is_needed(&self, job: JobId) -> bool {
-        let ancestors = ancestors_of(job);
-        self.needed_by(job).is_some()
-            || (self.needed_by(ancestors).is_some() && self.shared_dependencies(ancestors).is_some())
+    pub fn has_dependents(&self, job: JobId) -> bool {
+        let ancestors = ancestors_barrier(job);
+        self.first_dependent(job).is_some()
+            || (self.first_dependent(ancestors).is_some() && self.shared_dependencies(ancestors).is_some())
     }
 
     /// The upstream jobs of a job, ended or not. Empty for jobs of a pipeline file, because the file records them.
@@ -193,7 +203,7 @@ impl State {
     }
 
     pub(crate) fn record_dependency(&mut self, upstream: JobId, downstream: JobId) {
-        self.needs.put((downstream, upstream), Need::record(), &mut self.dirty);
+        self.dependencies.put((downstream, upstream), Dependency::record(), &mut self.dirty);
     }
 
     /// The jobs that a rollback undoes, excluding those of earlier runs.
@@ -202,47 +212,47 @@ impl State {
     }
 
     /// Marks a job and the barrier for its ancestors for settling, each if it has ended and has waiting dependents.
-    pub(crate) fn may_settle(&mut self, job: JobId) {
-        for upstream in [job, ancestors_of(job)] {
-            if self.needed_by(upstream).is_some() && self.end_of(upstream).is_some() {
+    pub(crate) fn mark_for_settling(&mut self, job: JobId) {
+        for upstream in [job, ancestors_barrier(job)] {
+            if self.first_dependent(upstream).is_some() && self.upstream_result(upstream).is_some() {
                 self.indexes.settling.insert(upstream);
             }
         }
     }
 
     /// Marks a pipeline's start and rest barriers for settling, each if it has ended and has waiting dependents.
-    pub(crate) fn may_settle_pipeline(&mut self, pipeline: PipelineId) {
-        if self.pipelines.get(&pipeline).is_some_and(|pipeline| pipeline.planned().is_some()) {
-            self.may_settle(start_of(pipeline));
-            self.may_settle(rest_of(pipeline));
+    pub(crate) fn mark_barriers_for_settling(&mut self, pipeline: PipelineId) {
+        if self.pipelines.get(&pipeline).is_some_and(|pipeline| pipeline.progress().is_some()) {
+            self.mark_for_settling(start_barrier(pipeline));
+            self.mark_for_settling(rest_barrier(pipeline));
         }
     }
 
-    pub(crate) fn put_need(&mut self, upstream: JobId, downstream: JobId) {
-        self.needs.put((upstream, downstream), Need::default(), &mut self.dirty);
-        self.indexes.needs_of.insert((downstream, upstream));
-        self.may_settle(upstream);
+    pub(crate) fn put_dependency(&mut self, upstream: JobId, downstream: JobId) {
+        self.dependencies.put((upstream, downstream), Dependency::default(), &mut self.dirty);
+        self.indexes.dependencies.insert((downstream, upstream));
+        self.mark_for_settling(upstream);
     }
 
-    pub(crate) fn remove_need(&mut self, upstream: JobId, downstream: JobId) {
-        self.needs.remove(&(upstream, downstream), &mut self.dirty);
-        self.indexes.needs_of.remove(&(downstream, upstream));
-        if self.needed_by(upstream).is_none() {
+    pub(crate) fn remove_dependency(&mut self, upstream: JobId, downstream: JobId) {
+        self.dependencies.remove(&(upstream, downstream), &mut self.dirty);
+        self.indexes.dependencies.remove(&(downstream, upstream));
+        if self.first_dependent(upstream).is_none() {
             self.indexes.settling.remove(&upstream);
         }
     }
 
     /// Deletes the dependencies of a removed job. Some may still be unsettled, if their upstream job was never
     /// submitted.
-    pub(crate) fn remove_needs_of(&mut self, downstream: JobId) {
+    pub(crate) fn remove_dependencies_of(&mut self, downstream: JobId) {
         let open: Vec<_> = self.unsettled_upstreams(downstream).collect();
         for upstream in open {
-            self.remove_need(upstream, downstream);
+            self.remove_dependency(upstream, downstream);
         }
 
         for key in [downstream, undone_key(downstream)] {
             for upstream in self.dependencies(key).collect::<Vec<_>>() {
-                self.needs.remove(&(key, upstream), &mut self.dirty);
+                self.dependencies.remove(&(key, upstream), &mut self.dirty);
             }
         }
     }
@@ -257,9 +267,9 @@ impl State {
 
     /// Deletes a pipeline's file and the dependencies on its barriers.
     pub(crate) fn delete_plan(&mut self, pipeline: PipelineId) {
-        for upstream in [start_of(pipeline), rest_of(pipeline)] {
-            while let Some(downstream) = self.needed_by(upstream) {
-                self.remove_need(upstream, downstream);
+        for upstream in [start_barrier(pipeline), rest_barrier(pipeline)] {
+            while let Some(downstream) = self.first_dependent(upstream) {
+                self.remove_dependency(upstream, downstream);
             }
         }
         self.pipeline_files.remove(&pipeline, &mut self.dirty);
@@ -267,7 +277,8 @@ impl State {
 
     /// Evaluates a job's conditions. Returns the reason with which the job ends, or `None` if it may run.
     pub(crate) fn unmet_condition(&self, job: JobId, comparisons: &[Comparison]) -> Option<Reason> {
-        let parts = comparisons.iter().map(Condition::from).chain(self.terms(job).and_then(Terms::condition));
+        let parts =
+            comparisons.iter().map(Condition::from).chain(self.job_options(job).and_then(JobOptions::condition));
         let condition = Condition::All(parts.collect());
         let value_of = |job, key: &str| match key {
             HAS_RUN => {
@@ -277,7 +288,7 @@ impl State {
             key => self.values(job)?.get(key).map(String::as_str),
         };
 
-        match condition.holds(&value_of) {
+        match condition.evaluate(&value_of) {
             Ok(true) => None,
             Ok(false) => Some(Reason::Skipped { failed: None }),
             Err(message) => Some(Reason::CouldNotStart { cause: StartFailure::Other, message }),

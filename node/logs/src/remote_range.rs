@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use super::{
     filter::Filter,
     frame::LogKey,
-    hub::{Hub, Pulled},
+    hub::{Hub, PullResponses},
     source::holders::LogHolders,
 };
 
@@ -28,7 +28,7 @@ pub(super) struct RemoteRange {
     key: LogKey,
     /// The nodes still to ask, as a stack.
     holders: Vec<NodeId>,
-    pulled: Option<Pulled>,
+    pulled: Option<PullResponses>,
     filter: Filter,
     /// The holder applies the filter, so its batches may skip sequences. It announces this with an initial mark.
     is_searching: bool,
@@ -76,7 +76,7 @@ impl RemoteRange {
 
     /// Whether the range is the whole, unfiltered log. A cache is then as fast, and also serves later readers.
     pub(super) fn is_whole(&self) -> bool {
-        self.next == 1 && self.filter.is_all()
+        self.next == 1 && self.filter.passes_all()
     }
 
     pub(super) fn position(&self) -> u64 {
@@ -96,7 +96,7 @@ impl RemoteRange {
                 continue;
             };
 
-            match timeout(self.hub.patience(RESPONSE_TIMEOUT), pulled.next()).await {
+            match timeout(self.hub.extend_timeout(RESPONSE_TIMEOUT), pulled.next()).await {
                 Ok(Some(Ok(PullLogResponse { kind: Some(Kind::Batch(batch)) })))
                     if log_entries::check(&batch).is_ok()
                         && (self.is_searching || !log_entries::leaves_hole(&batch, self.next)) =>
@@ -106,7 +106,7 @@ impl RemoteRange {
                     return Some(batch);
                 }
                 Ok(Some(Ok(PullLogResponse { kind: Some(Kind::Mark(mark)) })))
-                    if !self.filter.is_all() && !mark.unknown =>
+                    if !self.filter.passes_all() && !mark.unknown =>
                 {
                     self.is_searching = true;
                     self.next = self.next.max(mark.last_sequence + 1);
@@ -118,7 +118,7 @@ impl RemoteRange {
     }
 
     async fn start_pull(&mut self, holder: NodeId) {
-        let (grep, stream) = self.filter.terms();
+        let (grep, stream) = self.filter.to_arguments();
         let request = PullLogRequest {
             job_id: self.key.job.to_string(),
             attempt: self.key.attempt,
@@ -129,7 +129,8 @@ impl RemoteRange {
         };
 
         self.is_searching = false;
-        let answer = timeout(self.hub.patience(RESPONSE_TIMEOUT), self.hub.upstream().pull(holder, request)).await;
+        let answer =
+            timeout(self.hub.extend_timeout(RESPONSE_TIMEOUT), self.hub.upstream().pull(holder, request)).await;
         self.pulled = answer.ok().and_then(Result::ok);
     }
 }

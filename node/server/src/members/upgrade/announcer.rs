@@ -1,14 +1,14 @@
 //! The feature level that this node announces, and when it agrees to finalize an upgrade.
 
 use hodei_api_types::clock;
-use hodei_client::{failure::Failure, pki::node_files::note_address};
+use hodei_client::{failure::Failure, pki::node_files::save_address};
 use hodei_common::durable;
-use hodei_scheduler::upgrade::Upgraded;
+use hodei_scheduler::upgrade::MemberUpgrade;
 use hodei_state::{FEATURE_LEVEL, ids::Millis};
 use rand::RngCore as _;
 use tokio::sync::watch;
 
-use super::since::{self, UpgradeRecord};
+use super::record::{self, UpgradeRecord};
 use crate::{
     config::FinalizeAfter,
     data_dir::{DataDir, Identity},
@@ -37,7 +37,7 @@ impl Announcement {
 pub struct Announcer {
     /// A random id that distinguishes this process from another one with the same identity.
     pub process: u64,
-    said: watch::Sender<Announcement>,
+    announcement: watch::Sender<Announcement>,
     /// When this node agrees to finalize the upgrade, in Unix milliseconds. `None` means never.
     agrees_at_ms: Option<u64>,
     /// When this node was upgraded. `None` if no upgrade was pending when the process started.
@@ -60,23 +60,23 @@ impl Announcer {
         let said = watch::Sender::new(Announcement::new(identity, address));
         if identity.level >= FEATURE_LEVEL {
             remove_upgrade_record(dir)?;
-            return Ok(Self { process, said, agrees_at_ms: Some(0), upgraded_at: None });
+            return Ok(Self { process, announcement: said, agrees_at_ms: Some(0), upgraded_at: None });
         }
 
         // An upgrade is pending. Its time is kept on disk, so that a restart does not reset the `finalize_after` timer.
-        let known = dir.read_toml(since::FILE).unwrap_or_else(|failure| {
+        let known = dir.read_toml(record::FILE).unwrap_or_else(|failure| {
             tracing::warn!(%failure, "restarting the finalize_after timer");
             None
         });
         let since = UpgradeRecord::at_start(known, FEATURE_LEVEL, previous_start, identity.start_counter, now_ms());
-        dir.write_toml(since::FILE, &since)?;
+        dir.write_toml(record::FILE, &since)?;
 
         let delay = match finalize_after {
             FinalizeAfter::Span(delay) => Some(u64::try_from(delay.as_millis()).unwrap_or(u64::MAX)),
             FinalizeAfter::Never => None,
         };
         let agrees_at_ms = delay.map(|delay| since.upgraded_at_ms.saturating_add(delay));
-        Ok(Self { process, said, agrees_at_ms, upgraded_at: Some(Millis(since.upgraded_at_ms)) })
+        Ok(Self { process, announcement: said, agrees_at_ms, upgraded_at: Some(Millis(since.upgraded_at_ms)) })
     }
 
     /// When this node was upgraded. `None` if no upgrade was pending when the process started.
@@ -87,14 +87,17 @@ impl Announcer {
 
     /// The current announcement.
     #[must_use]
-    pub fn said(&self) -> Announcement {
-        self.said.borrow().clone()
+    pub fn announcement(&self) -> Announcement {
+        self.announcement.borrow().clone()
     }
 
     /// The highest feature level that this node supports, and when the node agrees to finalize the upgrade.
     #[must_use]
-    pub fn upgraded(&self) -> Upgraded {
-        Upgraded { speaks: FEATURE_LEVEL, agrees_in_ms: self.agrees_at_ms.map(|at| at.saturating_sub(now_ms())) }
+    pub fn upgrade_status(&self) -> MemberUpgrade {
+        MemberUpgrade {
+            supported_level: FEATURE_LEVEL,
+            agrees_in_ms: self.agrees_at_ms.map(|at| at.saturating_sub(now_ms())),
+        }
     }
 
     /// Writes a higher feature level to disk, and then announces it. From then on the previous release does
@@ -102,14 +105,14 @@ impl Announcer {
     ///
     /// # Errors
     /// The directory cannot be written.
-    pub(super) fn say(&self, dir: &DataDir, level: u32) -> Result<(), Failure> {
+    pub(super) fn announce_level(&self, dir: &DataDir, level: u32) -> Result<(), Failure> {
         let written = dir.update_identity(|identity| {
             if identity.level < level {
                 identity.level = level;
                 identity.start_counter += 1;
             }
         })?;
-        self.said.send_modify(|current| *current = Announcement::new(&written, &current.address));
+        self.announcement.send_modify(|current| *current = Announcement::new(&written, &current.address));
         remove_upgrade_record(dir)
     }
 
@@ -117,17 +120,17 @@ impl Announcer {
     ///
     /// # Errors
     /// The directory cannot be written.
-    pub fn say_again(&self, dir: &DataDir, address: &str, known: u64) -> Result<(), Failure> {
+    pub fn announce_address(&self, dir: &DataDir, address: &str, known: u64) -> Result<(), Failure> {
         // Persist the counter first: the next start must use a higher one than any that was announced.
         let written = dir.update_identity(|identity| identity.count_start(known))?;
-        note_address(dir, address)?;
-        self.said.send_replace(Announcement::new(&written, address));
+        save_address(dir, address)?;
+        self.announcement.send_replace(Announcement::new(&written, address));
         Ok(())
     }
 }
 
 fn remove_upgrade_record(dir: &DataDir) -> Result<(), Failure> {
-    durable::remove(&dir.join(since::FILE)).map_err(|error| dir.not_writable(&error))
+    durable::remove(&dir.join(record::FILE)).map_err(|error| dir.not_writable(&error))
 }
 
 fn now_ms() -> u64 {
@@ -166,23 +169,24 @@ mod tests {
         let own = Announcer::start(&dir, &identity, "a:1", 2, FinalizeAfter::Never).unwrap();
         let said =
             |level, start_counter, address: &str| Announcement { level, start_counter, address: address.to_owned() };
-        assert_eq!(own.said(), said(1, 3, "a:1"));
-        assert_eq!(own.upgraded(), Upgraded { speaks: FEATURE_LEVEL, agrees_in_ms: None });
-        assert!(dir.join(since::FILE).exists());
+        assert_eq!(own.announcement(), said(1, 3, "a:1"));
+        assert_eq!(own.upgrade_status(), MemberUpgrade { supported_level: FEATURE_LEVEL, agrees_in_ms: None });
+        assert!(dir.join(record::FILE).exists());
         for _ in 0..2 {
-            own.say(&dir, FEATURE_LEVEL).unwrap();
-            assert_eq!(own.said(), said(FEATURE_LEVEL, 4, "a:1"));
+            own.announce_level(&dir, FEATURE_LEVEL).unwrap();
+            assert_eq!(own.announcement(), said(FEATURE_LEVEL, 4, "a:1"));
         }
         let written = dir.identity().unwrap().unwrap();
         assert_eq!(written, Identity { level: FEATURE_LEVEL, start_counter: 4, ..identity });
-        assert!(!dir.join(since::FILE).exists());
-        let agrees = Announcer::start(&dir, &written, "a:1", 4, FinalizeAfter::Never).unwrap().upgraded().agrees_in_ms;
+        assert!(!dir.join(record::FILE).exists());
+        let agrees =
+            Announcer::start(&dir, &written, "a:1", 4, FinalizeAfter::Never).unwrap().upgrade_status().agrees_in_ms;
         assert_eq!(agrees, Some(0), "nothing is left to finalize");
         // It moves, and somebody has started it more often than it knows.
-        own.say_again(&dir, "b:1", 0).unwrap();
-        assert_eq!(own.said(), said(FEATURE_LEVEL, 5, "b:1"));
-        own.say_again(&dir, "c:1", 9).unwrap();
-        assert_eq!(own.said(), said(FEATURE_LEVEL, 10, "c:1"));
+        own.announce_address(&dir, "b:1", 0).unwrap();
+        assert_eq!(own.announcement(), said(FEATURE_LEVEL, 5, "b:1"));
+        own.announce_address(&dir, "c:1", 9).unwrap();
+        assert_eq!(own.announcement(), said(FEATURE_LEVEL, 10, "c:1"));
         assert_eq!(dir.identity().unwrap().unwrap().start_counter, 10);
     }
 }

@@ -4,7 +4,7 @@ use std::{error::Error as _, io, time::Duration};
 
 use bollard::errors::Error;
 
-use crate::{Failure, FailureKind, words::classify_common};
+use crate::{Failure, FailureKind, classify::classify_common};
 
 /// A call that the engine has rejected or not answered.
 #[derive(Debug)]

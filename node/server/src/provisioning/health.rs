@@ -6,9 +6,9 @@ use std::time::Duration;
 use hodei_providers::{Description, Failure, FailureKind, Provider};
 use hodei_state::{
     command::Command,
+    extensions::Extensions,
     ids::Millis,
-    more::More,
-    provider::{COST_CONTROL_LEVEL, Failure as Kind, MadeWorker, Trouble},
+    provider::{COST_CONTROL_LEVEL, Failure as Kind, ProviderError, ProvisionedWorker},
 };
 use tokio::time::Instant;
 
@@ -17,26 +17,34 @@ use super::{Provisioner, inspector::ENGINE_TIMEOUT, lifecycle::kind};
 impl Provisioner {
     /// Records that a provider's engine has failed, or that it works.
     pub(super) async fn report_health(&self, provider: &str, failure: Option<&Failure>) {
-        let failed = failure.map(|failure| (kind(failure.kind), failure.words.clone()));
-        self.commit(Command::ProviderHealth { provider: provider.to_owned(), failed, more: More::default() }).await;
+        let failed = failure.map(|failure| (kind(failure.kind), failure.message.clone()));
+        self.commit(Command::ProviderHealth {
+            provider: provider.to_owned(),
+            failed,
+            extensions: Extensions::default(),
+        })
+        .await;
     }
 
     /// Records that an engine has failed for a worker. If the worker was ordered before the last recorded failure, both
     /// count as one.
-    pub(super) async fn report_failure(&self, provisioned: &MadeWorker, failure: &Failure) {
+    pub(super) async fn report_failure(&self, provisioned: &ProvisionedWorker, failure: &Failure) {
         let (level, last) = self.handle.inspect(|state| {
-            let error = state.provider(&provisioned.provider).and_then(|provider| provider.trouble.as_ref());
+            let error = state.provider(&provisioned.provider).and_then(|provider| provider.error.as_ref());
             (state.feature_level(), error.map(|error| error.at))
         });
-        if last.is_some_and(|at| provisioned.wanted_at <= at) {
+        if last.is_some_and(|at| provisioned.ordered_at <= at) {
             return;
         }
 
-        let more = More::default();
-        let more =
-            if level >= COST_CONTROL_LEVEL { more.with(Command::ORDERED_AT, &provisioned.wanted_at) } else { more };
-        let failed = Some((kind(failure.kind), failure.words.clone()));
-        self.commit(Command::ProviderHealth { provider: provisioned.provider.clone(), failed, more }).await;
+        let extensions = Extensions::default();
+        let extensions = if level >= COST_CONTROL_LEVEL {
+            extensions.with(Command::ORDERED_AT, &provisioned.ordered_at)
+        } else {
+            extensions
+        };
+        let failed = Some((kind(failure.kind), failure.message.clone()));
+        self.commit(Command::ProviderHealth { provider: provisioned.provider.clone(), failed, extensions }).await;
     }
 
     /// Records the features that a provider declares. Returns whether it can list its workers.
@@ -56,8 +64,8 @@ impl Provisioner {
         };
 
         if level >= COST_CONTROL_LEVEL {
-            let more = More::default().with(Command::DESCRIPTION, &(images, list));
-            self.commit(Command::ProviderHealth { provider: name.to_owned(), failed: None, more }).await;
+            let extensions = Extensions::default().with(Command::DESCRIPTION, &(images, list));
+            self.commit(Command::ProviderHealth { provider: name.to_owned(), failed: None, extensions }).await;
         } else if !list {
             return Err(Failure::new(FailureKind::Refused, "a provider that cannot list needs a finalized upgrade"));
         }
@@ -90,14 +98,14 @@ impl ListHistory {
         let state = provisioner.handle.view().state;
         // Keep the error while a worker awaits removal, because a failing removal may be its cause.
         if failure.is_none()
-            && state.made_workers().any(|provisioned| {
-                provisioned.provider == name && provisioned.is_over() && provisioned.gone_at.is_none()
+            && state.provisioned_workers().any(|provisioned| {
+                provisioned.provider == name && provisioned.is_retired() && provisioned.gone_at.is_none()
             })
         {
             return;
         }
 
-        let trouble = state.provider(name).and_then(|provider| provider.trouble.clone());
+        let trouble = state.provider(name).and_then(|provider| provider.error.clone());
         // The inspector checks more than listing on a built-in engine, so the first listing must not clear its error.
         if failure.is_none() && state.provider(name).is_some_and(|provider| !provider.is_custom()) {
             self.has_failed.get_or_insert(false);
@@ -110,7 +118,7 @@ impl ListHistory {
     }
 
     /// Records the result of a listing, and returns whether it should set or clear the provider's error.
-    fn should_report(&mut self, trouble: Option<&Trouble>, fails: bool, began: Instant, now: Instant) -> bool {
+    fn should_report(&mut self, trouble: Option<&ProviderError>, fails: bool, began: Instant, now: Instant) -> bool {
         let has_failed = self.has_failed.replace(fails);
         let Some(trouble) = trouble else {
             // If the first listing fails quickly, the inspector has seen and reported the same failure.
@@ -135,8 +143,13 @@ mod tests {
 
     /// For lists that end 20 seconds apart, each with whether it fails: whether it is news.
     fn news<const N: usize>(failure: Option<Kind>, took: Duration, history: [bool; N]) -> [bool; N] {
-        let trouble =
-            |failure| Trouble { failure, message: String::new(), times: 6, at: Millis(0), next_try: Millis(32_000) };
+        let trouble = |failure| ProviderError {
+            failure,
+            message: String::new(),
+            consecutive_failures: 6,
+            at: Millis(0),
+            next_try: Millis(32_000),
+        };
         let trouble = failure.map(trouble);
         let mut seen = ListHistory::default();
         let mut now = Instant::now();

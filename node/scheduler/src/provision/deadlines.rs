@@ -6,9 +6,9 @@
 use hodei_state::{
     State,
     command::Command,
+    extensions::Extensions,
     ids::{Millis, Now, TokenId},
-    more::More,
-    provider::{Failure, MadeWorker, Phase, Pool},
+    provider::{Failure, Phase, Pool, ProvisionedWorker},
     providers::is_custom,
     registry::WorkerState,
 };
@@ -27,39 +27,45 @@ pub(super) type Deadline = (Millis, Vec<Command>);
 /// The command for a worker whose agent has exited. If a new worker is still needed but exits before its first job, its
 /// order counts as failed, because a replacement would probably exit too.
 #[must_use]
-pub fn exited(state: &State, provisioned: &MadeWorker, message: String, is_reclaimed: bool) -> Command {
+pub fn exited(state: &State, provisioned: &ProvisionedWorker, message: String, is_reclaimed: bool) -> Command {
     let is_new =
-        is_unused(state, provisioned) && state.stamp() < provisioned.active_at.plus(MadeWorker::STEP_TIMEOUT_MS);
+        is_unused(state, provisioned) && state.stamp() < provisioned.active_at.plus(ProvisionedWorker::STEP_TIMEOUT_MS);
     let is_wanted =
         || state.pool(&provisioned.pool).is_some_and(|pool| pool.warm > 0) || pools::is_awaited(state, provisioned);
     if is_new && is_wanted() {
         return failed(provisioned, format!("it ended before its first job: {message}"));
     }
 
-    let more = More::default().with(Command::TAKEN_AWAY, &());
-    let more = if is_reclaimed && more.level() <= state.feature_level() { more } else { More::default() };
-    Command::WorkerExited { worker: provisioned.id, message, more }
+    let extensions = Extensions::default().with(Command::TAKEN_AWAY, &());
+    let extensions =
+        if is_reclaimed && extensions.level() <= state.feature_level() { extensions } else { Extensions::default() };
+    Command::WorkerExited { worker: provisioned.id, message, extensions }
 }
 
 /// Whether a worker has enrolled, but has never run a job and has none assigned.
-pub(super) fn is_unused(state: &State, provisioned: &MadeWorker) -> bool {
+pub(super) fn is_unused(state: &State, provisioned: &ProvisionedWorker) -> bool {
     provisioned.phase == Phase::Enrolled
         && state.never_ran(provisioned)
         && state.live_attempts(provisioned.id).next().is_none()
 }
 
 /// Whether the worker is still being provisioned, or has not connected yet.
-pub(super) fn is_awaiting_connection(state: &State, provisioned: &MadeWorker) -> bool {
+pub(super) fn is_awaiting_connection(state: &State, provisioned: &ProvisionedWorker) -> bool {
     let is_connecting = || state.worker(provisioned.id).is_none_or(|worker| worker.state == WorkerState::Connecting);
-    provisioned.is_coming() || (provisioned.phase == Phase::Enrolled && is_connecting())
+    provisioned.is_starting() || (provisioned.phase == Phase::Enrolled && is_connecting())
 }
 
 /// When the order for a worker fails, unless the worker makes progress.
-pub(super) fn failure(state: &State, memory: &LeaderMemory, provisioned: &MadeWorker, now: Now) -> Option<Deadline> {
+pub(super) fn failure(
+    state: &State,
+    memory: &LeaderMemory,
+    provisioned: &ProvisionedWorker,
+    now: Now,
+) -> Option<Deadline> {
     let fails_at = |due, reason| Some((due, vec![failed(provisioned, reason)]));
 
     // The worker must enroll in time.
-    if provisioned.is_coming() && !is_watched(state, memory, provisioned, now) {
+    if provisioned.is_starting() && !is_watched(state, memory, provisioned, now) {
         let (due, reason) = start_deadline(state, provisioned);
         let reason = provisioned.message().map_or_else(|| reason.to_string(), |message| format!("{reason}: {message}"));
         return fails_at(due, reason);
@@ -71,13 +77,13 @@ pub(super) fn failure(state: &State, memory: &LeaderMemory, provisioned: &MadeWo
     // Then it must connect.
     if is_awaiting_connection(state, provisioned) {
         let since = state.worker(provisioned.id).map_or(provisioned.active_at, |worker| worker.opened_at);
-        let due = since.plus(MadeWorker::STEP_TIMEOUT_MS);
+        let due = since.plus(ProvisionedWorker::STEP_TIMEOUT_MS);
         return fails_at(due, "enrolled, but not connected for five minutes".to_string());
     }
 
     // Finally it must have what jobs need.
     let worker = state.worker(provisioned.id)?;
-    if let Some(shortage) = memory.lacks(worker.session_ref()) {
+    if let Some(shortage) = memory.shortage(worker.session_ref()) {
         // A worker that has rejected its only job is about to be released, so fail its order now.
         let timeout = if provisioned.takes_jobs() { SHORTAGE_TIMEOUT_MS } else { 0 };
         return fails_at(worker.opened_at.plus(timeout), format!("the new machine lacks {shortage}"));
@@ -90,15 +96,15 @@ pub(super) fn failure(state: &State, memory: &LeaderMemory, provisioned: &MadeWo
 /// the machine gets the pool's idle time, within bounds.
 ///
 /// GPUs that only one job has requested have no deadline, because a failed order would delay the pool's other jobs.
-pub(super) fn gpu_deadline(state: &State, provisioned: &MadeWorker) -> Option<Millis> {
+pub(super) fn gpu_deadline(state: &State, provisioned: &ProvisionedWorker) -> Option<Millis> {
     let pool = state.pool(&provisioned.pool)?;
     let worker = state.worker(provisioned.id)?;
-    let timeout_ms = pool.idle_ms.clamp(SHORTAGE_TIMEOUT_MS, MadeWorker::STEP_TIMEOUT_MS);
+    let timeout_ms = pool.idle_ms.clamp(SHORTAGE_TIMEOUT_MS, ProvisionedWorker::STEP_TIMEOUT_MS);
     state.lacks_gpus(provisioned).then(|| worker.opened_at.plus(timeout_ms))
 }
 
 /// When a worker counts as gone, if its provider cannot list machines to confirm that.
-pub(super) fn disappearance(state: &State, provisioned: &MadeWorker) -> Option<Deadline> {
+pub(super) fn disappearance(state: &State, provisioned: &ProvisionedWorker) -> Option<Deadline> {
     if state.provider(&provisioned.provider)?.can_list() {
         return None;
     }
@@ -109,46 +115,46 @@ pub(super) fn disappearance(state: &State, provisioned: &MadeWorker) -> Option<D
     let end = provisioned.gone_by().or_else(|| Some(worker?.ends_at()?.plus(LIFETIME_MARGIN_MS)));
 
     // A released or failed worker cannot come back: its token is invalid, or its agent is rejected when it reconnects.
-    let is_harmless = provisioned.is_over()
+    let is_harmless = provisioned.is_retired()
         && state.live_attempts(provisioned.id).next().is_none()
         && worker.is_none_or(|worker| end.is_none() && worker.gateway.is_none());
 
     let (due, reason) =
         if has_left || is_harmless { (Millis(0), "its agent has ended") } else { (end?, "its time is over") };
-    let ended = if provisioned.is_coming() {
+    let ended = if provisioned.is_starting() {
         failed(provisioned, format!("not enrolled, and {reason}"))
     } else {
         let is_reclaimed = true;
         exited(state, provisioned, reason.to_string(), is_reclaimed)
     };
-    Some((due, vec![ended, Command::WorkerGone { worker: provisioned.id, more: More::default() }]))
+    Some((due, vec![ended, Command::WorkerGone { worker: provisioned.id, extensions: Extensions::default() }]))
 }
 
-fn failed(provisioned: &MadeWorker, message: String) -> Command {
+fn failed(provisioned: &ProvisionedWorker, message: String) -> Command {
     let phase = Phase::Failed { failure: Failure::StartTimeout, message };
-    Command::WorkerStep { worker: provisioned.id, phase, engine_id: None, more: More::default() }
+    Command::WorkerProgress { worker: provisioned.id, phase, engine_id: None, extensions: Extensions::default() }
 }
 
 /// Whether a connected node enforces its own deadline on the worker's current step, so that none is needed here. This
 /// applies to image pulls, and to calls of a custom provider, which may be queued.
-fn is_watched(state: &State, memory: &LeaderMemory, provisioned: &MadeWorker, now: Now) -> bool {
+fn is_watched(state: &State, memory: &LeaderMemory, provisioned: &ProvisionedWorker, now: Now) -> bool {
     let has_own_deadline =
-        provisioned.phase == Phase::Pulling || (provisioned.phase == Phase::Wanted && is_custom(state, provisioned));
+        provisioned.phase == Phase::Pulling || (provisioned.phase == Phase::Ordered && is_custom(state, provisioned));
     // A provider that is not bound to a node runs on the leader.
     let node = state.provider(&provisioned.provider).and_then(|provider| provider.node);
     has_own_deadline && node.is_none_or(|node| memory.is_connected(state.data_holder(node), now.mono))
 }
 
 /// The deadline for a starting worker, and the error message for missing it.
-fn start_deadline(state: &State, provisioned: &MadeWorker) -> (Millis, &'static str) {
+fn start_deadline(state: &State, provisioned: &ProvisionedWorker) -> (Millis, &'static str) {
     let (deadline, reason) = match (&provisioned.phase, state.pool(&provisioned.pool).and_then(Pool::start_within_ms)) {
         (Phase::Created | Phase::Started, Some(ms)) => {
-            (provisioned.wanted_at.plus(ms), "not started within the pool's --start-within")
+            (provisioned.ordered_at.plus(ms), "not started within the pool's --start-within")
         }
         (Phase::Created, None) if is_custom(state, provisioned) => {
-            (provisioned.wanted_at.plus(MadeWorker::QUEUE_TIMEOUT_MS), "not started within a day")
+            (provisioned.ordered_at.plus(ProvisionedWorker::QUEUE_TIMEOUT_MS), "not started within a day")
         }
-        _ => (provisioned.active_at.plus(MadeWorker::STEP_TIMEOUT_MS), "no progress for five minutes"),
+        _ => (provisioned.active_at.plus(ProvisionedWorker::STEP_TIMEOUT_MS), "no progress for five minutes"),
     };
 
     // The enrollment token may expire first: below feature level 4, it lasts only an hour.

@@ -10,14 +10,14 @@ const BUCKETS: [f64; 12] = [0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 
 
 /// Seconds from the proposal of an entry by this node to its result.
 #[must_use]
-pub fn commits() -> &'static Histogram {
+pub fn commit_latency() -> &'static Histogram {
     static COMMITS: LazyLock<Histogram> = LazyLock::new(|| Histogram::new(BUCKETS));
     &COMMITS
 }
 
 /// Seconds that an fdatasync of the write-ahead log takes.
 #[must_use]
-pub fn fsyncs() -> &'static Histogram {
+pub fn fsync_latency() -> &'static Histogram {
     static FSYNCS: LazyLock<Histogram> = LazyLock::new(|| Histogram::new(BUCKETS));
     &FSYNCS
 }

@@ -7,36 +7,36 @@ use hodei_common::{certificate::Certificate, durable, pem, request, seal};
 use hodei_state::ids::ClusterId;
 use rcgen::KeyPair;
 
-use super::ca::Authority;
-use super::person_files::{self, Parts};
+use super::ca::SigningCa;
+use super::user_files::{self, IdentityPem};
 use crate::{failure::Failure, net::tls, pki::subject::Subject};
 
 /// A user's or an administrator's certificate, with its key.
-pub struct Person {
+pub struct UserIdentity {
     pub dir: PathBuf,
     pub certificate: Certificate,
     key: KeyPair,
 }
 
-impl Person {
+impl UserIdentity {
     /// Reads the files.
     ///
     /// # Errors
     /// Bad input: the files are missing, damaged, not a user's, or do not belong together.
     pub fn read(dir: &Path) -> Result<Self, Failure> {
-        let Parts { cert, key, .. } = person_files::read_files(dir)?;
+        let IdentityPem { cert, key, .. } = user_files::read_files(dir)?;
         let bad = |name: &str, reason: &dyn std::fmt::Display| {
             Failure::bad_input(format!("{}: {reason}", dir.join(name).display()))
         };
         let key = pem::key_pair(&key).map_err(|error| bad("key.pem", &error))?;
         let leaf = tls::certificates("certificate", &cert).map_err(|error| bad("cert.pem", &error))?.remove(0);
-        let certificate = Certificate::read(&leaf).map_err(|error| bad("cert.pem", &error))?;
+        let certificate = Certificate::parse(&leaf).map_err(|error| bad("cert.pem", &error))?;
 
         if certificate.key != request::key_hash(&key) {
             return Err(bad("cert.pem", &"the certificate does not match the key in key.pem"));
         }
-        if !certificate.dates.role.is_person() {
-            let role = certificate.dates.role;
+        if !certificate.validity.role.is_human() {
+            let role = certificate.validity.role;
             return Err(bad("cert.pem", &format_args!("it is the certificate of a {role}, which renews itself")));
         }
         Ok(Self { dir: dir.to_owned(), certificate, key })
@@ -44,14 +44,14 @@ impl Person {
 
     /// Whether the certificate should be renewed now.
     #[must_use]
-    pub fn is_due(&self) -> bool {
-        self.certificate.dates.is_due(clock::unix_seconds())
+    pub fn is_renewal_due(&self) -> bool {
+        self.certificate.validity.needs_renewal(clock::unix_seconds())
     }
 
     /// Seconds until the certificate expires; negative afterwards.
     #[must_use]
     pub fn seconds_left(&self) -> i64 {
-        self.certificate.dates.not_after.saturating_sub(clock::unix_seconds())
+        self.certificate.validity.not_after.saturating_sub(clock::unix_seconds())
     }
 
     /// The cluster and the user that the certificate names.
@@ -72,7 +72,7 @@ impl Person {
     ///
     /// # Errors
     /// The identity is of another cluster, or its directory is not writable.
-    pub fn renew_with(&mut self, ca: &Authority, cluster: ClusterId) -> Result<(), Failure> {
+    pub fn renew_with(&mut self, ca: &SigningCa, cluster: ClusterId) -> Result<(), Failure> {
         let subject = self.subject()?;
         if subject.cluster != cluster {
             return Err(Failure::bad_input(format!(
@@ -96,7 +96,7 @@ impl Person {
         tls::certificates("ca.pem", ca_pem.as_bytes()).map_err(|error| invalid(error.to_string()))?;
         let leaf = tls::certificates("certificate", chain_pem.as_bytes());
         let leaf = leaf.map_err(|error| invalid(error.to_string()))?.remove(0);
-        let renewed = Certificate::read(&leaf).map_err(|error| invalid(error.to_string()))?;
+        let renewed = Certificate::parse(&leaf).map_err(|error| invalid(error.to_string()))?;
         if (&renewed.uri, renewed.key) != (&self.certificate.uri, self.certificate.key) {
             return Err(invalid("it is for a different identity".to_owned()));
         }
@@ -122,7 +122,7 @@ mod tests {
 
     const CLUSTER: ClusterId = ClusterId(7);
 
-    fn write(dir: &Path, ca: &Authority, caller: Caller, key: &KeyPair, issued: OffsetDateTime) {
+    fn write(dir: &Path, ca: &SigningCa, caller: Caller, key: &KeyPair, issued: OffsetDateTime) {
         let subject = Subject { cluster: CLUSTER, caller };
         let chain = ca.issue_dated(subject, key, issued, Duration::days(365)).unwrap();
         for (name, text) in [("ca.pem", ca.pem()), ("cert.pem", &chain), ("key.pem", &key.serialize_pem())] {
@@ -133,17 +133,17 @@ mod tests {
     #[test]
     fn an_expired_certificate_is_replaced_and_keeps_its_mode() {
         let dir = tempfile::tempdir().unwrap();
-        let ca = Authority::create(CLUSTER).unwrap();
+        let ca = SigningCa::create(CLUSTER).unwrap();
         let key = KeyPair::generate().unwrap();
         let then = OffsetDateTime::now_utc() - Duration::days(400);
         write(dir.path(), &ca, Caller::Admin(UserId(1)), &key, then);
         fs::set_permissions(dir.path().join("cert.pem"), fs::Permissions::from_mode(0o640)).unwrap();
-        let mut person = Person::read(dir.path()).unwrap();
-        assert!(person.is_due() && person.seconds_left() < 0);
+        let mut person = UserIdentity::read(dir.path()).unwrap();
+        assert!(person.is_renewal_due() && person.seconds_left() < 0);
         assert!(person.renew_with(&ca, ClusterId(8)).unwrap_err().message.contains("cluster"));
         person.renew_with(&ca, CLUSTER).unwrap();
-        let read = Person::read(dir.path()).unwrap();
-        assert!(!read.is_due() && read.seconds_left() > 364 * 24 * 3600);
+        let read = UserIdentity::read(dir.path()).unwrap();
+        assert!(!read.is_renewal_due() && read.seconds_left() > 364 * 24 * 3600);
         assert_eq!(read.certificate, person.certificate);
         assert_eq!(fs::metadata(dir.path().join("cert.pem")).unwrap().permissions().mode() & 0o777, 0o640);
     }
@@ -151,14 +151,14 @@ mod tests {
     #[test]
     fn what_is_not_one_persons_is_refused() {
         let dir = tempfile::tempdir().unwrap();
-        let ca = Authority::create(CLUSTER).unwrap();
+        let ca = SigningCa::create(CLUSTER).unwrap();
         let key = KeyPair::generate().unwrap();
         let other = KeyPair::generate().unwrap();
         let now = OffsetDateTime::now_utc();
         write(dir.path(), &ca, Caller::Node(1), &key, now);
-        assert!(Person::read(dir.path()).err().unwrap().message.contains("certificate of a node"));
+        assert!(UserIdentity::read(dir.path()).err().unwrap().message.contains("certificate of a node"));
         write(dir.path(), &ca, Caller::User(UserId(1)), &key, now);
-        let mut person = Person::read(dir.path()).unwrap();
+        let mut person = UserIdentity::read(dir.path()).unwrap();
         for wrong in [
             ca.issue(Subject { cluster: CLUSTER, caller: Caller::User(UserId(2)) }, &key).unwrap(),
             ca.issue(Subject { cluster: CLUSTER, caller: Caller::User(UserId(1)) }, &other).unwrap(),
@@ -166,6 +166,6 @@ mod tests {
             assert!(person.store(ca.pem(), &wrong).unwrap_err().message.contains("different identity"));
         }
         fs::write(dir.path().join("key.pem"), other.serialize_pem()).unwrap();
-        assert!(Person::read(dir.path()).err().unwrap().message.contains("does not match the key"));
+        assert!(UserIdentity::read(dir.path()).err().unwrap().message.contains("does not match the key"));
     }
 }

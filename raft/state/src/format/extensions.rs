@@ -8,9 +8,9 @@
 //!
 //! | a field of | is declared in | and the struct ends with |
 //! | --- | --- | --- |
-//! | a command | `command/fields.rs` | `more: More<Self>` |
-//! | a row | `row_fields!` beside the row; `=> name` adds a getter | `more: RowMore<Self>` |
-//! | a row that was released without `more` | the same | the same, as a [`trailer`] |
+//! | a command | `command/fields.rs` | `extensions: Extensions<Self>` |
+//! | a row | `row_fields!` beside the row; `=> name` adds a getter | `extensions: RowExtensions<Self>` |
+//! | a row that was released without `extensions` | the same | the same, as a [`trailer`] |
 
 use std::{collections::BTreeMap, fmt, marker::PhantomData};
 
@@ -18,7 +18,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::DeserializeOwn
 
 use super::{
     codec::{self, CodecError},
-    invalid::Invalid,
+    invalid::InvalidField,
 };
 
 /// Maximum size in memory of the value of a [`Field::large`].
@@ -89,9 +89,9 @@ macro_rules! fields {
             $(, $option:ident $arguments:tt)* $(=> $getter:ident)?;)+
     }) => {
         const _: () = {
-            use $crate::format::{codec, more::{Declaration, Field, Fields}};
+            use $crate::format::{codec, extensions::{Declaration, Field, Fields}};
 
-            assert!(codec::counts_from(1, &[$($number),+]), "fields are numbered 1, 2, 3 …");
+            assert!(codec::is_consecutive_from(1, &[$($number),+]), "fields are numbered 1, 2, 3 …");
 
             impl Fields for $set {
                 const ALL: &[Declaration] = &[$(Declaration {
@@ -107,7 +107,7 @@ macro_rules! fields {
                 $(#[doc = concat!("Reads [`Self::", stringify!($name), "`].")]
                 #[must_use]
                 $vis fn $getter(&self) -> Option<$value> {
-                    self.more.stored(Self::$name)
+                    self.extensions.stored(Self::$name)
                 })?
             )+}
         };
@@ -117,24 +117,24 @@ macro_rules! fields {
 /// Declares the extension fields of a row.
 macro_rules! row_fields {
     ($row:ty { $($fields:tt)+ }) => {
-        $crate::format::more::fields!($row, $row { $($fields)+ });
+        $crate::format::extensions::fields!($row, $row { $($fields)+ });
 
         #[allow(dead_code, reason = "not every row needs both")]
         impl $row {
             /// Returns the row with `field` set. If `value` is `None`, the row is unchanged.
             pub fn with<'a, T: serde::Serialize + 'a>(
                 mut self,
-                field: $crate::format::more::Field<Self, T>,
+                field: $crate::format::extensions::Field<Self, T>,
                 value: impl Into<Option<&'a T>>,
             ) -> Self {
                 if let Some(value) = value.into() {
-                    self.more.set(field, value);
+                    self.extensions.set(field, value);
                 }
                 self
             }
 
             pub(crate) fn fields_level(&self) -> u32 {
-                self.more.level()
+                self.extensions.level()
             }
         }
     };
@@ -150,8 +150,8 @@ pub(crate) use {fields, row_fields};
 ///
 /// Values stay encoded until they are read. A value that cannot be decoded is an error:
 ///
-/// - A **row** is checked when it is loaded ([`RowMore`]), so [`More::stored`] cannot fail.
-/// - A **command** is rejected when it is applied ([`More::get`]). Its log entry still decodes: a client can send a
+/// - A **row** is checked when it is loaded ([`RowExtensions`]), so [`Extensions::stored`] cannot fail.
+/// - A **command** is rejected when it is applied ([`Extensions::get`]). Its log entry still decodes: a client can send a
 ///   value that is too large to decode, and that must not stop the nodes.
 ///
 /// ```
@@ -161,16 +161,16 @@ pub(crate) use {fields, row_fields};
 /// assert_eq!((more.get(Command::TOO_LATE), more.level()), (Ok(Some(true)), 3));
 /// ```
 #[derive(Clone, PartialEq, Eq)]
-pub struct More<F = (), const IS_CHECKED: bool = false>(
+pub struct Extensions<F = (), const IS_CHECKED: bool = false>(
     /// Sorted by field number. Most records set at most one field, for which a map would take 300 bytes.
     Vec<(u16, Box<[u8]>)>,
     PhantomData<fn(F)>,
 );
 
 /// The extension fields of a row. All values are known to decode.
-pub type RowMore<F> = More<F, true>;
+pub type RowExtensions<F> = Extensions<F, true>;
 
-impl<F: Fields, const IS_CHECKED: bool> More<F, IS_CHECKED> {
+impl<F: Fields, const IS_CHECKED: bool> Extensions<F, IS_CHECKED> {
     /// # Panics
     /// If the field is not declared, because no node could read the record.
     #[must_use]
@@ -206,7 +206,7 @@ impl<F: Fields, const IS_CHECKED: bool> More<F, IS_CHECKED> {
     ///
     /// # Errors
     /// If the value is malformed or too large.
-    pub fn get<T: DeserializeOwned>(&self, field: Field<F, T>) -> Result<Option<T>, Invalid> {
+    pub fn get<T: DeserializeOwned>(&self, field: Field<F, T>) -> Result<Option<T>, InvalidField> {
         let decode = if field.is_large { codec::decode::<T, MAX_LARGE_FIELD> } else { codec::decode_row };
         self.bytes(field.number).map(decode).transpose().map_err(|_| malformed(field.name))
     }
@@ -218,12 +218,12 @@ impl<F: Fields, const IS_CHECKED: bool> More<F, IS_CHECKED> {
     }
 
     /// Checks that a command's values decode, and copies them for a row that declares the same fields.
-    pub(crate) fn for_row(&self) -> Result<RowMore<F>, Invalid> {
+    pub(crate) fn for_row(&self) -> Result<RowExtensions<F>, InvalidField> {
         for (number, bytes) in &self.0 {
             let Some(field) = Self::declaration(*number) else { continue };
             (field.check)(bytes).map_err(|_| malformed(field.name))?;
         }
-        Ok(More(self.0.clone(), PhantomData))
+        Ok(Extensions(self.0.clone(), PhantomData))
     }
 
     fn from_values(values: BTreeMap<u16, Box<[u8]>>) -> Result<Self, String> {
@@ -246,69 +246,72 @@ impl<F: Fields, const IS_CHECKED: bool> More<F, IS_CHECKED> {
     }
 }
 
-impl<F: Fields> More<F, true> {
+impl<F: Fields> Extensions<F, true> {
     /// Reads a field of a row; `None` if it is not set.
     pub(crate) fn stored<T: DeserializeOwned>(&self, field: Field<F, T>) -> Option<T> {
         self.get(field).expect("the fields of a row are checked when it is loaded")
     }
 }
 
-fn malformed(field: &str) -> Invalid {
-    Invalid { field: field.to_lowercase(), expected: "a well-formed value within its size limit".into() }
+fn malformed(field: &str) -> InvalidField {
+    InvalidField { field: field.to_lowercase(), expected: "a well-formed value within its size limit".into() }
 }
 
-impl<F, const IS_CHECKED: bool> Default for More<F, IS_CHECKED> {
+impl<F, const IS_CHECKED: bool> Default for Extensions<F, IS_CHECKED> {
     fn default() -> Self {
         Self(Vec::new(), PhantomData)
     }
 }
 
-impl<F, const IS_CHECKED: bool> fmt::Debug for More<F, IS_CHECKED> {
+impl<F, const IS_CHECKED: bool> fmt::Debug for Extensions<F, IS_CHECKED> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("More").field(&self.0).finish()
+        f.debug_tuple("Extensions").field(&self.0).finish()
     }
 }
 
-impl<F, const IS_CHECKED: bool> Serialize for More<F, IS_CHECKED> {
+impl<F, const IS_CHECKED: bool> Serialize for Extensions<F, IS_CHECKED> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_map(self.0.iter().map(|(field, bytes)| (field, bytes)))
     }
 }
 
-impl<'de, F: CommandFields> Deserialize<'de> for More<F> {
+impl<'de, F: CommandFields> Deserialize<'de> for Extensions<F> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         Self::from_values(BTreeMap::deserialize(deserializer)?).map_err(D::Error::custom)
     }
 }
 
-impl<'de, F: Fields> Deserialize<'de> for RowMore<F> {
+impl<'de, F: Fields> Deserialize<'de> for RowExtensions<F> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         Self::from_values(BTreeMap::deserialize(deserializer)?).map_err(D::Error::custom)
     }
 }
 
-/// `#[serde(with = "more::trailer")]` writes `more` only if a field is set, so old rows keep their bytes and hashes.
+/// `#[serde(with = "extensions::trailer")]` writes `extensions` only if a field is set, so old rows keep their bytes and hashes.
 ///
 /// The decoder detects absent fields by reaching the end of the record, so the struct must always come last in its
 /// record. That holds for `Job` or `Worker`, but not for `JobSpec`, which is also embedded in commands.
 pub mod trailer {
     use serde::de::{Error as _, SeqAccess, Visitor};
 
-    use super::{Deserializer, Fields, PhantomData, RowMore, Serialize, Serializer, fmt};
+    use super::{Deserializer, Fields, PhantomData, RowExtensions, Serialize, Serializer, fmt};
 
-    pub fn serialize<F: Fields, S: Serializer>(more: &RowMore<F>, serializer: S) -> Result<S::Ok, S::Error> {
+    pub fn serialize<F: Fields, S: Serializer>(
+        extensions: &RowExtensions<F>,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
         const { assert!(F::ALL.len() <= 250, "bincode writes a larger count in several bytes") };
-        if more.0.is_empty() { serializer.serialize_unit() } else { more.serialize(serializer) }
+        if extensions.0.is_empty() { serializer.serialize_unit() } else { extensions.serialize(serializer) }
     }
 
-    pub fn deserialize<'de, F: Fields, D: Deserializer<'de>>(deserializer: D) -> Result<RowMore<F>, D::Error> {
+    pub fn deserialize<'de, F: Fields, D: Deserializer<'de>>(deserializer: D) -> Result<RowExtensions<F>, D::Error> {
         deserializer.deserialize_tuple(usize::MAX, Trailer(PhantomData))
     }
 
     struct Trailer<F>(PhantomData<F>);
 
     impl<'de, F: Fields> Visitor<'de> for Trailer<F> {
-        type Value = RowMore<F>;
+        type Value = RowExtensions<F>;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
             f.write_str("at least one field, or the end of the record")
@@ -316,13 +319,13 @@ pub mod trailer {
 
         fn visit_seq<A: SeqAccess<'de>>(self, mut rest: A) -> Result<Self::Value, A::Error> {
             // Every byte decodes as a `u8`, so reading the count fails only at the end of the record.
-            let Ok(Some(count)) = rest.next_element::<u8>() else { return Ok(RowMore::default()) };
+            let Ok(Some(count)) = rest.next_element::<u8>() else { return Ok(RowExtensions::default()) };
             if count == 0 {
                 return Err(A::Error::invalid_length(0, &self));
             }
 
             let values = (0..count).filter_map(|_| rest.next_element().transpose()).collect::<Result<_, _>>()?;
-            RowMore::from_values(values).map_err(A::Error::custom)
+            RowExtensions::from_values(values).map_err(A::Error::custom)
         }
     }
 }
@@ -336,7 +339,7 @@ mod tests {
     #[serde(bound = "")]
     struct Record<F: Fields> {
         name: String,
-        more: RowMore<F>,
+        extensions: RowExtensions<F>,
     }
 
     #[derive(Debug)]
@@ -345,30 +348,33 @@ mod tests {
     fields!(One, One { 1, level 2, OTHER: u64; });
     fields!(Two, Two { 1, level 2, OTHER: u64; 2, level 3, COUNT: u64; });
 
-    fn encode<F: Fields>(more: RowMore<F>) -> Vec<u8> {
-        codec::encode_row(&Record { name: "a".to_string(), more })
+    fn encode<F: Fields>(extensions: RowExtensions<F>) -> Vec<u8> {
+        codec::encode_row(&Record { name: "a".to_string(), extensions })
     }
 
     #[test]
     fn a_later_release_reads_what_an_earlier_one_wrote() {
-        let old = encode::<()>(More::default());
+        let old = encode::<()>(Extensions::default());
         assert_eq!(old, [1, 1, b'a', 0], "no later field costs one byte");
-        assert_eq!(old, encode::<Two>(More::default()));
-        assert_eq!(encode(More::default().with(One::OTHER, &7)), encode(More::default().with(Two::OTHER, &7)));
+        assert_eq!(old, encode::<Two>(Extensions::default()));
+        assert_eq!(
+            encode(Extensions::default().with(One::OTHER, &7)),
+            encode(Extensions::default().with(Two::OTHER, &7))
+        );
         let read: Record<Two> = codec::decode_row(&old).unwrap();
-        assert_eq!(read.more.get(Two::COUNT), Ok(None));
+        assert_eq!(read.extensions.get(Two::COUNT), Ok(None));
     }
 
     #[test]
     fn a_field_comes_back_as_it_was() {
-        let read: Record<Two> = codec::decode_row(&encode(More::default().with(Two::COUNT, &77))).unwrap();
-        assert_eq!((read.more.get(Two::COUNT), read.more.get(Two::OTHER)), (Ok(Some(77)), Ok(None)));
-        assert!(read.more.get(Field::<_, String>::new(2, "count")).is_err());
+        let read: Record<Two> = codec::decode_row(&encode(Extensions::default().with(Two::COUNT, &77))).unwrap();
+        assert_eq!((read.extensions.get(Two::COUNT), read.extensions.get(Two::OTHER)), (Ok(Some(77)), Ok(None)));
+        assert!(read.extensions.get(Field::<_, String>::new(2, "count")).is_err());
     }
 
     #[test]
     fn an_unknown_field_is_not_skipped() {
-        let written = encode(More::default().with(Two::COUNT, &77));
+        let written = encode(Extensions::default().with(Two::COUNT, &77));
         let refused = codec::decode_row::<Record<One>>(&written).unwrap_err();
         assert!(refused.to_string().contains("field 2 is not known to this build"), "{refused}");
     }

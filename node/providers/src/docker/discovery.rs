@@ -28,16 +28,16 @@ use crate::{Failure, factory::refused};
 
 /// An engine from the user's Docker configuration.
 #[derive(Clone, Debug)]
-pub struct Found {
+pub struct DiscoveredEngine {
     /// The value for a provider's setting `host`.
     pub host: String,
     /// The certificates, if the engine requires TLS.
     pub tls: Option<Tls>,
     /// The source of the address, for messages: `DOCKER_HOST` or `the Docker context NAME`.
-    pub by: String,
+    pub source: String,
 }
 
-impl Found {
+impl DiscoveredEngine {
     #[must_use]
     pub fn endpoint(&self) -> Endpoint {
         match self.host.strip_prefix("tcp://") {
@@ -73,7 +73,7 @@ struct ContextEndpoint {
 
 /// Finds the configured engine. `None`: none is configured, so the default socket applies. `variable` reads the
 /// environment. Blocking.
-pub fn find(variable: impl Fn(&str) -> Option<String>) -> Result<Option<Found>, Failure> {
+pub fn discover(variable: impl Fn(&str) -> Option<String>) -> Result<Option<DiscoveredEngine>, Failure> {
     let variable = |name: &str| variable(name).filter(|value| !value.is_empty());
     let home = || variable("HOME").map(|home| Path::new(&home).join(".docker"));
     let config = variable("DOCKER_CONFIG").map(PathBuf::from).or_else(home).unwrap_or_default();
@@ -95,7 +95,7 @@ pub fn find(variable: impl Fn(&str) -> Option<String>) -> Result<Option<Found>, 
     Ok(rootless(variable("XDG_RUNTIME_DIR")))
 }
 
-fn context(config: &Path, name: &str) -> Result<Option<Found>, Failure> {
+fn context(config: &Path, name: &str) -> Result<Option<DiscoveredEngine>, Failure> {
     let by = format!("the Docker context {name}");
     let id: String = Sha256::digest(name).iter().map(|byte| format!("{byte:02x}")).collect();
     let contexts = config.join("contexts");
@@ -110,10 +110,12 @@ fn context(config: &Path, name: &str) -> Result<Option<Found>, Failure> {
 }
 
 /// Parses an engine's address, and reads its certificates from `tls_dir`.
-fn parse_host(host: &str, tls_dir: Option<&Path>, by: String) -> Result<Found, Failure> {
+fn parse_host(host: &str, tls_dir: Option<&Path>, by: String) -> Result<DiscoveredEngine, Failure> {
     let invalid = |reason: &str| refused(format!("{by} names {host}: {reason}"));
     let host = match host.split_once("://") {
-        Some(("unix", path)) if path.starts_with('/') => return Ok(Found { host: host.to_owned(), tls: None, by }),
+        Some(("unix", path)) if path.starts_with('/') => {
+            return Ok(DiscoveredEngine { host: host.to_owned(), tls: None, source: by });
+        }
         Some(("tcp" | "http" | "https", address)) => address,
         Some(("ssh", _)) => {
             return Err(invalid(
@@ -135,23 +137,23 @@ fn parse_host(host: &str, tls_dir: Option<&Path>, by: String) -> Result<Found, F
     };
     let read = |tls_dir| -> Result<Tls, Failure> {
         let key = text(tls_dir, "key.pem")?.into();
-        Ok(Tls { authority: text(tls_dir, "ca.pem")?, certificate: text(tls_dir, "cert.pem")?, key })
+        Ok(Tls { ca: text(tls_dir, "ca.pem")?, certificate: text(tls_dir, "cert.pem")?, key })
     };
     let tls = tls_dir.map(read).transpose()?;
 
-    Ok(Found { host: format!("tcp://{address}"), tls, by })
+    Ok(DiscoveredEngine { host: format!("tcp://{address}"), tls, source: by })
 }
 
 /// The user's rootless engine, if the system's engine does not answer.
-fn rootless(directory: Option<String>) -> Option<Found> {
+fn rootless(directory: Option<String>) -> Option<DiscoveredEngine> {
     let directory = directory.map_or_else(|| Path::new("/run/user").join(getuid().to_string()), PathBuf::from);
     let socket = directory.join("docker.sock");
     let is_listening = |socket: &Path| UnixStream::connect(socket).is_ok();
     let use_rootless = !is_listening(Path::new(SOCKET)) && is_listening(&socket);
-    use_rootless.then(|| Found {
+    use_rootless.then(|| DiscoveredEngine {
         host: format!("unix://{}", socket.display()),
         tls: None,
-        by: "your own engine".to_owned(),
+        source: "your own engine".to_owned(),
     })
 }
 
@@ -172,8 +174,8 @@ mod tests {
     fn find_with(variables: &[(&str, &str)]) -> Result<Option<(String, bool, String)>, String> {
         let variable =
             |name: &str| variables.iter().find(|(metadata, _)| *metadata == name).map(|(_, value)| (*value).into());
-        let found = find(variable).map_err(|failure| failure.words)?;
-        Ok(found.map(|found| (found.host, found.tls.is_some(), found.by)))
+        let found = discover(variable).map_err(|failure| failure.message)?;
+        Ok(found.map(|found| (found.host, found.tls.is_some(), found.source)))
     }
 
     #[test]

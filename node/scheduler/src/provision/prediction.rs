@@ -40,7 +40,7 @@ pub(crate) fn predict_worker(
     let mut delivery = provider.filter(|_| pool.has_fixed_size()).and_then(|provider| provider.delivery(pool, size));
     if let Some(last) = delivery.as_mut().filter(|last| last.next_try(pool) <= ordered_at) {
         // The backoff has ended, so this order is a new trial: assume that it gets at least the ordered size.
-        last.capacity = last.capacity.or_more(&with_assumed_disk(size));
+        last.capacity = last.capacity.max_each(&with_assumed_disk(size));
         last.lifetime_ms = None;
     }
     predict_from_delivery(state, delivery.as_ref(), pool, provider, id, size)
@@ -84,10 +84,10 @@ pub(crate) fn predict_from_delivery(
         opened_at: Millis(0),
         drain: None,
         removed_at: None,
-        recent: Worker::RECENT_BEST,
+        success_rate: Worker::MAX_SUCCESS_RATE,
         flaps: Flaps::default(),
         set_aside: None,
-        more: hodei_state::more::More::default(),
+        extensions: hodei_state::extensions::Extensions::default(),
     };
 
     let worker = worker.with(Worker::TEAM, pool.team().as_ref());

@@ -36,7 +36,7 @@ const MAX_RETRIES: usize = 4;
 /// The configuration of a store.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Place {
+pub struct StoreConfig {
     /// `s3://BUCKET/PREFIX` or `file:///DIRECTORY`.
     pub to: String,
     /// Settings of the bucket.
@@ -95,7 +95,7 @@ impl<'de> Deserialize<'de> for Setting {
     }
 }
 
-impl Place {
+impl StoreConfig {
     /// Validates the syntax of all fields, without network or disk access.
     ///
     /// # Errors
@@ -254,7 +254,7 @@ mod tests {
 
     fn refused(to: &str, settings: &[(&str, &str)]) -> String {
         let settings = settings.iter().map(|(key, value)| ((*key).to_owned(), Setting((*value).to_owned()))).collect();
-        let config = Place { to: to.to_owned(), settings, ..Place::default() };
+        let config = StoreConfig { to: to.to_owned(), settings, ..StoreConfig::default() };
         config.check().and_then(|()| config.check_environment()).and_then(|()| config.open().map(drop)).unwrap_err()
     }
 
@@ -278,7 +278,7 @@ mod tests {
     #[test]
     fn a_password_in_the_endpoint_is_not_shown() {
         let settings = [("endpoint".to_owned(), Setting("https://me:p@ss@s3.test".to_owned()))].into();
-        let config = Place { settings, ..Place::default() };
+        let config = StoreConfig { settings, ..StoreConfig::default() };
         assert_eq!(config.redact("endpoint = 'https://me:p@ss@s3.test'"), "endpoint = 'https://***@s3.test'");
     }
 }

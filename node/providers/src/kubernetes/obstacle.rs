@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     Failure, FailureKind,
-    words::{classify_common, classify_pull_error},
+    classify::{classify_common, classify_pull_error},
 };
 
 #[derive(Debug, PartialEq, Eq)]
@@ -111,7 +111,7 @@ fn container_obstacle(container: &ContainerStatus, events: &PodEvents) -> Option
 
     let kind = permanent_cause.unwrap_or(fallback);
     // If the image of another container fails, such as the agent's, the jobs of the worker's image must not be blamed.
-    let kind = if is_worker || !kind.is_of_image() { kind } else { FailureKind::Refused };
+    let kind = if is_worker || !kind.is_image_fault() { kind } else { FailureKind::Refused };
     let name = if is_worker { String::new() } else { format!("{}: ", container.image) };
     let failure = Failure::new(kind, format!("{name}{reason}: {message}"));
     Some(if permanent_cause.is_some() { Obstacle::Permanent(failure) } else { Obstacle::Transient(failure) })
@@ -192,7 +192,7 @@ mod tests {
             let Some(Obstacle::Permanent(failure)) = waiting("hodei-agent", reason, message) else {
                 panic!("{message}")
             };
-            assert!(!failure.kind.is_of_image(), "{failure}");
+            assert!(!failure.kind.is_image_fault(), "{failure}");
         }
         assert_eq!(waiting(CONTAINER, "ContainerCreating", ""), None);
     }
@@ -240,7 +240,7 @@ mod tests {
             ] {
                 let failure = Failure::new(FailureKind::ImageMissing, expected);
                 assert_eq!(
-                    super::find_obstacle(&late, &events("Warning", reason, message)),
+                    obstacle::find_obstacle(&late, &events("Warning", reason, message)),
                     Some(Obstacle::Permanent(failure))
                 );
             }
@@ -252,7 +252,7 @@ mod tests {
         let failure = Failure::new(FailureKind::StartTimeout, format!("FailedCreatePodSandBox: {sandbox}"));
         let found = super::find_obstacle(&creating, &events("Warning", "FailedCreatePodSandBox", sandbox));
         assert_eq!(found, Some(Obstacle::Transient(failure)));
-        assert_eq!(super::find_obstacle(&creating, &events("Normal", "Scheduled", "to a machine")), None);
+        assert_eq!(obstacle::find_obstacle(&creating, &events("Normal", "Scheduled", "to a machine")), None);
     }
 
     #[test]
@@ -274,7 +274,7 @@ mod tests {
             (start("error setting cgroup config: device or resource busy"), FailureKind::StartTimeout, "busy"),
         ] {
             let Some(Obstacle::Permanent(failure)) = find_obstacle(&status) else { panic!("{status} is final") };
-            assert!(failure.kind == kind && failure.words.contains(message), "{failure}");
+            assert!(failure.kind == kind && failure.message.contains(message), "{failure}");
         }
     }
 

@@ -23,7 +23,7 @@ use crate::{
     failure::{self, Failure},
     files::Files,
     net::{connector, tls},
-    pki::subject::{Certified, Subject},
+    pki::subject::{CertifiedIdentity, Subject},
 };
 
 /// How long to wait between rounds over the addresses while no node can be reached.
@@ -32,33 +32,33 @@ const REMINDER_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The names of the files that let an enrollment resume, relative to its directory.
 #[derive(Clone, Copy, Debug)]
-pub struct EnrolmentFiles {
+pub struct EnrollmentFiles {
     /// The private key, which is kept after the enrollment.
     pub key: &'static str,
     /// The nonce, which is removed once the identity is written.
-    pub memo: &'static str,
+    pub nonce: &'static str,
 }
 
 /// A failed enrollment.
 #[derive(Debug)]
-pub struct Refused {
+pub struct EnrollmentError {
     pub failure: Failure,
     /// Whether the key and the nonce must be kept, because the cluster may have accepted them in this attempt or an
     /// earlier one.
-    pub keep: bool,
+    pub keep_files: bool,
 }
 
-impl From<Failure> for Refused {
+impl From<Failure> for EnrollmentError {
     fn from(failure: Failure) -> Self {
-        Self { keep: failure.exit == failure::code::UNKNOWN, failure }
+        Self { keep_files: failure.exit == failure::code::UNKNOWN, failure }
     }
 }
 
-pub struct Admitted {
+pub struct CompletedEnrollment {
     /// The subject of the new certificate, which was checked against the key.
     pub subject: Subject,
     /// The cluster's response. Its CAs include the one that the token names.
-    pub answer: EnrollResponse,
+    pub response: EnrollResponse,
     pub level: u32,
 }
 
@@ -81,7 +81,7 @@ struct Attempt {
 }
 
 /// The error for a failure to create a key or a signing request.
-pub fn broken(error: impl std::fmt::Display) -> Failure {
+pub fn certificate_error(error: impl std::fmt::Display) -> Failure {
     Failure::other(format!("cannot create a certificate: {error}"))
 }
 
@@ -90,31 +90,31 @@ pub fn broken(error: impl std::fmt::Display) -> Failure {
 ///
 /// # Errors
 /// Bad input (an address of another cluster, a directory that is not writable), not allowed (the token is refused),
-/// unreachable, or unknown. The files with these `names` are of no further use then, unless [`Refused::keep`] is set.
+/// unreachable, or unknown. The files with these `names` are of no further use then, unless [`EnrollmentError::keep_files`] is set.
 pub fn exchange<'a>(
     files: &'a Files,
-    names: EnrolmentFiles,
+    names: EnrollmentFiles,
     addresses: &'a [String],
     token: &'a Token,
     address: &'a str,
     timeout: Duration,
-) -> BoxFuture<'a, Result<Admitted, Refused>> {
+) -> BoxFuture<'a, Result<CompletedEnrollment, EnrollmentError>> {
     Box::pin(async move {
         let attempt = Attempt::begin_or_resume(files, names, token)?;
         // A resumed enrollment may have succeeded earlier, so keep its files even if the cluster is unreachable now.
-        let enrollment_error = |failure: Failure| Refused {
-            keep: failure.exit == failure::code::UNKNOWN
+        let enrollment_error = |failure: Failure| EnrollmentError {
+            keep_files: failure.exit == failure::code::UNKNOWN
                 || (attempt.resumed && failure.exit == failure::code::UNREACHABLE),
             failure,
         };
 
-        let pin = NodeVerifier::pinned(token.authority);
+        let pin = NodeVerifier::pinned(token.ca_hash);
         wait_for_node(addresses, &pin, timeout).await.map_err(enrollment_error)?;
 
         let mut message = EnrollRequest {
             token: token.reveal(),
             nonce: attempt.nonce.to_vec(),
-            csr_der: request::create(&attempt.key).map_err(broken)?,
+            csr_der: request::create(&attempt.key).map_err(certificate_error)?,
             address: address.to_owned(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             worker_id: String::new(),
@@ -123,7 +123,7 @@ pub fn exchange<'a>(
         };
         attempt.save(files, names, token)?;
 
-        let client = Client::to(addresses.to_vec(), pinned_tls_config(&pin)?, timeout);
+        let client = Client::new(addresses.to_vec(), pinned_tls_config(&pin)?, timeout);
         let answer = loop {
             match with_reminders(client.write(&message)).await {
                 Err(failure) if failure.code == error::code::FEATURE_LEVEL && message.feature_level < FEATURE_LEVEL => {
@@ -133,11 +133,11 @@ pub fn exchange<'a>(
             }
         };
 
-        let subject = check(token, &attempt, &answer).map_err(|reason| Refused {
+        let subject = check(token, &attempt, &answer).map_err(|reason| EnrollmentError {
             failure: Failure::other(format!("invalid enrollment response from the cluster: {reason}")),
-            keep: true,
+            keep_files: true,
         })?;
-        Ok(Admitted { subject, answer, level: message.feature_level })
+        Ok(CompletedEnrollment { subject, response: answer, level: message.feature_level })
     })
 }
 
@@ -189,28 +189,28 @@ async fn with_reminders<T>(request: impl Future<Output = T>) -> T {
 
 impl Attempt {
     /// Resumes an enrollment whose response was lost, or generates a new key and nonce.
-    fn begin_or_resume(files: &Files, names: EnrolmentFiles, token: &Token) -> Result<Self, Failure> {
-        let saved = files.read_toml::<NonceFile>(names.memo)?;
+    fn begin_or_resume(files: &Files, names: EnrollmentFiles, token: &Token) -> Result<Self, Failure> {
+        let saved = files.read_toml::<NonceFile>(names.nonce)?;
         let nonce = saved
-            .filter(|saved| saved.authority == base32::encode(&token.authority))
+            .filter(|saved| saved.authority == base32::encode(&token.ca_hash))
             .and_then(|saved| base32::decode(&saved.nonce));
         if let (Some(nonce), Some(pem)) = (nonce, files.read(names.key)?) {
-            return Ok(Self { key: KeyPair::from_pem(&pem).map_err(broken)?, nonce, resumed: true });
+            return Ok(Self { key: KeyPair::from_pem(&pem).map_err(certificate_error)?, nonce, resumed: true });
         }
 
         let mut nonce = [0; 16];
         rand::rng().fill_bytes(&mut nonce);
-        Ok(Self { key: KeyPair::generate().map_err(broken)?, nonce, resumed: false })
+        Ok(Self { key: KeyPair::generate().map_err(certificate_error)?, nonce, resumed: false })
     }
 
     /// Writes the key before the nonce, so that a nonce on disk always has its key.
-    fn save(&self, files: &Files, names: EnrolmentFiles, token: &Token) -> Result<(), Failure> {
+    fn save(&self, files: &Files, names: EnrollmentFiles, token: &Token) -> Result<(), Failure> {
         if self.resumed {
             return Ok(());
         }
         files.write(names.key, self.key.serialize_pem().as_bytes(), durable::SECRET)?;
-        let memo = NonceFile { authority: base32::encode(&token.authority), nonce: base32::encode(&self.nonce) };
-        files.write_toml(names.memo, &memo)
+        let memo = NonceFile { authority: base32::encode(&token.ca_hash), nonce: base32::encode(&self.nonce) };
+        files.write_toml(names.nonce, &memo)
     }
 }
 
@@ -218,12 +218,12 @@ impl Attempt {
 fn check(token: &Token, attempt: &Attempt, answer: &EnrollResponse) -> Result<Subject, String> {
     let certificates = |what, pem: &str| tls::certificates(what, pem.as_bytes()).map_err(|error| error.to_string());
     let authorities = certificates("authorities", &answer.ca_bundle_pem)?;
-    if !authorities.iter().any(|authority| hodei_common::sha256(authority) == token.authority) {
+    if !authorities.iter().any(|authority| hodei_common::sha256(authority) == token.ca_hash) {
         return Err("its CA does not match the token".into());
     }
 
     let chain = certificates("certificate", &answer.certificate_pem)?;
-    let certified = Certified::read(&chain[0]).map_err(|error| error.to_string())?;
+    let certified = CertifiedIdentity::read(&chain[0]).map_err(|error| error.to_string())?;
     if certified.key != request::key_hash(&attempt.key) {
         return Err("the certificate is for a different key".into());
     }

@@ -26,7 +26,7 @@ const UNKNOWN_LOG_BYTES: u64 = 4_096;
 
 /// A request to free disk space.
 #[derive(Clone, Copy, Debug)]
-pub struct Room {
+pub struct SpaceRequest {
     pub bytes: u64,
     /// Only work that finished before this time may be removed.
     pub ended_before: Millis,
@@ -43,7 +43,7 @@ enum Work {
 /// The removals that free the requested space, or as much of it as possible. The caller proposes each command
 /// repeatedly until it changes nothing. Reads all finished jobs.
 #[must_use]
-pub fn make_room(state: &State, request: Room) -> Vec<Command> {
+pub fn free_disk_space(state: &State, request: SpaceRequest) -> Vec<Command> {
     let archived = archived_before(state).filter(|_| request.awaits_archive);
     let cutoff = archived.map_or(request.ended_before, |archived| archived.min(request.ended_before));
 
@@ -86,7 +86,7 @@ pub fn make_room(state: &State, request: Room) -> Vec<Command> {
 
 /// All finished jobs and non-empty pipelines with their finish times, oldest first.
 fn finished_work(state: &State) -> Vec<(Millis, Work)> {
-    let pipelines = state.indexes().at_rest.iter().filter(|(is_empty, ..)| !is_empty);
+    let pipelines = state.indexes().finished_pipelines.iter().filter(|(is_empty, ..)| !is_empty);
     let mut finished: Vec<_> = pipelines.map(|&(_, at, id)| (at, Work::Pipeline(id))).collect();
     finished.extend(state.indexes().finished.iter().map(|&(at, id)| (at, Work::Job(id))));
     finished.sort_unstable();
@@ -155,7 +155,7 @@ impl<'a> DiskMeter<'a> {
             Work::Job(id) => vec![id],
             Work::Pipeline(id) => state.pipeline_jobs(id, None).map(|job| job.id).collect(),
         };
-        if jobs.iter().any(|job| state.is_needed(*job) || state.has_unfinished_taker(*job)) {
+        if jobs.iter().any(|job| state.has_dependents(*job) || state.has_unfinished_consumer(*job)) {
             return None;
         }
 
@@ -167,11 +167,11 @@ impl<'a> DiskMeter<'a> {
             let logs = [log_bytes(state, job), self.task_logs.get(&job).copied().unwrap_or(0)];
             bytes = outputs.chain(logs).fold(bytes, u64::saturating_add);
 
-            for digest in state.sent(job).iter().filter(|digest| !self.pinned.contains(*digest)) {
+            for digest in state.uploads(job).iter().filter(|digest| !self.pinned.contains(*digest)) {
                 let upload_users = self.upload_users.entry(*digest).or_default();
                 *upload_users += 1;
                 let size = state.bundle(digest).map_or(0, |bundle| bundle.info.size);
-                let is_last_user = state.indexes().files.uses.get(&(*digest, BundleUse::Sent)) == Some(upload_users);
+                let is_last_user = state.indexes().files.uses.get(&(*digest, BundleUse::Upload)) == Some(upload_users);
                 if is_last_user {
                     bytes = bytes.saturating_add(size);
                     shared.remove(digest);

@@ -1,7 +1,7 @@
 //! Dependencies between jobs.
 //!
 //! A **dependent** waits until its **upstream jobs** have ended. Each open dependency is a row. When the upstream job
-//! has ended, the dependency is **settled**: its row is deleted, and [`Dependent::open`] is decremented.
+//! has ended, the dependency is **settled**: its row is deleted, and [`DependencyState::unsettled`] is decremented.
 //!
 //! ```text
 //! job a ends ──► (a, b) and (a, c) are settled, ten at a time ──► b has no other dependency: it is queued or skipped
@@ -13,15 +13,15 @@
 //!
 //! | barrier | ends when |
 //! | --- | --- |
-//! | [`start_of`] | the pipeline starts |
-//! | [`rest_of`] | the **rest** has ended: all jobs of the pipeline without [`Needs::after_rest`] |
-//! | [`ancestors_of`] | all dependencies of a given job are settled |
+//! | [`start_barrier`] | the pipeline starts |
+//! | [`rest_barrier`] | the **rest** has ended: all jobs of the pipeline without [`Dependencies::after_rest`] |
+//! | [`ancestors_barrier`] | all dependencies of a given job are settled |
 //!
-//! From [`ANCESTRY_LEVEL`] on, dependencies are transitive ([`crate::State::end_of`]). A job that does not run
+//! From [`ANCESTRY_LEVEL`] on, dependencies are transitive ([`crate::State::upstream_result`]). A job that does not run
 //! propagates the failure of its ancestors. If it is cancelled while it waits, its dependents still wait for them.
 //!
-//! From [`SHARED_NEEDS_LEVEL`] on, if jobs of a pipeline file have the same dependencies, only the first job gets their
-//! rows. The others depend on its [`ancestors_of`]. So a matrix that depends on a matrix costs the sum of their sizes.
+//! From [`SHARED_DEPENDENCIES_LEVEL`] on, if jobs of a pipeline file have the same dependencies, only the first job gets their
+//! rows. The others depend on its [`ancestors_barrier`]. So a matrix that depends on a matrix costs the sum of their sizes.
 
 use std::collections::BTreeMap;
 
@@ -34,29 +34,29 @@ use super::{
 };
 use crate::format::{
     codec,
-    invalid::{Invalid, check},
-    more::{More, RowMore, row_fields},
+    extensions::{Extensions, RowExtensions, row_fields},
+    invalid::{InvalidField, check},
 };
 
 /// From this feature level on, dependencies are transitive, and a retry keeps its dependencies.
 pub const ANCESTRY_LEVEL: u32 = 4;
-/// From this feature level on, new pipelines support the barrier [`ancestors_of`].
-pub const SHARED_NEEDS_LEVEL: u32 = 5;
+/// From this feature level on, new pipelines support the barrier [`ancestors_barrier`].
+pub const SHARED_DEPENDENCIES_LEVEL: u32 = 5;
 /// From this feature level on, new runs of files with `version = 2` distinguish rollbacks from other failure handlers,
 /// and their retries keep finished work.
 pub const ROLLBACK_LEVEL: u32 = 6;
 /// Maximum number of jobs that a rollback undoes.
 pub const MAX_UNDONE: usize = 10_000;
 /// Maximum number of dependencies of a job.
-pub const MAX_NEEDS: usize = 1_000;
+pub const MAX_DEPENDENCIES: usize = 1_000;
 /// Maximum size of the values that a job writes for its dependents, in bytes.
-pub const MAX_VALUES: usize = 2_048;
+pub const MAX_VALUES_BYTES: usize = 2_048;
 /// Maximum size of a job's comparisons, in bytes. They share a row with the other job options.
-pub(crate) const MAX_COMPARISONS: usize = 1_000;
+pub(crate) const MAX_COMPARISONS_BYTES: usize = 1_000;
 
 /// Decides whether a job runs or is skipped, once its upstream jobs have ended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum When {
+pub enum RunWhen {
     /// Run if no upstream job has failed.
     #[default]
     Success,
@@ -78,18 +78,18 @@ pub struct Comparison {
     pub default: Option<String>,
     /// `true` for `==`, and `false` for `!=`.
     pub is_equal: bool,
-    pub other: String,
+    pub operand: String,
 }
 
 /// The dependencies of a new job, as submitted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Needs {
+pub struct Dependencies {
     /// The upstream jobs. In a planned pipeline, they may be submitted after their dependent.
     pub jobs: Vec<JobId>,
     /// If set, the job also depends on all jobs of its pipeline that do not set this flag.
     pub after_rest: bool,
     /// For which results of the upstream jobs the job runs.
-    pub when: When,
+    pub when: RunWhen,
     /// The job runs only if all of these comparisons are true.
     pub comparisons: Vec<Comparison>,
     /// Whether a failure of the job counts as success for its dependents and its pipeline.
@@ -100,7 +100,7 @@ pub struct Needs {
 
 /// The jobs that a rollback undoes. The rollback runs only if one of them may have started.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Undoes {
+pub struct RollbackTargets {
     /// Jobs of the same pipeline. They may be submitted after the rollback.
     pub jobs: Vec<JobId>,
     /// Whether one of the jobs to undo may have started in an earlier run that this pipeline retries.
@@ -109,42 +109,42 @@ pub struct Undoes {
 
 /// The state of a job's dependencies, stored with its job options.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Dependent {
+pub struct DependencyState {
     /// The number of unsettled dependencies.
-    pub open: u32,
+    pub unsettled: u32,
     /// An upstream job that has failed.
     pub failed: Option<JobId>,
-    /// See [`Needs::after_rest`].
+    /// See [`Dependencies::after_rest`].
     pub after_rest: bool,
-    /// See [`Needs::when`].
-    pub when: When,
-    /// See [`Needs::comparisons`].
+    /// See [`Dependencies::when`].
+    pub when: RunWhen,
+    /// See [`Dependencies::comparisons`].
     pub comparisons: Vec<Comparison>,
-    /// See [`Needs::allow_failure`].
+    /// See [`Dependencies::allow_failure`].
     pub allow_failure: bool,
-    /// See [`Needs::uses_values`].
+    /// See [`Dependencies::uses_values`].
     pub uses_values: bool,
 }
 
 /// The row of an unsettled dependency, or a lasting record of a dependency.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Need {
-    pub more: RowMore<Self>,
+pub struct Dependency {
+    pub extensions: RowExtensions<Self>,
 }
 
-row_fields!(Need {
+row_fields!(Dependency {
     /// The row only records a dependency so that a retry can restore it. Its key is reversed: the dependent comes
     /// first.
     1, level 4, RECORD: ();
 });
 
-impl Need {
+impl Dependency {
     pub(crate) fn record() -> Self {
-        Self { more: More::default().with(Self::RECORD, &()) }
+        Self { extensions: Extensions::default().with(Self::RECORD, &()) }
     }
 
     pub(crate) fn is_record(&self) -> bool {
-        self.more.has(Self::RECORD)
+        self.extensions.has(Self::RECORD)
     }
 }
 
@@ -152,7 +152,7 @@ impl Need {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Values {
     pub values: BTreeMap<String, String>,
-    pub more: More,
+    pub extensions: Extensions,
 }
 
 /// The file of a planned pipeline.
@@ -160,17 +160,17 @@ pub struct Values {
 pub struct PipelineFile {
     /// The file with its parameters, as encoded by the node.
     pub body: Body,
-    pub more: More,
+    pub extensions: Extensions,
 }
 
 /// The progress of a planned pipeline, that is, a pipeline with a file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Planned {
+pub struct PipelineProgress {
     /// Whether all jobs have been submitted, which starts the pipeline.
     pub started: bool,
-    /// The number of unfinished jobs without [`Needs::after_rest`].
-    pub rest: u32,
-    /// The first failed job among those without [`Needs::after_rest`].
+    /// The number of unfinished jobs without [`Dependencies::after_rest`].
+    pub unfinished_rest: u32,
+    /// The first failed job among those without [`Dependencies::after_rest`].
     pub failed: Option<JobId>,
     /// Whether any job has failed.
     pub has_failed: bool,
@@ -181,33 +181,33 @@ pub struct Planned {
 /// Derives the id of a job in a planned pipeline from the pipeline's id and the job's name. It has the timestamp of the
 /// pipeline's id.
 #[must_use]
-pub fn planned_job(pipeline: PipelineId, name: &str) -> JobId {
+pub fn planned_job_id(pipeline: PipelineId, name: &str) -> JobId {
     let mut seed = pipeline.0.to_be_bytes().to_vec();
     seed.extend_from_slice(name.as_bytes());
-    derived(pipeline.0, &seed)
+    derive_id(pipeline.0, &seed)
 }
 
 /// Derives an id that has the timestamp of the UUID `parent`, and a hash of `seed` as its random bits.
-pub(crate) fn derived(parent: u128, seed: &[u8]) -> JobId {
+pub(crate) fn derive_id(parent: u128, seed: &[u8]) -> JobId {
     /// The timestamp, version and variant bits of a UUID.
     const PARENT_MASK: u128 = !((1 << 76) - 1) | (3 << 62);
     JobId((parent & PARENT_MASK) | (xxh3_128(seed) & !PARENT_MASK))
 }
 
 /// The barrier on which jobs wait for the start of their planned pipeline. A barrier is never a valid job id.
-pub(crate) fn start_of(pipeline: PipelineId) -> JobId {
+pub(crate) fn start_barrier(pipeline: PipelineId) -> JobId {
     JobId(!pipeline.0)
 }
 
-/// The barrier that ends when all jobs of the pipeline without [`Needs::after_rest`] have ended.
-pub(crate) fn rest_of(pipeline: PipelineId) -> JobId {
+/// The barrier that ends when all jobs of the pipeline without [`Dependencies::after_rest`] have ended.
+pub(crate) fn rest_barrier(pipeline: PipelineId) -> JobId {
     JobId(!(pipeline.0 ^ (1 << 63)))
 }
 
 /// The barrier that ends when all dependencies of `job` are settled. The function is its own inverse: given the
 /// barrier, it returns the job.
 #[must_use]
-pub fn ancestors_of(job: JobId) -> JobId {
+pub fn ancestors_barrier(job: JobId) -> JobId {
     JobId(!(job.0 ^ (1 << 62)))
 }
 
@@ -216,9 +216,9 @@ pub(crate) fn undone_key(rollback: JobId) -> JobId {
     JobId(!rollback.0)
 }
 
-/// The inverse of [`start_of`] and [`rest_of`]. Returns both candidates for a barrier's pipeline, each with `true` if
+/// The inverse of [`start_barrier`] and [`rest_barrier`]. Returns both candidates for a barrier's pipeline, each with `true` if
 /// the barrier would be its start. Neither pipeline need exist.
-pub(crate) fn pipeline_of(barrier: JobId) -> [(PipelineId, bool); 2] {
+pub(crate) fn pipelines_of_barrier(barrier: JobId) -> [(PipelineId, bool); 2] {
     [(PipelineId(!barrier.0), true), (PipelineId(!barrier.0 ^ (1 << 63)), false)]
 }
 
@@ -226,22 +226,22 @@ pub(crate) fn pipeline_of(barrier: JobId) -> [(PipelineId, bool); 2] {
 ///
 /// # Errors
 /// If there are too many dependencies or comparisons, or if a dependency is repeated or names the job itself.
-pub fn check_needs(dependencies: &Needs, job: JobId) -> Result<(), Invalid> {
-    let Needs { jobs, comparisons, .. } = dependencies;
-    check(jobs.len() <= MAX_NEEDS, "depends_on", "at most 1,000 jobs")?;
+pub fn validate_dependencies(dependencies: &Dependencies, job: JobId) -> Result<(), InvalidField> {
+    let Dependencies { jobs, comparisons, .. } = dependencies;
+    check(jobs.len() <= MAX_DEPENDENCIES, "depends_on", "at most 1,000 jobs")?;
 
     let is_sorted_set = jobs.is_sorted_by(|a, b| a < b);
     check(is_sorted_set && jobs.binary_search(&job).is_err(), "depends_on", "other jobs, each once")?;
-    check(codec::encoded_len(comparisons) <= MAX_COMPARISONS, "if", "comparisons of at most 1,000 bytes")
+    check(codec::encoded_len(comparisons) <= MAX_COMPARISONS_BYTES, "if", "comparisons of at most 1,000 bytes")
 }
 
 /// Checks the size of the values that a job wrote for its dependents.
 ///
 /// # Errors
-/// If the values exceed [`MAX_VALUES`].
-pub fn check_values(values: &BTreeMap<String, String>) -> Result<(), Invalid> {
+/// If the values exceed [`MAX_VALUES_BYTES`].
+pub fn check_values(values: &BTreeMap<String, String>) -> Result<(), InvalidField> {
     let bytes: usize = values.iter().map(|(key, value)| key.len() + value.len() + 2).sum();
-    check(bytes <= MAX_VALUES, "values", "at most 2 KiB of values")
+    check(bytes <= MAX_VALUES_BYTES, "values", "at most 2 KiB of values")
 }
 
 #[cfg(test)]
@@ -251,13 +251,14 @@ mod tests {
     #[test]
     fn ids_of_a_pipelines_jobs_follow_from_its_own() {
         let pipeline = PipelineId(0x0199_a1b2_0001_7000_8000_0000_0000_0001);
-        let job = planned_job(pipeline, "build");
-        assert!(job != planned_job(pipeline, "test") && job == planned_job(pipeline, "build"));
+        let job = planned_job_id(pipeline, "build");
+        assert!(job != planned_job_id(pipeline, "test") && job == planned_job_id(pipeline, "build"));
         assert_eq!((job.0 >> 76, (job.0 >> 62) & 3), (pipeline.0 >> 76, 2));
-        assert_eq!(pipeline_of(start_of(pipeline))[0], (pipeline, true));
-        assert_eq!(pipeline_of(rest_of(pipeline))[1], (pipeline, false));
-        assert_eq!(ancestors_of(ancestors_of(job)), job);
-        let variants = [ancestors_of(job), start_of(pipeline), rest_of(pipeline)].map(|id| (id.0 >> 62) & 3);
+        assert_eq!(pipelines_of_barrier(start_barrier(pipeline))[0], (pipeline, true));
+        assert_eq!(pipelines_of_barrier(rest_barrier(pipeline))[1], (pipeline, false));
+        assert_eq!(ancestors_barrier(ancestors_barrier(job)), job);
+        let variants =
+            [ancestors_barrier(job), start_barrier(pipeline), rest_barrier(pipeline)].map(|id| (id.0 >> 62) & 3);
         assert_eq!(variants, [0, 1, 3], "none can be the id of a job");
     }
 }

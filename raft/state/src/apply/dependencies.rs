@@ -6,14 +6,17 @@ use crate::format::invalid::check;
 use crate::model::{
     agent,
     array::{Array, MAX_TASKS},
-    events::{End, Event},
+    dependencies::{
+        ANCESTRY_LEVEL, Dependencies, DependencyState, PipelineFile, PipelineProgress, RunWhen, rest_barrier,
+        start_barrier, undone_key,
+    },
+    events::{EndReason, Event},
     files::JobFiles,
     gang,
     ids::{JobId, PipelineId},
     job::{Job, JobState, Reason, finish},
-    needs::{ANCESTRY_LEVEL, Dependent, Needs, PipelineFile, Planned, When, rest_of, start_of, undone_key},
     outcome::{Outcome, Refusal},
-    pipeline::{Hold, Pipeline, PipelineState, Terms},
+    pipeline::{Hold, JobOptions, Pipeline, PipelineState},
     spec::JobSpec,
 };
 use crate::state::State;
@@ -29,8 +32,12 @@ const FIRST_PLACE: u32 = MAX_TASKS + 1;
 impl State {
     /// Checks that a job may have these dependencies. The jobs of a planned pipeline are submitted before it starts and
     /// in any order, so their upstream jobs need not exist yet.
-    pub(super) fn check_dependencies(&self, pipeline: Option<PipelineId>, dependencies: Option<&Needs>) -> Result<()> {
-        match (self.planned(pipeline), dependencies) {
+    pub(super) fn check_dependencies(
+        &self,
+        pipeline: Option<PipelineId>,
+        dependencies: Option<&Dependencies>,
+    ) -> Result<()> {
+        match (self.pipeline_progress(pipeline), dependencies) {
             (Some(planned), dependencies) => {
                 let is_part = dependencies.is_some() && !planned.started;
                 check(
@@ -55,10 +62,10 @@ impl State {
     ///
     /// `priority` is a changed priority, which a retry inherits.
     pub(super) fn insert_submission(&mut self, job: Job, new: Submission, array: Option<Array>, priority: Option<i32>) {
-        let Submission { pipeline, description, hold: is_held, needs: dependencies, queuing, files, .. } = new;
+        let Submission { pipeline, description, hold: is_held, dependencies, queuing, files, .. } = new;
         let mut spec = self.spec_for_new_job(new.job.spec, files.as_ref());
         if new.machines.is_some() {
-            gang::keep_off_pools(&mut spec);
+            gang::exclude_pools(&mut spec);
         }
         let id = job.id;
         let by = job.owner;
@@ -66,27 +73,28 @@ impl State {
         let job = Job { not_before: self.not_before_for(queuing.start_at), ..job };
 
         // Collect the job's options.
-        let hold = is_held.then_some(Hold { by, since: self.stamp(), fresh: true });
-        let options = Terms { job: id, pipeline, description, hold, priority, ..Terms::default() }
-            .with(Terms::CONDITION, new.condition.as_ref())
-            .with(Terms::ATTENDED, new.attended.as_ref())
-            .with(Terms::WARM, &new.warm)
-            .with(Terms::SETUP_TIMEOUT, &new.setup_timeout_ms)
-            .with(Terms::MACHINES, &new.machines)
-            .with(Terms::CAPTURED, new.has_captured_env.then_some(&()))
-            .with(Terms::EXCLUSIVE, new.is_exclusive.then_some(&()))
-            .with(Terms::ROLLBACK, new.undoes.as_ref().map(|undoes| &undoes.has_earlier_work));
+        let hold = is_held.then_some(Hold { by, since: self.stamp(), never_queued: true });
+        let options = JobOptions { job: id, pipeline, description, hold, priority, ..JobOptions::default() }
+            .with(JobOptions::CONDITION, new.condition.as_ref())
+            .with(JobOptions::INTERACTIVE, new.interactive.as_ref())
+            .with(JobOptions::WARM, &new.warm)
+            .with(JobOptions::SETUP_TIMEOUT, &new.setup_timeout_ms)
+            .with(JobOptions::MACHINES, &new.machines)
+            .with(JobOptions::CAPTURED, new.has_captured_env.then_some(&()))
+            .with(JobOptions::EXCLUSIVE, new.is_exclusive.then_some(&()))
+            .with(JobOptions::ROLLBACK, new.undoes.as_ref().map(|undoes| &undoes.has_earlier_work));
         for undone in new.undoes.iter().flat_map(|undoes| &undoes.jobs) {
             self.record_dependency(*undone, undone_key(id));
         }
         let options = match &new.team {
-            Some(team) => options.with(Terms::TEAM, team),
-            None => options.with(Terms::CHARGED_TEAM, &self.team_to_charge(by, new.charged_team, pipeline)),
+            Some(team) => options.with(JobOptions::TEAM, team),
+            None => options.with(JobOptions::CHARGED_TEAM, &self.team_to_charge(by, new.charged_team, pipeline)),
         };
-        let mut options = self.with_queuing(options, queuing);
+        let mut options = self.with_queue_options(options, queuing);
 
         // Record the dependencies, and find the upstream jobs that have not ended.
-        let planned = options.pipeline.and_then(|id| self.pipeline(id)).filter(|pipeline| pipeline.planned().is_some());
+        let planned =
+            options.pipeline.and_then(|id| self.pipeline(id)).filter(|pipeline| pipeline.progress().is_some());
         let has_ancestry = planned.map_or(self.feature_level() >= ANCESTRY_LEVEL, Pipeline::has_ancestry);
         let is_planned = planned.is_some();
         if has_ancestry && !is_planned {
@@ -96,9 +104,10 @@ impl State {
         }
         let waiting = dependencies.map(|dependencies| self.resolve_dependencies(options.pipeline, dependencies));
         if let Some((dependent, _)) = &waiting {
-            options = Terms { open_needs: dependent.open, ..options }.with(Terms::DEPENDENT, dependent);
+            options =
+                JobOptions { blockers: dependent.unsettled, ..options }.with(JobOptions::DEPENDENCY_STATE, dependent);
             if has_ancestry {
-                options = options.with(Terms::ANCESTRY, &());
+                options = options.with(JobOptions::ANCESTRY, &());
             }
         }
 
@@ -118,9 +127,9 @@ impl State {
         // Wait for the open upstream jobs. If there are none, decide now whether the job runs.
         let Some((dependent, open)) = waiting else { return };
         for upstream in open {
-            self.put_need(upstream, id);
+            self.put_dependency(upstream, id);
         }
-        if dependent.open == 0
+        if dependent.unsettled == 0
             && let Some(reason) = self.skip_reason(id, &dependent, has_ancestry)
         {
             self.skip_job(id, reason);
@@ -138,26 +147,30 @@ impl State {
     }
 
     /// Resolves the dependencies of a new job. Returns its dependency state, and the upstream jobs that have not ended.
-    fn resolve_dependencies(&self, pipeline: Option<PipelineId>, dependencies: Needs) -> (Dependent, Vec<JobId>) {
-        let Needs { jobs, after_rest, when, comparisons, allow_failure, uses_values } = dependencies;
-        let planned = pipeline.filter(|_| self.planned(pipeline).is_some());
+    fn resolve_dependencies(
+        &self,
+        pipeline: Option<PipelineId>,
+        dependencies: Dependencies,
+    ) -> (DependencyState, Vec<JobId>) {
+        let Dependencies { jobs, after_rest, when, comparisons, allow_failure, uses_values } = dependencies;
+        let planned = pipeline.filter(|_| self.pipeline_progress(pipeline).is_some());
 
         let mut open = Vec::new();
         let mut failed = None;
-        let rest_of_pipeline = planned.filter(|_| after_rest).map(rest_of);
+        let rest_of_pipeline = planned.filter(|_| after_rest).map(rest_barrier);
         for upstream in jobs.into_iter().chain(rest_of_pipeline) {
-            match self.end_of(upstream) {
+            match self.upstream_result(upstream) {
                 None => open.push(upstream),
                 Some(end) => failed = failed.or(end),
             }
         }
         // No job of a planned pipeline may run before the pipeline has started.
         if let Some(pipeline) = planned.filter(|_| open.is_empty()) {
-            open.push(start_of(pipeline));
+            open.push(start_barrier(pipeline));
         }
 
-        let dependent = Dependent {
-            open: u32::try_from(open.len()).unwrap_or(u32::MAX),
+        let dependent = DependencyState {
+            unsettled: u32::try_from(open.len()).unwrap_or(u32::MAX),
             failed,
             after_rest,
             when,
@@ -168,7 +181,7 @@ impl State {
         (dependent, open)
     }
 
-    /// Whether settling work is left that any next command would continue. The leader then proposes `SettleNeeds`.
+    /// Whether settling work is left that any next command would continue. The leader then proposes `SettleDependencies`.
     pub fn is_unsettled(&self) -> bool {
         !self.indexes.settling.is_empty() || self.next_admission().is_some()
     }
@@ -188,11 +201,11 @@ impl State {
     pub(super) fn settle_dependencies(&mut self, context: Context, limit: usize) {
         for place in (FIRST_PLACE..).take(limit) {
             let Some(upstream) = self.indexes.settling.get_min().copied() else { return };
-            let Some((end, dependent)) = self.end_of(upstream).zip(self.needed_by(upstream)) else {
+            let Some((end, dependent)) = self.upstream_result(upstream).zip(self.first_dependent(upstream)) else {
                 debug_assert!(false, "nothing of {upstream} can be settled");
                 return;
             };
-            self.remove_need(upstream, dependent);
+            self.remove_dependency(upstream, dependent);
             self.settle_dependency(context, dependent, end, place);
         }
     }
@@ -200,38 +213,40 @@ impl State {
     /// Counts down the open dependencies of a job. After the last one, the job is queued or skipped.
     fn settle_dependency(&mut self, context: Context, id: JobId, failed: Option<JobId>, place: u32) {
         let waits = self.job(id).is_some_and(|job| job.state == JobState::Pending);
-        let Some(options) = self.terms(id).filter(|options| waits || options.has_ancestry()).cloned() else { return };
-        let Some(mut dependent) = options.dependent() else { return };
+        let Some(options) = self.job_options(id).filter(|options| waits || options.has_ancestry()).cloned() else {
+            return;
+        };
+        let Some(mut dependent) = options.dependency_state() else { return };
 
-        let before = dependent.open;
-        dependent.open = if crate::armed!("bug::first-need-releases") { 0 } else { before.saturating_sub(1) };
+        let before = dependent.unsettled;
+        dependent.unsettled = if crate::armed!("bug::first-need-releases") { 0 } else { before.saturating_sub(1) };
         dependent.failed = dependent.failed.or(failed);
-        let open_needs = options.open_needs.saturating_sub(before - dependent.open);
-        let options = Terms { open_needs, ..options }.with(Terms::DEPENDENT, &dependent);
+        let open_needs = options.blockers.saturating_sub(before - dependent.unsettled);
+        let options = JobOptions { blockers: open_needs, ..options }.with(JobOptions::DEPENDENCY_STATE, &dependent);
 
-        if !waits || dependent.open > 0 {
-            self.update_terms(options, None);
+        if !waits || dependent.unsettled > 0 {
+            self.update_job_options(options, None);
             // If the job was cancelled early, its dependents learn of that only after its last ancestor has ended.
-            return self.may_settle(id);
+            return self.mark_for_settling(id);
         }
 
         if let Some(reason) = self.skip_reason(id, &dependent, options.has_ancestry()) {
             if options.has_ancestry() {
-                self.update_terms(options, None);
+                self.update_job_options(options, None);
             }
             return self.skip_job(id, reason);
         }
 
         let released = Some(self.release_position((context.index, context.offset), place));
         let spec = self.spec_with_known_inputs(id);
-        self.update_terms(Terms { released, ..options }, spec.as_ref());
-        self.may_settle(id);
+        self.update_job_options(JobOptions { released, ..options }, spec.as_ref());
+        self.mark_for_settling(id);
         self.record_pipeline_job_start(id);
     }
 
     /// Like [`State::skip_reason_by_condition`], with two more rules: a skipped job always passes on the failure of an
     /// ancestor, and a rollback is skipped if it has nothing to undo.
-    fn skip_reason(&self, id: JobId, dependent: &Dependent, has_ancestry: bool) -> Option<Reason> {
+    fn skip_reason(&self, id: JobId, dependent: &DependencyState, has_ancestry: bool) -> Option<Reason> {
         match self.skip_reason_by_condition(id, dependent) {
             Some(Reason::Skipped { .. }) if has_ancestry => Some(Reason::Skipped { failed: dependent.failed }),
             _ if self.has_work_to_undo(id) == Some(false) => Some(Reason::Skipped { failed: None }),
@@ -240,12 +255,14 @@ impl State {
     }
 
     /// Why a job is skipped after all its upstream jobs have ended; `None` if it runs.
-    fn skip_reason_by_condition(&self, id: JobId, dependent: &Dependent) -> Option<Reason> {
+    fn skip_reason_by_condition(&self, id: JobId, dependent: &DependencyState) -> Option<Reason> {
         let runs = match dependent.when {
-            When::Success if dependent.failed.is_some() => return Some(Reason::Skipped { failed: dependent.failed }),
-            When::Always | When::Success => true,
-            When::Never => false,
-            When::Failure => dependent.failed.is_some(),
+            RunWhen::Success if dependent.failed.is_some() => {
+                return Some(Reason::Skipped { failed: dependent.failed });
+            }
+            RunWhen::Always | RunWhen::Success => true,
+            RunWhen::Never => false,
+            RunWhen::Failure => dependent.failed.is_some(),
         };
         if !runs {
             return Some(Reason::Skipped { failed: None });
@@ -255,7 +272,7 @@ impl State {
 
     fn skip_job(&mut self, id: JobId, reason: Reason) {
         let Some(mut job) = self.job(id).cloned() else { return };
-        let end = End::from(&reason);
+        let end = EndReason::from(&reason);
         finish(&mut job, reason, self.stamp());
         let state = job.state;
         self.update_job(job);
@@ -267,7 +284,7 @@ impl State {
         let id = start.pipeline;
         self.check_not_cancelled(Some(id))?;
         let Some(pipeline) = self.pipeline(id).cloned() else { return Err(Refusal::UnknownPipeline { pipeline: id }) };
-        let planned = pipeline.planned();
+        let planned = pipeline.progress();
         check(planned.is_some(), "pipeline", "a pipeline with a file")?;
         validate::stored_body(&start.file, "file")?;
         let planned = planned.unwrap_or_default();
@@ -279,13 +296,13 @@ impl State {
             return Err(out_of_date(&format!("{submitted} of {} jobs have been submitted", start.jobs)));
         }
 
-        self.put_pipeline_file(id, PipelineFile { body: start.file.clone(), more: start.more.clone() });
+        self.put_pipeline_file(id, PipelineFile { body: start.file.clone(), extensions: start.extensions.clone() });
         let now = self.stamp();
         let is_retry = pipeline.has_ancestry() && planned.retry_of.is_some();
         let group = pipeline.replace_group();
         let pipeline =
             Pipeline { state: PipelineState::Active, started_at: Some(now), updated_at: now, ..pipeline.clone() };
-        self.put_pipeline(pipeline.with(Pipeline::PLANNED, &Planned { started: true, ..planned }));
+        self.put_pipeline(pipeline.with(Pipeline::PROGRESS, &PipelineProgress { started: true, ..planned }));
         if is_retry {
             self.reopen_run(id.0);
         }
