@@ -34,31 +34,31 @@
 //!   execution of a job on one worker. **Fence**: the log index of an attempt's Assign; every message about an attempt
 //!   carries it.
 //! - **Pipeline**: a named group of jobs. **Held job**: a pending job that is not in the queue until a user starts it
-//!   (`model/pipeline.rs`).
-//! - **Array**: a job that stands for many tasks. Each becomes a job of its own when a worker has capacity (`model/array.rs`).
-//!   **Dependency**: an edge to an upstream job that has to end first (`model/dependencies.rs`).
-//!   **Gang**: an array whose tasks start and end together, on distinct workers (`model/gang.rs`).
-//! - **Limit**: the concurrency limit of a group of jobs (`model/limit.rs`). **Schedule**: a recurring job or pipeline
-//!   (`model/schedule.rs`). **Template**: a pipeline file with a name (`model/template.rs`).
+//!   (`model/workflows/pipeline.rs`).
+//! - **Array**: a job that stands for many tasks. Each becomes a job of its own when a worker has capacity (`model/jobs/array.rs`).
+//!   **Dependency**: an edge to an upstream job that has to end first (`model/workflows/dependencies.rs`).
+//!   **Gang**: an array whose tasks start and end together, on distinct workers (`model/jobs/gang.rs`).
+//! - **Limit**: the concurrency limit of a group of jobs (`model/scheduling/limit.rs`). **Schedule**: a recurring job or pipeline
+//!   (`model/workflows/schedule.rs`). **Template**: a pipeline file with a name (`model/workflows/template.rs`).
 //! - **Bundle**: packed files, named by their digest. **Input**, **output**: files that a job gets from another one, and that it
-//!   leaves (`model/files.rs`).
-//! - **Provider**: an engine that provisions workers. **Pool**: the size, image and number of such workers (`model/provider.rs`).
+//!   leaves (`model/jobs/files.rs`).
+//! - **Provider**: an engine that provisions workers. **Pool**: the size, image and number of such workers (`model/workers/provider.rs`).
 //! - **Worker**: an installation of the agent. **Session**: one agent process; it owns attempts. **Stream**: the
 //!   connection of the agent to its **gateway**, the node that relays its messages.
 //! - **Row**: the value stored under one [`RowKey`]. **Index**: data derived from rows; it is never stored.
 //!
 //! # Flow of a job
 //!
-//! 1. `SubmitJob` creates a job and its spec, and puts the job into the queue (`apply/jobs.rs`, `state/index/queue.rs`).
-//! 2. The scheduler finds the best worker that has capacity and a recent confirmed heartbeat (`model/score.rs`), and proposes
+//! 1. `SubmitJob` creates a job and its spec, and puts the job into the queue (`apply/queue/jobs.rs`, `state/index/queue.rs`).
+//! 2. The scheduler finds the best worker that has capacity and a recent confirmed heartbeat (`model/scheduling/score.rs`), and proposes
 //!    `Assign`. If a better worker has no recent heartbeat, the plan first asks that worker for one.
-//! 3. `Assign` checks all of this again, reserves the capacity and creates the attempt (`apply/scheduling.rs`).
+//! 3. `Assign` checks all of this again, reserves the capacity and creates the attempt (`apply/attempts/scheduling.rs`).
 //! 4. The worker's gateway sees the attempt in the state and tells the agent to run it. The session that owns the
-//!    attempt answers with `JobStarted`, `JobResult` or `JobDeclined` (`apply/sessions.rs`).
+//!    attempt answers with `JobStarted`, `JobResult` or `JobDeclined` (`apply/attempts/sessions.rs`).
 //! 5. Meanwhile, heartbeats extend the attempt's lease in the leader's memory. If they stop, the leader proposes
 //!    `AttemptLost`.
 //! 6. When an attempt ends, its capacity is free again. The job has then ended too, or it is pending again after a
-//!    backoff, if its retry budget allows it (`apply/ending.rs`).
+//!    backoff, if its retry budget allows it (`apply/attempts/ending.rs`).
 //! 7. Retention removes jobs that ended long ago. A tombstone still recognises a repeated submission: by the
 //!    job's id for an hour, by its idempotency key for a week.
 //!

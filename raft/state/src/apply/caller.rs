@@ -6,21 +6,21 @@
 
 use std::{fmt::Display, iter};
 
-use super::Context;
-use crate::command::{
-    Command, CreatePipeline, PutSchedule, PutTemplate, RetentionCommand, StartJob, SubmitWithOptions,
+use crate::{
+    apply::Context,
+    command::{Command, CreatePipeline, PutSchedule, PutTemplate, RetentionCommand, StartJob, SubmitWithOptions},
+    model::{
+        access::{OwnedObject, Rights},
+        ids::{Caller, PipelineId, WorkerId},
+        job::{Job, JobState},
+        limit::Group,
+        outcome::Refusal,
+        pipeline::Pipeline,
+        schedule::Schedule,
+        team::{HANDOVER_LEVEL, Ownership, Viewer},
+    },
+    state::{State, sharing::ADMIN_SCOPE_REQUIRED},
 };
-use crate::model::{
-    access::{OwnedObject, Rights},
-    ids::{Caller, PipelineId, WorkerId},
-    job::{Job, JobState},
-    limit::Group,
-    outcome::Refusal,
-    pipeline::Pipeline,
-    schedule::Schedule,
-    team::{HANDOVER_LEVEL, Ownership, Viewer},
-};
-use crate::state::{State, sharing::ADMIN_SCOPE_REQUIRED};
 
 /// From this feature level on, nodes may cancel jobs and pipelines whose submission was abandoned.
 const NODES_CANCEL_LEVEL: u32 = 3;

@@ -3,44 +3,17 @@
 //! Each function does all its checks before its first write, so a refused command changes only the stamp. No function
 //! panics on any input: commands come from the log, and a refusal is an outcome that must be the same on every replica.
 
-mod access;
-mod admission;
-mod arrays;
-mod bundles;
+mod attempts;
 mod caller;
-mod cas;
-mod dependencies;
-mod ending;
-mod files;
-mod gangs;
-mod holding;
+mod cluster;
 pub mod invariants;
-mod jobs;
-mod keys;
-mod limits;
-mod members;
-mod never_started;
-mod pipelines;
-mod providers;
-mod recovery;
-mod restoring;
-mod retention;
-mod retries;
-mod schedules;
-mod scheduling;
-mod secrets;
-mod secrets_keys;
-mod sessions;
-mod teams;
-mod templates;
-mod tokens;
-mod upcoming;
-mod user_keys;
-mod workers;
+mod queue;
+mod security;
+mod workflows;
 
 use serde::de::DeserializeOwned;
 
-use self::{ending::RunDetails, providers::IfBusy, scheduling::CapacityCheck};
+use self::{attempts::ending::RunDetails, attempts::scheduling::CapacityCheck, cluster::providers::IfBusy};
 use crate::command::{Command, Envelope, JobFinished, SchedulerChange, SubmitWithOptions};
 use crate::format::{
     extensions::{Extensions, Field, Fields},
@@ -53,9 +26,9 @@ use crate::model::{
 };
 use crate::state::State;
 
-pub use arrays::MAX_ALL_ENTRIES;
-pub use jobs::{IDEMPOTENCY_KEY_TTL_MS, MAX_REMOVALS};
-pub use scheduling::MAX_AHEAD;
+pub use attempts::scheduling::MAX_AHEAD;
+pub use queue::arrays::MAX_ALL_ENTRIES;
+pub use queue::jobs::{IDEMPOTENCY_KEY_TTL_MS, MAX_REMOVALS};
 
 /// From this feature level on, every command with a malformed field is rejected.
 const STRICT_FIELDS_LEVEL: u32 = 4;
@@ -85,7 +58,7 @@ impl State {
                 self.admit_pipelines();
                 // `SettleDependencies` has already settled a batch. A second batch would reuse the same queue positions.
                 if !matches!(envelope.command, Command::SettleDependencies { .. }) {
-                    self.settle_dependencies(context, dependencies::SETTLED_AFTER_EACH_COMMAND);
+                    self.settle_dependencies(context, workflows::dependencies::SETTLED_AFTER_EACH_COMMAND);
                 }
                 self.emit_pipeline_ends();
                 outcome

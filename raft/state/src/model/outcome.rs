@@ -2,11 +2,13 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{
-    ids::{AttemptRef, Caller, ClusterId, JobId, KeyId, Millis, NodeId, PipelineId, SessionId, UserId, WorkerId},
-    job::JobState,
+use crate::{
+    format::invalid::InvalidField,
+    model::{
+        ids::{AttemptRef, Caller, ClusterId, JobId, KeyId, Millis, NodeId, PipelineId, SessionId, UserId, WorkerId},
+        job::JobState,
+    },
 };
-use crate::format::invalid::InvalidField;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {

@@ -1,0 +1,7 @@
+//! Commands that assign, report and end attempts.
+
+pub(super) mod ending;
+pub(super) mod gangs;
+pub(super) mod never_started;
+pub(super) mod scheduling;
+pub(super) mod sessions;

@@ -1,0 +1,271 @@
+//! Commands by which the leader schedules, preempts and gives up attempts. The leader decided on an older state, so
+//! each function checks all conditions again.
+
+use crate::{
+    apply::{Context, Result},
+    command::SchedulerChange,
+    format::invalid::check,
+    model::{
+        events::Event,
+        gang::Assignment,
+        ids::{AttemptRef, Caller, JobId},
+        job::{Attempt, Deadline, EndedBy, Eviction, Job, JobState, Reason},
+        limit::Measure,
+        outcome::{Outcome, Refusal},
+        registry::{Capacity, Cluster, SessionRef, Worker, WorkerState},
+        score::HALF_LIFE_RANGE_MS,
+        spec::JobSpec,
+        team::TEAMS_LEVEL,
+    },
+    state::{State, tenancy::Tenant},
+};
+
+/// Maximum number of attempts that a worker may have beyond its slots.
+pub const MAX_AHEAD: u32 = 64;
+
+/// What capacity a worker must have for another attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::apply) enum CapacityCheck {
+    /// Enough free capacity now.
+    Free,
+    /// Enough capacity in total. The attempt is assigned ahead and starts when others have ended.
+    Total,
+}
+
+impl State {
+    /// Assigns a pending job to a worker. Checking and reserving the capacity are one atomic step.
+    pub(in crate::apply) fn assign(
+        &mut self,
+        context: Context,
+        id: JobId,
+        attempt: u32,
+        assignment: Assignment,
+        check: CapacityCheck,
+    ) -> Result {
+        let (Some(job), Some(spec)) = (self.job(id), self.spec(id)) else {
+            return Err(Refusal::UnknownJob { job: id });
+        };
+        if job.state != JobState::Pending {
+            return Err(out_of_date("the job is not pending"));
+        }
+        if self.machines(id) > 1 {
+            return Err(out_of_date("a gang starts only as a whole"));
+        }
+        if self.hold(job).is_some() {
+            return Err(out_of_date("the job is held"));
+        }
+        if job.attempt.checked_add(1) != Some(attempt) {
+            return Err(out_of_date("another attempt is due"));
+        }
+        if job.not_before.is_some_and(|until| until > self.stamp()) {
+            return Err(out_of_date("the job waits for its backoff to pass"));
+        }
+
+        let needed = self.footprint_on(id, &spec, assignment.session.worker);
+        self.check_limits(job, needed, check)?;
+        let tenant = self.tenant(job);
+        let worker = self.check_worker(assignment.session, &needed, &tenant, check)?;
+
+        let attempt = self.begin_attempt(context, job.clone(), &spec, &tenant, worker.clone(), assignment);
+        Ok(Outcome::Assigned { attempt })
+    }
+
+    /// Creates the next attempt of a job, after all checks.
+    pub(in crate::apply) fn begin_attempt(
+        &mut self,
+        context: Context,
+        mut job: Job,
+        spec: &JobSpec,
+        tenant: &Tenant,
+        worker: Worker,
+        assignment: Assignment,
+    ) -> AttemptRef {
+        let id = job.id;
+        let attempt = job.attempt.saturating_add(1);
+        let on = worker.session_ref();
+        let used = worker.used.plus(&self.footprint_on(id, spec, worker.id));
+        let worker = Worker { used, state: WorkerState::Busy, ..worker };
+        job.state = JobState::Scheduled;
+        job.attempt = attempt;
+        job.not_before = None;
+        let assigned = AttemptRef { job: id, attempt, fence: context.index };
+
+        self.put_worker(worker);
+        if self.feature_level() >= TEAMS_LEVEL {
+            self.record_tenant(on.worker, tenant);
+        }
+        self.record_worker_activity(on.worker, 1);
+
+        let secrets = self.record_secret_uses(context, &job, spec, assigned, on.worker);
+        self.put_attempt(Attempt {
+            id: assigned,
+            worker: on.worker,
+            session: on.session,
+            heartbeat: assignment.heartbeat,
+            choice: assignment.choice,
+            assigned_at: self.stamp(),
+            started_at: None,
+            overdue_at: None,
+            eviction: None,
+            end: None,
+        });
+
+        self.update_job(job);
+        self.emit(&Event::JobScheduled { job: id, attempt, worker: on.worker });
+        for (name, version) in secrets {
+            self.emit(&Event::SecretUsed { job: id, attempt, worker: on.worker, name, version });
+        }
+        assigned
+    }
+
+    /// Changes the scheduler's settings. This affects neither running attempts nor workers that are already set aside.
+    pub(in crate::apply) fn configure_scheduler(&mut self, change: &SchedulerChange) -> Result {
+        check(*change != SchedulerChange::default(), "scheduler", "at least one value")?;
+        let before = self.cluster().ok_or(Refusal::WrongClusterState)?;
+        let weights = change.weights.applied_to(before.weights)?;
+        let set_aside = change.set_aside.applied_to(before.set_aside)?;
+        let is_in_range = change.half_life_ms.is_none_or(|ms| HALF_LIFE_RANGE_MS.contains(&ms));
+        check(is_in_range, "half_life", "1 minute to 366 days")?;
+
+        let cluster = Cluster { weights, set_aside, ..before.clone() }
+            .with(Cluster::BACKFILL, change.backfill.as_ref())
+            .with(Cluster::HALF_LIFE_MS, change.half_life_ms.as_ref());
+        if cluster == *before {
+            return Ok(Outcome::Unchanged);
+        }
+        self.put_cluster(cluster);
+        Ok(Outcome::Done)
+    }
+
+    /// Checks that no limit of the job is reached. `needed` is the job's largest footprint on any of its workers. A job
+    /// with limits is not assigned ahead, because it would count against them before it runs.
+    pub(in crate::apply) fn check_limits(&self, job: &Job, needed: Capacity, check: CapacityCheck) -> Result<()> {
+        let options = self.job_options(job.id);
+        let bounds = || self.bounds_on(job.owner, options, move || needed);
+        if check == CapacityCheck::Total && self.is_exclusive(job.id) {
+            return Err(out_of_date("an exclusive job is not assigned ahead"));
+        }
+        if check == CapacityCheck::Total && bounds().next().is_some() {
+            return Err(out_of_date("a job with limits is not assigned ahead"));
+        }
+
+        match self.first_blocking_limit(bounds(), options, |_, free| free) {
+            Some(full) if full.measure == Measure::Jobs => {
+                Err(out_of_date(&format!("{} of {} jobs of limit {} run", full.used, full.max, full.name)))
+            }
+            Some(full) => Err(out_of_date(&format!("{}: {full}", full.name))),
+            None => Ok(()),
+        }
+    }
+
+    pub(in crate::apply) fn check_worker(
+        &self,
+        on: SessionRef,
+        needed: &Capacity,
+        tenant: &Tenant,
+        check: CapacityCheck,
+    ) -> Result<&Worker> {
+        let worker = self.worker(on.worker).ok_or(Refusal::UnknownWorker { worker: on.worker })?;
+        if worker.session != on.session {
+            return Err(Refusal::StaleSession { session: on.session });
+        }
+
+        let spent = self.provisioned_worker(on.worker).is_some_and(|provisioned| !provisioned.takes_jobs());
+        if spent || !worker.takes_jobs() || self.is_revoked(Caller::Agent(on.worker)) {
+            return Err(out_of_date("the worker takes no jobs"));
+        }
+        // No feature level check is needed: below `TEAMS_LEVEL`, the state has nothing that could bar a job.
+        if self.tenancy(worker).restriction(tenant).is_some() {
+            return Err(out_of_date("the worker may not run the jobs of this owner or team"));
+        }
+
+        let fits = match check {
+            CapacityCheck::Free => worker.free().can_hold(needed),
+            CapacityCheck::Total => {
+                worker.capacity.can_hold(needed)
+                    && worker.used.slots < worker.capacity.slots.saturating_add(MAX_AHEAD)
+                    && !self.is_held_exclusively(worker.id)
+            }
+        };
+        if !fits && !crate::armed!("bug::capacity-unchecked") {
+            return Err(Refusal::NoCapacity { worker: on.worker });
+        }
+        Ok(worker)
+    }
+
+    /// Marks an attempt as preempted by a job of higher priority. This frees no capacity yet: the agent stops the
+    /// attempt as for a cancel, and its job returns to the queue when the attempt has ended.
+    pub(in crate::apply) fn preempt(&mut self, id: AttemptRef, for_job: JobId) -> Result {
+        let attempt = self.known_attempt(id)?;
+        let (Some(victim), Some(spec)) = (self.job(id.job), self.spec(id.job)) else {
+            return Err(Refusal::UnknownJob { job: id.job });
+        };
+        let (Some(job), Some(preempting_spec)) = (self.job(for_job), self.spec(for_job)) else {
+            return Err(Refusal::UnknownJob { job: for_job });
+        };
+
+        if !attempt.is_live() || attempt.eviction.is_some() {
+            return Ok(Outcome::Unchanged);
+        }
+        if self.has_process_ended(id.job, id.attempt) {
+            return Err(out_of_date("its processes have ended"));
+        }
+        if job.state != JobState::Pending || self.hold(job).is_some() {
+            return Err(out_of_date("the preempting job is not pending"));
+        }
+        if preempting_spec.priority <= spec.priority {
+            return Err(out_of_date("its priority is not lower"));
+        }
+        if !self.may_be_preempted(victim, &spec) {
+            return Err(out_of_date("it is not preemptible, or has reached its preemption limit"));
+        }
+
+        let attempt = Attempt { eviction: Some(Eviction::Preempted { for_job }), ..attempt.clone() };
+        let AttemptRef { job, attempt: number, .. } = id;
+        let preempted = Event::JobPreempted { job, attempt: number, worker: attempt.worker, for_job };
+        self.put_attempt(attempt);
+        self.end_round_of(job);
+        self.emit(&preempted);
+        Ok(Outcome::Done)
+    }
+
+    /// Ends an attempt whose lease has expired: no agent runs it any more, and none ever will.
+    pub(in crate::apply) fn attempt_lost(&mut self, id: AttemptRef) -> Result {
+        let attempt = self.known_attempt(id)?;
+        if !attempt.is_live() {
+            return Ok(Outcome::Unchanged);
+        }
+
+        let reason = if attempt.overdue_at.is_some() {
+            Reason::Timeout { deadline: Deadline::Backstop }
+        } else {
+            Reason::WorkerLost { message: "its lease ran out".to_string() }
+        };
+        self.end_attempt(attempt.clone(), EndedBy::Expiry, reason, None);
+        Ok(Outcome::Done)
+    }
+
+    /// Marks an attempt that its agent should have ended by now. This frees no capacity, because the process may still
+    /// run. The lease is no longer extended. The agent's watchdog ends the process when the lease expires, and the
+    /// expiry frees the capacity.
+    pub(in crate::apply) fn attempt_overdue(&mut self, id: AttemptRef) -> Result {
+        let attempt = self.known_attempt(id)?;
+        if !attempt.is_live() || attempt.overdue_at.is_some() || self.has_process_ended(id.job, id.attempt) {
+            return Ok(Outcome::Unchanged);
+        }
+        let attempt = Attempt { overdue_at: Some(self.stamp()), ..attempt.clone() };
+        self.put_attempt(attempt);
+        Ok(Outcome::Done)
+    }
+
+    /// The attempt with exactly this fence, whether live or not.
+    pub(in crate::apply) fn known_attempt(&self, id: AttemptRef) -> Result<&Attempt> {
+        let same = |attempt: &&Attempt| attempt.id.fence == id.fence || crate::armed!("bug::fence-unchecked");
+        let attempt = self.attempt(id.job, id.attempt).filter(same);
+        attempt.ok_or(Refusal::StaleFence { attempt: id })
+    }
+}
+
+pub(in crate::apply) fn out_of_date(reason: &str) -> Refusal {
+    Refusal::OutOfDate { reason: reason.to_string() }
+}

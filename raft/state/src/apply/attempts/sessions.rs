@@ -1,0 +1,579 @@
+//! Commands from agents, mostly relayed by their gateways: sessions, streams, and the progress of attempts.
+
+use std::collections::BTreeSet;
+
+use super::ending::RunDetails;
+use crate::{
+    apply::Result,
+    command::{JobFinished, LogPartLocation, OpenSession, validate},
+    format::{
+        extensions::Extensions,
+        invalid::{check, truncate},
+    },
+    model::{
+        agent::STOP_EVICTS_LEVEL,
+        dependencies::check_values,
+        events::Event,
+        flapping::{Flaps, Loss},
+        ids::{AttemptRef, Caller, NodeId},
+        job::{Attempt, Deadline, EndedBy, Eviction, JobState, LogEnd, LogPart, Reason},
+        outcome::{Outcome, Refusal},
+        registry::{Capacity, SessionRef, Worker, WorkerState},
+    },
+    state::State,
+};
+
+/// Maximum number of adopted, and of dead, attempts in one [`OpenSession`].
+const MAX_REPORTED_ATTEMPTS: usize = 10_000;
+/// Number of past sessions that a worker's row keeps.
+const PAST_SESSIONS: usize = 16;
+/// Maximum number of parts that one attempt's log is recorded in.
+const MAX_PARTS: u32 = 10_000;
+/// Maximum length of an agent's message about the end of an attempt, in bytes. Longer messages are cut, not refused,
+/// because the end must be recorded.
+const MAX_MESSAGE: usize = 512;
+
+impl State {
+    /// A new agent process takes over its worker. All older sessions are over and can never be opened again.
+    ///
+    /// - Attempts that the process has adopted now belong to its session and keep their fence. They include attempts
+    ///   whose result the process found on disk.
+    /// - Attempts that are reported dead may be retried at once: the agent has killed their remaining processes.
+    pub(in crate::apply) fn open_session(&mut self, open: &OpenSession) -> Result {
+        let SessionRef { worker: id, session } = open.on;
+        validate::agent(&open.info)?;
+        check(open.adopted.len() <= MAX_REPORTED_ATTEMPTS, "adopted", "at most 10,000")?;
+        check(open.dead.len() <= MAX_REPORTED_ATTEMPTS, "dead", "at most 10,000")?;
+
+        let known = self.worker(id);
+        if let Some(worker) = known {
+            let closed = matches!(worker.state, WorkerState::Terminating | WorkerState::Terminated);
+            let over = worker.past_sessions.contains(&session) || (worker.session == session && closed);
+            if over {
+                return Err(Refusal::StaleSession { session });
+            }
+            if worker.session == session {
+                return Ok(self.session_opened(open.on));
+            }
+        }
+
+        // Replace the session. Losing the old one counts as a flap of the worker.
+        let lost_since = known.filter(|worker| self.is_session_lost(worker, open)).map(|worker| worker.opened_at);
+        let mut worker = self.worker_for_new_session(known, open);
+        let now = self.stamp();
+        let policy = self.set_aside_policy();
+        let set_aside = lost_since.and_then(|began| worker.record_loss(Loss::Session, began, now, policy));
+        self.put_worker(worker);
+        self.record_delivery(id);
+        self.emit(&Event::WorkerRegistered { worker: id, session });
+        self.emit_set_aside(id, set_aside);
+
+        for adopted in &open.adopted {
+            let attempt = self.known_attempt(*adopted).ok();
+            let Some(attempt) = attempt.filter(|attempt| attempt.is_live() && attempt.worker == id) else {
+                continue;
+            };
+            let attempt = Attempt { session, ..attempt.clone() };
+            self.put_attempt(attempt);
+        }
+        for dead in &open.dead {
+            self.end_dead_attempt(*dead, open.on);
+        }
+        Ok(self.session_opened(open.on))
+    }
+
+    /// Whether the worker's current session counts as lost now that another one opens. It does not count if the session
+    /// was closed, if its agent had announced its end, or if the session had live attempts and the new session adopts
+    /// all of them.
+    fn is_session_lost(&self, worker: &Worker, open: &OpenSession) -> bool {
+        let closed = matches!(worker.state, WorkerState::Terminating | WorkerState::Terminated);
+        let adopted: BTreeSet<_> = open.adopted.iter().collect();
+        let own = self.live_attempts(worker.id).filter(|attempt| attempt.session == worker.session);
+        let mut own = own.map(|attempt| adopted.contains(&attempt.id)).peekable();
+        let handed_over = own.peek().is_some() && own.all(|adopted| adopted);
+        !closed && !worker.is_shutting_down() && !handed_over
+    }
+
+    /// Ends an attempt that the new session reports dead. Ignored if the attempt now belongs to the new session,
+    /// because it was also adopted, or if it belongs to another worker.
+    fn end_dead_attempt(&mut self, dead: AttemptRef, by: SessionRef) {
+        let attempt = self.known_attempt(dead).ok();
+        let of_an_older_session =
+            |attempt: &&Attempt| attempt.is_live() && attempt.worker == by.worker && attempt.session != by.session;
+        let Some(attempt) = attempt.filter(of_an_older_session).cloned() else {
+            return;
+        };
+
+        let reason = if attempt.overdue_at.is_some() {
+            Reason::Timeout { deadline: Deadline::Backstop }
+        } else {
+            Reason::WorkerLost { message: "its agent died, and the next one ended what was left of it".to_string() }
+        };
+        self.end_attempt(attempt, EndedBy::Dead, reason, None);
+    }
+
+    /// The worker's row for its new session. The capacity that live attempts hold stays reserved.
+    fn worker_for_new_session(&self, known: Option<&Worker>, open: &OpenSession) -> Worker {
+        let info = open.info.clone();
+        let mut past_sessions = known.map_or_else(Vec::new, |worker| worker.past_sessions.clone());
+        // The state may not know the previous session that the agent names: its `OpenSession` may be lost or still on
+        // its way. Record it as over, so that a late `OpenSession` does not replace this session.
+        for over in known.map(|worker| worker.session).into_iter().chain(open.previous) {
+            if over != open.on.session && !past_sessions.contains(&over) {
+                past_sessions.push(over);
+            }
+        }
+        past_sessions.drain(..past_sessions.len().saturating_sub(PAST_SESSIONS));
+
+        // An exclusive job occupies the worker's whole capacity, so a change takes effect only after that job.
+        let held_whole = known.filter(|worker| self.is_held_exclusively(worker.id));
+        let capacity = held_whole.map_or(info.capacity, |worker| worker.capacity);
+        Worker {
+            id: open.on.worker,
+            state: WorkerState::Connecting,
+            session: open.on.session,
+            past_sessions,
+            stream: 0,
+            gateway: None,
+            capacity,
+            used: known.map_or_else(Capacity::default, |worker| worker.used),
+            labels: info.labels,
+            version: info.version,
+            architecture: info.architecture,
+            kernel: info.kernel,
+            hostname: info.hostname,
+            boot_id: info.boot_id,
+            provider: info.provider,
+            registered_at: known.map_or(self.stamp(), |worker| worker.registered_at),
+            opened_at: self.stamp(),
+            // A drain that the agent requested applied only to the process that was shutting down.
+            drain: known.and_then(|worker| worker.drain).filter(|drain| !matches!(drain.by, Caller::Agent(_))),
+            removed_at: known.and_then(|worker| worker.removed_at),
+            success_rate: known.map_or(Worker::MAX_SUCCESS_RATE, |worker| worker.success_rate),
+            flaps: known.map_or_else(Flaps::default, |worker| worker.flaps.clone()),
+            set_aside: known.and_then(|worker| worker.set_aside),
+            extensions: Extensions::default(),
+        }
+        .with(Worker::TEAM, &self.team_of_worker(open.on.worker))
+        .with(Worker::NEXT_CAPACITY, (capacity != info.capacity).then_some(&info.capacity))
+    }
+
+    fn session_opened(&self, on: SessionRef) -> Outcome {
+        let owned = self.live_attempts(on.worker).filter(|attempt| attempt.session == on.session);
+        Outcome::SessionOpened { owned: owned.map(|attempt| attempt.id).collect() }
+    }
+
+    /// The worker, if this is its current session.
+    fn worker_of(&self, on: SessionRef) -> Result<&Worker> {
+        let worker = self.worker(on.worker).ok_or(Refusal::UnknownWorker { worker: on.worker })?;
+        if worker.session == on.session { Ok(worker) } else { Err(Refusal::StaleSession { session: on.session }) }
+    }
+
+    /// Records the gateway of the worker's stream. Only a newer stream replaces an older one.
+    pub(in crate::apply) fn attach_worker(&mut self, on: SessionRef, stream: u64, gateway: NodeId) -> Result {
+        let worker = self.worker_of(on)?;
+        if matches!(worker.state, WorkerState::Terminating | WorkerState::Terminated) {
+            return Err(Refusal::StaleSession { session: on.session });
+        }
+        if self.member(gateway).is_none_or(|member| member.removed_at.is_some()) {
+            return Err(Refusal::UnknownNode { node: gateway });
+        }
+        if stream == worker.stream && worker.gateway == Some(gateway) {
+            return Ok(Outcome::Unchanged);
+        }
+        if stream <= worker.stream && !crate::armed!("bug::older-stream-obeyed") {
+            return Err(Refusal::StaleStream { stream });
+        }
+
+        let mut worker = worker.clone();
+        worker.stream = stream;
+        worker.gateway = Some(gateway);
+        worker.state = self.attached_state(&worker);
+        self.put_worker(worker);
+        self.emit(&Event::WorkerAttached { worker: on.worker, node: gateway });
+        Ok(Outcome::Done)
+    }
+
+    /// The state of a worker that has a stream.
+    pub(in crate::apply) fn attached_state(&self, worker: &Worker) -> WorkerState {
+        match self.live_attempts(worker.id).next() {
+            _ if worker.drain.is_some() => WorkerState::Draining,
+            None => WorkerState::Ready,
+            Some(_) => WorkerState::Busy,
+        }
+    }
+
+    /// Records that the worker's stream broke. Live attempts keep their capacity, and their leases continue to run. If
+    /// this command overtakes the attach of the same stream, the attach is refused later because its stream number is
+    /// not newer.
+    pub(in crate::apply) fn detach_worker(&mut self, on: SessionRef, stream: u64) -> Result {
+        let worker = self.worker_of(on)?;
+        if stream < worker.stream {
+            return Err(Refusal::StaleStream { stream });
+        }
+        if stream == worker.stream && worker.gateway.is_none() {
+            return Ok(Outcome::Unchanged);
+        }
+
+        let was_attached = worker.gateway.is_some();
+        let worker = Worker { stream, ..without_stream(worker.clone()) };
+        self.put_worker(worker);
+        if was_attached {
+            self.emit(&Event::WorkerDetached { worker: on.worker });
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// Ends the session permanently. Attempts that it still owns end as usual: by their results or when their leases
+    /// expire.
+    pub(in crate::apply) fn close_session(&mut self, on: SessionRef) -> Result {
+        let worker = self.worker_of(on)?;
+        if matches!(worker.state, WorkerState::Terminating | WorkerState::Terminated) {
+            return Ok(Outcome::Unchanged);
+        }
+
+        let idle = self.live_attempts(on.worker).next().is_none();
+        let state = if idle { WorkerState::Terminated } else { WorkerState::Terminating };
+        let worker = Worker { state, gateway: None, ..worker.clone() };
+        self.put_worker(worker);
+        self.emit(&Event::WorkerClosed { worker: on.worker });
+        Ok(Outcome::Done)
+    }
+
+    /// Records that the attempt's process runs. A late or repeated report can only add the location of the log.
+    pub(in crate::apply) fn job_started(
+        &mut self,
+        id: AttemptRef,
+        by: SessionRef,
+        part: Option<LogPartLocation>,
+    ) -> Result {
+        let attempt = match self.owned_attempt(id, by, EndedBy::Result)? {
+            Some(attempt) if attempt.started_at.is_none() => attempt.clone(),
+            _ => return self.place_log_if_any(id, part),
+        };
+
+        let part = self.updated_part_if_any(id, part)?;
+        self.record_attempt_start(attempt);
+        self.put_part_if_any(part);
+        Ok(Outcome::Done)
+    }
+
+    /// Records that an attempt's process runs, or ran.
+    fn record_attempt_start(&mut self, attempt: Attempt) -> Attempt {
+        let now = self.stamp();
+        let attempt = Attempt { started_at: Some(now), ..attempt };
+        self.put_attempt(attempt.clone());
+        self.record_run(attempt.worker);
+
+        if let Some(mut job) = self.job(attempt.id.job).cloned() {
+            job.state = JobState::Running;
+            job.started_at = job.started_at.or(Some(now));
+            self.update_job(job);
+        }
+
+        let AttemptRef { job, attempt: number, .. } = attempt.id;
+        self.emit(&Event::JobStarted { job, attempt: number, worker: attempt.worker });
+        attempt
+    }
+
+    /// The session has not started the attempt and never will. Another worker should run the job. Clusters below
+    /// feature level 3 count this as a fault of the infrastructure.
+    pub(in crate::apply) fn job_declined(&mut self, id: AttemptRef, by: SessionRef, reason: &str) -> Result {
+        let message = format!("declined: {}", truncate(reason, MAX_MESSAGE));
+        self.end_unstarted_attempt(id, by, Reason::WorkerLost { message })
+    }
+
+    /// The session has not started the attempt, because its worker lacks something that every job needs.
+    pub(in crate::apply) fn job_rejected(&mut self, id: AttemptRef, by: SessionRef) -> Result {
+        self.end_unstarted_attempt(
+            id,
+            by,
+            Reason::Evicted { eviction: Eviction::WorkerShortage, exit_code: None, signal: None },
+        )
+    }
+
+    /// The session has not started the attempt, because no capacity became free in time or a secret source failed.
+    pub(in crate::apply) fn job_returned(
+        &mut self,
+        id: AttemptRef,
+        by: SessionRef,
+        source_error: Option<&str>,
+    ) -> Result {
+        let reason = match source_error {
+            Some(error) => Reason::SecretUnavailable { message: truncate(error, MAX_MESSAGE) },
+            None => Reason::Evicted { eviction: Eviction::NoCapacity, exit_code: None, signal: None },
+        };
+        self.end_unstarted_attempt(id, by, reason)
+    }
+
+    fn end_unstarted_attempt(&mut self, id: AttemptRef, by: SessionRef, reason: Reason) -> Result {
+        let Some(attempt) = self.owned_attempt(id, by, EndedBy::Declined)? else {
+            return Ok(Outcome::Unchanged);
+        };
+        if attempt.started_at.is_some() {
+            return Err(Refusal::OutOfDate { reason: "the process was reported to run".to_string() });
+        }
+
+        let reason = match self.pending_eviction(attempt) {
+            Some(eviction) => Reason::Evicted { eviction, exit_code: None, signal: None },
+            None => reason,
+        };
+        self.end_attempt(attempt.clone(), EndedBy::Declined, reason, None);
+        Ok(Outcome::Done)
+    }
+
+    /// Records the end of an attempt. The first result counts. A repeated report can only add where the rest of the log
+    /// is, because the agent sends the rest of the log to the gateway to which it repeats the report.
+    ///
+    /// If the process ended before the agent reported its start, the start is recorded now.
+    pub(in crate::apply) fn job_result(
+        &mut self,
+        id: AttemptRef,
+        by: SessionRef,
+        reason: &Reason,
+        log: LogEnd,
+        part: Option<LogPartLocation>,
+        details: RunDetails,
+    ) -> Result {
+        let Some(attempt) = self.owned_attempt(id, by, EndedBy::Result)? else {
+            return self.place_log_if_any(id, part);
+        };
+        let mut attempt = attempt.clone();
+
+        let cancelled = self.job(id.job).is_some_and(|job| job.cancel.is_some());
+        let reason = match *reason {
+            // The agent stopped the attempt because it is shutting down. An earlier eviction takes precedence.
+            Reason::Evicted { eviction: Eviction::Drained, exit_code, signal }
+                if self.feature_level() >= STOP_EVICTS_LEVEL =>
+            {
+                Reason::Evicted { eviction: attempt.own_eviction().unwrap_or(Eviction::Drained), exit_code, signal }
+            }
+            // A lost worker is recorded as such, even if the gang's round had already ended.
+            Reason::WorkerLost { .. } if attempt.eviction == Some(Eviction::RoundEnded) => reason_to_record(
+                reason,
+                cancelled,
+                self.pending_eviction(&Attempt { eviction: None, ..attempt.clone() }),
+            )?,
+            _ => reason_to_record(reason, cancelled, self.pending_eviction(&attempt))?,
+        };
+
+        let part = self.updated_part_if_any(id, part)?;
+        self.put_part_if_any(part);
+        if attempt.started_at.is_none() && reason.had_process() {
+            attempt = self.record_attempt_start(attempt);
+        }
+        self.end_attempt_with(attempt, EndedBy::Result, reason, Some(log), details);
+        Ok(Outcome::Done)
+    }
+
+    /// Like [`State::job_result`], for an attempt that also reports values, outputs or usage. Values and outputs are
+    /// kept if the attempt ends its job. Those of a gang member are kept until the next round.
+    pub(in crate::apply) fn job_finished(&mut self, finished: &JobFinished) -> Result {
+        let JobFinished { attempt, by, reason, log, part, values, extensions } = finished;
+        check_values(values)?;
+
+        // If only this worker is unfit for the job, treat the failure as a decline, so that another worker is tried.
+        if extensions.has(JobFinished::UNFIT)
+            && let Some(live) = self.owned_attempt(*attempt, *by, EndedBy::Result)?
+            && matches!(reason, Reason::CouldNotStart { .. } | Reason::WorkerLost { .. })
+            && (live.started_at.is_none() || reason.is_declined_by_process())
+            && self.may_start_elsewhere(live)
+        {
+            let live = live.clone();
+            let reason = reason_to_record(reason, false, None)?;
+            let part = self.updated_part_if_any(*attempt, *part)?;
+            self.put_part_if_any(part);
+            self.end_attempt(live, EndedBy::Declined, reason, Some(*log));
+            return Ok(Outcome::Done);
+        }
+
+        let usage = extensions.get(JobFinished::USAGE)?;
+        let reported = extensions.get(JobFinished::OUTPUTS)?;
+        let (reason, outputs) = self.verify_outputs(attempt.job, reason, reported);
+        let was_live = self.attempt(attempt.job, attempt.attempt).is_some_and(Attempt::is_live);
+        let details = RunDetails {
+            retry_cold: extensions.has(JobFinished::RETRY_COLD),
+            ran_ms: extensions.get(JobFinished::RAN_MS)?,
+        };
+        let outcome = self.job_result(*attempt, *by, &reason, *log, *part, details)?;
+
+        // A command without usage and outputs was sent for its values, so they are stored even if they are empty.
+        let has_values = (usage.is_none() && reported.is_none()) || !values.is_empty();
+        if let Some(usage) = usage.filter(|_| was_live) {
+            self.put_usage(attempt.job, attempt.attempt, usage);
+        }
+        let is_member = self.gang_of(attempt.job).is_some();
+        let ends_job = was_live && (is_member || self.job(attempt.job).is_some_and(|job| job.state.is_terminal()));
+        if ends_job && has_values {
+            self.put_values(attempt.job, values.clone());
+        }
+        if let Some(digest) = outputs.filter(|_| ends_job) {
+            self.record_outputs(
+                attempt.job,
+                digest,
+                is_member && (reason.is_success() || reason.is_unmatched_output()),
+            );
+        }
+        Ok(outcome)
+    }
+
+    /// Whether another worker may have what this attempt lacked. Not so for an image, whose containers are all alike.
+    fn may_start_elsewhere(&self, attempt: &Attempt) -> bool {
+        self.job(attempt.id.job).is_some_and(|job| job.cancel.is_none())
+            && self.provisioned_worker(attempt.worker).is_none_or(|provisioned| provisioned.image.is_none())
+            && (self.workers.len() > 1 || self.pools.len() > 0)
+    }
+
+    /// Records that an attempt's processes have ended and only the upload of its outputs remains. Also records the
+    /// start, if the agent has not reported it.
+    pub(in crate::apply) fn process_ended(&mut self, id: AttemptRef, by: SessionRef) -> Result {
+        let attempt =
+            self.owned_attempt(id, by, EndedBy::Result)?.filter(|_| !self.has_process_ended(id.job, id.attempt));
+        let Some(attempt) = attempt.cloned() else { return Ok(Outcome::Unchanged) };
+        let attempt = if attempt.started_at.is_none() { self.record_attempt_start(attempt) } else { attempt };
+        self.put_uploading(&attempt);
+        Ok(Outcome::Done)
+    }
+
+    /// The eviction under which the worker may return the attempt without costing the job a retry: the attempt's own
+    /// eviction, or a drain of the worker.
+    fn pending_eviction(&self, attempt: &Attempt) -> Option<Eviction> {
+        let drained = || self.worker(attempt.worker).is_some_and(|worker| worker.drain.is_some());
+        attempt.eviction.or_else(|| drained().then_some(Eviction::Drained))
+    }
+
+    /// The live attempt that a session owns. Returns `None` if the attempt has already ended in the way that the
+    /// message reports: then the message is a repetition, and any session of the worker may repeat it. Everything else
+    /// is refused, because no session owns an attempt that has ended.
+    fn owned_attempt(&self, id: AttemptRef, by: SessionRef, ends: EndedBy) -> Result<Option<&Attempt>> {
+        let attempt = self.known_attempt(id)?;
+        match &attempt.end {
+            Some(end) if end.by == ends && attempt.worker == by.worker => Ok(None),
+            Some(_) if !crate::armed!("bug::ended-ends-again") => Err(Refusal::StaleFence { attempt: id }),
+            None if (attempt.worker, attempt.session) != (by.worker, by.session)
+                && !crate::armed!("bug::session-unchecked") =>
+            {
+                Err(Refusal::StaleSession { session: by.session })
+            }
+            _ => Ok(Some(attempt)),
+        }
+    }
+
+    /// Records where another part of an attempt's log is. The attempt may have ended.
+    pub(in crate::apply) fn place_log(&mut self, id: AttemptRef, part: LogPartLocation) -> Result {
+        self.known_attempt(id)?;
+        match self.updated_part(id, part)? {
+            None => Ok(Outcome::Unchanged),
+            placed => {
+                self.put_part_if_any(placed);
+                Ok(Outcome::Done)
+            }
+        }
+    }
+
+    /// Records the location of the log from a report that contains nothing else new.
+    fn place_log_if_any(&mut self, id: AttemptRef, part: Option<LogPartLocation>) -> Result {
+        part.map_or(Ok(Outcome::Unchanged), |part| self.place_log(id, part))
+    }
+
+    fn put_part_if_any(&mut self, part: Option<LogPart>) {
+        if let Some(part) = part {
+            self.put_log_part(part);
+        }
+    }
+
+    fn updated_part_if_any(&self, id: AttemptRef, place: Option<LogPartLocation>) -> Result<Option<LogPart>> {
+        place.map_or(Ok(None), |place| self.updated_part(id, place))
+    }
+
+    /// The changed or new [`LogPart`] that records a placement; `None` if it is already recorded.
+    ///
+    /// The new holder goes last in the list, because the last holder is assumed to have the most of the log. But if the
+    /// worker has moved to another gateway, the holder goes first: its report is late, and the current gateway receives
+    /// everything that the holder has.
+    fn updated_part(&self, id: AttemptRef, place: LogPartLocation) -> Result<Option<LogPart>> {
+        if self.member(place.holder).is_none() {
+            return Err(Refusal::UnknownNode { node: place.holder });
+        }
+
+        let known = self.log_parts(id.job, id.attempt).find(|known| known.first_sequence == place.first_sequence);
+        if let Some(known) = known {
+            if known.holders.last() == Some(&place.holder) {
+                return Ok(None);
+            }
+            let worker = self.attempt(id.job, id.attempt).and_then(|attempt| self.worker(attempt.worker));
+            let has_left = worker.and_then(|worker| worker.gateway).is_some_and(|gateway| gateway != place.holder);
+            if has_left && known.holders.contains(&place.holder) {
+                return Ok(None);
+            }
+
+            let mut known = known.clone();
+            known.holders.retain(|holder| *holder != place.holder);
+            check(known.holders.len() < 16, "part.holder", "at most 16 holders")?;
+            known.holders.insert(if has_left { 0 } else { known.holders.len() }, place.holder);
+            return Ok(Some(known));
+        }
+
+        let newest = self.log_parts.range((id.job, id.attempt, 0)..=(id.job, id.attempt, u32::MAX)).next_back();
+        let number = newest.map_or(1, |(key, _)| key.2.saturating_add(1));
+        check(number <= MAX_PARTS, "part", "at most 10,000 of an attempt")?;
+        Ok(Some(LogPart {
+            job: id.job,
+            attempt: id.attempt,
+            number,
+            first_sequence: place.first_sequence,
+            holders: vec![place.holder],
+        }))
+    }
+}
+
+/// The worker without its stream. If it is terminated or terminating, it stays so.
+pub(in crate::apply) fn without_stream(worker: Worker) -> Worker {
+    let state = match worker.state {
+        WorkerState::Terminating | WorkerState::Terminated => worker.state,
+        _ => WorkerState::Disconnected,
+    };
+    Worker { state, gateway: None, ..worker }
+}
+
+/// Converts an agent's reason into the one to record, and refuses reasons that only the cluster may give. A cancel that
+/// was never requested means that the agent gave up the attempt, either for an eviction or on its own.
+fn reason_to_record(reason: &Reason, cancel_requested: bool, eviction: Option<Eviction>) -> Result<Reason> {
+    if let Some(eviction) = eviction.filter(|_| !cancel_requested) {
+        match reason {
+            Reason::Cancelled { exit_code, signal, .. } => {
+                return Ok(Reason::Evicted { eviction, exit_code: *exit_code, signal: *signal });
+            }
+            Reason::WorkerLost { .. } => return Ok(Reason::Evicted { eviction, exit_code: None, signal: None }),
+            _ => {}
+        }
+    }
+
+    Ok(match reason {
+        Reason::NotProvisioned { .. }
+        | Reason::Evicted { .. }
+        | Reason::Skipped { .. }
+        | Reason::SecretUnavailable { .. } => {
+            let expected = "a reason that an agent may report".to_owned();
+            return Err(Refusal::Invalid { field: "reason".to_owned(), expected });
+        }
+        Reason::Cancelled { .. } if !cancel_requested => {
+            Reason::WorkerLost { message: "given up by its worker".to_string() }
+        }
+        Reason::Cancelled { by, reason, exit_code, signal } => {
+            Reason::Cancelled { by: *by, reason: truncate(reason, 256), exit_code: *exit_code, signal: *signal }
+        }
+        Reason::WorkerLost { message } => Reason::WorkerLost { message: truncate(message, MAX_MESSAGE) },
+        Reason::OutputsMissing { code, message } => {
+            Reason::OutputsMissing { code: *code, message: truncate(message, MAX_MESSAGE) }
+        }
+        Reason::CouldNotStart { cause, message } => {
+            Reason::CouldNotStart { cause: *cause, message: truncate(message, MAX_MESSAGE) }
+        }
+        Reason::Exited { .. }
+        | Reason::ExitedAfterKill { .. }
+        | Reason::Signaled { .. }
+        | Reason::OutOfMemory
+        | Reason::Timeout { .. } => reason.clone(),
+    })
+}

@@ -1,0 +1,9 @@
+//! Commands for members, workers, providers and stored data; recovery and restore.
+
+pub(super) mod bundles;
+pub(super) mod members;
+pub(super) mod providers;
+pub(super) mod recovery;
+pub(super) mod restoring;
+pub(super) mod retention;
+pub(super) mod workers;

@@ -1,0 +1,188 @@
+//! Commands for jobs with [`JobOptions`]: submit, hold and start.
+
+use crate::{
+    apply::{Context, Result},
+    command::{StartJob, Submission, SubmitWithOptions, validate},
+    format::invalid::check,
+    model::{
+        array::{Array, TaskState, task_id},
+        dependencies::ANCESTRY_LEVEL,
+        events::Event,
+        gang,
+        ids::{Caller, JobId},
+        job::{Job, JobState},
+        outcome::{Outcome, Refusal},
+        pipeline::{Hold, HoldRelease, JobOptions},
+        spec::JobSpec,
+        team::HANDOVER_LEVEL,
+    },
+    state::State,
+};
+
+impl State {
+    /// Submits a job with options, such as a pipeline, a hold, dependencies or tasks. Repeated submissions are
+    /// recognised as for plain jobs.
+    pub(in crate::apply) fn submit_with_options(&mut self, context: Context, command: &SubmitWithOptions) -> Result {
+        let submission = Submission::checked(command)?;
+        let Submission { job: submitted, pipeline, tasks, dependencies, resumes, files, .. } = &submission;
+        let id = submitted.job;
+        if let Some(known) = self.known_submission(context.caller, submitted) {
+            return known;
+        }
+
+        if self.pipeline_progress(*pipeline).is_none() {
+            self.check_id(id)?;
+        } else {
+            self.check_no_outputs(id)?;
+        }
+        self.check_pipeline(*pipeline)?;
+        let pipeline_team = pipeline.and_then(|id| self.pipeline(id)).map(|pipeline| ("pipeline", pipeline.team()));
+        let team = self.checked_team(submission.team.clone(), pipeline_team)?;
+        self.check_dependencies(*pipeline, dependencies.as_ref())?;
+        if let Some(files) = files {
+            self.check_files(files, *pipeline, dependencies.as_ref())?;
+        }
+        self.check_secrets(&submitted.spec, context.caller)?;
+        self.check_queued_bytes(&submitted.spec)?;
+
+        let idempotency_key = submitted.idempotency_key.clone();
+        let mut job = Job { idempotency_key, ..self.pending_job(context, id, submitted.digest) };
+        let mut array = tasks.clone().map(|tasks| Array::new(id, tasks));
+        if let Some((array, of)) = array.as_mut().zip(*resumes) {
+            job.retry_of = self.resume_array(array, of).then(|| Box::new(of));
+        }
+        self.insert_submission(job, Submission { team, ..submission }, array, None);
+        Ok(Outcome::Submitted { job: id, existing: false })
+    }
+
+    /// Takes a pending job out of the queue until a user starts it.
+    pub(in crate::apply) fn hold_job(&mut self, context: Context, id: JobId) -> Result {
+        let job = self.known_job(id)?;
+        if job.state.is_terminal() {
+            return Err(Refusal::AlreadyTerminal { job: id, state: job.state });
+        }
+        if job.state != JobState::Pending {
+            return Err(Refusal::NotPending { job: id, state: job.state });
+        }
+        if self.hold(job).is_some() {
+            return Ok(Outcome::Unchanged);
+        }
+        check(self.array(id).is_none_or(Array::is_gang) && self.task(id).is_none(), "job", "a job without tasks")?;
+        if self.is_round_live(id) {
+            return Err(Refusal::NotPending { job: id, state: JobState::Running });
+        }
+
+        let by = context.caller;
+        let since = self.stamp();
+        let options = JobOptions { hold: Some(Hold { by, since, never_queued: false }), ..self.options_or_default(id) };
+        self.update_job_options(options, None);
+        self.emit(&Event::JobHeld { job: id, by });
+        Ok(Outcome::Done)
+    }
+
+    /// Holds the selected jobs that have not ended. A running attempt continues, but no new attempt starts.
+    pub(in crate::apply) fn hold_all(&mut self, by: Caller, selects: impl Fn(&Job) -> bool) {
+        let since = self.stamp();
+        let open = self.jobs.iter().filter(|(_, job)| !job.state.is_terminal() && selects(job));
+        for id in open.map(|(id, _)| *id).collect::<Vec<_>>() {
+            let mut options = self.options_or_default(id);
+            if options.hold.is_none() && self.gang_of(id).is_none() {
+                options.hold = Some(Hold { by, since, never_queued: false });
+                self.update_job_options(options, None);
+            }
+        }
+    }
+
+    /// Lifts the holds that [`State::hold_all`] has put on the tasks of an array.
+    fn release_tasks(&mut self, of: JobId) {
+        let Some(array) = self.array(of).filter(|array| array.tasks.active() > 0) else { return };
+        let started = (0..array.tasks.all).filter(|position| self.task_state(of, *position) == TaskState::Started);
+        let tasks = started.filter_map(|position| self.job_options(task_id(of, array.number(position)?)));
+        for options in tasks.filter(|options| options.hold.is_some()).cloned().collect::<Vec<_>>() {
+            self.update_job_options(JobOptions { hold: None, ..options }, None);
+        }
+    }
+
+    /// Starts a job. A held job enters the queue. An ended job is run again as a new job if the request says so. A
+    /// queued or running job stays as it is. A repeated request is recognised by its id, so that it does not rerun a
+    /// job that has ended in the meantime.
+    pub(in crate::apply) fn start_job(&mut self, context: Context, start: &StartJob) -> Result {
+        let id = start.job;
+        let request = start.request;
+        check(request != JobId(0) && request != id, "id", "a new UUIDv7 that differs from the job's id")?;
+        if let Some(known) = self.known_retry(context, request, id) {
+            return known;
+        }
+        let job = self.known_job(id)?;
+        let is_repeated = self.job_options(id).is_some_and(|options| options.start_request == Some(request));
+        if is_repeated {
+            return Ok(Outcome::Submitted { job: id, existing: true });
+        }
+
+        let spec = self.changed_spec(start)?;
+        let spec = spec.as_ref();
+        if job.state.is_terminal() {
+            return if start.rerun_if_ended {
+                self.rerun_job(context, request, id, spec)
+            } else {
+                Err(Refusal::AlreadyTerminal { job: id, state: job.state })
+            };
+        }
+
+        let hold = self.hold(job);
+        let replaceable = hold.is_some_and(|hold| hold.never_queued);
+        check(spec.is_none() || replaceable, "spec", "no new spec, because the job has already been queued")?;
+        let mut options = JobOptions { start_request: Some(request), ..self.options_or_default(id) };
+        // A new spec has its own priority.
+        options.priority = options.priority.filter(|_| spec.is_none());
+        if hold.is_some() {
+            // A job that always runs survives the cancellation of its pipeline, so it can still be released.
+            if self.feature_level() < ANCESTRY_LEVEL || !options.runs_always() {
+                self.check_not_cancelled(options.pipeline)?;
+            }
+            if let Some(spec) = spec {
+                self.check_secrets(spec, job.owner)?;
+                // The job keeps its owner but runs the caller's code, so the caller needs access to the secrets too.
+                if matches!(context.caller, Caller::User(_)) {
+                    self.check_secret_users(spec, context.caller)?;
+                }
+                self.check_queued_bytes(spec)?;
+            }
+            options.hold = None;
+            options.released = Some(HoldRelease { index: context.index, offset: context.offset, at: self.stamp() });
+        }
+
+        self.update_job_options(options, spec);
+        if hold.is_some() {
+            self.emit(&Event::JobReleased { job: id, by: context.caller });
+            self.record_pipeline_job_start(id);
+            if self.feature_level() >= HANDOVER_LEVEL {
+                self.release_tasks(id);
+            }
+        }
+        Ok(Outcome::Submitted { job: id, existing: true })
+    }
+
+    /// The job's spec after the changes in a start request; `None` if there are no changes.
+    fn changed_spec(&self, start: &StartJob) -> Result<Option<JobSpec>> {
+        if start.spec.is_none() && start.constraints.is_empty() {
+            return Ok(None);
+        }
+
+        let Some(mut spec) = start.spec.clone().or_else(|| self.spec(start.job)) else { return Ok(None) };
+        if !start.constraints.is_empty() {
+            spec.extras.get_or_insert_default().constraints.extend_from_slice(&start.constraints);
+        }
+
+        validate::stored_spec(&spec)?;
+        if let machines @ 2.. = self.machines(start.job) {
+            gang::check_spec(machines, &spec)?;
+            gang::exclude_pools(&mut spec);
+        }
+        Ok(Some(self.spec_with_files_of(start.job, spec)))
+    }
+
+    pub(in crate::apply) fn options_or_default(&self, job: JobId) -> JobOptions {
+        self.job_options(job).cloned().unwrap_or(JobOptions { job, ..JobOptions::default() })
+    }
+}

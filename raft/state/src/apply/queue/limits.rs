@@ -1,0 +1,129 @@
+//! Commands for limits, and for the priority of a job.
+
+use crate::{
+    apply::{Context, Result},
+    command::{PutLimit, RemoveByName, SetPriority},
+    format::{extensions::Extensions, invalid::check},
+    model::{
+        events::Event,
+        limit::{
+            CANONICAL_NAMES_LEVEL, EACH_USER_LEVEL, Group, Limit, MAX_LIMITS, MAX_WEIGHT, Measure, canonical_name,
+        },
+        outcome::{Outcome, Refusal},
+        pipeline::JobOptions,
+        team,
+    },
+    state::State,
+};
+
+impl State {
+    /// Sets a limit, or changes it. Running jobs continue.
+    pub(in crate::apply) fn put_limit(&mut self, context: Context, put: &PutLimit) -> Result {
+        let group = Group::of_limit(&put.name)?;
+        let has_default = self.feature_level() >= EACH_USER_LEVEL;
+        check(has_default || group != Group::EachUser, "name", "user:* only after the upgrade is finalized")?;
+        if let Some(team) = put.name.strip_prefix(team::PREFIX) {
+            self.check_team_exists(team)?;
+        }
+        let name = self.limit_row_name(&put.name);
+        let known = self.limit(&name);
+        check(known.is_some() || self.limits.len() < MAX_LIMITS, "name", "at most 10,000 limits")?;
+
+        let changes = put.extensions.get(PutLimit::RESOURCES)?.unwrap_or_default();
+        let is_empty = put.running.is_none() && put.weight.is_none() && changes.is_empty();
+        check(!is_empty, "running", "a number of jobs, or a weight")?;
+        check(!changes.contains_key(&Measure::Jobs), "resources", "cores, memory or GPUs")?;
+        check(put.weight.is_none_or(|weight| (1..=MAX_WEIGHT).contains(&weight)), "weight", "1 to 1,000")?;
+        let is_named = matches!(group, Group::Named(_));
+        check(!is_named || put.weight.is_none(), "weight", "no weight: only queues, users and teams have weights")?;
+
+        // Merge the changes into the existing resource bounds. A change to `None` removes a bound.
+        let mut resources = known.and_then(Limit::resources).unwrap_or_default();
+        resources.retain(|measure, _| !changes.contains_key(measure));
+        resources.extend(changes.iter().filter_map(|(measure, bound)| Some((*measure, (*bound)?))));
+        // A pipeline that holds a named limit takes no resources, so such a bound would not count its jobs.
+        check(!is_named || resources.is_empty(), "name", "queue:NAME, user:NAME or team:NAME to limit resources")?;
+
+        // A named limit without a row allows one job at a time.
+        let before = known.map_or(is_named.then_some(1), |known| known.max_running);
+        let limit = Limit {
+            name: name.clone(),
+            max_running: put.running.unwrap_or(before),
+            weight: put.weight.or(known.and_then(|known| known.weight)),
+            extensions: Extensions::default(),
+        }
+        .with(Limit::RESOURCES, Some(&resources).filter(|resources| !resources.is_empty()));
+        // A user whose bounds were all lifted needs a mark, or the default for all users would apply again.
+        let lifts_bound = put.running == Some(None) || changes.values().any(Option::is_none);
+        let is_lifted = lifts_bound || known.is_some_and(Limit::replaces_default);
+        let needs_mark = has_default && matches!(group, Group::User(_)) && is_lifted && !limit.replaces_default();
+        let limit = limit.with(Limit::LIFTED, needs_mark.then_some(&()));
+
+        if known == Some(&limit) {
+            return Ok(Outcome::Unchanged);
+        }
+        self.put_limit_row(group, limit);
+        self.emit(&Event::LimitPut { name, by: context.caller });
+        Ok(Outcome::Done)
+    }
+
+    /// Removes the row of a limit. A named limit then allows one job at a time.
+    pub(in crate::apply) fn remove_limit(
+        &mut self,
+        context: Context,
+        RemoveByName { name, extensions: _ }: &RemoveByName,
+    ) -> Result {
+        let group = Group::of_limit(name)?;
+        let name = self.limit_row_name(name);
+        if self.limit(&name).is_none() {
+            return Err(Refusal::Unknown { object: format!("limit {name}") });
+        }
+
+        self.delete_limit(group, &name);
+        self.emit(&Event::LimitRemoved { name, by: context.caller });
+        Ok(Outcome::Done)
+    }
+
+    /// The name under which a command's limit is stored.
+    fn limit_row_name(&self, name: &str) -> String {
+        if self.feature_level() >= CANONICAL_NAMES_LEVEL { canonical_name(name) } else { name.to_owned() }
+    }
+
+    /// Rewrites the limits of users so that each user has one row, under its canonical name. Of several rows, the last
+    /// in key order wins, because a restarted node uses that row too.
+    pub(in crate::apply) fn canonicalize_limits(&mut self) {
+        let rows = self.limits().filter_map(|limit| Some((Group::of_limit(&limit.name).ok()?, limit.clone())));
+        let rows: Vec<_> = rows.filter(|(group, _)| matches!(group, Group::User(_))).collect();
+        for (group, limit) in &rows {
+            self.delete_limit(*group, &limit.name);
+        }
+        for (group, limit) in rows {
+            self.put_limit_row(group, Limit { name: canonical_name(&limit.name), ..limit });
+        }
+    }
+
+    /// Changes the priority of a job that has not ended. A running job keeps its worker. A gang and its members share
+    /// one priority.
+    pub(in crate::apply) fn set_priority(&mut self, context: Context, set: &SetPriority) -> Result {
+        let SetPriority { job: id, priority, extensions: _ } = *set;
+        let id = self.gang_of(id).unwrap_or(id);
+        let job = self.known_job(id)?;
+        if job.state.is_terminal() {
+            return Err(Refusal::AlreadyTerminal { job: id, state: job.state });
+        }
+        if self.spec(id).is_some_and(|spec| spec.priority == priority) {
+            return Ok(Outcome::Unchanged);
+        }
+
+        let affected: Vec<_> = self.gang_members(id).chain([job]).map(|job| (job.id, job.attempt)).collect();
+        for (id, attempt) in affected {
+            let attempt = self.attempt(id, attempt).filter(|attempt| attempt.is_live()).cloned();
+            self.update_job_options(JobOptions { priority: Some(priority), ..self.options_or_default(id) }, None);
+            if let Some(attempt) = attempt {
+                self.indexes.change_priority(&attempt, priority);
+            }
+        }
+        self.emit(&Event::PriorityChanged { job: id, priority, by: context.caller });
+        Ok(Outcome::Done)
+    }
+}

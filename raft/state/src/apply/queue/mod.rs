@@ -1,0 +1,10 @@
+//! Commands that submit jobs, and change or cancel them.
+
+pub(super) mod admission;
+pub(super) mod arrays;
+pub(super) mod files;
+pub(super) mod holding;
+pub(super) mod jobs;
+pub(super) mod limits;
+pub(super) mod retries;
+pub(super) mod upcoming;

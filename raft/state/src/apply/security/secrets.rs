@@ -1,0 +1,197 @@
+//! Commands for secrets, and the record of which attempts were given them.
+
+use std::collections::BTreeSet;
+
+use crate::{
+    apply::{Context, Result},
+    command::{LinkSecret, PutSecret, validate},
+    format::{extensions::Extensions, invalid::check},
+    model::{
+        access::registry_secret,
+        ids::{AttemptRef, Caller, SecretId, UserId, WorkerId},
+        job::Job,
+        outcome::{Outcome, Refusal},
+        secret::{
+            MAX_BYTES, MAX_PAST_VERSIONS, MAX_SEAL_OVERHEAD, MAX_SECRETS, MAX_VALUE, Secret, SecretUse,
+            WITHHOLDING_LEVEL,
+        },
+        secret_link::{self, SecretLink},
+        spec::JobSpec,
+    },
+    state::State,
+};
+
+impl State {
+    /// Creates a secret, or a new version of one. If a version with this id was put before, the command is a repetition
+    /// whose answer was lost: it changes nothing, even if newer versions exist.
+    pub(in crate::apply) fn put_secret(&mut self, context: Context, put: &PutSecret) -> Result {
+        validate::secret_name(&put.name, "name")?;
+        check(put.secret != SecretId(0), "id", "a UUIDv7")?;
+        check((1..=MAX_VALUE + MAX_SEAL_OVERHEAD).contains(&put.sealed.len()), "value", "1 byte to 64 KiB")?;
+
+        let was_stored = self.secret(put.secret).is_some();
+        let outcome = self.put_secret_version(context, put)?;
+        // A node stores a secret only as the credentials of its first provider, so no job may use that secret.
+        let is_for_provider = matches!(context.caller, Caller::Node(_)) && self.feature_level() >= WITHHOLDING_LEVEL;
+        if is_for_provider && !was_stored && self.secret(put.secret).is_some() {
+            self.restrict_secret(context, &put.name, &[]);
+        }
+        Ok(outcome)
+    }
+
+    /// Stores a version of a secret whose name, id and size are already validated. A linked secret has no sealed value.
+    pub(in crate::apply) fn put_secret_version(&mut self, context: Context, put: &PutSecret) -> Result {
+        let len = put.sealed.len();
+        let old = self.secret_named(&put.name).cloned();
+        if let Some(old) = &old
+            && (old.id == put.secret || old.past.contains(&put.secret))
+        {
+            return Ok(Outcome::SecretPut { version: old.version });
+        }
+
+        check(self.secret(put.secret).is_none(), "id", "an id that is not already in use")?;
+        check(old.is_some() || self.secrets.len() < MAX_SECRETS, "name", "at most 1,000 secrets")?;
+        let others = self.secrets().filter(|secret| secret.name != put.name);
+        let bytes = others.map(|secret| u64::from(secret.len)).sum::<u64>() + len as u64;
+        check(bytes <= MAX_BYTES, "value", "at most 16 MiB in all secrets together")?;
+
+        let now = self.stamp();
+        let mut past = Vec::new();
+        if let Some(old) = &old {
+            past.clone_from(&old.past);
+            past.push(old.id);
+            past.drain(..past.len().saturating_sub(MAX_PAST_VERSIONS));
+            self.delete_secret(old.id);
+        }
+
+        let version = old.as_ref().map_or(1, |old| old.version.saturating_add(1));
+        let secret = Secret {
+            id: put.secret,
+            name: put.name.clone(),
+            version,
+            key: put.key,
+            len: len as u32,
+            created_at: old.map_or(now, |old| old.created_at),
+            put_at: now,
+            put_by: context.caller,
+            past,
+        };
+        self.insert_secret(secret, &put.sealed);
+        Ok(Outcome::SecretPut { version })
+    }
+
+    /// Removes a secret. Jobs that name it and have not started yet will fail.
+    pub(in crate::apply) fn remove_secret(&mut self, secret: SecretId) -> Result {
+        let Some(name) = self.secret(secret).map(|secret| secret.name.clone()) else { return Ok(Outcome::Unchanged) };
+        self.put_secret_users(&name, None);
+        self.delete_secret(secret);
+        Ok(Outcome::Done)
+    }
+
+    /// Checks that all secrets in a spec exist and that the owner may use them. Otherwise the job would only fail
+    /// later.
+    ///
+    /// # Errors
+    /// If a secret does not exist or is for other users. The error names the first one.
+    pub fn check_secrets(&self, spec: &JobSpec, owner: Caller) -> Result<()> {
+        let named = spec.extras.iter().flat_map(|extras| &extras.secrets).enumerate();
+        for (index, secret) in named {
+            if self.secret_named(&secret.name).is_none() {
+                let expected = format!("the name of a secret, and there is none named {:?}", secret.name);
+                return Err(Refusal::Invalid { field: format!("secrets[{index}].name"), expected });
+            }
+        }
+        self.check_secret_users(spec, owner)
+    }
+
+    /// Checks that a user may use the secrets that a spec names, and the credentials for the registry of its image.
+    /// Administrators are no exception: they would lend their secrets to every job that they retry.
+    ///
+    /// # Errors
+    /// A secret is for other users. The error names the first one.
+    pub fn check_secret_users(&self, spec: &JobSpec, user: Caller) -> Result<()> {
+        let Some(extras) = spec.extras.as_ref().filter(|_| self.has_restricted_secrets()) else { return Ok(()) };
+        let registry = extras.image.as_deref().map(registry_secret);
+        let mut names = extras.secrets.iter().map(|secret| &secret.name).chain(&registry);
+
+        let includes_user =
+            |id: &UserId| user.user() == Some(*id) || self.team_with_id(*id).is_some_and(|team| team.has_member(user));
+        // The jobs of a revoked user continue, and must not get the value that replaces a stolen one.
+        let is_denied = |users: &[UserId]| self.is_revoked(user) || !users.iter().any(includes_user);
+
+        match names.find(|name| self.secret_users(name).is_some_and(is_denied)) {
+            Some(name) => {
+                Err(Refusal::Forbidden { reason: format!("{} may not use the secret {name}", self.display_name(user)) })
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that an attempt may be given the secrets of its spec now.
+    ///
+    /// # Errors
+    /// If a secret is for other users, or the job's owner is revoked and so must not see rotated values.
+    pub fn check_secret_recipient(&self, spec: &JobSpec, owner: Caller) -> Result<()> {
+        self.check_secret_users(spec, owner)?;
+        if spec.extras.as_ref().is_some_and(|extras| !extras.secrets.is_empty()) && self.is_revoked(owner) {
+            return Err(Refusal::Forbidden {
+                reason: format!("{} was revoked, and gets no secrets", self.display_name(owner)),
+            });
+        }
+        Ok(())
+    }
+
+    /// Records the name and version of each secret that an attempt is given, and returns them.
+    pub(in crate::apply) fn record_secret_uses(
+        &mut self,
+        context: Context,
+        job: &Job,
+        spec: &JobSpec,
+        attempt: AttemptRef,
+        worker: WorkerId,
+    ) -> Vec<(String, u64)> {
+        // If this check fails, the gateway withholds all secrets from the attempt, so there is nothing to record.
+        let is_withholding = self.feature_level() >= WITHHOLDING_LEVEL;
+        let check = if is_withholding { Self::check_secret_recipient } else { Self::check_secret_users };
+        if check(self, spec, job.owner).is_err() {
+            return Vec::new();
+        }
+
+        let named = spec.extras.iter().flat_map(|extras| &extras.secrets);
+        // A secret that the spec names twice is recorded once.
+        let known = named.filter_map(|secret| self.secret_named(&secret.name));
+        let secrets: BTreeSet<_> = known.map(|secret| (secret.name.clone(), secret.version)).collect();
+        let secrets: Vec<_> = secrets.into_iter().collect();
+        if !secrets.is_empty() {
+            let used = SecretUse { attempt, worker, owner: job.owner, at: self.stamp(), secrets: secrets.clone() };
+            self.put_secret_use((context.index, context.offset), used);
+        }
+        secrets
+    }
+
+    /// Creates a secret, or a new version of one, whose value lives in a secret source. This replaces a stored value or
+    /// another link.
+    pub(in crate::apply) fn link_secret(&mut self, context: Context, link: &LinkSecret) -> Result {
+        let LinkSecret { secret, name, source, reference, users, extensions: _ } = link;
+        validate::secret_name(name, "name")?;
+        check(*secret != SecretId(0), "id", "a UUIDv7")?;
+        secret_link::validate(source, reference)?;
+        if let Some(users) = users {
+            self.check_users(users)?;
+        }
+
+        let was_stored = self.secret(*secret).is_some();
+        let version = PutSecret { secret: *secret, name: name.clone(), key: [0; 8], sealed: Vec::new() };
+        let outcome = self.put_secret_version(context, &version)?;
+        // A repeated command writes no version.
+        if !was_stored && self.secret(*secret).is_some() {
+            let link =
+                SecretLink { source: source.clone(), reference: reference.clone(), extensions: Extensions::default() };
+            self.secret_links.put(*secret, link, &mut self.dirty);
+            if let Some(users) = users {
+                self.restrict_secret(context, name, users);
+            }
+        }
+        Ok(outcome)
+    }
+}

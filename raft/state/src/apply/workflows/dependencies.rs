@@ -1,0 +1,324 @@
+//! Settles a job's dependencies when its upstream jobs have ended, and starts pipelines that have a file.
+
+use crate::{
+    apply::{Context, Result, attempts::scheduling::out_of_date},
+    command::{StartPipeline, Submission, validate},
+    format::invalid::check,
+    model::{
+        agent,
+        array::{Array, MAX_TASKS},
+        dependencies::{
+            ANCESTRY_LEVEL, Dependencies, DependencyState, PipelineFile, PipelineProgress, RunWhen, rest_barrier,
+            start_barrier, undone_key,
+        },
+        events::{EndReason, Event},
+        files::JobFiles,
+        gang,
+        ids::{JobId, PipelineId},
+        job::{Job, JobState, Reason, finish},
+        outcome::{Outcome, Refusal},
+        pipeline::{Hold, JobOptions, Pipeline, PipelineState},
+        spec::JobSpec,
+    },
+    state::State,
+};
+
+/// How many dependencies each command settles in addition to its own work.
+pub(in crate::apply) const SETTLED_AFTER_EACH_COMMAND: usize = 10;
+/// How many dependencies [`State::admit_and_settle`] settles.
+const SETTLE_BATCH_SIZE: usize = 1_000;
+/// The first `place` in [`State::release_position`] for jobs whose dependencies are settled. Lower places are for
+/// tasks.
+const FIRST_PLACE: u32 = MAX_TASKS + 1;
+
+impl State {
+    /// Checks that a job may have these dependencies. The jobs of a planned pipeline are submitted before it starts and
+    /// in any order, so their upstream jobs need not exist yet.
+    pub(in crate::apply) fn check_dependencies(
+        &self,
+        pipeline: Option<PipelineId>,
+        dependencies: Option<&Dependencies>,
+    ) -> Result<()> {
+        match (self.pipeline_progress(pipeline), dependencies) {
+            (Some(planned), dependencies) => {
+                let is_part = dependencies.is_some() && !planned.started;
+                check(
+                    is_part,
+                    "pipeline",
+                    "a pipeline without a file; jobs cannot be added to a pipeline that has one",
+                )?;
+            }
+            (None, Some(dependencies)) => {
+                check(!dependencies.after_rest, "depends_on", "jobs")?;
+                for job in &dependencies.jobs {
+                    self.known_job(*job)?;
+                }
+            }
+            (None, None) => {}
+        }
+        Ok(())
+    }
+
+    /// Inserts a new job or array with its dependencies. The job is skipped at once if its upstream jobs have all ended
+    /// and rule it out.
+    ///
+    /// `priority` is a changed priority, which a retry inherits.
+    pub(in crate::apply) fn insert_submission(
+        &mut self,
+        job: Job,
+        new: Submission,
+        array: Option<Array>,
+        priority: Option<i32>,
+    ) {
+        let Submission { pipeline, description, hold: is_held, dependencies, queuing, files, .. } = new;
+        let mut spec = self.spec_for_new_job(new.job.spec, files.as_ref());
+        if new.machines.is_some() {
+            gang::exclude_pools(&mut spec);
+        }
+        let id = job.id;
+        let by = job.owner;
+        let array = array.or_else(|| Some(Array::gang(id, new.machines?)));
+        let job = Job { not_before: self.not_before_for(queuing.start_at), ..job };
+
+        // Collect the job's options.
+        let hold = is_held.then_some(Hold { by, since: self.stamp(), never_queued: true });
+        let options = JobOptions { job: id, pipeline, description, hold, priority, ..JobOptions::default() }
+            .with(JobOptions::CONDITION, new.condition.as_ref())
+            .with(JobOptions::INTERACTIVE, new.interactive.as_ref())
+            .with(JobOptions::WARM, &new.warm)
+            .with(JobOptions::SETUP_TIMEOUT, &new.setup_timeout_ms)
+            .with(JobOptions::MACHINES, &new.machines)
+            .with(JobOptions::CAPTURED, new.has_captured_env.then_some(&()))
+            .with(JobOptions::EXCLUSIVE, new.is_exclusive.then_some(&()))
+            .with(JobOptions::ROLLBACK, new.undoes.as_ref().map(|undoes| &undoes.has_earlier_work));
+        for undone in new.undoes.iter().flat_map(|undoes| &undoes.jobs) {
+            self.record_dependency(*undone, undone_key(id));
+        }
+        let options = match &new.team {
+            Some(team) => options.with(JobOptions::TEAM, team),
+            None => options.with(JobOptions::CHARGED_TEAM, &self.team_to_charge(by, new.charged_team, pipeline)),
+        };
+        let mut options = self.with_queue_options(options, queuing);
+
+        // Record the dependencies, and find the upstream jobs that have not ended.
+        let planned =
+            options.pipeline.and_then(|id| self.pipeline(id)).filter(|pipeline| pipeline.progress().is_some());
+        let has_ancestry = planned.map_or(self.feature_level() >= ANCESTRY_LEVEL, Pipeline::has_ancestry);
+        let is_planned = planned.is_some();
+        if has_ancestry && !is_planned {
+            for upstream in dependencies.iter().flat_map(|dependencies| &dependencies.jobs) {
+                self.record_dependency(*upstream, id);
+            }
+        }
+        let waiting = dependencies.map(|dependencies| self.resolve_dependencies(options.pipeline, dependencies));
+        if let Some((dependent, _)) = &waiting {
+            options =
+                JobOptions { blockers: dependent.unsettled, ..options }.with(JobOptions::DEPENDENCY_STATE, dependent);
+            if has_ancestry {
+                options = options.with(JobOptions::ANCESTRY, &());
+            }
+        }
+
+        match array {
+            Some(array) => self.insert_array(job, &spec, options, array),
+            None => self.insert_job(job, &spec, Some(options)),
+        }
+        if let Some(files) = files {
+            self.attach_files(id, files, spec.name.as_deref());
+        }
+        if is_held {
+            self.emit(&Event::JobHeld { job: id, by });
+        } else if !is_planned {
+            self.record_pipeline_job_start(id);
+        }
+
+        // Wait for the open upstream jobs. If there are none, decide now whether the job runs.
+        let Some((dependent, open)) = waiting else { return };
+        for upstream in open {
+            self.put_dependency(upstream, id);
+        }
+        if dependent.unsettled == 0
+            && let Some(reason) = self.skip_reason(id, &dependent, has_ancestry)
+        {
+            self.skip_job(id, reason);
+        }
+    }
+
+    /// Adds the storage and the agent version that a new job's files require to its spec.
+    fn spec_for_new_job(&self, spec: JobSpec, files: Option<&JobFiles>) -> JobSpec {
+        let Some(files) = files else { return spec };
+        let mut spec = self.spec_with_files(spec, &files.bundles, files.inputs.iter());
+        if files.has_exclusions() {
+            agent::require(&mut spec.extras.get_or_insert_default().constraints, agent::EXCLUSIONS);
+        }
+        spec
+    }
+
+    /// Resolves the dependencies of a new job. Returns its dependency state, and the upstream jobs that have not ended.
+    fn resolve_dependencies(
+        &self,
+        pipeline: Option<PipelineId>,
+        dependencies: Dependencies,
+    ) -> (DependencyState, Vec<JobId>) {
+        let Dependencies { jobs, after_rest, when, comparisons, allow_failure, uses_values } = dependencies;
+        let planned = pipeline.filter(|_| self.pipeline_progress(pipeline).is_some());
+
+        let mut open = Vec::new();
+        let mut failed = None;
+        let rest_of_pipeline = planned.filter(|_| after_rest).map(rest_barrier);
+        for upstream in jobs.into_iter().chain(rest_of_pipeline) {
+            match self.upstream_result(upstream) {
+                None => open.push(upstream),
+                Some(end) => failed = failed.or(end),
+            }
+        }
+        // No job of a planned pipeline may run before the pipeline has started.
+        if let Some(pipeline) = planned.filter(|_| open.is_empty()) {
+            open.push(start_barrier(pipeline));
+        }
+
+        let dependent = DependencyState {
+            unsettled: u32::try_from(open.len()).unwrap_or(u32::MAX),
+            failed,
+            after_rest,
+            when,
+            comparisons,
+            allow_failure,
+            uses_values,
+        };
+        (dependent, open)
+    }
+
+    /// Whether settling work is left that any next command would continue. The leader then proposes `SettleDependencies`.
+    pub fn is_unsettled(&self) -> bool {
+        !self.indexes.settling.is_empty() || self.next_admission().is_some()
+    }
+
+    /// Grants the `admitted` pipelines their limits, and settles dependencies on jobs that have ended.
+    pub(in crate::apply) fn admit_and_settle(&mut self, context: Context, admitted: Option<&[PipelineId]>) -> Outcome {
+        if let Some(chosen) = admitted {
+            self.admit_chosen(chosen);
+        }
+        let is_idle = !self.is_unsettled();
+        self.settle_dependencies(context, SETTLE_BATCH_SIZE);
+        if is_idle { Outcome::Unchanged } else { Outcome::Done }
+    }
+
+    /// Settles up to `limit` dependencies. Each job that enters the queue gets its own position. A skipped job has
+    /// ended too, so its dependents are settled in turn.
+    pub(in crate::apply) fn settle_dependencies(&mut self, context: Context, limit: usize) {
+        for place in (FIRST_PLACE..).take(limit) {
+            let Some(upstream) = self.indexes.settling.get_min().copied() else { return };
+            let Some((end, dependent)) = self.upstream_result(upstream).zip(self.first_dependent(upstream)) else {
+                debug_assert!(false, "nothing of {upstream} can be settled");
+                return;
+            };
+            self.remove_dependency(upstream, dependent);
+            self.settle_dependency(context, dependent, end, place);
+        }
+    }
+
+    /// Counts down the open dependencies of a job. After the last one, the job is queued or skipped.
+    fn settle_dependency(&mut self, context: Context, id: JobId, failed: Option<JobId>, place: u32) {
+        let waits = self.job(id).is_some_and(|job| job.state == JobState::Pending);
+        let Some(options) = self.job_options(id).filter(|options| waits || options.has_ancestry()).cloned() else {
+            return;
+        };
+        let Some(mut dependent) = options.dependency_state() else { return };
+
+        let before = dependent.unsettled;
+        dependent.unsettled = if crate::armed!("bug::first-need-releases") { 0 } else { before.saturating_sub(1) };
+        dependent.failed = dependent.failed.or(failed);
+        let open_needs = options.blockers.saturating_sub(before - dependent.unsettled);
+        let options = JobOptions { blockers: open_needs, ..options }.with(JobOptions::DEPENDENCY_STATE, &dependent);
+
+        if !waits || dependent.unsettled > 0 {
+            self.update_job_options(options, None);
+            // If the job was cancelled early, its dependents learn of that only after its last ancestor has ended.
+            return self.mark_for_settling(id);
+        }
+
+        if let Some(reason) = self.skip_reason(id, &dependent, options.has_ancestry()) {
+            if options.has_ancestry() {
+                self.update_job_options(options, None);
+            }
+            return self.skip_job(id, reason);
+        }
+
+        let released = Some(self.release_position((context.index, context.offset), place));
+        let spec = self.spec_with_known_inputs(id);
+        self.update_job_options(JobOptions { released, ..options }, spec.as_ref());
+        self.mark_for_settling(id);
+        self.record_pipeline_job_start(id);
+    }
+
+    /// Like [`State::skip_reason_by_condition`], with two more rules: a skipped job always passes on the failure of an
+    /// ancestor, and a rollback is skipped if it has nothing to undo.
+    fn skip_reason(&self, id: JobId, dependent: &DependencyState, has_ancestry: bool) -> Option<Reason> {
+        match self.skip_reason_by_condition(id, dependent) {
+            Some(Reason::Skipped { .. }) if has_ancestry => Some(Reason::Skipped { failed: dependent.failed }),
+            _ if self.has_work_to_undo(id) == Some(false) => Some(Reason::Skipped { failed: None }),
+            reason => reason,
+        }
+    }
+
+    /// Why a job is skipped after all its upstream jobs have ended; `None` if it runs.
+    fn skip_reason_by_condition(&self, id: JobId, dependent: &DependencyState) -> Option<Reason> {
+        let runs = match dependent.when {
+            RunWhen::Success if dependent.failed.is_some() => {
+                return Some(Reason::Skipped { failed: dependent.failed });
+            }
+            RunWhen::Always | RunWhen::Success => true,
+            RunWhen::Never => false,
+            RunWhen::Failure => dependent.failed.is_some(),
+        };
+        if !runs {
+            return Some(Reason::Skipped { failed: None });
+        }
+        self.unmet_condition(id, &dependent.comparisons)
+    }
+
+    fn skip_job(&mut self, id: JobId, reason: Reason) {
+        let Some(mut job) = self.job(id).cloned() else { return };
+        let end = EndReason::from(&reason);
+        finish(&mut job, reason, self.stamp());
+        let state = job.state;
+        self.update_job(job);
+        self.emit(&Event::JobEnded { job: id, attempt: 0, worker: None, state, end });
+    }
+
+    /// Starts a pipeline with a file, if all its jobs have been submitted.
+    pub(in crate::apply) fn start_pipeline(&mut self, context: Context, start: &StartPipeline) -> Result {
+        let id = start.pipeline;
+        self.check_not_cancelled(Some(id))?;
+        let Some(pipeline) = self.pipeline(id).cloned() else { return Err(Refusal::UnknownPipeline { pipeline: id }) };
+        let planned = pipeline.progress();
+        check(planned.is_some(), "pipeline", "a pipeline with a file")?;
+        validate::stored_body(&start.file, "file")?;
+        let planned = planned.unwrap_or_default();
+        if planned.started {
+            return Ok(Outcome::Unchanged);
+        }
+        let submitted = pipeline.jobs.all;
+        if submitted != start.jobs {
+            return Err(out_of_date(&format!("{submitted} of {} jobs have been submitted", start.jobs)));
+        }
+
+        self.put_pipeline_file(id, PipelineFile { body: start.file.clone(), extensions: start.extensions.clone() });
+        let now = self.stamp();
+        let is_retry = pipeline.has_ancestry() && planned.retry_of.is_some();
+        let group = pipeline.replace_group();
+        let pipeline =
+            Pipeline { state: PipelineState::Active, started_at: Some(now), updated_at: now, ..pipeline.clone() };
+        self.put_pipeline(pipeline.with(Pipeline::PROGRESS, &PipelineProgress { started: true, ..planned }));
+        if is_retry {
+            self.reopen_run(id.0);
+        }
+
+        self.emit(&Event::PipelineStarted { pipeline: id });
+        if let Some(group) = group {
+            self.replace_pipelines(context, group);
+        }
+        Ok(Outcome::Done)
+    }
+}

@@ -1,0 +1,6 @@
+//! Commands for pipelines, dependencies, schedules and templates.
+
+pub(super) mod dependencies;
+pub(super) mod pipelines;
+pub(super) mod schedules;
+pub(super) mod templates;

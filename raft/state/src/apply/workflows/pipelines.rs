@@ -1,0 +1,341 @@
+//! Commands for pipelines: create, cancel, and their removal.
+
+use crate::{
+    apply::{
+        Context, MAX_REMOVALS, Result,
+        queue::jobs::{IDEMPOTENCY_KEY_TTL_MS, KEYS_LEVEL},
+    },
+    command::{CreatePipeline, validate},
+    format::{extensions::Extensions, invalid::check},
+    model::{
+        dependencies::{ANCESTRY_LEVEL, PipelineProgress, SHARED_DEPENDENCIES_LEVEL, rest_barrier, start_barrier},
+        events::Event,
+        ids::{Caller, JobId, PipelineId},
+        limit::{Group, QueueOptions, check_job_limits},
+        outcome::{Outcome, Refusal},
+        pipeline::{
+            JobCounts, JobOptions, MAX_JOBS, MAX_PIPELINES, Pipeline, PipelineState, SCHEDULED_PIPELINES_LEVEL,
+        },
+    },
+    state::{State, index::OutputOwner},
+};
+
+/// Maximum number of jobs that one command cancels, so that no command takes long.
+const MAX_CANCELS: usize = 1_000;
+
+impl State {
+    /// Creates a pipeline without jobs. A repeated creation is recognised by the pipeline's id or by the caller's
+    /// idempotency key.
+    pub(in crate::apply) fn create_pipeline(&mut self, context: Context, create: &CreatePipeline) -> Result {
+        validate::pipeline(create)?;
+        if let Some(known) = self.known_creation(context.caller, create) {
+            let same = known.owner == context.caller && known.digest == create.digest;
+            let pipeline = known.id;
+            return if same && known.removed_at.is_some() && self.feature_level() >= KEYS_LEVEL {
+                Err(Refusal::PipelineRemoved { pipeline })
+            } else if same {
+                Ok(Outcome::PipelineCreated { pipeline, existing: true })
+            } else {
+                Err(Refusal::PipelineMismatch { pipeline })
+            };
+        }
+
+        self.check_id(JobId(create.pipeline.0))?;
+        let planned = self.level_3_field(&create.extensions, CreatePipeline::PLANNED)?;
+        let retry_of = planned.flatten();
+        let has_ancestry = create.extensions.has(CreatePipeline::ANCESTRY);
+        if has_ancestry {
+            // An existing retry is returned, so that two requests do not retry a pipeline twice.
+            let retry = retry_of.and_then(|of| self.retry_of_pipeline(self.pipeline(of)?));
+            if let Some(retry) = retry {
+                return Ok(Outcome::PipelineCreated { pipeline: retry.id, existing: true });
+            }
+            let is_free = [start_barrier, rest_barrier].iter().all(|part| self.job(part(create.pipeline)).is_none());
+            check(is_free, "id", "a new UUIDv7")?;
+        }
+        let resumed = retry_of.filter(|_| has_ancestry);
+        self.check_pipeline_outputs(create.pipeline, resumed)?;
+
+        // Validate the options.
+        let limits = create.extensions.get(CreatePipeline::LIMITS)?.unwrap_or_default();
+        let is_planned_with_ancestry = has_ancestry && planned.is_some();
+        check(limits.is_empty() || is_planned_with_ancestry, "limits", "a pipeline with a file")?;
+        QueueOptions { limits: limits.clone(), ..QueueOptions::default() }.check()?;
+        let job_limits = create.extensions.get(CreatePipeline::JOB_LIMITS)?.unwrap_or_default();
+        check_job_limits(&job_limits)?;
+        check(self.pipelines.len() < MAX_PIPELINES, "pipeline", "at most 100,000 pipelines")?;
+        let labels = create.extensions.get(CreatePipeline::LABELS)?;
+        let replace = create.extensions.get(CreatePipeline::REPLACE)?;
+        check(replace.is_none() || is_planned_with_ancestry, "replace", "a pipeline with a file")?;
+
+        let retried_team = retry_of.and_then(|of| self.pipeline(of)).map(|of| ("pipeline", of.team()));
+        let team = self.checked_team(create.extensions.get(CreatePipeline::TEAM)?, retried_team)?;
+        let charged =
+            self.team_to_charge(context.caller, create.extensions.get(CreatePipeline::CHARGED_TEAM)?, retry_of);
+
+        let shares_dependencies = is_planned_with_ancestry && self.feature_level() >= SHARED_DEPENDENCIES_LEVEL;
+        let mut pipeline = self
+            .new_pipeline_row(context, create)
+            .with(Pipeline::ANCESTRY, has_ancestry.then_some(&()))
+            .with(Pipeline::SHARED_DEPENDENCIES, shares_dependencies.then_some(&()))
+            .with(Pipeline::ROLLBACK_RULES, create.extensions.has(CreatePipeline::ROLLBACK_RULES).then_some(&()))
+            .with(Pipeline::LABELS, &labels)
+            .with(Pipeline::REPLACE, &replace)
+            .with(Pipeline::CHARGED_TEAM, &charged.filter(|_| team.is_none()))
+            .with(
+                Pipeline::PROGRESS,
+                &planned.map(|retry_of| PipelineProgress { retry_of, ..PipelineProgress::default() }),
+            )
+            .with(Pipeline::TEAM, &team);
+        if !limits.is_empty() {
+            pipeline = pipeline.with(Pipeline::LIMITS, &limits).with(Pipeline::JOB_LIMITS, &job_limits);
+        }
+
+        self.put_pipeline(pipeline);
+        self.inherit_pipeline_outputs(create.pipeline, resumed);
+        self.emit(&Event::PipelineCreated { pipeline: create.pipeline, by: context.caller });
+        Ok(Outcome::PipelineCreated { pipeline: create.pipeline, existing: false })
+    }
+
+    /// The row of a new pipeline, without extension fields.
+    fn new_pipeline_row(&self, context: Context, create: &CreatePipeline) -> Pipeline {
+        let now = self.stamp();
+        Pipeline {
+            id: create.pipeline,
+            name: create.name.clone(),
+            description: create.description.clone(),
+            owner: context.caller,
+            idempotency_key: create.idempotency_key.clone(),
+            digest: create.digest,
+            created_index: context.index,
+            created_offset: context.offset,
+            state: PipelineState::Created,
+            jobs: JobCounts::default(),
+            created_at: now,
+            updated_at: now,
+            started_at: None,
+            ended_at: None,
+            last_started: None,
+            removed_at: None,
+            extensions: Extensions::default(),
+        }
+    }
+
+    /// The existing pipeline that has the request's id or the caller's idempotency key.
+    pub(in crate::apply) fn known_creation(&self, caller: Caller, create: &CreatePipeline) -> Option<&Pipeline> {
+        let by_key = || self.indexes.pipeline_keys.get(&(caller, create.idempotency_key.as_deref()?.into()));
+        self.pipelines.get(&create.pipeline).or_else(|| self.pipelines.get(by_key()?))
+    }
+
+    /// Cancels a pipeline, so that it gets no more jobs, and the next batch of its unfinished jobs. Unless `all` is
+    /// set, this spares jobs that always run and a rollback that is due. The caller repeats the command until it
+    /// changes nothing.
+    pub(in crate::apply) fn cancel_pipeline(
+        &mut self,
+        context: Context,
+        id: PipelineId,
+        reason: &str,
+        all: bool,
+    ) -> Result {
+        check(reason.len() <= 256, "reason", "at most 256 bytes")?;
+        let pipeline = self.known_pipeline(id)?;
+        let state_changes = pipeline.state != PipelineState::Cancelled;
+        if pipeline.is_complete() && self.feature_level() >= ANCESTRY_LEVEL {
+            return Ok(Outcome::Unchanged);
+        }
+
+        if state_changes {
+            let now = self.stamp();
+            let spares = !all && pipeline.has_rollback_rules() && self.is_handling_failure(pipeline);
+            let pipeline =
+                Pipeline { state: PipelineState::Cancelled, updated_at: now, ended_at: Some(now), ..pipeline.clone() };
+            if spares {
+                self.spare_due_handlers(id);
+            }
+            let is_abandoned = pipeline.is_abandoned();
+            self.put_pipeline(pipeline);
+            if is_abandoned {
+                // Jobs that have ended do not wait for their ancestors any more.
+                let jobs: Vec<JobId> = self.pipeline_jobs(id, None).map(|job| job.id).collect();
+                for job in jobs {
+                    self.mark_for_settling(job);
+                }
+            }
+            self.emit(&Event::PipelineCancelled { pipeline: id, by: context.caller });
+        }
+
+        let jobs = self.jobs_to_cancel(self.known_pipeline(id)?, all, MAX_CANCELS);
+        for job in &jobs {
+            self.cancel_job(context, *job, reason)?;
+        }
+        Ok(if state_changes || !jobs.is_empty() { Outcome::Done } else { Outcome::Unchanged })
+    }
+
+    /// Cancels a pipeline that a newer one replaces, unless it is rolling back. Failure handlers that are due still
+    /// run.
+    pub(in crate::apply) fn cancel_replaced(&mut self, context: Context, id: PipelineId, reason: &str) -> Result {
+        check(reason.len() <= 256, "reason", "at most 256 bytes")?;
+        let pipeline = self.known_pipeline(id)?;
+        // Only the first command may spare handlers: afterwards, the cancelled jobs would make every handler due.
+        if pipeline.state != PipelineState::Cancelled {
+            if self.is_handling_failure(pipeline) {
+                return Ok(Outcome::Unchanged);
+            }
+            self.spare_due_handlers(id);
+        }
+        self.cancel_pipeline(context, id, reason, false)
+    }
+
+    /// Exempts the failure handlers that are due now from the pipeline's cancellation.
+    fn spare_due_handlers(&mut self, id: PipelineId) {
+        let Some(pipeline) = self.pipeline(id).filter(|pipeline| pipeline.has_rollback_rules()) else { return };
+        let handlers: Vec<_> =
+            self.due_handlers(pipeline).into_iter().filter_map(|job| self.job_options(job)).cloned().collect();
+        for options in handlers {
+            self.update_job_options(options.with(JobOptions::SPARED, &()), None);
+        }
+    }
+
+    /// Cancels the active pipelines of a group that are older than its newest one. A retry replaces no pipeline. If
+    /// there are too many jobs for one command, the scheduler cancels the rest later.
+    pub(in crate::apply) fn replace_pipelines(&mut self, context: Context, group: Group) {
+        let active: Vec<_> = self.indexes.admission.replaceable(group).filter_map(|id| self.pipeline(id)).collect();
+        let replaces = |pipeline: &&&Pipeline| pipeline.progress().is_some_and(|planned| planned.retry_of.is_none());
+        let Some(newest) = active.iter().filter(replaces).max_by_key(|pipeline| pipeline.position()) else { return };
+
+        let reason = format!("replaced by pipeline {}", newest.id);
+        let older = active.iter().filter(|pipeline| pipeline.position() < newest.position());
+        for id in older.map(|pipeline| pipeline.id).collect::<Vec<_>>() {
+            let cancelled = self.cancel_replaced(context, id, &reason);
+            debug_assert!(cancelled.is_ok(), "an active pipeline can be cancelled");
+        }
+    }
+
+    /// Below [`SCHEDULED_PIPELINES_LEVEL`], grants waiting pipelines their limits. Runs after each command.
+    pub(in crate::apply) fn admit_pipelines(&mut self) {
+        while let Some(pipeline) = self.next_admission().cloned() {
+            self.put_pipeline(pipeline.with(Pipeline::ADMITTED, &()));
+        }
+    }
+
+    /// Grants the pipelines that the scheduler has chosen their limits, if they are still next in line.
+    pub(in crate::apply) fn admit_chosen(&mut self, chosen: &[PipelineId]) {
+        let in_turn = self.indexes.admission.eligible().into_iter().filter(|(.., id)| chosen.contains(id));
+        for pipeline in in_turn.filter_map(|(.., id)| self.pipeline(id)).cloned().collect::<Vec<_>>() {
+            let demand = pipeline.demand();
+            if demand.own.iter().all(|limit| self.indexes.groups.has_free_slot(*limit))
+                && !self.indexes.admission.could_deadlock(&demand)
+            {
+                self.put_pipeline(pipeline.with(Pipeline::ADMITTED, &()));
+            }
+        }
+    }
+
+    pub(in crate::apply) fn emit_pipeline_ends(&mut self) {
+        for id in std::mem::take(&mut self.ending) {
+            let emits_ends = self.feature_level() >= SCHEDULED_PIPELINES_LEVEL;
+            if let Some(pipeline) = self.pipeline(id).filter(|pipeline| emits_ends && pipeline.has_ended()) {
+                self.emit(&Event::PipelineEnded { pipeline: id, result: self.pipeline_result(pipeline) });
+            }
+        }
+    }
+
+    /// Removes pipelines whose jobs have all ended, together with these jobs. If there are too many jobs for one
+    /// command, the pipeline disappears at once, and the next command removes more of its jobs.
+    pub(in crate::apply) fn remove_pipelines(&mut self, context: Context, pipelines: &[PipelineId]) -> Result {
+        check(pipelines.len() <= MAX_REMOVALS, "pipelines", "at most 1,000 at once")?;
+
+        let mut changed = false;
+        let mut removed = 0;
+        for id in pipelines {
+            let Some(pipeline) = self.pipelines.get(id).filter(|pipeline| pipeline.all_jobs_ended()).cloned() else {
+                continue;
+            };
+            if removed >= MAX_REMOVALS {
+                break;
+            }
+            if pipeline.is_tombstone() && self.keeps_key(&pipeline) {
+                continue;
+            }
+
+            changed = true;
+            let keeps_key = self.keeps_key(&pipeline);
+            let jobs: Vec<JobId> =
+                self.pipeline_jobs(*id, None).take(MAX_REMOVALS - removed).map(|job| job.id).collect();
+            for job in jobs {
+                let (count, is_gone) = self.remove_with_tasks(job, MAX_REMOVALS - removed);
+                removed += count;
+                if !is_gone || removed >= MAX_REMOVALS {
+                    break;
+                }
+            }
+
+            let Some(rest) = self.pipelines.get(id).cloned() else { continue };
+            if rest.jobs.all == 0 && !keeps_key {
+                self.delete_pipeline(*id);
+            } else {
+                let removed_at = rest.removed_at.or(Some(self.stamp()));
+                self.put_pipeline(Pipeline { removed_at, ..rest });
+            }
+            self.mark_if_orphan(OutputOwner::Run(*id));
+        }
+
+        if !changed {
+            return Ok(Outcome::Unchanged);
+        }
+        let jobs = u32::try_from(removed).unwrap_or(u32::MAX);
+        if jobs > 0 {
+            self.emit(&Event::JobsRemoved { jobs, by: context.caller });
+        }
+        Ok(Outcome::Removed { jobs })
+    }
+
+    /// Whether the row of a removed pipeline stays, so that its idempotency key cannot create a second pipeline.
+    fn keeps_key(&self, pipeline: &Pipeline) -> bool {
+        let until = pipeline.removed_at.unwrap_or(self.stamp()).plus(IDEMPOTENCY_KEY_TTL_MS);
+        pipeline.idempotency_key.is_some()
+            && self.feature_level() >= KEYS_LEVEL
+            && self.pipelines.len() <= MAX_PIPELINES / 2
+            && until > self.stamp()
+    }
+
+    /// Updates a job's pipeline, if it has one, after the job was started.
+    pub(in crate::apply) fn record_pipeline_job_start(&mut self, job: JobId) {
+        let pipeline = self.job_options(job).and_then(|options| options.pipeline).and_then(|id| self.pipeline(id));
+        let Some(pipeline) = pipeline.cloned() else { return };
+
+        let id = pipeline.id;
+        let now = self.stamp();
+        let state_changes = pipeline.state == PipelineState::Created;
+        self.put_pipeline(Pipeline {
+            // Some jobs run although their pipeline was cancelled.
+            state: if state_changes { PipelineState::Active } else { pipeline.state },
+            started_at: pipeline.started_at.or(Some(now)),
+            updated_at: now,
+            last_started: Some(job),
+            ..pipeline
+        });
+        if state_changes {
+            self.emit(&Event::PipelineStarted { pipeline: id });
+        }
+    }
+
+    /// Checks that a pipeline, if there is one, can get another job.
+    pub(in crate::apply) fn check_pipeline(&self, pipeline: Option<PipelineId>) -> Result<()> {
+        let Some(id) = pipeline else { return Ok(()) };
+        self.check_not_cancelled(Some(id))?;
+        let jobs = self.known_pipeline(id)?.jobs.all;
+        Ok(check(jobs < MAX_JOBS, "pipeline", "a pipeline with fewer than 100,000 jobs")?)
+    }
+
+    /// Checks that a job of a pipeline may be started.
+    pub(in crate::apply) fn check_not_cancelled(&self, pipeline: Option<PipelineId>) -> Result<()> {
+        let Some(id) = pipeline else { return Ok(()) };
+        let cancelled = self.known_pipeline(id)?.state == PipelineState::Cancelled;
+        if cancelled { Err(Refusal::PipelineCancelled { pipeline: id }) } else { Ok(()) }
+    }
+
+    fn known_pipeline(&self, id: PipelineId) -> Result<&Pipeline> {
+        self.pipeline(id).ok_or(Refusal::UnknownPipeline { pipeline: id })
+    }
+}

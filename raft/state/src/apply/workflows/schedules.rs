@@ -1,0 +1,241 @@
+//! Commands for schedules.
+
+use super::templates::check_file;
+use crate::{
+    apply::{Context, Result, attempts::scheduling::out_of_date},
+    command::{FireSchedule, PauseSchedule, PutSchedule, RemoveByName, ScheduleFired, SettleRuns},
+    format::{
+        extensions::{Extensions, Field, Fields},
+        invalid::{InvalidField, check, truncate},
+    },
+    model::{
+        events::Event,
+        ids::WallTime,
+        outcome::{Outcome, Refusal},
+        retention::RETENTION_LEVEL,
+        schedule::{
+            DueDecision, Expectation, MAX_PROBLEM_BYTES, MAX_SCHEDULES, NEWEST_RUN_LEVEL, Run, RunEnd, RunResult,
+            Schedule, ScheduledWork, TRACKING_LEVEL, check_name,
+        },
+        team::HANDOVER_LEVEL,
+    },
+    state::State,
+};
+
+impl State {
+    /// Adds a schedule, or replaces it. A replaced schedule keeps its runs and, from [`TRACKING_LEVEL`] on, also its
+    /// pause and an overdue run time.
+    pub(in crate::apply) fn put_schedule(&mut self, context: Context, put: &PutSchedule) -> Result {
+        check_name(&put.name)?;
+        put.timing.check()?;
+        check_file(&put.work)?;
+        let known = self.schedule(&put.name).cloned();
+        check(known.is_some() || self.schedules.len() < MAX_SCHEDULES, "name", "at most 10,000 schedules")?;
+
+        let now = self.wall_clock(&put.extensions, PutSchedule::NOW)?;
+        let within_ms = put.extensions.get(PutSchedule::EXPECT_SUCCESS_WITHIN)?;
+        let bundles = put.extensions.get(PutSchedule::BUNDLES)?.unwrap_or_default();
+        self.check_bundles(&bundles)?;
+        let fixed_team = known.as_ref().map(|known| ("schedule", known.team()));
+        let team = self.checked_team(put.extensions.get(PutSchedule::TEAM)?, fixed_team)?;
+
+        let (due, runs) = known.as_ref().map_or((None, Vec::new()), |known| (known.due, known.runs.clone()));
+        let mut schedule = Schedule {
+            name: put.name.clone(),
+            owner: context.caller,
+            put_at: self.stamp(),
+            timing: put.timing.clone(),
+            paused: None,
+            next: put.next,
+            due,
+            since: now,
+            runs,
+            problem: None,
+            extensions: Extensions::default(),
+        };
+
+        if self.feature_level() >= TRACKING_LEVEL {
+            if let Some(known) = known {
+                self.carry_over(known, &mut schedule, now);
+            }
+            let since = schedule.expectation().map_or(now, |expected| expected.since);
+            schedule
+                .extensions
+                .set(Schedule::EXPECTATION, &within_ms.map(|within_ms| Expectation { within_ms, since }));
+        }
+
+        // Putting a transferred schedule accepts the transfer.
+        let transferred = schedule.is_transferred().then_some(false);
+        self.write_schedule(schedule.with(Schedule::TEAM, &team).with(Schedule::TRANSFERRED, &transferred));
+        let dialect = put.extensions.has(PutSchedule::CURRENT_DIALECT).then_some(());
+        let work = ScheduledWork::new(put.work.clone(), &bundles).with(ScheduledWork::CURRENT_DIALECT, &dialect);
+        self.write_work(&put.name, work);
+        if self.feature_level() >= RETENTION_LEVEL {
+            for digest in &bundles {
+                self.claim_upload(digest);
+            }
+        }
+        self.emit(&Event::SchedulePut { name: put.name.clone(), by: context.caller });
+        Ok(Outcome::Done)
+    }
+
+    /// Copies the runtime state of a schedule from its old row to the new one.
+    fn carry_over(&self, old: Schedule, new: &mut Schedule, now: WallTime) {
+        new.paused = old.paused.filter(|_| self.keeps_pause(&old));
+        if old.paused.is_none() && old.next.is_some_and(|next| next <= now) {
+            new.next = old.next;
+            new.since = old.since;
+        }
+        new.extensions = old.extensions;
+    }
+
+    /// The wall-clock time in a command. Commands of level 3 have none, and use the stamp.
+    fn wall_clock<F: Fields>(
+        &self,
+        extensions: &Extensions<F>,
+        field: Field<F, WallTime>,
+    ) -> std::result::Result<WallTime, InvalidField> {
+        Ok(extensions.get(field)?.unwrap_or(WallTime(self.stamp().0)))
+    }
+
+    pub(in crate::apply) fn remove_schedule(
+        &mut self,
+        context: Context,
+        RemoveByName { name, extensions: _ }: &RemoveByName,
+    ) -> Result {
+        self.known_schedule(name)?;
+        self.delete_schedule(name);
+        self.emit(&Event::ScheduleRemoved { name: name.clone(), by: context.caller });
+        Ok(Outcome::Done)
+    }
+
+    /// Pauses or resumes a schedule. Runs that were due during the pause are not caught up.
+    pub(in crate::apply) fn pause_schedule(&mut self, context: Context, pause: &PauseSchedule) -> Result {
+        let mut schedule = self.known_schedule(&pause.name)?.clone();
+        let is_tracked = self.feature_level() >= TRACKING_LEVEL;
+        let is_paused =
+            if is_tracked && pause.paused { self.keeps_pause(&schedule) } else { schedule.paused.is_some() };
+        if is_paused == pause.paused {
+            return Ok(Outcome::Unchanged);
+        }
+
+        let now = self.wall_clock(&pause.extensions, PauseSchedule::NOW)?;
+        if is_tracked {
+            check(pause.paused || !self.is_revoked(schedule.owner), "name", "a schedule whose owner is not revoked")?;
+            if !pause.paused && schedule.is_transferred() {
+                check(self.feature_level() >= HANDOVER_LEVEL, "name", "a schedule that its new owner has put")?;
+                check(context.caller == schedule.owner, "name", "a schedule that its new owner has resumed")?;
+                schedule.extensions.set(Schedule::TRANSFERRED, &false);
+            }
+            schedule.extensions.set(Schedule::PAUSED_ON_REQUEST, &pause.paused);
+            schedule.restart_expectation(now);
+        }
+
+        self.write_schedule(if pause.paused {
+            Schedule { paused: Some(context.caller), ..schedule }
+        } else {
+            Schedule { paused: None, next: pause.next, since: now, ..schedule }
+        });
+        self.emit(&Event::SchedulePaused { name: pause.name.clone(), paused: pause.paused, by: context.caller });
+        Ok(Outcome::Done)
+    }
+
+    /// Records that a schedule is due. Each due time is accepted only once, even if several leaders propose it.
+    pub(in crate::apply) fn fire(&mut self, fire: &FireSchedule) -> Result {
+        let mut schedule = self.known_schedule(&fire.name)?.clone();
+        if schedule.paused.is_some() {
+            return Err(out_of_date("the schedule is paused"));
+        }
+        if schedule.next != Some(fire.at) {
+            return Err(out_of_date("the schedule is next due at a different time"));
+        }
+        if matches!(fire.due, DueDecision::Run(_)) && schedule.due.is_some() {
+            return Err(out_of_date("the last run is not submitted yet"));
+        }
+
+        if self.feature_level() >= TRACKING_LEVEL {
+            track_fire(&mut schedule, fire);
+        }
+        match fire.due {
+            DueDecision::Run(at) if schedule.run(at).is_none() || crate::armed!("bug::time-runs-twice") => {
+                schedule.due = Some(at);
+            }
+            DueDecision::Missed => {
+                self.add_run_to_history(&mut schedule, Run { at: fire.at, result: RunResult::Missed });
+            }
+            DueDecision::Run(_) | DueDecision::Moved => {}
+        }
+
+        schedule.next = fire.next;
+        self.write_schedule(schedule);
+        Ok(Outcome::Done)
+    }
+
+    /// Records the result of submitting a run.
+    pub(in crate::apply) fn fired(&mut self, fired: &ScheduleFired) -> Result {
+        let ScheduleFired { name, at, result, problem, extensions: _ } = fired;
+        let mut schedule = self.known_schedule(name)?.clone();
+
+        if self.feature_level() >= TRACKING_LEVEL && (Run { at: *at, result: *result }).is_started() {
+            // A submission in flight may succeed after its run was given up. The success replaces that record.
+            schedule.runs.retain(|run| run.at != *at || run.is_started());
+        }
+        if schedule.due != Some(*at) && schedule.run(*at).is_some() {
+            return Ok(Outcome::Unchanged);
+        }
+
+        schedule.due = schedule.due.filter(|due| due != at);
+        self.add_run_to_history(&mut schedule, Run { at: *at, result: *result });
+        schedule.problem = problem.as_ref().map(|problem| truncate(problem, MAX_PROBLEM_BYTES));
+        self.write_schedule(schedule);
+        self.emit(&Event::ScheduleRan { name: name.clone(), at: *at, result: *result });
+        Ok(Outcome::Done)
+    }
+
+    /// Records the results of the open runs that have ended.
+    pub(in crate::apply) fn settle_runs(&mut self, SettleRuns { name, now, extensions: _ }: &SettleRuns) -> Result {
+        let mut schedule = self.known_schedule(name)?.clone();
+        let ended = self.unsettled_runs(&schedule);
+        if ended.is_empty() {
+            return Ok(Outcome::Unchanged);
+        }
+
+        let outcomes = self.outcomes(&schedule);
+        schedule.extensions.set(Schedule::SETTLED, &outcomes);
+        let counts = |run: Run| self.feature_level() < NEWEST_RUN_LEVEL || outcomes.last_success == Some(run);
+        if ended.iter().any(|(run, end)| *end == RunEnd::Succeeded && counts(*run)) {
+            schedule.restart_expectation(*now);
+        }
+
+        for (run, _) in ended {
+            self.delete_open_run(name, run.at);
+        }
+        self.write_schedule(schedule);
+        Ok(Outcome::Done)
+    }
+
+    fn known_schedule(&self, name: &str) -> Result<&Schedule> {
+        self.schedule(name).ok_or_else(|| Refusal::Unknown { object: format!("schedule {name}") })
+    }
+}
+
+/// Records which missed times a run catches up, and resets times in the schedule that a fast clock left in the future.
+fn track_fire(schedule: &mut Schedule, fire: &FireSchedule) {
+    if let DueDecision::Run(at) = fire.due {
+        schedule.runs.retain(|run| *run != Run { at, result: RunResult::Missed });
+        if at != fire.at && schedule.run(at).is_none() {
+            let mut outcomes = schedule.settled_outcomes();
+            outcomes.missed_since.retain(|at, _| schedule.run(*at).is_some());
+            outcomes.missed_since.insert(at, fire.at);
+            schedule.extensions.set(Schedule::SETTLED, &outcomes);
+        }
+    }
+
+    let Some(next) = fire.next else { return };
+    if schedule.since >= next {
+        schedule.since = WallTime(0);
+    }
+    if schedule.expectation().is_some_and(|expected| expected.since > next) {
+        schedule.restart_expectation(next);
+    }
+}

@@ -1,0 +1,100 @@
+//! Commands for templates.
+
+use crate::{
+    apply::{Context, Result},
+    command::{PutTemplate, RemoveByName, validate::stored_body},
+    format::{extensions::Extensions, invalid::check},
+    model::{
+        access::ACCESS_LEVEL,
+        events::Event,
+        ids::Caller,
+        outcome::{Outcome, Refusal},
+        provider::name_key,
+        schedule::{TRACKING_LEVEL, check_name},
+        spec::Body,
+        template::{MAX_TEMPLATES, MAX_VERSIONS, Template, TemplateVersion},
+    },
+    state::State,
+};
+
+/// The size limit of a template, and of a schedule's work.
+const MAX_FILE_BYTES: u64 = 3 << 19;
+
+impl State {
+    /// Adds a version of a template, unless the newest one is the same.
+    pub(in crate::apply) fn put_template(&mut self, context: Context, put: &PutTemplate) -> Result {
+        check_name(&put.name)?;
+        check_file(&put.file)?;
+        let newest = self.templates.get(&name_key(&put.name)).map_or(0, |template| template.newest);
+        let has_capacity = || self.templates.len() < MAX_TEMPLATES || self.templates().count() < MAX_TEMPLATES;
+        check(self.template(&put.name).is_some() || has_capacity(), "name", "at most 10,000 templates")?;
+        let known = self.template(&put.name).map(|template| ("template", template.team()));
+        let team = self.checked_team(put.extensions.get(PutTemplate::TEAM)?, known)?;
+
+        // The same file adds no version, unless the caller does not follow the newest version. So an administrator can
+        // adopt a user's file by putting it again.
+        let last = self.template_versions(&put.name).next_back();
+        let is_followed =
+            || self.version_for(context.caller, &put.name, None).is_some_and(|file| file.version == newest);
+        let dialect = put.extensions.get(PutTemplate::CURRENT_DIALECT)?;
+        if let Some(last) = last.filter(|last| last.digest == put.digest).cloned()
+            && (self.feature_level() < TRACKING_LEVEL || is_followed())
+        {
+            if let Some(template) = self.template(&put.name).filter(|_| dialect > last.current_dialect()).cloned() {
+                self.write_template(template, last.with(TemplateVersion::CURRENT_DIALECT, &dialect));
+            }
+            return Ok(Outcome::TemplatePut { version: newest, existing: true });
+        }
+
+        let version = newest.saturating_add(1);
+        let file = TemplateVersion {
+            version,
+            by: context.caller,
+            at: self.stamp(),
+            digest: put.digest,
+            file: put.file.clone(),
+            extensions: Extensions::default(),
+        };
+
+        let mut extensions = Extensions::default();
+        if self.feature_level() >= ACCESS_LEVEL {
+            // An owner who has left the team loses the template, so as not to read its later versions.
+            let stays = |owner: &Caller| team.as_ref().is_none_or(|team| self.is_in_team((*owner).into(), team));
+            extensions = extensions
+                .with(Template::OWNER, &self.template_owner(&put.name).filter(stays).unwrap_or(context.caller));
+        }
+
+        self.write_template(
+            Template { name: put.name.clone(), newest: version, extensions }.with(Template::TEAM, &team),
+            file.with(TemplateVersion::CURRENT_DIALECT, &dialect),
+        );
+        if let Some(old) = version.checked_sub(MAX_VERSIONS) {
+            self.delete_version(&put.name, old);
+        }
+        self.emit(&Event::TemplatePut { name: put.name.clone(), version, by: context.caller });
+        Ok(Outcome::TemplatePut { version, existing: false })
+    }
+
+    pub(in crate::apply) fn remove_template(
+        &mut self,
+        context: Context,
+        RemoveByName { name, extensions: _ }: &RemoveByName,
+    ) -> Result {
+        if self.template(name).is_none() {
+            return Err(Refusal::Unknown { object: format!("template {name}") });
+        }
+
+        self.delete_template(name);
+        self.emit(&Event::TemplateRemoved { name: name.clone(), by: context.caller });
+        Ok(Outcome::Done)
+    }
+}
+
+pub(in crate::apply) fn check_file(file: &Body) -> Result<()> {
+    stored_body(file, "file")?;
+    let len = match file {
+        Body::Inline(bytes) => bytes.len() as u64,
+        Body::Payload { len, .. } => *len,
+    };
+    Ok(check((1..=MAX_FILE_BYTES).contains(&len), "file", "1 byte to 1.5 MiB")?)
+}

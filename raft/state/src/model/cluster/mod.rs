@@ -1,0 +1,6 @@
+//! The cluster's registry, events and settings.
+
+pub mod clock_step;
+pub mod events;
+pub mod registry;
+pub mod retention;

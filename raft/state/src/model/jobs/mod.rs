@@ -1,0 +1,10 @@
+//! Jobs: their specs, attempts, tasks and files.
+
+pub mod array;
+pub mod captured;
+pub mod files;
+pub mod gang;
+pub mod interactive;
+pub mod job;
+pub mod spec;
+pub mod start_time;

@@ -1,0 +1,42 @@
+//! The resources that an attempt occupies on its worker.
+//!
+//! An **exclusive** attempt occupies the worker's whole capacity. So it fits only on an empty worker and leaves no slot
+//! free. Reservations, preemption, limits, fair share and usage treat it like any other large job.
+//!
+//! An attempt must release exactly the amount that it has acquired. Therefore a worker's capacity is frozen while an
+//! exclusive attempt is live. If the agent reports a new capacity meanwhile, it is kept in
+//! [`Worker::NEXT_CAPACITY`](crate::model::registry::Worker::NEXT_CAPACITY).
+
+use crate::model::{limit::Measure, pipeline::JobOptions, registry::Capacity, spec::JobSpec};
+
+/// The resources that each attempt of a job needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Footprint {
+    /// A slot and the resources of the spec.
+    pub requested: Capacity,
+    pub is_exclusive: bool,
+}
+
+impl Footprint {
+    pub fn of(spec: &JobSpec, options: Option<&JobOptions>) -> Self {
+        Self {
+            requested: Capacity::needed(&spec.resources),
+            is_exclusive: options.is_some_and(JobOptions::is_exclusive),
+        }
+    }
+
+    /// The resources that an attempt occupies on a worker of this capacity.
+    pub fn on(&self, capacity: &Capacity) -> Capacity {
+        if self.is_exclusive { self.requested.max_each(capacity) } else { self.requested }
+    }
+}
+
+/// The maximum worker size that an exclusive job's limits allow, by measure. Empty for other jobs.
+#[derive(Clone, Debug, Default)]
+pub struct MaxWorkerSize(pub Vec<(Measure, u64)>);
+
+impl MaxWorkerSize {
+    pub fn admits(&self, capacity: &Capacity) -> bool {
+        self.0.iter().all(|(measure, max)| measure.of(capacity) <= *max)
+    }
+}

@@ -1,0 +1,7 @@
+//! The values that decide where and when a job may run.
+
+pub mod fit;
+pub mod footprint;
+pub mod limit;
+pub mod score;
+pub mod usage;

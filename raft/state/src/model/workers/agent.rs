@@ -1,0 +1,131 @@
+//! The labels with which an agent describes itself.
+//!
+//! - `hodei.agent` is the agent's capability version. It keeps jobs away from agents that would ignore their options.
+//! - `hodei.isolate` says that the agent isolates the jobs of different owners from each other.
+//! - `hodei.lifetime` says for how many seconds the session runs jobs (`--ends-in`). It is a duration, so the agent's
+//!   wall clock does not matter.
+
+use crate::model::{
+    ids::{Caller, Millis},
+    registry::Worker,
+    spec::Constraint,
+};
+
+const LIFETIME_LABEL: &str = "hodei.lifetime";
+/// The time allowed for a job to reach its worker and start. The agent rejects a job whose timeout exceeds the lifetime
+/// that remains on arrival.
+const START_MARGIN_MS: u64 = 2_000;
+const VERSION_ATTRIBUTE: &str = "label.hodei.agent";
+const AT_LEAST: &str = ">=";
+
+/// From this feature level on, an attempt whose worker is stopped counts as evicted in two more cases: the agent
+/// reports the stop without having announced a shutdown, or it announces a shutdown and dies before it reports the
+/// attempt.
+pub const STOP_EVICTS_LEVEL: u32 = 4;
+
+/// From this feature level on, every node forwards requests for a job's live usage to the agent.
+pub const LIVE_USAGE_LEVEL: u32 = 6;
+
+/// The first agent version that runs interactive jobs.
+pub const INTERACTIVE: u32 = 2;
+/// The first agent version that collects the values that a job writes for its dependents.
+pub const VALUES: u32 = 2;
+/// The first agent version that transfers files.
+pub const FILES: u32 = 3;
+/// The first agent version that still starts after the CA of its token was removed.
+pub const CA_REMOVAL: u32 = 3;
+/// The first agent version that can check in advance whether a job could start.
+pub const START_CHECKS: u32 = 4;
+/// The first agent version that supports exclusion patterns for outputs.
+pub const EXCLUSIONS: u32 = 4;
+/// The first agent version that exits at its gateway's request.
+pub const DISMISSAL: u32 = 4;
+/// The first agent version that forwards ports.
+pub const PORTS: u32 = 5;
+/// The first agent version that reports the resource usage of a running job.
+pub const LIVE_USAGE: u32 = 5;
+/// The agent version of this release.
+pub const NEWEST: u32 = 5;
+
+/// The agent version in a worker's labels, or 0 for agents that predate the label.
+#[must_use]
+pub fn version(labels: &std::collections::BTreeMap<String, String>) -> u32 {
+    labels.get("hodei.agent").and_then(|version| version.parse().ok()).unwrap_or(0)
+}
+
+/// A constraint that requires at least this agent version.
+#[must_use]
+pub fn at_least(version: u32) -> Constraint {
+    Constraint { attribute: VERSION_ATTRIBUTE.to_owned(), operator: AT_LEAST.to_owned(), value: version.to_string() }
+}
+
+/// The minimum agent version that a constraint requires; `None` for any other kind of constraint.
+#[must_use]
+pub fn required_by(constraint: &Constraint) -> Option<u32> {
+    if constraint.attribute != VERSION_ATTRIBUTE || constraint.operator != AT_LEAST {
+        return None;
+    }
+    constraint.value.parse().ok()
+}
+
+/// Requires at least this agent version. An existing version constraint is raised, so resubmitting a spec adds no
+/// duplicate.
+pub fn require(constraints: &mut Vec<Constraint>, version: u32) {
+    match constraints.iter_mut().find_map(|constraint| Some((required_by(constraint)?, constraint))) {
+        Some((required, constraint)) => *constraint = at_least(required.max(version)),
+        None => constraints.push(at_least(version)),
+    }
+}
+
+impl Worker {
+    /// Whether the worker's agent isolates the jobs of different owners from each other.
+    #[must_use]
+    pub fn isolates(&self) -> bool {
+        self.labels.get("hodei.isolate").is_some_and(|value| value == "true")
+    }
+
+    /// The address at which the other members of a gang reach this worker.
+    #[must_use]
+    pub fn address(&self) -> &str {
+        self.labels.get("address").unwrap_or(&self.hostname)
+    }
+
+    /// When the worker's lifetime ends and its running jobs are evicted; `None` if the lifetime is unlimited.
+    #[must_use]
+    pub fn ends_at(&self) -> Option<Millis> {
+        let seconds: u32 = self.labels.get(LIFETIME_LABEL)?.parse().ok()?;
+        Some(self.opened_at.plus(u64::from(seconds) * 1_000))
+    }
+
+    /// The longest timeout that a job assigned at `now` may have; `None` if the worker's lifetime is unlimited.
+    pub(crate) fn time_left_ms(&self, now: Millis) -> Option<u64> {
+        Some(self.ends_at()?.0.saturating_sub(now.plus(START_MARGIN_MS).0))
+    }
+
+    /// The longest job timeout that the session could accept when it opened; `None` if the lifetime is unlimited.
+    #[must_use]
+    pub fn lifetime_ms(&self) -> Option<u64> {
+        self.time_left_ms(self.opened_at)
+    }
+
+    /// Whether the agent has announced its shutdown, because it got SIGTERM or its lifetime is over.
+    #[must_use]
+    pub fn is_shutting_down(&self) -> bool {
+        self.drain.is_some_and(|drain| matches!(drain.by, Caller::Agent(_)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_constraint_asks_for_the_newest_agent_that_is_needed() {
+        let other = Constraint { operator: "<".to_owned(), ..at_least(9) };
+        let mut constraints = vec![other.clone()];
+        for version in [INTERACTIVE, FILES, VALUES, FILES] {
+            require(&mut constraints, version);
+        }
+        assert_eq!(constraints, [other, at_least(FILES)]);
+    }
+}

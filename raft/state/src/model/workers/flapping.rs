@@ -1,0 +1,185 @@
+//! Workers that flap are set aside for a while: they get no new jobs, but their live attempts continue.
+//!
+//! # What counts as a flap
+//!
+//! - **A lost session**: a new agent process takes over its worker, but the process before it neither ended its session
+//!   nor announced its shutdown. This does not count if the old process had live attempts and the new one adopts all of
+//!   them, because then nothing was lost.
+//! - **A lost attempt**: its lease expired, or a later session found it dead. This does not count if there is another
+//!   explanation: the job was cancelled, the attempt was evicted, or it had exceeded its timeout.
+//!
+//! Losses with one cause count once: if a session or an attempt began before the newest flap, its loss is part of that
+//! flap. A machine that dies with a hundred jobs and comes back has flapped once. Broken streams do not count, and
+//! neither does anything that an agent reports itself. An agent that is restarted properly, an outage of the nodes and
+//! an upgrade of the nodes therefore cause no flaps.
+//!
+//! # Consequences
+//!
+//! A certain number of flaps within a window sets the worker aside for a span of time. If the worker flaps again during
+//! this time, the span starts again. Each time the worker is set aside anew, the span doubles, up to a maximum. After
+//! the worker has had jobs for as long as this maximum without being set aside, the next span has the initial length
+//! again. An operator can end the time early ([`Command::UndrainWorker`]).
+//!
+//! When the span is over, the leader proposes [`Command::SetAsideOver`]. `apply` verifies this against the command's
+//! stamp.
+//!
+//! [`Command::UndrainWorker`]: crate::command::Command::UndrainWorker
+//! [`Command::SetAsideOver`]: crate::command::Command::SetAsideOver
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    format::invalid::{InvalidField, check},
+    model::ids::Millis,
+};
+
+/// The largest allowed value of [`SetAsidePolicy::flaps`]. The worker's row stores that many flaps.
+const MAX_FLAPS: u32 = 16;
+const SECOND_MS: u64 = 1_000;
+const DAY_MS: u64 = 24 * 3_600_000;
+
+/// When workers are set aside, and for how long.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetAsidePolicy {
+    /// This many flaps set a worker aside; 0: workers are never set aside.
+    pub flaps: u32,
+    /// The window in which the flaps must happen, in milliseconds.
+    pub window_ms: u64,
+    /// How long a worker is set aside the first time, in milliseconds.
+    pub first_ms: u64,
+    /// How long a worker is set aside at most, in milliseconds.
+    pub longest_ms: u64,
+}
+
+impl Default for SetAsidePolicy {
+    /// Three flaps in five minutes set a worker aside, for one minute at first and for 15 minutes at most.
+    fn default() -> Self {
+        Self { flaps: 3, window_ms: 300_000, first_ms: 60_000, longest_ms: 900_000 }
+    }
+}
+
+impl SetAsidePolicy {
+    /// How long a worker is set aside for the `streak`th consecutive time.
+    fn span_ms(&self, streak: u32) -> u64 {
+        let doublings = streak.saturating_sub(1).min(63);
+        self.first_ms.saturating_mul(1 << doublings).min(self.longest_ms)
+    }
+}
+
+/// A change of the policy. `None` keeps the current value.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetAsideChange {
+    pub flaps: Option<u32>,
+    pub window_ms: Option<u64>,
+    pub first_ms: Option<u64>,
+    pub longest_ms: Option<u64>,
+}
+
+impl SetAsideChange {
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// The policy after the change.
+    ///
+    /// # Errors
+    /// If a value is out of bounds.
+    pub fn applied_to(&self, policy: SetAsidePolicy) -> Result<SetAsidePolicy, InvalidField> {
+        let policy = SetAsidePolicy {
+            flaps: self.flaps.unwrap_or(policy.flaps),
+            window_ms: self.window_ms.unwrap_or(policy.window_ms),
+            first_ms: self.first_ms.unwrap_or(policy.first_ms),
+            longest_ms: self.longest_ms.unwrap_or(policy.longest_ms),
+        };
+
+        check(policy.flaps <= MAX_FLAPS, "set_aside.flaps", "0 to 16")?;
+        check((SECOND_MS..=DAY_MS).contains(&policy.window_ms), "set_aside.window", "1 s to 24 h")?;
+        check((SECOND_MS..=DAY_MS).contains(&policy.longest_ms), "set_aside.longest", "1 s to 24 h")?;
+        let is_first_in_range = (SECOND_MS..=policy.longest_ms).contains(&policy.first_ms);
+        check(is_first_in_range, "set_aside.first", "1 s to set_aside.longest")?;
+        Ok(policy)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Loss {
+    /// An agent process was lost, and its session with it.
+    Session,
+    /// An attempt was lost.
+    Attempt,
+}
+
+/// A lost session or attempt that counts against its worker.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Flap {
+    /// When the loss was committed.
+    pub at: Millis,
+    pub loss: Loss,
+}
+
+/// The flap history in a worker's row.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Flaps {
+    /// The newest flap and those in the window before it, oldest first. At most [`SetAsidePolicy::flaps`] are kept.
+    pub recent: Vec<Flap>,
+    /// The number of consecutive times that the worker has been set aside.
+    pub streak: u32,
+    /// The end of the most recent span for which the worker was set aside.
+    pub last_span_end: Millis,
+}
+
+/// A worker gets no jobs for a while because it has flapped too often.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetAside {
+    /// When the worker was set aside.
+    pub since: Millis,
+    /// When the worker gets jobs again. Another flap postpones this time.
+    pub until: Millis,
+    /// Number of lost sessions among the flaps that set the worker aside.
+    pub sessions: u32,
+    /// Number of lost attempts among the flaps that set the worker aside.
+    pub attempts: u32,
+}
+
+impl Flaps {
+    /// Records the loss of a session or an attempt that began at `began`. Returns `Some` if this sets the worker aside
+    /// or prolongs the span. `current` is `Some` if the worker is already set aside.
+    pub(crate) fn record(
+        &mut self,
+        current: Option<SetAside>,
+        loss: Loss,
+        (began, now): (Millis, Millis),
+        policy: SetAsidePolicy,
+    ) -> Option<SetAside> {
+        let is_part_of_last_flap = self.recent.last().is_some_and(|newest| began < newest.at);
+        if policy.flaps == 0 || is_part_of_last_flap {
+            return None;
+        }
+
+        self.recent.retain(|flap| flap.at.plus(policy.window_ms) > now);
+        self.recent.push(Flap { at: now, loss });
+        let threshold = policy.flaps as usize;
+        self.recent.drain(..self.recent.len().saturating_sub(threshold));
+        if self.recent.len() < threshold {
+            return None;
+        }
+
+        // Each new span doubles, unless the worker has been stable for long enough.
+        if current.is_none() {
+            let was_stable = now > self.last_span_end.plus(policy.longest_ms);
+            self.streak = if was_stable { 1 } else { self.streak.saturating_add(1) };
+        }
+
+        let until = now.plus(policy.span_ms(self.streak));
+        let lost = |kind: Loss| self.recent.iter().filter(|flap| flap.loss == kind).count();
+        let set_aside = SetAside {
+            since: current.map_or(now, |current| current.since),
+            until: current.map_or(until, |current| current.until.max(until)),
+            sessions: u32::try_from(lost(Loss::Session)).unwrap_or(u32::MAX),
+            attempts: u32::try_from(lost(Loss::Attempt)).unwrap_or(u32::MAX),
+        };
+        self.last_span_end = set_aside.until;
+        Some(set_aside)
+    }
+}

@@ -1,0 +1,6 @@
+//! Agents, and the providers that create workers.
+
+pub mod agent;
+pub mod delivery;
+pub mod flapping;
+pub mod provider;
