@@ -93,6 +93,7 @@ pub fn set_default<'a>(header: &'a str, servers: &'a [String], identity: &'a Pat
             return SetDefaultOutcome::Failed("no home directory for the client configuration".into());
         };
 
+        // If a running `dev` cluster is the default, `init` and `enroll` may replace its file, but another `dev` may not.
         let mut displaced = None;
         if !is_replaceable(&path).await {
             displaced = dev_of_another_cluster(&path, identity).filter(|_| header != DEV_HEADER);
@@ -141,7 +142,7 @@ pub fn exports(servers: &[String], identity: &Path) -> String {
     format!("export HODEI_SERVER={} HODEI_IDENTITY={}", servers.join(","), identity.display())
 }
 
-/// The user's file, if `dev` wrote it and `identity` belongs to another cluster.
+/// Returns the `client.toml` at `path` if `dev` wrote it, and for a different cluster than that of `identity`.
 fn dev_of_another_cluster(path: &Path, identity: &Path) -> Option<ClientFile> {
     let cluster = |identity: &Path| Some(UserIdentity::read(identity).ok()?.subject().ok()?.cluster);
     let text = fs::read_to_string(path).ok().filter(|text| text.starts_with(DEV_HEADER))?;

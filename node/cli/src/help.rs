@@ -10,13 +10,13 @@ use crate::output::{terminal_width, wrap};
 /// A heading, and the names below it in their order.
 pub type Group = (&'static str, &'static [&'static str]);
 
-/// The subcommands of a command, by its path.
+/// For each command with many subcommands: its path, such as `["job"]`, and the groups of its subcommands.
 pub const COMMAND_GROUPS: &[(&[&str], &[Group])] = &[(&[], TOP_LEVEL), (&["job"], JOB_COMMANDS)];
 
-/// A command with many flags.
+/// How the help of a command with many flags is laid out.
 pub struct FlagLayout {
     pub path: &'static [&'static str],
-    /// Long names. Commands may share a table, so it can have flags that this command lacks.
+    /// The flags' long names, by heading. Commands may share a table, so it can have flags that this command lacks.
     pub groups: &'static [Group],
     /// What `-h` shows; if empty, all flags.
     pub common: &'static [&'static str],
@@ -158,7 +158,8 @@ fn change(command: Command, path: &[&str], edit: &dyn Fn(Command) -> Command) ->
     command.mut_subcommands(|sub| if sub.get_name() == *first { change(sub, rest, edit) } else { sub })
 }
 
-/// clap has only one heading for subcommands, so their list becomes a part of the template.
+/// Lists the subcommands under the headings of `groups`. clap supports only one heading for subcommands, so this
+/// function writes the list into the help template.
 fn group_commands(command: Command, groups: &[Group]) -> Command {
     let header = command.get_styles().get_header();
     let literal = command.get_styles().get_literal();
@@ -187,7 +188,7 @@ fn group_flags(mut command: Command, layout: &FlagLayout) -> Command {
         let Some(arg) = command.get_arguments().find(|arg| arg.get_long() == Some(flag)) else { continue };
         let id = arg.get_id().clone();
         let is_rare = !layout.common.is_empty() && !layout.common.contains(&flag);
-        // This also moves the flag to the end, and clap prints the headings in the order of their first flags.
+        // clap orders headings by their first flag. `mut_arg` moves the flag to the end, so the table's order wins.
         command = command.mut_arg(id, |arg| arg.help_heading(heading).display_order(order).hide_short_help(is_rare));
     }
 

@@ -143,7 +143,8 @@ fn for_clap(command: &clap::Command, mut args: Vec<OsString>) -> Vec<OsString> {
     };
 
     let mut words = args.split_off(at + 1);
-    // clap passes through the arguments of an unknown subcommand. It knows `sbatch`, so it would read that `-o` itself.
+    // Without `--`, clap would take sbatch's `-o FILE` for the global `--output`. The other Slurm commands are external
+    // subcommands, whose arguments clap does not parse.
     if name == "sbatch" && words.first().is_some_and(|word| word != "--help" && word != "-h") {
         words.insert(0, "--".into());
     }

@@ -56,7 +56,7 @@ pub trait Output {
     fn table(&self) -> String;
     /// For programs: an object of [`hodei_api_types::json`].
     fn json(&self) -> impl Serialize;
-    /// The bare values, one a line, without a final newline; empty: nothing is printed.
+    /// The bare values, one per line, without a final newline. If the string is empty, nothing is printed.
     fn quiet(&self) -> String;
 }
 
@@ -177,8 +177,8 @@ pub fn warn(warnings: &[String]) {
     }
 }
 
-pub fn note_reconnect(why: &str) {
-    note(format_args!("hodei: lost the connection ({why}); trying again"));
+pub fn note_reconnect(reason: &str) {
+    note(format_args!("hodei: lost the connection ({reason}); trying again"));
 }
 
 /// Says that a list is longer than what was printed.
@@ -210,16 +210,16 @@ pub fn csv_record<T: AsRef<str>>(cells: impl IntoIterator<Item = T>) -> String {
 ///
 /// | title | shown |
 /// | --- | --- |
-/// | `HOST?` | if it has a value, so a cluster that does not use a feature prints the table that scripts know |
+/// | `HOST?` | only if some row has a value, so that an unused feature adds no column |
 /// | `+HOST` | only on a terminal |
 /// | `-HOST` | only in a pipe |
-/// | `CPU=MIN_FREE_PERCENT CPU` | as `CPU` in a pipe, and as `MIN_FREE_PERCENT CPU` on a terminal |
+/// | `CPU=FREE CPU` | as `CPU` in a pipe, and as `FREE CPU` on a terminal |
 #[must_use]
 pub fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
     render_table(&header, &mut rows.into_iter().map(Vec::from))
 }
 
-/// Not generic, so that it is compiled once and not for each table.
+/// The body of [`table`]. It is not generic, so it is compiled once and not for each table.
 fn render_table(header: &[&str], rows: &mut dyn Iterator<Item = Vec<String>>) -> String {
     let rows: Vec<_> = rows.collect();
 
@@ -236,8 +236,8 @@ fn render_table(header: &[&str], rows: &mut dyn Iterator<Item = Vec<String>>) ->
     layout::table(&columns, terminal_width())
 }
 
-/// The fields of one object, a line for each that has a value. Values begin at the column `width`. A name may have the marks `+`
-/// and `-` of a [`table`]'s titles.
+/// Formats the non-empty fields of one object, one per line, with the values aligned at column `width`. A field named
+/// `+name` is shown only on a terminal, and `-name` only in a pipe.
 #[must_use]
 pub fn fields<const N: usize>(width: usize, fields: [(&str, String); N]) -> String {
     let shown = fields.into_iter().filter(|(_, value)| !value.is_empty());
@@ -257,7 +257,7 @@ pub fn is_hidden(c: char) -> bool {
     !matches!(c, '\'' | '"' | '\\') && c.escape_debug().len() > 1
 }
 
-/// Escapes the hidden characters in an untrusted string, such as a file name.
+/// Escapes control characters and invisible characters in an untrusted string, such as a file name.
 #[must_use]
 pub fn printable(text: &str) -> String {
     text.chars().fold(String::with_capacity(text.len()), |mut shown, c| {

@@ -19,8 +19,8 @@ use super::{Global, client::Client, exit::Failure, identity::Target, output};
 pub const EXIT_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// The time limit of the whole renewal. It leaves time for another server if the first one does not answer.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(10);
-/// The backoff after a renewal that left the certificate due. Without it, every command would retry if no node can
-/// renew the certificate, or if a wrong clock makes every certificate look due.
+/// How long to wait before the next attempt if the certificate still needs renewal after an attempt. That happens if
+/// no node can renew it, or if the local clock is wrong. Without this delay, every command would try again.
 const RETRY_DELAY_SECONDS: i64 = 3600;
 const SECONDS_PER_DAY: i64 = 24 * 3600;
 /// The user is warned once at each of these numbers of days before expiry.
@@ -31,7 +31,7 @@ const STATE_FILE: &str = ".renewal.toml";
 /// State that persists between commands, to limit retries and warnings.
 #[derive(Default, Serialize, Deserialize)]
 struct RenewalState {
-    /// When a renewal last left the certificate due, in Unix seconds.
+    /// The time of the last attempt after which the certificate still needed renewal, in Unix seconds.
     #[serde(default, rename = "in_vain_at")]
     failed_at: i64,
     /// Identifies the last warning: the certificate's expiry time, and the entry of [`WARNING_DAYS`].

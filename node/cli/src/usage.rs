@@ -21,6 +21,7 @@ pub fn failure(error: &clap::Error, root: &Command) -> Option<Failure> {
         return None;
     }
 
+    // clap's text consists of paragraphs. The first is the error message.
     let text = error.render().to_string();
     let mut blocks = text.split("\n\n");
     let message = one_line(blocks.next().unwrap_or_default());
@@ -30,13 +31,14 @@ pub fn failure(error: &clap::Error, root: &Command) -> Option<Failure> {
     let unreadable = (error.kind() == ErrorKind::InvalidUtf8).then(not_utf8).flatten();
     let mut lines = vec![unreadable.unwrap_or(message)];
 
+    // Of the other paragraphs, keep only the usage line and the tips.
     lines.extend(hint(error, &text, root));
     for block in blocks {
         let line = one_line(block);
         if let Some(usage) = line.strip_prefix("Usage: ") {
             lines.push(format!("usage: {usage} (more with --help)"));
         } else if line.starts_with("tip: ") {
-            // One block can hold both a similar flag and the advice to pass the typo as a value.
+            // Keep clap's suggestion of a similar flag, but drop its advice to pass the mistyped flag as a value.
             let tips = block.lines().filter(|tip| !tip.contains("as a value, use"));
             lines.extend(tips.map(one_line));
         }
@@ -82,7 +84,7 @@ fn is_expanded(word: &str, args: impl Iterator<Item = OsString>) -> bool {
         ["--output-file", "--optional-output-file", "--exclude-output"].iter().any(|known| flag == known)
     };
     let exist = |paths: &[OsString]| paths.iter().all(|path| Path::new(path).exists());
-    // `./build` is more likely a command without its `--`.
+    // A word such as `./build` is more likely the job's command, before which the user forgot `--`.
     !word.starts_with("./") && args.windows(3).any(|args| is_pattern(&args[0]) && args[2] == word && exist(&args[1..]))
 }
 

@@ -50,6 +50,7 @@ impl Args {
             ..ReadAuditRequest::default()
         };
 
+        // Print page by page. `missing` collects a message for each node that did not answer, by node id.
         let mut shown = 0;
         let mut missing = BTreeMap::new();
         let last_page = loop {

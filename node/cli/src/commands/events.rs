@@ -73,6 +73,8 @@ impl Args {
         }
     }
 
+    /// Prints events until the stream ends, or with `--follow` indefinitely. `request` serves as the cursor: it always
+    /// asks for the events after the last one seen, so a reconnect repeats nothing.
     async fn show(self, global: &Global) -> CommandResult {
         let client = global.client()?;
         let mut request = self.request();
@@ -88,6 +90,7 @@ impl Args {
                         }
                         resume_after(&mut request, event.position);
                     }
+                    // `through` is how far the node has read, including the events that the filters exclude.
                     if answer.through.is_some() {
                         resume_after(&mut request, answer.through);
                     }

@@ -85,7 +85,7 @@ impl Children {
 
         command
             .args(arguments)
-            // Keep `init` from setting the user's default cluster. `dev` sets it itself, so that it can undo that.
+            // Keep `init` from writing the user's real `client.toml`. `dev` writes that file, and removes it on exit.
             .env("XDG_CONFIG_HOME", self.logs.join("config"))
             .envs(variables.iter().map(|(name, value)| (name, value)))
             .stdin(Stdio::null())

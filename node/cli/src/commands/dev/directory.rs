@@ -83,8 +83,8 @@ impl Drop for ClusterDirectory {
     }
 }
 
-/// If `dev` runs as root, its jobs may run as other users. They must be able to reach their working directories below
-/// this one, but cannot list it.
+/// If `dev` runs as root, lets other users traverse `dir`, but not list it. Jobs may then run as other users, and
+/// their working directories are below `dir`.
 fn allow_traversal(dir: &Path) -> io::Result<()> {
     if nix::unistd::geteuid().is_root() { fs::set_permissions(dir, Permissions::from_mode(0o711)) } else { Ok(()) }
 }

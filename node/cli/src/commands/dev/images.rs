@@ -53,7 +53,7 @@ pub(super) async fn wait_ready(client: &Client, agent: &Path) {
     }
 }
 
-/// Removes the cluster's containers and its agent from the engine. The nodes must have exited.
+/// Removes the cluster's containers, and the volume with the agent binary, from Docker. The nodes must have exited.
 pub(super) async fn clear(engine: Endpoint, agent: &Path, directory: &ClusterDirectory) {
     if let Err(failure) = remove(engine, agent, directory).await {
         output::note(format_args!(
@@ -63,7 +63,7 @@ pub(super) async fn clear(engine: Endpoint, agent: &Path, directory: &ClusterDir
 }
 
 async fn remove(engine: Endpoint, agent: &Path, directory: &ClusterDirectory) -> Result<(), Failure> {
-    // Without an identity, the first node never ran.
+    // If the first node has no identity file, it never ran, so there is nothing to remove.
     let files = Files::new("data directory", &directory.path().join("node1"));
     let identity = files.read_toml::<Identity>("identity.toml");
     let (Ok(Some(identity)), Ok(agent)) = (identity, Agent::read(agent)) else { return Ok(()) };

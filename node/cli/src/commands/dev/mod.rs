@@ -85,7 +85,7 @@ impl Args {
             () = stdin_closed(), if self.embedded => Ok(0),
         };
 
-        // Remove the user's default first, so that no command goes to a cluster that is shutting down.
+        // Remove `client.toml` first, so that no command goes to a cluster that is shutting down.
         drop(default);
         children.stop().await;
         if let Some(engine) = engine {
@@ -96,6 +96,9 @@ impl Args {
     }
 
     /// Starts the cluster and serves its dashboard. Returns only on failure, such as the loss of a majority of nodes.
+    ///
+    /// The caller owns `children` and `default`, so that it can clean up after cancelling this future. `has_images`
+    /// says whether Docker is available for container jobs.
     async fn serve(
         &self,
         programs: &Programs,
@@ -134,6 +137,7 @@ impl Args {
         }
     }
 
+    /// Starts the agents, and waits until the cluster lists all of them as ready workers.
     async fn start_agents(
         &self,
         programs: &Programs,

@@ -21,8 +21,8 @@ const MAX_MESSAGE_BYTES: usize = 1 << 20;
 /// The size limit of a file of entries.
 const MAX_FILE_BYTES: u64 = 64 << 20;
 
-/// Reads the entries of an array: the lines of a file, or of stdin for `-`. Blank lines create no task. If they leave
-/// gaps, this also returns the task ids, which are the line numbers of the entries.
+/// Reads the entries of an array, one per task: the non-blank lines of a file, or of stdin for `-`. A task's id is its
+/// line number. The ids are returned only if blank lines leave gaps in them.
 ///
 /// # Errors
 /// The file cannot be read, is too large or is not text.
@@ -55,7 +55,7 @@ impl EntryFile {
     fn of(bytes: &[u8]) -> Result<Self, String> {
         let mut text = encoding::decode(bytes).map_err(|bad| bad.to_string())?;
         if !text.contains('\n') {
-            // The output of `find . -print0` begins like UTF-16 without a byte order mark.
+            // Reject the output of `find . -print0`. Its second byte is NUL, so `decode` has mistaken it for UTF-16.
             if bytes.iter().take(2).any(|byte| *byte == 0) {
                 return Err("expected entries that are separated by newlines, not by NUL".to_owned());
             }
@@ -99,7 +99,8 @@ pub async fn send_entries(client: &Client, array: &str, entries: &[String]) -> R
     let mut from = 0;
     let mut bytes = 0;
 
-    // The position after the last entry counts as a full message, which flushes the last batch.
+    // The current batch is `entries[from..end]`. The loop runs one step past the last entry, and pretends that a huge
+    // entry is there, so that the last batch is sent too.
     for end in 0..=entries.len() {
         let len = entries.get(end).map_or(MAX_MESSAGE_BYTES, |entry| entry.len() + 4);
         if bytes + len > MAX_MESSAGE_BYTES && end > from {

@@ -4,7 +4,8 @@ use hodei_proto::v1::{AttemptLogEnd, LogNotice};
 
 use crate::output;
 
-/// Tracks whether any output exists that could not be read. Permanently lost output is reported, but does not count.
+/// Reports missing output, and remembers whether any is on nodes that do not answer. Output that is permanently lost
+/// is only reported.
 #[derive(Default)]
 pub struct Completeness {
     has_unreachable_output: bool,

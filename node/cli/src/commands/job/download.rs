@@ -34,6 +34,7 @@ pub struct Args {
 }
 
 impl Args {
+    /// Downloads all available files, and only then fails if others are missing.
     pub async fn run(self, global: &Global) -> CommandResult {
         let (owner, patterns) = self.files.resolve()?;
         check_writable("--to", &self.to)?;
@@ -52,6 +53,7 @@ impl Args {
             output::note(format_args!("warning: links whose targets were not kept: {count}, such as {link}"));
         }
 
+        // Files may be missing because they are gone, a job failed or has not ended, or a pattern matches nothing.
         let availability = match availability {
             Ok(()) if downloaded.unsuccessful > 0 => {
                 check_unsuccessful(&client, &owner, &downloaded, download.patterns.is_empty()).await
@@ -79,6 +81,7 @@ impl Args {
 }
 
 /// Checks a download from jobs that did not succeed. Fails if requested files are missing, and otherwise only warns.
+/// `wants_all` is true if the user gave no patterns.
 async fn check_unsuccessful(
     client: &Client,
     owner: &Owner,
@@ -93,6 +96,7 @@ async fn check_unsuccessful(
         return incomplete(format!("nothing matches the required output {pattern:?}"));
     }
 
+    // No file is missing, but a job that was stopped may have left one half written.
     let reason = match owner {
         Owner::Job(job) => {
             get(client, job, false).await.ok().filter(|job| job.array.is_none()).and_then(|job| job.reason)

@@ -31,7 +31,7 @@ pub fn exit_code(job: &Job) -> u8 {
         "skipped" if job.state() == JobState::Cancelled => CANCELLED,
         "could_not_start" if reason.cause == "not_found" => NOT_FOUND,
         "could_not_start" => COULD_NOT_START,
-        // The command's own code is 0.
+        // The job's command exited with 0, but the job has failed because a required output file is missing.
         "outputs_missing" => code::FAILURE,
         _ if job.state() == JobState::Succeeded => 0,
         _ => code::INFRASTRUCTURE,

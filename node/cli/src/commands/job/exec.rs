@@ -72,6 +72,7 @@ impl Args {
         let mut session = Session::begin(Role::Command, mode, mode.tty.then(Signals::listen).transpose()?)?;
         session.start_input()?;
 
+        // Relay input and output until the command exits, the connection is lost, or the user stops the command.
         let printing = print_output(outputs);
         tokio::pin!(printing);
         let mut unsent = VecDeque::new();
@@ -88,6 +89,7 @@ impl Args {
                     SessionAction::Send(message) => unsent.push_back(message),
                     SessionAction::React(event, reaction) => {
                         if event == Event::Stop {
+                            // Start a new line after the user has typed `~.`.
                             output::note("");
                         }
                         break (reaction, String::new());

@@ -57,7 +57,7 @@ impl Files {
         Ok((owner, patterns.map_err(|error| Failure::bad_input(error.to_string()).with_field("pattern"))?))
     }
 
-    /// The message for an owner without any file.
+    /// The message for a job or pipeline that has no files.
     pub fn no_files_message(&self, owner: &Owner) -> String {
         format!("{owner} has no {} files", if self.inputs { "input" } else { "output" })
     }
@@ -74,6 +74,7 @@ impl Args {
             patterns: patterns.iter().map(Pattern::to_string).collect(),
         };
 
+        // `is_empty` stays true until the first file is printed, so it also tells `format_entry` to print the header.
         let mut is_empty = true;
         let mut has_reader = true;
         let mut on_files = |files: &[File]| {

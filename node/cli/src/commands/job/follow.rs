@@ -41,7 +41,8 @@ pub enum FollowEnd {
 #[derive(Clone, Debug, Default)]
 pub struct OutputSelection {
     pub job: String,
-    /// The attempt; with `follow`, also the later ones. 0 means the newest attempt, and with `follow` all attempts.
+    /// The attempt to print. With `follow`, later attempts are printed too.
+    /// 0 selects the newest attempt without `follow`, and all attempts with it.
     pub attempt: u32,
     pub follow: bool,
     /// Start this many entries before the current end of the log. 0 means all entries.
@@ -153,15 +154,18 @@ impl<'a> Follower<'a> {
                 Kind::Batch(batch) => self.print(&batch).await?,
                 Kind::AttemptEnd(end) => {
                     let number = end.attempt.as_ref().map_or(self.attempt, |attempt| attempt.attempt);
-                    let missing = self.completeness.attempt_end(&format!("attempt {number}"), &end);
-                    // Wait only for lines that are known to exist. A lost attempt may have written none.
-                    if missing && self.selection.follow && end.log.is_some() {
+                    let is_unreachable = self.completeness.attempt_end(&format!("attempt {number}"), &end);
+
+                    // If part of this log is on nodes that do not answer, retry it. Do so only if `end.log` shows that
+                    // the attempt has a log: a lost attempt may have written nothing.
+                    if is_unreachable && self.selection.follow && end.log.is_some() {
                         if self.attempt > 0 && self.attempt != number {
                             self.move_to_attempt(number);
                         }
                         return Ok(StreamEnd::OutputUnreachable);
                     }
 
+                    // Set the position from which a reconnect resumes.
                     if self.selection.follow {
                         self.move_to_attempt(number + 1);
                     } else if self.attempt != number {

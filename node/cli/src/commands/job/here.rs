@@ -27,12 +27,12 @@ use crate::{client::Client, exit::Failure, output};
 /// Variables that describe this machine, login or job, and would be wrong elsewhere. `*` is a wildcard.
 const LOCAL_VARIABLES: &str = "HODEI_* SLURM* SRUN_* *_VISIBLE_DEVICES CUDA_DEVICE_ORDER GPU_DEVICE_ORDINAL HOSTNAME TMPDIR \
     XDG_RUNTIME_DIR PWD OLDPWD SHLVL SHELLOPTS BASHOPTS _ BASH_FUNC_srun* BASH_FUNC_sbatch* BASH_FUNC_scontrol*";
-/// Variables that other users may read, besides those whose value is a path that exists.
+/// Variables that are safe to send even if other users can read them. So is any variable that holds an existing path.
 const PUBLIC_VARIABLES: &str = "HOME USER LOGNAME LANG LC_* TZ *PATH VIRTUAL_ENV \
     CONDA_PREFIX* CONDA_DEFAULT_ENV CONDA_SHLVL CONDA_PROMPT_MODIFIER _CE_* \
     LOADEDMODULES _LMFILES_* MODULE* __MODULES_* LMOD_* __LMOD_* _ModuleTable* EBVERSION* \
     BASH_FUNC_module* BASH_FUNC__module* BASH_FUNC_ml%% BASH_FUNC_ml() BASH_FUNC_conda* BASH_FUNC___conda*";
-/// Exceptions from [`PUBLIC_VARIABLES`].
+/// Names that suggest a secret. They do not count as public, even if they match [`PUBLIC_VARIABLES`].
 const SECRET_VARIABLES: &str = "*TOKEN* *SECRET* *PASSWORD* *_KEY";
 /// Variables that logins, terminals and tools set. Jobs do not need them, so warnings omit them.
 const SESSION_VARIABLES: &str = "SHELL TERM* COLORTERM LS_COLORS LESS* PAGER EDITOR VISUAL MAIL HIST* PS1 PS2 PROMPT_COMMAND DISPLAY \
@@ -52,7 +52,7 @@ pub type Variables = BTreeMap<String, String>;
 #[derive(Clone, Debug, Default)]
 pub struct Environment {
     pub sent: Variables,
-    /// The names of the variables that other users must not read.
+    /// The names of the variables that are not sent, because other users could read their values.
     pub withheld: Vec<String>,
     /// Whether the cluster hides captured values from other users.
     pub is_protected: bool,
@@ -61,7 +61,8 @@ pub struct Environment {
 }
 
 impl Environment {
-    /// Reads the environment and splits it as the cluster's rights require. `wants_all` asks for every variable.
+    /// Reads the environment, and decides from the cluster's privacy settings which variables are safe to send.
+    /// `wants_all` means that the user has asked to send every variable.
     pub async fn read(client: &Client, wants_all: bool) -> Result<Self, Failure> {
         let status = client.read_from_healthy_node(&StatusRequest {}, |status| status.quorum).await?;
         Ok(Self::for_cluster(variables(), &status, wants_all))
@@ -76,7 +77,7 @@ impl Environment {
 
     fn divide(all: Variables, sends_all: bool, exists: fn(&str) -> bool) -> Self {
         let mut divided = Self::default();
-        // Inside a batch job, exported shell functions implement Slurm's commands for that job only.
+        // A batch job exports Slurm's commands as shell functions. They work only in that job, so do not send them.
         let is_command = |name: &str, value: &str| name.starts_with("BASH_FUNC_") && value.contains("HODEI_SLURM");
         let is_local = |name: &str, value: &str| matches_any(LOCAL_VARIABLES, name) || is_command(name, value);
 
@@ -188,6 +189,7 @@ pub fn wrap(command: Command, lacks_input: bool) -> Command {
     match command {
         _ if mask == DEFAULT_UMASK && !lacks_input => command,
         Command::Shell(Shell { cmd, args }) => {
+            // If the worker lacks the program, writing to $HODEI_DECLINE makes that worker decline the job.
             let decline = r#"type -P -- "$0" > /dev/null || echo "$0: command not found" > "$HODEI_DECLINE""#;
             let start = format!(r#"{setup}{decline}; exec -- "$0" "$@""#);
             Command::Shell(Shell {

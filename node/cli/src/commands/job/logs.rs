@@ -82,6 +82,7 @@ impl Args {
         }
     }
 
+    /// Prints the unfiltered output of a single job byte for byte. All other cases go to [`Self::show_merged`].
     async fn show(self, global: &Global) -> CommandResult {
         let client = global.client()?;
         let is_json = global.output == Format::Json;

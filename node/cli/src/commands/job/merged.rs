@@ -150,6 +150,7 @@ impl JobPrinter {
             return Ok(());
         }
 
+        // `texts` and `unfinished` are indexed by stream: 0 is stdout, and 1 is stderr.
         let mut texts = [Vec::new(), Vec::new()];
         let next = self.next_sequence;
         for (at, entry) in log_entries::entries_with_times(batch).filter(|(_, entry)| entry.sequence >= next) {

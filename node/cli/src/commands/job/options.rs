@@ -225,7 +225,9 @@ pub enum Stdin {
     /// Another flag, such as `-f -` or `--interactive`, already uses stdin.
     #[default]
     InUse,
+    /// The command stays connected to the job, as `job run` does.
     Sendable,
+    /// The command exits after the submission, as `job submit` does.
     Unsendable,
 }
 
@@ -282,6 +284,8 @@ impl Options {
         let uploads = self.uploads.placeholders();
         let is_here = self.here;
         let stdin = self.stdin;
+
+        // `has_input`: with --here, stdin is a file or a pipe that no other flag reads.
         let reads_entries_from_stdin = self.entries.as_ref().is_some_and(|path| path.as_os_str() == "-");
         let has_input = is_here && stdin != Stdin::InUse && !reads_entries_from_stdin && here::is_stdin_redirected();
 

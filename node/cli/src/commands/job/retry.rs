@@ -50,6 +50,7 @@ impl Args {
         let jobs = self.jobs.into_selection(client).await?;
 
         // Resolve names first: once a job is retried, its name and `last` refer to the new job.
+        // Also note which jobs have dependencies (with their submission times), and which are Slurm batch jobs.
         let dependents = &Mutex::new(BTreeMap::new());
         let batch_jobs = &Mutex::new(BTreeSet::new());
         let find = |job: String| async move {
@@ -64,15 +65,16 @@ impl Args {
         };
         let ids = jobs.resolve(find).await?;
 
-        // A retry depends on the newest retries of its upstream jobs, so those must exist first. Independent jobs are
-        // retried concurrently under the read lock, then dependents one by one, oldest first. The lock is fair (FIFO).
+        // A retried job depends on the newest retries of its upstream jobs, so those retries must be created first.
+        // So jobs without dependencies come first, and run concurrently under the read lock of `order`. Dependents
+        // follow oldest first, one at a time under the write lock. The lock is FIFO, which preserves this order.
         let dependents = &*dependents.lock().await;
         let order = &RwLock::new(());
         let ids = ids.sorted_by_key(|id| dependents.get(id).map(|submitted| (*submitted, id.clone())));
 
         let memory_mb = self.memory.map(|size| size.0);
         let retry_one = |original: String| async move {
-            // A Slurm batch job needs an id whose job number is unused.
+            // A Slurm job number is derived from the job's id, so choose an id whose number is not taken.
             let needs_number = batch_jobs.lock().await.contains(&original);
             let id = if needs_number { unused_id(client).await?.0 } else { Uuid::now_v7().to_string() };
 

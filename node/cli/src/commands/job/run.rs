@@ -164,11 +164,13 @@ pub async fn submit_and_follow(
     if notes == Notes::All {
         output::note(format_args!("hodei: job {}", answer.id));
     }
+    // A different id means that the idempotency key has matched an existing job.
     if answer.id != id && mode.input && !mode.tty {
         output::note("hodei: warning: the job with this idempotency key already has its input; stdin is ignored");
         mode = InputMode::NONE;
     }
 
+    // Arrays and gangs show the merged output of their tasks, and take no input.
     let end = if has_tasks {
         let tasks = async {
             let ended = tokio::select! {
@@ -208,8 +210,8 @@ fn interactive_options(mode: InputMode, keep_on_failure_ms: u64) -> Attended {
     Attended { input: mode.input, tty: mode.tty, term, rows, columns, keep_on_failure_ms }
 }
 
-/// Drives `following` until the job ends, and returns the job's exit code. Meanwhile, the user may type into the job,
-/// cancel it or detach.
+/// Runs `following`, the future that prints the job's output, until the job ends. Meanwhile, the user may type into
+/// the job, cancel it or detach. Returns the exit code for this process.
 pub async fn run_session(
     client: &Client,
     job: &str,
@@ -218,6 +220,7 @@ pub async fn run_session(
 ) -> Result<SessionEnd, Failure> {
     let mode = session.mode();
     let mut link = InputLink::new(client, job, mode != InputMode::NONE);
+    // The cancel request in flight. It never resolves until the user cancels the job.
     let cancelling = Fuse::terminated();
     tokio::pin!(following, cancelling);
 

@@ -24,7 +24,8 @@ use crate::{
 const MAX_CONCURRENT_REQUESTS: usize = 64;
 /// The size limit of stdin, in bytes: more than a million ids.
 const MAX_STDIN_BYTES: u64 = 64 << 20;
-/// Bounds the memory for short lines, which take many times their size. Full ids reach [`MAX_STDIN_BYTES`] first.
+/// The line limit of stdin. [`MAX_STDIN_BYTES`] alone does not bound memory well, because a short line takes many
+/// times its length as a `String`.
 const MAX_STDIN_LINES: usize = 2_000_000;
 
 /// The jobs that a command line names.
@@ -162,6 +163,7 @@ impl JobSelection {
             return Ok(0);
         }
 
+        // Once the cluster stops answering, `stop` keeps further requests from starting.
         let stop = CancellationToken::new();
         let all = self.texts.len();
         let selectors = stream::iter(self.texts).take_until(stop.clone().cancelled_owned());
@@ -239,7 +241,8 @@ impl Report {
             message = format!("{message}: {}", failure.message);
         }
 
-        // The exit codes for bad input and an unreachable cluster promise that nothing was written.
+        // The exit codes for bad input and an unreachable cluster promise that nothing has changed. So after a partial
+        // success, use the general code instead, unless the outcome of a request is unknown.
         let exit = if self.succeeded == 0 || failure.exit == code::UNKNOWN { failure.exit } else { code::FAILURE };
         Err(Failure::new(exit, failure.code, message))
     }

@@ -18,7 +18,7 @@ use crate::{
 
 mod attempts;
 
-/// Keeps the list short for a job that depends on a matrix, and so has an input for each cell.
+/// How many inputs `job get` lists. A job may have hundreds, one from each job of a pipeline's matrix.
 const MAX_SHOWN_INPUTS: usize = 10;
 const HELD_BACK: &str = "held back on its worker, because the nodes are short of disk space";
 
@@ -153,7 +153,7 @@ fn optional(is_optional: bool) -> &'static str {
     if is_optional { " (optional)" } else { "" }
 }
 
-/// The entry of a task, safe to print.
+/// An array task's entry (its line of `--entries`), with control characters replaced by spaces.
 pub fn entry(job: &Job) -> Option<String> {
     Some(job.task.as_ref()?.entry.as_ref()?.replace(char::is_control, " "))
 }
@@ -194,6 +194,7 @@ impl JobList {
             ]
         });
 
+        // `+` marks a column for terminals, `-` one for pipes, and `?` one that is omitted if empty.
         #[rustfmt::skip]
         let header = [
             "ID", "NAME", "-STATE", "+STATE", "-REASON", "-ATTEMPT", "-WORKER", "-HOST?", "GPUS?", "+HOST?", "+DURATION?",

@@ -31,7 +31,7 @@ use crate::{
     output::{self, Format, Output},
 };
 
-/// clap's own error would only mention `-- CMD`, and not the job file.
+/// The error for a submission without a command. clap's own error would mention `-- CMD`, but not job files.
 const NO_COMMAND: &str = "command: expected one after --, or a job file with -f, or many jobs with --each
 usage: hodei-node job submit [OPTIONS] -- <CMD>... | hodei-node job submit [OPTIONS] -f <FILE> (more with --help)";
 
@@ -171,7 +171,8 @@ pub async fn submit_quietly(client: &Client, mut message: SubmitJobRequest) -> R
     let is_plain = message.pipeline.is_empty() && !message.hold;
     let features = message.job.as_ref().and_then(|job| job.spec.as_ref()).map(features).unwrap_or_default();
     let answer = match message {
-        // An older node rejects `JobSubmission`. In the other requests, it would silently ignore the new fields.
+        // A job that uses newer features is sent as `JobSubmission`, which an older node rejects. With the other two
+        // request types, such a node would silently ignore the fields that it does not know.
         SubmitJobRequest { job, pipeline, description, hold } if !features.is_empty() => {
             client.write(&JobSubmission { job, pipeline, description, hold, features })
         }

@@ -121,6 +121,7 @@ pub async fn wait_until_ended(client: &Client, jobs: Vec<Job>) -> Result<Vec<Job
     let mut ended: BTreeMap<String, Job> = BTreeMap::new();
     ended.extend(jobs.into_iter().filter(has_ended).map(|job| (job.id.clone(), job)));
 
+    // Each round watches a batch of unfinished jobs, until they have ended or the stream breaks.
     let mut stream = ResumingStream::new(client, true, output::note_reconnect);
     while ids.iter().any(|id| !ended.contains_key(id)) {
         let unfinished = ids.iter().filter(|id| !ended.contains_key(*id)).take(MAX_WATCHED_JOBS);

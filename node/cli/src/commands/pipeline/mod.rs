@@ -62,7 +62,8 @@ impl Command {
     }
 }
 
-/// Fails if one of the flags is used while the cluster may have old nodes, which would ignore it.
+/// Fails if one of the flags is used while the cluster may have old nodes, which would silently ignore it. Each pair
+/// holds a flag's name, and whether the user gave that flag.
 async fn check_flags(client: &Client, flags: &[(&str, bool)]) -> Result<(), Failure> {
     let Some((flag, _)) = flags.iter().find(|(_, is_used)| *is_used) else { return Ok(()) };
     if client.read(&StatusRequest {}).await?.feature_level < SCHEDULED_PIPELINES_LEVEL {

@@ -42,7 +42,7 @@ impl Args {
         let client = global.client()?.with_min_timeout(SUBMIT_TIMEOUT);
         check_flags(&client, &[("--all", self.all)]).await?;
 
-        // Resolve the name first. In a repeated request, it would refer to the new pipeline.
+        // Resolve the name to an id first. If the request is sent twice, the name may by then mean the new pipeline.
         let old = get_summary(&client, &self.pipeline).await?.pipeline.unwrap_or_default().id;
         let id = Uuid::now_v7().to_string();
         let message = RetryPipelineRequest { id: id.clone(), pipeline: old, all: self.all, force: self.force };

@@ -49,10 +49,10 @@ use crate::{
 pub const SUBMIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// The output of pipelines with more jobs than this is not shown.
 const MAX_FOLLOWED_JOBS: u32 = 10_000;
-/// The maximum number of allowed failures that are listed by name.
+/// How many jobs that have failed, but were allowed to, are listed by name at the end of a pipeline.
 const MAX_NAMED_FAILURES: usize = 20;
 const PAGE_SIZE: u32 = 1_000;
-/// How long a pipeline may wait for its limits before the command reports the wait.
+/// How long a pipeline may be blocked by its concurrency limits before the user is told so.
 const ADMISSION_DELAY: Duration = Duration::from_millis(300);
 /// The longest interval between checks for a pipeline's end. The interval starts shorter and grows.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -266,6 +266,7 @@ pub async fn run(
     follow(global, client, &answer, &mut signals, fetch).await
 }
 
+/// Shows the output and progress of a started pipeline until it ends, and returns its exit code.
 async fn follow(
     global: &Global,
     client: &Client,
@@ -393,7 +394,7 @@ pub async fn first_failure(client: &Client, id: &str) -> Result<Option<Job>, Fai
     let jobs = all_jobs(client, id).await?;
     let failed = jobs.iter().filter(|job| is_failure(job.state()) && !skipped(job) && !job.allowed_failure);
 
-    // A real failure explains more than a cancellation, even if it came later.
+    // Prefer a job that has failed to one that was only cancelled, even if the failure came later.
     let is_only_cancelled =
         |job: &PipelineJob| job.state() == JobState::Cancelled && job.array.is_none_or(|tasks| tasks.failed == 0);
     match failed.min_by_key(|job| (is_only_cancelled(job), job.finished_at_ms)) {
@@ -429,6 +430,7 @@ async fn report_result(client: &Client, pipeline: &Pipeline) -> CommandResult {
     }
     output::note(format_args!("hodei: job {} has not succeeded{suffix}", job.name));
 
+    // If the pipeline's result is a failure, do not exit with the code of a cancellation. Never exit with 0.
     let is_cancelled = state == PipelineState::Cancelled && job.state() == JobState::Cancelled;
     Ok(if is_cancelled && pipeline.result == "failed" { code::FAILURE } else { exit_code(&job).max(1) })
 }

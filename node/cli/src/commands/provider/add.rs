@@ -107,8 +107,9 @@ async fn put_provider_secret(client: &Client, secret: PutSecretRequest) -> Resul
     client.write(&secret).await.map(drop)
 }
 
-/// Whether the user's engine suits the provider's node; `node` is 0 if the user named none. A local engine requires
-/// that all candidate nodes run on this machine. A remote engine is used only if no node was named.
+/// Whether the provider should use the Docker engine that this machine's Docker CLI uses. `node` is the value of
+/// `--node`, or 0. A local engine is used only if each node that may get the provider runs on this machine. A remote
+/// engine is used only without `--node`.
 async fn suits_node(client: &Client, engine: &DiscoveredEngine, node: u64) -> Result<bool, Failure> {
     if !engine.endpoint().is_local() {
         return Ok(node == 0);

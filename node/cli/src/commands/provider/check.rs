@@ -33,8 +33,8 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How far the job's start deadline lies beyond the check's timeout. A job that expired earlier would release its
-/// worker, which the check could mistake for success.
+/// Added to the check's timeout to get the start deadline of its job. If the job expired during the check, its worker
+/// would be removed, which the check could mistake for success.
 const START_MARGIN: Duration = Duration::from_secs(10);
 /// The image of the worker, unless the user names one.
 const DEFAULT_IMAGE: &str = "busybox";

@@ -52,7 +52,8 @@ impl Args {
 /// Waits until the leader has re-encrypted everything with the new key.
 async fn wait(client: &Client, mut status: SecretsKeyStatus) -> Result<SecretsKeyStatus, Failure> {
     let number = status.number;
-    // Report an unknown outcome. The exit code for an unreachable cluster would claim that nothing has changed.
+    // The new key has been added, so report every failure here as an unknown outcome. The exit code for an unreachable
+    // cluster would wrongly promise that nothing has changed.
     let unfinished = |reason: &str| {
         Failure::unknown(format!(
             "key {number} was added, but the rotation has not finished: {reason}. The cluster finishes it by itself"

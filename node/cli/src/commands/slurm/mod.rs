@@ -54,8 +54,8 @@ async fn run_named(global: &Global, words: &[String]) -> CommandResult {
         return Err(Failure::bad_input(format!("expected link, or one of {}", NAMES.join(", "))).with_code("usage"));
     };
 
-    // Only `srun` is handed to the enclosing job. The job's other commands fall back to `hodei-node slurm NAME`, so
-    // handing those over would loop.
+    // Inside a batch job, run the job's own `srun` instead. Do not do so for the other commands: the job's versions
+    // of them may call `hodei-node slurm NAME`, which would loop forever.
     if name == "srun" {
         defer_to_job(name, words);
     }

@@ -1,6 +1,6 @@
-//! Slurm's job numbers. The client chooses a batch job's id so that it ends in the job's number. Every command accepts
-//! the end of an id, and thus the number. Array tasks and retries by other clients have derived numbers instead, which
-//! the cluster cannot resolve.
+//! Slurm's job numbers. The client chooses a batch job's id (a UUID) so that its last digits are the job's number.
+//! Every command accepts an id suffix, so it accepts the number too. Array tasks, and retries that other clients have
+//! submitted, do not have such ids. Their numbers are computed, and the cluster cannot look them up.
 
 use std::env;
 
@@ -16,8 +16,8 @@ use crate::{
 };
 
 const MAX_NUMBER_TRIES: usize = 10;
-/// Pairs of variables that hold a batch job's number and the matching id. The array comes first because, as in Slurm,
-/// its last task has the same number.
+/// Pairs of environment variables in a batch job: one holds a Slurm job number, and the other the matching Hodei id.
+/// As in Slurm, an array and its last task share a number. The array comes first, so that number means the array.
 const OWN_JOB_VARIABLES: [(&str, &str); 2] =
     [("SLURM_ARRAY_JOB_ID", "HODEI_ARRAY_ID"), ("SLURM_JOB_ID", "HODEI_JOB_ID")];
 
@@ -25,7 +25,7 @@ pub fn is_batch_job(job: &Job) -> bool {
     job.spec.as_ref().and_then(|spec| spec.env.get("SLURM_CLUSTER_NAME")).is_some_and(|name| name == "hodei")
 }
 
-/// Inside a batch job, replaces its own number in a selector with its id.
+/// If this process runs inside a batch job and `selector` has that job's number, replaces the number with the job's id.
 pub fn translate(selector: &str) -> String {
     let (number, task) = selector.split_at(selector.find('[').unwrap_or(selector.len()));
     let own = OWN_JOB_VARIABLES.iter().find(|(name, _)| env::var(name).is_ok_and(|value| value == number));

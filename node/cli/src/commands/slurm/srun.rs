@@ -42,11 +42,12 @@ Example:
   srun --gres=gpu:1 --pty bash
   srun -N 2 --label hostname";
 
-/// With `-p`, bash passes the user's functions and `BASH_ENV` on without using them itself.
+/// The batch script that runs the command through the agent's `srun`. With `-p`, bash passes the user's exported
+/// functions and `BASH_ENV` on without using them itself.
 const SCRIPT: &str = "#!/bin/bash -p\nexec srun \"$@\"\n";
-/// Options that need a step even for one task.
+/// Options that only the agent's `srun` implements. With one of them, even a single task runs as a Slurm job step.
 const OPTIONS_NEEDING_STEP: [&str; 5] = ["error", "input", "label", "output", "signal"];
-/// Options that are passed to the step, because it does not inherit them from its job.
+/// Options that are repeated on the command line of the agent's `srun`, which does not inherit them from its job.
 const STEP_OPTIONS: [&str; 9] =
     ["cpus-per-task", "error", "input", "kill-on-bad-exit", "label", "mpi", "open-mode", "output", "wait"];
 
@@ -65,7 +66,7 @@ pub async fn run(global: &Global, words: &[String]) -> CommandResult {
     let name = program.rsplit('/').next().unwrap_or(program);
     let mut request = Request::new(&settings, name, &submitter, &mut warnings)?;
     request.exports.all = !request.exports.logs_in;
-    // Slurm requeues only batch jobs.
+    // Allow only one attempt: Slurm requeues the jobs of `sbatch`, but not those of `srun`.
     request.file.retry = Retry { max_attempts: Some(1), ..Retry::default() };
     let step = step(&settings, &command, &request)?;
 
@@ -139,7 +140,8 @@ fn input_mode(settings: &Settings, request: &Request) -> Result<InputMode, Failu
     Ok(InputMode { input: has_input, tty: false })
 }
 
-/// Makes the command the job's only process. It gets no list of nodes, so MPI does not look for an allocation.
+/// Runs the command as the job itself, without a batch script. The variable with Slurm's node list stays unset, so MPI
+/// libraries do not look for a Slurm allocation.
 fn run_directly(request: &mut Request, number: u32, command: Shell) {
     let file = &mut request.file;
     let mut set = |names: &str, value: u64| {

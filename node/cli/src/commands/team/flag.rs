@@ -16,14 +16,14 @@ pub struct TeamFlag {
 }
 
 impl TeamFlag {
-    /// Inherits the teams of the job in which this command runs. Only jobs and pipelines do so, because schedules and
-    /// templates outlive the job that creates them.
+    /// Inherits the teams of the job in which this command runs. Call this only when submitting a job or a pipeline.
+    /// Schedules and templates inherit nothing, because they outlive the job that creates them.
     pub async fn inherit(&mut self, global: &Global) -> Result<(), Failure> {
         self.inherited = InheritedTeams::read(global).await?;
         Ok(())
     }
 
-    /// The team to charge if the work gets no team.
+    /// The team that is charged for the usage of a new job or pipeline which belongs to no team.
     pub fn charged_team(&self) -> Option<String> {
         self.inherited.charged_team.clone()
     }
@@ -43,7 +43,8 @@ impl TeamFlag {
 
     /// Chooses the team of a pipeline, schedule or template, and checks that it exists. An empty string means no team.
     ///
-    /// Nodes of earlier releases would silently ignore the team. If the team exists, the cluster has no such nodes.
+    /// The check also rules out nodes of earlier releases, which would silently ignore the team: teams can exist only
+    /// after all nodes are upgraded.
     pub async fn resolve_existing(&self, client: &Client, declared: Option<String>) -> Result<String, Failure> {
         let Some(name) = self.resolve(declared) else { return Ok(String::new()) };
         if client.read(&ListTeamsRequest {}).await?.teams.iter().any(|team| team.name == name) {

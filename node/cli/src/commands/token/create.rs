@@ -170,8 +170,8 @@ async fn create(
         _ => failure,
     })?;
 
-    // An old node ignores unknown fields, and so creates the wrong token. That token is harmless, because its secret is
-    // never printed.
+    // Check that the node has understood each flag. An old node ignores unknown fields and creates the wrong token,
+    // which is harmless because its secret is never printed. Each row is (flag, feature, whether it was understood).
     let fields = [
         ("--name", "names", answer.name == message.name),
         ("--for", "multiple keys per user", answer.user.is_some() || message.user.is_empty()),

@@ -145,7 +145,7 @@ pub struct Downloaded {
     pub incomplete: u32,
     /// Downloaded symlinks whose targets do not exist.
     pub dangling: Vec<PathBuf>,
-    /// The folders or jobs whose bundles are gone.
+    /// The names of the folders or jobs whose files the cluster no longer has.
     gone: Vec<String>,
 }
 
@@ -157,7 +157,8 @@ impl Downloaded {
     }
 }
 
-/// When the bundle's job was submitted, from the timestamp in its id. That usually came from this machine's clock.
+/// When the bundle's job was submitted, from the timestamp in its UUIDv7. The id was usually generated on this
+/// machine, so the time can be compared with the modification times of local files.
 fn submission_time(placed: &PlacedBundle) -> Option<SystemTime> {
     let (seconds, nanos) = placed.job_id.parse::<uuid::Uuid>().ok()?.get_timestamp()?.to_unix();
     SystemTime::UNIX_EPOCH.checked_add(Duration::new(seconds, nanos))
@@ -233,6 +234,7 @@ impl Download {
             return Ok(());
         }
 
+        // A bundle cannot conflict if it unpacks into a top-level folder that does not exist yet.
         let may_conflict = |placed: &PlacedBundle| {
             Path::new(&placed.folder).iter().next().is_none_or(|top| self.to.join(top).symlink_metadata().is_ok())
         };

@@ -128,6 +128,8 @@ impl Uploads {
         fetch_dir.filter(|fetch_dir| self.send.iter().any(|folder| is_below(fetch_dir, folder)))
     }
 
+    /// Finds the files to send. Returns a selection for `--send` and then one for `--input-file`, omitting that of an
+    /// unused flag. `--send` skips the directory `excluded`.
     fn walk(&self, excluded: Option<&Path>) -> Result<Vec<Selection>, Failure> {
         let refused = |flag: &str, error: Error| match error {
             Error::Changed(_) => changed(&error),

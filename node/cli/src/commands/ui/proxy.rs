@@ -110,7 +110,7 @@ async fn forward(State(shared): State<ProxyState>, request: Request) -> Result<R
     })?;
 
     if response.status() == StatusCode::SERVICE_UNAVAILABLE {
-        // This node cannot reach the holders of the output, but another may. The dashboard's retry goes to that one.
+        // This node cannot reach the nodes that store the job's output. Send the dashboard's retry to another node.
         shared.client.next_server();
     }
     for name in STRIPPED_HEADERS {
@@ -165,8 +165,8 @@ impl UpstreamRequest {
             let (head, body) = response.into_parts();
             let bytes = axum::body::to_bytes(body, MAX_REQUEST_BODY_BYTES).await.unwrap_or_default();
             let error: Value = serde_json::from_slice(&bytes).unwrap_or_default();
-            // With `OUTPUT_AWAY`, this node works but the output's holders do not answer. Pass that response on, so
-            // that the user sees which nodes are down.
+            // `OUTPUT_AWAY` means that this node works, but the nodes that store the job's output do not answer. Pass
+            // that response on, so that the user sees which nodes are down.
             if error["code"] != error::code::OUTPUT_AWAY {
                 return Err(unavailable(&error));
             }

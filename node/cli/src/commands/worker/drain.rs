@@ -19,7 +19,8 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How long to wait for output after the deadline, or while the worker is disconnected.
+/// How long to wait for a worker to deliver its jobs' remaining output, once the drain's deadline has passed or the
+/// worker has disconnected.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum number of jobs listed in a progress message.
 const MAX_NAMED_JOBS: usize = 5;
@@ -84,6 +85,7 @@ async fn wait(client: &Client, id: &str, deadline: Option<Duration>) -> Result<W
             }
             Ok((worker, _)) if worker.running > 0 => waiting_for(&worker),
             Ok((worker, logs)) => {
+                // All jobs have ended, but some of their output is still only on the worker.
                 let is_overdue = worker.gateway.is_none() || deadline.is_some_and(|time| started.elapsed() > time);
                 overdue_since = is_overdue.then(|| overdue_since.unwrap_or_else(Instant::now));
 

@@ -33,7 +33,7 @@ use crate::{
     output,
 };
 
-/// Further connections wait in the kernel's queue.
+/// How many connections are forwarded at once. Further connections wait in the kernel's accept queue.
 const MAX_CONNECTIONS: usize = 200;
 
 /// Forward a local port to a port on which a running job listens.

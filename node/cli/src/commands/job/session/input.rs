@@ -166,6 +166,7 @@ impl<'a> InputLink<'a> {
                 Ok(permit) = to_job.reserve(), if !self.unsent.is_empty() => {
                     permit.send(TerminalInput { kind: self.unsent.pop_front() });
                 }
+                // Flow control: report how much of the job's output has been printed.
                 bytes = terminal::shown(), if self.unsent.is_empty() => self.unsent.push_back(Kind::Shown(bytes)),
             }
         };
@@ -183,8 +184,10 @@ impl<'a> InputLink<'a> {
     }
 }
 
-/// Interprets the final message of a stream. Exit code 0 with a message means that another client has taken over.
-/// Otherwise the job has ended (no message) or has refused the input (another exit code).
+/// Interprets the final message of an input stream:
+/// - exit code 0 with a message: another client has taken over the job's input;
+/// - exit code 0 without a message: the job has ended;
+/// - any other exit code: the job has refused the input.
 fn end_event(end: TerminalEnd) -> (Event, String) {
     let event = if end.exit_code == 0 && !end.message.is_empty() { Event::Displaced } else { Event::Refused };
     (event, end.message)

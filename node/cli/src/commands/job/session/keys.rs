@@ -16,8 +16,8 @@ use crate::output;
 
 /// How many chunks of input may be queued.
 const INPUT_QUEUE_LEN: usize = 16;
-/// How long to wait for a signal after EOF. Ctrl-C also kills the program that writes to stdin, and its truncated
-/// output must not pass for the complete input.
+/// How long to wait for a signal before reporting EOF on stdin. In `producer | job run -i`, Ctrl-C also kills the
+/// producer, which causes EOF. The signal must win, or the job would take the truncated input for complete.
 const SIGNAL_GRACE_PERIOD: Duration = Duration::from_millis(50);
 
 #[derive(Debug, PartialEq, Eq)]
@@ -39,6 +39,7 @@ pub fn read_stdin(mut escapes: Option<Escapes>) -> mpsc::Receiver<StdinEvent> {
         let last = loop {
             let data = match stdio::read(io::stdin(), &mut buffer) {
                 Ok(len @ 1..) => &buffer[..len],
+                // On a terminal in raw mode, or one that has vanished, EOF or an error means that it was closed.
                 _ if escapes.is_some() || (was_terminal && !io::stdin().is_terminal()) => break Event::HangUp,
                 Ok(0) => {
                     thread::sleep(SIGNAL_GRACE_PERIOD);
@@ -86,7 +87,8 @@ impl Escapes {
 
     /// Returns the keys to forward to the program, up to the first escape, and that escape's event.
     fn scan(&mut self, keys: &[u8]) -> (Vec<u8>, Option<Event>) {
-        // Terminal reports, such as the cursor position, arrive in one read. They must not count as keystrokes.
+        // The terminal's replies to queries, such as for the cursor position, arrive in a read of their own. Forward
+        // them without changing any state, because they are not keystrokes.
         static REPORTS: LazyLock<Regex> =
             LazyLock::new(|| Regex::new(r"^(\x1b\[[?>]?[0-9;]*([IORcnt]|\$y))+$").expect("it is valid"));
         if REPORTS.is_match(keys) {
@@ -95,8 +97,8 @@ impl Escapes {
 
         let mut data = Vec::with_capacity(keys.len());
         for (at, &key) in keys.iter().enumerate() {
-            // An escape counts only at the end of a read. Otherwise it was pasted, and leaving the session would make
-            // the local shell run the rest of the paste.
+            // A typed escape is the last byte of its read. If more bytes follow, the text was pasted. Ignore the escape
+            // then, because after leaving the session the local shell would run the rest of the paste.
             let is_last = at + 1 == keys.len();
             match (std::mem::take(&mut self.has_tilde), key) {
                 (true, b'.') if is_last => return (data, Some(Event::Stop)),

@@ -31,7 +31,7 @@ pub enum Event {
     BrokenInput,
     /// SIGINT or SIGTERM, by its number.
     Signal(u8),
-    /// The window was closed.
+    /// The user's terminal was closed.
     HangUp,
     /// The user typed Enter and `~.`.
     Stop,

@@ -116,8 +116,8 @@ impl Drop for Window {
 pub struct RawMode(Termios);
 
 impl RawMode {
-    /// Saves the settings and disables only the echo. The job's terminal echoes by itself, and the job may query the
-    /// local terminal before it accepts input.
+    /// Saves the terminal's settings and disables its echo, but does not enter raw mode yet. The job's terminal echoes
+    /// keys itself. The job may also query this terminal before it accepts input, and the replies must not be echoed.
     pub fn prepare() -> Result<Self, Failure> {
         let this = Self(tcgetattr(io::stdin()).map_err(cannot_change)?);
         this.change(|settings| settings.local_modes -= LocalModes::ECHO)?;

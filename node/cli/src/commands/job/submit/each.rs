@@ -42,6 +42,8 @@ const MAX_WARNINGS: usize = 20;
 pub async fn run(global: &Global, path: &Path, options: Options) -> CommandResult {
     let client = global.client()?;
     let mut items = lines::read(path)?;
+
+    // The first item shows whether the file is one document or a stream of lines.
     let requests = match items.recv().await {
         None => return Ok(0),
         Some(InputItem::Document(jobs)) => stream::iter(parse_all(jobs?, &options, global.output)?).boxed(),
@@ -90,6 +92,8 @@ pub async fn run(global: &Global, path: &Path, options: Options) -> CommandResul
         }
         report.end()
     };
+
+    // `work` sends the submitter's requests, so it must run alongside.
     future::join(work, submitting).await.1
 }
 
@@ -150,7 +154,7 @@ struct Report {
     stopped: Option<(u64, Failure)>,
     /// How many lines failed because the cluster did not answer or denied access.
     unanswered: u64,
-    /// Each warning is printed for its first line only.
+    /// The warnings printed so far. A warning is printed only for the first job that causes it.
     warned: BTreeSet<String>,
 }
 
@@ -223,7 +227,7 @@ impl Report {
         }
 
         if rejected > 0 {
-            // The exit code for bad input promises that nothing was written.
+            // The exit code for bad input promises that nothing has changed, so use it only if no job was submitted.
             let exit = if submitted == 0 { exit } else { code::FAILURE };
             let message = format!("{rejected} of {} lines were not submitted", rejected + submitted);
             return Err(Failure::new(exit, "failed", message));

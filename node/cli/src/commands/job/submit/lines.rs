@@ -55,7 +55,9 @@ pub fn read(path: &Path) -> Result<mpsc::Receiver<InputItem>, Failure> {
     Ok(receiver)
 }
 
+/// Sends an item for each non-blank line of `input`, or a single item if the file must be read as a whole.
 fn send_items(mut input: impl BufRead, items: &mpsc::Sender<InputItem>) {
+    // The bytes up to and including the first non-blank line. A file that is read as a whole starts with them.
     let mut consumed = Vec::new();
     let mut is_first = true;
 
@@ -126,6 +128,7 @@ fn jobs(text: &str) -> Result<Vec<Line>, Failure> {
     let invalid =
         |line: usize, problem: &str| Failure::bad_input(format!("line {line}: {problem}; no job was submitted"));
 
+    // `rest` is the unparsed text, and `line` the number of the line on which it starts.
     let mut jobs = Vec::new();
     let mut line = 1;
     let mut rest = text.trim_end();

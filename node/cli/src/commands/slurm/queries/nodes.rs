@@ -11,7 +11,7 @@ pub async fn read(client: &Client) -> Result<Cluster, Failure> {
     let ((workers, _), pools) =
         tokio::try_join!(read_workers(client, false, false), client.read(&ListPoolsRequest {}))?;
     let pool_partitions = pools.pools.iter().filter_map(|pool| pool.labels.get(PARTITION_LABEL).cloned());
-    // A worker that is being created has no name yet.
+    // Skip workers that are still being provisioned, which have no host name yet.
     let nodes = workers.iter().filter(|worker| !worker.hostname.is_empty()).map(node);
     Ok(Cluster::new(nodes.collect(), pool_partitions.collect()))
 }
@@ -27,14 +27,14 @@ pub fn address(worker: &Worker) -> String {
 
 fn node(worker: &Worker) -> Node {
     let capacity = worker.capacity.unwrap_or_default();
-    // A disconnected worker reports no free capacity, even if no job runs on it.
+    // Treat a worker without jobs as entirely free. If it is disconnected, `worker.free` would claim that it is full.
     let free = if worker.running == 0 { capacity } else { worker.free.unwrap_or_default() };
     let amount = |field: fn(&Capacity) -> u64| Amount {
         total: field(&capacity),
         allocated: field(&capacity).saturating_sub(field(&free)),
     };
     let mut cpus = amount(|capacity| capacity.cpu_millis / 1_000);
-    // A job that asks for no cores is shown with one.
+    // Count at least one allocated core for each running job, even if the job requests none.
     cpus.allocated = cpus.allocated.max(worker.running.into()).min(cpus.total);
 
     let drained = if worker.running > 0 { NodeState::Draining } else { NodeState::Drained };

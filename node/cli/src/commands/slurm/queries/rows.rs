@@ -23,6 +23,7 @@ pub const CANCEL_REASON: &str = "scancel by uid ";
 const NULL: &str = "(null)";
 const STOP_SIGNALS: [i32; 2] = [Signal::SIGTERM as i32, Signal::SIGKILL as i32];
 
+/// Converts jobs to rows, as one caller sees them.
 pub struct Translator {
     /// The id of the caller's identity.
     caller: String,
@@ -128,7 +129,8 @@ impl Translator {
         let uid = submitter.and_then(|user| self.uid(user));
         let is_mine = owner.id == self.caller;
 
-        // Users may share a Unix name, and the label can be forged. So keep the caller's aliases off other users' jobs.
+        // `--user` matches a job by these aliases. The Unix name comes from a label, which may be shared or forged. So
+        // remove the caller's names from other users' jobs, or `scancel --user=ME` would select those too.
         let mut user_aliases = vec![user.clone(), owner_name.to_owned()];
         user_aliases.extend(uid.map(|uid| uid.to_string()));
         user_aliases.retain(|alias| is_mine || !self.caller_aliases.contains(alias));
@@ -207,6 +209,7 @@ impl Translator {
         }
     }
 
+    /// The rows of an array: one for each task that has started, followed by those for the other tasks.
     fn array(&self, common: &Row, job: &Job, tasks: &[Task]) -> Vec<Row> {
         let number = of_job(&job.id);
         let last = task_numbers(job).map(|(_, last)| last).or(tasks.last().map(|task| task.number)).unwrap_or(0);
@@ -235,6 +238,7 @@ impl Translator {
         rows
     }
 
+    /// Completes `row`, which has the job's common fields, with the state, times and hosts from `progress`.
     fn row(&self, mut row: Row, job: &Job, progress: &Progress) -> Row {
         let (state, reason) = state(progress);
         row.state = state;
@@ -289,8 +293,8 @@ fn max_parallel(job: &Job) -> u32 {
     job.spec.as_ref().and_then(|spec| spec.array.as_ref()).map_or(0, |array| array.max_parallel)
 }
 
-/// The job's time limit as Slurm shows it. A job that may requeue itself can have some seconds added to its timeout,
-/// so that is rounded down to whole minutes.
+/// The job's time limit as Slurm shows it. For old agents, `sbatch` may add a few seconds to the timeout of a job that
+/// can requeue itself. Rounding down to whole minutes restores the limit that the user gave.
 fn limit_seconds(spec: &JobSpec) -> u64 {
     let seconds = spec.timeout_ms.div_ceil(1_000);
     let requeues = spec.retry.as_ref().is_some_and(|retry| retry.exit_codes == [REQUEUE_CODE]);

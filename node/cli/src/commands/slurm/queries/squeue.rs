@@ -42,7 +42,7 @@ pub async fn run(global: &Global, words: &[String]) -> CommandResult {
     }
 
     let query = Query::parse(&with_variables(&VARIABLES, words)).map_err(Failure::bad_input)?;
-    // Naming a job that has just ended is not an error, so such jobs are read even though they are not shown.
+    // If job ids are given, also read recently ended jobs. They are not shown, but must not be reported as invalid ids.
     let needs_ended = !query.jobs().is_empty() || query.filter.states.iter().flatten().any(|state| state.has_ended());
     let ended_since = needs_ended.then(|| Timestamp::now().as_second() - MIN_JOB_AGE_SECONDS);
     let scope = Scope { filter: &query.filter, ended_since, has_details: query.needs_details() };

@@ -1,7 +1,7 @@
 //! Reads from the cluster the jobs that a filter may select.
 //!
-//! All requests are `brief`, unless a view needs data from a job's environment. Older nodes ignore `brief` and some
-//! filters, so the views filter the rows again.
+//! Requests set `brief` to get smaller answers, unless the command prints data from a job's environment. Older nodes
+//! ignore `brief` and some filters, so each command filters the rows again.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -71,7 +71,7 @@ pub async fn read(global: &Global, scope: Scope<'_>) -> Result<Vec<Entry>, Failu
     let name = if needs_name { caller_name(client, &caller, &jobs).await? } else { String::new() };
     let mut translator = Translator::new(caller, name);
     let mut jobs: Vec<_> = jobs.into_iter().map(|job| (translator.common(&job), job)).collect();
-    // Keep named jobs even if the filter rejects them, so that their ids are not reported as invalid.
+    // Drop the jobs that the filter rejects. If it lists job ids, keep all, so that no id is reported as invalid.
     jobs.retain(|(common, _)| !scope.filter.jobs.is_empty() || scope.filter.matches_job(common));
 
     // The rows also need the tasks of arrays and gangs, and the host names of all workers involved.
@@ -133,7 +133,7 @@ fn states(scope: Scope<'_>) -> Vec<i32> {
     if scope.ended_since.is_none() { LIVE_STATES.map(i32::from).to_vec() } else { Vec::new() }
 }
 
-/// The number at the end of a job's id, if there is one.
+/// A job's Slurm number, if its id ends in that number. `None` for tasks, and for jobs whose number is only computed.
 fn own_number(job: &Job) -> Option<u64> {
     let number = of_job(&job.id);
     (job.task.is_none() && job.id.ends_with(&number.to_string())).then_some(number.into())
@@ -177,7 +177,8 @@ async fn search_by_numbers(client: &Client, scope: Scope<'_>, numbers: &BTreeSet
     // `list` does not pass its last page to the callback.
     remove_matched(&jobs);
 
-    // A number that ends no id may still lie in the range of numbers that a job and its tasks cover.
+    // Keep a job if its id ends in a wanted number, or if an unmatched number is the computed number of the job or of
+    // one of its tasks. Those lie in `first..=first + span`.
     jobs.retain(|job| {
         let first = u64::from(of_job(&job.id));
         let span = task_numbers(job).map_or(0, |(first, last)| u64::from(last - first));
@@ -204,8 +205,8 @@ async fn tasks(client: &Client, job: &Job, scope: Scope<'_>) -> Result<Vec<Task>
         return Ok(tasks);
     }
 
-    // Read ended tasks too if the spec is private: only the full list then reveals the last task, which gets the
-    // array's number.
+    // An empty `states` lists all tasks. Slurm numbers depend on which task is the array's last, and if the spec is
+    // private, only the full list shows that.
     let states = if is_gang(job) || job.redacted { Vec::new() } else { states(scope) };
     let array = Some(JobSelector { text: job.id.clone() });
     let mut request = ListTasksRequest { array, states, limit: TASK_PAGE_SIZE, page_token: String::new(), brief: true };

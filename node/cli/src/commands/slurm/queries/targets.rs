@@ -25,17 +25,20 @@ pub struct Target {
 /// # Errors
 /// A number in `filter` matches several jobs.
 pub fn select(entries: &[Entry], filter: &Filter) -> Result<(Vec<Target>, Vec<u64>), Failure> {
+    // Group the job ids of the command line, such as `7` and `7_3`, by their job number.
     let mut filters_by_number: HashMap<u64, Filter> = HashMap::new();
     for job in &filter.jobs {
         filters_by_number.entry(job.number).or_default().jobs.push(job.clone());
     }
 
+    // For each of those numbers that has matched, the id of the matching job.
     let mut ids_by_number: HashMap<u64, &str> = HashMap::new();
     let mut targets = Vec::new();
     for entry in entries {
         let live: Vec<_> = entry.rows.iter().filter(|row| !row.state.has_ended()).collect();
         let jobs = references_to(entry, &live, &filters_by_number);
-        if live.is_empty() || (jobs.is_empty() && !filters_by_number.is_empty()) {
+        let is_excluded_by_ids = jobs.is_empty() && !filters_by_number.is_empty();
+        if live.is_empty() || is_excluded_by_ids {
             continue;
         }
 

@@ -35,7 +35,7 @@ pub fn parse(text: &str) -> Result<(RunIf, Vec<String>), &'static str> {
 
     let jobs: Vec<_> = jobs.into_iter().collect::<Option<_>>().ok_or(EXPECTED)?;
     match condition.ok_or(EXPECTED)? {
-        // Slurm requires all upstream jobs to fail, but Hodei only one.
+        // With `afternotok`, Slurm starts the job if all listed jobs fail, but Hodei would if any one fails.
         RunIf::Failure if jobs.len() > 1 => Err("expected one job after afternotok"),
         condition => Ok((condition, jobs)),
     }
@@ -51,7 +51,8 @@ fn selector(text: &str) -> Option<String> {
     is_valid.then(|| format!("{id}{task}"))
 }
 
-/// Whether the job was or may be skipped because no upstream job failed. Hodei counts that as a success, unlike Slurm.
+/// Whether the job runs only after an upstream failure, and has not started. It may then be skipped. Hodei counts such
+/// a skip as a success and Slurm does not, so `afterok` on this job would behave differently.
 fn may_be_skipped(job: &Job) -> bool {
     let has_started = job.attempt > 0 || job.array.as_ref().is_some_and(|tasks| tasks.running + tasks.succeeded > 0);
     !has_started && job.spec.as_ref().is_some_and(|spec| spec.run_if == "failure")

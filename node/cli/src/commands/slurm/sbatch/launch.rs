@@ -22,17 +22,18 @@ const UPGRADE_ADVICE: &str =
 /// What emulates Slurm inside a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Form {
+    /// The agent itself, from release 0.6 on.
     Agent,
-    /// The shell scripts of [`frozen`].
+    /// Shell scripts that are embedded in the job's spec, for older agents. See [`frozen`].
     Frozen,
 }
 
 impl Form {
-    /// Chooses the frozen form while the cluster can still be rolled back, or a worker that fits the job has an old
-    /// agent. Future workers are assumed to have new agents.
+    /// Chooses [`Self::Agent`] if possible. Falls back to the shell scripts of [`Self::Frozen`] while the cluster can
+    /// still be rolled back, or if a worker that fits the job has an old agent. Future workers count as new.
     ///
-    /// `agent_feature` names a feature of the job that the frozen form lacks. Such a job is restricted to new agents
-    /// if enough of them fit, and rejected otherwise.
+    /// `agent_feature` names a feature of the job that the scripts lack. Such a job is restricted to workers with new
+    /// agents if enough of them fit, and rejected otherwise.
     fn choose(fleet: &Fleet, request: &Request, agent_feature: Option<&str>) -> Result<Self, Failure> {
         let (new, old): (Vec<_>, Vec<_>) = fleet.fitting(request).partition(|worker| Fleet::has_new_agent(worker));
         let can_avoid_old_agents =
@@ -53,7 +54,7 @@ impl Form {
 pub struct Launch {
     pub script: Script,
     pub batch: Batch,
-    /// A feature of the job that the frozen form does not support, as named in errors.
+    /// A feature of the job that only [`Form::Agent`] supports, such as `--exclusive`. Error messages quote it.
     pub agent_feature: Option<&'static str>,
 }
 
@@ -95,7 +96,7 @@ impl Launch {
         Ok(Self { script, batch, agent_feature })
     }
 
-    /// Sets the job's command. Call this after [`Fleet::place`], because the form depends on which workers fit.
+    /// Sets the job's command. Call this after [`Fleet::place`], because the [`Form`] depends on which workers fit.
     pub fn add_to(
         mut self,
         request: &mut Request,

@@ -98,8 +98,11 @@ pub async fn run(global: &Global, words: &[String]) -> CommandResult {
     run_as(InvokedAs::Slurm, global, words).await
 }
 
+/// Parses the options and submits the script. Inside another batch job, a failure may also make that job fail; see
+/// [`record_refusal`].
 async fn run_as(name: InvokedAs, global: &Global, words: &[String]) -> CommandResult {
-    // A failed dry run must not fail the enclosing batch job. Start with a guess, in case parsing fails.
+    // A failed dry run must not fail the enclosing batch job. Parsing may fail too, so first guess from the raw words
+    // whether this is a dry run, and refine the guess after each stage.
     let mut is_dry_run = words.iter().any(|word| ["--test-only", "--help", "-h"].contains(&word.as_str()));
     let running = async {
         let (flags, operands) = Flags::parse(&SBATCH, words, "the command line")?;
@@ -181,7 +184,7 @@ fn read_script(flags: &Flags, operands: &[String]) -> Result<Script, Failure> {
         (None, _) => {
             let path = operands.first().map_or("-", String::as_str);
             let (text, source) = read_text(Path::new(path), SCRIPT).map_err(|failure| failure.with_field(SCRIPT))?;
-            // Parsed directives take many times their size in memory.
+            // Check the size before parsing, because parsed directives take many times their size in memory.
             if text.len() > MAX_SPEC {
                 return Err(
                     Failure::bad_input("command: expected at most 1 MiB for the whole job").with_field("command")
@@ -195,7 +198,8 @@ fn read_script(flags: &Flags, operands: &[String]) -> Result<Script, Failure> {
     }
 }
 
-/// Makes the enclosing batch job fail, if there is one, unless Slurm would have reported the same error.
+/// If this `sbatch` runs inside a batch job, records its failure there, which makes that job fail. Otherwise a script
+/// that works on Slurm could succeed without its submission. Errors that Slurm would report too are not recorded.
 fn record_refusal(failure: &Failure) {
     let is_as_in_slurm = failure.code == UNKNOWN_JOB || failure.field.as_deref() == Some(SCRIPT);
     if let Some(directory) = job_directory().filter(|_| !is_as_in_slurm)

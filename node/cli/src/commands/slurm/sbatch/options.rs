@@ -15,7 +15,8 @@ use crate::{commands::job::here::Variables, exit::Failure};
 const MAY_BE_EMPTY: [&str; 5] = ["constraint", "dependency", "exclude", "nodelist", "partition"];
 pub const MEMORY: [&str; 3] = ["mem", "mem-per-cpu", "mem-per-gpu"];
 pub const GPUS: [&str; 4] = ["gres", "gpus", "gpus-per-node", "gpus-per-task"];
-/// Groups of options that set the same thing. Each overrides its whole group from sources of lower precedence.
+/// Groups of options that set the same thing. An option overrides all options of its group in sources of lower
+/// precedence: the flag `--mem` cancels `#SBATCH --mem-per-cpu`.
 const ALTERNATIVES: [&[&str]; 3] = [&MEMORY, &GPUS, &["requeue", "no-requeue"]];
 
 #[derive(Debug)]
@@ -36,7 +37,7 @@ impl Setting {
     }
 }
 
-/// The options of one source, in their order.
+/// The options from one source (the command line, the environment or a directive), in their order.
 #[derive(Debug, Default)]
 pub struct Flags(Vec<Setting>);
 
@@ -44,6 +45,7 @@ impl Flags {
     /// Returns the options, and the operands that follow them.
     pub fn parse(table: &Table, words: &[String], origin: &str) -> Result<(Self, Vec<String>), Failure> {
         let parse = |options| getopt::parse(options, words, Until::FirstOperand);
+        // An abbreviation that newer options have made ambiguous keeps the meaning that it had in release 0.5.0.
         let parsed = parse(&table.options).or_else(|error| match error.kind {
             OptionErrorKind::Ambiguous if table.command == SBATCH.command => {
                 parse(&ORIGINAL_OPTIONS).map_err(|_| error)
@@ -107,6 +109,8 @@ pub struct Settings(BTreeMap<&'static str, Setting>);
 impl Settings {
     /// Merges the options of `sbatch`. Also returns warnings about ignored lines and variables that look like options.
     pub fn merge(script: &Script, variables: &Variables, flags: Flags) -> Result<(Self, Vec<String>), Failure> {
+        // `inactive` collects the numbers of the #SBATCH lines that Slurm would ignore. `foreign` is the number of the
+        // first line with a directive of another scheduler.
         let mut directives = Vec::new();
         let mut inactive = Vec::new();
         let mut foreign = None;

@@ -21,6 +21,7 @@ use crate::exit::Failure;
 pub const AGENT_LEVEL: u32 = 6;
 const HOSTNAME: &str = "hostname";
 
+/// The cluster's workers and pools at the time of the submission.
 #[derive(Debug, Default)]
 pub struct Fleet {
     pub workers: Vec<Worker>,
@@ -100,7 +101,8 @@ impl Fleet {
         list_constraint(&format!("label.{PARTITION_LABEL}"), "in", &named)
     }
 
-    /// The constraint for `--nodelist`, which must name at least `needed` workers, or for `--exclude` if `needed` is 0.
+    /// Translates `option`, which is `nodelist` or `exclude`, to a constraint on host names. For `nodelist`, `needed` is
+    /// the number of machines, and the list must match that many workers. For `exclude`, it is 0.
     fn hosts(
         &self,
         settings: &Settings,
@@ -166,8 +168,8 @@ impl Fleet {
         self.labels().filter_map(|labels| labels.get(label)).map(String::as_str).collect()
     }
 
-    /// Returns a warning if too few workers fit. Slurm would reject the job, but here it waits, because workers may
-    /// join. Pools do not provision workers for gangs.
+    /// Returns a warning if too few workers fit the job. Slurm would reject such a job, but Hodei lets it wait, because
+    /// workers may join. A job for one machine gets no warning if a pool exists, which may provision a worker for it.
     fn shortage_warning(&self, request: &Request) -> Option<String> {
         let Resources { machines, cores, memory_mb, gpus, .. } = request.resources;
         let fitting = self.fitting(request).count() as u64;
@@ -206,7 +208,7 @@ fn is_model(label: &str, wanted: &str) -> bool {
             .collect()
     };
 
-    // Each word of the type must equal one word of the model, or several adjacent words joined.
+    // Each word of `wanted` must equal one word of the GPU's name, or adjacent words joined (`rtx4090`, `RTX 4090`).
     label.split(" + ").map(words).all(|model| {
         let is_in_model =
             |part: &String| (1..=model.len()).any(|len| model.windows(len).any(|run| run.concat() == *part));

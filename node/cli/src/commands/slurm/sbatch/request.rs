@@ -20,9 +20,9 @@ use crate::{
     exit::Failure,
 };
 
-/// How often a job may requeue itself: the largest retry budget.
+/// How many times a job may requeue itself. This is the highest number of retries that the cluster accepts.
 const MAX_REQUEUES: u32 = 1_000;
-/// Directories of which an isolated job gets private instances, which are deleted with the job.
+/// A worker with `--isolate` gives each job its own instance of these directories, and deletes it with the job.
 const TEMPORARY_DIRECTORIES: [&str; 3] = ["/tmp", "/var/tmp", "/dev/shm"];
 /// Variables that a login sets. A job gets them even without `--export=ALL`.
 const LOGIN_VARIABLES: [&str; 3] = ["HOME", "USER", "LOGNAME"];
@@ -212,7 +212,7 @@ fn priority(nice: &str) -> Result<i32, &'static str> {
     nice.and_then(i32::checked_neg).ok_or("expected a whole number")
 }
 
-/// The queue for a list of partitions, which is the first one. All names must be valid.
+/// Returns the first partition of a comma-separated list, which becomes the job's queue. Validates all names.
 fn queue(partitions: &str) -> Result<String, &'static str> {
     let first = partitions.split(',').next().filter(|_| partitions.split(',').all(is_valid_name));
     first.map(str::to_owned).ok_or("expected names of letters, digits, _, . and -")
@@ -268,7 +268,7 @@ fn slurm_variables(settings: &Settings, name: &str, submitter: &Submitter, file:
     if let Some(ids) = file.array.as_ref().and_then(|array| array.ids.as_ref())
         && let Some((first, last)) = ids.numbers.first().zip(ids.numbers.last())
     {
-        // If several ranges have a step, Slurm reports the first one in the option's text.
+        // The step is the N in `1-9:N`. If several ranges have one, Slurm reports the first.
         let step = settings.text("array").and_then(|text| text.split_once(':')?.1.split([',', '%']).next());
         set("ARRAY_TASK_COUNT", &ids.count().to_string());
         set("ARRAY_TASK_MIN", &first.first.to_string());

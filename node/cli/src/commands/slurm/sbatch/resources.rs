@@ -31,7 +31,7 @@ impl Resources {
         Self::for_machines(machines(settings, warnings)?, settings)
     }
 
-    /// The resources for each larger number of machines that the options allow, in ascending order.
+    /// Alternative layouts of the same tasks on more machines, as far as the options allow, fewest machines first.
     pub fn wider(&self, settings: &Settings) -> impl Iterator<Item = Self> {
         let is_fixed = !settings.has("ntasks") || settings.has("ntasks-per-node") || settings.has("nodelist");
         let maximum = if is_fixed { 0 } else { max_machines(settings).unwrap_or(u64::MAX) };
@@ -159,7 +159,8 @@ impl Resources {
         Ok(())
     }
 
-    /// Rejects unsupported options that matter only with several GPUs, tasks or machines.
+    /// Rejects option values that Hodei does not implement, but only if they would make a difference, which takes
+    /// several GPUs, tasks or machines.
     fn check_layout(&self, settings: &Settings) -> Result<(), Failure> {
         let has_gpus_per_task = self.variables.contains_key("SLURM_GPUS_PER_TASK");
         let tasks_share_gpus = self.gpus > 1 && self.tasks > self.machines && !has_gpus_per_task;
@@ -205,6 +206,7 @@ fn machines(settings: &Settings, warnings: &mut Vec<String>) -> Result<u64, Fail
         return Err(setting.reject(format_args!("expected {needed_for_tasks}, as --ntasks and --ntasks-per-node need")));
     }
 
+    // As in Slurm, a job gets no more machines than it has tasks.
     let machines = minimum.max(needed_for_tasks).min(tasks.unwrap_or(u64::MAX));
     if let Some(setting) = source.filter(|_| machines < minimum) {
         warnings.push(setting.message(format_args!("the job gets only {machines}, one machine for each task")));

@@ -92,8 +92,8 @@ const COMMON: &[Opt] = &[
     Opt::switch("version").short('V'),
 ];
 
-/// These options are ignored, because the submitter's variables override those of a login, and all machines of a job
-/// start together anyway.
+/// Options that `sbatch` accepts and ignores. `--get-user-env` has no effect because the submitter's variables override
+/// those of a login shell. `--wait-all-nodes` has none because all machines of a job always start together.
 const SBATCH_ONLY: &[Opt] = &[Opt::optional_value("get-user-env"), Opt::value("wait-all-nodes")];
 
 const SRUN_ONLY: &[Opt] = &[

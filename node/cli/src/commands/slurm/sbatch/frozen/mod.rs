@@ -38,8 +38,8 @@ pub fn add_to(request: &mut Request, settings: &Settings, script: &Script, batch
         set("GPUS_ON_NODE", resources.gpus);
     }
 
-    // A job that the agent times out cannot requeue itself. So if it may want to, the launcher enforces the time
-    // limit, and the agent's timeout is set later.
+    // A job that the agent stops for its timeout cannot requeue itself. So if the script may want to requeue,
+    // `launch.sh` enforces the time limit, and the agent's timeout is extended to leave it time for that.
     let may_requeue = settings.has("requeue") || settings.has("signal") || script.text.contains("requeue");
     let enforces_limit = !batch.no_requeue && may_requeue && batch.limit_seconds > 0;
     if enforces_limit {
@@ -48,11 +48,12 @@ pub fn add_to(request: &mut Request, settings: &Settings, script: &Script, batch
     file.command = Some(command(script, batch, enforces_limit));
 }
 
+/// Builds the job's script: assignments of the `hodei_*` shell variables, followed by `launch.sh`, which reads them.
 fn command(script: &Script, batch: &Batch, enforces_limit: bool) -> Command {
     let Batch { output, umask, appends, limit_seconds: limit, .. } = batch;
     let error = batch.error.as_ref().unwrap_or(output);
     let notice = batch.notice.map(|notice| {
-        // A script needs a moment to set its trap.
+        // Send the warning of `--signal` after one second at the earliest, so that the script can install its trap.
         let delay = limit.saturating_sub(notice.seconds_before).max(1);
         let target = if notice.is_for_script { "script" } else { "tasks" };
         vec![delay.to_string(), notice.signal.to_string(), target.to_owned()]
