@@ -84,7 +84,7 @@ impl Directory {
         env::join_paths(env::split_paths(path).filter(|entry| *entry != self.bin())).unwrap_or_default()
     }
 
-    /// Records that a command has refused an action, which fails the job when the script exits.
+    /// Records that a Slurm command was asked for something that Hodei cannot do. The job fails when its script exits.
     pub fn record_refusal(&self, message: &str) -> io::Result<()> {
         writeln!(File::options().create(true).append(true).open(self.0.join(REFUSED_FILE))?, "{message}")
     }

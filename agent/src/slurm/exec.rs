@@ -1,5 +1,6 @@
-//! Starts the script and the tasks. Each leads a session, so the watchdog's SIGTERM reaches only the member, which
-//! passes it on once. Many programs give up their checkpoint at a second one.
+//! Starts the batch script and the tasks of `srun`. Each gets a Unix session of its own. So the watchdog's SIGTERM
+//! reaches only the job's main process (the member), which forwards it exactly once. That matters because many
+//! programs write a checkpoint on the first SIGTERM, and abort it on a second.
 
 use std::{
     env,
@@ -120,18 +121,18 @@ impl Leader {
             Ok(WaitStatus::Exited(_, code)) => u8::try_from(code).ok(),
             Ok(WaitStatus::Signaled(_, signal, _)) => Some(128 + signal as u8),
             Ok(_) => None,
-            // A real-time signal, for which nix has no name.
+            // `waitid` fails if a real-time signal has killed the process, because nix cannot represent that signal.
             Err(_) => Some(u8::MAX),
         }
     }
 
-    /// Signals its process group.
+    /// Sends a signal to the leader's process group.
     pub fn signal(&self, signal: Signal) {
-        // A process that has just been started has no group yet.
+        // Right after its start, the process has not created its group yet. Then signal the process itself.
         let _ = killpg(self.pid, signal).or_else(|_| kill(self.pid, signal));
     }
 
-    /// Sends SIGTERM to its whole session.
+    /// Sends SIGTERM to all processes in the leader's session.
     pub fn terminate(&self) {
         if killpg(self.pid, None).is_ok() {
             sessions::terminate_session(self.pid);

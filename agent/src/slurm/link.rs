@@ -57,8 +57,8 @@ impl Link {
         [self.acknowledgement()].into_iter().chain(kept)
     }
 
-    /// Returns the packet's frame if it is the next one. The other side then needs an
-    /// [`acknowledgement`](Self::acknowledgement).
+    /// Discards the frames that the packet acknowledges. Returns the packet's own frame if it is the next in sequence;
+    /// the caller must then send an [`acknowledgement`](Self::acknowledgement).
     pub fn receive(&mut self, packet: Packet) -> Option<Bytes> {
         while self.acknowledged < packet.received && self.unacknowledged.pop_front().is_some() {
             self.acknowledged += 1;

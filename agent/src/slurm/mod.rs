@@ -1,8 +1,10 @@
 //! What happens inside a batch job of `sbatch`: the script, its output files and signals, `srun`, and Slurm's other
 //! commands.
 //!
-//! The main process of each attempt is a [`member`]. The member of rank 0 runs the script and the [coordinator](steps)
-//! of all steps. The others reserve their machines, and run tasks. A job on one machine has only rank 0.
+//! A batch job has one attempt on each of its machines, which are numbered by rank. The main process of each attempt
+//! is called a [`member`]. A *step* is one call of `srun`, and its *tasks* are the processes that it starts. The member
+//! of rank 0 runs the script and the [coordinator](steps) of all steps. The other members reserve their machines, and
+//! run tasks. A job on one machine has only rank 0.
 //!
 //! ```text
 //! rank 0:  watchdog ─ member ─┬ script ─ srun ┄┄ socket ┄┄► member
@@ -53,7 +55,7 @@ use crate::process::spawn::c_string;
 pub enum Role {
     /// Rank 0, which runs the script.
     Script,
-    /// Any other rank, which reserves a machine for steps. Its agent attaches it to rank 0.
+    /// Any other rank. It keeps its machine allocated for the tasks of `srun`, and its agent connects it to rank 0.
     Holder,
 }
 

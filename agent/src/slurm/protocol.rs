@@ -20,7 +20,7 @@ pub const CHUNK_BYTES: usize = 32 << 10;
 
 pub type Rank = usize;
 pub type StepId = u64;
-/// Identifies a command's connection. Unique per member.
+/// Identifies the connection of a Slurm command, such as `srun`, among those on the same machine.
 pub type ClientId = u64;
 
 /// A message, with its payload of input or output.
@@ -94,7 +94,7 @@ impl Job {
     }
 }
 
-/// The resources that a step requests.
+/// The resources that a step (one call of `srun`) requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Demand {
     pub tasks: u64,
@@ -105,7 +105,7 @@ pub struct Demand {
     /// The machines that the step must use.
     pub required: Vec<Rank>,
     pub cores_per_task: u64,
-    /// The minimum for each task if the machine has too few cores for `cores_per_task`.
+    /// The fewest cores that each task accepts, if the machine has too few to give it `cores_per_task`.
     pub min_cores_per_task: u64,
     pub gpus: Gpus,
     pub memory: Memory,
@@ -150,7 +150,7 @@ pub struct Program {
     pub variables: Vec<(OsString, OsString)>,
     pub inherited: InheritedLimits,
     pub input: Input,
-    /// The file name pattern for the stream. `None` sends the output to `srun`.
+    /// The file name pattern for stdout. `None` sends the output to `srun`. The same holds for `stderr`.
     pub stdout: Option<String>,
     pub stderr: Option<String>,
     pub appends: bool,
@@ -204,12 +204,13 @@ pub enum Stream {
     Stderr,
 }
 
+/// An instruction for the tasks of a running step.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Order {
     /// A chunk of stdin. Empty data marks the end of the input.
     Input,
     Signal(i32),
-    /// Acknowledges an `Output` of this rank, which `srun` has written.
+    /// `srun` has written a chunk of output from the given rank, so that rank may send another.
     OutputTaken(Rank),
     /// The reader has closed this stream, so a task that writes to it gets SIGPIPE.
     CloseOutput(Stream),
@@ -217,19 +218,15 @@ pub enum Order {
     DiscardOutput,
 }
 
+/// A report from a step's tasks on one machine to their `srun`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Event {
     /// A chunk of a task's output. Empty data marks the end of the stream.
-    Output {
-        task: u64,
-        stream: Stream,
-    },
+    Output { task: u64, stream: Stream },
+    /// The machine has buffered the last chunk of stdin, so `srun` may send another.
     InputTaken,
     /// If a signal has killed the task, `code` is 128 plus the signal number.
-    Exited {
-        task: u64,
-        code: u8,
-    },
+    Exited { task: u64, code: u8 },
     /// Tasks could not start.
     Failed(String),
     /// Writing a task's output to its file has failed. The task continues, because it may write its results elsewhere.
@@ -238,6 +235,7 @@ pub enum Event {
     Done,
 }
 
+/// A request from a Slurm command inside the job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
     Describe,
@@ -289,7 +287,7 @@ pub enum Down {
     Stop,
     /// Signals the script, so it goes only to rank 0. Steps are signalled with [`Order::Signal`].
     SignalScript(i32, Receivers),
-    /// The member will exit with the code for a requeue.
+    /// The job has requeued itself, so the receiver must later exit with `REQUEUE_CODE`.
     Requeue,
     /// The script has ended.
     Exit,

@@ -82,7 +82,8 @@ pub struct Allocation {
 impl Allocation {
     pub fn new(mut environment: Variables, batch: &Batch, directory: Directory, hostname: String) -> Self {
         let rank = environment.number(RANK).unwrap_or(0);
-        // The node name is the gang's address for this rank. If that is just the hostname, use its short form.
+        // Slurm's name for this machine is its entry in HODEI_HOSTS. If that is missing or equals the hostname, use the
+        // hostname without its domain.
         let address = environment.text("HODEI_HOSTS").and_then(|hosts| hosts.split(',').nth(rank));
         let name = address.filter(|address| *address != hostname).or(hostname.split('.').next()).unwrap_or_default();
 
@@ -99,6 +100,7 @@ impl Allocation {
         Self { rank, machines: environment.number("HODEI_MACHINES").unwrap_or(1), machine, directory, environment }
     }
 
+    /// The environment of the batch script. `machines` are all machines of the job, by rank.
     pub fn script_variables(&self, batch: &Batch, machines: &[Machine]) -> Variables {
         let mut variables = self.environment.clone();
         self.add_ids(&mut variables);
@@ -122,7 +124,7 @@ impl Allocation {
             disable_mpi_binding(&mut variables);
         }
 
-        // Without a configuration, the commands of a real Slurm reach no cluster.
+        // If the worker has a real Slurm, an empty configuration keeps its commands from reaching that cluster.
         variables.set("SLURM_CONF", "/dev/null");
         variables.add_commands_to_path(&self.directory);
         variables
@@ -191,11 +193,13 @@ impl Allocation {
         variables
     }
 
-    /// Sets the GPU variables of a task. `held` are the step's indexes into [`Machine::gpus`].
+    /// Sets the GPU variables of a task. `held` are the GPUs that its step has reserved on this machine, as indexes
+    /// into [`Machine::gpus`]. `local` is the task's index on this machine.
     fn add_gpus(&self, variables: &mut Variables, gpus: Gpus, held: &[usize], local: usize) {
         let own = match gpus {
             Gpus::Shared => {
-                // `srun` sends these variables only if the script has changed them.
+                // The task sees all of the job's GPUs on this machine. Keep any values from `srun`, which sends these
+                // variables only if the script has changed them.
                 for name in gpu_variables() {
                     if let Some(value) = self.environment.get(&name) {
                         variables.0.entry(name.into()).or_insert_with(|| value.to_owned());

@@ -93,7 +93,7 @@ pub fn set_default<'a>(header: &'a str, servers: &'a [String], identity: &'a Pat
             return SetDefaultOutcome::Failed("no home directory for the client configuration".into());
         };
 
-        // If a running `dev` cluster is the default, `init` and `enroll` may replace its file, but another `dev` may not.
+        // If a running `dev` cluster is the default, `init` and `enroll` may replace it, but another `dev` may not.
         let mut displaced = None;
         if !is_replaceable(&path).await {
             displaced = dev_of_another_cluster(&path, identity).filter(|_| header != DEV_HEADER);

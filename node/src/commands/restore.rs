@@ -74,6 +74,9 @@ impl Args {
     async fn restore(&self, node: &Node) -> Result<(Identity, String), Failure> {
         let place = node.config.backup.as_ref().map(|backup| &backup.place);
         let source = self.source.find(place).await?;
+
+        // Two live copies of a cluster would both run its jobs. So check the backup's location and the configured one
+        // for recent activity, and then try to reach the old members.
         let must_be_dead = !self.force && !self.as_copy;
         if must_be_dead {
             source.check_dead().await?;

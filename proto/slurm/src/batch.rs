@@ -12,13 +12,14 @@ use crate::values::WarningSignal;
 pub const VARIABLE: &str = "HODEI_SLURM_BATCH";
 /// The variable that names a directory inside a batch job. Its `bin` has the job's own `srun` and other commands.
 pub const DIRECTORY_VARIABLE: &str = "HODEI_SLURM_DIR";
-/// The file in [`DIRECTORY_VARIABLE`]'s directory in which a command records a refused action. The job then fails.
+/// The file in which a Slurm command inside a batch job records that Hodei cannot do what it was asked. If the file
+/// exists when the script exits, the job fails. It lies in the directory that [`DIRECTORY_VARIABLE`] names.
 pub const REFUSED_FILE: &str = "refused";
 /// The lowest agent version (label `hodei.agent`) that supports [`VARIABLE`].
 pub const AGENT_VERSION: u32 = 5;
 /// The exit code with which a job asks for another attempt, after `scontrol requeue`.
 pub const REQUEUE_CODE: i32 = 213;
-/// Slurm's default `KillWait`.
+/// The time between SIGTERM and SIGKILL when a batch job is stopped. This is Slurm's default `KillWait`.
 pub const GRACE_SECONDS: u64 = 30;
 
 /// The settings of a batch job. They are stored in jobs, so a field can be added, but neither renamed nor removed.
@@ -45,15 +46,15 @@ pub struct Batch {
     pub logs_in: bool,
     #[serde(skip_serializing_if = "is_default")]
     pub no_requeue: bool,
-    /// The same as the job's timeout. 0: none.
+    /// The job's time limit, or 0 if it has none.
     #[serde(skip_serializing_if = "is_default")]
     pub limit_seconds: u64,
     #[serde(skip_serializing_if = "is_default")]
     pub notice: Option<WarningSignal>,
-    /// The memory that the steps on each machine share. 0: steps never wait for memory.
+    /// The memory on each machine that concurrent calls of `srun` divide among them. If 0, they never wait for memory.
     #[serde(skip_serializing_if = "is_default")]
     pub memory_mb: u64,
-    /// Whether the job has whole workers, whose size only the agent knows.
+    /// Whether the job has its workers to itself (`--exclusive`). Only the agent then knows how many cores it has.
     #[serde(skip_serializing_if = "is_default")]
     pub is_exclusive: bool,
 }

@@ -19,7 +19,7 @@ pub(crate) struct Field<V> {
 
 pub(crate) struct Column<V: 'static> {
     pub field: &'static Field<V>,
-    /// 0: as wide as each value.
+    /// The width in characters. If 0, values are neither padded nor truncated.
     pub width: usize,
     is_right_aligned: bool,
     suffix: String,

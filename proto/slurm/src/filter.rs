@@ -44,7 +44,7 @@ impl JobRef {
 
         let ranges = match tasks.strip_prefix('[') {
             _ if tasks == "*" => Vec::new(),
-            // `squeue` prints the array's concurrency limit inside the brackets.
+            // Ignore a concurrency limit, as in `7_[1-9%2]`, so that ids can be copied from `squeue`.
             Some(list) => list.strip_suffix(']')?.split('%').next()?.split(',').map(range).collect::<Option<_>>()?,
             None => vec![range(tasks)?],
         };
@@ -85,12 +85,13 @@ pub struct Filter {
     pub partitions: Vec<String>,
     pub accounts: Vec<String>,
     pub hosts: Vec<String>,
-    /// `None`: all.
+    /// The states to select. `None` selects all.
     pub states: Option<Vec<State>>,
 }
 
 impl Filter {
-    /// Reads the options that the commands share, by their long names. Only a repeated `--jobs` accumulates.
+    /// Reads the filter options that Slurm's commands share. If `--jobs` is repeated, all its values count. For other
+    /// options, the last value wins.
     pub(crate) fn read(parsed: &ParsedArgs) -> Result<Self, String> {
         let jobs: Vec<_> =
             parsed.options.iter().filter(|(name, _)| *name == "jobs").map(|(_, ids)| ids.as_str()).collect();
@@ -132,7 +133,7 @@ impl Filter {
             && has(&self.accounts, &row.account)
     }
 
-    /// The selected rows. A range keeps only its selected tasks.
+    /// Returns the rows that match. A row that stands for several array tasks keeps only the tasks that are named.
     pub fn select<'a>(&self, rows: impl IntoIterator<Item = &'a Row>) -> Vec<Row> {
         // A tool may name thousands of jobs, so look them up by binary search.
         let mut jobs: Vec<_> = self.jobs.iter().collect();
@@ -153,6 +154,7 @@ impl Filter {
                 continue;
             }
 
+            // If only some tasks of a row such as `7_[1-9]` are named, narrow the row to those.
             let is_whole = jobs.is_empty() || numbered(array).any(|job| job.is_whole_job());
             let mut row = row.clone();
             if let Some(range) = row.array.as_mut().filter(|array| array.is_range && !is_whole) {

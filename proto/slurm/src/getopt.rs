@@ -60,7 +60,7 @@ impl Opt {
 /// Where the options end, unless `--` comes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Until {
-    /// The rest is a command with options of its own.
+    /// Options end at the first operand, because it starts a command with options of its own.
     FirstOperand,
     End,
 }

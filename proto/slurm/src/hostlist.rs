@@ -23,6 +23,7 @@ pub fn expand(text: &str) -> ParseResult<Vec<String>> {
         for range in ranges.split(',') {
             let (first, last) = range.split_once('-').unwrap_or((range, range));
             let (from, to) = number(first).zip(number(last)).filter(|(from, to)| from <= to).ok_or(EXPECTED)?;
+            // Pad with zeros to the width of `first`. Stop one name past the limit, which the final check rejects.
             let names = (from..=to).map(|number| format!("{prefix}{number:00$}{suffix}", first.len()));
             hosts.extend(names.take((MAX_HOSTS + 1).saturating_sub(hosts.len())));
         }

@@ -7,8 +7,8 @@ use std::ops::Range;
 pub const NUMBERS: Range<u32> = 10_000_000..100_000_000;
 const DIGITS: usize = 8;
 
-/// The number of a job. If its id does not end in a number, as after a retry by another client, a number is derived
-/// for display, but cannot be used to select the job.
+/// The Slurm number of a job: the last eight digits of its id. If those are not a valid number, as for a job that was
+/// retried through the HTTP API, a number is computed from them. The cluster cannot look a job up by such a number.
 #[must_use]
 pub fn of_job(id: &str) -> u32 {
     let end = id.get(id.len().saturating_sub(DIGITS)..).unwrap_or_default();

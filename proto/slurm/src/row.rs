@@ -81,9 +81,9 @@ pub struct Array {
     pub number: u64,
     /// The task numbers in ascending order. Exactly one, unless `is_range`.
     pub tasks: Vec<u32>,
-    /// The tasks have not started, and share the row: `7_[3-9]`.
+    /// Whether the row stands for tasks that have not started, and is shown as a range: `7_[3-9]`.
     pub is_range: bool,
-    /// 0: no limit.
+    /// How many tasks may run at once. 0 means no limit.
     pub max_parallel: u32,
 }
 
@@ -135,15 +135,15 @@ pub struct Row {
     /// The start of the last attempt. For a pending job: its earliest start time.
     pub started_at: Option<i64>,
     pub ended_at: Option<i64>,
-    /// 0: none.
+    /// The time limit. 0 means no limit.
     pub limit_seconds: u64,
     pub hosts: Vec<String>,
     pub nodes: u64,
-    /// The total over all nodes, like `tasks`.
+    /// `cpus` and `tasks` are totals over all nodes.
     pub cpus: u64,
     pub tasks: u64,
     pub cpus_per_task: u64,
-    /// Per node, like `gpus` and `storage_mb`.
+    /// `memory_mb`, `gpus` and `storage_mb` are per node.
     pub memory_mb: u64,
     pub gpus: u64,
     pub storage_mb: u64,
@@ -159,7 +159,7 @@ pub struct Row {
 }
 
 impl Row {
-    /// `7`, `7_3` or `7_[3-9]`.
+    /// The id in Slurm's notation: `7` for a job, `7_3` for an array task, or `7_[3-9]` for several tasks.
     #[must_use]
     pub fn id(&self) -> String {
         match &self.array {
@@ -169,14 +169,14 @@ impl Row {
         }
     }
 
-    /// The row itself, or a row for each task of a range.
+    /// Splits a row such as `7_[3-9]` into a row for each task. Any other row is returned unchanged.
     #[must_use]
     pub fn each_task(mut self) -> Vec<Self> {
         let Some(range) = self.array.take_if(|array| array.is_range) else { return vec![self] };
         range.tasks.iter().map(|task| Self { array: Some(Array::task(range.number, *task)), ..self.clone() }).collect()
     }
 
-    /// Whether `squeue` and `scontrol` no longer know the job.
+    /// Whether the job ended so long ago that `squeue` and `scontrol` no longer show it.
     #[must_use]
     pub fn is_forgotten(&self, now: i64) -> bool {
         self.state.has_ended() && self.ended_at.is_some_and(|end| now - end > MIN_JOB_AGE_SECONDS)

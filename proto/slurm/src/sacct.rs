@@ -56,7 +56,7 @@ struct Line<'a> {
     unit: Option<usize>,
 }
 
-/// The lines on which a field has a value.
+/// Whether a field has a value on a job's own line, on the line of its `batch` step, or on both.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ShownOn {
     Job,
@@ -66,7 +66,7 @@ enum ShownOn {
 
 struct Field {
     name: &'static str,
-    /// Negative: aligned to the left.
+    /// The default column width. A negative width aligns the column to the left.
     width: i32,
     shown_on: ShownOn,
     value: fn(&Line) -> String,
@@ -199,7 +199,7 @@ fn is_eligible(row: &Row) -> bool {
     row.state != State::Pending || row.restarts > 0 || !INELIGIBLE.contains(&row.reason.as_str())
 }
 
-/// A job that is being stopped counts as cancelled at once.
+/// The state that `sacct` shows. A cancelled job is `CANCELLED` even while its processes are still stopping.
 fn recorded_state(row: &Row) -> State {
     if row.state == State::Completing { State::Cancelled } else { row.state }
 }
@@ -260,11 +260,12 @@ fn column(text: &str) -> Result<(&'static Field, i32), String> {
 
 /// A command line of `sacct`.
 pub struct Query {
-    /// The filter without states. [`Self::states`] replaces them, and matches any state that a job had in the period.
+    /// Selects jobs by everything but their state. `--state` is in [`Self::states`] instead, because in `sacct` it
+    /// matches any state that a job had during the period, not only the current one.
     pub filter: Filter,
-    /// The period's start.
+    /// The start of the queried period, in Unix seconds.
     pub since: i64,
-    /// The period's end. `None`: now, by the cluster's clock.
+    /// The end of the queried period. With `None`, the period has no upper bound.
     until: Option<i64>,
     states: Option<Vec<State>>,
     columns: Vec<(&'static Field, i32)>,
@@ -322,7 +323,7 @@ impl Query {
         Ok(Self { filter, since, until, states, columns, unit, parsed })
     }
 
-    /// Whether the query shows a field that a job list lacks, so that each job must be fetched.
+    /// Whether the query shows a field that the cluster's brief job records lack, so that full records must be read.
     #[must_use]
     pub fn needs_details(&self) -> bool {
         self.columns.iter().any(|(field, _)| field.name == "WorkDir")
@@ -355,6 +356,8 @@ impl Query {
             }
         }
 
+        // Each job gets a line, and a started job another for its `batch` step. An id such as `7.batch` in `--jobs`
+        // selects only the step's line.
         let named_steps = self.filter.jobs.iter().any(|job| job.step.is_some());
         for mut row in rows {
             if self.parsed.has("truncate") {

@@ -41,7 +41,7 @@ pub enum Receivers {
 #[derive(Debug)]
 pub struct Request {
     pub filter: Filter,
-    /// `None`: the jobs are cancelled.
+    /// The signal to send, and to which processes. With `None`, the jobs are cancelled instead.
     pub signal: Option<(Signal, Receivers)>,
     /// Whether to report each job, including jobs that are unknown or have ended.
     pub is_verbose: bool,
@@ -63,7 +63,7 @@ impl Request {
             (false, false) => Receivers::Tasks,
         };
 
-        // An empty value, such as an unset shell variable, would select all jobs.
+        // Reject an empty filter, as in `--name=$UNSET`, because it would select all jobs.
         let is_empty = |option: &str| parsed.get(option).is_some_and(|value| value.split(',').all(str::is_empty));
         if let Some(option) = FILTERS.into_iter().find(|option| *option != "me" && is_empty(option)) {
             return Err(format!("--{option}: expected a value"));
@@ -78,7 +78,7 @@ impl Request {
             return Err(format!("Hodei cannot cancel a single step of job {}", job.number));
         }
 
-        // A user may have the right to cancel other users' jobs, but a name or a state alone should not select them.
+        // Without job ids or --user, select only the caller's jobs, even if the caller may cancel those of others.
         filter.only_mine |= filter.jobs.is_empty() && filter.users.is_empty();
         Ok(Self { filter, signal: signal.map(|signal| (signal, receivers)), is_verbose: parsed.has("verbose") })
     }

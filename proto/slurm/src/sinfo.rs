@@ -260,6 +260,7 @@ impl Query {
             && !(self.parsed.has("list-reasons") && node.state.takes_jobs())
     }
 
+    /// Groups the selected nodes into the lines of the output.
     fn groups<'a>(&self, cluster: &'a Cluster, format: &Format<Value>) -> Vec<Group<'a>> {
         let named = list(&self.parsed, "partition");
         let partitions: Vec<_> =
@@ -284,6 +285,7 @@ impl Query {
             );
         }
 
+        // Otherwise each partition gets its own lines, and at least one even if it has no nodes.
         let mut groups = Vec::new();
         for partition in partitions {
             let own = self.split(partition, nodes().filter(|node| node.is_in(partition)), format);

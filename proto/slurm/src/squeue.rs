@@ -47,7 +47,7 @@ const DEFAULT_ORDER: &str = "P,t,-p";
 /// The letters of the duration fields, which are never truncated.
 const DURATIONS: &str = "lLM";
 const NULL: &str = "(null)";
-/// The fields that a job list lacks, so that each job must be fetched.
+/// The fields that the cluster's brief job records lack. Showing one of them requires the full records.
 const DETAILS: [&str; 5] = ["command", "stderr", "stdin", "stdout", "workdir"];
 
 type Value = fn(&Row, &Clock) -> String;
@@ -161,7 +161,8 @@ impl Query {
             return Err(format!("Unrecognized option: {operand}"));
         }
 
-        // Slurm reads only one list of jobs. Read all of them, because an omitted job would seem to have ended.
+        // Treat every operand as a list of job ids, although Slurm reads only one. If a named job were missing from the
+        // output, tools would conclude that it has ended.
         parsed.options.extend(parsed.operands.drain(..).map(|ids| ("jobs", ids)));
         let mut filter = Filter::read(&parsed)?;
         let is_start = parsed.has("start");

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 pub type ParseResult<T> = Result<T, &'static str>;
 
 const MAX_MINUTES: u64 = 366 * 24 * 60;
-/// The largest count. It keeps products of counts and sizes within 64 bits.
+/// The largest accepted number of tasks, cores, nodes or GPUs. It keeps products of counts and sizes within 64 bits.
 const MAX_COUNT: u64 = 1_000_000;
 
 pub(crate) fn number(text: &str) -> Option<u64> {

@@ -1,4 +1,5 @@
-//! A command's connection to the member of its machine. It needs no deadline: the member answers, or the job ends.
+//! A Slurm command's connection to the member, the job's main process on this machine. Requests need no timeout,
+//! because the member either answers or exits, which ends the job.
 
 use std::{io, os::fd::AsFd as _};
 
@@ -20,7 +21,7 @@ pub struct Connection(pub terminal::Connection);
 impl Connection {
     pub async fn open(directory: &Directory) -> io::Result<Self> {
         let directory = directory.clone();
-        // Only a blocking `connect` waits if the listener's backlog is full.
+        // Use a blocking `connect`: if the listener's backlog is full it waits, while a non-blocking one fails.
         let connect = move || directory.with_socket(std::os::unix::net::UnixStream::connect);
         let stream = spawn_blocking(connect)
             .await?

@@ -34,6 +34,7 @@ use super::{
 enum Failure {
     /// An ordinary error, of a kind that Slurm has too.
     Error(String),
+    /// Hodei cannot do what Slurm would have done. This also makes the job fail when its script exits.
     Refused(String),
 }
 
@@ -76,7 +77,7 @@ pub fn main(name: &str, arguments: &[OsString]) -> ExitCode {
     let run = || {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let outcome = runtime.block_on(run(name, arguments, directory.clone()));
-        // A thread may still read stdin.
+        // Do not wait for blocking threads, because one may be stuck reading stdin.
         runtime.shutdown_background();
         outcome
     };

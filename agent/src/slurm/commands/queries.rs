@@ -59,8 +59,9 @@ pub fn named_jobs(call: &Call) -> impl Iterator<Item = &str> {
     ids.filter(|id| !id.is_empty() && JobRef::list(id).is_ok())
 }
 
-/// Whether the query is merely informational: it names no other job, and stdout is the job's output or a file of its
-/// statistics. If it names another job, the script may rely on the exit code.
+/// Whether the query's output is only meant for people to read later, so that its failure can be ignored. That holds
+/// if it names no other job, and stdout is the job's own output, or a file that saves the job's statistics. If the
+/// query names another job, the script may rely on the exit code.
 fn is_informational(call: &Call) -> bool {
     let Ok(stdout) = fs::metadata("/proc/self/fd/1") else { return false };
     let is_stdout =
@@ -68,6 +69,7 @@ fn is_informational(call: &Call) -> bool {
     let job = &call.job;
     let is_own = |id: &str| job.has_id(id.split('.').next().unwrap_or(id)) || id == job.variable("SLURM_ARRAY_JOB_ID");
 
+    // For example, `sacct -j $SLURM_JOB_ID > stats.txt`.
     let is_statistics = call.name != "squeue" && call.name != "scontrol" && named_jobs(call).next().is_some();
     let is_output_file = stdout.is_file() && (is_statistics || is_stdout(&job.stdout) || is_stdout(&job.stderr));
 

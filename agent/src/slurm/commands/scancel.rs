@@ -8,12 +8,13 @@ use tokio::time::sleep;
 use super::{Call, Failure, Outcome, print_error, queries};
 use crate::slurm::protocol::Request;
 
-/// How long this command waits for the SIGTERM of its own job, so that the script does not continue.
+/// After cancelling its own job, `scancel` waits this long to be killed. If it returned, the script would continue.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn run(mut call: Call) -> Outcome {
     let Ok(request) = scancel::Request::parse(&call.words) else { return call.delegate() };
 
+    // Find out whether the arguments select this job and no other.
     let row = queries::row(&call.job);
     let means_this_job = |job: &JobRef| !request.filter.with_jobs(vec![job.clone()]).select([&row]).is_empty();
     // The last task of an array has the same number as the array, and that number selects all tasks.

@@ -83,7 +83,7 @@ fn update(call: &Call, fields: &[String]) -> Outcome {
 
     match changes.next() {
         None => ignore(call),
-        // This is an ordinary error, because Slurm does not let users extend the limit either.
+        // Slurm does not let users extend the limit either, so return an ordinary error, which does not fail the job.
         Some(name) if is_own && name.starts_with("timelimit") => {
             Err("a job cannot change its time limit".to_owned().into())
         }

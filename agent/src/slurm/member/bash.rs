@@ -10,7 +10,8 @@ use crate::slurm::{
     variables::Variables,
 };
 
-/// The `command_not_found_handle` function, which bash calls in a forked process.
+/// Bash's `command_not_found_handle`, which runs the job's Slurm command if PATH no longer has it. Bash calls it in a
+/// forked process, so `exec` does not replace the script.
 const NOT_FOUND_HANDLER: &str = r#"() { [[ ! -L $HODEI_SLURM_DIR/bin/$1 ]] || exec "$HODEI_SLURM_DIR/bin/$1" "${@:2}"
 echo "${BASH_SOURCE[1]:-$0}: line ${BASH_LINENO[0]}: $1: command not found" >&2
 return 127
@@ -50,7 +51,8 @@ pub fn prepare(
         return Ok(["/bin/bash", "-lc", &script, "bash"].map(str::to_owned).into());
     }
 
-    // With `-p`, bash ignores `BASH_ENV`, so the variable would leak to the script's children.
+    // Make bash read `bash-env`, and save the user's own `BASH_ENV` for that file to restore. Skip this for `bash -p`:
+    // it ignores `BASH_ENV`, so nothing would restore the variable before the script's children inherit it.
     if is_bash
         && !interpreter.contains(&"-p")
         && let Some(own) = variables.0.insert("BASH_ENV".into(), file.into())

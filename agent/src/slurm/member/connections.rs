@@ -31,7 +31,7 @@ use crate::{
 
 /// The delay after `accept` has failed, for example for lack of descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The field of `/proc/PID/stat` with the parent.
+/// The field of `/proc/PID/stat` that holds the parent's pid.
 const PARENT_FIELD: usize = 4;
 const ANCESTRY_TRIES: usize = 3;
 
@@ -72,8 +72,8 @@ async fn accept(listener: &UnixListener) -> UnixStream {
     }
 }
 
-/// Whether a process belongs to this job, that is, descends from its watchdog. The directory's mode keeps other users
-/// out, but several jobs may run as the same user.
+/// Whether a process belongs to this job, that is, descends from its watchdog. The permissions of the socket's
+/// directory keep other users out, but not other jobs of the same user.
 fn is_own(pid: i32) -> bool {
     let ancestors = || std::iter::successors(Some(pid), |pid| procfs::stat_field(pid, PARENT_FIELD));
     // Retry, because an ancestor that exits during the walk breaks the chain.
@@ -87,6 +87,7 @@ async fn stdin_of(stream: &UnixStream) -> io::Result<OwnedFd> {
     received.and_then(|mut received| received.descriptors.pop()).ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
+/// Relays requests and replies between a Slurm command and the member's main loop, until either side closes.
 async fn serve_command(stream: UnixStream, client: ClientId, wakes: Wakes) {
     let peer_pid = stream.peer_cred().ok().and_then(|peer| peer.pid());
     if !peer_pid.is_some_and(is_own) {
@@ -122,6 +123,8 @@ async fn serve_command(stream: UnixStream, client: ClientId, wakes: Wakes) {
 /// For all other ranks, the peer is rank 0.
 async fn serve_agent(stream: UnixStream, own_rank: Rank, wakes: Wakes) {
     let (outbox, mut packets) = unbounded_channel::<Bytes>();
+
+    // `attach` hands `outbox` to the main loop as soon as the peer's rank is known. Later calls do nothing.
     let mut outbox = Some(outbox);
     let mut attach = |rank| {
         if let Some(outbox) = outbox.take() {

@@ -26,6 +26,7 @@ impl LogCopy {
 
         let (running, ended) = mpsc::channel();
         let follow = move || {
+            // The time of the next check for a full disk. It becomes `None` after a warning, so there is only one.
             let mut check_at = Some(Instant::now() + SPACE_CHECK_INTERVAL);
             let mut is_last = false;
             while !is_last {
@@ -39,7 +40,7 @@ impl LogCopy {
         Ok(Self { running, thread: thread::Builder::new().spawn(follow)? })
     }
 
-    /// Copies the rest. Blocking.
+    /// Blocks until the rest of the file has been copied to the log.
     pub fn finish(self) {
         drop(self.running);
         let _ = self.thread.join();

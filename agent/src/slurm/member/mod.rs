@@ -1,5 +1,5 @@
-//! The main process of an attempt of a batch job. One loop owns all state, and the tasks of connections and steps
-//! [wake](Wake) it.
+//! The member: the main process of a batch job on one machine. Its main loop owns all state. The async tasks that
+//! serve connections and run steps send it [`Wake`] messages.
 
 mod bash;
 mod connections;
@@ -38,8 +38,8 @@ use crate::process::sessions::STRAY_POLL_INTERVAL;
 pub const COMMAND: &str = "batch-member";
 /// How long rank 0 waits for the other ranks.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(300);
-/// How long a stopped member waits for its processes. It must exit before the watchdog's SIGKILL, because only its exit
-/// code can requeue the job.
+/// How long a member waits for its processes after SIGTERM. It is shorter than the grace period, so that the member
+/// exits before the watchdog's SIGKILL. A killed member could not request a requeue, which it does by its exit code.
 const STOP_TIMEOUT: Duration = Duration::from_secs(GRACE_SECONDS - 2);
 /// How long rank 0 waits for the other ranks to acknowledge `Exit`. A rank that misses it is notified by its agent.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -49,10 +49,11 @@ const TERMINATED: u8 = 128 + Signal::SIGTERM as u8;
 /// The sending half of a connection. The connection closes when this is dropped.
 type Outbox = UnboundedSender<Bytes>;
 
+/// A message to the member's main loop.
 enum Wake {
-    /// A command has connected, and has sent its stdin.
+    /// A Slurm command has connected, and has passed the file descriptor of its stdin.
     Client(ClientId, Outbox, OwnedFd),
-    /// There is a new connection to this rank.
+    /// The agent has opened a new connection to the member with the given rank.
     Attached(Rank, Outbox),
     Packet(Packet),
     /// The cluster has reported that the attempt of rank 0 has ended.
@@ -60,7 +61,7 @@ enum Wake {
     Up(Frame<Up>),
 }
 
-/// Another member.
+/// The job's member on another machine.
 struct Peer {
     link: Link,
     outbox: Option<Outbox>,
@@ -173,6 +174,7 @@ impl Member {
         self.allocation.rank == 0 && self.running.is_none()
     }
 
+    /// Whether this member should exit. Fails on rank 0 if the other ranks have not joined in time.
     fn has_ended(&self) -> io::Result<bool> {
         if self.stopped_at.is_some_and(|at| at.elapsed() >= STOP_TIMEOUT) {
             return Ok(true);
@@ -194,7 +196,8 @@ impl Member {
         }
     }
 
-    /// When the main loop must wake up next. A stopped member polls, because no signal reports an empty session.
+    /// When the main loop must wake up next. After a stop it polls, because no signal reports that the last process of
+    /// the script's session has exited.
     fn due(&self) -> Option<Instant> {
         let poll = self.stopped_at.map(|_| Instant::now() + STRAY_POLL_INTERVAL);
         let join = self.awaits_peers().then(|| self.started_at + JOIN_TIMEOUT);
@@ -246,7 +249,7 @@ impl Member {
 
     fn wake(&mut self, wake: Wake) -> io::Result<()> {
         match wake {
-            // Before the script runs, only a command of `job exec` can connect. Dropping the connection fails it.
+            // The script has not started, so this command comes from `job exec`. Drop its connection to make it fail.
             Wake::Client(..) if self.awaits_peers() => {}
             Wake::Client(client, outbox, stdin) => drop(self.clients.insert(client, (outbox, stdin))),
 
@@ -298,6 +301,7 @@ impl Member {
         Ok(())
     }
 
+    /// Sends a message to the coordinator: over the link to rank 0, or directly if this member is rank 0.
     fn send_up(&mut self, frame: Frame<Up>) -> io::Result<()> {
         match self.peers.get_mut(&0) {
             Some(first) => first.send(frame.encode()),
@@ -330,7 +334,7 @@ impl Member {
 
         self.notice_at = self.batch.notice.filter(|_| self.batch.limit_seconds > 0).map(|notice| {
             let delay = Duration::from_secs(self.batch.limit_seconds.saturating_sub(notice.seconds_before));
-            // A script needs a moment to set its trap.
+            // Wait at least a second, so that the script can install its signal handler.
             (self.started_at + delay).max(Instant::now() + Duration::from_secs(1))
         });
         Ok(())
@@ -377,8 +381,8 @@ impl Member {
         }
     }
 
-    /// Tells the other ranks that the script has ended. They would otherwise hold their machines until their agents
-    /// have asked a node.
+    /// On rank 0, tells the other ranks that the script has ended, so that they free their machines at once. Otherwise
+    /// they would learn it only later, when their agents ask a node.
     async fn dismiss_peers(&mut self, woken: &mut UnboundedReceiver<Wake>) {
         if self.allocation.rank != 0 {
             return;
@@ -419,7 +423,9 @@ impl Member {
             };
         };
 
-        // A refusal overrides everything but the script's own failure. Next come `scancel` and `scontrol requeue`.
+        // If Hodei has refused one of the script's Slurm commands, the job fails: with the script's code if the script
+        // has failed by itself, and otherwise with 1. Without a refusal, `scancel` and `scontrol requeue` override the
+        // script's code.
         let script_code = script.leader.exit_code().unwrap_or(128 + Signal::SIGKILL as u8);
         let (code, reason) = match (coordinator.end_request(), refusal) {
             (end_request, Some(reason)) if script_code == 0 || end_request.is_some() => (1, Some(reason)),

@@ -106,6 +106,7 @@ fn interpreter(script: &str) -> Vec<&str> {
 /// Opens the script's stdout and stderr, and starts copying each distinct file to the log. Output for a device, such as
 /// `/dev/null`, goes only to the log.
 fn open_outputs(stdout: &Path, stderr: &Path, appends: bool) -> io::Result<(File, File, Vec<LogCopy>)> {
+    // For each distinct output file: its path, its device and inode, and the log stream to copy it to.
     let mut copied: Vec<(PathBuf, (u64, u64), File)> = Vec::new();
     let mut open = |path: &Path, log: File| -> io::Result<File> {
         if path.starts_with("/dev/fd") || fs::metadata(path).is_ok_and(|meta| !meta.is_file() && !meta.is_dir()) {

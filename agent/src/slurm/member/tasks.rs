@@ -1,5 +1,5 @@
-//! Runs the tasks of one step on this machine. As in Slurm, the step lasts until the tasks' output is closed, also by
-//! any background processes that they have started.
+//! Runs the tasks of one step on this machine. As in Slurm, the step lasts until the tasks' stdout and stderr are
+//! closed. So it also waits for background processes that have inherited them.
 
 use std::{
     cell::RefCell,
@@ -103,6 +103,8 @@ pub async fn run(
     events.send(Event::Done, Bytes::new());
 }
 
+/// Starts the step's tasks on this machine. Pushes each to `tasks` at once, so that the caller can kill it even if a
+/// later one fails to start. `stdin` is that of `srun`, if the step's only task inherits it.
 fn spawn(
     allocation: &Allocation,
     start: &StartStep,
@@ -140,6 +142,7 @@ fn spawn(
     Ok(())
 }
 
+/// Relays input, output and signals, until all tasks have exited and their output is closed.
 async fn follow(
     allocation: &Allocation,
     start: &StartStep,
@@ -151,12 +154,14 @@ async fn follow(
     let window = Semaphore::new(OUTPUT_WINDOW);
     let router = OutputRouter { events, window, closed: RefCell::default(), abandoned: CancellationToken::new() };
 
+    // `feeds` copy the buffered stdin of `srun` to the tasks. `copies` copy the tasks' stdout and stderr.
     let spool = Spool::new(&allocation.directory.0)?;
     let mut feeds: FuturesUnordered<_> =
         tasks.iter_mut().filter_map(|task| task.leader.child.stdin.take()).map(|stdin| spool.feed(stdin)).collect();
     let takes_input = !feeds.is_empty();
     let mut copies: FuturesUnordered<_> = tasks.iter_mut().flat_map(|task| router.copies(start, task)).collect();
 
+    // `is_signalled`: `srun` has sent a fatal signal. `is_terminated`: the whole job is being stopped.
     let mut is_input_unacknowledged = false;
     let mut is_signalled = false;
     let mut is_terminated = false;
@@ -196,7 +201,8 @@ async fn follow(
         }
     }
 
-    // Give the tasks' children the grace period too. This needs no timeout: the member exits when the period ends.
+    // If the job is being stopped, let the tasks' child processes use the grace period too. The loop needs no timeout,
+    // because this whole process exits when that period ends.
     while is_terminated && !tasks.iter().all(|task| sessions::is_empty(task.leader.pid())) {
         sleep(STRAY_POLL_INTERVAL).await;
     }

@@ -38,7 +38,8 @@ pub fn place(demand: &Demand, machines: &[Machine], free: &[FreeResources]) -> O
     let capacity = |rank: Rank| (1..=max_tasks).take_while(|tasks| claim(rank, *tasks).is_some()).last().unwrap_or(0);
     let mut chosen: Vec<(Rank, u64)> = demand.allowed.iter().map(|rank| (*rank, capacity(*rank))).collect();
 
-    // Choose the required machines, then those that come closest to fitting an even share. Ties go to lower ranks.
+    // Choose the required machines first. Then prefer those that can take an even share of the tasks, or come closest
+    // to that. Ties go to lower ranks.
     let share = demand.tasks.div_ceil(demand.machines.max(1));
     chosen.sort_by_key(|(rank, capacity)| (!demand.required.contains(rank), share.saturating_sub(*capacity)));
     chosen.truncate(usize::try_from(demand.machines).ok()?);

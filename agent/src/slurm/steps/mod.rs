@@ -26,7 +26,7 @@ use super::protocol::{
 const JOB_VARIABLES: [&str; 6] =
     ["SLURM_JOB", "SLURM_ARRAY_", "SLURM_NODELIST", "SLURM_CLUSTER_NAME", "SLURM_SUBMIT_", "SLURM_CONF"];
 
-/// A connection of a command.
+/// Identifies a connected Slurm command: its machine, and its connection there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Caller {
     rank: Rank,
@@ -36,7 +36,7 @@ struct Caller {
 struct RunningStep {
     /// `None` after the step's `srun` has disconnected.
     caller: Option<Caller>,
-    /// The parts that are still running.
+    /// The step's tasks and resources on each machine where it is still running.
     parts: Vec<StepPart>,
     overlaps: bool,
 }
@@ -195,7 +195,7 @@ impl Coordinator {
     fn variables(&self, step: StepId, caller: Caller, demand: &Demand, parts: &[StepPart]) -> BTreeMap<String, String> {
         let mut variables = self.job.variables.clone();
         variables.retain(|name, _| JOB_VARIABLES.iter().any(|start| name.starts_with(start)));
-        // Keep the value from the environment of `srun`: scripts change it for libraries that read the job's name.
+        // Do not override the SLURM_JOB_NAME of `srun`. Scripts change it on purpose, for libraries that read it.
         variables.remove("SLURM_JOB_NAME");
 
         let mut set = |names: &str, value: String| {

@@ -4,18 +4,18 @@
 
 use std::{borrow::Cow, fmt::Write as _};
 
-/// For a cell or a field. Line ends and tabs are escaped too, because they could forge a row.
+/// Escapes the text of a table cell or a field. Newlines and tabs are escaped too, because they could forge a row.
 #[must_use]
 pub fn one_line(text: &str) -> Cow<'_, str> {
     escape(text, is_control)
 }
 
-/// For text that is laid out already: line ends and tabs stay. JSON keeps its meaning.
+/// Escapes formatted text, but keeps its newlines and tabs. If the text is JSON, it still parses to the same value.
 pub fn lines(text: &str) -> Cow<'_, str> {
     escape(text, |c| is_control(c) && !matches!(c, '\n' | '\t'))
 }
 
-/// Includes Unicode's line separators, and its controls that reorder text.
+/// Whether `c` is a control character, a Unicode line separator, or a control for bidirectional text.
 fn is_control(c: char) -> bool {
     c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
@@ -32,7 +32,7 @@ fn escape(text: &str, is_escaped: fn(char) -> bool) -> Cow<'_, str> {
         } else if c < ' ' {
             escaped.extend(c.escape_debug());
         } else {
-            // These characters can stand in a JSON string, so they get its notation.
+            // JSON strings may contain these characters unescaped. Use JSON's `\uXXXX`, so that JSON stays valid.
             let _ = write!(escaped, "\\u{:04x}", u32::from(c));
         }
     }

@@ -45,7 +45,8 @@ pub fn terminal_width() -> Option<usize> {
     (size.ws_col > 0).then_some(size.ws_col.into())
 }
 
-/// A title without its [marks](super::table); `None` if it is not shown here.
+/// Interprets the [marks](super::table) on a column's title. Returns the title to print, or `None` if the column is
+/// omitted for this kind of stdout (terminal or pipe).
 pub(super) fn title(marked: &str) -> Option<&str> {
     let (mark_here, mark_elsewhere) = if is_terminal() { ('+', '-') } else { ('-', '+') };
     let title = marked.strip_prefix(mark_here).unwrap_or(marked);
@@ -59,7 +60,7 @@ pub fn time_text(ms: i64) -> Option<String> {
     json::time(ms).map(|at| shown_time(Some(&at)))
 }
 
-/// As [`time_text`], for a time of a JSON object.
+/// As [`time_text`], for an RFC 3339 timestamp. `None` gives an empty string.
 #[must_use]
 pub fn shown_time(at: Option<&String>) -> String {
     static ZONE: LazyLock<TimeZone> = LazyLock::new(local_zone);
@@ -73,7 +74,7 @@ fn local_text(at: Timestamp, zone: &TimeZone) -> String {
     zone.to_datetime(at).strftime("%Y-%m-%d %H:%M:%S").to_string()
 }
 
-/// The time between two times of a JSON object. Without an end, it lasts until now. Without a start, it is empty.
+/// Formats the duration between two RFC 3339 timestamps. `end` defaults to now. Without `start`, the result is empty.
 #[must_use]
 pub fn duration_between(start: Option<&String>, end: Option<&String>) -> String {
     let parse = |at: Option<&String>| at?.parse::<Timestamp>().ok();
@@ -82,7 +83,7 @@ pub fn duration_between(start: Option<&String>, end: Option<&String>) -> String 
     duration_text(ms.try_into().unwrap_or(0))
 }
 
-/// The zone of `TZ`, or else of the machine.
+/// The time zone in the variable `TZ`, or else that of the machine. Falls back to UTC.
 #[must_use]
 pub fn local_zone() -> TimeZone {
     let name = env::var("TZ").unwrap_or_else(|_| "/etc/localtime".to_owned());

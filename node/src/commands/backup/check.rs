@@ -35,7 +35,7 @@ impl Args {
         let directory = tempfile::tempdir()
             .map_err(|error| Failure::other(format!("cannot create a temporary directory: {error}")))?;
 
-        // A signal must not leave the decrypted state behind.
+        // Catch signals, so that the temporary directory with the decrypted state is still deleted.
         let mut signals = Signals::listen()?;
         let opened = tokio::select! {
             opened = source.open(&self.source.key, directory.path()) => opened?,

@@ -42,6 +42,7 @@ pub(super) async fn run(call: Call) -> Outcome {
         return Err(Failure::Refused(format!("several tasks with MPI; use `mpirun -n {} {command}`", demand.tasks)));
     }
 
+    // Remove the values that are specific to this machine. Each machine adds its own when it starts the tasks.
     let path = call.directory.remove_from(variables.get("PATH").unwrap_or_default());
     variables.0.insert("PATH".into(), path);
     leave_gpus_to_members(&mut variables, &call.job, call.rank);
@@ -52,7 +53,8 @@ pub(super) async fn run(call: Call) -> Outcome {
     step::run(call, demand, program, options::limits(&options)?, options.has("quiet")).await
 }
 
-/// Whether the program needs a PMI server, which Hodei lacks. Without one, each MPI task would run as the only rank.
+/// Whether the program is an MPI program, which expects `srun` to provide a PMI (Process Management Interface) server.
+/// Hodei has none, so each task would believe that it is the only MPI rank.
 fn needs_pmi(options: &ParsedArgs, name: &OsStr) -> bool {
     let links_mpi = |program: &Path| {
         let libraries = Command::new("ldd").arg(program).stdin(Stdio::null()).output();

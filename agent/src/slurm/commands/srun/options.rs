@@ -116,6 +116,7 @@ pub fn limits(options: &ParsedArgs) -> Result<Limits, Failure> {
     })
 }
 
+/// Computes the tasks, cores, GPUs and memory that a step requests, from its options and the job's variables.
 pub fn demand(options: &ParsedArgs, variables: &Variables, job: &Job) -> Result<Demand, Failure> {
     if let Some(id) = options.get("jobid").filter(|id| !job.has_id(id)) {
         return Err(Failure::Refused(format!("--jobid={id}: steps in another job")));
@@ -141,7 +142,7 @@ pub fn demand(options: &ParsedArgs, variables: &Variables, job: &Job) -> Result<
     let memory_per_gpu = options.read("mem-per-gpu", mebibytes)?.map(Memory::PerGpu);
     demand.memory = memory_per_machine.or(memory_per_core).or(memory_per_gpu).unwrap_or_default();
 
-    // Only the first part matters. The parts after `:` distribute tasks over sockets and cores.
+    // In `--distribution=A:B:C`, only A concerns machines. B and C concern sockets and cores, and are ignored.
     demand.is_cyclic = match options.get("distribution").and_then(|value| value.split([':', ',']).next()) {
         Some("cyclic") => true,
         Some("block" | "*") | None => false,
@@ -212,6 +213,7 @@ fn ranks(options: &ParsedArgs, option: &str, job: &Job) -> Result<Vec<Rank>, Fai
     Ok(ranks)
 }
 
+/// Computes the GPUs that a step requests. `shape` has its numbers of tasks and machines.
 fn gpus(options: &ParsedArgs, variables: &Variables, job: &Job, shape: &Demand) -> Result<Gpus, Failure> {
     let number = |name| Ok::<_, String>(options.read(name, values::gpus)?.map(|(_, number)| number));
     let gres = options.read("gres", values::gres).map_err(Failure::Refused)?.map(|(_, number)| number);

@@ -76,6 +76,8 @@ struct StepMonitor<'a> {
     is_job_stopping: bool,
 }
 
+/// Launches a step and supervises it until it has ended on all machines. Returns the highest exit code of its tasks,
+/// or at least 1 if output was lost.
 pub async fn run(call: Call, demand: Demand, program: Program, limits: Limits, is_quiet: bool) -> Outcome {
     let Call { mut member, job, .. } = call;
     let tasks = demand.tasks;
@@ -107,6 +109,8 @@ pub async fn run(call: Call, demand: Demand, program: Program, limits: Limits, i
         return Err(format!("unexpected {reply:?}").into());
     };
 
+    // Two queues decouple the loops below: `orders` feeds `unsent` with messages for the tasks, and `print_queue` feeds
+    // `unwritten` with their output.
     let (mut to_member, mut from_member) = member.0.split();
     let (requests, mut unsent) = unbounded_channel();
     let orders = Orders(requests);
@@ -170,8 +174,8 @@ fn code_of(signal: i32) -> u8 {
     u8::try_from(128 + signal).unwrap_or(u8::MAX)
 }
 
-/// Truncates the output files that several machines share. The members cannot do this, because another machine's tasks
-/// may already have written to the file.
+/// Truncates the output files that several machines share, before any task starts. If each machine did this itself, it
+/// could erase what another machine's tasks have already written.
 fn truncate_shared_files(program: &Program, job: &Job) -> io::Result<()> {
     let mut variables = Variables(program.variables.iter().cloned().collect());
     variables.0.extend(job.variables.iter().map(|(name, value)| (name.into(), value.into())));
@@ -245,7 +249,8 @@ impl StepMonitor<'_> {
     }
 
     fn forward(&mut self, signal: i32) {
-        // All tasks have succeeded, but the signal interrupts the rest of the step, so report it in the exit code.
+        // If all tasks have already exited with 0, the step only waits for their output to close. A fatal signal cuts
+        // that short, so report it in the exit code.
         if self.running_tasks == 0 && self.exit_code == 0 && ![SIGUSR1, SIGUSR2].contains(&signal) {
             self.exit_code = code_of(signal);
         }
@@ -332,7 +337,7 @@ async fn write_atomically(stream: Stream, lines: Vec<u8>) -> io::Result<()> {
             Stream::Stderr => io::stderr().as_fd().try_clone_to_owned()?,
         });
 
-        // Other steps may share the pipe, where only short writes are atomic. Closing the file releases the lock.
+        // Other steps may write to the same pipe, and long writes would interleave. So lock it until `file` is closed.
         if !file.metadata()?.is_file() {
             let _ = fcntl_lock(&file, FlockOperation::LockExclusive);
         }

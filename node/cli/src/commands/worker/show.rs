@@ -84,6 +84,7 @@ impl Output for WorkerList {
             ]
         });
 
+        // `output::table` explains the marks `+`, `-`, `=` and `?`.
         let header = [
             "ID",
             "STATE",
@@ -138,7 +139,7 @@ fn state(worker: &Worker) -> String {
     }
 }
 
-/// Describes how long a worker stays set aside, and why.
+/// Describes until when a flapping worker gets no new jobs, and why.
 #[must_use]
 pub fn set_aside_text(aside: &WorkerSetAside) -> String {
     format!("until {}, after {}", time(aside.until_ms), losses_text(aside))

@@ -101,7 +101,7 @@ impl Fleet {
         list_constraint(&format!("label.{PARTITION_LABEL}"), "in", &named)
     }
 
-    /// Translates `option`, which is `nodelist` or `exclude`, to a constraint on host names. For `nodelist`, `needed` is
+    /// Translates `option` (`nodelist` or `exclude`) to a constraint on host names. For `nodelist`, `needed` is
     /// the number of machines, and the list must match that many workers. For `exclude`, it is 0.
     fn hosts(
         &self,
