@@ -194,11 +194,11 @@ impl Mask {
             return Ok(Self(None));
         }
 
-        let patterns: Vec<&[u8]> = patterns.iter().map(|needle| needle.text.as_slice()).collect();
-        let longest = patterns.iter().map(|text| text.len()).max().unwrap_or_default();
-        let is_large = patterns.iter().map(|text| text.len()).sum::<usize>() > MAX_DFA_BYTES;
+        let texts: Vec<&[u8]> = patterns.iter().map(|needle| needle.text.as_slice()).collect();
+        let longest = texts.iter().map(|text| text.len()).max().unwrap_or_default();
+        let is_large = texts.iter().map(|text| text.len()).sum::<usize>() > MAX_DFA_BYTES;
         let kind = is_large.then_some(AhoCorasickKind::ContiguousNFA);
-        let automaton = AhoCorasick::builder().kind(kind).build(&patterns).map_err(io::Error::other)?;
+        let automaton = AhoCorasick::builder().kind(kind).build(&texts).map_err(io::Error::other)?;
         Ok(Self(Some(Arc::new(Needles { automaton, longest, patterns }))))
     }
 

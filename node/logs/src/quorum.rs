@@ -96,7 +96,7 @@ mod tests {
         let replica = Replica::new();
         let quorum_loss = QuorumLoss::new(None);
         let mut contact = QuorumTimer::new(&quorum_loss, Instant::now());
-        let looking = tokio::spawn(look(Arc::new((replica.clone(), 1)), quorum_loss.clone()));
+        let looking = tokio::spawn(monitor_quorum(Arc::new((replica.clone(), 1)), quorum_loss.clone()));
         // Whatever else the reader has to look at meanwhile.
         let within = async |contact: &mut QuorumTimer, seconds: u64| {
             for _ in 0..seconds * 10 {

@@ -135,7 +135,7 @@ async fn a_restricted_worker_is_admitted_and_the_template_is_merged() {
     let template =
         "metadata: {labels: {team: a}}\nspec: {containers: [{name: worker, env: [{name: SHAPE, value: round}]}]}";
     let provider = namespace.provider_with(|settings| {
-        (settings.template, settings.restricted) = (Template::parse(template).unwrap(), true)
+        (settings.template, settings.restricted) = (Template::parse(template).unwrap(), true);
     });
     let made = provider.create(&worker, &quietly).await.unwrap();
     conformance::ended(&provider, "w1").await;

@@ -70,7 +70,7 @@ fn released_fields_keep_their_levels() {
 #[derive(Serialize, Deserialize)]
 struct Extended<T> {
     row: T,
-    #[serde(with = "more::trailer")]
+    #[serde(with = "extensions::trailer")]
     extensions: RowExtensions<Pool>,
 }
 

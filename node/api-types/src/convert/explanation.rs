@@ -458,8 +458,9 @@ mod tests {
         );
         assert_eq!(outdated_agent_note(&[elsewhere()]), None);
 
-        let lacks =
-            |what, there| (WorkerId(1), WorkerVerdict::TooSmall(vec![Shortage { resource, needed: 900, available }]));
+        let lacks = |resource, available| {
+            (WorkerId(1), WorkerVerdict::TooSmall(vec![Shortage { resource, needed: 900, available }]))
+        };
         let small = [elsewhere(), lacks("storage_mb", 100), lacks("storage_mb", 500)];
         let note = large_inputs_note(&small, 900 << 20).unwrap();
         assert!(note.contains("take 900 MiB") && note.contains("more than 500 MiB"), "{note}");

@@ -264,10 +264,10 @@ fn conditions_compare_texts() {
         let job = json!({ "run": "x", "depends_on": "build", "if": condition });
         with_job(&job).map(|job| (job.when, job.comparisons)).map_err(|bad| bad.to_string())
     };
-    let compared = |default: Option<&str>, is_equal, other: &str| {
+    let compared = |default: Option<&str>, is_equal, operand: &str| {
         let key = "v".to_owned();
         let default = default.map(str::to_owned);
-        let other = other.to_owned();
+        let operand = operand.to_owned();
         vec![Comparison { job: 0, key, default, is_equal, operand }]
     };
     assert_eq!(when(json!("failure")), Ok((RunWhen::Failure, vec![])));

@@ -79,7 +79,7 @@ macro_rules! download_routes {
             Path(id): Path<String>,
             Params(query): Params<DownloadQuery>,
             headers: HeaderMap,
-        ) -> Result<Response, Failed> {
+        ) -> Result<Response, HttpError> {
             download(&api, call, $owner(id)?, query, &headers).await
         }
     };

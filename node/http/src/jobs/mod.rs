@@ -190,7 +190,7 @@ pub async fn list(
         since: since.map(millis),
         until: until.map(millis),
         scan_limit: None,
-        page_size,
+        page_size: page,
     };
 
     let request = ListJobsRequest {

@@ -68,8 +68,8 @@ proptest! {
                 Step::Restart => segments = open(dir),
                 Step::TornWrite(job, kept) => {
                     put(&segments, job, &[stamp; 100]);
-                    let Extent { segment, offset, .. } = segments.extent(key(job)).unwrap();
-                    let file = File::options().write(true).open(segments.path(segment)).unwrap();
+                    let Extent { pack_file, offset, .. } = segments.extent(key(job)).unwrap();
+                    let file = File::options().write(true).open(segments.path(pack_file)).unwrap();
                     file.set_len(u64::from(offset) + kept as u64).unwrap();
                     segments = open(dir);
                 }

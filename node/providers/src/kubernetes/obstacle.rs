@@ -240,7 +240,7 @@ mod tests {
             ] {
                 let failure = Failure::new(FailureKind::ImageMissing, expected);
                 assert_eq!(
-                    obstacle::find_obstacle(&late, &events("Warning", reason, message)),
+                    find_obstacle(&late, &events("Warning", reason, message)),
                     Some(Obstacle::Permanent(failure))
                 );
             }
@@ -252,7 +252,7 @@ mod tests {
         let failure = Failure::new(FailureKind::StartTimeout, format!("FailedCreatePodSandBox: {sandbox}"));
         let found = super::find_obstacle(&creating, &events("Warning", "FailedCreatePodSandBox", sandbox));
         assert_eq!(found, Some(Obstacle::Transient(failure)));
-        assert_eq!(obstacle::find_obstacle(&creating, &events("Normal", "Scheduled", "to a machine")), None);
+        assert_eq!(find_obstacle(&creating, &events("Normal", "Scheduled", "to a machine")), None);
     }
 
     #[test]

@@ -75,7 +75,7 @@ pub async fn watch(handle: &Handle, peers: &Peers, logs: &Hub) {
         if full != handle.full() {
             match &full {
                 Some(ClusterFull { reason: why, is_critical, .. }) => {
-                    tracing::warn!(is_critical, "the cluster is full: {why}")
+                    tracing::warn!(is_critical, "the cluster is full: {why}");
                 }
                 None => tracing::info!("the cluster accepts jobs again"),
             }

@@ -284,7 +284,7 @@ impl Lifecycle<'_> {
                 self.report(Phase::Started, None, Some(&observed.message)).await;
             }
             EnginePhase::Created | EnginePhase::Running => {
-                self.report_waiting(provisioned, watch, &observed.message).await
+                self.report_waiting(provisioned, watch, &observed.message).await;
             }
             EnginePhase::Exited(exit) => {
                 let message =

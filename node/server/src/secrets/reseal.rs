@@ -63,7 +63,7 @@ pub(super) fn next_batch(key_ring: &KeyRing, state: &State, unreadable: &mut BTr
 
         match key_ring.resealed(state, item) {
             Ok(sealed) => {
-                commands.push(Command::Reseal(Box::new(Reseal { item, sealed, extensions: Extensions::default() })))
+                commands.push(Command::Reseal(Box::new(Reseal { item, sealed, extensions: Extensions::default() })));
             }
             Err(error) => {
                 tracing::error!(%error, "cannot encrypt {} with the new secrets key", describe(state, item));

@@ -150,7 +150,7 @@ async fn print_output(mut outputs: Streaming<TerminalOutput>) -> Result<Result<T
             Ok(None) | Err(_) => return Ok(Err("the connection is lost".to_owned())),
         };
 
-        let shown = terminal::print_output(stderr, bytes).await;
+        let shown = terminal::show(stderr, bytes).await;
         shown.map_err(|error| Failure::other(format!("cannot write the output: {error}")))?;
     }
 }

@@ -389,7 +389,7 @@ impl Options {
 
         if self.array.is_some() || self.entries.is_some() {
             let array = file.array.take().unwrap_or_default();
-            file.array = Some(replace_tasks(array, self.array, self.entries.as_deref())?);
+            file.array = Some(replace_tasks(&array, self.array, self.entries.as_deref())?);
         }
         if let Some(array) = &mut file.array {
             array.max_parallel = self.max_parallel.unwrap_or(array.max_parallel);
@@ -403,7 +403,7 @@ impl Options {
 }
 
 /// Replaces the tasks of a job file's array with those of `--array` or `--entries`, and keeps its other settings.
-fn replace_tasks(old: Array, ids: Option<Ids>, entries_path: Option<&Path>) -> Result<Array, Failure> {
+fn replace_tasks(old: &Array, ids: Option<Ids>, entries_path: Option<&Path>) -> Result<Array, Failure> {
     let (entries, line_numbers) = entries_path.map(read_entries).transpose()?.unzip();
     if old.entries.is_some() && entries.is_none() {
         let message = "--array would drop the entries of the file; use --entries, or remove them from the file";
@@ -415,7 +415,7 @@ fn replace_tasks(old: Array, ids: Option<Ids>, entries_path: Option<&Path>) -> R
     let has_own_limit = ids.as_ref().is_some_and(|ids| ids.max_parallel.is_some());
     let inherited = old.ids.as_ref().and_then(|ids| ids.max_parallel).filter(|_| !has_own_limit);
     let max_parallel = inherited.unwrap_or(old.max_parallel);
-    Ok(Array { count: None, ids, entries, max_parallel, ..old })
+    Ok(Array { count: None, ids, entries, max_parallel, ..*old })
 }
 
 /// Validates a job as a node would. The digests of uploads and the ids of upstream jobs are not known yet, so

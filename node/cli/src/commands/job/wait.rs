@@ -51,7 +51,7 @@ pub struct Args {
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = global.client()?;
-        let jobs = self.jobs.selectors(&client).await?.texts();
+        let jobs = self.jobs.into_selection(&client).await?.texts();
         if self.fetch.directory().is_some() && jobs.len() != 1 {
             return Err(Failure::bad_input("--fetch: expected one job").with_field("--fetch"));
         }
@@ -129,7 +129,7 @@ pub async fn wait_until_ended(client: &Client, jobs: Vec<Job>) -> Result<Vec<Job
         loop {
             match stream.next(|| request.clone()).await? {
                 StreamItem::Message(answer) => {
-                    ended.extend(answer.job.filter(has_ended).map(|job| (job.id.clone(), job)))
+                    ended.extend(answer.job.filter(has_ended).map(|job| (job.id.clone(), job)));
                 }
                 StreamItem::End => {
                     stream.mark_recovered();

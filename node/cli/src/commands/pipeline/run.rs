@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
-    path::PathBuf,
+    path::{Path, PathBuf},
     time::{Duration, Instant},
 };
 
@@ -140,7 +140,7 @@ impl Output for StartedPipeline {
 }
 
 /// Reads and validates a pipeline file, and prints its warnings. Returns its content and its plan.
-fn read_plan(path: &PathBuf, params: &BTreeMap<String, String>) -> Result<(String, Plan), Failure> {
+fn read_plan(path: &Path, params: &BTreeMap<String, String>) -> Result<(String, Plan), Failure> {
     let (file, name) = read_text(path, "pipeline")?;
     let plan = pipelinefile::parse(&file, params).map_err(|error| bad_file(&error, format!("{name}: {error}")))?;
     output::warn(&plan.warnings);
@@ -316,10 +316,10 @@ async fn report_if_waiting(client: &Client, id: &str) -> Infallible {
         .filter(|current| current.waits_for_limits)
     {
         Some(current) if current.limits.is_empty() => {
-            output::note("hodei: the pipeline waits for the one that it replaces")
+            output::note("hodei: the pipeline waits for the one that it replaces");
         }
         Some(current) => {
-            output::note(format_args!("hodei: the pipeline waits for its limits: {}", current.limits.join(", ")))
+            output::note(format_args!("hodei: the pipeline waits for its limits: {}", current.limits.join(", ")));
         }
         None => {}
     }

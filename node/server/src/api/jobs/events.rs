@@ -114,15 +114,13 @@ impl Query {
         let all = state.events_after(after).map_err(|compacted| error::compacted(&compacted))?;
 
         let mut through = after;
-        let mut scanned = 0;
         let mut page = Vec::new();
         let mut has_more = false;
-        for record in all {
+        for (scanned, record) in all.enumerate() {
             if scanned == MAX_SCANNED_EVENTS || page.len() == MAX_PAGE_EVENTS {
                 has_more = true;
                 break;
             }
-            scanned += 1;
             through = record.position;
             if self.selects(&record.event) {
                 page.push(with_names(state, events::event(&record)));
