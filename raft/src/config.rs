@@ -33,7 +33,7 @@ pub struct Config {
     pub node_id: NodeId,
     /// Peers with a different cluster id are rejected.
     pub cluster_id: ClusterId,
-    /// Peers with a different founding id are rejected.
+    /// Tells apart clusters that were created from the same bootstrap files. Peers with another id are rejected.
     pub founding: FoundingId,
     /// The directory that contains `wal/`, `db/`, `snapshots/` and `payloads/`.
     pub dir: PathBuf,
@@ -82,7 +82,7 @@ pub struct StorageConfig {
     pub purge_batch: u64,
     /// Size of sled's page cache in bytes.
     pub sled_cache: u64,
-    /// Minimum interval between two passes of the write-behind thread.
+    /// Minimum interval at which changed rows are written to sled.
     pub write_interval: Duration,
 }
 
@@ -124,7 +124,7 @@ pub trait Dialer: Send + Sync + 'static {
 const MAX_PAYLOAD_ENTRIES: u64 = 512;
 /// Maximum number of entries in one write to the log.
 const MAX_APPEND_ENTRIES: u64 = 4096;
-/// Time to send and install the last chunk of a snapshot.
+/// Timeout for sending and installing the last chunk of a snapshot.
 const INSTALL_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) fn openraft_config(config: &Config) -> Result<Arc<openraft::Config>, StartError> {
@@ -149,7 +149,8 @@ pub(crate) fn openraft_config(config: &Config) -> Result<Arc<openraft::Config>, 
         purge_batch_size: config.storage.purge_batch,
         // A restarted leader may have lost state that it had applied, so it must be elected again.
         enable_leader_restore: Some(false),
-        // A follower that has lost acknowledged entries must not be treated like a new follower.
+        // Do not resend entries to a follower that has lost them after acknowledging them: it must not rejoin as if it
+        // had only been lagging.
         allow_log_reversion: None,
         ..openraft::Config::default()
     }

@@ -40,15 +40,16 @@ pub enum NotDone {
         /// [`crate::handle::MAX_COMMAND`].
         limit: usize,
     },
-    /// Not every member could read the command. `cluster status` names the member that keeps the cluster at its level.
+    /// The command needs a higher feature level than the cluster has, so some members might be unable to read it.
+    /// `cluster status` names the member that blocks the upgrade.
     #[error(
         "this needs feature level {needed}, and the cluster is at level {level} until its upgrade is finalized \
          (`hodei-node cluster upgrade finalize`)"
     )]
     FeatureLevel {
-        /// Level of the command.
+        /// The feature level that the command requires.
         needed: u32,
-        /// Level of the cluster.
+        /// The cluster's current feature level.
         level: u32,
     },
     #[error("the node is stopping")]

@@ -71,7 +71,7 @@ struct Inner<F: Fs> {
     writes: Arc<Mutex<WriteLatency>>,
 }
 
-/// The vote, and a cache of the newest entries without gaps.
+/// The current vote, and the newest log entries, which have consecutive indexes.
 struct Cache {
     vote: Option<Vote>,
     entries: VecDeque<Entry>,
@@ -315,8 +315,8 @@ impl<F: Fs> RaftLogReader<TypeConfig> for LogStore<F> {
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
         let entries = self.read(start..end.max(start), MAX_READ_BYTES).await?;
-        // openraft sends these entries as the ones after `start - 1`. If a purge has removed `start`, return nothing:
-        // the entries that are left do not follow the follower's log.
+        // openraft assumes that the first entry has the index `start`. If a purge has removed that entry, return
+        // nothing, because the remaining entries would leave a gap in the follower's log.
         Ok(if entries.first().is_some_and(|first| first.log_id.index == start) { entries } else { Vec::new() })
     }
 
@@ -436,7 +436,7 @@ impl<F: Fs> RaftLogStorage<TypeConfig> for LogStore<F> {
     }
 }
 
-/// Waits until the log is durable up to some point. Clones see the same point.
+/// A handle for waiting until log entries are durable. Clones observe the same log.
 #[derive(Clone)]
 pub struct Durable<F: Fs = RealFs> {
     store: LogStore<F>,

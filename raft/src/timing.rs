@@ -12,7 +12,7 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// The measured delay is capped at this value, which bounds all timeouts.
+/// The cap on the measured disk and RPC latency. Timeouts grow with that latency, so this bounds them too.
 pub(crate) const MAX_DELAY: Duration = Duration::from_secs(5);
 /// Measurements within this interval are merged into one sample, so that a burst does not evict all other samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
@@ -172,7 +172,8 @@ impl Timeouts {
         self.base.delayed(self.delay())
     }
 
-    /// The time to add to a timeout. Three delays suffice to connect, or to forward, queue and commit a command.
+    /// The time to add to a timeout: three times the measured latency. That suffices to connect, or to forward, queue
+    /// and commit a command.
     pub(crate) fn slack(&self) -> Duration {
         3 * self.delay()
     }

@@ -54,8 +54,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The shortest time for one try, unless the deadline comes first.
 const MIN_TRY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// If less time than this is left, no further try begins. A try that is cut off before its answer would turn "not done"
-/// into "unknown".
+/// If less time than this is left, no further try begins. A try that times out may have had an effect, so it would turn
+/// a definite failure into an unknown outcome.
 const MIN_RETRY_TIME: Duration = Duration::from_millis(500);
 
 /// The head start of the other servers over the one that the client has just abandoned. Without it, a nearby node that
@@ -199,8 +199,8 @@ impl Client {
         typed(self.call(RequestKind::Read, self.request_timeout, unary(request)))
     }
 
-    /// Like [`Client::read`], for a node's local view. If the first response fails `is_healthy`, asks the other nodes
-    /// for one that passes. Falls back to the first response.
+    /// Like [`Client::read`], for requests that each node answers from its local state. If the first response fails
+    /// `is_healthy`, asks the other nodes for a response that passes. Falls back to the first response.
     ///
     /// # Errors
     /// As [`Client::read`].
@@ -312,6 +312,7 @@ impl Client {
         Box::pin(self.retry(kind, timeout, call))
     }
 
+    /// Sends `call` to one server after another, until it succeeds, is definitely refused, or `timeout` has passed.
     async fn retry(&self, kind: RequestKind, timeout: Duration, mut call: AnyCall<'_>) -> Result<AnyResponse, Failure> {
         let deadline = Instant::now() + timeout;
         let mut failures = FailedTries::default();
@@ -334,6 +335,7 @@ impl Client {
                 Err(TryError::Definite(failure)) => return Err(failure),
                 Err(TryError::AskAnother(failure)) => {
                     refused += 1;
+                    // Report a unanimous refusal, unless an earlier try may have taken effect.
                     if refused >= self.server_count() && !failures.may_have_had_effect {
                         return Err(failure);
                     }
@@ -452,7 +454,7 @@ enum TryError {
 
 /// Decides whether a request can be retried after an error status.
 fn classify(server: &str, status: &Status) -> TryError {
-    // `FailedTries::failure` adds these words again.
+    // Strip this prefix, because `FailedTries::failure` adds it to the final message.
     let message = status.message().strip_prefix("outcome unknown: ").unwrap_or(status.message());
     let reason = || format!("{server}: {message}");
 
@@ -494,7 +496,7 @@ struct FailedTries {
 
 impl FailedTries {
     fn add(&mut self, sent: bool, code: Option<String>, reason: String) {
-        // If a try may have had an effect, the message must be about that one.
+        // Keep the latest error, but let no harmless failure hide that of a try which may have had an effect.
         if sent || !self.may_have_had_effect {
             self.last = reason;
             self.code = code;

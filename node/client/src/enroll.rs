@@ -90,7 +90,8 @@ pub fn certificate_error(error: impl std::fmt::Display) -> Failure {
 ///
 /// # Errors
 /// Bad input (an address of another cluster, a directory that is not writable), not allowed (the token is refused),
-/// unreachable, or unknown. The files with these `names` are of no further use then, unless [`EnrollmentError::keep_files`] is set.
+/// unreachable, or unknown. The files with these `names` can then be deleted, unless [`EnrollmentError::keep_files`] is
+/// set.
 pub fn exchange<'a>(
     files: &'a Files,
     names: EnrollmentFiles,
@@ -108,6 +109,7 @@ pub fn exchange<'a>(
             failure,
         };
 
+        // Trust only the CA whose hash is in the token, and verify a node before revealing the token to it.
         let pin = NodeVerifier::pinned(token.ca_hash);
         wait_for_node(addresses, &pin, timeout).await.map_err(enrollment_error)?;
 
@@ -209,16 +211,16 @@ impl Attempt {
             return Ok(());
         }
         files.write(names.key, self.key.serialize_pem().as_bytes(), durable::SECRET)?;
-        let memo = NonceFile { authority: base32::encode(&token.ca_hash), nonce: base32::encode(&self.nonce) };
-        files.write_toml(names.nonce, &memo)
+        let nonce_file = NonceFile { authority: base32::encode(&token.ca_hash), nonce: base32::encode(&self.nonce) };
+        files.write_toml(names.nonce, &nonce_file)
     }
 }
 
 /// Checks that the response matches the token and the key, and returns the new certificate's subject.
 fn check(token: &Token, attempt: &Attempt, answer: &EnrollResponse) -> Result<Subject, String> {
     let certificates = |what, pem: &str| tls::certificates(what, pem.as_bytes()).map_err(|error| error.to_string());
-    let authorities = certificates("authorities", &answer.ca_bundle_pem)?;
-    if !authorities.iter().any(|authority| hodei_common::sha256(authority) == token.ca_hash) {
+    let cas = certificates("authorities", &answer.ca_bundle_pem)?;
+    if !cas.iter().any(|ca| hodei_common::sha256(ca) == token.ca_hash) {
         return Err("its CA does not match the token".into());
     }
 

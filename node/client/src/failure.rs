@@ -15,11 +15,11 @@ pub mod code {
     /// The request may or may not have taken effect.
     pub const UNKNOWN: u8 = 75;
     pub const NOT_ALLOWED: u8 = 77;
-    /// `job …`: the infrastructure made the job fail.
+    /// The job failed because of the infrastructure, not its own program. Only `job` commands return this code.
     pub const INFRASTRUCTURE: u8 = 125;
 }
 
-/// The longest word in a message, in bytes. Paths and names of jobs are usually shorter.
+/// Words in an error message are truncated to this many bytes. Paths and names of jobs are usually shorter.
 const MAX_WORD_BYTES: usize = 1_024;
 
 /// The result of a command: its exit code, or a failure that `main` reports.

@@ -19,7 +19,7 @@ pub struct Files {
 }
 
 impl Files {
-    /// The files below `path`, which errors call `description`.
+    /// Gives access to the files below `path`. Error messages refer to the directory as `description`.
     #[must_use]
     pub fn new(description: &'static str, path: &Path) -> Self {
         Self { description, path: path.to_owned() }

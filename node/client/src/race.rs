@@ -24,12 +24,14 @@ where
 {
     let mut attempts = attempts.into_iter().fuse();
     let mut running: FuturesUnordered<Attempt> = attempts.next().into_iter().collect();
+    // When to start the next attempt, or `None` once all have been started.
     let mut next_start = Some(Instant::now() + STAGGER_DELAY);
 
     loop {
         tokio::select! {
             ended = running.next() => match ended? {
                 Err(failure) if !running.is_empty() && !is_final(&failure) => {
+                    // Other attempts may still succeed. Start the next one at once.
                     next_start = next_start.map(|_| Instant::now());
                 }
                 result => return Some(result),

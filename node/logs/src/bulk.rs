@@ -41,7 +41,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Page = Shared<BoxFuture<'static, Arc<HashMap<LogKey, Arc<LogFile>>>>>;
 
-/// A log that is read together with others.
+/// A handle to one log of a page, that is, of a group of small logs that are fetched together.
 pub(super) struct Fetch {
     pub key: LogKey,
     page: Page,
@@ -89,7 +89,8 @@ impl BulkReader {
         let attempt = if attempt == 0 { state.job(job)?.attempt } else { attempt };
         let totals = to_proto::log_end(state.attempt(job, attempt)?.end.as_ref()?.log.as_ref()?);
 
-        // Ask the last holder and its partner. If this node is one of them, its own disk comes first.
+        // Ask the last holder, then its partner, which keeps the second copy. If this node is one of the two, its own
+        // disk comes first. `nodes` is popped from the end.
         let last = state.log_location(job, attempt).last;
         let mut nodes: Vec<_> = last.and_then(|last| partner(state, last, |_| false)).into_iter().chain(last).collect();
         nodes.sort_by_key(|node| *node == self.hub.node());
@@ -97,6 +98,8 @@ impl BulkReader {
         (totals.bytes <= SMALL_BYTES as u64).then_some(PendingLog { key: LogKey { job, attempt }, totals, nodes })
     }
 
+    /// Fetches the `wanted` logs and returns those that are complete. Each round checks the latest answers, and asks
+    /// the next node for every log that is still incomplete.
     async fn page(self, wanted: Vec<PendingLog>) -> HashMap<LogKey, Arc<LogFile>> {
         let mut complete = HashMap::new();
 
@@ -114,6 +117,7 @@ impl BulkReader {
                 }
             }
 
+            // A node that fails counts as having sent an empty answer for each log.
             for (node, wanted) in by_node {
                 let logs =
                     self.fetch_from(node, wanted.iter().map(|wanted| wanted.key).collect()).await.unwrap_or_default();

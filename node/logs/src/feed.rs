@@ -16,14 +16,14 @@ pub struct Feed {
     /// This node is still opening its own copy, which is slow for a long log without an index. Until then, the log's
     /// content is unknown.
     pub opening: bool,
-    /// The file has everything that the holders had when they were last asked.
+    /// Whether `file` has caught up: it has all entries that the holders had when they were last asked.
     pub settled: bool,
     /// Whether the attempt had ended when the holders were asked. While it runs, only some holders are asked.
     pub ended: bool,
     /// Holders that do not answer and may have missing entries, or this node if its copy cannot be opened. A holder
     /// stays here until it answers, also while it is asked again.
     pub missing: Vec<NodeId>,
-    /// Whether all holders were asked, and each of them does not answer or lacks entries.
+    /// Whether all holders were asked, and none of them delivered the complete log.
     pub asked_all: bool,
     /// The highest sequence pulled from other holders. Readers keep waiting while it grows, even if they see nothing
     /// new: the entries may go to a cache that is still shorter than `file`.

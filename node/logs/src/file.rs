@@ -92,8 +92,8 @@ pub struct LogFile {
     index: Index,
     unverified_len: u64,
     progress: watch::Sender<Progress>,
-    /// The appending tasks, which are notified of progress. Each serves many files, so it does not use their watches.
-    /// There can be several: when an agent moves, both its old and its new gateway may send the log here.
+    /// Wakes the tasks that append to this log. Each task serves many files, so it has one `Notify` for all of them.
+    /// There can be several tasks: when an agent moves, both its old and its new gateway may send the log here.
     listeners: Mutex<Vec<Weak<Notify>>>,
     /// Set once the directory entry is synced, which happens together with the first data.
     is_name_synced: OnceLock<()>,
@@ -108,7 +108,7 @@ pub struct LogFile {
 pub enum LogFileKind {
     /// A durable replica of the log.
     Copy,
-    /// Pulled for readers: not synced, removed with the last of them.
+    /// A temporary copy that is pulled from another node for readers. It is not synced, and is deleted after use.
     Cache,
 }
 
@@ -122,7 +122,8 @@ impl LogFile {
         Self::open_synced(path, key, kind, 0)
     }
 
-    /// Like [`LogFile::open`], but skips the sync if the file still has the `synced` bytes that this process synced.
+    /// Like [`LogFile::open`]. `synced` is the length at which this process last synced the file; if the file still has
+    /// that length, it is not synced again.
     ///
     /// # Errors
     /// As [`LogFile::open`].
@@ -133,7 +134,7 @@ impl LogFile {
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
 
         let index = Index::new(key, (kind == LogFileKind::Copy).then(|| path.with_extension("index")));
-        let (progress, unread) = recover(&file, key, path, &index)?;
+        let (progress, unverified_len) = recover(&file, key, path, &index)?;
         if progress.durable > 0 && progress.len != synced {
             // An earlier process wrote this, perhaps without a sync. Sync it before any of it is acknowledged as
             // durable.
@@ -143,7 +144,7 @@ impl LogFile {
 
         let mut log = Self::new(key, path.to_owned(), kind, index, progress);
         log.file = file.into();
-        log.unverified_len = unread;
+        log.unverified_len = unverified_len;
         Ok(log)
     }
 
@@ -296,7 +297,7 @@ impl LogFile {
             tracing::error!(path = %self.path.display(), %error, "cannot truncate the copy of a log to its durable length");
         }
 
-        // Set this only after the truncation, because it makes other tasks reopen the file.
+        // Set `failed` only after the truncation, because the flag makes other tasks reopen the file.
         self.update(|progress| progress.failed = true);
     }
 
@@ -349,7 +350,7 @@ impl LogFile {
         self.follower.get()
     }
 
-    /// Sets whether the agent has to wait for the second copy.
+    /// Sets whether the agent must keep its spooled output until another node has a second copy of this log.
     pub(super) fn set_awaits_copy(&self, awaits: bool) {
         if self.progress().awaits_copy != awaits {
             self.publish(|progress| progress.awaits_copy = awaits);
@@ -433,7 +434,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
 pub(crate) struct ChangedLogs {
     pub files: Mutex<Vec<Arc<LogFile>>>,
     pub wake: Notify,
-    /// Whether agents wait for second copies.
+    /// Whether agents must keep their spooled output until the second copy is confirmed.
     pub agents_wait: AtomicBool,
 }
 
@@ -466,7 +467,8 @@ impl LogFile {
         let end = self.progress().len;
         let checkpoint = self.index.before(sequence);
         let mut offset = checkpoint.map_or(FILE_HEADER, |checkpoint| checkpoint.offset);
-        // The frame at a checkpoint must not skip sequences, or readers would miss entries.
+        // The highest sequence at which the next frame may start. Only the frame at a checkpoint has a limit: if that
+        // frame skipped sequences, readers would miss entries.
         let mut latest = checkpoint.map_or(u64::MAX, |checkpoint| checkpoint.tally.next());
 
         let mut bytes = [0; FRAME_HEADER];

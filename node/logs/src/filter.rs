@@ -101,7 +101,8 @@ impl LineMatcher {
         Self { filter, unfinished: [None, None], passed: 0 }
     }
 
-    /// The entries that may belong to a matching line, unchanged. The receiving node applies [`LineMatcher::lines`] to them.
+    /// Prefilters a batch on the log's holder: returns, unchanged, the entries that may belong to a matching line. The
+    /// node that serves the client then applies [`LineMatcher::lines`] to them.
     pub fn candidates(&mut self, batch: LogBatch) -> Vec<LogBatch> {
         if self.filter.passes_all() {
             return vec![batch];
@@ -112,8 +113,8 @@ impl LineMatcher {
                 return entry.kind == GAP;
             }
 
-            // A fragment of a line cannot be matched alone, so it always passes. An empty batch marks the unfinished
-            // line.
+            // A fragment of a line cannot be matched alone, so it always passes. Its text need not be kept, so an empty
+            // batch in `unfinished` only records that the line continues.
             let is_unfinished = !entry.data.ends_with(b"\n");
             let unfinished = &mut self.unfinished[usize::from(entry.kind == STDERR)];
             let is_continuation = std::mem::replace(unfinished, is_unfinished.then(LogBatch::default)).is_some();
@@ -129,6 +130,8 @@ impl LineMatcher {
             return self.candidates(batch);
         }
 
+        // `passes` has a flag for each entry that says whether it is sent as it is. `joined` collects the matching
+        // lines that were assembled from fragments.
         let mut passes = Vec::with_capacity(batch.lens.len());
         let mut joined = Vec::new();
         for (at, entry) in log_entries::entries_with_times(&batch) {
@@ -184,7 +187,7 @@ impl LineMatcher {
     }
 }
 
-/// The runs of entries that pass.
+/// Keeps the entries whose flag in `passes` is true. Returns one batch for each consecutive run of such entries.
 fn select(batch: &LogBatch, passes: &[bool]) -> Vec<LogBatch> {
     let mut parts = Vec::new();
     let mut at = batch.first_sequence;

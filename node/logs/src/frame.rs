@@ -85,7 +85,7 @@ impl Header {
     }
 }
 
-/// Appends a frame to `out`. The batch must not name its attempt.
+/// Appends a frame to `out`. `batch.attempt` must be `None`, because the file's header identifies the attempt.
 pub fn write(batch: &LogBatch, flags: u32, out: &mut Vec<u8>) {
     debug_assert!(batch.attempt.is_none(), "the file's header names it");
     let start = out.len();

@@ -32,7 +32,7 @@ use super::{
     writer::{Stopped, Writer},
 };
 
-/// The answers to one pull.
+/// The responses of another node to a request for a log's entries.
 pub type PullResponses = BoxStream<'static, Result<v1::PullLogResponse, Status>>;
 
 /// The responses of a node that stores second copies.
@@ -74,8 +74,8 @@ struct Inner {
     writer: Writer,
     ledger: Arc<dyn Ledger>,
     upstream: Arc<dyn Upstream>,
-    /// One file object per copy, so that one tally decides what is appended. The inner lock is held while the file is
-    /// opened.
+    /// This node's open copies. Each copy has only one `LogFile`, so that all appenders agree on its last entry. A
+    /// slot's lock is held while its file is being opened.
     copies: Mutex<HashMap<LogKey, Arc<Slot>>>,
     /// Every copy and cache that may be open, including failed ones that a slow reader still holds.
     open_files: Mutex<Vec<Weak<LogFile>>>,
@@ -195,13 +195,14 @@ impl Hub {
         self.space().is_disk_short()
     }
 
-    /// Whether this log is held back for its size, while smaller ones may grow.
+    /// Whether this log must stop growing because the disk is nearly full, although smaller logs may still grow.
     #[must_use]
     pub fn is_too_long(&self, file: &LogFile) -> bool {
         self.space().is_too_long(file.progress().len)
     }
 
-    /// Holds back a job's log of `len` bytes if the disk has no space for more of it, and returns whether it does.
+    /// Returns true if the disk has no space for a log of `len` bytes to grow. The job is then listed in
+    /// [`Hub::held_logs`].
     #[must_use]
     pub fn hold_back(&self, job: JobId, len: u64) -> bool {
         let lacks_space = self.space().is_at_raft_reserve() || self.space().is_too_long(len);
@@ -217,7 +218,7 @@ impl Hub {
         self.space().held()
     }
 
-    /// Whether only Raft's reserve was free at the last disk check.
+    /// Whether the last disk check found no free space except the part that is reserved for Raft.
     #[must_use]
     pub fn is_disk_used_up(&self) -> bool {
         self.space().is_at_raft_reserve()
@@ -282,7 +283,8 @@ impl Hub {
         let mut slot = slot.lock().await;
         if let Some(file) = slot.file.upgrade().filter(|file| !file.progress().failed) {
             let Progress { is_small, durable, .. } = file.progress();
-            if !is_small || durable == 0 || self.store().pack_files.contains(key) {
+            let has_lost_record = is_small && durable > 0 && !self.store().pack_files.contains(key);
+            if !has_lost_record {
                 return Ok(Some(file));
             }
             // The log's record in the pack files is lost, so the entries in memory are no longer a durable copy.
@@ -363,7 +365,7 @@ impl Hub {
         let mut open_files = self.inner.open_files.lock();
         if open_files.len() == open_files.capacity() {
             open_files.retain(|file| file.strong_count() > 0);
-            // The spare capacity keeps this pass rare.
+            // Reserve as many free places as there are open files, so that this cleanup runs rarely.
             let still_open = open_files.len();
             open_files.reserve(still_open);
         }

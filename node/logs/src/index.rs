@@ -27,7 +27,7 @@ use super::{
     tally::Tally,
 };
 
-/// About how many bytes of a log lie between two checkpoints. Tests have short logs.
+/// About how many bytes of a log lie between two checkpoints. It is smaller in tests, whose logs are short.
 pub const CHECKPOINT_INTERVAL_BYTES: u64 = if cfg!(test) { 1 << 10 } else { 256 << 10 };
 
 const MAGIC: &[u8; 8] = b"HODEIIDX";

@@ -12,7 +12,7 @@ pub struct Instruments {
     pub log_lost_lines: Counter,
     /// Connected readers of output.
     pub log_followers: Gauge,
-    /// Bytes of output that the partner has not confirmed.
+    /// Bytes of output whose second copy the partner node has not confirmed yet.
     pub log_copy_lag: Gauge,
     /// Bytes of the bundles that this node holds.
     pub bundle_bytes: Gauge,

@@ -24,7 +24,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MEASURE_INTERVAL: Duration = Duration::from_secs(60);
 /// The interval while the logs exceed their limit but nothing changes.
 const FULL_MEASURE_INTERVAL: Duration = Duration::from_secs(10);
-/// The maximum time between sweeps. Array tasks leave no tombstones, so only a periodic sweep notices their removal.
+/// The maximum time between sweeps, which delete the files of removed jobs. A removal normally triggers a sweep, but
+/// removed array tasks leave no tombstone in the state, so only a periodic sweep notices them.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 /// The delay of the next round after a job's removal, as a multiple of the last round's duration.
 const ROUND_DELAY_FACTOR: u32 = 10;
@@ -36,12 +37,13 @@ const FULL_ROUND_DELAY_FACTOR: u32 = 2;
 pub struct Pressure {
     /// How many bytes must be freed by removing finished jobs.
     pub excess: u64,
-    /// The stamp of the state at the last sweep. `excess` reflects all removals until then.
+    /// The state's time when the files of removed jobs were last deleted. `excess` reflects all removals until then.
     pub swept_at: Millis,
     pub refuses_files: bool,
 }
 
-/// Runs until the node stops. `limit`: in bytes; by default half of the disk.
+/// Deletes the files of removed jobs ("sweeps"), measures disk usage and publishes it in `pressure`, until the node
+/// stops. `limit` is the space for logs and bundles in bytes; by default half of the disk.
 #[boxed]
 pub async fn run(bundles: Bundles, limit: Option<u64>, pressure: Arc<Mutex<Pressure>>) {
     let hub = bundles.hub().clone();
@@ -76,10 +78,12 @@ pub async fn run(bundles: Bundles, limit: Option<u64>, pressure: Arc<Mutex<Press
             let ended = Instant::now();
             // The leader ignores an excess that was measured without a sweep, so a sweep must follow soon.
             let is_unswept = hub.is_full() && !must_sweep;
-            // Poll the disk until the next round is due.
+
+            // Poll the disk until the next round is due. The loop yields whether that round starts with a sweep.
             must_sweep = loop {
                 sleep(POLL_INTERVAL).await;
                 let space = hub.space().clone();
+                // Growing by 0 bytes only refreshes the free disk space.
                 let _ = blocking(move || Ok(space.grow(0, 0))).await;
                 bundles.unpin_recorded();
 
@@ -88,7 +92,8 @@ pub async fn run(bundles: Bundles, limit: Option<u64>, pressure: Arc<Mutex<Press
                 let usage = hub.usage();
                 let is_tight = usage.used >= usage.limit || hub.is_disk_short();
                 let is_short = is_tight || hub.is_full() || hub.is_space_used_up() || has_run_out;
-                let delay = match (is_short, has_removed || has_run_out || is_unswept) {
+                let is_measurement_stale = has_removed || has_run_out || is_unswept;
+                let delay = match (is_short, is_measurement_stale) {
                     (true, true) => round_time * FULL_ROUND_DELAY_FACTOR,
                     (true, false) => FULL_MEASURE_INTERVAL,
                     (false, true) => MEASURE_INTERVAL.min(round_time * ROUND_DELAY_FACTOR),
@@ -113,7 +118,8 @@ async fn sweep(hub: &Hub, bundles: &Bundles) -> Option<Millis> {
     swept_at.ok()?
 }
 
-/// Records the disk usage, and returns how many bytes of finished jobs must be freed. Blocking.
+/// Records the disk usage, and returns how many bytes of finished jobs must be freed. `wanted` is the size of a
+/// recently rejected upload, or 0. Blocking.
 fn measure(hub: &Hub, wanted: u64, limit: Option<u64>) -> io::Result<u64> {
     let dir = hub.store().dir();
     let state = hub.ledger().state();
@@ -128,7 +134,8 @@ fn measure(hub: &Hub, wanted: u64, limit: Option<u64>) -> io::Result<u64> {
     let incoming = hub.space().record_usage(usage);
 
     let used = all - running;
-    // Remove finished jobs for a held-back log only if they use more space than the running logs.
+    // A running job's log may be waiting for disk space. Remove finished jobs for its sake only if they use more space
+    // than all running logs together.
     let frees_for_held_log = used > running && hub.space().held().into_iter().any(is_unfinished);
     let wanted = if frees_for_held_log { wanted.max(disk.headroom()) } else { wanted };
     if disk.excess(used + incoming, 0, wanted, limit) == 0 {

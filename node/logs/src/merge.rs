@@ -32,13 +32,13 @@ use super::{
     subscribe::{self, MergeOptions},
 };
 
-/// The maximum number of logs that are open at the same time, besides one page of small ones.
+/// The maximum number of logs that are open at the same time, not counting the small logs that are prefetched.
 const MAX_OPEN_LOGS: usize = 256;
-/// With `follow`, jobs younger than this are left out of the ordering, so that they delay no other output.
+/// With `follow`, the lines of jobs younger than this are not sorted by time, so that they delay no other output.
 const MIN_AGE_MS: i64 = 2_000;
-/// With `follow`: how long the ordering waits for the logs of running jobs to open.
+/// With `follow`: how long the initial sort by time waits for the logs of running jobs to open.
 const OPEN_TIMEOUT: Duration = Duration::from_millis(500);
-/// With `follow`: how long the ordering waits for a running job's next entries.
+/// With `follow`: how long the initial sort by time waits for a running job's next entries.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(10);
 /// How long to keep skipping unreadable logs after the first one. It is bounded because each failure takes seconds.
 const FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(30);
@@ -48,7 +48,7 @@ const QUEUE_CAPACITY: usize = 64;
 const JOB_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to let changes of jobs accumulate before checking the jobs.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(20);
-/// The debounce delay for each waiting job, used if the sum exceeds [`DEBOUNCE_DELAY`].
+/// With many waiting jobs, the debounce delay is this duration times their number, instead of [`DEBOUNCE_DELAY`].
 const DEBOUNCE_DELAY_PER_JOB: Duration = Duration::from_micros(20);
 
 /// A job whose log is requested, and the label for its lines.
@@ -79,9 +79,10 @@ pub struct Request {
     pub without_job_ends: bool,
 }
 
+/// Starts streaming the logs of several jobs: first the existing lines in time order, then new lines as they arrive.
 #[must_use]
 pub fn serve(hub: &Hub, request: Request) -> mpsc::Receiver<Item> {
-    let Request { mut jobs, follow, future_jobs: to_come, since_ms, tail, attempt, filter, without_job_ends } = request;
+    let Request { mut jobs, follow, future_jobs, since_ms, tail, attempt, filter, without_job_ends } = request;
     let state = hub.ledger().state();
     jobs.sort_by_key(|wanted| state.job(wanted.job).and_then(|job| job.started_at).map_or(u64::MAX, |at| at.0));
 
@@ -90,14 +91,24 @@ pub fn serve(hub: &Hub, request: Request) -> mpsc::Receiver<Item> {
     let hub = hub.clone();
     let spawner = hub.clone();
     spawner.spawn(async move {
-        let is_only_job = jobs.len() == 1 && to_come.is_none();
+        let is_only_job = jobs.len() == 1 && future_jobs.is_none();
         let known = jobs.iter().map(|wanted| wanted.job).collect();
         let jobs = jobs.into_iter().map(|wanted| WaitingJob { wanted, is_only_job, next: 0 }).collect();
         let log_request = SubscribeLogsRequest { follow, since_ms, tail, attempt, ..SubscribeLogsRequest::default() };
         let bulk = BulkReader::new(&hub);
         let prefetched = VecDeque::new();
-        let mut queue =
-            LogQueue { hub, bulk, prefetched, jobs, follow, to_come, known, log_request, filter, without_job_ends };
+        let mut queue = LogQueue {
+            hub,
+            bulk,
+            prefetched,
+            jobs,
+            follow,
+            to_come: future_jobs,
+            known,
+            log_request,
+            filter,
+            without_job_ends,
+        };
 
         let merging = async {
             let running = queue.send_in_time_order(&events).await?;
@@ -118,7 +129,7 @@ pub fn serve(hub: &Hub, request: Request) -> mpsc::Receiver<Item> {
 struct LogQueue {
     hub: Hub,
     bulk: BulkReader,
-    /// The next logs. The small ones are being read already.
+    /// The logs to return next. A small log is already being fetched, and comes with its stream of events.
     prefetched: VecDeque<(NamedJob, Option<LogEvents>)>,
     jobs: VecDeque<WaitingJob>,
     follow: bool,
@@ -136,7 +147,7 @@ type LogEvents = mpsc::Receiver<Result<LogEvent, Status>>;
 
 struct WaitingJob {
     wanted: NamedJob,
-    /// Whether this is the only job: then its tasks need no name but their number.
+    /// Whether the client requested only this job. If it is an array, its tasks are then labelled by number alone.
     is_only_job: bool,
     /// For an array: the position of the next task.
     next: u32,
@@ -293,8 +304,8 @@ impl LogQueue {
         let may_pause =
             |log: &OrderedLog| follow && state.job(log.wanted.job).is_none_or(|job| !job.state.is_terminal());
 
-        // A log is in `open` while it has entries buffered, in `empty` while it needs more, and in `running` once it
-        // has left the ordering.
+        // A log is in `open` while it has entries buffered, and in `empty` while it needs more. It moves to `running`
+        // if its job has only just started, or if it has no more old lines. `send_live` continues with those logs.
         let mut open: Vec<OrderedLog> = Vec::new();
         let mut empty = Vec::new();
         let mut running = Vec::new();
@@ -315,6 +326,7 @@ impl LogQueue {
             if !empty.is_empty() {
                 for mut log in empty.drain(..) {
                     let deadline = may_pause(&log).then(|| opened_by.max(Instant::now() + IDLE_TIMEOUT));
+                    // A growing log stays in the sort only while its next entry is from before this call.
                     match log.fill(events, deadline).await? {
                         FillOutcome::Head if deadline.is_none() || log.time() < now_ms => open.push(log),
                         FillOutcome::Head | FillOutcome::Paused => running.push(log),

@@ -62,6 +62,8 @@ struct PullHandler {
 struct StreamClosed;
 
 impl PullHandler {
+    /// Sends the existing entries, then a mark that tells the reader where the log ends for now. With `follow`, repeats
+    /// this whenever the log or its job changes, until the log is complete.
     async fn run(mut self) -> Result<(), StreamClosed> {
         let file = match self.hub.open_copy(self.key, OpenMode::Existing).await {
             Ok(Some(file)) => file,
@@ -73,6 +75,8 @@ impl PullHandler {
         let mut progress = file.watch();
         let mut cursor = Cursor::default();
         let mut last_mark = None;
+
+        // An initial mark tells the reader that this node applies the filter, so that batches may skip sequences.
         if !self.filter.passes_all() {
             self.report_position().await?;
         }

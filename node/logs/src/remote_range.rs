@@ -19,7 +19,7 @@ use super::{
     source::holders::LogHolders,
 };
 
-/// The timeout for each response. If all nodes fail, the reader falls back to the log's source.
+/// The timeout for each response. If all nodes fail, the reader falls back to reading through a local cache.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The entries of an ended log from some sequence on, as far as they pass a filter.
@@ -30,7 +30,8 @@ pub(super) struct RemoteRange {
     holders: Vec<NodeId>,
     pulled: Option<PullResponses>,
     filter: Filter,
-    /// The holder applies the filter, so its batches may skip sequences. It announces this with an initial mark.
+    /// Whether the holder applies the filter, so that its batches may skip sequences. A holder announces this by
+    /// sending its position (a `LogMark`) before the first batch.
     is_searching: bool,
     next: u64,
     last: u64,
@@ -105,12 +106,14 @@ impl RemoteRange {
                     self.next = log_entries::last_sequence(&batch) + 1;
                     return Some(batch);
                 }
+                // During a search, a mark reports how far the holder has searched.
                 Ok(Some(Ok(PullLogResponse { kind: Some(Kind::Mark(mark)) })))
                     if !self.filter.passes_all() && !mark.unknown =>
                 {
                     self.is_searching = true;
                     self.next = self.next.max(mark.last_sequence + 1);
                 }
+                // The holder has failed or has no more entries, so try the next node.
                 _ => self.pulled = None,
             }
         }

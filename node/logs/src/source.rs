@@ -38,7 +38,8 @@ const OPEN_GRACE_PERIOD: Duration = Duration::from_millis(100);
 const ROUND_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// The delay between rounds for a lost attempt once all holders have answered. Its agent may still deliver late lines.
 const LOST_ATTEMPT_RETRY_DELAY: Duration = Duration::from_secs(10);
-/// The timeout for a holder's first response. Also the wait for new entries at the end of a copy that no longer grows.
+/// The timeout for a holder's first response. It is also how long to wait for further entries after a holder has sent
+/// all it has, unless the agent still delivers to that holder.
 const PULL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for each batch from a holder whose copy no longer grows.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -112,6 +113,7 @@ enum PullOutcome {
 }
 
 impl SourceTask {
+    /// Asks the log's holders in rounds, and publishes the result in the feed. Runs until it is cancelled.
     async fn follow(mut self) {
         let mut watches = SourceWatches::new(&self.hub, self.key);
         let mut asked = LogHolders::default();
@@ -134,15 +136,16 @@ impl SourceTask {
                     () = self.offered_failed() => {}
                 },
                 PullOutcome::Failed | PullOutcome::CacheFailed(_) | PullOutcome::Exhausted => {
+                    // No holder has delivered the whole log. Tell the readers, and retry after a delay.
                     self.asked_all = true;
                     let missing = self.failed.clone();
-                    let broken = self.cache_error();
-                    let settled = missing.is_empty() && broken.is_none();
+                    let cache_error = self.cache_error();
+                    let settled = missing.is_empty() && cache_error.is_none();
                     self.feed.send_modify(|feed| {
                         feed.settled = settled;
                         feed.ended = log.ended;
                         feed.missing = missing;
-                        feed.cache_error = broken;
+                        feed.cache_error = cache_error;
                         feed.asked_all = !self.may_be_elsewhere;
                     });
 
@@ -157,7 +160,7 @@ impl SourceTask {
         }
     }
 
-    /// Waits until the offered file has failed, plus a delay that prevents reopening it in a busy loop.
+    /// Waits until the file in the feed has failed, plus a delay that prevents reopening it in a busy loop.
     async fn offered_failed(&self) {
         let offered = self.feed.borrow().file.clone();
         match offered {
@@ -167,7 +170,8 @@ impl SourceTask {
         sleep(ROUND_RETRY_DELAY).await;
     }
 
-    /// Asks every holder in turn.
+    /// Asks every holder in turn for the rest of the log. Returns `Complete` or `Moved` as soon as either applies, and
+    /// `Failed` if all nodes were asked and the log is still not known to be complete.
     async fn round(&mut self, log: &LogHolders, watches: &mut SourceWatches) -> PullOutcome {
         let (own, is_readable) = self.open_own().await;
 
@@ -195,7 +199,8 @@ impl SourceTask {
         }
 
         for holder in to_ask {
-            let outcome = match (holder == self.hub.node(), &own) {
+            let is_this_node = holder == self.hub.node();
+            let outcome = match (is_this_node, &own) {
                 (true, Some(_)) if log.ended || !log.grows_at(holder) => PullOutcome::Exhausted,
                 (true, Some(own)) => {
                     // The local copy will receive the whole log, so cache errors no longer matter.
@@ -364,8 +369,8 @@ impl SourceTask {
         }
     }
 
-    /// Offers a file, unless the file that is offered already is longer: a holder with fewer entries must not hide
-    /// those of another one.
+    /// Hands `file` to the readers, unless their current file is longer. A holder with fewer entries must not hide the
+    /// entries of another holder.
     fn publish(&self, file: Arc<LogFile>, settled: bool, log: &LogHolders) {
         let is_longer =
             |offered: &Arc<LogFile>| !offered.progress().failed && last_sequence(offered) > last_sequence(&file);
@@ -375,24 +380,14 @@ impl SourceTask {
 
     fn offer(&self, file: Arc<LogFile>, settled: bool, log: &LogHolders) {
         let missing = self.failed.clone();
-        let broken = self.cache_error();
+        let cache_error = self.cache_error();
         let ended = log.ended;
         let asked_all = self.asked_all && !self.may_be_elsewhere;
         let pulled = self.pulled;
         let silent = self.silent();
         let file = Some(file);
         let opening = false;
-        self.feed.send_replace(Feed {
-            file,
-            opening,
-            settled,
-            ended,
-            missing,
-            asked_all,
-            pulled,
-            cache_error: broken,
-            silent,
-        });
+        self.feed.send_replace(Feed { file, opening, settled, ended, missing, asked_all, pulled, cache_error, silent });
     }
 }
 
@@ -402,6 +397,8 @@ fn last_sequence(file: &LogFile) -> u64 {
 
 /// Fills the cache from one other holder.
 impl SourceTask {
+    /// Streams the entries that the cache lacks from `holder`, until the log is complete, the holder fails or has no
+    /// more entries, or the log's holders change.
     async fn pull(&mut self, holder: NodeId, log: &LogHolders, watches: &mut SourceWatches) -> PullOutcome {
         self.is_unanswered = false;
         let cache = match self.open_cache().await {
@@ -444,7 +441,8 @@ impl SourceTask {
                 () = sleep_until(until), if has_deadline => {
                     return if has_mark { PullOutcome::Exhausted } else { PullOutcome::Failed };
                 }
-                // Some readers give up before the deadline, and must know that their log is incomplete.
+                // Report a slow holder as missing early: readers that give up before the deadline must learn that their
+                // log is incomplete.
                 () = sleep_until(last_response_at + pull_timeout), if !has_mark && !is_late => {
                     is_late = true;
                     self.mark_missing(holder);
@@ -463,7 +461,7 @@ impl SourceTask {
                 }
                 message = pulled.next() => match message {
                     Some(Ok(v1::PullLogResponse { kind: Some(kind) })) => {
-                        // The holder answers. Note that now and not after its last batch, which may take long.
+                        // Stop reporting this holder as silent at once, because its last batch may take long to arrive.
                         self.set_silent(self.silent().filter(|silent| silent.gateway != holder));
                         has_mark |= matches!(kind, Kind::Mark(_));
                         if let Some(outcome) = self.handle_response(holder, &cache, kind, log).await {
@@ -477,7 +475,8 @@ impl SourceTask {
         }
     }
 
-    /// Handles one response of a holder. Returns `Some` to end the pull.
+    /// Handles one response of a holder: a batch of entries, or a mark, which says that the holder has sent all it has.
+    /// `asked` describes the holders at the start of the pull. Returns `Some` to end the pull, and `None` to continue.
     async fn handle_response(
         &mut self,
         holder: NodeId,
@@ -508,10 +507,10 @@ impl SourceTask {
         // The holder has sent all it has. Wait until those entries are written to the cache.
         let mut progress = cache.watch();
         let written = |p: &Progress| p.failed || p.tally.last_sequence >= mark.last_sequence;
-        let waited = timeout(self.hub.extend_timeout(PULL_TIMEOUT), progress.wait_for(written))
+        let has_write_failed = timeout(self.hub.extend_timeout(PULL_TIMEOUT), progress.wait_for(written))
             .await
             .map(|progress| progress.map(|p| p.failed));
-        match waited {
+        match has_write_failed {
             Ok(Ok(false)) => self.mark_answered(holder),
             Ok(Ok(true)) => return Some(PullOutcome::CacheFailed(WRITE_FAILED.to_owned())),
             _ => return Some(PullOutcome::Failed),
@@ -529,8 +528,8 @@ impl SourceTask {
             return Some(PullOutcome::Complete);
         }
         if mark.closed || log.ended {
-            // If only `closed` is set, the two states differ: this node has not applied the attempt's end yet, or the
-            // holder does not know the attempt yet.
+            // The mark can be `closed` although the attempt still runs in this node's state: either this node has not
+            // applied the attempt's end yet, or the holder does not know the attempt yet.
             return Some(PullOutcome::Exhausted);
         }
         if !asked.grows_at(holder) && !log.grows_at(holder) {

@@ -32,7 +32,7 @@ use super::file::blocking;
 
 /// The percentage of the disk that must be free for a node to accept copies.
 pub const MIN_FREE_PERCENT: u64 = 5;
-/// The upper bound of Raft's reserve, which is otherwise a fifth of the disk.
+/// The upper bound of the disk space that is reserved for Raft. Below this bound, the reserve is a fifth of the disk.
 const MAX_RAFT_RESERVE_BYTES: u64 = 256 << 20;
 /// A smaller disk has no reserve for Raft, because the reserve could not hold one WAL segment.
 const SMALL_DISK_BYTES: u64 = 100 << 20;
@@ -40,9 +40,10 @@ const SMALL_DISK_BYTES: u64 = 100 << 20;
 const MIN_INODES: u64 = 16;
 /// How long a rejected upload is remembered, in expectation of a retry.
 const REFUSAL_TTL: Duration = Duration::from_secs(15);
-/// How long a log counts as held back. This exceeds the gateway's retry interval.
+/// How long a log is reported as waiting for disk space after a rejected write. This exceeds the gateway's retry
+/// interval, so the report lasts from one retry to the next.
 const HELD_TTL: Duration = Duration::from_secs(10);
-/// The maximum number of jobs that a node reports as held back.
+/// The maximum number of jobs whose logs a node reports as waiting for disk space.
 const MAX_HELD: usize = 100;
 
 /// The size and free space of a file system, in bytes.
@@ -129,7 +130,7 @@ pub struct Usage {
     pub used: u64,
     /// The part of `used` that belongs to logs of unfinished jobs and to caches.
     pub running: u64,
-    /// The bytes of `log_space`.
+    /// The configured space for logs and bundles (`log_space`), in bytes.
     pub limit: u64,
     /// The job or array that uses the most bytes. Only computed if the limit is exceeded or the disk is nearly full.
     pub largest: Option<(JobId, u64)>,
@@ -140,7 +141,7 @@ pub(crate) struct Space {
     dir: PathBuf,
     budget: Mutex<Budget>,
     usage: Mutex<Usage>,
-    /// The jobs whose own logs could not grow, and when.
+    /// The jobs whose output this node, as their gateway, could not store for lack of space, and when that happened.
     held: Mutex<BTreeMap<JobId, Instant>>,
 }
 
@@ -212,8 +213,8 @@ impl Budget {
             return false;
         }
 
-        // Request a measurement on crossing the limit: some of the running logs may have ended, and now count towards
-        // it.
+        // Request a measurement when the total crosses the limit. Running logs are exempt from the limit, but some of
+        // their jobs may have finished since the last measurement.
         let limit = disk.limit(self.limit);
         let all = self.used + self.running;
         self.has_run_out |= all < limit && all + bytes >= limit;
@@ -239,7 +240,7 @@ impl Space {
         Disk::of(&self.dir).map_or(true, |disk| self.budget.lock().grow(disk, len, bytes))
     }
 
-    /// Whether a log of this length is held back while smaller ones may grow.
+    /// Whether a log of this length must wait for disk space, although smaller logs may still grow.
     pub fn is_too_long(&self, len: u64) -> bool {
         let budget = self.budget.lock();
         !budget.is_at_raft_reserve && budget.disk.holds_back(len)

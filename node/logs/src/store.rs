@@ -50,9 +50,9 @@ impl Store {
     pub fn open(dir: &Path) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
         remove_directory(&dir.join(CACHE))?;
-        let segments = PackFiles::open(dir.join("segments"))?;
+        let pack_files = PackFiles::open(dir.join("segments"))?;
         let directories = Mutex::new(jobs_in(dir)?);
-        Ok(Self { dir: dir.to_owned(), pack_files: segments, directories })
+        Ok(Self { dir: dir.to_owned(), pack_files, directories })
     }
 
     pub fn dir(&self) -> &Path {
@@ -73,7 +73,7 @@ impl Store {
         !self.directories.lock().contains(&key.job) && !self.pack_files.contains(key)
     }
 
-    /// The copy of a log, if there is one. This process has synced `synced` bytes of it.
+    /// Opens this node's copy of a log, if there is one. See [`LogFile::open_synced`] for `synced`.
     pub fn existing(&self, key: LogKey, synced: u64) -> io::Result<Option<LogFile>> {
         let path = self.path(key);
         let small = self.pack_files.reader().read(key)?.map(|frames| LogFile::small(path.clone(), key, frames));
@@ -103,8 +103,9 @@ impl Store {
 
     /// The unverified frames of each log. They are empty or incomplete if the log is absent, large or unreadable.
     pub fn read_small(&self, keys: &[LogKey]) -> Vec<Vec<u8>> {
-        let mut segments = self.pack_files.reader();
-        let read = |key: &LogKey| self.read_small_file(*key).or_else(|| segments.read(*key).ok()?).unwrap_or_default();
+        let mut pack_reader = self.pack_files.reader();
+        let read =
+            |key: &LogKey| self.read_small_file(*key).or_else(|| pack_reader.read(*key).ok()?).unwrap_or_default();
         keys.iter().map(read).collect()
     }
 
@@ -149,7 +150,7 @@ impl Store {
         Ok(jobs.filter_map(|job| Some((job, crate::space::bytes_in(&self.dir.join(job.to_string())).ok()?))).collect())
     }
 
-    /// Removes the logs of an inventory whose jobs do not exist.
+    /// Deletes each log in `inventory` whose job no longer exists.
     pub fn sweep(&self, mut inventory: Inventory, exists: impl Fn(JobId) -> bool) -> io::Result<()> {
         let remove = |job: JobId| {
             self.directories.lock().remove(&job);

@@ -120,6 +120,8 @@ struct Subscriber {
 struct StreamClosed;
 
 impl Subscriber {
+    /// Sends the log of `attempt` (0: the default attempt). With `follow`, continues with each later attempt until the
+    /// job has ended.
     async fn run(mut self, attempt: u32) -> Result<(), StreamClosed> {
         let mut job = self.hub.ledger().watch_job(self.job);
         let mut attempt = self.first_attempt(attempt);
@@ -138,6 +140,7 @@ impl Subscriber {
                     continue;
                 }
             } else if self.follow && !terminal {
+                // The next attempt has not started yet.
                 tokio::select! {
                     changed = job.changed() => changed.map_err(|_| StreamClosed)?,
                     () = self.contact.lost(self.hub.extend_timeout(NO_QUORUM_TIMEOUT)) => return self.fail_without_quorum().await,
@@ -180,9 +183,11 @@ impl Subscriber {
         }
     }
 
+    /// Sends one attempt's log until it is complete, or until there is no reason to wait for more entries.
     async fn read_attempt(&mut self, attempt: u32) -> Result<(), StreamClosed> {
         let key = LogKey { job: self.job, attempt };
-        // A log that was fetched in bulk needs no source, and neither does a range that a holder can serve.
+        // Two shortcuts avoid starting a source and its cache: the whole log may have been fetched in bulk, or a holder
+        // may serve the requested range directly.
         let whole = OptionFuture::from(self.merge_options.fetch.take_if(|fetch| fetch.key == key).map(Fetch::log))
             .await
             .flatten();
@@ -195,6 +200,7 @@ impl Subscriber {
             return self.attempt_end(key, &state, true, &[], None).await;
         }
 
+        // Otherwise read the file that the feed names. Each iteration sends what is there, and then waits for more.
         let source = whole.is_none().then(|| source::of(&self.hub, key));
         let mut job = self.hub.ledger().watch_job(self.job);
         let feed = source.as_ref().map_or_else(|| watch::channel(Feed::complete(whole)).1, |source| source.feed());
@@ -218,6 +224,7 @@ impl Subscriber {
                 reader.positioned |= self.tail == 0;
             }
 
+            // Send the available entries. Once all existing ones were searched, flush the lines that a filter buffers.
             let verdict = self.advance(&mut reader, &feed, &state).await?;
             match verdict {
                 Verdict::Stop { .. } => self.finish_lines().await?,
@@ -253,7 +260,7 @@ impl Subscriber {
         }
     }
 
-    /// Sends a range of a finished log. Returns false if entries are missing, which the log's source may still find.
+    /// Sends a range of a finished log. Returns false if entries are missing, so that the caller must look elsewhere.
     async fn read_part(&mut self, mut part: RemoteRange, key: LogKey, state: &State) -> Result<bool, StreamClosed> {
         let attempt = state.attempt(key.job, key.attempt).map(|attempt| to_proto::attempt_ref(&attempt.id));
         while let Some(batch) = part.next().await {
@@ -335,7 +342,8 @@ impl Subscriber {
             attempt.is_some_and(|attempt| is_awaited(state, attempt, &feed.missing)) && feed.cache_error.is_none();
         reader.timer.set_timeout(self.follow, awaited, Instant::now());
 
-        // If the attempt was lost, only answers from after its end show what all holders have.
+        // A lost attempt has no recorded log length, so only the holders can tell where its log ends. Their answers
+        // count only if they were given after the attempt's end.
         let is_current = feed.ended || end.is_none_or(|end| end.log.is_some());
         let settled = feed.settled && is_current;
         let asked_all = feed.asked_all && is_current;
@@ -437,7 +445,7 @@ impl Subscriber {
                 self.forward(LogBatch { attempt: Some(attempt.clone()), ..batch }).await?;
             }
             if self.next > next {
-                // Reset the timers after sending, so that a slow client does not use them up.
+                // Reset the timers after sending, so that waiting for a slow client does not cause a timeout.
                 reader.timer.record_data(Instant::now());
                 self.contact.record_data(Instant::now());
             }

@@ -22,7 +22,7 @@ pub struct Tally {
     pub uncounted: bool,
     /// Bytes of output.
     pub bytes: u64,
-    /// As `LogEnd.checksum` on the wire.
+    /// The checksum of all entries, computed like the `LogEnd.checksum` that the agent reports.
     pub checksum: u32,
 }
 

@@ -165,6 +165,7 @@ pub enum Verdict {
     },
 }
 
+/// Decides what a subscriber does after sending all available entries: finish the log, stop early, or wait for more.
 #[must_use]
 pub fn verdict(now: &ReadStatus<'_>) -> Verdict {
     let end = |complete: bool| Verdict::End { complete, missing: Vec::new(), gone: None };
@@ -175,6 +176,7 @@ pub fn verdict(now: &ReadStatus<'_>) -> Verdict {
     };
 
     match now.end {
+        // The attempt has ended, and its agent has reported the log's length.
         Some(AttemptEnd { log: Some(totals), .. }) => {
             let totals = to_proto::log_end(totals);
             if now.tally.last_sequence >= totals.last_sequence {
@@ -189,6 +191,7 @@ pub fn verdict(now: &ReadStatus<'_>) -> Verdict {
         Some(AttemptEnd { by: EndedBy::Declined, .. }) => end(true),
         // The attempt was lost. The holders probably have all its entries, although late lines may still arrive.
         Some(_) if now.settled || now.timed_out => incomplete(0),
+        // The attempt is still running.
         None if now.follow && !now.broken => Verdict::Wait { with_timeout: false },
         None if now.settled || now.timed_out => Verdict::Stop { missing: now.missing.to_vec() },
         Some(_) | None => Verdict::Wait { with_timeout: true },

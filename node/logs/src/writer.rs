@@ -104,7 +104,7 @@ impl Dirty {
 }
 
 impl Append {
-    /// Blocking.
+    /// Appends the batch and schedules a sync, or marks the file as failed if the disk lacks space. Blocking.
     fn write(self, dirty: &Dirty, space: &Space, buffer: &mut Vec<u8>) {
         let Self { file, batch, flags } = self;
         if !space.grow(file.progress().len, batch.data.len() as u64) {

@@ -29,8 +29,8 @@ impl Handle {
         self.stamp_after_steps(self.inner.replica.stepped_ms())
     }
 
-    /// Like [`Handle::next_stamp`], but counts only the clock steps that `state` has applied. So the result is
-    /// comparable with the timers in `state`, even if the clock has stepped since.
+    /// Like [`Handle::next_stamp`], but counts only the clock steps (forward jumps of the cluster's time) that `state`
+    /// has applied. So the result is comparable with the timers in `state`, even if the time has jumped since.
     #[must_use]
     pub fn next_stamp_of(&self, state: &State) -> Option<Millis> {
         self.stamp_after_steps(state.stepped_ms())
@@ -51,6 +51,7 @@ impl Handle {
         Box::pin(self.median_clock().map(|median| median.filter(|median| median.is_certain).map(|median| median.time)))
     }
 
+    /// Asks the voters for their wall clocks and returns the lower median, or `None` if no majority responds.
     fn median_clock(&self) -> BoxFuture<'_, Option<MedianClock>> {
         Box::pin(async move {
             let peers = &self.inner.peers;

@@ -15,7 +15,7 @@ use crate::error::{Fatal, STATE_DIVERGED};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Runs until this node diverges or the task is aborted.
+/// Periodically compares this node's state hashes with those of the other voters, and stops the node if it diverges.
 pub(super) async fn run(handle: Handle) {
     let mut last_compared = 0;
     loop {
@@ -51,6 +51,7 @@ async fn fetch_hashes(handle: &Handle, nodes: &[NodeId], first_index: u64) -> Ve
         .map(|response| response.hashes.into_iter().collect())
         .collect()
 }
+
 /// Returns the number of voters, and the voters other than this node.
 fn members(handle: &Handle) -> (usize, Vec<NodeId>) {
     let metrics = handle.inner.raft.server_metrics();

@@ -32,7 +32,7 @@ struct ElectionTimer {
     jitter: f64,
 }
 
-/// Runs until openraft stops.
+/// Drives heartbeats and elections until openraft stops.
 pub(super) async fn run(handle: Handle) {
     let mut timer = ElectionTimer::default();
     while handle.tick(&mut timer).await.is_ok() {}
@@ -61,6 +61,7 @@ impl Handle {
         let timeout = if is_only_voter && !metrics.state.is_candidate() {
             Duration::ZERO
         } else {
+            // A committed vote means that this node has followed a leader, whose lease must expire first.
             let lease = if metrics.vote.committed { timing.election_max } else { Duration::ZERO };
             let random = timing.election_max.saturating_sub(timing.election_min).mul_f64(timer.jitter);
             lease + timing.election_min + random + self.candidacy_delay(metrics.vote, Duration::ZERO)
@@ -85,7 +86,7 @@ impl Handle {
     }
 
     /// How long this node defers its candidacy, to avoid split votes. The voters other than the old leader campaign in
-    /// the order of their ids, `interval` plus twice the measured delay apart.
+    /// the order of their ids. Each starts `interval` plus twice the measured latency after the previous one.
     pub(super) fn candidacy_delay(&self, vote: Vote, interval: Duration) -> Duration {
         let metrics = self.inner.raft.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -100,7 +101,8 @@ impl Handle {
         let raft = &self.inner.raft;
         let leader = vote.leader_id.voted_for;
         if vote.committed && leader != self.node_id() {
-            // Expire openraft's leader lease. That is the only effect of a transfer whose target is another node.
+            // Make openraft drop the leader's lease by faking a transfer from the leader to itself. On a node
+            // that is not the transfer's target, this has no other effect.
             let _ = raft.handle_transfer_leader(TransferLeaderRequest::new(vote, leader, None)).await?;
         }
 
@@ -123,8 +125,8 @@ impl Handle {
             return Ok(VoteResponse::new(vote, self.inner.log.last(), false));
         }
 
-        // Our lease was checked above. openraft's own lease is sized for the maximum delay and would reject the vote,
-        // so override it by presenting the request as a transfer from the current leader.
+        // The check above shows that no leader lease blocks this vote. But openraft keeps a much longer lease of its
+        // own and would still reject it. A leadership transfer bypasses that lease, so present the request as one.
         let current = self.inner.raft.with_raft_state(|state| *state.vote_ref()).await?;
         let request = VoteRequest {
             vote: request.vote.into(),

@@ -22,7 +22,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// Time between the candidacies of two voters, so that they do not split the votes.
 const CANDIDACY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Runs until the node stops.
+/// Whenever the stream from the leader breaks, checks whether the leader has died, and if so starts an election.
 pub(crate) async fn run(handle: Handle) {
     loop {
         handle.inner.leader_stream_broken.notified().await;
@@ -42,7 +42,8 @@ fn leader_vote(handle: &Handle) -> Option<Vote> {
     (vote.committed && vote.leader_id.voted_for != handle.node_id()).then_some(vote)
 }
 
-/// Whether the leader refuses connections. The first probe may still use the connection that just broke.
+/// Whether the leader refuses connections. Retries on other errors, because the first probe may still use the
+/// connection that just broke.
 async fn is_leader_dead(handle: &Handle, vote: Vote, deadline: Instant) -> bool {
     while Instant::now() < deadline && leader_vote(handle) == Some(vote) {
         match ping(&handle.inner.peers, vote.leader_id.voted_for, PROBE_TIMEOUT).await {

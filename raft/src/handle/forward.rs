@@ -47,7 +47,7 @@ struct ForwardedCommand {
     answer: oneshot::Sender<Answer>,
 }
 
-/// The callers' end of the queue.
+/// Queues commands for [`ForwardTask`], which sends them to the leader.
 #[derive(Clone)]
 pub(crate) struct Forwarder {
     queue: mpsc::Sender<ForwardedCommand>,
@@ -82,7 +82,7 @@ impl Forwarder {
     }
 }
 
-/// The connection's end of the queue; one task per node.
+/// Sends the commands that [`Forwarder`] has queued to the leader. Each node runs one such task.
 pub(crate) struct ForwardTask {
     peers: Peers,
     incoming: mpsc::Receiver<ForwardedCommand>,
@@ -97,7 +97,8 @@ pub(crate) fn forwarder(peers: Peers) -> (Forwarder, ForwardTask) {
 
 type PendingAnswers = Arc<Mutex<HashMap<u64, oneshot::Sender<Answer>>>>;
 
-/// An open call. Dropping it ends the reader; callers that still wait then report an unknown outcome.
+/// An open forwarding stream to the leader. Dropping it aborts the task that reads the answers, so callers that still
+/// wait report an unknown outcome.
 struct Call {
     to: NodeId,
     outgoing: mpsc::Sender<RaftMessage>,
@@ -133,6 +134,8 @@ impl ForwardTask {
         }
     }
 
+    /// Sends `batch` to the leader `to` in one message. If sending fails, the stream is dropped, and the next batch
+    /// opens a new one.
     async fn send(&mut self, to: NodeId, batch: Vec<ForwardedCommand>) {
         if let Err(reason) = self.connect(to).await {
             for forwarded in batch {

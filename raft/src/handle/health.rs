@@ -47,7 +47,7 @@ impl Handle {
     }
 }
 
-/// Runs both checks until the node stops.
+/// Checks the contact with the leader and the disk periodically, until the node stops.
 pub(super) async fn run(handle: Handle) {
     tokio::join!(confirm_leader(&handle), check_disk(&handle));
 }
@@ -76,9 +76,9 @@ async fn confirm_leader(handle: &Handle) {
     }
 }
 
-/// Takes a fresh latency sample by probing a majority. Without a leader, nothing else takes one before the next
-/// election. If the last sample is a response that a partition delayed, it would postpone that election by several
-/// times the partition's length.
+/// Replaces the newest latency sample by probing a majority. That sample may come from a response that a network
+/// partition has delayed. Election timeouts grow with the latency, so the sample would postpone the next election by
+/// several times the partition's length, and without a leader no other RPC would replace it.
 async fn measure_majority(handle: &Handle) {
     let peers = &handle.inner.peers;
     let voters = handle.status().voters;
@@ -95,7 +95,7 @@ async fn check_disk(handle: &Handle) {
             let handed = handle.start_transfer(None).await;
             tracing::warn!(?handed, "this node's disk hangs; transferring leadership");
         } else if is_idle && handle.inner.quorum.has_lease() {
-            // During an election, the write would only delay a vote.
+            // Probe only while there is a leader: during an election, the extra write would delay saving a vote.
             handle.inner.log.probe_disk();
         }
     }

@@ -32,7 +32,7 @@ pub enum Leadership {
     },
     /// This node is elected, but not ready: commands wait.
     Preparing { term: u64 },
-    /// This node accepts commands. All decisions of the leader's loops are valid for this term only.
+    /// This node accepts commands. Decisions of the leader's background tasks are valid for this term only.
     Leading { term: u64 },
 }
 
@@ -40,14 +40,15 @@ pub enum Leadership {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TermClock {
     pub(crate) term: u64,
-    /// The term's first stamp, minus the sum of all earlier clock steps.
+    /// The term's first timestamp, minus all earlier forward jumps of the cluster's time, which `now` adds back.
     base: Millis,
     since: Mono,
 }
 
 impl TermClock {
-    /// Returns the stamp for an entry that is proposed now. `stepped_ms` is the sum of the applied clock steps. A step
-    /// that is only proposed must not count, or stamps would jump ahead before the state's timers have been shifted.
+    /// Returns the timestamp for an entry that is proposed now. `stepped_ms` is the sum of the applied clock steps,
+    /// which are forward jumps of the cluster's time. A step that is only proposed must not count, or timestamps would
+    /// jump ahead before the state's timers have been shifted.
     pub(crate) fn now(&self, clock: &dyn Clock, stepped_ms: u64) -> Millis {
         self.base.plus(stepped_ms).plus(clock.mono().0.saturating_sub(self.since.0))
     }
@@ -69,7 +70,7 @@ pub(crate) struct LeadershipTracker {
 }
 
 impl LeadershipTracker {
-    /// Runs until openraft stops.
+    /// Publishes every change of this node's role, until openraft stops.
     pub(crate) async fn run(mut self) {
         loop {
             let observed = self.observe();
@@ -90,6 +91,7 @@ impl LeadershipTracker {
                     }
                     is_running = until_deposed(&mut metrics, term, peers.me) => if !is_running { return },
                 }
+                // If the node is still preparing in the same term, try again without waiting for a change.
                 if self.observe() == observed {
                     continue;
                 }

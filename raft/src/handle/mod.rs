@@ -242,8 +242,8 @@ impl Handle {
         self.inner.proposer.submit(vec![command], None, deadline, self.leadership_changed(role)).await
     }
 
-    /// Proposes commands of the leader's own loops. They are appended in `term` or not at all, and are never forwarded
-    /// or retried. The outcomes are in the order of the commands.
+    /// Proposes commands of the leader's background tasks, such as the scheduler. They are appended in `term` or not at
+    /// all, and are never forwarded or retried. The outcomes are in the order of the commands.
     ///
     /// The commands may span several log entries. So after an error some of them may have been applied, and the caller
     /// must read the state again.
@@ -373,7 +373,7 @@ impl Handle {
         Box::pin(copy::copy(replica.clone(), write_behind.stage(), snapshots.next_token(), path))
     }
 
-    /// Reads a body from its row or its payload file.
+    /// Returns the bytes of a [`Body`]: a small one is stored inline, and a large one is read from its payload file.
     pub fn body<'a>(&'a self, body: &'a Body) -> BoxFuture<'a, Result<Bytes, std::io::Error>> {
         Box::pin(async move {
             match body {
@@ -457,8 +457,8 @@ impl Handle {
         if needed > level { Err(NotDone::FeatureLevel { needed, level }) } else { Ok(()) }
     }
 
-    /// Checks the feature level, but does a linearizable read before it fails. So once any node has reported an
-    /// upgrade, no lagging node rejects the new commands.
+    /// Checks that the cluster has the `needed` feature level. If the local state says no, catches up with the leader
+    /// and checks again, so that a lagging node does not reject new commands after an upgrade.
     async fn check_level_linearizable(&self, needed: u32, deadline: Instant) -> Result<(), NotDone> {
         if self.check_required_level(needed).is_ok() {
             return Ok(());
@@ -488,6 +488,7 @@ fn take_commands_for_entry(commands: &mut Peekable<impl Iterator<Item = Bytes>>)
     }
     group
 }
+
 /// Waits between two attempts, unless the leadership changes earlier.
 async fn wait_before_retry(backoff: &mut Backoff, leadership: &mut watch::Receiver<Leadership>, deadline: Instant) {
     if tokio::time::timeout_at(deadline.min(Instant::now() + backoff.peek()), leadership.changed()).await.is_err() {

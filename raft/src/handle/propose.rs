@@ -121,7 +121,7 @@ pub(crate) struct WaitErrors {
 pub(crate) struct Proposal {
     commands: Vec<Bytes>,
     bytes: usize,
-    /// If set, the proposal may only be appended in this term. The leader's own loops set it.
+    /// If set, the proposal may only be appended in this term. Only the leader's background tasks set it.
     term: Option<u64>,
     deadline: Instant,
     claim: Claim,
@@ -129,7 +129,7 @@ pub(crate) struct Proposal {
     _permit: OwnedSemaphorePermit,
 }
 
-/// The caller's end of the queue.
+/// Queues proposals for the [`Coalescer`], and waits for their outcomes.
 #[derive(Clone)]
 pub(crate) struct Proposer {
     queue: mpsc::Sender<Proposal>,
@@ -172,7 +172,7 @@ impl Proposer {
     }
 }
 
-/// The receiving end of the queue. Each node has one such task; it has work only while the node leads.
+/// Combines queued proposals into log entries. Each node runs one such task; it has work only while the node leads.
 pub(crate) struct Coalescer {
     raft: Raft,
     replica: Arc<Replica>,
@@ -245,6 +245,7 @@ impl Coalescer {
             return;
         }
 
+        // If more proposals arrive while the entry waits for the scheduler, add them to the same entry.
         let mut data = Batch { at, commands: encode(&batch) };
         if self.wait_for_scheduler(&batch, &data).await {
             self.gather(&mut batch, term_clock.term);
@@ -264,7 +265,7 @@ impl Coalescer {
         let Some(upcoming) = UpcomingEntry::on_idle_cluster(&self.replica, data) else { return false };
         self.upcoming.send_replace(Some(upcoming.clone()));
 
-        // Wait until one of the leader's loops proposes, the scheduler declines, or the time is up.
+        // Wait until a background task of the leader proposes, the scheduler has nothing to add, or the time is up.
         let mut released = std::pin::pin!(upcoming.released());
         loop {
             tokio::select! {
@@ -284,7 +285,7 @@ impl Coalescer {
         !self.queue.is_empty() || !self.incoming.is_empty()
     }
 
-    /// Takes proposals off the queue, in order, while they fit into the entry with `batch`.
+    /// Moves proposals from the queue to `batch`, in order, as long as all of them fit into one log entry.
     fn gather(&mut self, batch: &mut Vec<Proposal>, term: u64) {
         let mut count: usize = batch.iter().map(|proposal| proposal.commands.len()).sum();
         let mut bytes: usize = batch.iter().map(|proposal| proposal.bytes).sum();

@@ -80,7 +80,8 @@ impl Quorum {
         self.contact.lock().confirmed_at = Instant::now();
     }
 
-    /// By how much the time since the last read index exceeds the outage limit. `None` within the limit.
+    /// How long this node has been unhealthy for lack of a confirmed leader: the time since its last read index, minus
+    /// the tolerated outage. `None` if the outage is still within that tolerance.
     pub(crate) fn unconfirmed_for(&self) -> Option<Duration> {
         let confirmed_at = self.contact.lock().confirmed_at;
         confirmed_at.elapsed().checked_sub(self.timeouts.timing().outage_limit())

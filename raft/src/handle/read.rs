@@ -25,14 +25,14 @@ use crate::{
     types::Position,
 };
 
-/// Maximum number of concurrent confirmations. A reader waits at most until one of them ends before its own starts.
+/// Maximum number of concurrent requests for a read index. Further readers wait until one of these requests ends.
 const MAX_ROUNDS: usize = 2;
 const QUEUE_CAPACITY: usize = 16 * 1024;
 const MAX_READERS_PER_ROUND: usize = 4096;
 
 type ReadIndexResult = Result<Position, String>;
 
-/// The readers' end of the queue.
+/// Lets readers request a read index from [`ReadIndexTask`].
 #[derive(Clone)]
 pub(crate) struct ReadIndex {
     queue: mpsc::Sender<oneshot::Sender<ReadIndexResult>>,

@@ -47,7 +47,8 @@ pub async fn start_simulated<F: Fs>(
     start_on(config, dialer, log, None).await
 }
 
-/// `sled_cache` is the size of sled's page cache, or `None` to run without sled.
+/// Recovers the state, and starts openraft and the background tasks on an open `log`. `sled_cache` is the size of
+/// sled's page cache, or `None` to run without sled.
 async fn start_on<F: Fs>(
     config: Config,
     dialer: Arc<dyn Dialer>,

@@ -125,8 +125,8 @@ impl Handle {
         Ok(voters.map(|id| (id, progress(id))).collect())
     }
 
-    /// Asks the leader once. Never repeat the request after a lost answer: the leader may have handed over already, and
-    /// the next leader would then hand over again.
+    /// Asks the leader to transfer its leadership. Never repeat the request after a lost answer: the leader may have
+    /// handed over already, and the next leader would then hand over again.
     async fn request_transfer(&self, leader: NodeId, to: Option<NodeId>) -> Result<(), MembershipError> {
         let message = TransferRequestV1::HandOver { to };
         let response = self

@@ -1,7 +1,8 @@
 //! Shows the scheduler the submissions that this leader is about to propose. The scheduler can then assign the jobs in
 //! the same log entry, which saves one commit.
 //!
-//! An entry waits for the scheduler only if it is small and the cluster is idle. Otherwise no job would start sooner.
+//! An entry waits for the scheduler only if it is small and the cluster is idle. In other cases, waiting would not make
+//! any job start sooner.
 
 use std::{sync::Arc, time::Duration};
 
@@ -26,7 +27,8 @@ pub struct UpcomingEntry {
 }
 
 impl UpcomingEntry {
-    /// Returns `None` if the entry is large, if it does more than submit jobs, or if no job could be assigned at once.
+    /// Prepares to hold `batch` back for the scheduler. Returns `None` if waiting is pointless: the entry is large, it
+    /// does more than submit jobs, or no job could be assigned at once.
     pub(super) fn on_idle_cluster(replica: &Replica, batch: &Batch) -> Option<Self> {
         if batch.commands.len() > MAX_HELD_BYTES
             || !replica.with(|replicated| replicated.state.can_assign_immediately())

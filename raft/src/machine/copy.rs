@@ -23,7 +23,7 @@ impl std::fmt::Debug for StateCopy {
 }
 
 /// Writes the current state to `path` in the snapshot format, and verifies the file. Does not sync the file. `token`
-/// must be unique.
+/// is a unique id for the [`StatePin`] that keeps the state's payload files from being deleted.
 pub(crate) async fn copy(
     replica: Arc<Replica>,
     stage: WriteBehindHandle,

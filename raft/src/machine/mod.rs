@@ -125,8 +125,9 @@ impl Machine {
         Ok(outcomes)
     }
 
-    /// Runs `change` for a log entry of size `bytes`, and stages the row keys that it returns under the same lock. Call
-    /// this before the index is published: a snapshot at that index must find its payloads staged.
+    /// Runs `change` for a log entry of size `bytes`. Under the same lock, hands the changed row keys to the
+    /// write-behind thread. Call this before publishing the entry as applied, because a snapshot at that index relies
+    /// on the entry's payloads being queued for writing.
     fn change<R>(
         &self,
         log_id: LogId,
@@ -242,7 +243,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
 
     async fn get_snapshot_builder(&mut self) -> Builder {
         let token = self.snapshots.next_token();
-        // Pin the payloads under the state's lock, so that none is collected between the copy and the pin.
+        // Copy the state and pin its payload files under one lock, so that none is garbage-collected in between.
         let (replicated, pin) = self.replica.with(|replicated| {
             let pin = StatePin::new(self.replica.clone(), token, replicated.state.clone());
             (replicated.clone(), pin)
@@ -259,7 +260,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMetaOf<TypeConfig>, snapshot: SnapshotFile) -> io::Result<()> {
-        // Wait until earlier truncations are durable: the log must not forget them after the snapshot is installed.
+        // Wait until earlier truncations are durable, or a crash after the installation could undo them.
         self.log.barrier().await?;
 
         hodei_state::failpoint!("install::before-load");

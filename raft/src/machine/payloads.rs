@@ -33,9 +33,9 @@ pub(crate) struct Payloads {
     /// Payloads that are not yet durable.
     pub(super) unwritten: Mutex<HashMap<PayloadDigest, Bytes>>,
     unwritten_bytes: AtomicUsize,
-    /// States whose snapshots are being built.
+    /// The states whose snapshots are being built, by pin token. Their payload files must not be deleted.
     pub(super) pinned_states: Mutex<HashMap<u64, State>>,
-    /// Payloads of snapshots that are being received.
+    /// The payloads of snapshots that are being received. Their files must not be deleted.
     pub(super) pinned: Mutex<PinnedPayloads>,
 }
 

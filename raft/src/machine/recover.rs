@@ -39,7 +39,8 @@ pub(crate) struct OpenedMachine {
     pub(crate) write_behind: WriteBehind,
 }
 
-/// Opens the files under `dir`. The log must be open already, and is only read.
+/// Opens sled, the snapshots and the payloads under `dir`, chooses the state to start from, and starts the write-behind
+/// thread. The log must be open already, and is only read.
 pub(crate) async fn open<L>(
     dir: &Path,
     log: &mut L,
@@ -76,8 +77,8 @@ where
     let had_state = stored.is_some();
     let chosen = choose_state(log, stored, &snapshots, requirements).await?;
 
-    // Wipe sled if its state was rejected. Do so only now: if `choose_state` fails, an operator may still recover from
-    // it.
+    // Wipe sled if its state was rejected. This comes after `choose_state`, because if that fails, an operator may
+    // still need sled's data for a recovery.
     if had_state
         && chosen.is_none()
         && let Some(cache) = options.sled_cache
@@ -156,11 +157,11 @@ impl Rejections {
     }
 }
 
-/// Returns the stored state if the replica is to start from it. Discards an unusable snapshot, so that a new one is
-/// built.
+/// Decides whether the replica starts from `stored`, the state in sled. Returns `stored` if so, and `None` if the state
+/// must be rebuilt from snapshot and log. Also discards an unusable snapshot, so that a new one is built.
 ///
 /// A stored state that lacks payloads is rebuilt if snapshot and log have them. Otherwise it is used as it is, and only
-/// the jobs that need those payloads cannot run: after `recover`, payloads may be lost permanently.
+/// the jobs that need those payloads cannot run: after a disaster recovery, payloads may be lost permanently.
 ///
 /// # Errors
 /// If neither the stored state nor the snapshot reaches the beginning of the log.
@@ -247,6 +248,7 @@ async fn check_snapshot(
     snapshots.discard();
     None
 }
+
 /// Whether `applied` is an entry of this log's history: an entry in the log with the same term and index, the last
 /// purged entry, or the snapshot's last entry.
 async fn is_in_log_history<L>(log: &mut L, applied: Option<LogId>, snapshot: Option<LogId>) -> Result<bool, StartError>

@@ -16,9 +16,9 @@ use tokio::sync::{Notify, watch};
 use super::{payloads::Payloads, topics::Topics};
 use crate::types::{LogId, TypeConfig};
 
-/// Number of entries between two hashes of the state that are kept for comparison.
+/// The state's hash is recorded after every this many entries, for comparison with other nodes.
 pub(crate) const HASH_INTERVAL_ENTRIES: u64 = 64;
-/// Number of hashes that are kept.
+/// How many recent hashes of the state are kept.
 const HASHES_KEPT: usize = 512;
 
 /// The state, the last entry applied to it, and the membership. They change together, under one lock.
@@ -38,8 +38,8 @@ pub(crate) struct Replica {
     hashes: Mutex<VecDeque<(u64, u128)>>,
     /// Bytes of log applied since the last snapshot.
     log_bytes: AtomicU64,
-    /// The sum of the applied clock steps. It is copied from the state, so that stamping an entry never waits for the
-    /// state's lock.
+    /// The sum of the applied forward jumps of the cluster's time. It is copied from the state, so that timestamping an
+    /// entry never waits for the state's lock.
     stepped_ms: AtomicU64,
     /// A snapshot is due after this many bytes of log.
     snapshot_threshold: AtomicU64,
@@ -143,7 +143,7 @@ impl Replica {
         self.hashes.lock().iter().copied().collect()
     }
 
-    /// The sum of the applied clock steps, in milliseconds.
+    /// The sum of the applied forward jumps of the cluster's time (clock steps), in milliseconds.
     pub(crate) fn stepped_ms(&self) -> u64 {
         self.stepped_ms.load(Ordering::Acquire)
     }

@@ -35,8 +35,8 @@ use crate::{
 /// Number of log indexes to skip: more than the lost majority can have written without this node.
 const INDEX_GAP: u64 = 1 << 32;
 
-/// Additional indexes to skip for each second since a backup was taken. So restoring the same backup twice does not
-/// issue any fence twice.
+/// Additional log indexes to skip for each second since a backup was taken. Log indexes serve as fencing tokens, so two
+/// restores of the same backup must continue at different indexes.
 const INDEX_GAP_PER_SECOND: u64 = 1 << 20;
 
 /// The readable data of a stopped replica.

@@ -33,7 +33,7 @@ const PAGE_PREFIX: u8 = b'p';
 const VALUE_VERSION: u8 = 1;
 /// Pages per batch when all rows are written after a snapshot.
 const PAGES_PER_BATCH: usize = 1_000;
-/// How long a store that was closed may stay locked.
+/// How long to wait for sled to release its file lock after the store was closed.
 const UNLOCK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The position and the hash of the stored rows.
@@ -156,7 +156,7 @@ impl SledStore {
     pub(crate) fn write(&mut self, state: State, changed: &[RowKey], meta: &MetaV1) -> io::Result<()> {
         let mut batch = sled::Batch::default();
         self.pages.rewrite(&state, changed, |rewrite| add_to_batch(&mut batch, &rewrite));
-        // Drop the copy early: while it exists, each change of the original must copy parts of the tables.
+        // Drop this clone early: while it shares its tables with the live state, each change must copy parts of them.
         drop(state);
         self.commit(batch, meta)
     }

@@ -13,9 +13,11 @@ use super::{
 };
 
 impl Payloads {
-    /// Removes files that nothing refers to. `snapshots` returns the payloads that the snapshots refer to. Only the
-    /// write-behind thread may call this: if `apply` refers to a payload while this runs, the payload is among the
-    /// unwritten ones, and the thread writes its file afterwards.
+    /// Removes the payload files that nothing refers to, and returns their number. `snapshots` returns the payloads
+    /// that the snapshots refer to.
+    ///
+    /// Only the write-behind thread may call this. That makes it safe for `apply` to add a payload meanwhile: the
+    /// payload stays in memory, and the same thread writes its file after the collection.
     pub(super) fn collect_garbage(
         &self,
         replica: &Replica,
@@ -76,7 +78,8 @@ pub(crate) struct StatePin {
 }
 
 impl StatePin {
-    /// `state` must be the current one, so call this while the replica is locked. `token` must be unique.
+    /// Pins the payloads of `state`, which must be the current state, so call this while the replica is locked.
+    /// `token` is a unique id for this pin.
     pub(super) fn new(replica: Arc<Replica>, token: u64, state: State) -> Self {
         replica.payloads.pinned_states.lock().insert(token, state);
         Self { replica, token }
@@ -90,14 +93,14 @@ impl Drop for StatePin {
     }
 }
 
-/// Protects the payloads of a snapshot that is being received from collection, until it is dropped.
+/// Keeps the payload files of an incoming snapshot from being garbage-collected, until this value is dropped.
 pub(crate) struct PayloadPins {
     replica: Arc<Replica>,
     token: u64,
 }
 
 impl PayloadPins {
-    /// `token` must be unique.
+    /// Creates an empty set of pins. `token` is a unique id for the set.
     pub(crate) fn new(replica: Arc<Replica>, token: u64) -> Self {
         Self { replica, token }
     }

@@ -32,7 +32,7 @@ use super::{
 };
 use crate::{codec::StoredMembershipV1, types::LogId};
 
-/// If this many bytes are staged, the next pass starts immediately.
+/// If this many bytes of changes wait to be written, the thread writes them without its usual delay.
 const URGENT_BYTES: u64 = 64 << 20;
 /// Replaces [`URGENT_BYTES`] while memory is short. sled needs several times a batch's size to write it.
 const LOW_MEMORY_URGENT_BYTES: u64 = 4 << 20;
@@ -71,13 +71,13 @@ struct Shared {
     urgent_bytes: AtomicU64,
 }
 
-/// Owner of the thread. In a simulation without threads, a task does the work and ends with its runtime.
+/// Owns the write-behind thread. In a simulation without threads, a task does the work and ends with its runtime.
 pub(crate) struct WriteBehind {
     shared: Arc<Shared>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
-/// Access to the thread for code that does not own it. Cheap to clone.
+/// Hands work to the write-behind thread. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct WriteBehindHandle(Arc<Shared>);
 
@@ -292,6 +292,7 @@ impl Writer {
         true
     }
 
+    /// Writes the staged rows to sled once the log is durable up to them. After a sled error, sled is not used again.
     fn write(&mut self, mut staged: StagedChanges, replicated: ReplicatedState) {
         if !staged.dirty || self.store.is_none() {
             return;

@@ -36,7 +36,8 @@ const MAX_UNANSWERED: usize = 128;
 type Requests = Pin<Box<dyn Stream<Item = AppendEntriesRequest<TypeConfig>> + Send>>;
 type Item = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
-/// Opens the call and returns the results. Gives up on a follower that owes an answer for longer than `stall_timeout`.
+/// Streams `requests` to the follower `to`, and returns the stream of results, which ends at the first failure. Gives
+/// up if a request stays unanswered for longer than `stall_timeout`.
 pub(super) async fn stream<S>(
     peers: &Peers,
     to: NodeId,

@@ -145,7 +145,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
     }
 
     fn backoff(&self) -> Option<Backoff> {
-        // Short at first, so that the cluster is complete again within an election timeout after a peer's restart.
+        // The first delays are short, so that a restarted peer is reached again within an election timeout.
         let millis = [20, 50, 100, 200, 400].into_iter().chain(std::iter::repeat(500));
         Some(Backoff::new(millis.map(Duration::from_millis)))
     }

@@ -32,7 +32,7 @@ const CHUNK_BYTES: u64 = 1 << 20;
 const READ_AHEAD_CHUNKS: usize = 4;
 /// Bytes at the end of the file whose checksum identifies the file.
 const TAIL_BYTES: u64 = 4096;
-/// Bytes per second that a slow follower reads from a snapshot into its state.
+/// The assumed speed at which a slow follower loads a snapshot, in bytes per second. It sets the install timeout.
 const MIN_INSTALL_RATE: u64 = 2 << 20;
 
 /// How long to wait for the follower's error after a transfer has failed.
@@ -92,7 +92,8 @@ pub(super) async fn send(
     Ok(SnapshotResponse::new(vote.into()))
 }
 
-/// Sends `begin`, the snapshot file from `offset` on, and the payloads at the `missing` positions of its digests.
+/// Sends `begin`, the snapshot file from `offset` on, and the payloads that the follower lacks. `missing` lists those
+/// payloads as indexes into `file.digests`.
 async fn upload(
     parts: mpsc::Sender<RaftMessage>,
     begin: RaftMessage,

@@ -46,14 +46,14 @@ const MAX_FORWARD_TIMEOUT: Duration = Duration::from_secs(300);
 
 type Messages = Pin<Box<dyn Stream<Item = Result<RaftMessage, Status>> + Send>>;
 
-/// The gRPC service. Mount it behind the authorisation table; see [`Handle::service`].
+/// The gRPC service for Raft. It does not authenticate callers, so mount it behind the node's authorisation layer.
 #[derive(Clone)]
 pub struct Service {
     handle: Handle,
 }
 
 impl Handle {
-    /// The server side of `RaftService`. Mount it behind the authorisation table.
+    /// The server side of `RaftService`. Mount it behind the node's authorisation layer, which authenticates callers.
     #[must_use]
     pub fn service(&self) -> Service {
         Service { handle: self.clone() }
@@ -196,7 +196,7 @@ impl RaftService for Service {
 
     async fn probe(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
         let ProbeRequestV1 { hashes_from } = self.decode_request(&request)?;
-        // A response would make the caller rely on this node, for example as a future voter.
+        // Fail while the disk hangs: a response would make the caller rely on this node, for example as a future voter.
         if self.handle.disk_hangs_for().is_some() {
             return Err(Status::unavailable(Unhealthy::DiskHangs.to_string()));
         }

@@ -87,7 +87,8 @@ pub(super) async fn snapshot(
     let installed = handle.inner.raft.install_full_snapshot(Vote::from(vote), snapshot).await;
     let response = installed.map_err(|_| Status::unavailable("the node is stopping"))?;
 
-    // If the snapshot was not installed (a higher vote, or a newer state here), no transfer will continue this file.
+    // Remove the partial file. It still exists if openraft declined the snapshot, because of a higher vote or a newer
+    // local state, and no later transfer would resume it.
     let _ = os::blocking(move || std::fs::remove_file(&path)).await;
     Ok(SnapshotResponseV1 { vote: response.vote.into() })
 }
@@ -120,6 +121,7 @@ async fn receive_parts(
         };
     }
 }
+
 struct Receiver {
     file: SyncingWriter,
     path: PathBuf,

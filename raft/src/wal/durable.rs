@@ -16,7 +16,7 @@ pub struct DurablePoint {
     pub last: Option<EntryId>,
 }
 
-/// Waits until the log is durable up to some point. Clones see the same point.
+/// A handle for reading or awaiting the log's [`DurablePoint`]. Clones observe the same log.
 #[derive(Clone, Debug)]
 pub struct Durable {
     shared: Arc<Shared>,

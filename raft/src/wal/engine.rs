@@ -92,6 +92,7 @@ impl<F: Fs> Engine<F> {
             update_live_ranges(&mut self.live_segments, record);
         }
 
+        // Copy a small group into the high-water mark's file, so that the mark and the segment can be synced at once.
         let mark = Mark::from(&self.summary);
         let fits_into_mark = new_segments.is_empty() && (1..=MAX_TAIL_BYTES).contains(&self.buffer.len());
         if fits_into_mark {
@@ -164,8 +165,8 @@ impl<F: Fs> Engine<F> {
     }
 }
 
-/// Updates each segment's range of live entries after a record was written to the last segment. A range suffices,
-/// because live entries with a higher index are always later in the log.
+/// Updates each segment's range of live entries (neither truncated nor purged) after a record was written to the last
+/// segment. A range suffices, because live entries with a higher index are always later in the log.
 pub(crate) fn update_live_ranges<F>(live_segments: &mut VecDeque<LiveSegment<F>>, record: &Record) {
     match record {
         Record::Append { id, .. } => {

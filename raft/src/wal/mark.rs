@@ -27,12 +27,12 @@ pub const FILE: &str = "mark";
 const MAGIC: [u8; 8] = *b"HODEIHWM";
 const TAIL_MAGIC: [u8; 8] = *b"HODEITAI";
 const VERSION: u32 = 1;
-/// Where the tail begins in its slot.
+/// The offset of the [`Tail`] within a slot of the mark file.
 const TAIL_OFFSET: usize = 128;
-/// Maximum total size of the records in a tail.
+/// Maximum total size of the records that a [`Tail`] copies into the mark file.
 pub(crate) const MAX_TAIL_BYTES: usize = BLOCK_BYTES - TAIL_OFFSET - 128;
 
-/// What this replica has promised to remember: all records up to `lsn`, with the history `chain`, and its vote.
+/// The high-water mark: the last record that this replica may have acknowledged, and so must never lose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mark {
     /// LSN of the last acknowledged record.

@@ -37,9 +37,9 @@ use crate::os::{Entropy, Fs, RealFs};
 
 /// Bytes of queue capacity that one semaphore permit stands for.
 const BYTES_PER_PERMIT: usize = 1024;
-/// Maximum number of groups that wait for their mark.
+/// Maximum number of written groups of records that wait for the high-water mark to be synced.
 const MAX_UNMARKED_GROUPS: usize = 64;
-/// Maximum number of finished purges that wait for the remover.
+/// Maximum number of purges whose freed segments wait to be deleted.
 const MAX_PENDING_REMOVALS: usize = 64;
 
 /// The write-ahead log. All methods take `&self`.
@@ -88,7 +88,7 @@ impl<F: Fs> Wal<F> {
         options: &Options,
         entropy: Arc<dyn Entropy>,
     ) -> Result<(Self, Recovered, WalStepper<F>), OpenError> {
-        // Without a preparer the writer prepares its segments itself.
+        // Drop the preparer. The writer then creates each new segment itself, when it needs one.
         let (wal, recovered, steps, _) = Self::assemble(fs, dir, options, entropy)?;
         Ok((wal, recovered, steps))
     }
@@ -146,7 +146,8 @@ impl<F: Fs> Wal<F> {
         Permit(permit.expect("the semaphore is never closed"))
     }
 
-    /// Queues records. The index contains them at once; `on_durable` runs when all of them are durable and marked.
+    /// Queues records and returns the last one's LSN. The index contains them at once. `on_durable` runs when all of
+    /// them are durable and covered by the high-water mark.
     ///
     /// # Errors
     /// `InvalidInput` if a record is invalid after the preceding ones; nothing is queued then. `BrokenPipe` after
@@ -243,7 +244,8 @@ impl<F: Fs> Wal<F> {
     /// Closes the queue and waits until all submitted records are durable and the threads have ended. Blocks.
     pub fn close(&self) {
         self.waits_for_disk_space.store(false, Ordering::Relaxed);
-        // An empty submission writes a final mark without a tail, which older releases can read in full.
+        // Older releases ignore records that are copied into the mark file (its tail). An empty submission writes a
+        // final mark without such a copy, so that those releases see the true high-water mark.
         let _ = self.submit(Vec::new(), None, None);
         self.queue.lock().take();
 

@@ -116,7 +116,8 @@ impl<F: Fs> Opener<'_, F> {
         for (position, base) in bases.iter().enumerate() {
             let mut loaded = segment::load(self.fs, self.dir, *base)?;
             let next = bases.get(position + 1).copied();
-            // Restore the tail only into the last segment, because only that one is rewritten to disk.
+            // The mark file may hold a copy of the newest records. Restore them only into the last segment, because
+            // only that segment is rewritten to disk.
             if let Some(tail) = tail
                 && next.is_none()
             {

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::os::Fs;
 
-/// The work of writer, marker and remover, and the queues between them.
+/// Lets a simulation run the WAL's writer, marker and remover step by step, instead of on threads.
 pub struct WalStepper<F: Fs> {
     pub(super) writer: Writer<F>,
     pub(super) queued: mpsc::Receiver<QueuedRecords>,
@@ -49,7 +49,7 @@ impl<F: Fs> WalStepper<F> {
         Ok(Some(mark))
     }
 
-    /// Marks the written groups, acknowledges them, and removes the segments that they freed.
+    /// Advances the high-water mark over the written groups, acknowledges them, and removes the segments they freed.
     ///
     /// # Errors
     /// See [`WalStepper::write`].

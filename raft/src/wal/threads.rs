@@ -25,8 +25,8 @@ use super::{
 };
 use crate::os::{DISK_FULL_RETRY_DELAY, Entropy, File, Fs, is_disk_full};
 
-/// A callback for submitted records. Runs when the records are durable and marked. It must not block, because it runs
-/// on the log's marker thread.
+/// A callback that runs when submitted records are durable and covered by the high-water mark. It must not block,
+/// because it runs on the thread that writes the mark.
 pub type DurableCallback = Box<dyn FnOnce() + Send>;
 
 /// Reserved capacity in the queue.
@@ -50,7 +50,7 @@ pub(super) struct Group {
     pub(super) freed: Vec<Lsn>,
 }
 
-/// A message from the writer to the marker.
+/// A message from the thread that writes segments to the thread that writes the high-water mark.
 pub(super) enum WriterEvent {
     /// A copy of a small group that is about to be written.
     Writing(Tail),
@@ -76,7 +76,8 @@ impl<F: Fs> Writer<F> {
     pub(super) fn run(mut self, queued: &mpsc::Receiver<QueuedRecords>, groups: &mpsc::SyncSender<WriterEvent>) {
         while let Ok(first) = queued.recv() {
             let send_tail = |tail| {
-                // The tail is an optimization. If the queue is full, the group is marked after its sync instead.
+                // Sending the records in advance only saves time. If the queue is full, the high-water mark is written
+                // after the segment's sync instead.
                 let _ = groups.try_send(WriterEvent::Writing(tail));
                 Ok(())
             };
@@ -174,7 +175,8 @@ pub(super) struct Marker<D: File> {
     pub(super) file: MarkFile<D>,
     pub(super) publisher: Publisher,
     pub(super) removals: mpsc::SyncSender<Vec<Lsn>>,
-    /// The mark that is already durable through a tail, while the writer is still writing the tail's group.
+    /// The mark after the group that the writer is still writing, if a copy of that group (a [`Tail`]) is already
+    /// durable in the mark file.
     pub(super) durable_tail: Option<Mark>,
 }
 
@@ -188,8 +190,13 @@ impl<D: File> Marker<D> {
         }
     }
 
-    /// Marks and acknowledges all waiting groups with at most one sync. Returns false if the remover has exited.
+    /// Advances the high-water mark over all waiting groups with at most one sync, and acknowledges them. Returns false
+    /// if the remover thread has exited.
+    ///
+    /// A small group arrives twice: as a [`Tail`], a copy for the mark file, before the writer writes the group, and
+    /// again once its segment is synced.
     pub(super) fn mark(&mut self, first: WriterEvent, groups: &mpsc::Receiver<WriterEvent>) -> Result<bool, Failure> {
+        // `batch` collects the groups that still need a mark. `tail` is the copy of a group that is not yet written.
         let mut batch = Vec::new();
         let mut tail = None;
         for event in std::iter::once(first).chain(groups.try_iter()) {
@@ -202,7 +209,7 @@ impl<D: File> Marker<D> {
                     if is_tail_durable && group.freed.is_empty() {
                         self.acknowledge(vec![group]);
                     } else {
-                        // An unwritten tail is a copy of this group, and is no longer needed.
+                        // If `tail` is set, it is a copy of this group. The segment has the records now, so drop it.
                         tail = None;
                         batch.push(group);
                     }
@@ -213,7 +220,7 @@ impl<D: File> Marker<D> {
             return Ok(true);
         }
 
-        // A remaining tail follows all groups in `batch`, so its slot covers them too.
+        // A remaining tail is newer than all groups in `batch`, so writing it advances the mark over those too.
         hodei_state::failpoint!("wal::before-mark");
         self.durable_tail = tail.as_ref().map(|tail| tail.after);
         match tail {

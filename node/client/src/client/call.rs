@@ -23,7 +23,7 @@ pub type Reply<'a, T> = BoxFuture<'a, Result<T, Failure>>;
 
 pub type AnyResponse = Box<dyn Any + Send>;
 
-/// tonic needs a decoded message to be `Sync`; a streamed HTTP response is not.
+/// A decoded message of any type. Unlike [`AnyResponse`], which may hold a stream, it is `Sync`, as tonic requires.
 pub type AnyMessage = Box<dyn Any + Send + Sync>;
 
 type AnyTry<'a> = BoxFuture<'a, Result<Response<AnyResponse>, Status>>;

@@ -50,7 +50,7 @@ pub struct BundleReader {
 type Visit<'a, E> = &'a mut dyn FnMut(&PlacedBundle, &mut dyn Source) -> Result<(), E>;
 
 struct ReadRequest {
-    /// The unread ranges. None has the length 0, which would mean "to the end".
+    /// The unread ranges. No range has the length 0, which the server would take to mean "to the end".
     ranges: VecDeque<BundleRange>,
     chunks: mpsc::Sender<Bytes>,
 }
@@ -79,7 +79,7 @@ impl BundleReader {
         (reader, Box::pin(download))
     }
 
-    /// Calls `visit` with each bundle, in order. Returns the bundles that are lost.
+    /// Calls `visit` with each bundle, in order. Skips and returns the bundles that the cluster no longer has.
     ///
     /// # Errors
     /// `visit` has failed, or the download future has ended.
@@ -92,9 +92,11 @@ impl BundleReader {
         let mut gone = Vec::new();
         let is_gone = || self.is_gone.swap(false, Ordering::SeqCst);
 
+        // A batch is either one large bundle, or consecutive small ones that share a request.
         for batch in bundles.chunk_by(|a, b| is_small(a) && is_small(b)).flat_map(|run| run.chunks(MAX_RANGES)) {
             let mut rest = batch;
-            // Try the whole batch first. A failure does not say which bundle is lost, so the rest is then read singly.
+            // Try the whole batch first. If a bundle is lost, the error does not say which, so the loop below reads the
+            // remaining bundles one by one.
             if rest.len() > 1
                 && let Err(error) = self.visit_small(&mut rest, visit)
                 && !is_gone()

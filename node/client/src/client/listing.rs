@@ -13,11 +13,12 @@ use crate::failure::Failure;
 /// Bundles, in the order in which to unpack them.
 #[derive(Default)]
 pub struct BundleList {
-    /// Kept encoded, which takes a third of the memory. That matters because an array has a bundle for each task.
+    /// The response pages. They stay encoded, which takes a third of the memory, because an array has a bundle for each
+    /// task.
     pages: Vec<Vec<u8>>,
     /// The size of all files in the bundles.
     pub unpacked: u64,
-    /// The number of jobs or tasks with outputs that have not ended.
+    /// The number of jobs or tasks that declare outputs and have not ended yet.
     pub unfinished: u32,
     /// The number of jobs or tasks that have ended without success.
     pub unsuccessful: u32,
@@ -45,7 +46,7 @@ impl Client {
         Box::pin(async move { self.transfer(&mut listing).await.map(|()| listing.list) })
     }
 
-    /// Passes the files to `take`, and returns how many jobs or tasks with outputs have not ended.
+    /// Passes the files to `take`, page by page. Returns how many jobs or tasks that declare outputs have not ended.
     ///
     /// # Errors
     /// As [`Client::read`]; or the stream broke after `take` got a part of the list.

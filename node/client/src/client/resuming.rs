@@ -39,7 +39,7 @@ pub enum StreamItem<T> {
 }
 
 impl<'a, R: StreamRpc> ResumingStream<'a, R> {
-    /// `report` gets the first error of each outage.
+    /// Creates a stream that opens on first use. `report` is called with the first error of each outage.
     pub fn new(client: &'a Client, outlasts_outages: bool, report: fn(&str)) -> Self {
         let delay = RECONNECT_DELAY;
         let request = PhantomData;
@@ -81,9 +81,10 @@ impl<'a, R: StreamRpc> ResumingStream<'a, R> {
             Ok(Some(message)) => return Some(StreamItem::Message(downcast(message))),
             Ok(None) => StreamItem::End,
             Err(status) => {
-                // An error with a detail comes from a node, so the network works.
-                let may_be_gap = error::detail(&status).is_none();
-                self.resume_until = may_be_gap.then(|| Instant::now() + self.client.resume_timeout());
+                // An error with structured details comes from a node. Any other error may be a network outage, so keep
+                // trying to reopen the stream for a while.
+                let may_be_outage = error::detail(&status).is_none();
+                self.resume_until = may_be_outage.then(|| Instant::now() + self.client.resume_timeout());
                 StreamItem::Broken(status)
             }
         };

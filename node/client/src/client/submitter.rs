@@ -98,7 +98,7 @@ struct Driver<'a> {
     client: &'a Client,
     /// `None` once all submitters are dropped.
     submissions: Option<mpsc::Receiver<Submission>>,
-    /// Keyed by submission number, so the first entry is the oldest and has the earliest deadline.
+    /// The unanswered submissions by their number, so the first entry is the oldest and has the earliest deadline.
     pending: BTreeMap<u64, PendingSubmission>,
     encoded_bytes: usize,
     /// The number of the newest submission.
@@ -127,7 +127,9 @@ enum StreamEnd {
 }
 
 impl Driver<'_> {
+    /// Sends submissions over one stream at a time, and fails over when it breaks, until all submitters are dropped.
     async fn run(mut self) {
+        // Consecutive streams that have failed, and consecutive servers that have refused the submissions.
         let mut failed = 0;
         let mut refused = 0;
         while self.wait_for_work().await {
@@ -212,7 +214,8 @@ impl Driver<'_> {
         Ok(Stream { server: self.client.server(), requests, responses })
     }
 
-    /// Resends the pending submissions, then sends new ones and handles responses until the stream fails or is left.
+    /// Resends the pending submissions, then sends new ones and handles responses. Returns when the stream fails, when
+    /// it is time to switch to the leader, or when all work is done.
     async fn serve(&mut self, mut stream: Stream) -> StreamEnd {
         let mut unsent: Vec<_> = self.pending.keys().copied().collect();
         let mut leader = LeaderConnection::default();
@@ -296,6 +299,7 @@ impl Driver<'_> {
                 TryError::Retryable { sent, code, reason } => {
                     pending_job.response_deadline = None;
                     pending_job.tries.add(sent, code.clone(), reason.clone());
+                    // Whatever happened to this submission, the others in flight may have taken effect.
                     return Err(TryError::Retryable { sent: true, code, reason });
                 }
             },

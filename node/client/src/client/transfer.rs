@@ -15,18 +15,19 @@ use crate::failure::Failure;
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 const NO_SPACE_RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// The state of a transfer, which outlives its tries.
+/// An upload or a download that remembers its position, so that it can continue after a failed try.
 pub(super) trait Transfer: Send {
     /// Continues the transfer on `link` until it is complete.
     fn resume<'a>(&'a mut self, link: &'a mut Link) -> BoxFuture<'a, Result<(), TryError>>;
 }
 
-/// One try on one server.
+/// The connection to one server during one try of a [`Transfer`].
 pub(super) struct Link {
     pub server: String,
     channel: Channel,
     pub stall_timeout: Duration,
-    /// Set by a try that got further than all earlier ones. This resets the deadlines, so progress must be finite.
+    /// Set by a try that got further than all earlier ones. This resets the deadlines, so setting it without real
+    /// progress would make the transfer retry forever.
     pub has_advanced: bool,
 }
 
@@ -56,7 +57,8 @@ impl Link {
             (_, TryError::Retryable { code: Some(code), .. }) if code == error::code::NO_SPACE => {
                 TryError::AskAnother(Failure::from_status(status))
             }
-            // The client's disk was slow, or this process was suspended, so a retry may succeed.
+            // The node gave up waiting for this client, whose disk was slow or whose process was suspended. A retry may
+            // succeed.
             (_, TryError::Definite(failure)) if failure.code == error::code::TOO_SLOW => self.broken(&failure.message),
             (Code::Unimplemented, _) => TryError::AskAnother(Failure::other(format!(
                 "{} runs a release without files for jobs: upgrade the cluster",
@@ -77,11 +79,15 @@ impl Client {
     pub(super) async fn transfer(&self, transfer: &mut dyn Transfer) -> Result<(), Failure> {
         let stall_timeout = self.request_timeout.max(STALL_TIMEOUT);
         let was_answered = self.was_answered.load(Ordering::Relaxed);
-        // The first deadline applies while no node responds, as in a network outage. Otherwise the second applies.
+
+        // `outage_deadline` applies while no node responds, as in a network outage. `answer_deadline` applies once a
+        // node has responded with an error.
         let mut outage_deadline =
             Instant::now() + if was_answered { self.resume_timeout() } else { self.request_timeout };
         let mut answer_deadline = Instant::now() + self.request_timeout;
 
+        // `tries` counts the failures since the last progress, and `refusals` the consecutive rejections. `refusal` is
+        // the latest rejection, and `failed` summarizes the other errors.
         let mut tries = 0;
         let mut refusals = 0;
         let mut refusal = None;
@@ -116,11 +122,12 @@ impl Client {
                 answer_deadline = Instant::now() + stall_timeout;
             }
             if has_advanced && refusals == 0 {
-                // This server has the first part of an upload, so it is asked again, on a new connection.
+                // Retry the same server on a new connection, because it may hold the first part of an upload.
                 self.route.lock().channel = None;
                 continue;
             }
 
+            // Decide whether to give up or to fail over.
             tries += 1;
             let has_response = refusal.is_some() || failed.code.is_some();
             let give_up_at = if has_response { answer_deadline } else { outage_deadline };

@@ -43,7 +43,8 @@ struct Upload<'a> {
     furthest: BTreeMap<String, UploadOffsets>,
 }
 
-/// The highest offsets stored and sent. Both count as progress, because a node reports the first only on the next try.
+/// The highest offsets that a server has reported as stored, and that were sent to it. Sent bytes count as progress
+/// too, because the server reports its stored offset only at the start of the next try.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct UploadOffsets {
     stored: u64,
@@ -64,6 +65,7 @@ impl Transfer for Upload<'_> {
 }
 
 impl Upload<'_> {
+    /// Tries the upload once on `link`, and records its progress in `offsets`. `Ok` means that the bundle is stored.
     async fn store(&self, link: &Link, offsets: &mut UploadOffsets) -> Result<(), TryError> {
         // The first request describes the bundle. It also carries a small bundle's data, and then is the only request.
         let is_inline = self.bundle.size <= MAX_INLINE_BYTES;

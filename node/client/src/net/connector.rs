@@ -33,7 +33,8 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 pub enum Traffic {
     /// Calls that can resume on another node. A few seconds of silence close the connection.
     Resumable,
-    /// Sessions that would be lost with the connection, such as a shell. They survive a [gap](hodei_common::gap).
+    /// Sessions that would be lost with the connection, such as a shell. The connection survives a short
+    /// [network outage](hodei_common::gap).
     Sessions,
 }
 

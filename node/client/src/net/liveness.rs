@@ -19,10 +19,10 @@ use tokio::{
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time to send one byte on the slowest supported link (1 Mbit/s), including overhead.
 const BYTE_TIME: Duration = Duration::from_micros(10);
-/// The time that the slowest link needs for the most data that flow control allows in flight.
+/// The longest time that written data can stay queued: the slowest link needs this long for a full flow-control window.
 const MAX_BACKLOG: Duration = Duration::from_secs(12);
 
-/// From RFC 9113.
+/// The length of the HTTP/2 connection preface. This and the following constants are from RFC 9113.
 const PREFACE_LEN: usize = 24;
 const HEADER_LEN: usize = 9;
 const PING: u8 = 6;
@@ -34,7 +34,7 @@ pub struct MonitoredStream<S> {
     sent: FrameScanner,
     received: FrameScanner,
     awaits_pong: bool,
-    /// While a write is blocked, HTTP/2 can neither send a ping nor read.
+    /// Whether the last write would block. This starts the timeout too, because HTTP/2 then can neither ping nor read.
     is_write_blocked: bool,
     /// When the last bytes arrived, or the wait for them began.
     silent_since: Instant,

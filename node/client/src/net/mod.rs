@@ -9,7 +9,7 @@ use crate::failure::Failure;
 
 /// Metadata entry in answers to users and administrators: host:port of every member, separated by commas.
 pub const SERVERS_KEY: &str = "hodei-servers";
-/// Repeatable metadata entry in responses: a note to show to the user, such as whose job a name has selected.
+/// Repeatable metadata entry in responses: a note to show to the user, such as the owner of a job selected by name.
 pub const NOTE_KEY: &str = "hodei-note";
 
 /// Validates `host` or `host:port`, and adds the default port 50051. IPv6 literals need brackets.

@@ -23,8 +23,8 @@ struct Entry {
 }
 
 impl AddressBook {
-    /// A book of second-hand addresses, without that of `me`. They get start counter 0, so any address that a node
-    /// advertises itself replaces them.
+    /// Creates a book from the addresses that another node has reported, leaving out `me`. They get start counter 0, so
+    /// any address that a node advertises itself replaces them.
     #[must_use]
     pub fn of<'a>(members: impl IntoIterator<Item = (&'a NodeId, &'a String)>, me: NodeId) -> Self {
         let mut book = Self::default();

@@ -42,7 +42,7 @@ const CA_USAGES: [KeyUsagePurpose; 2] = [KeyUsagePurpose::KeyCertSign, KeyUsageP
 pub struct SigningCa {
     issuer: Issuer<'static, KeyPair>,
     lineage: Lineage,
-    /// Trusts this CA alone.
+    /// Verifies client certificates with this CA as the only trust anchor.
     verifier: Arc<dyn ClientCertVerifier>,
     certificate_pem: String,
     bundle_pem: String,
@@ -102,8 +102,9 @@ impl SigningCa {
         })
     }
 
-    /// Whether `party` was issued by this CA, or by a successor that this CA has cross-signed and that is not removed.
-    /// So a lagging node accepts certificates of CAs that it does not know yet.
+    /// Whether the certificate `party` was issued by this CA, or by a successor that this CA has cross-signed and that
+    /// is not removed. `others` is the rest of the peer's chain. This lets a lagging node accept certificates of CAs
+    /// that it does not know yet.
     #[must_use]
     pub fn vouches_for(&self, party: &CertificateDer<'_>, others: &[CertificateDer<'_>]) -> bool {
         let removed: Vec<_> = self.lineage.removed().map(|ca| public_key(ca)).collect();
@@ -235,8 +236,9 @@ pub fn pem(certificates: impl IntoIterator<Item = impl AsRef<[u8]>>) -> String {
     certificates.into_iter().map(|der| ::pem::encode_config(&Pem::new("CERTIFICATE", der.as_ref()), config)).collect()
 }
 
-/// Turns `params` into those of a CA with path length 0. OpenSSL still follows cross certificates: all CAs of a cluster
-/// have the same name, so these count as self-issued (RFC 5280, 4.2.1.9).
+/// Turns `params` into those of a CA with path length 0, which forbids intermediate CAs. OpenSSL still follows cross
+/// certificates: all CAs of a cluster have the same name, so cross certificates count as self-issued and are exempt
+/// from the path length (RFC 5280, 4.2.1.9).
 fn ca_params(cluster: ClusterId, mut params: CertificateParams) -> CertificateParams {
     params.distinguished_name.push(DnType::CommonName, format!("Hodei authority of {cluster}"));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));

@@ -14,7 +14,7 @@ use rustls_pki_types::CertificateDer;
 /// The longest chain of cross certificates that `rustls-webpki` follows.
 const MAX_CROSS_CERTIFICATES: usize = 6;
 
-/// The certificates of a cluster's CAs, as seen from the one in use.
+/// The certificates of a cluster's CAs, and how they lead to the CA that currently issues certificates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lineage {
     pub(super) in_use: CertificateDer<'static>,
@@ -55,14 +55,14 @@ impl Lineage {
     ) -> Option<Self> {
         // A cross certificate has the same public key as a CA certificate later in the chain.
         let is_cross = |at: &usize| chain[at + 1..].iter().any(|later| public_key(later) == public_key(&chain[*at]));
-        let (crosses, all) = chain.split_at((0..chain.len()).take_while(is_cross).count());
+        let (cross_certificates, all) = chain.split_at((0..chain.len()).take_while(is_cross).count());
 
         let in_use = all.iter().find(|ca| public_key(ca) == Some(key))?.clone();
         trusted.retain(|ca| *ca != in_use);
         trusted.insert(0, in_use.clone());
         Some(Self {
             in_use,
-            cross_certificates: crosses.to_vec(),
+            cross_certificates: cross_certificates.to_vec(),
             all: all.to_vec(),
             trusted,
             external_issuers: Vec::new(),
@@ -84,7 +84,7 @@ impl Lineage {
         self.all.iter().filter(|ca| !self.trusted.contains(ca))
     }
 
-    /// The CAs whose certificates pass a node's handshake: all of them, the one in use first.
+    /// The CAs that a node accepts in a TLS handshake: all CAs, even removed ones, with the one in use first.
     #[must_use]
     pub fn accepted(&self) -> Vec<CertificateDer<'static>> {
         self.trusted.iter().chain(self.removed()).cloned().collect()

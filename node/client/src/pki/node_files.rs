@@ -31,7 +31,7 @@ pub fn save_address(dir: &Files, address: &str) -> Result<(), Failure> {
 #[must_use]
 pub fn saved_address(dir: &Files) -> Option<String> {
     // A damaged file can be ignored, because the state also has the address.
-    dir.read_toml::<AddressFile>(ADDRESS_FILE).ok().flatten().map(|noted| noted.address)
+    dir.read_toml::<AddressFile>(ADDRESS_FILE).ok().flatten().map(|saved| saved.address)
 }
 
 /// The credentials in a node's data directory.
@@ -52,9 +52,9 @@ impl NodeFiles {
             Failure::bad_input(format!("--data-dir {}: this is not the data directory of a node", dir.display()))
         })?;
 
-        let authority = SigningCa::load(&require_pem(&files, "pki/ca.pem")?, &require_pem(&files, "pki/ca.key")?)
+        let ca = SigningCa::load(&require_pem(&files, "pki/ca.pem")?, &require_pem(&files, "pki/ca.key")?)
             .map_err(|error| Failure::bad_input(format!("{}: {error}", files.join("pki").display())))?;
-        Ok(Self { ca: authority, cluster: identity.cluster_id, files })
+        Ok(Self { ca, cluster: identity.cluster_id, files })
     }
 
     /// The TLS configuration to connect as the node itself.
@@ -92,6 +92,7 @@ fn require_pem(files: &Files, name: &str) -> Result<String, Failure> {
     let missing = || Failure::bad_input(format!("--data-dir: {} is missing", files.join(name).display()));
     files.read_pem(name)?.ok_or_else(missing)
 }
+
 fn addresses(files: &Files) -> Result<Vec<String>, Failure> {
     let book = files.read_toml::<AddressBook>("peers.toml")?.unwrap_or_default();
     let others = book.entries().map(|(_, address, _)| address.to_owned());

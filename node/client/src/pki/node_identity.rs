@@ -19,8 +19,8 @@ pub struct Identity {
     /// one.
     #[serde(default)]
     pub log_begun: bool,
-    /// The feature level that this node advertises. Level 1 is not written, so that the release of level 1 can
-    /// read the file. If a higher level is written, that release refuses the file and does not start.
+    /// The feature level that this node advertises. Level 1 is omitted, so that a release which supports only that
+    /// level can still read the file. With a higher level, that release rejects the unknown key and does not start.
     #[serde(default = "first_level", skip_serializing_if = "is_first_level")]
     pub level: u32,
     /// Set on the founding node until the cluster's first command is committed.

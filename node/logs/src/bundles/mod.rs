@@ -75,7 +75,7 @@ pub const CLIENT_IDLE_TIMEOUT: Duration = hodei_common::gap::SILENCE_TIMEOUT;
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
 /// A member that was silent for this long may be dead, so no upload relies on its copy.
 const SUSPECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a member that has failed a call is asked last.
+/// For this long after a failed call, a member is tried only after all others.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(60);
 
 /// The bytes of a bundle, in order.
@@ -83,7 +83,7 @@ pub type Chunks = BoxStream<'static, Result<Bytes, Status>>;
 /// The responses of a node that receives a bundle.
 pub type UploadResponses = BoxStream<'static, Result<v1::UploadResponse, Status>>;
 
-/// Access to the bundles on other nodes: the calls of `PeerService` with these names.
+/// Access to the bundles on other nodes. Each method sends the `PeerService` RPC of the same name.
 pub trait BundlePeers: Send + Sync + 'static {
     fn copy_bundle(
         &self,
@@ -127,7 +127,8 @@ struct Shared {
     index_checks: Arc<Semaphore>,
     /// When a call to each member last failed.
     failed: Mutex<HashMap<NodeId, Instant>>,
-    /// Held while unused copies are found and deleted, and while pins are released early.
+    /// Keeps the deletion of unused copies from overlapping with the early release of a [`Pin`], which protects a new
+    /// copy from deletion.
     cleanup_lock: tokio::sync::Mutex<()>,
 }
 
@@ -199,7 +200,7 @@ impl Bundles {
         state.bundle(digest).filter(|bundle| bundle.holders.contains(&self.hub.node())).map(|bundle| bundle.uploaded_at)
     }
 
-    /// How many of `holders` are alive, by the same silence timeout as for logs.
+    /// How many of `holders` are members that this node has heard from within [`MEMBER_SILENCE_TIMEOUT`].
     fn count_live_holders(&self, state: &State, holders: &[NodeId]) -> usize {
         holders.iter().filter(|node| self.is_recently_heard(state, **node, MEMBER_SILENCE_TIMEOUT)).count()
     }
@@ -213,7 +214,7 @@ impl Bundles {
         1 + partners(state, self.hub.node()).take(1).count()
     }
 
-    /// The other members in partner order, except that unhealthy and recently failed ones come last.
+    /// The other members in the order of [`partners`], except that unhealthy and recently failed ones come last.
     fn others(&self, state: &State) -> Vec<NodeId> {
         let mut others: Vec<_> = partners(state, self.hub.node()).collect();
         let has_failed = |node| self.shared.failed.lock().get(&node).is_some_and(|at| at.elapsed() < FAILURE_BACKOFF);

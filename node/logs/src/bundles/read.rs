@@ -34,7 +34,7 @@ const READ_AHEAD: usize = 3;
 /// How many spans of a page are read from the archive at once.
 const ARCHIVE_READS: usize = 8;
 const PULL_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a long read waits for a permit before the client is sent to another node.
+/// How long a read of more than [`CHUNK_BYTES`] waits for a permit before the client is sent to another node.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A byte range of a bundle.
@@ -57,7 +57,7 @@ impl Span {
     }
 }
 
-/// Pages of at most [`CHUNK_BYTES`], with no empty span.
+/// Splits and groups spans into pages, the unit of fetching. A page has at most [`CHUNK_BYTES`] and no empty span.
 fn pages(spans: Vec<Span>) -> impl Iterator<Item = Vec<Span>> + Send {
     let cut = |span: Span| {
         let starts = span.range.clone().step_by(CHUNK_BYTES as usize);
@@ -79,7 +79,7 @@ fn pages(spans: Vec<Span>) -> impl Iterator<Item = Vec<Span>> + Send {
     })
 }
 
-/// A page while it is fetched.
+/// A group of spans that are fetched together, and the bytes found for each so far.
 struct Page {
     spans: Arc<[Span]>,
     found: Vec<Option<Bytes>>,
@@ -154,7 +154,7 @@ impl Bundles {
                 self.pull(&mut page, |holders, node| holders.contains(&node)).await;
             }
             if page.missing().next().is_some() {
-                // This node may be behind, or a copy may not be recorded yet.
+                // Ask all nodes, because this node's state may be stale, or a copy may not be recorded yet.
                 is_current = self.catch_up().await;
                 self.pull(&mut page, |_, _| true).await;
                 self.read_archive(&mut page).await?;
@@ -173,7 +173,8 @@ impl Bundles {
         blocking(move || Ok(store.read(&spans))).await.map_err(|error| self.disk_error(&error))
     }
 
-    /// Asks each other node for the missing spans that it `may_have`, given their holders.
+    /// Asks the other nodes for the page's missing spans. `may_have(holders, node)` decides whether `node` is asked for
+    /// a bundle with these recorded holders.
     async fn pull(&self, page: &mut Page, may_have: fn(&[NodeId], NodeId) -> bool) {
         let state = self.hub.ledger().state();
         for node in self.others(&state) {
@@ -292,8 +293,8 @@ impl Read for BundleReader {
         let (buffer_start, buffered) = &self.buffer;
         let buffered_range = *buffer_start..buffer_start + buffered.len() as u64;
         if !buffered_range.contains(&self.position) {
-            // Readers start with the index at the bundle's end. Fetch that end whole, so a small index costs one
-            // request.
+            // A reader starts with the index, which is at the bundle's end. Any read near the end fetches all of the
+            // last `SMALL_BYTES`, so that a small index costs only one request.
             let start = self.position.min(self.info.size.saturating_sub(SMALL_BYTES));
             let range = start..self.info.size.min(start + CHUNK_BYTES);
             let fetching = self.bundles.clone().fetch(vec![Span { job: self.job, digest: self.info.digest, range }]);

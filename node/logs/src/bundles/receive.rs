@@ -31,7 +31,8 @@ const STALE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a stream waits to take over a partial upload before it starts a new file.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_millis(2_500);
 const HEALTH_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The bytes between syncs of an upload. Each sync awaits the previous one, so Raft never syncs behind gigabytes.
+/// The bytes between syncs of an upload. Each sync awaits the previous one. This bounds the unsynced data, which would
+/// otherwise delay Raft's syncs on the same disk.
 const SYNC_BYTES: u64 = 16 << 20;
 
 pub(super) type Answers = mpsc::Receiver<Result<UploadResponse, Status>>;
@@ -65,7 +66,7 @@ pub(super) struct Reception {
     /// How many bytes this node already had.
     pub offset: u64,
     pub source: CopySource,
-    /// `None`: the bundle is durable already.
+    /// Writes the missing bytes. `None` if this node already has the whole bundle on disk.
     writer: Option<Writer>,
     _pin: Pin,
 }
@@ -82,7 +83,7 @@ struct Writer {
 
 impl Writer {
     fn append(mut self, bytes: &[u8]) -> io::Result<Self> {
-        // After a failure, the partial upload is not put back.
+        // Take the upload out of its slot, so that a failed write drops it and it cannot be resumed.
         let mut partial = self.slot.take().ok_or(io::ErrorKind::NotFound)?;
         partial.append(&self.file, bytes)?;
         self.claim.spend(bytes.len() as u64);
@@ -125,7 +126,7 @@ impl Bundles {
         let busy = |_| error::unavailable(format!("node {} receives too many uploads", self.hub.node()));
         let permit = self.shared.receptions.clone().try_acquire_owned().map_err(busy)?;
 
-        // If another stream keeps the partial upload locked, use a private one.
+        // If another stream keeps this bundle's partial upload locked, start a separate upload in a new slot.
         let mut slot = match timeout(TAKEOVER_TIMEOUT, self.store.slot(info.digest).lock_owned()).await {
             Ok(slot) => slot,
             Err(_) => Slot::default().lock_owned().await,
@@ -144,6 +145,7 @@ impl Bundles {
                 });
             }
 
+            // Resume the partial upload if it is usable, or else create a new one.
             let resumed = slot.take().filter(|partial| partial.info == info);
             let resumed = resumed.and_then(|partial| Some((partial.open().ok()?, partial)));
             let offset = resumed.as_ref().map_or(0, |(_, partial)| partial.len);
@@ -196,7 +198,8 @@ impl Bundles {
             drop(writer);
             kept
         });
-        match keeping.await.map_err(failed)? {
+        let matches_digest = keeping.await.map_err(failed)?;
+        match matches_digest {
             true => Ok(()),
             false if offset == 0 => Err(wrong_digest()),
             false => Err(error::unavailable("the resumed upload does not match its digest and was discarded")),

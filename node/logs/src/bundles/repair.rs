@@ -62,7 +62,7 @@ struct Cleanup {
     swept: Result<(), Status>,
 }
 
-/// Runs rounds until it is dropped.
+/// Periodically repairs and removes this node's bundles, until the future is dropped.
 #[boxed]
 pub async fn run(bundles: Bundles) {
     loop {
@@ -113,9 +113,10 @@ impl Bundles {
         self.clean_up().await?.swept
     }
 
-    /// Ends the grace period of copies that the state has recorded. The state alone then decides whether they stay.
+    /// Releases the pins that protect new copies from deletion, once the state has recorded those copies. From then on,
+    /// the state alone decides whether a copy stays.
     pub(crate) fn unpin_recorded(&self) {
-        // A running comparison may use an older state, in which case only the pins protect these copies.
+        // Do nothing while `clean_up` runs: its state may predate these copies, so only the pins protect them.
         let guard = self.shared.cleanup_lock.try_lock();
         if guard.is_err() && !hodei_state::armed!("bug::pin-ends-early") {
             return;
@@ -145,12 +146,13 @@ impl Bundles {
         self.replicate(under_replicated).await.and(swept).map(|()| delay)
     }
 
-    /// Classifies bundles by the table in the module's documentation. Blocking.
+    /// Compares the state with `inventory`, the bundles on this disk, to find what needs repair or deletion. Blocking.
     fn compare(&self, state: &State, inventory: Vec<Digest>) -> Differences {
         let me = self.hub.node();
         let wanted = self.wanted_copies(state);
         let mut differences = Differences::default();
 
+        // Check the copies that the state records for this node.
         for bundle in state.bundles_held(|holders| holders.contains(&me)) {
             if self.store.has(&bundle.info) {
                 differences.held_bytes += bundle.info.size;
@@ -162,12 +164,14 @@ impl Bundles {
             }
         }
 
+        // Check the copies that are on this disk but not recorded.
         for digest in inventory {
             match state.bundle(&digest).map(|bundle| (bundle.info, state.holders(bundle))) {
                 Some((_, holders)) if holders.contains(&me) => {}
                 Some((info, holders)) if self.count_live_holders(state, &holders) < 2 && self.store.has(&info) => {
                     differences.found.push(digest);
                 }
+                // Keep a damaged copy while holders are too few, because its intact blocks may be needed.
                 Some((_, holders))
                     if self.store.is_damaged(&digest) && self.count_live_holders(state, &holders) < wanted => {}
                 _ => differences.unused.push(digest),

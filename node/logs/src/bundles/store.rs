@@ -59,7 +59,7 @@ pub struct BundleStore {
     pub damaged: Notify,
 }
 
-/// The pins of one digest.
+/// Tracks the [`Pin`]s that protect one bundle from deletion.
 struct Pins {
     count: usize,
     dropped_at: Instant,
@@ -113,7 +113,7 @@ impl BundleStore {
         self.dir.join(format!("{}.bundle", hodei_bundle::Digest(digest)))
     }
 
-    /// Does not block.
+    /// Protects a bundle from deletion. `earlier_upload` is the upload time that the state has now. Does not block.
     pub fn pin(self: &Arc<Self>, digest: Digest, earlier_upload: Option<Millis>) -> Pin {
         let mut all = self.pins.lock();
         let pins = all.entry(digest).or_insert_with(|| self.inherited_pins());
@@ -126,7 +126,7 @@ impl BundleStore {
         Pins { count: 0, dropped_at: self.opened_at, earlier_upload: None }
     }
 
-    /// Does not block.
+    /// The slot for a bundle's partial upload, created if needed. Does not block.
     pub fn slot(&self, digest: Digest) -> Slot {
         self.slots.lock().entry(digest).or_default().clone()
     }
@@ -185,12 +185,12 @@ impl BundleStore {
 
     /// The bytes of each span, or `None` if this node has no intact copy of it.
     pub fn read(&self, spans: &[Span]) -> Vec<Option<Bytes>> {
-        let mut segments = self.pack_files.reader();
+        let mut pack_reader = self.pack_files.reader();
         let mut read = |Span { digest, range, .. }: &Span| -> io::Result<Bytes> {
             if !self.pack_files.contains(*digest) {
                 return self.read_file(*digest, &BundleFile::open(&self.path(*digest), *digest)?, range.clone());
             }
-            let Some(bytes) = segments.read(*digest)? else {
+            let Some(bytes) = pack_reader.read(*digest)? else {
                 self.damaged.notify_one();
                 return Err(io::ErrorKind::NotFound.into());
             };
@@ -254,7 +254,8 @@ impl BundleStore {
         unused.iter().map(remove).fold(Ok(()), Result::and)
     }
 
-    /// Forgets the dropped pins of bundles that were recorded since. Does not block.
+    /// Ends the grace period of dropped pins early if the state has recorded a newer upload of their bundle since the
+    /// pin was taken. Does not block.
     pub fn unpin(&self, recorded_at: impl Fn(&Digest) -> Option<Millis>) {
         self.pins.lock().retain(|digest, pins| pins.count > 0 || recorded_at(digest) <= pins.earlier_upload);
     }

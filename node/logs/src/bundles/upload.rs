@@ -149,7 +149,8 @@ impl Bundles {
                 return Err(error::no_quorum("the upload could not be recorded"));
             }
 
-            // If the user must prove to have the content, verify the bytes even though they may not need storing.
+            // An upload grants the right to read the bundle, so some users must prove that they have it. Verify
+            // their bytes here, because the steps below request no bytes that are already stored.
             let mut is_replicated = self.is_replicated(info).await;
             if uploader.must_prove && (info.size <= SMALL_BYTES || !inline_bytes.is_empty()) {
                 if inline_bytes.is_empty() {
@@ -173,6 +174,7 @@ impl Bundles {
                 return Ok(());
             }
 
+            // Store the bundle on this node and on a `second` one.
             let second = if !inline_bytes.is_empty() {
                 self.ingest_small(SmallBundle { info, bytes: inline_bytes }, Flush::Batched).await?
             } else if info.size <= SMALL_BYTES {
@@ -209,7 +211,7 @@ impl Bundles {
         blocking(move || Ok(store.has(&info))).await.unwrap_or(false)
     }
 
-    /// Commits a bundle's row, or without holders only renews it.
+    /// Commits a bundle's row. With empty `holders`, the command only renews an existing row.
     async fn add(&self, info: BundleInfo, uploader: Uploader, holders: Vec<NodeId>) -> Result<(), Status> {
         let user = uploader.user.filter(|_| self.hub.ledger().state().feature_level() >= TEAMS_LEVEL);
         let extensions = user.map(|user| Extensions::default().with(Command::UPLOADER, &user)).unwrap_or_default();
@@ -325,7 +327,7 @@ impl Bundles {
     }
 }
 
-/// Replaces an [`RequestBytes`] that verification has consumed. It fails, because the bytes cannot be requested twice.
+/// Replaces a [`RequestBytes`] that verification has consumed. It fails, because the bytes cannot be requested twice.
 fn bytes_consumed(_: u64) -> Chunks {
     stream::iter([Err(error::unavailable("the bundle was removed during the upload"))]).boxed()
 }

@@ -19,7 +19,7 @@ use crate::{
     source::holders::live_gateway,
 };
 
-/// The maximum number of answers that may wait.
+/// The maximum number of responses that are queued for the sending node.
 const QUEUE_CAPACITY: usize = 512;
 /// The maximum number of files that stay open for further entries.
 const MAX_OPEN_LOGS: usize = 256;
@@ -60,7 +60,7 @@ struct IncomingLog {
     is_awaited: bool,
     /// A hole was reported to the sender. Batches still in flight are ignored until it resends the missing entries.
     has_reported_hole: bool,
-    /// The receiver's `turn` at the last request for this log.
+    /// The value of the request counter `Receiver::turn` when this log was last used.
     turn: u64,
 }
 
@@ -97,6 +97,8 @@ impl Receiver {
         }
     }
 
+    /// Stores one batch of a log, or tells the sender why not. With `anew`, the sender asks this node to discard its
+    /// copy first, because the two copies have diverged.
     async fn handle_request(&mut self, request: CopyLogsRequest) -> Result<(), StreamClosed> {
         let CopyLogsRequest { job_id, attempt, batch, anew } = request;
         let Some(key) = key(&job_id, attempt) else { return self.fail(error::invalid("job_id", "a UUID")).await };
@@ -156,7 +158,7 @@ impl Receiver {
             return self.send(self.record_position(key, &file)).await;
         };
 
-        // `repair` may have appended, too.
+        // The repair task may have appended entries to the same file meanwhile.
         log.queued_sequence = log.queued_sequence.max(log.file.progress().tally.last_sequence);
         if log_entries::leaves_hole(&batch, log.queued_sequence + 1) {
             let file = log.file.clone();
@@ -178,7 +180,8 @@ impl Receiver {
         if is_duplicate { self.answer_written().await } else { Ok(()) }
     }
 
-    /// Whether the local copy is complete, or has entries for which its proposed replacement has only a gap record.
+    /// Whether to keep the local copy although the sender wants to replace it, starting with the batch `anew`. The copy
+    /// is kept if it is complete, or if it has entries that the replacement marks as lost.
     async fn is_local_copy_better(&self, state: &State, key: LogKey, anew: Option<&LogBatch>) -> bool {
         let Ok(Some(own)) = self.hub.open_copy(key, OpenMode::Existing).await else { return false };
         let tally = own.progress().tally;
@@ -219,8 +222,8 @@ impl Receiver {
         Ok(())
     }
 
-    /// Reports a failed write. If only this log is affected, avoids a refusal, which would stop all the sender's
-    /// copies.
+    /// Reports a failed write. A refusal stops the replication of all the sender's logs, so if the log was merely
+    /// removed or is too long, the response stops only this log.
     async fn report_failure(&self, key: LogKey, file: &LogFile) -> Result<(), StreamClosed> {
         let is_removed = file.is_truncated() && self.hub.ledger().state().job(key.job).is_none();
         if !is_removed && !self.hub.is_too_long(file) {

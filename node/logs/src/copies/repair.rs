@@ -62,7 +62,7 @@ pub struct MissingLogs {
     /// The state's stamp at the last scan, or 0 before the first.
     pub scanned_at_ms: u64,
     pub by_holder: BTreeMap<NodeId, u64>,
-    /// The logs that `of` counts; empty if they are too many.
+    /// The logs that `by_holder` counts; empty if there are too many.
     pub keys: Vec<LogKey>,
     /// This node has all logs from before this stamp; later ones may be in transit. 0 if a missing log is overdue.
     pub complete_before: Millis,
@@ -71,11 +71,11 @@ pub struct MissingLogs {
 /// The latest result of [`run`], for other components to read.
 pub type SharedMissingLogs = Arc<Mutex<MissingLogs>>;
 
-/// A log that should be here.
+/// A log of which this node should have a copy.
 struct ExpectedLog {
     key: LogKey,
     last_holder: NodeId,
-    /// `None`: the attempt was lost, or has not ended.
+    /// The log's final sequence. `None` if the attempt was lost, or has not ended.
     last_sequence: Option<u64>,
     has_ended: bool,
     /// When the attempt ended, or else when it was assigned.
@@ -116,8 +116,8 @@ pub async fn run(hub: Hub, report: SharedMissingLogs) {
 
 struct Repair {
     hub: Hub,
-    /// The state's stamp at the first scan. First copies that ended earlier are checked too, as they may have been
-    /// deleted.
+    /// The state's stamp at the first scan. Logs that this node received as gateway are normally assumed to be present.
+    /// Those that ended before this time are checked, because their files may have been deleted.
     first_scan_at: Option<Millis>,
     /// Logs that are known to be whole here.
     whole: HashSet<LogKey>,
@@ -130,7 +130,8 @@ struct Repair {
 }
 
 impl Repair {
-    /// Scans for missing logs and fetches some. If none can be fetched, returns the delay until the next round.
+    /// Scans for missing logs, publishes them in `report`, and fetches some. Returns the delay until the next round, or
+    /// `None` for the minimum interval if there were logs to fetch or the scan failed.
     async fn round(&mut self, report: &SharedMissingLogs) -> Option<Duration> {
         // A lagging replica does not know the newest logs, and would wrongly report that none is missing.
         if !self.hub.ledger().reaches_majority(Instant::now() + HOLDER_TIMEOUT).await {
@@ -145,6 +146,7 @@ impl Repair {
             self.hub.received().lock().clear();
         }
 
+        // Report the missing logs, except for lost ones, which no member has.
         let state = self.hub.ledger().state();
         let started_at = Instant::now();
         let lacking = self.lacking(&state).await?;
@@ -156,6 +158,7 @@ impl Repair {
             .all(is_lost)
             .then(|| (started_at.elapsed() * ROUND_DELAY_FACTOR).clamp(MIN_ROUND_INTERVAL, MAX_ROUND_INTERVAL));
 
+        // Fetch the newest logs first, and schedule a retry for each failure.
         for next in self.due(&state, lacking).iter().rev().take(MAX_FETCHES_PER_ROUND) {
             if self.hub.is_low_on_space().await {
                 break;
@@ -241,13 +244,15 @@ impl Repair {
     }
 }
 
-/// The logs that belong here and are not known to be whole, newest last.
+/// The logs that this node should have but may lack, newest last. Skips the logs in `whole`, which are known to be
+/// complete here, and adds to that set.
 fn expected_logs(hub: &Hub, state: &State, first_scan_at: Millis, whole: &mut HashSet<LogKey>) -> Vec<ExpectedLog> {
     let me = hub.node();
     let others = state.members().map(|member| member.id).filter(|node| *node != me);
     let times = |node| (hub.upstream().silent_for(node), hub.upstream().unhealthy_for(node));
     let absent: BTreeMap<_, _> = others.map(|node| (node, times(node))).collect();
 
+    // Consider ended attempts, and running ones whose agent is disconnected.
     let mut expected = Vec::new();
     let is_away = |worker| state.worker(worker).is_none_or(|worker| worker.gateway.is_none());
     let disconnected = state.all_live_attempts().filter(|attempt| is_away(attempt.worker));
@@ -261,6 +266,7 @@ fn expected_logs(hub: &Hub, state: &State, first_scan_at: Millis, whole: &mut Ha
 
         // The last holder normally has the whole log, but a lost agent may have delivered more to an earlier holder.
         let mut may_lack = last_holder != me || (last_sequence.is_none() && location.holders.len() > 1);
+        // Even the last holder may lack an older log, if its file was deleted.
         let ended_before_first_scan = attempt.end.as_ref().is_some_and(|end| end.at <= first_scan_at);
         if !may_lack && last_sequence.is_some() && ended_before_first_scan {
             may_lack = !hub.store().path(key).exists();
@@ -269,7 +275,8 @@ fn expected_logs(hub: &Hub, state: &State, first_scan_at: Millis, whole: &mut Ha
             }
         }
 
-        // A member that was not healthy when the attempt ended cannot have got the log.
+        // Decide which members should hold the log. Skip members that have long been silent, and those that have been
+        // unhealthy since before the attempt ended and so cannot have received the second copy.
         let ended_at = attempt.end.as_ref().map_or(state.stamp(), |end| state.as_timer(end.at));
         let age = Duration::from_millis(state.stamp().0.saturating_sub(ended_at.0));
         let is_gone = |node| {
@@ -363,11 +370,13 @@ async fn fetch_from(hub: &Hub, holder: NodeId, key: LogKey) -> Option<()> {
                 let due = started_at + Duration::from_millis(bytes * 1_000 / MAX_BYTES_PER_SECOND);
                 sleep(due.saturating_duration_since(Instant::now())).await;
             }
+            // A mark means that the holder has sent all it has.
             Some(Kind::Mark(mark)) => break mark.last_sequence,
             _ => return None,
         }
     };
 
+    // Wait until the fetched entries, if there were any, are synced.
     let Some(file) = file else { return Some(()) };
     let is_over = |progress: &Progress| progress.failed || progress.durable >= last_sequence;
     let has_failed = timeout(HOLDER_TIMEOUT, file.watch().wait_for(is_over)).await.ok()?.ok()?.failed;

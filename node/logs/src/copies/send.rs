@@ -29,7 +29,8 @@ use crate::{
     instruments::instruments,
 };
 
-/// How long an agent waits for the partner's confirmation. A pool kills a stopping agent after 30 seconds.
+/// How long an agent waits for the partner to confirm the second copy. This must be well below 30 seconds, after which
+/// a pool kills a stopping agent.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 const LATE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -39,7 +40,7 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 const REFUSAL_BACKOFF: Duration = Duration::from_secs(60);
 /// The maximum number of messages without an answer.
 const WINDOW: usize = 256;
-/// The maximum number of messages of a log in one turn.
+/// How many messages of one log are sent before the next log gets its turn.
 const MAX_MESSAGES_PER_TURN: usize = 4;
 /// The maximum number of bytes without an answer.
 const WINDOW_BYTES: usize = 16 << 20;
@@ -47,10 +48,10 @@ const WINDOW_BYTES: usize = 16 << 20;
 /// The replication that this node has not completed in time. Times are stamps of the state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Backlog {
-    /// How many logs are late, or are being sent to a new partner.
+    /// How many logs have an overdue second copy, or are being resent to a new partner.
     pub logs: u64,
     pub counted_at: Millis,
-    /// When a log was last left to [`repair`](super::repair).
+    /// When this node last gave up sending a log, so that the partner's [`repair`](super::repair) must fetch it.
     pub gave_up_at: Millis,
 }
 
@@ -116,11 +117,11 @@ struct OutgoingLog {
     is_ready: bool,
     /// The last sequence and the size of each unanswered message.
     in_flight: VecDeque<(u64, usize)>,
-    /// Samples of unconfirmed sequences with the time at which the log reached them, to detect late confirmations.
+    /// When the log reached some of its unconfirmed sequences. The oldest sample shows whether the partner is late.
     unconfirmed_samples: VecDeque<(Instant, u64)>,
     /// How many bytes are confirmed.
     confirmed: u64,
-    /// The log's last sequence when the partner changed, until the new one has confirmed it.
+    /// The log's last sequence when the partner changed. Cleared once the new partner has confirmed that sequence.
     resend_until: Option<u64>,
 }
 
@@ -161,6 +162,7 @@ enum StreamEnd {
 }
 
 impl Replicator {
+    /// Keeps a replication stream open to the current partner. Each iteration selects the partner and runs one stream.
     async fn run(mut self) {
         loop {
             self.refused.retain(|_, at| at.elapsed() < REFUSAL_BACKOFF);
@@ -214,8 +216,9 @@ impl Replicator {
         working_partner(&self.hub, &self.hub.ledger().state(), |node| self.refused.get(&node).copied())
     }
 
-    /// After a first refusal, the next member is asked at once. A repeated one means that no healthy member takes
-    /// copies. Retention usually frees space within seconds, so agents wait as they do for a broken stream.
+    /// Handles a partner's refusal to store copies. A first refusal returns `Moved`, so the next member is tried at
+    /// once. A repeated refusal means that no healthy member accepts copies. It returns `Broken`, so agents wait for a
+    /// while, because retention usually frees space within seconds.
     fn note_refusal(&mut self, partner: NodeId, reason: &str) -> StreamEnd {
         let previous = self.refused.insert(partner, Instant::now());
         if previous.is_some_and(|at| at.elapsed() < REFUSAL_BACKOFF) {
@@ -401,11 +404,11 @@ impl Replicator {
 
             // Sample the log's position at most once a second.
             let last = progress.tally.last_sequence;
-            if log
+            let is_sample_due = log
                 .unconfirmed_samples
                 .back()
-                .is_none_or(|(at, sequence)| *sequence < last && at.elapsed() > Duration::from_secs(1))
-            {
+                .is_none_or(|(at, sequence)| *sequence < last && at.elapsed() > Duration::from_secs(1));
+            if is_sample_due {
                 log.unconfirmed_samples.push_back((Instant::now(), last));
             }
             if !std::mem::replace(&mut log.is_ready, true) {
@@ -434,8 +437,8 @@ impl Replicator {
             let last = log_entries::last_sequence(&batch);
             let bytes = batch.data.len();
 
-            // The buffer can be full despite the window: a reported hole frees the window while older messages are
-            // still queued.
+            // The channel can be full although the window is open: when the partner reports missing entries, the log's
+            // messages stop counting as unanswered, even those that are still queued.
             let permit = match requests.try_reserve() {
                 Ok(permit) => permit,
                 Err(TrySendError::Full(())) => {
@@ -473,6 +476,8 @@ impl Replicator {
         }
     }
 
+    /// Handles the partner's report of how far its copy of a log is written. Marks the log as replicated if both copies
+    /// match, and otherwise decides from which entry to continue.
     fn handle_response(&mut self, answer: &CopyLogsResponse) {
         let Some(key) = key(&answer.job_id, answer.attempt) else { return };
         let Some(log) = self.logs.get_mut(&key) else { return };
@@ -480,12 +485,14 @@ impl Replicator {
             self.too_long.insert(key, Instant::now());
         }
         if answer.own {
-            // Either the log is too long, or the agent now delivers it to the partner, which replicates it in turn.
+            // The partner wants no more of this log: the log is too long for its disk, or the agent now delivers the
+            // log to the partner directly.
             log.file.set_awaits_copy(false);
             return self.forget(key);
         }
 
-        // Free the window. After a hole, the partner ignores all messages in flight.
+        // Remove the answered messages from the window. If the partner `lacks` earlier entries, it ignores all messages
+        // in flight, so remove them all.
         let partner_sequence = answer.last_sequence;
         while let Some((_, bytes)) = log.in_flight.pop_front_if(|(last, _)| *last <= partner_sequence || answer.lacks) {
             self.in_flight_bytes -= bytes;
@@ -524,6 +531,7 @@ impl Replicator {
             log.rewind(1);
             log.anew = true;
         } else if answer.lacks || partner_sequence >= log.next {
+            // The partner is behind or ahead of what was sent, so continue after its last entry.
             if answer.lacks {
                 log.file.set_copied(partner_sequence);
             }
@@ -554,7 +562,7 @@ impl Replicator {
             }
         }
 
-        // Later logs do not wait at all for a partner that hangs.
+        // While the partner does not answer at all, agents do not wait for the second copies of new logs.
         let hangs = self.unanswered > 0 && self.silent_since.is_some_and(|since| since.elapsed() > CONFIRM_TIMEOUT);
         self.changed_logs.agents_wait.store(!hangs, Ordering::Release);
     }

@@ -35,7 +35,7 @@ pub(super) fn recover(file: &File, key: LogKey, path: &Path, index: &Index) -> i
         }
         None => None,
     };
-    let (mut progress, unread) = match from_index {
+    let (mut progress, unverified_len) = match from_index {
         Some(found) => found,
         None => {
             index.clear();
@@ -49,7 +49,7 @@ pub(super) fn recover(file: &File, key: LogKey, path: &Path, index: &Index) -> i
     }
     progress.durable = progress.tally.last_sequence;
     progress.durable_len = progress.len;
-    Ok((progress, unread))
+    Ok((progress, unverified_len))
 }
 
 /// Writes the header if it is missing or torn. Returns whether the file already had it.

@@ -115,7 +115,7 @@ impl LogFile {
 }
 
 /// Makes the small ones among these logs durable with one sync. Blocking; only the sync thread calls this.
-pub(crate) fn sync<'a>(logs: impl Iterator<Item = &'a Arc<LogFile>>, segments: &PackFiles<LogKey>) {
+pub(crate) fn sync<'a>(logs: impl Iterator<Item = &'a Arc<LogFile>>, pack_files: &PackFiles<LogKey>) {
     let mut written = Vec::new();
     let record = |log: &'a Arc<LogFile>| {
         let small = log.small.lock();
@@ -126,7 +126,7 @@ pub(crate) fn sync<'a>(logs: impl Iterator<Item = &'a Arc<LogFile>>, segments: &
         written.push((log, progress));
         Some((log.key, small.frames.clone()))
     };
-    let synced = segments.write(|| logs.filter_map(record).collect());
+    let synced = pack_files.write(|| logs.filter_map(record).collect());
     if let Err(error) = &synced {
         tracing::error!(%error, logs = written.len(), "cannot write small logs");
     }

@@ -1,5 +1,5 @@
 //! Pack files, which many small logs share so that they cost one write and one sync. Small bundles have their own set
-//! of pack files. On disk, they are named `pack_files/*.pack_file`.
+//! of pack files. On disk, they are named `segments/*.segment`.
 //!
 //! A record holds the whole content of a log or bundle, and supersedes earlier records of its key. An empty record is a
 //! tombstone. An in-memory table points to the newest durable record of each key.
@@ -96,7 +96,7 @@ impl<K: Key> PackFiles<K> {
         Ok(Self { dir, table: Mutex::new(table), appender: Mutex::new(appender), has_lost: AtomicBool::new(false) })
     }
 
-    /// Does not block.
+    /// Whether the key has a record that is not a tombstone. Does not block.
     pub fn contains(&self, key: K) -> bool {
         self.extent(key).is_some()
     }
@@ -242,7 +242,8 @@ impl<K: Key> PackFiles<K> {
         wasteful.into_iter().map(rewrite).fold(Ok(()), Result::and)
     }
 
-    /// Replaces a pack file with one of the same number that has only its `live` records. A crash may leave both.
+    /// Replaces a pack file with one of the same number that has no obsolete records. `live` is the number of records
+    /// that should remain. A crash may leave both files.
     fn rewrite(&self, old: PackFileName, live: usize) -> io::Result<()> {
         let read = if live == 0 { Ok(Vec::new()) } else { fs::read(self.path(old)) };
         let content = match read {

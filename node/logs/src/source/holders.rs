@@ -38,8 +38,8 @@ impl LogHolders {
         self.ended && self.totals.is_none()
     }
 
-    /// Whether `holder` receives the new lines of a running attempt. That is the worker's gateway, or the previous
-    /// holder until the state records the gateway's copy.
+    /// Whether the copy on `holder` is the one expected to grow while the attempt runs. That is the copy on the
+    /// worker's gateway or, until the state records that copy, the one on the previous holder.
     pub(super) fn grows_at(&self, holder: NodeId) -> bool {
         self.holders.first() == Some(&holder)
     }

@@ -28,7 +28,7 @@ use crate::{
 /// Builds a snapshot of the state as of the creation of the builder.
 pub(crate) struct Builder {
     pub(crate) replicated: ReplicatedState,
-    /// Protects the state's payloads until the finished snapshot does.
+    /// Keeps the state's payload files from being deleted until the finished snapshot refers to them.
     #[expect(dead_code, reason = "held until the snapshot is built")]
     pub(crate) pin: StatePin,
     pub(crate) replica: Arc<Replica>,

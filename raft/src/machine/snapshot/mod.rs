@@ -79,9 +79,10 @@ impl SnapshotFile {
 pub(crate) struct Snapshots {
     dir: PathBuf,
     current: Mutex<Option<(SnapshotMetaOf<TypeConfig>, SnapshotFile)>>,
-    /// Next token for the pins of builds and transfers.
+    /// The next unique id for a pin, which keeps payload files from being deleted while a snapshot is built or
+    /// received.
     next_token: AtomicU64,
-    /// Whether the replica has stopped. Locked while a snapshot is adopted.
+    /// Whether the replica has stopped. `adopt` holds this lock while it makes a file the current snapshot.
     closed: Mutex<bool>,
 }
 
@@ -111,8 +112,8 @@ impl Snapshots {
         Ok(Self { dir: dir.to_owned(), current, next_token: AtomicU64::new(1), closed })
     }
 
-    /// Makes all later calls of `adopt` fail. openraft does not cancel a snapshot build when it stops, and waiting for
-    /// the build could take too long. Blocks.
+    /// Makes all later calls of `adopt` fail, so that a running build cannot replace the snapshot after the replica has
+    /// stopped. openraft does not cancel such a build, and waiting for it could take too long. Blocks.
     pub(crate) fn close(&self) {
         *self.closed.lock() = true;
     }

@@ -29,8 +29,8 @@ impl SigningCa {
     pub fn cross_sign(&self, new: &Self) -> Result<Vec<u8>, PkiError> {
         let certificate = parse(new.der())?;
         let mut params = base_params(OffsetDateTime::now_utc(), CA_LIFETIME);
-        // Make the validity unlimited: a chain is verified at its leaf's expiry, which a wrong clock may have put
-        // anywhere.
+        // Make the validity practically unlimited. Hodei verifies a chain as of its leaf certificate's expiry, and an
+        // issuer with a wrong clock may have set that to any date.
         params.not_before = date_time_ymd(2000, 1, 1);
         params.not_after = date_time_ymd(9999, 12, 31);
         params.distinguished_name = copy_name(certificate.subject())?;
@@ -56,25 +56,26 @@ impl SigningCa {
     }
 
     /// Loads an intermediate CA from the signed answer to a [request](Self::request). Only its own certificate is
-    /// trusted; the others in `chain_pem` are [above](Self::above) it.
+    /// trusted; the others in `chain_pem` are its [external issuers](Self::external_issuers).
     ///
     /// # Errors
     /// No certificate matches the key, or Hodei's programs would reject the certificates that this CA issues.
     pub fn from_signed_request(cluster: ClusterId, chain_pem: &str, key_pem: &str) -> Result<Self, PkiError> {
         let key = KeyPair::from_pem(key_pem)?.subject_public_key_info();
         let chain = tls::certificates("chain", chain_pem.as_bytes()).map_err(tls::TlsError::from)?;
-        let (own, above): (Vec<_>, Vec<_>) = chain.into_iter().partition(|der| public_key(der) == Some(&key[..]));
+        let (own, external_issuers): (Vec<_>, Vec<_>) =
+            chain.into_iter().partition(|der| public_key(der) == Some(&key[..]));
         let own =
             own.first().ok_or(InvalidCertificate("none of the certificates is for the key of the signing request"))?;
         check_may_issue(&parse(own)?)?;
 
         let mut ca = Self::load(&pem([own]), key_pem)?;
-        ca.lineage.external_issuers = above;
+        ca.lineage.external_issuers = external_issuers;
         ca.verify_trial_certificate(cluster, None)?;
         Ok(ca)
     }
 
-    /// Issues the certificate of a node at `host`, and verifies it as clients and nodes do.
+    /// Tests this CA: issues a throwaway certificate for a node at `host`, and verifies it as clients and nodes do.
     ///
     /// # Errors
     /// [`PkiError::Trial`] if the CA's name constraints do not permit it.
@@ -132,7 +133,8 @@ fn copy_name(name: &X509Name<'_>) -> Result<DistinguishedName, InvalidCertificat
         copy.push(DnType::from_oid(&oid), value);
     }
 
-    // `DistinguishedName` keeps one attribute of each type.
+    // The copy is inexact if a type occurs twice, because `DistinguishedName` keeps one attribute of each type, or if
+    // a component of the name has several attributes.
     let is_whole = copy.iter().count() == name.iter_attributes().count() && name.iter().count() == copy.iter().count();
     if is_whole { Ok(copy) } else { Err(unusable) }
 }
