@@ -56,8 +56,8 @@ pub const DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/hode
 /// entry.
 pub const MAX_MESSAGE_BYTES: usize = 64 << 20;
 
-/// The reason in [`v1::CancelAttempt`] for a gang member that is stopped because another member has ended the round.
-/// Such an attempt still returns its outputs.
+/// The reason in [`v1::CancelAttempt`] for a gang member that is stopped because another member has ended the round
+/// (the gang's joint attempt). The stopped member still returns its outputs.
 pub const ROUND_ENDED: &str = "another rank has ended the round";
 
 /// The reasons in [`v1::CancelAttempt`] for an attempt whose job is requeued. Released programs match these strings, so

@@ -3,7 +3,7 @@
 
 const ATTEMPT_BYTES: usize = 28;
 
-/// Job, number and fence of an attempt.
+/// An attempt as `(job id, attempt number, fencing token)`. The fencing token is the log index of its assignment.
 pub type Attempt = (u128, u32, u64);
 
 #[must_use]

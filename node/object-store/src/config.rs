@@ -30,7 +30,8 @@ const SETTINGS: [&str; 7] = [
 /// Effectively disables the timeouts of `object_store`, which count from the start of a request. A transfer should time
 /// out only when it is idle.
 const NO_TIMEOUT: Duration = Duration::from_secs(30 * 86_400);
-/// Kept low, so that a failing call returns its real error before the caller times out.
+/// How often a request is retried. The number is low, so that a failing call returns its real error before the caller
+/// times out.
 const MAX_RETRIES: usize = 4;
 
 /// The configuration of a store.
@@ -154,8 +155,8 @@ impl StoreConfig {
             return Err("settings.endpoint: expected https://, or allow_http = true".to_owned());
         }
 
-        // Without one of these sources, `object_store` would fall back to the instance metadata address and trust any
-        // server there. Users must opt in to that.
+        // Each item is one way to supply credentials. If none is complete, `object_store` falls back to the instance
+        // metadata address and trusts any server there. Users must opt in to that with `credentials = "machine"`.
         let sources: [&[Key]; 4] = [
             &[Key::AccessKeyId, Key::SecretAccessKey],
             &[Key::WebIdentityTokenFile, Key::RoleArn],
@@ -220,7 +221,7 @@ impl StoreConfig {
     }
 }
 
-/// Whether a bucket or a region can have this name, which becomes a part of a URL.
+/// Whether `text` is a valid name for a bucket or a region. Such names become part of a URL.
 fn is_name(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_:".contains(&byte))
 }
@@ -239,7 +240,7 @@ fn check_value(name: &str, value: &str) -> Result<(), &'static str> {
 }
 
 fn directory_store(directory: &FilePath) -> Result<Box<dyn ObjectStore>, String> {
-    // Creating the directory would hide that its file system is not mounted.
+    // Do not create a missing directory: that would hide that its file system is not mounted.
     if !directory.is_dir() {
         return Err("no such directory; is its file system mounted?".to_owned());
     }

@@ -42,7 +42,7 @@ pub trait Backend: Debug + Send + Sync {
     fn spawn(&self, call: BoxFuture<'static, ()>, permit: SemaphorePermit<'static>) -> Result<(), String>;
 }
 
-/// Buckets and directories, with a thread for each call.
+/// The real [`Backend`]: it opens S3 buckets and directories, and runs each call on a thread of its own.
 #[derive(Debug)]
 pub struct Isolated;
 

@@ -1,7 +1,7 @@
 //! Keeps files outside of the cluster: in an S3 bucket, or in a directory that all nodes share.
 //!
-//! A [`StoreConfig`] configures a store. [`Store`] reads, writes, lists and deletes its objects. [`sealed`] packs files into
-//! an encrypted archive that `age`, `zstd` and `tar` can open.
+//! A [`StoreConfig`] configures a store. [`Store`] reads, writes, lists and deletes its objects. [`sealed`] packs files
+//! into an encrypted archive that `age`, `zstd` and `tar` can open.
 
 mod check;
 mod config;
@@ -30,7 +30,7 @@ pub use self::{
     isolated::Backend,
 };
 
-/// How long a small request may take.
+/// The timeout of all requests other than the transfer of a file or a stream.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a transfer may make no progress.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -169,6 +169,7 @@ impl Store {
     /// The object cannot be read, or differs.
     pub fn read_back(&self, name: &str, sent: Checksum) -> StoreFuture<'_, ()> {
         let reading = self.get_file(name, None);
+        // Futures are lazy: nothing is deleted unless this is awaited below.
         let deleting = self.delete(name);
         Box::pin(async move {
             if reading.await? == sent {

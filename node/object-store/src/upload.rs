@@ -9,8 +9,8 @@ use tokio::sync::mpsc;
 
 use crate::{Checksum, Checksummer, ChunkStream, describe_error, isolated::Deadline};
 
-/// Smaller content is sent in one request. Larger content is sent in parts of this size, or in larger parts if
-/// [`MAX_PARTS`] requires it.
+/// The default part size of a multipart upload. Parts are larger only if there would be more than [`MAX_PARTS`].
+/// Content that is smaller than one part is sent in a single request.
 const MIN_PART_BYTES: u64 = 10 << 20;
 /// S3's limit on the parts of one object.
 const MAX_PARTS: u64 = 10_000;
@@ -100,6 +100,7 @@ pub async fn send(
         return Ok(checksum.finish());
     }
 
+    // Upload several parts at once. They share the bandwidth, so the deadline must leave time for all of them.
     let mut upload = objects.put_multipart(path).await.map_err(describe_error)?;
     let remaining = stream::try_unfold(parts, |mut parts| async move {
         parts.next().await.map(|part| (!part.is_empty()).then_some((part, parts)))

@@ -66,7 +66,7 @@ const ALLOWED_BEFORE_INIT: [&str; 10] = [
 /// The directory in which a backup is assembled.
 pub const BACKUP_STAGING_DIR: &str = "backup";
 
-/// Directories that may be mounted before the first start.
+/// Subdirectories that may be mount points, and so may already exist, empty, before the first start.
 const MOUNTS: [&str; 5] = ["wal", "db", "snapshots", "payloads", "logs"];
 
 /// A data directory that only this process uses. Dereferences to its files.
@@ -120,7 +120,8 @@ impl DataDir {
                 Err(TryLockError::Error(error)) => return Err(fail(error)),
             };
 
-            // Another process's `discard` may have deleted the file meanwhile. Then the lock excludes nobody: retry.
+            // Another process's `discard` may have deleted the lock file since it was opened. A lock on a deleted file
+            // excludes no other process, so retry unless the path still names the locked file.
             if fs::metadata(path.join("lock")).is_ok_and(|named| named.ino() == locked_inode) {
                 make_private(path)?;
                 return Ok(Self {

@@ -1,7 +1,8 @@
 //! Describes jobs to clients, by combining their rows with the payloads that hold their commands.
 //!
-//! A description includes the values of a captured environment only if `reader` is the job's owner. `reader` is `None`
-//! for descriptions that are stored or forwarded, and for API keys of scope `read`.
+//! An environment that was captured from the submitter's shell may hold personal tokens. So a description includes its
+//! values only if `reader` is the job's owner ([`State::may_use_env`]). `reader` is `None` for descriptions that are
+//! archived or forwarded, and for API keys of scope `read`.
 
 use std::io;
 
@@ -81,7 +82,8 @@ fn omit_captured_values(job: &mut Job) {
     job.omitted.push(ENV.to_owned());
 }
 
-/// Like [`job`], but includes a task's entry or a small array's entries. Lists omit entries, which can be long.
+/// Like [`job`], but adds a task's entry (its input item), or all entries of an array up to [`MAX_SHOWN_ENTRIES`]. Job
+/// lists omit entries, because they can be long.
 pub async fn job_with_entry(handle: &Handle, state: &State, id: JobId, reader: Option<Caller>) -> Option<Job> {
     let mut wire = job(handle, state, id, reader).await?;
     if let Some((array, number)) = state.task(id) {
@@ -169,7 +171,8 @@ pub fn position(position: hodei_raft::Position) -> Position {
     Position { term: position.term, index: position.index }
 }
 
-/// A notice that explains missing results, for one day after jobs were removed ahead of their retention.
+/// A notice that jobs were removed before their retention period ended, for users who miss their results. `None` unless
+/// that has happened within the last day.
 #[must_use]
 pub fn early_removal(state: &State, now: Millis) -> Option<String> {
     let (at, shortage) = state.retention_policy().last_early_removal.filter(|(at, _)| now < at.plus(86_400_000))?;

@@ -136,7 +136,7 @@ fn rights<T>(request: &Request<T>) -> Result<AccessCheck, Status> {
     auth::rights(request)
 }
 
-/// Only the deadline, for an RPC that needs no certificate.
+/// Extracts a request's deadline without its caller, for an RPC that needs no certificate.
 fn deadline_only<T>(request: &Request<T>) -> Result<Instant, Status> {
     Ok(deadline::of(request))
 }

@@ -62,12 +62,12 @@ pub struct Request {
 }
 
 pub struct Requests {
-    /// The number of requests by code. Every series starts at zero, so that Prometheus sees a code's first burst as an
-    /// increase. The histograms have too many label pairs to be initialized that way.
+    /// The number of requests by status code. Each series is exported as 0 from the start, so that Prometheus sees the
+    /// first requests as an increase. The histograms in `family` have too many series to be initialized that way.
     pub answered: Family<[(&'static str, Code); 1], Counter>,
     /// The histograms by route and code.
     pub family: Family<Request, Histogram, fn() -> Histogram>,
-    /// How many pairs have series of their own.
+    /// How many pairs of route and code have a histogram in `family`.
     pairs: Mutex<usize>,
 }
 

@@ -1,14 +1,14 @@
 //! Starts the runs of schedules when they are due.
 //!
 //! ```text
-//! next ≤ now ─ Fire, in this term ─ due ─ submit for the owner ─ Fired
+//! the next run's time has come ─► commit Fire: the run is due ─► submit it as the owner ─► commit Fired
 //! ```
 //!
 //! The scheduler's [`step()`] decides, and this loop carries it out. If the leader dies midway, the next leader finds
 //! the run still due and submits it again, which is idempotent.
 //!
-//! Schedules follow the majority's wall clock. The log's stamp never goes back, so a clock that was briefly a year
-//! ahead would otherwise stall all schedules for a year.
+//! Schedules follow the majority's wall clock instead of the log's stamp. The stamp never goes back, so after a clock
+//! was briefly a year ahead, all schedules would stall for a year.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -110,7 +110,8 @@ struct Tasks {
 }
 
 impl Tasks {
-    /// Takes one step for each schedule. Returns how long to wait, and the live runs with their schedules.
+    /// Takes one step for each schedule. Returns how long to wait before the next call, and the runs that have not
+    /// ended, each with its schedule's name.
     async fn step_all(&mut self, handle: &Handle, term: u64, now: WallTime) -> (Duration, Vec<(String, Run)>) {
         let state = handle.view().state;
         let mut next = None;
@@ -175,7 +176,8 @@ async fn submit(schedules: Schedules, call: Call, state: State, name: String, at
     }
 }
 
-/// Cancels the runs that a due run replaces, unless the due run would be refused.
+/// Cancels a schedule's earlier `runs` to make way for the run that is due. If the due run would be refused, records
+/// that refusal instead, and lets the earlier runs continue.
 async fn cancel(schedules: Schedules, call: Call, state: State, name: String, runs: Vec<Run>) {
     let Some(at) = state.schedule(&name).and_then(|schedule| schedule.due) else { return };
     if let Err(status) = schedules.check_run(call, &state, &name, at).await {

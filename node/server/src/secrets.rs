@@ -1,4 +1,5 @@
 //! Seals (encrypts) secrets and the private keys of CAs before they enter the replicated state, and opens them for use.
+//! So the state, the Raft log and snapshots never contain their plain values.
 //!
 //! The first key is created with the cluster. It is in each node's data directory (`pki/secrets.key`, mode 0600), and a
 //! joining node gets it when it enrolls. That file never changes. Later keys are in the state, each sealed with the one
@@ -64,8 +65,8 @@ impl KeyRing {
         &self.first.bytes
     }
 
-    /// Identifies the founding of the cluster by the id of its first key. That key is random and shared by all members,
-    /// exists in clusters of every release, and survives rotations.
+    /// An id that distinguishes clusters founded from the same bootstrap files. It is the id of the first secrets key,
+    /// which is random and shared by all members, exists in clusters of every release, and survives rotations.
     #[must_use]
     pub fn founding(&self) -> hodei_raft::FoundingId {
         hodei_raft::FoundingId(u64::from_be_bytes(self.first.id))
@@ -80,7 +81,7 @@ impl KeyRing {
     /// Seals a value for one version of one secret, with the newest key.
     ///
     /// # Errors
-    /// The ring does not [fit](Self::has_keys_for) the state.
+    /// The ring lacks the state's newest key.
     pub fn seal(&self, state: &State, name: &str, version: SecretId, value: &[u8]) -> Result<Sealed, UnsealError> {
         Ok(self.newest(state)?.seal(Purpose::Secret { name, version }, value))
     }
@@ -97,7 +98,7 @@ impl KeyRing {
     /// Seals the private key of the CA with this certificate, with the newest key.
     ///
     /// # Errors
-    /// The ring does not [fit](Self::has_keys_for) the state.
+    /// The ring lacks the state's newest key.
     pub fn seal_ca_key(&self, state: &State, certificate: &[u8], key: &[u8]) -> Result<Sealed, UnsealError> {
         Ok(self.newest(state)?.seal(Purpose::CaKey { certificate }, key))
     }
@@ -136,7 +137,7 @@ impl KeyRing {
     /// Generates the successor of the newest key. The ring uses it only once the returned link is committed.
     ///
     /// # Errors
-    /// The ring does not [fit](Self::has_keys_for) the state.
+    /// The ring lacks the state's newest key.
     pub fn next_key(&self, state: &State) -> Result<KeyLink, UnsealError> {
         let old = self.newest(state)?;
         let new = Key::new(self.cluster, new_key());
@@ -146,7 +147,7 @@ impl KeyRing {
     /// The secret with which a provisioned worker enrolls. Every node can derive it, so the state stores only its hash.
     ///
     /// # Errors
-    /// The ring does not [fit](Self::has_keys_for) the state.
+    /// The ring lacks the state's newest key.
     pub fn new_worker_secret(&self, state: &State, worker: WorkerId) -> Result<token::Secret, UnsealError> {
         Ok(self.newest(state)?.worker_secret(worker))
     }

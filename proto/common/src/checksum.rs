@@ -4,7 +4,7 @@
 //! One checksum covers the whole log, because checksums of single batches would not show that a batch is missing. A CRC
 //! is enough: agents and nodes are authenticated, and a cryptographic hash would cost more than the rest of the path.
 
-/// Small enough to stay in the L1 cache.
+/// How many bytes [`add_all`] buffers before it updates the checksum. The buffer should fit into the L1 cache.
 const BUFFER_BYTES: usize = 12 << 10;
 
 /// Adds an entry to the checksum: CRC32C over sequence (u64), kind (u8) and length (u32), little endian, and the data.

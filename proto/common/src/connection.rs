@@ -24,7 +24,7 @@ use tonic::transport::server::Connected;
 
 use crate::net::{self, Socket};
 
-/// Enough bytes for the first frame. Later reads return the rest.
+/// How many bytes [`Connection::peek`] reads at most. This is enough for the first HTTP/2 frame.
 const PEEK_BYTES: usize = 256;
 
 /// A TLS connection that can peek at the peer's first bytes.
@@ -41,7 +41,8 @@ pub struct Connection<T> {
 /// because a reachable node may be distant or busy.
 ///
 /// # Errors
-/// If the node refuses, or if there is no connection in time. [`crate::refusal::ConnectError::from_error`] explains the error.
+/// If the node refuses, or if there is no connection in time. [`crate::refusal::ConnectError::from_error`] explains the
+/// error.
 pub fn dial<'a>(
     address: &'a str,
     name: ServerName<'static>,

@@ -1,5 +1,5 @@
-//! How long a network outage (a *gap*) a client survives. Every timeout that could abort a client's connection or
-//! transfer is derived from this.
+//! A client's sessions, streams and transfers survive a network outage (a *gap*) of one minute. Every timeout that
+//! could abort a client's connection or transfer is derived from that length.
 //!
 //! A call that another node can resume leaves a silent node within seconds. A call that cannot be resumed, such as `job
 //! exec`, waits out the gap on its connection.

@@ -15,7 +15,7 @@ use tokio::signal::unix::{SignalKind, signal};
 pub fn terminal_closed() -> io::Result<impl Future<Output = ()>> {
     ignore_unless_terminal()?;
 
-    // A handler would replace the disposition that `nohup` has set.
+    // Install no handler if SIGHUP is ignored, as under `nohup`: the handler would undo that.
     let mut hangups = if has_terminal() && !is_ignored() { Some(signal(SignalKind::hangup())?) } else { None };
     Ok(async move {
         match &mut hangups {

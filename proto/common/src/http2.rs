@@ -1,11 +1,12 @@
-//! The HTTP/2 settings of all gRPC clients and servers: flow control, keepalive, and the number of calls on a connection.
+//! The HTTP/2 settings of all gRPC clients and servers: flow control, keepalive, and the limit on concurrent calls.
 //!
-//! A slow reader must slow its writer, and end nothing. So the window of each stream does the flow control, and the window of
-//! the connection is far larger, for two reasons:
+//! A slow reader must slow down its writer, but must not break the connection. So the window of each stream does the
+//! flow control, and the window of the connection is far larger, for two reasons:
 //!
 //! - A stream that nobody reads must not hold up the others.
-//! - h2 charges up to 256 bytes for each small unread frame, and closes the connection when the charges reach half of its
-//!   window. A program that prints single characters fills a stream's window with some 130,000 frames, which cost 32 MiB.
+//! - The h2 crate counts up to 256 bytes for each small unread frame, and closes the connection when their sum reaches
+//!   half of the connection's window. A program that prints single characters fills a stream's window with some 130,000
+//!   frames, which count as 32 MiB.
 
 use std::{io, time::Duration};
 
@@ -14,10 +15,11 @@ use tonic::transport::{Endpoint, Server};
 use crate::{gap, verify::ANY_NODE};
 
 const STREAM_WINDOW: u32 = 1 << 20;
-/// Agents may be far from the nodes, and download large files.
+/// The stream window of agents. It is larger, because agents may be far from the nodes and download large files.
 const AGENT_STREAM_WINDOW: u32 = 2 << 20;
 const CONNECTION_WINDOW: u32 = 1 << 30;
-/// Smaller, because anybody may open such a connection. It still exceeds the windows of all streams of one `job forward`.
+/// The connection window for users and unauthenticated clients. It is smaller, because anybody may open such a
+/// connection, but it still exceeds the sum of the stream windows of one `job forward`.
 const PUBLIC_CONNECTION_WINDOW: u32 = 256 << 20;
 const MAX_FRAME_SIZE: u32 = 128 << 10;
 /// The most concurrent calls on one connection.
@@ -35,7 +37,7 @@ pub struct Keepalive {
 impl Keepalive {
     /// Gives up on a silent node within seconds.
     pub const FAST: Self = Self { interval: Duration::from_secs(2), timeout: Duration::from_secs(3) };
-    /// Outlasts a [`gap`].
+    /// Keeps the connection open through a network outage of a minute ([`gap`]).
     pub const GAP_TOLERANT: Self = Self { interval: gap::PING_INTERVAL, timeout: gap::SILENCE_TIMEOUT };
     /// Pings often, for a caller that watches the connection and decides itself when to give up.
     pub const WATCHED: Self = Self { interval: Self::FAST.interval, timeout: gap::SILENCE_TIMEOUT };
@@ -43,11 +45,11 @@ impl Keepalive {
     const INTERNAL_SERVER: Self = Self { interval: Duration::from_secs(5), timeout: Duration::from_secs(5) };
 }
 
-/// An agent pings a silent node after half the ping's timeout, within these bounds. The upper bound exceeds the interval of
-/// heartbeats, so a node of a large cluster that answers them is never pinged.
+/// Bounds for an agent's ping interval, which is otherwise half of its ping timeout. The upper bound exceeds the
+/// heartbeat interval, so in a large cluster a node that answers heartbeats is never pinged.
 const MIN_AGENT_PING_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_AGENT_PING_INTERVAL: Duration = Duration::from_secs(5);
-/// On a connection for files, a ping waits behind their bytes.
+/// The ping timeout on an agent's connection for file transfers. It is long, because a ping queues behind file data.
 const FILES_PING_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The settings with which a node or a user's client calls a node.
@@ -89,7 +91,7 @@ pub fn internal_server() -> Server {
     server(Keepalive::INTERNAL_SERVER, CONNECTION_WINDOW)
 }
 
-/// A server for all other callers. Its connections outlast a [`gap`].
+/// A server for all callers but nodes and agents. Its connections survive a network outage of a minute ([`gap`]).
 #[must_use]
 pub fn public_server() -> Server {
     server(Keepalive::GAP_TOLERANT, PUBLIC_CONNECTION_WINDOW)

@@ -2,7 +2,8 @@
 //!
 //! - Identities: [`role`], [`token`], [`api_key`], [`certificate`], the certificate [`request`], and [`verify`] for the
 //!   certificates of nodes.
-//! - Connections to nodes: [`connection`], its [`http2`] settings, the reason if one fails ([`refusal`]), and when and where to [`retry`].
+//! - Connections to nodes: [`connection`], its [`http2`] settings, the reason if one fails ([`refusal`]), and when and
+//!   where to [`retry`].
 //! - Timeouts for network outages: [`gap`]. The owners of local TCP [`sockets`].
 //! - Small files that must be complete: [`durable`], [`seal`], and [`pem`] for keys and certificates.
 //! - The default data directory in a shared home directory: [`machine_dir`]. The [`file_lock`] that guards it.
@@ -64,7 +65,8 @@ pub mod verify;
 /// The prefix of the message for a job that ran, but is reported as `could_not_start` because it wrote invalid values.
 pub const VALUES_REFUSED: &str = "the job ran, but its $HODEI_VALUES was refused";
 
-/// The disk space that a worker needs for files: a bundle stays on disk while it is unpacked.
+/// The disk space that a worker needs for a job's files: their unpacked size plus the largest bundle, which stays on
+/// disk while it is unpacked.
 #[must_use]
 pub const fn disk_for_files(largest_download: u64, unpacked: u64) -> u64 {
     largest_download.saturating_add(unpacked)

@@ -85,8 +85,8 @@ impl Rotation {
         true
     }
 
-    /// Makes a known `server` the next one. It is moved rather than skipped to, so that a round still visits all
-    /// others.
+    /// Moves `server`, if it is in the list, to just after the current server. Unlike [`Rotation::move_to`], this skips
+    /// no other server.
     pub fn put_next(&mut self, server: &str) {
         if let Some(index) = self.all.iter().position(|known| known == server).filter(|index| *index != self.current) {
             let next = self.all.remove(index);

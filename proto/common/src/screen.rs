@@ -5,15 +5,15 @@
 
 use std::{collections::BTreeSet, fmt::Write as _};
 
-/// The private modes of xterm that are off in a shell: application cursor keys, three kinds of alternate screen, the
-/// reports of mouse and focus, and bracketed paste.
+/// The xterm private modes that are tracked and are off by default: application cursor keys, three kinds of alternate
+/// screen, mouse and focus reporting, and bracketed paste.
 const TRACKED_MODES: [u16; 12] = [1, 47, 1000, 1002, 1003, 1004, 1005, 1006, 1015, 1047, 1049, 2004];
-/// The mode that shows the cursor. It is the only one that is on in a shell.
+/// The xterm private mode that shows the cursor. Unlike the [`TRACKED_MODES`], it is on by default.
 const CURSOR: u16 = 25;
 /// Longer escape sequences are ignored.
 const MAX_SEQUENCE_LEN: usize = 64;
 
-/// The modes that differ from those of a shell.
+/// The terminal modes that a program has changed from their defaults.
 #[derive(Debug, Default)]
 pub struct Modes {
     changed: BTreeSet<u16>,
@@ -62,7 +62,7 @@ impl Modes {
         self.sequences(true)
     }
 
-    /// The escape sequences that restore a shell's modes.
+    /// The escape sequences that reset the changed modes to their defaults.
     #[must_use]
     pub fn leave(&self) -> String {
         self.sequences(false)

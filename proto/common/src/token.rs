@@ -8,7 +8,7 @@ use rand::RngCore as _;
 
 use crate::{base32, role::Role, sha256};
 
-/// Long enough that a secret cannot be guessed.
+/// The length of a token's secret, which is long enough that it cannot be guessed.
 const SECRET_BYTES: usize = 32;
 
 #[derive(Clone, PartialEq, Eq)]

@@ -19,12 +19,12 @@ const KINDS: u32 = 4;
 const DATA: u32 = 5;
 const TIMES: u32 = 6;
 
-/// How many numbers are processed together.
+/// A column of numbers is encoded and decoded in runs of this many.
 const RUN_LEN: usize = 64;
 const MAX_VARINT_LEN: usize = 10;
 
-/// Entries of one attempt in columns: entry `i` has sequence `first_sequence + i`, `kinds[i]` and `lens[i]` bytes of
-/// `data`.
+/// Consecutive log entries of one attempt, stored column by column. Entry `i` has the sequence number
+/// `first_sequence + i` and the kind `kinds[i]`, and its content is the next `lens[i]` bytes of `data`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct LogBatch {
     pub attempt: Option<AttemptRef>,
@@ -32,7 +32,7 @@ pub struct LogBatch {
     pub first_sequence: u64,
     /// The length of each entry, in bytes.
     pub lens: Vec<u32>,
-    /// 1: stdout, 2: stderr, 3: a gap.
+    /// The kind of each entry: 1 for stdout, 2 for stderr, and 3 for a gap, which stands for lost lines.
     pub kinds: Vec<u32>,
     /// The concatenated content of all entries.
     pub data: Bytes,
@@ -179,6 +179,7 @@ fn write_run<N: Number>(run: &[N], bytes: &mut [u8; RUN_LEN * MAX_VARINT_LEN]) -
     len
 }
 
+/// Decodes a repeated varint field, and appends its numbers to `column`.
 fn read_column<N: Number>(
     wire_type: WireType,
     column: &mut Vec<N>,

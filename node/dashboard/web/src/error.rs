@@ -146,8 +146,8 @@ impl HttpError {
         self
     }
 
-    /// Converts an error that occurred while reading the result of a successful request. It becomes "outcome unknown",
-    /// because a client would repeat a request that seemed to have had no effect.
+    /// Turns this error into "outcome unknown". Use it if a request has succeeded but its result cannot be read: the
+    /// original error would suggest that the request had no effect, and the client would repeat the request.
     #[must_use]
     pub fn into_outcome_unknown(self) -> Self {
         let message = format!("the request succeeded, but its result cannot be read now: {}", self.0.status.message());

@@ -1,4 +1,5 @@
-//! The leader's loop that archives ended jobs in batches, along with the uploads of unfinished work.
+//! The leader's loop that archives ended jobs in batches. It also archives the bundles that users have uploaded for
+//! work that has not finished yet.
 //!
 //! The archive mark in the state advances only past jobs whose objects were verified by reading them back. So a new
 //! leader repeats at most part of a batch.
@@ -38,15 +39,16 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 const STORE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a log or a bundle that cannot be read holds up the archive.
 const UNREADABLE_TIMEOUT: Duration = Duration::from_secs(3_600);
-/// How often `.used` markers are renewed. Well within [`expiry::REFERENCE_GRACE_PERIOD_MS`].
+/// How often the `.used` markers, which keep referenced objects from expiring, are rewritten. This must be far shorter
+/// than [`expiry::REFERENCE_GRACE_PERIOD_MS`].
 const MARKER_INTERVAL: Duration = Duration::from_secs(12 * 3_600);
-/// How long the tasks of a running array wait for others to share their pack.
+/// How long the ended tasks of a running array wait to be archived, so that more tasks can go into the same object.
 const GATHER_DELAY_MS: u64 = 300_000;
 const MAX_BATCH_JOBS: usize = 1_024;
 const PARALLEL_JOBS: usize = 16;
 /// Packs are written once this many bytes are buffered for them.
 const MAX_UNPACKED_BYTES: usize = 3 << 20;
-/// The maximum number of uploads of unfinished work that one batch writes.
+/// The maximum number of bundles from [`LeaderTerm::uploads`] that one batch writes.
 const MAX_BATCH_UPLOADS: usize = 16;
 
 /// A job's end time and id. Jobs are archived in this order.
@@ -116,6 +118,7 @@ impl Archiver {
         }
     }
 
+    /// Commits the archive mark: all jobs up to `through` are in the store whose location has the hash `place`.
     async fn mark(&self, term: u64, place: u64, through: Position) -> Result<(), Status> {
         let command = Command::MarkArchived { place, through, extensions: Extensions::default() };
         let outcomes = self.handle.propose_in_term(term, vec![command], self.handle.deadline(PROPOSE_TIMEOUT)).await;
@@ -148,13 +151,14 @@ struct LeaderTerm<'a> {
     archiver: &'a Archiver,
     archive: &'a Archive,
     term: u64,
-    /// Since when every batch has hit an unreadable log or bundle.
+    /// When batches began to fail because of an unreadable log or bundle. `None` if they do not fail for that reason.
     unreadable_since: Option<Instant>,
-    /// When `marked_uploads` and `marked_jobs` were last cleared, which causes their markers to be renewed.
+    /// When the two sets below were last cleared. They hold the bundles and jobs whose `.used` markers need no renewal,
+    /// so clearing them causes the markers to be rewritten.
     marked_since: Instant,
     marked_uploads: HashSet<Digest>,
     marked_jobs: HashSet<JobId>,
-    /// Uploads of unfinished work that are still to be written.
+    /// Bundles that users have uploaded for unfinished work, and that are still to be archived.
     uploads: Vec<BundleInfo>,
     next_upload_scan: Instant,
 }
@@ -196,7 +200,8 @@ impl<'a> LeaderTerm<'a> {
             return Ok(());
         }
 
-        // Set the initial mark before using the store, so that retention waits even if the store never answers.
+        // If the state has no archive mark yet, commit one before using the store. Retention then keeps unarchived jobs
+        // even if the store never answers.
         let Some(through) = archived_through(&state, self.archive) else { return Ok(self.mark(START).await?) };
 
         if self.marked_since.elapsed() > MARKER_INTERVAL {
@@ -205,7 +210,8 @@ impl<'a> LeaderTerm<'a> {
             self.marked_jobs = HashSet::new();
         }
 
-        // Jobs are removed only after they are archived, so do not delay if a user or a shortage calls for removal.
+        // Jobs are removed only after they are archived. So do not wait for a larger batch if a user wants to remove a
+        // job, or if the nodes are short of memory or disk space.
         let is_urgent = self.archive.0.flushes.pending().is_some()
             || handle.full().is_some()
             || self.archiver.warnings.pressures(handle.node_id()).values().any(Option::is_some);
@@ -217,6 +223,7 @@ impl<'a> LeaderTerm<'a> {
         let has_deferred_jobs = jobs.last().is_some_and(|(end, _)| *end >= state.stamp());
         jobs.retain(|(end, _)| *end < state.stamp());
 
+        // Write the batch. Now and then, also scan the state for uploaded bundles that are not archived yet.
         let is_scan_due = self.uploads.is_empty() && self.next_upload_scan <= Instant::now();
         if is_scan_due || !jobs.is_empty() || !self.uploads.is_empty() {
             self.archive.update_ledger(through > START, |_| ()).await?;
@@ -238,7 +245,7 @@ impl<'a> LeaderTerm<'a> {
             self.archive.0.flushes.sleep(POLL_INTERVAL).await;
         }
         if has_deferred_jobs && jobs.is_empty() {
-            // Any log entry advances the stamp, which makes the jobs that were left out eligible.
+            // Commit the unchanged mark. Any log entry advances the stamp, so the next step can take the deferred jobs.
             self.mark(through).await?;
         }
         Ok(())
@@ -276,7 +283,8 @@ impl<'a> LeaderTerm<'a> {
         Ok(())
     }
 
-    /// Writes the uploads of jobs, and the markers of the earlier jobs whose outputs they have used.
+    /// Archives what `jobs` refer to: writes their uploaded bundles, and renews the `.used` markers of the earlier jobs
+    /// whose outputs they have used.
     async fn write_references(&mut self, batch: &Batch<'_>, jobs: &[JobId]) -> Result<(), Interruption> {
         let state = &batch.state;
         let owners: HashSet<_> = jobs.iter().map(|job| state.task(*job).map_or(*job, |(array, _)| array)).collect();
@@ -322,10 +330,12 @@ impl<'a> LeaderTerm<'a> {
         let mut losses = 0;
         for position in jobs {
             match written.next().await {
+                // A task of an array is buffered until the array's pack is written.
                 Some(Ok(Some((array, member)))) => {
                     bytes += member.record.len() + member.outputs.as_ref().map_or(0, bytes::Bytes::len);
                     members.entry(array).or_default().push(member);
                 }
+                // Any other job is in the store now.
                 Some(Ok(None) | Err(Interruption::AlreadyArchived)) | None => {}
                 Some(Err(interruption)) => {
                     drop(written);
@@ -343,14 +353,16 @@ impl<'a> LeaderTerm<'a> {
 
         losses += self.commit(batch, members, through).await?;
 
-        // Keep the expired timer while losses continue, so that later batches do not wait for the same dead nodes.
+        // Reset the timer, unless it has expired and this batch has lost data. In that case it stays expired, so that
+        // the next batch does not wait another `UNREADABLE_TIMEOUT` for the same dead nodes.
         if losses == 0 || !batch.accepts_losses {
             self.unreadable_since = None;
         }
         Ok(())
     }
 
-    /// Writes the packs and advances the mark. Returns the number of losses added to the ledger.
+    /// Writes the packs and advances the archive mark to `through`. Returns how many logs and bundles it has recorded
+    /// as lost.
     async fn commit(
         &self,
         batch: &Batch<'_>,

@@ -40,7 +40,7 @@ use crate::{describe, error};
 const MAX_MEMBER_BYTES: usize = 256 << 10;
 /// Objects beyond this size are written one at a time, which bounds the memory for them.
 const MAX_SMALL_OBJECT_BYTES: u64 = 4 << 20;
-/// Low enough to leave most of the store's concurrency limit to readers and backups.
+/// How many objects are written at once. This leaves most of the store's concurrency limit to readers and backups.
 const PARALLEL_OBJECTS: usize = 6;
 const WRONG_DIGEST: &str = "it does not match its digest";
 
@@ -86,7 +86,7 @@ impl Default for SharedProgress {
     }
 }
 
-/// Tasks that wait for their packs, by array.
+/// The tasks that are still to be written to a [pack], grouped by their array.
 pub type MembersByArray = BTreeMap<JobId, Vec<Member>>;
 
 impl Batch<'_> {
@@ -101,6 +101,7 @@ impl Batch<'_> {
         let job = job.ok_or_else(|| error::internal("an ended job is missing from the state"))?;
         self.check_may_overwrite(id, &job).await?;
 
+        // Look up the job's bundles. An array has no outputs of its own: they are stored with its tasks.
         let array_and_number = state.task(id);
         let outputs = state.array(id).is_none().then(|| state.outputs(id, None).next()).flatten();
         let outputs = outputs.filter(|output| output.task != Some(2) || !hodei_state::armed!("bug::task-not-archived"));
@@ -174,8 +175,8 @@ impl Batch<'_> {
         Ok(())
     }
 
-    /// Writes a pack for each array. This acquires no permit, because the writes that hold the permits are not polled
-    /// until it returns.
+    /// Writes a pack for each array. This must not wait for a permit: the job writes that hold the permits are not
+    /// polled until this function returns, so waiting could deadlock.
     pub async fn write_packs(&self, members: MembersByArray) -> Result<(), Interruption> {
         for (array, members) in members {
             let (name, content) = pack::encode(array, members);
@@ -184,7 +185,8 @@ impl Batch<'_> {
         Ok(())
     }
 
-    /// Writes a bundle unless the archive has it. Returns false if it is lost.
+    /// Copies a bundle from the nodes to the archive, unless the archive has it. Returns false if the nodes cannot
+    /// supply the bundle, and it is counted as lost.
     pub async fn write_bundle(&self, info: BundleInfo) -> Result<bool, Interruption> {
         let key = self.archive.keys().bundle(&files::hex(&info.digest));
         let expected = Checksum { bytes: info.size, sha256: info.digest };
@@ -218,7 +220,7 @@ impl Batch<'_> {
             return Ok(false);
         }
 
-        // A bundle without a marker may never have been verified.
+        // Without a marker, the bundle's writer may have been interrupted before verifying it. So verify it now.
         if store.size(&format!("{key}{MARKER_SUFFIX}")).await.map_err(store_error)?.is_none() {
             store.read_back(key, expected).await.map_err(store_error)?;
         }
@@ -272,7 +274,7 @@ impl Batch<'_> {
         Ok(self.archive.store()?.read_back(key, sent).await.map_err(store_error)?)
     }
 
-    /// The outer error comes from the store, and the inner error from reading `content`.
+    /// Streams `content` to the store. The outer error comes from the store, and the inner error from `content`.
     async fn upload(&self, key: &str, content: Content<'_>) -> Result<Result<Checksum, Interruption>, Status> {
         let mut interruption = None;
         let pieces = content.map_err(|reason| {

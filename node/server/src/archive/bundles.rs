@@ -20,8 +20,8 @@ fn placed(bundle: &v1::Bundle, owner: JobId, folder: String) -> PlacedBundle {
 }
 
 impl Archive {
-    /// The output bundles of a job or an array or, if `inputs` is set, its input bundles, in unpacking order.
-    /// `may_use` says whether this job may use the outputs of another job.
+    /// Lists the input bundles of a job or an array if `inputs` is true, and otherwise its output bundles. They are in
+    /// unpacking order. `may_use` says whether this job may use the outputs of another job.
     ///
     /// # Errors
     /// The store cannot be read, or an object is damaged.
@@ -57,7 +57,8 @@ impl Archive {
         let mut bundles: Vec<_> =
             archived.outputs.iter().map(|bundle| placed(bundle, archived.id, String::new())).collect();
         if archived.job.array.is_some() {
-            // The archive may have another user's array under the id of the retried array.
+            // A retry inherits the outputs of the array that it retries. Check `may_use`, because the archive may have
+            // another user's array under that array's id.
             let retried =
                 OptionFuture::from(archived.retry_of().map(|id| self.open_standalone(id))).await.transpose()?;
             let retry_of = retried.flatten().filter(|retried| may_use(&retried.job)).map(|retried| retried.id);

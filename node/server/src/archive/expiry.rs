@@ -29,7 +29,8 @@ use super::{
 const CLOCK_INTERVAL: Duration = Duration::from_secs(600);
 const MAX_CLOCK_STEP_MS: u64 = 2 * 1_000 * CLOCK_INTERVAL.as_secs();
 const SWEEP_INTERVAL_MS: u64 = 86_400_000;
-/// Bundles and markers are kept this much longer, because they are written before the jobs that refer to them.
+/// Bundles and markers are kept this much longer than jobs, because they are written before the jobs that refer to
+/// them, and must not expire first.
 pub const REFERENCE_GRACE_PERIOD_MS: u64 = 2 * 86_400_000;
 
 /// Runs for as long as this node leads.
@@ -59,7 +60,7 @@ async fn step(archive: &Archive, handle: &Handle) -> Result<(), Status> {
     Ok(())
 }
 
-/// The expiry clock after one more interval.
+/// Moves the expiry clock towards `now_ms`: never backwards, and by at most [`MAX_CLOCK_STEP_MS`].
 pub fn advance(clock_ms: u64, now_ms: u64) -> u64 {
     if clock_ms == 0 { now_ms } else { now_ms.clamp(clock_ms, clock_ms.saturating_add(MAX_CLOCK_STEP_MS)) }
 }
@@ -84,11 +85,13 @@ struct Sweep<'a> {
     cutoff_ms: u64,
     /// Jobs that are past the cutoff but still referenced.
     spared_jobs: HashSet<JobId>,
-    /// The digests of the bundles that spared jobs and packs refer to.
+    /// The digests of bundles that must stay, because a job or a pack that is kept past the cutoff refers to them.
     spared_bundles: HashSet<String>,
 }
 
 impl Sweep<'_> {
+    /// Deletes stale markers, and the job records that are past the cutoff. A job is spared if it has a fresh marker,
+    /// or if the state still has the job or its outputs.
     async fn jobs(&mut self) -> Result<(), Status> {
         let mut expired = Vec::new();
         for shard in 0..=u8::MAX {
@@ -126,11 +129,12 @@ impl Sweep<'_> {
         Ok(())
     }
 
-    /// Deletes the expired packs of a shard. A pack is kept as long as its array.
+    /// Deletes the packs of a shard that are past the cutoff, unless their array is still in the state or the archive.
     async fn packs(&mut self, shard: u8) -> Result<(), Status> {
         let objects = self.list(TASKS, shard).await?;
         let state = (self.state)();
 
+        // Cache the decision for each array, because it may cost a request to the store.
         let mut kept_arrays = HashMap::new();
         let mut expired = Vec::new();
         let old: Vec<_> =
@@ -147,6 +151,7 @@ impl Sweep<'_> {
             kept_arrays.insert(array, is_kept);
 
             if is_kept {
+                // Large outputs are separate bundles, which must stay as long as the pack.
                 let pack = self.archive.pack(&object).await?;
                 let large = pack.tasks.iter().filter(|task| task.outputs_offset.is_none());
                 self.spared_bundles.extend(large.filter_map(|task| Some(task.outputs.as_ref()?.digest.clone())));

@@ -26,14 +26,14 @@ use super::{
     store_error,
 };
 
-/// No frame that a node writes is larger.
+/// An upper bound on the size of a zstd frame in a record. A longer frame means that the object is damaged.
 const MAX_FRAME_BYTES: usize = 64 << 20;
 /// The maximum length of a chain of array retries that is followed.
 const MAX_LINEAGE: usize = 1_000;
-/// The weight of a small pack in the cache.
+/// In the cache, a pack weighs its number of tasks, but at least this much.
 const MIN_PACK_WEIGHT: usize = 256;
-/// An id whose timestamp is this close to its submission cannot have been used before, because the state would still
-/// have the earlier job's tombstone.
+/// A job id contains a timestamp. If that is this close to the job's submission, no earlier job can have had the id:
+/// the state would still have that job's tombstone.
 const FRESH_ID_WINDOW_MS: u64 = 600_000;
 
 /// A job as it was when it was archived.
@@ -108,7 +108,8 @@ impl Archive {
         Tasks::of(self, &[array], packs, number..=number).next_job().await
     }
 
-    /// As [`Archive::job`], or else the first task of an array that was removed before its own record was written.
+    /// Like [`Archive::job`], but falls back to the first task if `id` is an array without a record of its own. That
+    /// happens if the array was removed before it was archived.
     ///
     /// # Errors
     /// As [`Archive::job`].
@@ -120,8 +121,8 @@ impl Archive {
         Tasks::of(self, &[id], packs, 0..=u32::MAX).next_job().await
     }
 
-    /// The record of a run that the state does not know, because it happened after the restored backup was taken.
-    /// Also `None` if the archive does not answer, so that the caller falls back to the state.
+    /// In a restored cluster, finds the record of a job that ran between the backup and the restore. The state does not
+    /// know that run. Also returns `None` if the archive does not answer, so that the caller falls back to the state.
     pub async fn unseen_run(&self, state: &State, id: JobId) -> Option<ArchivedJob> {
         let owner = state.job(id).filter(|_| state.may_have_run_since_backup(id))?.owner.user()?;
         let restored_at = state.cluster()?.recovered_at?;
@@ -198,7 +199,7 @@ impl Archive {
         let mut arrays = vec![array];
         while let Some(id) = retry_of.filter(|_| arrays.len() < MAX_LINEAGE) {
             let earlier = self.open_standalone(id).await?;
-            // If all tasks have succeeded, a retry runs all of them again.
+            // The retry of a fully successful array runs all tasks again and inherits none, so the lineage ends there.
             let has_failures =
                 |earlier: &ArchivedJob| earlier.job.array.iter().any(|array| array.succeeded < array.tasks);
             let Some(earlier) = earlier.filter(has_failures) else { break };

@@ -1,6 +1,6 @@
 //! Makes the leader archive ended jobs now, because a removal waits for them.
 //!
-//! A flush is also a barrier: once it has returned, no batch is being written that began before it.
+//! A flush is also a barrier: when it returns, every batch that began before the flush has finished.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,7 +15,7 @@ use tonic::Status;
 use super::Archive;
 use crate::error;
 
-/// How long a failing archive gets to show that it works again.
+/// How long a `fail_fast` flush waits for the next batch if the archive is already failing.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Numbers the flush requests to this node's archiver. A batch serves all requests that arrived before it started.
@@ -26,7 +26,7 @@ pub(super) struct Flushes {
 }
 
 impl Flushes {
-    /// The number of the newest flush, unless it is served.
+    /// The number of the newest flush request, or `None` if all requests have been served.
     pub fn pending(&self) -> Option<u64> {
         let requested = *self.requested.borrow();
         (requested > *self.served.borrow()).then_some(requested)

@@ -30,7 +30,7 @@ impl Keys {
         format!("{}/{job}{RECORD_SUFFIX}", self.shard(JOBS, job.0 as u8))
     }
 
-    /// `digest` is in hex.
+    /// The key of the bundle with this hex digest.
     pub fn bundle(self, digest: &str) -> String {
         format!("{}/{BUNDLES}/{}/{digest}.tar.zst", self.0, digest.get(..2).unwrap_or_default())
     }
@@ -78,6 +78,7 @@ impl PackName {
 
     /// The number of the task with this id, if it lies within the pack's numbers. See [`task_id`] for the bits.
     pub fn number_of(&self, task: JobId) -> Option<u32> {
+        // The id contains bits 8 to 19 of the task number. Try each number in the pack's range that has those bits.
         let block = ((task.0 >> 64) as u32 & 0xfff) << 8;
         let blocks = (block..=self.last).step_by(1 << 20);
         let mut numbers = blocks.flat_map(|start| start.max(self.first)..=self.last.min(start | 0xff));

@@ -7,7 +7,7 @@ use tonic::Status;
 use super::{Archive, damaged, store_error};
 use crate::error;
 
-/// Times are Unix milliseconds.
+/// The archive's metadata, stored in `archive.toml`. Times are Unix milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Ledger {

@@ -53,7 +53,7 @@ const OPTIONAL_READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// Objects are read and cached in blocks of this size.
 const BLOCK_BYTES: u64 = 4 << 20;
 const MAX_CACHED_BYTES: usize = 32 << 20;
-/// The weight of a small block in the cache.
+/// In the cache, a block weighs its size in bytes, but at least this much.
 const MIN_BLOCK_WEIGHT: usize = 64 << 10;
 const MAX_CACHED_TASKS: usize = 200_000;
 const MAX_CACHED_BUNDLES: usize = 64;
@@ -65,7 +65,8 @@ pub struct Archive(Arc<Inner>);
 struct Inner {
     config: ArchiveConfig,
     keys: Keys,
-    /// Wrong credentials fail each use of the archive, not the node's start.
+    /// The store, or why it cannot be opened. The error is returned on each use, so that wrong credentials do not keep
+    /// the node from starting.
     store: Result<Store, String>,
     /// Cached blocks by object key, object size and block offset. Concurrent readers of a block share one request.
     blocks: LruCache<(String, u64, u64), Arc<OnceCell<Bytes>>>,
@@ -110,8 +111,8 @@ impl Extent {
 }
 
 impl Archive {
-    /// Returns `None` if no archive is configured, or if the cluster is a copy, which must not touch the original's
-    /// store. Performs no I/O.
+    /// Creates the archive without any I/O. Returns `None` if none is configured, or if the cluster was restored with
+    /// `--as-copy`: a copy must not touch the original's store.
     #[must_use]
     pub fn new(
         cluster: ClusterId,

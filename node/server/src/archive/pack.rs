@@ -46,14 +46,14 @@ pub struct Task {
     pub outputs_offset: Option<u64>,
 }
 
-/// A task with those of its parts that go into a pack.
+/// A task to be written to a pack: its index entry, plus its record and outputs unless these are separate objects.
 pub struct Member {
     pub task: Task,
     pub record: Bytes,
     pub outputs: Option<Bytes>,
 }
 
-/// The name and the content of a pack of at least one task.
+/// Encodes a pack, and returns its name and content. `members` must not be empty.
 pub fn encode(array: JobId, mut members: Vec<Member>) -> (PackName, Bytes) {
     members.sort_by_key(|member| member.task.number);
     let mut tasks = Vec::new();
@@ -78,7 +78,7 @@ pub fn encode(array: JobId, mut members: Vec<Member>) -> (PackName, Bytes) {
     (PackName { array, first, last, index_bytes, hash: u64::from_be_bytes([a, b, c, d, e, f, g, h]) }, content.into())
 }
 
-/// A pack as a listing shows it.
+/// What the store's listing says about a pack whose content has not been read.
 #[derive(Clone)]
 pub struct PackObject {
     pub key: String,

@@ -50,7 +50,8 @@ pub enum Item {
     End(u32, End),
 }
 
-/// The last line of an attempt. The figures are those of the archived lines, and are defined as in `LogEnd`.
+/// The JSON line that ends an attempt's log. Its counts and checksum cover only the archived lines, and are defined as
+/// in `LogEnd`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct End {
     /// Whether the archive has every line that the agent read.
@@ -78,7 +79,8 @@ struct JobLine<'a> {
     outputs: Option<&'a str>,
 }
 
-/// A log entry or the end of an attempt. An entry without a stream is a gap. A [`JobLine`] parses as attempt 0.
+/// One JSON line of a record: a log entry, or the end of an attempt. An entry without `stream` stands for lost lines.
+/// The record's [`JobLine`] also parses as a `Line`, with attempt 0.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Line<'a> {
@@ -125,7 +127,7 @@ impl<'a> Line<'a> {
         Self { stream: Some(stream), line: Some(text), partial: whole.is_none(), hex, ..line }
     }
 
-    /// The sequence, time, kind and data of the entry.
+    /// Converts the line back to a log entry: `(sequence, Unix milliseconds, kind, data)`. `None` if it is malformed.
     fn entry(self) -> Option<(u64, i64, u32, Vec<u8>)> {
         let at_ms = match &self.timestamp {
             Some(text) => {
@@ -215,7 +217,8 @@ pub fn decode_header(frame: &[u8]) -> io::Result<Header> {
     Header::decode(&zstd::decode_all(skippable_content(frame)?)?[..]).map_err(io::Error::other)
 }
 
-/// Decodes any frame after the header. Blocks.
+/// Decodes any frame after the header, and groups consecutive log entries into batches. Skips the [`JobLine`], which
+/// parses as attempt 0. Blocking.
 pub fn decode(frame: &[u8]) -> io::Result<Vec<Item>> {
     let text = zstd::decode_all(frame)?;
     let mut items = Vec::new();

@@ -75,12 +75,12 @@ pub struct Recording<'a> {
     attempts: VecDeque<u32>,
     events: Option<BoxStream<'static, Result<LogEvent, Status>>>,
     tally: Tally,
-    /// The number of logs that have lost lines which the cluster once had.
+    /// How many of the job's logs lack lines that had reached a node.
     pub incomplete: u64,
 }
 
 impl<'a> Recording<'a> {
-    /// `prefetched` has the events of the first attempt.
+    /// Starts the recording of a job. `prefetched` is the log of its first attempt, if [`prefetch`] has read it.
     pub fn new(batch: &'a Batch<'a>, job: JobId, header: Header, prefetched: Option<Vec<LogEvent>>) -> Self {
         Self {
             batch,
@@ -98,7 +98,8 @@ impl<'a> Recording<'a> {
         self.header.is_none() && self.attempts.is_empty()
     }
 
-    /// The next frames; `None` at the end.
+    /// Reads about [`FRAME_WEIGHT`] bytes of logs, and returns them as encoded frames. The first call includes the
+    /// header. Returns `None` when the record is complete.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Interruption> {
         if self.is_finished() {
             return Ok(None);

@@ -32,7 +32,7 @@ impl Archive {
         stream::iter(deletions).buffer_unordered(PARALLEL_DELETIONS).boxed().try_collect().await.map_err(store_error)
     }
 
-    /// Says how long the files of removed jobs stay.
+    /// A notice for the user who removes a job. It says how long the job's files stay in the archive.
     #[must_use]
     pub fn file_retention_notice(&self) -> &'static str {
         match self.0.config.keep {

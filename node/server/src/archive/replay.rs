@@ -25,7 +25,8 @@ use super::{
 use crate::error;
 
 impl Archive {
-    /// The archived form of a job that the cluster still knows, if that is the safer source of its logs.
+    /// The archived record of a job that is still in the state, if its logs should be read from the archive because
+    /// the nodes may lack them. `None` means that the caller reads from the nodes.
     pub async fn preferred(&self, state: &State, job: JobId) -> Option<ArchivedJob> {
         if let Some(archived) = self.unseen_run(state, job).await {
             return Some(archived);
@@ -33,7 +34,7 @@ impl Archive {
 
         let end = state.job(job)?.finished_at.filter(|_| Self::may_lack_logs(state, job))?;
         let archived = timeout(OPTIONAL_READ_TIMEOUT, self.job(job)).await.ok()?.ok()??;
-        // A job that ran again after a restore is archived again.
+        // Use the record only if it is of the same run: the job may have run again after a restore.
         (archived.job.finished_at_ms.unsigned_abs() == end.0).then_some(archived)
     }
 
@@ -43,7 +44,8 @@ impl Archive {
         state.may_have_run_since_backup(job) || Self::may_lack_logs(state, job)
     }
 
-    /// Whether the job ended before a restore, or the node that got its output has left.
+    /// Whether the nodes may lack an ended job's logs: the job ended before a restore, or the node that received its
+    /// output has left the cluster.
     fn may_lack_logs(state: &State, job: JobId) -> bool {
         let Some((newest, Some(end))) = state.job(job).map(|job| (job.attempt, job.finished_at)) else { return false };
         let has_left = |attempt| state.log_location(job, attempt).last.is_some_and(|node| !state.is_member(node));
@@ -171,6 +173,7 @@ impl Replay {
         }
     }
 
+    /// Verifies the checksum of the current attempt's log, queues its end event, and moves on to the next attempt.
     fn end_attempt(&mut self, end: End) -> Result<(), Status> {
         let tally = std::mem::take(&mut self.tally);
         if (tally.last_sequence, tally.checksum) != (end.last_sequence, end.checksum) {

@@ -22,7 +22,7 @@ struct LineGroup {
 }
 
 impl Fold {
-    /// Returns the line if it is to be written now.
+    /// Counts a line. Returns it if it must be written now, and `None` if it was folded into the minute's summary line.
     pub fn add(&mut self, mut line: Line) -> Option<Line> {
         if !line.is_foldable {
             return Some(line);

@@ -22,8 +22,8 @@ pub struct Actor {
     pub caller: Option<Caller>,
     /// The API key, if the request presented one.
     pub key: Option<KeyId>,
-    /// Whether the certificate's key is not registered for the user. If so, a holder of the CA's key has issued the
-    /// certificate in the user's name.
+    /// True if the state does not have the certificate's key for this user. Such a certificate was issued in the user's
+    /// name by someone with the CA's private key.
     pub has_unknown_key: bool,
     pub from: Option<IpAddr>,
 }

@@ -82,7 +82,7 @@ impl Log {
         }
     }
 
-    /// Answers a request that gets a line only if its handler refuses it.
+    /// Runs a request's handler, and logs the request only if it fails authentication or authorization.
     ///
     /// # Errors
     /// Never.
@@ -117,7 +117,8 @@ impl Log {
         let response = CURRENT_ENTRY.scope(entry.clone(), handler).await?;
         let failure = failure(&response);
 
-        // Over gRPC, the answer to an upload begins before the bytes have arrived.
+        // The response to a gRPC upload begins before the bytes have arrived, so the result is not known yet. For an
+        // upload, and for a stream of submissions, `AuditedBody` takes the final result from the trailers.
         let is_open = failure.is_none() && matches!(did, Endpoint::Rpc(_)) && entry.is_upload.load(Ordering::Relaxed);
         if !is_open {
             entry.end(failure);
@@ -248,8 +249,8 @@ pub fn record_outcome(outcome: &Outcome) {
     });
 }
 
-/// Records the job or pipeline that the current request has created from its object, such as a retry or a schedule's
-/// run.
+/// Records the id of a job or pipeline that the current request has created from an existing object, for example by
+/// retrying a job or running a schedule. The line then names both: `OLD, as NEW`.
 pub fn record_created(id: &str) {
     let _ = CURRENT_ENTRY.try_with(|entry| {
         entry.change(|line| {
@@ -260,8 +261,8 @@ pub fn record_created(id: &str) {
     });
 }
 
-/// A response body that records the result in its trailers. It also sets [`CURRENT_ENTRY`] while it is polled, because
-/// a stream of submissions is handled as its responses are read.
+/// Wraps a response body, and copies the gRPC status from its trailers to the audit entry. It also sets
+/// [`CURRENT_ENTRY`] while it is polled, because the handler of a stream of submissions runs during those polls.
 struct AuditedBody {
     inner: Body,
     entry: Arc<Entry>,

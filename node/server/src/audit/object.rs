@@ -9,7 +9,7 @@ use hodei_state::{
     provider::ProviderState,
 };
 
-/// Separates an object from the object that the request creates from it.
+/// The separator in `OLD, as NEW`, which is logged if a request creates one object from another, as a retry does.
 pub const CREATED_AS: &str = ", as ";
 
 /// The name or id of the object that a user's command changes. `None` if there is none, or only the outcome names it.

@@ -58,7 +58,7 @@ impl From<Cursor> for AuditCursor {
 #[derive(Debug, Default)]
 pub struct Excerpt {
     pub lines: BTreeMap<Cursor, AuditLine>,
-    /// `lines` is complete up to here, exclusive. `None`: up to the end.
+    /// Where the next page starts: `lines` has all matches before this cursor. `None` if no matches follow.
     pub next: Option<Cursor>,
 }
 
@@ -133,7 +133,7 @@ fn scan_within(directory: &Path, node: NodeId, request: &ScanAuditRequest, budge
     Ok(scan.excerpt)
 }
 
-/// The files by the start of their day.
+/// The audit files in `directory`, keyed by the start of their day in Unix milliseconds.
 fn days(directory: &Path) -> io::Result<BTreeMap<i64, PathBuf>> {
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
@@ -207,8 +207,8 @@ fn time_of(text: &[u8]) -> Option<i64> {
     str::from_utf8(at).ok()?.parse().ok().map(|Instant(at_ms)| at_ms)
 }
 
-/// Whether a field refers to the object with this name, id or id suffix. The object comes first in a field, as in
-/// `ID on HOST: make`, `ID[7]` and `user/ID`. `OLD, as NEW` is about two objects.
+/// Whether a field of an audit line refers to `wanted`, which is a name, an id or the end of an id. The field begins
+/// with its object, as in `ID on HOST: make`, `ID[7]` and `user/ID`. The form `OLD, as NEW` refers to both objects.
 fn refers_to(field: &str, wanted: &str) -> bool {
     field.split(super::object::CREATED_AS).any(|part| begins_with(part, wanted))
 }

@@ -84,6 +84,7 @@ fn access_hash(state: &State) -> u64 {
     let tokens =
         state.tokens().filter(|token| !is_provisioned(token.id.0)).map(|token| (token.secret_hash, token.revoked_at));
     let keys = state.api_keys().map(|key| (key.secret_hash, key.revoked_at));
+    // A secret has no hash, so use its id, padded to the same length.
     let secrets = state.secrets().map(|secret| {
         let mut id = [0; 32];
         id[..16].copy_from_slice(&secret.id.0.to_be_bytes());
@@ -94,7 +95,8 @@ fn access_hash(state: &State) -> u64 {
     let cas = state.cas().map(|ca| ca.changed_at.0.wrapping_add(ca.state as u64)).fold(0, u64::wrapping_add);
     let rights = u64::try_from(state.rights_hash() >> 64).unwrap_or_default();
 
-    // A sum makes the hash independent of the order of the rows.
+    // Fold each row into a `u64`, with a different factor if it is revoked. Summing these makes the hash independent
+    // of the order of the rows.
     all.fold(cas ^ rights, |sum, (key, revoked_at)| {
         let first = u64::from_be_bytes(key[..8].try_into().expect("eight bytes"));
         let last = u64::from_be_bytes(key[8..16].try_into().expect("eight bytes"));

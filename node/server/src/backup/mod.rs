@@ -49,9 +49,10 @@ const FOUNDING_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const STORE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// If the heartbeat is older than this, a follower concludes that the leader does not write to the same store.
 const LIVENESS_WINDOW_MS: u64 = 180_000;
-/// A smaller object cannot even hold the keys of a cluster.
+/// A smaller object does not count as a backup, because it could not even hold the cluster's keys.
 const MIN_BACKUP_BYTES: u64 = 512;
-/// The file in the data directory that records in which directory store this node has seen backups of its cluster.
+/// A file in the data directory. It names the `file://` store in which this node has seen backups, so that the node
+/// notices if that store is later unmounted.
 const SEEN_STORE_FILE: &str = "backup.toml";
 
 /// A node's view of the backups. Followers check the store too, so that a new leader starts with the same findings.
@@ -63,7 +64,7 @@ pub struct BackupStatus {
     pub failure: Option<(String, Instant)>,
     /// Why old backups could not be deleted after the last backup.
     pub delete_error: Option<String>,
-    /// The cluster was restored elsewhere, and this one must stop.
+    /// Whether a backup of this cluster was restored on other machines. If so, this cluster must be stopped.
     pub replaced: bool,
     /// When this node started checking the store.
     pub since: Option<Instant>,
@@ -165,6 +166,8 @@ impl Backups {
         }
     }
 
+    /// Checks the store once. The leader also writes its heartbeat and creates a backup if one is due, unless the
+    /// heartbeat in the store shows that the cluster was restored elsewhere.
     async fn step(&self, config: &BackupConfig, is_leader: bool, changes: &mut AccessChanges) -> Result<(), String> {
         let state = self.handle.view().state;
         let recovered_at = state.cluster().and_then(|cluster| cluster.recovered_at).unwrap_or_default();
@@ -313,8 +316,8 @@ pub fn remove_unfinished(dir: &DataDir) {
     }
 }
 
-/// The current time by this machine's clock. It must not be rounded down: a job is attributed to the lost cluster only
-/// if it ended before the time of the recovery.
+/// The current time by this machine's clock, in milliseconds. It is used as the time of a recovery, so it must not be
+/// rounded down: a job that ended just before the recovery would seem to have ended after it.
 pub(crate) fn now() -> Millis {
     SystemClock::default().wall()
 }

@@ -74,24 +74,24 @@ pub struct Config {
     pub web: Web,
     /// Seed addresses: where to look for members if all of them have moved.
     pub peers: Vec<String>,
-    /// When this node agrees to finalize an upgrade. The default is not written, because the release of feature level 1
-    /// does not know this key.
+    /// When this node agrees to finalize an upgrade. The default is not serialized, because releases of feature level 1
+    /// would reject the unknown key.
     #[serde(serialize_with = "as_text", skip_serializing_if = "is_default")]
     pub finalize_after: FinalizeAfter,
-    /// The disk space that logs may use, in MiB. Earlier releases do not know this key.
+    /// The disk space that logs may use, in MiB. Not serialized if unset, because earlier releases reject the key.
     #[serde(serialize_with = "as_mebibytes", skip_serializing_if = "Option::is_none")]
     pub log_space: Option<u64>,
     pub raft: Raft,
-    /// The audit log. The default is not written, because earlier releases do not know this key.
+    /// The `[audit]` table. The default is not serialized, because earlier releases reject the table.
     #[serde(skip_serializing_if = "is_default")]
     pub audit: Audit,
-    /// Backups. Earlier releases do not know this key.
+    /// The `[backup]` table. Not serialized if unset, because earlier releases reject the table.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupConfig>,
-    /// The archive of logs and files. Earlier releases do not know this key.
+    /// The `[archive]` table. Not serialized if unset, because earlier releases reject the table.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub archive: Option<ArchiveConfig>,
-    /// The command that delivers alerts. Earlier releases do not know this key.
+    /// The `[alerts]` table. Not serialized if unset, because earlier releases reject the table.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub alerts: Option<Alerts>,
 }
@@ -240,7 +240,7 @@ impl Config {
         Ok(self.places().fold(text, |text, place| place.redact(&text)))
     }
 
-    /// The stores outside of the cluster.
+    /// The object stores that are configured for the archive and for backups.
     pub fn places(&self) -> impl Iterator<Item = &StoreConfig> {
         let archive = self.archive.iter().map(|archive| &archive.place);
         archive.chain(self.backup.iter().map(|backup| &backup.place))
@@ -266,7 +266,7 @@ pub enum AdvertisedAddress {
     /// The node listens on all addresses of the machine.
     Any {
         port: u16,
-        /// Whether that includes IPv6.
+        /// Whether the node listens on the IPv6 addresses too.
         v6: bool,
     },
 }
@@ -304,8 +304,8 @@ pub async fn bind(flag: &str, address: &str, wait_for_address: bool) -> Result<T
     }
 }
 
-/// The default data directory. Machines may share a home directory, so `of_this_machine` picks this machine's path in
-/// it.
+/// The default data directory. Several machines may share a home directory, so a path below it is passed through
+/// `of_this_machine`, which returns this machine's variant of the path.
 pub fn default_data_dir(of_this_machine: fn(&Path) -> PathBuf) -> PathBuf {
     if nix::unistd::geteuid().is_root() {
         return "/var/lib/hodei".into();

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use hodei_client::pki::host::Host;
 use serde::Serialize;
 
-/// Unset keys are not written, because earlier releases do not know these keys.
+/// The settings of the HTTP port. Unset keys are not serialized, because earlier releases would reject them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Web {
     /// Additional host names for the HTTP certificate.

@@ -41,7 +41,7 @@ use crate::error;
 pub mod image;
 pub mod templates;
 
-/// How long the answer to a change waits for its warnings.
+/// How long a request that has changed something waits for [`warnings`] about the affected schedules and templates.
 const WARNINGS_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_WARNINGS: usize = 100;
 
@@ -58,13 +58,14 @@ pub struct Source {
     pub bundles: Vec<String>,
     /// The template and version that the file is from.
     pub template: Option<(String, u32)>,
-    /// Why an older version of the template is used although no version is pinned.
+    /// Set if the schedule stays on an older template version because the newest version's author is not trusted.
+    /// Holds the explanation for the user.
     pub held_back: Option<String>,
     /// The user that the work runs as; `None` for a template, which any user may run.
     pub owner: Option<Caller>,
-    /// See [`templates::author`].
+    /// The template's author, if that user must also be allowed to use the job's secrets ([`templates::author`]).
     pub author: Option<Caller>,
-    /// If false, a stored file may fall back to the parsing rules of release 0.3.0.
+    /// Whether the file must be parsed by the current rules. If false, it may fall back to those of release 0.3.0.
     pub has_current_dialect: bool,
 }
 
@@ -105,7 +106,8 @@ impl Source {
         Ok(source)
     }
 
-    /// Resolves the work's template, if any. `choose` picks a trusted version, given the name and the pinned version.
+    /// Builds the source from the work's file or template. `choose` gets the template's name and the pinned version, if
+    /// any, and returns the version that may run for the owner.
     async fn resolve<'a>(
         handle: &Handle,
         state: &'a State,
@@ -120,6 +122,8 @@ impl Source {
             (true, false) => {}
         }
 
+        // `named` is the version that the reference asks for. If its author is not trusted, `choose` returns an older
+        // version or none, and `untrusted` tells the user why.
         let (name, pinned) = template_and_version(&template)?;
         let named = templates::find(state, &template)?;
         let trusted = if matches!(owner, Caller::Admin(_)) {
@@ -192,7 +196,8 @@ pub struct Missing {
     pub warnings: Vec<String>,
 }
 
-/// A remark without its subject, such as "needs the pool gpu, which does not exist".
+/// The message of a [`Remark`] without the schedule or template that it starts with, for example "needs the pool gpu,
+/// which does not exist".
 pub type Phrase = (RemarkKind, String);
 
 impl Missing {
@@ -237,7 +242,8 @@ async fn check_as(state: &State, source: Source, rules: Rules) -> Result<Missing
 /// The jobs that a run of a file would submit.
 struct ParsedFile {
     jobs: Vec<Submission>,
-    /// The feature level needed to parse the file. Any node may start a run, even a node of the previous release.
+    /// The feature level needed to parse the file. The cluster must have this level, because any node may start a run,
+    /// even a node of the previous release.
     feature_level: u32,
     warnings: Vec<String>,
 }
@@ -310,8 +316,9 @@ pub fn check_level(state: &State, needed: u32) -> Result<(), Status> {
 
 /// Validates a template, and returns the problems that may keep it from running.
 ///
-/// Parameters without a default are tried with several sample values. An error that varies between samples may be
-/// caused by them and is ignored. An error common to all samples is only a warning, because other values may work.
+/// Parameters without a default are tried with several sample values. An error that occurs with only some samples is
+/// ignored, because the sample may be its cause. An error that occurs with all samples is returned as a problem but
+/// does not reject the template, because real values may work.
 ///
 /// # Errors
 /// The file is invalid, and no sample values were needed to find that out.
@@ -453,6 +460,8 @@ async fn schedule_phrases(handle: &Handle, state: &State, schedule: &Schedule) -
     phrases
 }
 
+/// Adds the remarks on a schedule's owner, template version and file to `phrases`. An error says why the schedule would
+/// be rejected if it were stored now.
 async fn inspect_schedule(
     handle: &Handle,
     state: &State,
@@ -495,7 +504,8 @@ async fn inspect_schedule(
     Ok(())
 }
 
-/// The remarks on schedules and templates that the change at `position` has caused. `before` is a state without it.
+/// The new remarks on schedules and templates that the command at the log position `position` has caused. `before` is a
+/// state from before that command.
 pub async fn warnings(handle: &Handle, before: &State, position: &Position) -> Vec<String> {
     warnings_about(handle, before, position, |_| true).await
 }

@@ -1,4 +1,5 @@
-//! The finding that output may have only one copy.
+//! Reports that the output of some jobs may be stored on only one node. Every situation that can leave a log with one
+//! copy must lead to this finding, because operators rely on it before they wipe a node.
 //!
 //! The state does not track second copies. Instead, each node reports the time up to which it has sent and fetched all
 //! copies that it is responsible for. That time must be later than the last event that may have left a log with one
@@ -39,6 +40,8 @@ fn describe(members_changed_at: u64, reports: &BTreeMap<NodeId, Warnings>) -> Op
     Some(format!("{problem} ({}). Wipe no node until they are done", node_list(&nodes)))
 }
 
+/// The time before which the reporting node has completed all its log copies. Earlier releases do not report this time,
+/// so it is derived from their last scan for missing logs.
 fn copied_before(report: &Warnings) -> u64 {
     let of_earlier_release = if report.logs_to_copy.is_empty() { report.looked_at_ms + 1 } else { 0 };
     report.copied_before_ms.unwrap_or(of_earlier_release)

@@ -1,4 +1,4 @@
-//! Notices that ordinary users' jobs can run as root or read a node's keys. Either makes every user an administrator.
+//! Reports that ordinary users' jobs can run as root or read a node's keys. Either makes every user an administrator.
 
 use std::{fs, sync::LazyLock};
 
@@ -12,7 +12,7 @@ use nix::unistd::{User, geteuid};
 
 use super::{Severity::Notice, finding};
 
-/// The code of the notice about keys.
+/// The code of the finding that users' jobs can read a node's private keys.
 pub const JOBS_READ_KEYS: &str = "jobs_read_keys";
 const ROOT: UnixUser<&str> = UnixUser { uid: 0, name: "root" };
 const MAX_WORKERS_NAMED: usize = 3;
@@ -56,7 +56,8 @@ pub fn examine_keys(state: &State, node: NodeId, machine: &Machine) -> Option<Fi
     let exposes_keys =
         |worker: &&Worker| can_run_as(worker, &ROOT, &accounts) || can_run_as(worker, &machine.user, &accounts);
 
-    // The workers of a process provider run as the node's user. Check the provider, because they exist only on demand.
+    // The workers of a `process` provider run as the node's OS user. Look for the provider instead of its workers,
+    // because the workers exist only on demand.
     let provider =
         state.providers().find(|provider| provider.kind == "process" && provider.node.is_none_or(|at| at == node));
     let (place, command) = match provider.filter(|_| !state.is_private()) {
@@ -87,8 +88,9 @@ fn workers(state: &State) -> impl Iterator<Item = &Worker> {
     state.known_workers().filter(|worker| state.is_open_to_users(worker))
 }
 
-/// Whether an ordinary user's job can run as `user` on this worker. Agents of earlier releases list no uids, and list
-/// names only with `--job-user`. Without either list, the answer is yes.
+/// Whether an ordinary user's job can run as `user` on this worker. A worker that isolates jobs uses the users'
+/// `accounts`. Any other worker lists the allowed uids in a label. Earlier releases list only names, and only with
+/// `--job-user`. If there is no list, any OS user is assumed to be possible.
 fn can_run_as(worker: &Worker, user: &UnixUser<impl AsRef<str>>, accounts: &[&str]) -> bool {
     let has = |label, item: &str| worker.labels.get(label).map(|list| list.split(',').any(|listed| listed == item));
     if worker.isolates() {

@@ -37,8 +37,9 @@ pub struct LocalChecks {
 }
 
 impl LocalChecks {
-    /// Keeps a clock finding for one extra check. If a peer misses a probe, the wrong clock cannot be identified. The
-    /// finding would then flap, and a flapping finding is never sent as an alert.
+    /// Returns the current finding about a wrong clock, or else that of the previous check. A check cannot tell which
+    /// clock is wrong if a peer misses its probe. Without this fallback the finding would flap, and never last long
+    /// enough for an alert.
     fn hold_clock_finding(&mut self, current: Option<Finding>) -> Option<Finding> {
         let previous = std::mem::replace(&mut self.clock, current.clone());
         current.or(previous)
@@ -72,7 +73,7 @@ impl LocalChecks {
         findings
     }
 
-    /// Reports a disk that has less than 10 % free, or that is so full that logs are held back.
+    /// Reports a disk that has less than 10 % free, or so little that the node stops accepting some jobs' output.
     async fn check_disk(&mut self, about: &str, dir: &Path, logs: &Hub, is_scan_due: bool) -> Option<Finding> {
         let path = dir.to_owned();
         let Disk { free, size } = spawn_blocking(move || Disk::of(&path)).await.ok()?.ok()?;
@@ -108,7 +109,8 @@ fn clock_is_wrong(about: &str, own: WallTime, median: WallTime) -> Option<Findin
         .then(|| finding("clock", Warning, about.to_owned(), message, "timedatectl set-ntp true"))
 }
 
-/// Reports a replaced cluster, or missing or overdue backups. `every` is the backup interval, if one is configured.
+/// Reports that the cluster was restored elsewhere, or that backups are missing or overdue. `every` is the backup
+/// interval, if one is configured.
 fn backup(about: &str, every: Option<Duration>, status: &BackupStatus, now: Millis) -> Option<Finding> {
     if status.replaced {
         let message = "this cluster was restored elsewhere, and now runs there: stop the nodes of this one".to_owned();

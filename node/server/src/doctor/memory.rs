@@ -1,4 +1,4 @@
-//! Keeps the cluster from taking more jobs than its nodes can hold.
+//! Keeps the cluster from taking more jobs than its nodes can hold. The nodes' memory is what bounds the job queue.
 //!
 //! Each node compares its memory usage with its limit, and reports a shortage to the others as a finding. While a
 //! majority of the voters has enough memory, the cluster survives the loss of the rest. Otherwise the cluster is full,
@@ -18,7 +18,7 @@ use tokio::time::sleep;
 use super::{Severity, finding, space};
 use crate::members::peers::Peers;
 
-/// Submissions can consume about 5 MB between two samples.
+/// How often memory usage is sampled. Submissions can consume about 5 MB in this time.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// A shortage begins at this percentage of the memory limit. The rest is reserved for starting jobs and for snapshots.
 const SHORTAGE_START_PERCENT: u64 = 75;
@@ -40,6 +40,7 @@ enum Resource {
     DiskSpace,
 }
 
+/// Samples this node's memory and disk space forever, and tells `handle` whether the cluster is full.
 pub async fn watch(handle: &Handle, peers: &Peers, logs: &Hub) {
     let me = handle.node_id();
     let mut is_short = false;

@@ -186,7 +186,8 @@ impl Doctor {
         }));
 
         findings.extend(job_users::examine_root(&view.state));
-        // Add the nodes' local findings. Recompute this node's finding about keys, as its report may be seconds old.
+        // Add each node's local findings. This node's own report may be seconds old, so its `JOBS_READ_KEYS` finding
+        // is left out and computed afresh.
         let own = format!("node/{me}");
         findings
             .extend(reported.into_iter().filter(|found| found.code != job_users::JOBS_READ_KEYS || found.about != own));

@@ -22,6 +22,7 @@ const RECENTLY_HEARD: Duration = Duration::from_secs(5);
 const START_COMMAND: &str = "systemctl start hodei-node";
 const STATUS_COMMAND: &str = "hodei-node cluster status";
 
+/// Reports a missing quorum or leader, an even number of voters, silent members, and unfinished membership changes.
 pub fn examine(facts: &Facts<'_>) -> Vec<Finding> {
     let mut findings = quorum(facts);
     if !facts.has_leader {
@@ -39,7 +40,8 @@ pub fn examine(facts: &Facts<'_>) -> Vec<Finding> {
     findings.extend(members().filter_map(|member| down(facts, member)));
     findings.extend(members().filter_map(|member| offline(facts, member)));
 
-    // A new node is missing from its own state until it has replayed the log up to its enrollment.
+    // Report members that do not vote yet, and removed members that still vote. This node counts as joining even if
+    // its own state lacks it, which is so until it has replayed the log up to its enrollment.
     let unlisted = facts.state.member(facts.me).is_none().then_some(facts.me);
     let joining = members().map(|member| member.id).chain(unlisted).filter(|node| !facts.voters.contains(node));
     let joining = joining.map(|node| (node, format!("node {node} has joined, but does not vote yet")));
@@ -62,6 +64,7 @@ pub fn node_list(nodes: &[NodeId]) -> String {
     nodes.iter().map(|node| format!("node {node}")).collect::<Vec<_>>().join(", ")
 }
 
+/// Reports that the cluster has no quorum, or that one more failure would cost the quorum.
 fn quorum(facts: &Facts<'_>) -> Vec<Finding> {
     let voters = facts.voters.len();
     let failed: Vec<_> = facts.voters.iter().copied().filter(|node| !(facts.healthy)(*node)).collect();
@@ -70,6 +73,7 @@ fn quorum(facts: &Facts<'_>) -> Vec<Finding> {
     let except = if failed.is_empty() { String::new() } else { format!(" (not {})", node_list(&failed)) };
     let working = format!("{healthy_count} of {voters} nodes work{except}");
 
+    // Why the quorum counts as lost; `None` if it does not. If another node reaches a leader, a quorum exists.
     let reason = match facts.leaderless.filter(|since| *since >= LEADERLESS_GRACE_PERIOD) {
         _ if facts.is_led_elsewhere => None,
         Some(since) => Some(format!("no node has led for {} minutes{}", since.as_secs() / 60, silent(facts))),
@@ -90,7 +94,8 @@ fn quorum(facts: &Facts<'_>) -> Vec<Finding> {
     lost.into_iter().chain(no_spare).collect()
 }
 
-/// A clause that names the voters that do not answer. Health says nothing here, as no node is healthy without a leader.
+/// A clause for the `no_quorum` message that names the voters that do not answer. It does not go by health, because
+/// without a leader every node is unhealthy.
 fn silent(facts: &Facts<'_>) -> String {
     let silent: Vec<_> = facts.voters.iter().copied().filter(|node| !(facts.answers)(*node)).collect();
     if silent.is_empty() { String::new() } else { format!(", and there is no answer from {}", node_list(&silent)) }

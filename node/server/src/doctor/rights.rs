@@ -16,8 +16,8 @@ use super::{
 /// How many of the newest pipelines are searched for a held rollback.
 const MAX_PIPELINES_SEARCHED: usize = 10_000;
 
-/// Reports shared rights. Administrators may change everything anyway, so shared rights matter only if the cluster has
-/// an ordinary user and at least one other user.
+/// Reports that rights are `shared`, so that every user may change the work of others. Administrators may do so anyway,
+/// so this matters only if the cluster has at least two users, and not all of them are administrators.
 pub fn examine(state: &State) -> Option<Finding> {
     let people = || state.user_identities().filter(|person| person.revoked_at.is_none());
     let matters = people().any(|person| matches!(person.caller, Caller::User(_))) && people().nth(1).is_some();
@@ -27,8 +27,8 @@ pub fn examine(state: &State) -> Option<Finding> {
     })
 }
 
-/// Reports rollbacks that are held because their owner was revoked. The broken deployment stays live until an
-/// administrator acts.
+/// Reports failed pipelines whose rollback jobs cannot start because the owner was revoked. The broken deployment stays
+/// live until an administrator acts.
 pub fn held_rollbacks(state: &State) -> impl Iterator<Item = Finding> {
     let is_stuck = |pipeline: &&Pipeline| {
         !pipeline.all_jobs_ended()

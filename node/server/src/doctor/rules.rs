@@ -15,7 +15,7 @@ use super::{
 };
 
 const DAY_MS: u64 = 86_400_000;
-/// Keys with a shorter lifetime are meant to expire, so they cause no finding.
+/// `doctor` warns of an API key's expiry only if its lifetime exceeds this. Shorter-lived keys are meant to expire.
 const LONG_KEY_LIFETIME_MS: u64 = 60 * DAY_MS;
 /// The maximum number of offline workers that get a finding of their own.
 const MAX_AGENTS_NAMED: usize = 100;
@@ -146,7 +146,8 @@ fn differing_settings(settings: &[(NodeId, u64)], table: &str, other: &str) -> O
     Some(finding(&format!("{table}_settings"), Warning, String::new(), message, "systemctl restart hodei-node"))
 }
 
-/// Reports bundles with too few copies. A silent holder's copies count until the other nodes start to replace them.
+/// Reports bundles with no copy or only one. A copy on a silent node counts until [`MEMBER_SILENCE_TIMEOUT`], when the
+/// other nodes start to replace it.
 fn bundles(facts: &Facts<'_>) -> Vec<Finding> {
     let is_alive = |node: &&NodeId| (facts.silent)(**node) <= MEMBER_SILENCE_TIMEOUT;
     let count_with_copies =

@@ -27,7 +27,7 @@ const TAIL_BYTES: usize = 4_096;
 /// How long an alert waits for the output of a failed run.
 const TAIL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The finding about the runs of a schedule, if it has one.
+/// Reports a schedule whose owner is revoked, whose last run failed or could not start, or whose success is overdue.
 pub fn examine(state: &State, schedule: &Schedule, now: WallTime) -> Option<Finding> {
     let name = &schedule.name;
     let health = state.schedule_health(schedule, now);

@@ -14,7 +14,8 @@ use crate::{
     secret_sources::{health, outages},
 };
 
-/// One finding for each source or reference that is down, and one for each that fails on only some nodes.
+/// Reports each secret source, or single reference in one, that fails: as critical if it fails on all nodes, and
+/// otherwise as a warning.
 pub fn examine(warnings: &Warnings, me: NodeId) -> Vec<Finding> {
     let mut down = outages(warnings, me);
     let examine = |(source, errors): (String, BTreeMap<NodeId, String>)| {

@@ -40,8 +40,8 @@ pub fn examine(me: NodeId, farthest: Option<(NodeId, Duration)>, write_time: Dur
     far.into_iter().chain(slow).collect()
 }
 
-/// Reports an unhealthy node. Its peers derive this from its Hello, because its own checks may be blocked on the disk.
-/// `node_with_leader` is any node that reaches a leader.
+/// Reports an unhealthy node. Every node derives this finding from the unhealthy node's Hello, because that node's own
+/// checks may be blocked on its disk. `node_with_leader` is any node that reaches a leader.
 pub fn unhealthy(node: NodeId, reason: Unhealthy, node_with_leader: Option<NodeId>) -> Option<Finding> {
     let about = format!("node/{node}");
     let message = format!("node {node} is not healthy: {reason}");

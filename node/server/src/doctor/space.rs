@@ -21,7 +21,7 @@ pub fn examine(logs: &Hub) -> Option<Finding> {
     let node = logs.node();
     let usage = logs.usage();
 
-    // Full space alone is no problem: the logs of ended jobs normally fill it, and retention then removes old jobs.
+    // A used-up `log_space` alone is no problem: ended jobs normally fill it, and retention then removes old ones.
     let (problem, remedy) = if logs.is_space_used_up() && logs.ledger().state().bundles().next().is_some() {
         (format!("node {node} rejects files, because its log_space is used up"), "remove jobs")
     } else if usage.running > usage.limit {

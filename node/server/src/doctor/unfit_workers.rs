@@ -7,7 +7,8 @@ use hodei_state::{State, ids::JobId};
 
 use super::{Severity::Warning, finding};
 
-/// All users can read findings, so the message names only the job, and not its directory, account or program.
+/// Reports each connected worker in `defects`, which maps a worker's id to a job that it could not start. All users can
+/// read findings, so the message names only the job, and not its directory, account or program.
 pub fn examine(state: &State, defects: BTreeMap<String, JobId>) -> Vec<Finding> {
     let findings = defects.into_iter().filter_map(|(id, job)| {
         let host = &state.worker(id.parse().ok()?).filter(|worker| worker.gateway.is_some())?.hostname;

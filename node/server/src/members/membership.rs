@@ -26,13 +26,15 @@ use crate::members::peers::Peers;
 
 /// A learner counts as caught up if it lacks at most this many entries.
 const MAX_LAG: u64 = 128;
-/// A learner that has not answered for this long does not become a voter, because its vote would be missing at once.
+/// A node that has not answered the leader for this long counts as down. Such a learner is not promoted, because it
+/// would enlarge the quorum without being able to vote.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The first feature level that has the `RetireNode` command.
 const RETIRE_LEVEL: u32 = 3;
 const RETIRE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// How long a learner that could vote waits for another, so that the number of voters stays odd.
+/// How long a caught-up learner waits for a second learner, so that both are promoted together and the number of voters
+/// stays odd.
 const PAIRING_TIMEOUT: Duration = Duration::from_secs(5);
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -54,9 +56,9 @@ enum MembershipStep {
         new: NodeId,
     },
     Add(NodeId),
-    /// Complete a change that another leader has left half done.
+    /// Leave the joint configuration that an earlier leader has entered.
     Finish,
-    /// Wait for a change, or for a learner that is catching up.
+    /// Wait for a membership change in progress, or for a learner to catch up.
     Wait,
     /// Wait for a second learner, so that both become voters at once.
     WaitForPair,
@@ -69,6 +71,7 @@ pub async fn run(handle: Handle, peers: Arc<Peers>, stop: CancellationToken) {
     stop.run_until_cancelled(reconcile(&handle, &peers)).await;
 }
 
+/// Takes one [`MembershipStep`] after another whenever this node leads. Returns when the replica stops.
 async fn reconcile(handle: &Handle, peers: &Peers) {
     let mut leadership = handle.leadership();
     let mut members = handle.subscribe(Topic::Members);
@@ -147,17 +150,17 @@ async fn apply_step(handle: &Handle, step: MembershipStep) -> Result<(), String>
 
 /// Decides the next change of the membership.
 ///
-/// Removals come first, so that a removed member does not vote on later changes. The exception is a replaced member: it
-/// stays until its replacement can vote, so that the quorum does not grow. Meanwhile it casts no votes, because it has
-/// forgotten what it had acknowledged.
+/// Removals come first, so that a removed member does not vote on later changes. The exception is a member that has
+/// lost its data and rejoined under a new id. Its old id stays a voter until it can be swapped for the new id, so that
+/// the quorum does not grow. The old id casts no votes meanwhile, because it has forgotten what it had acknowledged.
 fn next_step(state: &State, raft: &Status, may_wait_for_pair: bool) -> MembershipStep {
     if raft.is_membership_changing {
-        // The loop waits for both steps of its own changes. So a change that is half done here was begun by another
-        // leader.
+        // This leader awaits both phases of its own joint-consensus changes. So an unfinished change was begun by an
+        // earlier leader, and must be completed first.
         return if raft.is_joint_committed { MembershipStep::Finish } else { MembershipStep::Wait };
     }
 
-    // Silent members leave first, because the majority may need the live ones until then.
+    // Of several removed members, the silent ones leave first, because the quorum may need the live ones for that.
     let leaving = state.members().filter(|member| must_leave(state, raft, member));
     if let Some(member) = leaving.min_by_key(|member| is_alive(raft, member.id)) {
         return MembershipStep::Remove(member.id);
@@ -172,6 +175,7 @@ fn next_step(state: &State, raft: &Status, may_wait_for_pair: bool) -> Membershi
         return MembershipStep::Idle;
     }
 
+    // Collect the learners that can be promoted. A learner that takes an old member's place gets a step of its own.
     let mut ready = Vec::new();
     for learner in learners.iter().filter(|learner| caught_up(raft, learner.id)) {
         if let Some(old) = state.predecessor_at_address(learner.id).filter(|_| state.feature_level() >= RETIRE_LEVEL) {
@@ -208,7 +212,7 @@ fn must_leave(state: &State, raft: &Status, member: &Member) -> bool {
         && !(raft.voters.contains(&member.id) && awaits_replacement)
 }
 
-/// The voters after all committed removals.
+/// The voters that will be left once the members that the state has removed have also left Raft's membership.
 #[must_use]
 pub fn remaining_voters(state: &State, raft: &Status) -> BTreeSet<NodeId> {
     let leaves = |voter: NodeId| state.member(voter).is_some_and(|member| must_leave(state, raft, member));

@@ -52,8 +52,9 @@ enum LocalAddress {
 }
 
 impl AdvertisedAddress {
-    /// Finds the address to advertise. If the machine has several, the routes to `members` decide, and then the node's
-    /// last address, `before`. If it has none and members are on other machines, this waits for one until `timeout`.
+    /// Finds the address to advertise. If the machine has several addresses, the routes to `members` decide, and then
+    /// `before`, the node's previous address. If the machine has no address and members run on other machines, this
+    /// returns `before`, or else waits up to `timeout` for an address.
     ///
     /// # Errors
     /// Bad input if the choice between several addresses is ambiguous. Unreachable if the machine has no address.
@@ -87,7 +88,7 @@ impl AdvertisedAddress {
                     loopback(v6)
                 }
                 LocalAddress::Nothing => match before.filter(|before| !before.is_loopback()) {
-                    // The machine will probably get the same address again. If not, `follow` notices.
+                    // The machine will probably get the same address again. If not, `monitor` announces the new one.
                     Some(before) => before,
                     None if timeout.is_some_and(|timeout| started.elapsed() >= timeout) => {
                         return Err(Failure::unreachable(no_address(v6)));
@@ -195,6 +196,8 @@ fn source_address(target: IpAddr) -> Option<IpAddr> {
     Some(socket.local_addr().ok()?.ip())
 }
 
+/// Chooses the address to advertise from the machine's interfaces, `own`. `v6` says whether IPv6 addresses qualify, and
+/// `source_address` returns the address from which the kernel sends to a target.
 fn choose(
     v6: bool,
     members: &[IpAddr],

@@ -33,9 +33,10 @@ use crate::{
     },
 };
 
-/// After this many unanswered probes, no twin is assumed to run at an address.
+/// After this many unanswered probes of an address, the node assumes that no copy of itself runs there.
 const PROBE_ATTEMPTS: usize = 2;
-/// Probes of a machine that is gone always time out. Meanwhile this node is silent, and readers of its job logs wait.
+/// The timeout of one probe. It is short, because a probe of a machine that is gone always takes this long. Meanwhile
+/// this node sends nothing to other members, and readers of its job logs wait.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(750);
 
 /// The address to probe for a twin before this process takes part in the cluster. `previous` is the address at which
@@ -74,7 +75,7 @@ impl TwinDetector {
         }
         self.peers.resume_sending();
 
-        // Watch for members that know a newer start of this node.
+        // From now on, watch for members that have recorded another process under this node's id.
         let mut followed = self.peers.superseded_by();
         loop {
             if followed.changed().await.is_err() {

@@ -30,6 +30,7 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the next step is checked while an administrator waits for finalization.
 const FINALIZE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// What has caused a step of the finalizer.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Trigger {
@@ -81,6 +82,8 @@ impl Finalizer {
         self.handle.read(deadline).await.map_err(error::read)?;
 
         loop {
+            // `blocker` says what holds up the finalization, for the error at the deadline. Unreachable or outdated
+            // nodes fail the request at once, unless the finalization has already begun.
             let blocker = match self.step(Trigger::Administrator).await {
                 Err(why) => Some(why),
                 Ok(UpgradeStep::Idle) => return Ok(self.handle.inspect(hodei_state::State::feature_level)),

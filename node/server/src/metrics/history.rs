@@ -125,6 +125,7 @@ impl Ring {
         self.frames.back().map(|frame| frame.at_ms)
     }
 
+    /// Appends a sample. `values` has one item for each series, which is `None` if the series is not exported now.
     fn add(&mut self, at_ms: i64, values: &[Option<f64>]) {
         // Keep the frames in order if the clock goes back: start over after a large step, otherwise skip the sample.
         match self.newest() {
@@ -137,6 +138,7 @@ impl Ring {
             _ => {}
         }
 
+        // Encode only the series that have changed. `next` is the index after the last changed series.
         self.latest.resize(values.len(), Value::default());
         let mut changes = Vec::new();
         let mut next = 0;

@@ -55,7 +55,7 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// `leader` reaches the leader's loop while this node leads.
+    /// Registers all metrics. While this node leads, `leader` supplies the scheduler's data for the queue gauges.
     #[must_use]
     pub fn new(sources: Sources, leader: LeaderClient) -> Self {
         let mut node_registry = Registry::with_prefix(PREFIX);

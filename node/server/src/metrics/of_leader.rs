@@ -34,7 +34,7 @@ use crate::leader::client::LeaderClient;
 
 /// How often new events are polled. The state keeps at least 20,000 events.
 const EVENT_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// The maximum number of released jobs whose release time is tracked until they start.
+/// A held job's waiting time counts from its release. At most this many release times are remembered.
 const MAX_TRACKED_RELEASES: usize = 10_000;
 /// The `blocker` label of jobs that are not blocked.
 const NO_BLOCKER: &str = "none";
@@ -70,7 +70,7 @@ pub struct LeaderMetrics {
     job_wait: Histogram,
     job_run: Histogram,
     blocked: Family<OneLabel, Gauge>,
-    /// The number of jobs for each blocker seen so far. A blocker that no longer occurs is exported as 0.
+    /// The number of pending jobs for each reason to wait seen so far. A reason that no longer occurs is exported as 0.
     blockers: Arc<Mutex<BTreeMap<&'static str, u64>>>,
     oldest: Gauge,
     capacity: Family<OneLabel, Gauge>,
@@ -196,6 +196,8 @@ impl LeaderMetrics {
         }
     }
 
+    /// Updates the counters and histograms from the events after `after`. `released` remembers when held jobs were
+    /// released, because their waiting time counts from then.
     fn count(&self, state: &State, after: EventPosition, released: &mut HashMap<JobId, Millis>) {
         let events = match state.events_after(after) {
             Ok(events) => events,

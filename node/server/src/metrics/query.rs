@@ -21,7 +21,7 @@ use super::{
 };
 use crate::error;
 
-/// The maximum number of steps in a result.
+/// The maximum number of time steps (data points) in a result.
 const MAX_STEPS: i64 = 1_500;
 /// The number of steps if the query has no step length.
 const DEFAULT_STEPS: i64 = 60;

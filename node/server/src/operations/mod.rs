@@ -23,7 +23,8 @@ pub struct Operation {
     pub disclosure: Disclosure,
     /// Whether each call is written to the audit log. True for changes that users request.
     pub is_audited: bool,
-    /// Completes "role user may not …". Set for each operation that only administrators may call.
+    /// The operation in words, for the error message "role user may not …". Set for each operation that only
+    /// administrators may call.
     pub action: Option<&'static str>,
     routes: &'static [Route],
 }
@@ -51,12 +52,13 @@ impl Operation {
     }
 }
 
-/// How much an operation reveals to an authorized caller under private rights. `api/privacy.rs` applies this.
+/// How much an operation reveals to an authorized caller if the cluster's rights are set to `private`. `api/privacy.rs`
+/// applies this.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Disclosure {
     /// Every authorized caller sees the same.
     Public,
-    /// Every object, but the content only of those that the caller may read.
+    /// The caller sees every object, but sees an object's content only with permission to read it.
     Summary,
     /// Only objects that the caller may read. A streaming response ends when the caller loses any read permission.
     Content,

@@ -195,7 +195,7 @@ const fn read(rpc: &'static str, access: Access, shows: Disclosure) -> Operation
     Operation { rpc: Some(rpc), access, disclosure: shows, is_audited: false, action: None, routes: &[] }
 }
 
-/// A change that a user asks for.
+/// An operation with which a user changes something. Each call is written to the audit log.
 const fn write(rpc: &'static str, access: Access) -> Operation {
     Operation { is_audited: true, ..read(rpc, access, Public) }
 }

@@ -59,7 +59,7 @@ impl CaTracker {
     }
 }
 
-/// The CA that replaces `held` according to `state`, or `None` if `held` is up to date.
+/// The CA in use according to `state`, or `None` if `held`, the CA that this node has now, needs no update.
 ///
 /// # Errors
 /// The key of the CA in use cannot be decrypted.

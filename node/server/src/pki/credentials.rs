@@ -77,7 +77,8 @@ impl Credentials {
         let key_ring = Arc::new(key_ring(dir, identity)?);
         let host = advertise.and_then(Host::of);
         let has_new_host = host.as_ref().is_some_and(|host| !host.is_named_by(&leaf));
-        // With a single CA, a different chain is fine: the certificate may have been issued outside of Hodei.
+        // The chain must follow the cluster's CAs only if there are several. With a single CA, any chain is fine,
+        // because the certificate may have been issued outside of Hodei.
         let lineage = ca.lineage();
         let has_outdated_chain = lineage.chain().count() > 1 && !lineage.chain().eq(&issuers);
 
@@ -131,7 +132,7 @@ impl Credentials {
     /// The TLS configuration with which this node serves.
     ///
     /// # Errors
-    /// The files do not belong together.
+    /// The CA, the certificate and the key in `pki/` do not match.
     pub fn server_config(&self) -> Result<ServerConfig, PkiError> {
         let config = || -> Result<_, tls::TlsError> {
             let roots = tls::roots(self.ca.lineage().accepted())?;
@@ -149,7 +150,7 @@ impl Credentials {
     /// The TLS configuration with which this node dials its peers until its state is open.
     ///
     /// # Errors
-    /// The files do not belong together.
+    /// The CA, the certificate and the key in `pki/` do not match.
     pub fn client_config(&self) -> Result<ClientConfig, PkiError> {
         let identity = Some((self.chain.as_bytes(), self.key_pem.as_bytes()));
         Ok(tls::client_config(self.ca.bundle_pem().as_bytes(), identity)?)
@@ -158,7 +159,7 @@ impl Credentials {
     /// The TLS configuration with which this node dials its peers, once it knows their keys from the state.
     ///
     /// # Errors
-    /// The files do not belong together.
+    /// The CA, the certificate and the key in `pki/` do not match.
     pub fn member_config(&self, keys: MemberKeys) -> Result<ClientConfig, PkiError> {
         let mut config = self.client_config()?;
         config.dangerous().set_certificate_verifier(Arc::new(MemberVerifier::new(self.ca.clone(), keys)?));

@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{config::web::Web, data_dir::DataDir, members::upgrade::Announcer, pki::verify};
 
-/// Key and certificate in one file, so that both always belong together.
+/// The file with the HTTP port's key and certificate. They share a file, so that both are replaced atomically.
 const FILE: &str = "pki/http.pem";
 const RENEWAL_MARGIN_SECS: i64 = 30 * 24 * 3_600;
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -54,7 +54,7 @@ struct PemPair {
 }
 
 impl HttpPort {
-    /// The port of the node `subject`. The certificate names the host of `advertise` and those that `web` names.
+    /// `subject` is this node's identity. The certificate will name the host of `advertise`, and `web.http_names`.
     #[must_use]
     pub fn new(dir: Arc<DataDir>, ca: Arc<SigningCa>, subject: Subject, advertise: &str, web: &Web) -> Self {
         let extra_names = web.http_names.iter().filter_map(|name| Host::named(name));
@@ -136,7 +136,7 @@ impl HttpPort {
         let existing = self.dir.read_pem(FILE).ok().flatten();
         let key = existing.filter(|text| self.is_usable(text)).map_or_else(|| self.issue(), Ok)?;
 
-        // The certificate stays when a CA is added or removed, but its chain does not.
+        // Take only the leaf from the file, and append the current chain, which changes when a CA is added or removed.
         let stored = tls::certificates(FILE, key.as_bytes()).map_err(|error| Failure::other(error.to_string()))?;
         Ok(PemPair { chain: ca::pem(stored.iter().take(1).chain(self.ca.http_chain())), key })
     }

@@ -28,7 +28,8 @@ use crate::{
     members::{peers::warnings::Warnings, upgrade::Announcer},
 };
 
-/// The dates are polled, because the wall clock may jump during a sleep until the due date.
+/// How often the certificates are checked for renewal. One long sleep until the due date would miss a jump of the wall
+/// clock.
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 pub struct Renewal {

@@ -3,7 +3,7 @@
 //!
 //! The handshake accepts certificates from all CAs, even removed ones, because a client may have been offline during a
 //! rotation. Each request is verified a second time: either the state has the certificate's key for the caller, or the
-//! CA in use [vouches](hodei_client::pki::ca::Authority::vouches_for) for it. So an earlier CA's key grants no access.
+//! CA in use [vouches](hodei_client::pki::ca::SigningCa::vouches_for) for it. So an earlier CA's key grants no access.
 
 use std::sync::Arc;
 

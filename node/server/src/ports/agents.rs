@@ -1,4 +1,4 @@
-//! Serves agents to the bootstrap scripts of custom providers: `GET /agents/ARCHITECTURE/SHA256`.
+//! Serves the agent's binary to the bootstrap scripts of custom providers: `GET /agents/ARCHITECTURE/SHA256`.
 //!
 //! The machine has no certificate yet. It sends the token of a worker that is being provisioned, as
 //! `Authorization: Bearer TOKEN`, which does not consume the token. The gRPC port serves this route too, so it is

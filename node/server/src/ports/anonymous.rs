@@ -28,11 +28,12 @@ use crate::api::deadline;
 
 /// The longest time from the connection to the first request.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// The longest time from a response to the next request. The end of the response may still be on its way.
+/// How long an unauthenticated connection may be idle after a response. This includes the time that the end of the
+/// response takes to reach the client.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_VISITORS: usize = 128;
 
-/// The visitors of a port, oldest first.
+/// The unauthenticated connections of a port, oldest first.
 #[derive(Clone, Debug, Default)]
 pub struct Visitors(Arc<Mutex<Vec<Weak<Visit>>>>);
 
@@ -78,7 +79,7 @@ struct ActivityState {
     idle_timeout: Duration,
     /// Whether a request had a valid API key.
     has_key: bool,
-    /// Whether a newer visitor has evicted this one.
+    /// Whether this connection must close to make way for a newer unauthenticated connection.
     is_evicted: bool,
 }
 
@@ -160,7 +161,7 @@ impl HttpBody for TrackedBody {
     }
 }
 
-/// A connection, with deadlines if it is a visitor's. After a deadline, reading fails, which closes the connection.
+/// A connection that has deadlines while it is unauthenticated. After a deadline, reads fail, which closes it.
 pub struct Limited<S> {
     stream: S,
     limit: Option<Limit>,
@@ -176,7 +177,7 @@ struct Limit {
 }
 
 impl<S> Limited<S> {
-    /// `activity` is present only for a visitor.
+    /// Wraps a connection. `activity` is `None` if the client has presented a certificate, and then no deadlines apply.
     pub fn new(stream: S, activity: Option<ConnectionActivity>) -> Self {
         let hard_deadline = Instant::now() + FIRST_REQUEST_TIMEOUT + deadline::MAX_TIMEOUT;
         let limit = activity.map(|activity| Limit {

@@ -54,7 +54,8 @@ use crate::{
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the node checks whether the caller of an open stream, or the API key, was revoked.
 const REVOCATION_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The response header with the caller's scope: `read`, `user` or `admin`. The dashboard hides actions beyond it.
+/// The response header with the caller's scope: `read`, `user` or `admin`. The dashboard hides the actions that this
+/// scope does not allow.
 const SCOPE_HEADER: &str = "hodei-scope";
 /// The response header that names the caller, in the format of a job's `submitted_by`.
 const CALLER_HEADER: &str = "hodei-caller";
@@ -114,11 +115,11 @@ pub trait Registry: Send + Sync + 'static {
     fn caller_status(&self, caller: Caller) -> CallerStatus;
     /// Whether the state has this key for the caller.
     fn has_key(&self, caller: Caller, key: [u8; 32]) -> bool;
-    /// Whether another key has replaced this key of a user.
+    /// Whether this is a user's former public key, which a newer key has replaced.
     fn is_key_replaced(&self, key: [u8; 32]) -> bool;
     /// A counter that grows whenever the caller, as a plain user, loses read access to something.
     fn view_losses(&self, caller: Caller) -> u64;
-    /// Whether the CA in use vouches for a chain.
+    /// Whether the certificate was issued by the CA in use, or by a successor that this CA has cross-signed.
     fn vouches_for(&self, chain: &Chain) -> bool;
     /// The addresses of all members: host:port, separated by commas.
     fn servers(&self) -> String;
@@ -145,7 +146,8 @@ struct AuthorizedCaller {
     scope: Option<Scope>,
     /// Why the certificate is trusted; `None` for a request with an API key.
     trust_basis: Option<TrustBasis>,
-    /// [`Registry::view_losses`] at the start of the request. Set only if the response depends on read access.
+    /// [`Registry::view_losses`] at the start of the request. If that counter grows, the caller has lost read access,
+    /// and the response stream is ended. `None` if the response does not depend on read access.
     view_losses: Option<u64>,
 }
 
@@ -250,7 +252,7 @@ where
     S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
     R: Registry,
 {
-    // Browsers send the user's certificate with the requests of every page.
+    // Guard against CSRF: a browser sends the user's certificate even if another site's page makes the request.
     let checked = origin::check_origin(request.headers(), request.uri());
     if let Err(failed) = checked.and_then(|()| origin::check_rpc(request.headers())) {
         return Ok(audit_refusal(&rules.log, &request, failed.into_response().map(Body::new)));
@@ -289,7 +291,8 @@ where
     Ok(response)
 }
 
-/// Serves an authorized request. If the caller is trusted only through the CA in use, a CA rotation ends its streams.
+/// Serves an authorized request. `allowed` is `None` if the operation is public. If the state does not have the
+/// caller's key, the certificate is trusted only because of its CA, so the request's streams end at a CA rotation.
 async fn serve<S, R>(
     inner: S,
     rules: AuthLayer<R>,

@@ -89,6 +89,9 @@ impl HttpBody for DrainBody {
         if self.ended {
             return Poll::Ready(None);
         }
+
+        // With `Immediate`, `end` is polled before the inner body. With `WhenIdle`, it is polled only if the inner body
+        // has no frame ready.
         let mut end = if self.cutoff == Cutoff::Immediate { self.end.as_mut().poll(cx) } else { Poll::Pending };
         if end.is_pending() {
             // Frames that are ready go first, so that a response is never cut in two.
@@ -99,6 +102,7 @@ impl HttpBody for DrainBody {
                 end = self.end.as_mut().poll(cx);
             }
         }
+
         let Poll::Ready(status) = end else { return Poll::Pending };
         self.ended = true;
         if self.aborts {

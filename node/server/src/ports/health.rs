@@ -16,7 +16,7 @@ use crate::error;
 /// Says why this node cannot take jobs. `None` if it can.
 pub type ReadinessCheck = Arc<dyn Fn() -> Option<&'static str> + Send + Sync>;
 
-/// How often a watched status is polled. No event reports the loss of a majority.
+/// How often a watched status is polled. Polling is needed, because no event reports the loss of a majority.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Services that can do their work only while the node can take jobs. The empty name is the node as a whole.

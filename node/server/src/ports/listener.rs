@@ -46,7 +46,7 @@ const MAX_CONNECTIONS: usize = 16_384;
 /// The node raises its soft limit of open files to this value. A higher one would slow down child processes, which
 /// inherit the limit: some programs close every possible descriptor.
 const OPEN_FILES: u64 = 32_768;
-/// The connection limit divided by this number is reserved for nodes and users.
+/// One in this many connections is reserved for nodes and users, so that agents cannot use up all of them.
 const RESERVE_DIVISOR: usize = 16;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -81,7 +81,7 @@ pub fn with_large_backlog(listener: TcpListener) -> Box<dyn Listener> {
     Box::new(listener)
 }
 
-/// The connections of HTTP/2, by the [server](hodei_common::http2) that takes them.
+/// The incoming HTTP/2 connections, with one stream for each of the two [servers](hodei_common::http2).
 pub struct Http2Connections {
     pub of_nodes_and_agents: ReceiverStream<io::Result<Incoming>>,
     pub of_clients: ReceiverStream<io::Result<Incoming>>,
@@ -104,9 +104,9 @@ pub struct ConnInfo {
 /// Connections come from `listener`, from the listeners that arrive on `extra_listeners`, and from `http_streams`.
 /// The latter belong to the HTTP port, which has its own certificate in `http_config`.
 ///
-/// HTTP/2 connections are returned, and HTTP/1.1 connections go to `http1`. ALPN decides between them: a single server
-/// could not detect the protocol from the first bytes, because HTTP/2 clients wait for the server to send first. Only a
-/// client without ALPN has to send first.
+/// HTTP/2 connections are returned, and HTTP/1.1 connections go to `http1`. The protocol is chosen by ALPN, because
+/// Hodei's HTTP/2 clients send nothing until the server has sent its first bytes. Only for a client without ALPN is the
+/// protocol detected from the client's first bytes.
 pub fn incoming(
     listener: Box<dyn Listener>,
     mut extra_listeners: mpsc::Receiver<TcpListener>,

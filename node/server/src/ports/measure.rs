@@ -17,7 +17,7 @@ use crate::{
     operations,
 };
 
-/// Tells apart the log lines of requests that overlap.
+/// The id for the next request's span. It distinguishes the log lines of concurrent requests.
 static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
 /// Wraps a service so that its requests are measured.

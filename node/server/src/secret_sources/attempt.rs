@@ -48,6 +48,7 @@ impl Sources {
         Ok(try_join_all(reads).await?.into_iter().flatten().collect())
     }
 
+    /// Reads references that share a path, in one call if the source supports that. Returns the value of each secret.
     async fn read_path(
         &self,
         recipient: Recipient,
@@ -79,6 +80,8 @@ impl Sources {
             .collect())
     }
 
+    /// Reads one reference, and asks the source to include the references in `others`. While the source is unavailable,
+    /// retries until time runs out or the source is known to be down on all nodes.
     async fn read_reference(
         &self,
         (attempt, owner): Recipient,
@@ -105,6 +108,7 @@ impl Sources {
             match error {
                 SourceError::Unavailable(_) if Instant::now() + RETRY_DELAY < deadline.start_by => {
                     sleep(RETRY_DELAY).await;
+                    // Give up only if the source was down on all nodes both before and after the delay.
                     if !was_down || self.candidates(link).is_ok() {
                         continue;
                     }

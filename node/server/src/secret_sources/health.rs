@@ -26,15 +26,15 @@ const FAILING_CHECK_INTERVAL: Duration = Duration::from_secs(4);
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Errors are truncated, because every Hello between nodes carries them.
 const MAX_ERROR_CHARS: usize = 300;
-/// With this many failing references, the whole source counts as failing. Discovering each further one would occupy a
-/// worker's slot.
+/// With this many failing references, the whole source counts as failing. Otherwise each further failing reference
+/// would be discovered only by a job that occupies a worker's slot.
 const MAX_SUSPECTS: usize = MAX_CALLS;
 
 /// The result of each node's check: an error, or an empty string on success.
 type Errors = BTreeMap<NodeId, String>;
 
-/// A guard that marks a reference as a suspect on drop, unless its source has answered. So a cancelled read counts as
-/// failed, because the source may be hanging.
+/// Guards one read. When dropped, it marks the reference as failing (a suspect), unless the source has answered. So a
+/// cancelled read counts as failed, because the source may be hanging.
 pub(super) struct SuspectGuard<'a> {
     sources: &'a Sources,
     suspect: Option<(String, String)>,
@@ -64,7 +64,8 @@ impl Drop for SuspectGuard<'_> {
 }
 
 impl Sources {
-    /// Periodically checks on this node every source that a link names, until the replica stops.
+    /// Periodically checks whether the sources of all linked secrets work on this node, until the replica stops. The
+    /// results map each source to its error, which is empty if the source works.
     pub async fn monitor(self) {
         let mut secrets = self.0.handle.subscribe(Topic::Secrets);
         let mut errors = BTreeMap::new();
@@ -107,8 +108,8 @@ impl Sources {
         (source, error.map(|error| error_message(&error)).unwrap_or_default())
     }
 
-    /// Rereads the suspects of working sources, and returns the key and error of those that still fail. Forgets
-    /// suspects that work again or are no longer linked.
+    /// Retries the references whose reads have failed, if their source itself works. Returns the key and error of each
+    /// reference that still fails. Forgets the references that work again or that no secret links to any more.
     async fn check_suspects(&self, sources: &BTreeMap<String, String>) -> Vec<(String, String)> {
         let state = self.0.handle.view().state;
         let mut reads = Vec::new();
@@ -148,7 +149,8 @@ impl Sources {
     }
 }
 
-/// Adds the errors of references, by [`reference_key`], to those of the sources.
+/// Adds the `failing` references, keyed by [`reference_key`], to the `errors` of the sources. A source with
+/// [`MAX_SUSPECTS`] failing references gets one error for the whole source instead.
 fn add_references(errors: &mut BTreeMap<String, String>, failing: &[(String, String)]) {
     for source in errors.keys().cloned().collect::<Vec<_>>() {
         let prefix = reference_key(&source, "");
@@ -172,7 +174,8 @@ pub fn health(warnings: &Warnings, me: NodeId) -> BTreeMap<String, BTreeMap<Node
     with_sources(&warnings.secret_sources(me))
 }
 
-/// Completes the reports on references: for a node that reports nothing on one, the result of its source applies.
+/// Fills the gaps in the nodes' reports. Nodes report a reference only if it fails. For every other node, the reference
+/// gets that node's result for the whole source.
 fn with_sources(reports: &BTreeMap<String, Errors>) -> BTreeMap<String, Errors> {
     let complete = |(key, own): (&String, &Errors)| {
         let mut errors = key.split_once(' ').and_then(|(source, _)| reports.get(source)).cloned().unwrap_or_default();

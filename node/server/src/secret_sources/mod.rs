@@ -8,7 +8,8 @@
 //! An attempt calls a source once for all its references with the same path ([`mod@attempt`]). Throttling is not a
 //! failure: the read backs off and retries.
 //!
-//! Values are never written anywhere. Only providers keep theirs in memory ([`LinkedValues`]).
+//! The value of a linked secret is never in the state or on disk. The gateway reads it from its source before it sends
+//! `RunJob`. Only the values that providers use are cached in memory ([`LinkedValues`]).
 
 mod attempt;
 mod cache;
@@ -80,8 +81,8 @@ struct Shared {
     check_now: Notify,
 }
 
-/// The deadlines of a read. Without `start_by`, each call in a long queue would start just before `end_by`, and none
-/// would finish.
+/// The deadlines of a read: its call to the source must start by `start_by` and finish by `end_by`. Without `start_by`,
+/// each call in a long queue would start just before `end_by`, and none would finish.
 #[derive(Clone, Copy, Debug)]
 struct Deadline {
     start_by: Instant,
@@ -101,7 +102,7 @@ impl Sources {
     /// # Errors
     /// The working directory is unknown.
     pub fn new(handle: Handle, dialer: Arc<dyn Dialer>, warnings: Arc<Warnings>, data_dir: &Path) -> io::Result<Self> {
-        // Sources run in another working directory.
+        // Use absolute paths, because a source's executable runs in another working directory.
         let directory = absolute(secret_source::directory())?;
         let pki = absolute(data_dir.join("pki"))?;
         Ok(Self(Arc::new(Shared {
@@ -125,7 +126,8 @@ impl Sources {
         Ok(self.try_nodes(nodes, &request(link), Deadline::at(end_by)).await?.value)
     }
 
-    /// Tests a new link. Tries every node, because a source that no stored link names has not been checked yet.
+    /// Tests whether a new link can be read. Tries every node, because health checks cover only the sources of stored
+    /// links, so it may be unknown where this source works.
     ///
     /// # Errors
     /// [`SourceError::Busy`] if there is no result by `end_by`. Any other error means that the link fails.
@@ -208,6 +210,8 @@ impl Sources {
         }
     }
 
+    /// Runs the source's executable on this node, and validates the values that it returns. Fails with `Busy` if the
+    /// concurrency limit keeps the call from starting by `start_by`.
     async fn call(&self, request: &FetchLinkedSecretRequest, start_by: Instant) -> Result<SourceValues, SourceError> {
         let v1::SecretLink { source, reference } = request.link.clone().unwrap_or_default();
         let command = self.0.directory.join(&source);
@@ -236,6 +240,7 @@ impl Sources {
         Ok(SourceValues { value, others })
     }
 
+    /// Asks another node to call the source.
     async fn call_remote(
         &self,
         node: NodeId,

@@ -17,7 +17,8 @@ use tokio::time::sleep;
 
 use super::KeyRing;
 
-/// Limits a proposal to 1 MiB even with the largest secrets, so that it does not delay the commands of jobs.
+/// How many values are re-encrypted in one proposal. That is at most 1 MiB even with the largest secrets, so the
+/// proposal does not delay the commands of jobs.
 const BATCH_SIZE: usize = 16;
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_secs(1);

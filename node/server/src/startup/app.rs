@@ -88,7 +88,7 @@ use crate::{
 /// Builds the routes of the HTTP API, whose crate depends on this one.
 pub type HttpApi = fn(Arc<Services>) -> axum::Router;
 
-/// When `ready` is printed.
+/// When the node prints the line `ready` to stdout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ready {
     /// As soon as the node accepts connections, with or without a quorum.
@@ -165,11 +165,13 @@ struct App {
     stop: CancellationToken,
     /// Cancelled when another member reports that this node was removed.
     removed: CancellationToken,
-    /// Cancelled once this node has founded the cluster, or at once if it is not a founder.
+    /// Signals that founding is complete. It is cancelled once this node has founded the cluster, or at once if this
+    /// node is not the founder.
     founded: CancellationToken,
 }
 
 impl App {
+    /// Opens the replica, builds all parts of the node, and starts their tasks.
     async fn start(
         PreparedNode { config, dir, identity, reach }: PreparedNode,
         ports: Ports,
@@ -341,6 +343,8 @@ impl App {
         let initial_providers = provisioning::initial_providers()?;
         tasks.run("worker provisioning", provisioning::run(provisioner, initial_providers, self.stop.clone()));
 
+        // Accept TLS connections. The HTTP port passes its TLS connections in through `tls_streams`, and HTTP/1.1
+        // connections go out to their server through `http1`.
         let (http1, connections) = mpsc::channel(64);
         let (tls_streams, streams) = mpsc::channel(64);
         let incoming = listener::incoming(grpc, extra_listeners, streams, http1, tls, http_tls, self.stop.clone());
@@ -482,6 +486,7 @@ impl App {
         let twin = TwinDetector { myself, peers, dir };
         tracing::info!(node = self.myself.node, cluster = %self.myself.cluster, address = self.myself.address(), "serving");
 
+        // This future resolves only on an error, so that becoming ready does not end the `select!` below.
         let becoming_ready = async {
             founding::complete(&self.handle, &self.dir, &self.identity, &self.credentials, &self.myself).await?;
             self.founded.cancel();

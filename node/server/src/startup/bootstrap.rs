@@ -9,8 +9,8 @@
 //! ```
 //!
 //! Every node starts with the same files and the same list of nodes (`run --bootstrap DIR --peer A,B,C`). If its data
-//! directory is not prepared, [`found_or_join`] decides what the node is: the first node of the list founds the cluster, and
-//! the others join it with the token.
+//! directory is not prepared, [`found_or_join`] decides what the node is: the first node of the list founds the
+//! cluster, and the others join it with the token.
 //!
 //! The first node must not found a second cluster after it has lost its data directory. So it first asks the others
 //! ([`agreement`]), and joins if one of them serves. The files also expire, after which they cannot found a cluster.
@@ -44,14 +44,14 @@ use crate::{
 
 /// What error messages call the directory.
 const DIRECTORY_LABEL: &str = "directory";
-/// Written last: without it, the files are not complete.
+/// The file with the [`Plan`]. It is written last, so its presence shows that the bootstrap files are complete.
 const PLAN_FILE: &str = "nodes/cluster.toml";
 /// What the directory may contain.
 const ALLOWED_ENTRIES: [&str; 4] = ["nodes", "agents", "admin", "lost+found"];
-/// The largest cluster has seven nodes. Some may have to join again.
+/// How often the nodes' token can be used. The largest cluster has seven nodes, and some may have to join again.
 const NODE_TOKEN_USES: u32 = 20;
 const AGENT_TOKEN_USES: u32 = 1_000;
-/// The state accepts no tokens that live longer.
+/// The longest lifetime of bootstrap files. The state accepts no tokens that live longer.
 const MAX_TTL: Duration = Duration::from_secs(366 * 24 * 3_600);
 /// How long a node waits for the others before it logs a warning. They may still be pulling their image. The node keeps
 /// waiting until the files expire.
@@ -152,6 +152,7 @@ pub async fn found_or_join(node: &Node, from: &Path) -> Result<Identity, Enrollm
     // The responder stops when this function returns. After that, the node's real server answers on the socket.
     let _responder = start_responder(first, node, &files, plan.as_ref())?;
 
+    // The first node of the list founds the cluster, unless one exists already. Then it joins like the others.
     if is_founder {
         match agreement::discover(&others, first, &token, time_left).await {
             Ok(Discovery::Cluster) => {}
@@ -162,6 +163,7 @@ pub async fn found_or_join(node: &Node, from: &Path) -> Result<Identity, Enrollm
         }
     }
 
+    // While no node is reachable, retry until the bootstrap files expire.
     tracing::info!(nodes = others.join(","), "joining");
     let started = Instant::now();
     loop {
@@ -183,8 +185,8 @@ pub async fn found_or_join(node: &Node, from: &Path) -> Result<Identity, Enrollm
     }
 }
 
-/// Starts to answer the first node that this node has no cluster yet. Returns `None` if some bootstrap files are
-/// missing, for example because they were deleted after the founding: no answer is needed then.
+/// Starts a responder that tells the founder, `first`, that this node has no cluster yet. Returns `None` if some
+/// bootstrap files are missing, for example because they were deleted after the founding: no answer is needed then.
 fn start_responder(
     first: &str,
     node: &Node,

@@ -18,9 +18,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::data_dir::{DataDir, Identity};
 
-/// In the log's directory.
+/// The file beside the write-ahead log that names the log's owner.
 const OWNER_FILE: &str = "wal/owner.toml";
-/// In the data directory, which may be on another disk than the log.
+/// The file that records that [`OWNER_FILE`] must exist. It is outside of `wal/`, which may be on another disk.
 const RECORD_FILE: &str = "log-owner.toml";
 
 /// The content of `wal/owner.toml`.
@@ -79,7 +79,8 @@ pub fn check(dir: &DataDir, identity: &Identity) -> Result<(), String> {
     }
 }
 
-/// Whether a log without an owner file may be this node's.
+/// Whether a log without an owner file may be this node's. That is so if this node has never recorded writing the file,
+/// or if a release that ignores the file has run since.
 fn may_lack_owner_file(record: Option<&OwnerRecord>, me: &Owner, identity: &Identity) -> bool {
     record.is_none_or(|record| record.owner != *me || record.start_counter < identity.start_counter)
 }

@@ -29,7 +29,8 @@ pub struct Node {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Listen {
     Never,
-    /// Fail on a missing address. A node with a prepared directory waits instead, since its addresses worked before.
+    /// Fail if the machine lacks an address. A node that has already founded or joined a cluster waits instead, because
+    /// its addresses have worked before.
     Now,
     /// Wait for missing addresses.
     WhenAvailable,
@@ -37,9 +38,9 @@ pub enum Listen {
 
 /// Sockets that are already listening.
 pub struct Sockets {
-    /// For peers, agents and clients.
+    /// The gRPC port's listener, for peers, agents and clients.
     pub grpc: TcpListener,
-    /// For probes.
+    /// The HTTP port's listener, for health probes, the HTTP API and the dashboard.
     pub http: Option<TcpListener>,
 }
 
@@ -51,7 +52,7 @@ impl Node {
     #[boxed]
     pub async fn open(config: Config, sources: Sources, listen: Listen) -> Result<Self, Failure> {
         logging::start();
-        // From here on, a service ignores SIGHUP.
+        // From here on, a node that runs without a terminal ignores SIGHUP.
         hangup::ignore_unless_terminal().map_err(|error| Failure::other(format!("cannot ignore SIGHUP: {error}")))?;
 
         let dir = DataDir::open(&config.data_dir)?;

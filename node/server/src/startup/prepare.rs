@@ -102,7 +102,7 @@ const ENROLLMENT_FILES: enroll::EnrollmentFiles =
 /// # Errors
 /// Bad input: it belongs to another cluster.
 pub fn check_token(dir: &DataDir, token: &Token) -> Result<(), Failure> {
-    // The node's chain also has the CAs that were removed.
+    // Search the node's own chain too, because it also has the CAs that were removed, and the token may name one.
     let pem = dir.read("pki/ca.pem")?.unwrap_or_default() + "\n" + &dir.read_pem("pki/node.pem")?.unwrap_or_default();
     let known = tls::certificates("ca.pem", pem.as_bytes()).map_err(|error| Failure::other(error.to_string()))?;
     if known.iter().any(|ca| hodei_common::sha256(ca) == token.ca_hash) {

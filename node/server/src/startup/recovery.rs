@@ -31,7 +31,7 @@ use crate::{
 
 /// Where the new replica is written.
 pub const RECOVERING: &str = "recovering";
-/// Exists once the whole new replica is on disk.
+/// A marker file that exists once the whole new replica is on disk.
 pub const COMPLETE: &str = "recovering/complete";
 /// The directories that are replaced. `db/` is only moved away, and later rebuilt from the snapshot. The new replica
 /// has `payloads/` only if it comes from a backup.
@@ -71,7 +71,7 @@ pub fn other_members(dir: &DataDir, salvaged: &SalvagedReplica, me: NodeId) -> R
 #[boxed]
 pub async fn live_members(others: &[OtherMember], tls: &Arc<ClientConfig>) -> Vec<OtherMember> {
     let probes = others.iter().map(|other| async move {
-        // The node at that address may have another id by now.
+        // Accept the certificate of any node, because the node at that address may have another id by now.
         let answer = connector::connect(&other.address, hodei_common::verify::ANY_NODE, tls.clone()).await;
         // A node that refuses this node's certificate is alive as well.
         matches!(answer, Ok(_) | Err(ConnectError::Identity(_))).then(|| other.clone())

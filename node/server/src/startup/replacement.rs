@@ -51,9 +51,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Progress {
-    /// Base 32.
+    /// The request's nonce, in base 32.
     nonce: String,
-    /// What was lost.
+    /// Describes the data that the node has lost.
     why: String,
     /// Present once the cluster has answered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -117,7 +117,8 @@ pub async fn obtain_new_identity(
             Err(failure) if [code::UNREACHABLE, code::UNKNOWN].contains(&failure.exit) => {
                 tracing::warn!(why = failure.message, "quarantined: no quorum answers yet; waiting");
             }
-            // The directory was restored from a backup that is older than the cluster's last upgrade.
+            // The data directory was restored from a backup that is older than the cluster's last upgrade. Retry with
+            // the next feature level.
             Err(failure) if failure.code == error::code::FEATURE_LEVEL && identity.level < FEATURE_LEVEL => {
                 identity.level += 1;
                 dir.write_identity(&identity)?;

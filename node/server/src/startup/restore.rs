@@ -43,7 +43,7 @@ use crate::{
 const DECRYPTED_DIR: &str = "backup";
 /// A cluster counts as alive for this long after it wrote its heartbeat to the backup store.
 const LIVENESS_WINDOW_MS: u64 = 180_000;
-/// How far this machine's clock may be behind that of the lost cluster.
+/// How far this machine's clock may be behind the clock of the cluster that took the backup.
 const MAX_CLOCK_SKEW_MS: u64 = 60_000;
 /// The first feature level that supports held jobs.
 const HOLD_LEVEL: u32 = 2;
@@ -181,12 +181,12 @@ async fn list_backups(store: &Store) -> Result<Vec<BackupName>, Failure> {
     Ok(backups)
 }
 
-/// The newest backup that is not dated in the future, or the newest of all if every backup is.
+/// The newest backup that is not dated in the future. If all backups are dated in the future, the newest of them.
 async fn newest_plausible(store: &Store, backups: &[BackupName], to: &str) -> Result<BackupName, Failure> {
     let newest = newest(backups, to)?;
     let heartbeat = read_heartbeat(store, &newest.heartbeat_name()).await?;
 
-    // A backup that is ahead of both this machine's clock and the cluster's last heartbeat had a wrong clock.
+    // A backup that is dated after both the local time and the cluster's last heartbeat was taken with a wrong clock.
     let heartbeat_at = Millis(heartbeat.map_or(u64::MAX, |heartbeat| heartbeat.at_ms));
     let present = now().max(heartbeat_at).plus(LIVENESS_WINDOW_MS);
     let plausible = backups.iter().rev().find(|name| name.taken_at <= present);
@@ -338,7 +338,7 @@ impl OpenedBackup {
     /// cluster gets a new id and new keys, so that it and the original reject each other's nodes, agents and users.
     ///
     /// # Errors
-    /// The state does not allow it, or the disk cannot be written.
+    /// The backup's state rejects the new node, or the disk cannot be written.
     #[boxed]
     pub async fn write(mut self, dir: &DataDir, address: &str, as_copy: bool) -> Result<Identity, Failure> {
         // The new node replaces one of the lost members.

@@ -1,5 +1,5 @@
-//! Decides whether a finding that has disappeared is resolved. A finding also disappears when a worse one replaces it,
-//! or when the node that reported it dies.
+//! Decides whether a finding that has disappeared is resolved. An alert ends only if that is known, because a finding
+//! also disappears when a worse one replaces it, or when the node that reported it dies.
 
 use std::time::Duration;
 
@@ -33,9 +33,10 @@ const REDISCOVERY_PERIOD: Duration = Duration::from_secs(160);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Absence {
     Resolved,
-    /// The alert stays open.
+    /// The problem may still exist, so the alert stays open.
     Unknown,
-    /// The predicted event has happened, such as a key's expiry. The alert is dropped without an `ended` event.
+    /// What the finding warned of has happened: for example, the API key has expired. The alert is dropped without an
+    /// `ended` event.
     Obsolete,
 }
 
@@ -48,6 +49,7 @@ pub struct Evidence<'a> {
 }
 
 impl Evidence<'_> {
+    /// Decides what the disappearance of the finding `gone` means for its alert.
     pub fn explain(&self, gone: &Finding) -> Absence {
         let is_slow = DELAYED_CODES.contains(&gone.code.as_str()) && self.since_start < REDISCOVERY_PERIOD;
         if is_slow || self.findings.iter().any(|present| hides(present, gone)) {

@@ -1,7 +1,8 @@
 //! The alerts that this node has delivered, and those that are due.
 //!
-//! A node knows only its own deliveries. So a node that becomes responsible for alerts repeats all open ones. Each node
-//! also sends `ended` for the alerts that it has delivered, even as a follower or after a restart.
+//! A node knows only which alerts it has sent itself. So a node that becomes responsible for alerts, such as a new
+//! leader, repeats all open ones. Each node also sends `ended` for its own alerts, even as a follower or after a
+//! restart.
 
 use std::{
     collections::BTreeMap,
@@ -38,7 +39,8 @@ struct Entry {
     is_gone: bool,
     /// The severity at which this node last delivered the alert, if it has.
     delivered: Option<Severity>,
-    /// Whether the delivery was before this node last became responsible. Another node may have sent `ended` since.
+    /// Whether the alert must be sent again, because this node has become responsible for alerts anew. Another node may
+    /// have sent `ended` in the meantime.
     is_outdated: bool,
 }
 
@@ -101,8 +103,8 @@ impl AlertHistory {
                 return true;
             }
 
-            // Keep an absent finding only to send `ended` later. Its debounce period restarts until it is known to be
-            // resolved.
+            // Keep an absent finding only if its alert was delivered and so needs an `ended` event. While the finding is
+            // not known to be resolved, restart its debounce period, which postpones that event.
             match explain(&entry.finding) {
                 Absence::Resolved => {}
                 Absence::Unknown => entry.since = entry.since.max(now),

@@ -112,7 +112,8 @@ fn due(doctor: &Doctor, history: &mut AlertHistory, last_start: Instant) -> Vec<
 
 async fn deliver(doctor: &Doctor, courier: &AlertSender, history: &mut AlertHistory, mut due: Vec<Alert>) {
     if due.is_empty() {
-        // Only a delivery shows that the command works again. With nothing else to send, alert about the last failure.
+        // A failure of the alert command is cleared only by a successful run. So if no other alert is due, send an
+        // alert about that failure.
         let Some(finding) = courier.last_failure() else { return };
         due.push(Alert { event: "begun", finding });
     }

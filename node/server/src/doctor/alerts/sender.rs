@@ -42,7 +42,7 @@ pub struct AlertSender {
 struct CommandErrors {
     /// Why the command is not executable. Without this check, a follower would notice only once it becomes leader.
     executable: Option<String>,
-    /// Why the last delivery has failed.
+    /// Why the last run of the alert command failed.
     delivery: Option<String>,
 }
 
@@ -71,7 +71,7 @@ impl AlertSender {
         self.report(|errors| errors.executable = error.map(|error| error.to_string()));
     }
 
-    /// Runs the command for one alert. `output` holds the last lines of a failed run.
+    /// Runs the command for one alert. If the alert is about a schedule's failed run, `output` is the end of its log.
     pub(super) async fn deliver(&self, alert: &Alert, output: Option<String>) -> Result<(), String> {
         let Finding { code, severity, about, message, command } = &alert.finding;
         let mut text = json!({
@@ -132,7 +132,7 @@ async fn run(command: &Path, input: String) -> io::Result<(ExitStatus, String)> 
         .kill_on_drop(true)
         .spawn()?;
 
-    // The reader outlives the command for a while, so that a child in the background gets no SIGPIPE.
+    // Keep reading stderr for a while after the command exits, so that its background children get no SIGPIPE.
     let reading = tokio::spawn(timeout(COMMAND_TIMEOUT, read_stderr_prefix(child.stderr.take())));
     if let Some(mut stdin) = child.stdin.take() {
         // Ignore errors, because the command need not read its input.

@@ -44,8 +44,8 @@ use crate::{
 /// Interval between Hellos to one member. Several of them fit into two election timeouts.
 const HELLO_INTERVAL: Duration = Duration::from_millis(300);
 const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
-/// This node warns once this many consecutive answers call it unreachable. The first answers after a restart still
-/// describe the downtime.
+/// This node logs a warning once a member has said in this many consecutive Hello responses that it cannot reach this
+/// node. One response is not enough: just after a restart, responses still describe the downtime.
 const UNREACHABLE_ANSWERS: u64 = 10;
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many Hellos may wait to be committed. Further ones are dropped; their senders repeat them anyway.
@@ -55,7 +55,7 @@ const INBOX_CAPACITY: usize = 64;
 #[derive(Clone, Debug)]
 pub struct LocalNode {
     pub cluster: ClusterId,
-    /// The founding of the cluster that this node belongs to.
+    /// Distinguishes this cluster from others that were founded from the same bootstrap files, and so share its id.
     pub founding: FoundingId,
     pub node: NodeId,
     /// The feature level, address and start counter that this node announces.
@@ -69,8 +69,8 @@ impl LocalNode {
         self.announcer.announcement().address
     }
 
-    /// Whether this address and start counter, which other members have for this node, belong to a process that
-    /// supersedes this one.
+    /// Whether another process has taken over this node's id. `address` and `start_counter` are what the other members
+    /// have recorded for that id.
     #[must_use]
     pub fn is_superseded_by(&self, address: &str, start_counter: u64) -> bool {
         let current = self.announcer.announcement();
@@ -115,7 +115,7 @@ pub fn upgrade_status(speaks_level: u32, finalize_in_ms: Option<u64>) -> MemberU
     MemberUpgrade { supported_level: speaks_level.max(FIRST_LEVEL), agrees_in_ms: finalize_in_ms }
 }
 
-/// Queues Hellos that are newer than the state, so that they are committed.
+/// A queue of Hellos whose start counter is higher than the one in the state. [`commit`] proposes them.
 pub type Inbox = mpsc::Sender<NodeHello>;
 
 /// The queue of Hellos to commit. Its receiver is for [`commit`].
@@ -158,13 +158,13 @@ pub struct HelloSender {
     pub handle: Handle,
     /// Where the address book is kept.
     pub dir: Arc<DataDir>,
-    /// Takes this node's own Hello, to be committed.
+    /// The queue through which this node's own Hello is committed to the state.
     pub inbox: Inbox,
     /// Cancelled when a member reports that this node was removed.
     pub removed: CancellationToken,
     /// For each member, how many of its consecutive answers have reported that it cannot reach this node.
     pub unreachable_reports: HashMap<NodeId, u64>,
-    /// Whether a peer of another founding has answered, so that this is logged once.
+    /// Whether a peer with a different [`FoundingId`] has answered. That error is logged only once.
     pub met_other_founding: bool,
 }
 
@@ -299,8 +299,8 @@ impl HelloSender {
     }
 }
 
-/// Sends another Hello to every recently heard member, and waits up to [`Peers::liveness_window`] for the answers. A member
-/// that does not answer counts as [`missed`](Peers::record_failure).
+/// Sends another Hello to every recently heard member, and waits up to [`Peers::liveness_window`] for the answers. A
+/// member that does not answer [stops counting as alive](Peers::record_failure).
 pub async fn refresh_liveness(peers: &Peers, myself: &LocalNode, applied_index: u64) {
     let hellos = peers.all_heard_within(peers.liveness_window).into_iter().filter_map(|node| {
         let hello = send(peers, peers.channel_to(node)?, myself.request(peers, applied_index));

@@ -1,10 +1,9 @@
-//! The other members: their addresses ([`hodei_client::pki::book`]), channels to them ([`Peers`]), and their liveness
-//! ([`hello`]).
+//! The other members: their addresses ([`AddressBook`]), channels to them ([`Peers`]), and their liveness ([`hello`]).
 //!
 //! An address only says where to connect. The node that is dialled there has to prove with its certificate that it is
-//! `<id>.node.hodei.internal`. Every address comes with the start counter of its node. The address with
-//! the highest counter is used, whether it comes from the state, from an authenticated Hello or from another member's
-//! answer.
+//! `<id>.node.hodei.internal`. Every address comes with its node's start counter, which grows with each start and each
+//! move. The address with the highest counter is used, whether it comes from the state, from an authenticated Hello or
+//! from another member's answer.
 
 pub mod hello;
 mod outages;
@@ -34,14 +33,14 @@ use tonic::transport::Channel;
 
 use self::{outages::Outages, warnings::Warnings};
 
-/// Releases that support this feature level report their health.
+/// The first feature level whose releases report a node's health in its Hellos.
 const HEALTH_LEVEL: u32 = 5;
 
 /// The last contact with a member.
 #[derive(Clone, Debug)]
 pub struct LastContact {
     pub at: Instant,
-    /// Whether the member has failed to answer since then.
+    /// Whether a Hello to the member has failed since this contact.
     pub lost: bool,
     /// The log index that the member had applied.
     pub applied_index: u64,
@@ -72,9 +71,9 @@ pub struct Peers {
     healthy_at: Mutex<HashMap<NodeId, Instant>>,
     round_trips: Mutex<HashMap<NodeId, LatencySamples>>,
     outages: Outages,
-    /// Whether messages to other members are held back.
+    /// Whether this node sends nothing to other members, because a [copy of it](crate::members::twin) may be running.
     held_back: AtomicBool,
-    /// The address and start counter that other members have for this node, if these belong to another process.
+    /// The address and start counter of another process that has taken over this node's id, if members report one.
     superseded_by: watch::Sender<Option<(String, u64)>>,
     pub warnings: Arc<Warnings>,
 }
@@ -115,7 +114,7 @@ impl Peers {
         self.held_back.load(Ordering::SeqCst)
     }
 
-    /// Reports the address and start counter that other members have for this node, if these belong to another process.
+    /// Watches for another process that has taken over this node's id, and yields its address and start counter.
     #[must_use]
     pub fn superseded_by(&self) -> watch::Receiver<Option<(String, u64)>> {
         self.superseded_by.subscribe()

@@ -32,7 +32,8 @@ const DAY_SECS: u64 = 24 * 3600;
 const OVERDUE_AGE_SECS: u64 = 3 * DAY_SECS;
 /// Reports are forgotten after this time, because the agent may have moved to another node, or be gone.
 const REPORT_TTL: Duration = Duration::from_secs(30);
-/// Reports about disk space expire sooner: a node that is silent for this long takes no uploads, even if it has space.
+/// How long a node's report about its disk space counts. This is shorter than [`REPORT_TTL`], because a silent node
+/// accepts no uploads, even if it has space.
 const PRESSURE_TTL: Duration = Duration::from_secs(10);
 /// The maximum number of agents that one node lists for each kind of warning.
 const MAX_AGENTS: usize = 100;
@@ -46,9 +47,10 @@ pub struct Warnings {
     certificate_dates: Mutex<Option<Validity>>,
     /// This node's agents that are overdue for renewal, each with the age of its certificate in seconds.
     overdue_agents: Mutex<AgentReports<u64>>,
-    /// What this node's agents lack.
+    /// What each agent of this node says it lacks to run jobs, such as disk space.
     lacking: Mutex<AgentReports<String>>,
-    /// The workers that fail to start jobs that other workers can start, each with an example. Set only on the leader.
+    /// The workers that fail to start jobs that other workers can start, each with one such job. Only the leader sets
+    /// this.
     defects: Mutex<AgentReports<JobId>>,
     peer_reports: Mutex<HashMap<NodeId, (v1::Warnings, Instant)>>,
     /// The logs whose second copy belongs on this node but is missing.
@@ -61,7 +63,7 @@ pub struct Warnings {
     pub alert_failure: Mutex<Option<Finding>>,
     /// How far logs and files exceed this node's space.
     pub pressure: Arc<Mutex<Pressure>>,
-    /// Whether this node is short of disk space, and the jobs whose output it holds back.
+    /// Whether this node is short of disk space, and the jobs whose output it has no space for.
     held_logs: Mutex<(bool, Vec<JobId>)>,
     /// When this node's archiver began to fail.
     pub archive_fails_since: Mutex<Option<Instant>>,
@@ -153,6 +155,7 @@ impl Warnings {
         let MissingLogs { scanned_at_ms: looked_at_ms, by_holder: logs_to_copy, keys, complete_before } =
             self.missing_logs.lock().clone();
         let backlog = self.backlog.get().map(|backlog| *backlog.lock()).unwrap_or_default();
+        // If no logs were waiting to be sent at the last count, all output up to that time has been sent.
         let sent_before = if backlog.logs == 0 { backlog.counted_at.plus(1) } else { Millis(0) };
 
         let mut findings = self.findings.lock().clone();
@@ -228,7 +231,7 @@ impl Warnings {
         self.peer_reports.lock().get(&node).is_some_and(|(report, _)| report.disk_is_short)
     }
 
-    /// The jobs whose output any node holds back.
+    /// The jobs whose output some node has no disk space for.
     #[must_use]
     pub fn held_logs(&self) -> Vec<JobId> {
         let mut jobs = self.held_logs.lock().1.clone();
@@ -307,7 +310,7 @@ impl Warnings {
         *self.shortages.lock() = findings;
     }
 
-    /// The findings of the nodes that have the shortage with this code.
+    /// Each node's finding with this code, such as `memory` or `disk_full`. Nodes without one are left out.
     #[must_use]
     pub fn shortages_with_code(&self, me: NodeId, code: &str) -> BTreeMap<NodeId, Finding> {
         let shortage = |report: v1::Warnings| report.findings.into_iter().find(|found| found.code == code);

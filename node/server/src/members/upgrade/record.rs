@@ -12,8 +12,8 @@ pub(super) struct UpgradeRecord {
     pub(super) feature_level: u32,
     /// When the new release first started, in Unix milliseconds.
     pub(super) upgraded_at_ms: u64,
-    /// The counter of the new release's latest start. The previous release counts its starts too, but does not write
-    /// this file. So a different counter in `identity.toml` means that the node was downgraded in between.
+    /// The node's start counter when the new release last started. The previous release increments the counter too, but
+    /// does not write this file. So a different counter in `identity.toml` means that the node was downgraded since.
     pub(super) start_counter: u64,
 }
 

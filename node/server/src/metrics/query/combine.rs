@@ -7,12 +7,13 @@ use hodei_proto::v1::{MetricAggregation as Aggregation, MetricPart};
 use super::Query;
 use crate::metrics::table::Kind;
 
-/// The values of all steps, by labels.
+/// A query's result: for each set of labels, one value for each time step.
 pub type Values = BTreeMap<BTreeMap<String, String>, Vec<Option<f64>>>;
 
 /// Merges the partial results and computes each step's value. A step without samples is `None`.
 #[must_use]
 pub fn combine(query: &Query, parts: impl IntoIterator<Item = MetricPart>) -> Values {
+    // Merge the parts by labels and time step. `is_covered` marks the steps in which any series has samples.
     let mut merged: BTreeMap<BTreeMap<String, String>, BTreeMap<usize, MetricPart>> = BTreeMap::new();
     let mut is_covered = vec![false; query.steps];
     for mut part in parts {

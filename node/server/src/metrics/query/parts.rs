@@ -15,7 +15,7 @@ use crate::metrics::{
 /// A longer time between two samples counts as a gap in the history.
 const MAX_SAMPLE_GAP_MS: i64 = 120_000;
 
-/// The part of its metric that a series holds.
+/// What a series holds. A gauge or a counter is one series, and a histogram consists of several.
 #[derive(Clone, Copy)]
 enum Role {
     Gauge,
@@ -61,6 +61,7 @@ impl StepParts {
 /// Computes the partial results of `node`: one for each step and group that has samples.
 #[must_use]
 pub fn parts(history: &History, node: NodeId, query: &Query) -> Vec<MetricPart> {
+    // Select the matching series. `groups` numbers the distinct label sets that the query groups them by.
     let node = node.to_string();
     let mut groups = BTreeMap::new();
     let series = history.series().iter().enumerate();
@@ -71,6 +72,7 @@ pub fn parts(history: &History, node: NodeId, query: &Query) -> Vec<MetricPart> 
     let mut steps: Vec<StepParts> = Vec::new();
     let mut last = None;
     history.replay(|at, values| {
+        // The number of the sample's time step; `None` outside of the query's time range.
         let number = at.and_then(|at| query.step(at));
         // A sample covers the time since the previous sample, unless there is a gap.
         let since = at.zip(last).map(|(at, last)| at - last).filter(|since| *since <= MAX_SAMPLE_GAP_MS);
@@ -86,6 +88,7 @@ pub fn parts(history: &History, node: NodeId, query: &Query) -> Vec<MetricPart> 
             step.covered_ms += span_ms;
         }
 
+        // Samples outside of the range still update `previous`, from which the next increase is computed.
         for series in &mut selected {
             let value = values.get(series.at).copied().unwrap_or_default();
             if value.is_present

@@ -1,7 +1,8 @@
 //! Decides whether the holder of a certificate may make a request.
 //!
-//! The second verification of the certificate ([`crate::pki::verify`]) is made for each request, because a connection
-//! can outlive the CA that was in use at its handshake. It checks no signature if the state has the caller's key.
+//! A certificate is trusted if the state has its key for the caller, or else if the CA in use vouches for it
+//! ([`crate::pki::verify`]). Only the second case checks a signature. This is decided for each request, because a
+//! connection can outlive the CA that was in use at its handshake.
 
 use std::sync::Arc;
 
@@ -76,8 +77,8 @@ impl ClientCertificate {
     }
 }
 
-/// Decides whether a request may pass, and returns its caller. If this node does not know the caller, the node first
-/// brings its state up to date, and waits for that until `deadline` at the latest.
+/// Authorizes a request by its certificate. Returns the caller, or `None` if anyone may call the operation. If this
+/// node does not know the caller, it first brings its state up to date, and waits for that until `deadline` at most.
 pub(super) async fn authorize_certificate<R: Registry>(
     registry: &R,
     access: Access,

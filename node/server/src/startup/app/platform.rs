@@ -34,10 +34,10 @@ pub struct Platform {
 }
 
 pub struct Ports {
-    /// For peers, agents and clients.
+    /// The gRPC port's listener, for peers, agents and clients.
     pub grpc: Box<dyn Listener>,
     pub grpc_port: u16,
-    /// For probes.
+    /// The HTTP port's listener, for health probes, the HTTP API and the dashboard.
     pub http: Option<TcpListener>,
 }
 

@@ -24,8 +24,8 @@ pub(super) struct OpenReplica {
     pub(super) handle: Handle,
 }
 
-/// Opens the replica. If votes or entries that it had acknowledged are missing, the node becomes a new member first,
-/// and waits for the cluster's answer as long as it takes.
+/// Opens the replica. If it has lost votes or entries that it had acknowledged, the node asks the cluster for a new id,
+/// waits for the answer as long as it takes, and then opens an empty replica under that id.
 pub(super) async fn open_or_replace(
     config: &Config,
     dir: &DataDir,

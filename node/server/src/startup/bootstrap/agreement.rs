@@ -41,7 +41,7 @@ use tokio::{
 };
 use tokio_rustls::LazyConfigAcceptor;
 
-/// How long the first node waits for the others once a majority has agreed.
+/// How long the founder still waits for silent nodes after a majority has confirmed that no cluster exists.
 const STRAGGLER_GRACE_PERIOD: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// How often the first node logs which nodes it is waiting for.
