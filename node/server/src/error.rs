@@ -8,22 +8,22 @@ use tonic::{Code, Status};
 #[must_use]
 pub fn propose(error: ProposeError) -> Status {
     match error {
-        ProposeError::Unknown(why) => outcome_unknown(why),
-        ProposeError::NotDone(why) => match why {
-            NotDone::NoQuorum(_) | NotDone::NoLeader => refused(Code::Unavailable, code::NO_QUORUM, why.to_string()),
+        ProposeError::Unknown(reason) => outcome_unknown(reason),
+        ProposeError::NotDone(reason) => match reason {
+            NotDone::NoQuorum(_) | NotDone::NoLeader => refused(Code::Unavailable, code::NO_QUORUM, reason.to_string()),
             NotDone::TooLarge { limit, .. } => invalid("request", format!("at most {limit} bytes")),
-            NotDone::FeatureLevel { .. } => failed_precondition(why.to_string()),
-            NotDone::LeadershipOver { .. } | NotDone::Overloaded | NotDone::Stopped => unavailable(why.to_string()),
+            NotDone::FeatureLevel { .. } => failed_precondition(reason.to_string()),
+            NotDone::LeadershipOver { .. } | NotDone::Overloaded | NotDone::Stopped => unavailable(reason.to_string()),
         },
     }
 }
 
 /// The error with which a full cluster rejects new work.
 #[must_use]
-pub fn full(ClusterFull { reason: why, is_memory_short: of_memory, .. }: &ClusterFull) -> Status {
-    let resource = if *of_memory { "memory" } else { "disk space" };
+pub fn full(ClusterFull { reason, is_memory_short, .. }: &ClusterFull) -> Status {
+    let resource = if *is_memory_short { "memory" } else { "disk space" };
     let message =
-        format!("the cluster is full: {why}. Submit again when jobs have ended, or give the nodes more {resource}");
+        format!("the cluster is full: {reason}. Submit again when jobs have ended, or give the nodes more {resource}");
     refused(Code::ResourceExhausted, code::CLUSTER_FULL, message)
 }
 
@@ -31,7 +31,7 @@ pub fn full(ClusterFull { reason: why, is_memory_short: of_memory, .. }: &Cluste
 #[must_use]
 pub fn read(error: ReadError) -> Status {
     match error {
-        ReadError::NoQuorum(why) => no_quorum(why),
+        ReadError::NoQuorum(reason) => no_quorum(reason),
         ReadError::Stopped => unavailable("the node is stopping"),
     }
 }

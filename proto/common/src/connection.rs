@@ -64,8 +64,8 @@ pub fn dial<'a>(
 
 impl<T: Unpin> Connection<T> {
     /// Wraps a connection from which nothing was read yet.
-    pub fn new(tls: impl Into<TlsStream<Socket>>, with: T) -> Self {
-        Self { tls: tls.into(), peeked: Vec::new(), attachment: with }
+    pub fn new(tls: impl Into<TlsStream<Socket>>, attachment: T) -> Self {
+        Self { tls: tls.into(), peeked: Vec::new(), attachment }
     }
 
     /// Waits until the server has sent its first bytes.

@@ -216,7 +216,7 @@ impl<'a> LeaderTerm<'a> {
             || handle.full().is_some()
             || self.archiver.warnings.pressures(handle.node_id()).values().any(Option::is_some);
         let mut jobs = due_jobs(&state, through, now, is_urgent);
-        let is_full = jobs.len() == MAX_BATCH_JOBS;
+        let is_batch_full = jobs.len() == MAX_BATCH_JOBS;
 
         // Leave out jobs that ended at the current stamp. Another job may still end in the same millisecond, and the
         // mark could skip it.
@@ -241,7 +241,7 @@ impl<'a> LeaderTerm<'a> {
             self.write_jobs(&batch, &jobs).await?;
         }
 
-        if !is_full || jobs.is_empty() {
+        if !is_batch_full || jobs.is_empty() {
             self.archive.0.flushes.sleep(POLL_INTERVAL).await;
         }
         if has_deferred_jobs && jobs.is_empty() {

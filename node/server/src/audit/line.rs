@@ -86,13 +86,13 @@ pub struct Line {
 impl Line {
     /// A line for a request that has just arrived and is still unanswered.
     #[must_use]
-    pub fn new(by: Actor, did: Endpoint) -> Self {
+    pub fn new(actor: Actor, endpoint: Endpoint) -> Self {
         let at = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         let at = i64::try_from(at).unwrap_or(i64::MAX);
         Self {
             at_ms: at,
-            actor: by,
-            endpoint: did,
+            actor,
+            endpoint,
             action: None,
             object: None,
             result: "unanswered".to_owned(),

@@ -74,11 +74,11 @@ impl Log {
     }
 
     /// Logs a request that was rejected before reaching a handler, if authentication or authorization was the cause.
-    pub fn record_refusal<T>(&self, by: Actor, request: &http::Request<T>, answer: &http::Response<Body>) {
-        if let (Some((did, _)), Some(reason)) = (Endpoint::of(request), failure(answer))
+    pub fn record_refusal<T>(&self, actor: Actor, request: &http::Request<T>, answer: &http::Response<Body>) {
+        if let (Some((endpoint, _)), Some(reason)) = (Endpoint::of(request), failure(answer))
             && REFUSAL_CODES.contains(&reason.as_str())
         {
-            self.put(Line { result: reason, is_foldable: true, ..Line::new(by, did) });
+            self.put(Line { result: reason, is_foldable: true, ..Line::new(actor, endpoint) });
         }
     }
 
@@ -88,15 +88,15 @@ impl Log {
     /// Never.
     pub async fn audit_if_refused(
         &self,
-        by: Actor,
-        did: Endpoint,
+        actor: Actor,
+        endpoint: Endpoint,
         handler: impl Future<Output = Result<http::Response<Body>, Infallible>>,
     ) -> Result<http::Response<Body>, Infallible> {
-        let entry = self.entry(Line::new(by, did), Recorded::IfRefused);
+        let entry = self.entry(Line::new(actor, endpoint), Recorded::IfRefused);
         let response = CURRENT_ENTRY.scope(entry.clone(), handler).await?;
         entry.end(failure(&response));
 
-        Ok(match did {
+        Ok(match endpoint {
             // A gRPC stream may be refused in its trailers.
             Endpoint::Rpc(_) => response.map(|inner| Body::new(AuditedBody { inner, entry })),
             Endpoint::Route(..) => response,
@@ -109,17 +109,18 @@ impl Log {
     /// Never.
     pub async fn audit(
         &self,
-        by: Actor,
-        did: Endpoint,
+        actor: Actor,
+        endpoint: Endpoint,
         handler: impl Future<Output = Result<http::Response<Body>, Infallible>>,
     ) -> Result<http::Response<Body>, Infallible> {
-        let entry = self.entry(Line::new(by, did), Recorded::Always);
+        let entry = self.entry(Line::new(actor, endpoint), Recorded::Always);
         let response = CURRENT_ENTRY.scope(entry.clone(), handler).await?;
         let failure = failure(&response);
 
         // The response to a gRPC upload begins before the bytes have arrived, so the result is not known yet. For an
         // upload, and for a stream of submissions, `AuditedBody` takes the final result from the trailers.
-        let is_open = failure.is_none() && matches!(did, Endpoint::Rpc(_)) && entry.is_upload.load(Ordering::Relaxed);
+        let is_open =
+            failure.is_none() && matches!(endpoint, Endpoint::Rpc(_)) && entry.is_upload.load(Ordering::Relaxed);
         if !is_open {
             entry.end(failure);
             if response.extensions().get::<DrainsOnShutdown>().is_none() {

@@ -22,7 +22,7 @@ pub fn of(state: &State, command: &Command) -> Option<String> {
         },
         Command::CreateToken(create) => format!("{}, for role {}", create.token, create.role.as_str()),
         Command::RevokeToken { token } => token.to_string(),
-        Command::RevokeUser { user: person, .. } => person.to_string(),
+        Command::RevokeUser { user, .. } => user.to_string(),
         Command::CreateKey(create) => create.key.to_string(),
         Command::Access(command) => of_access(state, command),
         Command::Retention(command) => match **command {

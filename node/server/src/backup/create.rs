@@ -71,10 +71,10 @@ impl Backups {
             }
         }
 
-        let mut known = self.status.lock();
-        known.newest = Some(name.taken_at);
-        known.failure = None;
-        known.delete_error = delete_error;
+        let mut status = self.status.lock();
+        status.newest = Some(name.taken_at);
+        status.failure = None;
+        status.delete_error = delete_error;
         Ok((name, bytes))
     }
 
@@ -91,9 +91,9 @@ impl Backups {
         // the state, so the files must not be newer than the state.
         let ca = self.cas.current();
         let copied = self.handle.copy_to(copy.clone()).await.map_err(failed)?;
-        let about = Manifest::of(&copied.state, taken_at).ok_or("the cluster is not founded yet")?;
+        let manifest = Manifest::of(&copied.state, taken_at).ok_or("the cluster is not founded yet")?;
         let cluster = self.cluster.to_string();
-        let recovered_at = Millis(about.recovered_at_ms);
+        let recovered_at = Millis(manifest.recovered_at_ms);
         let name = BackupName { recovered_at, taken_at: Millis(taken_at.0 / 1_000 * 1_000), cluster };
 
         let dir = self.dir.clone();
@@ -102,7 +102,7 @@ impl Backups {
         let sealing = hodei_raft::os::run_at_low_priority(move || {
             let recipients = Recipients::parse(&recipients)?;
             let keys = [("pki/ca.pem", ca.bundle_pem()), ("pki/ca.key", ca.key_pem())];
-            seal(&into, &recipients, &about, &copy, &copied, &dir, &keys)
+            seal(&into, &recipients, &manifest, &copy, &copied, &dir, &keys)
         });
         sealing.await.map_err(|error| error.to_string())??;
 
@@ -136,7 +136,7 @@ fn remove_gradually(work: &Path) -> std::io::Result<()> {
 fn seal(
     into: &Path,
     recipients: &Recipients,
-    about: &Manifest,
+    manifest: &Manifest,
     copy: &Path,
     copied: &StateCopy,
     dir: &DataDir,
@@ -145,7 +145,7 @@ fn seal(
     let secrets = dir.read(SECRETS_KEY).map_err(|failure| failure.to_string())?.unwrap_or_default();
     let write = || -> std::io::Result<()> {
         let mut sealing = SealedWriter::create(into, recipients)?;
-        sealing.add("backup.toml", about.text().as_bytes())?;
+        sealing.add("backup.toml", manifest.text().as_bytes())?;
         for (name, content) in keys {
             sealing.add(name, content.as_bytes())?;
         }

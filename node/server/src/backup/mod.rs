@@ -95,14 +95,14 @@ impl Backups {
         handle: Handle,
         cluster: ClusterId,
         dir: Arc<DataDir>,
-        authorities: CaTracker,
+        cas: CaTracker,
         config: Option<BackupConfig>,
         background: Background,
     ) -> Self {
         let config = config.filter(|_| !cluster.is_copy());
-        let known = Mutex::default();
+        let status = Mutex::default();
         let creating = tokio::sync::Mutex::default();
-        Self { handle, cluster, dir, cas: authorities, config, background, status: known, creating }
+        Self { handle, cluster, dir, cas, config, background, status, creating }
     }
 
     /// The settings, if backups are set up on this node.
@@ -155,13 +155,13 @@ impl Backups {
                 tracing::warn!(why = reason, "backups are failing");
             }
 
-            let mut known = self.status.lock();
-            let since = known.failure.as_ref().map_or_else(Instant::now, |(_, since)| *since);
-            known.failure = failure.map(|reason| (reason, since));
+            let mut status = self.status.lock();
+            let since = status.failure.as_ref().map_or_else(Instant::now, |(_, since)| *since);
+            status.failure = failure.map(|reason| (reason, since));
             // Only the leader refreshes these fields, so they would go stale on a follower.
             if !is_leader {
-                known.delete_error = None;
-                known.replaced = false;
+                status.delete_error = None;
+                status.replaced = false;
             }
         }
     }

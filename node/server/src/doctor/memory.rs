@@ -75,8 +75,8 @@ pub async fn watch(handle: &Handle, peers: &Peers, logs: &Hub) {
 
         if full != handle.full() {
             match &full {
-                Some(ClusterFull { reason: why, is_critical, .. }) => {
-                    tracing::warn!(is_critical, "the cluster is full: {why}");
+                Some(ClusterFull { reason, is_critical, .. }) => {
+                    tracing::warn!(is_critical, "the cluster is full: {reason}");
                 }
                 None => tracing::info!("the cluster accepts jobs again"),
             }
@@ -106,9 +106,9 @@ fn examine(node: NodeId, used: u64, limit: u64, jobs: u64, was_short: bool) -> O
 }
 
 pub fn examine_cluster(handle: &Handle) -> Option<Finding> {
-    let ClusterFull { reason: why, is_critical, .. } = handle.full()?;
+    let ClusterFull { reason, is_critical, .. } = handle.full()?;
     let starts = if is_critical { ", and starts waiting jobs only as others end" } else { "" };
-    let message = format!("the cluster is full, because {why}: it refuses new jobs{starts}");
+    let message = format!("the cluster is full, because {reason}: it refuses new jobs{starts}");
     Some(finding("cluster_full", Severity::Critical, String::new(), message, LIST_PENDING_COMMAND))
 }
 
@@ -119,8 +119,8 @@ fn check_cluster_full(
     answers: impl Fn(NodeId) -> bool,
     resource: Resource,
 ) -> Option<ClusterFull> {
-    let of_memory = resource == Resource::Memory;
-    let resource_name = if of_memory { "memory" } else { "disk space" };
+    let is_memory_short = resource == Resource::Memory;
+    let resource_name = if is_memory_short { "memory" } else { "disk space" };
 
     // Returns the voters with a shortage of at least this severity and the silent voters, if the rest is no majority.
     let lacks_majority = |from: Severity| {
@@ -130,16 +130,16 @@ fn check_cluster_full(
     };
 
     let names = |nodes: &[NodeId]| nodes.iter().map(|node| format!("node {node}")).collect::<Vec<_>>().join(", ");
-    let why = match lacks_majority(Severity::Warning)? {
+    let reason = match lacks_majority(Severity::Warning)? {
         (short, silent) if silent.is_empty() => format!("{resource_name} is short on {}", names(&short)),
         (short, silent) => {
             format!("{resource_name} is short on {}, and there is no answer from {}", names(&short), names(&silent))
         }
     };
     Some(ClusterFull {
-        reason: why,
-        is_critical: of_memory && lacks_majority(Severity::Critical).is_some(),
-        is_memory_short: of_memory,
+        reason,
+        is_critical: is_memory_short && lacks_majority(Severity::Critical).is_some(),
+        is_memory_short,
     })
 }
 

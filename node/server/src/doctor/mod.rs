@@ -113,7 +113,7 @@ impl Doctor {
     pub fn new(
         finalizer: Finalizer,
         backups: Arc<Backups>,
-        authorities: CaTracker,
+        cas: CaTracker,
         alerts: Option<Alerts>,
         logs: Hub,
         archive: Option<Archive>,
@@ -123,15 +123,15 @@ impl Doctor {
         let alerts = alerts.filter(|_| !backups.is_copy());
         let warnings = &finalizer.peers.warnings;
         warnings.set_has_alerts(alerts.is_some());
-        let courier = alerts.map(|alerts| AlertSender::new(alerts.command, handle.node_id(), warnings.clone()));
+        let alert_sender = alerts.map(|alerts| AlertSender::new(alerts.command, handle.node_id(), warnings.clone()));
 
         Self {
             handle,
             finalizer,
             backups,
-            cas: authorities,
+            cas,
             leaderless_since: Mutex::new(Some(Instant::now())),
-            alert_sender: courier,
+            alert_sender,
             logs,
             archive,
             definitions: Definitions::default(),
@@ -212,7 +212,7 @@ impl Doctor {
     /// Runs this node's alert command for a test alert.
     pub async fn test_alert(&self) -> AlertDelivery {
         let result = match &self.alert_sender {
-            Some(courier) => courier.test().await,
+            Some(alert_sender) => alert_sender.test().await,
             None => Err("the node's configuration has no [alerts]".to_owned()),
         };
         AlertDelivery {

@@ -19,8 +19,8 @@ const MAX_PIPELINES_SEARCHED: usize = 10_000;
 /// Reports that rights are `shared`, so that every user may change the work of others. Administrators may do so anyway,
 /// so this matters only if the cluster has at least two users, and not all of them are administrators.
 pub fn examine(state: &State) -> Option<Finding> {
-    let people = || state.user_identities().filter(|person| person.revoked_at.is_none());
-    let matters = people().any(|person| matches!(person.caller, Caller::User(_))) && people().nth(1).is_some();
+    let users = || state.user_identities().filter(|user| user.revoked_at.is_none());
+    let matters = users().any(|user| matches!(user.caller, Caller::User(_))) && users().nth(1).is_some();
     let message = "every user may cancel, replace or remove the jobs, pipelines, schedules and templates of others";
     (matters && state.rights() == Rights::Shared && state.feature_level() >= ACCESS_LEVEL).then(|| {
         finding("shared_rights", Notice, String::new(), message.to_owned(), "hodei-node cluster set --rights owners")

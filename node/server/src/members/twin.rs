@@ -76,12 +76,12 @@ impl TwinDetector {
         self.peers.resume_sending();
 
         // From now on, watch for members that have recorded another process under this node's id.
-        let mut followed = self.peers.superseded_by();
+        let mut superseded_by = self.peers.superseded_by();
         loop {
-            if followed.changed().await.is_err() {
+            if superseded_by.changed().await.is_err() {
                 return std::future::pending().await;
             }
-            let Some((address, start_counter)) = followed.borrow_and_update().clone() else { continue };
+            let Some((address, start_counter)) = superseded_by.borrow_and_update().clone() else { continue };
             if !self.myself.is_superseded_by(&address, start_counter) {
                 continue;
             }
@@ -91,10 +91,11 @@ impl TwinDetector {
 
             // The other process has exited, or `identity.toml` was restored from an older copy.
             tracing::warn!(address, "other members have a stale address for this node; announcing the current one");
-            let own = self.myself.announcer.clone();
+            let announcer = self.myself.announcer.clone();
             let dir = self.dir.clone();
             let current = self.myself.address();
-            if let Ok(Err(failure)) = spawn_blocking(move || own.announce_address(&dir, &current, start_counter)).await
+            if let Ok(Err(failure)) =
+                spawn_blocking(move || announcer.announce_address(&dir, &current, start_counter)).await
             {
                 tracing::warn!(%failure, "cannot announce this node's address");
             }

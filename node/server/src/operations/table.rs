@@ -191,8 +191,8 @@ pub const OPERATIONS: &[Operation] = &[
         .at(&[route("POST", "/jobs/check"), route("POST", "/pipelines/check"), short("GET", "/metrics"), route("GET", "/openapi.json")]),
 ];
 
-const fn read(rpc: &'static str, access: Access, shows: Disclosure) -> Operation {
-    Operation { rpc: Some(rpc), access, disclosure: shows, is_audited: false, action: None, routes: &[] }
+const fn read(rpc: &'static str, access: Access, disclosure: Disclosure) -> Operation {
+    Operation { rpc: Some(rpc), access, disclosure, is_audited: false, action: None, routes: &[] }
 }
 
 /// An operation with which a user changes something. Each call is written to the audit log.

@@ -183,7 +183,7 @@ impl App {
         let previous_address = hodei_client::pki::node_files::saved_address(&dir);
         let advertise = advertised_address(&reach, &config, &dir, previous_address.as_deref()).await?;
         let previous_start = identity.start_counter;
-        let OpenReplica { mut identity, credentials, client_tls: dialing, peers, handle } =
+        let OpenReplica { mut identity, credentials, client_tls, peers, handle } =
             replica::open_or_replace(&config, &dir, identity, &advertise, start_replica).await?;
         let pki_failure =
             |error: hodei_client::pki::PkiError| Failure::other(format!("{}: {error}", dir.path().display()));
@@ -198,21 +198,21 @@ impl App {
         let http_port = HttpPort::new(dir.clone(), credentials.ca.clone(), subject, &advertise, &config.web);
         let http_tls = watch::Sender::new(Arc::new(http_port.load()?));
 
-        let own = Arc::new(Announcer::start(&dir, &identity, &advertise, previous_start, config.finalize_after)?);
+        let announcer = Arc::new(Announcer::start(&dir, &identity, &advertise, previous_start, config.finalize_after)?);
         let founding = credentials.key_ring.founding();
         let myself = Arc::new(LocalNode {
             cluster: identity.cluster_id,
             founding,
             node: identity.node_id,
-            announcer: own.clone(),
+            announcer: announcer.clone(),
         });
 
         // Stay silent if a copy of this node may run at its previous address. Earlier releases did not record that
         // address in the data directory, so fall back to the state.
         let previous_address =
             previous_address.or_else(|| handle.inspect(|state| Some(state.member(myself.node)?.address.clone())));
-        let suspect = twin::address_to_probe(previous_address.as_deref(), &advertise);
-        if suspect.is_none() {
+        let twin_address = twin::address_to_probe(previous_address.as_deref(), &advertise);
+        if twin_address.is_none() {
             peers.resume_sending();
         }
 
@@ -237,14 +237,14 @@ impl App {
         backup::remove_unfinished(&dir);
 
         // Build the parts for operators: backups, upgrades, the doctor and metrics.
-        let authorities = CaTracker::new(handle.clone(), &credentials);
+        let ca_tracker = CaTracker::new(handle.clone(), &credentials);
         let background = work.peer.background.clone();
         let backup_config = config.backup.clone();
         let backups = Backups::new(
             handle.clone(),
             identity.cluster_id,
             dir.clone(),
-            authorities.clone(),
+            ca_tracker.clone(),
             backup_config,
             background,
         );
@@ -254,7 +254,7 @@ impl App {
         let doctor = Doctor::new(
             finalizer.clone(),
             backups.clone(),
-            authorities.clone(),
+            ca_tracker.clone(),
             config.alerts.clone(),
             work.peer.hub.clone(),
             work.files.archive.clone(),
@@ -264,7 +264,7 @@ impl App {
             handle: handle.clone(),
             warnings: peers.warnings.clone(),
             dir: dir.path().to_owned(),
-            cas: authorities.clone(),
+            cas: ca_tracker.clone(),
             doctor: doctor.clone(),
         };
         let metrics = Arc::new(Metrics::new(sources, work.peer.leader.clone()));
@@ -274,10 +274,10 @@ impl App {
             dir,
             identity,
             reach,
-            twin_address: suspect,
+            twin_address,
             myself,
             credentials,
-            ca_tracker: authorities,
+            ca_tracker,
             peers,
             handle,
             work,
@@ -294,7 +294,7 @@ impl App {
         let mut tasks = app.spawn(ports, http_api, serving.subscribe(), http_tls.subscribe())?;
         tasks.run(
             "HTTP certificate renewal",
-            http_port.run(http_tls, app.ca_tracker.subscribe(), own.clone(), app.stop.clone()),
+            http_port.run(http_tls, app.ca_tracker.subscribe(), announcer.clone(), app.stop.clone()),
         );
 
         let renewal = Renewal {
@@ -302,10 +302,10 @@ impl App {
             credentials: app.credentials.clone(),
             ca_tracker: app.ca_tracker.clone(),
             server: serving,
-            client: dialing,
+            client: client_tls,
             warnings: app.peers.warnings.clone(),
             handle: app.handle.clone(),
-            announcer: own,
+            announcer,
         };
         tasks.run("node certificate renewal", renewal.run(app.stop.clone()));
         Ok((app, tasks))
@@ -314,7 +314,7 @@ impl App {
     /// Starts the servers and the loops that run beside [`App::run`].
     fn spawn(
         &self,
-        Ports { grpc, grpc_port: grpc_number, http }: Ports,
+        Ports { grpc, grpc_port, http }: Ports,
         http_api: HttpApi,
         tls: watch::Receiver<Arc<rustls::ServerConfig>>,
         http_tls: watch::Receiver<Arc<rustls::ServerConfig>>,
@@ -336,7 +336,7 @@ impl App {
             key_ring: self.credentials.key_ring.clone(),
             ca_tracker: self.ca_tracker.clone(),
             directory: self.dir.join("providers"),
-            listeners: provisioning::WorkerListeners::new(grpc_number, listeners),
+            listeners: provisioning::WorkerListeners::new(grpc_port, listeners),
             agents: agents.clone(),
             notes: self.work.peer.explainer.notes.clone(),
         };
@@ -391,7 +391,7 @@ impl App {
     }
 
     fn spawn_loops(&self, tasks: &mut Tasks, inbox: Inbox, hellos: mpsc::Receiver<hodei_state::command::NodeHello>) {
-        let greeter = HelloSender {
+        let hello_sender = HelloSender {
             myself: (*self.myself).clone(),
             peers: self.peers.clone(),
             seeds: self.config.peers.clone(),
@@ -402,12 +402,12 @@ impl App {
             unreachable_reports: HashMap::new(),
             met_other_founding: false,
         };
-        tasks.run("Hello", greeter.run(self.stop.clone()));
+        tasks.run("Hello", hello_sender.run(self.stop.clone()));
 
-        let own = self.myself.announcer.clone();
+        let announcer = self.myself.announcer.clone();
         let peers = self.peers.clone();
         let dir = self.dir.clone();
-        tasks.run("address monitor", self.reach.clone().monitor(own, peers, dir, self.stop.clone()));
+        tasks.run("address monitor", self.reach.clone().monitor(announcer, peers, dir, self.stop.clone()));
         tasks.run("Hello committer", hello::commit(self.handle.clone(), hellos, self.stop.clone()));
         tasks.run("upgrade finalizer", self.finalizer.clone().run(self.stop.clone()));
         tasks.run("doctor", self.doctor.clone().run(self.stop.clone()));

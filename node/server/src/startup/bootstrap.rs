@@ -167,7 +167,7 @@ pub async fn found_or_join(node: &Node, from: &Path) -> Result<Identity, Enrollm
     tracing::info!(nodes = others.join(","), "joining");
     let started = Instant::now();
     loop {
-        let EnrollmentError { mut failure, keep_files: keep } =
+        let EnrollmentError { mut failure, keep_files } =
             match prepare::join(&node.dir, &others, &token, &own_address, JOIN_TIMEOUT).await {
                 Ok(identity) => return Ok(identity),
                 Err(refused) => refused,
@@ -179,7 +179,7 @@ pub async fn found_or_join(node: &Node, from: &Path) -> Result<Identity, Enrollm
                 format!("{}; {first} creates the cluster and must advertise this address", failure.message);
         }
         if !is_unreachable || started.elapsed() >= time_left {
-            return Err(EnrollmentError { failure, keep_files: keep });
+            return Err(EnrollmentError { failure, keep_files });
         }
         tracing::warn!("{failure}; retrying");
     }

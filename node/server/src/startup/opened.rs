@@ -105,8 +105,8 @@ impl Node {
     /// # Errors
     /// Always returns the given failure.
     pub fn abort(self, refused: impl Into<EnrollmentError>) -> CommandResult {
-        let EnrollmentError { failure, keep_files: keep } = refused.into();
-        if !keep {
+        let EnrollmentError { failure, keep_files } = refused.into();
+        if !keep_files {
             self.dir.discard();
         }
         Err(failure)

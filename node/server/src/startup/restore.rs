@@ -255,12 +255,12 @@ impl OpenedBackup {
         let read =
             |name: &str| fs::read_to_string(directory.join(name)).map_err(|error| damaged(format!("{name}: {error}")));
 
-        let about = Manifest::read(read("backup.toml")?.as_bytes())
+        let manifest = Manifest::read(read("backup.toml")?.as_bytes())
             .ok_or_else(|| damaged("backup.toml cannot be read".into()))?;
-        if about.format > FORMAT || about.feature_level > FEATURE_LEVEL {
+        if manifest.format > FORMAT || manifest.feature_level > FEATURE_LEVEL {
             return Err(io::Error::other(format!(
                 "release {} made this backup, and this release cannot read it: use a newer hodei-node",
-                about.version
+                manifest.version
             )));
         }
 
@@ -269,10 +269,10 @@ impl OpenedBackup {
 
         let replica = SalvagedReplica::from_copy(&directory.join("state.snap"), &directory.join("payloads"));
         let replica = replica.map_err(|error| damaged(error.to_string()))?;
-        if replica.state().cluster().is_none_or(|cluster| cluster.id.to_string() != about.cluster) {
+        if replica.state().cluster().is_none_or(|cluster| cluster.id.to_string() != manifest.cluster) {
             return Err(damaged("the state belongs to another cluster".into()));
         }
-        Ok(Self { manifest: about, directory, replica, ca, secrets_key: key(SECRETS_KEY)?.clone() })
+        Ok(Self { manifest, directory, replica, ca, secrets_key: key(SECRETS_KEY)?.clone() })
     }
 
     #[must_use]

@@ -61,7 +61,7 @@ pub(super) fn examine_settings(reports: &BTreeMap<NodeId, Warnings>) -> Option<F
 
 /// Sends alerts until the future is dropped. It runs beside the checks, so that a hanging command does not delay them.
 pub(super) async fn run(doctor: &Doctor) {
-    let Some(courier) = &doctor.alert_sender else { return };
+    let Some(sender) = &doctor.alert_sender else { return };
     let file = doctor.finalizer.dir.path().join(HISTORY_FILE);
     let mut history = AlertHistory::read(&file, Instant::now());
     let mut saved = history.keys();
@@ -72,14 +72,14 @@ pub(super) async fn run(doctor: &Doctor) {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        courier.inspect().await;
+        sender.inspect().await;
         if starts != start_count(doctor) {
             starts = start_count(doctor);
             last_start = Instant::now();
         }
 
         let due = due(doctor, &mut history, last_start);
-        deliver(doctor, courier, &mut history, due).await;
+        deliver(doctor, sender, &mut history, due).await;
 
         // Persist the open alerts, so that this node can end them after a restart.
         if saved != history.keys() {
@@ -110,18 +110,18 @@ fn due(doctor: &Doctor, history: &mut AlertHistory, last_start: Instant) -> Vec<
     history.due(is_leader || is_leaderless, Instant::now())
 }
 
-async fn deliver(doctor: &Doctor, courier: &AlertSender, history: &mut AlertHistory, mut due: Vec<Alert>) {
+async fn deliver(doctor: &Doctor, sender: &AlertSender, history: &mut AlertHistory, mut due: Vec<Alert>) {
     if due.is_empty() {
         // A failure of the alert command is cleared only by a successful run. So if no other alert is due, send an
         // alert about that failure.
-        let Some(finding) = courier.last_failure() else { return };
+        let Some(finding) = sender.last_failure() else { return };
         due.push(Alert { event: "begun", finding });
     }
 
     let mut has_failed = false;
     for alert in due {
         let output = schedules::last_lines(&doctor.handle, &doctor.logs, &alert.finding).await;
-        if courier.deliver(&alert, output.filter(|_| alert.event != "ended")).await.is_ok() {
+        if sender.deliver(&alert, output.filter(|_| alert.event != "ended")).await.is_ok() {
             history.mark_sent(&alert, Instant::now());
         } else {
             has_failed = true;
@@ -129,7 +129,7 @@ async fn deliver(doctor: &Doctor, courier: &AlertSender, history: &mut AlertHist
     }
 
     if !has_failed {
-        courier.clear_failure();
+        sender.clear_failure();
     }
 }
 

@@ -91,7 +91,7 @@ impl LocalNode {
     #[must_use]
     pub fn request(&self, peers: &Peers, applied_index: u64) -> HelloRequest {
         let hello = self.command();
-        let MemberUpgrade { supported_level: speaks, agrees_in_ms } = self.announcer.upgrade_status();
+        let MemberUpgrade { supported_level, agrees_in_ms } = self.announcer.upgrade_status();
 
         HelloRequest {
             cluster_id: self.cluster.to_string(),
@@ -103,7 +103,7 @@ impl LocalNode {
             feature_level: hello.feature_level,
             applied_index,
             warnings: Some(peers.warnings.local_report()),
-            speaks_level: speaks,
+            speaks_level: supported_level,
             finalize_in_ms: agrees_in_ms,
         }
     }

@@ -80,7 +80,12 @@ pub struct Peers {
 
 impl Peers {
     #[must_use]
-    pub fn new(me: NodeId, tls: watch::Receiver<Arc<ClientConfig>>, book: AddressBook, just_now: Duration) -> Self {
+    pub fn new(
+        me: NodeId,
+        tls: watch::Receiver<Arc<ClientConfig>>,
+        book: AddressBook,
+        liveness_window: Duration,
+    ) -> Self {
         Self {
             me,
             tls,
@@ -88,7 +93,7 @@ impl Peers {
             channels: Mutex::default(),
             started_at: Instant::now(),
             last_contacts: Mutex::default(),
-            liveness_window: just_now,
+            liveness_window,
             slack: Mutex::default(),
             healthy_at: Mutex::default(),
             round_trips: Mutex::default(),
@@ -213,8 +218,8 @@ impl Peers {
 
     pub fn record_contact(&self, node: NodeId, applied_index: u64, version: &str, upgraded: MemberUpgrade) {
         let version = version.to_owned();
-        let sighting = LastContact { at: Instant::now(), lost: false, applied_index, version, upgraded };
-        self.last_contacts.lock().insert(node, sighting);
+        let contact = LastContact { at: Instant::now(), lost: false, applied_index, version, upgraded };
+        self.last_contacts.lock().insert(node, contact);
     }
 
     /// Records a member's answer to a Hello.
@@ -237,12 +242,12 @@ impl Peers {
     }
 
     /// Records that a member has failed to answer. It stops counting as alive at once.
-    pub fn record_failure(&self, node: NodeId, why: &tonic::Status) {
+    pub fn record_failure(&self, node: NodeId, status: &tonic::Status) {
         if let Some(address) = self.book.borrow().address(node) {
-            self.outages.record_failure(node, address, why);
+            self.outages.record_failure(node, address, status);
         }
-        if let Some(sighting) = self.last_contacts.lock().get_mut(&node) {
-            sighting.lost = true;
+        if let Some(contact) = self.last_contacts.lock().get_mut(&node) {
+            contact.lost = true;
         }
     }
 
@@ -263,14 +268,14 @@ impl Peers {
         if node == self.me {
             return Instant::now();
         }
-        self.last_contacts.lock().get(&node).map_or(self.started_at, |sighting| sighting.at)
+        self.last_contacts.lock().get(&node).map_or(self.started_at, |contact| contact.at)
     }
 
     /// Whether a member was heard within `window`, and has not failed to answer since.
     #[must_use]
     pub fn heard_within(&self, node: NodeId, window: Duration) -> bool {
         let window = self.with_slack(window);
-        self.last_contacts.lock().get(&node).is_some_and(|sighting| !sighting.lost && sighting.at.elapsed() <= window)
+        self.last_contacts.lock().get(&node).is_some_and(|contact| !contact.lost && contact.at.elapsed() <= window)
     }
 
     /// The members that were heard within `window`, and have not failed to answer since.
@@ -283,9 +288,9 @@ impl Peers {
     #[must_use]
     pub fn upgrade_statuses_within(&self, window: Duration) -> ReachableMembers {
         let window = self.with_slack(window);
-        let sightings = self.last_contacts.lock();
-        let heard = sightings.iter().filter(|(_, sighting)| !sighting.lost && sighting.at.elapsed() <= window);
-        heard.map(|(&node, sighting)| (node, sighting.upgraded)).collect()
+        let contacts = self.last_contacts.lock();
+        let heard = contacts.iter().filter(|(_, contact)| !contact.lost && contact.at.elapsed() <= window);
+        heard.map(|(&node, contact)| (node, contact.upgraded)).collect()
     }
 
     /// The TLS configuration with which this node dials its peers.

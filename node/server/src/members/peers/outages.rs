@@ -65,12 +65,12 @@ impl Outages {
 
 /// The root cause of a failed request.
 fn reason(status: &Status) -> String {
-    let why = status.source().map_or_else(|| status.message().to_owned(), root_cause);
+    let cause = status.source().map_or_else(|| status.message().to_owned(), root_cause);
     // The certificate is valid, but for another node's name.
-    if why.to_ascii_lowercase().contains("not valid for name") || why.contains("NotValidForName") {
+    if cause.to_ascii_lowercase().contains("not valid for name") || cause.contains("NotValidForName") {
         return "another node answers there".to_owned();
     }
-    why
+    cause
 }
 
 #[cfg(test)]

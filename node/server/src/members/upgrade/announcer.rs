@@ -57,10 +57,10 @@ impl Announcer {
         finalize_after: FinalizeAfter,
     ) -> Result<Self, Failure> {
         let process = rand::rng().next_u64().max(1);
-        let said = watch::Sender::new(Announcement::new(identity, address));
+        let announcement = watch::Sender::new(Announcement::new(identity, address));
         if identity.level >= FEATURE_LEVEL {
             remove_upgrade_record(dir)?;
-            return Ok(Self { process, announcement: said, agrees_at_ms: Some(0), upgraded_at: None });
+            return Ok(Self { process, announcement, agrees_at_ms: Some(0), upgraded_at: None });
         }
 
         // An upgrade is pending. Its time is kept on disk, so that a restart does not reset the `finalize_after` timer.
@@ -68,15 +68,15 @@ impl Announcer {
             tracing::warn!(%failure, "restarting the finalize_after timer");
             None
         });
-        let since = UpgradeRecord::at_start(known, FEATURE_LEVEL, previous_start, identity.start_counter, now_ms());
-        dir.write_toml(record::FILE, &since)?;
+        let upgrade = UpgradeRecord::at_start(known, FEATURE_LEVEL, previous_start, identity.start_counter, now_ms());
+        dir.write_toml(record::FILE, &upgrade)?;
 
         let delay = match finalize_after {
             FinalizeAfter::Span(delay) => Some(u64::try_from(delay.as_millis()).unwrap_or(u64::MAX)),
             FinalizeAfter::Never => None,
         };
-        let agrees_at_ms = delay.map(|delay| since.upgraded_at_ms.saturating_add(delay));
-        Ok(Self { process, announcement: said, agrees_at_ms, upgraded_at: Some(Millis(since.upgraded_at_ms)) })
+        let agrees_at_ms = delay.map(|delay| upgrade.upgraded_at_ms.saturating_add(delay));
+        Ok(Self { process, announcement, agrees_at_ms, upgraded_at: Some(Millis(upgrade.upgraded_at_ms)) })
     }
 
     /// When this node was upgraded. `None` if no upgrade was pending when the process started.

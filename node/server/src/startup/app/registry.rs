@@ -22,8 +22,8 @@ pub struct StateRegistry {
 
 impl StateRegistry {
     #[must_use]
-    pub fn new(cluster: ClusterId, handle: Handle, authorities: CaTracker) -> Self {
-        Self { cluster, handle, ca_tracker: authorities }
+    pub fn new(cluster: ClusterId, handle: Handle, ca_tracker: CaTracker) -> Self {
+        Self { cluster, handle, ca_tracker }
     }
 }
 

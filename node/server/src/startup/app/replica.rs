@@ -41,16 +41,16 @@ pub(super) async fn open_or_replace(
         let credentials = Credentials::load(dir, &identity, Some(advertise))?;
         let tls = credentials.client_config();
         let tls = Arc::new(tls.map_err(|error| Failure::other(format!("{}: {error}", dir.path().display())))?);
-        let dialing = watch::Sender::new(tls.clone());
+        let client_tls = watch::Sender::new(tls.clone());
         let founding = credentials.key_ring.founding();
 
-        let reason = match open(&config.raft, dir, &mut identity, founding, dialing.subscribe(), start).await {
+        let reason = match open(&config.raft, dir, &mut identity, founding, client_tls.subscribe(), start).await {
             Ok((_, handle)) if !handle.inspect(|state| credentials.key_ring.has_keys_for(state)) => {
                 let path = dir.join(SECRETS_KEY);
                 return Err(Failure::other(format!("{} is not this cluster's secrets key", path.display())));
             }
             Ok((peers, handle)) => {
-                return Ok(OpenReplica { identity, credentials, client_tls: dialing, peers, handle });
+                return Ok(OpenReplica { identity, credentials, client_tls, peers, handle });
             }
             // Replace the replica at most once per start: if the new one is lost too, the next one would be as well. A
             // founder whose cluster has not committed its first command has nobody to ask for a new id.
