@@ -150,6 +150,7 @@ pub fn open(path: &Path, key: &Path, into: &Path) -> io::Result<BTreeMap<PathBuf
     for entry in archive.entries().map_err(|error| damaged(&error))? {
         let mut entry = entry.map_err(|error| damaged(&error))?;
         let name = entry.path()?.into_owned();
+        // Accept only regular files whose paths cannot lead out of `into`.
         if entry.header().entry_type() != EntryType::Regular
             || !name.components().all(|part| matches!(part, Component::Normal(_)))
         {

@@ -76,6 +76,7 @@ pub async fn supervise(handle: Handle, schedules: Schedules, stop: CancellationT
     leader::while_leading(&handle, &stop, |term| run(handle.clone(), schedules.clone(), term), || ()).await;
 }
 
+/// The loop for one term of leadership: takes a step for each schedule, and then sleeps until the next is due.
 async fn run(handle: Handle, schedules: Schedules, term: u64) {
     let mut changes = handle.subscribe(Topic::Schedules);
     let mut clock = Clock { read: None };
@@ -133,6 +134,7 @@ impl Tasks {
             }
         }
 
+        // While commands or submissions are under way, check again soon, so that failed ones are retried.
         let is_busy = !commands.is_empty() || !self.running.is_empty();
         if !commands.is_empty()
             && let Err(error) = handle.propose_in_term(term, commands, handle.deadline(PROPOSE_TIMEOUT)).await

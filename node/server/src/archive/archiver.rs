@@ -324,6 +324,7 @@ impl<'a> LeaderTerm<'a> {
         let mut written = stream::iter(writes).buffered(PARALLEL_JOBS).boxed();
 
         // Results arrive in the order of `jobs`, so the mark never passes an unwritten job.
+        // `through` is the last job that has been handled since the mark was advanced.
         let mut members = MembersByArray::new();
         let mut bytes = 0;
         let mut through = None;

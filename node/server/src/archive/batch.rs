@@ -197,6 +197,7 @@ impl Batch<'_> {
         let pieces = self.bundles.read(vec![Span::whole(info, None)]).map_err(Interruption::Failed);
         let _permit = self.acquire_permit(info.size > MAX_SMALL_OBJECT_BYTES).await;
         let store = self.archive.store()?;
+        // `?` returns the store's errors. The errors matched below come from reading the bundle on the nodes.
         let unreadable = match self.upload(&key, pieces.boxed()).await? {
             Ok(sent) if sent == expected => {
                 store.read_back(&key, sent).await.map_err(store_error)?;

@@ -141,6 +141,7 @@ impl Archive {
         submitted_at: Millis,
     ) -> Result<bool, Status> {
         let owner = |job: &v1::Job| job.submitted_by.as_ref().map(|by| by.id.clone());
+        // The top 48 bits of an id are its timestamp.
         let is_new = |id: &JobId| submitted_at.0.abs_diff((id.0 >> 80) as u64) < FRESH_ID_WINDOW_MS;
 
         for id in BTreeSet::from(ids).into_iter().filter(|id| !is_new(id)) {
@@ -312,6 +313,7 @@ impl Tasks {
             let pack = self.archive.pack(&object).await?;
             for (position, entry) in pack.tasks.iter().enumerate() {
                 let task = PackedTask { pack: pack.clone(), position, age };
+                // From an earlier array of the lineage, only the successful tasks are inherited.
                 let is_eligible = self.numbers.contains(&entry.number) && (age == 0 || entry.has_succeeded);
                 if is_eligible
                     && self.pending.get(&entry.number).is_none_or(|other| other.precedence() < task.precedence())

@@ -182,8 +182,8 @@ impl Scan<'_> {
         // Check the timestamp first, to parse only lines that could be on the page.
         let Some(at_ms) = time_of(text) else { return };
         let cursor = Cursor { at_ms, node: self.node, offset };
-        if cursor < self.start || at_ms >= self.request.until_ms || self.excerpt.next.is_some_and(|next| cursor >= next)
-        {
+        let is_out_of_range = cursor < self.start || at_ms >= self.request.until_ms;
+        if is_out_of_range || self.excerpt.next.is_some_and(|next| cursor >= next) {
             return;
         }
 

@@ -63,6 +63,7 @@ impl Writer {
             }
 
             // Expired files are removed only with the first write of each day.
+            // For every other write, `keep` is `None`.
             let days = self.days(&lines);
             let newest = days.keys().next_back().filter(|date| **date > last_date).cloned();
             let directory = self.directory.clone();
@@ -71,6 +72,7 @@ impl Writer {
             if !days.is_empty() {
                 let written = spawn_blocking(move || write(&directory, &days, keep)).await;
                 let written = written.unwrap_or_else(|error| Err(io::Error::other(error)));
+                // Warn only of the first of several consecutive failures.
                 if last_write_succeeded && let Err(error) = &written {
                     tracing::warn!(%error, "cannot write the audit log; requests are still served");
                 }

@@ -161,6 +161,7 @@ impl Config {
         Ok((config, sources))
     }
 
+    /// Parses the given settings, and fills in the defaults for the rest.
     fn merge(given: Settings, data_dir: PathBuf) -> Result<Self, String> {
         let listen = given.listen.unwrap_or_else(|| "0.0.0.0:50051".into());
         let http = match given.http {

@@ -326,6 +326,7 @@ pub async fn check_template(state: &State, file: &str, may_be_legacy: bool) -> R
     let rules = if may_be_legacy { Rules::Stored } else { Rules::Current };
     let params = pipelinefile::params(file).map_err(bad_file)?;
     let known_value = |param: &TemplateParam| param.default.clone().or_else(|| param.one_of.first().cloned());
+    // Validates the file with `string` as the sample for each string parameter that has no known value.
     let check_with = async |string: &str| {
         let value =
             |param: &TemplateParam| known_value(param).unwrap_or_else(|| sample(&param.r#type, string).to_owned());
@@ -494,6 +495,7 @@ async fn inspect_schedule(
 
     match check(state, source.clone()).await {
         Ok(missing) => phrases.extend(missing.phrases()),
+        // The file is invalid by the current rules, but still runs by those of the release that stored it.
         Err(status) if !source.has_current_dialect && check_stored(state, source).await.is_ok() => {
             phrases.push(legacy(refused(&status)));
         }

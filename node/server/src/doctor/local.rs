@@ -126,6 +126,7 @@ fn backup(about: &str, every: Option<Duration>, status: &BackupStatus, now: Mill
     };
 
     let age = status.newest.map(|newest| Duration::from_millis(now.0.saturating_sub(newest.0)));
+    // A backup is overdue after two intervals. A node that has just started gets time for its first backup.
     let is_late = age.is_none_or(|age| age > every * 2);
     let is_first_try =
         status.failure.is_none() && status.since.is_none_or(|since| since.elapsed() < BACKUP_GRACE_PERIOD);

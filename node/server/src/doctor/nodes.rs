@@ -86,6 +86,7 @@ fn quorum(facts: &Facts<'_>) -> Vec<Finding> {
         finding(NO_QUORUM, Critical, String::new(), message, START_COMMAND)
     });
 
+    // Exactly a majority is healthy.
     let no_spare = (voters > 1 && healthy_count == needed).then(|| {
         let message =
             format!("{working}: if one more fails, nothing can be changed. Start a node, or let another machine join");

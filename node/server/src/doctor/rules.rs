@@ -158,6 +158,7 @@ fn bundles(facts: &Facts<'_>) -> Vec<Finding> {
     let single = count_with_copies(1);
 
     let mut findings = Vec::new();
+    // With an archive, lost bundles are only a notice, because the archive may still have them.
     if lost > 0 && facts.state.archive_mark().is_some() {
         let message =
             format!("{} no copy on any node that answers; readers get those that the archive has", have(lost));

@@ -72,6 +72,7 @@ impl AdvertisedAddress {
 
         loop {
             let member_ips = addresses_of(members).await;
+            // Loopback is good enough if there are no other members, or if all of them are on loopback too.
             let is_single_machine =
                 members.is_empty() || (!member_ips.is_empty() && member_ips.iter().all(IpAddr::is_loopback));
 
@@ -123,6 +124,7 @@ impl AdvertisedAddress {
         while stop.run_until_cancelled(sleep(ADDRESS_POLL_INTERVAL)).await.is_some() {
             let advertised = own.announcement().address;
             let advertised_ip = advertised.parse::<SocketAddr>().ok().map(|address| address.ip());
+            // Keep the address as long as the machine has it. A loopback address is replaced as soon as possible.
             if advertised_ip.is_some_and(|ip| !ip.is_loopback() && is_local(ip)) {
                 continue;
             }

@@ -202,6 +202,7 @@ fn write(out: &mut Vec<u8>, skipped: u64, old: Value, new: Value) {
 fn apply(mut changes: &[u8], values: &mut Vec<Value>) {
     let mut next = 0;
     while let Some(head) = read_varint(&mut changes) {
+        // `head` holds the number of unchanged series to skip, and the tag in its low two bits.
         let at = next + usize::try_from(head >> 2).unwrap_or(usize::MAX);
         if values.len() <= at {
             values.resize(at + 1, Value::default());
@@ -211,6 +212,7 @@ fn apply(mut changes: &[u8], values: &mut Vec<Value>) {
         value.is_present = head & 3 != TAG_GONE;
         match head & 3 {
             TAG_DELTA => {
+                // The difference is zigzag-encoded.
                 let coded = read_varint(&mut changes).unwrap_or_default();
                 let difference = (coded >> 1).cast_signed() ^ -(coded & 1).cast_signed();
                 value.number = (value.number as i64 + difference) as f64;

@@ -92,6 +92,7 @@ impl Query {
             [none] if none == NO_GROUPING => Vec::new(),
             _ => by,
         };
+        // Each label to filter or group by must belong to the metric.
         for (field, label) in filters.keys().map(|label| ("where", label)).chain(by.iter().map(|label| ("by", label))) {
             if label != NODE_LABEL && !metric.labels.contains(&label.as_str()) {
                 let labels: Vec<_> = metric.labels.iter().copied().chain([NODE_LABEL]).collect();

@@ -82,6 +82,7 @@ impl HttpPort {
     ) {
         let mut ticks = interval(RENEWAL_CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        // The key and chain of the current configuration. `None` forces a rebuild.
         let mut served = None;
         let mut last_error = None;
 

@@ -57,9 +57,11 @@ impl Renewal {
         let mut node_log = RenewalLog::default();
         let mut admin_log = RenewalLog::default();
         let mut members = self.handle.subscribe(Topic::Members);
+        // The members' keys that the current client configuration trusts.
         let mut keys = None;
 
         loop {
+            // Also wake up when the members change, so that their keys are trusted or distrusted at once.
             let is_tick = tokio::select! {
                 () = stop.cancelled() => return,
                 _ = ticks.tick() => true,

@@ -308,6 +308,7 @@ where
     let is_trusted_via_ca = allowed.trust_basis == Some(TrustBasis::CaInUse);
     let vouched = if is_trusted_via_ca { ClientCertificate::of(&request) } else { None };
     let registry = rules.registry.clone();
+    // Guard the bodies of both the request and the response, because either can be a stream.
     let guard = |body| match &vouched {
         Some(certificate) => certificate.guard(&registry, body),
         None => body,
@@ -339,6 +340,7 @@ where
         request.extensions_mut().insert(AccessCheck::new(move || check_still_allowed(&*registry, allowed)));
     }
 
+    // The response headers tell the client all members' addresses and, over HTTP, its scope and identity.
     let mut response = notes::attach(call_audited(&log, inner, request)).await?;
     if let Ok(servers) = registry.servers().parse() {
         response.headers_mut().insert(SERVERS_KEY, servers);

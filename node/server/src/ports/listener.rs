@@ -249,6 +249,7 @@ impl Acceptor {
         let certified =
             chain.first().map(|leaf| CertifiedIdentity::read(leaf)).transpose().map_err(io::Error::other)?;
 
+        // Agents may not use the last connections, which are reserved for nodes and users.
         let is_agent = certified.as_ref().is_some_and(|certified| matches!(certified.subject.caller, Caller::Agent(_)));
         if is_agent && self.connections.available_permits() < self.limit / RESERVE_DIVISOR {
             let limit = self.limit;
@@ -257,6 +258,7 @@ impl Acceptor {
             )));
         }
 
+        // A client without a certificate is a visitor, and gets the limits of `anonymous`.
         let activity = if certified.is_some() { ConnectionActivity::default() } else { self.visitors.admit() };
         let visitor_activity = certified.is_none().then(|| activity.clone());
         let client = Client { info: ConnInfo { certified, chain, remote_ip: from, activity }, _permit: permit };

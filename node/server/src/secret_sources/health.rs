@@ -79,6 +79,7 @@ impl Sources {
             let failing = self.check_suspects(&checked).await;
             add_references(&mut checked, &failing);
 
+            // Log only the changes since the previous check.
             for (source, error) in &checked {
                 let worked_before = errors.get(source).is_none_or(String::is_empty);
                 if worked_before && !error.is_empty() {
@@ -91,6 +92,7 @@ impl Sources {
             self.0.warnings.set_secret_source_errors(errors.clone());
 
             let interval = if errors.values().all(String::is_empty) { CHECK_INTERVAL } else { FAILING_CHECK_INTERVAL };
+            // A failed read or a changed secret triggers the next check early, but not before the minimum interval.
             sleep(MIN_CHECK_INTERVAL).await;
             tokio::select! {
                 () = sleep(interval.saturating_sub(MIN_CHECK_INTERVAL)) => {}

@@ -202,6 +202,7 @@ fn adopt_new_identity(dir: &DataDir, old: &Identity, answer: &Admission) -> Resu
         level: old.level,
     };
 
+    // If `identity.toml` already has the new id, only the cleanup is left.
     if old.node_id != answer.node_id {
         let key = read_new_key(dir, answer)?;
         move_to_damaged(dir, &REPLICA_DIRS).map_err(|error| dir.not_writable(&error))?;

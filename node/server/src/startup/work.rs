@@ -124,6 +124,7 @@ pub fn start(
     background.spawn(archiver.run(stop.clone()));
     let flusher = Flusher { handle: handle.clone(), dialer: dialer.clone(), archive: archive.clone() };
 
+    // Build the parts that reach the leader and the secret sources from any node.
     let leader = LeaderClient::default();
     let (relay, relaying) = Relay::new(&handle, dialer.clone(), leader.clone(), stop.clone());
     let sources = Sources::new(handle.clone(), dialer.clone(), warnings.clone(), dir)?;

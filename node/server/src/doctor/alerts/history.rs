@@ -103,8 +103,8 @@ impl AlertHistory {
                 return true;
             }
 
-            // Keep an absent finding only if its alert was delivered and so needs an `ended` event. While the finding is
-            // not known to be resolved, restart its debounce period, which postpones that event.
+            // Keep an absent finding only if its alert was delivered and so needs an `ended` event. While the finding
+            // is not known to be resolved, restart its debounce period, which postpones that event.
             match explain(&entry.finding) {
                 Absence::Resolved => {}
                 Absence::Unknown => entry.since = entry.since.max(now),

@@ -241,6 +241,7 @@ impl HelloSender {
         }
     }
 
+    /// Handles the result of a Hello. A seed address that has answered is not contacted as a seed again.
     fn handle_result(&mut self, to: &Recipient, answer: Result<HelloResponse, Status>) {
         match answer {
             Ok(answer) => {

@@ -133,6 +133,8 @@ pub(super) fn check_not_replaced(registry: &impl Registry, Peer { caller, key }:
     Ok(())
 }
 
+/// Checks that the caller is neither revoked nor unknown. Calls between nodes accept an unknown node, because this
+/// node's state may lag behind.
 async fn check_status<R: Registry>(
     registry: &R,
     access: Access,

@@ -91,6 +91,7 @@ pub async fn discover(
 
     loop {
         let answers = join_all(others.iter().map(|other| probe(other, first, &tls))).await;
+        // How long a majority has been confirming that no cluster exists. Losing the majority resets this.
         let waited = majority_since.map_or(Duration::ZERO, |since: Instant| since.elapsed());
         if let Some(discovery) = evaluate(&answers, waited) {
             return Ok(discovery);
