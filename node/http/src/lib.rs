@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! request ─ ports::auth ─ input ─ jobs, executions, … ─ api::Jobs::get_job ─ job::Job ─ JSON
-//!                                                                      └─ Status ─ error::Failed ─ JSON
+//!                                                                      └─ Status ─ error::HttpError ─ JSON
 //! ```
 //!
 //! - Each resource has a file of handlers, grouped by topic. The [`utoipa::path`] above a handler describes it in

@@ -69,7 +69,7 @@ pub async fn list(
 
     let request = ReadAuditRequest {
         since_ms: query.since.map_or(0, |since| since.0),
-        // 0 would mean no end.
+        // In the gRPC request, 0 means no upper bound, so a given time must be at least 1.
         until_ms: query.until.map_or(0, |until| until.0.max(1)),
         on: query.on.unwrap_or_default(),
         who: query.who.unwrap_or_default(),

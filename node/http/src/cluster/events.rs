@@ -140,7 +140,7 @@ struct EventStream(ResponseStream<ExecutionEventStreamResponse>);
 impl Source for EventStream {
     async fn next(&mut self) -> Option<sse::Events> {
         loop {
-            // After an error, the reader resumes on another node.
+            // An error ends the stream. The client then reconnects, to any node, with `Last-Event-ID`.
             let response = self.0.recv().await?.ok()?;
             let mut events = sse::Events::default();
             for event in &response.events {

@@ -35,7 +35,7 @@ use super::{
 };
 use crate::{Api, wire::input::Params};
 
-/// A transfer holds a few chunks of at most this size.
+/// The maximum size of a chunk of the response body. A download buffers only a few chunks.
 const CHUNK_SIZE: usize = 256 << 10;
 
 /// What to download.
@@ -125,6 +125,7 @@ async fn download(
     Ok((note, response.map_err(owner.failed())?).into_response())
 }
 
+/// Responds with one file, or with the part that the `Range` header selects. Supports conditional requests.
 async fn file(call: Call, contents: Contents, path: &str, request: &HeaderMap) -> Result<Response, Status> {
     let unfinished = contents.unfinished();
     let found = contents.find(PathBuf::from(path), call.deadline).await?;
@@ -140,6 +141,7 @@ async fn file(call: Call, contents: Contents, path: &str, request: &HeaderMap) -
         return Err(error::failed_precondition(refusal));
     }
 
+    // A bundle never changes, so its digest and the path identify the file's content.
     let mut etag = Hasher::new();
     etag.update(&info.digest);
     etag.update(entry.path.as_os_str().as_encoded_bytes());
@@ -171,6 +173,7 @@ async fn file(call: Call, contents: Contents, path: &str, request: &HeaderMap) -
     Ok((status, headers, body.await?).into_response())
 }
 
+/// Responds with all selected files as a tar. Unless `is_partial`, fails if jobs are unfinished or files are missing.
 async fn tar(call: Call, mut contents: Contents, name: &str, is_partial: bool) -> Result<Response, Status> {
     if contents.unfinished() > 0 && !is_partial {
         return Err(missing("only some files, which `partial=true` gives,", contents.unfinished()));
@@ -213,8 +216,8 @@ fn missing(what: &str, unfinished: u32) -> Status {
     }
 }
 
-/// Runs `write` on a thread and streams its output. Waits for the first chunk, so that an early error gets a status.
-/// The thread ends when the body is dropped, as it is for HEAD.
+/// Runs `write` on a thread, and returns its output as a response body. Waits for the first chunk, so that an early
+/// error can still set the HTTP status. The thread ends when the body is dropped, which a HEAD request does at once.
 async fn stream_body(
     call: Call,
     write: impl FnOnce(&mut BufWriter<BodyWriter>) -> Result<(), Status> + Send + 'static,
@@ -223,7 +226,7 @@ async fn stream_body(
     let writing = transfer(call, move || {
         let mut out = BufWriter::with_capacity(CHUNK_SIZE, BodyWriter(sender));
         let written = write(&mut out).and_then(|()| out.flush().map_err(|reason| bundle_error(reason.into())));
-        // Dropping the writer would send what it has buffered.
+        // Discard any bytes that are still buffered after an error. Simply dropping the writer would send them.
         drop(out.into_parts());
         written
     })

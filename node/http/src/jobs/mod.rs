@@ -492,7 +492,7 @@ pub async fn retry(
     let request = RetryJobRequest { id: id.clone(), job: Some(JobSelector { text: original.clone() }), memory_mb };
 
     let response = api.jobs.retry_job(call, request).await;
-    // Only an unknown outcome concerns the new job. Other errors concern the original.
+    // A timeout names the new job, so that the client can check whether it was created. Other errors name the original.
     let response = response.map_err(|status| match status.code() {
         Code::DeadlineExceeded => HttpError::from(status).with_resource("job", ids::job(&id)),
         _ => HttpError::from(status).with_resource("job", ids::job(&original)),

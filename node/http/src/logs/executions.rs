@@ -1,4 +1,4 @@
-//! Executions and their output.
+//! Executions and their output. An execution is one attempt of a job, or the job's run over all of its attempts.
 
 use std::time::{Duration, Instant};
 
@@ -273,7 +273,7 @@ impl LogReader {
         Self::search(api, call, execution, from, tail, Filter::default()).await
     }
 
-    /// Like [`Self::open`], but may skip lines that do not match `filter`.
+    /// Like [`Self::open`], but may skip lines that do not match `filter`. The caller must still check each line.
     async fn search(
         api: &Api,
         call: Call,
@@ -394,6 +394,7 @@ pub async fn numbers(
                 return Ok(Json(Numbers { items, next_from: Some(entry.sequence) }));
             }
             items.push(entry.sequence);
+            // Drop the earlier entries that this one overwrites on a terminal, such as old states of a progress bar.
             if visible && entry.kind != GAP {
                 remove_hidden(&mut items, &redraws.hidden_by(&entry));
             }
@@ -401,7 +402,7 @@ pub async fn numbers(
     }
 }
 
-/// Removes the `hidden` line numbers. Both lists are sorted, so only the tail of `numbers` is scanned.
+/// Removes the line numbers in `hidden` from `numbers`. Both lists are sorted, so only the tail of `numbers` is read.
 fn remove_hidden(numbers: &mut Vec<u64>, hidden: &[u64]) {
     let Some(first_hidden) = hidden.first() else { return };
     let tail = numbers.split_off(numbers.partition_point(|number| number < first_hidden));

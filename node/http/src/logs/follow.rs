@@ -1,9 +1,10 @@
-//! The log of a run or of an attempt as an event stream.
+//! Streams the log of one attempt, or of all attempts of a job, as server-sent events.
 //!
 //! Each line has the id `ATTEMPT.SEQUENCE`, from which a reader resumes on any node. The last event is `done`, with the
 //! id `ATTEMPT.end`. Events `gap` (lost lines) and `job` (the job has changed) have no id.
 //!
-//! If nodes that hold output are unreachable, `done` has no id. If no output at all can be read, the request fails.
+//! If nodes that store a part of the output are unreachable, `done` has no id, so a client that reconnects asks for the
+//! missing lines again. If no output at all can be read, the request fails.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -30,8 +31,8 @@ use crate::{
 };
 
 const MAX_LINES_PER_EVENT: usize = 1_000;
-/// How long to delay the response for the first event of an existing log. Within this time, it becomes known whether
-/// the log's holders are reachable.
+/// How long the HTTP response waits for the first event of an existing log. That is long enough to find out whether the
+/// nodes that store the log are reachable, and to respond with an error status if they are not.
 const FIRST_EVENT_TIMEOUT: Duration = Duration::from_secs(12);
 /// How long after a job's end its last lines may still arrive.
 const LATE_OUTPUT_WINDOW_MS: i64 = 60_000;
@@ -93,9 +94,9 @@ pub struct LogStream {
     execution: ExecutionId,
     options: StreamOptions,
     log_events: ResponseStream<LogEvent>,
-    /// Changes of the job, if the reader follows it.
+    /// The stream of changes to the job. Only set with the option `follow`.
     changes: Option<ResponseStream<WatchJobsResponse>>,
-    /// Attempts that are still to be read, if the reader does not follow.
+    /// Without the option `follow`, the attempts whose logs are read after the current one.
     remaining_attempts: VecDeque<u32>,
     attempt: u32,
     end: Option<AttemptLogEnd>,
@@ -124,6 +125,7 @@ pub async fn open(
     // Continue after the reader's last event. A new reader starts at the first attempt, or at the newest for `tail`.
     let (first_attempt, first_line) = match resume {
         Some(ResumePosition { attempt, sequence: Some(sequence) }) => (attempt, sequence.saturating_add(1)),
+        // The reader has seen the end of the last attempt that this execution will have.
         Some(ResumePosition { attempt, sequence: None })
             if attempt >= last_attempt && (ended || execution.attempt.is_some()) =>
         {
@@ -154,7 +156,8 @@ pub async fn open(
     } else {
         subscribe(&api, call, execution, options, first_attempt, first_line).await?
     };
-    // If the output should exist already, wait for its first event, so that unreachable holders give an HTTP error.
+    // If the output should exist already, wait for its first event. Then the request can still fail with an HTTP error
+    // if the nodes that store the log are unreachable.
     let expects_output = ended || !options.follow;
     let event = if expects_output && !is_empty {
         tokio::select! {
@@ -272,7 +275,7 @@ impl Source for LogStream {
                 NextRead::Log(Some(Err(_))) if self.is_attempt_finished && !self.options.follow => {
                     self.advance_attempt(&mut events).await;
                 }
-                // The reader resumes on another node.
+                // End the stream without `done`. The client then reconnects, to any node, with `Last-Event-ID`.
                 NextRead::Log(Some(Err(status))) => {
                     tracing::debug!(%status, "log stream ended early");
                     self.is_finished = true;
@@ -327,6 +330,7 @@ impl LogStream {
         }
     }
 
+    /// Converts a batch of log entries to events: one for each line or, with the option `batch`, one for many lines.
     fn add_lines(&mut self, batch: &LogBatch, events: &mut Events) {
         self.is_attempt_finished = false;
         self.attempt = batch.attempt.as_ref().map_or(self.attempt, |attempt| attempt.attempt);

@@ -55,11 +55,12 @@ pub fn log_item(at: i64, entry: Entry<'_>) -> LogItem {
     })
 }
 
-/// Finds the partial lines that a terminal would no longer show. A progress bar sends one twice a second, and each
-/// overwrites the earlier ones. `node/dashboard/page/log/redraws.js` applies the same rule to live lines.
+/// Finds the partial lines that a terminal would no longer show, because later text overwrites them after a carriage
+/// return. A progress bar produces two such lines a second. The dashboard applies the same rule to live output, in
+/// `node/dashboard/page/log/redraws.js`.
 #[derive(Debug, Default)]
 pub struct Redraws {
-    /// For stdout and stderr.
+    /// The current unterminated line of stdout (index 0) and of stderr (index 1).
     unfinished: [UnfinishedLine; 2],
 }
 
@@ -71,8 +72,8 @@ struct UnfinishedLine {
 }
 
 impl Redraws {
-    /// Records the next entry, and returns the numbers of the entries that it hides. An entry that only terminates an
-    /// unfinished line is itself hidden.
+    /// Records the next log entry, and returns the sequence numbers of the entries that it overwrites. If the entry
+    /// only adds a line ending to an unfinished line, it has nothing to show, and its own number is returned.
     pub fn hidden_by(&mut self, entry: &Entry<'_>) -> Vec<u64> {
         let UnfinishedLine { pieces, ends_with_return } = &mut self.unfinished[usize::from(entry.kind == STDERR)];
         let is_text = |byte: &u8| !matches!(byte, b'\r' | b'\n');

@@ -132,6 +132,7 @@ pub async fn lines(
         let attempt = batch.attempt.as_ref().map_or(0, |attempt| attempt.attempt);
         for (at, entry) in entries_with_times(&batch).filter(|(_, entry)| entry.kind != GAP) {
             let LogItem::Line(line) = log_item(at, entry) else { continue };
+            // The response is full. Stop or, if the last lines are wanted, drop the oldest line.
             if items.len() == limit {
                 complete = false;
                 if !query.last {

@@ -129,7 +129,8 @@ fn add_to_schema(name: &str, value: &mut Value, duration_pattern: &Value) {
                 fields.remove("default");
             }
 
-            // `u-int64` is not a valid format, and few clients know `uint32`. All numbers in the API fit into 63 bits.
+            // Declare unsigned integers as `int64`, into which all numbers of the API fit. The generated `u-int64` is
+            // not a valid format, and few clients know `uint32`.
             let format = fields.get("format").and_then(Value::as_str).unwrap_or_default();
             if format.starts_with("u-int") || format.starts_with("uint") {
                 fields.insert("format".into(), "int64".into());

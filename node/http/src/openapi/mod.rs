@@ -87,7 +87,7 @@ fn describe_bytes(message: &mut Value) {
     }
 }
 
-/// The id of an operation, such as `get_jobs_id`. The names of the handlers are not unique.
+/// Derives an operation's id, such as `get_jobs_id`, from its method and path, because handler names are not unique.
 fn operation_id(method: &str, path: &str) -> String {
     let path = path.strip_prefix(BASE).unwrap_or(path);
     let words = path.split(|char: char| !char.is_ascii_alphanumeric()).filter(|word| !word.is_empty());

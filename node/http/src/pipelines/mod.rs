@@ -50,12 +50,12 @@ pub struct Pipeline {
     pub description: Option<String>,
     /// `CREATED` until one of its jobs is started, then `ACTIVE`; `COMPLETED`, `FAILED` or `CANCELLED`.
     pub status: &'static str,
-    /// At its end: `succeeded`, `failed` or `cancelled`; `failed` also if a job had failed before a cancel. Null in
-    /// lists.
+    /// The result once the pipeline has ended: `succeeded`, `failed` or `cancelled`. A cancelled pipeline counts as
+    /// `failed` if one of its jobs had already failed. Null in lists.
     pub result: Option<String>,
     /// Its labels.
     pub labels: BTreeMap<String, String>,
-    /// The group in which it replaces earlier pipelines.
+    /// The name of its replacement group. A new pipeline cancels the earlier pipelines of the same group.
     pub replace: Option<String>,
     /// Likely mistakes in the pipeline file. Only in the response that starts the pipeline.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -92,7 +92,8 @@ pub struct Pipeline {
     pub jobs_ended: u32,
     /// The number of its jobs that have ended without success.
     pub jobs_failed: u32,
-    /// The limits that it holds as a whole. While it waits, also those of its jobs.
+    /// The concurrency limits in which the pipeline itself takes a slot. While the pipeline waits, the list also has
+    /// the limits of its jobs.
     pub limits: Vec<String>,
     /// Whether it waits for a free slot in these limits.
     pub waits_for_limits: bool,
@@ -127,7 +128,8 @@ pub struct NewPipeline {
     description: Option<String>,
     /// The team of the pipeline and its jobs.
     team: Option<String>,
-    /// Without a team: the team that its jobs are charged to, if the caller is a member. That team cannot read them.
+    /// If `team` is absent, the team that the jobs' usage is charged to. It applies only if the caller is a member, and
+    /// gives the team no access to the jobs.
     #[serde(default)]
     charged_team: String,
     /// Its labels.

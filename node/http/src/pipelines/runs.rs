@@ -50,14 +50,15 @@ pub struct NewRun {
     bundles: Vec<String>,
     /// The team of the pipeline and its jobs; by default that of the template.
     team: Option<String>,
-    /// Without a team: the team that its jobs are charged to, if the caller is a member. That team cannot read them.
+    /// If `team` is absent, the team that the jobs' usage is charged to. It applies only if the caller is a member, and
+    /// gives the team no access to the jobs.
     #[serde(default)]
     charged_team: String,
     /// Labels, which override those of the file.
     #[serde(default)]
     labels: BTreeMap<String, String>,
-    /// A group. The earlier pipelines of the same team or owner in it are cancelled, and this one starts when they have
-    /// ended.
+    /// The name of a replacement group. Earlier pipelines with the same group and the same team or owner are cancelled,
+    /// and this pipeline starts when they have ended.
     #[serde(default)]
     replace: String,
 }
@@ -200,7 +201,7 @@ pub async fn retry(
     let request = RetryPipelineRequest { id: id.clone(), pipeline: pipeline.clone(), all, force };
     let response = api.pipelines.retry_pipeline(call, request).await;
 
-    // Only an unknown outcome concerns the new pipeline. Other errors concern the original.
+    // A timeout names the new pipeline, so that the client can check whether it exists. Other errors name the original.
     let is_unknown = response.as_ref().is_err_and(|status| status.code() == tonic::Code::DeadlineExceeded);
     let id_in_errors = if is_unknown { id } else { pipeline };
     respond_with_pipeline(&api, call, &id_in_errors, response).await

@@ -227,8 +227,8 @@ pub async fn remove(State(api): State<Api>, call: Call, Path(name): Path<String>
 #[derive(Debug, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct RunQuery {
-    /// The run's time in Unix milliseconds; now by default. Instead of `Idempotency-Key`: the same time returns the
-    /// same run.
+    /// The run's time in Unix milliseconds; now by default. It also acts as the idempotency key: a repeated request
+    /// with the same time returns the same run.
     at_ms: Option<u64>,
 }
 

@@ -66,7 +66,8 @@ pub fn parse_execution(text: &str) -> Option<ExecutionId> {
     }
 }
 
-/// Adds the prefixes to all ids in the command line's JSON. [`prefix`] decides which fields hold ids.
+/// Adds prefixes such as `job_` to the ids in JSON that is shared with the command line, which shows bare UUIDs.
+/// [`prefix`] decides which fields hold ids.
 #[must_use]
 pub fn with_prefixes(mut value: Value) -> Value {
     add_prefixes(&mut value);

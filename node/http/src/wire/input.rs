@@ -90,7 +90,7 @@ impl<S: Sync, T: DeserializeOwned> FromRequest<S> for Body<T> {
     }
 }
 
-/// The body of a PUT, which may be the object as GET returns it.
+/// The JSON body of a PUT. Read-only fields are ignored, so a client can send back an object as GET has returned it.
 pub struct Object<T>(pub T);
 
 /// The writable fields of an object.

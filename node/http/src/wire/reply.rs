@@ -42,7 +42,8 @@ pub fn bad_cursor() -> HttpError {
 pub fn is_cursor_error(status: &Status) -> bool {
     error::detail(status).is_some_and(|detail| detail.field == "page_token")
 }
-/// Names the object that a handler's error is about.
+
+/// Returns a function that converts a handler's error to an HTTP error about the given resource.
 pub fn about(noun: &'static str, id: impl Into<String>) -> impl FnOnce(Status) -> HttpError {
     move |status| HttpError::from(status).with_resource(noun, id)
 }

@@ -11,7 +11,7 @@ use futures::{StreamExt as _, stream};
 use serde::Serialize;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
-/// The time between two comments.
+/// How often to send an empty SSE comment, so that proxies keep an idle connection open.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// A buffer of encoded events, which are sent together.
@@ -52,7 +52,7 @@ pub fn response(source: impl Source) -> Response {
     let mut events =
         stream::unfold(source, |mut source| async move { Some((Bytes::from(source.next().await?.0), source)) }).boxed();
 
-    // An initial comment flushes the response's headers.
+    // Start with an empty SSE comment, so that the response's headers are sent before the first event.
     let mut has_started = false;
     let chunks = stream::poll_fn(move |cx| {
         let comment = Some(Bytes::from_static(b":\n\n"));

@@ -1,7 +1,7 @@
 //! `AuditService`: the audit logs of all nodes, merged by time.
 //!
-//! For each page, every member scans its files from the same cursor. The page ends at the earliest point where a scan
-//! stopped, and the page token holds that cursor. So any node can serve the next page.
+//! For each page, every member scans its audit files from the same cursor. The merged page ends at the earliest point
+//! at which a member's scan has stopped. The page token holds that point, so any node can serve the next page.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,7 +36,7 @@ use crate::{
 
 const DEFAULT_LIMIT: u32 = 1_000;
 const MAX_LIMIT: u32 = 10_000;
-/// Maximum length of `on` and `who`, in bytes.
+/// Maximum length of the filters by object (`on`) and by user (`who`), in bytes.
 const MAX_FILTER_BYTES: usize = 1_024;
 /// How long to wait for a linearizable read before using the local state. The audit log must not need a quorum.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
@@ -217,7 +217,8 @@ fn object_identifiers(state: &State, caller: Caller, text: &str) -> Vec<String> 
     names.into_iter().flatten().collect()
 }
 
-/// Resolves the `who` filter to an id. Unknown ids pass: they may belong to an API key, or to a user lost in a restore.
+/// Resolves the `who` filter to an id. An id that matches no user is accepted, because it may belong to an API key, or
+/// to a user that was lost in a restore.
 fn actor_id(state: &State, text: &str) -> Result<String, Status> {
     if text.is_empty() {
         return Ok(String::new());
@@ -238,7 +239,8 @@ fn use_current_names(state: &State, page: &mut Excerpt) {
     }
 }
 
-/// The former members that may have had lines since this time. A replaced member has left its files to its successor.
+/// The members that were removed since this time, and whose audit lines are therefore missing. A member that was
+/// replaced is not listed, because its successor has its audit files.
 fn removed_since(state: &State, since_ms: i64) -> Vec<NodeId> {
     let since = u64::try_from(since_ms).unwrap_or_default();
     let removed = state.members().filter(|member| member.removed_at.is_some_and(|at| at.0 >= since));

@@ -56,8 +56,8 @@ impl Call {
         Viewer { caller: self.caller, is_admin: self.is_admin() }
     }
 
-    /// The user whose captured environment the response may include. An API key of scope `read` sees none, because a
-    /// captured token could grant more than read access.
+    /// The user whose captured environment (the variables copied from the shell at submission) the response may show.
+    /// `None` for a read-only API key, because those variables may hold a credential with more rights than the key.
     #[must_use]
     pub fn env_reader(self) -> Option<Caller> {
         (self.key_scope != Some(Scope::Read)).then_some(self.caller)
@@ -101,12 +101,14 @@ impl Call {
         let envelope = Envelope { caller: self.caller, command };
         let propose = move |envelope| handle.propose(envelope, self.deadline).map_err(error::propose);
 
-        // A log entry does not carry the API key's scope, so `apply` would grant an administrator's key full rights.
-        // Check ownership here instead.
+        // A log entry does not carry the API key's scope, so `apply` would grant an administrator's restricted key full
+        // rights. Check ownership here instead. A plain submission needs that check only if jobs are private.
         let checks_owner = self.key_scope.is_some()
             && (!matches!(envelope.command, Command::SubmitJob(_)) || handle.inspect(State::is_private));
+        // Set if the cluster is full and the command would add work.
         let full = handle.full().filter(|_| handle.inspect(|state| state.adds_work(&envelope)));
 
+        // Both checks need a linearizable read. Most commands need neither, and are proposed directly.
         let reply = if checks_owner || full.is_some() {
             let checked = async move {
                 let state = self.view(handle, false).await?.state;
@@ -145,8 +147,8 @@ impl Call {
     }
 }
 
-/// A request extension that rechecks the caller of an open stream. The port authorizes only the start of a stream, so
-/// the handler calls [`AccessCheck::check`] for each message.
+/// A request extension that rechecks the caller of an open stream. The server authorizes a stream only when it opens,
+/// so the handler calls [`AccessCheck::check`] for each message.
 #[derive(Clone)]
 pub struct AccessCheck(Arc<dyn Fn() -> Result<(), Status> + Send + Sync>);
 

@@ -84,6 +84,7 @@ impl Cas {
         let secrets_key = add.key.key;
         let Committed { is_new, state, position } = self.commit(call, CaChange::Add(add)).await?;
 
+        // `apply` may have kept an existing unused CA instead of adding the new one.
         let added = find_by_certificate(&state, new.der()).or_else(|| state.spare_ca(secrets_key));
         let added = added
             .ok_or_else(|| error::failed_precondition("a concurrent request has used or removed the unused CA"))?;
@@ -183,10 +184,11 @@ impl Cas {
     }
 
     fn add_command(&self, new: &SigningCa, csr: Option<String>) -> Result<AddCa, Status> {
-        // Read the signer first, so that the state is recent enough to contain the signer's row, if it has one.
+        // Get the current CA before the state, so that the state is recent enough to contain that CA if it is stored.
         let signer = self.authorities.current();
         let state = self.handle.view().state;
         let seal = |signing_ca: &SigningCa| self.seal(&state, signing_ca.der(), signing_ca.bare_key_pem());
+        // The cluster's first CA is not in the state until a second CA is added, so this command stores both.
         let (signed_by, first) = match find_by_certificate(&state, signer.der()) {
             Some(stored) => (stored.number, None),
             None => (FIRST_CA, Some((signer.der().to_vec(), seal(&signer)?))),
@@ -203,9 +205,10 @@ impl Cas {
         })
     }
 
-    /// Checks what the core cannot: that nodes can sign with this CA, and that other programs will accept it.
+    /// Checks that the CA's key can be decrypted, that the CA has not expired, and that it may certify the nodes'
+    /// hosts. `apply` cannot check these.
     fn check_usable(&self, state: &State, stored: &ClusterCa) -> Result<(), Status> {
-        // The core refuses a removed CA.
+        // Only a removed CA has no key, and `apply` refuses to use such a CA.
         let Some(key) = &stored.key else { return Ok(()) };
         let key_pem = self.open(state, &stored.certificate, key)?;
         let signing_ca = SigningCa::load(&ca::pem([&stored.certificate]), &key_pem).map_err(error::internal)?;

@@ -69,7 +69,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// The service of the node that `finalizer` belongs to.
+    /// Creates the service. The node's identity, Raft handle and peers are taken from `finalizer`.
     #[must_use]
     pub fn new(
         finalizer: Finalizer,

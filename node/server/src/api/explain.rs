@@ -43,7 +43,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Bounds concurrent computations, because each one scans all workers.
 const MAX_CONCURRENT_COMPUTATIONS: usize = 2;
 
-/// Answers questions about scheduling. Cheap to clone.
+/// Serves `job explain` and the status of the queue. Cheap to clone.
 #[derive(Clone)]
 pub struct Explainer {
     handle: Handle,
@@ -54,7 +54,7 @@ pub struct Explainer {
     pub notes: ProgressMessages,
 }
 
-/// The validated subject of an explanation.
+/// What a validated request wants explained: an existing job, or the spec of a job that is not submitted.
 enum CheckedRequest {
     Job(JobId),
     Spec(CheckedSpec),
@@ -63,7 +63,7 @@ enum CheckedRequest {
 /// A job that has not been submitted.
 struct CheckedSpec {
     spec: Box<JobSpec>,
-    /// Set only if private rights restrict the workers that the owner may use.
+    /// Set only for an ordinary user under [`Rights::Private`], which restricts the workers that the user may use.
     owner: Option<Caller>,
     teams: Teams,
     machines: u32,
@@ -127,8 +127,8 @@ impl Explainer {
         let answer = self.explain_current_state(request.clone(), call).await?;
         let state = self.handle.view().state;
 
-        // The scheduler ignores limits when it explains a spec, so add them. With a future start, report only a
-        // limit that the job can never meet, because other jobs may have ended by then.
+        // For a spec, the scheduler's explanation ignores concurrency limits and quotas, so check them here. If the job
+        // starts in the future, other jobs may have ended by then, so report only a limit that the job alone exceeds.
         let limit =
             blocking_limit(&state, call.caller, &request)?.filter(|full| start_at_ms.is_none() || full.never_fits());
         let answer = match (limit, start_at_ms) {
@@ -144,6 +144,7 @@ impl Explainer {
         Ok(call.redact(&state, answer))
     }
 
+    /// Explains a job or a spec as if it could start now. Asks the leader, and falls back to this node's state.
     async fn explain_current_state(
         &self,
         mut request: GetSchedulingDecisionRequest,
@@ -209,7 +210,8 @@ impl Explainer {
         (LEADER_TIMEOUT + self.handle.slack()).min(by.saturating_duration_since(Instant::now()))
     }
 
-    /// Answers a request that a follower has forwarded. `owner` is set if private rights restrict the spec's workers.
+    /// Answers a request that a follower has forwarded. `owner` is set if the request's spec may run only on the
+    /// workers that this user may use under [`Rights::Private`].
     ///
     /// # Errors
     /// This node does not lead; an unknown job.
@@ -288,7 +290,7 @@ impl Explainer {
     async fn leader_memory(&self, view: &View) -> (Option<LeaderMemory>, Now) {
         match self.leader.memory().await {
             Some((memory, now)) => (Some(memory), now),
-            // A follower lacks the leader's clocks. The state's latest stamp is a close lower bound.
+            // Without the leader's clocks, use the time of the newest log entry, which is only slightly in the past.
             None => (None, Now { mono: Mono(0), stamp: view.state.stamp() }),
         }
     }

@@ -52,7 +52,8 @@ impl Files {
     /// Stores a bundle.
     ///
     /// # Errors
-    /// Bad input, a feature level below 4, an agent without a live attempt with outputs. Later errors end the stream.
+    /// Bad input, a feature level below 4, or the caller is an agent whose attempt is not live or declares no outputs.
+    /// Later errors end the response stream.
     pub async fn upload(
         &self,
         call: Call,
@@ -73,7 +74,8 @@ impl Files {
             self.live_attempt(call, first.attempt.as_ref(), has_outputs).await?;
         }
 
-        // Knowing the digest of a private bundle must not grant access: the user has to prove having its content.
+        // Knowing the digest of another user's bundle must not grant access to it. So the caller has to send the
+        // content even if the cluster already stores it.
         let must_prove =
             call.caller.user().is_some() && !call.private_bundles(&self.handle, vec![info.digest]).await?.is_empty();
         Ok(self.bundles.upload(info, Uploader { user: call.caller.user(), must_prove }, first.data, requests))
@@ -109,6 +111,7 @@ impl Files {
         let digest = |range: &BundleRange| files::digest(&range.digest, "ranges.digest");
         let digests = request.ranges.iter().map(digest).collect::<Result<Vec<_>, _>>()?;
 
+        // An agent may read only the inputs of its attempt, and a user only the bundles of readable jobs.
         let mut state = if matches!(call.caller, Caller::Agent(_)) {
             let are_inputs = |state: &State, job| digests.iter().all(|digest| state.is_input_of(job, digest));
             self.live_attempt(call, request.attempt.as_ref(), are_inputs).await?.0
@@ -154,6 +157,8 @@ impl Files {
     /// Checks that a user may read the bundles of these ranges. A bundle that is only in the archive is readable if it
     /// belongs to the range's job, and the user may read that job.
     async fn check_ranges(&self, call: Call, ranges: &[BundleRange], digests: &[Digest]) -> Result<(), Status> {
+        // The state grants no access to the bundles in `private`. Each of them must turn up in `archived`, which
+        // collects the inputs and outputs of the readable archived jobs that the ranges name.
         let private = call.private_bundles(&self.handle, digests.to_vec()).await?;
         let mut archived = BTreeSet::new();
         let mut jobs = BTreeSet::new();

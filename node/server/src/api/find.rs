@@ -22,7 +22,7 @@ use crate::{
     describe, error,
 };
 
-/// How many ids a note lists.
+/// How many ids the response's note about other jobs or pipelines of the same name lists.
 const MAX_NOTED_IDS: usize = 5;
 
 const EXPECTED_JOB: &str = "a job's id, its name, at least four of its last hex digits, or `last`";
@@ -63,8 +63,8 @@ pub fn job(state: &State, selector: Option<&JobSelector>, caller: Caller) -> Res
     })
 }
 
-/// As [`State::find_job`], but adds a note if a name may not select the job that the caller expects: the job is another
-/// user's, another user has a newer one, or the caller has other live jobs of that name.
+/// As [`State::find_job`], but adds a note to the response if a name may not select the job that the caller expects:
+/// the job is another user's, another user has a newer one, or the caller has other live jobs of that name.
 ///
 /// # Errors
 /// As [`State::find_job`].
@@ -108,7 +108,8 @@ fn note_owner(state: &State, (noun, name): (&str, &str), caller: Caller, chosen:
     }
 }
 
-/// Adds a note that lists the other objects in `live`, the caller's unfinished objects of this name.
+/// Tells the caller if a name also matches other jobs or pipelines than `chosen`. `live` has the ids of the caller's
+/// unfinished ones of that name.
 fn note_same_name((noun, name): (&str, &str), chosen: u128, live: impl Iterator<Item = u128>) {
     let short = |id: u128| format!("{:08x}", id & 0xffff_ffff);
     let mut others = live.filter(|id| *id != chosen).map(short);
@@ -156,6 +157,7 @@ pub fn pipeline<'a>(state: &'a State, text: &str, caller: Caller) -> Result<&'a 
     let is_of_team = |pipeline: &Pipeline| {
         pipeline.team().and_then(|name| state.team(&name)).is_some_and(|team| team.has_member(caller))
     };
+    // The owner of the newest pipeline of this name, for notes and error messages.
     let newest = named().next().map(|pipeline| pipeline.owner);
 
     // Prefer the caller's own pipeline, then a shared one, then the caller's abandoned one.
@@ -210,6 +212,8 @@ pub async fn job_or_archived(
     call: Call,
     archive: Option<&Archive>,
 ) -> Result<JobLocation, Status> {
+    // Return early unless the state lacks the job and there is an archive to search. `unknown` is the error to return
+    // if the archive lacks the job too.
     let (unknown, archive, selector) = match (job(state, selector, call.caller), archive, selector) {
         (Err(unknown), Some(archive), Some(selector)) => (unknown, archive, selector),
         (Ok(job), Some(archive), _) => {
@@ -256,6 +260,7 @@ pub async fn readable_job(
     Ok(found)
 }
 
+/// Looks up a full job id, or a task of an array, in the archive.
 async fn find_in_archive(
     state: &State,
     text: &str,
@@ -308,7 +313,7 @@ pub fn worker<'a>(state: &'a State, text: &str) -> Result<&'a Worker, Status> {
 }
 
 /// Finds a user or administrator by current or former name, id, or trailing hex digits, with an optional role prefix.
-/// A user with a named token is found even before enrolling.
+/// A user whose name was set in an enrollment token is found even before that user has enrolled.
 ///
 /// # Errors
 /// The selector is empty, or matches no user or several.

@@ -132,7 +132,8 @@ impl Jobs {
             describe::unstarted_task(&self.handle, &state, array, number, call.env_reader()).await
         } else {
             let found = match find::job_or_archived(&state, request.job.as_ref(), call, self.archive.as_ref()).await? {
-                // A job that ended after the backup is held in the restored state, and may run again. Show that.
+                // The job has ended according to the archive, but the cluster was restored from an earlier backup.
+                // Show the job from the state, where it is held and may run again.
                 find::JobLocation::Archived(archived)
                     if state.job(archived.id).is_some_and(|job| !job.state.is_terminal()) =>
                 {
@@ -169,6 +170,7 @@ impl Jobs {
         Ok(GetJobResponse { job, position: Some(describe::position(position)) })
     }
 
+    /// Whether output of the job or of its tasks waits on a worker, because the nodes lack disk space.
     fn is_held_back(&self, state: &State, job: &v1::Job) -> bool {
         let Ok(id) = job.id.parse::<JobId>() else { return false };
         let belongs_to_job = |held: JobId| held == id || state.task(held).is_some_and(|(array, _)| array == id);
@@ -280,7 +282,8 @@ impl Jobs {
 
         match call.commit(&self.handle, command).await? {
             (Outcome::CancelAccepted { job, state }, position) => {
-                // An array's row stays pending until it ends. If cancelling did not end it, tasks are still running.
+                // An array is stored as pending until it ends. If it is still pending after the cancellation, some of
+                // its tasks are running, so report that.
                 let state = if is_array && state == JobState::Pending { JobState::Running } else { state };
                 let id = job.to_string();
                 let state = to_proto::state(state).into();
@@ -411,7 +414,7 @@ impl Jobs {
 /// job that caused the skip has succeeded.
 fn check_dependency(state: &State, id: JobId, of: JobId) -> Result<(), Status> {
     let loses_dependencies = state.feature_level() < ANCESTRY_LEVEL && state.job(id).is_none();
-    let is_standalone = state.pipeline_progress(state.job_options(of).and_then(|terms| terms.pipeline)).is_none();
+    let is_standalone = state.pipeline_progress(state.job_options(of).and_then(|options| options.pipeline)).is_none();
     let failed =
         state.skipped_for(of).filter(|_| loses_dependencies && is_standalone).and_then(|failed| state.job(failed));
 

@@ -81,7 +81,8 @@ impl Keys {
         Ok(ListKeysResponse { keys, position: Some(describe::position(position)), next_page_token })
     }
 
-    /// Revokes one of the caller's keys, or any key for an administrator. The response lists the key's descendants.
+    /// Revokes one of the caller's keys, or any key for an administrator. The response lists the key's descendants: the
+    /// keys that were created with it, directly or indirectly.
     ///
     /// # Errors
     /// Bad input, no such key, a key of a wider scope than the caller's, no quorum.
@@ -106,6 +107,7 @@ impl Keys {
         let (_, position) = call.commit(&self.handle, Command::RevokeKey { key: id, extensions }).await?;
         self.handle.wait_applied(position.index, call.deadline).await.map_err(error::outcome_unknown)?;
 
+        // List only the descendants that were usable before this request.
         let after = self.handle.view().state;
         let was_valid =
             |key: &&ApiKey| before.api_key(key.id).is_none_or(|old| before.check_key_use(old, after.stamp()).is_ok());

@@ -107,8 +107,10 @@ impl Limits {
         Ok(GetUsageResponse { position, ..report.await.map_err(error::internal)?? })
     }
 
-    /// The names of the rows that store this limit. There is at least one, and the last is in effect. An existing row
-    /// keeps its spelling, because replicas below feature level 4 diverge if a user gets a second row.
+    /// The names under which the state stores a limit. Returns at least one name, and the last is the one in effect.
+    ///
+    /// A user's limit may be stored under several spellings of the user's id. Existing names are reused, because below
+    /// feature level 4 the replicas diverge if a user gets a second limit row.
     async fn row_names(&self, call: Call, name: &str) -> Result<Vec<String>, Status> {
         let Some(typed) = name.strip_prefix("user:").filter(|_| name != EACH_USER) else {
             return Ok(vec![limits::stored_name(name)]);

@@ -31,7 +31,7 @@ use crate::{
     members::Members,
 };
 
-/// How long a removal waits for output in transit before it fails.
+/// How long the removal of a node or a worker waits for logs to be transferred. After that, the removal fails.
 pub(super) const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a node may take to answer. A node that has been silent for longer is skipped.
@@ -120,6 +120,7 @@ impl LogCensus {
         }
 
         let search = async {
+            // The worker's gateway knows which logs are outstanding. If it cannot be asked, check the newest logs.
             let candidates = if let Ok(logs) = self.ask_gateway(state, worker).await {
                 logs
             } else {

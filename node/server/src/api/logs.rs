@@ -38,7 +38,7 @@ const MAX_MERGED_JOBS: usize = 10_000;
 const MAX_SCANNED_JOBS: usize = 10_000;
 /// A page exceeds this size only if it has a single entry.
 const MAX_PAGE_BYTES: usize = 1 << 20;
-/// How long a log's holder may be unreachable before the client gets an error. The holder may just be reconnecting.
+/// How long the node that stores a log may be unreachable before the client gets an error. It may just be reconnecting.
 const HOLDER_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
 #[derive(Clone)]
@@ -74,8 +74,8 @@ impl Logs {
         request: SubscribeLogsRequest,
     ) -> Result<ResponseStream<LogEvent>, Status> {
         if request.follow {
-            // A following client fails over to another node after an error. So without a quorum, wait no longer
-            // than an election takes.
+            // A client that follows a log switches to another node after an error. So if this node has no quorum, fail
+            // after the time that an election takes.
             call.deadline = call.deadline.min(self.handle.deadline(subscribe::NO_QUORUM_TIMEOUT));
         }
         self.events(call, &request, Filter::default()).await
@@ -104,7 +104,7 @@ impl Logs {
         Ok(self.serve(archived.events(request, filter)))
     }
 
-    /// Adds a note for each requested job whose output is held back on its worker.
+    /// Tells the caller about each requested job whose output waits on its worker, because the nodes lack disk space.
     fn note_held_back(&self, state: &State, is_requested: impl Fn(JobId) -> bool) {
         let concerns_reader =
             |job: &JobId| is_requested(*job) || state.task(*job).is_some_and(|(array, _)| is_requested(array));
@@ -144,6 +144,7 @@ impl Logs {
             jobs.extend(readable_pipeline_jobs(&state, call, &pipeline)?);
         }
 
+        // `labelled` selects the jobs with the label: the existing ones now and, with `follow`, new ones later.
         let mut labelled = (!label.is_empty()).then(|| with_label(label, call.viewer()));
         if let Some(select) = &mut labelled {
             jobs.extend(select(&state));
@@ -157,9 +158,8 @@ impl Logs {
         }
 
         self.note_held_back(&state, |held| known.contains(&held));
-        let to_come = labelled.filter(|_| follow);
-        let request =
-            merge::Request { jobs, follow, future_jobs: to_come, since_ms, tail, attempt, filter, without_job_ends };
+        let future_jobs = labelled.filter(|_| follow);
+        let request = merge::Request { jobs, follow, future_jobs, since_ms, tail, attempt, filter, without_job_ends };
         Ok(self.merge(state, call.viewer(), request))
     }
 
@@ -173,8 +173,8 @@ impl Logs {
         Ok(Output::of(self.events(call, &request, filter).await?, request.from_sequence))
     }
 
-    /// Resolves to an error once none of an attempt's output can be read, because its holders are unreachable. This
-    /// fails sooner than a log reader, which keeps waiting for a holder to return.
+    /// Waits until none of an attempt's output can be read because the nodes that store it are unreachable, and returns
+    /// that error. Callers race this against reading the log, which would keep waiting for those nodes.
     #[boxed]
     pub async fn wait_until_unreachable(&self, job: JobId, attempt: u32) -> Status {
         let state = self.handle.view().state;
@@ -245,7 +245,8 @@ impl Logs {
     }
 }
 
-/// The jobs of a pipeline that the caller may read, oldest first. Stops just above the limit of merged jobs.
+/// The jobs of a pipeline that the caller may read, oldest first. Returns at most one more than [`MAX_MERGED_JOBS`],
+/// which is enough to detect that there are too many.
 fn readable_pipeline_jobs(state: &State, call: Call, selector: &str) -> Result<Vec<NamedJob>, Status> {
     let pipeline = find::pipeline(state, selector, call.caller)?;
     call.check_read(state, "pipeline", pipeline.id, Some(pipeline.ownership()))?;

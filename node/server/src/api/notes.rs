@@ -1,4 +1,5 @@
-//! Notes for the caller, such as whose job a name has selected. They travel in headers, so any response can carry them.
+//! Notes are hints for the user that accompany a response, for example that a name has selected another user's job.
+//! They travel in headers, so any response can carry them.
 
 use std::cell::RefCell;
 
@@ -15,7 +16,7 @@ tokio::task_local! {
 /// Adds an ASCII note to the response to the current request.
 pub fn add(note: &str) {
     let Ok(note) = HeaderValue::from_str(note) else { return };
-    // The leader's loops call handlers outside of any request.
+    // Drop the note if there is no current request, as when one of the leader's loops calls a handler.
     let _ = NOTES.try_with(|notes| {
         let mut notes = notes.borrow_mut();
         if notes.len() < MAX_NOTES && !notes.contains(&note) {

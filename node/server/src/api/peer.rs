@@ -106,7 +106,7 @@ impl Peer {
         self.jobs.explainer.answer_peer(request, None, call.deadline).await
     }
 
-    /// Explains to another node where a user's job would run under private rights.
+    /// As [`Self::explain`], for the spec of a user who may use only some workers, because jobs are private.
     ///
     /// # Errors
     /// Bad input, or this node does not lead.
@@ -344,8 +344,8 @@ impl Peer {
         }
     }
 
-    /// The address and start counter of each member. The caller's entry comes from the state, so that all nodes give
-    /// the same answer when two processes claim one identity.
+    /// Returns two maps by node id: each member's address, and how often that member has started. The caller's entry
+    /// comes from the state, so that all nodes give the same answer when two processes claim one identity.
     fn members(&self, state: &State, caller: NodeId) -> (BTreeMap<u64, String>, BTreeMap<u64, u64>) {
         let me = self.myself.node;
         let own = self.myself.announcer.announcement();

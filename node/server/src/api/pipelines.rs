@@ -1,4 +1,4 @@
-//! `PipelineService`: pipelines, and jobs that belong to one or are held.
+//! `PipelineService`: manages pipelines, submits jobs to them, and holds and starts jobs.
 
 mod list;
 mod restored;
@@ -173,7 +173,8 @@ impl Pipelines {
         submit(&self.handle, call, submissions::submission(request, pipeline)?).await
     }
 
-    /// [`Pipelines::submit_job`] with the paths and contents of small files, which become the job's last upload.
+    /// As [`Pipelines::submit_job`], with input files in the request. `files` has their paths and contents. They are
+    /// packed into a bundle, which is unpacked after the job's other uploads.
     ///
     /// # Errors
     /// As [`Pipelines::submit_job`], or the files cannot be stored.
@@ -214,7 +215,8 @@ impl Pipelines {
             && let Some(old) = state.job(job).and_then(|job| state.submission(job))
         {
             call.check_read_job(&state, job)?;
-            // `apply` lets other users resend an unchanged body, so they could test guesses of captured values.
+            // Refuse if the job has captured another user's environment variables. `apply` accepts a spec with an
+            // unchanged body, so the caller could otherwise test guesses of the variables' values.
             state.check_env(call.caller, job).map_err(|refusal| error::refusal(&refusal))?;
             submissions::check_immutable_fields(spec, old)?;
         }

@@ -1,8 +1,8 @@
-//! Enforces private rights: redacts objects whose content the caller may not read ([`State::may_read`]).
+//! Hides the content that the caller may not read ([`State::may_read`]) if the cluster's rights mode is `private`.
 //!
-//! Each read operation declares what it [shows](crate::operations::Disclosure). A handler that returns a summary passes it
-//! through [`Call::redact`]. A handler that returns content calls [`Call::check_read`] first. [`Redact`] uses
-//! allowlists, so a new field of a job, a pipeline or a schedule is private until it is listed.
+//! Each read operation declares what it [shows](crate::operations::Disclosure). A handler that describes objects passes
+//! its response through [`Call::redact`]. A handler that returns logs or files calls [`Call::check_read`] first.
+//! [`Redact`] uses allowlists, so a new field of a job, a pipeline or a schedule is private until it is listed.
 
 use std::{fmt::Display, mem::take};
 
@@ -91,8 +91,8 @@ impl Call {
     }
 }
 
-/// Derives a job's ownership from its message, which is all that the archive stores. The state is used only if it has
-/// the same owner, because another user's job may have reused the id.
+/// Derives a job's ownership from its protobuf message, which is all that the archive stores. The creation time comes
+/// from the state if that has a job with the same id and owner. The owner matters, because any user can reuse an id.
 pub fn ownership(state: &State, job: &v1::Job) -> Option<Ownership> {
     let submitter = job.submitted_by.as_ref()?;
     let user = submitter.id.parse().ok()?;
@@ -107,7 +107,7 @@ pub fn ownership(state: &State, job: &v1::Job) -> Option<Ownership> {
     })
 }
 
-/// As [`State::check_inputs`], for archived jobs.
+/// Whether the owner of the archived `job` may read the outputs of `upstream`, as in [`State::check_inputs`].
 pub fn may_use_outputs(state: &State, job: &v1::Job, upstream: &v1::Job) -> bool {
     !state.is_private()
         || ownership(state, job)
@@ -290,7 +290,7 @@ impl Redact for v1::GetQueueStatusResponse {
     }
 }
 
-/// An engine's messages may name the image of any user's job.
+/// Hides the provider's error message, because it may name the container image of any user's job.
 impl Redact for v1::Provider {
     fn redact(&mut self, _: &State, _: Viewer) {
         if let Some(error) = &mut self.trouble {

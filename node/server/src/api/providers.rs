@@ -64,7 +64,8 @@ impl Providers {
         Ok(response)
     }
 
-    /// Validates the kind and the setting names. A node-local engine defaults to this node.
+    /// Validates the kind and the setting names. If the engine is reachable only from its own machine and the request
+    /// names no node, fills in this node.
     fn validate_provider(&self, mut request: RegisterProviderRequest) -> Result<RegisterProviderRequest, Status> {
         let Some(kind) = Kind::named(&request.kind) else {
             let known: Vec<_> = KINDS.iter().map(|kind| kind.name).collect();
@@ -169,6 +170,7 @@ impl Providers {
         validate::pool_labels(&put).map_err(|invalid| error::invalid(invalid.field, invalid.expected))?;
         image::check_pool(&self.handle.view().state, &put.providers, put.image.as_deref())?;
 
+        // Below this feature level, the handler itself must replace the workers that have the pool's old settings.
         let is_finalized = self.handle.view().state.feature_level() >= COST_CONTROL_LEVEL;
         let old =
             if is_finalized { None } else { call.view(&self.handle, false).await?.state.pool(&put.name).cloned() };

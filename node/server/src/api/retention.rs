@@ -27,11 +27,11 @@ use super::{Call, files::Files, notes, privacy};
 use crate::{archive::ArchivedJob, audit, error};
 
 const ARCHIVE_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a completed removal looks for the archive's copy.
+/// After a removal, how long to check whether the archive still has the job, in order to tell the caller.
 const ARCHIVE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// A removal does not wait for an archiver that lags by more than this.
 const MAX_ARCHIVE_LAG_MS: u64 = 3_600_000;
-/// Bounds the ids in a suggested command, because notes travel in headers.
+/// The maximum number of job ids in a command line that a note suggests. Notes must fit into response headers.
 const MAX_SUGGESTED_IDS: usize = 50;
 
 /// Whether the archiver is done with the jobs of a removal.
@@ -41,8 +41,10 @@ enum Archiving {
     Stalled(&'static str),
 }
 
+/// Removes an ended job from the state and, with `from_archive`, from the archive too.
+///
 /// # Errors
-/// The job is unknown, another user's, a part of other work or has not ended; the archive fails; no quorum.
+/// The job is unknown, is another user's, cannot be removed by itself or has not ended; the archive fails; no quorum.
 #[boxed]
 pub async fn remove_job(files: &Files, call: Call, request: RemoveJobRequest) -> Result<RemoveJobResponse, Status> {
     let job: JobId = from_proto::id(&request.id, "id")?;
@@ -63,13 +65,16 @@ pub async fn remove_job(files: &Files, call: Call, request: RemoveJobRequest) ->
     if is_in_state {
         archive_and_remove(files, call, command, &[job], from_archive).await?;
     } else if from_archive {
+        // Only the archive can have the job. The leader may be writing it there right now.
         if was_removed {
             await_running_batch(files, call).await?;
         }
+        // If the archive lacks the job too, `apply` decides between "already removed" and "unknown".
         if !remove_archived(files, call, &[job]).await? {
             remove_from_state(files, call, command).await?;
         }
     } else {
+        // The job is already removed or unknown. Tell the caller if the archive has a copy.
         match remove_from_state(files, call, command).await {
             Err(status) if status.code() == Code::NotFound && is_archived(files, call, job).await => {
                 let advice = deletion_command(&[job]);
@@ -84,6 +89,8 @@ pub async fn remove_job(files: &Files, call: Call, request: RemoveJobRequest) ->
     Ok(RemoveJobResponse { from_archive })
 }
 
+/// As [`remove_job`], for a pipeline with all of its jobs.
+///
 /// # Errors
 /// As [`remove_job`].
 #[boxed]
@@ -149,6 +156,7 @@ fn check_removable(files: &Files, command: &RetentionCommand) -> Result<(), Stat
 
 /// Asks the leader to archive these jobs now, and waits until archiving completes or stalls.
 async fn await_archiving(files: &Files, call: Call, jobs: &[JobId], from_archive: bool) -> Result<Archiving, Status> {
+    // The reason why archiving has stalled. It is returned only after the state was checked once more.
     let mut stall = None;
     loop {
         let Some(lag_ms) = files.handle.inspect(|state| archive_lag_ms(state, jobs)) else {
@@ -171,7 +179,8 @@ async fn await_archiving(files: &Files, call: Call, jobs: &[JobId], from_archive
     }
 }
 
-/// The time from the end of the oldest unarchived job to the latest end among `jobs`; `None` if none awaits archiving.
+/// How far the archiver is behind `jobs`. It archives jobs in the order of their ends, so this is the time from the end
+/// of its next job to the last end among `jobs`. `None` if none of `jobs` awaits archiving.
 fn archive_lag_ms(state: &State, jobs: &[JobId]) -> Option<u64> {
     let awaited = jobs.iter().filter(|job| state.awaits_archive(**job));
     let newest = awaited.filter_map(|job| state.job(*job)?.finished_at).max()?;
@@ -179,7 +188,8 @@ fn archive_lag_ms(state: &State, jobs: &[JobId]) -> Option<u64> {
     Some(newest.0.saturating_sub(oldest.0))
 }
 
-/// Waits for the batch that the leader is writing, which may contain jobs that were removed since it began.
+/// Waits until the leader has written its current batch of jobs to the archive. That batch may contain jobs that were
+/// removed from the state after the batch began.
 async fn await_running_batch(files: &Files, call: Call) -> Result<(), Status> {
     loop {
         match files.flusher.flush(FlushArchiveRequest { fail_fast: false }, call.deadline).await {
@@ -212,7 +222,7 @@ async fn remove_late_copies(files: &Files, call: Call, jobs: &[JobId]) -> Result
     Ok(())
 }
 
-/// Repeats a removal until nothing is left.
+/// Proposes a removal repeatedly until nothing is left, because one command may remove only a part of the jobs.
 async fn remove_from_state(files: &Files, call: Call, command: RetentionCommand) -> Result<(), Status> {
     let mut has_begun = false;
     loop {
@@ -236,7 +246,8 @@ async fn note_archived_copy(files: &Files, call: Call, jobs: &[JobId]) {
     }
 }
 
-/// The command that deletes removed jobs from the archive. It uses full ids, because a name now selects an older job.
+/// The command line that deletes these removed jobs from the archive. It uses full ids, because the name of a removed
+/// job would select an older job of the same name.
 fn deletion_command(jobs: &[JobId]) -> String {
     if jobs.len() > MAX_SUGGESTED_IDS {
         return "`hodei-node job remove --from-archive` with the full id of each job".to_owned();
@@ -276,7 +287,8 @@ async fn remove_archived(files: &Files, call: Call, jobs: &[JobId]) -> Result<bo
     timeout_at(call.deadline, removing).await.map_err(timed_out)?
 }
 
-/// Checks that the caller may delete an archived record. Its owner may differ from that of the state's job of this id.
+/// Checks that the caller may delete an archived job. The owner is taken from the archive, because another user may
+/// have reused the id for a job in the state.
 fn check_archived(state: &State, call: Call, job: JobId, found: &ArchivedJob) -> Result<(), Status> {
     if found.id == job && found.job.task.is_some() {
         return Err(error::invalid("job", "a whole array, not one of its tasks"));
@@ -290,6 +302,8 @@ fn check_archived(state: &State, call: Call, job: JobId, found: &ArchivedJob) ->
     Err(error::not_allowed(format!("job {job} belongs to {owner}")))
 }
 
+/// Changes the retention policy, and returns the new settings.
+///
 /// # Errors
 /// Bad input, no quorum.
 #[boxed]

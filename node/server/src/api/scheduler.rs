@@ -100,6 +100,7 @@ impl Scheduler {
             }
         } else {
             let worker = find::worker(&state, &request.worker)?;
+            // For a drained worker, also report the logs that would be lost if it were removed now.
             let is_drained = worker.drain.is_some() && state.live_attempts(worker.id).next().is_none();
             if is_drained && !request.stale {
                 undelivered_logs = self.census.undelivered(&state, worker.id, call.deadline).await?;

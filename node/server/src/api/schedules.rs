@@ -89,6 +89,7 @@ impl Schedules {
 
         let View { state, .. } = call.view(&self.handle, false).await?;
         let run_team = team_of_run(&state, call.viewer(), &work.template, team.clone())?;
+        // Only a new schedule defaults to the team of its template.
         let team = if state.schedule(&name).is_some() { team } else { run_team };
 
         let source = Source::new(&self.handle, &state, call.caller, work.clone()).await?;
@@ -136,7 +137,8 @@ impl Schedules {
         self.commit_change(call, &name, command).await
     }
 
-    /// The majority's wall time, and extension fields that carry it in `field` if the feature level allows.
+    /// Returns the wall time according to a majority of nodes, and a command's extension fields with that time in
+    /// `field`. The extension fields are empty if the feature level is too low to store the time.
     async fn wall_clock<F: Fields>(&self, state: &State, field: Field<F, WallTime>) -> (WallTime, Extensions<F>) {
         let now = self.handle.majority_clock().await.unwrap_or_else(now);
         let extensions = Extensions::default();
@@ -190,8 +192,8 @@ impl Schedules {
         self.describe(call, call.view(&self.handle, false).await?, &request.name).await
     }
 
-    /// Starts a run now, as the caller. The run belongs to the schedule's owner instead if rights are private, or if an
-    /// administrator starts a user's schedule.
+    /// Starts a run of a schedule now. The run normally belongs to the caller. It belongs to the schedule's owner if
+    /// the cluster's rights mode is `private`, or if an administrator starts a user's schedule.
     ///
     /// # Errors
     /// No such schedule, its job or pipeline is refused, no quorum.
@@ -219,7 +221,8 @@ impl Schedules {
         }
         let call = if keeps_owner { call.on_behalf_of(owner) } else { call };
 
-        // The owner wrote the code, and must not gain the caller's secrets through this run.
+        // The run executes the owner's code as the caller. Check the definition with the owner's rights, so that this
+        // code gets no secret that only the caller may use.
         if call.caller != owner && matches!(owner, Caller::User(_)) && state.has_restricted_secrets() {
             let source = Source::stored(&self.handle, &state, find(&state, &name)?).await?;
             definitions::check_stored(&state, source).await?;
@@ -271,6 +274,7 @@ impl Schedules {
         self.submit(call, state, name, at, RunMode::Submit).await
     }
 
+    /// Submits the schedule's job or pipeline for the due time `at`, or only checks it. Returns which kind it is.
     async fn submit(
         &self,
         call: Call,
@@ -325,7 +329,7 @@ impl Schedules {
         self.submit(call, state, name, at, RunMode::DryRun).await.map(drop)
     }
 
-    /// Cancels a run, unless it is rolling back.
+    /// Cancels a run that the schedule's next run replaces. A pipeline that is rolling back after a failure continues.
     ///
     /// # Errors
     /// No quorum.
@@ -333,6 +337,7 @@ impl Schedules {
         let id = self.handle.inspect(|state| state.newest_of_run(name, run));
 
         // The run may belong to an earlier owner of the schedule, or to an administrator who has retried it.
+        // In that case, cancel it with this node's rights.
         let object = if run.result == RunResult::Pipeline {
             OwnedObject::Pipeline(PipelineId(id))
         } else {

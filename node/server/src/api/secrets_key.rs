@@ -66,7 +66,7 @@ impl SecretsKeys {
         }
     }
 
-    /// The newest key, and how much of the state it seals.
+    /// Shows the newest secrets key, and how many secrets and CA keys are already encrypted with it.
     ///
     /// # Errors
     /// No quorum.
@@ -75,7 +75,7 @@ impl SecretsKeys {
         self.status(call.view(&self.handle, false).await?).await
     }
 
-    /// Uses a blocking thread, because it may decrypt up to 16 MiB of secrets.
+    /// Computes the key's status on a blocking thread, because that may decrypt up to 16 MiB of secrets.
     async fn status(&self, view: View) -> Result<SecretsKeyStatus, Status> {
         let key_ring = self.key_ring.clone();
         let position = describe::position(view.position);

@@ -1,4 +1,5 @@
-//! Commits submissions. The entries of an array follow in further commands, because they can be long.
+//! Commits job submissions. An array's entries (one input string for each task) follow in further commands, because
+//! they may not fit into one.
 
 use hodei_api_types::{
     convert::{from_proto::FieldError, limits, submissions::check_entries},
@@ -66,12 +67,14 @@ pub(super) fn submit_with(
         Ok::<_, Status>((warnings, seems_to_fit_nothing(state, call.caller, &submission)))
     });
 
-    // The future holds the command, which is much smaller than the submission: thousands may wait at once.
+    // Convert the submission before the `async` block, so that the future holds only the much smaller command.
+    // Thousands of these futures may be pending at once.
     let key = idempotency_key.clone();
     let entries = std::mem::take(&mut submission.entries);
     let mut uploads = submission.files.as_ref().map(|files| files.bundles.clone());
     let mut command = submission.into_command();
     if let Some((uploads, inline_bundle)) = uploads.as_mut().zip(inline_bundle) {
+        // The caller has just sent this bundle, so it needs no access check.
         uploads.retain(|digest| *digest != inline_bundle.info.digest);
         command = command.with_bundle(&inline_bundle);
     }
@@ -123,7 +126,7 @@ fn limit_warning(state: &hodei_state::State, owner: Caller, submission: &Submiss
     limits::warning(state, &state.blocking_limit_for_new(job)?)
 }
 
-/// A quick check, so that most submissions need no [`fit_warning`].
+/// Whether the job may fit no worker or pool. This quick check spares most submissions the slower [`fit_warning`].
 fn seems_to_fit_nothing(state: &hodei_state::State, owner: Caller, submission: &Submission) -> bool {
     let Submission { job, team, charged_team, machines, pipeline, is_exclusive, .. } = submission;
     let team = team.clone().or_else(|| state.pipeline((*pipeline)?)?.team());
@@ -169,10 +172,11 @@ pub(super) async fn dry_run(
     if apply_on(handle.view()).await.is_ok() {
         return Ok(());
     }
-    // This node may be behind.
+    // The refusal may be due to a stale local state, so try again on the latest state.
     apply_on(call.view(handle, false).await?).await
 }
 
+/// Applies the commands of a [`dry_run`] to a private copy of the state. Fails with the first refusal.
 fn apply_to_copy(
     View { mut state, position }: View,
     caller: Caller,
@@ -219,7 +223,8 @@ fn apply_to_copy(
     Ok(())
 }
 
-/// Rejects a job id that is reserved for derived ids. From [`DERIVED_IDS_LEVEL`] on, `apply` checks this itself.
+/// Rejects a job id of the form that the cluster reserves for ids that it derives itself, such as those of array tasks.
+/// From [`DERIVED_IDS_LEVEL`] on, `apply` does this check.
 fn check_id(state: &hodei_state::State, submission: &Submission) -> Result<(), Status> {
     if state.feature_level() >= DERIVED_IDS_LEVEL || state.pipeline_progress(submission.pipeline).is_some() {
         return Ok(());

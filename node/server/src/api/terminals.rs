@@ -51,7 +51,7 @@ pub struct Terminals {
 
 impl Terminals {
     /// Runs a command inside a running job, attaches to its stdin, or connects to one of its ports. Allowed for the
-    /// job's owner, and for administrators unless the job has a captured environment.
+    /// job's owner. Also allowed for administrators, unless the job has copied its owner's environment variables.
     ///
     /// # Errors
     /// Bad input, no such job, the job does not run or takes no input, the caller may not enter it, no quorum.
@@ -71,6 +71,7 @@ impl Terminals {
         opened
     }
 
+    /// Checks that the caller may enter the job `id`, and relays the terminal to the agent of its running attempt.
     async fn open_in(
         &self,
         call: Call,
@@ -84,6 +85,7 @@ impl Terminals {
         call.check_owner(&state, OwnedObject::Terminal(id))?;
         state.check_env(call.caller, id).map_err(|refusal| error::refusal(&refusal))?;
 
+        // Attaching to stdin waits for the job to start. If the job has already ended, the terminal ends at once.
         let state = if open.attach { self.wait_until_started(id).await? } else { state };
         let job = state.job(id).ok_or_else(unknown)?;
         if open.attach && job.state.is_terminal() {
@@ -115,8 +117,8 @@ impl Terminals {
         self.relay(gateway, worker.id, open, inputs).await
     }
 
-    /// Connects a gang member's agent to rank 0 of its round. This needs no quorum: a stale local state is safe,
-    /// because the agent of rank 0 accepts the link only for the exact attempt in the request.
+    /// Connects the agent of a gang member to the agent of the gang's first member (rank 0). This needs no quorum: a
+    /// stale local state is safe, because the agent of rank 0 accepts only a link for its exact current attempt.
     ///
     /// # Errors
     /// The attempt is not a gang member on the caller's worker, the round is over, or rank 0 is unreachable.
@@ -143,7 +145,7 @@ impl Terminals {
         self.relay(gateway, worker, open, inputs).await
     }
 
-    /// Hangs up once the caller has left the job's team.
+    /// Rechecks the caller's access for each input, so that the terminal closes once the caller leaves the job's team.
     fn while_allowed(&self, call: Call, id: JobId, inputs: Inputs) -> Inputs {
         let handle = self.handle.clone();
         inputs
@@ -259,6 +261,7 @@ fn validate(open: &OpenTerminal) -> Result<(), Status> {
 
     let bytes: usize = open.command.iter().map(String::len).sum();
     let is_command = open.command.first().is_some_and(|program| !program.is_empty());
+    // Exactly one of a command and `attach` is required.
     if is_command == open.attach || open.command.len() > MAX_ARGUMENTS || bytes > MAX_COMMAND_BYTES {
         return Err(error::invalid("command", "a program, with up to 1,000 arguments of 100,000 bytes in all"));
     }

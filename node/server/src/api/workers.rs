@@ -51,7 +51,7 @@ impl Workers {
         let (_, position) = call.commit(&self.gateway.handle, command).await?;
         hodei_state::failpoint!("session::after-open");
 
-        // Decline the attempts that the previous session never started, so they need not wait for their leases.
+        // Requeue the jobs that the agent's previous process never started, without waiting for their leases to expire.
         let declines = never_started.into_iter().map(|decline| call.propose(&self.gateway.handle, decline));
         if let Some(error) = join_all(declines).await.into_iter().find_map(Result::err) {
             tracing::info!(%worker, %error, "cannot requeue jobs that a killed agent never started; their leases must expire");

@@ -25,7 +25,8 @@ use super::{
 pub const PLACE_DELAY: Duration = Duration::from_millis(20);
 /// Delays the command that records a process's start. If the result arrives meanwhile, one command records both.
 pub const START_DELAY: Duration = Duration::from_millis(20);
-/// If storing a result's outputs takes longer than this, `ProcessEnded` is proposed to stop the job's timeout.
+/// If storing a result's output files takes longer than this, the gateway first commits `ProcessEnded`, so that the
+/// job does not time out meanwhile.
 const PROCESS_ENDED_DELAY: Duration = Duration::from_secs(1);
 /// Missing log entries are requested again if none has arrived for this long.
 const RESEND_REQUEST_INTERVAL: Duration = Duration::from_secs(2);
@@ -87,7 +88,6 @@ pub struct Acknowledged {
 }
 
 pub struct Attempt {
-    /// Job, number and fence.
     pub id: AttemptRef,
     pub reported_phase: ReportedPhase,
     pub sent_orders: SentOrders,
@@ -153,7 +153,8 @@ impl Attempt {
         }
     }
 
-    /// Settles the proposals that the state already reflects. Drops linked secrets once the agent has them.
+    /// Marks the proposals that the state already reflects as settled. Also drops the values of the job's linked
+    /// secrets once the agent has them.
     pub fn sync_with_state(&mut self, state: &State, committed: &CommittedState, me: NodeId, now: Instant) {
         if !matches!(committed, CommittedState::Owned { started: false, .. }) {
             self.started = Proposal::Settled;
@@ -162,7 +163,8 @@ impl Attempt {
             self.linked = LinkedSecrets::default();
         }
 
-        // Being an earlier holder is not enough: if the agent has returned here, this node must become the last holder.
+        // The state must name this node as the log's last holder, the node that has the newest lines. An older record
+        // of this node is not enough, because the agent may have been attached to another node in between.
         let placed = state.log_location(self.id.job, self.id.attempt).last == Some(me);
         if placed || *committed == CommittedState::Unknown {
             self.place = Proposal::Settled;
@@ -209,7 +211,8 @@ impl Attempt {
         let received = progress.tally.last_sequence;
         let durable = progress.durable;
 
-        // The agent deletes its spool once the end is acknowledged, so the whole log must be safe by then.
+        // The agent deletes its copy of the log once the end is acknowledged. So a non-empty log must first be durable
+        // here, have its location committed and, if required, be copied to a second node.
         let is_placed = self.place == Proposal::Settled;
         let is_log_safe = self.log_end().is_some_and(|end| {
             let last = end.last_sequence;
@@ -234,7 +237,7 @@ impl Attempt {
         })
     }
 
-    /// Whether the attempt has ended, and its agent has entries that are not durable here.
+    /// Whether the attempt has ended, and its agent has log entries that are not durable on this node.
     #[must_use]
     pub fn has_undelivered_log(&self) -> bool {
         let durable = self.file.as_ref().map_or(0, |file| file.progress().durable);
@@ -254,9 +257,10 @@ impl Attempt {
         due.then_some(self.next_sequence)
     }
 
+    /// When to request missing log entries again; `None` if no entry is known to be missing.
     fn resend_request_at(&self) -> Option<Instant> {
-        // `next` also counts entries that were lost when the file failed. The agent may have no further entry whose
-        // arrival would reveal the loss, so check the file.
+        // If writing the file has failed, `next_sequence` may be past entries that never became durable. No further
+        // entry may arrive to reveal that loss, so check the file too.
         let lost = |file: &Arc<LogFile>| file.progress().failed && file.progress().durable < self.agent_last_sequence;
         let has_missing_entries =
             self.next_sequence <= self.agent_last_sequence || self.file.as_ref().is_some_and(lost);
@@ -277,7 +281,8 @@ impl Attempt {
     }
 }
 
-/// The tracing span of an attempt. It is created per log line, so attempts that log nothing cost nothing.
+/// The tracing span of an attempt. It is created for each tracing event instead of being stored, so an attempt without
+/// such events costs nothing.
 pub fn span(id: AttemptRef) -> Span {
     tracing::error_span!("attempt", job = %id.job, attempt = id.attempt)
 }

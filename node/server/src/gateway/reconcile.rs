@@ -13,7 +13,8 @@ use tokio::time::Instant;
 
 /// An order to run an attempt is repeated after this time if the agent does not answer.
 pub const RUN_RESEND_INTERVAL: Duration = Duration::from_secs(1);
-/// An order to cancel is repeated after this time in case it was lost. It is longer to allow for the grace period.
+/// An order to cancel is repeated after this time, in case the order was lost. The interval is longer than
+/// [`RUN_RESEND_INTERVAL`], because a cancelled job has a grace period in which to exit.
 pub const CANCEL_RESEND_INTERVAL: Duration = Duration::from_secs(5);
 
 /// An attempt's status in the replicated state, from the viewpoint of one session.
@@ -25,8 +26,8 @@ pub enum CommittedState {
         started: bool,
         /// The reason and the grace period in milliseconds, if the job was cancelled or the attempt evicted.
         cancel: Option<(String, u64)>,
-        /// The attempt was assigned before a recovery. If the agent does not have it, it may have ended with a result
-        /// that only the lost members stored.
+        /// The attempt was assigned before the cluster was recovered from a loss of quorum or restored from a backup.
+        /// The attempt may already have ended, with a result that only the lost nodes had stored.
         recovered: bool,
     },
     /// The attempt ended with a result.
@@ -54,7 +55,7 @@ impl CommittedState {
                 let cancelled = state.job(id.job).and_then(|job| job.cancel.as_ref());
                 let cancelled = cancelled.map(|cancel| cancel.reason.clone());
 
-                // An attempt that only uploads its outputs is left to finish.
+                // Ignore an eviction if the process has ended, so that the attempt can finish uploading its outputs.
                 let eviction = attempt.eviction.filter(|_| !state.has_process_ended(id.job, id.attempt));
                 let evicted = eviction.map(|eviction| match eviction {
                     Eviction::Drained => requeue::DRAINED.to_owned(),
@@ -116,6 +117,8 @@ pub enum Action {
     Forget(&'static str),
 }
 
+/// Chooses the action that brings the agent in line with an attempt's committed state. `sent_orders` keeps an order
+/// from being repeated before its resend interval has passed.
 #[must_use]
 pub fn decide(
     committed: &CommittedState,
@@ -125,8 +128,8 @@ pub fn decide(
 ) -> Action {
     let due = |last: Option<Instant>, interval: Duration| last.is_none_or(|last| now >= last + interval);
     match (committed, reported_phase) {
-        // An ended attempt needs no order. Nor does one from before a recovery that the agent has forgotten: its lease
-        // will expire, and the job's retry budget decides whether it runs again.
+        // An ended attempt needs no order. An attempt from before a recovery that the agent does not have may already
+        // have run, so it is not sent again: its lease will expire, and the job is retried if it has retries left.
         (CommittedState::Owned { .. } | CommittedState::Reported, ReportedPhase::Ended)
         | (CommittedState::Owned { recovered: true, .. }, ReportedPhase::Nothing) => Action::Wait(None),
 
@@ -141,8 +144,8 @@ pub fn decide(
         }
 
         (CommittedState::Owned { started: false, .. }, ReportedPhase::Running) => Action::Started,
-        // This is safe even if the agent once ran the attempt and no longer lists it: the agent never starts an attempt
-        // twice, and answers with the attempt's status.
+        // Sending the order is safe even if the agent once ran the attempt and no longer lists it: the agent never
+        // starts an attempt twice, and answers with the attempt's status.
         (CommittedState::Owned { .. }, ReportedPhase::Nothing | ReportedPhase::Starting)
             if due(sent_orders.run, RUN_RESEND_INTERVAL) =>
         {

@@ -1,10 +1,10 @@
 //! Passes the heartbeats of this node's workers to the leader, and the leader's lease extensions back.
 //!
 //! One task per node keeps one link to the leader. The link is a call over the network or, if this node leads, the
-//! leader's [`LeaderClient`]. Heartbeats are batched for up to [`BATCH_DELAY`]; urgent ones only observe
-//! [`MIN_BATCH_INTERVAL`]. The relay keeps only the newest heartbeat of each worker. Heartbeats that are lost with a
-//! broken link are not resent: after reconnecting, the relay asks every agent for a new one. Only the leader extends
-//! leases, after a read index.
+//! leader's [`LeaderClient`]. Heartbeats are batched for up to [`BATCH_DELAY`], but an urgent heartbeat waits for at
+//! most [`MIN_BATCH_INTERVAL`]. The relay keeps only the newest heartbeat of each worker. Heartbeats that are lost with
+//! a broken link are not resent: after reconnecting, the relay asks every agent for a new one. Only the leader extends
+//! leases, after it has confirmed its leadership with a read index.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -33,7 +33,7 @@ use crate::{
     size,
 };
 
-/// How long a heartbeat may wait for others.
+/// How long a heartbeat may wait, so that it is sent in one batch with those of other workers.
 const BATCH_DELAY: Duration = Duration::from_millis(500);
 /// The minimum time between two batches. Each batch costs the leader a read index.
 const MIN_BATCH_INTERVAL: Duration = Duration::from_millis(25);
@@ -43,7 +43,7 @@ const QUEUE_CAPACITY: usize = 1024;
 const LINK_TIMEOUT: Duration = Duration::from_secs(1);
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 const MAX_BATCH: usize = 4096;
-/// The maximum number of start check results in one heartbeat.
+/// The maximum number of answers to start checks ("could this worker start that job?") in one heartbeat.
 const MAX_CHECKED: usize = 512;
 
 /// What the leader or a handler asks of a worker's session.
@@ -185,6 +185,7 @@ impl Link {
 }
 
 impl RelayTask {
+    /// The relay's event loop: collects heartbeats, sends them in batches, and keeps a link to the current leader.
     async fn run(mut self, mut queue: mpsc::Receiver<RelayInput>) {
         self.connect(Duration::ZERO);
         loop {
@@ -220,7 +221,8 @@ impl RelayTask {
                 self.workers.insert(worker, Stream { registration_id, orders });
             }
             RelayInput::Heartbeat { worker, mut heartbeat, urgent } => {
-                // The new heartbeat replaces an unsent one, but inherits its start check results.
+                // The new heartbeat replaces an unsent one. Keep the older heartbeat's answers to the leader's start
+                // checks, which would otherwise be lost.
                 if let Some(older) = self.pending.remove(&worker) {
                     heartbeat.checked.extend(older.checked);
                 }
@@ -283,6 +285,7 @@ impl RelayTask {
         }
     }
 
+    /// Sends all pending heartbeats to the leader. Without a link they stay pending. Reconnects if a send fails.
     async fn flush(&mut self) {
         self.flush_at = None;
         self.earliest_flush_at = Instant::now() + MIN_BATCH_INTERVAL;
@@ -310,6 +313,7 @@ impl RelayTask {
         }
     }
 
+    /// Splits a response of the leader by worker, and passes each part to that worker's session.
     fn dispatch(&self, response: LivenessResponse) {
         for grants in response.grants {
             let (Ok(worker), Ok(session)) =

@@ -73,7 +73,7 @@ const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for committing a worker's detachment while the node shuts down.
 const DETACH_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a node without a leader keeps its agents.
+/// After this long without a leader, a node disconnects its agents, so that they try other nodes.
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(9);
 /// [`LEADERLESS_TIMEOUT`] for a large cluster, where thousands of reconnections would slow the election further.
 const LARGE_CLUSTER_LEADERLESS_TIMEOUT: Duration = Duration::from_secs(30);
@@ -118,6 +118,8 @@ impl Gateway {
         receiver
     }
 
+    /// Attaches the worker, runs its session, and detaches it. Returns `Ok` if the agent has disconnected. Otherwise
+    /// the error tells the agent why this node ends the stream.
     async fn run(
         &self,
         worker: WorkerId,
@@ -161,12 +163,14 @@ impl Gateway {
         result
     }
 
-    /// Why this node is too unhealthy to keep its agents; `None` if it is not, or if no other node could take them.
+    /// Why this node should disconnect its agents: its disk hangs, or it has had no leader for `leaderless_timeout`.
+    /// `None` if neither applies, or if no other node could take the agents.
     fn reason_to_shed_agents(&self, leaderless_timeout: Duration) -> Option<Unhealthy> {
         let (reason, duration) = self.handle.unhealthy()?;
         let disk_hangs = reason == Unhealthy::DiskHangs;
 
-        // A node without a leader cannot judge the health of the others, so it skips none of them.
+        // Check that another node could take the agents. Unhealthy nodes are ruled out only if this node's problem is
+        // its disk, because a node without a leader cannot judge the health of the others.
         let skips = |node| disk_hangs && self.hub.upstream().unhealthy_for(node) > PARTNER_FAILOVER_DELAY;
         partner(&self.handle.view().state, self.handle.node_id(), skips)?;
 
@@ -195,7 +199,8 @@ impl Gateway {
         }
     }
 
-    /// Reopens a session that was lost in a recovery or a restore. The agent cannot, because it registers only once.
+    /// Reopens a session that the state has lost in a recovery or a restore. The gateway does this for the agent,
+    /// because an agent process registers only once.
     async fn reopen(
         &self,
         state: &State,
@@ -255,7 +260,8 @@ enum SessionEnd {
     Gone,
     /// Another stream of the worker is attached, or another session.
     Superseded,
-    /// The worker is released, and its agent is of an old release that only exits when it is refused.
+    /// The cluster has released the worker. Its agent is too old to understand the order to exit, but exits when the
+    /// nodes refuse its connections.
     Dismissed,
     /// The node stops.
     Stopping,
@@ -291,16 +297,16 @@ struct Session {
     removed_cas: usize,
     /// The reconnect window that was last sent to the agent.
     reconnect_window_ms: u32,
-    /// The attempts in the agent's last heartbeat, if it was not packed.
+    /// The attempts in the agent's last heartbeat, to detect a change. Empty if the agent has sent them packed.
     heartbeat_attempts: Vec<v1::AttemptRef>,
-    /// The attempts in the agent's last heartbeat, if it was packed.
+    /// As `heartbeat_attempts`, for an agent that sends its attempts in the format of [`hodei_proto::packed`].
     heartbeat_packed_attempts: Vec<u8>,
-    /// The time of the next batch of results, or of the last batch if none is scheduled.
+    /// When the next batch of job results is proposed. If no batch is scheduled, the time of the last one.
     results_at: Instant,
     sent_bundles: SentBundles,
     /// The leader waits for a heartbeat, so the next one is passed on at once.
     heartbeat_requested: bool,
-    /// Set once the worker is released.
+    /// Tracks the agent's remaining log uploads after the cluster has released the worker.
     uploads: Option<UploadWatch>,
     registration: Registration,
 }
@@ -354,13 +360,14 @@ impl Session {
             return ended;
         }
 
-        // Resuming the agent's attempts is expensive, so it waits for this session's turn.
+        // Resuming the attempts that the agent lists is expensive, so sessions take turns at the turnstile. The loop
+        // resumes `listed` once this session has passed it, and serves the stream meanwhile.
         let mut listed = self.track_listed_attempts(attach);
 
         let turnstile = self.gateway.turnstile.clone();
         let mut turn = pin!(turnstile.pass());
         let progress = self.log_progress.clone();
-        // All sessions contend for the token's lock, so register with it once and not in every iteration.
+        // Create this future outside the loop: each new one takes the stop token's lock, which all sessions share.
         let mut stopped = pin!(stop.cancelled());
 
         loop {
@@ -410,7 +417,8 @@ impl Session {
         self.send(node_message::Kind::Attached(attached)).await
     }
 
-    /// Ends the session if this node is unhealthy. An idle agent would never notice, because it has no lease to expire.
+    /// Ends the session if this node is unhealthy, so that the agent moves to another node. An idle agent would not
+    /// move by itself, because it has no lease whose missing extension would reveal the problem.
     fn check_health(&self) -> Result<(), SessionEnd> {
         let is_large_cluster = self.reconnect_window_ms > 0;
         let timeout = if is_large_cluster { LARGE_CLUSTER_LEADERLESS_TIMEOUT } else { LEADERLESS_TIMEOUT };
@@ -494,7 +502,7 @@ impl Session {
         }
     }
 
-    /// Opens this node's copy of an attempt's log for appending.
+    /// Opens this node's copy of an attempt's log for appending. A failure is recorded in `attempt.cannot_open`.
     async fn open_log(&mut self, attempt: &mut Attempt, open: OpenMode) {
         let key = LogKey { job: attempt.id.job, attempt: attempt.id.attempt };
         match self.gateway.hub.open_copy(key, open).await {

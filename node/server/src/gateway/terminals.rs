@@ -85,6 +85,7 @@ impl Terminals {
         inputs: Inputs,
     ) -> Result<mpsc::Receiver<Result<TerminalOutput, Status>>, Status> {
         let (outputs, receiver) = mpsc::channel(QUEUE_CAPACITY);
+        // The client waits under a random ticket, which the agent presents when it connects for the command.
         let ticket = format!("{:032x}", rand::random::<u128>());
         let agent = self.session(worker);
         self.inner.lock().waiting.insert(ticket.clone(), Client { worker, inputs, outputs });

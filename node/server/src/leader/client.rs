@@ -35,8 +35,8 @@ pub enum Message {
         /// The number of the gateway's connection.
         connection: u64,
         request: LivenessRequest,
-        /// When the request arrived here. Leases count from this time, and the read index that confirms them begins
-        /// later.
+        /// When the request arrived at the leader. The extended leases count from this time. The leader starts its read
+        /// index afterwards, which proves that it still led at this time.
         received: Instant,
     },
     /// Requests a copy of the leader's in-memory view of the workers.

@@ -8,9 +8,10 @@ use tokio::time::Instant;
 
 /// The leader counts as lagging if a heartbeat or a timer is handled later than this.
 pub const MAX_LAG: Duration = Duration::from_secs(1);
-/// The time allowed after a lag for the reports that are queued in gateways and sockets to arrive.
+/// How long after a lag the leader waits for the heartbeats that are still queued in gateways and sockets.
 const CATCH_UP_PERIOD: Duration = Duration::from_secs(2);
-/// Bounds the postponement, because a leader that keeps lagging must still retry the jobs of dead workers.
+/// The leader postpones lease expiry for at most this long, so that it retries the jobs of dead workers even if it
+/// keeps lagging.
 const MAX_POSTPONEMENT: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]

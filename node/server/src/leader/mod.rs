@@ -51,8 +51,8 @@ pub async fn supervise(
     while_leading(handle, &stop, lead, || leader.close()).await;
 }
 
-/// Runs `lead` in each term in which this node leads, until `stop`. When the leadership changes, drops the future of
-/// `lead` and calls `resign`.
+/// Runs `lead` in each term in which this node leads, until `stop` is cancelled. When the leadership changes, drops the
+/// future of `lead` and calls `resign`.
 pub async fn while_leading<F: Future<Output = ()>>(
     handle: &Handle,
     stop: &CancellationToken,

@@ -11,7 +11,7 @@ use std::time::Duration;
 use nix::time::{ClockId, clock_gettime};
 use tokio::time::Instant;
 
-/// Rounds may use `1 / DUTY_CYCLE` of the time, in addition to [`TIME_PER_COMMAND`].
+/// Scheduling rounds may use `1 / DUTY_CYCLE` of one core, plus [`TIME_PER_COMMAND`] for each command.
 const DUTY_CYCLE: u32 = 10;
 /// The CPU time that a round gets for free for each command that it proposes.
 const TIME_PER_COMMAND: Duration = Duration::from_micros(10);
@@ -19,14 +19,15 @@ const TIME_PER_COMMAND: Duration = Duration::from_micros(10);
 const BURST_WINDOW: Duration = Duration::from_millis(200);
 /// Bounds how long a pause delays assignments and lease expiry.
 const MAX_PAUSE: Duration = Duration::from_millis(250);
-/// The pause per command while memory is critically short. A round assigns about a thousand jobs at most.
+/// While memory is critically short, the leader pauses this long for each command of a round. A round assigns at most
+/// about a thousand jobs, which gives a pause of about a second.
 const LOW_MEMORY_PAUSE_PER_COMMAND: Duration = Duration::from_millis(1);
 const MAX_LOW_MEMORY_PAUSE: Duration = Duration::from_secs(1);
 
 /// The budget of the rounds of one term.
 #[derive(Debug, Default)]
 pub struct Pace {
-    /// When the budget will have caught up with the CPU time used so far.
+    /// When enough budget will have accrued to pay for the rounds so far. A time in the past means unused budget.
     next_round_at: Option<Instant>,
 }
 
@@ -44,7 +45,8 @@ impl Pace {
         self.charge(thread_time().saturating_sub(began), commands, Instant::now());
     }
 
-    /// Adds a pause for each command, so that retention, snapshots and sled keep up with the jobs that start and end.
+    /// Delays the next round in proportion to `commands`, while memory is short. That gives retention, snapshots and
+    /// the storage engine time to keep up with the jobs that start and end.
     pub fn pause_for_memory(&mut self, commands: usize) {
         let pause = LOW_MEMORY_PAUSE_PER_COMMAND.saturating_mul(u32::try_from(commands).unwrap_or(u32::MAX));
         self.next_round_at = self.next_round_at.max(Some(Instant::now() + pause.min(MAX_LOW_MEMORY_PAUSE)));

@@ -1,4 +1,5 @@
-//! Removes ended jobs by age and number, and early if nodes have no space for logs and files or the cluster is full.
+//! Removes ended jobs when they are too old or too many. Removes them earlier if the nodes run short of memory, or of
+//! disk space for logs and files.
 
 use std::time::Duration;
 
@@ -19,17 +20,19 @@ use tokio::time::{Instant, sleep};
 use crate::members::peers::warnings::Warnings;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How often to check for expired jobs, unless a short retention requires more. They are then removed batch by batch.
+/// How often to remove the expired jobs. A very short retention period shortens the interval.
 const RETENTION_INTERVAL: Duration = Duration::from_secs(60);
 /// Replaces [`RETENTION_INTERVAL`] while the cluster is short of memory.
 const FULL_INTERVAL: Duration = Duration::from_secs(3);
-/// A full cluster keeps at least this many ended jobs.
+/// A cluster that is short of memory keeps at least this many ended jobs.
 const MIN_ENDED_JOBS: u64 = 1_000;
-/// Jobs younger than this are not removed for disk space unless uploads are refused: users may be reading the results.
+/// Jobs that ended less than this long ago are not removed to free disk space, because users may be reading their
+/// results. This protection ends when a node is so full that it refuses uploads.
 const MIN_AGE_MS: u64 = 60_000;
 /// Once archiving has been failing for this long, jobs are removed for disk space even if they are not archived.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The bytes to free per [`RETENTION_INTERVAL`] for a node older than 0.5.0, which does not report its excess.
+/// The bytes to free per [`RETENTION_INTERVAL`] for a node older than 0.5.0. Such a node reports that it lacks disk
+/// space, but not how much.
 const UNKNOWN_EXCESS: u64 = 64 << 20;
 /// After a search that finds nothing to remove, the leader pauses for this multiple of the search's duration.
 const SEARCH_PAUSE_FACTOR: u32 = 10;
@@ -39,9 +42,11 @@ fn ended(counts: &Counts) -> u64 {
     counts.succeeded + counts.failed + counts.cancelled + counts.timeout
 }
 
-/// How many ended jobs a full cluster keeps in one pass. A pass removes a quarter of them, but keeps as many as there
-/// are unfinished jobs, so that a flood of submissions does not wipe out results. In a critical shortage that floor
-/// drops to a tenth, because a job needs more memory once it ends.
+/// How many ended jobs to keep in one removal pass while the cluster is short of memory.
+///
+/// A pass removes a quarter of the ended jobs. But it keeps at least one ended job per unfinished job, so that a flood
+/// of submissions does not wipe out all results. In a critical shortage it keeps only one per ten unfinished jobs,
+/// because those jobs will need more memory once they end.
 fn kept_when_full(counts: &Counts, is_critical: bool) -> u64 {
     let ended = ended(counts);
     let unfinished = counts.jobs() - ended;
@@ -49,8 +54,9 @@ fn kept_when_full(counts: &Counts, is_critical: bool) -> u64 {
     (ended - ended / 4).max(floor).max(MIN_ENDED_JOBS)
 }
 
-/// The disk pressure to relieve. Logs and files need two copies, so it is that of the node with the second lowest
-/// pressure, or of the only node.
+/// How much disk space to free, given each node's shortage (`None` for a node with enough space). Logs and files need
+/// two copies, so two nodes with space are enough. The result is therefore the second smallest shortage, or that of the
+/// only node.
 fn pressure_to_relieve(mut nodes: Vec<Option<Pressure>>) -> Option<Pressure> {
     nodes.sort_by_key(|pressure| pressure.map(|pressure| pressure.excess));
     let refuses_files = nodes.iter().flatten().any(|pressure| pressure.refuses_files);
@@ -72,6 +78,7 @@ struct Remover {
 }
 
 impl Remover {
+    /// Periodically removes the jobs that the retention policy no longer keeps, and more while memory is short.
     async fn expire(&self) {
         let mut last = Instant::now();
         let mut applied = self.handle.inspect(Retention::of);
@@ -96,7 +103,7 @@ impl Remover {
         }
     }
 
-    /// Returns whether anything was removed.
+    /// Removes everything that `keep` does not retain, batch by batch. Returns whether anything was removed.
     async fn remove_due(&self, mut keep: Retention) -> bool {
         keep.awaits_archive &= !hodei_state::armed!("bug::archive-not-awaited");
         let mut has_removed = false;
@@ -109,8 +116,10 @@ impl Remover {
         has_removed
     }
 
+    /// Removes old jobs whenever too few nodes have disk space for logs and files. Never returns.
     async fn free_space(&self, warnings: &Warnings) {
-        // A node's excess counts only if it was measured after the last removal, or bytes would be freed twice.
+        // The time of the last removal. A shortage that a node has measured before then is ignored, because the removal
+        // may already have resolved it.
         let mut removed_at = self.handle.inspect(State::stamp);
         let mut last_guess_at = Instant::now();
         loop {
@@ -121,7 +130,7 @@ impl Remover {
             };
 
             let bytes = match pressure.excess {
-                // An old node reports pressure without an amount.
+                // A node of an earlier release reports a shortage without its size.
                 0 if last_guess_at.elapsed() >= RETENTION_INTERVAL => {
                     last_guess_at = Instant::now();
                     UNKNOWN_EXCESS
@@ -136,8 +145,7 @@ impl Remover {
                 warnings.archive_fails_since.lock().is_none_or(|since| since.elapsed() < ARCHIVE_TIMEOUT);
             let target = SpaceRequest { bytes, ended_before, awaits_archive };
 
-            // Prefer data that its owners have already released.
-
+            // First remove data that is no longer in use. Remove jobs only if there is no such data.
             if self.remove_garbage().await || self.remove_for_space(target).await {
                 removed_at = self.handle.inspect(State::stamp);
             }

@@ -1,4 +1,4 @@
-//! Puts jobs into the queue when the majority's wall clock reaches their start time ([`hodei_state::start_time`]).
+//! Queues jobs when the wall clocks of a majority of nodes have reached their start time ([`hodei_state::start_time`]).
 
 use std::time::Duration;
 

@@ -46,7 +46,7 @@ use crate::{instruments::instruments, members::peers::warnings::Warnings, secret
 
 /// The timeout of a read index. It is long, because a late lease extension is better than none.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// The first feature level at which all nodes understand packed heartbeats.
+/// The first feature level at which all nodes understand heartbeats that list their attempts in the [`packed`] format.
 const PACKED_LEVEL: u32 = 4;
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A worker is asked for a heartbeat at most this often.
@@ -84,7 +84,7 @@ pub struct Term {
     handle: Handle,
     /// Derives the enrollment tokens of provisioned workers.
     key_ring: Arc<KeyRing>,
-    /// Knows on which nodes the secret sources work.
+    /// The nodes' health reports, which tell the leader on which nodes the external secret sources work.
     warnings: Arc<Warnings>,
     term: u64,
     clock: Clock,
@@ -92,8 +92,11 @@ pub struct Term {
     streams: SilenceDetector,
     /// When to check next for silent workers and outages of secret sources.
     silence_check_at: Instant,
+    /// The connected gateways, by connection number.
     links: BTreeMap<u64, Link>,
+    /// The heartbeats that wait for the next read index.
     waiting: Vec<Heartbeat>,
+    /// The read index in flight, with the heartbeats that it will confirm.
     reading: InFlight<(Result<View, ReadError>, Vec<Heartbeat>)>,
     /// When the oldest heartbeat of `reading` arrived.
     unconfirmed_since: Option<Instant>,
@@ -156,11 +159,12 @@ impl Term {
         }
     }
 
-    /// Runs until the caller drops it, which it does when the leadership ends.
+    /// The leader's event loop. Runs until the caller drops the future at the end of the leadership.
     pub async fn run(mut self, mut inbox: mpsc::Receiver<Message>) {
         let mut queue = self.handle.subscribe(Topic::Queue);
         let mut upcoming = self.handle.upcoming();
         loop {
+            // Drain the inbox first, so that heartbeats do not wait behind a scheduling round.
             for _ in 0..inbox.len() {
                 if let Ok(message) = inbox.try_recv() {
                     self.handle_message(message);
@@ -196,6 +200,7 @@ impl Term {
                 }
             }
 
+            // Measure how far the leader is behind, by its timer and by its oldest unconfirmed heartbeat.
             for due in wake_at.into_iter().chain(unconfirmed_since) {
                 self.lag.record(due, Instant::now());
             }
@@ -288,6 +293,7 @@ impl Term {
 
         hodei_state::failpoint!("lease::after-read-index");
         let now = self.clock.mono(Instant::now());
+        // Extend the leases, record what each worker reports, and group the answers by gateway connection.
         let mut answers: BTreeMap<u64, Vec<WorkerGrants>> = BTreeMap::new();
         let may_pack = state.feature_level() >= PACKED_LEVEL;
         for heartbeat in heartbeats {
@@ -360,7 +366,7 @@ impl Term {
         let at = Instant::now();
         let now = self.now(&state, at);
 
-        // Expire leases and detect silent workers, unless their heartbeats may just be unread.
+        // Expire leases and detect silent workers. Skip both while the leader lags, and may have unread heartbeats.
         let postponed_until = self.lag.postponed_until();
         let is_behind = at < postponed_until;
         let mut commands = if is_behind { Vec::new() } else { self.liveness.expire(&state, now.mono) };
@@ -373,13 +379,16 @@ impl Term {
             self.silence_check_at = at + SILENCE_CHECK_INTERVAL;
         }
 
+        // While memory is critically short, keep the number of live attempts from growing.
         let is_critical = self.handle.full().is_some_and(|full| full.is_critical);
         self.liveness.cap_attempts(&state, is_critical.then_some(MIN_ATTEMPT_CAP));
 
+        // Ask other workers whether they could start the jobs that were declined, and fail those that none can start.
         let (questions, failures) = self.liveness.check_starts(&state, now);
         self.send_start_checks(&state, questions);
         commands.extend(failures);
 
+        // Assign jobs to workers, and then decide which workers to provision or release.
         let plan = plan(&state, &self.liveness, now);
         self.liveness.record_plan(&state, &plan, now.mono);
 
@@ -408,7 +417,8 @@ impl Term {
         self.propose(commands, at);
     }
 
-    /// Plans on the state that the next log entry will produce, so a submission and its assignment share an entry.
+    /// Schedules the jobs of a Raft log entry that is briefly held back, so that a submission and its assignment can
+    /// share that entry. If there is nothing to add, releases the entry at once.
     fn plan_upcoming(&mut self, upcoming: &UpcomingEntry) {
         if self.proposing.is_some() || self.pace.paused_until().is_some() {
             return upcoming.release();
@@ -440,7 +450,8 @@ impl Term {
         self.proposing = Some(async move { handle.propose_in_term(term, commands, deadline).await }.boxed());
     }
 
-    /// Builds the command that orders a worker, with a new id and the hash of its token's secret.
+    /// Builds the command that provisions a worker. It has a new worker id, and the hash of the secret with which the
+    /// worker's agent will enroll. `None` if that secret cannot be derived.
     fn want(&self, state: &State, want: PlannedWorker) -> Option<Command> {
         let worker = WorkerId(uuid::Uuid::now_v7().as_u128());
         let PlannedWorker { pool, number, provider, image, size } = want;
@@ -543,7 +554,8 @@ fn parse_heartbeat(connection: u64, relayed: RelayedHeartbeat, received: Mono) -
     })
 }
 
-/// Builds the response to a heartbeat. For a packed heartbeat, it lists only the refused attempts.
+/// Builds the response to a heartbeat. If the heartbeat was in the [`packed`] format, the response lists only the
+/// refused attempts, and all others count as extended. `may_pack` allows the agent to use that format.
 fn worker_grants(on: SessionRef, grants: &Grants, is_packed: bool, may_pack: bool) -> WorkerGrants {
     let refs = |attempts: &[AttemptRef]| attempts.iter().map(to_proto::attempt_ref).collect();
     WorkerGrants {

@@ -1,6 +1,6 @@
-//! Commits the majority's wall clock time. The state needs it in three cases:
+//! Commits the time that the wall clocks of a majority of nodes have reached. The state needs it in three cases:
 //!
-//! - The stamp has fallen behind and must step forward ([`ClockWatch`]).
+//! - The timestamps of log entries have fallen behind the wall clock, and must jump forward ([`ClockWatch`]).
 //! - The clock of [`hodei_state::usage`] has drifted from the wall clock.
 //! - Attempts are running, but no other log entry advances their usage.
 

@@ -60,6 +60,7 @@ pub(super) async fn for_workers(
     listeners: &WorkerListeners,
     engine: &dyn Provider,
 ) -> Result<Vec<SocketAddr>, Failure> {
+    // Prefer this machine's address in the engine's network, and start listening there.
     let mut addresses = Vec::new();
     let machine = engine.machine_address().await?;
     // The address is not local if the engine is rootless or runs in a virtual machine.
@@ -67,6 +68,7 @@ pub(super) async fn for_workers(
         addresses.push(listeners.open(address).await?);
     }
 
+    // Add the advertised addresses of all members, except those that only work on the member's own machine.
     let mut others = BTreeSet::new();
     for member in state.members().filter(|member| member.removed_at.is_none()) {
         if let Ok(Ok(found)) = timeout(RESOLVE_TIMEOUT, lookup_host(&member.address)).await {
@@ -85,7 +87,8 @@ pub(super) async fn for_workers(
         }
     }
 
-    // A custom provider's non-local address was configured by an administrator, and reaches this machine through NAT.
+    // If a custom provider gives an address that is not local, an administrator has configured it as this machine's
+    // public address behind NAT. Put it first.
     if let Some(public) = machine.filter(|address| engine.kind() == "custom" && !is_local(*address)) {
         let public = SocketAddr::new(public, listeners.port);
         addresses.retain(|other| *other != public);

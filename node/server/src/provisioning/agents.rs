@@ -1,8 +1,9 @@
 //! The agent binaries that this node serves to the machines of custom providers.
 //!
 //! They are installed next to the node's binary: `hodei-agent-ARCHITECTURE`, or `hodei-agent` for the node's own
-//! architecture. A bootstrap script requests a specific SHA-256, and its machine may stay queued while the nodes are
-//! upgraded. So the node serves copies, which are named by their hash and kept as long as a machine may wait.
+//! architecture. A new machine's bootstrap script downloads the binary by its SHA-256. The machine may wait in its
+//! provider's queue while an upgrade replaces the installed binary. So the node serves copies, which are named by their
+//! hash and kept for as long as a machine may wait.
 
 use std::{
     collections::BTreeMap,

@@ -37,7 +37,7 @@ impl Engines {
         }
     }
 
-    /// Reads the linked secrets that these providers name. Call it before [`Engines::of`].
+    /// Fetches the secrets in these providers' settings from their external sources. Call it before [`Engines::of`].
     pub(super) async fn read_links(&mut self, state: &State, providers: &[&Provider]) {
         let names: Vec<_> =
             providers.iter().flat_map(|provider| secret_settings(provider)).map(|(_, name)| name).collect();
@@ -82,12 +82,12 @@ impl Engines {
             Kind::named(kind).ok_or_else(|| refused(format!("this node does not support providers of kind {kind}")))?;
         let program = std::env::current_exe()
             .map_err(|error| refused(format!("cannot locate the node's executable: {error}")))?;
-        let kit = ProviderContext {
+        let context = ProviderContext {
             owner: Owner { cluster: self.cluster.clone(), provider: name.to_owned() },
             agent: program.with_file_name("hodei-agent"),
             directory: self.directory.join(name),
         };
-        (kind.build)(settings, kit)
+        (kind.build)(settings, context)
     }
 }
 

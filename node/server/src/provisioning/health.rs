@@ -1,5 +1,6 @@
-//! Keeps a provider's error in the state up to date from its sweeps, even while no worker is created. Also records the
-//! features that a custom provider's executable declares.
+//! Sets and clears a provider's error in the state. The periodic listing of the engine's workers ([`super::sweep`])
+//! serves as a health check, even while no worker is being created. This module also records the features that a custom
+//! provider's executable declares.
 
 use std::time::Duration;
 
@@ -26,8 +27,8 @@ impl Provisioner {
         .await;
     }
 
-    /// Records that an engine has failed for a worker. If the worker was ordered before the last recorded failure, both
-    /// count as one.
+    /// Records that an engine has failed to create or remove a worker. Does nothing if the worker was ordered before
+    /// the provider's last recorded failure, so that one outage is not counted once for each worker.
     pub(super) async fn report_failure(&self, provisioned: &ProvisionedWorker, failure: &Failure) {
         let (level, last) = self.handle.inspect(|state| {
             let error = state.provider(&provisioned.provider).and_then(|provider| provider.error.as_ref());
@@ -50,7 +51,7 @@ impl Provisioner {
     /// Records the features that a provider declares. Returns whether it can list its workers.
     ///
     /// # Errors
-    /// The provider cannot list, and the feature level is too low to record that.
+    /// The provider cannot list its workers, and the cluster's feature level does not support such providers.
     pub(super) async fn describe(&self, name: &str, engine: &dyn Provider) -> Result<bool, Failure> {
         let declared = engine.describe().await;
         let (level, known) = self.handle.inspect(|state| {
@@ -73,17 +74,18 @@ impl Provisioner {
     }
 }
 
-/// The history of listing one engine's workers.
+/// The results of earlier requests for an engine's list of workers. They decide whether a new result is reported.
 #[derive(Default)]
 pub(super) struct ListHistory {
     /// Whether the last listing failed; `None` before the first.
     has_failed: Option<bool>,
-    /// The stamp of the provider's error, and when this node first saw the error.
+    /// The timestamp of the provider's current error, which identifies it, and when this node first saw that error.
     seen: Option<(Millis, Instant)>,
 }
 
 impl ListHistory {
-    /// Sets or clears the provider's error after a listing that started at `began`.
+    /// Sets or clears the provider's error after a request for the engine's list of workers. The request started at
+    /// `began`, and `failure` is `None` if it has succeeded.
     pub(super) async fn report(
         &mut self,
         provisioner: &Provisioner,
@@ -105,34 +107,38 @@ impl ListHistory {
             return;
         }
 
-        let trouble = state.provider(name).and_then(|provider| provider.error.clone());
-        // The inspector checks more than listing on a built-in engine, so the first listing must not clear its error.
+        let error = state.provider(name).and_then(|provider| provider.error.clone());
+        // A built-in engine is checked more thoroughly at its registration than by listing its workers. So its first
+        // successful listing must not clear the error from that check: treat it like a later listing.
         if failure.is_none() && state.provider(name).is_some_and(|provider| !provider.is_custom()) {
             self.has_failed.get_or_insert(false);
         }
         drop(state);
 
-        if self.should_report(trouble.as_ref(), failure.is_some(), began, Instant::now()) {
+        if self.should_report(error.as_ref(), failure.is_some(), began, Instant::now()) {
             provisioner.report_health(name, failure).await;
         }
     }
 
     /// Records the result of a listing, and returns whether it should set or clear the provider's error.
-    fn should_report(&mut self, trouble: Option<&ProviderError>, fails: bool, began: Instant, now: Instant) -> bool {
+    fn should_report(&mut self, error: Option<&ProviderError>, fails: bool, began: Instant, now: Instant) -> bool {
         let has_failed = self.has_failed.replace(fails);
-        let Some(trouble) = trouble else {
-            // If the first listing fails quickly, the inspector has seen and reported the same failure.
+        let Some(error) = error else {
+            // The provider has no error yet, so report a failure. The exception is a quick failure of the first
+            // listing, which the check at the provider's registration also sees and reports.
             return fails && (has_failed.is_some() || now >= began + ENGINE_TIMEOUT);
         };
 
-        let since = self.seen.filter(|(at, _)| *at == trouble.at).map_or(now, |(_, since)| since);
-        self.seen = Some((trouble.at, since));
+        let since = self.seen.filter(|(at, _)| *at == error.at).map_or(now, |(_, since)| since);
+        self.seen = Some((error.at, since));
 
-        // `create` may fail although listing works, so a success does not clear every error. The first listing does,
-        // because the error then predates this engine, which may have been rebuilt with a new secret.
+        // Creating workers may fail although listing them works. So a successful listing clears the error only if:
+        // - it is the first listing, because the engine may have been rebuilt with a new secret since the error;
+        // - the previous listing has failed; or
+        // - the error says that the engine is unreachable, and its backoff has passed.
         let is_first_or_recovered = has_failed != Some(false);
-        let backoff = Duration::from_millis(trouble.next_try.0.saturating_sub(trouble.at.0));
-        let is_reachable_again = trouble.failure == Kind::Unreachable && now >= since + backoff;
+        let backoff = Duration::from_millis(error.next_try.0.saturating_sub(error.at.0));
+        let is_reachable_again = error.failure == Kind::Unreachable && now >= since + backoff;
         !fails && (is_first_or_recovered || is_reachable_again)
     }
 }
@@ -143,19 +149,19 @@ mod tests {
 
     /// For lists that end 20 seconds apart, each with whether it fails: whether it is news.
     fn news<const N: usize>(failure: Option<Kind>, took: Duration, history: [bool; N]) -> [bool; N] {
-        let trouble = |failure| ProviderError {
+        let error = |failure| ProviderError {
             failure,
             message: String::new(),
             consecutive_failures: 6,
             at: Millis(0),
             next_try: Millis(32_000),
         };
-        let trouble = failure.map(trouble);
+        let error = failure.map(error);
         let mut seen = ListHistory::default();
         let mut now = Instant::now();
         history.map(|fails| {
             now += Duration::from_secs(20);
-            seen.should_report(trouble.as_ref(), fails, now - took, now)
+            seen.should_report(error.as_ref(), fails, now - took, now)
         })
     }
 

@@ -13,8 +13,8 @@
 //! | `HODEI_WORKER_IMAGE` | the image of workers for jobs that name none |
 //!
 //! Each enabled kind gets a provider and a pool of the same name, such as `docker-1` for node 1. Any node can reach a
-//! Kubernetes cluster, so all nodes share one `kubernetes`. A node registers each kind only once, so a restart does
-//! not undo a user's later changes.
+//! Kubernetes cluster, so all nodes share one provider named `kubernetes`. A node registers each kind only once, so a
+//! restart does not undo a user's later changes.
 
 use std::{collections::BTreeMap, env, fmt::Display, fs, time::Duration};
 
@@ -86,6 +86,7 @@ pub fn initial_providers() -> Result<Vec<InitialProvider>, Failure> {
     from(|name| env::var(name).ok().filter(|value| !value.is_empty()))
 }
 
+/// Builds the enabled providers. `variable` looks up an environment variable.
 fn from(variable: impl Fn(&str) -> Option<String>) -> Result<Vec<InitialProvider>, Failure> {
     let is_true = |name: &str, default: bool| match variable(name).as_deref() {
         None => Ok(default),
@@ -150,7 +151,7 @@ pub(super) async fn register(provisioner: &Provisioner, wanted: Vec<InitialProvi
         }
 
         let name = initial.name(provisioner.handle.node_id());
-        // A new cluster takes a moment to reach the feature level of providers.
+        // Retry, because a new cluster takes a moment to reach the feature level that supports providers.
         let mut backoff = RETRY_BACKOFF;
         while !initial.put(provisioner, &name).await {
             tokio::time::sleep(backoff.next_delay()).await;
@@ -207,7 +208,8 @@ impl InitialProvider {
         });
         commands.extend([Command::PutProvider(Box::new(provider)), Command::PutPool(Box::new(pool))]);
 
-        // Check all commands first: a node may store secrets only at a feature level that also allows providers.
+        // Check the feature level of all commands before committing any, so that the secrets are not stored while the
+        // provider itself is still unsupported.
         if commands.iter().any(|command| command.feature_level() > state.feature_level()) {
             tracing::warn!(provider = name, "cannot register the provider until the upgrade is finalized");
             return false;

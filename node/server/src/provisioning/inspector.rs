@@ -17,7 +17,8 @@ use tonic::Code;
 use super::{PROPOSE_TIMEOUT, RETRY_DELAY, engines::Engines, lifecycle::kind};
 use crate::{describe, secret_sources::Sources, secrets::KeyRing};
 
-/// How long the caller waits for a check. If a custom provider takes longer, the sweep reports any failure later.
+/// The timeout for checking an engine. A custom provider may take longer without counting as failed: the periodic
+/// listing of its workers reports any failure later.
 pub(super) const ENGINE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Asks engines whether they can be used.

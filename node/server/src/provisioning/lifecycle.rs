@@ -31,18 +31,19 @@ use super::{Provisioner, RETRY_DELAY, engines::EngineResult, notes::ProgressWrit
 const POLL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(5));
 /// Spaces out a worker's progress messages, because each one costs a Raft log entry.
 const MESSAGE_BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(120));
-/// How often to read the console of a running machine that has not enrolled. Reading it after a failed start may be
-/// too late, because the machine may delete itself.
+/// How often to read the console of a running machine that has not enrolled. The console explains a failed start, and
+/// must be read beforehand, because a machine that fails may delete itself.
 const CONSOLE_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_MESSAGE_CHARS: usize = 400;
 const MAX_REMOVAL_BACKOFF: Duration = Duration::from_secs(5);
 const MAX_CUSTOM_REMOVAL_BACKOFF: Duration = Duration::from_secs(60);
 /// How long a custom provider may take to show a worker that it has created.
 const APPEARANCE_TIMEOUT: Duration = Duration::from_secs(240);
-/// How long an agent may take to exit after a `stop` that has returned early.
+/// How long to wait for an agent to exit if the provider's `stop` returns while the worker is still running.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// Drives the worker through its phases until it is gone.
+/// Drives the worker through its phases until it is gone. Each iteration creates, polls or removes the worker. Then it
+/// pauses, unless the phase has changed.
 pub(super) async fn run(provisioner: Provisioner, id: WorkerId, engine: EngineResult) {
     let mut changes = provisioner.handle.subscribe(Topic::Worker(id));
     let lifecycle = Lifecycle { provisioner: &provisioner, engine: &engine, id, note: provisioner.notes.begin(id) };
@@ -64,7 +65,8 @@ pub(super) async fn run(provisioner: Provisioner, id: WorkerId, engine: EngineRe
             return;
         };
 
-        // In the phase `Created`, `create` may have been interrupted, or have returned with a queued machine.
+        // The phase `Created` has two meanings. If `create` has returned, the machine waits in the engine's queue and
+        // only needs polling. Otherwise `create` was interrupted, and must run again.
         let is_queued = provisioned.phase == Phase::Created && (provisioned.engine_id.is_some() || watch.is_some());
         let pause = match &provisioned.phase {
             Phase::Ordered | Phase::Pulling | Phase::Created if !is_queued => {
@@ -72,12 +74,14 @@ pub(super) async fn run(provisioner: Provisioner, id: WorkerId, engine: EngineRe
                 watch = Some(PollState::new(is_custom));
                 Duration::ZERO
             }
+            // This provider cannot be asked about its workers, so wait until the leader marks the worker as gone.
             _ if state.provider(&provisioned.provider).is_some_and(|provider| !provider.can_list()) => {
                 drop(state);
                 polls.next_delay()
             }
             Phase::Failed { .. } | Phase::Released => {
                 drop(state);
+                // Before the first try to remove the worker, let its agent finish uploading logs.
                 if mem::take(&mut may_upload)
                     && let Ok(provider) = lifecycle.provider()
                 {
@@ -147,6 +151,7 @@ impl PollState {
             polled = with_console;
         }
 
+        // Append the newest console line to the engine's message, to show how far the start has come.
         self.last_line = polled.last_line.take().or(self.last_line.take());
         polled.observed.message = self.with_last_line(&polled.observed.message);
         Ok(Some(polled))
@@ -186,7 +191,8 @@ impl Lifecycle<'_> {
         self.provisioner.handle.view().state.feature_level() >= POOL_SHAPES_LEVEL
     }
 
-    /// Creates the worker, unless it is released meanwhile.
+    /// Creates the worker on its engine, and commits each step and the result. Stops early if the cluster releases the
+    /// worker meanwhile.
     async fn create(&self, state: State, provisioned: &ProvisionedWorker, changes: &mut watch::Receiver<u64>) {
         let (steps, mut step_receiver) = mpsc::unbounded_channel();
         let creating = async {
@@ -277,6 +283,7 @@ impl Lifecycle<'_> {
             Err(failure) => return self.report_waiting(provisioned, watch, &failure.message).await,
         };
 
+        // The engine has shown the worker, so from now on its absence means that it was removed.
         watch.missing_after = Instant::now();
         match observed.phase {
             EnginePhase::Running if is_lost => self.handle_lost(provisioned, &observed.message).await,
@@ -308,7 +315,8 @@ impl Lifecycle<'_> {
         }
     }
 
-    /// Reports a changed progress message. Backs off, because a message that contains a time changes with every poll.
+    /// Records a starting worker's progress message, and commits it if it has changed. The commits become less and less
+    /// frequent, because a message that contains a time changes with every poll.
     async fn report_waiting(&self, provisioned: &ProvisionedWorker, watch: &mut PollState, message: &str) {
         self.note.write(one_line(message));
         let has_changed = provisioned.is_starting() && provisioned.message().unwrap_or_default() != one_line(message);
@@ -334,8 +342,8 @@ impl Lifecycle<'_> {
         self.exited("its worker was removed".to_owned(), false).await;
     }
 
-    /// Handles a worker whose processes may still be running, so that its attempts end only when their leases expire.
-    /// A worker without attempts is given up at once, so that waiting jobs get a replacement.
+    /// Handles a worker that its engine has lost track of. Its processes may still be running, so its attempts end only
+    /// when their leases expire. An idle worker is given up at once, so that waiting jobs get a replacement.
     async fn handle_lost(&self, provisioned: &ProvisionedWorker, reason: &str) {
         let is_idle = self.provisioner.handle.view().state.live_attempts(self.id).next().is_none();
         if provisioned.phase != Phase::Enrolled {
@@ -353,7 +361,7 @@ impl Lifecycle<'_> {
     async fn remove(&self, provisioned: &ProvisionedWorker, has_failed: &mut bool) {
         if let Err(failure) = self.stop_and_destroy(provisioned, *has_failed).await {
             tracing::warn!(worker = %self.id, %failure, "cannot remove a worker yet");
-            // A single failure may be a race with the engine.
+            // Report only a repeated failure, because a single one may be a race with the engine.
             if failure.kind != FailureKind::Throttled && mem::replace(has_failed, true) {
                 self.provisioner.report_failure(provisioned, &failure).await;
             }
@@ -369,6 +377,8 @@ impl Lifecycle<'_> {
         }
     }
 
+    /// Stops the worker gracefully if possible, and deletes it from its engine. Succeeds if it is already gone.
+    /// `is_retry` says that an earlier call has failed.
     async fn stop_and_destroy(&self, provisioned: &ProvisionedWorker, is_retry: bool) -> Result<(), Failure> {
         let provider = self.provider()?;
         let worker = self.id.to_string();
@@ -387,6 +397,7 @@ impl Lifecycle<'_> {
             if let Err(failure) = &stopped {
                 tracing::warn!(worker = %self.id, %failure, "cannot stop a worker; destroying it");
             }
+            // Refresh `observed`. `stop` may return before the agent has exited.
             match provider.status(&worker).await? {
                 Some(now) if now.phase == EnginePhase::Running && stopped.is_ok() => {
                     observed = self.await_exit(provider).await.unwrap_or(now);
@@ -408,12 +419,13 @@ impl Lifecycle<'_> {
         Ok(())
     }
 
-    /// Waits until the agent has closed its session or the engine has seen it end, for at most [`EXIT_TIMEOUT`].
+    /// Waits until the agent has closed its session or the engine reports the worker's end, for at most
+    /// [`EXIT_TIMEOUT`]. Returns the engine's report if that has ended the wait, and otherwise `None`.
     async fn await_exit(&self, provider: &dyn Provider) -> Option<ObservedWorker> {
         let worker = self.id.to_string();
         let mut changes = self.provisioner.handle.subscribe(Topic::Worker(self.id));
 
-        // Removing a worker also marks it as terminated, which says nothing about its agent.
+        // Exclude a removed worker: the removal marks it as terminated, although its agent may still run.
         let has_closed = |state: &State| {
             state
                 .worker(self.id)

@@ -139,6 +139,7 @@ impl Tasks {
             .map(|provisioned| (provisioned.id, provisioned.provider.as_str()))
             .collect();
 
+        // Get each provider's engine, which is rebuilt if its settings have changed.
         let mut built = BTreeMap::new();
         for provider in managed.iter().filter_map(|name| state.provider(name)) {
             let (engine, is_new) = engines.of(state, provider);
@@ -163,6 +164,7 @@ impl Tasks {
             built.contains_key(name.as_str()) && !task.is_finished()
         });
 
+        // Start the missing tasks: one sweep for each provider, and one lifecycle for each worker.
         for (name, engine) in &built {
             self.sweeps.entry((*name).to_owned()).or_insert_with(|| {
                 self.running.spawn(sweep::run(provisioner.clone(), (*name).to_owned(), engine.clone()))

@@ -7,8 +7,8 @@ use hodei_state::registry::Capacity;
 const MIN_FREE_CPU_MILLIS: u64 = 500;
 const MIN_FREE_MEMORY_BYTES: u64 = 1 << 30;
 
-/// Fits a worker's `ordered` size to the engine's machine. A resource that neither its jobs nor its pool have
-/// `requested` only has a default size, which is reduced if the machine is smaller.
+/// Fits a worker's `ordered` size to the engine's machine. `requested` is what the worker's jobs and pool ask for. CPU
+/// or memory that they do not ask for is ordered with a default amount, which is reduced if the machine has less.
 ///
 /// # Errors
 /// If the machine is too small.
@@ -33,8 +33,8 @@ pub(super) fn size(ordered: &Capacity, requested: &Capacity, machine: &Capabilit
     })
 }
 
-/// The resources that a machine must have free for a worker: the full `size` of those that its jobs or its pool
-/// request, and a small minimum of the others.
+/// The resources that a machine must have free for a worker. If the jobs (`asked`) or the pool request a resource, the
+/// worker's full `size` of it must be free. Otherwise a small minimum is enough.
 pub(super) fn min_free(size: &Size, asked: &Capacity, pool: &Capacity) -> Size {
     let required =
         |asked: u64, pool: u64, size: u64, minimum: u64| if asked + pool > 0 { size } else { size.min(minimum) };

@@ -30,7 +30,7 @@ impl Provisioner {
         let provider =
             state.provider(&provisioned.provider).ok_or_else(|| refused("the provider was removed".to_owned()))?;
 
-        // A custom provider always gets the image, so that it can reject it if it does not support images.
+        // Pass the image even to a custom provider without image support, so that the provider can reject the worker.
         let image = provisioned
             .image
             .clone()

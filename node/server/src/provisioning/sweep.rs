@@ -1,4 +1,5 @@
-//! Removes orphaned workers from an engine: those whose node died between two steps, or whose rows are gone.
+//! Removes orphaned workers: those that exist on an engine, but are unknown or gone according to the state. A node that
+//! dies while it creates or removes a worker can leave one behind.
 
 use std::time::Duration;
 
@@ -34,6 +35,8 @@ pub(super) async fn run(provisioner: Provisioner, name: String, engine: EngineRe
     }
 }
 
+/// Destroys the engine's orphaned workers, and updates the provider's health.
+///
 /// Lists the engine's workers before reading the state. In the opposite order, a node that stalls in between could
 /// remove a worker that was ordered after its read.
 async fn sweep(

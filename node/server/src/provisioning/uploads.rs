@@ -23,7 +23,8 @@ const UPLOAD_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long to wait while uploads make no progress or the agent is disconnected.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long a worker may still upload. It counts from the release, so another node does not start over.
+/// How long a released worker may still upload logs. The time counts from the release, so it does not restart when the
+/// agent moves to another node.
 pub fn time_left(state: &State, id: WorkerId) -> Duration {
     let Some(provisioned) = state
         .provisioned_worker(id)
@@ -67,7 +68,8 @@ enum Session {
 }
 
 fn session(state: &State, id: WorkerId) -> Session {
-    // A removed worker can upload nothing, and its attempts end only when it is deleted.
+    // Do not wait for a worker that a user has removed. Its revoked agent cannot upload, and its attempts end only once
+    // the engine has deleted the worker.
     let may_connect = !state.is_revoked(Caller::Agent(id));
     match state.worker(id).filter(|worker| may_connect && worker.state != WorkerState::Terminated) {
         Some(worker) if worker.gateway.is_some() => Session::Connected,
@@ -94,6 +96,7 @@ pub(super) async fn await_agent(handle: &Handle, id: WorkerId, provider: &dyn Pr
                 }
                 Some(())
             };
+            // A disconnected agent has `STALL_TIMEOUT` to reconnect, unless the engine reports the worker's end first.
             tokio::select! {
                 Some(()) = changed => {}
                 _ = timeout(STALL_TIMEOUT, has_ended(provider, id)), if before == Session::Disconnected => return,

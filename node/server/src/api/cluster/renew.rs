@@ -51,8 +51,10 @@ impl Cluster {
     }
 }
 
-/// The caller's trust bundle. An agent does not start if its `ca.pem` lacks the CA of its `cert.pem`, and may crash
-/// between writing the two. So its bundle includes the CA of its current certificate, even if that CA was removed.
+/// The CA certificates that the caller should trust. `present` is the caller's current certificate chain.
+///
+/// For an agent, the result includes the CA of its current certificate, even if that CA was removed. The agent may
+/// crash between writing `ca.pem` and the new `cert.pem`, and does not start if `ca.pem` lacks the CA of `cert.pem`.
 pub(crate) fn bundle_for(caller: Caller, present: &[CertificateDer<'_>], issuer: &SigningCa) -> String {
     let own = present.first().filter(|_| matches!(caller, Caller::Agent(_)));
     let signer = own.and_then(|own| issuer.lineage().removed().find(|ca| has_signed(ca, own)));

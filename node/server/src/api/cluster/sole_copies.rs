@@ -1,7 +1,8 @@
 //! Refuses the removal of a node that has the only copy of a log or a bundle.
 //!
-//! The state records the holders of each bundle. Most logs are known to have a second copy from the nodes' periodic
-//! reports of missing logs ([`RepairReport`]). The remaining logs are measured on every node ([`log_census`]).
+//! For bundles, the state records which nodes store them. For logs, each node periodically reports the copies that it
+//! should have but lacks ([`RepairReport`]), which shows that most logs have a second copy. For the remaining logs,
+//! every node is asked how long its copy is ([`log_census`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,9 +44,10 @@ impl RepairReport {
 /// A log of which the leaving node may have the only copy.
 struct Candidate {
     key: LogKey,
-    /// The log counts as at risk if the leaving node cannot say how much it has.
+    /// Whether to assume that the leaving node has the log, if that node does not answer.
     is_presumed_here: bool,
-    /// The attempt is running, and no report lists its log as missing. Used if a node before 0.7.0 cannot measure it.
+    /// Whether to assume that the log has a second copy, if a node is older than 0.7.0 and cannot be asked. True for a
+    /// running attempt whose log is not reported as missing.
     is_presumed_copied: bool,
 }
 
@@ -77,8 +79,10 @@ impl Cluster {
         )))
     }
 
-    /// Counts the bundles that only `node` holds. A copy on an unresponsive member counts only if `node` is
-    /// unresponsive too, and that member is not yet considered gone.
+    /// Counts the bundles that only `node` stores.
+    ///
+    /// While `node` answers, only copies on members that answer count. If `node` is down, a copy on another silent
+    /// member counts too, unless that member has been silent for so long that it is considered gone.
     fn count_sole_bundles(&self, state: &State, node: NodeId) -> usize {
         let is_readable = self.peers.is_alive(node);
         let mut other_holders = log_census::member_ids(state);
@@ -90,13 +94,15 @@ impl Cluster {
         })
     }
 
-    /// The logs of which `node` has more than any other member, or may have if it does not answer. Newest first.
+    /// The logs that would lose lines with `node`, because its copy is longer than that of any other member. If `node`
+    /// does not answer, the logs for which that may be so. Newest first.
     async fn sole_logs(&self, state: &State, node: NodeId) -> Vec<LogKey> {
         let candidates = self.candidates(state, node);
         let keys: Vec<_> = candidates.iter().map(|candidate| candidate.key).collect();
         let own = self.parts.census.longest_copies(&[node], &keys).await;
 
-        // Freeze the target sequence now. The copy of a growing log always lags, and would never catch up.
+        // Pair each log with its target: the sequence number that another member's copy must reach. The target is fixed
+        // now, because the copy of a growing log always lags behind the original.
         let mut pending = Vec::new();
         for (candidate, last_sequence) in candidates.into_iter().zip(own.last_sequences) {
             if own.has_all_answers {
@@ -116,6 +122,8 @@ impl Cluster {
             let kept = self.parts.census.longest_copies(&others, &keys).await;
             let has_old_node = own.has_old_node || kept.has_old_node;
 
+            // A log is safe if a copy has reached the target, if an old node is presumed to have a copy, or if `node`
+            // does not answer and the agent resends the log to another node.
             let mut sequences = kept.last_sequences.into_iter();
             pending.retain(|(_, target)| sequences.next() < Some(*target));
             pending.retain(|(candidate, _)| !(has_old_node && candidate.is_presumed_copied));
@@ -139,12 +147,14 @@ impl Cluster {
             let key = LogKey { job: attempt.id.job, attempt: attempt.id.attempt };
             let Some(last_holder) = state.log_location(key.job, key.attempt).last else { continue };
 
-            // The second copy is the only one if the last holder is down or removed.
+            // Skip the log if another live node has received it from the agent. If that node is down or removed, `node`
+            // may have the only remaining copy.
             let is_presumed_here = held.contains(&key) || !state.is_member(last_holder);
             if !is_presumed_here && self.peers.is_alive(last_holder) {
                 continue;
             }
 
+            // Consult the report of the other node that should store the log. It is conclusive only for an ended log.
             let ended_at = attempt.end.as_ref().map(|end| end.at);
             let homes = copies::expected_holders(state, last_holder, |other| self.is_gone(other));
             let report = homes.iter().find(|home| **home != node).and_then(|home| reports.get(home));
@@ -158,8 +168,8 @@ impl Cluster {
         candidates
     }
 
-    /// The reports of responsive members. Reports from before the last membership change are ignored, because the
-    /// change reassigned the logs.
+    /// The reports of responsive members about the logs that they lack. Reports from before the last membership change
+    /// are ignored, because the membership decides which nodes should store each log.
     fn repair_reports(&self, state: &State) -> BTreeMap<NodeId, RepairReport> {
         let changed_at = copies::members_changed_at(state).0.max(1);
         let mut reports = self.peers.warnings.reports(self.myself.node);

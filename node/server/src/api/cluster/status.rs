@@ -65,6 +65,8 @@ impl Cluster {
         })
     }
 
+    /// Changes how long ended jobs are kept.
+    ///
     /// # Errors
     /// See [`retention::configure`].
     pub async fn set_retention(&self, call: Call, request: SetRetentionRequest) -> Result<Retention, Status> {
@@ -190,7 +192,8 @@ impl Cluster {
         blocked_removal(&self.handle.view().state, &self.handle.status(), |node| self.peers.is_alive(node))
     }
 
-    /// Waits until `node` has left Raft's configuration. A node that removes itself only sees the change begin.
+    /// Waits until `node` has left Raft's configuration. If `node` is this node, waits only until the change has begun,
+    /// because a removed node does not learn of the change's completion.
     async fn wait_until_out_of_raft(&self, node: NodeId) {
         loop {
             let now = self.handle.status();

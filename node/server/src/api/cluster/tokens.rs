@@ -75,7 +75,8 @@ impl Cluster {
 
         let mut warnings = Vec::new();
         if let Some(user) = replaced_user {
-            // The old keys could store schedules and templates until this command, so wait until it is applied.
+            // Warn about the schedules and templates that the user's revoked keys may have stored. Wait until the
+            // revocation is applied here, so that the list is complete.
             self.handle.wait_applied(position.index, call.deadline).await.map_err(error::outcome_unknown)?;
             warnings = remaining_definitions(&self.handle.view().state, user);
         }
@@ -125,8 +126,8 @@ impl Cluster {
         let view = call.view(&self.handle, false).await?;
 
         // Hide the tokens of provisioned workers, which the cluster manages itself.
-        let managed = |token: &&registry::Token| view.state.provisioned_worker(WorkerId(token.id.0)).is_none();
-        let tokens = view.state.tokens().filter(|token| after.is_none_or(|after| token.id > after)).filter(managed);
+        let is_listed = |token: &&registry::Token| view.state.provisioned_worker(WorkerId(token.id.0)).is_none();
+        let tokens = view.state.tokens().filter(|token| after.is_none_or(|after| token.id > after)).filter(is_listed);
         let shown = |token: &&registry::Token| describe(&view.state, token);
         let (tokens, next_page_token) = size::page(tokens, usize::MAX, shown, |token| token.id.to_string());
         Ok(ListTokensResponse { tokens, position: Some(describe::position(view.position)), next_page_token })

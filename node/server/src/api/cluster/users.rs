@@ -171,7 +171,8 @@ impl Cluster {
     }
 }
 
-/// Warnings about the workers and pools that may run only administrators' jobs under private rights.
+/// Warnings about the workers and pools that do not isolate users from each other. In the rights mode `private`, they
+/// run only administrators' jobs.
 fn exclusion_warnings(state: &State) -> Vec<String> {
     const MAX_NAMED: usize = 20;
     let (workers, pools) = state.excluded_by_private();

@@ -95,6 +95,7 @@ impl Files {
         Ok(Contents::new(self.listing(call, selector).await?, self.bundles.clone()))
     }
 
+    /// Whether the archive shows that the job ran after the backup from which the cluster was restored.
     async fn has_unseen_run(&self, state: &State, job: JobId) -> bool {
         let Some(archive) = &self.archive else { return false };
         archive.unseen_run(state, job).await.is_some()
@@ -118,6 +119,7 @@ impl Files {
         Ok(outputs)
     }
 
+    /// Checks the caller's access, and lists the bundles of the attempt, job or pipeline that `selector` names.
     async fn listing(&self, call: Call, selector: Option<FileSelector>) -> Result<Listing, Status> {
         let FileSelector { of, inputs } = selector.unwrap_or_default();
         let direction = if inputs { Direction::Inputs } else { Direction::Outputs };

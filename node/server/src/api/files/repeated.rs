@@ -13,7 +13,7 @@ use super::{Files, bundle_error};
 use crate::{api::Call, error};
 
 impl Files {
-    /// [`Files::reuse_uploads`] for a job whose idempotency key is known.
+    /// Applies [`Files::reuse_uploads`] to a job whose idempotency key matches an earlier submission.
     ///
     /// # Errors
     /// As [`Files::reuse_uploads`].
@@ -28,7 +28,8 @@ impl Files {
         self.reuse_uploads(call, &mut files.bundles, &known.bundles).await
     }
 
-    /// Replaces each digest in `sent` with the first submission's, if the bundles differ only in modification times.
+    /// Replaces each digest in `sent` with the first submission's digest at the same position in `known`, if the two
+    /// bundles differ only in modification times.
     ///
     /// # Errors
     /// The bundles cannot be read in time.

@@ -1,4 +1,5 @@
-//! Small files that travel with other requests: inputs with a submission, outputs with the answer to a wait.
+//! Small files that need no separate transfer: inputs inside a submission, and outputs inside the response to a request
+//! that waits for jobs.
 
 use std::{io::Cursor, ops::RangeInclusive, path::Path, time::Duration};
 
@@ -27,10 +28,10 @@ use crate::{
 /// Limits for the files in a submission. Paths count toward the byte limit.
 const MAX_INPUT_FILES: usize = 100;
 const MAX_INPUT_BYTES: usize = 32 << 10;
-/// The limits of the outputs in an answer.
+/// Limits for the output files in one response.
 const MAX_OUTPUT_FILES: usize = 1_000;
 const MAX_OUTPUT_BYTES: u64 = 4 << 20;
-/// How long an answer waits for outputs.
+/// How long to read output files for a response. Files that take longer are left out.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An output file to fetch from the given tasks. A job that is not an array counts as task 0.
@@ -113,7 +114,8 @@ impl Files {
         state: &State,
         wanted: &[(JobId, &RequestedOutput)],
     ) -> Vec<TaskFile> {
-        // Select the bundles that fit into the response.
+        // Select the bundles that fit into the response. For each, `spans` has the bytes to read, and `selected` has
+        // the job, the task and the path to extract.
         let mut selected = Vec::new();
         let mut spans = Vec::new();
         let mut remaining_files = MAX_OUTPUT_FILES;

@@ -24,7 +24,7 @@ use crate::{
     error,
 };
 
-/// The channel has one more slot than this, for the error that ends the stream.
+/// How many responses may wait for the client. The channel has one more slot, for an error that ends the stream.
 const RESPONSE_BUFFER: usize = 4;
 /// Maximum number of events examined for one response.
 const MAX_SCANNED_EVENTS: usize = 1_000;

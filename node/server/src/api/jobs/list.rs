@@ -35,7 +35,7 @@ pub struct Filter {
     /// The worker of the newest attempt, or of a running task.
     pub worker: Option<WorkerId>,
     pub pipeline: Option<PipelineId>,
-    /// Whether a pending job must be held, or must not be. Does not affect jobs in other states.
+    /// Selects among pending jobs: only held ones (`true`), or only queued ones (`false`). Other states are unaffected.
     pub held: Option<bool>,
     /// Submitted at this time or later.
     pub since: Option<Millis>,
@@ -151,6 +151,7 @@ pub async fn page(handle: &Handle, call: Call, view: View, query: Query) -> Resu
         if rows.len() == query.limit.min(query.filter.page_size)
             || scanned == query.filter.scan_limit.unwrap_or(MAX_SCANNED_JOBS)
         {
+            // Reaching the request's own limit ends the whole list. Any other limit only ends this page.
             has_more = rows.len() < query.limit;
             break;
         }

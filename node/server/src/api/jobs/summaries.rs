@@ -55,7 +55,8 @@ impl Summaries {
         }
     }
 
-    /// Asks the job's agent, over the relay of `job exec`. `None` unless the job runs and its agent answers in time.
+    /// Asks the job's agent for the job's current resource usage, over the same path that `job exec` uses. `None`
+    /// unless the job runs and its agent answers in time.
     async fn measure(&self, state: &State, job: &Job) -> Option<LiveUsage> {
         let attempt = state.attempt(job.id.parse().ok()?, job.attempt)?;
         let worker = state.worker(attempt.worker)?;
@@ -76,7 +77,7 @@ impl Summaries {
     }
 }
 
-/// A task without a job, `ARRAY[NUMBER]`, waits for whatever its array waits for.
+/// The id under which a job waits in the queue. For an unstarted task, `ARRAY[NUMBER]`, that is its array's id.
 fn queued_id(job: &Job) -> &str {
     job.id.split_once('[').map_or(&job.id, |(array, _)| array)
 }

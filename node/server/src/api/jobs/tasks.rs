@@ -76,7 +76,8 @@ fn add_progress(task: &mut v1::Task, state: &State, job: &Job) {
     task.held = state.hold(job).is_some();
 }
 
-/// As [`page`], for an array that is only in the archive. Its page tokens are task numbers, not positions.
+/// As [`page`], for an array that is only in the archive. Here a page token is the next task's number, whereas [`page`]
+/// uses the task's index in the array.
 ///
 /// # Errors
 /// Bad input, the job is not an array, or the archive cannot be read.
@@ -159,7 +160,7 @@ impl EntryReader {
     }
 }
 
-/// The task at a position. If its job is gone, only its state is known.
+/// Describes the array's task at the index `position`. If the task has no job, only its number and state are set.
 fn task(state: &State, array: &Array, position: u32) -> v1::Task {
     let number = array.number(position).unwrap_or_default();
     let has_ended = state.job(array.job).is_some_and(|job| job.state.is_terminal());

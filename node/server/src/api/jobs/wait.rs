@@ -24,7 +24,7 @@ use crate::{
     describe, error,
 };
 
-/// The tasks of a larger array are listed on a blocking thread.
+/// The tasks of an array with more tasks than this are listed on a blocking thread.
 const MAX_TASKS_LISTED_INLINE: u32 = 1_000;
 
 /// A job to wait for. With `ended_tasks`, the wait also ends once more than that many tasks have ended.
@@ -35,7 +35,7 @@ pub struct AwaitedJob {
     pub file: Option<RequestedOutput>,
 }
 
-/// A job that has progressed beyond what the caller knew.
+/// An awaited job that has ended or is gone, or an array with more ended tasks than the caller knew of.
 #[derive(Debug)]
 pub struct JobProgress {
     pub id: JobId,
@@ -54,7 +54,8 @@ pub struct EndedTasks {
 }
 
 impl Jobs {
-    /// Waits until at least one job has progressed, and returns those that have. Returns none if `until` passes first.
+    /// Waits until an awaited job has ended or has more ended tasks, and returns all such jobs. The result is empty if
+    /// `until` passes first.
     /// Once the response covers a million tasks, the remaining jobs are left for the next request.
     ///
     /// # Errors
@@ -73,6 +74,7 @@ impl Jobs {
             return Err(error::unavailable("the node is stopping"));
         }
 
+        // Describe each job that has progressed, and collect its requested output files in `wanted`.
         let View { state, .. } = self.handle.view();
         let mut advances = Vec::new();
         let mut listed_tasks = 0;

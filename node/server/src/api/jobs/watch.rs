@@ -47,6 +47,7 @@ pub fn serve(
 /// The client has disconnected, or was sent an error.
 struct StreamClosed;
 
+/// Sends one job now and after each change. Returns `Ok` once the job has ended.
 async fn watch(
     handle: &Handle,
     call: Call,

@@ -67,7 +67,8 @@ impl Logs {
                     forward(merged_events(job, name, &request), &sender).await?;
                 }
 
-                // Keep a placeholder for a fully archived job, because task names depend on the number of jobs.
+                // Replace a fully archived job with an id that has no log. The number of jobs must stay the same,
+                // because tasks are labelled without their array's name if only one job is requested.
                 on_nodes.push(if is_fully_archived { NamedJob { job: JobId(0), ..requested } } else { requested });
             }
 
@@ -77,7 +78,8 @@ impl Logs {
         })
     }
 
-    /// The archived jobs to read for a job or an array, and whether they cover all of its logs.
+    /// Returns the jobs or tasks of `id` whose logs are read from the archive. The flag is true if that leaves nothing
+    /// to read from the nodes.
     async fn archived(
         &self,
         archive: &Archive,
@@ -98,6 +100,7 @@ impl Logs {
         })
     }
 
+    /// Runs `send` in the background to fill a response stream, until the client disconnects or the node stops.
     fn spawn<T, F>(&self, send: impl FnOnce(Sender<T>) -> F) -> ResponseStream<T>
     where
         T: Send + 'static,

@@ -27,7 +27,7 @@ const MAX_SCANNED_JOBS: usize = 1_000;
 /// No more jobs are started this close to the request's deadline.
 const DEADLINE_MARGIN: Duration = Duration::from_secs(2);
 
-/// Tells the caller how long a recovery still holds back these jobs.
+/// Tells the caller how long these jobs must still wait after a restore, because earlier attempts may still be running.
 pub(super) fn note_delay(state: &State, jobs: &[JobId]) {
     let now = state.stamp().max(backup::now());
     let until = jobs.iter().take(MAX_SCANNED_JOBS).filter_map(|job| state.recovery_delay_end(state.job(*job)?)).max();

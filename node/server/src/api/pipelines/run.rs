@@ -1,7 +1,7 @@
 //! Runs pipeline files.
 //!
 //! ```text
-//! file ─ pipelinefile::parse ─ CreatePipeline ─ SubmitOnTerms for each job, many at once ─ StartPipeline
+//! file ─ pipelinefile::parse ─ CreatePipeline ─ SubmitWithOptions for each job, many at once ─ StartPipeline
 //! ```
 //!
 //! Nothing runs before the last command. Job ids are derived from the pipeline's id and the jobs' names, so a repeated
@@ -107,6 +107,8 @@ impl Pipelines {
         self.run(call, request, env, Some(stored)).await
     }
 
+    /// Parses the request's file or template, and starts it as a pipeline unless the request is `check_only`. Each job
+    /// gets the variables `env`. `stored` is set if the file comes from a schedule.
     async fn run(
         &self,
         call: Call,
@@ -217,6 +219,7 @@ impl Pipelines {
                 break;
             }
 
+            // Return the existing retry if this same request has created it, or if it cannot be retried itself.
             let can_retry_again = retry.is_complete() && (request.all || has_work_left(&state, retry));
             if retry.id == id || !can_retry_again {
                 let id = retry.id.to_string();
@@ -270,7 +273,8 @@ impl Pipelines {
         Ok(run)
     }
 
-    /// Cancels a pipeline that the next run of its schedule replaces, as `--replace` would. A rollback is left running.
+    /// Cancels a pipeline that the next run of its schedule replaces, as `--replace` would. A pipeline that is running
+    /// its failure handlers is not cancelled, so that it can finish rolling back.
     ///
     /// # Errors
     /// The pipeline's file cannot be read now, no quorum.
@@ -287,7 +291,8 @@ impl Pipelines {
             return Ok(());
         }
 
-        // For a pipeline that predates rollback rules, the version of its file decides.
+        // The pipeline was created below `ROLLBACK_LEVEL`. Its failure handlers may finish only if its file has
+        // `version = 2`.
         if is_handling_failure {
             let source = source(&self.handle, &state, id).await?;
             let plan = source.and_then(|source| pipelinefile::parse_graph(&source).ok());
@@ -346,7 +351,8 @@ impl Pipelines {
             warnings,
         };
 
-        // Catch up to see an existing pipeline, or the new pipeline's team, whose limits affect the jobs' warnings.
+        // Wait until this node has applied the command, if the steps below need the pipeline's row: to resume an
+        // existing pipeline, or to warn about jobs that exceed a limit of the pipeline's team.
         if existing || state.limits().next().is_some() {
             self.handle.wait_applied(position.index, call.deadline).await.map_err(error::read)?;
         }
@@ -452,7 +458,7 @@ fn check_run(run: &Run) -> Result<(), Status> {
     Ok(())
 }
 
-/// Whether a completed retry is not the final result: it did not succeed, was itself retried, or has lost outputs.
+/// Whether a completed retry leaves work for another one: it did not succeed, was itself retried, or has lost outputs.
 fn has_work_left(state: &State, retry: &Pipeline) -> bool {
     if state.pipeline_state(retry) != PipelineState::Succeeded || state.retry_of_pipeline(retry).is_some() {
         return true;
@@ -479,7 +485,8 @@ fn encode_source(run: &Run, team: &str) -> Result<(Vec<u8>, [u8; 32]), Status> {
     Ok((encoded, digest))
 }
 
-/// Clamps `level` to the rules under which a pipeline was created. Jobs that are submitted later must follow them too.
+/// The feature level at which to build the remaining jobs of an existing pipeline. The cluster may have been upgraded
+/// since the pipeline's creation, but all jobs of a pipeline must express dependencies and rollbacks in the same way.
 fn level_at_creation(state: &State, pipeline: PipelineId, level: u32) -> u32 {
     match state.pipeline(pipeline) {
         Some(pipeline) if pipeline.has_rollback_rules() => level.max(ROLLBACK_LEVEL),
@@ -547,7 +554,8 @@ fn check_group(state: &State, caller: Caller, old: &Pipeline) -> Result<(), Stat
     Ok(())
 }
 
-/// Warns about failure handlers that ran without `undoes`. They may have undone a job that the retry does not repeat.
+/// Warns about failure handlers that ran, and do not declare in `undoes` which jobs they revert. Such a handler may
+/// have reverted a successful job, which the retry does not repeat.
 fn handler_warnings(run: &Run) -> Vec<String> {
     let version = if run.plan.version == Version::Second { "" } else { ", and the file `version = 2`" };
     let warning = |handler| {

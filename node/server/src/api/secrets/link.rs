@@ -1,4 +1,4 @@
-//! Links secrets to their sources, and calls sources for other nodes.
+//! Links secrets to values in external sources, such as Vault, and reads those values for other nodes.
 
 use std::time::Duration;
 
@@ -25,8 +25,8 @@ use crate::{api::find, error, secret_sources::SourceError};
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(4);
 
 impl Secrets {
-    /// Tests a link by reading it once, and stores it. A failed test is only a warning, because the source may be
-    /// installed later. It is an error if the link would replace a working secret.
+    /// Links a secret to a value in an external source, after a test read. A failed read gives only a warning, because
+    /// the source may be installed later. But it gives an error if the link would replace a working secret.
     ///
     /// # Errors
     /// Bad input, a failing link would replace a working secret, a refused command, no quorum.
@@ -85,7 +85,7 @@ impl Secrets {
         !is_unchanged && matches!(self.test_link(call, old_link).await, Ok(()) | Err(SourceError::Busy(_)))
     }
 
-    /// Calls a source on this node for another node.
+    /// Reads a linked secret from its external source, on behalf of another node.
     ///
     /// # Errors
     /// Bad input.

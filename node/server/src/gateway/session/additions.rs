@@ -63,7 +63,7 @@ fn rank_values(state: &State, gang: JobId, rank: u32) -> Option<[String; 5]> {
     Some([hosts.len().to_string(), rank.to_string(), hosts.join(","), (*hosts.first()?).to_owned(), port.to_string()])
 }
 
-/// Sets the spec's CPU and GPUs to those that the job holds. The memory limit stays as requested.
+/// Sets the spec's CPU and GPUs to `held`, what the job occupies on its worker. The memory limit stays as requested.
 ///
 /// `HODEI_CPUS` is the held CPU rounded up to whole cores or, if the job holds none, one slot's share of the worker.
 pub fn add_resources(held: Capacity, worker: Capacity, spec: &mut v1::JobSpec) {
@@ -76,7 +76,7 @@ pub fn add_resources(held: Capacity, worker: Capacity, spec: &mut v1::JobSpec) {
     spec.env.entry("HODEI_CPUS".to_owned()).or_insert_with(|| cores.to_string());
 }
 
-/// The job's owner, from which an isolating agent chooses the account that runs the job.
+/// The job's owner. An agent that runs with `--isolate` uses it to choose the Unix account that runs the job.
 pub fn owner(state: &State, job: JobId) -> Option<v1::JobOwner> {
     let owner = state.job(job)?.owner;
     Some(v1::JobOwner {
@@ -93,9 +93,10 @@ fn team_variables(state: &State, job: JobId) -> impl Iterator<Item = (&'static s
     teams.into_iter().filter(move |_| is_inherited).filter_map(|(name, team)| Some((name, team?)))
 }
 
+/// The environment variables that name a job's pipeline and list the jobs that have failed before it, one per line.
 fn pipeline_variables(state: &State, job: JobId) -> Vec<(&'static str, String)> {
     let mut variables = Vec::new();
-    let pipeline = state.job_options(job).and_then(|terms| state.pipeline(terms.pipeline?));
+    let pipeline = state.job_options(job).and_then(|options| state.pipeline(options.pipeline?));
     if let Some(pipeline) = pipeline {
         variables.push(("HODEI_PIPELINE_ID", pipeline.id.to_string()));
         variables.push(("HODEI_PIPELINE_NAME", one_line(&pipeline.name)));
@@ -136,9 +137,10 @@ fn one_line(text: &str) -> String {
 pub fn add_values(state: &State, job: JobId, spec: &mut v1::JobSpec) -> Result<(), String> {
     // A task has the spec of its array.
     let job = state.task(job).map_or(job, |(array, _)| array);
-    let terms =
-        state.job_options(job).filter(|terms| terms.dependency_state().is_some_and(|dependent| dependent.uses_values));
-    let Some(pipeline) = terms.and_then(|terms: &JobOptions| terms.pipeline) else { return Ok(()) };
+    let options = state
+        .job_options(job)
+        .filter(|options| options.dependency_state().is_some_and(|dependent| dependent.uses_values));
+    let Some(pipeline) = options.and_then(|options: &JobOptions| options.pipeline) else { return Ok(()) };
     fill_values(spec, &|name, key| state.values(planned_job_id(pipeline, name))?.get(key).cloned())
 }
 

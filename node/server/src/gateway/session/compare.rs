@@ -82,7 +82,8 @@ impl Session {
         self.reconcile_attempts(ids).await
     }
 
-    /// Reconciles these attempts with a fresh state, because a job may have changed before the session watched it.
+    /// Reconciles these attempts. Reads the state anew, so that it includes any change to a job from before the session
+    /// began to watch that job.
     pub(super) async fn reconcile_attempts(&mut self, ids: Vec<AttemptRef>) -> Result<(), SessionEnd> {
         if ids.is_empty() {
             return Ok(());

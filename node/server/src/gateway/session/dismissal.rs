@@ -1,5 +1,6 @@
-//! Stops the agent of a provisioned worker that the cluster has released. Its provider may be unable to, and the
-//! machine is billed as long as the agent runs. The order to exit waits for the agent's last logs ([`uploads`]).
+//! Tells the agent of a provisioned worker to exit once the cluster has released the worker. The provider may be unable
+//! to stop the machine, which is billed as long as the agent runs. The order is sent only after the agent has uploaded
+//! its last logs ([`uploads`]).
 //!
 //! An agent of release 0.4.0 knows no such order, but exits when the nodes have refused it for ten seconds.
 
@@ -45,7 +46,8 @@ impl Session {
         }
 
         if is_drained {
-            // A `Release` without an attempt stops the idle warm processes. Unlike `Drain`, it allows an undrain.
+            // A `Release` without an attempt tells the agent to stop its idle warm processes. It is sent instead of
+            // `Drain`, so that a user can still cancel the drain.
             self.send(Kind::Release(Release::default())).await?;
         }
         Ok(())

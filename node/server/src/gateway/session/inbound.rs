@@ -17,7 +17,7 @@ use crate::{
     instruments::instruments,
 };
 
-/// How long a batch may wait for the disk. After that it is dropped here; the agent keeps it and sends it again.
+/// How long a batch of log entries may wait for the disk. Then this node drops it, and the agent sends it again.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long results are batched while further attempts are queued in the agent.
 const RESULT_BATCH_INTERVAL: Duration = Duration::from_millis(40);
@@ -27,10 +27,11 @@ const MIN_RESEND_REQUEST_INTERVAL: Duration = Duration::from_millis(200);
 /// Where a batch of log entries comes from.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum BatchOrigin {
-    /// The batch must directly follow the stored entries. This includes the agent's own gap records, which use one
-    /// sequence number like any line.
+    /// The agent has sent the batch, which must directly follow the stored entries. That also holds for the agent's gap
+    /// records (markers for lost lines), because each of them uses one sequence number like any line.
     Agent,
-    /// A gap record that this gateway has created for entries that the agent no longer has. It may skip their numbers.
+    /// This gateway has created the batch, as a marker for entries that the agent no longer has. The batch may skip
+    /// the sequence numbers of those entries.
     Gateway,
 }
 
@@ -61,7 +62,7 @@ impl Session {
                 let at = self.next_result_batch();
                 self.apply_report(id.as_ref(), |attempt| attempt.record_result(result, at)).await
             }
-            // Usage comes with heartbeats, and a stream attaches only once.
+            // Ignored: resource usage also arrives with heartbeats, and only a stream's first `Attach` counts.
             Kind::Stats(_) | Kind::Attach(_) => Ok(()),
         }
     }
@@ -75,21 +76,25 @@ impl Session {
         self.apply_report(wire, |attempt| attempt.reported_phase = ReportedPhase::Running).await
     }
 
-    /// Chooses when to propose a result that has just arrived. If further attempts are queued in the agent, a delay
-    /// idles no slot, so results are batched into fewer log entries. Otherwise the result is proposed at once.
+    /// Returns the time at which to propose a job result that has just arrived.
+    ///
+    /// If the agent has more attempts than slots, it starts the next attempt without waiting for the commit. Then
+    /// results are batched, which saves Raft log entries. Otherwise the result is proposed at once.
     fn next_result_batch(&mut self) -> Instant {
         let now = Instant::now();
         let slots =
             |state: &State| state.worker(self.on.worker).map(|worker| (worker.used.slots, worker.capacity.slots));
         let Some((used, capacity)) = self.gateway.handle.inspect(slots) else { return now };
 
+        // Schedule a new batch, unless the result can join one that is still waiting.
         if self.results_at <= now {
             let has_queued_attempts = used > capacity;
             let interval = if has_queued_attempts { RESULT_BATCH_INTERVAL } else { Duration::ZERO };
             self.results_at = now.max(self.results_at + interval);
         }
 
-        // Flush the batch early once half of the agent's attempts have ended, so that it does not run out of work.
+        // Propose the batch early once it holds half of the agent's attempts, counting the new result. Otherwise the
+        // agent could run out of work.
         let has_due_result =
             |id: &AttemptRef| self.attempts.get(id).is_some_and(|attempt| matches!(attempt.result, Proposal::Due(_)));
         let waiting: Vec<_> = self.timers.attempts().filter(has_due_result).collect();
@@ -171,7 +176,7 @@ impl Session {
 
     async fn handle_log_batch(&mut self, batch: v1::LogBatch) -> Result<(), SessionEnd> {
         let Some(id) = self.parse_attempt(batch.attempt.as_ref()) else { return Ok(()) };
-        // An untracked attempt is fully acknowledged. The agent resent this batch before it read the acknowledgement.
+        // If the session no longer tracks the attempt, its whole log is acknowledged, and this batch is a duplicate.
         let Some(mut attempt) = self.attempts.remove(&id) else { return Ok(()) };
 
         let result = match log_entries::check(&batch) {
@@ -205,11 +210,13 @@ impl Session {
             return Ok(());
         }
 
+        // If entries are missing before this batch, drop it and request them, unless it marks those entries as lost.
         let fills_gap = origin == BatchOrigin::Gateway && !log_entries::leaves_hole(&batch, attempt.next_sequence);
         if batch.first_sequence > attempt.next_sequence && !fills_gap {
             return self.request_missing_entries(attempt, now).await;
         }
 
+        // Flag the entries as late if their attempt has already ended without a result.
         let committed = self.gateway.handle.inspect(|state| CommittedState::of(state, self.on, attempt.id));
         let flags = if committed == CommittedState::Freed { FLAG_LATE } else { 0 };
         let hub = &self.gateway.hub;

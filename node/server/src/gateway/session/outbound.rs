@@ -23,7 +23,7 @@ use crate::gateway::{
     reconcile::{Action, CANCEL_RESEND_INTERVAL, RUN_RESEND_INTERVAL, decide},
 };
 
-/// How long reading a payload from disk may take.
+/// How long reading the body of a job's spec may take. A large body is stored as a file.
 const EXECUTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Session {
@@ -61,6 +61,7 @@ impl Session {
         Ok(())
     }
 
+    /// Carries out the action that [`decide`] has chosen, and records which order was sent and when to repeat it.
     async fn execute_action(
         &mut self,
         state: &State,
@@ -107,7 +108,8 @@ impl Session {
         self.send(kind).await
     }
 
-    /// Builds the order to run an attempt, or to cancel it if a secret is unavailable. `None` if it is not ready yet.
+    /// Builds the order to run an attempt, or an order to cancel it if a secret's source is unavailable. Returns `None`
+    /// if the job's data or secrets cannot be read yet. The attempt's resend timer then triggers another try.
     async fn run_job(&mut self, state: &State, id: AttemptRef) -> Option<Kind> {
         let spec = state.spec(id.job)?;
         let attempt = state.attempt(id.job, id.attempt)?;
@@ -137,10 +139,13 @@ impl Session {
         };
 
         let mut wire_spec = to_proto::spec(&spec, Some(&execution));
-        // Fill in upstream values before adding variables: a task's entry may look like a reference to a value.
+        // Fill in the values from upstream jobs first. The variables that are added below include an array task's
+        // entry, which must stay as it is even if it looks like a reference to such a value.
         let values = add_values(state, id.job, &mut wire_spec);
         let inputs = state.check_inputs(id.job).map_err(|error| error.to_string());
+        // Why the job cannot start, or empty. The order is sent in either case, and passes the reason to the agent.
         let cannot_start = values.and(inputs).err().unwrap_or(secrets.cannot_start);
+
         if let Err(error) = add_variables(&self.gateway.handle, state, id.job, &mut wire_spec).await {
             tracing::error!(parent: &span(id), %error, "cannot read the entry of a task");
             return None;

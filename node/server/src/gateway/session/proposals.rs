@@ -23,7 +23,7 @@ use crate::gateway::attempt::{Attempt, Proposal, span};
 const VALUES_LEVEL: u32 = 3;
 /// The first feature level that stores the resource usage of attempts.
 const USAGE_LEVEL: u32 = 4;
-/// The first feature level that retries a job if its worker or its warm process was unfit for it.
+/// The first feature level that retries a job whose failure the agent attributes to its machine or to a reused process.
 const UNFIT_LEVEL: u32 = 5;
 /// The `worker_lost` cause for an attempt that ended because its agent or machine was stopped.
 const STOPPED: &str = "stopped";
@@ -74,6 +74,7 @@ impl Session {
         }
 
         if attempt.result.begin(now) {
+            // The result's command also records the log's location, unless a command for that is in flight.
             let places_log = attempt.result_places_log() && attempt.place != Proposal::Running;
             match attempt.report.clone() {
                 Some(mut report) => {
@@ -92,6 +93,7 @@ impl Session {
             commands.push((ProposalKind::Place, Command::PlaceLog { attempt: id, part: here }));
         }
 
+        // Output files that arrived with the result are stored before the result is proposed.
         for (kind, command) in commands {
             let outputs = outputs.take_if(|_| matches!(kind, ProposalKind::Result { .. }));
             let storing = outputs.and_then(|outputs| self.store_outputs(id, *outputs));
@@ -99,6 +101,8 @@ impl Session {
         }
     }
 
+    /// Starts proposing `command`, after `storing` has stored the output files, if any. Does not wait: the session's
+    /// loop passes the outcome to [`Self::handle_proposal_outcome`].
     fn propose(&mut self, id: AttemptRef, kind: ProposalKind, mut command: Command, storing: Option<StoreOutputs>) {
         let handle = self.gateway.handle.clone();
         let caller = if kind == ProposalKind::Place { Caller::Node(handle.node_id()) } else { self.on.worker.into() };
@@ -172,7 +176,8 @@ impl Session {
     }
 }
 
-/// The command for a declined attempt. If the cause and the feature level allow, it costs the job no retry.
+/// The command for an attempt that the agent has declined. If the cause is an unavailable secret source, or a worker
+/// that is full or unfit, the job is requeued without using up a retry, provided that the feature level allows that.
 fn decline_command(attempt: &Attempt, by: SessionRef, level: u32) -> Command {
     let id = attempt.id;
     let free_retry = if let Some(error) = attempt.linked.source_error() {
@@ -196,7 +201,8 @@ fn decline_command(attempt: &Attempt, by: SessionRef, level: u32) -> Command {
     })
 }
 
-/// Converts the agent's result to a command of this feature level.
+/// Converts the agent's result to a command, leaving out what the feature level `level` cannot store. `part` is set if
+/// the command should also record the log's location.
 fn result_command(
     report: v1::JobResult,
     attempt: AttemptRef,
@@ -241,6 +247,7 @@ fn result_command(
         extensions = extensions.with(JobFinished::RETRY_COLD, &());
     }
 
+    // Use the older, smaller command if it can hold everything, or if the feature level has no other.
     if (values.is_empty() && extensions == Extensions::default()) || level < VALUES_LEVEL {
         return Command::JobResult { attempt, by, reason, log, part };
     }

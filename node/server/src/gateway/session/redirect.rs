@@ -64,8 +64,9 @@ impl Redirects {
 }
 
 impl Session {
-    /// Opens this node's copy of an attempt's log, unless it is open. A failed copy is reopened, and may have lost
-    /// entries. Reopening counts as a write failure even if it succeeds, because a full disk only fails the writes.
+    /// Ensures that this node's copy of an attempt's log is open. A copy whose writes have failed is opened again, and
+    /// may have lost entries. That counts toward redirecting the agent even if the file opens, because on a full disk
+    /// opening succeeds and only the writes fail.
     pub(super) async fn reopen_log(
         &mut self,
         attempt: &mut Attempt,
@@ -86,11 +87,11 @@ impl Session {
         self.record_write_failure(attempt, durable, now)
     }
 
-    /// Requests the next entries of a log, unless the hub would reject them for lack of disk space.
+    /// Asks the agent for the next entries of a log, unless this node would reject them for lack of disk space.
     pub(super) async fn request_entries(&mut self, attempt: &mut Attempt, now: Instant) -> Result<(), SessionEnd> {
         attempt.log_activity = now;
 
-        // Ask the hub only after a failed write, because small logs are stored even on a full disk.
+        // Check the disk space only after a failed write, because small logs are accepted even when space is short.
         let progress = attempt.file.as_ref().map(|file| file.progress()).unwrap_or_default();
         if attempt.write_failures.current.is_some() && self.gateway.hub.hold_back(attempt.id.job, progress.len) {
             return self.record_write_failure(attempt, progress.durable, now);
@@ -115,7 +116,7 @@ impl Session {
 
     /// Redirects the agent if this node has no space left for logs and another node has some.
     pub(super) async fn redirect_if_full(&mut self) -> Result<(), SessionEnd> {
-        let Gateway { hub, warnings, handle, redirects: sent_away, .. } = &self.gateway;
+        let Gateway { hub, warnings, handle, redirects, .. } = &self.gateway;
         if !hub.is_full() {
             return Ok(());
         }
@@ -125,7 +126,7 @@ impl Session {
         let lacks_space =
             |node| warnings.has_full_logs(me, node) || hub.upstream().unhealthy_for(node) > PEER_SILENCE_TIMEOUT;
         let Some(next) = partner(&state, me, lacks_space) else { return Ok(()) };
-        if !sent_away.try_redirect(self.on.worker, Instant::now()) {
+        if !redirects.try_redirect(self.on.worker, Instant::now()) {
             return Ok(());
         }
 
@@ -135,8 +136,8 @@ impl Session {
         Err(SessionEnd::CannotStoreLogs)
     }
 
-    /// Whether another node might store the log. For an oversized log, nodes that are short of disk space do not count:
-    /// the log would drag the worker's other jobs from node to node.
+    /// Whether another node might store the log. If this node rejects the log for its size (`is_too_long`), nodes that
+    /// are short of disk space do not count. Otherwise one huge log would move the whole worker from node to node.
     fn has_alternative_node(&self, is_too_long: bool) -> bool {
         let Gateway { handle, warnings, .. } = &self.gateway;
         let state = handle.view().state;

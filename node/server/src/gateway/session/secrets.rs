@@ -1,11 +1,12 @@
 //! The secrets that a job gets in addition to its spec.
 //!
-//! Stored secrets are decrypted for each RunJob. Linked secrets are read from their sources by a separate task, and
-//! RunJob waits for it. The lease is not extended until the agent has the attempt, so the task may use only a part of
-//! the lease.
+//! Stored secrets are decrypted for each `RunJob` order. A linked secret has its value in an external source, such as
+//! Vault. A separate task reads those values, and the order waits for the task. The attempt's lease is not extended
+//! until the agent has the order, so the task may take only a part of the lease's duration.
 //!
 //! If a source stays unavailable, the gateway tells the agent to cancel the attempt. The agent declines it, which
-//! requeues the job. The detour is needed because only the agent knows that no other gateway has delivered the attempt.
+//! requeues the job. The gateway cannot requeue the job itself: another gateway may already have delivered the
+//! attempt, and only the agent knows whether that has happened.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -70,8 +71,10 @@ pub(super) enum NotReady {
 }
 
 impl Session {
-    /// The current values of a job's secrets. Starts reading the linked ones if necessary. Their use was already
-    /// recorded in the state when the attempt was assigned.
+    /// The current values of a job's secrets. Their use was recorded in the state when the attempt was assigned.
+    ///
+    /// Returns `Ok` if `RunJob` can be sent, even if it only tells the agent that a secret is missing or refused.
+    /// Returns `Err` while linked secrets are being read, which this function starts, or if a source is unavailable.
     pub(super) fn secrets(&mut self, state: &State, id: AttemptRef, spec: &JobSpec) -> Result<JobSecrets, NotReady> {
         let (Some(extras), Some(job), Some(attempt)) = (&spec.extras, state.job(id.job), self.attempts.get(&id)) else {
             return Ok(JobSecrets::default());
@@ -118,7 +121,7 @@ impl Session {
 
     /// Starts the task that reads all linked secrets of an attempt.
     fn read_linked(&mut self, state: &State, recipient: Recipient, named: &[SecretRef], within: Duration) {
-        let id = recipient.0;
+        let (id, _owner) = recipient;
         let sources = self.gateway.sources.clone();
         let end_by = Instant::now() + within;
 
@@ -165,8 +168,8 @@ impl Session {
     }
 }
 
-/// The time left for reading linked secrets. They get a third of the lease: one third may already have passed at the
-/// assignment, and the last is reserved for the agent.
+/// The time left for reading linked secrets. Reading may take a third of the lease's duration. Another third may have
+/// passed before the assignment, and the last third is left for the agent.
 fn read_time(state: &State, id: AttemptRef, spec: &JobSpec) -> Duration {
     let passed_ms =
         state.attempt(id.job, id.attempt).map_or(0, |attempt| state.stamp().0.saturating_sub(attempt.assigned_at.0));

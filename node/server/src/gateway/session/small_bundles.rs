@@ -1,4 +1,4 @@
-//! Small bundles travel on the agent's stream: uploads with `RunJob`, outputs with `JobResult`.
+//! Small bundles of files travel on the agent's stream: a job's inputs with `RunJob`, and its outputs with `JobResult`.
 //!
 //! Both are optimizations. On any problem, the agent falls back to `FileService`, which handles failures.
 
@@ -55,7 +55,8 @@ impl SentBundles {
 pub(super) type StoreOutputs = BoxFuture<'static, Result<StoredBundle, Status>>;
 
 impl Session {
-    /// The bundles to send with the order to run a job.
+    /// Reads the input bundles to send along with `RunJob`: those of up to [`SMALL_BYTES`] that the agent has not
+    /// received recently. The agent downloads any other bundle that it needs.
     pub(super) async fn small_inputs(&mut self, state: &State, wanted: Option<&v1::JobFiles>) -> Vec<SmallBundle> {
         let sent = &mut self.sent_bundles;
         let Some(wanted) = wanted else { return Vec::new() };

@@ -4,7 +4,8 @@
 //! nodes in its state. If it has too many, it answers some heartbeats with a request to move to a node that has too
 //! few. An agent stays if it cannot reach that node or does not understand the request. The next round asks others.
 //!
-//! Nodes do not coordinate: each divides its surplus among the others in proportion to their deficits.
+//! Nodes do not coordinate. Each node divides the workers that it has above the mean among the nodes below the mean, in
+//! proportion to how many workers those lack.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -23,19 +24,21 @@ use super::{Gateway, Session, SessionEnd};
 const ROUND_INTERVAL: Duration = Duration::from_secs(3);
 /// A node with no more workers than this keeps them all.
 const MIN_WORKERS_TO_REBALANCE: usize = 32;
-/// The bounds on the moves to one node per round. Within them, the node is sent twice as many workers as it gained in
-/// the last round, so a node that accepts workers slowly delays only a few.
+/// The bounds on how many workers a round moves to one node. Within these bounds, a node gets twice as many workers as
+/// it gained in the last round. So if a node is slow to accept workers, only a few of them have to wait for it.
 const MIN_MOVES: usize = 16;
 const MAX_MOVES: usize = 256;
-/// A round stops moving busy workers after this many attempts. Each attempt costs the new node a few messages.
+/// A round stops moving busy workers once the moved workers have this many job attempts in total, because the new node
+/// exchanges a few messages for each attempt.
 const MAX_MOVED_ATTEMPTS: usize = 8_192;
 /// A round moves no worker if more than `1 / DISCONNECT_DIVISOR` of all workers have disconnected since the last round.
 const DISCONNECT_DIVISOR: usize = 50;
-/// A node asks the same agent at most this often.
+/// A node asks the same agent to move at most this often.
 const MIN_MOVE_INTERVAL: Duration = Duration::from_secs(30);
 /// A node that has been silent for this long counts as unhealthy.
 const PEER_SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a node gets no workers after it was unhealthy. Doubles if it relapses within [`MAX_PROBATION`].
+/// How long a node gets no workers after it was unhealthy. The time doubles if the node becomes unhealthy again within
+/// [`MAX_PROBATION`].
 const MIN_PROBATION: Duration = Duration::from_secs(10);
 const MAX_PROBATION: Duration = Duration::from_secs(600);
 /// An agent resends its attempts' output to the new node, so an agent with more output than this is not moved.
@@ -90,10 +93,11 @@ struct Peer {
 }
 
 impl Peer {
-    /// Returns how many workers the node may get in this round; `None` if it is on probation.
+    /// Records the node's load, and returns how many workers it may get in this round; `None` if it was unhealthy too
+    /// recently.
     fn observe(&mut self, load: Load, now: Instant) -> Option<usize> {
         let before = std::mem::replace(&mut self.workers, load.workers);
-        // This also detects a node that has restarted between two rounds.
+        // Losing most of its workers reveals a node that has failed between two rounds, for example by restarting.
         let has_lost_workers = load.workers < before / 2;
         if !load.is_healthy || has_lost_workers {
             let length = match self.probation {
@@ -114,6 +118,7 @@ impl Rebalancer {
         self.began.is_none_or(|began| now >= began + ROUND_INTERVAL)
     }
 
+    /// Starts a round: plans the moves from the current loads of all nodes.
     fn begin(&mut self, me: NodeId, loads: &[Load], now: Instant) {
         self.began = Some(now);
         self.moved_attempts = 0;
@@ -149,11 +154,13 @@ impl Rebalancer {
         }
 
         self.asked.insert(worker, now);
-        // An id's low bits are random, so the moves spread over all destinations even if the round ends early.
+        // Pick a random move, using the low bits of the worker's id. So all destinations get workers even if the round
+        // ends before all moves are used.
         Some(self.moves.swap_remove(usize::from(worker.0 as u16) % self.moves.len()))
     }
 
-    /// The time over which agents spread their reconnections. Rounded, so that it rarely changes and has to be resent.
+    /// The time over which agents spread their reconnections. The number of workers is rounded up to a power of two,
+    /// because each change of the window has to be sent to all agents.
     fn reconnect_window_ms(&self) -> u32 {
         let window =
             if self.workers < LARGE_CLUSTER_WORKERS { 0 } else { self.workers.next_power_of_two() / RECONNECTS_PER_MS };

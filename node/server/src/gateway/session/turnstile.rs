@@ -3,7 +3,8 @@
 //! When a node dies, its agents move to the others, each with hundreds of attempts to reconcile. If all their tasks
 //! ran at once, Raft's tasks would wait behind them for longer than an election timeout.
 //!
-//! The wait has no deadline, because all sessions would reach it at once. A session serves its stream while it waits.
+//! The wait for a turn has no timeout, because all sessions would time out together and then run at once. A session
+//! keeps serving its stream while it waits.
 
 use std::sync::Arc;
 

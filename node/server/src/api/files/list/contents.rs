@@ -1,4 +1,4 @@
-//! The files in the bundles of a listing. Reading an index blocks, so that happens on blocking threads.
+//! Lists the files inside the bundles of a [`Listing`]. Each bundle's index of files is read on a blocking thread.
 
 use std::{
     collections::VecDeque,
@@ -36,7 +36,7 @@ const MAX_SMALL_BUNDLE: u64 = 64 << 10;
 const BATCH_SIZE: usize = 256;
 /// A page ends with the file that makes it larger than this.
 const MAX_PAGE_BYTES: usize = 1 << 20;
-/// After this time a page ends with its bundle, even if no file has matched yet.
+/// After this time, a page ends as soon as the current bundle is done, even if no file has matched yet.
 const MAX_PAGE_DURATION: Duration = Duration::from_secs(2);
 
 /// Bounds concurrent index reads, and so their threads. Process-wide, like the blocking thread pool.
@@ -100,13 +100,13 @@ pub struct Contents {
     patterns: Arc<[Pattern]>,
     /// Taken from the listing, and not opened yet.
     batch: VecDeque<ListedBundle>,
-    /// The bytes of the small bundles of the batch, one chunk for each.
+    /// The prefetched content of the bundles in `batch` of up to [`MAX_SMALL_BUNDLE`] bytes, one item for each.
     small: BoxStream<'static, Result<Bytes, Status>>,
     /// The names of the bundles that were skipped because they no longer exist.
     gone: Vec<String>,
     /// The bundle in which the last page has ended.
     current: Option<(Position, Filter, Index)>,
-    /// The first entry that has not been returned. All other bundles start at entry 0.
+    /// The bundle and the entry at which the next page resumes. Every other bundle is read from its first entry.
     next: FilePosition,
 }
 
@@ -181,6 +181,8 @@ impl Contents {
         read_indexes(by, move || Ok((self.read_page(limit)?, self))).await
     }
 
+    /// Collects files, bundle by bundle, until the page is full or its time is up. If the page ends inside a bundle,
+    /// `self.current` and `self.next` record where to resume.
     fn read_page(&mut self, limit: usize) -> Result<Vec<File>, Status> {
         let until = Instant::now() + MAX_PAGE_DURATION;
         let mut files = Vec::new();

@@ -57,7 +57,7 @@ struct Part {
     placement: Placement,
 }
 
-/// As in [`PlacedBundle`].
+/// Which files of a bundle are unpacked, and into which folder. The fields are those of [`PlacedBundle`].
 #[derive(Clone, Debug, Default)]
 pub struct Placement {
     pub folder: String,
@@ -281,6 +281,7 @@ fn unsuccessful(state: &State, job: JobId) -> u32 {
     if ended.state == JobState::Succeeded { 0 } else { tasks.unwrap_or(1) }
 }
 
+/// As [`unsuccessful`], but 0 for a job that has delivered its required outputs despite its failure.
 fn incomplete(state: &State, job: JobId) -> u32 {
     let is_reported =
         state.job(job).is_some_and(|job| matches!(job.reason.as_deref(), Some(Reason::OutputsMissing { .. })));
