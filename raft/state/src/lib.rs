@@ -35,24 +35,30 @@
 //!   carries it.
 //! - **Pipeline**: a named group of jobs. **Held job**: a pending job that is not in the queue until a user starts it
 //!   (`model/workflows/pipeline.rs`).
-//! - **Array**: a job that stands for many tasks. Each becomes a job of its own when a worker has capacity (`model/jobs/array.rs`).
-//!   **Dependency**: an edge to an upstream job that has to end first (`model/workflows/dependencies.rs`).
-//!   **Gang**: an array whose tasks start and end together, on distinct workers (`model/jobs/gang.rs`).
-//! - **Limit**: the concurrency limit of a group of jobs (`model/scheduling/limit.rs`). **Schedule**: a recurring job or pipeline
-//!   (`model/workflows/schedule.rs`). **Template**: a pipeline file with a name (`model/workflows/template.rs`).
-//! - **Bundle**: packed files, named by their digest. **Input**, **output**: files that a job gets from another one, and that it
-//!   leaves (`model/jobs/files.rs`).
-//! - **Provider**: an engine that provisions workers. **Pool**: the size, image and number of such workers (`model/workers/provider.rs`).
+//! - **Array**: a job that stands for many tasks. Each becomes a job of its own when a worker has capacity
+//!   (`model/jobs/array.rs`). **Dependency**: an edge to an upstream job that has to end first
+//!   (`model/workflows/dependencies.rs`). **Gang**: an array whose tasks start and end together, on distinct workers
+//!   (`model/jobs/gang.rs`).
+//! - **Limit**: the concurrency limit of a group of jobs (`model/scheduling/limit.rs`). **Schedule**: a recurring job
+//!   or pipeline (`model/workflows/schedule.rs`). **Template**: a pipeline file with a name
+//!   (`model/workflows/template.rs`).
+//! - **Bundle**: packed files, named by their digest. **Input**: files that a job gets from another job. **Output**:
+//!   files that are kept when a job ends (`model/jobs/files.rs`).
+//! - **Provider**: an engine that provisions workers. **Pool**: the size, image and number of such workers
+//!   (`model/workers/provider.rs`).
 //! - **Worker**: an installation of the agent. **Session**: one agent process; it owns attempts. **Stream**: the
 //!   connection of the agent to its **gateway**, the node that relays its messages.
 //! - **Row**: the value stored under one [`RowKey`]. **Index**: data derived from rows; it is never stored.
 //!
 //! # Flow of a job
 //!
-//! 1. `SubmitJob` creates a job and its spec, and puts the job into the queue (`apply/queue/jobs.rs`, `state/index/queue.rs`).
-//! 2. The scheduler finds the best worker that has capacity and a recent confirmed heartbeat (`model/scheduling/score.rs`), and proposes
-//!    `Assign`. If a better worker has no recent heartbeat, the plan first asks that worker for one.
-//! 3. `Assign` checks all of this again, reserves the capacity and creates the attempt (`apply/attempts/scheduling.rs`).
+//! 1. `SubmitJob` creates a job and its spec, and puts the job into the queue (`apply/queue/jobs.rs`,
+//!    `state/index/queue.rs`).
+//! 2. The scheduler finds the best worker that has capacity and a recent confirmed heartbeat
+//!    (`model/scheduling/score.rs`), and proposes `Assign`. If a better worker has no recent heartbeat, the plan first
+//!    asks that worker for one.
+//! 3. `Assign` checks all of this again, reserves the capacity and creates the attempt
+//!    (`apply/attempts/scheduling.rs`).
 //! 4. The worker's gateway sees the attempt in the state and tells the agent to run it. The session that owns the
 //!    attempt answers with `JobStarted`, `JobResult` or `JobDeclined` (`apply/attempts/sessions.rs`).
 //! 5. Meanwhile, heartbeats extend the attempt's lease in the leader's memory. If they stop, the leader proposes
@@ -64,10 +70,10 @@
 //!
 //! # How the state is kept
 //!
-//! Tables are persistent maps (`state/rows/table.rs`). A clone costs O(1), so snapshots and readers never block `apply`. Each
-//! write encodes its row once to update a rolling hash, by which nodes compare their states. Specs are kept as encoded
-//! bytes (`state/rows/specs.rs`), so that a million pending jobs fit into memory. Because of the indexes (`state/index/mod.rs`), no
-//! operation costs O(all jobs).
+//! Tables are persistent maps (`state/rows/table.rs`). A clone costs O(1), so snapshots and readers never block
+//! `apply`. Each write encodes its row once to update a rolling hash, by which nodes compare their states. Specs are
+//! kept as encoded bytes (`state/rows/specs.rs`), so that a million pending jobs fit into memory. Because of the
+//! indexes (`state/index/mod.rs`), no operation costs O(all jobs).
 //!
 //! # Invariants, as absences
 //!

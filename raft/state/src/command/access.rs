@@ -24,7 +24,7 @@ pub enum AccessCommand {
         name: String,
         extensions: Extensions,
     },
-    /// Puts a secret, and replaces its users in the same step.
+    /// Stores a secret, and atomically replaces the list of users whose jobs may use it.
     PutRestrictedSecret {
         put: PutSecret,
         users: Vec<UserId>,
@@ -105,7 +105,7 @@ impl AccessCommand {
 pub enum UsersChange {
     /// Adds users to a restricted secret.
     Allow(Vec<UserId>),
-    /// Removes users from a restricted secret. Without users, it stays restricted.
+    /// Removes users from a restricted secret. If the last user is removed, no job may use the secret.
     Deny(Vec<UserId>),
     /// Restricts the secret to these users. The list may be empty.
     Only(Vec<UserId>),

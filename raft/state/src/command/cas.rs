@@ -12,7 +12,8 @@ use crate::model::{
 pub enum CaChange {
     /// Adds a CA that is not in use yet.
     Add(AddCa),
-    /// Stores a key that waits for its certificate. Ignored if a pending request is sealed with the same secrets key.
+    /// Stores a new CA key until an external CA has signed its certificate. Ignored if such a key is already stored and
+    /// is encrypted with the same secrets key.
     Request(CaRequest),
     Use {
         ca: CaNumber,

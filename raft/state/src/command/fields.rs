@@ -20,10 +20,15 @@ use crate::model::{
     provider::{Pool, ProvisionedWorker},
 };
 
-/// Declares the extension fields of all commands. An entry reads `Set in Variant(pattern) => extensions, Owner { fields };`.
+/// Declares the extension fields of all commands. Each entry has this form:
 ///
-/// `Set` is the `F` of the command's `Extensions<F>`, and `extensions` is the expression that reaches that value. `Owner` gets a
-/// constant for each field. `Owner { fields }` is omitted if a row declares the fields.
+/// ```text
+/// Set in Variant(pattern) => extensions, Owner { fields };
+/// ```
+///
+/// - `Set` is the type parameter of the command's `Extensions<Set>`.
+/// - `Variant(pattern)` matches the command, and the expression `extensions` then yields its `Extensions`.
+/// - `Owner` is the type that gets a constant for each field. This part is omitted if a row declares the fields.
 macro_rules! command_fields {
     ($($set:ident in $variant:ident $parts:tt => $extensions:expr $(, $owner:ident $fields:tt)?;)+) => {
         $(impl CommandFields for $set {}
@@ -59,7 +64,8 @@ command_fields! {
         /// The job's input and output files.
         7, level 4, pub FILES: JobFiles, large();
         8, level 5, pub TEAM: String;
-        /// An upload of [`Self::FILES`] that came with the request.
+        /// A bundle that [`Self::FILES`] refers to, and that was sent with the submission instead of being uploaded
+        /// before it.
         9, level 5, pub BUNDLE: StoredBundle;
         /// See [`crate::pipeline::JobOptions::WARM`].
         10, level 5, pub WARM: String;
@@ -80,9 +86,11 @@ command_fields! {
         /// The pipeline has a file, so its jobs start only after all of them are submitted. The value is the pipeline
         /// that this one retries, if any.
         1, level 3, pub PLANNED: Option<PipelineId>, named("retry_of");
-        /// The pipeline follows the rules of [`crate::dependencies::ANCESTRY_LEVEL`] for as long as it exists.
+        /// The dependencies of the pipeline's jobs are transitive ([`crate::dependencies::ANCESTRY_LEVEL`]). This is
+        /// fixed when the pipeline is created.
         2, level 4, pub ANCESTRY: ();
-        /// The limits that a pipeline with a file holds from its start to its end.
+        /// The concurrency limits in which the pipeline occupies a slot from its start to its end. Only for pipelines
+        /// with a file.
         3, level 4, pub LIMITS: Vec<String>;
         /// The limits that the pipeline's jobs need in addition to [`Self::LIMITS`].
         4, level 4, pub JOB_LIMITS: Vec<String>, named("limits");
@@ -92,7 +100,8 @@ command_fields! {
         7, level 5, pub REPLACE: String;
         /// As [`SubmitWithOptions::CHARGED_TEAM`].
         8, level 6, pub CHARGED_TEAM: String;
-        /// The pipeline follows the rules of [`crate::dependencies::ROLLBACK_LEVEL`].
+        /// Only jobs that undo other jobs count as rollbacks, instead of every failure handler
+        /// ([`crate::dependencies::ROLLBACK_LEVEL`]).
         9, level 6, pub ROLLBACK_RULES: ();
     };
     JobFinished in JobFinished(command) => command.extensions, JobFinished {
@@ -110,7 +119,8 @@ command_fields! {
         6, level 5, pub RAN_MS: u64;
     };
     PutSchedule in PutSchedule(command) => command.extensions, PutSchedule {
-        /// The majority's wall-clock time, from which `next` was computed.
+        /// The current time by the wall clocks of a majority of nodes. The schedule's `next` due time was computed from
+        /// it.
         1, level 4, pub NOW: WallTime;
         /// The longest expected time without a success, in milliseconds.
         2, level 4, pub EXPECT_SUCCESS_WITHIN: u64;
@@ -130,7 +140,8 @@ command_fields! {
         2, level 5, pub CURRENT_DIALECT: ();
     };
     SettleDependencies in SettleDependencies { extensions } => extensions, Command {
-        /// For [`Command::SettleDependencies`]: the pipelines that are granted their limits before anything is settled.
+        /// For [`Command::SettleDependencies`]: waiting pipelines that acquire their concurrency limits now, before the
+        /// command resolves any dependencies.
         1, level 5, pub ADMIT: Vec<PipelineId>;
     };
     AddBundle in AddBundle { extensions, .. } => extensions, Command {
@@ -144,7 +155,8 @@ command_fields! {
     FailJobs in FailJobs { extensions, .. } => extensions, Command {
         /// For [`Command::FailJobs`]: the jobs have missed their start deadline.
         1, level 3, pub TOO_LATE: bool;
-        /// For [`Command::FailJobs`]: a worker was unfit for the jobs, and no other worker can start them.
+        /// For [`Command::FailJobs`]: the jobs could not start because their worker lacked something that they need,
+        /// and no other worker can run them.
         2, level 5, pub ALL_UNFIT: ();
     };
     CancelTasks in CancelTasks { extensions, .. } => extensions, Command {
@@ -154,8 +166,8 @@ command_fields! {
     CancelPipeline in CancelPipeline { extensions, .. } => extensions, Command {
         /// For [`Command::CancelPipeline`]: also cancel the jobs that always run.
         1, level 3, pub CANCEL_ALL: bool, named("all");
-        /// For [`Command::CancelPipeline`]: a newer pipeline replaces this one. The command then does nothing during a
-        /// rollback, and spares failure handlers that are due.
+        /// For [`Command::CancelPipeline`]: the pipeline is cancelled because a newer one replaces it. Failure handlers
+        /// that a failure has already triggered still run. During a rollback, the command does nothing.
         2, level 6, pub AS_REPLACED: ();
     };
     JobReturned in JobReturned { extensions, .. } => extensions, Command {
@@ -186,7 +198,8 @@ command_fields! {
         1, level 5, pub DRAIN: ();
     };
     ReachTime in ReachTime { extensions, .. } => extensions, Command {
-        /// For [`Command::ReachTime`]: the stamp steps forward to this time ([`crate::ClockWatch`]).
+        /// For [`Command::ReachTime`]: the log's time is behind the wall clocks, and jumps forward to this value
+        /// ([`crate::clock_step`]).
         1, level 6, pub STEP_TO: Millis;
     };
     Pool in PutPool(command) => command.extensions;

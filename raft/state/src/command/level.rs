@@ -9,15 +9,16 @@
 //! What a release has written is frozen: structs and enums in the log, in rows, in snapshots and in messages between
 //! nodes. Nodes compare hashes of encoded rows, so one more field in an old row would make equal nodes differ.
 //!
-//! - A new fact goes into a field of `extensions` ([`crate::extensions`]), or into a new kind of row (`state/rows/mod.rs`).
+//! - A new fact goes into a field of `extensions` ([`crate::extensions`]), or into a new kind of row
+//!   (`state/rows/mod.rs`).
 //! - A changed command is a new variant at the end of [`Command`].
 //! - Changed behaviour of an old command needs a new level, and so does a new variant of an enum inside a command, a
 //!   row or an outcome ([`Reason`], [`crate::events::Event`], [`crate::outcome::Outcome`]).
-//! - A new struct, or a new command with named fields, ends with `extensions: Extensions`. It holds the fields that later releases
-//!   add ([`crate::extensions::Extensions`]).
+//! - A new struct, or a new command with named fields, ends with `extensions: Extensions`. It holds the fields that
+//!   later releases add ([`crate::extensions::Extensions`]).
 //! - `apply` must compute the same state from an old log for ever. So new behaviour depends on something that only a
-//!   log of the new level has: a new command, a field in `extensions`, or [`crate::State::feature_level`], which rises at the
-//!   same entry on every replica. It never depends on [`FEATURE_LEVEL`].
+//!   log of the new level has: a new command, a field in `extensions`, or [`crate::State::feature_level`], which rises
+//!   at the same entry on every replica. It never depends on [`FEATURE_LEVEL`].
 //!
 //! [`Command::feature_level`] has no wildcard, so a new variant does not compile until it is given a level. The same
 //! holds for a new field or kind of row.
@@ -47,6 +48,8 @@ impl Command {
         self.variant_level().max(self.fields_level())
     }
 
+    /// The feature level that the command's variant and its values need. `fields_level` adds the declared levels of its
+    /// extension fields.
     fn variant_level(&self) -> u32 {
         match self {
             Self::CreateToken(create) => role_level(create.role),
@@ -148,8 +151,10 @@ impl Command {
     }
 }
 
-/// The feature level of a spec. A leader of level 1 ignores an image, an array and dependencies: it would run the
-/// command only once, immediately and directly on the host. Nodes below level 3 refuse names of hex digits.
+/// The lowest feature level at which a spec may be submitted.
+///
+/// An image, an array or dependencies need level 2, because a leader of level 1 would ignore them and just run the
+/// command on the host. A job name that consists of hex digits needs level 3, because older nodes refuse it.
 fn spec_level(spec: &JobSpec) -> u32 {
     if spec.name.as_ref().is_some_and(|name| name.bytes().all(|byte| byte.is_ascii_hexdigit())) {
         return 3;
@@ -164,9 +169,10 @@ fn spec_level(spec: &JobSpec) -> u32 {
     if image.is_some() || array.is_some() || !depends_on.is_empty() { 2 } else { 1 }
 }
 
-/// Below level 4, the tasks of an array with entries are numbered from 1 without gaps.
+/// Whether the job is an array with entries (input strings) whose tasks are not numbered 1, 2, 3 … Such an array needs
+/// feature level 4.
 fn has_entries_with_gaps(submission: &SubmitWithOptions) -> bool {
-    // `apply` rejects malformed tasks at every level.
+    // A task list that does not decode needs no particular level, because `apply` rejects it at every level.
     let Ok(Some(tasks)) = submission.extensions.get(SubmitWithOptions::TASKS) else { return false };
     tasks.has_entries && !matches!(tasks.numbers[..], [TaskNumbers { first: 1, step: 1, .. }])
 }

@@ -188,7 +188,7 @@ pub enum Command {
         force: bool,
     },
 
-    /// Changes the weights of the scheduler, and when workers are set aside.
+    /// Changes the scheduler's scoring weights, and its policy for flapping workers.
     ConfigureScheduler {
         /// The weights that change.
         weights: WeightsChange,
@@ -215,7 +215,7 @@ pub enum Command {
         /// The id of its newest version.
         secret: SecretId,
     },
-    /// The leader reports that a worker has been set aside for long enough.
+    /// The leader reports that the period in which a flapping worker gets no jobs is over.
     SetAsideOver {
         worker: WorkerId,
     },
@@ -229,13 +229,13 @@ pub enum Command {
         survivor: NodeId,
     },
     /// Revokes a user or an administrator, and the tokens that this user created. The last administrator cannot be
-    /// revoked. Level 2.
+    /// revoked. Needs feature level 2.
     RevokeUser {
         user: UserId,
         extensions: Extensions,
     },
     /// The session has not started the attempt and never will, because its worker lacks something that every job needs,
-    /// such as disk space. This costs the job no retry. Level 2.
+    /// such as disk space. This costs the job no retry. Needs feature level 2.
     JobRejected {
         attempt: AttemptRef,
         /// The reporting session.
@@ -243,7 +243,7 @@ pub enum Command {
         extensions: Extensions,
     },
 
-    /// Adds a provider, or replaces its settings. Level 2, like all commands below.
+    /// Adds a provider, or replaces its settings. This and all later commands need at least feature level 2.
     PutProvider(Box<PutProvider>),
     /// Sets whether a provider may provision workers.
     SetProviderState {
@@ -311,7 +311,8 @@ pub enum Command {
 
     /// Creates a pipeline without jobs.
     CreatePipeline(Box<CreatePipeline>),
-    /// Cancels a pipeline and its next 1,000 jobs. Nothing changes once all of them are cancelled or have ended.
+    /// Cancels a pipeline and up to 1,000 of its jobs. A larger pipeline needs the command repeated until it changes
+    /// nothing.
     CancelPipeline {
         pipeline: PipelineId,
         /// At most 256 bytes.
@@ -388,11 +389,12 @@ pub enum Command {
         array: JobId,
         extensions: Extensions<fields::CancelTasks>,
     },
-    /// Appends entries to an array.
+    /// Appends entries, the input strings of tasks, to an array.
     AddEntries(Box<AddEntries>),
     /// Starts a pipeline with a file, after all its jobs have been submitted.
     StartPipeline(Box<StartPipeline>),
-    /// Settles the next 1,000 dependencies on jobs that have ended.
+    /// Resolves up to 1,000 dependencies whose upstream jobs have ended, so that the waiting jobs can be queued or
+    /// skipped.
     SettleDependencies {
         extensions: Extensions<fields::SettleDependencies>,
     },
@@ -417,20 +419,23 @@ pub enum Command {
     /// Removes a template with all versions.
     RemoveTemplate(RemoveByName),
 
-    /// The leader reports the time on the majority's wall clock, because jobs wait for it ([`crate::start_time`]),
-    /// [`crate::usage`] needs it, or the stamp is behind. Level 4.
+    /// The leader reports the current time by the wall clocks of a majority of nodes. It does so when a job's start
+    /// time has come ([`crate::start_time`]), when [`crate::usage`] needs the time, or when the log's stamps lag
+    /// behind. Needs feature level 4.
     ReachTime {
         now: WallTime,
         extensions: Extensions<fields::ReachTime>,
     },
-    /// Records the ends of a schedule's runs. Level 4, like all commands below.
+    /// Copies the results of a schedule's ended runs into the schedule's row. This and all later commands need at least
+    /// feature level 4.
     SettleRuns(SettleRuns),
 
-    /// Records an uploaded bundle, which is kept for a day. For a known digest, this restarts the day and adds holders.
+    /// Records an uploaded bundle, which is kept for a day unless a job uses it. If the bundle is already known, the
+    /// day starts again and `holders` are added to its holders.
     AddBundle {
         info: BundleInfo,
-        /// The members that store the bundle durably. If empty, the command is refused unless a recorded holder is
-        /// left.
+        /// The members that store the bundle durably. The list may be empty only if the state already knows a member
+        /// that holds the bundle.
         holders: Vec<NodeId>,
         extensions: Extensions<fields::AddBundle>,
     },
@@ -455,7 +460,8 @@ pub enum Command {
     },
     /// Records that all jobs up to this end time and id are archived.
     MarkArchived {
-        /// Identifies the archive's location. A new location resets the mark. 0: there is no archive.
+        /// Identifies the archive's location, or is 0 if there is no archive. If the location changes, the recorded
+        /// progress is reset.
         place: u64,
         through: (Millis, JobId),
         extensions: Extensions,
@@ -472,7 +478,7 @@ pub enum Command {
     LinkSecret(Box<LinkSecret>),
     Retention(Box<RetentionCommand>),
     /// The scheduler's decision to run all members of a gang. `apply` does the checks of [`Command::Assign`] for each
-    /// member, and assigns all or none. Level 5.
+    /// member, and assigns all or none. Needs feature level 5.
     StartRound {
         gang: JobId,
         /// The number of each member's attempt.
@@ -481,7 +487,7 @@ pub enum Command {
         members: Vec<Assignment>,
         extensions: Extensions,
     },
-    /// [`Command::ConfigureScheduler`] with further settings. Level 6.
+    /// [`Command::ConfigureScheduler`] with further settings. Needs feature level 6.
     ChangeScheduler(Box<SchedulerChange>),
 }
 

@@ -12,7 +12,7 @@ use crate::model::{
 pub enum RetentionCommand {
     /// `None` leaves a setting as it is.
     Configure { age_ms: Option<u64>, count: Option<u64>, extensions: Extensions },
-    /// Records that a shortage makes the leader remove jobs before their retention ends.
+    /// Records that a lack of disk space or memory makes the leader remove jobs before their retention ends.
     NoteShortage { of: Shortage, extensions: Extensions },
     /// Removes an ended job or array with the files that nothing else needs. A large array takes several commands.
     RemoveJob { job: JobId, extensions: Extensions },

@@ -33,7 +33,7 @@ pub struct PauseSchedule {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SettleRuns {
     pub name: String,
-    /// The majority's wall-clock time.
+    /// The current time by the wall clocks of a majority of nodes.
     pub now: WallTime,
     pub extensions: Extensions,
 }
@@ -43,7 +43,7 @@ pub struct FireSchedule {
     pub name: String,
     /// When the schedule was due. The command is refused if this is no longer the schedule's next time.
     pub at: WallTime,
-    /// Whether a run starts, the time was missed, or the time has only moved.
+    /// Whether a run starts, the run was missed, or only a wrong due time is corrected.
     pub due: DueDecision,
     /// When the schedule is due next.
     pub next: Option<WallTime>,

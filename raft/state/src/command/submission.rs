@@ -49,7 +49,7 @@ pub struct Submission {
     pub machines: Option<u32>,
     pub has_captured_env: bool,
     pub is_exclusive: bool,
-    /// The entries of the tasks, if the request has any. They can be large, so they follow in separate commands.
+    /// The input strings of an array's tasks, if any. They can be large, so they follow in separate commands.
     pub entries: Vec<String>,
 }
 
@@ -84,7 +84,8 @@ impl Submission {
         Command::SubmitWithOptions(Box::new(SubmitWithOptions { job, pipeline, description, hold, extensions }))
     }
 
-    /// Drops the hints that a cluster of this feature level cannot store. The job runs without them.
+    /// Drops `warm` and `setup_timeout_ms` if a cluster of this feature level cannot store them. They are only hints,
+    /// so the job still runs.
     pub fn drop_hints_above(&mut self, level: u32) {
         if level < HINTS_LEVEL {
             self.warm = None;
@@ -106,7 +107,8 @@ impl Submission {
         check(self.interactive.is_none(), "machines", "no machines, because the job is interactive")
     }
 
-    /// Decodes and checks a command. Keep the order of the checks: it decides the outcome of a command with two errors.
+    /// Decodes a command's fields and validates them. Do not reorder the checks: if a command has two errors, nodes of
+    /// all releases must report the same one.
     pub(crate) fn checked(command: &SubmitWithOptions) -> Result<Self, InvalidField> {
         let SubmitWithOptions { job, pipeline, description, hold, extensions } = command;
         validate::stored(job)?;
@@ -116,8 +118,8 @@ impl Submission {
         let dependencies = extensions.get(SubmitWithOptions::DEPENDENCIES)?;
         let queuing = extensions.get(SubmitWithOptions::QUEUING)?.unwrap_or_default();
         queuing.check()?;
-        let attended = extensions.get(SubmitWithOptions::INTERACTIVE)?;
-        if let Some(mode) = &attended {
+        let interactive = extensions.get(SubmitWithOptions::INTERACTIVE)?;
+        if let Some(mode) = &interactive {
             mode.check()?;
         }
         let condition = extensions.get(SubmitWithOptions::CONDITION)?;
@@ -151,7 +153,7 @@ impl Submission {
             tasks,
             dependencies,
             queuing,
-            interactive: attended,
+            interactive,
             condition,
             undoes,
             resumes,

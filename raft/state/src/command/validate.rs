@@ -87,7 +87,7 @@ pub fn description(text: Option<&str>) -> Result<(), InvalidField> {
     check(is_valid, "description", "1 to 1,024 bytes without control characters except line breaks")
 }
 
-/// Checks the key of a warm job, and the time limit of its set-up.
+/// Checks a job's key for reusing a warm process, and its setup timeout.
 ///
 /// # Errors
 /// If a value is out of its limits. The error names the first one.
@@ -134,25 +134,27 @@ pub fn spec(spec: &JobSpec) -> Result<(), InvalidField> {
     resources(&spec.resources)?;
     labels(&spec.labels)?;
 
-    let timeout = spec.timeout_ms.is_none_or(|ms| (1..=366 * DAY_MS).contains(&ms));
-    check(timeout, "timeout", "1 ms to 366 days")?;
-    let lost_after = (defaults::MIN_LOST_AFTER_MS..=7 * DAY_MS).contains(&spec.lost_after_ms);
-    check(lost_after, "lost_after", "5 s to 7 days")?;
+    let is_timeout_valid = spec.timeout_ms.is_none_or(|ms| (1..=366 * DAY_MS).contains(&ms));
+    check(is_timeout_valid, "timeout", "1 ms to 366 days")?;
+    let is_lease_valid = (defaults::MIN_LOST_AFTER_MS..=7 * DAY_MS).contains(&spec.lost_after_ms);
+    check(is_lease_valid, "lost_after", "5 s to 7 days")?;
     check(spec.grace_period_ms <= HOUR_MS, "grace_period", "at most 1 h")?;
     retry(&spec.retry)?;
     if let Some(extras) = &spec.extras {
         self::extras(extras)?;
     }
 
-    let body = match &spec.body {
+    let body_bytes = match &spec.body {
         Body::Inline(bytes) => bytes.len() as u64,
         Body::Payload { len, .. } => *len,
     };
-    check(body > 0, "command", "a command")?;
-    let inline = if let Body::Inline(bytes) = &spec.body { bytes.len() } else { 0 };
-    let rest = codec::encoded_len(spec) - inline;
-    check(rest <= MAX_SPEC_ROW, "labels, constraints and the like", "at most 2,000 bytes together")?;
-    check(body <= (MAX_SPEC - rest) as u64, "command", "at most 1 MiB for the whole job")
+    check(body_bytes > 0, "command", "a command")?;
+
+    // A large body moves to a payload file, but all other fields must fit into the spec's row.
+    let inline_bytes = if let Body::Inline(bytes) = &spec.body { bytes.len() } else { 0 };
+    let other_bytes = codec::encoded_len(spec) - inline_bytes;
+    check(other_bytes <= MAX_SPEC_ROW, "labels, constraints and the like", "at most 2,000 bytes together")?;
+    check(body_bytes <= (MAX_SPEC - other_bytes) as u64, "command", "at most 1 MiB for the whole job")
 }
 
 /// Checks a job's name. A complete job id and `last` are not allowed, because they would select another job.

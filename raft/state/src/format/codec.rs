@@ -13,7 +13,8 @@ const VERSION: u8 = 1;
 /// Maximum size of a row in bytes. Data that could exceed it is split into several rows or refused by validation.
 pub const MAX_ROW_BYTES: usize = 3 * 1024;
 
-/// Most rows and commands fit into this buffer. Growing a vector step by step would cost more than encoding them.
+/// The initial size of the encoding buffer, enough for most rows and commands. Growing the buffer step by step would
+/// cost more than the encoding itself.
 const INITIAL_CAPACITY: usize = 1024;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

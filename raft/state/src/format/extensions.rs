@@ -71,8 +71,8 @@ pub trait Fields {
     const ALL: &[Declaration];
 }
 
-/// Marks fields that count towards the feature level of their command. Commands require this trait, so the compiler
-/// catches a field whose level would go unchecked.
+/// Marks a set of extension fields that is listed in `command/fields.rs`, and so is included in its command's feature
+/// level. A command cannot be deserialized without this trait, so an unlisted set fails to compile.
 #[diagnostic::on_unimplemented(note = "list the command in command/fields.rs, or use `RowMore` in a row")]
 pub trait CommandFields: Fields {}
 
@@ -151,18 +151,19 @@ pub(crate) use {fields, row_fields};
 /// Values stay encoded until they are read. A value that cannot be decoded is an error:
 ///
 /// - A **row** is checked when it is loaded ([`RowExtensions`]), so [`Extensions::stored`] cannot fail.
-/// - A **command** is rejected when it is applied ([`Extensions::get`]). Its log entry still decodes: a client can send a
-///   value that is too large to decode, and that must not stop the nodes.
+/// - A **command** is rejected when it is applied ([`Extensions::get`]). Its log entry still decodes: a client can send
+///   a value that is too large to decode, and that must not stop the nodes.
 ///
 /// ```
-/// use hodei_state::{command::Command, more::More};
+/// use hodei_state::{command::Command, extensions::Extensions};
 ///
-/// let more: More<_> = More::default().with(Command::TOO_LATE, &true);
-/// assert_eq!((more.get(Command::TOO_LATE), more.level()), (Ok(Some(true)), 3));
+/// let extensions: Extensions<_> = Extensions::default().with(Command::TOO_LATE, &true);
+/// assert_eq!((extensions.get(Command::TOO_LATE), extensions.level()), (Ok(Some(true)), 3));
 /// ```
 #[derive(Clone, PartialEq, Eq)]
 pub struct Extensions<F = (), const IS_CHECKED: bool = false>(
-    /// Sorted by field number. Most records set at most one field, for which a map would take 300 bytes.
+    /// Pairs of field number and encoded value, sorted by number. This is not a map, because most records set at most
+    /// one field and a map would take 300 bytes.
     Vec<(u16, Box<[u8]>)>,
     PhantomData<fn(F)>,
 );
@@ -171,6 +172,8 @@ pub struct Extensions<F = (), const IS_CHECKED: bool = false>(
 pub type RowExtensions<F> = Extensions<F, true>;
 
 impl<F: Fields, const IS_CHECKED: bool> Extensions<F, IS_CHECKED> {
+    /// Returns the extensions with `field` set to `value`.
+    ///
     /// # Panics
     /// If the field is not declared, because no node could read the record.
     #[must_use]
@@ -287,7 +290,8 @@ impl<'de, F: Fields> Deserialize<'de> for RowExtensions<F> {
     }
 }
 
-/// `#[serde(with = "extensions::trailer")]` writes `extensions` only if a field is set, so old rows keep their bytes and hashes.
+/// `#[serde(with = "extensions::trailer")]` writes `extensions` only if a field is set, so old rows keep their bytes
+/// and hashes.
 ///
 /// The decoder detects absent fields by reaching the end of the record, so the struct must always come last in its
 /// record. That holds for `Job` or `Worker`, but not for `JobSpec`, which is also embedded in commands.

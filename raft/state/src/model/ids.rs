@@ -97,7 +97,8 @@ macro_rules! id {
 id!(ClusterId);
 
 impl ClusterId {
-    /// The 32-bit prefix that marks a copy's id. A real UUIDv7 with this prefix would be from the year 10889.
+    /// The 32-bit id prefix of a cluster that was restored as a copy. No other id has it: a real UUIDv7 with this
+    /// prefix would be from the year 10889.
     const COPY: u128 = 0xffff_ffff << 96;
 
     /// An id that marks a cluster as a copy of another one.

@@ -51,7 +51,7 @@ pub enum Outcome {
         /// The newest version of the secret.
         version: u64,
     },
-    /// The pipeline exists. Level 2, like all variants below.
+    /// The pipeline exists. This variant and all later ones need at least feature level 2.
     PipelineCreated {
         /// The pipeline. If the creation was a repetition, this is the existing one.
         pipeline: PipelineId,
@@ -60,7 +60,7 @@ pub enum Outcome {
     },
     /// The API key exists.
     KeyCreated { expires_at: Millis },
-    /// The template has this version. Level 3.
+    /// The submitted file is stored as this version of the template. Needs feature level 3.
     TemplatePut {
         version: u32,
         /// Whether the file was already the newest version before this command.
@@ -165,16 +165,16 @@ pub enum Refusal {
     },
     #[error("the last member cannot be removed")]
     LastMember,
-    /// The bodies of jobs that have not ended already take the maximum number of bytes.
+    /// The total size of the commands, scripts and environments of unfinished jobs has reached its limit.
     #[error("the queue is full: {queued_bytes} bytes are queued")]
     QueueFull { queued_bytes: u64 },
     /// Only a job that has ended without success can be run again.
     #[error("job {job} is {state:?}: only a job that failed, timed out or was cancelled can be retried")]
     NothingToRetry { job: JobId, state: JobState },
-    /// No user or administrator has this id. Level 2, like all variants below.
+    /// No user or administrator has this id. This variant and all later ones need at least feature level 2.
     #[error("no user or administrator {user}")]
     UnknownUser { user: UserId },
-    /// Without an administrator, nobody could create a token for another one.
+    /// The last administrator cannot be revoked, because nobody could then create a token for a new administrator.
     #[error("the last administrator cannot be revoked")]
     LastAdministrator,
     /// No object has this name.
@@ -206,10 +206,10 @@ pub enum Refusal {
     PipelineCancelled { pipeline: PipelineId },
     #[error("job {job} is {state:?}: only a pending job can be held")]
     NotPending { job: JobId, state: JobState },
-    /// The pipeline was removed. Its idempotency key stays reserved for a week. Level 3.
+    /// The pipeline was removed. Its idempotency key stays reserved for a week. Needs feature level 3.
     #[error("pipeline {pipeline} has ended and was removed")]
     PipelineRemoved { pipeline: PipelineId },
-    /// The object belongs to another user, or the secret is restricted to other users. Level 4.
+    /// The object belongs to another user, or the secret is restricted to other users. Needs feature level 4.
     #[error("{reason}")]
     Forbidden { reason: String },
 }

@@ -60,7 +60,8 @@ impl State {
         self.rights_setting.get(&()).map(|row| row.rights).unwrap_or_default()
     }
 
-    /// Changes whenever a name, a team, the users of a secret or the rights change.
+    /// A hash that changes whenever a user's name or profile, a team, the users of a secret or the cluster's rights
+    /// change.
     #[must_use]
     pub fn rights_hash(&self) -> u128 {
         [self.secret_users.hash(), self.rights_setting.hash(), self.teams.hash(), self.profiles.hash()]
@@ -77,7 +78,7 @@ impl State {
         self.users.put(user.id, user, &mut self.dirty);
     }
 
-    /// Deletes a user who has not enrolled, and so has only one name.
+    /// Deletes a user who has not enrolled. Such a user has no former names, so only the current name is deleted.
     pub(crate) fn delete_user(&mut self, id: UserId) {
         let Some(key) = self.users.get(&id).map(|user| user_name_key(&user.name)) else { return };
         self.user_names.remove(&key, &mut self.dirty);

@@ -14,7 +14,7 @@ use crate::model::{
     spec::JobSpec,
 };
 
-/// Only this many task failures per array emit an event. Tasks emit no other events.
+/// Maximum number of failed tasks per array that emit an event. Tasks emit no other events.
 const MAX_FAILURE_EVENTS: u32 = 100;
 
 /// The bits of a UUID that follow its timestamp and version.
@@ -85,7 +85,8 @@ impl State {
         iter::successors(Some(array), inherited_from).find_map(job_in)
     }
 
-    /// Checks that a client's id does not collide with a task, a pipeline's barrier or a future run of a schedule.
+    /// Checks that a job id chosen by a client is not one that the cluster generates: the id of a task, of a pipeline's
+    /// pseudo job (barrier), or of a schedule's future run.
     ///
     /// # Errors
     /// If the cluster derives this id itself.
@@ -175,7 +176,8 @@ impl State {
         self.arrays.remove(&id, &mut self.dirty);
     }
 
-    /// Whether an event is suppressed. All events about tasks are, except the first failures of each array.
+    /// Whether an event is left out of the event log. Events about array tasks are left out, except for the first
+    /// failures of each array.
     pub(crate) fn is_suppressed(&self, event: &Event) -> bool {
         let Some((array, _)) = event.job().and_then(|job| self.job_options(job)).and_then(JobOptions::task) else {
             return false;
@@ -210,11 +212,12 @@ impl State {
                 array.failure = reason().cloned().map(Box::new);
             }
 
+            // Decide whether the array gives up on its remaining tasks.
             if array.max_fails > 0 {
                 array.stopped |= array.tasks.failed >= array.max_fails;
             } else {
-                // If a task failed because it found no fit worker, the other tasks would fail too. This is not assumed
-                // with `max_fails`, by which the user says that the tasks differ.
+                // This task's process found no suitable worker, so the other tasks would fail in the same way. A user
+                // who sets `max_fails` expects the tasks to differ, so the branch above does not assume this.
                 array.stopped |= after == JobState::Failed && reason().is_some_and(Reason::is_declined_by_process);
             }
         }
@@ -235,9 +238,9 @@ impl State {
         }
 
         let Some(options) = self.job_options(id) else { return };
-        let open_needs = u32::from(is_blocked) + options.dependency_state().map_or(0, |dependent| dependent.unsettled);
-        if options.blockers != open_needs {
-            self.update_job_options(JobOptions { blockers: open_needs, ..options.clone() }, None);
+        let blockers = u32::from(is_blocked) + options.dependency_state().map_or(0, |dependent| dependent.unsettled);
+        if options.blockers != blockers {
+            self.update_job_options(JobOptions { blockers, ..options.clone() }, None);
         }
     }
 

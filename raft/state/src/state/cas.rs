@@ -38,7 +38,7 @@ impl State {
         iter::successors(cross_of(number), move |cross| cross_of(cross.signed_by)).map(|cross| &cross.certificate[..])
     }
 
-    /// The DER certificates above an intermediate CA.
+    /// The DER issuer certificates in the chain from an intermediate CA to its root.
     pub fn ca_issuers(&self, number: CaNumber) -> impl Iterator<Item = &[u8]> {
         self.ca_issuers.range((number, 0)..=(number, u32::MAX)).map(|(_, issuer)| &issuer.certificate[..])
     }
@@ -57,7 +57,8 @@ impl State {
         self.ca_request.get(&())
     }
 
-    /// The workers whose agents are too old to start without the CA that their token names. Includes stopped workers.
+    /// The workers whose agents are so old that they cannot restart if the CA named in their enrollment token is
+    /// removed. Includes stopped workers.
     pub fn workers_bound_to_token_ca(&self) -> impl Iterator<Item = &Worker> {
         self.workers()
             .filter(|worker| worker.removed_at.is_none() && agent::version(&worker.labels) < agent::CA_REMOVAL)

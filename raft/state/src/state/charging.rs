@@ -6,7 +6,8 @@
 //! | names a team to charge, and its owner is a member | that team | with nobody |
 //! | has an owner with a default team ([`Profile::TEAM`]) | that team | with nobody |
 //!
-//! The first matching case applies. It is decided at submission, and the last two cases store [`JobOptions::CHARGED_TEAM`].
+//! The first matching case applies. It is decided at submission, and the last two cases store
+//! [`JobOptions::CHARGED_TEAM`].
 
 use super::State;
 use crate::model::{
@@ -34,8 +35,8 @@ impl State {
         self.team(team).is_some_and(|team| team.has_member(user)) || self.default_team(user).as_deref() == Some(team)
     }
 
-    /// The team to charge for new work that belongs to no team: the `named` team or else the pipeline's, if the owner
-    /// may charge it, and otherwise the owner's default team.
+    /// The team to charge for a new job or pipeline that belongs to no team. Tries the `named` team and then the
+    /// pipeline's charged team, and takes the first that the owner may charge. Falls back to the owner's default team.
     #[must_use]
     pub fn team_to_charge(&self, owner: Caller, named: Option<String>, pipeline: Option<PipelineId>) -> Option<String> {
         let of_pipeline = pipeline.and_then(|id| self.pipeline(id)?.only_charged_team());
@@ -43,7 +44,8 @@ impl State {
         teams.find(|team| self.may_charge(owner, team)).or_else(|| self.default_team(owner))
     }
 
-    /// The job options for a submission that has none: only the owner's default team. `None` if there is no such team.
+    /// The options for a job that was submitted without any. They only charge the job to its owner's default team.
+    /// `None` if the owner has no default team.
     pub(crate) fn default_options(&self, job: JobId, owner: Caller) -> Option<JobOptions> {
         let team = self.default_team(owner)?;
         Some(JobOptions { job, ..JobOptions::default() }.with(JobOptions::CHARGED_TEAM, &team))

@@ -11,24 +11,25 @@ use crate::model::{
     registry::{Token, Worker},
 };
 
-/// No step goes beyond this stamp, so that no timer overflows.
+/// The latest time to which the cluster's clock may jump. It keeps the shifted timers from overflowing.
 const MAX_STEP_TARGET: Millis = Millis(1 << 53);
 
 impl State {
-    /// The total length of all clock steps.
+    /// The sum of all forward jumps of the cluster's clock, in milliseconds ([`crate::clock_step`]).
     #[must_use]
     pub fn stepped_ms(&self) -> u64 {
         self.clock_steps.get(&()).map_or(0, |steps| steps.total_ms)
     }
 
-    /// Converts a date to a timer by adding all later clock steps. The stamp minus the result is the real elapsed time.
+    /// Adds to a recorded time all jumps that the cluster's clock has made since then ([`crate::clock_step`]).
+    /// Subtracting the result from the current stamp gives the time that has really elapsed.
     #[must_use]
     pub fn as_timer(&self, date: Millis) -> Millis {
         date.plus(self.clock_steps.get(&()).map_or(0, |steps| steps.ms_since(date)))
     }
 
-    /// The time of the newest recovery, as a timer. It is stored as a date, because backups and agents identify the
-    /// recovery by it.
+    /// The time of the newest disaster recovery, adjusted for later clock jumps ([`State::as_timer`]). The stored time
+    /// is never adjusted, because backups and agents identify the recovery by it.
     pub(crate) fn recovery_timer(&self) -> Option<Millis> {
         Some(self.as_timer(self.cluster()?.recovered_at?))
     }
@@ -63,8 +64,8 @@ impl State {
     fn shift_backoffs(&mut self, step_ms: u64) {
         for (until, position) in self.indexes.backoff.clone() {
             let Some(job) = self.submitted_at_position(position) else { continue };
-            // For a job from before feature level 4, the backoff may be its start time. That is a date, and must not
-            // move.
+            // A job from before feature level 4 stores its `--start-at` time as a backoff. The user has chosen that
+            // time, so it must not move.
             let start_at = self.job_options(job.id).and_then(|options| options.start_at);
             if start_at.is_none_or(|at| at.0 != until.0) {
                 self.update_job(Job { not_before: Some(until.plus(step_ms)), ..job.clone() });
@@ -102,13 +103,14 @@ impl State {
         }
     }
 
+    /// Moves the timers of all workers forward by `step_ms`, so that a clock jump does not count as elapsed time.
     fn shift_workers(&mut self, step_ms: u64) {
         let shift = |at: &mut Millis| *at = at.plus(step_ms);
         for (_, old) in self.workers.clone().iter() {
             let silent_since = old.silent_since().map(|at| at.plus(step_ms));
             let mut worker = old.clone().with(Worker::SILENT_SINCE, &silent_since);
             shift(&mut worker.opened_at);
-            // A pool's maximum age counts from the registration.
+            // The registration time is a timer only for provisioned workers, whose pool's maximum age counts from it.
             if self.provisioned_worker(worker.id).is_some() {
                 shift(&mut worker.registered_at);
             }

@@ -48,6 +48,7 @@ impl State {
         );
         // An array has no attempts of its own, so only `started_at` shows that it has run.
         let has_run = (job.attempt > 0 || job.started_at.is_some()) && !could_not_start;
+        // Jobs from before `ANCESTRY_LEVEL` are excused even if they never ran.
         (has_run || !options.has_ancestry())
             && options.dependency_state().is_some_and(|dependent| dependent.allow_failure)
     }
@@ -64,7 +65,8 @@ impl State {
         let inherited =
             || self.job_options(job.id).filter(|options| options.has_ancestry())?.dependency_state()?.failed;
         match job.reason.as_deref() {
-            // A rollback with nothing to undo must not stop steps that also follow other handlers.
+            // This rollback was skipped because it had nothing to undo. It passes on no failure, because its dependents
+            // may still have to run after other failure handlers.
             Some(Reason::Skipped { failed: None }) if self.job_options(job.id).is_some_and(JobOptions::is_rollback) => {
                 None
             }
@@ -77,10 +79,11 @@ impl State {
     /// The result of an upstream job or a barrier: `None` if it has not ended, `Some(None)` if it has succeeded, and
     /// `Some(Some(job))` if `job` has failed.
     pub(crate) fn upstream_result(&self, upstream: JobId) -> Option<Option<JobId>> {
-        // The barrier for a job's ancestors ends when that job has no open dependency. In an abandoned pipeline, the
-        // job itself may end first, and then its result applies.
-        if let Some(DependencyState { unsettled: open, failed, .. }) = self.shared_dependencies(upstream) {
-            return if open == 0 { Some(failed) } else { self.upstream_result(ancestors_barrier(upstream)) };
+        // If `upstream` is a barrier that stands for the upstream jobs of some job, it ends when that job has no open
+        // dependency. In an abandoned pipeline, that job may end first, and then its result applies.
+        // `ancestors_barrier` maps the barrier back to the job.
+        if let Some(DependencyState { unsettled, failed, .. }) = self.shared_dependencies(upstream) {
+            return if unsettled == 0 { Some(failed) } else { self.upstream_result(ancestors_barrier(upstream)) };
         }
 
         if let Some(job) = self.job(upstream) {
@@ -88,17 +91,17 @@ impl State {
             return has_ended.then(|| self.failure_of(job));
         }
 
-        // Otherwise the id is the barrier for the start or for the rest of a pipeline.
+        // Otherwise `upstream` can only be the `start_barrier` or the `rest_barrier` of a pipeline.
         pipelines_of_barrier(upstream).into_iter().find_map(|(id, is_start)| {
             let pipeline = self.pipelines.get(&id)?;
-            let PipelineProgress { unfinished_rest: rest, failed, .. } = pipeline.progress()?;
+            let PipelineProgress { unfinished_rest, failed, .. } = pipeline.progress()?;
             let has_begun =
                 pipeline.is_admitted() || pipeline.is_complete() || pipeline.state == PipelineState::Cancelled;
-            if is_start { has_begun.then_some(None) } else { (has_begun && rest == 0).then_some(failed) }
+            if is_start { has_begun.then_some(None) } else { (has_begun && unfinished_rest == 0).then_some(failed) }
         })
     }
 
-    /// If `barrier` is the [`ancestors_barrier`] a job, returns the state of that job's dependencies.
+    /// If `barrier` is the [`ancestors_barrier`] of a job, returns the state of that job's dependencies.
     fn shared_dependencies(&self, barrier: JobId) -> Option<DependencyState> {
         let options = self.job_options(ancestors_barrier(barrier))?;
         self.pipelines
@@ -124,40 +127,42 @@ impl State {
             .map(|(_, upstream)| *upstream)
     }
 
-    /// Whether a job's dependents must still wait for its ancestors. Never in an abandoned pipeline, in which some
-    /// ancestors may not have been submitted.
+    /// Whether the dependents of `job` must still wait for the upstream jobs of `job`. Always `false` if the pipeline
+    /// was cancelled during its submission, because some of those upstream jobs may never exist.
     fn awaits_ancestors(&self, job: JobId) -> bool {
         let Some(options) = self.job_options(job).filter(|options| options.has_open_ancestors()) else { return false };
         let pipeline = options.pipeline.and_then(|id| self.pipelines.get(&id));
         !pipeline.is_some_and(Pipeline::is_abandoned)
     }
 
-    /// Up to `max` failed jobs to report to a job with `if = "failure"` or `if = "always"`, or to its follow-up step.
-    /// `None` for any other job.
+    /// The failed jobs, at most `max`, that are reported to a failure handler. `job` is either the handler, with
+    /// `if = "failure"` or `if = "always"`, or a follow-up step that runs only after a handler. Returns `None` for any
+    /// other job.
     #[must_use]
     pub fn failures_before(&self, job: JobId, max: usize) -> Option<Vec<&Job>> {
         // A follow-up step gets the same list as the first of its handlers that has run.
         let has_run = |handler: &JobId| self.job(*handler).is_some_and(|job| job.started_at.is_some());
-        let job = self.handlers_followed_by(job).into_iter().find(has_run).unwrap_or(job);
-        let options = self.job_options(job)?;
-        let dependent = options
-            .dependency_state()
-            .filter(|dependent| matches!(dependent.when, RunWhen::Failure | RunWhen::Always))?;
+        let handler = self.handlers_followed_by(job).into_iter().find(has_run).unwrap_or(job);
+        let options = self.job_options(handler)?;
+        let dependencies =
+            options.dependency_state().filter(|state| matches!(state.when, RunWhen::Failure | RunWhen::Always))?;
 
-        // Failures among the job's dependencies come first, and then other failures in its pipeline file.
-        let direct = self.dependencies(job).filter_map(|id| self.failure_of(self.job(id)?));
-        let planned = options
+        // Failures among the handler's own upstream jobs come first.
+        let direct = self.dependencies(handler).filter_map(|id| self.failure_of(self.job(id)?));
+
+        // If the handler is in a pipeline file and a failure has reached it, add the pipeline's other failures.
+        let searched_pipeline = options
             .pipeline
-            .filter(|_| dependent.failed.is_some() && self.pipeline_progress(options.pipeline).is_some());
-        let others = planned
+            .filter(|_| dependencies.failed.is_some() && self.pipeline_progress(options.pipeline).is_some());
+        let others = searched_pipeline
             .into_iter()
             .flat_map(|pipeline| self.pipeline_jobs(pipeline, None).take(MAX_SEARCHED))
-            // A job that was cancelled before it ran may be downstream of this job.
+            // Skip jobs that were cancelled before they ran, because they may be downstream of the handler.
             .filter(|other| other.state != JobState::Cancelled || other.started_at.is_some())
             .filter_map(|other| self.failure_of(other));
 
         let mut seen = BTreeSet::new();
-        let failed_ids = dependent.failed.into_iter().chain(direct).chain(others).filter(|id| seen.insert(*id));
+        let failed_ids = dependencies.failed.into_iter().chain(direct).chain(others).filter(|id| seen.insert(*id));
         let mut failed: Vec<_> = failed_ids.filter_map(|id| self.job(id)).take(max).collect();
 
         // If the pipeline was cancelled without a failure, report the cancelled jobs.
@@ -190,7 +195,7 @@ impl State {
         self.dependency_rows(upstream).filter(|(_, row)| !row.is_record()).map(|(downstream, _)| downstream)
     }
 
-    /// Whether there is an unsettled dependency on a job, or on the barrier for its ancestors.
+    /// Whether another job still waits for `job`, or waits for its upstream jobs through its [`ancestors_barrier`].
     pub fn has_dependents(&self, job: JobId) -> bool {
         let ancestors = ancestors_barrier(job);
         self.first_dependent(job).is_some()
@@ -211,7 +216,8 @@ impl State {
         self.dependencies(undone_key(rollback))
     }
 
-    /// Marks a job and the barrier for its ancestors for settling, each if it has ended and has waiting dependents.
+    /// If `job` has ended and other jobs wait for it, queues those dependencies to be resolved. Does the same for the
+    /// job's [`ancestors_barrier`].
     pub(crate) fn mark_for_settling(&mut self, job: JobId) {
         for upstream in [job, ancestors_barrier(job)] {
             if self.first_dependent(upstream).is_some() && self.upstream_result(upstream).is_some() {
@@ -220,7 +226,8 @@ impl State {
         }
     }
 
-    /// Marks a pipeline's start and rest barriers for settling, each if it has ended and has waiting dependents.
+    /// Calls [`State::mark_for_settling`] for a pipeline's [`start_barrier`] and [`rest_barrier`], so that the jobs
+    /// that wait for them can continue.
     pub(crate) fn mark_barriers_for_settling(&mut self, pipeline: PipelineId) {
         if self.pipelines.get(&pipeline).is_some_and(|pipeline| pipeline.progress().is_some()) {
             self.mark_for_settling(start_barrier(pipeline));

@@ -137,20 +137,23 @@ impl State {
     /// The outputs of a job, a task or an array, ordered by task number and starting after the number `after`. An array
     /// also inherits the outputs of the successful tasks of the arrays that it retries.
     pub fn outputs(&self, job: JobId, after: Option<u32>) -> impl Iterator<Item = OutputRef> {
+        // Determine the range of task numbers to read. A task's outputs are stored under its array, and those of a
+        // single job under the number 0. `start` is `None` if `after` leaves nothing to read.
         let (owner, first, last) = self.task(job).map_or((job, 0, u32::MAX), |(array, number)| (array, number, number));
         let is_array = self.outputs.get(&owner).is_some_and(|outputs| outputs.is_array);
-        let first = after.map_or(Some(first), |after| after.checked_add(1).map(|next| next.max(first)));
-        let first = first.filter(|first| *first <= last);
+        let start = after.map_or(Some(first), |after| after.checked_add(1).map(|next| next.max(first)));
+        let start = start.filter(|start| *start <= last);
 
-        // Open a cursor for the owner and for each array that it retries, newest first.
+        // Open a cursor over the output rows of the owner, and one for each array that it retries, newest first. The
+        // retried arrays contribute only their successful tasks.
         let open_cursor = |run: JobId| {
-            let rows = self.output_bundles.range((run, first?)..=(run, last));
+            let rows = self.output_bundles.range((run, start?)..=(run, last));
             let rows = rows.filter(|((_, task), _)| *task != 3 || !crate::armed!("bug::output-left-out"));
             Some(rows.filter(move |(_, row)| run == owner || row.has_succeeded).peekable())
         };
         let mut cursors: Vec<_> = self.lineage(owner).filter_map(open_cursor).collect();
 
-        // Merge the cursors by task number.
+        // Merge the cursors by task number. On a tie, the first cursor wins, which is that of the newest run.
         iter::from_fn(move || {
             let heads = cursors.iter_mut().filter_map(|cursor| {
                 let &(&(_, number), _) = cursor.peek()?;
@@ -204,7 +207,8 @@ impl State {
             return true;
         }
 
-        // Fast path: most bundles have a single producer, which can be checked without reading the job's inputs.
+        // Fast path: look up the bundle's producer, and check whether the job consumes its outputs. Most bundles have a
+        // single producer, so two references suffice: a possible upload, and that producer.
         let index = &self.indexes.files;
         let is_direct_input = |bundle_use| match bundle_use {
             BundleUse::Output { owner, .. } => {
@@ -216,7 +220,8 @@ impl State {
             return true;
         }
 
-        // An input covers the failed tasks of its own job, and the successful tasks of that job's whole lineage.
+        // Otherwise check each input. It includes all outputs of the job that it names, and the outputs of the
+        // successful tasks of the arrays that this job retries.
         self.inputs(job).any(|input| {
             let failed = BundleUse::Output { owner: input.job, has_succeeded: false };
             let succeeded = self.lineage(input.job).map(|owner| BundleUse::Output { owner, has_succeeded: true });
@@ -323,8 +328,8 @@ impl State {
         bytes
     }
 
-    /// The numbers of unfinished jobs and of schedules that refer to bundles. After a restore, these bundles are
-    /// missing from the nodes' disks. An array counts as one job.
+    /// Counts the unfinished jobs and the schedules that need bundles, in this order. They are affected by a restore,
+    /// after which the bundles are missing from the nodes' disks. An array counts as one job.
     #[must_use]
     pub fn count_bundle_users(&self) -> (usize, usize) {
         let needs_bundles = |job: &JobId| {
@@ -396,8 +401,8 @@ impl State {
         }
     }
 
-    /// Records that a job or a schedule has claimed one upload of a bundle. Once all uploads are claimed, only
-    /// references keep the bundle, so removing the job frees the disk space at once.
+    /// Records that a job or a schedule now uses an uploaded bundle. An unused upload keeps its bundle for a day. Once
+    /// all uploads are used, that protection ends, so removing the job frees the disk space at once.
     pub(crate) fn claim_upload(&mut self, digest: &Digest) {
         if let Some(bundle) = self.bundle(digest).filter(|bundle| bundle.unclaimed > 0).cloned() {
             self.put_bundle(Bundle { unclaimed: bundle.unclaimed - 1, ..bundle });
@@ -505,8 +510,11 @@ impl State {
         self.outputs.put(gang, Outputs { all: zero, succeeded: zero, ..outputs }, &mut self.dirty);
     }
 
-    /// Takes one step in deleting orphaned outputs: deletes one output of a job, or detaches one job from a run. When
-    /// none is left, deletes the orphan's own row, which releases the outputs that it has inherited.
+    /// Does one step of deleting the outputs of a job or pipeline run that nothing refers to any more. The caller
+    /// repeats this until `orphan` has left the index of orphans.
+    ///
+    /// Each call deletes one output of the job, or detaches one job from the run. The last call deletes the orphan's
+    /// own row.
     pub(crate) fn delete_orphan_row(&mut self, orphan: OutputOwner) {
         let earlier = match orphan {
             OutputOwner::Job(owner) => {
@@ -531,6 +539,7 @@ impl State {
             }
         };
 
+        // The orphan is gone. If it was a retry, it no longer keeps the outputs of the earlier job or run alive.
         self.indexes.files.orphans.remove(&orphan);
         if let Some(earlier) = earlier {
             self.release_outputs(earlier, OutputConsumer::Retry(orphan));
@@ -565,7 +574,7 @@ impl State {
         }
     }
 
-    /// Counts a job that is about to be removed as lost, if it has not been archived.
+    /// Increments [`ArchiveMark::lost`] if a job is about to be removed without having been archived.
     pub(super) fn count_if_unarchived(&mut self, job: JobId) {
         if let Some(mark) = self.archive_mark().filter(|_| self.awaits_archive(job)) {
             self.set_archive_mark(Some(ArchiveMark { lost: mark.lost.saturating_add(1), ..mark.clone() }));
@@ -588,13 +597,14 @@ impl State {
         self.retention.put((), policy, &mut self.dirty);
     }
 
-    /// Whether a job or an array was removed within the last hour, or longer ago if it had an idempotency key.
+    /// Whether a job or an array is known to have been removed. This is remembered for an hour, or longer if the job
+    /// had an idempotency key.
     #[must_use]
     pub fn was_removed(&self, job: JobId) -> bool {
         self.tombstones.contains(&job)
     }
 
-    /// Changes whenever a job or an array is removed.
+    /// A hash that changes whenever a job or an array is removed.
     #[must_use]
     pub fn removals_hash(&self) -> u128 {
         self.tombstones.hash()

@@ -47,9 +47,10 @@ impl State {
         MaxWorkerSize(on_resources.filter_map(|(measure, max)| Some((measure, max? / machines))).collect())
     }
 
-    /// The most resources that a job's next attempt could occupy. For an exclusive job, this covers all suitable
-    /// workers or, if there are none, the workers that pools would order. `apply` must not use it, because it reads
-    /// constraints.
+    /// The most resources that a job's next attempt could occupy. An exclusive job takes a whole worker, so it gets the
+    /// maximum over all suitable workers or, if there are none, over the workers that pools would order.
+    ///
+    /// `apply` must not call this: it evaluates constraints, whose meaning may differ between releases.
     pub(crate) fn max_footprint(&self, job: &Job) -> Capacity {
         let Some(spec) = self.spec(job.id) else { return Capacity::default() };
         let Footprint { requested, is_exclusive } = Footprint::of(&spec, self.job_options(job.id));
@@ -57,8 +58,8 @@ impl State {
             return requested;
         }
 
-        let ceiling = self.max_worker_size(job);
-        let is_possible = |size: &Capacity| size.can_hold(&requested) && ceiling.admits(size);
+        let max_size = self.max_worker_size(job);
+        let is_possible = |size: &Capacity| size.can_hold(&requested) && max_size.admits(size);
         let larger = |max: Capacity, size: Capacity| max.max_each(&size);
 
         let workers = self.known_workers().filter(|worker| fit::suits(&spec, worker)).map(|worker| worker.capacity);

@@ -33,8 +33,10 @@ impl State {
         self.gang_members(gang).filter_map(|member| self.attempt(member.id, member.attempt))
     }
 
-    /// The attempt of rank 0 in the round of `member`. `caller` must be the agent that runs `member`. Knowing the fence
-    /// is not enough, because fences are public.
+    /// Given the attempt of a gang member, returns the concurrent attempt of the gang's first member (rank 0).
+    ///
+    /// `caller` must be the agent that runs `member`. The fencing token in `member` is public, so it does not authorize
+    /// the caller.
     ///
     /// # Errors
     /// If the attempt is unknown, has ended or is not the caller's.
@@ -65,10 +67,12 @@ impl State {
         round.any(|attempt| RoundCause::of(attempt) == RoundCause::Declined)
     }
 
-    /// Picks a port for a new round. No live round may use it on any worker, because two workers may share a host.
+    /// Picks a network port for a gang that is about to start. The port differs from those of all running gangs, even
+    /// on other workers, because two workers may share a host.
     ///
-    /// The previous round may have failed because another program uses its port, `last`, and perhaps neighbouring
-    /// ports. So `last` is skipped, and consecutive fences yield ports that lie far apart.
+    /// The gang's previous round may have failed because another program uses its port, `last`, and perhaps
+    /// neighbouring ports. So `last` is skipped, and the search starts at a pseudo-random port that is derived from
+    /// `fence`.
     pub(crate) fn free_port(&self, fence: u64, last: Option<u16>) -> Option<u16> {
         const STRIDE: u64 = 2_503;
         let skipped = usize::try_from(fence.wrapping_mul(STRIDE) % PORTS.len() as u64).unwrap_or_default();

@@ -15,7 +15,8 @@ use crate::model::{
     pipeline::{JobOptions, Pipeline},
 };
 
-/// Maximum number of jobs that are searched for handlers, below [`crate::dependencies::ROLLBACK_LEVEL`].
+/// Maximum number of jobs that are searched for failure handlers in a pipeline from before
+/// [`crate::dependencies::ROLLBACK_LEVEL`].
 const MAX_SEARCHED: usize = 10_000;
 /// If an array has assigned more tasks than this, it is assumed that one of them has started a process.
 const MAX_TASKS_SEARCHED: u32 = 1_000;
@@ -41,12 +42,13 @@ impl State {
         Some(has_earlier_work || self.undone_by(rollback).any(may_have_started))
     }
 
-    /// The handlers of which `job` is a follow-up step.
+    /// The failure handlers that `job` follows up on: its condition tests whether they have run.
     pub(super) fn handlers_followed_by(&self, job: JobId) -> Vec<JobId> {
         self.job_options(job).and_then(JobOptions::condition).map(|condition| condition.handlers()).unwrap_or_default()
     }
 
-    /// Whether a rollback is due or running. A pipeline that replaces this one must then wait for all of its jobs.
+    /// Whether a failure has triggered a rollback in the pipeline that has not finished. A newer pipeline that replaces
+    /// this one must then wait for this pipeline's jobs.
     #[must_use]
     pub fn is_handling_failure(&self, pipeline: &Pipeline) -> bool {
         if !pipeline.has_rollback_rules() {
@@ -59,7 +61,8 @@ impl State {
             .any(|job| rolls_back(job) || self.handlers_followed_by(job).into_iter().any(rolls_back))
     }
 
-    /// The rule below [`crate::dependencies::ROLLBACK_LEVEL`], by which every failure handler counts as a rollback.
+    /// Whether a failure has triggered any failure handler or follow-up step that has not ended. Used for pipelines
+    /// from before [`crate::dependencies::ROLLBACK_LEVEL`], in which every handler counts as a rollback.
     fn has_any_due_handler(&self, pipeline: &Pipeline) -> bool {
         let is_due = |job: &Job| {
             let Some(dependent) = self.dependent(job.id) else { return false };
@@ -73,7 +76,8 @@ impl State {
         self.has_failed(pipeline) && jobs.filter(|job| !job.state.is_terminal()).any(is_due)
     }
 
-    /// The failure handlers and follow-up steps that are due and have not ended.
+    /// The unfinished failure handlers that a failure has triggered, and the unfinished steps that follow such
+    /// handlers.
     pub(crate) fn due_handlers(&self, pipeline: &Pipeline) -> Vec<JobId> {
         if !self.has_failed(pipeline) {
             return Vec::new();
@@ -89,7 +93,7 @@ impl State {
 
     /// The jobs of a pipeline that a failure has reached, or will reach when their dependencies are settled.
     fn downstream_of_failures(&self, pipeline: &Pipeline) -> BTreeSet<JobId> {
-        let has_rest_failed = pipeline.progress().is_some_and(|planned| planned.failed.is_some());
+        let has_rest_failed = pipeline.progress().is_some_and(|progress| progress.failed.is_some());
         let has_failed_upstream =
             |dependent: DependencyState| dependent.failed.is_some() || (dependent.after_rest && has_rest_failed);
 

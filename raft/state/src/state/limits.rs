@@ -34,7 +34,8 @@ impl State {
         self.counted_in(group, Measure::Jobs).try_into().unwrap_or(u32::MAX)
     }
 
-    /// How much of a measure a group uses. For [`Group::EachUser`], the maximum over the users to whom it applies.
+    /// How much of a resource a group's running jobs count against its limit. For the per-user default limit
+    /// ([`Group::EachUser`]), returns the highest amount of any user to whom that default applies.
     #[must_use]
     pub fn counted_in(&self, group: Group, measure: Measure) -> u64 {
         let groups = &self.indexes.groups;

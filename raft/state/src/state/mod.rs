@@ -93,8 +93,8 @@ impl State {
         self.pipelines.len()
     }
 
-    /// The keys of the rows that were written or removed since the last call, in key order. The write-behind stores
-    /// these rows, and subscribers are woken for them.
+    /// Returns the keys of the rows that were written or removed since the last call, in key order. The node writes
+    /// these rows to disk in the background, and wakes their subscribers.
     pub fn take_changes(&mut self) -> Changes {
         Changes { keys: std::mem::take(&mut self.dirty).into_iter().collect() }
     }
@@ -134,7 +134,7 @@ impl State {
         self.cluster().map_or_else(Weights::default, |cluster| cluster.weights)
     }
 
-    /// When a job may start on capacity that is reserved for an earlier one.
+    /// The policy that decides whether a job may start on capacity that is reserved for a job ahead of it in the queue.
     #[must_use]
     pub fn backfill(&self) -> Backfill {
         self.cluster().and_then(Cluster::backfill).unwrap_or_default()
@@ -146,7 +146,7 @@ impl State {
         self.cluster().and_then(Cluster::half_life_ms).unwrap_or(DEFAULT_HALF_LIFE_MS)
     }
 
-    /// When workers are set aside because they flap.
+    /// The policy for withholding jobs from workers that keep losing sessions or attempts.
     #[must_use]
     pub fn set_aside_policy(&self) -> SetAsidePolicy {
         self.cluster().map_or_else(SetAsidePolicy::default, |cluster| cluster.set_aside)
@@ -193,6 +193,7 @@ impl State {
         let mut walk = self.indexes.queue.walk();
         let queued = iter::from_fn(move || {
             let (order, class) = walk.next()?;
+            // A walk returns only the first job of each class, unless it is asked for the next one.
             walk.continue_class((order, class));
             Some(order)
         });
@@ -202,7 +203,8 @@ impl State {
         queued.filter_map(|order| self.queued_job(order)).chain(waiting)
     }
 
-    /// The job at a queue position, which contains the log position of the job's submission or of its last release.
+    /// The job at a queue position. It is looked up by the log position of its submission or, if it was held, of its
+    /// last release.
     pub fn queued_job(&self, (_, index, offset): QueuePosition) -> Option<&Job> {
         let released = || self.indexes.released.get(&(index, offset)).and_then(|id| self.jobs.get(id));
         self.submitted_at_position((index, offset)).or_else(released)
@@ -274,7 +276,8 @@ impl State {
         self.indexes.counts
     }
 
-    /// Jobs whose backoff has ended by the leader's clock, but not yet by the newest applied stamp.
+    /// The jobs whose backoff has ended by `now`, the leader's time. They are not in the queue yet, because the state's
+    /// time advances only with the next log entry.
     pub fn backoff_ended(&self, now: Millis) -> BTreeMap<QueuePosition, JobClass> {
         let due = self.indexes.backoff.iter().take_while(|(until, _)| *until <= now).take(MAX_BACKOFF_ENDED);
         due.filter_map(|&(_, position)| {

@@ -127,8 +127,8 @@ impl State {
 
     /// Whether a job of the pipeline ended without success and was not retried.
     pub(super) fn has_failed(&self, pipeline: &Pipeline) -> bool {
-        if let Some(planned) = pipeline.progress() {
-            return planned.has_failed;
+        if let Some(progress) = pipeline.progress() {
+            return progress.has_failed;
         }
         if pipeline.jobs.failed == 0 {
             return false;
@@ -159,8 +159,8 @@ impl State {
         jobs.filter_map(|(_, position)| self.submitted_at_position(*position))
     }
 
-    /// Up to `max` jobs that a pipeline's cancellation has yet to cancel, newest first. Jobs that always run are
-    /// spared, unless `all` is set or the pipeline was never admitted.
+    /// Up to `max` jobs that a pipeline's cancellation has yet to cancel, newest first. Jobs that run despite a
+    /// cancellation, as with `if = "always"`, are included only if `all` is set or the pipeline never began to run.
     pub fn jobs_to_cancel(&self, pipeline: &Pipeline, all: bool, max: usize) -> Vec<JobId> {
         let newest = |runs_always: bool| {
             let range = (pipeline.id, runs_always, (0, 0))..=(pipeline.id, runs_always, (u64::MAX, u32::MAX));
@@ -222,7 +222,7 @@ impl State {
         let first_run = self.earlier_runs(pipeline).last().unwrap_or(pipeline).position();
 
         let is_first_run =
-            |other: &Pipeline| other.progress().is_some_and(|planned| planned.started && planned.retry_of.is_none());
+            |other: &Pipeline| other.progress().is_some_and(|progress| progress.started && progress.retry_of.is_none());
         let mut newer = self.pipelines_newest_first(None).take_while(|other| other.position() > first_run);
         newer.find(|other| other.replace_group() == Some(group) && is_first_run(other))
     }
@@ -250,7 +250,8 @@ impl State {
         index::queue_position(job, spec, self.job_options(job.id))
     }
 
-    /// When a job entered the queue, as a timer: at its submission or, if it was held, at its release.
+    /// When a job entered the queue: at its submission or, if it was held, at its release. The time is adjusted for
+    /// later clock jumps ([`State::as_timer`]).
     pub fn queued_at(&self, job: &Job) -> Millis {
         let released = self.job_options(job.id).and_then(|options| options.released);
         self.as_timer(released.map_or(job.submitted_at, |released| released.at))

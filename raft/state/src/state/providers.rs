@@ -14,11 +14,11 @@ use crate::model::{
     registry::WorkerState,
 };
 
-/// Maximum number of deliveries in a provider's row. The oldest one is dropped first.
+/// Maximum number of records of supplied machines ([`Delivery`]) in a provider's row. The oldest is dropped first.
 const MAX_DELIVERIES: usize = 12;
-/// Maximum length of the message about an unfit machine in a provider's row, in bytes.
+/// Maximum length of the stored error message about a machine that booted but ran no job, in bytes.
 const MAX_UNFIT_MESSAGE: usize = 200;
-/// How long a worker's failure counts against its image.
+/// How long a worker's failure is taken as evidence that its image is broken.
 pub const IMAGE_FAILURE_WINDOW_MS: u64 = 60_000;
 
 impl State {
@@ -84,9 +84,10 @@ impl State {
         self.put_provisioned_worker(provisioned.with(ProvisionedWorker::HAS_WORKED, &()));
     }
 
-    /// Records that a worker shut down unexpectedly during a short attempt. If it has finished no work, its pool backs
-    /// off. Each job has its own backoff too, but that does not bound the cost of many jobs that shut down their
-    /// machines.
+    /// Records that a worker shut down unexpectedly soon after an attempt began. If the worker has done no useful work,
+    /// this counts towards a backoff for its pool's orders.
+    ///
+    /// The job's own backoff is not enough: many jobs that each shut down their machine would still cause many orders.
     pub(crate) fn record_early_end(&mut self, id: WorkerId) {
         let Some(provisioned) = self.unproven_machine(id) else { return };
         let Some(provider) = self.provider(&provisioned.provider) else { return };
@@ -111,8 +112,8 @@ impl State {
         }
     }
 
-    /// Whether a machine has fewer GPUs than its pool orders for every worker. Such a machine counts as defective, and
-    /// not as a sample of what the provider delivers.
+    /// Whether a custom provider has supplied a machine with fewer GPUs than its pool requires. Such a machine counts
+    /// as defective, and is not used to predict the size of later machines.
     pub fn lacks_gpus(&self, provisioned: &ProvisionedWorker) -> bool {
         let (Some(pool), Some(worker)) = (self.pool(&provisioned.pool), self.worker(provisioned.id)) else {
             return false;
@@ -150,8 +151,8 @@ impl State {
             return;
         };
 
-        // A machine may boot and fail between two polls, and so still appear as `Created`. Only a transient failure or
-        // a lack of capacity shows that it never booted.
+        // A machine may boot and fail between two polls, and so still appear as `Created`. It is therefore assumed to
+        // have booted, unless the failure is transient or due to a lack of capacity.
         let has_booted = matches!(provisioned.phase, Phase::Started | Phase::Enrolled)
             || (provisioned.phase == Phase::Created && !failure.is_transient() && !failure.is_size_related());
         // If a job's image may be the cause, the failure must not delay other jobs.
@@ -164,21 +165,24 @@ impl State {
         self.write_provider(provider.with_unfit_machine(provisioned, Defect::RanNothing, error, self.stamp()));
     }
 
-    /// Records what a custom provider has delivered, when the worker has opened its first session.
+    /// Records the actual size, architecture and lifetime of a machine from a custom provider, when its agent first
+    /// connects. The scheduler predicts from this record what the next order of the same pool and size will supply.
     pub(crate) fn record_delivery(&mut self, id: WorkerId) {
         let (Some(provisioned), Some(worker)) = (self.provisioned_worker(id), self.worker(id)) else { return };
         let Some(provider) = self.provider(&provisioned.provider).filter(|provider| provider.is_custom()) else {
             return;
         };
-        if self.feature_level() < POOL_SHAPES_LEVEL || !worker.past_sessions.is_empty() || self.lacks_gpus(provisioned)
-        {
+        let is_first_session = worker.past_sessions.is_empty();
+        if self.feature_level() < POOL_SHAPES_LEVEL || !is_first_session || self.lacks_gpus(provisioned) {
             return;
         }
 
+        // Replace the previous record for this pool and size. The machine counts as unused until `record_use` resets
+        // the count.
         let mut deliveries = provider.deliveries();
         let index = deliveries.iter().position(|delivery| delivery.is_for(&provisioned.pool, provisioned.size));
         let unused_tries = match index.map(|index| deliveries.remove(index)) {
-            // A machine that was ordered before the last delivery belongs to the same try.
+            // This machine was already on order when the previous one arrived, so both count as one try.
             Some(last) if provisioned.ordered_at <= last.at => last.unused_tries,
             Some(last) => last.unused_tries.saturating_add(1),
             None => 1,
@@ -210,7 +214,8 @@ impl State {
         }
     }
 
-    /// Clears a pool's records of deliveries and unfit machines. Returns whether there were any.
+    /// Deletes what providers have recorded about a pool's past machines: their actual sizes and their defects. Returns
+    /// whether there were any records.
     pub(crate) fn clear_deliveries(&mut self, pool: &str) -> bool {
         let without_records = |provider: &Provider| {
             let (removed, kept): (Vec<_>, Vec<_>) =
@@ -236,8 +241,11 @@ pub fn counted_pool_size(state: &State, pool: &Pool, provider: &str) -> usize {
     counted_workers(state, pool, provider).count()
 }
 
-/// The workers that count against a pool's maximum. A worker counts from its order until its deletion is confirmed. A
-/// failing provider may not confirm this for a long time, so its written-off workers do not block other providers.
+/// The workers that count against a pool's maximum when it orders from `provider`. A worker counts from its order until
+/// its deletion is confirmed.
+///
+/// A failing provider may not confirm deletions for a long time. So the workers of other providers are left out if they
+/// are presumed gone ([`is_written_off`]).
 pub fn counted_workers<'a>(
     state: &'a State,
     pool: &Pool,
@@ -257,8 +265,9 @@ pub fn is_written_off(state: &State, provisioned: &ProvisionedWorker) -> bool {
         && (is_refused(state, provisioned) || is_abandoned(state, provisioned))
 }
 
-/// Whether the agent has exited or was removed while its provider is failing or inactive. The contract of custom
-/// providers requires a machine to shut down when its agent exits.
+/// Whether a custom provider's machine is presumed gone: its agent has exited or was removed, and the provider cannot
+/// confirm the deletion because it is failing or inactive. Custom providers must shut a machine down when its agent
+/// exits.
 fn is_abandoned(state: &State, provisioned: &ProvisionedWorker) -> bool {
     let is_unavailable = |provider: &Provider| provider.error.is_some() || provider.state != ProviderState::Active;
     state.provider(&provisioned.provider).is_some_and(|provider| provider.is_custom() && is_unavailable(provider))
@@ -280,7 +289,8 @@ pub fn is_custom(state: &State, provisioned: &ProvisionedWorker) -> bool {
     state.provider(&provisioned.provider).is_some_and(Provider::is_custom)
 }
 
-/// A pool's failed workers that count against `image` at `now`, oldest first, each with its failure and message.
+/// The pool's workers that have recently failed because of `image`, oldest first, each with its failure and message. A
+/// failure is recent for [`IMAGE_FAILURE_WINDOW_MS`], or longer while a custom provider is retrying it.
 pub fn image_failures<'a>(
     state: &'a State,
     pool: &str,
@@ -300,8 +310,12 @@ pub fn image_failures<'a>(
         .collect();
     failed.sort_by_key(|(provisioned, ..)| Reverse(provisioned.active_at));
 
-    // A custom provider's machine may take longer than the window to fail. So an older failure still counts if another
-    // machine was ordered within its window, and that machine is starting or has a failure that counts.
+    // Keep the failures that still count. A custom provider's machine may take longer than the window to fail, which
+    // would hide a series of failures. So an expired failure also counts if a retry was ordered within its window.
+    //
+    // `order_times` holds the order times of possible retries: the machines that are still starting, and those whose
+    // failure counts. Failures are visited newest first, so a retry is added before the failure that caused it is
+    // checked.
     let mut order_times: Vec<_> =
         of_image().filter(|provisioned| provisioned.is_starting()).map(|provisioned| provisioned.ordered_at).collect();
     failed.retain(|(provisioned, ..)| {

@@ -34,8 +34,8 @@ impl State {
         self.member(node).is_some_and(|member| member.removed_at.is_none())
     }
 
-    /// An older member with the same address as `newcomer`. An address leads to one node only. So if `newcomer` has
-    /// just joined and is reachable there, it is the older member's machine, which has lost its disk.
+    /// Finds an older member with the same address as `newcomer`. Two nodes cannot share an address, so if `newcomer`
+    /// is reachable there, the older member has lost its disk and has joined again as `newcomer`.
     #[must_use]
     pub fn predecessor_at_address(&self, newcomer: NodeId) -> Option<&Member> {
         let newcomer = self.member(newcomer).filter(|member| member.removed_at.is_none())?;

@@ -60,6 +60,7 @@ impl State {
         self.check_capacity()
     }
 
+    /// Indexes all jobs, and checks that their specs, attempts and options are consistent with them.
     fn rebuild_jobs(&mut self) -> Result<(), CorruptRow> {
         if self.jobs.len() != self.specs.len() {
             return Err(corrupt(RowKey::Meta, "the numbers of specs and jobs differ"));
@@ -68,11 +69,15 @@ impl State {
         let stamp = self.stamp();
         for (id, job) in self.jobs.iter() {
             let spec = self.specs.get(id).ok_or_else(|| corrupt(RowKey::Job(*id), "it has no spec"))?;
+
             let is_assigned = matches!(job.state, JobState::Scheduled | JobState::Running);
             let newest = self.attempts.get(&(*id, job.attempt));
-            if newest.is_some_and(Attempt::is_live) != is_assigned || newest.is_none() != (job.attempt == 0) {
+            let has_live_attempt = newest.is_some_and(Attempt::is_live);
+            let expects_attempt = job.attempt != 0;
+            if has_live_attempt != is_assigned || newest.is_some() != expects_attempt {
                 return Err(corrupt(RowKey::Job(*id), "its newest attempt does not fit its state"));
             }
+
             self.indexes.add_job(job, &spec, self.job_options.get(id), stamp);
             self.indexes.set_declined(job, || newest);
         }
@@ -123,6 +128,7 @@ impl State {
         Ok(())
     }
 
+    /// Indexes all attempts, and counts the live ones against the limits of their jobs.
     fn rebuild_attempts(&mut self) -> Result<(), CorruptRow> {
         for (&(id, number), attempt) in self.attempts.iter() {
             // Only a job's newest attempt may be live.
@@ -132,6 +138,7 @@ impl State {
                 .filter(|job| if attempt.is_live() { number == job.attempt } else { number <= job.attempt });
             let job = job.ok_or_else(|| corrupt(RowKey::Attempt(id, number), "its job does not refer to it"))?;
 
+            // Decoding a spec is expensive, so the closure is called only for live attempts.
             let options = self.job_options.get(&id);
             let priority = options.and_then(|options| options.priority);
             let spec_and_footprint = || {

@@ -75,7 +75,7 @@ impl State {
     /// A job of the pipeline that has itself failed and was not retried. Prefers the first failure, if that is
     /// recorded.
     pub(super) fn pipeline_failure(&self, pipeline: &Pipeline) -> Option<&Job> {
-        let first = pipeline.progress().and_then(|planned| self.job(planned.failed?));
+        let first = pipeline.progress().and_then(|progress| self.job(progress.failed?));
         let mut jobs = first.into_iter().chain(self.pipeline_jobs(pipeline.id, None));
         jobs.find(|job| self.has_own_failure(job) && self.is_current_in_pipeline(job.id))
     }

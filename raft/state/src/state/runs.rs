@@ -38,14 +38,14 @@ fn is_newer(schedule: &Schedule, run: Run, other: Run) -> bool {
 }
 
 impl State {
-    /// The open runs of a schedule, oldest first.
+    /// The started runs of a schedule whose results are not recorded yet, oldest first.
     fn open_runs(&self, schedule: &Schedule) -> Vec<Run> {
         let ends = schedule.settled_outcomes().ends;
         let recent = schedule.runs.iter().filter(|run| run.is_started() && !ends.contains_key(&run.at));
         self.older_open_runs(&schedule.name).chain(recent.copied()).collect()
     }
 
-    /// The open runs of a schedule that are no longer in its history, oldest first.
+    /// The runs that have dropped out of a schedule's history before their results were recorded, oldest first.
     pub fn older_open_runs(&self, schedule: &str) -> impl DoubleEndedIterator<Item = Run> {
         let key = name_key(schedule);
         self.open_runs.range((key, WallTime(0))..=(key, WallTime(u64::MAX))).map(|(_, open)| open.run)
@@ -59,16 +59,16 @@ impl State {
         runs
     }
 
-    /// The open runs of a schedule that have ended, oldest first.
+    /// The runs of a schedule that have ended, but whose results are not recorded in its row yet, oldest first.
     pub fn unsettled_runs(&self, schedule: &Schedule) -> Vec<(Run, RunEnd)> {
         let ended = |run: Run| Some((run, self.run_end(&schedule.name, run)?));
         self.open_runs(schedule).into_iter().filter_map(ended).collect()
     }
 
-    /// Whether a schedule will use this id for a time that is not due yet.
+    /// Whether `id` is the id that a schedule will give to one of its future runs.
     pub(crate) fn is_future_run(&self, id: u128) -> bool {
         let at = due_time(id);
-        // Cron times are whole minutes, so nearly all ids need no search.
+        // A run's id contains its due time, which is a whole minute. This rules out nearly all ids without a search.
         if !at.0.is_multiple_of(60_000) {
             return false;
         }
@@ -86,14 +86,14 @@ impl State {
             return self.current_run(JobId(id)).0;
         }
 
-        let has_started = |retry: &&Pipeline| retry.progress().is_some_and(|planned| planned.started);
+        let has_started = |retry: &&Pipeline| retry.progress().is_some_and(|progress| progress.started);
         let retries =
             successors(self.pipeline(PipelineId(id)), |pipeline| self.retry_of_pipeline(pipeline).filter(has_started));
         retries.last().map_or(id, |newest| newest.id.0)
     }
 
-    /// If the new job or pipeline `retry` retries a run in a schedule's history, clears the recorded result of that
-    /// run.
+    /// Clears the recorded result of a scheduled run when that run is retried. `retry` is the id of the new job or
+    /// pipeline. Does nothing if the retried work is not in a schedule's history.
     pub(crate) fn reopen_run(&mut self, retry: u128) {
         let earlier = |id: &u128| match self.job(JobId(*id)) {
             Some(job) => job.retry_of.as_deref().map(|job| job.0),
@@ -205,8 +205,8 @@ impl State {
         }
     }
 
-    /// Whether a schedule stays paused when it is put again. A pause that only a revocation or a transfer caused is
-    /// lifted.
+    /// Whether a schedule is paused and stays paused when it is updated. An update lifts a pause that was caused only
+    /// by revoking the owner or by transferring the schedule.
     #[must_use]
     pub fn keeps_pause(&self, schedule: &Schedule) -> bool {
         let has_lost_owner = || self.is_revoked(schedule.owner) || schedule.is_transferred();
@@ -228,7 +228,7 @@ impl State {
             return;
         }
 
-        // If the dropped run is still open, it moves to a row of its own.
+        // If the dropped run was started and has no recorded result yet, keep tracking it in a row of its own.
         let mut outcomes = schedule.settled_outcomes();
         outcomes.missed_since.remove(&oldest.at);
         if outcomes.ends.remove(&oldest.at).is_none() && oldest.is_started() {

@@ -11,7 +11,8 @@ use crate::model::{
 const MINUTE_MS: u64 = 60_000;
 
 impl State {
-    /// Whether a schedule's file must be parsed in the current dialect, without falling back to that of release 0.3.0.
+    /// Whether a schedule's pipeline file must be parsed with the current syntax, without falling back to the syntax of
+    /// release 0.3.0.
     #[must_use]
     pub fn has_current_dialect(&self, schedule: &str) -> bool {
         self.scheduled_work
@@ -53,7 +54,7 @@ impl State {
             return false;
         }
 
-        // The job's environment still names the schedule after the schedule is removed.
+        // Try the schedule name in the job's environment first, which works even if the schedule was removed.
         let is_run_of = |schedule: &str| run_id(schedule, at) == run;
         self.schedule_in_env(job).is_some_and(|name| is_run_of(&name))
             || self.schedules().any(|schedule| is_run_of(&schedule.name))
@@ -90,7 +91,8 @@ impl State {
             if schedule.paused.is_none() {
                 self.write_schedule(Schedule { paused: Some(by), ..schedule });
             } else if self.feature_level() >= TRACKING_LEVEL {
-                // A user has already paused this schedule. Record that, because older pauses lack the flag.
+                // A user has already paused this schedule. Pauses from older releases lack the flag, so set it now.
+                // Otherwise the pause would look like a result of the revocation.
                 schedule.extensions.set(Schedule::PAUSED_ON_REQUEST, &true);
                 self.write_schedule(schedule);
             }
@@ -105,7 +107,8 @@ impl State {
         }
     }
 
-    /// Changes whenever the result of validating the stored schedules and templates may change.
+    /// A hash of everything that the validity of stored schedules and templates depends on. They need to be validated
+    /// again only when it changes.
     #[must_use]
     pub fn definitions_hash(&self) -> u128 {
         let of_admins = self.schedules().filter(|schedule| matches!(schedule.owner, Caller::Admin(_)));

@@ -157,8 +157,8 @@ impl State {
         by_age.collect::<BTreeMap<_, _>>().into_values().rev()
     }
 
-    /// The caller's newest job with this name, or else the newest such job of another user. Under private rights, only
-    /// the jobs of the caller's teams are considered for the latter.
+    /// The caller's newest job with this name. If there is none, falls back to the newest such job of any user or,
+    /// under private rights, of the caller's teams.
     fn find_by_name(&self, name: &str, caller: Caller) -> Option<JobId> {
         let own = self.own_named(name, caller).next();
         let of_teams = || {

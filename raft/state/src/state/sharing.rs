@@ -75,7 +75,7 @@ impl State {
             .map_or_else(|| self.identity(Caller::Agent(worker))?.team(), ProvisionedWorker::team)
     }
 
-    /// The Unix account under which isolating workers run a user's jobs.
+    /// The Unix account under which a user's jobs run on workers that isolate users from each other.
     #[must_use]
     pub fn account_of(&self, caller: Caller) -> Option<&str> {
         self.profile(caller)?.account.as_deref()
@@ -109,35 +109,37 @@ impl State {
     #[must_use]
     pub fn job_ownership(&self, id: JobId) -> Option<Ownership> {
         let job = self.job(id)?;
-        // A task counts as created together with its array, so that a transfer covers either both or neither.
-        let since = self.task(id).and_then(|(array, _)| self.job(array)).unwrap_or(job).submitted_at;
-        Some(Ownership { owner: job.owner, team: self.team_of(id), created_at: since })
+        // A task gets its array's creation time, so that a transfer of the owner's work to another user covers either
+        // both or neither.
+        let created_at = self.task(id).and_then(|(array, _)| self.job(array)).unwrap_or(job).submitted_at;
+        Some(Ownership { owner: job.owner, team: self.team_of(id), created_at })
     }
 
     #[must_use]
     pub fn template_ownership(&self, name: &str) -> Option<Ownership> {
-        let since = self.template_versions(name).next_back()?.at;
-        Some(Ownership { owner: self.template_owner(name)?, team: self.template(name)?.team(), created_at: since })
+        let created_at = self.template_versions(name).next_back()?.at;
+        Some(Ownership { owner: self.template_owner(name)?, team: self.template(name)?.team(), created_at })
     }
 
     /// Whether the caller is the object's owner, a member of its team, or has taken over the owner's work.
     #[must_use]
-    pub fn shares(&self, caller: Caller, Ownership { owner, team, created_at: since }: &Ownership) -> bool {
-        let successor = || self.profile(*owner)?.successor.filter(|(_, at)| since <= at);
+    pub fn shares(&self, caller: Caller, Ownership { owner, team, created_at }: &Ownership) -> bool {
+        let successor = || self.profile(*owner)?.successor.filter(|(_, at)| created_at <= at);
         *owner == caller
             || team.as_deref().and_then(|team| self.team(team)).is_some_and(|team| team.has_member(caller))
             || successor().is_some_and(|(user, _)| caller.user() == Some(user))
     }
 
-    /// Whether the caller may take over an object, because the caller is in the object's team and the owner has left
-    /// it.
+    /// Whether the caller may take over an object: the caller is in the object's team, and the owner has left that
+    /// team.
     pub(crate) fn may_take_over(&self, caller: Caller, ownership: Option<Ownership>) -> bool {
         let Some(Ownership { owner, team: Some(team), .. }) = ownership else { return false };
         !self.is_in_team(owner.into(), &team) && self.team(&team).is_some_and(|team| team.has_member(caller))
     }
 
     /// Checks that a user may rerun an object under its owner's account, as a retry does under private rights. The user
-    /// must be the owner, or both must be in the object's team. Being the owner's successor is not enough.
+    /// must be the owner, or the user and the owner must both be in the object's team. A transfer of the owner's work
+    /// to the user is not enough.
     ///
     /// # Errors
     /// If the user may not act as the owner.
@@ -145,6 +147,7 @@ impl State {
         if user.is_admin {
             return Ok(());
         }
+        // The caller is an administrator, but uses an API key of a lower scope.
         if matches!(user.caller, Caller::Admin(_)) {
             return Err(Refusal::Forbidden { reason: ADMIN_SCOPE_REQUIRED.to_owned() });
         }
@@ -178,8 +181,8 @@ impl State {
         self.job_options(self.array_or_job(job)).is_some_and(|options| options.extensions.has(JobOptions::CAPTURED))
     }
 
-    /// Whether the caller may read a job's captured variables, or run other code with them. Only the owner may, not
-    /// administrators, team members or successors.
+    /// Whether the caller may read the variables that a job has captured from its submitter's environment, or run other
+    /// code with them. Only the job's owner may; even administrators may not.
     #[must_use]
     pub fn may_use_env(&self, caller: Caller, job: JobId) -> bool {
         !self.has_captured_env(job) || self.job(job).is_some_and(|job| job.owner == caller)
@@ -217,7 +220,8 @@ impl State {
             return Ok(());
         }
 
-        // The ownership of a removed job is unknown. Its outputs are allowed if the owner has never lost any access.
+        // If the producing job was removed, its ownership is unknown. Its outputs are then allowed only if the
+        // consuming job's owner has never lost access to anything.
         let has_lost_nothing = self.profile(owner.caller).is_none_or(|profile| profile.access_losses == 0);
         let may_read =
             |id| self.job_ownership(id).map_or(has_lost_nothing, |ownership| self.shares(owner.caller, &ownership));
@@ -272,6 +276,7 @@ impl State {
     /// Whether the viewer may read a job's outputs. Outputs can outlive their job, so access is also granted through
     /// the job's pipeline run, through retries that inherit them, and through jobs that use them as inputs.
     fn may_read_outputs(&self, viewer: Viewer, job: JobId) -> bool {
+        // Search the jobs and pipeline runs that keep the outputs, until one is found that the viewer may read.
         let mut to_visit = vec![OutputOwner::Job(job)];
         let mut seen = BTreeSet::new();
         while let Some(owner) = to_visit.pop() {
@@ -292,6 +297,8 @@ impl State {
                 OutputOwner::Run(_) => {}
             }
 
+            // A readable job that uses the outputs as inputs grants access, if its owner may still read them. A retry
+            // inherits the outputs, so it is searched too.
             for consumer in self.indexes.files.consumers_of(owner) {
                 match consumer {
                     OutputConsumer::Input(job) if self.may_read_job(viewer, job) && self.check_inputs(job).is_ok() => {

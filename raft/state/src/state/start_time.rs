@@ -23,7 +23,7 @@ impl State {
             && self.awaits_first_start(job.id)
     }
 
-    /// The earliest time that a deferred job waits for.
+    /// The earliest `--start-at` time that a job still waits for.
     #[must_use]
     pub fn next_start_time(&self) -> Option<WallTime> {
         self.indexes.start_times.get_min().map(|&(at, _)| at)
@@ -91,7 +91,8 @@ impl State {
         })
     }
 
-    /// Delays a pending job after a recovery until a lease that the lost members may have granted has expired.
+    /// Delays a pending job after a disaster recovery. The lost members may have assigned the job without this node's
+    /// knowledge, so the job waits until the lease of such an attempt would have expired.
     pub(super) fn with_recovery_delay(&self, job: Job, spec: &JobSpec) -> Job {
         match self.end_of_lost_leases(spec).filter(|until| *until > self.stamp()) {
             Some(until) if job.state == JobState::Pending => Job { not_before: job.not_before.max(Some(until)), ..job },
@@ -99,8 +100,8 @@ impl State {
         }
     }
 
-    /// The end of a pending job's delay after a recovery, which may have passed. `None` if the job was not delayed, or
-    /// waits longer for another reason.
+    /// The time until which a pending job is delayed because of a disaster recovery. The time may be in the past.
+    /// `None` if the job was not delayed, or waits longer for another reason.
     #[must_use]
     pub fn recovery_delay_end(&self, job: &Job) -> Option<Millis> {
         // Most clusters have had no recovery, and need not decode the spec.

@@ -18,8 +18,8 @@ use crate::model::{
     start_time::DEFERRED,
 };
 
-/// Maximum number of tombstones deleted per command, so that a burst of removals an hour ago does not delay one command
-/// now.
+/// Maximum number of expired tombstones deleted per command. Jobs that were removed together have tombstones that
+/// expire together, and deleting them all at once would stall a command.
 const TOMBSTONES_PER_COMMAND: usize = 64;
 /// Maximum number of token rows deleted per command. A single token may have 10,000 rows, one for each use.
 const TOKEN_ROWS_PER_COMMAND: usize = 64;
@@ -203,6 +203,7 @@ impl State {
     /// revoked, because its private key was destroyed with the worker.
     fn delete_provisioned_worker(&mut self, at: Millis, id: WorkerId) {
         self.indexes.deleted_workers.remove(&(at, id));
+        // Keep the row for another retention period if it is still evidence that its image is broken.
         if let Some(provisioned) =
             self.provisioned_worker(id).filter(|provisioned| counts_against_image(self, provisioned)).cloned()
         {
@@ -222,15 +223,18 @@ impl State {
         }
     }
 
+    /// Writes a new or changed attempt, and updates the counts for limits, the usage meters and the indexes.
     pub(crate) fn put_attempt(&mut self, attempt: Attempt) {
         let AttemptRef { job: job_id, attempt: number, .. } = attempt.id;
         let key = (job_id, number);
-        let live = self.attempts.get(&key).filter(|old| old.is_live());
-        let was_live = live.is_some();
-        let was_running = live.is_some_and(|old| old.started_at.is_some());
+        let old_if_live = self.attempts.get(&key).filter(|old| old.is_live());
+        let was_live = old_if_live.is_some();
+        let was_running = old_if_live.is_some_and(|old| old.started_at.is_some());
 
-        // Limits change only when an attempt begins or ends, so the spec is decoded only then.
-        let spec = if was_live == attempt.is_live() { None } else { self.spec(job_id) };
+        // Count the attempt against its job's limits when it begins, and release them when it ends. For any other
+        // change, `spec` and `needed` are `None`, which avoids decoding the spec.
+        let begins_or_ends = was_live != attempt.is_live();
+        let spec = if begins_or_ends { self.spec(job_id) } else { None };
         let needed = spec.as_ref().map(|spec| self.footprint_on(job_id, spec, attempt.worker));
         if let Some((needed, job)) = needed.zip(self.jobs.get(&job_id)) {
             let change = if attempt.is_live() { Change::Add } else { Change::Remove };
@@ -243,6 +247,7 @@ impl State {
             }
         }
 
+        // `start_meter` does nothing until the process has started, so the meter starts only once.
         if attempt.is_live() && !was_running {
             self.start_meter(&attempt);
         }
@@ -377,27 +382,27 @@ impl State {
         // Removing a job must not touch `updated_at`, which decides when retention removes the remaining jobs.
         let updated_at = if after.is_some() { self.stamp() } else { old.updated_at };
         let pipeline = Pipeline { jobs, updated_at, ..old.clone() };
-        let planned = old.progress().map(|planned| self.count_in_plan(planned, job, before, after));
-        self.put_pipeline(pipeline.with(Pipeline::PROGRESS, &planned));
+        let progress = old.progress().map(|progress| self.count_in_plan(progress, job, before, after));
+        self.put_pipeline(pipeline.with(Pipeline::PROGRESS, &progress));
     }
 
     fn count_in_plan(
         &self,
-        mut planned: PipelineProgress,
+        mut progress: PipelineProgress,
         id: JobId,
         before: Option<JobState>,
         after: Option<JobState>,
     ) -> PipelineProgress {
         let failed = self.job(id).and_then(|job| self.failure_of(job));
-        planned.has_failed |= failed.is_some();
+        progress.has_failed |= failed.is_some();
 
         if self.job_options(id).and_then(JobOptions::dependency_state).is_some_and(|dependent| dependent.after_rest) {
-            return planned;
+            return progress;
         }
         let is_open = |state: Option<JobState>| u32::from(state.is_some_and(|state| !state.is_terminal()));
-        planned.unfinished_rest = (planned.unfinished_rest + is_open(after)).saturating_sub(is_open(before));
-        planned.failed = planned.failed.or(failed);
-        planned
+        progress.unfinished_rest = (progress.unfinished_rest + is_open(after)).saturating_sub(is_open(before));
+        progress.failed = progress.failed.or(failed);
+        progress
     }
 
     pub(crate) fn put_pipeline(&mut self, pipeline: Pipeline) {

@@ -63,8 +63,8 @@ impl State {
         is_trusted || (!matches!(owner, Caller::Admin(_)) && self.rights() == Rights::Shared)
     }
 
-    /// The version of a template that runs for `owner`: the `pinned` one, or else the newest one that the owner
-    /// follows.
+    /// The version of a template that a schedule of `owner` runs: the `pinned` version, or else the newest version
+    /// whose author the owner trusts (see `is_followed`).
     #[must_use]
     pub fn version_for(&self, owner: Caller, template: &str, pinned: Option<u32>) -> Option<&TemplateVersion> {
         self.template_versions(template).rev().find(|version| match pinned {
@@ -81,7 +81,8 @@ impl State {
         template: &str,
         pinned: Option<u32>,
     ) -> Option<&TemplateVersion> {
-        // Below level 4, a removed template starts at version 1 again, so the pinned number may be another file by now.
+        // Below level 4, a template that is removed and created again reuses its version numbers, so a pinned number
+        // may name another file by now. Accept a version only if it predates the schedule or has a trusted author.
         let is_trusted =
             |version: &&TemplateVersion| version.at <= schedule.put_at || self.is_followed(version, schedule.owner);
         let version = self.version_for(schedule.owner, template, pinned).filter(is_trusted);
@@ -89,8 +90,8 @@ impl State {
             return version;
         }
 
-        // Earlier releases accepted a schedule even if its owner follows no version of the template. Such a schedule
-        // keeps the version that was current when it was put.
+        // Earlier releases accepted a schedule even if no version of the template has a trusted author. Such a schedule
+        // keeps the version that was current when the schedule was stored.
         self.template_versions(template).rev().find(|version| version.at < schedule.put_at)
     }
 }

@@ -120,7 +120,7 @@ impl State {
         self.tenancy(worker) != Tenancy::Administrators && !provider.is_some_and(Provider::is_dedicated)
     }
 
-    /// The tenancy of a worker that a provider has yet to deliver.
+    /// Whose jobs a new worker of this pool and provider would be allowed to run.
     pub fn tenancy_of_order(&self, pool: &Pool, provider: Option<&Provider>) -> Tenancy {
         self.resolve_tenancy(pool.team().filter(|_| self.may_serve_team(provider)), || {
             provider?.is_dedicated().then_some(Tenancy::Unused)
@@ -143,8 +143,8 @@ impl State {
         }
     }
 
-    /// Records whose job a provisioned worker is about to get. This is needed under any rights, because they can
-    /// change.
+    /// Records whose job a provisioned worker is about to get. Only private rights use the record, but it is always
+    /// kept, because the rights may become private later.
     pub(crate) fn record_tenant(&mut self, worker: WorkerId, tenant: &Tenant) {
         let Some(provisioned) = self.provisioned_worker(worker) else { return };
         let known = provisioned.sole_user().flatten();

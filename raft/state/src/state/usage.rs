@@ -37,7 +37,7 @@ use crate::model::{
     },
 };
 
-/// Within this time after a gap, the leader has received all delayed results and has detached all dead workers.
+/// How long after an outage the leader may need to receive all delayed results and to detach all dead workers.
 const AFTER_GAP_MS: u64 = 60_000;
 
 /// A snapshot of all usage, including the usage of running attempts.
@@ -76,7 +76,7 @@ impl State {
     }
 
     /// The usage up to the wall-clock time `now`; `None` below [`USAGE_LEVEL`]. Costs O(accounts with running
-    /// attempts), or O(running attempts) after a gap.
+    /// attempts), or O(running attempts) after an outage.
     #[must_use]
     pub fn ledger(&self, now: WallTime) -> Option<Ledger> {
         let mut state = self.clone();
@@ -115,20 +115,20 @@ impl State {
             let since = WallTime(self.stamp().0);
             self.indexes.meters.reset(settled, settled);
             let day = day_of(since);
-            let present = Period { from: settled, ahead_ms: 0, is_gap: false };
+            let current = Period { from: settled, ahead_ms: 0, is_gap: false };
             self.put_usage_clock(UsageClock {
                 since,
                 settled,
                 day,
                 past: Vec::new(),
-                current: present,
+                current,
                 extensions: Extensions::default(),
             });
         }
     }
 
-    /// Settles the meters if advancing the stamp to `now` crosses a gap or midnight. Call this before the stamp
-    /// advances.
+    /// Writes the accumulated usage of running attempts to the daily rows, if `now` is on a new day or follows a long
+    /// gap in the log. Call this before the state's stamp advances to `now`.
     pub(super) fn advance_usage(&mut self, now: Millis) {
         let Some(clock) = self.usage_clock() else { return };
         let before = self.stamp();
@@ -136,11 +136,11 @@ impl State {
         let day = day_of(clock.wall_time(now));
 
         if now > before.plus(MAX_GAP_MS) {
-            let present = clock.current;
+            let current = clock.current;
             self.settle_usage(before, now);
             self.mark_busy_workers_silent(before);
-            self.begin_period(Period { from: before, is_gap: true, ..present });
-            self.begin_period(Period { from: now, ..present });
+            self.begin_period(Period { from: before, is_gap: true, ..current });
+            self.begin_period(Period { from: now, ..current });
         } else if day != clock.day {
             let midnight = midnight.clamp(before, now);
             self.settle_usage(midnight, midnight);
@@ -150,7 +150,8 @@ impl State {
         self.begin_usage_day(day);
     }
 
-    /// Marks all workers with live attempts as silent since the start of a gap, unless they fell silent earlier.
+    /// Records that no worker with live attempts has been heard from since an outage began at `gap_start`. A worker
+    /// that was already out of contact keeps its earlier time.
     fn mark_busy_workers_silent(&mut self, gap_start: Millis) {
         for worker in self.known_workers().filter(|worker| worker.used.slots > 0).cloned().collect::<Vec<_>>() {
             let since = self.silent_since(&worker).unwrap_or(gap_start);
@@ -173,7 +174,8 @@ impl State {
         true
     }
 
-    /// Shifts the usage clock by a clock step, so that past usage stays on its days. Shift the live attempts first.
+    /// Adjusts the usage clock to a forward jump of the stamps by `step_ms`, so that past usage stays on its days.
+    /// Shift the live attempts first, because the meters are rebuilt from them.
     pub(super) fn shift_usage(&mut self, step_ms: u64) {
         let Some(mut clock) = self.usage_clock().cloned() else { return };
         clock.settled = clock.settled.plus(step_ms);
@@ -195,8 +197,10 @@ impl State {
         self.put_usage_clock(clock);
     }
 
-    /// Since when a worker with live attempts has not been heard from. A stream from before a gap is no sign of life at
-    /// first. It becomes one after [`AFTER_GAP_MS`], because the leader would have detached a dead worker by then.
+    /// When the cluster lost contact with a worker that has live attempts; `None` if the worker is in contact.
+    ///
+    /// Just after an outage, a dead worker may still appear connected. So a connection from before the outage counts as
+    /// contact only after [`AFTER_GAP_MS`], when the leader would have detached a dead worker.
     fn silent_since(&self, worker: &Worker) -> Option<Millis> {
         let is_after_gap =
             || self.usage_clock().is_some_and(|clock| self.stamp() < clock.current.from.plus(AFTER_GAP_MS));
@@ -227,8 +231,11 @@ impl State {
         }
     }
 
-    /// Stops metering an ending attempt, and corrects the rows to its real run time. `measured_ms` is the run time that
-    /// the agent has reported, if any.
+    /// Stops metering an ending attempt, and corrects the daily usage rows to its real run time. `measured_ms` is the
+    /// run time that the agent has reported, if any.
+    ///
+    /// The correction is the difference between two ranges of stamps: `settled`, which the rows already contain, and
+    /// `ran`, in which the attempt really ran. The module documentation has a diagram.
     pub(crate) fn stop_meter(&mut self, attempt: &Attempt, end: &AttemptEnd, spec: &JobSpec, measured_ms: Option<u64>) {
         let Some((account, rate, settled)) = self.meter_of(attempt, spec) else { return };
         self.indexes.meters.stop(&account, rate, settled.end);
@@ -238,21 +245,24 @@ impl State {
         let lease_ms = lease_ms(spec.lost_after_ms);
         let ran = if let Some(ms) = measured_ms {
             // The start may have been reported late, so the process may have started before its recorded start.
-            let start = settled.start.min(Millis(end.at.0.saturating_sub(ms)).max(attempt.assigned_at));
+            let latest_start = Millis(end.at.0.saturating_sub(ms)).max(attempt.assigned_at);
+            let start = settled.start.min(latest_start);
             start..start.plus(ms).min(end.at)
         } else {
             settled.start..self.last_sign_of_life(attempt, end, lease_ms).max(settled.start)
         };
 
-        // Add the gaps through which the attempt ran. Without a measurement, a result that arrives just after a gap
-        // proves nothing: the process may have exited at any time during the gap.
-        let is_late = |until: Millis| end.by == EndedBy::Result && end.at < until.plus(AFTER_GAP_MS);
+        // Meters pause during gaps in the log, such as outages, so add the gaps through which the attempt ran. Without
+        // a measured run time, skip a gap if the result arrived just after it: the process may have exited at any time
+        // during that gap.
+        let is_late = |gap_end: Millis| end.by == EndedBy::Result && end.at < gap_end.plus(AFTER_GAP_MS);
         let mut added = clock.days(ran.clone(), |period, until| match measured_ms {
             Some(_) => period.is_gap,
             None => period.is_outage(until, lease_ms) && !is_late(until),
         });
 
-        // Outside of gaps, add the run time that is not settled yet, and refund the settled time after the real end.
+        // Outside of gaps, add the parts of `ran` before and after `settled`. Refund the part of `settled` that lies
+        // after the real end.
         let metered = |stamps| clock.days(stamps, |period, _| !period.is_gap);
         let mut refunded = Vec::new();
         if settled.is_empty() {
@@ -283,7 +293,8 @@ impl State {
         silent_since.map_or(by_lease, |since| since.min(by_lease))
     }
 
-    /// An attempt's account, its rate, and the part of its run time that is settled. `None` if it has not started.
+    /// Returns the account that an attempt is charged to, its usage per millisecond, and the range of its run time that
+    /// the daily rows already contain. `None` if its process has not started.
     fn meter_of(&self, attempt: &Attempt, spec: &JobSpec) -> Option<(Subaccount, Amounts, Range<Millis>)> {
         let started_at = attempt.started_at?;
         let settled = self.usage_clock().map_or(started_at, |clock| clock.settled.max(started_at));
@@ -355,7 +366,8 @@ impl State {
         }
     }
 
-    /// Makes `day` the current day, and deletes the days beyond [`MAX_DAYS`]. The meters must be settled.
+    /// Makes `day` the current day, and deletes the days beyond [`MAX_DAYS`]. Call [`Self::settle_usage`] first, so
+    /// that earlier usage goes to the previous day.
     fn begin_usage_day(&mut self, day: Day) {
         let Some(mut clock) = self.usage_clock().filter(|clock| clock.day != day).cloned() else { return };
 

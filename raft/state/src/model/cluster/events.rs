@@ -87,8 +87,8 @@ pub enum Event {
     WorkerUndrained { worker: WorkerId, by: Caller },
     /// A worker was permanently removed.
     WorkerRemoved { worker: WorkerId, by: Caller, force: bool },
-    /// A worker is set aside because it lost this many sessions and attempts, or it stays set aside for longer than
-    /// before.
+    /// A flapping worker gets no new jobs until `until`, because it has lost this many sessions and attempts. Also
+    /// emitted when that period is extended.
     WorkerSetAside { worker: WorkerId, until: Millis, sessions: u32, attempts: u32 },
     /// A worker is no longer set aside: the period has expired (`by` is `None`), or an administrator ended it early.
     WorkerSetAsideEnded { worker: WorkerId, by: Option<Caller> },
@@ -100,7 +100,7 @@ pub enum Event {
     NodeReplaced { node: NodeId, replacement: NodeId },
     /// A node continues alone, because all others were permanently lost. Entries that only they had are lost too.
     ClusterRecovered { survivor: NodeId },
-    /// A user or an administrator was revoked. Level 2, like all variants below.
+    /// A user or an administrator was revoked. This and all later variants need at least feature level 2.
     UserRevoked { user: Caller, by: Caller },
     /// A provider was added or changed.
     ProviderPut { name: String, by: Caller },
@@ -134,7 +134,7 @@ pub enum Event {
     KeyCreated { key: KeyId, by: Caller },
     /// An API key was revoked.
     KeyRevoked { key: KeyId, by: Caller },
-    /// A limit was set. Level 3, like all variants below.
+    /// A limit was set. This and all later variants need at least feature level 3.
     LimitPut { name: String, by: Caller },
     /// A limit was removed.
     LimitRemoved { name: String, by: Caller },
@@ -152,13 +152,13 @@ pub enum Event {
     TemplatePut { name: String, version: u32, by: Caller },
     /// A template was removed.
     TemplateRemoved { name: String, by: Caller },
-    /// A user or an administrator got a name. Level 4, like all variants below.
+    /// A user or an administrator got a name. This and all later variants need at least feature level 4.
     UserRenamed { user: crate::model::ids::UserId, name: String, by: Caller },
-    /// The users of a secret were changed.
+    /// The list of users whose jobs may use a secret was changed.
     SecretUsersSet { name: String, by: Caller },
     /// The cluster's rights were changed.
     RightsSet { rights: crate::model::access::Rights, by: Caller },
-    /// The last job of a pipeline has ended. Level 5.
+    /// The last job of a pipeline has ended. Needs feature level 5.
     PipelineEnded { pipeline: PipelineId, result: RunEnd },
 }
 
@@ -183,11 +183,11 @@ pub enum EndReason {
     CouldNotStart(StartFailure),
     /// See [`Reason::Evicted`].
     Evicted(Eviction),
-    /// See [`Reason::Skipped`]. The flag is `true` if an upstream job has failed. Level 3.
+    /// See [`Reason::Skipped`]. The flag is `true` if an upstream job has failed. Needs feature level 3.
     Skipped(bool),
-    /// See [`Reason::OutputsMissing`]. Level 4.
+    /// See [`Reason::OutputsMissing`]. Needs feature level 4.
     OutputsMissing,
-    /// See [`Reason::SecretUnavailable`]. Level 4.
+    /// See [`Reason::SecretUnavailable`]. Needs feature level 4.
     SecretUnavailable,
 }
 
@@ -202,7 +202,7 @@ impl From<&Reason> for EndReason {
             Reason::Cancelled { .. } => Self::Cancelled,
             Reason::Timeout { .. } => Self::Timeout,
             Reason::CouldNotStart { cause, .. } => Self::CouldNotStart(*cause),
-            Reason::Evicted { eviction: why, .. } => Self::Evicted(*why),
+            Reason::Evicted { eviction, .. } => Self::Evicted(*eviction),
             Reason::Skipped { failed } => Self::Skipped(failed.is_some()),
             Reason::OutputsMissing { .. } => Self::OutputsMissing,
             Reason::SecretUnavailable { .. } => Self::SecretUnavailable,

@@ -145,7 +145,7 @@ pub struct Drain {
     /// Who asked for the drain. If it was the worker's own agent, the drain ends with the agent's session.
     pub by: Caller,
     pub at: Millis,
-    /// When the remaining attempts are evicted. If `None`, they may run to completion.
+    /// The time at which the remaining attempts are evicted. If `None`, they may run to completion.
     pub deadline: Option<Millis>,
     /// Whether live attempts are being evicted.
     pub requeue: bool,
@@ -189,7 +189,7 @@ pub struct Worker {
     /// The success rate of the newest attempts in thousandths: 1,000 if all succeeded, 0 if all failed. It is a moving
     /// average in which the newest attempt weighs an eighth.
     pub success_rate: u16,
-    /// The worker's recent flaps.
+    /// The worker's recent losses of sessions and attempts ([`crate::flapping`]).
     pub flaps: Flaps,
     /// If set, the worker gets no jobs for a while because it has flapped too often.
     pub set_aside: Option<SetAside>,
@@ -200,10 +200,11 @@ pub struct Worker {
 row_fields!(Worker {
     /// The worker runs only the jobs of this team.
     1, level 5, pub TEAM: String => team;
-    /// When a worker with live attempts fell silent: its stream broke, or a cluster outage began and the worker has not
-    /// reconnected since. If its attempts are lost, their usage is counted up to this time.
+    /// The time at which the cluster lost contact with a worker that has live attempts: when its stream broke, or when
+    /// a cluster outage began. If the attempts are lost, their usage is counted only up to this time.
     2, level 5, pub(crate) SILENT_SINCE: Millis => silent_since;
-    /// A capacity that the agent has reported during an exclusive attempt. It takes effect when that attempt ends.
+    /// A new capacity that the agent has reported while an exclusive attempt occupied the whole worker. It takes effect
+    /// when that attempt ends.
     3, level 6, pub(crate) NEXT_CAPACITY: Capacity => next_capacity;
 });
 
@@ -214,7 +215,7 @@ impl Worker {
     /// Maximum number of removed workers whose rows are kept.
     pub const MAX_REMOVED: usize = 1_000;
 
-    /// When the worker was removed, if it has no live attempts any more. Only then can its row be deleted.
+    /// When the worker was removed. `None` if it was not removed or still has live attempts; its row must then be kept.
     #[must_use]
     pub fn deletable_since(&self) -> Option<Millis> {
         self.removed_at.filter(|_| self.state == WorkerState::Terminated)
@@ -223,9 +224,9 @@ impl Worker {
     /// The highest value of [`Worker::success_rate`], and the value of a new worker.
     pub const MAX_SUCCESS_RATE: u16 = 1_000;
 
-    /// Updates [`Worker::success_rate`] when an attempt ends. About the last twenty attempts matter. Only exit code 0 counts
-    /// as a success. Do not call this for attempts whose end says nothing about the worker: those that were cancelled
-    /// or evicted.
+    /// Updates [`Worker::success_rate`] when an attempt ends. About the last twenty attempts matter. Only exit code 0
+    /// counts as a success. Do not call this for attempts whose end says nothing about the worker: those that were
+    /// cancelled or evicted.
     pub(crate) fn record_result(&mut self, succeeded: bool) {
         let kept = u32::from(self.success_rate.min(Self::MAX_SUCCESS_RATE)) * 7;
         // Round towards the newest result, so that the average can reach 0 and 1,000 again.
@@ -233,8 +234,8 @@ impl Worker {
         self.success_rate = u16::try_from(recent).unwrap_or(Self::MAX_SUCCESS_RATE);
     }
 
-    /// Records the loss of a session or an attempt that began at `began`. Returns `Some` if this sets the worker aside
-    /// or prolongs the time for which it is set aside.
+    /// Records the loss of a session or an attempt that began at `began`. If the worker has had too many losses, starts
+    /// or extends the period in which it gets no new jobs, and returns that period.
     pub(crate) fn record_loss(
         &mut self,
         loss: Loss,
@@ -315,9 +316,9 @@ pub struct Cluster {
     pub next_node_id: NodeId,
     /// The weights by which the scheduler chooses among workers.
     pub weights: Weights,
-    /// When workers are set aside because they flap.
+    /// The policy for withholding jobs from workers that keep losing sessions or attempts.
     pub set_aside: SetAsidePolicy,
-    /// When the cluster last continued with one member after the others were lost
+    /// The time of the last disaster recovery, in which one member continued alone after all others were lost
     /// ([`crate::command::Command::Recover`]).
     pub recovered_at: Option<Millis>,
     #[serde(with = "trailer")]
@@ -396,12 +397,12 @@ row_fields!(Identity {
 });
 
 impl Identity {
-    pub(crate) fn new(who: Caller, key: [u8; 32], issued_at: Millis) -> Self {
-        Self { caller: who, key, issued_at, revoked_at: None, extensions: RowExtensions::default() }
+    pub(crate) fn new(caller: Caller, key: [u8; 32], issued_at: Millis) -> Self {
+        Self { caller, key, issued_at, revoked_at: None, extensions: RowExtensions::default() }
     }
 }
 
-/// Remains for a while after a job is removed, so that a repeated submission is recognised.
+/// The record of a removed job. It is kept for a while, so that a repeated submission of the job is recognised.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tombstone {
     pub owner: Caller,

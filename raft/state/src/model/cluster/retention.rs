@@ -1,4 +1,5 @@
-//! The single row that says how long ended jobs are kept, and whether a shortage has forced an early removal.
+//! The single row that says how long ended jobs are kept, and whether a lack of disk space or memory has forced their
+//! early removal.
 
 use serde::{Deserialize, Serialize};
 

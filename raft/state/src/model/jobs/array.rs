@@ -41,7 +41,7 @@ pub const MAX_ENTRY_BYTES: u64 = 64 << 20;
 pub const MAX_PART_BYTES: usize = 64 << 10;
 /// Maximum number of commands over which the entries of an array may be split.
 const MAX_PARTS: u32 = 2_048;
-/// Separates entries in a row.
+/// The byte that terminates each entry (a task's input string) in an encoded list of entries.
 const END_OF_ENTRY: u8 = 0;
 /// How many tasks share a row of states.
 pub(crate) const TASKS_PER_ROW: u32 = 4_096;
@@ -66,11 +66,12 @@ pub struct TaskSet {
     pub max_parallel: u32,
     /// The number of failures after which the remaining tasks are cancelled; 0 means unlimited.
     pub max_fails: u32,
-    /// Whether each task gets an entry. If so, the array starts only after all entries have arrived.
+    /// Whether each task gets an entry, a string that is its input. If so, the array starts only after the client has
+    /// sent all entries.
     pub has_entries: bool,
 }
 
-/// The entries of consecutive tasks of an array.
+/// The entries (input strings) of consecutive tasks of an array, one for each task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entries {
     /// The position of the task that gets the first entry.
@@ -104,7 +105,7 @@ pub struct Array {
     pub max_parallel: u32,
     /// The number of failures after which the remaining tasks are cancelled; 0 means unlimited.
     pub max_fails: u32,
-    /// The entries received so far; `None` if the tasks have no entries.
+    /// How many of the tasks' input strings have been received; `None` if the tasks take none.
     pub entries: Option<ArrivedEntries>,
     /// The number of tasks in each state.
     pub tasks: TaskCounts,
@@ -113,9 +114,9 @@ pub struct Array {
     pub next_position: u32,
     /// If set, the array starts no more tasks and cancels those that have started.
     pub stopped: bool,
-    /// The position up to which a stopped array has cancelled its tasks.
+    /// A stopped array cancels its tasks in batches. This is the task position at which the next batch starts.
     pub cancelled_up_to: u32,
-    /// The position up to which the jobs of tasks were removed.
+    /// The jobs of tasks are removed in batches. This is the task position at which the next batch starts.
     pub removed_up_to: u32,
     /// Why the first unsuccessful task ended. A failure takes precedence over an earlier cancellation.
     pub failure: Option<Box<Reason>>,
@@ -123,11 +124,12 @@ pub struct Array {
 }
 
 row_fields!(Array {
-    /// Set only if the array is a gang ([`crate::gang`]): the port of its newest round, or 0 before the first round.
+    /// The network port that was chosen for a gang's newest round, or 0 before the first round. The presence of this
+    /// field marks the array as a gang ([`crate::gang`]).
     1, level 5, pub PORT: u16 => port;
 });
 
-/// Totals of the entries that an array has received.
+/// Totals of the entries (the tasks' input strings) that an array has received.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArrivedEntries {
     pub count: u32,
@@ -228,7 +230,8 @@ impl Array {
         self.entries.map_or(0, |arrived| self.tasks.all.saturating_sub(arrived.count))
     }
 
-    /// The number of tasks that may start now. For a gang, 1 if a round may start and 0 otherwise.
+    /// The number of tasks that may start now. A gang starts as a unit, so it yields 1 if all of its members may start,
+    /// and 0 otherwise.
     #[must_use]
     pub fn startable(&self) -> u32 {
         if self.stopped || self.tasks.waiting >= MAX_WAITING || self.missing_entries() > 0 {
@@ -263,7 +266,7 @@ impl Array {
         self.stopped && self.cancelled_up_to < self.next_position && self.tasks.active() > 0
     }
 
-    /// The number of the task at a position.
+    /// Converts a task's zero-based position to its number. In the array `10-30:10`, position 1 has the number 20.
     #[must_use]
     pub fn number(&self, position: u32) -> Option<u32> {
         let mut left = position;
@@ -285,7 +288,7 @@ impl Array {
         numbers.any(|number| self.position(number).is_some() && task_id(self.job, number) == id)
     }
 
-    /// The position of the task with a number.
+    /// Converts a task's number to its zero-based position; `None` if the array has no such task.
     #[must_use]
     pub fn position(&self, number: u32) -> Option<u32> {
         let mut before = 0;
@@ -363,7 +366,7 @@ pub fn split_entries(body: &[u8]) -> impl Iterator<Item = String> {
     body.split(|byte| *byte == END_OF_ENTRY).map(|entry| String::from_utf8_lossy(entry).into_owned())
 }
 
-/// The entry at a zero-based index of a body.
+/// The entry at a zero-based index of a list that [`join_entries`] has encoded.
 #[must_use]
 pub fn entry_at(body: &[u8], index: usize) -> Option<&str> {
     let entry = body.split(|byte| *byte == END_OF_ENTRY).nth(index)?;

@@ -10,7 +10,8 @@ const EXCEPT: char = '!';
 
 type Variables = BTreeMap<String, String>;
 
-/// Expands a list into variable names. If the job has a variable named `*`, all entries are literal names.
+/// Expands a stored list such as `["*", "!RATE"]` into the names of the captured variables. If the job really has a
+/// variable named `*`, the list is read as literal names.
 #[must_use]
 pub fn names(list: &[String], env: &Variables) -> BTreeSet<String> {
     if env.contains_key(ALL) || !list.iter().any(|entry| entry == ALL) {

@@ -44,7 +44,8 @@ pub const UPLOAD_TTL_MS: u64 = 24 * 3_600_000;
 /// Maximum number of uploads per job or schedule.
 pub const MAX_BUNDLES: usize = 8;
 pub const MAX_INPUTS: usize = 1_000;
-/// Maximum total size of a job's output patterns, in bytes. It also limits each input's pattern plus folder.
+/// Maximum total size of a job's output patterns, in bytes. The same limit applies to the pattern and the destination
+/// folder of each input together.
 pub const MAX_PATTERN_BYTES: usize = 2_048;
 /// Maximum number of bundles in each list of [`Command::PlaceBundles`](crate::command::Command::PlaceBundles).
 pub const MAX_PLACED: usize = 1_000;
@@ -65,7 +66,8 @@ pub struct BundleInfo {
     pub files: u32,
 }
 
-/// A bundle that is durable on its holders but may have no row yet. The command that uses the bundle creates the row.
+/// A bundle that is on the disks of `holders`, but may not be recorded in the state yet. The command that carries this
+/// value creates the bundle's row.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredBundle {
     pub info: BundleInfo,
@@ -111,7 +113,8 @@ pub struct JobFiles {
 /// Selects outputs of an upstream job as input files.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Input {
-    /// The producing job or array, never a task. It must be a dependency or have ended.
+    /// The job or array that produces the files, never a single task. The consuming job must depend on it, unless it
+    /// has already ended.
     pub job: JobId,
     /// A path pattern. An empty pattern selects all files.
     pub path: String,
@@ -162,7 +165,7 @@ pub struct OutputRef {
 pub struct ArchiveMark {
     /// Identifies the archive's location. Never 0.
     pub location_id: u64,
-    /// Jobs are archived in the order of end time and id. This is the last archived pair.
+    /// The end time and id of the last archived job. Jobs are archived in the order of these pairs.
     pub through: (Millis, JobId),
     /// How many jobs were removed before they were archived.
     pub lost: u64,
@@ -182,7 +185,7 @@ pub(crate) struct Outputs {
     pub(crate) is_array: bool,
     /// The retried array, from which this array inherits the outputs of successful tasks.
     pub(crate) retry_of: Option<JobId>,
-    /// The run of a pipeline file that keeps these outputs, and the job's name there.
+    /// For a job of a pipeline file: the pipeline, which keeps these outputs alive, and the job's name in the file.
     pub(crate) run: Option<(PipelineId, String)>,
     /// The totals of all bundles, including inherited ones.
     pub(crate) all: OutputTotals,
@@ -220,8 +223,8 @@ pub(crate) struct OutputBundle {
     pub(crate) extensions: Extensions,
 }
 
-/// Keeps the outputs of one run of a pipeline file. The row exists if a job of this run or of an earlier run declares
-/// outputs. It may outlive the pipeline.
+/// The row that protects the outputs of one run of a pipeline file from deletion. It exists if a job of this run, or of
+/// a run that this one retries, declares outputs. It may outlive the pipeline.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RunOutputs {
     /// The run that this one retries.

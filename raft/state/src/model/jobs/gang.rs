@@ -33,8 +33,8 @@ use crate::{
 };
 
 pub const MAX_MACHINES: u32 = 64;
-/// The range from which each round gets a port. It lies below ephemeral ports, the node ports of Kubernetes, and the
-/// default port of `torchrun`.
+/// The range from which a gang gets a network port each time it starts. It lies below ephemeral ports, the node ports
+/// of Kubernetes, and the default port of `torchrun`.
 pub const PORTS: Range<u16> = 20_000..29_000;
 
 /// The scheduler's decision for one member. The fields are those of `Assign`.
@@ -45,7 +45,7 @@ pub struct Assignment {
     pub choice: Choice,
 }
 
-/// Why an agent cannot attach a member to rank 0.
+/// Why the agent of a gang member is refused access to the attempt of the gang's first member (rank 0).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GangAccessError {
     /// The attempt does not exist, or this node has not applied its assignment yet.
@@ -56,8 +56,11 @@ pub enum GangAccessError {
     Ended,
 }
 
-/// Why a member's attempt ended, in order of precedence: the lowest variant among all members decides the round. The
-/// order of arrival cannot decide, because a lost member makes the others fail, and their results may arrive first.
+/// Why a gang member's attempt ended. If the members have different causes, the one that is listed first here becomes
+/// the result of the whole round.
+///
+/// The first result to arrive would be the wrong choice: a lost member makes the others fail, and those failures may be
+/// reported before the loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RoundCause {
     Declined,

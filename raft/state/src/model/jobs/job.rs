@@ -128,7 +128,7 @@ pub enum RetryDecision {
 /// worker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attempt {
-    /// Job, number and fence.
+    /// The job's id, the attempt's number and the attempt's fencing token.
     pub id: AttemptRef,
     /// The worker that runs the attempt.
     pub worker: WorkerId,
@@ -171,17 +171,18 @@ impl Attempt {
         self.started_at.is_some() || !self.end.as_ref().is_some_and(had_no_process)
     }
 
-    /// Whether the worker declined the attempt without starting it, or the job's process declined the worker.
+    /// Whether the attempt was declined: the worker refused to start it, or the job's process exited because it found
+    /// the worker unsuitable.
     #[must_use]
     pub fn was_declined(&self) -> bool {
         self.end.as_ref().is_some_and(|end| end.by == EndedBy::Declined)
     }
 
     /// Whether the attempt was declined because the worker is unfit for this job: the worker lacks the job's working
-    /// directory, account or program, or the job's process declined the worker.
+    /// directory, account or program, or the job's process reported that it cannot run there.
     #[must_use]
     pub fn was_unfit(&self) -> bool {
-        // Only these declines are reported as results, so only they have a `log`.
+        // An agent reports an unfit worker as a result, which includes `log`. Other declines have no `log`.
         self.was_declined() && self.end.as_ref().is_some_and(|end| end.log.is_some())
     }
 
@@ -190,7 +191,8 @@ impl Attempt {
         self.eviction.filter(|eviction| *eviction != Eviction::RoundEnded)
     }
 
-    /// Whether the attempt failed in a warm process, and its job was requeued to run in a fresh one.
+    /// Whether the attempt failed in a warm process (one reused from earlier attempts), and its job was requeued to run
+    /// in a new process.
     pub(crate) fn was_retried_cold(&self) -> bool {
         let Some(end) = &self.end else { return false };
         let was_evicted = self.eviction.is_some() || matches!(end.reason, Reason::Evicted { .. });
@@ -198,7 +200,7 @@ impl Attempt {
     }
 }
 
-/// The resource usage of an ended attempt, as measured by its agent. Level 4.
+/// The resource usage of an ended attempt, as measured by its agent. Needs feature level 4.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttemptUsage {
     /// User and system CPU time of all processes.
@@ -220,12 +222,13 @@ pub enum Eviction {
         for_job: JobId,
     },
     /// The worker lacks something that every job needs, and has not started the attempt. This costs the job no retry.
-    /// Level 2.
+    /// Needs feature level 2.
     WorkerShortage,
     /// The attempt was assigned in advance, but no capacity became free in time. Its process was never started. This
-    /// costs the job no retry. Level 2.
+    /// costs the job no retry. Needs feature level 2.
     NoCapacity,
-    /// Another member of the gang has ended the round. That member's result decides which retry is charged. Level 5.
+    /// The attempt belongs to a gang, and is stopped because another member did not succeed. That member's result
+    /// decides which retry budget is charged. Needs feature level 5.
     RoundEnded,
 }
 
@@ -310,13 +313,14 @@ pub enum Reason {
         /// The upstream job that failed; `None` if the condition was false.
         failed: Option<JobId>,
     },
-    /// The command succeeded, but its outputs could not be kept. Level 4.
+    /// The command succeeded, but its outputs could not be kept. Needs feature level 4.
     OutputsMissing {
         /// The exit code of the command.
         code: i32,
         message: String,
     },
-    /// The job was requeued, because a secret could not be read from its source. This never ends a job. Level 4.
+    /// The job was requeued, because a secret could not be read from its source. This never ends a job. Needs feature
+    /// level 4.
     SecretUnavailable {
         message: String,
     },
@@ -330,7 +334,8 @@ impl Reason {
         matches!(self, Self::Exited { code: 0 } | Self::ExitedAfterKill { code: 0 } | Self::Skipped { failed: None })
     }
 
-    /// Whether the only problem is a required output that matches no file. All agent versions use this message prefix.
+    /// Whether the job failed only because a required output pattern matched no file. This is recognised by the prefix
+    /// of the message, which is the same in all agent versions.
     pub(crate) fn is_unmatched_output(&self) -> bool {
         matches!(self, Self::OutputsMissing { message, .. } if message.starts_with(UNMATCHED_OUTPUT_PREFIX))
     }
@@ -339,15 +344,18 @@ impl Reason {
         Self::OutputsMissing { code: 0, message: format!("{UNMATCHED_OUTPUT_PREFIX}{pattern}`") }
     }
 
-    /// Which required outputs a gang member has found, if [some are missing](Self::is_unmatched_output): one ASCII digit per
-    /// output, `1` for a match. `None` for agents of version 0.4, which do not report this.
+    /// Extracts from the error message which required outputs a gang member did produce, if [some are
+    /// missing](Self::is_unmatched_output).
+    ///
+    /// Returns one ASCII digit per output, `1` if a file matched. Returns `None` for agents of version 0.4, which do
+    /// not report this.
     pub(crate) fn found_outputs(&self) -> Option<&[u8]> {
         let Self::OutputsMissing { message, .. } = self else { return None };
         let digits = message.rsplit_once("`; found: ")?.1.as_bytes();
         digits.iter().all(u8::is_ascii_digit).then_some(digits)
     }
 
-    /// Whether the job's own process has declined its worker.
+    /// Whether the job's process exited because it found its worker unsuitable.
     pub fn is_declined_by_process(&self) -> bool {
         matches!(self, Self::CouldNotStart { cause: StartFailure::Declined, .. })
     }
@@ -391,7 +399,7 @@ pub enum Deadline {
     Run,
     /// The job's timeout, enforced by the leader because the agent did not act on it.
     Backstop,
-    /// The job's start deadline (`--start-within`). Level 3.
+    /// The job's start deadline (`--start-within`). Needs feature level 3.
     Start,
 }
 
@@ -408,9 +416,9 @@ pub enum StartFailure {
     NoSecret,
     /// The working directory does not exist or is not a directory: exit code 126.
     NoDirectory,
-    /// An input is gone, or matches nothing and is not optional: exit code 126. Level 4.
+    /// An input is gone, or matches nothing and is not optional: exit code 126. Needs feature level 4.
     NoInput,
-    /// The job's own process has found its worker unfit: exit code 126. Level 5.
+    /// The job's own process has found its worker unfit: exit code 126. Needs feature level 5.
     Declined,
 }
 
@@ -425,7 +433,7 @@ pub struct LogEnd {
     pub dropped: u64,
     /// Bytes of output.
     pub bytes: u64,
-    /// CRC-32C as `LogEnd.checksum` on the wire.
+    /// The log's CRC-32C, as defined for `LogEnd.checksum` in the protocol.
     pub checksum: u32,
 }
 
@@ -437,12 +445,13 @@ pub struct LogPart {
     pub number: u32,
     /// Sequence of the first log entry in this part.
     pub first_sequence: u64,
-    /// Nodes that hold at least some of this part, in the order in which the agent connected to them. The agent sends
-    /// the whole part again to each of them, so the last holder has the most once the agent has finished.
+    /// Nodes that hold at least some of this part, in the order in which the agent connected to them. The agent resends
+    /// the whole part after each change of node, so the last node ends up with the most complete copy.
     pub holders: Vec<NodeId>,
 }
 
-/// How long an attempt may still run somewhere after its last extension: the lease plus the margin.
+/// How long an attempt may still be running after the last extension of its lease: `lost_after_ms` plus a safety
+/// margin.
 pub fn lease_ms(lost_after_ms: u64) -> u64 {
     let margin = if crate::armed!("bug::no-margin") { 0 } else { (lost_after_ms / 10).max(MIN_MARGIN_MS) };
     lost_after_ms.saturating_add(margin)

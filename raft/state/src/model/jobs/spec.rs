@@ -20,7 +20,8 @@ pub const CAPTURE_LEVEL: u32 = 6;
 /// needs, is an encoded body; the node moves a large body to a payload file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobSpec {
-    /// At most 128 bytes. It must not be `last` or a full id, because those select other jobs.
+    /// The job's name, at most 128 bytes. It must not be `last` or a full job id, because commands would read such a
+    /// name as a reference to another job.
     pub name: Option<String>,
     /// Jobs with a higher priority go first.
     pub priority: i32,
@@ -36,7 +37,7 @@ pub struct JobSpec {
     pub grace_period_ms: u64,
     /// Retry budgets and backoff.
     pub retry: Retry,
-    /// What happens when the agent's spool is full.
+    /// What happens when the agent's disk buffer for unsent output (its spool) is full.
     pub output_policy: OutputPolicy,
     /// Whether an attempt of this job may be ended for a job of higher priority.
     pub preemptible: bool,
@@ -202,7 +203,8 @@ pub struct Constraint {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Preference {
     pub constraint: Constraint,
-    /// How much it counts, relative to the job's other preferences. A negative weight means that it should not hold.
+    /// The importance of this preference, relative to the job's other preferences. A negative weight avoids workers
+    /// that meet the constraint.
     pub weight: i32,
 }
 
@@ -241,6 +243,7 @@ pub fn encode_execution(execution: &Execution) -> Vec<u8> {
 /// If the bytes are not an encoded [`Execution`].
 pub fn decode_execution(bytes: &[u8]) -> Result<Execution, CodecError> {
     match decode::<_, MAX_BODY>(bytes) {
+        // Bytes after the `Execution` are the optional list of captured variables. Decode again, including the list.
         Err(CodecError::Trailing(_)) => {
             let (execution, list) = decode::<(Execution, Vec<String>), MAX_BODY>(bytes)?;
             Ok(Execution { captured: captured::names(&list, &execution.env), ..execution })

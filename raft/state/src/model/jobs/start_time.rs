@@ -16,12 +16,13 @@ use crate::model::{
     pipeline::JobOptions,
 };
 
-/// The `not_before` of a deferred job.
+/// The `not_before` of a job that waits for its `--start-at` time. No stamp reaches this value, so the job waits until
+/// the leader reports that time.
 pub const DEFERRED: Millis = Millis(u64::MAX);
-/// From this feature level on, jobs with a start time are deferred.
+/// From this feature level on, a job's `--start-at` time is compared with the wall clock instead of the log's stamps.
 pub(crate) const WALL_CLOCK_LEVEL: u32 = 4;
 
-/// The time that a job is deferred until; `None` if it is not deferred.
+/// The `--start-at` time that a job still waits for; `None` if it does not wait for one.
 pub(crate) fn deferred_until(job: &Job, options: Option<&JobOptions>) -> Option<WallTime> {
     options?.start_at.filter(|_| job.state == JobState::Pending && job.not_before == Some(DEFERRED))
 }

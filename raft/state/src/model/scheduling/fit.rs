@@ -46,8 +46,9 @@ pub fn suits(spec: &JobSpec, worker: &Worker) -> bool {
         && constraints(spec).iter().all(|constraint| holds(constraint, worker) || is_presumed(constraint))
 }
 
-/// Whether the constraint can be evaluated for a new machine only after its agent has reported. Host names are
-/// excluded, because a constraint on the host name refers to an existing machine.
+/// Whether the constraint tests an attribute that is unknown for a newly ordered machine until its agent connects.
+///
+/// The host name is unknown too, but yields `false`: such a constraint asks for an existing machine.
 pub fn needs_report(constraint: &Constraint, gpus: u32) -> bool {
     constraint.attribute == "kernel" || (constraint.attribute == "label.hodei.gpu" && gpus > 0)
 }

@@ -31,7 +31,8 @@ impl Footprint {
     }
 }
 
-/// The maximum worker size that an exclusive job's limits allow, by measure. Empty for other jobs.
+/// The largest worker that an exclusive job may occupy without exceeding its quotas, as a maximum for each resource.
+/// Empty for other jobs.
 #[derive(Clone, Debug, Default)]
 pub struct MaxWorkerSize(pub Vec<(Measure, u64)>);
 

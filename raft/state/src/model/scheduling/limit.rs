@@ -11,8 +11,8 @@
 //! Only live attempts count, so an ended job never occupies a limit. `apply` checks the limits for each assignment.
 //! Lowering a limit does not stop running jobs.
 //!
-//! A limit bounds each [`Measure`] separately, and a job is subject only to the [`LimitBound`]s on resources that it needs.
-//! So a job without a GPU never waits for a bound on GPUs.
+//! A limit bounds each [`Measure`] separately, and a job is subject only to the [`LimitBound`]s on resources that it
+//! needs. So a job without a GPU never waits for a bound on GPUs.
 //!
 //! A job that requests no memory may use memory up to its lowest memory bound, which its agent enforces. It counts as
 //! the worker's memory per slot, capped at that bound. Below feature level 6, it counts as the whole bound.
@@ -55,7 +55,7 @@ pub(crate) const MIN_START_WITHIN_MS: u64 = 1_000;
 /// The maximum of `--start-within`.
 const MAX_START_WITHIN_MS: u64 = 366 * 24 * 3_600_000;
 
-/// A set of jobs that a limit applies to. Names are hashed, because keys have a fixed length.
+/// A set of jobs that a limit applies to. The variants hold hashes of names, so that they are keys of a fixed length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Group {
     /// A limit that jobs name.
@@ -87,8 +87,8 @@ impl Group {
     }
 }
 
-/// A quantity that limits bound and usage sums. A job that waits for several reserves them in this order, scarcest
-/// first.
+/// A quantity that a limit can cap, and for which usage is recorded. A job that waits for several of them reserves them
+/// in the order of the variants, scarcest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Measure {
     Gpus,
@@ -131,7 +131,7 @@ impl Measure {
     }
 }
 
-/// One measure of one group.
+/// Identifies one limited quantity of one group of jobs, such as the GPUs of `queue:ci`.
 pub type LimitKey = (Group, Measure);
 
 /// A limit's maximum for one measure, with the amount that a job needs of it.
@@ -141,11 +141,13 @@ pub struct LimitBound {
     pub max: u64,
     /// The amount that must be free for the job to start. Never 0.
     pub needed: u64,
-    /// The largest amount that one start can use. It exceeds `needed` only if the amount depends on the worker.
+    /// The largest amount that the job can occupy once it starts. It exceeds `needed` only if the amount depends on
+    /// which worker the job gets.
     pub max_used: u64,
 }
 
-/// From this feature level on, a group has one row, under its [`canonical_name`].
+/// From this feature level on, a limit is stored under its [`canonical_name`], so different spellings of a user id
+/// share one row.
 pub(crate) const CANONICAL_NAMES_LEVEL: u32 = 4;
 
 /// Normalises a limit's name. Only user ids have several spellings, because hex digits may be in either case.
@@ -192,12 +194,14 @@ pub struct Limit {
 row_fields!(Limit {
     /// The resource quotas of a queue, a user or a team. Never empty, and without [`Measure::Jobs`].
     1, level 5, pub(crate) RESOURCES: BTreeMap<Measure, u64> => resources;
-    /// The user's bounds were explicitly set to `any`. This distinguishes the row from one that only sets a weight.
+    /// The user's limit was explicitly set to `any` (unlimited), so the default limit `user:*` does not apply. Without
+    /// this flag, the row would look like one that only sets a weight.
     2, level 6, pub(crate) LIFTED: ();
 });
 
 impl Limit {
-    /// Whether this user limit overrides the bounds of [`EACH_USER`]. A row that only sets a weight does not.
+    /// Whether this limit of a single user replaces the default limit for all users ([`EACH_USER`]). A limit that only
+    /// sets a weight leaves the default in force.
     #[must_use]
     pub fn replaces_default(&self) -> bool {
         self.weight.is_none()

@@ -29,7 +29,7 @@ use crate::format::invalid::{InvalidField, check};
 
 const MAX_WEIGHT: u32 = 1_000;
 
-/// The half-life of fair share until an administrator sets one.
+/// The default half-life with which past usage decays in fair-share scheduling.
 pub const DEFAULT_HALF_LIFE_MS: u64 = 3_600_000;
 /// The half-lives that an administrator may set: one minute to 366 days.
 pub const HALF_LIFE_RANGE_MS: RangeInclusive<u64> = 60_000..=366 * 24 * 3_600_000;
@@ -97,7 +97,7 @@ impl WeightsChange {
     }
 }
 
-/// When a job may start on capacity that is reserved for an earlier one.
+/// The policy that decides whether a job may start on capacity that is reserved for a job ahead of it in the queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Backfill {
     /// If estimated run times or timeouts show that the earlier job is not delayed.

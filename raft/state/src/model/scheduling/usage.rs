@@ -26,7 +26,8 @@ pub const MAX_DAYS: usize = 400;
 pub const MAX_ROWS_PER_USER: usize = 32;
 /// The placeholder for queues that are not shown separately. It is not a valid queue name.
 pub const OTHER_QUEUES: &str = "(other)";
-/// While attempts are live, the leader writes to the log at least this often.
+/// While attempts are live, the leader writes to the log at least this often, so that an outage shows as a gap between
+/// stamps.
 pub const TICK_INTERVAL_MS: u64 = 30_000;
 /// A longer gap between two stamps means an outage, a restore or a clock jump. Such a gap is charged only to attempts
 /// that turn out to have run through it.
@@ -61,15 +62,15 @@ pub struct Account {
     pub pool: Option<String>,
 }
 
-/// The key of a meter and of its daily rows. Jobs that are only charged to a team are summed separately from jobs that
-/// are shared with it, because the team must not see the queues of the former.
+/// The key under which usage is summed: an account, split by whether its team may read the jobs. The split lets reports
+/// hide the queue names of jobs that a team pays for but may not read.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Subaccount {
     pub(crate) account: Account,
     pub(crate) is_only_charged: bool,
 }
 
-/// An amount of each [`Measure`], times milliseconds.
+/// Resource usage over time, such as GPU-milliseconds: one value for each [`Measure`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Amounts([u128; 4]);
 
@@ -107,7 +108,7 @@ pub struct DailyUsage {
 }
 
 row_fields!(DailyUsage {
-    /// The jobs were charged to the account's team, but not shared with it.
+    /// The account's team pays for these jobs, but may not read them.
     1, level 6, pub(crate) ONLY_CHARGED: ();
 });
 
@@ -132,13 +133,14 @@ pub(crate) struct Period {
     pub(crate) from: Millis,
     /// How far the stamps are ahead of the wall clock.
     pub(crate) ahead_ms: i64,
-    /// Whether the period is a gap in the stamps, during which the meters were paused.
+    /// Whether the log had no entries during this period, as in an outage. Usage does not accumulate during such a gap.
     pub(crate) is_gap: bool,
 }
 
 impl Period {
-    /// Whether the period, which ends at `until`, is a gap that an attempt with this lease can have survived. If an
-    /// attempt has survived a longer gap, the clocks must have jumped.
+    /// Whether this period, which ends at `until`, is a gap in the log that is short enough for an attempt to have run
+    /// through it on a lease of `lease_ms`. If an attempt is still live after a longer gap, that gap was a clock jump
+    /// and not real time.
     pub(crate) fn is_outage(self, until: Millis, lease_ms: u64) -> bool {
         self.is_gap && until <= self.from.plus(lease_ms).plus(TICK_INTERVAL_MS)
     }

@@ -94,7 +94,7 @@ pub enum Rights {
     Shared,
     /// The owner and administrators. Limits belong to the administrators.
     Owners,
-    /// As `Owners`, and only the owner, the team and administrators read an object's content.
+    /// Like `Owners`. In addition, only the owner, the team and administrators may read an object's content.
     Private,
 }
 

@@ -27,7 +27,7 @@ pub type CaNumber = u32;
 pub const FIRST_CA: CaNumber = 1;
 /// Maximum number of CAs that are not removed. Every agent and user stores their certificates.
 pub const MAX_CAS: usize = 32;
-/// Maximum number of certificates above an intermediate CA.
+/// Maximum number of issuer certificates in the chain from an intermediate CA to its root.
 pub const MAX_ISSUERS: usize = 4;
 /// Maximum size of the certificates and the sealed key of one row, in bytes.
 pub const MAX_BYTES: usize = 2_900;
@@ -41,7 +41,8 @@ pub struct ClusterCa {
     pub cross: Option<CrossCertificate>,
     /// `None` once the CA is removed.
     pub key: Option<Sealed>,
-    /// The secrets key that sealed `key` first. It shows whether the CA predates a rotation.
+    /// The secrets key with which `key` was encrypted when the CA was added. It shows whether the CA is older than the
+    /// last rotation of the secrets key.
     pub first_sealed_by: SecretsKeyId,
     /// Whether it is an intermediate CA that an external CA has signed.
     pub external: bool,
@@ -71,7 +72,8 @@ pub struct CrossCertificate {
     pub certificate: Vec<u8>,
 }
 
-/// A certificate above an intermediate CA. Browsers need it to reach a root that they trust; Hodei never trusts it.
+/// An issuer certificate in the chain from an intermediate CA to its root. Browsers need it to verify the chain. Hodei
+/// itself never trusts it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CaIssuer {
     /// DER-encoded.

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::ids::{AttemptRef, Caller, Millis, SecretId, WorkerId};
 
-/// From this feature level on, no job may use a secret that a node has stored, and no uses are recorded for the jobs of
-/// a revoked user.
+/// From this feature level on, jobs cannot use secrets that were stored by a node instead of a user. Also, the jobs of
+/// a revoked user get no [`SecretUse`] records.
 pub const WITHHOLDING_LEVEL: u32 = 5;
 /// Maximum size of a secret's value, in bytes.
 pub const MAX_VALUE: usize = 64 * 1024;

@@ -23,7 +23,7 @@ use crate::{
 const MAX_SOURCE_BYTES: usize = 64;
 const MAX_REFERENCE_BYTES: usize = 1_024;
 
-/// Where the value of a linked secret is. Level 4.
+/// Where the value of a linked secret is. Needs feature level 4.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretLink {
     /// The file name of the source's executable.
@@ -33,7 +33,8 @@ pub struct SecretLink {
     pub extensions: Extensions,
 }
 
-/// The errors of the sources and references that fail on every node. A key is a source's name or a [`reference_key`].
+/// The secret sources, and the single values in them, that no node can read. Maps a source's name or a
+/// [`reference_key`] to the error message.
 pub type Outages = BTreeMap<String, String>;
 
 /// The key of one reference in [`Outages`]. It is unambiguous, because source names contain no spaces.
@@ -63,7 +64,7 @@ pub fn validate(source: &str, reference: &str) -> Result<(), InvalidField> {
 }
 
 impl Secret {
-    /// Whether the value is in a secret source. Such a secret has no parts and no key.
+    /// Whether the value stays in an external secret source, such as Vault. The state then stores no encrypted value.
     #[must_use]
     pub fn is_linked(&self) -> bool {
         self.len == 0

@@ -23,7 +23,8 @@ pub type SecretsKeyId = [u8; 8];
 
 /// The number of the key that the cluster was created with.
 pub const FIRST_KEY: u32 = 1;
-/// Maximum number of keys. None is ever deleted, because a new node starts with the first one.
+/// Maximum number of secrets keys. Old keys are never deleted, because a new node gets only the first key and decrypts
+/// each later key with the one before it.
 pub const MAX_KEYS: u32 = 10_000;
 
 /// An encrypted value.
@@ -60,7 +61,7 @@ impl KeyLink {
 pub struct SecretsKey {
     /// Starts at 2, because key 1 has no row.
     pub number: u32,
-    /// [`crate::command::AddSecretsKey::request`].
+    /// The id of the request that added the key, for recognising a repeated request.
     pub request: u128,
     pub link: KeyLink,
     pub added_at: Millis,

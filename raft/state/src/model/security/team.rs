@@ -21,8 +21,8 @@ use crate::{
 pub const TEAMS_LEVEL: u32 = 5;
 /// From this feature level on, a job can be charged to a team without giving that team access to it.
 pub const CHARGING_LEVEL: u32 = 6;
-/// From this feature level on, revoking a user holds that user's jobs, a new owner may resume a schedule, and team
-/// members can be added and removed individually.
+/// From this feature level on, revoking a user puts that user's jobs on hold, the new owner of a transferred schedule
+/// may resume it, and team members can be added and removed individually.
 pub const HANDOVER_LEVEL: u32 = 6;
 pub const MAX_TEAMS: usize = 1_000;
 /// Marks a team's name in places that accept either a user or a team.
@@ -62,7 +62,8 @@ pub fn check_team_name(name: &str, field: &str) -> Result<(), InvalidField> {
 pub struct Ownership {
     pub owner: Caller,
     pub team: Option<String>,
-    /// When the object was created. The owner's successor gets only objects that were created before the transfer.
+    /// When the object was created. If the owner's work is transferred to another user, that user gets access only to
+    /// objects from before the transfer.
     pub created_at: Millis,
 }
 

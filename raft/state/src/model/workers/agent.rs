@@ -18,9 +18,10 @@ const START_MARGIN_MS: u64 = 2_000;
 const VERSION_ATTRIBUTE: &str = "label.hodei.agent";
 const AT_LEAST: &str = ">=";
 
-/// From this feature level on, an attempt whose worker is stopped counts as evicted in two more cases: the agent
-/// reports the stop without having announced a shutdown, or it announces a shutdown and dies before it reports the
-/// attempt.
+/// From this feature level on, an attempt that ends because its worker shuts down also counts as evicted if:
+///
+/// - the agent reports that it stopped the attempt, without having announced its shutdown; or
+/// - the agent announces its shutdown, but dies before it reports the attempt's end.
 pub const STOP_EVICTS_LEVEL: u32 = 4;
 
 /// From this feature level on, every node forwards requests for a job's live usage to the agent.
@@ -32,7 +33,7 @@ pub const INTERACTIVE: u32 = 2;
 pub const VALUES: u32 = 2;
 /// The first agent version that transfers files.
 pub const FILES: u32 = 3;
-/// The first agent version that still starts after the CA of its token was removed.
+/// The first agent version that can restart after the CA named in its enrollment token has been removed.
 pub const CA_REMOVAL: u32 = 3;
 /// The first agent version that can check in advance whether a job could start.
 pub const START_CHECKS: u32 = 4;

@@ -21,7 +21,7 @@ use crate::{
     },
 };
 
-/// The initial and the maximum backoff before another order, after a machine that no job fitted.
+/// The initial and the maximum backoff before another machine is ordered, if the last machine suited no waiting job.
 const RETRY_BACKOFF_RANGE_MS: (u64, u64) = (1_000, 900_000);
 /// Replaces [`RETRY_BACKOFF_RANGE_MS`] if the next machine is unlikely to differ, as in a pool with a fixed size.
 const LATE_RETRY_BACKOFF_RANGE_MS: (u64, u64) = (300_000, 86_400_000);
@@ -37,7 +37,8 @@ pub const SHORT_ATTEMPT_MS: u64 = 600_000;
 /// Maximum number of [`UnfitMachines`] in a provider's row.
 const MAX_UNFIT_RECORDS: usize = 12;
 
-/// A worker as its agent reported it in its first session.
+/// The machine that a custom provider actually supplied for an order, as described by the machine's agent when it first
+/// connected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delivery {
     pub pool: String,
@@ -46,18 +47,20 @@ pub struct Delivery {
     pub architecture: String,
     pub lifetime_ms: Option<u64>,
     pub at: Millis,
-    /// The number of consecutive tries whose machines got no job. Machines that were ordered together are one try.
+    /// How many orders in a row have supplied a machine that got no job. Concurrent orders count as one.
     pub(crate) unused_tries: u32,
     pub(crate) extensions: Extensions,
 }
 
 impl Delivery {
-    /// When to order another machine for a job that does not fit this delivery. The backoff doubles with each try.
+    /// The earliest time to order another machine for a job that this machine did not suit. The backoff doubles with
+    /// each order whose machine gets no job.
     pub fn next_try(&self, pool: &Pool) -> Millis {
         if pool.has_fixed_size() { self.next_slow_try() } else { self.backoff_end(RETRY_BACKOFF_RANGE_MS) }
     }
 
-    /// When to order another machine if it is unlikely to differ from this delivery.
+    /// Like [`Self::next_try`], but always with the long backoff. For cases in which the next machine will probably be
+    /// the same as this one.
     pub fn next_slow_try(&self) -> Millis {
         self.backoff_end(LATE_RETRY_BACKOFF_RANGE_MS)
     }
@@ -98,7 +101,7 @@ impl Defect {
 pub(crate) struct UnfitMachines {
     pub(crate) pool: String,
     pub(crate) defect: Defect,
-    /// The error and its backoff. `at` is when the first machine of the newest try failed.
+    /// The error and its backoff. If several machines were ordered together, `at` is when the first of them failed.
     pub(crate) error: ProviderError,
     pub(crate) extensions: Extensions,
 }
@@ -108,7 +111,8 @@ impl Provider {
         self.extensions.stored(Self::UNFIT_MACHINES).unwrap_or_default()
     }
 
-    /// The errors for which the pool backs off after unfit machines. A machine that works clears them.
+    /// The errors that delay the pool's next order because its recent machines booted but did no useful work. They are
+    /// cleared when a machine works.
     pub fn unfit_errors(&self, pool: &str) -> impl Iterator<Item = ProviderError> {
         self.unfit_machines()
             .into_iter()
@@ -117,7 +121,10 @@ impl Provider {
             .map(|record| record.error)
     }
 
-    /// Returns the row with one more defective machine recorded. Drops the oldest record if there are too many.
+    /// Returns a copy of the provider that records `provisioned` as a machine with `defect`, which extends the backoff
+    /// of the machine's pool.
+    ///
+    /// There is one record for each pool and defect. The oldest record is dropped if there are too many.
     pub(crate) fn with_unfit_machine(
         &self,
         provisioned: &ProvisionedWorker,
@@ -129,16 +136,18 @@ impl Provider {
         let index = records.iter().position(|record| record.pool == provisioned.pool && record.defect == defect);
         let last = index.map(|index| records.remove(index).error);
 
-        // The streak ends if no machine was ordered for a long time after the backoff.
-        let streak = last.filter(|last| provisioned.ordered_at < last.next_try.plus(UNFIT_BACKOFF_RANGE_MS.1));
-        let (times, at) = match streak {
-            // A machine that was ordered before the newest try failed belongs to that try.
+        // Count the consecutive failures. The count restarts if this machine was ordered long after the last backoff
+        // ended.
+        let (_, max_backoff_ms) = UNFIT_BACKOFF_RANGE_MS;
+        let streak = last.filter(|last| provisioned.ordered_at < last.next_try.plus(max_backoff_ms));
+        let (consecutive_failures, at) = match streak {
+            // This machine was already on order when the last one failed, so both count as one failure.
             Some(last) if provisioned.ordered_at <= last.at => (last.consecutive_failures, last.at),
             Some(last) => (last.consecutive_failures.saturating_add(1), now),
             None => (1, now),
         };
-        let next_try = now.plus(defect.backoff_ms(times).unwrap_or(0));
-        let error = ProviderError { failure, message, consecutive_failures: times, at, next_try };
+        let next_try = now.plus(defect.backoff_ms(consecutive_failures).unwrap_or(0));
+        let error = ProviderError { failure, message, consecutive_failures, at, next_try };
 
         records.drain(..records.len().saturating_sub(MAX_UNFIT_RECORDS - 1));
         records.push(UnfitMachines {
@@ -165,7 +174,8 @@ impl Provider {
         provider.with(Self::UNFIT_MACHINES, (!records.is_empty()).then_some(records).as_ref())
     }
 
-    /// Returns the row after a clock step. Each backoff keeps its remaining time.
+    /// Returns a copy of the provider with its timers moved forward by `step_ms`, so that each backoff keeps its
+    /// remaining time when the cluster's clock jumps by that much.
     pub(crate) fn shifted(&self, step_ms: u64) -> Self {
         let shift = |error: &mut ProviderError| {
             error.at = error.at.plus(step_ms);
@@ -188,7 +198,7 @@ impl Provider {
         provider
     }
 
-    /// What this provider delivered for the pool's last order of this size.
+    /// The machine that this provider supplied for the pool's last order of this size.
     pub fn delivery(&self, pool: &Pool, ordered: Capacity) -> Option<Delivery> {
         self.deliveries().into_iter().find(|delivery| delivery.is_for(&pool.name, ordered))
     }

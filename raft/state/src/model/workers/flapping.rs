@@ -38,10 +38,11 @@ const MAX_FLAPS: u32 = 16;
 const SECOND_MS: u64 = 1_000;
 const DAY_MS: u64 = 24 * 3_600_000;
 
-/// When workers are set aside, and for how long.
+/// The policy for flapping workers: after how many lost sessions or attempts a worker gets no new jobs, and for how
+/// long.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetAsidePolicy {
-    /// This many flaps set a worker aside; 0: workers are never set aside.
+    /// The number of flaps (lost sessions or attempts) at which a worker stops getting jobs. 0 disables the policy.
     pub flaps: u32,
     /// The window in which the flaps must happen, in milliseconds.
     pub window_ms: u64,
@@ -129,7 +130,7 @@ pub struct Flaps {
     pub last_span_end: Millis,
 }
 
-/// A worker gets no jobs for a while because it has flapped too often.
+/// A period in which a worker gets no new jobs, because it has lost sessions or attempts too often.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetAside {
     /// When the worker was set aside.
@@ -143,8 +144,10 @@ pub struct SetAside {
 }
 
 impl Flaps {
-    /// Records the loss of a session or an attempt that began at `began`. Returns `Some` if this sets the worker aside
-    /// or prolongs the span. `current` is `Some` if the worker is already set aside.
+    /// Records the loss of a session or an attempt that began at `began`. `current` is the period for which the worker
+    /// is already set aside (gets no new jobs), if any.
+    ///
+    /// Returns the new or extended period if the losses reach the policy's threshold, and otherwise `None`.
     pub(crate) fn record(
         &mut self,
         current: Option<SetAside>,
@@ -152,11 +155,13 @@ impl Flaps {
         (began, now): (Millis, Millis),
         policy: SetAsidePolicy,
     ) -> Option<SetAside> {
+        // Losses with one cause count once. Whatever was already running at the last flap was lost with it.
         let is_part_of_last_flap = self.recent.last().is_some_and(|newest| began < newest.at);
         if policy.flaps == 0 || is_part_of_last_flap {
             return None;
         }
 
+        // Count the flaps within the policy's window.
         self.recent.retain(|flap| flap.at.plus(policy.window_ms) > now);
         self.recent.push(Flap { at: now, loss });
         let threshold = policy.flaps as usize;
@@ -165,7 +170,7 @@ impl Flaps {
             return None;
         }
 
-        // Each new span doubles, unless the worker has been stable for long enough.
+        // `streak` doubles the length of each new period. It restarts if the worker has been stable for long enough.
         if current.is_none() {
             let was_stable = now > self.last_span_end.plus(policy.longest_ms);
             self.streak = if was_stable { 1 } else { self.streak.saturating_add(1) };

@@ -1,13 +1,13 @@
 //! The rows of providers, pools and provisioned workers.
 //!
 //! A **provider** drives one engine, such as a Docker daemon. A **pool** defines the size, image and number of its
-//! workers, and which providers may create them. A [`ProvisionedWorker`] is a worker that the cluster has ordered from a
-//! provider. Its row exists before anything is created, so the engine never has a resource that the cluster does not
+//! workers, and which providers may create them. A [`ProvisionedWorker`] is a worker that the cluster has ordered from
+//! a provider. Its row exists before anything is created, so the engine never has a resource that the cluster does not
 //! know of.
 //!
 //! ```text
-//! Wanted → Pulling → Created → Started → Enrolled → Released → (gone: the row is deleted later)
-//!    └─────────┴─────────┴────────┴──→ Failed ────────┘
+//! Ordered → Pulling → Created → Started → Enrolled → Released → (gone: the row is deleted later)
+//!     └─────────┴─────────┴────────┴──→ Failed ────────┘
 //! ```
 //!
 //! All rows here are of feature level 2.
@@ -27,8 +27,8 @@ use crate::{
     },
 };
 
-/// From this feature level on, pools have an architecture, a fixed size and a start deadline, and the state records the
-/// messages and deliveries of providers.
+/// From this feature level on, pools can have an architecture, a fixed size and a start deadline. The state also
+/// records providers' status messages, and which machines they actually supply ([`Delivery`]).
 pub const POOL_SHAPES_LEVEL: u32 = 4;
 /// From this feature level on, unwanted workers are drained, and a machine that runs no job counts as a failed order.
 pub const COST_CONTROL_LEVEL: u32 = 5;
@@ -126,13 +126,13 @@ pub enum Failure {
 }
 
 impl Failure {
-    /// Whether the failure concerns only workers of this size and larger ones.
+    /// Whether the failure is due to the ordered size, so that a smaller worker might still be created.
     #[must_use]
     pub fn is_size_related(self) -> bool {
         matches!(self, Self::Unschedulable | Self::NoGpu)
     }
 
-    /// Whether the failure concerns only workers of this image.
+    /// Whether the failure is due to the worker's image, so that workers with other images are not affected.
     #[must_use]
     pub fn is_image_related(self) -> bool {
         matches!(self, Self::ImageMissing | Self::ImageDenied | Self::WrongArchitecture | Self::AgentFailed)
@@ -165,7 +165,7 @@ impl Failure {
     }
 }
 
-/// The extension fields of a pool, in the unchecked form that commands carry.
+/// The extension fields of a pool as a command carries them, before their values are checked to decode.
 pub type PoolFields = Extensions<Pool>;
 
 /// The size, image and number of the workers to provision.
@@ -199,7 +199,8 @@ pub struct Pool {
 }
 
 row_fields!(Pool {
-    /// The time allowed from ordering a worker until its agent enrolls. If unset, the timeouts of [`ProvisionedWorker`] apply.
+    /// The time allowed from ordering a worker until its agent enrolls. If unset, the timeouts of [`ProvisionedWorker`]
+    /// apply.
     1, level 4, pub START_WITHIN: u64 => start_within_ms;
     /// The architecture of the pool's workers, as agents report it.
     2, level 4, pub ARCHITECTURE: String => architecture;
@@ -244,8 +245,8 @@ pub struct ProvisionedWorker {
     pub ordered_at: Millis,
     /// When the worker last made progress in starting, or ran a job.
     pub active_at: Millis,
-    /// When the provider finished deleting the worker. The row's retention counts from this time, which is moved
-    /// forward as long as the worker's failure counts against its image.
+    /// When the provider finished deleting the worker. The row is deleted [`Self::RETENTION_MS`] later. If the row is
+    /// then still needed as evidence that its image fails, this time is reset to keep the row longer.
     pub gone_at: Option<Millis>,
     pub extensions: RowExtensions<Self>,
 }
@@ -261,7 +262,8 @@ row_fields!(ProvisionedWorker {
     4, level 5, pub(crate) HAS_RUN: ();
     /// If the provider cannot list its workers: the time by which this worker is certain to be gone.
     5, level 5, pub GONE_BY: Millis => gone_by;
-    /// The milliseconds until [`Self::GONE_BY`]. Set only in [`crate::command::Command::WorkerProgress`], never in a row.
+    /// The milliseconds until [`Self::GONE_BY`]. Set only in [`crate::command::Command::WorkerProgress`], never in a
+    /// row.
     6, level 5, pub ENDS_IN: u64;
     /// The pool has changed since the order, and would now order a different kind of worker.
     7, level 5, pub OUTDATED: ();
@@ -372,8 +374,8 @@ impl Provider {
         !matches!(self.kind.as_str(), "process" | "firecracker" | "custom")
     }
 
-    /// Whether this failure means that the provider's other workers use up its capacity. Docker has no quotas, so there
-    /// a quota failure is a registry's rate limit instead.
+    /// Whether this failure means that the engine is full, so that an order may succeed once other workers are gone. A
+    /// quota failure from Docker does not count: Docker has no quotas, so the cause is an image registry's rate limit.
     pub fn is_capacity_failure(&self, failure: Failure) -> bool {
         failure.is_size_related()
             || failure == Failure::DiskFull
@@ -395,8 +397,9 @@ impl Pool {
     pub const LABEL: &str = "hodei.pool";
     /// Maximum number of concurrent jobs on a worker.
     pub const MAX_SLOTS: u32 = 1_000;
-    /// The disk space per slot that a worker is assumed to have if its order specifies none. A job's uploads count as
-    /// disk space, and without this assumption even a small upload would change the order.
+    /// The disk space per slot that a worker is assumed to have if its order specifies none. A job's uploads count as a
+    /// request for disk space, so without this assumption even a small upload would order a worker with an explicit
+    /// disk size.
     pub const ASSUMED_STORAGE_MB: u64 = 1_024;
     /// The longest [`Self::start_within_ms`]: 30 days.
     pub const MAX_START_WITHIN_MS: u64 = 30 * 86_400_000;

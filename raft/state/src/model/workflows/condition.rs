@@ -19,7 +19,8 @@ use crate::{
 
 /// The feature level of [`Predicate::Matches`], [`Predicate::NotMatches`] and [`HAS_RUN`].
 pub const PATTERNS_LEVEL: u32 = 5;
-/// A reserved key that pipeline files cannot refer to. Its value is `true` for every ended job that was not skipped.
+/// A reserved value name with which a condition tests whether an upstream job has run. Its value is `true` for every
+/// ended job that was not skipped. Pipeline files cannot refer to it.
 pub const HAS_RUN: &str = "";
 
 /// A condition. `J` identifies an upstream job.
@@ -112,8 +113,10 @@ impl<J: Copy> Condition<J> {
         Ok(!short_circuits_on)
     }
 
-    /// Maps each job reference with `change`. For a job that has already run, `change` returns `Err` with the value
-    /// that the job wrote, and that value becomes the default.
+    /// Returns the condition with each job reference converted by `change`, which gets the job and the value's key.
+    ///
+    /// `change` returns `Ok` with the new reference, or `Err` if the job has already run. `Err` holds the value that
+    /// the job wrote, if any, which then replaces the reference as a constant.
     #[must_use]
     pub fn map_jobs<K>(&self, change: &impl Fn(J, &str) -> Result<K, Option<String>>) -> Condition<K> {
         let map_all = |parts: &[Self]| parts.iter().map(|part| part.map_jobs(change)).collect();
@@ -132,8 +135,8 @@ impl<J: Copy> Condition<J> {
 }
 
 impl Condition {
-    /// The failure handlers whose [`HAS_RUN`] the condition tests. A job with such a condition is a follow-up step of
-    /// these handlers.
+    /// The jobs for which the condition tests whether they have run ([`HAS_RUN`]). These are failure handlers, and the
+    /// job with this condition is a step that runs only after them.
     pub(crate) fn handlers(&self) -> Vec<JobId> {
         match self {
             Self::Value { job, key, .. } => job.iter().copied().filter(|_| key == HAS_RUN).collect(),
@@ -159,12 +162,12 @@ impl Condition {
 
 impl From<&Comparison> for Condition {
     fn from(comparison: &Comparison) -> Self {
-        let Comparison { job, key, default, is_equal, operand: other } = comparison.clone();
+        let Comparison { job, key, default, is_equal, operand } = comparison.clone();
         Self::Value {
             job: Some(job),
             key,
             default,
-            test: if is_equal { Predicate::Equal(other) } else { Predicate::NotEqual(other) },
+            test: if is_equal { Predicate::Equal(operand) } else { Predicate::NotEqual(operand) },
         }
     }
 }

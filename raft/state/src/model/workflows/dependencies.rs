@@ -20,8 +20,9 @@
 //! From [`ANCESTRY_LEVEL`] on, dependencies are transitive ([`crate::State::upstream_result`]). A job that does not run
 //! propagates the failure of its ancestors. If it is cancelled while it waits, its dependents still wait for them.
 //!
-//! From [`SHARED_DEPENDENCIES_LEVEL`] on, if jobs of a pipeline file have the same dependencies, only the first job gets their
-//! rows. The others depend on its [`ancestors_barrier`]. So a matrix that depends on a matrix costs the sum of their sizes.
+//! From [`SHARED_DEPENDENCIES_LEVEL`] on, if jobs of a pipeline file have the same dependencies, only the first job
+//! gets their rows. The others depend on its [`ancestors_barrier`]. So a matrix that depends on a matrix costs the sum
+//! of their sizes.
 
 use std::collections::BTreeMap;
 
@@ -42,10 +43,11 @@ use crate::{
 
 /// From this feature level on, dependencies are transitive, and a retry keeps its dependencies.
 pub const ANCESTRY_LEVEL: u32 = 4;
-/// From this feature level on, new pipelines support the barrier [`ancestors_barrier`].
+/// From this feature level on, the jobs of a new pipeline that have equal dependencies can share one set of dependency
+/// rows ([`ancestors_barrier`]).
 pub const SHARED_DEPENDENCIES_LEVEL: u32 = 5;
-/// From this feature level on, new runs of files with `version = 2` distinguish rollbacks from other failure handlers,
-/// and their retries keep finished work.
+/// From this feature level on, new runs of pipeline files with `version = 2` treat only jobs that undo other jobs as
+/// rollbacks, instead of every failure handler. Retries of such runs keep finished work.
 pub const ROLLBACK_LEVEL: u32 = 6;
 /// Maximum number of jobs that a rollback undoes.
 pub const MAX_UNDONE: usize = 10_000;
@@ -86,7 +88,8 @@ pub struct Comparison {
 /// The dependencies of a new job, as submitted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Dependencies {
-    /// The upstream jobs. In a planned pipeline, they may be submitted after their dependent.
+    /// The upstream jobs. If they come from a pipeline file, they may be submitted later than the job that depends on
+    /// them.
     pub jobs: Vec<JobId>,
     /// If set, the job also depends on all jobs of its pipeline that do not set this flag.
     pub after_rest: bool,
@@ -128,15 +131,16 @@ pub struct DependencyState {
     pub uses_values: bool,
 }
 
-/// The row of an unsettled dependency, or a lasting record of a dependency.
+/// The row of one dependency between two jobs. It is either an open dependency, which is deleted after the upstream job
+/// has ended, or a record that is kept for retries.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Dependency {
     pub extensions: RowExtensions<Self>,
 }
 
 row_fields!(Dependency {
-    /// The row only records a dependency so that a retry can restore it. Its key is reversed: the dependent comes
-    /// first.
+    /// Marks a row that blocks no job, and only records a dependency so that a retry can restore it. Its key is
+    /// (dependent, upstream job), the reverse of the key of an open dependency.
     1, level 4, RECORD: ();
 });
 
@@ -157,7 +161,7 @@ pub struct Values {
     pub extensions: Extensions,
 }
 
-/// The file of a planned pipeline.
+/// The file from which a pipeline was created.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PipelineFile {
     /// The file with its parameters, as encoded by the node.
@@ -180,8 +184,8 @@ pub struct PipelineProgress {
     pub retry_of: Option<PipelineId>,
 }
 
-/// Derives the id of a job in a planned pipeline from the pipeline's id and the job's name. It has the timestamp of the
-/// pipeline's id.
+/// Derives the id of a job in a pipeline file from the pipeline's id and the job's name. The new id has the same UUID
+/// timestamp as the pipeline's id.
 #[must_use]
 pub fn planned_job_id(pipeline: PipelineId, name: &str) -> JobId {
     let mut seed = pipeline.0.to_be_bytes().to_vec();
@@ -196,30 +200,35 @@ pub(crate) fn derive_id(parent: u128, seed: &[u8]) -> JobId {
     JobId((parent & PARENT_MASK) | (xxh3_128(seed) & !PARENT_MASK))
 }
 
-/// The barrier on which jobs wait for the start of their planned pipeline. A barrier is never a valid job id.
+/// A pseudo job id that counts as ended once the pipeline starts. Jobs depend on it to wait for that start. It never
+/// equals a real job id.
 pub(crate) fn start_barrier(pipeline: PipelineId) -> JobId {
     JobId(!pipeline.0)
 }
 
-/// The barrier that ends when all jobs of the pipeline without [`Dependencies::after_rest`] have ended.
+/// A pseudo job id that counts as ended once all jobs of the pipeline without [`Dependencies::after_rest`] have ended.
+/// The jobs with that flag depend on it.
 pub(crate) fn rest_barrier(pipeline: PipelineId) -> JobId {
     JobId(!(pipeline.0 ^ (1 << 63)))
 }
 
-/// The barrier that ends when all dependencies of `job` are settled. The function is its own inverse: given the
-/// barrier, it returns the job.
+/// A pseudo job id that counts as ended once all upstream jobs of `job` have ended. A job with the same upstream jobs
+/// can depend on this one id instead.
+///
+/// The function is its own inverse: given the pseudo id, it returns `job`.
 #[must_use]
 pub fn ancestors_barrier(job: JobId) -> JobId {
     JobId(!(job.0 ^ (1 << 62)))
 }
 
-/// A pseudo job id whose recorded dependencies are the jobs that `rollback` undoes.
+/// The pseudo job id under which the jobs that `rollback` undoes are stored in the table of dependencies.
 pub(crate) fn undone_key(rollback: JobId) -> JobId {
     JobId(!rollback.0)
 }
 
-/// The inverse of [`start_barrier`] and [`rest_barrier`]. Returns both candidates for a barrier's pipeline, each with `true` if
-/// the barrier would be its start. Neither pipeline need exist.
+/// The inverse of [`start_barrier`] and [`rest_barrier`]. An id does not show which of the two produced it, so this
+/// returns both possible pipeline ids: with `true` for the start barrier, and with `false` for the rest barrier. The
+/// caller must check which pipeline exists, if any.
 pub(crate) fn pipelines_of_barrier(barrier: JobId) -> [(PipelineId, bool); 2] {
     [(PipelineId(!barrier.0), true), (PipelineId(!barrier.0 ^ (1 << 63)), false)]
 }

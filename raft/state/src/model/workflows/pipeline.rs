@@ -32,7 +32,8 @@ use crate::{
 /// Maximum number of jobs in a pipeline.
 pub const MAX_JOBS: u32 = 100_000;
 pub const MAX_PIPELINES: usize = 100_000;
-/// From this feature level on, the scheduler grants pipelines their limits, and the end of a pipeline emits an event.
+/// From this feature level on, the scheduler instead of `apply` decides when a waiting pipeline acquires its
+/// concurrency limits. Also, the end of a pipeline emits an event.
 pub const SCHEDULED_PIPELINES_LEVEL: u32 = 5;
 
 /// The options that apply to a job besides its spec. Unlike the spec, they can change.
@@ -45,7 +46,7 @@ pub struct JobOptions {
     pub description: Option<String>,
     /// If set, a pending job is held.
     pub hold: Option<Hold>,
-    /// When the job was last released; `None` if it never was.
+    /// When the job was last released from a hold; `None` if it never was.
     pub released: Option<HoldRelease>,
     /// The id of the newest request to start the job, for recognising a repeated request.
     pub start_request: Option<JobId>,
@@ -74,29 +75,33 @@ row_fields!(JobOptions {
     3, level 3, pub INTERACTIVE: Interactive => interactive;
     /// A condition on the values of upstream jobs. The job runs only if it is true.
     4, level 4, pub(crate) CONDITION: Condition => condition;
-    /// The job follows the rules of [`crate::dependencies::ANCESTRY_LEVEL`].
+    /// The job's dependencies are transitive: even if the job does not run, its dependents wait for its upstream jobs
+    /// and see their failures ([`crate::dependencies::ANCESTRY_LEVEL`]).
     5, level 4, pub(crate) ANCESTRY: ();
     /// `--start-within` in milliseconds. The time counts only while the job is in the queue ([`crate::start_time`]).
     /// Jobs from before level 4 have only `start_by`.
     6, level 4, pub START_WITHIN: u64 => start_within;
     /// The job's team. Tasks, and the jobs of a pipeline, have a copy of it.
     7, level 5, pub TEAM: String => team;
-    /// Jobs with the same key may reuse each other's warm process. Tasks use their array's key.
+    /// The key for reusing processes: a job may run in a process that an earlier job with the same key has left. Tasks
+    /// use their array's key.
     8, level 5, pub WARM: String => warm;
     /// The setup time in milliseconds that the process gets before the job's timeout starts. Copied to tasks.
     9, level 5, pub SETUP_TIMEOUT: u64 => setup_timeout;
     /// Set for a gang: its number of members. Copied to the members.
     10, level 5, pub MACHINES: u32 => machines;
-    /// The job has [captured variables](crate::spec::Execution::captured). `apply` needs this flag because it cannot
-    /// read payload files. Tasks use their array's flag.
+    /// The job has [variables from its submitter's environment](crate::spec::Execution::captured). They are listed in
+    /// the job's body, but `apply` cannot read a body that is stored as a file. Tasks use their array's flag.
     11, level 6, pub CAPTURED: ();
     /// The team that a job without [`Self::TEAM`] is charged to. That team gets no access to the job. Copied to tasks.
     12, level 6, pub CHARGED_TEAM: String => only_charged_team;
     /// Each attempt occupies a whole worker. Copied to tasks.
     13, level 6, pub EXCLUSIVE: ();
-    /// The job is a rollback. The value is [`crate::dependencies::RollbackTargets::has_earlier_work`].
+    /// Marks a rollback, a job that undoes other jobs. The value says whether one of those jobs may have started in an
+    /// earlier run of the pipeline.
     14, level 6, pub(crate) ROLLBACK: bool;
-    /// The job is a failure handler that was due when its pipeline was replaced, so it runs despite the cancellation.
+    /// The job is a failure handler that runs although its pipeline is cancelled, because a failure had triggered it
+    /// before the cancellation.
     15, level 6, pub(crate) SPARED: ();
 });
 
@@ -169,8 +174,8 @@ impl Hold {
 pub struct HoldRelease {
     /// Log index of the release. Within a priority, the queue is ordered by it.
     pub index: u64,
-    /// Position of the release within its log entry. A command that releases several jobs must give each of them a
-    /// number of its own; the upper 16 bits are free for this, because an entry holds at most 1,024 commands.
+    /// Position of the release within its log entry. If one command releases several jobs, each needs a distinct
+    /// offset. The command can use the upper 16 bits for that, because an entry holds at most 1,024 commands.
     pub offset: u32,
     /// The stamp of the release.
     pub at: Millis,
@@ -182,7 +187,7 @@ pub enum PipelineState {
     Created,
     /// At least one job was started. A pipeline that can get more jobs stays active.
     Active,
-    /// All jobs have succeeded. No command writes this or the next state yet: [`crate::State::pipeline_state`] derives
+    /// All jobs have succeeded. `Succeeded` and `Failed` are never stored: [`crate::State::pipeline_state`] derives
     /// them.
     Succeeded,
     /// All jobs have ended, and one of them without success.
@@ -215,7 +220,7 @@ pub struct Pipeline {
     pub updated_at: Millis,
     /// When the first of its jobs was started.
     pub started_at: Option<Millis>,
-    /// When the pipeline was cancelled, or when the last job of a planned pipeline ended.
+    /// When the pipeline was cancelled or, if it was created from a file, when its last job ended.
     pub ended_at: Option<Millis>,
     /// The job that was started last.
     pub last_started: Option<JobId>,
@@ -227,13 +232,13 @@ pub struct Pipeline {
 row_fields!(Pipeline {
     /// The progress of a pipeline with a file. Unset for other pipelines.
     1, level 3, pub PROGRESS: PipelineProgress => progress;
-    /// The pipeline's jobs follow the rules of [`crate::dependencies::ANCESTRY_LEVEL`].
+    /// The dependencies of the pipeline's jobs are transitive ([`crate::dependencies::ANCESTRY_LEVEL`]).
     2, level 4, pub(crate) ANCESTRY: ();
-    /// The names of the limits that the pipeline holds from its start to its end.
+    /// The names of the concurrency limits in which the pipeline occupies a slot from its start to its end.
     3, level 4, pub(crate) LIMITS: Vec<String>;
     /// The pipeline has acquired its [`Self::LIMITS`].
     4, level 4, pub(crate) ADMITTED: ();
-    /// The names of the other limits that the pipeline's jobs need.
+    /// The names of the limits that individual jobs of the pipeline need, apart from [`Self::LIMITS`].
     5, level 4, pub(crate) JOB_LIMITS: Vec<String>;
     6, level 5, pub TEAM: String => team;
     /// The pipeline's jobs may share dependency rows through [`crate::dependencies::ancestors_barrier`].
@@ -244,14 +249,17 @@ row_fields!(Pipeline {
     9, level 5, pub REPLACE: String => replace;
     /// The [`JobOptions::CHARGED_TEAM`] of the pipeline's jobs.
     10, level 6, pub CHARGED_TEAM: String => only_charged_team;
-    /// The pipeline follows the rules of [`crate::dependencies::ROLLBACK_LEVEL`].
+    /// In this pipeline, only jobs that undo other jobs count as rollbacks. Without this flag, every failure handler
+    /// does ([`crate::dependencies::ROLLBACK_LEVEL`]).
     11, level 6, pub(crate) ROLLBACK_RULES: ();
 });
 
-/// The limits that a pipeline holds as a whole, and those that its jobs need meanwhile.
+/// The concurrency limits that a pipeline needs in order to run.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LimitDemand {
+    /// The limits in which the pipeline itself occupies a slot from its start to its end.
     pub own: Vec<Group>,
+    /// The limits that individual jobs of the pipeline occupy while they run.
     pub(crate) of_jobs: Vec<Group>,
 }
 
@@ -297,19 +305,21 @@ impl Pipeline {
         self.extensions.has(Self::SHARED_DEPENDENCIES)
     }
 
-    /// Whether the pipeline follows the rules of [`crate::dependencies::ROLLBACK_LEVEL`].
+    /// Whether only jobs that undo other jobs count as rollbacks, instead of every failure handler
+    /// ([`crate::dependencies::ROLLBACK_LEVEL`]).
     #[must_use]
     pub fn has_rollback_rules(&self) -> bool {
         self.extensions.has(Self::ROLLBACK_RULES)
     }
 
-    /// The names of the limits that the pipeline holds from its start to its end.
+    /// The names of the concurrency limits in which the pipeline occupies a slot from its start to its end.
     #[must_use]
     pub fn limits(&self) -> Vec<String> {
         self.extensions.stored(Self::LIMITS).unwrap_or_default()
     }
 
-    /// The names of the other limits that the jobs need. Recorded only if the pipeline has limits of its own.
+    /// The names of the limits that individual jobs need, apart from [`Self::limits`]. Recorded only if the pipeline
+    /// has limits of its own.
     pub(crate) fn job_limits(&self) -> Vec<String> {
         self.extensions.stored(Self::JOB_LIMITS).unwrap_or_default()
     }
@@ -333,7 +343,7 @@ impl Pipeline {
     pub(crate) fn is_admitted(&self) -> bool {
         let needs_limits = self.extensions.has(Self::LIMITS) || self.extensions.has(Self::REPLACE);
         let has_acquired_limits = !needs_limits || self.extensions.has(Self::ADMITTED);
-        has_acquired_limits && self.progress().is_none_or(|planned| planned.started)
+        has_acquired_limits && self.progress().is_none_or(|progress| progress.started)
     }
 
     /// Whether only its limits keep the pipeline from running.
@@ -350,19 +360,19 @@ impl Pipeline {
     /// Whether a pipeline with a file was cancelled before all of its jobs were submitted.
     #[must_use]
     pub fn is_abandoned(&self) -> bool {
-        self.state == PipelineState::Cancelled && self.progress().is_some_and(|planned| !planned.started)
+        self.state == PipelineState::Cancelled && self.progress().is_some_and(|progress| !progress.started)
     }
 
     /// Whether a pipeline with a file has run to its end. Other pipelines are never complete: they can get more jobs.
     #[must_use]
     pub fn is_complete(&self) -> bool {
-        self.all_jobs_ended() && self.progress().is_some_and(|planned| planned.started)
+        self.all_jobs_ended() && self.progress().is_some_and(|progress| progress.started)
     }
 
     /// Whether the pipeline has a result. A pipeline without a file becomes active again if it gets another job.
     #[must_use]
     pub fn has_ended(&self) -> bool {
-        let has_jobs = || self.jobs.all > 0 && self.progress().is_none_or(|planned| planned.started);
+        let has_jobs = || self.jobs.all > 0 && self.progress().is_none_or(|progress| progress.started);
         self.all_jobs_ended() && (self.state == PipelineState::Cancelled || has_jobs())
     }
 

@@ -2,13 +2,13 @@
 //! next.
 //!
 //! ```text
-//! next ── Fire ──► due ── the leader submits the run, as the schedule's owner ── Fired ──► recorded in runs
+//! next ── FireSchedule ──► due ── the leader submits the run as the owner ── ScheduleFired ──► recorded in runs
 //! ```
 //!
 //! A run's id is derived from the schedule and the due time ([`run_id`]). So each due time has one run even if the
 //! leader changes: a new leader submits a due run again, which has no effect if the run exists.
 //!
-//! [`crate::schedule_step`] decides what the leader does next. `state/runs.rs` follows each run to its end.
+//! The crate `hodei_scheduler` decides what the leader does next. `state/runs.rs` follows each run to its end.
 
 use std::collections::BTreeMap;
 
@@ -65,7 +65,8 @@ pub enum Overlap {
     Allow,
 }
 
-/// When a schedule runs. bincode encodes these fields in place, as if the row and the command declared them.
+/// The settings that decide when a schedule runs. Grouping them does not affect the stored format, because bincode
+/// encodes a nested struct like inline fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timing {
     pub cron: String,
@@ -85,9 +86,9 @@ impl Timing {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Schedule {
     pub name: String,
-    /// The user who last put the schedule, and who owns its runs.
+    /// The user who created or last updated the schedule. This user owns its runs.
     pub owner: Caller,
-    /// When the schedule was last put.
+    /// When the schedule was created or last updated.
     pub put_at: Millis,
     pub timing: Timing,
     /// The caller who paused the schedule; `None` if it is active.
@@ -110,7 +111,8 @@ row_fields!(Schedule {
     1, level 4, pub(crate) SETTLED: RunOutcomes;
     /// Whether the pause comes from `schedule pause`, as opposed to the revocation of the owner.
     2, level 4, pub(crate) PAUSED_ON_REQUEST: bool;
-    /// From [`TRACKING_LEVEL`] on, every put sets this field, even if the value is `None`.
+    /// How often the schedule is expected to succeed. From [`TRACKING_LEVEL`] on, the field is always written, even as
+    /// `None`, so its absence marks an older schedule.
     3, level 4, pub(crate) EXPECTATION: Option<Expectation>;
     4, level 5, pub TEAM: String => team;
     /// The schedule was transferred from another user. It starts no runs until its new owner has confirmed it.
@@ -135,7 +137,8 @@ impl Schedule {
 pub struct Expectation {
     /// The longest acceptable time without a success.
     pub within_ms: u64,
-    /// When that time began: at the last success, at the last resume, or when the expectation was first set.
+    /// The time from which `within_ms` counts: the last success, the last resume, or when the expectation was first
+    /// set.
     pub since: WallTime,
 }
 
@@ -203,7 +206,7 @@ pub enum DueDecision {
     Run(WallTime),
     /// The run was missed, and is not caught up on.
     Missed,
-    /// The clock was wrong. Only the next due time changes.
+    /// The due time was computed by a clock that was ahead. It is corrected, and no run starts.
     Moved,
 }
 
@@ -227,7 +230,7 @@ impl Schedule {
         }
     }
 
-    /// Whether the schedule was last put below [`TRACKING_LEVEL`].
+    /// Whether the schedule was last written while the cluster's feature level was below [`TRACKING_LEVEL`].
     pub(crate) fn is_legacy(&self) -> bool {
         !self.extensions.has(Self::EXPECTATION)
     }
@@ -283,7 +286,8 @@ impl RunEnd {
 pub struct RunOutcomes {
     /// The results of the runs in the history, by due time.
     pub ends: BTreeMap<WallTime, RunEnd>,
-    /// One history entry can cover several missed due times. This maps such an entry to the first of these times.
+    /// For each history entry that stands for several missed runs: maps the entry's due time to the due time of the
+    /// first missed run.
     pub missed_since: BTreeMap<WallTime, WallTime>,
     /// The newest run that has succeeded.
     pub last_success: Option<Run>,

@@ -10,7 +10,7 @@ use crate::{
     },
 };
 
-/// From this feature level on, each new version records the dialect in which its file is parsed.
+/// From this feature level on, each new template version records which revision of the pipeline file syntax it uses.
 pub const DIALECT_LEVEL: u32 = 5;
 pub const MAX_TEMPLATES: usize = 10_000;
 /// How many of its newest versions a template keeps.
@@ -26,7 +26,7 @@ pub struct Template {
 }
 
 row_fields!(Template {
-    /// The user who put the first version. It is recorded here, because old versions are deleted.
+    /// The user who created the template. The first version names this user too, but old versions are deleted.
     1, level 4, pub(crate) OWNER: Caller;
     2, level 5, pub TEAM: String => team;
 });
@@ -45,6 +45,7 @@ pub struct TemplateVersion {
 }
 
 row_fields!(TemplateVersion {
-    /// The file was validated in the current dialect, so parsing never falls back to the dialect of release 0.3.0.
+    /// The file was validated with the current pipeline file syntax, so the parser must not fall back to the syntax of
+    /// release 0.3.0.
     1, level 5, pub CURRENT_DIALECT: () => current_dialect;
 });

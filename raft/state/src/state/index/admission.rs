@@ -29,9 +29,9 @@ use crate::state::State;
 pub struct Admission {
     /// Pipelines that wait, by their limits and then by age.
     pub waiting: OrdMap<(LimitDemand, LogPosition), PipelineId>,
-    /// Limits with the pipelines that hold them.
+    /// Pairs of a limit and a pipeline that occupies a slot of that limit.
     held: OrdSet<(Group, PipelineId)>,
-    /// Limits with the admitted pipelines whose jobs need them.
+    /// Pairs of a limit and a running pipeline whose jobs need that limit.
     needed: OrdSet<(Group, PipelineId)>,
     /// The active pipelines of each [`Pipeline::REPLACE`] group.
     replaceable: OrdSet<(Group, PipelineId)>,
@@ -62,6 +62,7 @@ impl Admission {
             };
         }
 
+        // A running pipeline counts as one job without resources in each of its own limits.
         if pipeline.holds_limits() {
             let LimitDemand { own, of_jobs } = pipeline.demand();
             groups.count(own.iter().copied(), &Capacity::default(), None, change);
@@ -107,13 +108,15 @@ impl Admission {
         let mut heads = self.heads().collect::<Vec<_>>();
         heads.sort_unstable_by_key(|(_, position, _)| *position);
 
+        // `awaited` collects the limits that older pipelines wait for.
         let mut awaited = BTreeSet::<Group>::new();
         heads.retain(|(demand, ..)| {
             let is_first = demand.own.iter().all(|limit| !awaited.contains(limit));
             let could_deadlock = is_first && self.could_deadlock(demand);
             awaited.extend(&demand.own);
             if could_deadlock {
-                // Also block the limits of its jobs. Otherwise later pipelines could keep holding them and starve it.
+                // Also reserve the limits that this pipeline's jobs need. Otherwise later pipelines could keep
+                // acquiring those limits, and this pipeline would starve.
                 awaited.extend(&demand.of_jobs);
             }
             is_first && !could_deadlock
@@ -149,8 +152,8 @@ impl State {
         [pipeline.limits(), if awaits_jobs { pipeline.job_limits() } else { Vec::new() }].concat()
     }
 
-    /// The limit that the job's pipeline waits for. Prefers a full limit to a free one for which others are ahead in
-    /// line.
+    /// The limit that the job's pipeline waits for. Returns a full limit if there is one. Otherwise returns a limit
+    /// that has a free slot, for which the pipeline is not first in line.
     pub fn pipeline_limit(&self, job: &Job) -> Option<BlockingLimit> {
         let pipeline =
             self.pipeline(self.job_options(job.id)?.pipeline?).filter(|pipeline| pipeline.waits_for_limits())?;

@@ -70,8 +70,8 @@ impl LiveAttempt {
 }
 
 impl State {
-    /// If a job is pending because its last worker was unfit, returns the job, the declined attempt and its end. For a
-    /// gang member, returns `None` until its round is over.
+    /// If a job is pending because its last worker lacked something that it needs, returns the job, the declined
+    /// attempt and that attempt's end. Returns `None` for a gang member while other members still run.
     pub fn declined(&self, id: JobId) -> Option<(&Job, &Attempt, &AttemptEnd)> {
         let job = self.job(id).filter(|_| self.indexes.declined.contains(&id))?;
         if self.gang_of(id).is_some_and(|gang| self.is_round_live(gang)) {
@@ -87,7 +87,7 @@ impl State {
     }
 }
 
-/// Worker, job, attempt.
+/// The key of a live attempt: its worker's id, its job's id and its attempt number.
 pub type LiveKey = (WorkerId, JobId, u32);
 
 impl Indexes {
@@ -102,6 +102,7 @@ impl Indexes {
         let key = (attempt.worker, attempt.id.job, attempt.id.attempt);
         self.set_ended_log(attempt);
 
+        // Take the attempt's existing index entry, or create one for a new live attempt.
         let old = self.live.get(&key).copied();
         let live = match old {
             None if attempt.is_live() => spec().map(|spec| LiveAttempt::new(attempt, &spec, options)),
@@ -109,6 +110,7 @@ impl Indexes {
         };
         self.set_preemption(attempt, key, live.and_then(|live| live.preemptible));
 
+        // Update the entry, or remove it if the attempt has ended.
         if let Some(mut live) = live.filter(|_| attempt.is_live()) {
             live.session = attempt.session;
             live.started_at = attempt.started_at;

@@ -1,4 +1,4 @@
-//! The references to bundles and outputs, and the garbage that has none ([`crate::files`]).
+//! Indexes the references to bundles and outputs, and lists the unreferenced ones for deletion ([`crate::files`]).
 
 use std::ops::Bound::{Included, Unbounded};
 
@@ -43,11 +43,11 @@ pub struct FileIndexes {
     pub(crate) uploads: OrdSet<Digest>,
     /// Unreferenced bundles, by expiry time.
     pub(crate) unused: OrdSet<(Millis, Digest)>,
-    /// Bundles by the list of holders in their row. There are few distinct lists. Membership changes do not update
-    /// them.
+    /// Bundles, grouped by the list of nodes that store them. There are few distinct lists. They are copied from the
+    /// rows, so they may name nodes that have since been removed or replaced.
     pub(crate) by_holders: OrdMap<Vec<NodeId>, OrdSet<Digest>>,
     pub(crate) consumers: OrdSet<(OutputOwner, OutputConsumer)>,
-    /// The outputs that each run keeps.
+    /// Pairs of a pipeline run and a job whose outputs that run keeps alive.
     pub(crate) by_run: OrdSet<(PipelineId, JobId)>,
     /// Unreferenced outputs. Some of their rows may have been deleted already.
     pub(crate) orphans: OrdSet<OutputOwner>,
@@ -107,8 +107,8 @@ impl FileIndexes {
     }
 
     pub(crate) fn consumers_of(&self, owner: OutputOwner) -> impl Iterator<Item = OutputConsumer> {
-        let takers = self.consumers.range((owner, OutputConsumer::Input(JobId(0)))..);
-        takers.map_while(move |&(key, consumer)| (key == owner).then_some(consumer))
+        let consumers = self.consumers.range((owner, OutputConsumer::Input(JobId(0)))..);
+        consumers.map_while(move |&(key, consumer)| (key == owner).then_some(consumer))
     }
 
     /// The jobs whose outputs a run keeps.

@@ -18,14 +18,15 @@ pub struct Groups {
     /// The groups that have a weight.
     weighted: OrdSet<Group>,
     running: OrdMap<Group, GroupUsage>,
-    /// The resources that the live attempts of each payer occupy.
+    /// The resources that live attempts occupy, for each combination of queue, user and team.
     by_payer: OrdMap<Payer, Capacity>,
     /// The number of live members of each gang that has any.
     members: OrdMap<JobId, u32>,
     /// The number of running jobs that request no memory, by their queue, user and team.
     without_memory: OrdMap<Vec<Group>, u32>,
     pub(super) slot_memory: SlotMemory,
-    /// Whether jobs without a memory request are counted by `slot_memory`. Otherwise each counts as its whole limit.
+    /// How a job without a memory request counts against a memory limit: as its worker's memory per slot if `true`, and
+    /// as the whole limit if `false`.
     counts_slots: bool,
 }
 
@@ -121,6 +122,7 @@ impl Groups {
         // A gang counts as one job, from its first live member to its last.
         let jobs = u32::from(gang.is_none_or(|gang| self.count_member(gang, change)));
 
+        // Count the attempt in each group, and then for the combination of its queue, user and team.
         let mut payer_groups = Vec::new();
         for group in groups {
             self.count_group(group, jobs, needed, change);
@@ -130,6 +132,7 @@ impl Groups {
         }
         self.count_payer(Payer::of(payer_groups.iter().copied()), needed, change);
 
+        // Jobs without a memory request are counted apart, because their amount depends on the current limits.
         if needed.memory_mb == 0 {
             let old = self.without_memory.remove(&payer_groups).unwrap_or_default();
             let new = change.apply(old, jobs);
@@ -173,7 +176,8 @@ impl Groups {
         }
     }
 
-    /// The lowest memory bound of these groups. It caps what a job without a memory request may use and is counted as.
+    /// The lowest memory limit among these groups, in MiB. A job without a memory request may use at most this much,
+    /// and counts as at most this much.
     pub(crate) fn lowest_memory_bound(&self, groups: impl Iterator<Item = Group>) -> Option<u64> {
         groups.filter_map(|group| self.bounds(group)[Measure::Memory as usize]).min()
     }
@@ -226,8 +230,8 @@ impl Groups {
         })
     }
 
-    /// For a job without a memory request: the memory that must be free for it to start, and the most that it can
-    /// count.
+    /// For a job without a memory request, returns two amounts in MiB: how much of its memory limit must be free for it
+    /// to start, and how much of the limit it can occupy at most. `None` if no limit bounds its memory.
     fn unrequested_memory(&self, groups: impl Iterator<Item = Group>, machines: u64) -> Option<(u64, u64)> {
         let limit_mb = self.lowest_memory_bound(groups)?.max(1);
         let range = self.slot_memory.range(machines, limit_mb).filter(|_| self.counts_slots);
@@ -253,13 +257,13 @@ impl Groups {
         self.running.keys().copied().filter(|user| self.limiting_group(*user) == Group::EachUser)
     }
 
-    /// The payers that have live attempts, with the resources of those attempts.
+    /// Each combination of queue, user and team that has live attempts, with the resources of those attempts.
     pub fn payers(&self) -> impl Iterator<Item = (Payer, Capacity)> + '_ {
         self.by_payer.iter().map(|(payer, used)| (*payer, *used))
     }
 
-    /// The queue and the user under which a payer competes in fair share. A team with a weight competes as a single
-    /// user.
+    /// The queue and the user by which fair share ranks the jobs of `payer`. If their team has a weight, the team takes
+    /// the place of the user.
     pub fn share_key(&self, payer: Payer) -> (Group, Option<Group>) {
         (payer.queue, payer.team.filter(|team| self.has_weight(*team)).or(payer.user))
     }
@@ -281,13 +285,16 @@ impl Groups {
 }
 
 impl State {
-    /// The bounds that apply to a job.
+    /// The concurrency limits and resource quotas that apply to a job, each with the amount that the job needs.
     pub fn limits_on<'a>(&'a self, job: &'a Job) -> impl Iterator<Item = LimitBound> + 'a {
         self.bounds_on(job.owner, self.job_options(job.id), || self.max_footprint(job))
     }
 
-    /// The bounds that apply to a job with this owner and these options. `capacity` returns the footprint of one
-    /// attempt, and is called only if a resource is bounded.
+    /// The concurrency limits and resource quotas that apply to a job with this owner and these options, each with the
+    /// amount that the job needs.
+    ///
+    /// `capacity` returns the resources that one attempt occupies. It is called at most once, and only if a quota
+    /// applies.
     pub(crate) fn bounds_on<'a>(
         &'a self,
         owner: Caller,
@@ -298,6 +305,8 @@ impl State {
         // Fast path: most clusters set no limits, and most jobs name none.
         let has_no_limits = groups.limits.is_empty() && options.is_none_or(|options| options.limits.is_empty());
         let is_unlimited = has_no_limits || crate::armed!("bug::limit-unchecked");
+
+        // List the maximum, if any, for each of the job's groups and each measure.
         let maxima = groups_of(owner, options)
             .filter(move |_| !is_unlimited)
             .flat_map(|group| Measure::ALL.map(|measure| (group, measure)).into_iter().zip(groups.bounds(group)));
@@ -312,6 +321,8 @@ impl State {
                 _ => measure.of(footprint.get_or_insert_with(&capacity)).saturating_mul(machines),
             };
             let (needed, max_used) = match (measure, requested) {
+                // A job without a memory request still counts against a memory limit, by an amount that depends on its
+                // worker.
                 (Measure::Memory, 0) => groups.unrequested_memory(groups_of(owner, options), machines.max(1))?,
                 _ => (requested, requested),
             };
@@ -324,7 +335,8 @@ impl State {
         self.blocking_limit_with(job, |_, free| free)
     }
 
-    /// Like [`State::blocking_limit_of`], but `available` says how much of each bound's free amount the job may use.
+    /// Like [`State::blocking_limit_of`], but lets the caller reserve capacity for other jobs. `available` gets a bound
+    /// and its free amount, and returns how much of that amount this job may use.
     pub fn blocking_limit_with(&self, job: &Job, available: impl Fn(LimitBound, u64) -> u64) -> Option<BlockingLimit> {
         self.first_blocking_limit(self.limits_on(job), self.job_options(job.id), available)
     }

@@ -1,5 +1,5 @@
-//! Meters for the usage of running attempts ([`crate::usage`]). There is one meter per account, so settling need not
-//! read the attempts.
+//! Meters that accumulate the usage of running attempts ([`crate::usage`]). There is one meter per account, so the
+//! usage can be written to the daily rows without reading each attempt.
 
 use imbl::OrdMap;
 
@@ -11,10 +11,13 @@ use crate::model::{
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Meters(OrdMap<Subaccount, Meter>);
 
-/// At the stamp `t`, the account's unsettled usage is `rate × t − origin`.
+/// The running total of one account. At the stamp `t`, the usage that is not yet in the daily rows is
+/// `rate × t − origin`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Meter {
+    /// The usage per millisecond of all running attempts together.
     rate: Amounts,
+    /// The sum of `rate × start` over these attempts, where `start` is the stamp from which an attempt is counted.
     origin: Amounts,
 }
 
@@ -34,7 +37,8 @@ impl Meters {
         }
     }
 
-    /// Returns each account's unsettled usage up to `until`, and restarts all meters at `resume`.
+    /// Returns the usage that each account has accumulated up to `until`, and restarts all meters from zero at
+    /// `resume`.
     pub(crate) fn reset(&mut self, until: Millis, resume: Millis) -> Vec<(Subaccount, Amounts)> {
         let mut used = Vec::with_capacity(self.0.len());
         for (account, Meter { rate, origin }) in std::mem::take(&mut self.0) {

@@ -81,15 +81,16 @@ pub struct Indexes {
     pub(crate) tasks: OrdMap<LogPosition, JobId>,
     /// Arrays with tasks that still have to be cancelled.
     pub stopping: OrdSet<JobId>,
-    /// Gangs with a live round, by the round's port.
+    /// Running gangs, by the network port that they use.
     pub ports: OrdSet<(u16, JobId)>,
-    /// Gangs with a member that waits for the end of its round, or for the next one.
+    /// Gangs with a pending member, which waits for the other members to end or for the gang to start again.
     pub paused_gangs: OrdSet<JobId>,
-    /// Jobs of tasks that have ended: first those that succeeded, then by the time of their end.
+    /// The jobs of ended tasks. The flag is `true` for unsuccessful tasks, so successful ones sort first, and then by
+    /// end time.
     pub ended_tasks: OrdSet<(bool, Millis, JobId)>,
     /// The total size of the entries of all arrays.
     pub entry_bytes: u64,
-    /// Ended jobs and barriers that still have unsettled dependents.
+    /// Ended jobs and barriers (pseudo jobs) whose dependents have not all been updated yet.
     pub settling: OrdSet<JobId>,
     /// Unsettled dependencies, as pairs of dependent and upstream job.
     pub(crate) dependencies: OrdSet<(JobId, JobId)>,
@@ -140,7 +141,7 @@ pub struct Indexes {
     pub preemptible: OrdSet<(i32, LiveKey)>,
     /// Live attempts that are being preempted, by the job that waits for their capacity.
     pub preempted: OrdSet<(JobId, LiveKey)>,
-    /// Pending jobs whose newest attempt was on an unfit worker.
+    /// Pending jobs whose last attempt was declined because the worker lacked something that the job needs.
     pub declined: OrdSet<JobId>,
     /// Ended attempts whose log is not known to be empty.
     pub(crate) ended_logs: OrdSet<(JobId, u32)>,
@@ -171,7 +172,8 @@ pub struct Indexes {
     pub(crate) meters: Meters,
     /// Jobs that have not started, by start deadline.
     pub start_by: OrdSet<(Millis, JobId)>,
-    /// Deferred jobs by start time, including those that are held or have open dependencies.
+    /// Jobs that wait for their `--start-at` time, by that time. Includes those that are also held or have open
+    /// dependencies.
     pub(crate) start_times: OrdSet<(WallTime, JobId)>,
     /// Jobs that wait only for their start time.
     pub deferred: OrdSet<LogPosition>,
@@ -189,6 +191,7 @@ impl Indexes {
         }
         self.add_by_state(job, spec, options, stamp);
 
+        // Tasks appear in no job list, so they need none of the remaining indexes.
         if options.is_some_and(JobOptions::is_task) {
             self.tasks.insert(position, job.id);
             return;
@@ -217,6 +220,7 @@ impl Indexes {
         }
         self.remove_by_state(job, spec, options, stamp);
 
+        // Tasks are in none of the remaining indexes.
         if options.is_some_and(JobOptions::is_task) {
             self.tasks.remove(&position);
             return;
@@ -273,6 +277,7 @@ impl Indexes {
         self.add_by_state(new, spec, options, stamp);
     }
 
+    /// Adds a job to the counts and to all indexes that depend on its state.
     fn add_by_state(&mut self, job: &Job, spec: &JobSpec, options: Option<&JobOptions>, stamp: Millis) {
         let is_task = options.is_some_and(JobOptions::is_task);
         // Tasks share the body of their array, so it is counted only for the array.
@@ -313,6 +318,7 @@ impl Indexes {
         }
     }
 
+    /// The reverse of [`Self::add_by_state`]. `job`, `spec` and `options` must be the values that were added.
     fn remove_by_state(&mut self, job: &Job, spec: &JobSpec, options: Option<&JobOptions>, stamp: Millis) {
         let is_task = options.is_some_and(JobOptions::is_task);
         self.counts.sub(job, if is_task { 0 } else { body_len(spec) });
@@ -522,7 +528,8 @@ fn index_of(job: &Job, spec: &JobSpec, options: Option<&JobOptions>, stamp: Mill
         (JobState::Scheduled | JobState::Running, _) => None,
         // Retention removes these jobs together with their pipeline or array.
         (_, _) if options.is_some_and(|options| options.pipeline.is_some() || options.is_task()) => None,
-        // The job must not be removed yet, because its dependents wait for its ancestors through it.
+        // Keep this ended job away from retention: its dependents need its row to wait for its unfinished upstream
+        // jobs.
         (_, _) if options.is_some_and(JobOptions::has_open_ancestors) => None,
         (_, _) => Some(JobIndex::Finished(job.finished_at.unwrap_or_default())),
     }

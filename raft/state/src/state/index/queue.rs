@@ -17,8 +17,8 @@ use crate::model::{fit, ids::Caller, pipeline::JobOptions, spec::JobSpec};
 /// A job's position in the queue: its priority, then the log index and offset of its submission or release.
 pub type QueuePosition = (Reverse<i32>, u64, u32);
 
-/// A hash of everything that decides when a job can start. The upper half is the job's [`FitHash`]. The lower half covers
-/// its user, queue, limits and secrets. If two classes collide, their jobs can at worst delay each other.
+/// A hash of everything that decides when a job can start. The upper half is the job's [`FitHash`]. The lower half
+/// covers its user, queue, limits and secrets. If two classes collide, their jobs can at worst delay each other.
 pub type JobClass = u64;
 
 /// A hash of everything that decides which workers a job fits and how well, apart from its owner.
@@ -33,7 +33,7 @@ pub fn class_of(spec: &JobSpec, owner: Caller, options: Option<&JobOptions>) -> 
     let limits_hash = xxh3_64(&codec::encode_row(&(owner, named_groups, secrets)));
 
     let mut fit_hash = hash_fit(spec, options);
-    // Limits decide which workers an exclusive job may hold.
+    // An exclusive job takes a whole worker, so its limits also decide which workers it fits.
     if options.is_some_and(JobOptions::is_exclusive) {
         fit_hash ^= !limits_hash;
     }
@@ -49,13 +49,14 @@ fn hash_fit(spec: &JobSpec, options: Option<&JobOptions>) -> u64 {
     let mut hash = xxh3_64(&codec::encode_row(&(&spec.resources, times, constraints, preferences, image)));
 
     hash ^= options.and_then(JobOptions::team).map_or(0, |team| xxh3_64(team.as_bytes()));
-    // A job that is only charged to a team suits fewer of the team's workers, so it must hash differently.
+    // A job that a team pays for but may not read can run on fewer of the team's workers. Inverting the hash separates
+    // it from the team's own jobs.
     hash ^= options.and_then(JobOptions::only_charged_team).map_or(0, |team| !xxh3_64(team.as_bytes()));
     hash ^= options.and_then(JobOptions::machines).map_or(0, |machines| xxh3_64(&machines.to_le_bytes()));
     hash
 }
 
-/// The half of a class that covers its requirements for a worker.
+/// Extracts the upper half of a class: the hash of what its jobs require of a worker.
 pub fn fit_of(class: JobClass) -> FitHash {
     FitHash::try_from(class >> 32).unwrap_or_default()
 }
@@ -72,29 +73,29 @@ pub struct Queue {
 }
 
 impl Queue {
-    pub(crate) fn insert(&mut self, class: JobClass, order: QueuePosition) {
+    pub(crate) fn insert(&mut self, class: JobClass, position: QueuePosition) {
         let head = self.head(class);
-        if self.by_class.insert((class, order)).is_none() {
-            *self.sizes.entry((class, order.0)).or_default() += 1;
-            *self.priorities.entry(order.0).or_default() += 1;
+        if self.by_class.insert((class, position)).is_none() {
+            *self.sizes.entry((class, position.0)).or_default() += 1;
+            *self.priorities.entry(position.0).or_default() += 1;
         }
 
-        if head.is_none_or(|head| order < head) {
+        if head.is_none_or(|head| position < head) {
             if let Some(head) = head {
                 self.heads.remove(&(head, class));
             }
-            self.heads.insert((order, class));
+            self.heads.insert((position, class));
         }
     }
 
-    pub(crate) fn remove(&mut self, class: JobClass, order: QueuePosition) {
-        if self.by_class.remove(&(class, order)).is_none() {
+    pub(crate) fn remove(&mut self, class: JobClass, position: QueuePosition) {
+        if self.by_class.remove(&(class, position)).is_none() {
             return;
         }
-        decrement(&mut self.sizes, &(class, order.0));
-        decrement(&mut self.priorities, &order.0);
+        decrement(&mut self.sizes, &(class, position.0));
+        decrement(&mut self.priorities, &position.0);
 
-        let was_head = self.heads.remove(&(order, class)).is_some();
+        let was_head = self.heads.remove(&(position, class)).is_some();
         if let Some(next) = self.head(class).filter(|_| was_head) {
             self.heads.insert((next, class));
         }
@@ -104,8 +105,8 @@ impl Queue {
         self.heads.is_empty()
     }
 
-    pub fn contains(&self, class: JobClass, order: QueuePosition) -> bool {
-        self.by_class.contains(&(class, order))
+    pub fn contains(&self, class: JobClass, position: QueuePosition) -> bool {
+        self.by_class.contains(&(class, position))
     }
 
     /// The first job of each class, in the order of the queue.
@@ -137,7 +138,7 @@ impl Queue {
 
     /// The jobs of a class, in order.
     pub fn of_class(&self, class: JobClass) -> impl Iterator<Item = QueuePosition> + '_ {
-        std::iter::successors(self.head(class), move |order| self.after(class, Some(*order)))
+        std::iter::successors(self.head(class), move |position| self.after(class, Some(*position)))
     }
 
     /// The first job of a class.
@@ -145,18 +146,18 @@ impl Queue {
         self.after(class, None)
     }
 
-    /// The next job of a class after `order`, or the class's first job if `order` is `None`.
-    pub fn after(&self, class: JobClass, order: Option<QueuePosition>) -> Option<QueuePosition> {
+    /// The next job of a class after `position`, or the class's first job if `position` is `None`.
+    pub fn after(&self, class: JobClass, position: Option<QueuePosition>) -> Option<QueuePosition> {
         use std::ops::Bound::{Excluded, Included};
         const FIRST: QueuePosition = (Reverse(i32::MAX), 0, 0);
         const LAST: QueuePosition = (Reverse(i32::MIN), u64::MAX, u32::MAX);
 
-        let start = order.map_or(Included((class, FIRST)), |order| Excluded((class, order)));
-        self.by_class.range((start, Included((class, LAST)))).next().map(|&(_, order)| order)
+        let start = position.map_or(Included((class, FIRST)), |position| Excluded((class, position)));
+        self.by_class.range((start, Included((class, LAST)))).next().map(|&(_, position)| position)
     }
 
-    /// Walks the queue in order. After a job of a class, the walk skips the rest of that class unless [`Walk::continue_class`]
-    /// is called.
+    /// Walks the queue in order. After a job of a class, the walk skips the rest of that class unless
+    /// [`Walk::continue_class`] is called.
     pub fn walk(&self) -> Walk<'_> {
         let mut heads: Box<dyn Iterator<Item = (QueuePosition, JobClass)> + '_> = Box::new(self.heads.iter().copied());
         let head = heads.next();
@@ -171,7 +172,8 @@ fn decrement<K: Ord + Clone>(counts: &mut OrdMap<K, u64>, key: &K) {
     }
 }
 
-/// Merges the heads of all classes with the next jobs of those classes in which the walk continues.
+/// An iterator over queued jobs, in queue order. It yields the first job of each class (jobs with equal requirements),
+/// and further jobs of a class only after [`Walk::continue_class`].
 pub struct Walk<'a> {
     queue: &'a Queue,
     heads: Box<dyn Iterator<Item = (QueuePosition, JobClass)> + 'a>,
@@ -188,9 +190,10 @@ impl Walk<'_> {
         }
     }
 
-    /// Continues with the class of the job that was just returned.
-    pub fn continue_class(&mut self, (order, class): (QueuePosition, JobClass)) {
-        if let Some(next) = self.queue.after(class, Some(order)) {
+    /// Adds the next job of the same class to the walk. Pass the item that the walk has just returned. Without this
+    /// call, the walk skips the rest of that class.
+    pub fn continue_class(&mut self, (position, class): (QueuePosition, JobClass)) {
+        if let Some(next) = self.queue.after(class, Some(position)) {
             self.continuations.insert((next, class));
         }
     }

@@ -1,9 +1,9 @@
 //! Counts jobs without a memory request against memory limits. Each counts as its worker's memory per slot.
 //!
-//! Limits are checked before a worker is chosen, so the exact amount is not known yet. A job may start if the smallest
-//! slot of any worker is free in its limit, but a plan deducts the largest slot for each start
-//! ([`Bound`](crate::model::limit::LimitBound)). So `apply` accepts every start that a plan proposes. If workers differ, the
-//! last job may exceed the limit by less than one slot.
+//! Limits are checked before a worker is chosen, so the exact amount is not known yet. `apply` lets a job start if its
+//! limit has enough free memory for the smallest slot of any worker. The scheduler is more careful, and deducts the
+//! largest slot for each job that it plans to start ([`LimitBound`](crate::model::limit::LimitBound)). So `apply`
+//! accepts every planned start. If workers differ, the last job may exceed the limit by less than one slot.
 
 use imbl::{OrdMap, OrdSet};
 
@@ -69,8 +69,8 @@ impl SlotMemory {
         self.workers.get_min().map(counted_mb).zip(self.workers.get_max().map(counted_mb))
     }
 
-    /// The total for a group's live attempts. `limit_mb` returns the lowest memory bound of a job with the given
-    /// groups.
+    /// The total memory that a group's live attempts without a memory request count as. `limit_mb` returns the lowest
+    /// memory limit of a job with the given groups.
     pub(super) fn counted(&self, group: Group, limit_mb: impl Fn(&[Group]) -> Option<u64>) -> u64 {
         let own = self.attempts.iter().filter(|(groups, _)| groups.contains(&group));
         own.filter_map(|(groups, slots)| Some((limit_mb(groups)?, slots)))

@@ -6,8 +6,8 @@
 //! hash is needed. The division into rows depends only on the log, never on when a node was restarted or asked for a
 //! hash.
 //!
-//! At least the newest [`MIN_KEPT_EVENTS`] events are kept; whole rows are dropped, so there can be a few more. The position of
-//! the newest dropped event is stored, so that a reader gets an error exactly if it has missed events.
+//! At least the newest [`MIN_KEPT_EVENTS`] events are kept; whole rows are dropped, so there can be a few more. The
+//! position of the newest dropped event is stored, so that a reader gets an error exactly if it has missed events.
 
 use std::{ops::Bound, sync::Arc};
 

@@ -113,7 +113,7 @@ macro_rules! rows {
         }
 
         impl State {
-            /// The encoded rows from `from` on, inclusive, in key order. The write-behind stores them.
+            /// The encoded rows in key order, starting with the key `from`. The node writes them to disk in this form.
             pub fn rows_from(&self, from: RowKey) -> impl Iterator<Item = (RowKey, Vec<u8>)> + '_ {
                 // A chain of all tables would be a type too deep for the compiler.
                 let tables = [$(Box::new(self.$table.encoded_from(from)) as Box<dyn Iterator<Item = _> + Send>),*];
@@ -216,7 +216,7 @@ rows! {
     31, level 3, Template(name: u128) => templates: Table<template::Template>, |row| name_key(&row.name) == name;
     32, level 3, TemplateVersion(name: u128, n: u32) => template_versions: Table<template::TemplateVersion>,
         |row| row.version == n;
-    /// An open run that is no longer in the history of its schedule, by its due time.
+    /// A run that has dropped out of its schedule's history before its result was recorded, by schedule and due time.
     33, level 4, OpenRun(name: u128, at: WallTime) => open_runs: Table<schedule::OpenRun>, |row| row.run.at == at;
     /// The measured resource usage of an attempt.
     34, level 4, AttemptUsage(job: JobId, n: u32) => attempt_usage: Table<job::AttemptUsage>;
@@ -240,7 +240,7 @@ rows! {
     44, level 4, SecretUsers(name: u128) => secret_users: Table<access::SecretUsers>;
     45, level 4, Rights => rights_setting: Table<access::RightsSetting>;
     46, level 4, Ca(number: u32) => cas: Table<ca::ClusterCa>, |row| row.number == number;
-    /// A certificate above an intermediate CA.
+    /// An issuer certificate in the chain from an intermediate CA to its root.
     47, level 4, CaIssuer(number: u32, n: u32) => ca_issuers: Table<ca::CaIssuer>;
     /// The key that waits for its certificate from an external CA.
     48, level 4, CaRequest => ca_request: Table<ca::CaRequest>;

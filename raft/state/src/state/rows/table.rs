@@ -146,8 +146,8 @@ pub(crate) fn scan_start<K>(key: Option<K>, first: Option<RowKey>, from: RowKey)
     }
 }
 
-/// The hash of one row. The first byte of a key determines the key's length, so no two different rows have the same
-/// input.
+/// The hash of a row's key followed by its value. No separator is needed between them, because the first byte of a key
+/// determines the key's length.
 pub(crate) fn hash_row(key: RowKey, value: &[u8]) -> u128 {
     let mut hasher = Xxh3Default::new();
     hasher.update(&key.to_bytes());
